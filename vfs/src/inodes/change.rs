@@ -16,7 +16,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// An upper bound on how long a reply from the origin can take.
@@ -219,13 +218,6 @@ impl Inode {
         let mut state = self.state.write();
         let now = state.content();
         state.set(now.node(), now.stamp.expired());
-    }
-
-    /// Invalidates both the attributes and the cached name, for example when the lease is recalled.
-    pub fn invalidate(&self) {
-        self.name_verified.store(false, Ordering::Release);
-        self.name_generation.store(0, Ordering::Release);
-        self.expire();
     }
 }
 

@@ -16,7 +16,8 @@
 //! Each result belongs to a *generation* of its directory. A lease recall ends the generation. So
 //! does the `ttl`, because names can also change outside EFC.
 
-use super::Inode;
+use super::{Inode, VERIFIED};
+use crate::validity::Stamp;
 use bytes::Bytes;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -37,7 +38,9 @@ static NEXT_GENERATION: AtomicU32 = AtomicU32::new(1);
 #[derive(Debug, Default)]
 pub(super) struct KnownNames {
     generation: u32,
-    since: Option<Instant>,
+    /// The stamp that all results of the generation share, because an inode has no room for
+    /// another.
+    begun: Option<Stamp>,
     absent: HashSet<Bytes>,
     /// The names that the kernel may have cached as absent (negative dentries). The kernel knows
     /// nothing of generations, so these names are kept when a generation ends.
@@ -57,11 +60,33 @@ impl KnownNames {
 
     /// Returns the current generation, starting a new one if it is older than `ttl`.
     fn current(&mut self, ttl: Duration) -> u32 {
-        if self.since.is_none_or(|since| since.elapsed() >= ttl) {
+        if !self.begun.is_some_and(Stamp::is_fresh) {
             self.generation = NEXT_GENERATION.fetch_add(1, Ordering::Relaxed).max(1);
-            (self.since, self.absent) = (Some(Instant::now()), HashSet::new());
+            (self.begun, self.absent) = (Some(Stamp::now(ttl)), HashSet::new());
         }
         self.generation
+    }
+}
+
+impl Inode {
+    /// Returns whether the name or file id has been confirmed since the file's lease was acquired.
+    pub fn is_name_verified(&self) -> bool {
+        self.has(VERIFIED)
+    }
+
+    /// Records whether a lookup under the file's lease has confirmed the name.
+    pub fn set_name_verified(&self, verified: bool) {
+        match verified {
+            true => self.flags.fetch_or(VERIFIED, Ordering::AcqRel),
+            false => self.flags.fetch_and(!VERIFIED, Ordering::AcqRel),
+        };
+    }
+
+    /// Invalidates both the attributes and the cached name, for example when the lease is recalled.
+    pub fn invalidate(&self) {
+        self.set_name_verified(false);
+        self.name_generation.store(0, Ordering::Release);
+        self.expire();
     }
 }
 
@@ -74,7 +99,7 @@ impl super::DirState {
     /// Invalidates all cached names by ending the generation.
     pub fn forget_names(&self) {
         let mut known = self.known.lock();
-        (known.since, known.absent) = (None, HashSet::new());
+        (known.begun, known.absent) = (None, HashSet::new());
     }
 
     /// Caches the name of `inode`, unless the directory has changed since the lookup was sent at

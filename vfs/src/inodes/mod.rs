@@ -94,12 +94,10 @@ pub struct Inode {
     pub kind: FileKind,
     state: RwLock<InodeState>,
     lookups: AtomicU64,
-    /// A combination of [`STALE`], [`LOST`] and [`READ`].
+    /// A combination of [`STALE`], [`LOST`], [`READ`] and [`VERIFIED`].
     flags: AtomicU8,
     /// Whether the kernel may hold pages of an older version, which the next open must invalidate.
     pub pages_stale: AtomicBool,
-    /// Whether the file's name or file id has been confirmed since its lease was acquired.
-    pub name_verified: AtomicBool,
     /// The generation of the parent's name cache in which this inode was last seen (see
     /// `known.rs`).
     name_generation: AtomicU32,
@@ -114,6 +112,8 @@ const STALE: u8 = 1;
 const LOST: u8 = 2;
 /// A read has returned data, which applications or the kernel's pages may still hold.
 const READ: u8 = 4;
+/// See [`Inode::is_name_verified`].
+const VERIFIED: u8 = 8;
 
 impl Inode {
     fn new(id: u64, name: Option<Dentry>, node: Node, stamp: Stamp, lookups: u64) -> Self {
@@ -125,7 +125,6 @@ impl Inode {
             lookups: AtomicU64::new(lookups),
             flags: AtomicU8::new(0),
             pages_stale: AtomicBool::new(false),
-            name_verified: AtomicBool::new(false),
             name_generation: AtomicU32::new(0),
             dir: (kind == FileKind::Directory).then(Box::default),
         }

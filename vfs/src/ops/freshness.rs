@@ -29,7 +29,6 @@ use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -319,7 +318,7 @@ impl Leasing {
     /// by its name. Another mount may have renamed the file while this mount held no lease, and a
     /// lease on the old name would protect nothing.
     pub(super) fn needs_name_check(&self, inode: &Inode) -> bool {
-        self.strict.is_some() && inode.dir.is_none() && !inode.name_verified.load(Ordering::Acquire)
+        self.strict.is_some() && inode.dir.is_none() && !inode.is_name_verified()
     }
 
     /// Guards the lease that `need` returns, if that is possible without waiting.

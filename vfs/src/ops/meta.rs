@@ -105,7 +105,7 @@ impl Metadata {
             self.kernel.mark_pages_stale(&inode);
         }
         if let Some(leasing) = self.leasing.strict.as_ref().filter(|_| cacheable) {
-            inode.name_verified.store(true, Ordering::Release);
+            inode.set_name_verified(true);
             // `target` indexes the inode by its lease key, which lets a recall find the inode.
             drop(leasing.target(&self.namespace, &inode));
         }
@@ -415,7 +415,7 @@ impl Metadata {
             Err(e) => return Err(e),
         };
         match &found {
-            Some(_) => inode.name_verified.store(!freshness.ttl.is_zero(), Ordering::Release),
+            Some(_) => inode.set_name_verified(!freshness.ttl.is_zero()),
             // The file was created here and has not been flushed yet.
             None if self.files.direct(inode).is_some_and(|f| self.writes.is_dirty(&*f)) => {}
             None => {

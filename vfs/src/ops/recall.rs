@@ -241,7 +241,7 @@ impl Recalls {
             }
         }
         for inode in self.nodes_in(leasing, scope) {
-            let was_valid = inode.name_verified.load(Ordering::Acquire) || inode.is_fresh();
+            let was_valid = inode.is_name_verified() || inode.is_fresh();
             self.invalidate_inode(inode, was_valid, &mut invalidations);
         }
         self.invalidate_tree(leasing, scope).await;
