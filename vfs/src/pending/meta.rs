@@ -5,13 +5,13 @@
 //! clients can change metadata without changing the version, so entries expire after the mount's
 //! `ttl`.
 
+use crate::validity::{Floors, Stamp};
 use bytes::Bytes;
 use efc_backend::objects::Metadata;
 use efc_backend::tree::{Change, SetTime};
 use efc_common::node::{FileKind, Node, Time};
 use moka::sync::Cache;
 use parking_lot::Mutex;
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -32,15 +32,15 @@ pub(super) struct CachedMetadata {
     pub(super) metadata: Metadata,
     /// Whether the object exists. For a directory, this refers to its marker.
     pub(super) exists: bool,
-    /// When the request was sent.
-    asked: Instant,
+    stamp: Stamp,
 }
 
 /// A bounded cache keyed by locator and version. Directories have an empty version.
 pub(super) struct MetadataCache {
     cache: Cache<(Bytes, Bytes), Arc<CachedMetadata>>,
-    /// The locator prefixes of the latest invalidations and their times, oldest first.
-    floors: Mutex<VecDeque<(Bytes, Instant)>>,
+    /// An invalidation also removes the entries, so only new ones are checked against these.
+    invalidated: Mutex<Floors>,
+    ttl: Duration,
 }
 
 impl MetadataCache {
@@ -50,15 +50,14 @@ impl MetadataCache {
             let texts: usize = m.other.iter().chain(&m.headers).map(|(k, v)| k.len() + v.len() + 64).sum();
             u32::try_from(locator.len() + version.len() + texts + 400).unwrap_or(u32::MAX)
         };
-        let builder = Cache::builder().weigher(weigh).max_capacity(CACHE_BYTES_MAX);
-        MetadataCache {
-            cache: builder.time_to_live(ttl.max(Duration::from_secs(1))).support_invalidation_closures().build(),
-            floors: Mutex::default(),
-        }
+        let ttl = ttl.max(Duration::from_secs(1));
+        let builder = Cache::builder().weigher(weigh).max_capacity(CACHE_BYTES_MAX).time_to_live(ttl);
+        let invalidated = Mutex::new(Floors::new(ttl, FLOORS_MAX));
+        MetadataCache { cache: builder.support_invalidation_closures().build(), invalidated, ttl }
     }
 
     pub(super) fn get(&self, locator: &Bytes, version: &Bytes) -> Option<Arc<CachedMetadata>> {
-        self.cache.get(&(locator.clone(), version.clone()))
+        self.cache.get(&(locator.clone(), version.clone())).filter(|known| known.stamp.is_fresh())
     }
 
     /// Returns the entry for a directory.
@@ -75,24 +74,18 @@ impl MetadataCache {
     /// or invalidated since.
     pub(super) fn insert_fetched(&self, node: &Node, metadata: &Metadata, exists: bool, asked: Instant) {
         let key = (node.locator.clone(), node.version.clone());
-        let floors = self.floors.lock();
-        let mut later = floors.iter().rev().take_while(|(_, at)| *at >= asked);
-        let is_outdated = later.any(|(prefix, _)| node.locator.starts_with(prefix));
-        if !is_outdated && self.cache.get(&key).is_none_or(|known| known.asked <= asked) {
-            self.cache.insert(key, Arc::new(CachedMetadata { metadata: metadata.clone(), exists, asked }));
+        let (invalidated, stamp) = (self.invalidated.lock(), Stamp::at(asked, self.ttl));
+        let is_newest = || self.cache.get(&key).is_none_or(|known| !known.stamp.outranks(stamp));
+        if invalidated.of(&node.locator).admits(asked) && is_newest() {
+            self.cache.insert(key, Arc::new(CachedMetadata { metadata: metadata.clone(), exists, stamp }));
         }
     }
 
     /// Invalidates everything below `dir`, or just one locator if `only` is set.
     pub(super) fn invalidate(&self, dir: &Bytes, only: Option<Bytes>) {
         let dir = dir.clone();
-        let mut floors = self.floors.lock();
-        floors.push_back((only.clone().unwrap_or_else(|| dir.clone()), Instant::now()));
-        if floors.len() > FLOORS_MAX {
-            // The oldest remaining floor takes over, by covering every locator.
-            floors.pop_front();
-            floors[0].0 = Bytes::new();
-        }
+        let mut invalidated = self.invalidated.lock();
+        invalidated.raise(only.as_ref().unwrap_or(&dir), true);
         let of = move |(key, _): &(Bytes, Bytes), _: &Arc<CachedMetadata>| match &only {
             Some(only) => key == only,
             None => key.starts_with(&dir),
@@ -202,7 +195,7 @@ mod tests {
         cache.invalidate(&"d/".into(), None);
         cache.insert_fetched(&changed, &mode(0o600), true, asked + Duration::from_millis(1));
         assert_eq!([&refreshed, &changed, &other].map(arrive), [None, Some(0o600), Some(0o644)]);
-        (0..FLOORS_MAX).for_each(|_| cache.invalidate(&"x/".into(), None));
+        (0..FLOORS_MAX).for_each(|n| cache.invalidate(&format!("x{n}/").into(), None));
         assert_eq!(arrive(&refreshed), None, "an invalidation counts after it has left the list");
     }
 }
