@@ -133,6 +133,11 @@ impl Floor {
         self.0.is_none_or(|at| asked > at)
     }
 
+    /// Returns when the floor was last raised.
+    pub fn raised(self) -> Option<Instant> {
+        self.0
+    }
+
     /// Returns the time since the floor was raised, which is the greatest age of a valid fact.
     pub fn age(self) -> Duration {
         self.0.map_or(Duration::MAX, |at| at.elapsed())
@@ -172,6 +177,11 @@ impl Floors {
     /// Returns the highest floor that covers `locator`.
     pub(crate) fn of(&self, locator: &[u8]) -> Floor {
         self.highest(|l, below| if below { locator.starts_with(l) } else { locator == l })
+    }
+
+    /// Returns the highest floor of any locator that starts with `prefix`.
+    pub(crate) fn within(&self, prefix: &[u8]) -> Floor {
+        self.highest(|l, _| l.starts_with(prefix))
     }
 
     fn highest(&self, counts: impl Fn(&[u8], bool) -> bool) -> Floor {

@@ -11,6 +11,7 @@
 //! in later listings, which the overlay does not override.
 
 use super::file::FileState;
+use crate::validity::Floors;
 use bytes::Bytes;
 use efc_common::node::Node;
 use parking_lot::Mutex;
@@ -33,12 +34,10 @@ struct NameChange {
     at: Instant,
 }
 
-#[derive(Default)]
 struct OverlayState {
     dirs: HashMap<Bytes, BTreeMap<Bytes, NameChange>>,
-    /// The prefix of each invalidated subtree, and when it was invalidated. Older listings of any
-    /// directory in that subtree are stale.
-    floors: Vec<(Bytes, Instant)>,
+    /// The subtrees whose older listings are stale.
+    replaced: Floors,
     /// The changed directories that have not been reported to the workers. The flag is true if the
     /// whole subtree changed.
     unreported: HashMap<Bytes, (Instant, bool)>,
@@ -48,13 +47,17 @@ struct OverlayState {
 /// The locally changed entries of all directories in a source.
 pub(super) struct ChangedNames {
     inner: Mutex<OverlayState>,
+    /// How long a change is remembered.
     ttl: Duration,
 }
 
 impl ChangedNames {
     /// Creates an overlay for listings that are cached for `ttl`.
     pub(super) fn new(ttl: Duration) -> ChangedNames {
-        ChangedNames { inner: Mutex::default(), ttl }
+        let ttl = ttl + Duration::from_secs(1);
+        let replaced = Floors::new(ttl, usize::MAX);
+        let state = OverlayState { dirs: HashMap::new(), replaced, unreported: HashMap::new(), changes: 0 };
+        ChangedNames { inner: Mutex::new(state), ttl }
     }
 
     /// Records that `name` is a dirty file.
@@ -83,12 +86,11 @@ impl ChangedNames {
         inner.changes += 1;
         if inner.changes >= SWEEP_EVERY {
             inner.changes = 0;
-            let old = |at: Instant| at.elapsed() > self.ttl + Duration::from_secs(1);
+            let old = |at: Instant| at.elapsed() > self.ttl;
             for names in inner.dirs.values_mut() {
                 names.retain(|_, c| matches!(c.state, NameState::Dirty(_)) || !old(c.at));
             }
             inner.dirs.retain(|_, names| !names.is_empty());
-            inner.floors.retain(|(_, at)| !old(*at));
         }
     }
 
@@ -128,7 +130,7 @@ impl ChangedNames {
     pub(super) fn invalidate_subtree(&self, prefix: &Bytes) {
         let mut inner = self.inner.lock();
         inner.dirs.retain(|dir, _| !dir.starts_with(prefix));
-        inner.floors.push((prefix.clone(), Instant::now()));
+        inner.replaced.raise(prefix, true);
         inner.unreported.insert(prefix.clone(), (Instant::now(), true));
     }
 
@@ -136,7 +138,7 @@ impl ChangedNames {
     /// also covers the listing that contains `prefix`.
     pub(super) fn invalidate_listings(&self, prefix: &Bytes) {
         let mut inner = self.inner.lock();
-        inner.floors.push((prefix.clone(), Instant::now()));
+        inner.replaced.raise(prefix, true);
         inner.unreported.insert(prefix.clone(), (Instant::now(), true));
         inner.unreported.entry(super::split(prefix).0).or_insert((Instant::now(), false));
     }
@@ -152,7 +154,7 @@ impl ChangedNames {
     /// `None` if there were no changes of any kind.
     pub(super) fn changed_below(&self, prefix: &[u8], since: Instant) -> Option<HashSet<Bytes>> {
         let inner = self.inner.lock();
-        let was_replaced = inner.floors.iter().any(|(dir, at)| dir.starts_with(prefix) && *at >= since);
+        let was_replaced = !inner.replaced.within(prefix).admits(since);
         let below = inner.dirs.iter().filter(|(dir, _)| dir.starts_with(prefix)).flat_map(|(_, names)| names.values());
         let mut changed = below.filter(|c| c.at >= since).peekable();
         (was_replaced || changed.peek().is_some()).then(|| {
@@ -165,8 +167,7 @@ impl ChangedNames {
     /// Returns when a subtree that contains `dir` was last invalidated, if known. Listings
     /// requested before that time are stale.
     pub(super) fn floor(&self, dir: &[u8]) -> Option<Instant> {
-        let inner = self.inner.lock();
-        inner.floors.iter().filter(|(prefix, _)| dir.starts_with(prefix)).map(|(_, at)| *at).max()
+        self.inner.lock().replaced.of(dir).raised()
     }
 }
 
