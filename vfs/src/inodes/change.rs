@@ -458,7 +458,9 @@ mod tests {
         let (d, _) = ns.intern(&root, &name("d"), &dir("/o/d"), stamp());
         let (f, _) = ns.intern(&d, &name("f"), &file("/o/d/f", "1"), stamp());
         let in_flight = Stamp::at(Instant::now(), TTL);
-        ns.refresh_below(&root).iter().for_each(|inode| inode.expire());
+        ns.descend(&root, |inode| inode.dir.iter().for_each(|dir| dir.refresh()))
+            .iter()
+            .for_each(|inode| inode.expire());
         assert_eq!(ns.refresh(&f, &file("/o/d/f", "1"), in_flight), Update::Ignored);
         assert_eq!(ns.refresh(&root, &dir("/o"), in_flight), Update::Ignored);
         ns.intern(&root, &name("d"), &dir("/o/d"), in_flight);

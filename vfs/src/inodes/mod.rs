@@ -488,14 +488,14 @@ impl Namespace {
         ids.into_iter().filter_map(|id| self.get(id)).collect()
     }
 
-    /// Calls [`DirState::refresh`] for `top` and all directories below it. Returns `top` and all
-    /// its descendants that the kernel knows.
-    pub fn refresh_below(&self, top: &Arc<Inode>) -> Vec<Arc<Inode>> {
+    /// Returns `top` and all its descendants that the kernel knows. Calls `enter` for each inode
+    /// before it collects that inode's children.
+    pub fn descend(&self, top: &Arc<Inode>, enter: impl Fn(&Inode)) -> Vec<Arc<Inode>> {
         let mut all = vec![top.clone()];
         let mut next = 0;
         while let Some(at) = all.get(next).cloned() {
             next += 1;
-            at.dir.iter().for_each(|state| state.refresh());
+            enter(&at);
             all.extend(self.children(&at));
         }
         all

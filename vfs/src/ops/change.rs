@@ -12,6 +12,7 @@
 use super::directory::Directories;
 use super::failover::{Handover, TrackedRequest};
 use super::freshness::{LeaseContext, Leasing, RequestGuards};
+use super::invalidate::Outdated;
 use super::io::FileIo;
 use super::locks::Locks;
 use super::meta::Metadata;
@@ -81,14 +82,10 @@ impl Edits {
     /// Invalidates a directory's listing and attributes after an attempt to change its names. An
     /// error leaves the outcome unknown, so it also invalidates the individually cached names.
     fn dir_changed<T>(&self, dir: &Inode, outcome: &Result<T>) {
-        self.directories.changed(dir);
-        if let (Err(_), Some(state)) = (outcome, &dir.dir) {
-            state.forget_names();
-        }
+        self.meta.invalidate(dir, Outdated::OwnChange { failed: outcome.is_err() });
         if let (Ok(_), Some(state)) = (outcome, self.meta.bucket_dir(dir)) {
             state.times.lock().touch();
         }
-        dir.expire();
     }
 
     /// Handles MKNOD, MKDIR and SYMLINK.
@@ -280,7 +277,7 @@ impl Edits {
         let entry = self.add_entry(&guards, &at, &node).1;
         if self.leasing.strict.is_some() {
             // A hard-linked file has its own lease key, so the old lease no longer covers it.
-            inode.invalidate();
+            self.meta.invalidate(inode, Outdated::Identity);
         }
         Ok((entry, guards))
     }
@@ -386,7 +383,7 @@ impl Edits {
         let gone = self.namespace.removed(&at.dir, &at.name, |dir, name| tree.child(dir, name));
         if let Some(inode) = gone {
             // The link count and ctime have changed, and the lease key may have changed too.
-            inode.invalidate();
+            self.meta.invalidate(&inode, Outdated::Identity);
         }
         Ok(((), guards))
     }
@@ -432,7 +429,7 @@ impl Edits {
         };
         let enter = |node: &Node| {
             // Do this first, so that a lookup in flight cannot cache the old name again.
-            self.directories.changed(&from.dir);
+            self.meta.invalidate(&from.dir, Outdated::OwnChange { failed: false });
             if let Some(state) = &to.dir.dir {
                 state.created(&to.name);
             }
@@ -477,11 +474,11 @@ impl Edits {
     /// `to`.
     fn invalidate_renamed(&self, target: Option<Arc<Inode>>, to: &NameInDir) {
         if let Some(t) = target {
-            t.invalidate();
+            self.meta.invalidate(&t, Outdated::Identity);
         }
         if let Some(moved) = self.namespace.child(&to.dir, &to.name) {
             // A rename updates the ctime, and therefore the version.
-            moved.invalidate();
+            self.meta.invalidate(&moved, Outdated::Identity);
         }
     }
 

@@ -27,8 +27,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The minimum interval between two relistings of a directory that are triggered by stale files.
-const RELIST_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum number of refreshed directories that are tracked individually.
 const REFRESHED_MAX: usize = 1024;
 
@@ -305,42 +303,18 @@ impl Directories {
         false
     }
 
-    /// Marks all existing listings of `dir` as stale. If `below` is set and locators are paths, the
-    /// listings of its descendants are marked too.
-    ///
-    /// The mark is stored by locator, so it still applies if the directory later gets a new inode.
-    pub(super) fn refresh(&self, dir: &Inode, below: bool) {
-        self.refreshed.lock().raise(&dir.locator(), below);
+    /// Outdates all listings of `locator`, and with `below` of all locators that start with it.
+    pub(super) fn raise_floor(&self, locator: &Bytes, below: bool) {
+        self.refreshed.lock().raise(locator, below);
     }
 
-    /// Invalidates the listing of `dir` after this mount changed it, unless the overlay covers the
-    /// change.
-    pub(super) fn changed(&self, dir: &Inode) {
-        if self.overlay.is_none()
-            && let Some(state) = &dir.dir
-        {
-            self.forget_listing(dir, state);
-        }
+    /// Returns whether listings stay valid after this mount's own changes.
+    pub(super) fn has_overlay(&self) -> bool {
+        self.overlay.is_some()
     }
 
-    /// Invalidates the listing and the individually cached names of `dir`.
-    pub(super) fn forget(&self, dir: &Inode) {
-        if let Some(state) = &dir.dir {
-            state.forget_names();
-            self.forget_listing(dir, state);
-        }
-    }
-
-    fn forget_listing(&self, dir: &Inode, state: &DirState) {
-        state.changed();
+    /// Frees the memory of an outdated listing.
+    pub(super) fn evict(&self, dir: &Inode) {
         self.cache.read().invalidate(&dir.id);
-    }
-
-    /// Invalidates `dir` because one of its files no longer has the listed version. This takes
-    /// effect at most once per [`RELIST_PAUSE`].
-    pub(super) fn invalidate_throttled(&self, dir: &Inode) {
-        if dir.dir.as_ref().is_some_and(|state| state.names_floor().age() >= RELIST_PAUSE) {
-            self.forget(dir);
-        }
     }
 }

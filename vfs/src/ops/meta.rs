@@ -6,6 +6,7 @@
 use super::directory::{Directories, LookupResult};
 use super::failover::Handover;
 use super::freshness::{LeaseContext, LeaseTarget, Leasing, Needs, RequestGuards};
+use super::invalidate::Outdated;
 use super::io::VERSIONS_MAX;
 use super::open::OpenFiles;
 use super::pages::KernelView;
@@ -14,7 +15,7 @@ use crate::inodes::change::Update;
 use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::read::source::DataSource;
 use crate::validity::{Freshness, Stamp};
-use crate::{AttrOut, EntryOut, IO_BYTES, NodeAttr, Notification, Ownership, attr};
+use crate::{AttrOut, EntryOut, IO_BYTES, NodeAttr, Ownership, attr};
 use bytes::Bytes;
 use efc_common::lease::{LeaseSpec, Mode};
 use efc_common::node::{Attr, FileKind, Node};
@@ -272,28 +273,6 @@ impl Metadata {
         AttrOut { attr, ttl: if guards.is_uncached() { Duration::ZERO } else { ttl } }
     }
 
-    /// Invalidates the names cached in `inode` and in its parent after another client replaced
-    /// `inode`. The kernel retries the path lookup before it reports ESTALE, and that retry must
-    /// not hit the cache.
-    pub(super) fn invalidate_path(&self, inode: &Inode) {
-        self.directories.forget(inode);
-        if let Some(d) = inode.dentry() {
-            self.directories.forget(&d.parent);
-        }
-    }
-
-    /// Marks an inode whose version no longer exists at the origin. The kernel's entry is expired,
-    /// so that the next open finds the new version.
-    pub(super) fn expire_stale_inode(&self, inode: &Arc<Inode>) {
-        if !self.namespace.mark_stale(inode) {
-            return;
-        }
-        for d in inode.dentries() {
-            self.directories.invalidate_throttled(&d.parent);
-            self.kernel.notify(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
-        }
-    }
-
     /// Returns the attributes of a bucket's directory whose lease is slow to come, because `ls -l`
     /// must not wait for another mount's rename. No mount stages changes to a directory, so the
     /// store is up to date. Never returns for other inodes, or if the store has no answer.
@@ -312,7 +291,7 @@ impl Metadata {
     /// Returns an ESTALE error, which makes the kernel repeat its lookup and retry once. `guards`
     /// are held briefly, so that no other mount changes `dir` before the retry.
     pub(super) fn retry_lookup(&self, dir: &Inode, guards: RequestGuards) -> Error {
-        self.directories.forget(dir);
+        self.invalidate(dir, Outdated::Names);
         self.tasks.spawn(async move {
             tokio::time::sleep(RELOOKUP_GRACE).await;
             drop(guards);

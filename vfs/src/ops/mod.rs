@@ -19,6 +19,7 @@ mod dispatch;
 mod failover;
 mod freshness;
 mod inline;
+mod invalidate;
 mod io;
 mod locks;
 mod meta;

@@ -11,9 +11,9 @@
 //! names (see `inodes/known.rs`).
 
 use super::FsCore;
-use super::directory::Directories;
 use super::failover::Handover;
 use super::freshness::{LeaseContext, LeaseTarget, Leasing, RequestGuards};
+use super::invalidate::Outdated;
 use super::meta::Metadata;
 use super::open::OpenFiles;
 use super::pages::{KERNEL_TIMEOUT, KernelView};
@@ -128,7 +128,6 @@ pub(super) struct Recalls {
     pub(super) namespace: Arc<Namespace>,
     pub(super) source: Arc<DataSource>,
     pub(super) files: Arc<OpenFiles>,
-    pub(super) directories: Arc<Directories>,
     pub(super) writes: Arc<WritePath>,
     pub(super) leasing: Arc<Leasing>,
     pub(super) handover: Arc<Handover>,
@@ -260,12 +259,12 @@ impl Recalls {
         if self.kernel.can_expire_names() {
             invalidations.names.extend(self.namespace.names(dir).into_iter().map(|name| (dir.id, name)));
         }
-        self.directories.forget(dir);
+        self.meta.invalidate(dir, Outdated::Names);
     }
 
     /// Invalidates an inode. If the kernel's copy can become stale, also queues its invalidation.
     fn invalidate_inode(&self, inode: Arc<Inode>, was_valid: bool, invalidations: &mut Invalidations) {
-        inode.invalidate();
+        self.meta.invalidate(&inode, Outdated::Identity);
         if !self.namespace.follows() && inode.dir.is_none() {
             // The inode stands for one immutable version, so the kernel's copy stays valid.
             return;
@@ -374,7 +373,7 @@ impl Recalls {
         if let Some(hidden) = self.silly.keep_replaced(tree, &RequestGuards::none(), inode, &dir.locator()).await? {
             self.silly.finish_silly_rename(tree, inode, &hidden, true).await?;
         }
-        inode.invalidate();
+        self.meta.invalidate(inode, Outdated::Identity);
         Ok(())
     }
 }

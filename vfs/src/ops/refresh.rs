@@ -5,6 +5,7 @@
 //! and has the same effect on their paths. `efc dirty` lists the files with unflushed changes.
 
 use super::Vfs;
+use super::invalidate::Outdated;
 use super::meta::FALLBACK_NAME_TTL;
 use super::recall::Recalls;
 use crate::Notification;
@@ -101,7 +102,7 @@ impl Recalls {
     /// Marks the listings of `path`, its parent and all directories below `path` as stale. Returns
     /// the affected inodes.
     fn mark_listings_stale(&self, path: &[u8]) -> Result<Vec<Arc<Inode>>> {
-        let (namespace, directories) = (&self.namespace, &self.directories);
+        let (namespace, meta) = (&self.namespace, &self.meta);
         let names = || path.split(|b| *b == b'/').filter(|n| !n.is_empty());
         if names().any(|name| matches!(name, b"." | b"..")) {
             return Err(Error::new(Kind::Invalid, "the path to refresh must not contain `.` or `..`"));
@@ -115,8 +116,7 @@ impl Recalls {
         for name in names() {
             if namespace.child(&at, name).is_none() {
                 // Workers may have listings below the name, so the mark includes descendants.
-                directories.refresh(&at, true);
-                at.dir.iter().for_each(|state| state.refresh());
+                meta.invalidate(&at, Outdated::Location { below: true });
             }
             // Look again, because a lookup may have finished just before the marks were set.
             match namespace.child(&at, name) {
@@ -124,15 +124,15 @@ impl Recalls {
                 None => return Ok(vec![at]),
             }
         }
-        directories.refresh(&at, true);
+        meta.invalidate(&at, Outdated::Location { below: true });
         let parents: Vec<_> = at.dentries().into_iter().map(|d| d.parent).collect();
         for parent in &parents {
-            directories.refresh(parent, false);
-            parent.dir.iter().for_each(|state| state.refresh());
+            meta.invalidate(parent, Outdated::Location { below: false });
         }
         // A lookup may also have given the name another inode.
         let newer = at.dentry().and_then(|d| namespace.child(&d.parent, &d.name)).filter(|i| i.id != at.id);
-        Ok([at].into_iter().chain(newer).flat_map(|top| namespace.refresh_below(&top)).chain(parents).collect())
+        let below = |top| namespace.descend(&top, |inode| meta.invalidate(inode, Outdated::Replies));
+        Ok([at].into_iter().chain(newer).flat_map(below).chain(parents).collect())
     }
 
     async fn invalidate_inodes(&self, nodes: Vec<Arc<Inode>>) -> Result<usize> {
@@ -141,11 +141,10 @@ impl Recalls {
             names.extend(node.dentries().into_iter().map(|d| (d.parent.id, d.name)));
             if let Some(dir) = &node.dir {
                 names.extend(dir.absent().into_iter().map(|name| (node.id, name)));
-                dir.forget_names();
             }
-            self.directories.changed(node);
+            self.meta.invalidate(node, Outdated::Names);
             if self.namespace.follows() {
-                node.expire();
+                self.meta.invalidate(node, Outdated::Attributes);
             } else if node.id == ROOT_ID && self.meta.bucket_dir(node).is_some() && !node.locator().is_empty() {
                 // No lookup ever renews the attributes of the root.
                 node.set_attr(Attr { partial: true, ..node.attr() }, Stamp::now(Duration::ZERO));

@@ -7,6 +7,7 @@
 //! Other mounts announce a replacement (see `open_leases.rs`), so that the content can be saved in
 //! time. This module handles the rest, where the old content survives only in caches.
 
+use super::invalidate::Outdated;
 use super::meta::Metadata;
 use crate::Notification;
 use crate::inodes::Inode;
@@ -53,7 +54,7 @@ impl Metadata {
         self.namespace.mark_stale(inode);
         let Some(d) = inode.dentry() else { return };
         self.namespace.removed(&d.parent, &d.name, |_, _| None);
-        self.directories.forget(&d.parent);
+        self.invalidate(&d.parent, Outdated::Names);
         if self.kernel.can_expire_names() {
             self.kernel.notify(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
         }

@@ -8,6 +8,7 @@ use super::answer::{Answer, Held};
 use super::change::NameInDir;
 use super::dispatch::log;
 use super::freshness::RequestGuards;
+use super::invalidate::Outdated;
 use super::io::seek_by_size;
 use super::open::Opening;
 use crate::inodes::ROOT_ID;
@@ -184,7 +185,7 @@ impl Vfs {
             let set = guards
                 .while_valid(request.begin(&s.handover, None)?.set_xattr(&inode.locator(), &name, &value, flags))
                 .await;
-            inode.expire();
+            s.meta.invalidate(&inode, Outdated::Attributes);
             set.map(|()| ((), guards))
         })
     }
@@ -196,7 +197,7 @@ impl Vfs {
             let guards = s.meta.guard_change(&inode).await?;
             let removed =
                 guards.while_valid(request.begin(&s.handover, None)?.remove_xattr(&inode.locator(), &name)).await;
-            inode.expire();
+            s.meta.invalidate(&inode, Outdated::Attributes);
             removed.map(|()| ((), guards))
         })
     }

@@ -195,7 +195,7 @@ impl FsCore {
             uses namespace, source, files, directories, writes, quota, leasing, handover, kernel, locks, meta, silly,
             recovery, io);
         let recalls = part!(Recalls {}
-            uses namespace, source, files, directories, writes, leasing, handover, kernel, meta, silly);
+            uses namespace, source, files, writes, leasing, handover, kernel, meta, silly);
         FsCore {
             runtime,
             tasks,
