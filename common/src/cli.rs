@@ -4,7 +4,6 @@
 use crate::error::Context;
 use crate::parent::Parent;
 use crate::{Error, Kind, Result, log};
-use clap::{Args, ValueEnum};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::File;
 use std::io::Write;
@@ -52,7 +51,8 @@ pub fn raise_descriptor_limit() -> Result<()> {
 }
 
 /// The format in which a command prints its result on stdout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Output {
     /// Human-readable text.
     #[default]
@@ -62,16 +62,17 @@ pub enum Output {
 }
 
 /// Logging options.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone)]
+#[cfg_attr(feature = "clap", derive(clap::Args))]
 pub struct LogArgs {
-    /// Log level: error, warn, info, debug or trace, optionally per module (info,efc_fuse=debug)
-    #[arg(long, value_name = "FILTER", default_value = "info", env = Self::VARIABLE)]
+    /// Log level: error, warn, info, debug or trace, optionally per module (info,efc_vfs=debug)
+    #[cfg_attr(feature = "clap", arg(long, value_name = "FILTER", default_value = "info", env = Self::VARIABLE))]
     pub log_level: String,
     /// Format of a log line
-    #[arg(long, value_enum, default_value = "text")]
+    #[cfg_attr(feature = "clap", arg(long, value_enum, default_value = "text"))]
     pub log_format: log::Format,
     /// Append log lines to this file instead of stderr
-    #[arg(long, value_name = "FILE")]
+    #[cfg_attr(feature = "clap", arg(long, value_name = "FILE"))]
     pub log_file: Option<PathBuf>,
 }
 
@@ -89,16 +90,17 @@ impl LogArgs {
 }
 
 /// Options that tie a service to the process that started it.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone)]
+#[cfg_attr(feature = "clap", derive(clap::Args))]
 pub struct ServiceArgs {
     /// When ready, write one line of JSON with the addresses to this inherited file descriptor
-    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[cfg_attr(feature = "clap", arg(long, value_name = "N", default_value_t = 1))]
     ready_fd: RawFd,
     /// Stop when the parent process exits
-    #[arg(long)]
+    #[cfg_attr(feature = "clap", arg(long))]
     parent_death: bool,
     /// Stop when the other end of the pipe on standard input is closed
-    #[arg(long)]
+    #[cfg_attr(feature = "clap", arg(long))]
     lifeline: bool,
 }
 

@@ -51,13 +51,15 @@ const LOGGED_REFUSALS_MAX: usize = 1024;
 const UNAUTHENTICATED_MAX: usize = 128;
 
 /// The authentication options of every command that talks to other processes.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, Default)]
+#[cfg_attr(feature = "clap", derive(clap::Args))]
 pub struct TrustArgs {
     /// Directory with the certificate of this process: ca.crt, tls.crt and tls.key (see `efc pki`)
-    #[arg(long, env = "EFC_PKI", value_name = "DIR", global = true)]
+    #[cfg_attr(feature = "clap", arg(long, env = "EFC_PKI", value_name = "DIR", global = true))]
     pub pki: Option<PathBuf>,
     /// If --pki provides no certificate, talk to other hosts unencrypted and accept all peers
-    #[arg(long, env = "EFC_INSECURE", value_parser = is_yes, num_args = 0, default_missing_value = "yes", global = true)]
+    #[cfg_attr(feature = "clap", arg(long, env = "EFC_INSECURE", global = true))]
+    #[cfg_attr(feature = "clap", arg(value_parser = is_yes, num_args = 0, default_missing_value = "yes"))]
     pub insecure: bool,
 }
 

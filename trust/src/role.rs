@@ -27,7 +27,8 @@ const WRITE: &str = "write";
 const TOKEN: &str = ".token";
 
 /// What a process or a person may do in the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Role {
     /// A person or a controller who manages datasets, volumes and members.
     Admin,

@@ -315,7 +315,7 @@ fn set_help() -> String {
     format!(
         "These options can be set: {}. `efc mount --help` explains them. Credentials are tested at the store \
          first. Other options need `efc upgrade MOUNTPOINT --option`, which briefly pauses the \
-         mount.\n\nExamples:\n  efc set /mnt readahead=128MiB\n  efc set /mnt log_level=info,efc_fuse=debug\n  \
+         mount.\n\nExamples:\n  efc set /mnt readahead=128MiB\n  efc set /mnt log_level=info,efc_vfs=debug\n  \
          efc set /mnt cache_memory=8GiB memory=2GiB\n  efc set /mnt passwd_file=/etc/efc/new-keys\n  efc set \
          /mnt bandwidth=200MiB",
         options::all_live().join(", ")
