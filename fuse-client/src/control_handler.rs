@@ -4,6 +4,10 @@
 //! [`ControlHandler`], which applies them to the mount's sources. The handler can also serve
 //! metrics over HTTP.
 
+mod report;
+
+pub(crate) use report::Telemetry;
+
 use crate::control::{self, Handler, Request};
 use crate::multi_source::Sources;
 use crate::program;
@@ -11,7 +15,6 @@ use crate::source::Source;
 use crate::stats::{PrefetchStats, Stats, WorkerStats};
 use crate::supervisor::channel::Upgrade;
 use crate::supervisor::{MountFile, SupervisorLink};
-use crate::telemetry::Telemetry;
 use crate::upgrade::{self, MountContract};
 use axum::Router;
 use axum::routing::get;

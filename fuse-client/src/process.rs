@@ -13,7 +13,7 @@
 
 use crate::cluster::MountCluster;
 use crate::control::{self, SocketFile};
-use crate::control_handler::ControlHandler;
+use crate::control_handler::{ControlHandler, Telemetry};
 use crate::embedded;
 use crate::kernel::{
     DuplicateRequestCache, Ended, InitRecord, Mount, MountConfig, NodeSpace, Predecessor, Session, SessionConfig,
@@ -27,7 +27,6 @@ use crate::source::{ConnectedSource, Source, SourceContext};
 use crate::spec::{MountSpec, SourceArg, Submount};
 use crate::supervisor::channel::Item;
 use crate::supervisor::{InheritedState, MountFile, SupervisorLink, SupervisorRequest};
-use crate::telemetry::Telemetry;
 use crate::upgrade::{MountContract, Preflight};
 use efc_client::master::MasterClient;
 use efc_common::cli::set_process_name;

@@ -22,14 +22,14 @@ const SLOW: Duration = Duration::from_millis(50);
 const STALLED: Duration = Duration::from_secs(10);
 
 /// The ring, which assigns blocks to workers, as it would be if no worker had left recently.
-pub(super) struct FormerRing {
+pub(crate) struct FormerRing {
     ring: Ring,
     departed: Vec<(WorkerId, Option<Instant>)>,
 }
 
 impl FormerRing {
     /// Adds the `departed` workers back to the ring. Their list arrived at `received_at`.
-    pub(super) fn new(current: &Ring, departed: &[DepartedWorker], received_at: Instant) -> FormerRing {
+    pub(crate) fn new(current: &Ring, departed: &[DepartedWorker], received_at: Instant) -> FormerRing {
         let is_back = |w: &DepartedWorker| current.members().iter().any(|m| m.id.0 == w.id);
         let away = || departed.iter().filter(|w| !is_back(w));
         let info = |w: &DepartedWorker| WorkerInfo {
@@ -45,7 +45,7 @@ impl FormerRing {
 
     /// Returns why a fetch missed. A worker that inherits blocks from a departed worker reports
     /// them as first reads, so those misses are attributed to the departed worker instead.
-    pub(super) fn reason(&self, fetch: &FetchTrace) -> Option<Miss> {
+    pub(crate) fn reason(&self, fetch: &FetchTrace) -> Option<Miss> {
         let lost_with = || {
             let owner = &efc_client::placement::first_owner(&self.ring, fetch.key)?.id;
             let had_left = self.departed.iter().any(|(id, at)| id == owner && *at <= Some(fetch.begun));
@@ -59,7 +59,7 @@ impl FormerRing {
 }
 
 /// Returns a human-readable description of a miss.
-pub(super) fn describe(miss: Miss) -> String {
+pub(crate) fn describe(miss: Miss) -> String {
     match miss {
         Miss::First => "first read".into(),
         Miss::Prefetched => "first read, prefetched".into(),
@@ -72,7 +72,7 @@ pub(super) fn describe(miss: Miss) -> String {
 
 /// Returns the main reason why reads are slow, or `None` if they are not. `fetches` must be ordered
 /// newest first.
-pub(super) fn diagnose(
+pub(crate) fn diagnose(
     dataset: &str,
     fetches: &[FetchTrace],
     stalled_for: Duration,

@@ -26,7 +26,7 @@ struct KnownThread {
 }
 
 /// The counters of a mount since its last report.
-pub(super) struct Attribution {
+pub(crate) struct Attribution {
     /// The labels of threads that belong to no known pod.
     default: Workload,
     mountpoint: PathBuf,
@@ -42,12 +42,12 @@ fn bytes_read_by(thread: u32) -> Option<u64> {
 }
 
 impl Attribution {
-    pub(super) fn new(default: Workload, mountpoint: PathBuf) -> Attribution {
+    pub(crate) fn new(default: Workload, mountpoint: PathBuf) -> Attribution {
         Attribution { default, mountpoint, threads: HashMap::new(), sums: UsageSums::default() }
     }
 
     /// Adds the counters of `threads`, which read from `dataset`, to their workloads.
-    pub(super) fn add(&mut self, dataset: &str, threads: Vec<(u32, ThreadUsage)>) {
+    pub(crate) fn add(&mut self, dataset: &str, threads: Vec<(u32, ThreadUsage)>) {
         let notes = LazyCell::new(|| PodNote::all_of(&self.mountpoint));
         for (id, counted) in threads {
             let known = self.threads.entry(id).and_modify(|known| known.accounted_bytes += counted.served_bytes);
@@ -71,7 +71,7 @@ impl Attribution {
     /// If a known thread has read more bytes than the mount served to it, the excess counts as page
     /// cache hits. This is only an estimate: it includes reads from other files and pipes, and
     /// omits reads through `mmap`.
-    pub(super) fn take(&mut self) -> UsageSums {
+    pub(crate) fn take(&mut self) -> UsageSums {
         self.threads.retain(|id, known| {
             let Some(read) = bytes_read_by(*id) else { return false };
             if read > known.accounted_bytes {
@@ -89,7 +89,7 @@ impl Attribution {
 ///
 /// The kernel does not report opens to a read-only mount, so this searches `/proc`. It only reads
 /// links and mount tables, so it cannot block on a hung file system.
-pub(super) fn openers(mountpoint: &Path, device: (u32, u32), path: &Path) -> Vec<Opener> {
+pub(crate) fn openers(mountpoint: &Path, device: (u32, u32), path: &Path) -> Vec<Opener> {
     let notes = PodNote::all_of(mountpoint);
     let (mut found, mut namespaces) = (Vec::new(), HashMap::new());
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();

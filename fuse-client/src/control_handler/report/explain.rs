@@ -1,10 +1,10 @@
 //! Builds the replies to `efc why`, which explains slow reads, and `efc bundle`, which collects
 //! diagnostics. Both work even if the masters are down.
 
-use super::diagnose::{FormerRing, describe, diagnose};
-use super::threads::openers;
 use crate::control_handler::ControlHandler;
 use crate::source::Source;
+use crate::telemetry::diagnose::{FormerRing, describe, diagnose};
+use crate::telemetry::threads::openers;
 use efc_catalog::warm::WarmTarget;
 use efc_client::peers::FileRef;
 use efc_common::node::FileKind;

@@ -1,20 +1,16 @@
 //! Reports a mount's activity to the masters for the dashboard (decision 0018).
 //!
-//! The read path records per-thread counters in [`activity`]. Once a second, `threads` attributes
-//! them to workloads with the help of [`pods`]. This module sends the results and executes
-//! *orders*, which are commands from the dashboard. `diagnose` and `explain` determine why reads
-//! are slow.
+//! This module sends what [`crate::telemetry`] has found and executes *orders*, which are commands
+//! from the dashboard.
 
-mod diagnose;
 mod explain;
-pub mod pods;
-mod threads;
 
 use crate::cluster::visible_path;
 use crate::control_handler::ControlHandler;
 use crate::options::{self, PodLabels};
 use crate::spec::MountSpec;
 use crate::supervisor::channel::Event;
+use crate::telemetry::threads::Attribution;
 use async_trait::async_trait;
 use efc_catalog::warm::run_job;
 use efc_client::agent::{Agent, Subject};
@@ -33,7 +29,6 @@ use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
-use threads::Attribution;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
