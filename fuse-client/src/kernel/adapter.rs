@@ -95,10 +95,6 @@ impl Adapter {
     }
 }
 
-fn owned(name: &OsStr) -> Vec<u8> {
-    name.as_bytes().to_vec()
-}
-
 fn owner(o: fuser::Owner) -> Owner {
     Owner { uid: o.uid, gid: o.gid }
 }
@@ -138,7 +134,7 @@ impl fuser::Filesystem for Adapter {
     }
 
     fn lookup(&self, req: &fuser::Request, parent: INodeNo, name: &OsStr, reply: fuser::ReplyEntry) {
-        let name = owned(name);
+        let name = name.as_bytes().to_vec();
         self.run(req, FuseOp::Lookup, parent, reply, move |fs, c, s| fs.lookup(c, parent.0, &name, Reply::new(s)));
     }
 
@@ -217,12 +213,12 @@ impl fuser::Filesystem for Adapter {
     }
 
     fn unlink(&self, req: &fuser::Request, parent: INodeNo, name: &OsStr, reply: fuser::ReplyEmpty) {
-        let name = owned(name);
+        let name = name.as_bytes().to_vec();
         self.run(req, FuseOp::Unlink, parent, reply, move |fs, c, s| fs.unlink(c, parent.0, &name, Reply::new(s)));
     }
 
     fn rmdir(&self, req: &fuser::Request, parent: INodeNo, name: &OsStr, reply: fuser::ReplyEmpty) {
-        let name = owned(name);
+        let name = name.as_bytes().to_vec();
         self.run(req, FuseOp::Rmdir, parent, reply, move |fs, c, s| fs.rmdir(c, parent.0, &name, Reply::new(s)));
     }
 
@@ -235,7 +231,7 @@ impl fuser::Filesystem for Adapter {
         by: fuser::Owner,
         reply: fuser::ReplyEntry,
     ) {
-        let target = owned(target.as_os_str());
+        let target = target.as_os_str().as_bytes().to_vec();
         self.add_name(req, (FuseOp::Symlink, None), (parent, link_name), reply, move |fs, c, name, s| {
             fs.symlink(c, parent.0, name, &target, owner(by), Reply::new(s))
         });
@@ -252,7 +248,7 @@ impl fuser::Filesystem for Adapter {
         _owner: Option<fuser::Owner>,
         reply: fuser::ReplyEmpty,
     ) {
-        let name = owned(name);
+        let name = name.as_bytes().to_vec();
         self.add_name(req, (FuseOp::Rename, Some(parent)), (newparent, newname), reply, move |fs, c, newname, s| {
             fs.rename(c, parent.0, &name, newparent.0, newname, flags.bits(), Reply::new(s))
         });
@@ -437,7 +433,7 @@ impl fuser::Filesystem for Adapter {
         _position: u32,
         reply: fuser::ReplyEmpty,
     ) {
-        let name = owned(name);
+        let name = name.as_bytes().to_vec();
         let value = value.to_vec();
         self.run(req, FuseOp::Setxattr, ino, reply, move |fs, c, s| {
             fs.setxattr(c, ino.0, &name, &value, flags, Reply::new(s))
@@ -445,7 +441,7 @@ impl fuser::Filesystem for Adapter {
     }
 
     fn getxattr(&self, req: &fuser::Request, ino: INodeNo, name: &OsStr, size: u32, reply: fuser::ReplyXattr) {
-        let name = owned(name);
+        let name = name.as_bytes().to_vec();
         self.run(req, FuseOp::Getxattr, ino, reply, move |fs, c, s| {
             fs.getxattr(c, ino.0, &name, XattrReply::new(s, size))
         });
@@ -456,12 +452,13 @@ impl fuser::Filesystem for Adapter {
     }
 
     fn removexattr(&self, req: &fuser::Request, ino: INodeNo, name: &OsStr, reply: fuser::ReplyEmpty) {
-        let name = owned(name);
+        let name = name.as_bytes().to_vec();
         self.run(req, FuseOp::Removexattr, ino, reply, move |fs, c, s| fs.removexattr(c, ino.0, &name, Reply::new(s)));
     }
 
-    fn access(&self, req: &fuser::Request, ino: INodeNo, mask: fuser::AccessFlags, reply: fuser::ReplyEmpty) {
-        self.run(req, FuseOp::Access, ino, reply, move |fs, c, s| fs.access(c, ino.0, mask.bits(), Reply::new(s)));
+    /// After ENOSYS, every `access(2)` succeeds on a mount without `default_permissions`.
+    fn access(&self, req: &fuser::Request, ino: INodeNo, _mask: fuser::AccessFlags, reply: fuser::ReplyEmpty) {
+        self.run(req, FuseOp::Access, ino, reply, |_, _, s| s.error(Errno::ENOSYS));
     }
 
     fn create(
@@ -485,27 +482,28 @@ impl fuser::Filesystem for Adapter {
         &self,
         req: &fuser::Request,
         ino: INodeNo,
-        fh: FileHandle,
+        _fh: FileHandle,
         _flags: fuser::IoctlFlags,
-        cmd: u32,
+        _cmd: u32,
         _in_data: &[u8],
         _out_size: u32,
         reply: fuser::ReplyIoctl,
     ) {
-        self.run(req, FuseOp::Ioctl, ino, reply, move |fs, c, s| fs.ioctl(c, ino.0, fh.0, cmd, Reply::new(s)));
+        self.run(req, FuseOp::Ioctl, ino, reply, |_, _, s| s.error(Errno::ENOTTY));
     }
 
+    /// After ENOSYS, the kernel reports files as always ready.
     fn poll(
         &self,
         req: &fuser::Request,
         ino: INodeNo,
-        fh: FileHandle,
+        _fh: FileHandle,
         _ph: fuser::PollNotifier,
-        events: fuser::PollEvents,
+        _events: fuser::PollEvents,
         _flags: fuser::PollFlags,
         reply: fuser::ReplyPoll,
     ) {
-        self.run(req, FuseOp::Poll, ino, reply, move |fs, c, s| fs.poll(c, ino.0, fh.0, events.bits(), Reply::new(s)));
+        self.run(req, FuseOp::Poll, ino, reply, |_, _, s| s.error(Errno::ENOSYS));
     }
 
     fn fallocate(

@@ -9,7 +9,7 @@ use std::time::Duration;
 use efc_common::node::Time;
 
 use super::types::{
-    AttrOut, CreateOut, EntryOut, LockOut, LseekOut, NodeAttr, NodeSpace, OpenOut, PollOut, StatfsOut, WriteOut,
+    AttrOut, CreateOut, EntryOut, LockOut, LseekOut, NodeAttr, NodeSpace, OpenOut, StatfsOut, WriteOut,
 };
 
 /// The size of `fuse_entry_out`.
@@ -134,12 +134,6 @@ pub(super) fn lock(out: &mut impl Sink, l: &LockOut) {
     out.u64(l.end);
     out.u32(l.kind as u32);
     out.u32(l.pid);
-}
-
-/// Encodes `fuse_poll_out`.
-pub(super) fn poll(out: &mut impl Sink, p: PollOut) {
-    out.u32(p.0);
-    out.u32(0);
 }
 
 /// Encodes `fuse_write_out`.

@@ -70,13 +70,11 @@ use std::sync::Arc;
 ///
 /// The default methods implement a read-only mount. They refuse changes with EROFS and answer most
 /// optional operations with ENOSYS, after which the kernel stops sending that operation.
-#[allow(clippy::too_many_arguments)] // The arguments mirror the FUSE protocol.
+#[allow(clippy::too_many_arguments, unused_variables)] // The arguments mirror the FUSE protocol.
 pub trait FileSystem: Send + Sync + 'static {
     /// Receives the result of the INIT handshake. This is called once before the first request,
     /// even in a process that adopts a running mount.
-    fn init(&self, negotiated: &Negotiated) {
-        let _ = negotiated;
-    }
+    fn init(&self, negotiated: &Negotiated) {}
 
     /// Returns the cache in which the file system records requests that must not run twice. The
     /// session stores their replies there and replays those that the previous mount process
@@ -108,26 +106,21 @@ pub trait FileSystem: Send + Sync + 'static {
 
     /// Releases a handle after its last close. Errors do not reach the application.
     fn release(&self, ctx: &Caller, node: u64, fh: u64, flags: i32, reply: Reply<()>) {
-        let _ = (ctx, node, fh, flags);
         reply.ok(());
     }
 
     /// Handles the close of one descriptor that refers to `fh`.
     fn flush(&self, ctx: &Caller, node: u64, fh: u64, lock_owner: u64, reply: Reply<()>) {
-        let _ = (ctx, node, fh, lock_owner);
         reply.error(Errno::ENOSYS);
     }
 
     /// Finds another owner's lock that conflicts with `range`.
     fn getlk(&self, ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, reply: Reply<LockOut>) {
-        let _ = (ctx, node, fh, owner, range);
         reply.error(Errno::ENOSYS);
     }
 
     /// Locks or unlocks a range for `owner`. If `wait` is set, waits for conflicting locks.
-    #[allow(clippy::too_many_arguments, reason = "the arguments mirror the FUSE protocol")]
     fn setlk(&self, ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, wait: bool, reply: Reply<()>) {
-        let _ = (ctx, node, fh, owner, range, wait);
         reply.error(Errno::ENOSYS);
     }
 
@@ -142,14 +135,12 @@ pub trait FileSystem: Send + Sync + 'static {
 
     /// Releases a directory handle after its last close.
     fn releasedir(&self, ctx: &Caller, node: u64, fh: u64, reply: Reply<()>) {
-        let _ = (ctx, node, fh);
         reply.ok(());
     }
 
     /// Flushes a directory to stable storage. SYNCFS arrives as a flush of the root. The kernel
     /// treats ENOSYS as success.
     fn fsyncdir(&self, ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {
-        let _ = (ctx, node, fh, datasync);
         reply.error(Errno::ENOSYS);
     }
 
@@ -158,50 +149,26 @@ pub trait FileSystem: Send + Sync + 'static {
 
     /// Gets the value of an extended attribute. Applications see ENOSYS as EOPNOTSUPP.
     fn getxattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: XattrReply) {
-        let _ = (ctx, node, name);
         reply.error(Errno::ENOSYS);
     }
 
     /// Lists the names of the extended attributes, each terminated by NUL.
     fn listxattr(&self, ctx: &Caller, node: u64, reply: XattrReply) {
-        let _ = (ctx, node);
-        reply.error(Errno::ENOSYS);
-    }
-
-    /// Handles `access(2)` on mounts without `default_permissions`. After ENOSYS, every such check
-    /// succeeds.
-    fn access(&self, ctx: &Caller, node: u64, mask: i32, reply: Reply<()>) {
-        let _ = (ctx, node, mask);
         reply.error(Errno::ENOSYS);
     }
 
     /// Handles SEEK_DATA and SEEK_HOLE. After ENOSYS, the kernel assumes that files have no holes.
     fn lseek(&self, ctx: &Caller, node: u64, fh: u64, offset: i64, whence: i32, reply: Reply<LseekOut>) {
-        let _ = (ctx, node, fh, offset, whence);
         reply.error(Errno::ENOSYS);
-    }
-
-    /// Handles `poll(2)`. After ENOSYS, the kernel reports files as always ready.
-    fn poll(&self, ctx: &Caller, node: u64, fh: u64, events: u32, reply: Reply<PollOut>) {
-        let _ = (ctx, node, fh, events);
-        reply.error(Errno::ENOSYS);
-    }
-
-    /// Handles `ioctl(2)`. No commands are supported, so the reply must be an error.
-    fn ioctl(&self, ctx: &Caller, node: u64, fh: u64, command: u32, reply: Reply<()>) {
-        let _ = (ctx, node, fh, command);
-        reply.error(Errno::ENOTTY);
     }
 
     /// Flushes a file to stable storage. The kernel treats ENOSYS as success.
     fn fsync(&self, ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {
-        let _ = (ctx, node, fh, datasync);
         reply.error(Errno::ENOSYS);
     }
 
     /// Changes attributes.
     fn setattr(&self, ctx: &Caller, node: u64, set: &SetAttr, reply: Reply<AttrOut>) {
-        let _ = (ctx, node, set);
         reply.error(Errno::EROFS);
     }
 
@@ -216,31 +183,26 @@ pub trait FileSystem: Send + Sync + 'static {
         rdev: u32,
         reply: Reply<EntryOut>,
     ) {
-        let _ = (ctx, parent, name, mode, owner, rdev);
         reply.error(Errno::EROFS);
     }
 
     /// Creates a directory.
     fn mkdir(&self, ctx: &Caller, parent: u64, name: &[u8], mode: u32, owner: Owner, reply: Reply<EntryOut>) {
-        let _ = (ctx, parent, name, mode, owner);
         reply.error(Errno::EROFS);
     }
 
     /// Removes a file.
     fn unlink(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<()>) {
-        let _ = (ctx, parent, name);
         reply.error(Errno::EROFS);
     }
 
     /// Removes a directory.
     fn rmdir(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<()>) {
-        let _ = (ctx, parent, name);
         reply.error(Errno::EROFS);
     }
 
     /// Creates a symbolic link `name` that points to `target`.
     fn symlink(&self, ctx: &Caller, parent: u64, name: &[u8], target: &[u8], owner: Owner, reply: Reply<EntryOut>) {
-        let _ = (ctx, parent, name, target, owner);
         reply.error(Errno::EROFS);
     }
 
@@ -255,13 +217,11 @@ pub trait FileSystem: Send + Sync + 'static {
         flags: u32,
         reply: Reply<()>,
     ) {
-        let _ = (ctx, parent, name, new_parent, new_name, flags);
         reply.error(Errno::EROFS);
     }
 
     /// Creates a hard link to `node`.
     fn link(&self, ctx: &Caller, node: u64, new_parent: u64, new_name: &[u8], reply: Reply<EntryOut>) {
-        let _ = (ctx, node, new_parent, new_name);
         reply.error(Errno::EROFS);
     }
 
@@ -276,31 +236,26 @@ pub trait FileSystem: Send + Sync + 'static {
         flags: i32,
         reply: Reply<CreateOut>,
     ) {
-        let _ = (ctx, parent, name, mode, owner, flags);
         reply.error(Errno::EROFS);
     }
 
     /// Writes `data` at `at.offset`.
     fn write(&self, ctx: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes, reply: Reply<WriteOut>) {
-        let _ = (ctx, node, fh, at, data);
         reply.error(Errno::EROFS);
     }
 
     /// Sets an extended attribute. `flags` has the same meaning as in `setxattr(2)`.
     fn setxattr(&self, ctx: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32, reply: Reply<()>) {
-        let _ = (ctx, node, name, value, flags);
         reply.error(Errno::EROFS);
     }
 
     /// Removes an extended attribute.
     fn removexattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: Reply<()>) {
-        let _ = (ctx, node, name);
         reply.error(Errno::EROFS);
     }
 
     /// Reserves or frees space. `mode` has the same meaning as in `fallocate(2)`.
     fn fallocate(&self, ctx: &Caller, node: u64, fh: u64, offset: u64, length: u64, mode: i32, reply: Reply<()>) {
-        let _ = (ctx, node, fh, offset, length, mode);
         reply.error(Errno::EROFS);
     }
 
@@ -313,7 +268,6 @@ pub trait FileSystem: Send + Sync + 'static {
         length: u64,
         reply: Reply<WriteOut>,
     ) {
-        let _ = (ctx, from, to, length);
         reply.error(Errno::EROFS);
     }
 }

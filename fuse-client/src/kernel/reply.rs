@@ -20,9 +20,7 @@ use super::encode::{self, DIRENT_BYTES, ENTRY_BYTES, StackBuf};
 use super::metrics::FuseOp;
 use super::requests::LogSlot;
 use super::splice::{PipedReply, ReadId};
-use super::types::{
-    AttrOut, CreateOut, EntryOut, Errno, LockOut, LseekOut, NodeSpace, OpenOut, PollOut, StatfsOut, WriteOut,
-};
+use super::types::{AttrOut, CreateOut, EntryOut, Errno, LockOut, LseekOut, NodeSpace, OpenOut, StatfsOut, WriteOut};
 
 /// The bit that the kernel sets in the id of a resent request.
 pub(super) const RESENT: u64 = 1 << 63;
@@ -282,7 +280,6 @@ fixed_answers! {
     StatfsOut => |out, v, _| encode::statfs(out, &v);
     LseekOut => |out, v, _| encode::lseek(out, v);
     LockOut => |out, v, _| encode::lock(out, &v);
-    PollOut => |out, v, _| encode::poll(out, v);
     WriteOut => |out, v, _| encode::write(out, v);
 }
 

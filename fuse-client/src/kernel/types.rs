@@ -135,10 +135,6 @@ pub struct StatfsOut {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LseekOut(pub u64);
 
-/// The reply to POLL: the ready events as `poll(2)` bits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PollOut(pub u32);
-
 /// The reply to WRITE and COPY_FILE_RANGE: the number of bytes written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteOut(pub u32);
