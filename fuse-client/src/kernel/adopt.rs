@@ -85,7 +85,7 @@ pub fn adopt(
         conn.delay_unmount(config.delays_unmount);
         return Session::serve(fs, conn, record, true, session);
     }
-    // Earlier versions of this program recorded only the ids of requests.
+    // A request that is missing from the log cannot be replayed, and its caller must not hang.
     for unique in conn.duplicates.iter().flat_map(|d| d.inherited()).filter(|id| !unanswered.contains_key(id)) {
         conn.reply(unique, libc::EIO, &[])?;
     }

@@ -30,8 +30,6 @@ const HEAD_BYTES: usize = 20;
 const FREE: u8 = 0;
 const BEGUN: u8 = 1;
 const DONE: u8 = 2;
-/// Only earlier versions wrote this state, for requests that they had merely read.
-const RECEIVED: u8 = 3;
 /// The maximum length of a slot's data.
 const TEXT_BYTES_MAX: usize = SLOT_BYTES - HEAD_BYTES;
 /// The maximum number of slots accepted in a predecessor's file.
@@ -121,7 +119,6 @@ impl DuplicateRequestCache {
             self.slots.lock().inherited.insert(unique);
             match state {
                 BEGUN => drop(self.begun.insert(unique, text.to_vec())),
-                RECEIVED => {}
                 _ => drop(self.done.lock().insert(unique, RecordedReply { errno, payload: text.to_vec() })),
             }
         }
@@ -255,8 +252,7 @@ fn parse(slot: &[u8]) -> Option<(u64, u8, i32, &[u8])> {
     let (length, rest) = rest.split_first_chunk()?;
     let text = rest.get(..u32::from_le_bytes(*length) as usize)?;
     let state = state[0];
-    matches!(state, BEGUN | DONE | RECEIVED)
-        .then(|| (u64::from_le_bytes(*unique), state, i32::from_le_bytes(*errno), text))
+    matches!(state, BEGUN | DONE).then(|| (u64::from_le_bytes(*unique), state, i32::from_le_bytes(*errno), text))
 }
 
 #[cfg(test)]
