@@ -17,7 +17,6 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 /// The settings for random faults. Probabilities are between 0 and 1.
@@ -25,8 +24,6 @@ use std::time::Duration;
 pub(crate) struct FaultOptions {
     /// A fixed delay added to every call.
     latency: Duration,
-    /// The maximum random delay added on top of `latency`.
-    jitter: Duration,
     /// The probability that a call fails before it reaches the origin.
     error: f64,
     /// The probability that a stream ends early without an error.
@@ -35,15 +32,13 @@ pub(crate) struct FaultOptions {
     reset: f64,
     /// The probability that a change is applied but its reply is lost.
     lost: f64,
-    /// Whether the first stream reports a changed file halfway through.
-    stale_once: bool,
     /// The random seed, for repeatable runs.
     seed: Option<u64>,
 }
 
 impl FaultOptions {
     /// Parses a list of settings separated by `,` or `;`, such as
-    /// `latency=5ms,jitter=2ms,error=0.01,short=0.01,reset=0.01,lost=0.01,stale_once,seed=7`.
+    /// `latency=5ms,error=0.01,short=0.01,reset=0.01,lost=0.01,seed=7`.
     ///
     /// # Errors
     /// Returns [`Kind::Invalid`] if a setting is unknown or malformed. The message names it.
@@ -57,19 +52,17 @@ impl FaultOptions {
             };
             match name {
                 "latency" => knobs.latency = parse_duration(value).context("option fault")?,
-                "jitter" => knobs.jitter = parse_duration(value).context("option fault")?,
                 "error" => knobs.error = chance()?,
                 "short" => knobs.short = chance()?,
                 "reset" => knobs.reset = chance()?,
                 "lost" => knobs.lost = chance()?,
-                "stale_once" if value.is_empty() => knobs.stale_once = true,
                 "seed" => {
                     let seed =
                         value.parse().map_err(|_| Error::new(Kind::Invalid, "option fault: seed must be a number"))?;
                     knobs.seed = Some(seed);
                 }
                 _ => {
-                    let known = "latency, jitter, error, short, reset, lost, stale_once, seed";
+                    let known = "latency, error, short, reset, lost, seed";
                     return Err(Error::new(
                         Kind::Invalid,
                         format!("option fault: `{part}` is unknown; valid settings are {known}"),
@@ -85,13 +78,12 @@ impl FaultOptions {
 pub(crate) struct Faults {
     knobs: FaultOptions,
     chance: Mutex<StdRng>,
-    stale: AtomicBool,
 }
 
 impl Faults {
     pub(crate) fn new(knobs: FaultOptions) -> Faults {
         let chance = knobs.seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64);
-        Faults { stale: knobs.stale_once.into(), chance: Mutex::new(chance), knobs }
+        Faults { chance: Mutex::new(chance), knobs }
     }
 
     fn happens(&self, probability: f64) -> bool {
@@ -100,9 +92,8 @@ impl Faults {
 
     /// Injects delays and failures before a call reaches the origin.
     async fn before(&self) -> Result<()> {
-        let wait = self.knobs.latency + self.knobs.jitter.mul_f64(self.chance.lock().random());
-        if !wait.is_zero() {
-            tokio::time::sleep(wait).await;
+        if !self.knobs.latency.is_zero() {
+            tokio::time::sleep(self.knobs.latency).await;
         }
         if self.happens(self.knobs.error) {
             return Err(unsent(Error::new(Kind::Unavailable, "injected failure")));
@@ -124,9 +115,6 @@ impl Around for Faults {
     async fn around_stream(self: Arc<Self>, range: Range<u64>, mut open: impl Call<ByteStream>) -> Result<ByteStream> {
         self.before().await?;
         let (pieces, len) = (open().await?, range.end.saturating_sub(range.start));
-        if self.stale.swap(false, Relaxed) {
-            return Ok(cut_stream(pieces, len / 2, failure(Kind::Stale, "injected change of the file")));
-        }
         let end = if self.happens(self.knobs.reset) {
             failure(Kind::Unavailable, "injected break of the stream")
         } else if self.happens(self.knobs.short) {

@@ -226,11 +226,6 @@ impl Segment {
         self.entry.shared.tier
     }
 
-    /// Returns whether the segment is exempt from eviction.
-    pub fn pinned(&self) -> bool {
-        self.entry.pinned.load(Relaxed)
-    }
-
     /// Returns the file and offset of the segment's data, for use with `sendfile` or `pread` while
     /// this guard exists. Such reads skip verification, so check [`Segment::sendable`] first.
     pub fn file(&self) -> (BorrowedFd<'_>, u64) {

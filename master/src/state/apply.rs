@@ -35,9 +35,10 @@ impl State {
             }
             Command::RegisterWorker(r) => self.register(r),
             Command::DrainWorker { id, incarnation, draining } => self.drain(id, *incarnation, *draining),
-            Command::LeaveWorker { id, incarnation } => self.leave(id, *incarnation),
+            Command::LeaveWorker { id, incarnation } | Command::ExpireWorker { id, incarnation } => {
+                self.leave(id, *incarnation)
+            }
             Command::ForgetWorker { id, at_us } => self.forget(id, *at_us),
-            Command::ExpireWorker { id, incarnation } => self.expire(id, *incarnation),
             Command::CreateDataset(d) => self.create_dataset(d),
             Command::DeleteDataset { name } => self.delete_dataset(name),
             Command::MakeSecrets(made) => {
@@ -172,17 +173,6 @@ impl State {
     }
 
     fn leave(&mut self, id: &WorkerId, incarnation: Incarnation) -> CommandOutcome {
-        match self.current_worker(id, incarnation) {
-            Err(refused) => refused,
-            Ok(w) => {
-                let outcome = self.put_worker(id, Some(WorkerRecord { gone: true, ..w }));
-                self.prune_gone();
-                outcome
-            }
-        }
-    }
-
-    fn expire(&mut self, id: &WorkerId, incarnation: Incarnation) -> CommandOutcome {
         match self.current_worker(id, incarnation) {
             Err(refused) => refused,
             Ok(w) => {
