@@ -107,6 +107,9 @@ impl FileSystem for FuseFs {
     }
 
     fn write(&self, ctx: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes, reply: Reply<WriteOut>) {
+        if self.vfs.is_read_only() {
+            return reply.error(Errno::EROFS);
+        }
         let length = data.len() as u32;
         send_as(self.vfs.write(ctx, node, fh, at, data), reply, move |()| Ok(WriteOut(length)));
     }
@@ -163,6 +166,9 @@ impl FileSystem for FuseFs {
         length: u64,
         reply: Reply<WriteOut>,
     ) {
+        if self.vfs.is_read_only() {
+            return reply.error(Errno::EROFS);
+        }
         send_as(self.vfs.copy(to.0, (from.1, from.2), (to.1, to.2), length), reply, |copied| Ok(WriteOut(copied)));
     }
 
