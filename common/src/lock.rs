@@ -3,7 +3,7 @@
 //!
 //! The protocol sends states instead of operations. Each [`LockState`] replaces the previous one
 //! for the same owner and file. Messages can therefore be lost or repeated safely, and unlocking
-//! needs no message of its own. `fuse-client/src/lock` requests locks, and `master/src/lock.rs`
+//! needs no message of its own. `vfs/src/lock.rs` requests locks, and `master/src/lock.rs`
 //! grants them.
 //!
 //! All locks behave like POSIX record locks (IEEE Std 1003.1, `fcntl`), so a new lock replaces the
