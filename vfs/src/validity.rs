@@ -166,12 +166,18 @@ impl Floors {
     pub(crate) fn raise(&mut self, locator: &Bytes, below: bool) {
         let mut floor = Floor::default();
         floor.raise();
-        let oldest = floor.0.and_then(|now| now.checked_sub(self.ttl));
-        self.raised.retain(|(l, b, old)| old.0 >= oldest && (l, *b) != (locator, below));
+        self.sweep();
+        self.raised.retain(|(l, b, _)| (l, *b) != (locator, below));
         self.raised.push_back((locator.clone(), below, floor));
         if self.raised.len() > self.capacity {
             self.everything = self.raised.pop_front().map_or(floor, |(.., oldest)| oldest);
         }
+    }
+
+    /// Drops the floors that are older than the TTL.
+    pub(crate) fn sweep(&mut self) {
+        let expired = self.raised.partition_point(|(.., floor)| floor.age() > self.ttl);
+        self.raised.drain(..expired);
     }
 
     /// Returns the highest floor that covers `locator`.

@@ -91,6 +91,7 @@ impl ChangedNames {
                 names.retain(|_, c| matches!(c.state, NameState::Dirty(_)) || !old(c.at));
             }
             inner.dirs.retain(|_, names| !names.is_empty());
+            inner.replaced.sweep();
         }
     }
 
