@@ -201,11 +201,11 @@ impl Inode {
         state.set(Node { locator, ..now.node() }, now.stamp);
     }
 
-    /// Forgets the file id of an object, so that the next reply is taken for the same file.
-    pub(super) fn forget_fileid(&self) {
+    /// Sets the file id of an object. After zero, the next reply is taken for the same file.
+    pub fn set_fileid(&self, fileid: u64) {
         let mut state = self.state.write();
         let now = state.content();
-        state.set(Node { attr: Attr { fileid: 0, ..now.attr.clone() }, ..now.node() }, now.stamp);
+        state.set(Node { attr: Attr { fileid, ..now.attr.clone() }, ..now.node() }, now.stamp);
     }
 
     /// Returns whether the inode has no name left. Always false for the root.
@@ -380,7 +380,7 @@ impl Namespace {
         inode.relocate(locator.clone());
         if self.mode == InodeMode::Objects {
             // A rename copies the object, which can change the ETag that its file id is made from.
-            inode.forget_fileid();
+            inode.set_fileid(0);
         }
         let Some(state) = &inode.dir else { return };
         let below = state.children.lock().ids();

@@ -103,7 +103,7 @@ impl Namespace {
             }
             if nodes == InodeMode::Objects && !open.contains(&saved.id) {
                 // The journal follows the file id of an object only while it is open.
-                inode.forget_fileid();
+                inode.set_fileid(0);
             }
             known.insert(saved.id, Arc::new(inode));
         }

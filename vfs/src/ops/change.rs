@@ -435,6 +435,7 @@ impl Edits {
             }
             if mode != RenameMode::Exchange {
                 self.namespace.renamed((&from.dir, &from.name), (&to.dir, &to.name), node.locator.clone());
+                self.meta.keep_identity(&to.dir, &to.name, node);
             }
         };
         let (is_dir, is_in_doubt) = (moved.is_some(), request.is_in_doubt());

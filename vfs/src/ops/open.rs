@@ -280,6 +280,11 @@ impl OpenFiles {
         self.tables.lock().nodes.get(&node).map(|n| n.file.clone())
     }
 
+    /// Returns whether the inode is open for writing.
+    pub(super) fn has_writer(&self, node: u64) -> bool {
+        self.tables.lock().nodes.get(&node).is_some_and(|n| n.writers > 0)
+    }
+
     /// Returns the inodes that are open for writing, with their open files.
     pub(super) fn writers(&self) -> Vec<(Arc<Inode>, Arc<dyn OpenFile>)> {
         let t = self.tables.lock();

@@ -12,6 +12,7 @@ use super::meta::Metadata;
 use super::open::OpenFiles;
 use super::pages::KernelView;
 use super::quota::Quota;
+use super::replaced::gone;
 use super::uploads::WritePath;
 use crate::ReadAt;
 use crate::inodes::Inode;
@@ -85,7 +86,7 @@ impl Reads {
         freshness: Freshness,
     ) -> Result<R::Data> {
         if let Some(file) = self.uncached(inode) {
-            return Ok(R::copied(vec![file.read(range).await?]));
+            return self.read_open::<R>(inode, &*file, range).await;
         }
         for _ in 0..VERSIONS_MAX {
             if self.writes.changes.is_placeholder(&inode.current().version) {
@@ -112,7 +113,15 @@ impl Reads {
         }
         // The file changes too fast to read a fixed version, so read it without the caches.
         let handle = self.files.get(fh)?;
-        Ok(R::copied(vec![handle.file.read(range).await?]))
+        self.read_open::<R>(inode, &*handle.file, range).await
+    }
+
+    /// Reads without the caches.
+    async fn read_open<R: ReadTarget>(&self, inode: &Inode, file: &dyn OpenFile, range: Range<u64>) -> Result<R::Data> {
+        let data = file.read(range).await?;
+        // An open object loads or preserves whatever its key holds at that time.
+        let is_other = file.staged_node().is_some_and(|node| self.meta.is_other_file(inode, &node));
+        if is_other && !self.files.has_writer(inode.id) { gone() } else { Ok(R::copied(vec![data])) }
     }
 
     /// Returns the open file to read from if current or recent writes rule out the caches.

@@ -48,6 +48,15 @@ impl Metadata {
         true
     }
 
+    /// Gives a renamed object its file id back if the copy has kept its version, and thus its id.
+    pub(super) fn keep_identity(&self, dir: &Inode, name: &Bytes, node: &Node) {
+        let moved = self.namespace.child(dir, name).filter(|_| self.writes.quirks.identifies_by_key);
+        if let Some(inode) = moved.filter(|inode| inode.current().version == node.version) {
+            inode.set_fileid(node.attr.fileid);
+            self.namespace.record_identity(&inode);
+        }
+    }
+
     /// Takes the name from an open object, because another client removes or replaces it.
     pub(super) fn give_up_name(&self, inode: &Inode) {
         // The kernel may open the inode again through a cached name.

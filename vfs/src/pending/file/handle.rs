@@ -50,6 +50,8 @@ impl ObjectHandle {
         let mut inner = self.state.inner.lock().await;
         if !inner.removed && !inner.is_dirty() {
             self.load(&mut inner).await?;
+        } else if inner.removed && !inner.loaded {
+            return Err(Error::new(Kind::Stale, "the file is removed"));
         }
         Ok(inner.node(&self.core))
     }
