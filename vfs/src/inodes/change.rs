@@ -10,7 +10,7 @@
 //! the mount ignore earlier requests too (see [`super::DirState::refresh`]).
 
 use super::state::InodeState;
-use super::{Children, Dentry, Inode, InodeMode, LOST, Namespace};
+use super::{CHANGED, Children, Dentry, Inode, InodeMode, LOST, Namespace};
 use crate::validity::{Floor, Stamp};
 use bytes::{BufMut, Bytes, BytesMut};
 use efc_common::node::{Attr, FileKind, Node};
@@ -140,6 +140,7 @@ impl<'a> LockedPair<'a> {
 impl Inode {
     /// Starts a local change to this inode.
     pub fn begin_change(self: &Arc<Self>) -> ChangeGuard {
+        self.set(CHANGED);
         let active = self.active();
         let mut changes = active.changes.lock();
         changes.running += 1;

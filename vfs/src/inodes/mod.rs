@@ -114,6 +114,8 @@ const LOST: u8 = 2;
 const READ: u8 = 4;
 /// See [`Inode::is_name_verified`].
 const VERIFIED: u8 = 8;
+/// This mount has changed the file.
+const CHANGED: u8 = 16;
 
 impl Inode {
     fn new(id: u64, name: Option<Dentry>, node: Node, stamp: Stamp, lookups: u64) -> Self {
@@ -531,6 +533,10 @@ impl Namespace {
         let names: Vec<Dentry> = inode.state.read().names().collect();
         for d in names {
             if let Some(dir) = &d.parent.dir {
+                // Only the inode knew that its entry in the listing is outdated.
+                if inode.has(CHANGED) && self.mode != InodeMode::Objects {
+                    dir.refresh();
+                }
                 dir.children.lock().remove_node(&d.name, id);
             }
         }
