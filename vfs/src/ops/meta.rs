@@ -348,6 +348,8 @@ impl Metadata {
         let stamp = freshness.stamp();
         let placed =
             if self.leasing.needs_name_check(inode) { self.verify_name(inode, freshness).await? } else { None };
+        // The lease on its former name does not cover a file that another mount has moved.
+        let stamp = if self.leasing.strict.is_some() && inode.is_lost() { stamp.expired() } else { stamp };
         let node = match (placed, self.files.direct(inode)) {
             (_, Some(file)) => file.attr().await?,
             (Some(node), None) => node,
