@@ -65,6 +65,11 @@ impl MasterClient {
         self.shared.known.lock().channels.remove(addr);
     }
 
+    /// Sends the calls for `addr` through `channel`, such as one to a master in this process.
+    pub fn set_channel(&self, addr: &str, channel: Channel) {
+        self.shared.known.lock().channels.insert(addr.into(), channel);
+    }
+
     /// Makes one attempt to open a lease stream to the presumed leader.
     ///
     /// # Errors

@@ -1,0 +1,441 @@
+//! A model of how Linux uses a FUSE file system.
+//!
+//! It caches names and attributes for as long as the answers allow, locks directories, repeats a
+//! system call once after ESTALE, and resends requests to the successor of a dead process.
+
+use crate::chance::{event, moment, pause};
+use crate::process::ModelProcess;
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::tree::{Change, NewKind, NewNode, RenameMode};
+use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind, Result};
+use efc_vfs::{
+    Abilities, Answer, AttrOut, Buffers, Caller, Downstream, EntryOut, NodeAttr, Notification, ReadAt, Vfs, WriteAt,
+};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::{RwLock, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep};
+
+/// A directory and a name in it.
+pub(crate) type Place = (&'static str, &'static str);
+
+/// A node that the kernel knows. Dropping it sends FORGET.
+pub(crate) struct KnownNode {
+    id: u64,
+    lookups: AtomicU64,
+    /// The attributes, when they expire, and the tick of their last update or invalidation.
+    attr: Mutex<(NodeAttr, Instant, u64)>,
+    /// Changes to a directory exclude its lookups, but not the revalidation of cached names.
+    lock: RwLock<()>,
+    forgets: mpsc::UnboundedSender<(u64, u64)>,
+}
+
+impl Drop for KnownNode {
+    fn drop(&mut self) {
+        let _ = self.forgets.send((self.id, *self.lookups.get_mut()));
+    }
+}
+
+#[derive(Clone)]
+struct CachedName {
+    _parent: Arc<KnownNode>,
+    node: Option<Arc<KnownNode>>,
+    until: Instant,
+    /// The tick at which the name was cached.
+    born: u64,
+}
+
+/// An open file.
+pub(crate) struct Descriptor {
+    node: Arc<KnownNode>,
+    /// `None` on a read-only mount, which gets no OPEN requests.
+    fh: Option<u64>,
+}
+
+pub(crate) struct Kernel {
+    mount: usize,
+    expires_names: bool,
+    pub(crate) process: watch::Sender<Option<ModelProcess>>,
+    root: Arc<KnownNode>,
+    nodes: Mutex<BTreeMap<u64, Weak<KnownNode>>>,
+    names: Mutex<BTreeMap<(u64, Bytes), CachedName>>,
+    /// The path of each handle, and when the call that opened it began.
+    pub(crate) handles: Mutex<BTreeMap<u64, (Place, Duration)>>,
+    /// Orders requests and updates.
+    ticks: AtomicU64,
+}
+
+fn absent() -> Error {
+    Error::new(Kind::NotFound, "ENOENT")
+}
+
+/// Runs a system call, and after ESTALE runs it again without trusting cached names.
+async fn system_call<T>(call: impl AsyncFn(bool) -> Result<T>) -> Result<T> {
+    match call(false).await {
+        Err(e) if e.is(Kind::Stale) => call(true).await,
+        done => done,
+    }
+}
+
+/// Requests and caches.
+impl Kernel {
+    pub(crate) fn new(mount: usize, expires_names: bool) -> Arc<Kernel> {
+        let (forgets, mut forgotten) = mpsc::unbounded_channel();
+        let attr = Mutex::new((NodeAttr::default(), Instant::now(), 0));
+        let root = Arc::new(KnownNode { id: Vfs::ROOT, lookups: 0.into(), attr, lock: RwLock::new(()), forgets });
+        let nodes = Mutex::new(BTreeMap::from([(root.id, Arc::downgrade(&root))]));
+        let (process, names, handles, ticks) = Default::default();
+        let kernel = Arc::new(Kernel { mount, expires_names, process, root, nodes, names, handles, ticks });
+        let forgetting = kernel.clone();
+        tokio::spawn(async move {
+            while let Some((node, count)) = forgotten.recv().await {
+                forgetting.serving().await.vfs.forget(node, count);
+            }
+        });
+        kernel
+    }
+
+    /// Waits until a process serves the mount.
+    pub(crate) async fn serving(&self) -> ModelProcess {
+        let mut process = self.process.subscribe();
+        process.wait_for(Option::is_some).await.ok().and_then(|process| process.clone()).expect("a process")
+    }
+
+    fn tick(&self) -> u64 {
+        self.ticks.fetch_add(1, Relaxed) + 1
+    }
+
+    /// Sends a request until a process answers it. `apply` runs as a part of the reply, and gets
+    /// the tick at which the request was first sent.
+    async fn request<T: Send + 'static, U: Send + 'static>(
+        self: &Arc<Self>,
+        send: impl Fn(&Vfs, &Caller) -> Answer<T>,
+        apply: impl FnOnce(&Kernel, T, u64) -> U + Clone + Send + 'static,
+    ) -> Result<U> {
+        // A real clock would have moved since the event that led to this request.
+        sleep(Duration::from_millis(1)).await;
+        let mut by = Caller { pid: 1, unique: self.tick(), resent: false };
+        loop {
+            let ModelProcess { vfs, tasks, keeper } = self.serving().await;
+            let ((reply, replied), kernel, apply, alive) =
+                (oneshot::channel(), self.clone(), apply.clone(), tasks.clone());
+            send(&vfs, &by).deliver(move |result| {
+                if !alive.is_stopped() {
+                    keeper.attempts.lock().remove(&by.unique);
+                    let _ = reply.send(result.map(|value| apply(&kernel, value, by.unique)));
+                }
+            });
+            tokio::select! {
+                biased;
+                Ok(result) = replied => return result,
+                () = tasks.stopped() => by.resent = true,
+            }
+            event!("    m{} resends a request", self.mount);
+        }
+    }
+
+    fn known(&self, id: u64) -> Option<Arc<KnownNode>> {
+        self.nodes.lock().get(&id)?.upgrade()
+    }
+
+    /// Caches attributes, unless the node has been updated or invalidated since the tick `sent`.
+    fn cache_attr(&self, node: &KnownNode, AttrOut { attr, ttl }: AttrOut, sent: u64) {
+        let mut cached = node.attr.lock();
+        if cached.2 < sent {
+            *cached = (attr, Instant::now() + ttl, self.tick());
+        }
+    }
+
+    fn expire_attr(&self, node: &KnownNode) {
+        let mut cached = node.attr.lock();
+        *cached = (cached.0, Instant::now(), self.tick());
+    }
+
+    /// Counts the lookup that `entry` stands for, and caches its attributes.
+    fn node_of(&self, entry: &EntryOut, sent: u64) -> Option<Arc<KnownNode>> {
+        let id = Some(entry.node).filter(|id| *id != 0)?;
+        let node = self.known(id).unwrap_or_else(|| {
+            let (attr, forgets) = (Mutex::new((entry.attr, Instant::now(), 0)), self.root.forgets.clone());
+            Arc::new(KnownNode { id, lookups: 0.into(), attr, lock: RwLock::new(()), forgets })
+        });
+        self.nodes.lock().insert(id, Arc::downgrade(&node));
+        node.lookups.fetch_add(1, Relaxed);
+        self.cache_attr(&node, AttrOut { attr: entry.attr, ttl: entry.attr_ttl }, sent);
+        Some(node)
+    }
+
+    fn cache_name(&self, dir: &Arc<KnownNode>, name: Bytes, entry: &EntryOut, sent: u64) -> Option<Arc<KnownNode>> {
+        let (node, until) = (self.node_of(entry, sent), Instant::now() + entry.entry_ttl);
+        let cached = CachedName { _parent: dir.clone(), node: node.clone(), until, born: self.tick() };
+        self.names.lock().insert((dir.id, name), cached);
+        node
+    }
+
+    /// Returns what a cached name stands for, if it is valid or the file system confirms it.
+    async fn revalidate(self: &Arc<Self>, dir: u64, name: &'static str, force: bool) -> Result<Option<CachedName>> {
+        let Some(cached) = self.names.lock().get(&(dir, name.into())).cloned() else { return Ok(None) };
+        if cached.until > Instant::now() && !force {
+            return Ok(Some(cached));
+        }
+        let Some(id) = cached.node.as_ref().map(|node| node.id) else { return Ok(None) };
+        let renew = move |k: &Kernel, entry: EntryOut, sent| {
+            let (is_same, mut names) = (k.node_of(&entry, sent).is_some_and(|node| node.id == id), k.names.lock());
+            match names.get_mut(&(dir, name.into())).filter(|now| now.born == cached.born) {
+                Some(now) if is_same => now.until = Instant::now() + entry.entry_ttl,
+                Some(_) => drop(names.remove(&(dir, name.into()))),
+                None => {}
+            }
+            is_same
+        };
+        Ok(self.request(|vfs, _| vfs.lookup(dir, name.as_bytes()), renew).await?.then_some(cached))
+    }
+
+    /// Looks a name up. `is_locked` says that the caller has locked `dir`.
+    async fn lookup(
+        self: &Arc<Self>,
+        (dir, name): (&Arc<KnownNode>, &'static str),
+        force: bool,
+        is_locked: bool,
+    ) -> Result<Option<Arc<KnownNode>>> {
+        if let Some(cached) = self.revalidate(dir.id, name, force).await? {
+            return Ok(cached.node);
+        }
+        let _shared = if is_locked { None } else { Some(dir.lock.read().await) };
+        let parent = dir.clone();
+        let cache = move |k: &Kernel, entry, sent| k.cache_name(&parent, name.into(), &entry, sent);
+        self.request(|vfs, _| vfs.lookup(dir.id, name.as_bytes()), cache).await
+    }
+
+    async fn dir(self: &Arc<Self>, name: &'static str, force: bool) -> Result<Arc<KnownNode>> {
+        match name {
+            "" => Ok(self.root.clone()),
+            name => Ok(self.lookup((&self.root, name), force, false).await?.expect("the directory never goes away")),
+        }
+    }
+
+    async fn file(self: &Arc<Self>, (dir, name): Place, force: bool) -> Result<Arc<KnownNode>> {
+        self.lookup((&self.dir(dir, force).await?, name), force, false).await?.ok_or_else(absent)
+    }
+
+    async fn attr(self: &Arc<Self>, node: &Arc<KnownNode>) -> Result<NodeAttr> {
+        let ((attr, until, _), target) = (*node.attr.lock(), node.clone());
+        if until > Instant::now() {
+            return Ok(attr);
+        }
+        let cache = move |k: &Kernel, out: AttrOut, sent| (k.cache_attr(&target, out, sent), out.attr).1;
+        self.request(|vfs, _| vfs.getattr(node.id), cache).await
+    }
+
+    async fn set_attr(self: &Arc<Self>, node: &Arc<KnownNode>, change: Change, fh: Option<u64>) -> Result<()> {
+        let target = node.clone();
+        let cache = move |k: &Kernel, out, sent| {
+            k.cache_attr(&target, out, sent);
+            if target.attr.lock().0 != out.attr {
+                k.expire_attr(&target);
+            }
+        };
+        self.request(|vfs, by| vfs.setattr(by, node.id, change, fh), cache).await
+    }
+
+    /// Forgets the names that are not in use, as under memory pressure.
+    pub(crate) fn shrink(&self) {
+        self.names.lock().retain(|_, name| name.node.as_ref().is_some_and(|node| Arc::strong_count(node) > 1));
+    }
+
+    pub(crate) fn forget_absent_names(&self) {
+        self.names.lock().retain(|_, name| name.node.is_some());
+    }
+}
+
+/// System calls.
+impl Kernel {
+    pub(crate) async fn stat(self: &Arc<Self>, at: Place) -> Result<NodeAttr> {
+        system_call(async |force| self.attr(&self.file(at, force).await?).await).await
+    }
+
+    pub(crate) async fn list(self: &Arc<Self>, dir: &'static str) -> Result<Vec<Bytes>> {
+        let dir = self.dir(dir, false).await?;
+        let fh = self.request(|vfs, _| vfs.opendir(dir.id), |_, open, _| open.fh).await?;
+        pause(&[0, 0, 50]).await;
+        let (_shared, parent) = (dir.lock.read().await, dir.clone());
+        let cache = move |k: &Kernel, page: Vec<(Vec<u8>, EntryOut)>, sent| {
+            let entries = page.into_iter().skip(2).map(|(name, entry)| (Bytes::from(name), entry));
+            let cached = entries.inspect(|(name, entry)| {
+                if entry.node != 0 {
+                    k.cache_name(&parent, name.clone(), entry, sent);
+                }
+            });
+            cached.map(|(name, _)| name).collect()
+        };
+        let names = self.request(|vfs, _| vfs.readdir(dir.id, fh, 0, Vec::new()), cache).await;
+        self.serving().await.vfs.releasedir(fh);
+        names
+    }
+
+    pub(crate) async fn open(self: &Arc<Self>, at: Place, flags: i32) -> Result<Descriptor> {
+        let begun = moment();
+        system_call(async |force| {
+            let node = self.file(at, force).await?;
+            // The kernel needs the mode to check permissions.
+            self.attr(&node).await?;
+            if self.serving().await.vfs.is_read_only() {
+                return Ok(Descriptor { node, fh: None });
+            }
+            let fh = self.request(|vfs, by| vfs.open(by, node.id, flags), |_, open, _| open.fh).await?;
+            self.handles.lock().insert(fh, (at, begun));
+            Ok(Descriptor { node, fh: Some(fh) })
+        })
+        .await
+    }
+
+    pub(crate) async fn create(self: &Arc<Self>, at @ (dir, name): Place, mode: u32) -> Result<Descriptor> {
+        system_call(async |force| {
+            let dir = self.dir(dir, force).await?;
+            let (_alone, parent) = (dir.lock.write().await, dir.clone());
+            if self.lookup((&dir, name), force, true).await?.is_some() {
+                return Err(Error::new(Kind::AlreadyExists, "EEXIST"));
+            }
+            let (new, flags) = (NewNode { kind: NewKind::File, mode, uid: 0, gid: 0 }, libc::O_RDWR | libc::O_EXCL);
+            let send = |vfs: &Vfs, by: &Caller| vfs.create(by, dir.id, name.as_bytes(), new.clone(), flags);
+            self.request(send, move |k, made, sent| {
+                let node = k.cache_name(&parent, name.into(), &made.entry, sent).expect("a new node");
+                k.handles.lock().insert(made.open.fh, (at, moment()));
+                Descriptor { node, fh: Some(made.open.fh) }
+            })
+            .await
+        })
+        .await
+    }
+
+    /// Reads a whole file.
+    pub(crate) async fn read(self: &Arc<Self>, file: &Descriptor) -> Result<Bytes> {
+        self.attr(&file.node).await?;
+        let (fh, at) = (file.fh.unwrap_or(0), ReadAt { offset: 0, size: 4096, for_cache: false });
+        self.request(|vfs, by| vfs.read(by, file.node.id, fh, at, Buffers), |_, data, _| data.concat().into()).await
+    }
+
+    pub(crate) async fn write(self: &Arc<Self>, file: &Descriptor, offset: u64, data: Bytes) -> Result<()> {
+        let (node, fh, at) =
+            (file.node.clone(), file.fh.expect("a handle"), WriteAt { offset, from_cache: false, appends: false });
+        self.request(|vfs, by| vfs.write(by, file.node.id, fh, at, data.clone()), move |k, (), _| k.expire_attr(&node))
+            .await
+    }
+
+    pub(crate) async fn truncate(self: &Arc<Self>, file: &Descriptor) -> Result<()> {
+        self.set_attr(&file.node, Change { size: Some(0), ..Change::default() }, file.fh).await
+    }
+
+    pub(crate) async fn fsync(self: &Arc<Self>, file: &Descriptor) -> Result<()> {
+        self.request(|vfs, _| vfs.fsync(file.node.id, file.fh.expect("a handle"), false), |_, (), _| ()).await
+    }
+
+    /// Closes a file. RELEASE follows in the background.
+    pub(crate) async fn close(self: &Arc<Self>, file: Descriptor) -> Result<()> {
+        let Some(fh) = file.fh else { return Ok(()) };
+        let flushed = self.request(|vfs, by| vfs.flush(by, file.node.id, fh, 1), |_, (), _| ()).await;
+        let kernel = self.clone();
+        tokio::task::spawn_local(async move {
+            pause(&[0, 0, 20]).await;
+            kernel.request(|vfs, _| vfs.release(fh), |_, (), _| ()).await.expect("release");
+            kernel.handles.lock().remove(&fh);
+            drop(file);
+        });
+        flushed
+    }
+
+    pub(crate) async fn chmod(self: &Arc<Self>, at: Place, mode: u32) -> Result<()> {
+        let change = Change { mode: Some(mode), ..Change::default() };
+        system_call(async |force| self.set_attr(&self.file(at, force).await?, change, None).await).await
+    }
+
+    pub(crate) async fn unlink(self: &Arc<Self>, (dir, name): Place) -> Result<()> {
+        system_call(async |force| {
+            let dir = self.dir(dir, force).await?;
+            let (_alone, id) = (dir.lock.write().await, dir.id);
+            let node = self.lookup((&dir, name), force, true).await?.ok_or_else(absent)?;
+            let unlinked = move |k: &Kernel, (), _| {
+                k.expire_attr(&node);
+                k.names.lock().remove(&(id, name.into()));
+            };
+            self.request(|vfs, by| vfs.remove(by, id, name.as_bytes(), false), unlinked).await
+        })
+        .await
+    }
+
+    pub(crate) async fn rename(self: &Arc<Self>, from: Place, to: Place) -> Result<()> {
+        system_call(async |force| {
+            let (old, new) = (self.dir(from.0, force).await?, self.dir(to.0, force).await?);
+            let mut locks = Vec::new();
+            for dir in BTreeMap::from([(old.id, &old), (new.id, &new)]).into_values() {
+                locks.push(dir.lock.write().await);
+            }
+            let moved = self.lookup((&old, from.1), force, true).await?.ok_or_else(absent)?;
+            let replaced = self.lookup((&new, to.1), force, true).await?;
+            let (old_id, parent) = (old.id, new.clone());
+            let renamed = move |k: &Kernel, (), _| {
+                replaced.iter().chain([&moved]).for_each(|node| k.expire_attr(node));
+                let mut names = k.names.lock();
+                let until = names.remove(&(old_id, from.1.into())).map_or(Instant::now(), |name| name.until);
+                names.insert(
+                    (parent.id, to.1.into()),
+                    CachedName { _parent: parent, node: Some(moved), until, born: k.tick() },
+                );
+            };
+            let (from, to) = ((old.id, from.1.as_bytes()), (new.id, to.1.as_bytes()));
+            self.request(|vfs, by| vfs.rename(by, from, to, RenameMode::Replace), renamed).await
+        })
+        .await
+    }
+}
+
+/// The kernel as one mount process sees it.
+#[derive(Clone)]
+pub(crate) struct Notifier {
+    pub(crate) kernel: Arc<Kernel>,
+    pub(crate) process: TaskGroup,
+}
+
+impl Notifier {
+    async fn apply(self, what: Notification) {
+        pause(&[0, 1, 10]).await;
+        let kernel = &self.kernel;
+        match what {
+            _ if self.process.is_stopped() => {}
+            Notification::InvalidateInode { node, .. } => kernel.known(node).iter().for_each(|n| kernel.expire_attr(n)),
+            Notification::ExpireEntry { parent, name } => {
+                let Some(dir) = kernel.known(parent).filter(|_| kernel.expires_names) else { return };
+                let _alone = dir.lock.write().await;
+                if let Some(cached) = kernel.names.lock().get_mut(&(parent, name)) {
+                    cached.until = Instant::now();
+                }
+            }
+            Notification::RaiseSize { .. } | Notification::Prune { .. } => {}
+        }
+    }
+}
+
+#[async_trait]
+impl Downstream for Notifier {
+    fn abilities(&self) -> Option<Abilities> {
+        Some(Abilities { expires_names: self.kernel.expires_names, maps_direct_files: true, page_bytes: 4096 })
+    }
+
+    fn try_notify(&self, what: Notification) -> Result<()> {
+        tokio::spawn(self.clone().apply(what));
+        Ok(())
+    }
+
+    async fn notify(&self, what: Notification, timeout: Duration) -> Result<()> {
+        let applied = tokio::time::timeout(timeout, tokio::spawn(self.clone().apply(what))).await;
+        applied.map(drop).map_err(|_| Error::new(Kind::Timeout, "the kernel is waiting for a request"))
+    }
+
+    fn holds(&self, node: u64) -> Result<bool> {
+        Ok(self.kernel.known(node).is_some())
+    }
+}

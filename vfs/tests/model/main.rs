@@ -1,0 +1,83 @@
+//! A seeded model test of the whole file system.
+//!
+//! Several real [`efc_vfs::Vfs`] share a bucket or a NAS in memory, on a paused clock. Applications
+//! use them through a model of the kernel's caches. Meanwhile replies are held back and overtake
+//! each other, another program changes the origin, an operator refreshes paths, leases are
+//! recalled, sessions are lost, leaders change and mount processes die.
+//!
+//! The test checks the promises of `docs/SEMANTICS.md`:
+//!
+//! - No answer is older than the mount's consistency, its own changes and its refreshes allow.
+//! - Every change succeeds once, and reaches the origin.
+//! - An open file never turns into another file.
+//! - Every call ends.
+//!
+//! It leaves out workers, the page cache, locks, quotas, links, conflicting writers and changes to
+//! directories themselves.
+//!
+//! A failure prints its seed. `EFC_SIM_SEED=n` replays that seed and prints its events, and
+//! `EFC_SIM_LOG=debug` adds the log. `EFC_SIM_SEEDS=n` sets the number of seeds.
+
+mod bucket;
+mod chance;
+mod history;
+mod kernel;
+mod masters;
+mod nas;
+mod process;
+mod store;
+mod world;
+
+use std::iter::repeat_with;
+use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+const SEEDS: u64 = 200;
+/// The test that runs a single seed if `EFC_SIM_SEED` is set.
+const MAIN_TEST: &str = "mounts_keep_their_promises_whatever_happens";
+/// Events that the seeds must contain, so that the checks cannot pass for lack of trouble.
+const TROUBLE: [&str; 8] =
+    ["holds back", "outside:", "refreshed", "Recall", "fences", "elects", "takes over", "resends"];
+
+fn env(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().expect("a number"))
+}
+
+/// Runs a seed and returns its events. Each seed gets a process, because tokio's random choices
+/// depend on how many runtimes the process has had.
+fn events_of(seed: u64) -> String {
+    let mut test = Command::new(std::env::current_exe().expect("the test program"));
+    test.args(["--exact", MAIN_TEST, "--nocapture"]).env("EFC_SIM_SEED", seed.to_string());
+    let output = test.output().expect("run the test program");
+    assert!(output.status.success(), "EFC_SIM_SEED={seed}: {}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8_lossy(&output.stdout);
+    text.lines().filter(|line| line.starts_with('@')).flat_map(|line| [line, "\n"]).collect()
+}
+
+#[test]
+fn mounts_keep_their_promises_whatever_happens() {
+    if let Some(seed) = env("EFC_SIM_SEED") {
+        return chance::simulate(seed, world::run);
+    }
+    let seeds = env("EFC_SIM_SEEDS").unwrap_or(SEEDS);
+    let (counts, next) = (TROUBLE.map(|event| (event, AtomicU64::new(0))), AtomicU64::new(0));
+    let run_seeds = || {
+        for events in repeat_with(|| next.fetch_add(1, Relaxed)).take_while(|seed| *seed < seeds).map(events_of) {
+            for (event, count) in &counts {
+                count.fetch_add(events.matches(event).count() as u64, Relaxed);
+            }
+        }
+    };
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(run_seeds))));
+    println!("{seeds} seeds: {counts:?}");
+    assert!(counts.iter().all(|(_, count)| count.load(Relaxed) >= seeds / 10), "{counts:?}");
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    for seed in 0..10 {
+        assert!(events_of(seed) == events_of(seed), "EFC_SIM_SEED={seed} differs between two runs");
+    }
+    assert!(events_of(0) != events_of(1));
+}

@@ -1,0 +1,225 @@
+//! The origin in memory, and a mount process's slow connection to it.
+
+use crate::chance::{event, one_of};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::objects::Metadata;
+use efc_backend::{Backend, ByteStream, Capabilities, FsStats, ListPage};
+use efc_common::id::SourceId;
+use efc_common::node::{Attr, Entry, Node, Time};
+use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind, Result};
+use futures::StreamExt;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The key of the mounted directory.
+pub(crate) const TOP: &str = "m/";
+const PAGE_ENTRIES: usize = 3;
+
+pub(crate) struct StoredFile {
+    pub(crate) data: Bytes,
+    pub(crate) metadata: Metadata,
+    pub(crate) changed: Time,
+}
+
+/// A bucket or a NAS. The key of a directory ends with a slash, and is also its locator. A file's
+/// locator is its key in a bucket, and its number on a NAS.
+#[derive(Default)]
+pub(crate) struct Store {
+    pub(crate) is_nas: bool,
+    pub(crate) keys: BTreeMap<Bytes, usize>,
+    /// All files that have ever existed.
+    pub(crate) files: Vec<StoredFile>,
+}
+
+pub(crate) fn missing() -> Error {
+    Error::new(Kind::NotFound, "no such name")
+}
+
+pub(crate) fn key_in(dir: &[u8], name: &[u8]) -> Bytes {
+    [dir, name].concat().into()
+}
+
+pub(crate) fn part_of(data: &Bytes, range: Range<u64>) -> Bytes {
+    data.slice(data.len().min(range.start as usize)..data.len().min(range.end as usize))
+}
+
+impl Store {
+    /// Makes `key` name a new file.
+    pub(crate) fn put(&mut self, key: &Bytes, data: Bytes, metadata: Metadata) -> Result<Node> {
+        self.keys.insert(key.clone(), self.files.len());
+        self.files.push(StoredFile { data, metadata, changed: Time::now() });
+        self.node(key)
+    }
+
+    /// Changes a file in place.
+    pub(crate) fn change(&mut self, number: usize, change: impl FnOnce(&mut StoredFile)) -> Node {
+        change(&mut self.files[number]);
+        self.files[number].changed = Time::now();
+        self.nas_node(number)
+    }
+
+    pub(crate) fn file(&self, key: &[u8]) -> Result<&StoredFile> {
+        Ok(&self.files[*self.keys.get(key).ok_or_else(missing)?])
+    }
+
+    /// Returns the node at `key`. That of an object lacks its metadata, and its version depends
+    /// only on its content.
+    pub(crate) fn node(&self, key: &Bytes) -> Result<Node> {
+        if key.ends_with(b"/") {
+            let exists = self.keys.keys().any(|other| other.starts_with(key));
+            let node = Node { locator: key.clone(), version: Bytes::new(), attr: Attr::prefix(Time::default()) };
+            return exists.then_some(node).ok_or_else(missing);
+        }
+        let file = self.file(key)?;
+        if self.is_nas {
+            return Ok(self.nas_node(self.keys[key]));
+        }
+        let attr = Attr::object(file.data.len() as u64, Time { nanos: 0, ..file.changed });
+        Ok(Node { locator: key.clone(), version: key_in(b"etag:", &file.data), attr })
+    }
+
+    pub(crate) fn nas_node(&self, number: usize) -> Node {
+        let StoredFile { data, metadata, changed } = &self.files[number];
+        let attr = Attr {
+            mode: metadata.mode.map(|mode| mode & 0o7777),
+            fileid: number as u64,
+            nlink: self.keys.values().filter(|other| **other == number).count() as u32,
+            ..Attr::object(data.len() as u64, *changed)
+        };
+        let version = format!("{number}:{}.{}", changed.secs, changed.nanos).into();
+        Node { locator: number.to_string().into(), version, attr }
+    }
+
+    /// Returns the key of the node at `locator`.
+    pub(crate) fn key(&self, locator: &Bytes) -> Result<Bytes> {
+        let Ok(number) = String::from_utf8_lossy(locator).parse::<usize>() else { return Ok(locator.clone()) };
+        let found = self.keys.iter().find(|(_, other)| **other == number);
+        found.map(|(key, _)| key.clone()).ok_or_else(|| Error::new(Kind::Stale, "the file was removed"))
+    }
+
+    fn entries(&self, dir: &Bytes) -> BTreeMap<Bytes, Node> {
+        let below = self.keys.keys().filter_map(|key| key.strip_prefix(&dir[..]));
+        let names = below.filter_map(|rest| rest.split_inclusive(|byte| *byte == b'/').next());
+        let entry = |name: &[u8]| {
+            let mut node = self.node(&key_in(dir, name)).expect("a listed key");
+            node.attr.partial = !self.is_nas;
+            (Bytes::copy_from_slice(name.strip_suffix(b"/").unwrap_or(name)), node)
+        };
+        names.map(entry).collect()
+    }
+}
+
+/// One mount process's connection to the origin.
+#[derive(Clone)]
+pub(crate) struct StoreLink {
+    pub(crate) mount: usize,
+    pub(crate) store: Arc<Mutex<Store>>,
+    /// The tasks of the process, which stop when it dies.
+    pub(crate) process: TaskGroup,
+    /// Whether replies may be held back.
+    pub(crate) is_erratic: Arc<AtomicBool>,
+    /// Whether a change may be the repetition of one that has taken effect.
+    pub(crate) is_in_doubt: bool,
+}
+
+impl StoreLink {
+    /// Sends a request, which takes effect even if its sender is gone by then. It arrives within
+    /// the time that a successor allows for that, but its reply can take seconds.
+    pub(crate) async fn request<T: Send + 'static>(
+        &self,
+        (verb, key): (&'static str, &Bytes),
+        effect: impl FnOnce(&mut Store, &Bytes) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        if self.process.is_stopped() {
+            return std::future::pending().await;
+        }
+        let is_held = self.is_erratic.load(Relaxed) && rand::random_bool(0.15);
+        let there = rand::random_range(1..20);
+        let back = rand::random_range(1..if is_held { one_of(&[100, 400, 1500]) } else { 5 });
+        let (mount, store, key) = (self.mount, self.store.clone(), key.clone());
+        let request = async move {
+            sleep(Duration::from_millis(there)).await;
+            let reply = effect(&mut store.lock(), &key);
+            let (outcome, held) =
+                (reply.as_ref().map(drop).map_err(Error::kind), if is_held { "holds back" } else { "" });
+            event!("    origin: {verb} {key:?} from m{mount}, sent {there} ms ago: {outcome:?}; {held} {back} ms");
+            sleep(Duration::from_millis(back)).await;
+            reply
+        };
+        let Ok(reply) = tokio::spawn(request).await else { return std::future::pending().await };
+        if self.process.is_stopped() { std::future::pending().await } else { reply }
+    }
+}
+
+#[async_trait]
+impl Backend for StoreLink {
+    fn source_id(&self) -> SourceId {
+        SourceId::of(&[b"model"])
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let is_bucket = !self.store.lock().is_nas;
+        let (shared_listing, path_locators, posix_attr) = (is_bucket, is_bucket, !is_bucket);
+        Capabilities { shared_listing, path_locators, posix_attr, conditional_read: true, ..Capabilities::default() }
+    }
+
+    async fn root(&self) -> Result<Node> {
+        self.getattr(&TOP.into()).await
+    }
+
+    async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        let (dir, name) = (dir.clone(), Bytes::copy_from_slice(name));
+        self.request(("lookup", &key_in(&dir, &name)), move |s, _| s.entries(&dir).remove(&name).ok_or_else(missing))
+            .await
+    }
+
+    async fn getattr(&self, locator: &Bytes) -> Result<Node> {
+        let getattr = |s: &mut Store, locator: &Bytes| {
+            let node = s.node(&s.key(locator)?)?;
+            Ok(s.file(locator).map_or(node.clone(), |object| object.metadata.apply(node)))
+        };
+        self.request(("getattr", locator), getattr).await
+    }
+
+    async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
+        let list = move |s: &mut Store, dir: &Bytes| {
+            s.node(dir)?;
+            let mut rest = s.entries(dir).into_iter().filter(|(name, _)| Some(name) > from.as_ref());
+            let entries = Vec::from_iter(rest.by_ref().take(PAGE_ENTRIES).map(|(name, node)| Entry { name, node }));
+            let next = rest.next().and(entries.last()).map(|last| last.name.clone());
+            Ok(ListPage { entries, next, hidden: Vec::new() })
+        };
+        self.request(("list", dir), list).await
+    }
+
+    async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
+        let version = version.clone();
+        let read = move |s: &mut Store, locator: &Bytes| {
+            let key = s.key(locator)?;
+            match s.node(&key) {
+                Ok(node) if node.version == version => Ok(part_of(&s.file(&key)?.data, range)),
+                _ => Err(Error::new(Kind::Stale, "the file has changed")),
+            }
+        };
+        Ok(futures::stream::iter([Ok(self.request(("read", locator), read).await?)]).boxed())
+    }
+
+    async fn readlink(&self, _: &Bytes) -> Result<Bytes> {
+        unreachable!()
+    }
+
+    async fn xattrs(&self, _: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
+        unreachable!()
+    }
+
+    async fn statfs(&self) -> Result<FsStats> {
+        unreachable!()
+    }
+}
