@@ -10,7 +10,7 @@
 //! the mount ignore earlier requests too (see [`super::DirState::refresh`]).
 
 use super::state::InodeState;
-use super::{Children, Dentry, Inode, InodeMode, LOST, Namespace};
+use super::{CHANGED, Children, Dentry, Inode, InodeMode, LOST, Namespace};
 use crate::validity::{Floor, Stamp};
 use bytes::{BufMut, Bytes, BytesMut};
 use efc_common::node::{Attr, FileKind, Node};
@@ -140,6 +140,7 @@ impl<'a> LockedPair<'a> {
 impl Inode {
     /// Starts a local change to this inode.
     pub fn begin_change(self: &Arc<Self>) -> ChangeGuard {
+        self.set(CHANGED);
         let active = self.active();
         let mut changes = active.changes.lock();
         changes.running += 1;
@@ -201,11 +202,11 @@ impl Inode {
         state.set(Node { locator, ..now.node() }, now.stamp);
     }
 
-    /// Forgets the file id of an object, so that the next reply is taken for the same file.
-    pub(super) fn forget_fileid(&self) {
+    /// Sets the file id of an object. After zero, the next reply is taken for the same file.
+    pub fn set_fileid(&self, fileid: u64) {
         let mut state = self.state.write();
         let now = state.content();
-        state.set(Node { attr: Attr { fileid: 0, ..now.attr.clone() }, ..now.node() }, now.stamp);
+        state.set(Node { attr: Attr { fileid, ..now.attr.clone() }, ..now.node() }, now.stamp);
     }
 
     /// Returns whether the inode has no name left. Always false for the root.
@@ -380,7 +381,7 @@ impl Namespace {
         inode.relocate(locator.clone());
         if self.mode == InodeMode::Objects {
             // A rename copies the object, which can change the ETag that its file id is made from.
-            inode.forget_fileid();
+            inode.set_fileid(0);
         }
         let Some(state) = &inode.dir else { return };
         let below = state.children.lock().ids();
