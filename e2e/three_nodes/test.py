@@ -231,7 +231,8 @@ class Test:
         node = homes()[MASTERS[0]]
         self.cluster.cut_power(node)
         apply(secret("backup", "second", "efc"))
-        backup = f"backup.to=s3://backups,backup.secret=backup,backup.options={ENDPOINT}"
+        # The test starts the job itself, so its schedule is a leap day.
+        backup = f"backup.schedule=0 0 29 2 *,backup.to=s3://backups,backup.secret=backup,backup.options={ENDPOINT}"
         run("helm", "upgrade", "efc", K8S / "chart", "-n", "efc", "--reset-then-reuse-values", "--set", f"image.tag=new,{backup}")
 
         def is_new(pod):
