@@ -116,7 +116,14 @@ impl Tree for ObjectTree {
         }
         let open = self.core.open_handle(locator);
         open.ensure_loaded().await?;
-        open.change(change, true).await
+        let node = open.change(change, true).await?;
+        // The first attempt has left the file dirty. `change` then relies on the close of any other
+        // handle, but a reader's close commits nothing.
+        let is_repeated = self.is_in_doubt && !self.core.writeback.writes_back;
+        if is_repeated && open.state.is_dirty() && open.state.has_only_attributes() {
+            return open.sync(false).await;
+        }
+        Ok(node)
     }
 
     async fn set_xattr(&self, _locator: &Bytes, _name: &[u8], _value: &[u8], _flags: i32) -> Result<()> {
