@@ -190,7 +190,8 @@ impl FileInner {
             locator: record.locator.clone(),
             dir: record.dir.clone(),
             name: record.name.clone(),
-            loaded: true,
+            // A file can be removed before it was ever loaded. It must not pass for an empty file.
+            loaded: record.base.is_some() || record.data_dirty,
             base: base(record),
             condition: condition(record),
             // If the base (the object that the changes apply to) has a different key, this file is
