@@ -366,6 +366,10 @@ impl Metadata {
                 other => other?,
             },
         };
+        // The overlay has cached the reply too, and without a lease no recall would invalidate it.
+        if let Some(overlay) = self.writes.overlay.as_ref().filter(|_| freshness.ttl.is_zero()) {
+            overlay.forget_attributes(&node);
+        }
         // An open file has just moved on to `node`, so that reply counts even if it is outdated.
         let counts = self.files.direct(inode).is_some() || !inode.is_outdated(stamp);
         if counts && self.notice_replacement(inode, &node) {
