@@ -7,6 +7,7 @@
 //! Other mounts announce a replacement (see `open_leases.rs`), so that the content can be saved in
 //! time. This module handles the rest, where the old content survives only in caches.
 
+use super::directory::LookupResult;
 use super::invalidate::Outdated;
 use super::meta::Metadata;
 use crate::Notification;
@@ -46,6 +47,17 @@ impl Metadata {
         }
         self.give_up_name(inode);
         true
+    }
+
+    /// Returns whether a lookup has found another file in place of an open one, but a refresh has
+    /// outdated the reply. The name would then keep leading to the open file, so ask again.
+    pub(super) fn may_miss_replacement(&self, dir: &Inode, name: &Bytes, found: &LookupResult) -> bool {
+        let is_replaced = |known: Arc<Inode>| {
+            self.files.is_open(known.id) && found.node.as_ref().is_some_and(|node| self.is_other_file(&known, node))
+        };
+        self.writes.quirks.identifies_by_key
+            && dir.dir.as_ref().is_some_and(|state| state.outdates(found.stamp))
+            && self.namespace.child(dir, name).is_some_and(is_replaced)
     }
 
     /// Gives a renamed object its file id back if the copy has kept its version, and thus its id.

@@ -9,7 +9,7 @@ use super::change::NameInDir;
 use super::dispatch::log;
 use super::freshness::RequestGuards;
 use super::invalidate::Outdated;
-use super::io::seek_by_size;
+use super::io::{VERSIONS_MAX, seek_by_size};
 use super::open::Opening;
 use crate::inodes::ROOT_ID;
 use crate::inodes::listing::Listing;
@@ -62,6 +62,12 @@ impl Vfs {
             let guards = s.meta.guard_lookup(&dir, &name).await?;
             let mut found = s.directories.find(&dir, &name, guards.freshness).await?;
             if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.stamp.grants) {
+                found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
+            }
+            for _ in 0..VERSIONS_MAX {
+                if !s.meta.may_miss_replacement(&dir, &name, &found) {
+                    break;
+                }
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
             Ok((s.meta.lookup_reply(&guards, &dir, &name, found), guards))
