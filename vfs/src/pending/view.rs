@@ -114,6 +114,11 @@ impl Overlay for ObjectTree {
         if is_dirty_version(&node.version) {
             return Some(node.clone());
         }
+        // A pending change of attributes keeps the version, so the cache has the former ones.
+        let pending = self.core.file(&node.locator).filter(|file| file.is_dirty()).map(|file| file.node());
+        if let Some(ours) = pending.filter(|ours| ours.version == node.version) {
+            return Some(ours);
+        }
         let known = self.core.entries.metadata_cache.get(&node.locator, &node.version)?;
         Some(meta::apply(node.clone(), &known.metadata))
     }
