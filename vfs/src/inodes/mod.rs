@@ -405,6 +405,10 @@ impl Namespace {
                         if known.dir.is_some() || now.attr != node.attr {
                             known.set_attr(node.attr.clone(), stamp);
                         }
+                        // A successor answers GETATTR from the journal, without asking the origin.
+                        if node.attr != (Attr { atime: node.attr.atime, ..now.attr.clone() }) {
+                            self.record(&known);
+                        }
                         false
                     }
                 };
