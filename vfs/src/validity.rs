@@ -53,6 +53,11 @@ impl Stamp {
         Stamp { ttl: Duration::ZERO, ..self }
     }
 
+    /// Returns the stamp of a fact that also rests on `other`, and so expires with it.
+    pub fn limited_by(self, other: Stamp) -> Stamp {
+        Stamp { ttl: self.ttl.min((other.asked + other.ttl).saturating_duration_since(self.asked)), ..self }
+    }
+
     /// Returns what is left of the TTL.
     pub fn remaining(self) -> Duration {
         self.ttl.saturating_sub(self.asked.elapsed())

@@ -144,11 +144,8 @@ impl Directories {
     /// missing.
     pub(super) fn find_cached(&self, dir: &Inode, name: &[u8]) -> Option<LookupResult> {
         let found = self.find_in(dir, name, &*self.cached(dir)?);
-        let node = match found.node {
-            Some(node) => Some(self.complete_now(node)?),
-            None => None,
-        };
-        Some(LookupResult { node, stamp: found.stamp })
+        let Some(node) = &found.node else { return Some(found) };
+        self.complete_now(node, found.stamp).map(|(node, stamp)| LookupResult { node: Some(node), stamp })
     }
 
     /// Returns the cached listing with the overlay applied, if it is still valid.
@@ -164,26 +161,29 @@ impl Directories {
 
     /// Like [`Directories::complete_now`], for an entry of a snapshot that may lack this mount's
     /// latest changes.
-    pub(super) fn complete_listed(&self, dir: &Inode, entry: Entry, stamp: Stamp) -> Option<Node> {
+    pub(super) fn complete_listed(&self, dir: &Inode, entry: Entry, stamp: Stamp) -> Option<(Node, Stamp)> {
         let ours = self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), &entry.name, stamp.asked));
         let is_dir = |node: &Node| node.attr.kind == FileKind::Directory;
         let node = match ours {
             Some(ours) => ours.filter(|ours| is_dir(ours) == is_dir(&entry.node))?,
             None => entry.node,
         };
-        self.complete_now(node)
+        self.complete_now(&node, stamp)
     }
 
     /// Returns the node with all its attributes, or `None` if they have to be fetched by a lookup.
-    fn complete_now(&self, node: Node) -> Option<Node> {
+    fn complete_now(&self, node: &Node, stamp: Stamp) -> Option<(Node, Stamp)> {
         match &self.overlay {
-            Some(overlay) => overlay.complete_now(&node),
-            None => Some(node).filter(|node| !node.attr.partial),
+            Some(overlay) => overlay.complete_now(node, stamp),
+            None => (!node.attr.partial).then(|| (node.clone(), stamp)),
         }
     }
 
     async fn complete(&self, found: LookupResult) -> Result<LookupResult> {
         let Some(node) = found.node else { return Ok(found) };
+        if let Some((node, stamp)) = self.complete_now(&node, found.stamp) {
+            return Ok(LookupResult { node: Some(node), stamp });
+        }
         let whole = match &self.overlay {
             Some(overlay) => overlay.complete(node).await,
             None => self.source.complete(node).await,

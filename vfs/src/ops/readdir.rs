@@ -70,10 +70,10 @@ impl FsCore {
             let entry = if page.plus() || self.writes.tree.is_some() {
                 let e = listing.get(index);
                 match (self.directories.complete_listed(dir, e.clone(), stamp), &guards) {
-                    (Some(node), Some(guards)) if page.plus() => {
+                    (Some((node, stamp)), Some(guards)) if page.plus() => {
                         self.meta.entry(guards, dir, (&e.name, &node), stamp).1
                     }
-                    (whole, _) => hint(&name, type_hint((kind, size), whole.map(|node| node.attr.kind))),
+                    (whole, _) => hint(&name, type_hint((kind, size), whole.map(|(node, _)| node.attr.kind))),
                 }
             } else {
                 hint(&name, type_hint((kind, size), (!partial).then_some(kind)))

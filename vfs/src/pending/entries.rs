@@ -81,7 +81,7 @@ impl Entries {
         match self.store.objects.put(dir, Vec::new(), &metadata, &absent).await {
             Ok(_) => self.metadata_cache.insert(&directory(dir), &metadata, true),
             Err(e) if e.is(Kind::Conflict) => {
-                self.metadata_cache.invalidate_dir(dir);
+                self.metadata_cache.invalidate(dir);
                 self.visible_marker(dir).await?;
             }
             Err(e) => return Err(e),
@@ -150,6 +150,8 @@ impl Entries {
             }
         }
         check_deleted(self.store.objects.delete(std::slice::from_ref(locator)).await?)?;
+        // A later object with the same content has the same version, but not the same metadata.
+        self.metadata_cache.invalidate(locator);
         Ok(())
     }
 
@@ -177,7 +179,6 @@ impl Entries {
             return Err(Error::new(Kind::NotEmpty, "the directory is not empty"));
         }
         self.delete_one(dir, &locator).await?;
-        self.metadata_cache.invalidate_dir(&locator);
         self.names.invalidate_subtree(&locator);
         self.names.set_removed(dir, &Bytes::copy_from_slice(name));
         Ok(())
@@ -198,7 +199,7 @@ impl Entries {
         match self.store.objects.put(&locator, Vec::new(), &metadata, &condition).await {
             Ok(_) => self.metadata_cache.insert(&directory(&locator), &metadata, true),
             // Another mount created the marker first.
-            Err(e) if e.is(Kind::Conflict) => self.metadata_cache.invalidate_dir(&locator),
+            Err(e) if e.is(Kind::Conflict) => self.metadata_cache.invalidate(&locator),
             // The credentials may allow writing files but not this marker, so carry on without it.
             Err(e) if e.is(Kind::PermissionDenied) => {
                 let key = locator.escape_ascii();

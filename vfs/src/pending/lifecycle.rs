@@ -169,7 +169,7 @@ impl Lifecycle for ObjectTree {
         let dirty: Vec<_> = inherited.into_values().filter(|f| f.is_dirty()).collect();
         self.core.requeue(dirty.clone());
         let (now, later): (Vec<_>, Vec<_>) = dirty.into_iter().partition(|_| all);
-        for file in later.iter().filter(|f| !f.is_open()) {
+        for file in &later {
             // Without write-back, dirty content stays staged until the file is opened again, as it
             // would have without the takeover.
             if !self.core.writeback.writes_back && file.has_only_attributes() {

@@ -5,6 +5,7 @@
 
 use super::Ahead;
 use crate::journal::Journal;
+use crate::validity::Stamp;
 use crate::{Keeper, MemoryShares};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -234,11 +235,12 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     fn replaced(&self, dir: &Bytes) -> Option<Instant>;
 
     /// Returns `node` with the attributes that listings omit: mode, owner, times and whether it is
-    /// a symbolic link. Returns `None` if this would need a request to the origin.
-    fn complete_now(&self, node: &Node) -> Option<Node>;
+    /// a symbolic link. `stamp` is the listing's, and comes back shortened if the attributes expire
+    /// first. Returns `None` if this would need a request to the origin.
+    fn complete_now(&self, node: &Node, stamp: Stamp) -> Option<(Node, Stamp)>;
 
-    /// Like [`Overlay::complete_now`], but queries the origin if necessary. Fails with
-    /// [`Kind::NotFound`] if the node no longer exists.
+    /// Fetches the attributes that [`Overlay::complete_now`] lacks. Fails with [`Kind::NotFound`]
+    /// if the node no longer exists.
     async fn complete(&self, node: Node) -> Result<Node>;
 
     /// Invalidates the cached attributes of one node, because other mounts may change them.

@@ -1,9 +1,8 @@
 //! Caches object metadata (mode, owner and times) and applies attribute changes to it.
 //!
-//! Files are cached by locator (object key) and version, and directories by locator alone. A
-//! directory's metadata is stored in an empty *marker* object, whose absence is cached too. Other
-//! clients can change metadata without changing the version, so entries expire after the mount's
-//! `ttl`.
+//! The cache keeps the latest known version of each locator (object key). A directory's metadata is
+//! stored in an empty *marker* object, whose absence is cached too. Other clients can change
+//! metadata without changing the version, so entries expire after the mount's `ttl`.
 
 use crate::validity::{Floors, Stamp};
 use bytes::Bytes;
@@ -32,12 +31,14 @@ pub(super) struct CachedMetadata {
     pub(super) metadata: Metadata,
     /// Whether the object exists. For a directory, this refers to its marker.
     pub(super) exists: bool,
-    stamp: Stamp,
+    pub(super) stamp: Stamp,
+    /// Empty for a directory.
+    version: Bytes,
 }
 
-/// A bounded cache keyed by locator and version. Directories have an empty version.
+/// A bounded cache keyed by locator.
 pub(super) struct MetadataCache {
-    cache: Cache<(Bytes, Bytes), Arc<CachedMetadata>>,
+    cache: Cache<Bytes, Arc<CachedMetadata>>,
     /// An invalidation also removes the entries, so only new ones are checked against these.
     invalidated: Mutex<Floors>,
     ttl: Duration,
@@ -45,10 +46,10 @@ pub(super) struct MetadataCache {
 
 impl MetadataCache {
     pub(super) fn new(ttl: Duration) -> MetadataCache {
-        let weigh = |(locator, version): &(Bytes, Bytes), known: &Arc<CachedMetadata>| {
+        let weigh = |locator: &Bytes, known: &Arc<CachedMetadata>| {
             let m = &known.metadata;
             let texts: usize = m.other.iter().chain(&m.headers).map(|(k, v)| k.len() + v.len() + 64).sum();
-            u32::try_from(locator.len() + version.len() + texts + 400).unwrap_or(u32::MAX)
+            u32::try_from(locator.len() + known.version.len() + texts + 400).unwrap_or(u32::MAX)
         };
         let ttl = ttl.max(Duration::from_secs(1));
         let builder = Cache::builder().weigher(weigh).max_capacity(CACHE_BYTES_MAX).time_to_live(ttl);
@@ -57,7 +58,7 @@ impl MetadataCache {
     }
 
     pub(super) fn get(&self, locator: &Bytes, version: &Bytes) -> Option<Arc<CachedMetadata>> {
-        self.cache.get(&(locator.clone(), version.clone())).filter(|known| known.stamp.is_fresh())
+        self.cache.get(locator).filter(|known| known.version == version && known.stamp.is_fresh())
     }
 
     /// Returns the entry for a directory.
@@ -73,37 +74,32 @@ impl MetadataCache {
     /// Caches the reply to a request that was sent at `asked`, unless the entry has been replaced
     /// or invalidated since.
     pub(super) fn insert_fetched(&self, node: &Node, metadata: &Metadata, exists: bool, asked: Instant) {
-        let key = (node.locator.clone(), node.version.clone());
+        let (key, version) = (node.locator.clone(), node.version.clone());
         let (invalidated, stamp) = (self.invalidated.lock(), Stamp::at(asked, self.ttl));
         let is_newest = || self.cache.get(&key).is_none_or(|known| !known.stamp.outranks(stamp));
         if invalidated.of(&node.locator).admits(asked) && is_newest() {
-            self.cache.insert(key, Arc::new(CachedMetadata { metadata: metadata.clone(), exists, stamp }));
+            self.cache.insert(key, Arc::new(CachedMetadata { metadata: metadata.clone(), exists, stamp, version }));
         }
     }
 
-    /// Invalidates everything below `dir`, or just one locator if `only` is set.
-    pub(super) fn invalidate(&self, dir: &Bytes, only: Option<Bytes>) {
-        let dir = dir.clone();
+    /// Invalidates one locator.
+    pub(super) fn invalidate(&self, locator: &Bytes) {
         let mut invalidated = self.invalidated.lock();
-        invalidated.raise(only.as_ref().unwrap_or(&dir), true);
-        let of = move |(key, _): &(Bytes, Bytes), _: &Arc<CachedMetadata>| match &only {
-            Some(only) => key == only,
-            None => key.starts_with(&dir),
-        };
+        invalidated.raise(locator, false);
+        self.cache.invalidate(locator);
+    }
+
+    /// Invalidates all locators that start with `prefix`.
+    pub(super) fn invalidate_below(&self, prefix: &Bytes) {
+        let (mut invalidated, prefix) = (self.invalidated.lock(), prefix.clone());
+        invalidated.raise(&prefix, true);
+        let of = move |key: &Bytes, _: &Arc<CachedMetadata>| key.starts_with(&prefix);
         if let Err(e) = self.cache.invalidate_entries_if(of) {
             // This should not happen, because the cache is built with invalidation closures
             // enabled.
             tracing::error!(error = %e, "selective invalidation failed; clearing the metadata cache");
             self.cache.invalidate_all();
         }
-    }
-
-    pub(super) fn invalidate_node(&self, node: &Node) {
-        self.cache.invalidate(&(node.locator.clone(), node.version.clone()));
-    }
-
-    pub(super) fn invalidate_dir(&self, locator: &Bytes) {
-        self.cache.invalidate(&(locator.clone(), Bytes::new()));
     }
 }
 
@@ -192,10 +188,10 @@ mod tests {
             cache.insert_fetched(node, &mode(0o644), true, asked);
             cache.get(&node.locator, &node.version).and_then(|known| known.metadata.mode)
         };
-        cache.invalidate(&"d/".into(), None);
+        cache.invalidate_below(&"d/".into());
         cache.insert_fetched(&changed, &mode(0o600), true, asked + Duration::from_millis(1));
         assert_eq!([&refreshed, &changed, &other].map(arrive), [None, Some(0o600), Some(0o644)]);
-        (0..FLOORS_MAX).for_each(|n| cache.invalidate(&format!("x{n}/").into(), None));
+        (0..FLOORS_MAX).for_each(|n| cache.invalidate_below(&format!("x{n}/").into()));
         assert_eq!(arrive(&refreshed), None, "an invalidation counts after it has left the list");
     }
 }

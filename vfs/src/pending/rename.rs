@@ -119,7 +119,7 @@ impl Core {
         }
         journal.commit().await?;
         for dir in [source, target] {
-            self.entries.metadata_cache.invalidate_dir(dir);
+            self.entries.metadata_cache.invalidate(dir);
             self.entries.names.invalidate_subtree(dir);
         }
         for (file, mut inner) in files.iter().zip(locked) {
@@ -146,7 +146,7 @@ impl Core {
     /// Updates caches and open files after another mount renamed a directory.
     pub(super) fn renamed_elsewhere(self: &Arc<Self>, source: &Bytes, target: &Bytes) {
         for dir in [source, target] {
-            self.entries.metadata_cache.invalidate(dir, None);
+            self.entries.metadata_cache.invalidate_below(dir);
             self.entries.names.invalidate_subtree(dir);
         }
         for file in self.files_below(source) {

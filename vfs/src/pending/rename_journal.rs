@@ -346,7 +346,7 @@ impl<'a> RenameJournal<'a> {
     /// Invalidates what this mount and the workers have cached about both trees.
     pub(super) fn invalidate(&self) {
         for dir in [&self.source, &self.target] {
-            self.renames.entries.metadata_cache.invalidate(dir, None);
+            self.renames.entries.metadata_cache.invalidate_below(dir);
             self.renames.entries.names.invalidate_listings(dir);
         }
     }

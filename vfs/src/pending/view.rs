@@ -5,6 +5,7 @@
 //! that affects their key.
 
 use super::{ObjectTree, Overlay, RESERVED_PREFIX, directory, is_dirty_version, meta};
+use crate::validity::Stamp;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::objects::{is_forbidden, with_private_mode};
@@ -110,23 +111,20 @@ impl Overlay for ObjectTree {
         self.core.entries.names.floor(dir)
     }
 
-    fn complete_now(&self, node: &Node) -> Option<Node> {
+    fn complete_now(&self, node: &Node, stamp: Stamp) -> Option<(Node, Stamp)> {
         if is_dirty_version(&node.version) {
-            return Some(node.clone());
+            return Some((node.clone(), stamp));
         }
         // A pending change of attributes keeps the version, so the cache has the former ones.
         let pending = self.core.file(&node.locator).filter(|file| file.is_dirty()).map(|file| file.node());
         if let Some(ours) = pending.filter(|ours| ours.version == node.version) {
-            return Some(ours);
+            return Some((ours, stamp));
         }
         let known = self.core.entries.metadata_cache.get(&node.locator, &node.version)?;
-        Some(meta::apply(node.clone(), &known.metadata))
+        Some((meta::apply(node.clone(), &known.metadata), stamp.limited_by(known.stamp)))
     }
 
     async fn complete(&self, node: Node) -> Result<Node> {
-        if let Some(node) = self.complete_now(&node) {
-            return Ok(node);
-        }
         if node.attr.kind == FileKind::Directory {
             return match self.core.entries.marker(&node.locator).await {
                 Err(e) if is_forbidden(&e) => self.core.store.backend.getattr(&node.locator).await,
@@ -141,16 +139,19 @@ impl Overlay for ObjectTree {
     }
 
     fn forget_attributes(&self, node: &Node) {
-        self.core.entries.metadata_cache.invalidate_node(node);
+        self.core.entries.metadata_cache.invalidate(&node.locator);
     }
 
     fn forget_attributes_below(&self, prefix: &Bytes) {
-        self.core.entries.metadata_cache.invalidate(prefix, None);
+        self.core.entries.metadata_cache.invalidate_below(prefix);
     }
 
     async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
         let only = name.and_then(|name| self.child(dir, name));
-        self.core.entries.metadata_cache.invalidate(dir, only.clone());
+        match &only {
+            Some(locator) => self.core.entries.metadata_cache.invalidate(locator),
+            None => self.core.entries.metadata_cache.invalidate_below(dir),
+        }
         let files: Vec<_> = self.core.files.lock().iter().map(|(key, file)| (key.clone(), file.clone())).collect();
         for (_, file) in files.iter().filter(|(key, _)| only.as_ref().map_or(key.starts_with(dir), |o| o == key)) {
             file.invalidate().await;
