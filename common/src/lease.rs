@@ -87,6 +87,11 @@ impl DirKey {
         &self.0
     }
 
+    /// Returns the directory's key at the origin.
+    pub fn key(&self) -> Bytes {
+        self.0.slice(SOURCE_BYTES..)
+    }
+
     /// Returns the id of the source that contains the directory.
     pub fn source(&self) -> SourceId {
         let mut id = [0; SOURCE_BYTES];

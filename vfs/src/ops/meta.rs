@@ -186,6 +186,7 @@ impl Metadata {
             }
             (true, _) => now.stamp.remaining(),
             // An object's attributes can change while its version stays the same.
+            (false, _) if self.source.shared_listing() && self.leasing.needs_name_check(inode) => Duration::ZERO,
             (false, kind) if kind == FileKind::Directory || self.source.shared_listing() => dir_ttl,
             (false, _) => FILE_ATTR_TTL,
         };

@@ -90,8 +90,8 @@ impl LeasedCache for RecallHandler {
 
     async fn invalidate_bypassed(&self, scope: &Scope) {
         let Some(shared) = self.shared.upgrade() else { return };
-        if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
-            shared.recalls.invalidate_tree(leasing, scope).await;
+        if shared.leasing.strict.as_ref().is_some_and(|b| !b.is_open_lease(scope)) {
+            shared.recalls.invalidate_tree(scope).await;
         }
     }
 
@@ -111,6 +111,16 @@ impl LeasedCache for RecallHandler {
         if let Some(shared) = self.shared.upgrade().filter(|shared| shared.leasing.strict.is_some()) {
             shared.recalls.invalidate_everything().await;
         }
+    }
+}
+
+/// Returns the locator of a scope's directory in a bucket, and the name of its file. This needs no
+/// inode, because dirty files and cached metadata outlive the inodes that the kernel forgets.
+fn location(scope: &Scope) -> Option<(Bytes, Option<&[u8]>)> {
+    match scope {
+        Scope::File(dir, file) => Some((dir.key(), Some(file.as_bytes()))),
+        Scope::Dir(dir) => Some((dir.key(), None)),
+        Scope::Subtree(_) => None,
     }
 }
 
@@ -159,10 +169,10 @@ impl Recalls {
                 tokio::time::sleep(FLUSH_PAUSE).await;
             }
         }
-        for (dir, name) in self.locations(leasing, scope) {
-            if let Err(e) = self.writes.changes.flush(&dir, name.as_deref()).await {
-                warn!(error = %e, "{UNFLUSHED}");
-            }
+        if let Some((dir, name)) = location(scope)
+            && let Err(e) = self.writes.changes.flush(&dir, name).await
+        {
+            warn!(error = %e, "{UNFLUSHED}");
         }
         if !changed {
             changed = self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
@@ -203,18 +213,6 @@ impl Recalls {
         own.dir() == scope.dir() && !leasing.leases.has(&own)
     }
 
-    /// Returns the locators of the directories in a scope. For a file scope, each locator comes
-    /// with the file's name.
-    fn locations(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<(Bytes, Option<Bytes>)> {
-        let name = match scope {
-            Scope::File(_, file) => Some(file.as_bytes().clone()),
-            Scope::Dir(_) => None,
-            Scope::Subtree(_) => return Vec::new(),
-        };
-        let dirs = leasing.nodes(&self.namespace, scope.dir());
-        dirs.into_iter().filter(|d| d.dir.is_some()).map(|d| (d.locator(), name.clone())).collect()
-    }
-
     /// Returns the inodes whose attributes a scope covers.
     fn nodes_in(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<Arc<Inode>> {
         let namespace = &self.namespace;
@@ -243,15 +241,14 @@ impl Recalls {
             let was_valid = inode.is_name_verified() || inode.is_fresh();
             self.invalidate_inode(inode, was_valid, &mut invalidations);
         }
-        self.invalidate_tree(leasing, scope).await;
+        self.invalidate_tree(scope).await;
         self.invalidate_in_kernel(invalidations).await;
     }
 
     /// Invalidates the metadata that the write path has cached for `scope`.
-    async fn invalidate_tree(&self, leasing: &LeaseContext, scope: &Scope) {
-        let Some(overlay) = &self.writes.overlay else { return };
-        for (dir, name) in self.locations(leasing, scope) {
-            overlay.forget(&dir, name.as_deref()).await;
+    async fn invalidate_tree(&self, scope: &Scope) {
+        if let Some((overlay, (dir, name))) = self.writes.overlay.as_ref().zip(location(scope)) {
+            overlay.forget(&dir, name).await;
         }
     }
 
@@ -266,7 +263,9 @@ impl Recalls {
     fn invalidate_inode(&self, inode: Arc<Inode>, was_valid: bool, invalidations: &mut Invalidations) {
         self.meta.invalidate(&inode, Outdated::Identity);
         if !self.namespace.follows() && inode.dir.is_none() {
-            // The inode stands for one immutable version, so the kernel's copy stays valid.
+            // The inode stands for one version, so its pages stay valid. An object's attributes can
+            // still change, and the kernel ignores those of a lookup that overlaps another reply.
+            invalidations.attributes.extend((was_valid && self.source.shared_listing()).then_some(inode));
             return;
         }
         // A read-only mount gets no OPEN requests, so any file that was read may be open.

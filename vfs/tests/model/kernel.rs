@@ -244,7 +244,10 @@ impl Kernel {
 
     /// Forgets the names that are not in use, as under memory pressure.
     pub(crate) fn shrink(&self) {
-        self.names.lock().retain(|_, name| name.node.as_ref().is_some_and(|node| Arc::strong_count(node) > 1));
+        // A directory becomes unused only after its names have gone.
+        for _ in 0..2 {
+            self.names.lock().retain(|_, name| name.node.as_ref().is_some_and(|node| Arc::strong_count(node) > 1));
+        }
     }
 
     pub(crate) fn forget_absent_names(&self) {
