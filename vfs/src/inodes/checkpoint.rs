@@ -49,13 +49,10 @@ fn corrupt(what: &'static str) -> Error {
 }
 
 impl Namespace {
-    /// Journals which object an open inode stands for, so that a successor does not take another
-    /// one for it.
+    /// Journals an inode's file id and permissions, with which a successor compares the origin's.
     pub fn record_identity(&self, inode: &Inode) {
-        if self.mode == InodeMode::Objects {
-            let _changing = self.changing();
-            self.record(inode);
-        }
+        let _changing = self.changing();
+        self.record(inode);
     }
 
     /// Returns a checkpoint of all inodes. The namespace must not change during the call.

@@ -207,7 +207,12 @@ impl Inode {
     /// Returns whether this inode has the same version as `node` and is not stale. `now` is the
     /// inode's current content.
     fn is_version(&self, now: &Content, node: &Node) -> bool {
-        self.kind == node.attr.kind && now.locator == node.locator && now.version == node.version && !self.has(STALE)
+        // An object keeps its version in a chmod. The kernel can discard the attributes that a
+        // lookup returns for a known inode, so new permissions need a new one, as on a NAS.
+        let permissions = |attr: &Attr| (attr.mode, attr.uid, attr.gid);
+        let is_alike = self.dir.is_some() || permissions(&now.attr) == permissions(&node.attr);
+        let is_same = self.kind == node.attr.kind && now.locator == node.locator && now.version == node.version;
+        is_same && is_alike && !self.has(STALE)
     }
 
     fn has(&self, flag: u8) -> bool {

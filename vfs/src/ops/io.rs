@@ -103,7 +103,9 @@ impl FileIo {
         } else if self.leasing.strict.is_none() && !inode.is_fresh() {
             self.meta.refresh(inode, guards.freshness).await?;
         }
-        let file = match self.files.share(inode.id, write) {
+        // Readers can keep a former writer's file open, whose attributes may be outdated by now.
+        let must_reload = write && self.writes.quirks.refreshes_on_open && self.files.direct(inode).is_none();
+        let file = match self.files.share(inode.id, write).filter(|_| !must_reload) {
             Some(file) => file,
             None => self.writes.tree()?.open(&inode.locator(), write).await?,
         };

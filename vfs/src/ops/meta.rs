@@ -315,6 +315,9 @@ impl Metadata {
         if self.revalidate(inode, guards.freshness).await? && permissions() == before {
             return Ok(());
         }
+        // The kernel retries only once, so a successor must not find the same difference again.
+        self.namespace.record_identity(inode);
+        self.handover.commit_journal();
         let dir = inode.dentry().map_or_else(|| inode.clone(), |d| d.parent);
         Err(self.retry_lookup(&dir, RequestGuards::none()))
     }
