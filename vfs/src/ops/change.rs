@@ -434,8 +434,7 @@ impl Edits {
                 state.created(&to.name);
             }
             if mode != RenameMode::Exchange {
-                self.namespace.renamed((&from.dir, &from.name), (&to.dir, &to.name), node.locator.clone());
-                self.meta.keep_identity(&to.dir, &to.name, node);
+                self.meta.renamed((&from.dir, &from.name), (&to.dir, &to.name), node);
             }
         };
         let (is_dir, is_in_doubt) = (moved.is_some(), request.is_in_doubt());
@@ -541,10 +540,12 @@ impl Edits {
         if let Some(reservation) = reservation {
             reservation.commit(&node);
         }
-        if self.meta.is_other_file(inode, &node) {
+        let is_other = self.meta.is_other_file(inode, &node);
+        if is_other && self.files.is_open(inode.id) {
             // The kernel's pages belong to the old file, so the inode must not take this version.
             return gone();
         }
+        inode.pages_stale.fetch_or(is_other, SeqCst);
         guard.finish(node, guards.freshness.ttl);
         if let Some(state) = self.meta.bucket_dir(inode).filter(|_| change.mtime.is_some()) {
             state.times.lock().reset();

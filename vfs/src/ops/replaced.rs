@@ -60,10 +60,12 @@ impl Metadata {
             && self.namespace.child(dir, name).is_some_and(is_replaced)
     }
 
-    /// Gives a renamed object its file id back if the copy has kept its version, and thus its id.
-    pub(super) fn keep_identity(&self, dir: &Inode, name: &Bytes, node: &Node) {
-        let moved = self.namespace.child(dir, name).filter(|_| self.writes.quirks.identifies_by_key);
-        if let Some(inode) = moved.filter(|inode| inode.current().version == node.version) {
+    /// Moves a name. An object keeps its file id if the copy, `node`, has the same id or version.
+    pub(super) fn renamed(&self, from: (&Arc<Inode>, &Bytes), to: (&Arc<Inode>, &Bytes), node: &Node) {
+        let moved = self.namespace.child(from.0, from.1).filter(|_| self.writes.quirks.identifies_by_key);
+        let kept = moved.filter(|inode| inode.has_same_fileid(node) || inode.current().version == node.version);
+        self.namespace.renamed((from.0, from.1), (to.0, to.1), node.locator.clone());
+        if let Some(inode) = kept {
             inode.set_fileid(node.attr.fileid);
             self.namespace.record_identity(&inode);
         }

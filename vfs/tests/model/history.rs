@@ -57,6 +57,8 @@ pub(crate) struct Allowed {
     pub(crate) states: Vec<Option<Contents>>,
     /// Whether the name may appear absent. Writing to a file does not announce its creation.
     pub(crate) may_be_absent: bool,
+    /// Whether the name may still lead to a file that has been removed.
+    pub(crate) may_be_replaced: bool,
     /// Whether one of the later states comes from a writer that recalls no lease of this mount.
     pub(crate) is_unannounced: bool,
     /// Later states of the paths to which those files have moved. A cached name leads to them.
@@ -124,6 +126,7 @@ impl History {
             &self.steps[self.steps.iter().rposition(is_promised).expect("the first state")..]
         };
         let may_be_absent = since(true).iter().any(|step| step.at == at && step.state.is_none());
+        let may_be_replaced = since(true)[1..].iter().any(|step| step.at == at && step.changes_name);
         let (here, elsewhere): (Vec<_>, Vec<_>) = since(false).iter().partition(|step| step.at == at);
         let states = Vec::from_iter(here.iter().map(|step| step.state.clone()));
         let was_here = |moved: &Contents| states.iter().flatten().any(|contents| contents.file == moved.file);
@@ -135,7 +138,7 @@ impl History {
         let is_strict = |mount: usize| self.mounts[mount].config.consistency.is_strict();
         let is_announced = |by: usize| by == mount || is_strict(by) && is_strict(mount);
         let is_unannounced = here[1..].iter().any(|step| !step.by.is_some_and(is_announced));
-        Allowed { states, may_be_absent, is_unannounced, moved }
+        Allowed { states, may_be_absent, may_be_replaced, is_unannounced, moved }
     }
 
     /// Returns whether one file has held both contents.

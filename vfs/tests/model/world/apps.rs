@@ -41,7 +41,7 @@ impl World {
         event!("{call} since {}: {outcome:?}", begun.as_millis());
         let is_fine = match outcome {
             Ok(seen) => is_allowed(seen, &allowed),
-            Err(e) if e.is(Kind::NotFound) => allowed.may_be_absent || !allowed.is_one_file(),
+            Err(e) if e.is(Kind::NotFound) => allowed.may_be_absent || allowed.may_be_replaced,
             Err(e) => e.is(Kind::Stale) && allowed.states.len() > 1,
         };
         let is_unknown = history.unknown.contains(&at);
