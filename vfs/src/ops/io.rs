@@ -343,7 +343,10 @@ impl FileIo {
         match handle.file.seek(offset, hole).await {
             Ok(at) => Ok(Some(at)),
             Err(e) if e.is(Kind::NotFound) => Ok(None),
-            Err(e) if e.is(Kind::Unsupported) => Ok(seek_by_size(handle.inode.size(), offset, hole)),
+            Err(e) if e.is(Kind::Unsupported) => {
+                // The cached size may be from before a recall or a takeover.
+                Ok(seek_by_size(self.meta.getattr(&handle.inode).await?.0.attr.size, offset, hole))
+            }
             Err(e) => Err(e),
         }
     }
