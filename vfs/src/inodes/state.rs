@@ -109,6 +109,8 @@ pub struct ActiveState {
     /// With leases, writers lock this exclusively and direct readers share it. Readers thus see
     /// only complete changes that the attributes already reflect.
     pub content: Arc<tokio::sync::RwLock<()>>,
+    /// Held while this mount renames the file, until the namespace has the new name.
+    pub renaming: tokio::sync::Mutex<()>,
     pub(super) changes: Mutex<Changes>,
     /// The number of size changes that wait for a lease. Until they finish, the kernel can neither
     /// write back nor invalidate dirty pages.

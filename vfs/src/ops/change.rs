@@ -34,6 +34,7 @@ use efc_common::lease::LeaseSpec;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::attempt;
+use futures::future::OptionFuture;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -439,7 +440,12 @@ impl Edits {
         };
         let (is_dir, is_in_doubt) = (moved.is_some(), request.is_in_doubt());
         let rename = Rename { from: (&from_dir, &from.name), to: (&to_dir, &to.name), mode, is_dir, is_in_doubt };
-        let renamed = guards.while_valid(self.writes.changes.rename_then(rename, &enter)).await;
+        let active = self.namespace.child(&from.dir, &from.name).map(|inode| inode.active());
+        let renamed = guards.while_valid(async {
+            let _renaming = OptionFuture::from(active.as_ref().map(|active| active.renaming.lock())).await;
+            self.writes.changes.rename_then(rename, &enter).await
+        });
+        let renamed = renamed.await;
         if !has_parents {
             self.add_parent_guards(&guards, &from, &to).await;
         }

@@ -391,17 +391,21 @@ impl Metadata {
     /// Looks up a file by its known name, and returns `None` if it is no longer there. The file's
     /// lease depends on that name, and another client may have moved it.
     async fn verify_name(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Option<Node>> {
-        let Some(d) = inode.dentry() else { return Ok(None) };
-        let found = match self.source.lookup(&d.parent.locator(), &d.name).await {
-            Ok(node) if self.namespace.is_same_file(inode, &node) => Some(node),
-            Ok(node) if self.source.path_locators() && inode.has_same_fileid(&node) => {
-                // The stored locator is the path of another hard link, which has been removed.
-                self.namespace.relocate(inode, node.locator.clone());
-                Some(node)
+        let place = || inode.dentry().map(|d| (d.parent.locator(), d.name));
+        let found = loop {
+            let Some((dir, name)) = place() else { return Ok(None) };
+            let there = match self.source.lookup(&dir, &name).await {
+                Ok(node) if self.namespace.is_same_file(inode, &node) => break Some(node),
+                Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotADirectory) => return Err(e),
+                there => there.ok(),
+            };
+            // This mount may have renamed the file meanwhile.
+            drop(inode.active().renaming.lock().await);
+            if place() == Some((dir, name)) {
+                // The stored locator may be the path of another hard link, which has been removed.
+                let linked = there.filter(|node| self.source.path_locators() && inode.has_same_fileid(node));
+                break linked.inspect(|node| self.namespace.relocate(inode, node.locator.clone()));
             }
-            Ok(_) => None,
-            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotADirectory) => None,
-            Err(e) => return Err(e),
         };
         match &found {
             Some(_) => inode.set_name_verified(!freshness.ttl.is_zero()),

@@ -70,7 +70,9 @@ impl FsCore {
             let entry = if page.plus() || self.writes.tree.is_some() {
                 let e = listing.get(index);
                 match (self.directories.complete_listed(dir, e.clone(), stamp), &guards) {
-                    (Some((node, stamp)), Some(guards)) if page.plus() => {
+                    (Some((node, stamp)), Some(guards))
+                        if page.plus() && !self.meta.contradicts(dir, (&e.name, &node), stamp) =>
+                    {
                         self.meta.entry(guards, dir, (&e.name, &node), stamp).1
                     }
                     (whole, _) => hint(&name, type_hint((kind, size), whole.map(|(node, _)| node.attr.kind))),

@@ -7,11 +7,11 @@
 //! Other mounts announce a replacement (see `open_leases.rs`), so that the content can be saved in
 //! time. This module handles the rest, where the old content survives only in caches.
 
-use super::directory::LookupResult;
 use super::invalidate::Outdated;
 use super::meta::Metadata;
 use crate::Notification;
 use crate::inodes::Inode;
+use crate::validity::Stamp;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::{Allocate, Change, OpenFile};
@@ -49,15 +49,21 @@ impl Metadata {
         true
     }
 
-    /// Returns whether a lookup has found another file in place of an open one, but a refresh has
-    /// outdated the reply. The name would then keep leading to the open file, so ask again.
-    pub(super) fn may_miss_replacement(&self, dir: &Inode, name: &Bytes, found: &LookupResult) -> bool {
-        let is_replaced = |known: Arc<Inode>| {
-            self.files.is_open(known.id) && found.node.as_ref().is_some_and(|node| self.is_other_file(&known, node))
-        };
-        self.writes.quirks.identifies_by_key
-            && dir.dir.as_ref().is_some_and(|state| state.outdates(found.stamp))
-            && self.namespace.child(dir, name).is_some_and(is_replaced)
+    /// Returns whether an outdated reply has another file in place of a known one. It must not take
+    /// the name from that file, and the name must not keep leading there either, so ask again.
+    pub(super) fn contradicts(&self, dir: &Inode, (name, node): (&Bytes, &Node), stamp: Stamp) -> bool {
+        let Some(state) = dir.dir.as_ref().filter(|_| self.namespace.follows()) else { return false };
+        let known = || self.namespace.child(dir, name);
+        match self.writes.quirks.identifies_by_key {
+            true => {
+                let is_replaced = |known: Arc<Inode>| self.files.is_open(known.id) && self.is_other_file(&known, node);
+                state.outdates(stamp) && known().is_some_and(is_replaced)
+            }
+            false => {
+                !state.names_floor().admits(stamp.asked)
+                    && known().is_some_and(|known| !self.namespace.is_same_file(&known, node))
+            }
+        }
     }
 
     /// Moves a name. An object keeps its file id if the copy, `node`, has the same id or version.

@@ -65,7 +65,7 @@ impl Vfs {
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
             for _ in 0..VERSIONS_MAX {
-                if !s.meta.may_miss_replacement(&dir, &name, &found) {
+                if !found.node.as_ref().is_some_and(|node| s.meta.contradicts(&dir, (&name, node), found.stamp)) {
                     break;
                 }
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;

@@ -359,6 +359,23 @@ fn files_that_are_open_across_a_kill_keep_their_content_without_leases() {
     }
 }
 
+/// The journal does not record sizes, and `SEEK_HOLE` makes the kernel fetch no attributes.
+#[test]
+fn a_seek_for_a_hole_after_a_takeover_finds_the_end_of_the_file() {
+    let r = rig("s3", &["rw"]);
+    let path = r.mount.path.join("f");
+    let file = within(TIMEOUT, move || {
+        fs::write(&path, [1; 9000]).expect("write");
+        let file = fs::File::open(&path).expect("open");
+        nix::unistd::truncate(&path, 537).expect("truncate");
+        file
+    });
+    r.mount.wait_until_stable().expect("alive");
+    r.mount.kill_server();
+    assert_eq!(within(TIMEOUT, move || nix::unistd::lseek(&file, 0, nix::unistd::Whence::SeekHole)), Ok(537));
+    r.unmount(&["the mount process is gone"]);
+}
+
 /// The successor invalidates the file while the kernel waits for its size.
 #[test]
 fn a_seek_during_a_takeover_finds_what_another_mount_has_appended() {
