@@ -218,10 +218,15 @@ impl Drop for ObjectHandle {
 #[async_trait]
 impl OpenFile for ObjectHandle {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
-        let inner = self.lock_loaded().await?;
+        let mut inner = self.lock_loaded().await?;
         let range = range.start..range.end.min(inner.extents.size());
         if range.is_empty() {
             return Ok(Bytes::new());
+        }
+        match inner.content(&self.core, range.clone()).await {
+            // A commit whose reply was lost may have replaced the base.
+            Err(e) if e.is(Kind::Stale) && !inner.attempts.is_empty() => self.core.resolve_attempts(&mut inner).await?,
+            content => return content.map(join),
         }
         Ok(join(inner.content(&self.core, range).await?))
     }
