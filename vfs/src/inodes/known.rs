@@ -66,6 +66,13 @@ impl KnownNames {
         }
         self.generation
     }
+
+    /// Like `current`, for a result that was requested at `asked`. The generation must end with it.
+    fn admit(&mut self, asked: Instant, ttl: Duration) -> u32 {
+        let generation = self.current(ttl);
+        self.begun = self.begun.map(|begun| begun.limited_by(Stamp::at(asked, ttl)));
+        generation
+    }
 }
 
 impl Inode {
@@ -107,7 +114,7 @@ impl super::DirState {
     pub fn cache_present(&self, inode: &Inode, asked: Instant, ttl: Duration) {
         let mut known = self.known.lock();
         if self.names_floor().admits(asked) {
-            inode.name_generation.store(known.current(ttl), Ordering::Release);
+            inode.name_generation.store(known.admit(asked, ttl), Ordering::Release);
         }
     }
 
@@ -116,7 +123,7 @@ impl super::DirState {
     /// the cache is full.
     pub fn cache_absent(&self, name: &Bytes, asked: Instant, ttl: Duration, kernel_ttl: Duration) -> Duration {
         let mut known = self.known.lock();
-        known.current(ttl);
+        known.admit(asked, ttl);
         if !self.names_floor().admits(asked) || known.absent.len() >= ABSENT_MAX {
             return Duration::ZERO;
         }

@@ -11,6 +11,7 @@ use super::invalidate::Outdated;
 use super::meta::Metadata;
 use crate::Notification;
 use crate::inodes::Inode;
+use crate::pending::implied_id;
 use crate::validity::Stamp;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -26,7 +27,9 @@ impl Metadata {
     pub(super) fn is_other_file(&self, inode: &Inode, node: &Node) -> bool {
         let now = inode.current();
         let (ours, theirs) = (now.attr.fileid, node.attr.fileid);
-        ours != 0 && theirs != 0 && ours != theirs && now.version != node.version
+        // Another program that stores the same content again drops the id, which changes nothing.
+        let is_stored_again = now.version == node.version && theirs == implied_id(&node.version);
+        ours != 0 && theirs != 0 && ours != theirs && !is_stored_again
     }
 
     /// Separates an open inode from its key if the key now holds another file, `node`. Returns

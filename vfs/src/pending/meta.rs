@@ -125,11 +125,15 @@ pub(super) fn with_new_id(mut m: Metadata) -> Metadata {
     m
 }
 
-/// Gives an id to an object that another program has stored. All mounts derive the same one from
-/// the version, and the first change in place stores it.
+/// Returns the id of an object that another program has stored. All mounts derive the same one.
+pub(crate) fn implied_id(version: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(version)
+}
+
+/// Gives an object its [`implied_id`] if it has none. The first change in place stores it.
 pub(super) fn ensure_id(node: &Node, m: &mut Metadata) {
     if node.attr.kind != FileKind::Directory {
-        m.other.entry(FILE_ID.into()).or_insert_with(|| format!("{:016x}", xxhash_rust::xxh3::xxh3_64(&node.version)));
+        m.other.entry(FILE_ID.into()).or_insert_with(|| format!("{:016x}", implied_id(&node.version)));
     }
 }
 

@@ -62,6 +62,7 @@ mod writeback;
 
 pub(crate) use lifecycle::open;
 pub(crate) use log::{ChangeLog, Content, Lifecycle, Overlay, Pending, Quirks, Rename};
+pub(crate) use meta::implied_id;
 pub(crate) use order::Ahead;
 
 use bytes::Bytes;
