@@ -73,6 +73,15 @@ pub struct ListPage {
     pub hidden: Vec<(Bytes, &'static str)>,
 }
 
+/// The result of one request for everything below a directory.
+#[derive(Debug, Clone, Default)]
+pub struct SubtreePage {
+    /// The locator and all entries of each directory that the page covers completely.
+    pub dirs: Vec<(Bytes, Vec<Entry>)>,
+    /// Where the next page starts; `None` after the last. Opaque to the caller.
+    pub next: Option<Bytes>,
+}
+
 /// The space and inode usage of an origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FsStats {
@@ -124,6 +133,14 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns one page of the directory `dir`. Pass `None` as `from` for the first page, and the
     /// previous page's `next` after that.
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage>;
+
+    /// Lists many directories below `dir` with one request. `from` works as in [`Backend::list`].
+    ///
+    /// Each directory has the entries that `list` would return. Any directory can be missing, and
+    /// an origin without such a request returns none.
+    async fn list_subtree(&self, _dir: &Bytes, _from: Option<Bytes>) -> Result<SubtreePage> {
+        Ok(SubtreePage::default())
+    }
 
     /// Streams `range` from one version of a file. `range.end` must not exceed the size of that
     /// version.

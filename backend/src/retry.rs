@@ -20,7 +20,7 @@ pub(crate) mod tree;
 use crate::around::{Around, Call, Request};
 use crate::count::Counters;
 use crate::object::{AFTER_BREAK, is_break};
-use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, progress};
+use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, SubtreePage, progress};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::backoff::Backoff;
@@ -265,6 +265,10 @@ impl Backend for Retry {
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         self.policy.retry(Request::List, || self.inner.list(dir, from.clone())).await
+    }
+
+    async fn list_subtree(&self, dir: &Bytes, from: Option<Bytes>) -> Result<SubtreePage> {
+        self.policy.retry(Request::List, || self.inner.list_subtree(dir, from.clone())).await
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {

@@ -356,7 +356,7 @@ impl Conn {
             let (source, keep) = self.slot(read.slot, &read.locator)?;
             let file = FileVersion { keep, ..file_version(source, &read.locator, &read.version, read.size)? };
             let file = Arc::new(file);
-            let was_fetched = self.server.service().prefetch(&file, read.needs_memory).await?;
+            let was_fetched = self.server.service().prefetch(&file, read.offset, read.needs_memory).await?;
             Ok((was_fetched, self.takes_locations(&read).then_some(file)))
         });
         let fetched = futures::future::join_all(fetches).await.into_iter().collect::<Result<Vec<_>>>()?;

@@ -2,7 +2,7 @@
 //! origin for as long as it is fresh.
 //!
 //! A walk fetches all pages of one directory. Its result is stored as encoded frame payloads, ready
-//! to send.
+//! to send. A mount that lists ahead of a program can limit a walk, or ask for a whole subtree.
 //!
 //! Invariants:
 //! - A directory has at most one walk in flight. Other requests wait for that walk, and use its
@@ -36,7 +36,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The target payload size of a frame. A payload exceeds it by at most one entry.
+/// The target payload size of a frame. A payload exceeds it by at most one entry or one directory of
+/// a subtree.
 const BULK_BYTES: usize = 1 << 20;
 
 /// The listing of a whole directory, encoded and ready to send.
@@ -68,8 +69,8 @@ impl EncodedListing {
 /// The result of a walk, or `None` while it is still running.
 type WalkResult = Option<std::result::Result<Arc<EncodedListing>, Arc<Error>>>;
 
-/// A directory of a source.
-type Key = (SourceId, Bytes);
+/// A directory of a source, and whether the listing is that of its subtree.
+type Key = (SourceId, Bytes, bool);
 
 #[derive(Default)]
 struct CachedDir {
@@ -116,22 +117,21 @@ impl Listings {
         Arc::new(Listings { table, budget: budget as usize / 2, deadline, tasks, walking, requests })
     }
 
-    /// Returns a listing of `dir` and whether this call started a walk. The listing was requested
-    /// from the origin at most `max_age` before this call.
+    /// Returns the requested listing and whether this call started a walk. The listing was
+    /// requested from the origin at most `max_age_ms` before this call.
     ///
     /// If `attributes` is set, the walk also fetches the attributes that the origin's listing
     /// omits, within a time limit.
     pub(crate) async fn get(
         self: &Arc<Self>,
         source: Arc<AttachedSource>,
-        dir: Bytes,
-        max_age: Duration,
-        attributes: bool,
+        request: &data::List,
     ) -> Result<(Arc<EncodedListing>, bool)> {
         if !source.backend.capabilities().shared_listing {
             return Err(Error::new(Kind::Unsupported, "listings of this source are not shared; list it at the origin"));
         }
-        let key = (source.id, dir.clone());
+        let key = (source.id, request.dir.clone(), request.subtree);
+        let max_age = Duration::from_millis(request.max_age_ms);
         let called = Instant::now();
         let changed = self.table.lock().slots.get(&key).and_then(|s| s.changed);
         let fresh = |l: &EncodedListing| {
@@ -139,7 +139,7 @@ impl Listings {
             // make its result stale and trigger another walk.
             let is_young = called.saturating_duration_since(l.requested_at) <= max_age;
             let is_new = l.requested_at >= called || is_young && changed.is_none_or(|at| l.requested_at > at);
-            is_new && (l.complete || !attributes)
+            is_new && (l.complete || !request.attributes)
         };
         let mut walked = false;
         loop {
@@ -154,8 +154,8 @@ impl Listings {
                 ListingLookup::Walk(tx, rx) => {
                     counter!("efc_listing_requests_total", "outcome" => "miss").increment(1);
                     walked = true;
-                    let (me, source, dir) = (self.clone(), source.clone(), dir.clone());
-                    self.tasks.spawn(async move { me.walk(source, dir, attributes, tx).await });
+                    let (me, source, request) = (self.clone(), source.clone(), request.clone());
+                    self.tasks.spawn(async move { me.walk(source, request, tx).await });
                     rx
                 }
             };
@@ -166,6 +166,8 @@ impl Listings {
                 // The walk started before this call and its result is too old or lacks attributes,
                 // so try again.
                 Ok(Some(Ok(_))) => {}
+                // Another client's walk has reached that client's limit.
+                Ok(Some(Err(e))) if e.context(LIMIT).is_some() && request.entries_max == 0 => {}
                 Ok(Some(Err(e))) => return Err(e.share()),
                 _ => return Err(Error::new(Kind::Cancelled, "the worker is stopping")),
             }
@@ -178,10 +180,12 @@ impl Listings {
         let mut t = self.table.lock();
         let now = Some(Instant::now());
         if below {
-            let inside = t.slots.iter_mut().filter(|((id, at), _)| *id == source.id && at.starts_with(dir));
+            let inside = t.slots.iter_mut().filter(|((id, at, _), _)| *id == source.id && at.starts_with(dir));
             inside.for_each(|(_, slot)| slot.changed = now);
-        } else if let Some(slot) = t.slots.get_mut(&(source.id, dir.clone())) {
-            slot.changed = now;
+        }
+        let ancestors = (0..=dir.len()).filter(|end| *end == 0 || dir[end - 1] == b'/');
+        for (at, is_subtree) in ancestors.map(|end| (dir.slice(..end), true)).chain([(dir.clone(), false)]) {
+            t.slots.entry((source.id, at, is_subtree)).and_modify(|slot| slot.changed = now);
         }
     }
 
@@ -202,25 +206,52 @@ impl Listings {
         ListingLookup::Walk(tx, rx)
     }
 
-    async fn walk(&self, source: Arc<AttachedSource>, dir: Bytes, attributes: bool, tx: watch::Sender<WalkResult>) {
+    async fn walk(&self, source: Arc<AttachedSource>, request: data::List, tx: watch::Sender<WalkResult>) {
         let requested_at = Instant::now();
-        let pages = self.pages(&source, &dir, attributes).await;
+        let pages = match request.subtree {
+            true => self.subtree(&source, &request.dir).await,
+            false => self.pages(&source, &request).await,
+        };
         let outcome = pages.map(|pages| Arc::new(EncodedListing { requested_at, ..pages })).map_err(Arc::new);
-        self.finish_walk(&(source.id, dir), outcome.as_ref().ok());
+        self.finish_walk(&(source.id, request.dir, request.subtree), outcome.as_ref().ok());
         tx.send_replace(Some(outcome));
     }
 
+    /// Sends one request for a page to the origin.
+    async fn request<T>(&self, page: impl Future<Output = Result<T>>) -> Result<T> {
+        self.requests.fetch_add(1, Relaxed);
+        let late = |_| Error::new(Kind::Timeout, "the origin did not list the directory in time");
+        timeout(self.deadline, page).await.map_err(late)?
+    }
+
+    /// Fetches pages of a subtree for as long as that beats listing its directories in parallel.
+    async fn subtree(&self, source: &AttachedSource, dir: &Bytes) -> Result<EncodedListing> {
+        let (mut encoder, mut from) = (Encoder { complete: true, ..Encoder::default() }, None);
+        let mut counted = WalkMemory { total: &self.walking, bytes: 0 };
+        for _ in 0..SUBTREE_PAGES_MAX {
+            let page = self.request(source.backend.list_subtree(dir, from)).await?;
+            from = page.next.filter(|_| page.dirs.len() >= SUBTREE_DIRS_MIN);
+            page.dirs.into_iter().for_each(|(dir, entries)| encoder.directory(dir, &entries));
+            if from.is_none() || counted.grow_to((encoder.bytes + encoder.part_bytes) as u64) > self.budget as u64 / 2 {
+                break;
+            }
+        }
+        Ok(encoder.finish())
+    }
+
     /// Fetches and encodes all pages of a directory.
-    async fn pages(&self, source: &AttachedSource, dir: &Bytes, attributes: bool) -> Result<EncodedListing> {
+    async fn pages(&self, source: &AttachedSource, request: &data::List) -> Result<EncodedListing> {
         let mut encoder = Encoder { complete: true, ..Encoder::default() };
         let mut time_left = ATTRIBUTES_TIMEOUT;
-        let mut from = None;
+        let (mut from, mut entries) = (None, 0);
         let mut counted = WalkMemory { total: &self.walking, bytes: 0 };
         loop {
-            self.requests.fetch_add(1, Relaxed);
-            let late = |_| Error::new(Kind::Timeout, "the origin did not list the directory in time");
-            let mut page = timeout(self.deadline, source.backend.list(dir, from.take())).await.map_err(late)??;
-            if !attributes {
+            let mut page = self.request(source.backend.list(&request.dir, from.take())).await?;
+            entries += page.entries.len();
+            if (1..=entries).contains(&(request.entries_max as usize)) && page.next.is_some() {
+                return Err(Error::new(Kind::Busy, "the directory is too large to list ahead").with(LIMIT, entries));
+            }
+            if !request.attributes {
                 encoder.complete &= page.entries.iter().all(|e| !e.node.attr.partial);
             } else if !time_left.is_zero() {
                 let begun = Instant::now();
@@ -325,6 +356,13 @@ const ATTRIBUTES_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent attribute requests per walk.
 const ATTRIBUTES_CONCURRENCY: usize = 64;
 
+/// The context of the error with which a walk stops at its `entries_max`.
+const LIMIT: &str = "entries_max";
+/// A walk of a subtree ends after this many pages, or after one with fewer directories than a mount
+/// lists in parallel.
+const SUBTREE_PAGES_MAX: usize = 16;
+const SUBTREE_DIRS_MIN: usize = 32;
+
 /// The maximum number of cached directories, regardless of their size.
 const SLOTS_MAX: usize = 100_000;
 
@@ -357,6 +395,13 @@ impl Encoder {
         let bytes = wire.encoded_len() + 8;
         self.part_bytes += bytes;
         self.part.entries.push(wire);
+        self.end_part_if(BULK_BYTES);
+    }
+
+    fn directory(&mut self, dir: Bytes, entries: &[Entry]) {
+        let wire = data::Directory { dir, entries: entries.iter().map(entry_to_wire).collect() };
+        self.part_bytes += wire.encoded_len() + 8;
+        self.part.below.push(wire);
         self.end_part_if(BULK_BYTES);
     }
 

@@ -204,7 +204,7 @@ impl Service {
             return Err(Error::new(Kind::NotFound, "not in the cache"));
         }
         let existed = |piece: &Option<SegmentSource>| piece.as_ref().and_then(SegmentSource::own_flight).is_none();
-        let is_first_use = self.record_request(&w.file, existed(&w.pieces[0]));
+        let is_first_use = self.record_request(&w, |index| existed(&w.pieces[index]));
         let head_start = w.pieces.iter().any(existed);
         let is_whole_block = w.wide.end - w.wide.start == u64::from(BLOCK_BYTES);
         let (mut at, mut was_stable) = (w.first, false);
@@ -378,7 +378,7 @@ impl Service {
         for t in touches {
             self.store.touch(t.at, t.seal);
             let prefetched = t.prefetched[..].try_into().ok().map(ContentId);
-            prefetched.inspect(|content| _ = self.prefetches.record_read(content, true));
+            prefetched.inspect(|content| _ = self.prefetches.record_read((*content, 0), true));
             self.served.add(prefetched.map_or(data::Tier::Memory, |_| data::Tier::Origin), t.bytes as usize);
         }
     }
@@ -391,8 +391,7 @@ impl Service {
             self.listings.invalidate(&source, &request.dir, request.below);
             return to.message(data::Listing { last: true, ..Default::default() }).await;
         }
-        let max_age = Duration::from_millis(request.max_age_ms);
-        let (listing, origin) = self.listings.get(source, request.dir, max_age, request.attributes).await?;
+        let (listing, origin) = self.listings.get(source, &request).await?;
         let mut head = listing.head();
         head.origin = origin;
         if request.known == listing.version && request.known != 0 {

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use efc_backend::{DynBackend, ListPage};
-use efc_client::peers::{Peers, SharedListing};
+use efc_client::peers::{ListAhead, Peers, SharedListing};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use std::time::Duration;
@@ -58,15 +58,36 @@ impl Catalog {
     /// # Errors
     /// Returns [`Kind::Exhausted`] if the directory is too large, or the origin's error.
     pub async fn list_at_origin(&self, dir: &Bytes) -> Result<ListPage> {
+        self.list_up_to(dir, ENTRIES_MAX).await
+    }
+
+    /// Returns listings that nobody needs yet, which are at most `max_age` old. Only workers list
+    /// subtrees. A guess is no reason to bypass them.
+    ///
+    /// # Errors
+    /// Fails if the directory is too large, or with the error from the workers or the origin.
+    pub async fn list_ahead(&self, dir: &Bytes, max_age: Duration, what: ListAhead) -> Result<SharedListing> {
+        match (&self.workers, what) {
+            (Some(workers), _) => workers.list_ahead(dir, max_age, what).await,
+            (None, ListAhead::Subtree) => Ok(SharedListing::default()),
+            (None, ListAhead::UpTo(max)) => {
+                let ListPage { entries, hidden, .. } = self.list_up_to(dir, max as usize).await?;
+                let hidden = hidden.into_iter().map(|(name, reason)| (name, reason.into())).collect();
+                Ok(SharedListing { entries, hidden, ..SharedListing::default() })
+            }
+        }
+    }
+
+    async fn list_up_to(&self, dir: &Bytes, entries_max: usize) -> Result<ListPage> {
         let mut all = ListPage::default();
         loop {
             let page = self.backend.list(dir, all.next).await?;
             all.entries.extend(page.entries);
             all.hidden.extend(page.hidden);
             all.next = page.next;
-            if all.entries.len() > ENTRIES_MAX {
+            if all.entries.len() > entries_max {
                 let error = Error::new(Kind::Exhausted, "directory has too many entries to list");
-                return Err(error.with("max", ENTRIES_MAX));
+                return Err(error.with("max", entries_max));
             }
             if all.next.is_none() {
                 return Ok(all);

@@ -144,6 +144,17 @@ pub struct SharedListing {
     pub entries: Vec<Entry>,
     /// Names at the origin that cannot be shown as files, each with the reason.
     pub hidden: Vec<(Bytes, String)>,
+    /// For [`ListAhead::Subtree`], the locator and all entries of each listed directory.
+    pub below: Vec<(Bytes, Vec<Entry>)>,
+}
+
+/// A request for listings that nobody needs yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ListAhead {
+    /// The directory itself, unless it has more than about this many entries.
+    UpTo(u32),
+    /// As many directories below it as a few requests to the origin yield.
+    Subtree,
 }
 
 /// A client that reads one source through the cluster's cache workers.
@@ -290,11 +301,26 @@ impl Peers {
     /// # Errors
     /// Returns [`Kind::Unavailable`] if no worker is available, or the origin's error.
     pub async fn list(&self, dir: &Bytes, max_age: Duration, known: u64) -> Result<SharedListing> {
-        let key = RingKey::directory(self.inner.source, dir);
+        self.request_listing(dir, max_age, data::List { known, ..Default::default() }).await
+    }
+
+    /// Like [`Peers::list`], for a guess.
+    ///
+    /// # Errors
+    /// Also returns [`Kind::Busy`] if the directory is too large.
+    pub async fn list_ahead(&self, dir: &Bytes, max_age: Duration, what: ListAhead) -> Result<SharedListing> {
+        let request = match what {
+            ListAhead::UpTo(entries_max) => data::List { entries_max, ..Default::default() },
+            ListAhead::Subtree => data::List { subtree: true, ..Default::default() },
+        };
+        self.request_listing(dir, max_age, request).await
+    }
+
+    async fn request_listing(&self, dir: &Bytes, max_age: Duration, request: data::List) -> Result<SharedListing> {
+        let key = if request.subtree { self.subtrees_key() } else { RingKey::directory(self.inner.source, dir) };
         let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
         let attributes = self.inner.options.attributes;
-        let message =
-            data::List { slot: pool::SLOT, dir: dir.clone(), max_age_ms, known, attributes, ..Default::default() };
+        let message = data::List { slot: pool::SLOT, dir: dir.clone(), max_age_ms, attributes, ..request };
         let frames = self.inner.request_owners(key, &message.into(), LISTING_BYTES_MAX).await?;
         let mut listing = SharedListing::default();
         for frame in frames {
@@ -303,18 +329,22 @@ impl Peers {
         Ok(listing)
     }
 
+    /// Returns the key of all subtree listings. A change must reach those of all its ancestors.
+    fn subtrees_key(&self) -> RingKey {
+        RingKey::directory(self.inner.source, b"")
+    }
+
     /// Invalidates the workers' listings of `dir` after a change. If `below` is set, this also
     /// covers all its subdirectories. An unreachable worker keeps serving its old listing until the
     /// listing is older than the `max_age` of a request.
     pub async fn changed(&self, dir: &Bytes, below: bool) {
         let ring = self.inner.ring.current();
-        let members = match below {
-            true => ring.members().iter().collect(),
-            false => placement::owners(&ring, RingKey::directory(self.inner.source, dir)),
-        };
+        let keys = [RingKey::directory(self.inner.source, dir), self.subtrees_key()];
+        let owners = keys.map(|key| placement::owners(&ring, key)).concat();
+        let members = ring.members().iter().filter(|member| below || owners.iter().any(|owner| owner.id == member.id));
         let message = data::List { slot: pool::SLOT, dir: dir.clone(), changed: true, below, ..Default::default() };
         let message = Message::from(message);
-        let requests = members.into_iter().map(|member| {
+        let requests = members.map(|member| {
             let remote = self.inner.pool.remote(&ring, member);
             let message = &message;
             async move {
@@ -489,6 +519,9 @@ fn add_listing(listing: &mut SharedListing, frame: Frame) -> Result<()> {
         listing.entries.push(entry_from_wire(e)?);
     }
     listing.hidden.extend(part.hidden.into_iter().map(|h| (h.name, h.reason)));
+    for data::Directory { dir, entries } in part.below {
+        listing.below.push((dir, entries.into_iter().map(entry_from_wire).collect::<Result<_>>()?));
+    }
     Ok(())
 }
 

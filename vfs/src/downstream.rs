@@ -115,6 +115,12 @@ pub trait Downstream: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the process of `thread` has mapped the file `node` into its memory. This can
+    /// block until that process's reads are answered.
+    fn is_mapped(&self, _thread: u32, _node: u64) -> bool {
+        false
+    }
+
     /// Returns how `thread` has requested the lock for which it waits, or `None` if that is
     /// unknown.
     async fn locking(&self, _thread: u32) -> Option<Locking> {

@@ -6,6 +6,9 @@
 //! matched with some tolerance, because the kernel sends the reads of a stream in parallel and
 //! slightly out of order. A read that matches no stream fetches only the bytes it needs.
 //!
+//! A large random read arrives as several requests, and looks like the start of a stream. A new
+//! stream is therefore expected to end where the file's other streams did, until it goes further.
+//!
 //! A stream keeps an origin busy only if its read-ahead window covers the bandwidth-delay product.
 //! The delay is the time for a whole 4 MiB block, because object stores limit the speed of each
 //! connection. As in BBR (Cardwell et al., 2016), the estimate uses the shortest delay seen. Longer
@@ -61,6 +64,10 @@ pub enum ReadPlan {
 struct SequentialStream {
     /// Where the next read is expected.
     next: u64,
+    /// Where the first read began.
+    start: u64,
+    /// Where the stream will probably end. Read-ahead stops there, until the stream has passed it.
+    expected_end: u64,
     /// The offset that the stream must reach to count as sequential.
     proven_at: u64,
     /// The offset up to which read-ahead has been requested.
@@ -137,6 +144,11 @@ impl Streams {
         let needed = s.estimate.as_ref().map_or(WINDOW_BASE_BYTES, |estimate| estimate.bytes);
         let grown = s.window.max(WINDOW_MIN_BYTES) + WINDOW_GROWTH * (read.end - read.start);
         s.window = grown.min(needed).min(window_max_bytes);
+        if s.next <= s.expected_end {
+            let ahead = s.ahead.max(s.next)..s.expected_end.min(s.next + s.window);
+            s.ahead = s.ahead.max(ahead.end);
+            return ReadPlan::Sequential { ahead };
+        }
         Self::refill(s)
     }
 
@@ -168,9 +180,27 @@ impl Streams {
         {
             self.list.swap_remove(oldest);
         }
-        let (next, proven_at) = (read.end, if read.start == 0 { EAGER_BYTES } else { read.start + EVIDENCE_BYTES });
-        self.list.push(SequentialStream { next, proven_at, ahead: next, window, estimate: None, used: self.clock });
+        let expected = if read.start == 0 { 0 } else { self.usual_length() * 5 / 4 };
+        // Read-ahead loads whole parts, which could double the size of a short read.
+        let evidence = if read.start == 0 { EAGER_BYTES } else { expected.clamp(EVIDENCE_BYTES, BLOCK_BYTES as u64) };
+        self.list.push(SequentialStream {
+            next: read.end,
+            start: read.start,
+            expected_end: read.start + expected,
+            proven_at: read.start + evidence,
+            ahead: read.end,
+            window,
+            estimate: None,
+            used: self.clock,
+        });
         if window == 0 || read.end >= file_bytes { ReadPlan::Random } else { ReadPlan::Sequential { ahead: 0..0 } }
+    }
+
+    /// Returns a length that most streams have not exceeded, or 0 if there are none.
+    fn usual_length(&self) -> u64 {
+        let mut lengths = Vec::from_iter(self.list.iter().map(|s| s.next - s.start));
+        lengths.sort_unstable();
+        lengths.get(lengths.len() * 3 / 4).copied().unwrap_or(0)
     }
 
     /// Refills the window once a 4 MiB block or half of the window is used up, so that a distant
@@ -187,6 +217,57 @@ impl Streams {
         let unit = if s.window >= BLOCK_BYTES as u64 { BLOCK_BYTES as u64 } else { PART_BYTES };
         s.ahead = (s.next + s.window).next_multiple_of(unit).max(from);
         ReadPlan::Sequential { ahead: from..s.ahead }
+    }
+}
+
+/// Decides when to prefetch all of a file that is mapped into memory.
+///
+/// A model's tensors and a library's pages are loaded in no useful order, but nearly all of them
+/// are. Requests cannot tell that from the random reads of a database, so the caller must check
+/// that the file is mapped.
+#[derive(Debug)]
+pub struct Loading {
+    read_bytes: u64,
+    /// The value of `read_bytes` at which to check for a mapping. `None` once there is one.
+    check_at: Option<u64>,
+    first_block: u64,
+    offered_blocks: u64,
+}
+
+impl Loading {
+    /// A file is being loaded once 1/N of it has been read. The kernel reads up to 1 MiB around
+    /// each page fault, so a lower threshold would mistake a few probes for that.
+    const SHARE: u64 = 16;
+
+    /// Starts counting at a read of `offset`, from where the blocks will be offered.
+    pub fn new(offset: u64, file_bytes: u64) -> Loading {
+        let (check_at, first_block) = (Some(file_bytes / Self::SHARE), offset / BLOCK_BYTES as u64);
+        Loading { read_bytes: 0, check_at, first_block, offered_blocks: 0 }
+    }
+
+    /// Records a read, and returns whether to check for a mapping now.
+    pub fn read(&mut self, bytes: u64) -> bool {
+        self.read_bytes += bytes;
+        let due = self.check_at.as_mut().filter(|at| **at <= self.read_bytes);
+        due.map(|at| *at = 2 * self.read_bytes).is_some()
+    }
+
+    /// Records that the file is mapped.
+    pub fn set_mapped(&mut self) {
+        self.check_at = None;
+    }
+
+    /// Passes the offset of each further block to `take`, until that returns false or `ahead_max`
+    /// more bytes have been offered than read.
+    pub fn offer(&mut self, file_bytes: u64, ahead_max: u64, mut take: impl FnMut(u64) -> bool) {
+        let blocks = file_bytes.div_ceil(BLOCK_BYTES as u64);
+        let allowed = blocks.min(self.read_bytes.saturating_add(ahead_max) / BLOCK_BYTES as u64);
+        while self.check_at.is_none()
+            && self.offered_blocks < allowed
+            && take((self.first_block + self.offered_blocks) % blocks * BLOCK_BYTES as u64)
+        {
+            self.offered_blocks += 1;
+        }
     }
 }
 
@@ -295,6 +376,23 @@ mod tests {
             }
         }
         assert!(sequential < 10, "{sequential} of 10,000 random reads taken as sequential");
+    }
+
+    #[test]
+    fn large_random_reads_fetch_less_than_twice_their_size() {
+        for bytes in [MIB, 3 * MIB, 8 * MIB, 40 * MIB] {
+            let (mut streams, mut fetched) = (Streams::default(), 0);
+            for start in (1..=50).map(|n| n * 7919 % 101 * 100 * MIB + 12_288) {
+                let (mut from, mut to) = (start, start + bytes);
+                for at in (start..start + bytes).step_by(MIB as usize / 4) {
+                    if let ReadPlan::Sequential { ahead } = streams.plan(at..at + MIB / 4, u64::MAX, 128 * MIB) {
+                        (from, to) = (from.min(at / MIB * MIB), to.max(ahead.end).next_multiple_of(MIB));
+                    }
+                }
+                fetched += to - from;
+            }
+            assert!(fetched < 2 * 50 * bytes, "reads of {bytes} bytes fetched {} each", fetched / 50);
+        }
     }
 
     #[test]

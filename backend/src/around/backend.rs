@@ -1,7 +1,7 @@
 //! Applies a policy to a [`Backend`].
 
 use super::{Around, Decorated, Request};
-use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage};
+use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, SubtreePage};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::Result;
@@ -33,6 +33,10 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         self.policy.around(Request::List, || self.inner.list(dir, from.clone())).await
+    }
+
+    async fn list_subtree(&self, dir: &Bytes, from: Option<Bytes>) -> Result<SubtreePage> {
+        self.policy.around(Request::List, || self.inner.list_subtree(dir, from.clone())).await
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {

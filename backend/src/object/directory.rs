@@ -153,20 +153,20 @@ fn push(out: &mut ListPage, dir: &[u8], end: usize, beside_directory: bool, node
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use efc_common::node::FileKind;
     use proptest::collection::{btree_set, vec};
     use proptest::prelude::*;
     use std::collections::{BTreeMap, BTreeSet};
 
-    fn object(key: &[u8], size: u64) -> Object {
+    pub(crate) fn object(key: &[u8], size: u64) -> Object {
         Object { key: key.to_vec(), version: Version { size, mtime_secs: 7, etag: b"e".to_vec() } }
     }
 
     /// Simulates a store's listing, in byte order, with the delimiter `/` and at most `max` rows
     /// per page.
-    fn serve(keys: &BTreeMap<Vec<u8>, u64>, dir: &[u8], token: &str, max: usize) -> ListResponse {
+    pub(crate) fn serve(keys: &BTreeMap<Vec<u8>, u64>, dir: &[u8], token: &str, max: usize) -> ListResponse {
         let skip: usize = token.parse().unwrap_or(0);
         let mut rows: Vec<(Vec<u8>, Option<u64>)> = Vec::new();
         for (key, size) in keys.iter().filter(|(k, _)| k.starts_with(dir)) {
@@ -187,7 +187,7 @@ mod tests {
         listing
     }
 
-    fn key() -> impl Strategy<Value = Vec<u8>> {
+    pub(crate) fn key() -> impl Strategy<Value = Vec<u8>> {
         let piece = prop_oneof![4 => Just(b"a".to_vec()), 2 => Just(b"/".to_vec()), 2 => Just(b"-".to_vec()),
             1 => Just(b".".to_vec()), 1 => Just(b"\0".to_vec()), 1 => Just(b"%efc-file".to_vec()), 1 => Just(b"b".to_vec())];
         vec(piece, 1..6).prop_map(|v| v.concat())

@@ -42,6 +42,7 @@ mod read;
 mod route;
 mod settings;
 mod sign;
+mod subtree;
 mod version;
 
 pub use copy::by_parts as copy_by_parts;
@@ -50,7 +51,7 @@ pub use environment::options_from_env;
 pub(crate) use route::{AFTER_BREAK, is_break};
 
 use crate::objects::{is_forbidden, with_private_mode};
-use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, names};
+use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, SubtreePage, names};
 use async_trait::async_trait;
 use bytes::Bytes;
 use client::{BucketClient, StoreRequest};
@@ -260,6 +261,12 @@ impl Backend for ObjectBackend {
             self.complete(&mut page);
         }
         Ok(page)
+    }
+
+    async fn list_subtree(&self, dir: &Bytes, from: Option<Bytes>) -> Result<SubtreePage> {
+        let ParsedLocator::Directory(prefix) = parse_locator(dir) else { return Err(not_a_directory()) };
+        let token = String::from_utf8_lossy(from.as_deref().unwrap_or_default());
+        Ok(subtree::page(prefix, self.list_keys(prefix, false, PAGE_KEYS, &token).await?, from.is_none()))
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {

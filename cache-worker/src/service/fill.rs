@@ -48,7 +48,7 @@ impl Service {
         self.start(&mut w);
         // If the file was prefetched, mark it as used now. Otherwise, the first read after this
         // warm-up would count as served from the origin instead of as a hit.
-        self.record_request(&w.file, true);
+        self.record_request(&w, |_| true);
         let (mut before, mut has_joined): (Option<&Arc<Flight>>, _) = (None, false);
         for piece in w.pieces.iter().flatten() {
             let SegmentSource::InFlight { flight, started } = piece else { continue };

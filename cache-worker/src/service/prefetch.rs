@@ -1,4 +1,4 @@
-//! Prefetches small files that mounts expect to read soon (decision 0019).
+//! Prefetches the small files and blocks that mounts expect to read soon (decisions 0019 and 0032).
 //!
 //! Prefetching must not slow down real reads. It only uses free space in the slowest tier, three
 //! quarters of the fetch slots, and three eighths of the memory for data in flight. It is disabled
@@ -7,10 +7,10 @@
 //! On its way to a disk, a file passes through the memory tier like any other. The default eviction
 //! policy keeps hot data there, whereas `lru` moves it to the disk.
 
-use super::Service;
+use super::{ReadPlan, Service};
 use crate::flight::{FileVersion, SegmentSource};
 use efc_backend::limit::Rates;
-use efc_common::block::{PREFETCH_FILE_BYTES_MAX, segments};
+use efc_common::block::{BLOCK_BYTES, PREFETCH_FILE_BYTES_MAX, segment_len, segments};
 use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
 use efc_common::metrics::{Total, counter};
@@ -29,10 +29,13 @@ const GENERATION: Duration = Duration::from_secs(1800);
 /// The maximum number of files tracked per generation. Tracking this many takes about 50 MiB.
 const UNREAD_MAX: usize = 1 << 20;
 
-/// The sizes of the prefetched files that have not been read yet, in two generations.
+/// A segment of a large file, or with index 0 a whole small file.
+type UnreadKey = (ContentId, u32);
+
+/// The sizes of what was prefetched and has not been read yet, in two generations.
 struct Unread {
-    young: HashMap<ContentId, u64>,
-    old: HashMap<ContentId, u64>,
+    young: HashMap<UnreadKey, u32>,
+    old: HashMap<UnreadKey, u32>,
     since: Instant,
 }
 
@@ -85,10 +88,10 @@ impl Prefetches {
 
     /// Records a read and returns whether it is the first read of a prefetched file. `still_cached`
     /// means that the read did not have to start its own fetch.
-    pub(crate) fn record_read(&self, content: &ContentId, still_cached: bool) -> bool {
+    pub(crate) fn record_read(&self, key: UnreadKey, still_cached: bool) -> bool {
         let mut unread = self.unread.lock();
-        let size = unread.young.remove(content).or_else(|| unread.old.remove(content));
-        size.inspect(|size| if still_cached { &self.used } else { &self.wasted }.increment(*size)).is_some()
+        let size = unread.young.remove(&key).or_else(|| unread.old.remove(&key));
+        size.inspect(|size| if still_cached { &self.used } else { &self.wasted }.increment((*size).into())).is_some()
     }
 
     /// Starts a new generation when one is due, and counts the files of the oldest one as wasted.
@@ -98,16 +101,21 @@ impl Prefetches {
             let next = Unread { old: std::mem::take(&mut unread.young), young: HashMap::new(), since: Instant::now() };
             let expired = std::mem::replace(&mut *unread, next).old;
             drop(unread);
-            self.wasted.increment(expired.values().sum());
+            self.wasted.increment(expired.into_values().map(u64::from).sum());
         }
     }
 }
 
 impl Service {
-    /// Records a read request, and returns whether it is the first read of a prefetched file. See
-    /// [`Prefetches::record_read`].
-    pub(crate) fn record_request(&self, file: &FileVersion, still_cached: bool) -> bool {
-        let is_first = file.size <= PREFETCH_FILE_BYTES_MAX && self.prefetches.record_read(&file.content, still_cached);
+    /// Records a read request, and returns whether it is the first read of prefetched data.
+    /// `still_cached` takes the index of a piece. See [`Prefetches::record_read`].
+    pub(super) fn record_request(&self, plan: &ReadPlan, still_cached: impl Fn(usize) -> bool) -> bool {
+        let file = &plan.file;
+        if file.size > PREFETCH_FILE_BYTES_MAX {
+            let record = |(piece, index)| self.prefetches.record_read((file.content, index), still_cached(piece));
+            return (plan.first..plan.end()).enumerate().map(record).filter(|is_first| *is_first).count() > 0;
+        }
+        let is_first = self.prefetches.record_read((file.content, 0), still_cached(0));
         if is_first {
             // The mount that prefetched the file may know its location, and would count its own
             // read as the first one too.
@@ -116,28 +124,32 @@ impl Service {
         is_first
     }
 
-    /// Returns the location of a prefetched file, if it is in shared memory and still unread.
+    /// Returns the location of a small prefetched file, if it is in shared memory and still unread.
     pub(crate) fn unread_location(&self, file: &FileVersion) -> Option<FileLocation> {
+        if file.size > PREFETCH_FILE_BYTES_MAX {
+            return None;
+        }
         let locate = |index| self.store.location(&file.key(index));
         let locations = segments(0..file.size).map(locate).collect::<Option<_>>()?;
         // Check last, so that a concurrent first read either is seen here or revokes the locations.
-        let is_unread = self.prefetches.unread.lock().young.contains_key(&file.content);
+        let is_unread = self.prefetches.unread.lock().young.contains_key(&(file.content, 0));
         is_unread.then(|| FileLocation { locations, content: file.content.0.to_vec().into(), was_cached: false })
     }
 
-    /// Fetches a whole small file unless it is cached or being fetched, and returns whether it did.
-    /// This does not count as a hit for the eviction policy. With `needs_memory`, free disk space
-    /// is not enough.
+    /// Fetches what is neither cached nor being fetched of the block at `offset`, and returns
+    /// whether there was any. This does not count as a hit for the eviction policy. With
+    /// `needs_memory`, free disk space is not enough.
     ///
     /// # Errors
     /// Returns [`Kind::NoSpace`] if the cache is full, too many prefetched files are unread, or the
     /// file would be pinned. Returns [`Kind::Busy`] if the source is rate-limited. Errors from the
     /// origin are passed on.
-    pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>, needs_memory: bool) -> Result<bool> {
+    pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>, offset: u64, needs_memory: bool) -> Result<bool> {
         let all = &self.prefetches;
-        if !(1..=PREFETCH_FILE_BYTES_MAX).contains(&file.size) {
-            return Err(Error::new(Kind::Invalid, "only non-empty files of up to 1 MiB are prefetched"));
+        if offset >= file.size || !offset.is_multiple_of(BLOCK_BYTES.into()) {
+            return Err(Error::new(Kind::Invalid, "a prefetch must start at a block of the file"));
         }
+        let bytes = (file.size - offset).min(BLOCK_BYTES.into());
         if Rates::of(&file.source.spec)? != Rates::default() {
             return Err(Error::new(Kind::Busy, "prefetch is disabled for a source with a rate limit"));
         }
@@ -146,34 +158,46 @@ impl Service {
         }
         let slot = all.slots.clone().acquire_owned().await.ok();
         // A file counts twice, because its connection's read buffer is up to twice as large.
-        let buffers = all.buffers.reserve(2 * file.size).await;
-        if self.store.contains(&file.key(0)) {
-            return Ok(false);
-        }
-        let running = all.running_bytes.fetch_add(file.size, Relaxed) + file.size;
-        let _running = RunningPrefetch(&all.running_bytes, file.size);
-        let mut pieces = vec![None; segments(0..file.size).len()];
-        let has_space =
-            self.store.has_space(&file.key(0), running) && (!needs_memory || self.store.has_memory(running));
-        let is_started = {
+        let permits = Arc::new((slot, all.buffers.reserve(2 * bytes).await));
+        let missing =
+            Vec::from_iter(segments(offset..offset + bytes).filter(|at| !self.store.contains(&file.key(*at))));
+        let Some(first) = missing.first().map(|index| file.key(*index)) else { return Ok(false) };
+        let running = all.running_bytes.fetch_add(bytes, Relaxed) + bytes;
+        let _running = RunningPrefetch(&all.running_bytes, bytes);
+        let has_space = self.store.has_space(&first, running) && (!needs_memory || self.store.has_memory(running));
+        let mut started = Vec::new();
+        {
             // Start the fetch under this lock, so that any reader joining the fetch also finds the
-            // file in `unread`.
+            // data in `unread`.
             let mut unread = all.unread.lock();
             if !has_space || unread.young.len() >= UNREAD_MAX {
                 return Err(Error::new(Kind::NoSpace, "the cache is full, or too many prefetched files are unread"));
             }
-            // A fetch outlives this request if the client gives up, so it must own the permits.
-            self.fetcher.fetch_missing(file, 0, &mut pieces, Arc::new((slot, buffers)));
-            let is_started = pieces[0].as_ref().and_then(SegmentSource::own_flight).is_some();
-            if is_started {
-                all.fetched.increment(file.size);
-                all.wasted.increment(unread.young.insert(file.content, file.size).unwrap_or(0));
+            for run in missing.chunk_by(|a, b| a + 1 == *b) {
+                let mut pieces = vec![None; run.len()];
+                // A fetch outlives this request if the client gives up, so it must own the permits.
+                self.fetcher.fetch_missing(file, run[0], &mut pieces, permits.clone());
+                let own = |(index, piece): (&u32, Option<SegmentSource>)| Some((*index, piece?.own_flight()?.clone()));
+                started.extend(run.iter().zip(pieces).filter_map(own));
             }
-            is_started
-        };
-        for flight in pieces.iter().flatten().filter_map(SegmentSource::own_flight) {
-            flight.ended().await.inspect_err(|_| _ = all.record_read(&file.content, false))?;
+            for (index, size) in started.iter().filter_map(|(index, _)| Some((*index, unread_size(file, *index)?))) {
+                all.fetched.increment(size.into());
+                all.wasted.increment(unread.young.insert((file.content, index), size).unwrap_or(0).into());
+            }
         }
-        Ok(is_started)
+        for (_, flight) in &started {
+            let give_up =
+                |_: &Error| started.iter().for_each(|(at, _)| _ = all.record_read((file.content, *at), false));
+            flight.ended().await.inspect_err(give_up)?;
+        }
+        Ok(!started.is_empty())
+    }
+}
+
+/// Returns the bytes that segment `index` stands for in [`Unread`], if it has an entry.
+fn unread_size(file: &FileVersion, index: u32) -> Option<u32> {
+    match file.size > PREFETCH_FILE_BYTES_MAX {
+        true => Some(segment_len(file.size, index)),
+        false => (index == 0).then_some(file.size as u32),
     }
 }

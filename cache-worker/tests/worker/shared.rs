@@ -163,7 +163,7 @@ async fn spliced_data_survives_its_eviction_and_evicted_data_is_not_spliced() {
 }
 
 fn to_prefetch(file: &FileRef, needs_memory: bool) -> PrefetchItem {
-    PrefetchItem { file: file.clone(), needs_memory }
+    PrefetchItem { file: file.clone(), offset: 0, needs_memory }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! Asks workers to load small files into the cache before they are read.
+//! Asks workers to load small files and blocks into the cache before they are read.
 //!
 //! A worker on this host replies with the files' locations in its memory. Reading those files then
 //! needs no further request.
@@ -7,6 +7,7 @@ use super::pool::Remote;
 use super::{FileRef, Peers, ReadFlags, wire_read};
 use crate::placement;
 use efc_common::Result;
+use efc_common::block::BLOCK_BYTES;
 use efc_common::id::ContentId;
 use efc_common::ring::RingKey;
 use efc_proto::data::{Read, ReadMany};
@@ -15,17 +16,19 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A file to prefetch.
+/// A small file or a block to prefetch.
 #[derive(Debug, Clone)]
 pub struct PrefetchItem {
-    /// The file. Its size must be at most 1 MiB.
+    /// The file.
     pub file: FileRef,
+    /// The start of the block, in bytes. Older workers only accept files of up to 1 MiB.
+    pub offset: u64,
     /// Whether the file is only worth fetching if the worker has free memory for it.
     pub needs_memory: bool,
 }
 
 impl Peers {
-    /// Asks the worker that owns each file to fetch it. Accepts up to 128 files. Returns the
+    /// Asks the worker that owns each item to fetch it. Accepts up to 128 items. Returns the
     /// indexes of the items that were already cached or being fetched.
     ///
     /// # Errors
@@ -34,7 +37,8 @@ impl Peers {
     pub async fn prefetch(&self, items: &[PrefetchItem]) -> Result<Vec<usize>> {
         let (ring, mut batches) = (self.inner.ring.current(), BTreeMap::new());
         for (index, item) in items.iter().enumerate() {
-            let Some(owner) = placement::first_owner(&ring, RingKey::block(item.file.content, 0)) else { continue };
+            let key = RingKey::block(item.file.content, item.offset);
+            let Some(owner) = placement::first_owner(&ring, key) else { continue };
             let new = || (self.inner.pool.remote(&ring, owner), Vec::new());
             batches.entry(&owner.id).or_insert_with(new).1.push((index, item));
         }
@@ -47,7 +51,11 @@ impl Peers {
         let read = |(_, item): &(usize, &PrefetchItem)| Read {
             by_location: true,
             needs_memory: item.needs_memory,
-            ..wire_read(&item.file, &(0..item.file.size), ReadFlags::default())
+            ..wire_read(
+                &item.file,
+                &(item.offset..item.file.size.min(item.offset + BLOCK_BYTES as u64)),
+                ReadFlags::default(),
+            )
         };
         let request = ReadMany { prefetch: items.iter().map(read).collect(), ..ReadMany::default() };
         let (conn, frames) = self.inner.exchange(remote, &request.into(), 0).await?;

@@ -40,6 +40,13 @@ pub(super) fn is_same_process(one: u32, other: u32) -> Option<bool> {
     if one == other { (one != 0).then_some(true) } else { Some(process_of(one)? == process_of(other)?) }
 }
 
+/// Returns whether a thread's process has mapped a file with the inode number `ino`. A file of
+/// another file system can match too, which only costs a needless prefetch.
+pub(super) fn has_mapped(thread: u32, ino: u64) -> bool {
+    let (maps, ino) = (fs_err::read(format!("/proc/{thread}/maps")).unwrap_or_default(), ino.to_string());
+    String::from_utf8_lossy(&maps).lines().any(|line| line.split_ascii_whitespace().nth(4) == Some(&ino))
+}
+
 fn process_of(thread: u32) -> Option<u32> {
     let status = fs_err::read_to_string(format!("/proc/{thread}/status")).ok()?;
     status.lines().find_map(|line| line.strip_prefix("Tgid:"))?.trim().parse().ok()

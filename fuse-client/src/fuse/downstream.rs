@@ -80,6 +80,10 @@ impl Downstream for KernelCache {
         callers::is_same_process(one, other)
     }
 
+    fn is_mapped(&self, thread: u32, node: u64) -> bool {
+        callers::has_mapped(thread, self.space.node(node))
+    }
+
     async fn locking(&self, thread: u32) -> Option<Locking> {
         callers::locking(thread).await
     }

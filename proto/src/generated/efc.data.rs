@@ -94,8 +94,8 @@ pub struct Read {
 pub struct ReadMany {
     #[prost(message, repeated, tag = "1")]
     pub items: ::prost::alloc::vec::Vec<Read>,
-    /// Whole small files that will probably be read soon, sent instead of `items`. The worker replies
-    /// with one Data frame without a bulk once all of them are cached.
+    /// Whole blocks or small files that will probably be read soon, sent instead of `items`. The
+    /// worker replies with one Data frame without a bulk once all of them are cached.
     #[prost(message, repeated, tag = "2")]
     pub prefetch: ::prost::alloc::vec::Vec<Read>,
 }
@@ -221,6 +221,13 @@ pub struct List {
     /// Also requests the attributes that the origin omits from listings.
     #[prost(bool, tag = "7")]
     pub attributes: bool,
+    /// If nonzero, the request fails with `busy` rather than fetch more entries than this.
+    #[prost(uint32, tag = "8")]
+    pub entries_max: u32,
+    /// Requests the listings of as many directories below `dir` as a few requests to the origin yield.
+    /// One worker serves all subtrees of a source, and gets every `changed` request.
+    #[prost(bool, tag = "9")]
+    pub subtree: bool,
 }
 /// One part of a listing. The frame's bulk holds an Entries message.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -248,6 +255,17 @@ pub struct Entries {
     pub entries: ::prost::alloc::vec::Vec<Entry>,
     #[prost(message, repeated, tag = "2")]
     pub hidden: ::prost::alloc::vec::Vec<Hidden>,
+    /// The reply to `subtree`.
+    #[prost(message, repeated, tag = "3")]
+    pub below: ::prost::alloc::vec::Vec<Directory>,
+}
+/// The whole listing of one directory.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Directory {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub dir: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "2")]
+    pub entries: ::prost::alloc::vec::Vec<Entry>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Entry {

@@ -15,8 +15,8 @@ pub struct DirState {
     pub(super) children: Mutex<Children>,
     /// The parent reference and locator prefix that the children share.
     pub(super) shared_parent: Mutex<Weak<ParentDir>>,
-    /// Held by the task that fetches the listing. Other tasks wait and then check the cache again.
-    pub refresh: tokio::sync::Mutex<()>,
+    /// The subdirectory that was last listed on demand, and how many have been since `Floor`.
+    entered: Mutex<(u64, u32, Floor)>,
     /// The floor of the listing and of the results of lookups.
     names_floor: Mutex<Floor>,
     /// The floor of the attributes of the directory and of its entries.
@@ -45,6 +45,21 @@ impl DirState {
     /// Returns whether [`DirState::refresh`] has outdated the reply to a request.
     pub fn outdates(&self, stamp: Stamp) -> bool {
         !self.attributes_floor.lock().admits(stamp.asked)
+    }
+
+    /// Records that the subdirectory `id` is listed on demand. Returns how many have been since this
+    /// directory's own listing was requested at `listed`, or 1 if `id` was also the last one.
+    pub fn enter(&self, id: u64, listed: Stamp) -> u32 {
+        let (last, count, since) = &mut *self.entered.lock();
+        if since.admits(listed.asked) {
+            (*last, *count) = (0, 0);
+            since.raise();
+        }
+        if std::mem::replace(last, id) == id {
+            return 1;
+        }
+        *count = count.saturating_add(1);
+        *count
     }
 
     /// Returns the floor of the listing and of the results of lookups.

@@ -36,6 +36,8 @@ struct Entries {
     /// The offset of each entry in `packed`. `u32` is enough, because a listing has at most two
     /// million entries of under 2 KiB each.
     starts: Box<[u32]>,
+    /// The indexes of the directories.
+    subdirs: Box<[u32]>,
     /// The entry indexes sorted by name hash. Built on first use.
     by_position: OnceLock<Box<[u32]>>,
     /// A hash of all names. Computed on first use.
@@ -71,7 +73,9 @@ impl Listing {
             put_bytes(&mut packed, &e.name[head.len()..e.name.len() - tail.len()]);
             pack(&mut packed, base, &e.name, &e.node);
         }
+        let subdirs = (0..).zip(&entries).filter(|(_, e)| e.node.attr.kind == FileKind::Directory);
         let entries = Entries {
+            subdirs: subdirs.map(|(index, _)| index).collect(),
             head,
             tail,
             base: Bytes::copy_from_slice(base),
@@ -126,6 +130,21 @@ impl Listing {
         self.entries.get(index)
     }
 
+    /// Returns the kind of the entry at `index`.
+    pub fn kind(&self, index: usize) -> FileKind {
+        peek(self.entries.rest(self.entries.starts[index]).1).0
+    }
+
+    /// Returns the indexes of the entries that are directories.
+    pub fn subdirs(&self) -> &[u32] {
+        &self.entries.subdirs
+    }
+
+    /// Returns the position of the entry `name`. See [`Listing::after`].
+    pub fn position(&self, name: &[u8], by_name: bool) -> Option<u64> {
+        self.index_of(name).map(|index| if by_name { position_of(name) } else { index as u64 + 1 })
+    }
+
     /// Returns an entry's kind, size and [`efc_common::node::Attr::partial`] flag, and writes its
     /// name to `name`. This is much faster than [`Listing::get`].
     pub fn peek(&self, index: usize, name: &mut Vec<u8>) -> (FileKind, u64, bool) {
@@ -164,7 +183,7 @@ impl Listing {
 
     /// Returns the approximate heap usage in bytes.
     pub fn bytes(&self) -> u64 {
-        (self.entries.packed.len() + 2 * size_of_val(&*self.entries.starts)) as u64
+        (self.entries.packed.len() + 2 * size_of_val(&*self.entries.starts) + size_of_val(self.subdirs())) as u64
     }
 }
 

@@ -6,7 +6,7 @@
 
 use super::change::Changes;
 use super::{Dentry, Inode};
-use crate::streams::Streams;
+use crate::streams::{Loading, Streams};
 use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use efc_common::id::{ContentId, SourceId};
@@ -104,6 +104,8 @@ pub struct PendingWrite {
 pub struct ActiveState {
     /// The sequential read streams of the file.
     pub streams: Mutex<Streams>,
+    /// The progress of prefetching the whole file, once a read has waited for the origin.
+    pub loading: Mutex<Option<Box<Loading>>>,
     /// The ranges of reads that wait for a lease. The kernel keeps empty pages locked for them.
     pub waiting_reads: Mutex<Vec<Range<u64>>>,
     /// With leases, writers lock this exclusively and direct readers share it. Readers thus see

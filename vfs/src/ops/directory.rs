@@ -12,19 +12,23 @@
 //! attributes of an entry when its name is looked up. For read-only mounts, the workers have
 //! already fetched these attributes for most entries.
 
+use super::freshness::Leasing;
+use super::list_ahead::ListAhead;
+use super::listing_cache::ListingCache;
 use crate::inodes::listing::Listing;
 use crate::inodes::{DirState, Inode, ROOT_ID};
 use crate::pending::{Overlay, RESERVED_PREFIX};
+use crate::read::prefetch::Surroundings;
 use crate::read::source::DataSource;
 use crate::validity::{Floor, Floors, Freshness, Stamp};
+use async_trait::async_trait;
 use bytes::Bytes;
+use efc_common::lease::{FileKey, LeaseSpec};
 use efc_common::node::{Entry, FileKind, Node};
 use efc_common::{Error, Kind, Result};
-use moka::sync::Cache;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// The maximum number of refreshed directories that are tracked individually.
@@ -42,49 +46,34 @@ pub(super) struct LookupResult {
 pub(super) struct Directories {
     source: Arc<DataSource>,
     overlay: Option<Arc<dyn Overlay>>,
-    /// Listings by inode id. A resize replaces the whole cache. Every access holds the lock, so an
-    /// invalidation cannot go to one cache while lookups use the other.
-    cache: RwLock<Cache<u64, CachedListing>>,
+    leasing: Arc<Leasing>,
+    pub(super) cache: Arc<ListingCache>,
+    pub(super) ahead: Arc<ListAhead>,
     /// These floors outlive inodes, because the workers may still have older listings.
     refreshed: Mutex<Floors>,
 }
 
-/// A listing and the locator (key, file handle or path) that it was fetched from. A rename can
-/// change a directory's locator.
-type CachedListing = (Bytes, Arc<Listing>);
-
-fn cache(bytes: u64) -> Cache<u64, CachedListing> {
-    let weigh = |_: &u64, (_, l): &CachedListing| u32::try_from(l.bytes() + 256).unwrap_or(u32::MAX);
-    Cache::builder().weigher(weigh).max_capacity(bytes).build()
-}
-
 impl Directories {
-    /// Creates a cache for up to `bytes` of listings, each valid for `ttl` after it was fetched.
-    pub(super) fn new(source: Arc<DataSource>, overlay: Option<Arc<dyn Overlay>>, bytes: u64, ttl: Duration) -> Self {
+    /// Creates a cache for up to `bytes` of listings. `guesses` allows it to list ahead.
+    pub(super) fn new(
+        source: Arc<DataSource>,
+        overlay: Option<Arc<dyn Overlay>>,
+        leasing: Arc<Leasing>,
+        bytes: u64,
+        guesses: bool,
+    ) -> Self {
         // A new mount must not use older listings that workers fetched for other mounts.
-        let mut refreshed = Floors::new(ttl, REFRESHED_MAX);
+        let mut refreshed = Floors::new(leasing.ttl, REFRESHED_MAX);
         refreshed.raise(&Bytes::new(), true);
-        Directories { source, overlay, cache: RwLock::new(cache(bytes)), refreshed: Mutex::new(refreshed) }
-    }
-
-    /// Sets the capacity in bytes. Changing it discards all cached listings.
-    pub(super) fn resize(&self, bytes: u64) {
-        let mut current = self.cache.write();
-        if current.policy().max_capacity() != Some(bytes) {
-            *current = cache(bytes);
-        }
-    }
-
-    /// Returns the unused capacity in bytes.
-    pub(super) fn free_bytes(&self) -> u64 {
-        let cache = self.cache.read();
-        cache.policy().max_capacity().unwrap_or_default().saturating_sub(cache.weighted_size())
+        let cache = Arc::new(ListingCache::new(bytes));
+        let ahead = Arc::new(ListAhead::new(source.clone(), leasing.clone(), cache.clone(), guesses));
+        Directories { source, overlay, leasing, cache, ahead, refreshed: Mutex::new(refreshed) }
     }
 
     /// Returns the cached listing if it is still valid, without applying the overlay.
     fn cached(&self, dir: &Inode) -> Option<Arc<Listing>> {
-        let (locator, listing) = self.cache.read().get(&dir.id)?;
-        (locator == dir.locator() && self.is_valid(dir, listing.stamp())).then_some(listing)
+        let cached = self.cache.get(&dir.locator()).filter(|cached| cached.owner == Some(dir.id))?;
+        self.is_valid(dir, cached.listing.stamp()).then_some(cached.listing)
     }
 
     /// Returns whether a listing of `dir` has neither expired nor been invalidated.
@@ -97,11 +86,6 @@ impl Directories {
         let replaced = Floor::from(self.overlay.as_ref().and_then(|o| o.replaced(locator)));
         let own = state.names_floor().max(replaced);
         own.max(self.refreshed.lock().of(locator))
-    }
-
-    /// Returns the cached listing of a directory, even if it is stale.
-    pub(super) fn latest(&self, dir: &Inode) -> Option<Arc<Listing>> {
-        self.cache.read().get(&dir.id).map(|(_, listing)| listing)
     }
 
     /// Returns whether `name` is internal to EFC and must be hidden.
@@ -215,7 +199,7 @@ impl Directories {
         if let Some(l) = cached() {
             return Ok(l);
         }
-        let _only_one = state.refresh.lock().await;
+        let _only_one = self.ahead.claim(&leased).await;
         if let Some(l) = cached() {
             return Ok(l);
         }
@@ -229,11 +213,21 @@ impl Directories {
             let locator = dir.locator();
             // The caller's lease does not cover the new location of a renamed directory.
             let freshness = if locator == leased { freshness } else { Freshness::NONE };
+            let may_cache = !freshness.ttl.is_zero();
+            if let Some(listing) =
+                self.ahead.guessed(dir, &locator).filter(|l| may_cache && self.is_valid(dir, l.stamp()))
+            {
+                self.cache.insert(&locator, Some(dir.id), listing.clone());
+                self.ahead.hit(&listing);
+                return Ok(listing);
+            }
+            let is_walking = may_cache && self.ahead.miss(dir);
             let listing = self.fetch(dir, state, &locator, freshness).await;
             if self.overlay.as_ref().and_then(|o| o.replaced(&locator)).is_none_or(|at| at < begun) {
                 let listing = Arc::new(listing?);
-                if !freshness.ttl.is_zero() {
-                    self.cache.read().insert(dir.id, (locator, listing.clone()));
+                if may_cache {
+                    self.cache.insert(&locator, Some(dir.id), listing.clone());
+                    self.ahead.listed(&locator, &listing, is_walking);
                 }
                 return Ok(listing);
             }
@@ -242,7 +236,7 @@ impl Directories {
 
     /// Fetches a listing that is newer than all known changes to the directory.
     async fn fetch(&self, dir: &Inode, state: &DirState, locator: &Bytes, freshness: Freshness) -> Result<Listing> {
-        let known = self.cache.read().get(&dir.id).filter(|(l, _)| l == locator).map(|(_, listing)| listing);
+        let known = self.listing(locator);
         let max_age = freshness.max_age.min(self.floor(state, locator).age());
         match self.source.list(locator, freshness, max_age, known.as_deref()).await {
             Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => {
@@ -315,6 +309,26 @@ impl Directories {
 
     /// Frees the memory of an outdated listing.
     pub(super) fn evict(&self, dir: &Inode) {
-        self.cache.read().invalidate(&dir.id);
+        self.cache.evict(&dir.locator());
+    }
+}
+
+#[async_trait]
+impl Surroundings for Directories {
+    fn listing(&self, dir: &Bytes) -> Option<Arc<Listing>> {
+        self.cache.get(dir).map(|cached| cached.listing)
+    }
+
+    async fn prepare_lookup(&self, dir: &Bytes, entry: Entry) {
+        let Some(overlay) = &self.overlay else { return };
+        // Without the lease, no recall would invalidate the attributes.
+        let guards =
+            self.leasing.try_guard(|b| Ok(Some(LeaseSpec::read_file(b.key_of(dir)?, FileKey::new(entry.name)?))));
+        if let Some(guards) = guards.filter(|guards| !guards.is_uncached())
+            && overlay.complete_now(&entry.node, guards.freshness.stamp()).is_none()
+        {
+            // The lookup will report any error.
+            drop(overlay.complete(entry.node).await);
+        }
     }
 }

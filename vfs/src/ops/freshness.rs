@@ -338,6 +338,16 @@ impl Leasing {
         self.try_guard(|b| Ok(Some(LeaseSpec::read(b.dir(&self.namespace, dir)?))))
     }
 
+    /// Guards a read of the directory at `locator`, which needs no inode. Returns `None` if the
+    /// result could not be cached.
+    pub(super) async fn guard_locator(&self, locator: &[u8]) -> Option<RequestGuards> {
+        let guards = match &self.strict {
+            Some(b) => self.wait_for_leases(b, vec![LeaseSpec::read(b.key_of(locator).ok()?)]).await.ok()?,
+            None => self.ttl_only(),
+        };
+        Some(guards).filter(|guards| !guards.is_uncached())
+    }
+
     /// Tries to guard a lookup without waiting.
     pub(super) fn try_guard_lookup(&self, dir: &Inode, name: &Bytes) -> Option<RequestGuards> {
         let guards = self.try_guard_names(dir)?;

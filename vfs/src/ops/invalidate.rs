@@ -35,6 +35,10 @@ pub(super) enum Outdated {
 impl Metadata {
     /// Outdates what this process has cached about `inode`.
     pub(super) fn invalidate(&self, inode: &Inode, what: Outdated) {
+        let is_overlaid = matches!(what, Outdated::OwnChange { .. }) && self.directories.has_overlay();
+        if inode.dir.is_some() && !is_overlaid && !matches!(what, Outdated::Attributes) {
+            self.directories.ahead.outdate();
+        }
         match (what, &inode.dir) {
             (Outdated::Attributes, _) => inode.expire(),
             (Outdated::Identity, _) => inode.invalidate(),

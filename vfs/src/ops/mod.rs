@@ -21,6 +21,8 @@ mod freshness;
 mod inline;
 mod invalidate;
 mod io;
+mod list_ahead;
+mod listing_cache;
 mod locks;
 mod meta;
 mod names;

@@ -28,7 +28,7 @@ impl FsCore {
     /// Returns the number of names that exceed the budget.
     fn surplus(&self) -> u64 {
         let (reads, directories) = (self.reads.reader.budget(), &self.directories);
-        let free = reads.total().saturating_sub(reads.used()) + directories.free_bytes();
+        let free = reads.total().saturating_sub(reads.used()) + directories.cache.free_bytes();
         let most = (self.names_bytes.load(Relaxed) + free) / NAME_BYTES;
         self.namespace.len().saturating_sub(most)
     }

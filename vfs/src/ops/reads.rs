@@ -5,7 +5,6 @@
 
 use super::FsCore;
 use super::answer::{Answer, Held};
-use super::directory::Directories;
 use super::freshness::RequestGuards;
 use super::io::VERSIONS_MAX;
 use super::meta::Metadata;
@@ -16,7 +15,7 @@ use super::replaced::gone;
 use super::uploads::WritePath;
 use crate::ReadAt;
 use crate::inodes::Inode;
-use crate::read::activity::{FetchTrace, ReadCall};
+use crate::read::activity::ReadCall;
 use crate::read::prefetch::Prefetcher;
 use crate::read::{CLOCK_TICK, ReadTarget, Reader};
 use crate::streams::ReadPlan;
@@ -32,9 +31,8 @@ use tracing::trace;
 /// Reads file data.
 pub(super) struct Reads {
     pub(super) reader: Arc<Reader>,
-    pub(super) prefetcher: Prefetcher,
+    pub(super) prefetcher: Arc<Prefetcher>,
     pub(super) files: Arc<OpenFiles>,
-    pub(super) directories: Arc<Directories>,
     pub(super) writes: Arc<WritePath>,
     pub(super) quota: Arc<Quota>,
     pub(super) kernel: Arc<KernelView>,
@@ -145,8 +143,8 @@ impl Reads {
         range: Range<u64>,
     ) -> (Option<R::Data>, ReadPlan) {
         let readahead = self.quota.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
-        let start = range.start;
-        self.reader.try_read(call, inode, range, readahead, |miss| self.tell_prefetcher(call.0, inode, start, miss))
+        self.reader
+            .try_read(call, inode, range.clone(), readahead, |miss| self.prefetcher.read(call.0, inode, range, miss))
     }
 
     /// Reads through the caches.
@@ -157,20 +155,9 @@ impl Reads {
         range: Range<u64>,
         plan: ReadPlan,
     ) -> Result<R::Data> {
-        let start = range.start;
-        self.reader.read(call, inode, range, plan, |miss| self.tell_prefetcher(call.0, inode, start, miss)).await
-    }
-
-    /// Tells the prefetcher about a hit or miss, if it was at the start of the file.
-    fn tell_prefetcher(&self, call: ReadCall, inode: &Inode, offset: u64, miss: Option<&FetchTrace>) {
-        if offset > 0 {
-            return;
-        }
-        let listing_of = |dir: &Inode| self.directories.latest(dir);
-        match miss {
-            Some(fetch) => self.prefetcher.missed(inode, fetch, call.thread, listing_of),
-            None => self.prefetcher.hit(inode, listing_of),
-        }
+        self.reader
+            .read(call, inode, range.clone(), plan, |miss| self.prefetcher.read(call.0, inode, range, miss))
+            .await
     }
 
     /// Returns the data if it is already in memory and the file is not being written.

@@ -245,8 +245,9 @@ impl Recalls {
         self.invalidate_in_kernel(invalidations).await;
     }
 
-    /// Invalidates the metadata that the write path has cached for `scope`.
+    /// Invalidates the metadata of `scope` that is cached without an inode.
     async fn invalidate_tree(&self, scope: &Scope) {
+        self.meta.directories.ahead.outdate();
         if let Some((overlay, (dir, name))) = self.writes.overlay.as_ref().zip(location(scope)) {
             overlay.forget(&dir, name).await;
         }

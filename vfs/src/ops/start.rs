@@ -84,7 +84,7 @@ impl Vfs {
         let source = Arc::new(DataSource::new(backend, cluster.peers, config.workers_only));
         let read = ReadConfig { readahead_bytes: config.readahead_bytes, deadline: config.read_timeout };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
-        let prefetcher = Prefetcher::start(reader.clone(), origin.spec.prefetch_bytes()?, tasks);
+        let ahead_max = origin.spec.prefetch_bytes()?;
         let writes =
             WritePath { tree: changes.tree(), overlay: changes.as_overlay(), quirks: changes.quirks(), changes };
         let last = saved.session.as_deref().map(session_from).transpose()?;
@@ -96,7 +96,7 @@ impl Vfs {
                 let leases = Leases::start(master.clone(), who, Default::default(), holder, tasks, succession);
                 LeaseContext::new(leases, &source, config, &origin, RenameChannel::new(master))
             });
-            let base = Base { namespace, source, writes, volumes, leases, failover, downstream, reader, prefetcher };
+            let base = Base { namespace, source, writes, volumes, leases, failover, downstream, reader, ahead_max };
             FsCore::new(base, config, shares, tasks.clone())
         });
         if let Some(state) = state {
@@ -125,7 +125,7 @@ impl Vfs {
         let shared = &self.shared;
         let shares = shared.writes.changes.resize(memory_bytes, staging_bytes);
         self.reader().budget().resize(shares.read);
-        shared.directories.resize(shares.listings);
+        shared.directories.cache.resize(shares.listings);
         shared.names_bytes.store(shares.names, Relaxed);
     }
 
@@ -159,7 +159,8 @@ struct Base {
     failover: Option<Journaling>,
     downstream: Arc<dyn Downstream>,
     reader: Arc<Reader>,
-    prefetcher: Prefetcher,
+    /// The limit for prefetched data that is unread, in bytes.
+    ahead_max: u64,
 }
 
 /// Builds a part from the fields that it owns, and from clones of the parts that it `uses`.
@@ -171,13 +172,16 @@ macro_rules! part {
 
 impl FsCore {
     fn new(base: Base, config: &Config, shares: MemoryShares, tasks: TaskGroup) -> FsCore {
-        let Base { namespace, source, writes, volumes, mut leases, failover, downstream, reader, prefetcher } = base;
+        let Base { namespace, source, writes, volumes, mut leases, failover, downstream, reader, ahead_max } = base;
         let (ttl, runtime) = (config.consistency.ttl(), tokio::runtime::Handle::current());
         let (namespace, writes) = (Arc::new(namespace), Arc::new(writes));
         let files = Arc::new(OpenFiles::new(failover.as_ref().map(|f| f.journal.clone())));
-        let directories = Arc::new(Directories::new(source.clone(), writes.overlay.clone(), shares.listings, ttl));
         let strict = leases.take_if(|_| config.consistency.is_strict());
         let leasing = part!(Leasing { strict, opens_only: leases } uses namespace, files, ttl, tasks);
+        let (overlay, guesses) = (writes.overlay.clone(), ahead_max > 0);
+        let directories =
+            Arc::new(Directories::new(source.clone(), overlay, leasing.clone(), shares.listings, guesses));
+        let prefetcher = Prefetcher::start(reader.clone(), directories.clone(), downstream.clone(), ahead_max);
         let quota = part!(Quota { volumes } uses namespace, leasing);
         let handover = part!(Handover { failover } uses namespace, files, writes, leasing);
         let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);
@@ -188,7 +192,7 @@ impl FsCore {
             uses namespace, source, files, ttl, writes, handover);
         let recovery = part!(Recovery { left: Default::default() }
             uses namespace, source, files, runtime, writes, leasing, handover, kernel, meta);
-        let reads = part!(Reads { reader, prefetcher } uses files, directories, writes, quota, kernel, meta);
+        let reads = part!(Reads { reader, prefetcher } uses files, writes, quota, kernel, meta);
         let io = part!(FileIo {}
             uses namespace, source, files, writes, quota, leasing, handover, kernel, locks, meta, recovery);
         let edits = part!(Edits { root_exists: OnceCell::new() }

@@ -151,6 +151,10 @@ impl Reader {
                 return (None, ReadPlan::Sequential { ahead: 0..0 });
             }
         }
+        // The prefetcher can load parts for which no stream has asked.
+        let has_part = || self.parts.get(&(file.content, (range.start / PART_BYTES) as u32)).is_some();
+        let is_loaded = plan == ReadPlan::Random && size > PART_BYTES && has_part();
+        let plan = if is_loaded { ReadPlan::Sequential { ahead: 0..0 } } else { plan };
         if plan == ReadPlan::Random {
             let direct = self.source.peers().read_shared(file.content, &range, |payloads| reply_data(to, payloads));
             let Some(DirectRead { data, prefetched }) = direct else { return (None, plan) };

@@ -11,14 +11,15 @@ use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::{DynBackend, FsStats};
 use efc_catalog::Catalog;
-use efc_client::peers::{FileRef, Peers};
+use efc_client::peers::{FileRef, ListAhead, Peers};
 use efc_common::id::SourceId;
 use efc_common::metrics::counter;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 /// How many hidden names are logged per listing. The rest are only counted.
 const HIDDEN_LOGGED_MAX: usize = 10;
@@ -141,6 +142,28 @@ impl DataSource {
         let all = self.catalog.list_at_origin(dir).await?;
         report_hidden(&all.hidden);
         Ok(Listing::new(all.entries, 0, stamp))
+    }
+
+    /// Lists `dir` or the directories below it on a guess, and returns each with its locator. The
+    /// listings are at most `max_age` old. A failure is left for a program's own request to find.
+    pub async fn list_ahead(
+        &self,
+        dir: &Bytes,
+        freshness: Freshness,
+        max_age: Duration,
+        what: ListAhead,
+    ) -> Vec<(Bytes, Arc<Listing>)> {
+        let (stamp, max_age) = (freshness.stamp(), freshness.max_age.min(max_age));
+        let reply = self.catalog.list_ahead(dir, max_age, what).await;
+        let Ok(reply) = reply.inspect_err(|e| debug!(error = %e, "cannot list ahead")) else { return Vec::new() };
+        let stamp = stamp.backdated(reply.age.min(max_age));
+        let listing = |entries, version| Arc::new(Listing::new(entries, version, stamp));
+        if what == ListAhead::Subtree {
+            let inside = reply.below.into_iter().filter(|(below, _)| below.starts_with(dir));
+            return inside.map(|(below, entries)| (below, listing(entries, 0))).collect();
+        }
+        report_hidden(&reply.hidden);
+        vec![(dir.clone(), listing(reply.entries, reply.version))]
     }
 
     /// Looks up one name at the origin.

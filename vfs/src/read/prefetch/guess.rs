@@ -7,26 +7,24 @@
 
 /// Parallel readers finish out of order, so a read this close to the last one is still in order.
 const NEAR: usize = 16;
-/// A window needs `ORDERED_MIN` reads in order. A sweep needs more than `READS_MIN` reads in total.
+/// A window needs this many reads in order.
 const ORDERED_MIN: usize = 8;
-const READS_MIN: usize = 16;
-/// A sweep starts only after more than one in this many files has been read. An application that
-/// reads fewer is probably just sampling the directory.
+/// An application that reads less than one in this many files is probably just sampling them.
 const SAMPLE_SHARE: usize = 80;
-/// Replaces [`SAMPLE_SHARE`] unless the origin has proved slow. A sweep then saves less, so it
-/// needs more evidence.
-const FAST_SAMPLE_SHARE: usize = 16;
+/// Unless the origin has proved slow, a sweep saves less. It then needs more than this many reads,
+/// and more than one in this many files.
+const FAST_READS_MIN: usize = 16;
+/// The number of timed reads that can prove an origin slow.
+const TIMED_MIN: u32 = 8;
 /// A read is a jump if it is far from each of this many previous reads. Several readers that move
 /// through the listing do not jump.
 const RECENT_READS: usize = 8;
 /// A distance is far if it exceeds [`NEAR`] and 1/N of the directory.
 const FAR_SHARE: usize = 64;
-/// After a worker has refused a guess, all but ordered guesses pause for this many reads.
-const REFUSED_READS: usize = 512;
 /// The maximum window size in files. The window grows by two files per read.
 pub(super) const WINDOW_MAX: usize = 256;
 /// Each random read allows this many guesses.
-const GUESSES_PER_READ: usize = 32;
+pub(super) const GUESSES_PER_READ: usize = 32;
 /// After this many misses on files that were read before, assume that the directory was evicted and
 /// start over.
 const REPEATS_MAX: usize = 64;
@@ -59,8 +57,35 @@ pub(super) enum OriginSpeed {
     Fast,
     /// There were too few timed reads, or they disagree.
     Unclear,
-    /// Nearly all timed reads were slow at some point.
+    /// Nearly all timed reads were slow.
     Slow,
+}
+
+/// Whether each of the latest reads that waited for the origin was slow.
+#[derive(Debug, Default)]
+pub(super) struct OriginTimer {
+    slow: u32,
+    timed: u32,
+}
+
+impl OriginTimer {
+    pub(super) fn record(&mut self, was_slow: bool) {
+        (self.slow, self.timed) = (self.slow << 1 | u32::from(was_slow), u32::BITS.min(self.timed + 1));
+    }
+
+    pub(super) fn speed(&self) -> OriginSpeed {
+        match self.slow.count_ones() {
+            slow if self.timed >= TIMED_MIN && slow * 8 >= self.timed * 7 => OriginSpeed::Slow,
+            slow if slow * 2 < self.timed => OriginSpeed::Fast,
+            _ => OriginSpeed::Unclear,
+        }
+    }
+}
+
+/// Returns whether `count` of `all` things are more than a random sample of 1% would be. The root
+/// is two standard deviations of such a sample, which matters for the small directories of a tree.
+pub(super) fn exceeds_sample(count: usize, all: usize) -> bool {
+    count > 2 + all / SAMPLE_SHARE + all.isqrt() / 5
 }
 
 /// The reads and guesses in one directory.
@@ -68,12 +93,7 @@ pub(super) enum OriginSpeed {
 pub(super) struct Guesser {
     files: Vec<FileState>,
     reads: usize,
-    /// The number of reads that showed the origin's latency, and how many of those were slow.
-    timed_reads: usize,
-    slow_reads: usize,
     repeats: usize,
-    /// Whether the origin has proved slow, because nearly all timed reads were.
-    is_origin_slow: bool,
     /// The indexes of the latest reads, newest first.
     recent: [usize; RECENT_READS],
     jumps: usize,
@@ -83,8 +103,6 @@ pub(super) struct Guesser {
     /// the same directory start their sweeps at different files.
     sweep_start: Option<usize>,
     swept: usize,
-    /// The number of reads at which strided and shuffled guesses resume.
-    paused_until: usize,
     /// The total size of the files that were guessed but not yet read.
     pub(super) ahead_bytes: u64,
 }
@@ -94,27 +112,32 @@ impl Guesser {
         Guesser { files: vec![FileState::Untouched; files], ..Guesser::default() }
     }
 
+    pub(super) fn files(&self) -> usize {
+        self.files.len()
+    }
+
     /// Records a read whose data came from the origin, either directly or through a prefetch.
-    /// `was_slow` is `None` if the read did not wait for the origin.
-    pub(super) fn read(&mut self, index: usize, bytes: u64, was_slow: Option<bool>) {
+    /// Returns whether it is the file's first.
+    pub(super) fn read(&mut self, index: usize, bytes: u64) -> bool {
         match std::mem::replace(&mut self.files[index], FileState::Read) {
-            FileState::Read if self.repeats == REPEATS_MAX => return *self = Guesser::new(self.files.len()),
-            FileState::Read => return self.repeats += 1,
-            FileState::Guessed => self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes),
-            FileState::Cached => {}
-            FileState::Untouched => {
-                self.timed_reads += usize::from(was_slow.is_some());
-                self.slow_reads += usize::from(was_slow == Some(true));
+            FileState::Read => {
+                self.repeats += 1;
+                if self.repeats > REPEATS_MAX {
+                    *self = Guesser::new(self.files.len());
+                }
+                return false;
             }
+            FileState::Guessed => self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes),
+            FileState::Cached | FileState::Untouched => {}
         }
         self.reads += 1;
-        self.is_origin_slow |= self.timed_reads >= ORDERED_MIN && self.slow_reads * 8 >= self.timed_reads * 7;
         let is_in_order = index.abs_diff(self.recent[0]) <= NEAR;
         self.streak = if is_in_order { WINDOW_MAX.min(self.streak + 1) } else { self.streak / 2 };
         let far = NEAR.max(self.files.len() / FAR_SHARE);
         self.jumps += usize::from(self.recent.iter().all(|other| index.abs_diff(*other) > far));
         self.recent.rotate_right(1);
         self.recent[0] = index;
+        true
     }
 
     /// Records a read that a cache served.
@@ -123,10 +146,9 @@ impl Guesser {
         self.files[index] = FileState::Read;
     }
 
-    /// Withdraws a strided or shuffled guess that a worker has refused, and pauses such guesses.
+    /// Withdraws a strided or shuffled guess that a worker has refused.
     pub(super) fn refused(&mut self, index: usize, bytes: u64) {
         self.withdraw(index, bytes, FileState::Untouched);
-        self.paused_until = self.reads + REFUSED_READS;
     }
 
     /// Withdraws the guess of a file that a worker already had.
@@ -141,52 +163,49 @@ impl Guesser {
         }
     }
 
-    pub(super) fn origin_speed(&self) -> OriginSpeed {
-        match self.is_origin_slow {
-            true => OriginSpeed::Slow,
-            false if self.slow_reads * 2 < self.timed_reads => OriginSpeed::Fast,
-            false => OriginSpeed::Unclear,
-        }
-    }
-
     /// Returns the pattern of the reads, or `None` if they do not justify any guesses.
-    pub(super) fn pattern(&self) -> Option<Pattern> {
+    pub(super) fn pattern(&self, origin: OriginSpeed) -> Option<Pattern> {
         let behind = &self.files[self.recent[0].saturating_sub(NEAR)..=self.recent[0]];
         let is_dense = || behind.iter().filter(|file| **file == FileState::Read).count() * 4 >= behind.len() * 3;
         if self.streak >= ORDERED_MIN && is_dense() {
             return Some(Pattern::Ordered);
         }
-        if self.reads < self.paused_until {
-            return None;
-        }
         // With a fast origin, fetching the skipped files costs more than the window saves.
-        if self.streak >= ORDERED_MIN && self.is_origin_slow {
+        if self.streak >= ORDERED_MIN && origin == OriginSpeed::Slow {
             return Some(Pattern::Strided);
         }
-        let share = if self.is_origin_slow { SAMPLE_SHARE } else { FAST_SAMPLE_SHARE };
-        let is_due = self.reads > READS_MIN.max(self.files.len() / share);
-        (is_due && (self.is_origin_slow || self.jumps * 2 > self.reads)).then_some(Pattern::Shuffled)
+        let is_due = match origin {
+            OriginSpeed::Slow => exceeds_sample(self.reads, self.files.len()),
+            _ => self.reads > FAST_READS_MIN.max(self.files.len() / FAST_READS_MIN) && self.jumps * 2 > self.reads,
+        };
+        is_due.then_some(Pattern::Shuffled)
     }
 
-    /// Calls `take` for each new guess, passing the file's index and the current `ahead_bytes`.
-    /// `take` returns the number of bytes that it will fetch, or `None` to stop for now.
-    pub(super) fn guess(&mut self, pattern: Pattern, mut take: impl FnMut(usize, u64) -> Option<u64>) {
+    /// Guesses the files that follow the last read. `take` gets a file's index and the current
+    /// `ahead_bytes`. It returns the number of bytes that it will fetch, or `None` to stop for now.
+    pub(super) fn window(&mut self, mut take: impl FnMut(usize, u64) -> Option<u64>) {
+        (self.recent[0]..self.files.len()).take(WINDOW_MAX.min(2 * self.streak)).all(|at| self.offer(at, &mut take));
+    }
+
+    /// Continues the sweep over all files for at most `steps`, which it counts down. Returns whether
+    /// the sweep is complete. See [`Guesser::window`] for `take`.
+    pub(super) fn sweep(&mut self, steps: &mut usize, mut take: impl FnMut(usize, u64) -> Option<u64>) -> bool {
         let count = self.files.len();
-        let mut offer = |index: &usize| {
-            if self.files[*index] == FileState::Untouched {
-                let Some(bytes) = take(*index, self.ahead_bytes) else { return false };
-                self.ahead_bytes += bytes;
-                self.files[*index] = FileState::Guessed;
-            }
-            true
-        };
-        if pattern != Pattern::Shuffled {
-            (self.recent[0]..count).take(WINDOW_MAX.min(2 * self.streak)).all(|index| offer(&index));
-        } else {
-            let start = *self.sweep_start.get_or_insert(self.recent[0]);
-            let next = (self.swept..count).map(|i| (start + i) % count);
-            self.swept += next.take(GUESSES_PER_READ).take_while(offer).count();
+        let start = *self.sweep_start.get_or_insert(self.recent[0]);
+        while *steps > 0 && self.swept < count {
+            let is_taken = self.offer((start + self.swept) % count, &mut take);
+            (*steps, self.swept) = if is_taken { (*steps - 1, self.swept + 1) } else { (0, self.swept) };
         }
+        self.swept == count
+    }
+
+    fn offer(&mut self, index: usize, take: &mut impl FnMut(usize, u64) -> Option<u64>) -> bool {
+        if self.files[index] == FileState::Untouched {
+            let Some(bytes) = take(index, self.ahead_bytes) else { return false };
+            self.ahead_bytes += bytes;
+            self.files[index] = FileState::Guessed;
+        }
+        true
     }
 }
 
@@ -200,13 +219,19 @@ mod tests {
     /// Returns the number of unpredicted reads and the number of wasted guesses.
     fn run(order: impl Iterator<Item = usize>, is_slow: bool, ahead_max: u64) -> (usize, usize) {
         let (mut guesser, mut guessed, mut missed) = (Guesser::new(FILES), HashSet::new(), 0);
+        let mut timer = OriginTimer::default();
         for index in order {
-            let is_miss = !guessed.remove(&index);
-            missed += usize::from(is_miss);
-            guesser.read(index, 1, is_miss.then_some(is_slow));
-            let Some(pattern) = guesser.pattern() else { continue };
-            guesser
-                .guess(pattern, |index, ahead| (ahead < ahead_max).then(|| assert!(guessed.insert(index))).map(|()| 1));
+            if !guessed.remove(&index) {
+                missed += 1;
+                timer.record(is_slow);
+            }
+            guesser.read(index, 1);
+            let take = |index, ahead| (ahead < ahead_max).then(|| assert!(guessed.insert(index))).map(|()| 1);
+            match guesser.pattern(timer.speed()) {
+                Some(Pattern::Shuffled) => _ = guesser.sweep(&mut { GUESSES_PER_READ }, take),
+                Some(_) => guesser.window(take),
+                None => {}
+            }
         }
         (missed, guessed.len())
     }
@@ -223,12 +248,15 @@ mod tests {
     }
 
     #[test]
-    fn files_that_another_mount_has_prefetched_do_not_make_the_origin_look_fast() {
-        let mut guesser = Guesser::new(FILES);
-        (0..100).for_each(|index| guesser.read(index, 1, None));
-        assert_eq!(guesser.origin_speed(), OriginSpeed::Unclear);
-        (100..100 + ORDERED_MIN).for_each(|index| guesser.read(index, 1, Some(true)));
-        assert_eq!(guesser.origin_speed(), OriginSpeed::Slow);
+    fn the_speed_follows_the_latest_reads() {
+        let mut timer = OriginTimer::default();
+        let mut speed_after = |reads: u32, was_slow| {
+            (0..reads).for_each(|_| timer.record(was_slow));
+            timer.speed()
+        };
+        assert_eq!(speed_after(TIMED_MIN - 1, true), OriginSpeed::Unclear);
+        assert_eq!(speed_after(100, true), OriginSpeed::Slow);
+        assert_eq!(speed_after(20, false), OriginSpeed::Fast);
     }
 
     #[test]
@@ -260,16 +288,5 @@ mod tests {
         for order in orders {
             assert_eq!(run(order.iter().copied(), false, u64::MAX), (order.len(), 0), "{:?}", &order[..8]);
         }
-    }
-
-    #[test]
-    fn a_refusal_frees_the_guess_and_pauses_the_sweep() {
-        let (mut guesser, mut order, mut guessed) = (Guesser::new(FILES), shuffled(), Vec::new());
-        order.by_ref().take(FILES / 10).for_each(|index| guesser.read(index, 1, Some(false)));
-        guesser.guess(Pattern::Shuffled, |index, _| Some(1).inspect(|_| guessed.push(index)));
-        guessed.iter().for_each(|index| guesser.refused(*index, 1));
-        assert_eq!((guesser.ahead_bytes, guesser.pattern()), (0, None));
-        order.take(REFUSED_READS).for_each(|index| guesser.read(index, 1, Some(false)));
-        assert_eq!(guesser.pattern(), Some(Pattern::Shuffled));
     }
 }

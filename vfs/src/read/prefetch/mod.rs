@@ -1,228 +1,232 @@
-//! Prefetches the small files of a directory before they are opened (decision 0019).
+//! Fetches data that no program has asked for yet (decisions 0019 and 0032).
 //!
-//! An application that reads many small files waits one round trip to the origin for each. The read
-//! path reports those cache misses here. This module guesses which files come next and asks the
-//! workers that own them to fetch many at once. Cache hits are recorded, but cause no guesses.
+//! The read path reports each read here, and three signals lead to guesses:
 //!
-//! A worker whose cache is full refuses to prefetch. If the application reads nearly every file in
-//! listing order, it will need the refused files within moments. The mount then loads them into its
-//! own read-ahead memory.
+//! - `guess` and `tree` predict small files from the misses in their directory and around it. Cache
+//!   hits are recorded, but cause no guesses.
+//! - `shards` predicts the next large files of a directory, for the mount's read-ahead memory.
+//! - [`Loading`] predicts all blocks of a mapped file.
+//!
+//! `send` asks the workers that own the guessed data to fetch it.
 
 mod guess;
+mod send;
+mod shards;
+mod tree;
 
 use super::{CLOCK_TICK, Reader};
+use crate::Downstream;
 use crate::inodes::listing::Listing;
-use crate::inodes::{Dentry, Inode};
-use crate::read::activity::{FetchTrace, Miss};
-use crate::streams::PART_BYTES;
-use efc_client::peers::{FileRef, PrefetchItem};
+use crate::inodes::{ActiveState, Dentry, Inode};
+use crate::read::activity::{FetchTrace, Miss, ReadCall};
+use crate::streams::{Loading, PART_BYTES};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_client::peers::FileRef;
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
-use efc_common::node::{FileKind, Node, Time};
-use efc_common::task::TaskGroup;
-use efc_common::{Kind, Result};
-use futures::future::OptionFuture;
-use futures::{StreamExt, stream};
-use guess::{Guesser, OriginSpeed, Pattern, WINDOW_MAX};
-use moka::sync::Cache;
+use efc_common::node::{Entry, FileKind, Node, Time};
+use guess::Pattern;
 use parking_lot::Mutex;
+use send::{Guess, Reason};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tree::{Candidate, Predictor};
 
 /// An origin is slow if it takes at least this long to answer. A faster origin is about as good as
 /// a cache disk, so a sweep only fills free memory from it.
 const SLOW_US: u64 = 2000;
 /// The length of the queue of guesses. Sweeps leave half of it to ordered reads.
 const QUEUE_FILES: usize = 256;
-/// The maximum number of files per request. A connection allows only a limited number of concurrent
-/// requests, and batching leaves most of them for application reads.
-const BATCH_FILES: usize = 8;
-const CONCURRENT_BATCHES: usize = 16;
-/// The limit for a fast origin, which needs few requests to stay busy. More would only spread the
-/// work over more buffers than fit in the CPU's caches. With 16 batches, the worker used
-/// an eighth more CPU time.
-const FAST_CONCURRENT_BATCHES: usize = 4;
-/// The number of files per batch that the mount loads concurrently. Each load is one request.
-const LOADS_PER_BATCH: usize = 3;
-/// How long a failed batch delays the next one.
-const ERROR_PAUSE: Duration = Duration::from_secs(1);
-/// The memory limit for all guessers. A guesser predicts the reads in one directory and needs one
-/// byte per file.
-const GUESSERS_BYTES: u64 = 8 << 20;
+/// Reads say nothing about those that follow a time without misses of this length.
+const IDLE: Duration = Duration::from_secs(600);
+/// A sweep of more files than this does not fetch their attributes. Most of them would expire or be
+/// evicted before their lookup.
+const LOOKUPS_MAX: usize = 32_768;
 
 const _: () = assert!(PREFETCH_FILE_BYTES_MAX <= PART_BYTES);
 
-/// A file that will probably be read.
-struct Guess {
-    file: FileRef,
-    /// The guesser of the file's directory, and the file's index in it.
-    guesser: Arc<Mutex<Guesser>>,
-    index: usize,
-    /// What the guesser knew when it made this guess.
-    pattern: Pattern,
-    origin: OriginSpeed,
-    /// The application thread whose read led to this guess.
-    thread: u32,
-}
+/// What the prefetcher needs to know about the names around a file.
+#[async_trait]
+pub trait Surroundings: Send + Sync + 'static {
+    /// Returns the cached listing of the directory with the locator `dir`. A stale listing is
+    /// harmless, because versions that no longer exist are not fetched.
+    fn listing(&self, dir: &Bytes) -> Option<Arc<Listing>>;
 
-/// Passes guesses on to the workers.
-struct Sender {
-    reader: Arc<Reader>,
-    fast_batches: Semaphore,
+    /// Fetches whatever a lookup of `entry` would have to wait for.
+    async fn prepare_lookup(&self, dir: &Bytes, entry: Entry);
 }
 
 /// Prefetches for one source.
 pub struct Prefetcher {
-    sender: Arc<Sender>,
-    /// One guesser per directory, keyed by its inode number and entry count.
-    guessers: Cache<(u64, usize), Arc<Mutex<Guesser>>>,
+    reader: Arc<Reader>,
+    surroundings: Arc<dyn Surroundings>,
+    downstream: Arc<dyn Downstream>,
+    predictor: Mutex<Predictor>,
+    last_miss: Mutex<Instant>,
     queue: mpsc::Sender<Guess>,
     ahead_max: u64,
 }
 
 impl Prefetcher {
-    /// Starts a prefetcher that fetches at most `ahead_max` unread bytes per directory.
-    pub fn start(reader: Arc<Reader>, ahead_max: u64, tasks: &TaskGroup) -> Prefetcher {
-        let (queue, mut queued) = mpsc::channel(QUEUE_FILES);
-        let batches = stream::poll_fn(move |cx| queued.poll_recv(cx)).ready_chunks(BATCH_FILES);
-        let fast_batches = Semaphore::new(FAST_CONCURRENT_BATCHES);
-        let sender = Arc::new(Sender { reader, fast_batches });
-        let sending = sender.clone();
-        tasks.spawn(async move { batches.for_each_concurrent(CONCURRENT_BATCHES, |batch| sending.send(batch)).await });
-        let guessers = Cache::builder().weigher(|(_, files), _| *files as u32 + 512).max_capacity(GUESSERS_BYTES);
-        Prefetcher { sender, guessers: guessers.time_to_idle(Duration::from_secs(600)).build(), queue, ahead_max }
+    /// Starts a prefetcher that fetches at most `ahead_max` unread bytes for each directory,
+    /// consumed tree or mapped file.
+    pub fn start(
+        reader: Arc<Reader>,
+        surroundings: Arc<dyn Surroundings>,
+        downstream: Arc<dyn Downstream>,
+        ahead_max: u64,
+    ) -> Arc<Prefetcher> {
+        let ((queue, queued), predictor, last_miss) =
+            (mpsc::channel(QUEUE_FILES), Mutex::default(), Instant::now().into());
+        let me = Arc::new(Prefetcher { reader, surroundings, downstream, predictor, last_miss, queue, ahead_max });
+        me.reader.tasks.spawn(send::send_all(Arc::downgrade(&me), queued));
+        me
     }
 
-    /// Records that the start of a file was read from a cache, so that it does not look skipped.
-    pub fn hit(&self, inode: &Inode, listing_of: impl FnOnce(&Inode) -> Option<Arc<Listing>>) {
-        let Some(dentry) = self.dentry_if_eligible(inode) else { return };
-        let Some(listing) = listing_of(&dentry.parent) else { return };
-        let Some(guesser) = self.guessers.get(&(dentry.parent.id, listing.count())) else { return };
-        if let Some(index) = listing.index_of(&dentry.name) {
-            guesser.lock().hit(index, inode.size());
+    /// Records that `range` of a file was read, and queues new guesses. `miss` is the fetch if the
+    /// data came from the origin.
+    pub fn read(self: &Arc<Self>, call: ReadCall, inode: &Inode, range: Range<u64>, miss: Option<&FetchTrace>) {
+        let size = inode.size();
+        if self.ahead_max == 0 || size == 0 {
+            return;
+        }
+        if size > PREFETCH_FILE_BYTES_MAX {
+            self.load_if_mapped(call.thread, inode, &range, miss);
+            // Looking at one read for each part keeps small reads cheap.
+            let parts = range.end / PART_BYTES - range.start / PART_BYTES;
+            let bytes = parts * PART_BYTES + if range.end == size { size % PART_BYTES } else { 0 };
+            if bytes > 0 {
+                self.load_next_shards(call.thread, inode, range.end, bytes, miss.is_some());
+            }
+        } else if let Some(dentry) = (range.start == 0).then(|| inode.dentry()).flatten() {
+            match miss {
+                Some(fetch) => self.missed(call.thread, inode, &dentry, fetch),
+                None => self.hit(&dentry, size),
+            }
         }
     }
 
-    fn dentry_if_eligible(&self, inode: &Inode) -> Option<Dentry> {
-        (self.ahead_max > 0 && is_small(inode.size())).then(|| inode.dentry())?
+    /// Records that a small file was read from a cache, so that it does not look skipped.
+    fn hit(&self, dentry: &Dentry, size: u64) {
+        let dir = dentry.parent.locator();
+        let is_known = self.predictor.lock().knows(&dir);
+        if let Some(index) = is_known.then(|| self.surroundings.listing(&dir)?.index_of(&dentry.name)).flatten() {
+            self.predictor.lock().with_guesser(&dir, index, |guesser| guesser.hit(index, size));
+        }
     }
 
-    /// Records that the start of a file was read from the origin, and queues new guesses.
-    ///
-    /// `listing_of` returns a directory's listing. A stale listing is harmless, because versions
-    /// that no longer exist are not fetched.
-    pub fn missed(
-        &self,
-        inode: &Inode,
-        fetch: &FetchTrace,
-        thread: u32,
-        listing_of: impl FnOnce(&Inode) -> Option<Arc<Listing>>,
-    ) {
-        let Some(dentry) = self.dentry_if_eligible(inode) else { return };
-        let Some(listing) = listing_of(&dentry.parent) else { return };
-        let current = inode.current();
-        let is_current = |index: &usize| listing.get(*index).node.version == current.version;
-        let Some(index) = listing.index_of(&dentry.name).filter(is_current) else { return };
-        let (reader, count) = (&self.sender.reader, listing.count());
-        let shared = self.guessers.get_with((dentry.parent.id, count), || Arc::new(Guesser::new(count).into()));
-        let mut guesser = shared.lock();
-        let was_slow = (!matches!(fetch.miss, Some(Miss::Prefetched))).then_some(fetch.stages.origin_us >= SLOW_US);
-        guesser.read(index, inode.size(), was_slow);
+    /// Returns the listing that has the inode's current version, and its index there.
+    fn place(&self, inode: &Inode, dentry: &Dentry) -> Option<(Arc<Listing>, usize)> {
+        let listing = self.surroundings.listing(&dentry.parent.locator())?;
+        let index = listing.index_of(&dentry.name)?;
+        (listing.get(index).node.version == inode.current().version).then_some((listing, index))
+    }
+
+    fn enter(&self, predictor: &mut Predictor, dentry: &Dentry) -> Option<usize> {
+        let ancestors = std::iter::successors(Some(dentry.parent.clone()), |dir| Some(dir.dentry()?.parent));
+        predictor.enter(ancestors.map(|dir| dir.locator()), &|dir| self.surroundings.listing(dir))
+    }
+
+    fn missed(&self, thread: u32, inode: &Inode, dentry: &Dentry, fetch: &FetchTrace) {
+        let Some((listing, index)) = self.place(inode, dentry) else { return };
+        let (reader, mut predictor) = (&self.reader, self.predictor.lock());
+        if std::mem::replace(&mut *self.last_miss.lock(), Instant::now()).elapsed() > IDLE {
+            predictor.forget();
+        }
+        if fetch.miss != Some(Miss::Prefetched) {
+            predictor.timer.record(fetch.stages.origin_us >= SLOW_US);
+        }
         // A parallel reader may have caused a guess of this file while it was being read. Cancel
         // that guess, so that the mount does not load the file again.
-        reader.guessed.lock().remove(&current.id(reader.source.id()));
-        let Some(pattern) = guesser.pattern() else {
+        reader.guessed.lock().remove(&inode.current().id(reader.source.id()));
+        let Some(scope) = self.enter(&mut predictor, dentry) else { return };
+        let listings = |dir: &Bytes| self.surroundings.listing(dir);
+        predictor.read(scope, (&listing, index), &listings, &mut |file| self.queue_file(file, thread));
+    }
+
+    /// Queues a small file. See [`tree::Take`] for the result.
+    fn queue_file(&self, candidate: Candidate, thread: u32) -> Option<u64> {
+        let Candidate { dir, entry, index, pattern, of_files, ahead_bytes } = candidate;
+        if pattern == Pattern::Shuffled && self.queue.capacity() <= QUEUE_FILES / 2 {
+            return None;
+        }
+        let (slot, size) = (self.queue.try_reserve().ok()?, entry.node.attr.size);
+        if !(1..=PREFETCH_FILE_BYTES_MAX).contains(&size) || !self.is_stable(&entry.node) {
+            return Some(0);
+        }
+        if ahead_bytes.saturating_add(size) > self.ahead_max {
+            return None;
+        }
+        let file = FileRef::new(self.reader.source.id(), entry.node.clone());
+        if pattern == Pattern::Ordered {
+            self.reader.guessed.lock().insert(file.content);
+        }
+        let lookup = (pattern == Pattern::Ordered || of_files <= LOOKUPS_MAX).then(|| entry.into());
+        slot.send(Guess { file, thread, reason: Reason::Neighbour { dir: dir.clone(), index, pattern, lookup } });
+        Some(size)
+    }
+
+    fn is_stable(&self, node: &Node) -> bool {
+        is_stable(node, !self.reader.source.shared_listing())
+    }
+
+    fn load_next_shards(&self, thread: u32, inode: &Inode, end: u64, bytes: u64, is_miss: bool) {
+        let Some(dentry) = inode.dentry() else { return };
+        if !is_miss && !self.predictor.lock().knows(&dentry.parent.locator()) {
             return;
+        }
+        let Some((listing, index)) = self.place(inode, &dentry) else { return };
+        let node = |index: usize| (index < listing.count()).then(|| listing.get(index).node);
+        let size_of =
+            |index| node(index).filter(|n| self.is_stable(n)).map(|n| n.attr.size).filter(|n| *n > PART_BYTES);
+        let memory = self.reader.config.lock().readahead_bytes.min(self.reader.budget.total() / 2).min(self.ahead_max);
+        let mut predictor = self.predictor.lock();
+        let Some(scope) = self.enter(&mut predictor, &dentry) else { return };
+        let loads = predictor.shards(scope).read((index, end, bytes), memory, size_of);
+        drop(predictor);
+        for (index, range) in loads {
+            self.reader.load(&FileRef::new(self.reader.source.id(), listing.get(index).node), range, thread);
+        }
+    }
+
+    fn load_if_mapped(self: &Arc<Self>, thread: u32, inode: &Inode, range: &Range<u64>, miss: Option<&FetchTrace>) {
+        let active = inode.active();
+        let mut loading = active.loading.lock();
+        if miss.is_some_and(|fetch| fetch.stages.origin_us >= SLOW_US) {
+            loading.get_or_insert_with(|| Loading::new(range.start, inode.size()).into());
+        }
+        let Some(must_check) = loading.as_mut().map(|loading| loading.read(range.end - range.start)) else { return };
+        drop(loading);
+        let file = self.reader.source.file(inode);
+        self.queue_blocks(&active, &file, thread);
+        if must_check {
+            let (me, node) = (self.clone(), inode.id);
+            self.reader.runtime.spawn_blocking(move || {
+                if me.downstream.is_mapped(thread, node) {
+                    active.loading.lock().iter_mut().for_each(|loading| loading.set_mapped());
+                    me.queue_blocks(&active, &file, thread);
+                }
+            });
+        }
+    }
+
+    fn queue_blocks(&self, active: &ActiveState, file: &FileRef, thread: u32) {
+        let take = |offset| {
+            let guess = Guess { file: file.clone(), thread, reason: Reason::Mapped(offset) };
+            self.queue.capacity() > QUEUE_FILES / 4 && self.queue.try_send(guess).is_ok()
         };
-        let (has_timed_versions, origin) = (!reader.source.shared_listing(), guesser.origin_speed());
-        guesser.guess(pattern, |index, ahead| {
-            if pattern == Pattern::Shuffled && self.queue.capacity() <= QUEUE_FILES / 2 {
-                return None;
-            }
-            let (slot, node) = (self.queue.try_reserve().ok()?, listing.get(index).node);
-            let size = node.attr.size;
-            if !can_prefetch(&node, has_timed_versions) {
-                return Some(0);
-            }
-            if ahead + size > self.ahead_max {
-                return None;
-            }
-            let file = FileRef::new(reader.source.id(), node);
-            if pattern == Pattern::Ordered {
-                reader.guessed.lock().insert(file.content);
-            }
-            slot.send(Guess { file, guesser: shared.clone(), index, pattern, origin, thread });
-            Some(size)
-        });
+        active.loading.lock().iter_mut().for_each(|loading| loading.offer(file.size, self.ahead_max, take));
     }
 }
 
-/// Returns whether a file is small enough that its first read would fetch all of it anyway.
-fn is_small(size: u64) -> bool {
-    (1..=PREFETCH_FILE_BYTES_MAX).contains(&size)
-}
-
-/// Returns whether `node` is a small file that cannot change without getting a new version. If
-/// versions are timestamps, a file can change unnoticed until the server's clock has ticked.
-fn can_prefetch(node: &Node, has_timed_versions: bool) -> bool {
+/// Returns whether `node` is a file that cannot change without getting a new version. If versions
+/// are timestamps, a file can change unnoticed until the server's clock has ticked.
+fn is_stable(node: &Node, has_timed_versions: bool) -> bool {
     let is_recent = || Time::now().secs.abs_diff(node.attr.ctime.secs) <= CLOCK_TICK.as_secs();
-    node.attr.kind == FileKind::File && is_small(node.attr.size) && !(has_timed_versions && is_recent())
-}
-
-impl Sender {
-    /// Sends ordered guesses separately, because one refused file fails a whole request.
-    async fn send(&self, batch: Vec<Guess>) {
-        let (ordered, others) = batch.into_iter().partition(|guess| guess.pattern == Pattern::Ordered);
-        futures::join!(self.send_ordered(ordered), self.send_others(others));
-    }
-
-    /// Asks the workers to prefetch files that are about to be read. If their caches are full,
-    /// loads the files into the mount's own memory.
-    async fn send_ordered(&self, batch: Vec<Guess>) {
-        let outcome = self.request(&batch).await;
-        let is_full = outcome.as_ref().is_err_and(|e| e.is(Kind::NoSpace));
-        // `WINDOW_MAX` guessed files must fit in half of the memory budget for reads. Otherwise,
-        // later files would evict earlier ones before they are read.
-        let size_max = self.reader.budget.total() / 2 / WINDOW_MAX as u64;
-        let (to_load, finished): (Vec<_>, Vec<_>) =
-            batch.into_iter().partition(|guess| is_full && guess.file.size <= size_max);
-        finished.iter().for_each(|guess| _ = self.reader.guessed.lock().remove(&guess.file.content));
-        if outcome.is_err() && to_load.is_empty() {
-            tokio::time::sleep(ERROR_PAUSE).await;
-        }
-        let load = |guess: Guess| self.reader.load_guess(guess.file, guess.thread);
-        stream::iter(to_load).for_each_concurrent(LOADS_PER_BATCH, load).await;
-    }
-
-    /// Asks the workers to prefetch files that this mount may need much later or not at all. A
-    /// refusal pauses only their directory, because other guesses may still succeed.
-    async fn send_others(&self, batch: Vec<Guess>) {
-        match self.request(&batch).await {
-            Ok(()) => {}
-            Err(e) if e.is(Kind::NoSpace) || e.is(Kind::Busy) => {
-                batch.iter().for_each(|guess| guess.guesser.lock().refused(guess.index, guess.file.size));
-            }
-            Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
-        }
-    }
-
-    async fn request(&self, batch: &[Guess]) -> Result<()> {
-        if batch.is_empty() {
-            return Ok(());
-        }
-        let is_fast = batch.iter().all(|guess| guess.origin == OriginSpeed::Fast);
-        let _turn = OptionFuture::from(is_fast.then(|| self.fast_batches.acquire())).await;
-        let item = |guess: &Guess| PrefetchItem {
-            file: guess.file.clone(),
-            needs_memory: guess.pattern == Pattern::Shuffled && guess.origin != OriginSpeed::Slow,
-        };
-        let outcome = self.reader.source.peers().prefetch(&Vec::from_iter(batch.iter().map(item))).await;
-        for index in outcome.inspect_err(|e| tracing::debug!(error = %e, "a prefetch was refused"))? {
-            let guess = &batch[index];
-            guess.guesser.lock().was_cached(guess.index, guess.file.size);
-        }
-        Ok(())
-    }
+    node.attr.kind == FileKind::File && !(has_timed_versions && is_recent())
 }
 
 #[cfg(test)]
@@ -233,8 +237,8 @@ mod tests {
     fn a_file_that_has_just_changed_on_a_nas_is_not_prefetched() {
         let mut node = crate::inodes::tests::file("f", "1");
         (node.attr.size, node.attr.ctime) = (1, Time::now());
-        assert!(!can_prefetch(&node, true) && can_prefetch(&node, false));
+        assert!(!is_stable(&node, true) && is_stable(&node, false));
         node.attr.ctime.secs -= 2;
-        assert!(can_prefetch(&node, true));
+        assert!(is_stable(&node, true));
     }
 }

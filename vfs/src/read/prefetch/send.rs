@@ -1,0 +1,146 @@
+//! Passes guesses on to the workers that own the data.
+//!
+//! A worker whose cache is full refuses to prefetch. If the application will need the refused data
+//! within moments, the mount then loads it into its own read-ahead memory.
+
+use super::Prefetcher;
+use super::guess::{Guesser, OriginSpeed, Pattern, WINDOW_MAX};
+use bytes::Bytes;
+use efc_client::peers::{FileRef, PrefetchItem};
+use efc_common::block::BLOCK_BYTES;
+use efc_common::node::Entry;
+use efc_common::{Kind, Result};
+use futures::future::{OptionFuture, join_all};
+use futures::{StreamExt, stream};
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc};
+
+/// The maximum number of files per request. A connection allows only a limited number of concurrent
+/// requests, and batching leaves most of them for application reads.
+const BATCH_FILES: usize = 8;
+const CONCURRENT_BATCHES: usize = 16;
+/// The limit for a fast origin, which needs few requests to stay busy. More would only spread the
+/// work over more buffers than fit in the CPU's caches. With 16 batches, the worker used
+/// an eighth more CPU time.
+const FAST_CONCURRENT_BATCHES: usize = 4;
+/// The number of files per batch that the mount loads concurrently. Each load is one request.
+const LOADS_PER_BATCH: usize = 3;
+/// How long a failed batch delays the next one.
+const ERROR_PAUSE: Duration = Duration::from_secs(1);
+
+/// A small file or a block that will probably be read.
+pub(super) struct Guess {
+    pub(super) file: FileRef,
+    pub(super) reason: Reason,
+    /// The application thread whose read led to this guess.
+    pub(super) thread: u32,
+}
+
+pub(super) enum Reason {
+    /// The file is the entry `index` of the directory `dir`. `lookup` is set if its attributes are
+    /// worth fetching too.
+    Neighbour { dir: Bytes, index: usize, pattern: Pattern, lookup: Option<Box<Entry>> },
+    /// The block at this offset belongs to a mapped file that is being loaded.
+    Mapped(u64),
+}
+
+impl Guess {
+    fn pattern(&self) -> Option<Pattern> {
+        if let Reason::Neighbour { pattern, .. } = self.reason { Some(pattern) } else { None }
+    }
+}
+
+/// Sends the queued guesses until the prefetcher is dropped.
+pub(super) async fn send_all(prefetcher: Weak<Prefetcher>, mut queued: mpsc::Receiver<Guess>) {
+    let (prefetcher, fast_batches) = (&prefetcher, &Semaphore::new(FAST_CONCURRENT_BATCHES));
+    let send = |batch| async move {
+        if let Some(prefetcher) = prefetcher.upgrade() {
+            Sender { prefetcher: &prefetcher, fast_batches }.send(batch).await;
+        }
+    };
+    let batches = stream::poll_fn(move |cx| queued.poll_recv(cx)).ready_chunks(BATCH_FILES);
+    batches.for_each_concurrent(CONCURRENT_BATCHES, send).await;
+}
+
+struct Sender<'a> {
+    prefetcher: &'a Prefetcher,
+    fast_batches: &'a Semaphore,
+}
+
+impl Sender<'_> {
+    /// Sends urgent guesses separately, because one refused file fails a whole request.
+    async fn send(&self, mut batch: Vec<Guess>) {
+        let lookups = batch.iter_mut().filter_map(|guess| match &mut guess.reason {
+            Reason::Neighbour { dir, lookup, .. } => Some((dir.clone(), *lookup.take()?)),
+            Reason::Mapped(_) => None,
+        });
+        let lookups = join_all(lookups.map(|(dir, entry)| async move {
+            self.prefetcher.surroundings.prepare_lookup(&dir, entry).await;
+        }));
+        let (urgent, others) =
+            batch.into_iter().partition(|guess| guess.pattern().is_none_or(|p| p == Pattern::Ordered));
+        futures::join!(self.send_urgent(urgent), self.send_others(others), lookups);
+    }
+
+    /// Asks the workers to prefetch data that is about to be read. If their caches are full, loads
+    /// it into the mount's own memory.
+    async fn send_urgent(&self, batch: Vec<Guess>) {
+        let (reader, outcome) = (&self.prefetcher.reader, self.request(&batch).await);
+        let is_full = outcome.as_ref().is_err_and(|e| e.is(Kind::NoSpace));
+        // A whole window or mapped file must fit in half of the memory budget for reads. Otherwise,
+        // later guesses would evict earlier ones before they are read.
+        let fits = |guess: &Guess| {
+            let files = if guess.pattern().is_some() { WINDOW_MAX as u64 } else { 1 };
+            guess.file.size <= reader.budget.total() / 2 / files
+        };
+        let (to_load, finished): (Vec<_>, Vec<_>) = batch.into_iter().partition(|guess| is_full && fits(guess));
+        finished.iter().for_each(|guess| _ = reader.guessed.lock().remove(&guess.file.content));
+        if outcome.is_err() && to_load.is_empty() {
+            tokio::time::sleep(ERROR_PAUSE).await;
+        }
+        let load = |guess: Guess| async move {
+            match guess.reason {
+                Reason::Mapped(offset) => reader.load(&guess.file, offset..offset + BLOCK_BYTES as u64, guess.thread),
+                Reason::Neighbour { .. } => reader.load_guess(guess.file, guess.thread).await,
+            }
+        };
+        stream::iter(to_load).for_each_concurrent(LOADS_PER_BATCH, load).await;
+    }
+
+    /// Asks the workers to prefetch files that this mount may need much later or not at all.
+    async fn send_others(&self, batch: Vec<Guess>) {
+        match self.request(&batch).await {
+            Ok(()) => {}
+            Err(e) if e.is(Kind::NoSpace) || e.is(Kind::Busy) => {
+                self.prefetcher.predictor.lock().pause();
+                batch.iter().for_each(|guess| self.withdraw(guess, Guesser::refused));
+            }
+            Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
+        }
+    }
+
+    fn withdraw(&self, guess: &Guess, how: fn(&mut Guesser, usize, u64)) {
+        if let Reason::Neighbour { dir, index, .. } = &guess.reason {
+            self.prefetcher.predictor.lock().with_guesser(dir, *index, |guesser| how(guesser, *index, guess.file.size));
+        }
+    }
+
+    async fn request(&self, batch: &[Guess]) -> Result<()> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let origin = self.prefetcher.predictor.lock().timer.speed();
+        let _turn = OptionFuture::from((origin == OriginSpeed::Fast).then(|| self.fast_batches.acquire())).await;
+        let item = |guess: &Guess| PrefetchItem {
+            file: guess.file.clone(),
+            offset: if let Reason::Mapped(offset) = guess.reason { offset } else { 0 },
+            needs_memory: guess.pattern() == Some(Pattern::Shuffled) && origin != OriginSpeed::Slow,
+        };
+        let outcome = self.prefetcher.reader.source.peers().prefetch(&Vec::from_iter(batch.iter().map(item))).await;
+        for index in outcome.inspect_err(|e| tracing::debug!(error = %e, "a prefetch was refused"))? {
+            self.withdraw(&batch[index], Guesser::was_cached);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,345 @@
+//! Guesses which small files of a tree will be read next. This module does no I/O.
+//!
+//! Each directory has a [`Guesser`] for its own files, and counts the reads below it. A subtree is
+//! being *consumed* if more than a sample of its subdirectories and of its files has been read. The
+//! reads in its busiest subdirectory do not count, because they say nothing about the others.
+//!
+//! A read in a consumed subtree sweeps its own directory first, and then ever more distant ones.
+
+use super::guess::{GUESSES_PER_READ, Guesser, OriginSpeed, OriginTimer, Pattern, exceeds_sample};
+use super::shards::Shards;
+use crate::inodes::listing::Listing;
+use bytes::Bytes;
+use efc_common::node::Entry;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// After a worker has refused a guess, all but ordered guesses pause for this many reads.
+const REFUSED_READS: usize = 512;
+/// The number of directories that the sweep of one read may look at.
+const VISITS_PER_READ: usize = 64;
+/// Ancestors beyond this many are ignored, and so are deeper directories in a sweep.
+const DEPTH_MAX: usize = 32;
+/// The memory limit. A directory needs one byte for each file.
+const BYTES_MAX: usize = 16 << 20;
+
+/// Returns the latest listing of the directory with a locator.
+pub(super) type Listings<'a> = &'a dyn Fn(&Bytes) -> Option<Arc<Listing>>;
+
+/// A file that will probably be read.
+pub(super) struct Candidate<'a> {
+    pub(super) dir: &'a Bytes,
+    pub(super) entry: Entry,
+    pub(super) index: usize,
+    pub(super) pattern: Pattern,
+    /// The number of files that the guesses will cover.
+    pub(super) of_files: usize,
+    /// The unread bytes that have already been guessed for the same reason.
+    pub(super) ahead_bytes: u64,
+}
+
+/// Returns the number of bytes that it will fetch for a file, or `None` to stop guessing for now.
+pub(super) type Take<'a> = &'a mut dyn FnMut(Candidate) -> Option<u64>;
+
+/// What is known about a directory and the tree below it.
+#[derive(Default)]
+struct Scope {
+    locator: Bytes,
+    parent: Option<usize>,
+    guesser: Guesser,
+    shards: Shards,
+    subdirs: usize,
+    /// The number of subdirectories that have a scope, and the sum of their `files()`.
+    known: (usize, usize),
+    /// The number of subdirectories with reads.
+    entered: usize,
+    /// The reads in the whole subtree, and those in its busiest subdirectory.
+    reads: usize,
+    busiest: usize,
+    /// The unread guesses in the whole subtree.
+    ahead_bytes: u64,
+    /// The subdirectory at which the sweep started, and how many it has finished.
+    sweep: Option<(usize, usize)>,
+}
+
+impl Scope {
+    /// Estimates the number of entries in the subtree.
+    fn files(&self) -> usize {
+        let below = self.known.1.saturating_mul(self.subdirs).checked_div(self.known.0).unwrap_or(0);
+        self.guesser.files().saturating_add(below).min(u32::MAX as usize)
+    }
+
+    fn is_consumed(&self) -> bool {
+        exceeds_sample(self.entered, self.subdirs) && exceeds_sample(self.reads - self.busiest, self.files())
+    }
+}
+
+/// The limits of the sweep for one read.
+struct Sweep<'a, 'b> {
+    steps: usize,
+    visits: usize,
+    /// The consumed subtree.
+    top: usize,
+    listings: Listings<'a>,
+    take: Take<'b>,
+}
+
+/// The reads and guesses of one source.
+#[derive(Default)]
+pub(super) struct Predictor {
+    scopes: Vec<Scope>,
+    by_locator: HashMap<Bytes, usize>,
+    bytes: usize,
+    pub(super) timer: OriginTimer,
+    paused_reads: usize,
+}
+
+impl Predictor {
+    /// Returns the scope of the first directory in `path`, which goes on with its ancestors.
+    pub(super) fn enter(&mut self, mut path: impl Iterator<Item = Bytes>, listings: Listings) -> Option<usize> {
+        if self.bytes > BYTES_MAX {
+            self.forget();
+        }
+        let (mut parent, mut missing) = (None, Vec::new());
+        while let Some(dir) = path.next().filter(|_| missing.len() < DEPTH_MAX) {
+            parent = self.by_locator.get(&dir).copied();
+            let Some(listing) = parent.is_none().then(|| listings(&dir)).flatten() else { break };
+            missing.push((dir, listing));
+        }
+        missing.into_iter().rev().fold(parent, |parent, (dir, listing)| Some(self.scope(&dir, parent, &listing)))
+    }
+
+    /// Forgets all reads and guesses.
+    pub(super) fn forget(&mut self) {
+        *self = Predictor { timer: std::mem::take(&mut self.timer), ..Predictor::default() };
+    }
+
+    /// Returns whether a read in the directory `dir` has missed the cache.
+    pub(super) fn knows(&self, dir: &Bytes) -> bool {
+        self.by_locator.contains_key(dir)
+    }
+
+    pub(super) fn shards(&mut self, scope: usize) -> &mut Shards {
+        &mut self.scopes[scope].shards
+    }
+
+    /// Returns the scope of `dir`. Its guesses start over if `listing` has another length.
+    fn scope(&mut self, dir: &Bytes, parent: Option<usize>, listing: &Listing) -> usize {
+        let id = self.by_locator.get(dir).copied().unwrap_or_else(|| {
+            let locator = Bytes::copy_from_slice(dir);
+            self.bytes += size_of::<Scope>() + 64 + locator.len();
+            self.by_locator.insert(locator.clone(), self.scopes.len());
+            self.scopes.push(Scope { locator, parent, ..Scope::default() });
+            parent.inspect(|parent| self.change(*parent, |scope| scope.known.0 += 1));
+            self.scopes.len() - 1
+        });
+        let (files, subdirs) = (listing.count(), listing.subdirs().len());
+        if self.scopes[id].guesser.files() != files {
+            self.bytes = self.bytes + files - self.scopes[id].guesser.files();
+            self.change(id, |scope| (scope.guesser, scope.subdirs, scope.sweep) = (Guesser::new(files), subdirs, None));
+        }
+        id
+    }
+
+    /// Applies `edit` to a scope, and updates the sums of its ancestors.
+    fn change<T>(&mut self, id: usize, edit: impl FnOnce(&mut Scope) -> T) -> T {
+        let scope = &mut self.scopes[id];
+        let (mut old_files, old_ahead) = (scope.files(), scope.guesser.ahead_bytes);
+        let result = edit(scope);
+        let (new_ahead, mut at) = (scope.guesser.ahead_bytes, id);
+        loop {
+            let scope = &mut self.scopes[at];
+            scope.ahead_bytes = (scope.ahead_bytes + new_ahead).saturating_sub(old_ahead);
+            let (new_files, Some(parent)) = (scope.files(), scope.parent) else { return result };
+            let above = &mut self.scopes[parent];
+            let old_files = std::mem::replace(&mut old_files, above.files());
+            above.known.1 = (above.known.1 + new_files).saturating_sub(old_files);
+            at = parent;
+        }
+    }
+
+    /// Calls `edit` on the guesser of `dir`, if it has the file `index`.
+    pub(super) fn with_guesser(&mut self, dir: &Bytes, index: usize, edit: impl FnOnce(&mut Guesser)) {
+        if let Some(id) = self.by_locator.get(dir).filter(|id| index < self.scopes[**id].guesser.files()) {
+            self.change(*id, |scope| edit(&mut scope.guesser));
+        }
+    }
+
+    /// Pauses all but ordered guesses, because the cache has no room for them.
+    pub(super) fn pause(&mut self) {
+        self.paused_reads = REFUSED_READS;
+    }
+
+    /// Records that the file `index` of `listing` came from the origin, and passes new guesses to
+    /// `take`. `id` is the listing's scope.
+    pub(super) fn read(&mut self, id: usize, (listing, index): (&Listing, usize), listings: Listings, take: Take) {
+        let (dir, origin) = (self.scopes[id].locator.clone(), self.timer.speed());
+        self.scope(&dir, None, listing);
+        if self.change(id, |scope| scope.guesser.read(index, listing.get(index).node.attr.size)) {
+            self.count_read(id);
+        }
+        self.paused_reads = self.paused_reads.saturating_sub(1);
+        let pattern = self.scopes[id].guesser.pattern(origin);
+        let mut steps = GUESSES_PER_READ;
+        if let Some(pattern) = pattern.filter(|pattern| *pattern == Pattern::Ordered || self.paused_reads == 0) {
+            let of_files = listing.count();
+            let take = |index, ahead_bytes| {
+                take(Candidate { dir: &dir, entry: listing.get(index), index, pattern, of_files, ahead_bytes })
+            };
+            self.change(id, |scope| match pattern {
+                Pattern::Shuffled => _ = scope.guesser.sweep(&mut steps, take),
+                _ => scope.guesser.window(take),
+            });
+        }
+        let path = Vec::from_iter(std::iter::successors(Some(id), |at| self.scopes[*at].parent));
+        let top = path.iter().rposition(|at| self.scopes[*at].is_consumed());
+        let Some(top) = top.filter(|_| origin == OriginSpeed::Slow && self.paused_reads == 0) else { return };
+        let mut sweep = Sweep { steps, visits: VISITS_PER_READ, top: path[top], listings, take };
+        for (level, at) in path[..=top].iter().enumerate() {
+            self.sweep(*at, level.checked_sub(1).map(|below| path[below]), &mut sweep, 0);
+        }
+    }
+
+    fn count_read(&mut self, mut at: usize) {
+        self.scopes[at].reads += 1;
+        while let Scope { reads, parent: Some(parent), .. } = self.scopes[at] {
+            let above = &mut self.scopes[parent];
+            above.reads += 1;
+            above.entered += usize::from(reads == 1);
+            above.busiest = above.busiest.max(reads);
+            at = parent;
+        }
+    }
+
+    /// Continues the sweep of a subtree, and returns whether it is complete. A new sweep starts at
+    /// the subdirectory `from`.
+    fn sweep(&mut self, id: usize, from: Option<usize>, sweep: &mut Sweep, depth: usize) -> bool {
+        let dir = self.scopes[id].locator.clone();
+        let Some(listing) = (sweep.listings)(&dir).filter(|_| sweep.steps > 0) else { return false };
+        self.scope(&dir, None, &listing);
+        let top = &self.scopes[sweep.top];
+        let (elsewhere, of_files) = (top.ahead_bytes.saturating_sub(self.scopes[id].guesser.ahead_bytes), top.files());
+        let take = |index, here| {
+            let (entry, pattern) = (listing.get(index), Pattern::Shuffled);
+            (sweep.take)(Candidate { dir: &dir, entry, index, pattern, of_files, ahead_bytes: elsewhere + here })
+        };
+        if !self.change(id, |scope| scope.guesser.sweep(&mut sweep.steps, take)) {
+            return false;
+        }
+        let subdirs = listing.subdirs();
+        let subdir = |n: usize| listing.get(subdirs[n % subdirs.len()] as usize).node.locator;
+        let first = || from.and_then(|from| (0..subdirs.len()).find(|n| subdir(*n) == self.scopes[from].locator));
+        let (start, mut done) = self.scopes[id].sweep.unwrap_or_else(|| (first().unwrap_or(0), 0));
+        // A subdirectory whose listing is missing stays unfinished, but does not block the others.
+        for n in done..subdirs.len() {
+            if sweep.steps == 0 || sweep.visits == 0 || depth == DEPTH_MAX {
+                break;
+            }
+            sweep.visits -= 1;
+            let locator = subdir(start + n);
+            let child = (sweep.listings)(&locator).map(|listing| self.scope(&locator, Some(id), &listing));
+            let is_done = child.is_some_and(|child| self.sweep(child, None, sweep, depth + 1));
+            done += usize::from(is_done && n == done);
+        }
+        self.scopes[id].sweep = Some((start, done));
+        done >= subdirs.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::validity::Stamp;
+    use efc_common::node::FileKind;
+    use rand::rngs::StdRng;
+    use rand::{SeedableRng, seq::SliceRandom};
+    use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+    fn paths(shape: &[usize]) -> Vec<String> {
+        let grow = |paths: Vec<String>, count: &usize| {
+            paths.iter().flat_map(|path| (0..*count).map(move |n| format!("{path}/{n:04}"))).collect()
+        };
+        shape.iter().fold(vec![String::new()], grow)
+    }
+
+    fn shuffled<T>(mut all: Vec<T>) -> Vec<T> {
+        all.shuffle(&mut StdRng::seed_from_u64(1));
+        all
+    }
+
+    fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+        path.rmatch_indices('/').map(|(at, _)| &path[..at])
+    }
+
+    /// Returns the number of unpredicted reads and the number of wasted guesses.
+    fn run(files: &[String], reads: &[String], ahead_max: u64) -> (usize, usize) {
+        let mut names = BTreeMap::<&str, BTreeSet<&str>>::new();
+        for file in files {
+            ancestors(file).fold(&file[..], |child, dir| (names.entry(dir).or_default().insert(child), dir).1);
+        }
+        let entry = |path: &&str| {
+            let mut node = crate::inodes::tests::file("", "1");
+            (node.locator, node.attr.size) = (path.to_string().into(), 1);
+            node.attr.kind = if names.contains_key(path) { FileKind::Directory } else { FileKind::File };
+            Entry { name: node.locator.clone(), node }
+        };
+        let listing =
+            |paths: &BTreeSet<&str>| Listing::new(paths.iter().map(entry).collect(), 0, Stamp::now(Default::default()));
+        let all: HashMap<Bytes, _> =
+            names.iter().map(|(dir, paths)| (dir.to_string().into(), Arc::new(listing(paths)))).collect();
+        let listings = |dir: &Bytes| all.get(dir).cloned();
+        let (mut predictor, mut guessed, mut missed) = (Predictor::default(), HashSet::new(), 0);
+        for path in reads {
+            missed += usize::from(!guessed.remove(path.as_bytes()));
+            predictor.timer.record(true);
+            let id = predictor.enter(ancestors(path).map(|dir| dir.to_string().into()), &listings).expect("a scope");
+            let listing = &all[&predictor.scopes[id].locator];
+            let mut take = |file: Candidate| match file.entry.node.attr.kind {
+                FileKind::Directory => Some(0),
+                _ => (file.ahead_bytes < ahead_max).then(|| assert!(guessed.insert(file.entry.name))).map(|()| 1),
+            };
+            predictor.read(id, (listing, listing.index_of(path.as_bytes()).expect("a file")), &listings, &mut take);
+        }
+        (missed, guessed.len())
+    }
+
+    const SHAPES: [&[usize]; 4] = [&[120, 40], &[20, 1300], &[10, 10, 10, 10], &[4000, 2]];
+
+    #[test]
+    fn an_epoch_over_a_tree_is_predicted_in_any_order() {
+        for files in SHAPES.map(paths) {
+            for reads in [files.clone(), shuffled(files.clone())] {
+                let (missed, wasted) = run(&files, &reads, u64::MAX);
+                assert!(missed < files.len() / 12 && wasted == 0, "{missed} of {} missed", files.len());
+            }
+        }
+    }
+
+    #[test]
+    fn a_sample_of_files_or_of_directories_wastes_little() {
+        for shape in SHAPES {
+            let files = paths(shape);
+            let by_dir = shuffled(files.chunks(shape[shape.len() - 1]).collect()).concat();
+            for reads in [shuffled(files.clone()), by_dir] {
+                let reads = &reads[..files.len() / 100];
+                let wasted = run(&files, reads, u64::MAX).1;
+                let allowed = if shape[0] == 20 { super::super::guess::WINDOW_MAX } else { reads.len() / 2 };
+                assert!(wasted <= allowed, "{shape:?}: {wasted} wasted for {} reads", reads.len());
+            }
+        }
+    }
+
+    #[test]
+    fn a_dataset_does_not_pull_in_its_neighbours() {
+        let files = paths(&[5, 50, 40]);
+        let mut reads = shuffled(files[..2000].to_vec());
+        reads.splice(..0, [2000, 4000, 6000].map(|n| files[n].clone()));
+        assert_eq!(run(&files, &reads, u64::MAX).1, 0);
+    }
+
+    #[test]
+    fn a_subtree_shares_one_limit() {
+        let files = paths(&[1000, 2]);
+        assert_eq!(run(&files, &shuffled(files.clone())[..200], 10).1, 10);
+    }
+}
