@@ -6,7 +6,9 @@
 //! progress to the dashboard, and [`Loaded`] checks that a warm-up's data is still cached when it
 //! ends.
 
+use crate::trace::{self, Trace, TraceName};
 use crate::{Catalog, Walker};
+use bytes::Bytes;
 use efc_client::master::MasterClient;
 use efc_client::peers::{FileRef, Peers};
 use efc_common::block::split_blocks;
@@ -19,6 +21,7 @@ use efc_proto::telemetry::{Job, JobProgress};
 use futures::future::{BoxFuture, join};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -151,6 +154,7 @@ impl Loaded {
 /// The settings and progress of one walk. By default, a walk warms every file that it finds.
 #[derive(Default)]
 pub struct Walk {
+    trace: Option<TraceName>,
     measure: bool,
     files_max: Option<u64>,
     progress: Mutex<JobProgress>,
@@ -158,6 +162,11 @@ pub struct Walk {
 }
 
 impl Walk {
+    /// Creates a walk that warms only what `trace` has recorded, if it is given.
+    pub fn of(trace: Option<TraceName>) -> Walk {
+        Walk { trace, ..Walk::default() }
+    }
+
     /// Returns a snapshot of the progress.
     pub fn progress(&self) -> JobProgress {
         self.progress.lock().clone()
@@ -172,6 +181,9 @@ impl Walk {
     }
 
     fn run<'a>(&'a self, trees: &'a [WarmTarget]) -> BoxFuture<'a, ()> {
+        if let Some(name) = &self.trace {
+            return self.replay(name, trees).boxed();
+        }
         let (queue, mut queued) = mpsc::channel(QUEUE_FILES);
         let list = async move {
             for tree in trees {
@@ -200,6 +212,41 @@ impl Walk {
             progress.bytes -= lost.bytes;
         };
         join(list, fill).then(|_| check).boxed()
+    }
+
+    /// Loads the ranges of a trace. A source from which the job has read nothing has none.
+    async fn replay(&self, name: &TraceName, trees: &[WarmTarget]) {
+        let mut is_found = false;
+        for tree in trees {
+            let trace = Trace::load(name, tree).await.inspect_err(|e| self.fail(&format!("{}/", tree.at), e));
+            is_found |= !matches!(trace, Ok(None));
+            let Ok(Some(trace)) = trace else { continue };
+            let ranges = trace.resolve(tree).await;
+            let mut left = HashMap::<Bytes, usize>::new();
+            ranges.iter().for_each(|(path, ..)| *left.entry(path.clone()).or_default() += 1);
+            self.progress.lock().files_total += left.len() as u64;
+            self.progress.lock().bytes_total += ranges.iter().map(|(.., range)| range.end - range.start).sum::<u64>();
+            let fill = |(path, file, range): (Bytes, FileRef, Range<u64>)| async move {
+                (path, self.fill(&tree.peers, &file, range).await)
+            };
+            let mut filled = stream::iter(ranges).map(fill).buffer_unordered(trace::FILLS).boxed();
+            while let Some((path, outcome)) = filled.next().await {
+                match (outcome, left.get_mut(&path)) {
+                    (Ok(()), Some(1)) => self.progress.lock().files += 1,
+                    (Ok(()), Some(count)) => *count -= 1,
+                    (Err(e), Some(_)) => {
+                        left.remove(&path);
+                        self.fail(&format!("{}{}", tree.at, String::from_utf8_lossy(&path)), &e);
+                    }
+                    (_, None) => {}
+                }
+            }
+        }
+        self.progress.lock().all_found = true;
+        if !is_found {
+            let text = format!("there is no trace `{name}`; record one by running the job with `-o record={name}`");
+            self.fail(&name.file(), &Error::new(Kind::NotFound, text));
+        }
     }
 
     /// Walks the trees, and calls `show` with the progress five times per second. A failed path is
@@ -255,14 +302,15 @@ impl Walk {
             return Ok(());
         }
         let blocks = stream::iter(split_blocks(0..file.size).map(Ok));
-        let fill = blocks.try_for_each_concurrent(FILLS, |block| async move {
-            let fetched = peers.fill(file, block.clone()).await?;
-            let mut progress = self.progress.lock();
-            progress.origin_bytes += fetched;
-            progress.bytes += block.end - block.start;
-            Ok(())
-        });
-        fill.await
+        blocks.try_for_each_concurrent(FILLS, |block| self.fill(peers, file, block)).await
+    }
+
+    async fn fill(&self, peers: &Peers, file: &FileRef, range: Range<u64>) -> Result<()> {
+        let fetched = peers.fill(file, range.clone()).await?;
+        let mut progress = self.progress.lock();
+        progress.origin_bytes += fetched;
+        progress.bytes += range.end - range.start;
+        Ok(())
     }
 }
 

@@ -8,6 +8,7 @@ use efc_common::error::Context as _;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::{self, Request};
 use efc_fuse::kernel::is_efc;
+use efc_proto::telemetry::JobProgress;
 use serde::Deserialize;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -131,14 +132,22 @@ pub(crate) struct WarmupUpdate {
     pub(crate) done: bool,
 }
 
+impl From<JobProgress> for WarmupUpdate {
+    fn from(
+        JobProgress { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, .. }: JobProgress,
+    ) -> Self {
+        let errors = errors.into_iter().map(Into::into).collect();
+        WarmupUpdate { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, done: false }
+    }
+}
+
 /// Requests a warm-up of `paths` from the process that serves `mountpoint`, and passes each
 /// progress update to `each`. Dropping the future cancels the warm-up.
 ///
 /// # Errors
 /// Returns the errors of [`control::send_request`], or [`Kind::Io`] if the process exits early.
-pub(crate) async fn warm(mountpoint: &Path, paths: &[String], mut each: impl FnMut(WarmupUpdate)) -> Result<()> {
+pub(crate) async fn warm(mountpoint: &Path, request: Request, mut each: impl FnMut(WarmupUpdate)) -> Result<()> {
     let mut outcome = Err(Error::new(Kind::Io, "the mount process exited before the warm-up finished"));
-    let request = Request::Warm { paths: paths.to_vec() };
     let sent =
         control::send_request(mountpoint, &request, |value| match serde_json::from_value::<WarmupUpdate>(value) {
             Ok(line) => {

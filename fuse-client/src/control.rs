@@ -94,6 +94,14 @@ pub enum Request {
         /// Files or directories, relative to the mount's root. Directories are loaded recursively.
         paths: Vec<String>,
     },
+    /// Like `Warm`, for only the ranges in a trace. It is a request of its own, because an older
+    /// process would ignore a new field and load everything.
+    WarmTrace {
+        /// The name of the trace.
+        trace: String,
+        /// The files or directories to which the trace is limited.
+        paths: Vec<String>,
+    },
 }
 
 impl Request {
@@ -106,6 +114,9 @@ impl Request {
             Request::Why { path } => Request::Why { path: join(&path) },
             Request::Dirty { discard } => Request::Dirty { discard: discard.as_ref().map(join) },
             Request::Warm { paths } => Request::Warm { paths: paths.iter().map(join).collect() },
+            Request::WarmTrace { trace, paths } => {
+                Request::WarmTrace { trace, paths: paths.iter().map(join).collect() }
+            }
             other => other,
         }
     }

@@ -174,8 +174,8 @@ impl ControlHandler {
     }
 
     /// Warms up `paths` while sending progress to `out`, and returns the final reply.
-    async fn warm(&self, paths: &[String], out: &mpsc::Sender<Value>) -> Value {
-        let (walk, trees) = (Walk::default(), Vec::from_iter(paths.iter().flat_map(|path| self.trees_at(path))));
+    async fn warm(&self, walk: Walk, paths: &[String], out: &mpsc::Sender<Value>) -> Value {
+        let trees = Vec::from_iter(paths.iter().flat_map(|path| self.trees_at(path)));
         tokio::select! {
             () = walk.run_showing(&trees, |progress| drop(out.try_send(json!(progress)))) => {}
             () = out.closed() => {}
@@ -305,7 +305,11 @@ impl Handler for ControlHandler {
     fn handle(&self, request: Request, out: mpsc::Sender<Value>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let reply = match request {
-                Request::Warm { paths } => self.warm(&paths, &out).await,
+                Request::Warm { paths } => self.warm(Walk::default(), &paths, &out).await,
+                Request::WarmTrace { trace, paths } => match trace.parse() {
+                    Ok(trace) => self.warm(Walk::of(Some(trace)), &paths, &out).await,
+                    Err(e) => json!({ "error": e.to_string() }),
+                },
                 Request::Logs => json!(efc_common::log::tail()),
                 Request::Bundle => json!(format!("{:#}", self.bundle().await)),
                 Request::Why { path } => json!(self.explain(&path).await),

@@ -5,6 +5,7 @@
 
 use crate::kernel::buffers::THREADS_MAX;
 use crate::kernel::is_efc;
+use efc_catalog::trace::TraceName;
 use efc_common::cli::absolute_path;
 use efc_common::error::Context as _;
 use efc_common::policy::Consistency;
@@ -90,6 +91,8 @@ pub const OPTIONS: &[MountOption] = &[
         "capacity of the staging directory; when it is full, writers wait for uploads (default 10GiB)",
     ),
     live("readahead", "SIZE", "maximum read-ahead for a sequential stream (default 128MiB; 0 = off)"),
+    o("record", "NAME", "store which files and ranges are read, as a trace in the root of the source"),
+    o("replay", "NAME", "fetch what this trace has recorded, ahead of the job"),
     live("read_timeout", "DURATION", "time after which a read fails with EIO (default 150s)"),
     live("log_level", "FILTER", "log filter, overriding --log-level (write a comma as \\,)"),
     o("threads", "N", "threads that handle kernel requests (default: cores, 2 to 16)"),
@@ -226,6 +229,10 @@ pub struct MountOptions {
     pub staging_bytes: u64,
     /// The maximum read-ahead of a sequential stream.
     pub readahead_bytes: u64,
+    /// The trace in which to record the reads.
+    pub record: Option<TraceName>,
+    /// The trace to fetch ahead of the reads.
+    pub replay: Option<TraceName>,
     /// The timeout for a read.
     pub read_timeout: Duration,
     /// A log filter that overrides `--log-level`.
@@ -386,6 +393,8 @@ impl MountOptions {
             staging: None,
             staging_bytes: 10 << 30,
             readahead_bytes: 128 << 20,
+            record: None,
+            replay: None,
             read_timeout: Duration::from_secs(150),
             log_level: None,
             threads: std::thread::available_parallelism().map_or(4, |n| n.get()).clamp(2, 16),
@@ -496,6 +505,8 @@ impl MountOptions {
             "staging" => self.staging = Some(v.into()),
             "staging_size" => self.staging_bytes = parse_bytes(v)?,
             "readahead" => self.readahead_bytes = parse_bytes(v)?,
+            "record" => self.record = Some(v.parse()?),
+            "replay" => self.replay = Some(v.parse()?),
             "read_timeout" => self.read_timeout = parse_duration(v)?,
             "log_level" => {
                 efc_common::log::check_level(v)?;

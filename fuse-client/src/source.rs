@@ -92,6 +92,8 @@ impl SourceContext<'_> {
             staging_bytes: options.staging_bytes,
             readahead_bytes: options.readahead_bytes,
             read_timeout: options.read_timeout,
+            record: options.record.clone(),
+            replay: options.replay.clone(),
         }
     }
 

@@ -12,7 +12,8 @@ use efc_proto::csi::volume_capability::{AccessType, MountVolume};
 use std::collections::HashMap;
 
 /// The valid `volumeAttributes`. `profile` is only a note that explains the volume's options.
-const ATTRIBUTES: [&str; 7] = ["source", "options", "subpath", "sidecar", "profile", ROLE, PROVIDER];
+const ATTRIBUTES: [&str; 9] =
+    ["source", "options", "subpath", "sidecar", "profile", "record", "replay", ROLE, PROVIDER];
 /// The options that decide whether a mount is writable. The last one wins.
 const ACCESS_OPTIONS: [&str; 3] = ["ro", "rw", "writable"];
 /// The options that are forbidden in inline volumes. They name either files on the node or the
@@ -71,7 +72,9 @@ fn parse_native(attributes: &HashMap<String, String>) -> Result<Translated> {
         let text = "volumeAttributes has no `source`: set it to a URL such as s3://bucket/path or nfs://server/export";
         Error::new(Kind::Invalid, text)
     })?;
-    let options = attributes.get("options").into_iter().cloned().collect();
+    let trace = |name| Some(format!("{name}={}", options::escaped(attributes.get(name)?)));
+    let options =
+        attributes.get("options").cloned().into_iter().chain(trace("record")).chain(trace("replay")).collect();
     let role = CloudRole::of(|name| attributes.get(name).map(String::as_str).filter(|v| !v.is_empty()));
     Ok(Translated { source: source.clone(), options, key: None, role })
 }

@@ -5,6 +5,7 @@ use efc_backend::DynBackend;
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::objects::DynObjects;
 use efc_backend::tree::DynTree;
+use efc_catalog::trace::TraceName;
 use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
@@ -52,6 +53,10 @@ pub struct Config {
     pub readahead_bytes: u64,
     /// The timeout for a read, and for the wait for a lease.
     pub read_timeout: Duration,
+    /// The trace in which to record the reads.
+    pub record: Option<TraceName>,
+    /// The trace to fetch ahead of the reads.
+    pub replay: Option<TraceName>,
 }
 
 impl Default for Config {
@@ -69,6 +74,8 @@ impl Default for Config {
             staging_bytes: 10 << 30,
             readahead_bytes: 128 << 20,
             read_timeout: Duration::from_secs(150),
+            record: None,
+            replay: None,
         }
     }
 }

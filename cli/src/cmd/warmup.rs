@@ -8,15 +8,18 @@
 //! process that serves the mount.
 
 use crate::context::Context;
-use crate::dataset::{DatasetFile, DatasetPath, each_file};
+use crate::dataset::{ConnectedSource, DatasetFile, DatasetPath, each_file};
 use crate::mounts::{self, WarmupUpdate};
 use crate::progress::{Failure, Progress};
 use clap::Args;
-use efc_catalog::warm::{Loaded, track};
+use efc_catalog::trace::TraceName;
+use efc_catalog::warm::{Loaded, Walk, WarmTarget, part_of, track};
 use efc_common::block::split_blocks;
 use efc_common::error::Context as _;
+use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
+use efc_fuse::control::Request;
 use efc_master::dashboard::ACTION_PATH;
 use efc_proto::data::manage::Action;
 use efc_proto::telemetry::Job;
@@ -32,7 +35,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 const EXAMPLES: &str = "Examples:\n  efc warmup dataset://images/train\n  efc warmup /mnt/images/train\n  efc \
-    warmup --list-from files.txt --concurrency 64\n  efc warmup dataset://images --dry-run -o json";
+    warmup --list-from files.txt --concurrency 64\n  efc warmup dataset://images --dry-run -o json\n  efc warmup \
+    --trace start-up dataset://envs";
 
 /// Arguments of `efc warmup`.
 #[derive(Debug, Args)]
@@ -51,6 +55,9 @@ pub(crate) struct WarmupArgs {
     /// Only count files, bytes and the requests the origin would get.
     #[arg(long)]
     dry_run: bool,
+    /// Load only the ranges that a mount with `-o record=NAME` has read below the paths.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["dry_run", "cancel"])]
+    trace: Option<TraceName>,
     /// Cancel a running warm-up. The dashboard shows its number.
     #[arg(long, value_name = "JOB", conflicts_with_all = ["paths", "list_from", "dry_run"])]
     cancel: Option<u64>,
@@ -75,8 +82,8 @@ struct WarmupReport {
     origin_bytes: u64,
     /// The part of `bytes` that was already cached.
     cached_bytes: u64,
-    /// The number of range requests needed to load these files into an empty cache. Null if a mount
-    /// process did any of the work.
+    /// The number of range requests needed to load these files into an empty cache. Null with a
+    /// trace, or if a mount process did any of the work.
     gets_max: Option<u64>,
     /// The duration of the warm-up.
     seconds: f64,
@@ -106,8 +113,12 @@ pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
     }
     let targets = group_paths(&paths)?;
     let progress = Progress::new();
-    let cancelled = progress.drive(warm(context, &targets, args.concurrency as usize, args.dry_run, &progress)).await?;
-    let report = report(&progress, args.dry_run, cancelled, targets.mounts.is_empty() || args.dry_run);
+    let cancelled = match &args.trace {
+        Some(trace) => progress.drive(replay(context, &targets, trace, &progress)).await?,
+        None => progress.drive(warm(context, &targets, args.concurrency as usize, args.dry_run, &progress)).await?,
+    };
+    let blocks_counted = args.trace.is_none() && targets.mounts.is_empty() || args.dry_run;
+    let report = report(&progress, args.dry_run, cancelled, blocks_counted);
     context.print(&report, show)?;
     progress.verdict(cancelled, "warmed")
 }
@@ -141,9 +152,32 @@ async fn warm(
     for (mountpoint, paths) in &targets.mounts {
         if dry_run {
             count_mounted(mountpoint, paths, progress);
-        } else if let Err(e) = warm_mounted(mountpoint, paths, progress).await {
-            progress.fail(&mountpoint.display().to_string(), &e);
+        } else {
+            warm_mounted(mountpoint, Request::Warm { paths: paths.clone() }, progress).await;
         }
+    }
+    Ok(())
+}
+
+async fn replay(context: &Context, targets: &Targets, trace: &TraceName, progress: &Progress) -> Result<()> {
+    for path in &targets.datasets {
+        let (cluster, tasks) = (context.cluster().await?, TaskGroup::new());
+        let (_stop, ring) = (tasks.token().drop_guard(), cluster.watch(&tasks));
+        let (dataset, mut trees) = (crate::dataset::get(&cluster.master, &path.name).await?, Vec::new());
+        for mount in &dataset.mounts {
+            let at = mount.path.trim_end_matches('/');
+            let Some(part) = part_of(at, &crate::dataset::show(&path.parts)) else { continue };
+            let source = ConnectedSource::open(&cluster, &ring, &dataset, mount).await?;
+            let (names, peers, root) = (source.catalog.clone(), source.peers.clone(), source.backend.root().await?);
+            trees.push(WarmTarget { names, peers, root, at: at.into(), path: part });
+        }
+        let (walk, top) = (Walk::of(Some(trace.clone())), PathBuf::from(format!("dataset://{}", path.name)));
+        let mut tracker = WarmupTracker::new(&top, progress);
+        walk.run_showing(&trees, |now| tracker.add(now.into())).await;
+        tracker.add(WarmupUpdate { done: true, ..walk.progress().into() });
+    }
+    for (mountpoint, paths) in &targets.mounts {
+        warm_mounted(mountpoint, Request::WarmTrace { trace: trace.to_string(), paths: paths.clone() }, progress).await;
     }
     Ok(())
 }
@@ -220,9 +254,11 @@ fn explain(e: Error) -> Error {
     }
 }
 
-async fn warm_mounted(mountpoint: &Path, paths: &[String], progress: &Progress) -> Result<()> {
+async fn warm_mounted(mountpoint: &Path, request: Request, progress: &Progress) {
     let mut tracker = WarmupTracker::new(mountpoint, progress);
-    mounts::warm(mountpoint, paths, |line| tracker.add(line)).await
+    if let Err(e) = mounts::warm(mountpoint, request, |line| tracker.add(line)).await {
+        progress.fail(&mountpoint.display().to_string(), &e);
+    }
 }
 
 /// Applies the cumulative updates of one warm-up to a [`Progress`], which may cover several

@@ -33,7 +33,7 @@ pub(crate) struct ConnectedSource {
     /// The client for the workers.
     pub(crate) peers: Peers,
     /// Lists through the workers, or at the origin if none responds.
-    pub(super) catalog: Catalog,
+    pub(crate) catalog: Catalog,
     /// Whether the dataset's policy requires pinning the files that a warm-up loads.
     pub(crate) pin: bool,
     /// The maximum age of a cached listing under the dataset's consistency setting.

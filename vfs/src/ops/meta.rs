@@ -412,6 +412,7 @@ impl Metadata {
             // The file was created here and has not been flushed yet.
             None if self.files.direct(inode).is_some_and(|f| self.writes.is_dirty(&*f)) => {}
             None => {
+                tracing::debug!(node = inode.id, path = inode.path(), "a file is no longer at its name");
                 // A cached listing would give the name back to this inode.
                 self.invalidate_path(inode);
                 self.namespace.detach_name(inode);

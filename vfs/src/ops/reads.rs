@@ -17,6 +17,7 @@ use crate::ReadAt;
 use crate::inodes::Inode;
 use crate::read::activity::ReadCall;
 use crate::read::prefetch::Prefetcher;
+use crate::read::traces::Traces;
 use crate::read::{CLOCK_TICK, ReadTarget, Reader};
 use crate::streams::ReadPlan;
 use crate::validity::Freshness;
@@ -32,6 +33,7 @@ use tracing::trace;
 pub(super) struct Reads {
     pub(super) reader: Arc<Reader>,
     pub(super) prefetcher: Arc<Prefetcher>,
+    pub(super) traces: Arc<Traces>,
     pub(super) files: Arc<OpenFiles>,
     pub(super) writes: Arc<WritePath>,
     pub(super) quota: Arc<Quota>,
@@ -142,6 +144,7 @@ impl Reads {
         inode: &Inode,
         range: Range<u64>,
     ) -> (Option<R::Data>, ReadPlan) {
+        self.traces.read(inode, &range);
         let readahead = self.quota.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
         self.reader
             .try_read(call, inode, range.clone(), readahead, |miss| self.prefetcher.read(call.0, inode, range, miss))

@@ -82,6 +82,7 @@ impl Metadata {
 
     /// Takes the name from an open object, because another client removes or replaces it.
     pub(super) fn give_up_name(&self, inode: &Inode) {
+        tracing::debug!(node = inode.id, path = inode.path(), "another client has removed or replaced an open file");
         // The kernel may open the inode again through a cached name.
         self.namespace.mark_stale(inode);
         let Some(d) = inode.dentry() else { return };

@@ -22,6 +22,7 @@ use crate::lease::Leases;
 use crate::lock::InheritedLocks;
 use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
+use crate::read::traces::Traces;
 use crate::read::{ReadConfig, Reader};
 use crate::volumes::Volumes;
 use crate::{Cluster, Config, Downstream, Failover, Keeper, MemoryShares, Origin, SourceItem, journal, pending};
@@ -36,6 +37,7 @@ use tokio::sync::{Notify, OnceCell};
 
 /// How long shutdown waits for the operations that still use a lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const TRACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Vfs {
     /// Builds a file system whose background work runs in `tasks`, on the current runtime. After a
@@ -81,6 +83,7 @@ impl Vfs {
         let journaling = |keeper| Journaling::start(keeper, &mut namespace, &*changes, state.as_ref(), staged);
         let failover = keeper.map(journaling).transpose()?;
         changes.start(&cluster.peers, state.is_some(), tasks).await;
+        let traces = Traces::start(config, &origin, &cluster.peers, state.is_some(), tasks);
         let source = Arc::new(DataSource::new(backend, cluster.peers, config.workers_only));
         let read = ReadConfig { readahead_bytes: config.readahead_bytes, deadline: config.read_timeout };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
@@ -96,7 +99,8 @@ impl Vfs {
                 let leases = Leases::start(master.clone(), who, Default::default(), holder, tasks, succession);
                 LeaseContext::new(leases, &source, config, &origin, RenameChannel::new(master))
             });
-            let base = Base { namespace, source, writes, volumes, leases, failover, downstream, reader, ahead_max };
+            let base =
+                Base { namespace, source, writes, volumes, leases, failover, downstream, reader, ahead_max, traces };
             FsCore::new(base, config, shares, tasks.clone())
         });
         if let Some(state) = state {
@@ -145,6 +149,8 @@ impl Vfs {
             leasing.leases.close(LEASE_TIMEOUT).await;
         }
         shared.writes.changes.report_before_exit(peers).await;
+        // An unmount must not hang on a dead origin for the sake of a trace.
+        drop(tokio::time::timeout(TRACE_TIMEOUT, shared.reads.traces.save()).await);
         flushed
     }
 }
@@ -161,6 +167,7 @@ struct Base {
     reader: Arc<Reader>,
     /// The limit for prefetched data that is unread, in bytes.
     ahead_max: u64,
+    traces: Arc<Traces>,
 }
 
 /// Builds a part from the fields that it owns, and from clones of the parts that it `uses`.
@@ -172,7 +179,8 @@ macro_rules! part {
 
 impl FsCore {
     fn new(base: Base, config: &Config, shares: MemoryShares, tasks: TaskGroup) -> FsCore {
-        let Base { namespace, source, writes, volumes, mut leases, failover, downstream, reader, ahead_max } = base;
+        let Base { namespace, source, writes, volumes, mut leases, failover, downstream, reader, ahead_max, traces } =
+            base;
         let (ttl, runtime) = (config.consistency.ttl(), tokio::runtime::Handle::current());
         let (namespace, writes) = (Arc::new(namespace), Arc::new(writes));
         let files = Arc::new(OpenFiles::new(failover.as_ref().map(|f| f.journal.clone())));
@@ -192,7 +200,7 @@ impl FsCore {
             uses namespace, source, files, ttl, writes, handover);
         let recovery = part!(Recovery { left: Default::default() }
             uses namespace, source, files, runtime, writes, leasing, handover, kernel, meta);
-        let reads = part!(Reads { reader, prefetcher } uses files, writes, quota, kernel, meta);
+        let reads = part!(Reads { reader, prefetcher, traces } uses files, writes, quota, kernel, meta);
         let io = part!(FileIo {}
             uses namespace, source, files, writes, quota, leasing, handover, kernel, locks, meta, recovery);
         let edits = part!(Edits { root_exists: OnceCell::new() }

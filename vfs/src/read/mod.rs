@@ -15,6 +15,7 @@ mod fetch;
 pub mod parts;
 pub mod prefetch;
 pub mod source;
+pub(crate) mod traces;
 
 use crate::inodes::Inode;
 use crate::streams::{PART_BYTES, ReadPlan};
