@@ -45,13 +45,13 @@ pub struct WorkerStats {
     pub origin_requests: u64,
     /// Bytes fetched from origins, including those that nobody has read yet.
     pub origin_bytes: u64,
-    /// The worker's prefetches of small files. Older versions do not report them.
+    /// The worker's prefetches. Older versions do not report them.
     pub prefetch: Option<PrefetchStats>,
     /// The error, if the worker could not be queried.
     pub error: Option<String>,
 }
 
-/// What became of the small files that a worker prefetched.
+/// What became of the data that a worker prefetched.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PrefetchStats {
     /// The total size of the files whose prefetch has started.
@@ -94,6 +94,9 @@ pub struct Stats {
     pub ring_epoch: u64,
     /// Requests this process itself sent to the origin, by kind.
     pub origin_requests: BTreeMap<String, u64>,
+    /// The directories that were listed on a guess (`fetched`), and then entered (`used`).
+    #[serde(default)]
+    pub listings_ahead: BTreeMap<String, u64>,
     /// How many times the mount process has been replaced.
     pub takeovers: u64,
     /// The most recent replacement.
@@ -144,6 +147,7 @@ impl Stats {
                 "efc_fuse_read_bytes_total" => self.fuse_read_bytes = n,
                 "efc_fuse_spliced_bytes_total" => self.fuse_spliced_bytes = n,
                 "efc_origin_requests_total" => *self.origin_requests.entry(label("kind")).or_default() += n,
+                "efc_fuse_listings_ahead_total" => *self.listings_ahead.entry(label("outcome")).or_default() += n,
                 "efc_ring_epoch" => self.ring_epoch = n,
                 _ => {}
             }
@@ -180,6 +184,12 @@ impl Stats {
             show_bytes(self.fuse_read_bytes),
             show_bytes(of(ReadTier::Client).bytes)
         ));
+        if let Some(fetched) = self.listings_ahead.get("fetched") {
+            line(format!(
+                "listed ahead: {fetched} directories, {} used",
+                self.listings_ahead.get("used").unwrap_or(&0)
+            ));
+        }
         line(format!("{:<16}{:>12}{:>10}{:>12}", "operation", "requests", "errors", "mean us"));
         for (op, s) in self.ops.iter().filter(|(_, s)| s.requests > 0) {
             line(format!("{op:<16}{:>12}{:>10}{:>12.0}", s.requests, s.errors, s.mean_us));

@@ -235,7 +235,7 @@ pub struct Loading {
 }
 
 impl Loading {
-    /// A file is being loaded once 1/N of it has been read. The kernel reads up to 1 MiB around
+    /// A file is being loaded once 1/N of it has been read. The kernel reads up to 2 MiB around
     /// each page fault, so a lower threshold would mistake a few probes for that.
     const SHARE: u64 = 16;
 

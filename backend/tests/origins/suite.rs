@@ -142,6 +142,7 @@ pub(crate) async fn run(backend: DynBackend, store: &dyn BackingStore) {
     suite.root().await;
     suite.names().await;
     suite.paging().await;
+    suite.subtree().await;
     suite.sizes().await;
     suite.ranges().await;
     suite.concurrent().await;
@@ -162,6 +163,26 @@ struct Suite<'a> {
 impl Suite<'_> {
     async fn top(&self) -> Node {
         self.backend.root().await.expect("root")
+    }
+
+    /// The keys fill two pages, and sort differently by bytes than by path components.
+    async fn subtree(&self) {
+        let name = |n: usize| format!("subtree/{}{}/{}/f {n}", n / 200, ["", "-x"][n / 100 % 2], n / 10 % 10);
+        (0..1100).for_each(|n| self.store.put(name(n).as_bytes(), b"x"));
+        let (top, mut from, mut count) = (self.find("subtree").await, None, 0);
+        loop {
+            let page = self.backend.list_subtree(&top.locator, from).await.expect("list a subtree");
+            for (dir, entries) in &page.dirs {
+                assert_eq!(*entries, self.backend.list(dir, None).await.expect("list").entries, "{dir:?}");
+            }
+            (count, from) = (count + page.dirs.len(), page.next);
+            if from.is_none() {
+                break;
+            }
+        }
+        let inner = self.backend.list_subtree(&self.find("subtree/0").await.locator, None).await.expect("list");
+        assert_eq!(inner.dirs.len(), if self.backend.capabilities().shared_listing { 10 } else { 0 });
+        assert!(count == 0 || count > 110, "{count} of 121 directories");
     }
 
     /// Looks up a `/`-separated path.

@@ -71,7 +71,9 @@ impl Default for SessionConfig {
     fn default() -> Self {
         SessionConfig {
             threads: std::thread::available_parallelism().map_or(4, usize::from).clamp(2, 16),
-            bdi_read_ahead_kb: Some(1024),
+            // The kernel takes any read that is larger than this for the start of a stream, and
+            // triples it. It must therefore exceed an unaligned read of `st_blksize`.
+            bdi_read_ahead_kb: Some(2048),
             max_background: 256,
             no_open: true,
             locks: false,

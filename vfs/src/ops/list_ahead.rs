@@ -83,6 +83,8 @@ struct Walks {
     running: usize,
     /// The directories that are being listed, ahead or on demand.
     claimed: HashSet<Bytes>,
+    /// The directories whose subtrees are being listed.
+    subtrees: Vec<Bytes>,
     floor: Floor,
 }
 
@@ -99,6 +101,9 @@ impl Walks {
     }
 
     fn trigger(&mut self, cursor: Cursor) {
+        if self.subtrees.iter().any(|top| cursor.dir.starts_with(top)) {
+            return;
+        }
         self.triggers += 1;
         self.push((Reverse(self.triggers), vec![u64::MAX]), cursor);
     }
@@ -126,8 +131,9 @@ pub(super) struct ListAhead {
 
 impl ListAhead {
     pub(super) fn new(source: Arc<DataSource>, leasing: Arc<Leasing>, cache: Arc<ListingCache>, is_on: bool) -> Self {
-        let (cursors, claimed, floor) = (BTreeMap::new(), HashSet::new(), Some(Instant::now()).into());
-        let walks = Walks { credit: CREDIT_FIRST, typical: PAGE, cursors, triggers: 0, running: 0, claimed, floor };
+        let ((cursors, claimed, subtrees), floor) = (Default::default(), Some(Instant::now()).into());
+        let walks =
+            Walks { credit: CREDIT_FIRST, typical: PAGE, cursors, triggers: 0, running: 0, claimed, subtrees, floor };
         ListAhead { source, leasing, cache, is_enabled: is_on, walks: walks.into(), released: Notify::new() }
     }
 
@@ -217,6 +223,7 @@ impl ListAhead {
             let may_flatten = cursor.subtree == Subtree::Untried && self.leasing.strict.is_none();
             let Some((position, index)) = missing.next() else { continue };
             if may_flatten && self.source.shared_listing() && missing.nth(SUBTREE_DIRS_MIN - 2).is_some() {
+                walks.subtrees.push(cursor.dir.clone());
                 self.leasing.tasks.spawn(async move { me.finish(paid, me.list_subtree(rank, cursor).await) });
             } else {
                 let subtree = if cursor.subtree == Subtree::Useless { Subtree::Useless } else { Subtree::Untried };
@@ -265,7 +272,9 @@ impl ListAhead {
                 self.keep(&listing, below(&below(&rank, 0), order as u64), Cursor { dir, position: 0, subtree });
             }
         }
-        self.walks.lock().push(rank, Cursor { subtree, ..cursor });
+        let mut walks = self.walks.lock();
+        walks.subtrees.retain(|top| *top != cursor.dir);
+        walks.push(rank, Cursor { subtree, ..cursor });
         PAGE.max(entries as i64)
     }
 

@@ -22,7 +22,8 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Render
     };
     let rows =
         html! { @for w in &workers[visit.shown(workers.len())] { (worker_row(visit, w, &stats(w), ring_bytes)) } };
-    let columns = ["Worker", "State", "Zone", "#Ring share", "Tiers", "#Evictions", "Disks", "Action"];
+    let columns =
+        ["Worker", "State", "Zone", "#Ring share", "Tiers", "#Evictions", "#Prefetch used", "Disks", "Action"];
     Rendered::Html(html! {
         (ui::heading("Nodes", 5, ui::search(visit, "Worker, host or zone")))
         section.card #workers {
@@ -59,6 +60,11 @@ fn worker_row(visit: &Visit, worker: &WorkerRecord, stats: &CacheStats, ring_byt
                 }
             }
             (cell(stats.evictions, count))
+            td.number {
+                @let prefetch = stats.prefetch.filter(|prefetch| prefetch.fetched_bytes > 0);
+                (percent(prefetch.map(|prefetch| prefetch.used_bytes as f64 / prefetch.fetched_bytes as f64)))
+                @if let Some(prefetch) = prefetch { small { "of " (show_bytes(prefetch.fetched_bytes)) } }
+            }
             td {
                 @if stats.tiers.iter().any(|tier| tier.ejected) { span.badge.critical { "failed" } }
                 @else if stats.corrupt > 0 { span.badge.warning { (count(stats.corrupt)) " checksum errors" } }
