@@ -142,7 +142,7 @@ pub const TABLE: &[Metric] = &[
         "efc_prefetch_bytes_total",
         Series::Counter,
         "outcome",
-        "bytes of small files that a worker prefetched: fetched, used, wasted (failed, read after eviction, or \
+        "bytes that a worker prefetched: fetched, used, wasted (failed, read after eviction, or \
          unread for 30 to 60 minutes)",
     ),
     m("efc_flight_waiters_total", Series::Counter, "", "reads that joined a fetch already in flight"),

@@ -293,8 +293,8 @@ pub const OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "prefetch",
         kinds: ANY,
-        help: "fetch the next small files of a directory ahead of its readers: auto (default), off, or at most \
-            SIZE ahead",
+        help: "fetch listings, small files and mapped files ahead of a job: auto (default), off, or at most SIZE \
+            ahead",
     },
     SourceOption {
         name: "request_rate",
@@ -468,7 +468,7 @@ impl SourceSpec {
         Err(Error::new(Kind::Invalid, text))
     }
 
-    /// Returns how many bytes of a directory's files may be prefetched ahead of their readers.
+    /// Returns how many bytes of a directory, tree or mapped file may be prefetched but unread.
     ///
     /// # Errors
     /// [`Kind::Invalid`] if the `prefetch` option is malformed.

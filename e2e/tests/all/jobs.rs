@@ -122,12 +122,11 @@ fn a_few_visits_list_little_and_no_large_directory() -> Result<()> {
     wait_for("the guess to reach its limit", TIMEOUT, || Ok(store.s3.stats().list >= 8))?;
     store.read(&mount, &[100, 200, 290].map(|n| format!("wide/{n:03}/f")))?;
     wait_for("the credit to be spent", TIMEOUT, || Ok(listed_ahead(&mount, "fetched")? >= 50))?;
-    // The large directory takes 4 of the credit of 64, and would add 8 more requests as a whole.
     let (fetched, used) = (listed_ahead(&mount, "fetched")?, listed_ahead(&mount, "used")?);
-    let own = mount.stats()?["origin_requests"]["lookup"].as_u64().unwrap_or(0);
     mount.finish(&[])?;
-    let requests = store.s3.stats().list - own;
-    ensure!(used == 0 && fetched <= 62 && requests <= 75, "{used} of {fetched} were used, {requests} requests");
+    // There were 8 visits. The large directory takes 4 requests, and would take 12 as a whole.
+    let requests = store.cluster.metric("efc_origin_requests_total", "list")?;
+    ensure!(used == 0 && fetched <= 65 && requests <= 77.0, "{used} of {fetched} were used, {requests} requests");
     Ok(())
 }
 
@@ -250,7 +249,7 @@ fn only_a_mapped_file_that_is_being_loaded_is_fetched_whole() -> Result<()> {
     // The last worker has no room, so the mount must load the blocks itself.
     for (memory, how, count, bytes, fetched) in [
         ("256MiB", "read", 20, MIB, 20 * MIB..=40 * MIB),
-        ("256MiB", "map", 3, 100, 1..=8 * MIB),
+        ("256MiB", "map", 3, 100, 1..=20 * MIB),
         ("256MiB", "map", 20, MIB, MODEL..=MODEL),
         ("16MiB", "map", 20, MIB, MODEL * 3 / 4..=MODEL * 3 / 2),
     ] {
