@@ -240,7 +240,10 @@ impl Recovery {
             let write = handles.iter().any(|h| h.flags & libc::O_ACCMODE != libc::O_RDONLY);
             let kept = fd.is_some();
             let file = match handles.iter().find_map(|h| self.writes.changes.resume(h.dirty_file)) {
-                Some(file) => Ok(file),
+                Some(file) => {
+                    file.staged_node().inspect(|node| self.catch_up(&inode, node));
+                    Ok(file)
+                }
                 None => self.open_again(&inode, fd, write).await,
             };
             Some((inode, handles, file, kept))
@@ -278,19 +281,20 @@ impl Recovery {
         files.into_keys().for_each(|node| self.handover.drop_file(node));
     }
 
+    /// Updates an inherited inode. The journal does not record writes, and a read without a lease
+    /// trusts the inode's size and version.
+    fn catch_up(&self, inode: &Arc<Inode>, node: &Node) {
+        if self.namespace.refresh(inode, node, Freshness::NONE.stamp()) == Update::NewVersion {
+            inode.pages_stale.store(true, Release);
+        }
+    }
+
     /// Reopens an inherited file, using the descriptor from the supervisor if there is one.
     async fn open_again(&self, inode: &Arc<Inode>, fd: Option<OwnedFd>, write: bool) -> Result<Arc<dyn OpenFile>> {
         let tree = self.writes.tree()?;
-        // The journal does not record writes, and a read without a lease trusts the inode's size
-        // and version.
-        let catch_up = |node: &Node| {
-            if self.namespace.refresh(inode, node, Freshness::NONE.stamp()) == Update::NewVersion {
-                inode.pages_stale.store(true, Release);
-            }
-        };
         if let Some(file) = fd.and_then(|fd| tree.reopen(fd, &inode.locator())) {
             if self.leasing.strict.is_none() {
-                catch_up(&file.attr().await?);
+                self.catch_up(inode, &file.attr().await?);
             }
             return Ok(file);
         }
@@ -307,7 +311,7 @@ impl Recovery {
             return Err(Error::new(Kind::Stale, "the file has been replaced by another file"));
         }
         if self.leasing.strict.is_none() {
-            catch_up(&node);
+            self.catch_up(inode, &node);
         }
         if write {
             file.resumed();

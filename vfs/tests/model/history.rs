@@ -72,7 +72,7 @@ impl Allowed {
 
     /// Returns whether only one answer is right.
     pub(crate) fn is_settled(&self) -> bool {
-        matches!(&self.states[..], [only] if only.is_none() == self.may_be_absent)
+        matches!(&self.states[..], [only] if only.is_none() == self.may_be_absent) && !self.may_be_replaced
     }
 
     /// Returns whether the path has named one file, or none, all the time.

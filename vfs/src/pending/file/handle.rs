@@ -47,9 +47,12 @@ impl ObjectHandle {
 
     /// Reloads the file's metadata unless the file is dirty or removed, and returns its node.
     pub(in crate::pending) async fn refresh(&self) -> Result<Node> {
-        let mut inner = self.state.inner.lock().await;
+        self.refresh_locked(&mut *self.state.inner.lock().await).await
+    }
+
+    async fn refresh_locked(&self, inner: &mut FileInner) -> Result<Node> {
         if !inner.removed && !inner.is_dirty() {
-            self.load(&mut inner).await?;
+            self.load(inner).await?;
         } else if inner.removed && !inner.loaded {
             return Err(Error::new(Kind::Stale, "the file is removed"));
         }
@@ -272,13 +275,11 @@ impl OpenFile for ObjectHandle {
     }
 
     async fn attr(&self) -> Result<Node> {
-        match self.refresh().await {
+        // Without the lock, a writer could load a new object before the file is marked as removed.
+        let mut inner = self.state.inner.lock().await;
+        match self.refresh_locked(&mut inner).await {
             // Another client deleted the object. Keep reporting the last known attributes.
-            Err(e) if e.is(Kind::NotFound) => {
-                let mut inner = self.state.inner.lock().await;
-                if !inner.loaded {
-                    return Err(e);
-                }
+            Err(e) if e.is(Kind::NotFound) && inner.loaded => {
                 self.core.mark_removed(self, &mut inner);
                 Ok(self.state.node())
             }
