@@ -231,7 +231,8 @@ impl Predictor {
         let first = || from.and_then(|from| (0..subdirs.len()).find(|n| subdir(*n) == self.scopes[from].locator));
         let (start, mut done) = self.scopes[id].sweep.unwrap_or_else(|| (first().unwrap_or(0), 0));
         // A subdirectory whose listing is missing stays unfinished, but does not block the others.
-        for n in done..subdirs.len() {
+        let unfinished = done..subdirs.len();
+        for n in unfinished {
             if sweep.steps == 0 || sweep.visits == 0 || depth == DEPTH_MAX {
                 break;
             }
