@@ -15,10 +15,12 @@ use super::client::Dialect;
 use super::put::{Headers, if_match, map_condition_error};
 use super::route::{AFTER_BREAK, is_break};
 use super::version::Version;
-use crate::objects::{Condition, Metadata, ObjectLimits, UploadId, UploadedPart};
+use crate::objects::{Condition, Metadata, ObjectLimits, UploadId};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result, Retry};
-use http::header;
+use futures::future::{join_all, try_join_all};
+use futures::join;
+use http::header::{self, HeaderName, HeaderValue};
 
 /// The preconditions that the store enforces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -69,10 +71,8 @@ impl ObjectBackend {
         let found = self.try_conditions(&locator, &mut uploads).await;
         // Clean up regardless of the result. A failed cleanup leaves only a few bytes, so a warning
         // is enough.
-        for upload in &uploads {
-            let _ = resent(|| self.abort_upload(&locator, upload)).await;
-        }
-        if let Err(e) = resent(|| self.delete_one(&locator)).await {
+        let aborts = join_all(uploads.iter().map(|upload| resent(|| self.abort_upload(&locator, upload))));
+        if let (_, Err(e)) = join!(aborts, resent(|| self.delete_one(&locator))) {
             tracing::warn!(key = %locator.escape_ascii(), error = %e, "failed to remove the object used to \
                 probe conditional writes");
         }
@@ -89,56 +89,46 @@ impl ObjectBackend {
         }
     }
 
+    /// A mount's first change waits for the probe, so requests that cannot disturb each other are
+    /// sent together.
     async fn try_conditions(&self, locator: &Bytes, uploads: &mut Vec<UploadId>) -> Result<Conditions> {
-        let body = [Bytes::from_static(BODY)];
-        let other = Condition::Version(Bytes::new());
+        let (body, metadata) = ([Bytes::from_static(BODY)], Metadata::default());
+        let (is_s3, other) = (self.client.dialect == Dialect::S3, Condition::Version(Bytes::new()));
         let put = |headers: Headers| {
             let body = &body;
             resent(move || self.client.put_raw(locator, headers.clone(), body))
         };
         let first = put(Vec::new()).await?;
-        let again = put(vec![self.client.absent_header()]).await;
-        let mut found = Conditions {
-            absent: refuses(again.map_err(|e| map_condition_error(e, &Condition::Absent)))?,
-            ..Conditions::default()
-        };
-        if self.client.dialect == Dialect::S3 {
-            let wrong = put(vec![if_match(header::IF_MATCH, OTHER_ETAG)?]).await;
-            found.version = refuses(wrong.map_err(|e| map_condition_error(e, &other)))?;
-        }
         let known: Headers = first.get(header::ETAG).map(|etag| (header::IF_MATCH, etag.clone())).into_iter().collect();
-        if found.version {
-            // A store that also rejects the correct ETag does not support the precondition.
-            found.version = !refuses(put(known.clone()).await.map_err(|e| map_condition_error(e, &other)))?;
-        }
-        let id = self.trial_upload(locator, uploads).await?.0;
+        // A store that also rejects the correct ETag does not support the precondition.
+        let accepts_known = async { Ok::<_, Error>(is_s3 && !refuses(put(known.clone()).await, &other)?) };
+        let begin = |_| resent(|| self.begin_upload(locator, &metadata));
+        let (accepts_known, begun) = join!(accepts_known, join_all((0..2 + usize::from(is_s3)).map(begin)));
+        uploads.extend(begun.iter().flatten().cloned());
+        let (accepts_known, ids) = (accepts_known?, begun.into_iter().collect::<Result<Vec<_>>>()?);
+
         let version = Version { size: BODY.len() as u64, mtime_secs: 0, etag: OTHER_ETAG.to_vec() };
-        let copied = resent(|| self.copy_part_raw(locator, &id, 1, (locator, &version), 0..version.size)).await;
-        found.source = refuses(copied.map_err(|e| map_condition_error(e, &other)))?;
-        for (honoured, header) in [
-            (&mut found.absent, self.client.absent_header()),
-            (&mut found.version, if_match(header::IF_MATCH, OTHER_ETAG)?),
-        ] {
-            if *honoured {
-                let (id, part) = self.trial_upload(locator, uploads).await?;
-                let parts = [part];
-                let done = resent(|| self.complete_raw(locator, &id, &parts, vec![header.clone()])).await;
-                *honoured = refuses(done.map_err(|e| map_condition_error(e, &other)))?;
+        let copied = resent(|| self.copy_part_raw(locator, &ids[0], 1, (locator, &version), 0..version.size));
+        let parts = try_join_all(ids[1..].iter().map(|id| resent(|| self.upload_part(locator, id, 1, &body))));
+        let (copied, parts) = join!(copied, parts);
+        let (source, parts) = (refuses(copied, &other)?, parts?);
+
+        let enforces = |n: usize, header: (HeaderName, HeaderValue), condition: Condition| {
+            let (id, parts, put) = (&ids[n + 1], &parts[n..=n], &put);
+            async move {
+                let completed = resent(|| self.complete_raw(locator, id, parts, vec![header.clone()]));
+                let (written, completed) = join!(put(vec![header.clone()]), completed);
+                Ok::<_, Error>(refuses(written, &condition)? && refuses(completed, &condition)?)
             }
-        }
+        };
+        let wrong = if_match(header::IF_MATCH, OTHER_ETAG)?;
+        let version = async { Ok::<_, Error>(accepts_known && enforces(1, wrong, other.clone()).await?) };
+        let (absent, version) = join!(enforces(0, self.client.absent_header(), Condition::Absent), version);
+        let mut found = Conditions { absent: absent?, version: version?, source, ..Conditions::default() };
         if found.version && resent(|| self.delete_one(locator)).await.is_ok() {
-            found.removal = refuses(put(known).await.map_err(|e| map_condition_error(e, &other)))?;
+            found.removal = refuses(put(known).await, &other)?;
         }
         Ok(found)
-    }
-
-    /// Starts an upload with one part, and adds its id to `uploads` for cleanup.
-    async fn trial_upload(&self, locator: &Bytes, uploads: &mut Vec<UploadId>) -> Result<(UploadId, UploadedPart)> {
-        let (metadata, body) = (Metadata::default(), [Bytes::from_static(BODY)]);
-        let id = resent(|| self.begin_upload(locator, &metadata)).await?;
-        uploads.push(id.clone());
-        let part = resent(|| self.upload_part(locator, &id, 1, &body)).await?;
-        Ok((id, part))
     }
 }
 
@@ -154,8 +144,8 @@ async fn resent<T, C: Future<Output = Result<T>>>(request: impl Fn() -> C) -> Re
 
 /// Returns whether the request failed because of its precondition. A rejection of the header itself
 /// counts as `false`.
-fn refuses<T>(result: Result<T>) -> Result<bool> {
-    match result {
+fn refuses<T>(result: Result<T>, condition: &Condition) -> Result<bool> {
+    match result.map_err(|e| map_condition_error(e, condition)) {
         Ok(_) => Ok(false),
         Err(e) if e.is(Kind::Conflict) => Ok(true),
         Err(e) if e.retry() == Retry::Later => Err(e),
