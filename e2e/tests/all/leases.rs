@@ -228,12 +228,13 @@ fn the_attributes_of_an_entry_are_not_cached_without_its_lease() {
     });
 }
 
-/// This mount renames the directory without ever holding its lease or caching its attributes.
 #[test]
 fn a_rename_moves_the_directory_and_not_the_object_of_the_same_name() {
-    with_a_shared_directory(|s, here, _| {
+    with_a_shared_directory(|s, here, there| {
         s.put("b", "d/a", "file");
         s.put("b", "d/a/f", "in the directory");
+        // This mount has created the parent, and takes it for empty until its lease is recalled.
+        fs::write(there.join("other"), "").expect("write");
         fs::rename(here.join("a"), here.join("b")).expect("rename");
         assert!(s.get("b", "d/a").is_some() && s.get("b", "d/b/f").is_some());
     });

@@ -9,7 +9,7 @@
 //! is *in doubt* if the previous process may already have applied it. Such a request skips any
 //! check that would fail if the first attempt had succeeded.
 
-use super::directory::Directories;
+use super::directory::{Directories, LookupResult};
 use super::failover::{Handover, TrackedRequest};
 use super::freshness::{LeaseContext, Leasing, RequestGuards};
 use super::invalidate::Outdated;
@@ -26,6 +26,7 @@ use super::uploads::WritePath;
 use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::pending::{Ahead, Rename, split};
 use crate::read::source::DataSource;
+use crate::validity::Stamp;
 use crate::{AttrOut, CreateOut, EntryOut};
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode};
@@ -68,11 +69,11 @@ pub(super) struct Edits {
 
 impl Edits {
     /// Adds a newly created or found node to the namespace and builds its entry for the kernel.
-    fn add_entry(&self, guards: &RequestGuards, at: &NameInDir, node: &Node) -> (Arc<Inode>, EntryOut) {
+    fn add_entry(&self, guards: &RequestGuards, at: &NameInDir, node: &Node, stamp: Stamp) -> (Arc<Inode>, EntryOut) {
         if let Some(state) = &at.dir.dir {
             state.created(&at.name);
         }
-        self.meta.entry(guards, &at.dir, (&at.name, node), guards.freshness.stamp())
+        self.meta.entry(guards, &at.dir, (&at.name, node), stamp)
     }
 
     /// Acquires the guards for adding a name.
@@ -99,9 +100,15 @@ impl Edits {
         self.writes.upload_ahead(Ahead::Large, None).await?;
         self.ensure_root(&at.dir).await?;
         let guards = self.guard_new_name(&at).await?;
-        if !request.is_in_doubt() && self.needs_lookup_first() && self.is_taken(&at, &guards).await? {
+        let found = self.look_first(&at, &guards, &request).await?;
+        if found.as_ref().is_some_and(|found| found.node.is_some()) {
             return Err(already_exists());
         }
+        // A new directory is known to be empty for as long as this mount holds its lease.
+        let own = match self.writes.tree()?.child(&at.dir.locator(), &at.name) {
+            Some(key) if found.is_some() && new.kind == NewKind::Directory => self.leasing.guard_if_quick(&key).await,
+            _ => None,
+        };
         let reservation = self.quota.reserve_entry(&at.dir).await?;
         let tree = request.begin(&self.handover, None)?;
         let made = guards.while_valid(tree.create(&at.dir.locator(), &at.name, &new)).await;
@@ -114,7 +121,13 @@ impl Edits {
         {
             node = guards.while_valid(file.sync(false)).await?;
         }
-        Ok((self.add_entry(&guards, &at, &node).1, guards))
+        let stamp = own.as_ref().unwrap_or(&guards).freshness.stamp();
+        let (inode, entry) = self.add_entry(&guards, &at, &node, stamp);
+        if let (Some(own), Some(absent)) = (own, found) {
+            self.directories.created((&at.dir, absent.stamp), (&inode, node.locator), stamp);
+            guards.keep_with(own);
+        }
+        Ok((entry, guards))
     }
 
     /// Creates the mounted directory of a bucket if it does not exist yet.
@@ -158,8 +171,17 @@ impl Edits {
         self.leasing.strict.is_some() && self.writes.quirks.ignores_name_conflicts
     }
 
-    async fn is_taken(&self, at: &NameInDir, guards: &RequestGuards) -> Result<bool> {
-        Ok(self.directories.find(&at.dir, &at.name, guards.freshness).await?.node.is_some())
+    /// Looks a name up before it is changed, if that is necessary.
+    async fn look_first(
+        &self,
+        at: &NameInDir,
+        guards: &RequestGuards,
+        request: &TrackedRequest,
+    ) -> Result<Option<LookupResult>> {
+        if request.is_in_doubt() || !self.needs_lookup_first() {
+            return Ok(None);
+        }
+        self.directories.find(&at.dir, &at.name, guards.freshness).await.map(Some)
     }
 
     /// Returns whether an object store already has the file that is about to be created. Other
@@ -169,7 +191,7 @@ impl Edits {
     /// file must not be mistaken for a new one.
     async fn object_exists(&self, at: &NameInDir, guards: &RequestGuards) -> Result<bool> {
         if self.needs_lookup_first() {
-            return self.is_taken(at, guards).await;
+            return Ok(self.directories.find(&at.dir, &at.name, guards.freshness).await?.node.is_some());
         }
         if !self.writes.quirks.ignores_name_conflicts {
             return Ok(false);
@@ -232,7 +254,7 @@ impl Edits {
             // new file right away.
             node = made;
         }
-        let (inode, mut entry) = self.add_entry(&guards, &at, &node);
+        let (inode, mut entry) = self.add_entry(&guards, &at, &node, guards.freshness.stamp());
         let how = Opening { direct: self.kernel.is_direct(&inode, how, false), ..how };
         if how.reads_directly() {
             entry.attr_ttl = Duration::ZERO;
@@ -275,59 +297,12 @@ impl Edits {
         let node = linked?;
         change.finish(node.clone(), guards.freshness.ttl);
         self.namespace.note_links(inode, &node.attr);
-        let entry = self.add_entry(&guards, &at, &node).1;
+        let entry = self.add_entry(&guards, &at, &node, guards.freshness.stamp()).1;
         if self.leasing.strict.is_some() {
             // A hard-linked file has its own lease key, so the old lease no longer covers it.
             self.meta.invalidate(inode, Outdated::Identity);
         }
         Ok((entry, guards))
-    }
-
-    /// Returns the leases needed to change both a name and the node that it refers to.
-    fn entry_leases(&self, b: &LeaseContext, at: &NameInDir) -> Result<Vec<LeaseSpec>> {
-        let mut wants = self.leasing.child_leases(b, &at.dir, &at.name)?;
-        wants.push(self.leasing.names_lease(b, &at.dir)?);
-        Ok(wants)
-    }
-
-    async fn guard_name_change(&self, at: &NameInDir) -> Result<RequestGuards> {
-        self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &|b| self.entry_leases(b, at)).await
-    }
-
-    /// Acquires the guards for creating and opening a file.
-    async fn guard_create(&self, at: &NameInDir) -> Result<RequestGuards> {
-        let needs = |b: &LeaseContext| {
-            let mut wants = self.entry_leases(b, at)?;
-            wants.extend(b.open_lease_at(&self.namespace, &at.dir, &at.name));
-            Ok(wants)
-        };
-        self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &needs).await
-    }
-
-    /// Acquires the guards for removing a file, which other mounts may have open.
-    async fn guard_unlink(&self, at: &NameInDir) -> Result<RequestGuards> {
-        let needs = |b: &LeaseContext| {
-            let mut wants = self.entry_leases(b, at)?;
-            wants.extend(b.unlink_lease(&self.namespace, &at.dir, &at.name));
-            Ok(wants)
-        };
-        self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &needs).await
-    }
-
-    async fn guard_rename(&self, from: &NameInDir, to: &NameInDir) -> Result<RequestGuards> {
-        let needs = |b: &LeaseContext| {
-            let mut wants = Vec::new();
-            for at in [from, to] {
-                wants.push(self.leasing.names_lease(b, &at.dir)?);
-                wants.extend(self.leasing.child_leases(b, &at.dir, &at.name)?);
-                wants.extend(self.leasing.subtree_leases(b, &at.dir, &at.name)?);
-            }
-            wants.extend(b.unlink_lease(&self.namespace, &to.dir, &to.name));
-            Ok(wants)
-        };
-        let mut files = self.leasing.file_at(&from.dir, &from.name);
-        files.extend(self.leasing.file_at(&to.dir, &to.name));
-        self.meta.acquire(&files, &needs).await
     }
 
     /// Handles UNLINK and RMDIR.
@@ -339,7 +314,8 @@ impl Edits {
     ) -> Result<((), RequestGuards)> {
         self.writes.upload_ahead(Ahead::Large, Some((&at.dir, &at.name))).await?;
         let guards = if directory { self.guard_name_change(&at).await? } else { self.guard_unlink(&at).await? };
-        if !request.is_in_doubt() && self.needs_lookup_first() && !self.is_taken(&at, &guards).await? {
+        let found = self.look_first(&at, &guards, &request).await?;
+        if found.as_ref().is_some_and(|found| found.node.is_none()) {
             return Err(Error::new(Kind::NotFound, "the name no longer exists"));
         }
         if !request.is_in_doubt() {

@@ -307,6 +307,15 @@ impl Directories {
         self.overlay.is_some()
     }
 
+    /// Caches that a directory which this mount has just created is empty. `absent` is the stamp of
+    /// the lookup in `parent` that found its name free, and `stamp` is that of the creation.
+    pub(super) fn created(&self, (parent, absent): (&Inode, Stamp), (dir, locator): (&Inode, Bytes), stamp: Stamp) {
+        if self.is_valid(parent, absent) {
+            let empty = Listing::new(Vec::new(), 0, stamp.limited_by(absent));
+            self.cache.insert(&locator, Some(dir.id), Arc::new(empty));
+        }
+    }
+
     /// Frees the memory of an outdated listing.
     pub(super) fn evict(&self, dir: &Inode) {
         self.cache.evict(&dir.locator());

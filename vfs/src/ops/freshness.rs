@@ -34,6 +34,8 @@ use tokio::time::Instant;
 
 /// Unused keys are not removed from the key index until it exceeds this size.
 const KEYS_MIN: usize = 4096;
+/// How long a request waits for a lease that it can do without.
+const OPTIONAL_LEASE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A mount's leases, and the mapping between lease keys and inodes.
 pub(super) struct LeaseContext {
@@ -415,6 +417,14 @@ impl Leasing {
         };
         let guard = tokio::time::timeout(leasing.timeout, leasing.leases.guard(wants)).await.map_err(late)??;
         Ok(RequestGuards::from_guard(guard, self.ttl))
+    }
+
+    /// Guards the shared lease of the directory at `locator`, so that a request may cache what it
+    /// learns there. Returns `None` if the mount is not strict or the lease is slow to come.
+    pub(super) async fn guard_if_quick(&self, locator: &[u8]) -> Option<RequestGuards> {
+        let leasing = self.strict.as_ref()?;
+        let guards = self.wait_for_leases(leasing, vec![LeaseSpec::read(leasing.key_of(locator).ok()?)]);
+        tokio::time::timeout(OPTIONAL_LEASE_TIMEOUT, guards).await.ok()?.ok().filter(|guards| !guards.is_uncached())
     }
 
     /// Returns whether a file is leased separately from its directory because several mounts use

@@ -14,6 +14,7 @@
 
 mod answer;
 mod change;
+mod change_leases;
 mod directory;
 mod dispatch;
 mod failover;

@@ -65,6 +65,12 @@ impl Entries {
         }
     }
 
+    /// Returns whether this mount has changed a directory's entries since it looked for its marker.
+    /// That shows as well as a request would that the directory exists.
+    pub(super) fn is_in_use(&self, dir: &Bytes) -> bool {
+        self.metadata_cache.dir(dir).is_some_and(|known| self.names.has_changed(dir, known.stamp.asked))
+    }
+
     /// Ensures that a directory below the root has a marker, so that it does not vanish when its
     /// last entry is deleted.
     pub(super) async fn keep_dir(&self, dir: &Bytes) -> Result<()> {

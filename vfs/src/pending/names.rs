@@ -109,6 +109,11 @@ impl ChangedNames {
         names.filter_map(|(name, c)| Some((name.clone(), c.node(requested_at)?))).collect()
     }
 
+    /// Returns whether `dir` has a dirty file, or a name that has changed since `since`.
+    pub(super) fn has_changed(&self, dir: &Bytes, since: Instant) -> bool {
+        self.inner.lock().dirs.get(dir).is_some_and(|names| names.values().any(|c| c.node(since).is_some()))
+    }
+
     /// Returns the dirty files directly in `dir`, or only the one called `name` if that is given.
     pub(super) fn dirty_files_in(&self, dir: &[u8], name: Option<&[u8]>) -> Vec<Arc<FileState>> {
         let inner = self.inner.lock();

@@ -56,6 +56,8 @@ impl Backend for ObjectTree {
             }
         } else if let Some(metadata) = self.core.entries.visible_marker(locator).await? {
             return Ok(meta::apply(directory(locator), &metadata));
+        } else if self.core.entries.is_in_use(locator) {
+            return Ok(directory(locator));
         }
         self.core.store.backend.getattr(locator).await
     }
