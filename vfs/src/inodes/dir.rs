@@ -8,6 +8,7 @@ use bytes::Bytes;
 use efc_common::lease::DirKey;
 use parking_lot::Mutex;
 use std::sync::Weak;
+use std::sync::atomic::AtomicBool;
 
 /// The additional state of a directory's inode.
 #[derive(Debug, Default)]
@@ -24,6 +25,8 @@ pub struct DirState {
     pub(super) known: Mutex<known::KnownNames>,
     /// The times that the directory shows, if it is in a bucket.
     pub times: Mutex<times::DirTimes>,
+    /// Whether an application has read the directory's names.
+    pub was_listed: AtomicBool,
     /// The directory's lease key, with the locator from which it was derived.
     pub lease_key: Mutex<Option<(Bytes, DirKey)>>,
 }

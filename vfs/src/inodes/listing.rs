@@ -55,6 +55,18 @@ impl Entries {
         [&self.head[..], self.rest(start).0, &self.tail[..]].concat().into()
     }
 
+    fn position(&self, i: u32) -> u64 {
+        position_of(&self.name(self.starts[i as usize]))
+    }
+
+    fn by_position(&self) -> &[u32] {
+        self.by_position.get_or_init(|| {
+            let mut all: Vec<_> = (0..self.starts.len() as u32).map(|i| (self.position(i), i)).collect();
+            all.sort_unstable();
+            all.into_iter().map(|(_, i)| i).collect()
+        })
+    }
+
     fn get(&self, i: usize) -> Entry {
         let (middle, mut node) = self.rest(self.starts[i]);
         unpack(&mut node, &self.base, &[&self.head, middle, &self.tail])
@@ -166,14 +178,17 @@ impl Listing {
             let first = usize::try_from(position).unwrap_or(usize::MAX);
             return Box::new((first..entries.starts.len()).map(|i| (i as u64 + 1, i)));
         }
-        let order = entries.by_position.get_or_init(|| {
-            let mut all: Vec<_> = (0u32..).zip(self.names()).map(|(i, name)| (position_of(&name), i)).collect();
-            all.sort_unstable();
-            all.into_iter().map(|(_, i)| i).collect()
-        });
-        let position_at = |i: &u32| position_of(&entries.name(entries.starts[*i as usize]));
-        let first = order.partition_point(|i| position_at(i) <= position);
-        Box::new(order[first..].iter().map(move |i| (position_at(i), *i as usize)))
+        let order = entries.by_position();
+        let first = order.partition_point(|i| entries.position(*i) <= position);
+        Box::new(order[first..].iter().map(move |i| (entries.position(*i), *i as usize)))
+    }
+
+    /// Returns the entries that a read-write mount lists before and after `name`, nearest first.
+    pub fn around(&self, name: &[u8]) -> (impl Iterator<Item = Entry>, impl Iterator<Item = Entry>) {
+        let (order, position) = (self.entries.by_position(), position_of(name));
+        let (before, rest) = order.split_at(order.partition_point(|i| self.entries.position(*i) < position));
+        let entry = move |i: &u32| self.get(*i as usize);
+        (before.iter().rev().map(entry), rest.iter().skip(1).map(entry))
     }
 
     /// Returns when the listing was fetched and when it expires.

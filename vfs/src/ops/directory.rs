@@ -109,7 +109,7 @@ impl Directories {
     }
 
     /// Looks up a name in the overlay, falling back to `listing`.
-    fn find_in(&self, dir: &Inode, name: &[u8], listing: &Listing) -> LookupResult {
+    pub(super) fn find_in(&self, dir: &Inode, name: &[u8], listing: &Listing) -> LookupResult {
         let (stamp, listed) = (listing.stamp(), listing.find(name).map(|e| e.node));
         let node = match self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.asked)) {
             // If a file and a directory share a name, the directory keeps it and the file appears
@@ -163,7 +163,8 @@ impl Directories {
         }
     }
 
-    async fn complete(&self, found: LookupResult) -> Result<LookupResult> {
+    /// Fetches the attributes that the result of [`Directories::find_in`] lacks.
+    pub(super) async fn complete(&self, found: LookupResult) -> Result<LookupResult> {
         let Some(node) = found.node else { return Ok(found) };
         if let Some((node, stamp)) = self.complete_now(&node, found.stamp) {
             return Ok(LookupResult { node: Some(node), stamp });
@@ -190,7 +191,8 @@ impl Directories {
         Ok(self.with_overlay(dir, listing))
     }
 
-    async fn get_or_fetch(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
+    /// Like [`Directories::list`], but without the overlay.
+    pub(super) async fn get_or_fetch(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
         let Some(state) = &dir.dir else {
             return Err(Error::new(Kind::NotADirectory, "not a directory").with("path", dir.path()));
         };

@@ -25,6 +25,7 @@ mod io;
 mod list_ahead;
 mod listing_cache;
 mod locks;
+mod lookup;
 mod meta;
 mod names;
 mod open;

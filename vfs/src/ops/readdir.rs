@@ -38,6 +38,7 @@ impl FsCore {
         let guards = self.leasing.try_guard_names_since(dir, stamp.grants).filter(|_| !is_outdated);
         if let Some(state) = self.meta.bucket_dir(dir).filter(|_| offset == 0) {
             state.times.lock().compare(listing);
+            state.was_listed.store(true, Ordering::Relaxed);
         }
         let parent = dir.dentry().map_or(dir.id, |d| d.parent.id);
         // `.` and `..` carry only an inode number and a type. Node id 0 keeps the kernel from

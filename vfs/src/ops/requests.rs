@@ -60,7 +60,7 @@ impl Vfs {
         }
         s.dispatch("lookup", parent, |s, dir| async move {
             let guards = s.meta.guard_lookup(&dir, &name).await?;
-            let mut found = s.directories.find(&dir, &name, guards.freshness).await?;
+            let mut found = s.meta.look_up(&dir, &name, &guards).await?;
             if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.stamp.grants) {
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
