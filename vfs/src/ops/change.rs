@@ -444,23 +444,28 @@ impl Edits {
         self.quota.credit_removal(&to.dir, replaced);
         if mode == RenameMode::Exchange {
             let back = self.source.lookup(&from_dir, &from.name).await?;
-            self.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator));
+            self.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator.clone()));
         } else if let Some(moved) = moved {
-            self.announce_rename(moved, node.locator, (&to.dir, &to.name)).await;
+            self.announce_rename(moved, node.locator.clone(), (&to.dir, &to.name)).await;
         }
-        self.invalidate_renamed(target, &to);
+        self.invalidate_renamed(target, (&to, node), &guards);
         Ok(((), guards))
     }
 
-    /// Invalidates the attributes of a rename's previous target and of the node that is now at
+    /// Invalidates the attributes of a rename's previous target and of the `node` that is now at
     /// `to`.
-    fn invalidate_renamed(&self, target: Option<Arc<Inode>>, to: &NameInDir) {
+    fn invalidate_renamed(&self, target: Option<Arc<Inode>>, (to, node): (&NameInDir, Node), guards: &RequestGuards) {
         if let Some(t) = target {
             self.meta.invalidate(&t, Outdated::Identity);
         }
         if let Some(moved) = self.namespace.child(&to.dir, &to.name) {
             // A rename updates the ctime, and therefore the version.
             self.meta.invalidate(&moved, Outdated::Identity);
+            let is_object = self.writes.quirks.identifies_by_key && moved.dir.is_none();
+            if is_object && !self.files.is_open(moved.id) && moved.current().version == node.version {
+                // The copy has just shown all attributes of the object.
+                moved.begin_change().finish(node, guards.freshness.ttl);
+            }
         }
     }
 

@@ -147,7 +147,7 @@ impl Entries {
     pub(super) async fn delete_one(&self, dir: &Bytes, locator: &Bytes) -> Result<()> {
         // Give the parent a marker so that it outlives its last entry. Skip this if the object is
         // already gone, because another client may have removed the parent too.
-        let is_kept = self.metadata_cache.dir(dir).is_some_and(|k| k.exists);
+        let is_kept = dir.len() <= self.store.root.len() || self.metadata_cache.dir(dir).is_some_and(|k| k.exists);
         if !is_kept {
             match self.store.objects.head(locator).await {
                 Err(e) if e.is(Kind::NotFound) => {}

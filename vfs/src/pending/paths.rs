@@ -192,13 +192,13 @@ impl Core {
             return Ok((self.open_handle(&source).refresh().await?, None));
         }
         let (moved, replaced) = (self.open_handle(&source), self.open_handle(&target));
-        match moved.ensure_loaded().await {
+        let is_current = match moved.ensure_loaded().await {
             Err(e) if e.is(Kind::NotFound) => {
                 drop((moved, replaced));
                 return self.rename_directory(from, to, no_replace).await;
             }
             other => other?,
-        }
+        };
         // Lock both files in key order to avoid deadlocks.
         let (mut inner, mut old) = if source < target {
             let first = moved.state.inner.lock().await;
@@ -212,7 +212,7 @@ impl Core {
             moved.commit(&mut inner).await?;
         }
         self.detach(&replaced, &mut old).await?;
-        let moving = self.move_file(&moved, &mut inner, &target, no_replace, is_in_doubt);
+        let moving = self.move_file(&moved, &mut inner, &target, no_replace, is_current, is_in_doubt);
         self.unlink_with(&replaced, &mut old, moving).await?;
         self.mark_removed(&replaced, &mut old);
         (inner.dir, inner.name) = (to.0.clone(), Bytes::copy_from_slice(to.1));
@@ -224,14 +224,15 @@ impl Core {
         Ok((inner.node(self), None))
     }
 
-    /// Moves a file's content to the key `target`. If `is_in_doubt` is set, a previous mount
-    /// process may already have made the copy.
+    /// Moves a file's content to the key `target`. `is_current` means that its metadata has just
+    /// been fetched. If `is_in_doubt` is set, a previous mount process may have made the copy.
     async fn move_file(
         &self,
         open: &ObjectHandle,
         inner: &mut FileInner,
         target: &Bytes,
         no_replace: bool,
+        is_current: bool,
         is_in_doubt: bool,
     ) -> Result<()> {
         let condition = if no_replace { Condition::Absent } else { Condition::Any };
@@ -248,7 +249,7 @@ impl Core {
             return Ok(());
         };
         let from = (&base.locator, &base.version);
-        let copied = self.prepared.copy_renamed(from, target, &condition).await;
+        let copied = self.prepared.copy_renamed(from, target, is_current.then_some(&inner.metadata), &condition).await;
         let node = match copied.map_err(conflict_is_exists) {
             Err(e) if is_in_doubt && e.is(Kind::AlreadyExists) => {
                 let there = absent_is_none(self.store.objects.head(target).await)?.map(|(node, _)| node);

@@ -10,9 +10,9 @@ use super::store::Store;
 use super::stream::Uploads;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, UploadedPart};
-use efc_common::Result;
 use efc_common::node::Node;
 use efc_common::task::TaskGroup;
+use efc_common::{Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -97,10 +97,12 @@ impl PreparedCopies {
     }
 
     /// Copies a file that is being renamed, by completing its prepared upload if there is one.
+    /// The object's `current` metadata saves a request.
     pub(super) async fn copy_renamed(
         &self,
         from: (&Bytes, &Bytes),
         target: &Bytes,
+        current: Option<&Metadata>,
         condition: &Condition,
     ) -> Result<Node> {
         let prepared = self.copies.lock().remove(target);
@@ -111,6 +113,14 @@ impl PreparedCopies {
             let node = self.store.objects.complete(target, &upload.id, &parts, condition).await?;
             self.uploads.ledger.forget(&upload);
             return Ok(node);
+        }
+        if let Some(mut metadata) = current.cloned() {
+            metadata.keep_tags_of(from.0);
+            match self.store.objects.copy(from, target, Some(&metadata), condition).await {
+                // The object's metadata may leave no room for the file's id.
+                Err(e) if e.is(Kind::Invalid) => {}
+                copied => return copied,
+            }
         }
         self.store.objects.copy(from, target, None, condition).await
     }

@@ -39,10 +39,11 @@ impl ObjectHandle {
         ObjectHandle { core, state }
     }
 
-    /// Loads the file's metadata from the store, unless it is already loaded.
-    pub(in crate::pending) async fn ensure_loaded(&self) -> Result<()> {
+    /// Loads the file's metadata from the store, unless it is already loaded. Returns whether it
+    /// had to be fetched.
+    pub(in crate::pending) async fn ensure_loaded(&self) -> Result<bool> {
         let mut inner = self.state.inner.lock().await;
-        if inner.loaded { Ok(()) } else { self.load(&mut inner).await }
+        if inner.loaded { Ok(false) } else { self.load(&mut inner).await.map(|()| true) }
     }
 
     /// Reloads the file's metadata unless the file is dirty or removed, and returns its node.
