@@ -335,7 +335,7 @@ impl Edits {
             Some(inode) if !tree.keeps_removed() && inode.attr().nlink < 2 => {
                 self.silly.silly_rename(&tree, &guards, &at, inode).await
             }
-            _ => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,
+            _ => guards.while_valid(self.remove_entry(&tree, &at, directory, found.and_then(|f| f.node))).await,
         };
         let removed = match removed {
             Err(e) if directory && e.is(Kind::NotEmpty) && self.writes.needs_silly_rename() => {
@@ -363,6 +363,17 @@ impl Edits {
             self.meta.invalidate(&inode, Outdated::Identity);
         }
         Ok(((), guards))
+    }
+
+    /// Removes an entry at the origin. The log may defer that if a lookup has `found` the entry.
+    async fn remove_entry(&self, tree: &DynTree, at: &NameInDir, directory: bool, found: Option<Node>) -> Result<()> {
+        let dir = at.dir.locator();
+        if let Some(node) = found.filter(|node| (node.attr.kind == FileKind::Directory) == directory)
+            && self.writes.changes.remove_later(&dir, &at.name, &node).await?
+        {
+            return Ok(());
+        }
+        tree.remove(&dir, &at.name, directory).await
     }
 
     /// Handles RENAME.

@@ -150,6 +150,9 @@ impl Recalls {
     async fn flush(&self, leasing: &LeaseContext, scope: &Scope) {
         let begun = Instant::now();
         let mut changed = false;
+        if let Err(e) = self.writes.changes.flush_removals().await {
+            warn!(error = %e, "{UNFLUSHED}");
+        }
         for (inode, file) in self.files.writers() {
             if !self.is_in(leasing, &inode, scope) {
                 continue;

@@ -261,7 +261,7 @@ impl Vfs {
     /// Waits until the origin has the closed files below a directory.
     pub fn fsyncdir(&self, node: u64) -> Answer<()> {
         self.shared.dispatch("fsyncdir", node, |s, dir| async move {
-            s.writes.upload_ahead(Ahead::Below(&dir.locator()), None).await?;
+            s.writes.sync(Ahead::Below(&dir.locator())).await?;
             Ok(((), RequestGuards::none()))
         })
     }

@@ -16,7 +16,7 @@ impl Vfs {
     /// # Errors
     /// Returns the first error, after all sources have been tried.
     pub async fn upload_closed(sources: &[Vfs]) -> Result<()> {
-        join_all(sources.iter().map(|fs| fs.shared.writes.upload_ahead(Ahead::All, None))).await.into_iter().collect()
+        join_all(sources.iter().map(|fs| fs.shared.writes.sync(Ahead::All))).await.into_iter().collect()
     }
 
     /// Runs [`Vfs::upload_closed`] as an operation of the first source.
@@ -57,6 +57,13 @@ impl WritePath {
     /// Call this before acquiring leases, so that the wait does not delay a recall.
     pub(super) async fn upload_ahead(&self, ahead: Ahead<'_>, own: Option<(&Inode, &[u8])>) -> Result<()> {
         self.changes.flush_ahead(ahead, own.map(|(dir, name)| (dir.locator(), name))).await
+    }
+
+    /// Waits until the origin has all removals, and the closed files that `files` selects.
+    pub(super) async fn sync(&self, files: Ahead<'_>) -> Result<()> {
+        self.changes.flush_removals().await?;
+        self.changes.flush_ahead(files, None).await?;
+        self.changes.take_refusal()
     }
 
     /// Returns whether the origin deletes an open file when its last name is removed.

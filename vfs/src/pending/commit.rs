@@ -184,6 +184,7 @@ impl Core {
     /// Makes one commit attempt. Returns [`Kind::Conflict`] if `condition` does not hold or the
     /// base version no longer exists.
     async fn store_at(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
+        self.entries.finish_removals().await?;
         let outcome = match inner.base.clone() {
             Some(base) if !inner.data_dirty || inner.is_copy() => {
                 let metadata = self.mark(inner);

@@ -59,6 +59,7 @@ impl ObjectHandle {
             inner.copied = Some(inner.edition);
             return Ok((size, self.state.publish(&self.core, &inner)));
         }
+        self.core.entries.finish_removals().await?;
         let earlier = inner.attempts.clone();
         inner.touch();
         let metadata = inner.begin_attempt();

@@ -11,8 +11,9 @@
 
 use super::extents::DirtyExtents;
 use super::file::{Base, FileInner};
+use super::removals::Removal;
 use super::staging::{StagedLocation, Staging};
-use super::{Core, meta};
+use super::{Core, meta, split};
 use crate::journal::{self, Journal};
 use efc_backend::objects::{Condition, Metadata};
 use efc_common::node::Time;
@@ -72,6 +73,28 @@ impl DirtyJournal {
         let mut all = self.all.lock();
         self.journal.dirty_file(&written.to_record());
         all.records.insert(inner.number, written);
+    }
+
+    /// Records a pending removal, and commits the journal. [`DirtyJournal::remove`] ends it.
+    pub(super) fn record_removal(&self, removal: &Removal) {
+        let (dir, name) = split(&removal.locator);
+        let what = Some(condition::What::Version(removal.version.clone()));
+        let header = state::DirtyFile {
+            number: removal.number,
+            locator: removal.locator.clone(),
+            dir,
+            name,
+            condition: Some(state::dirty_file::Condition { what }),
+            removed: true,
+            ..state::DirtyFile::default()
+        };
+        {
+            let _changing = self.journal.changing();
+            let mut all = self.all.lock();
+            self.journal.dirty_file(&header);
+            all.records.insert(removal.number, JournaledFile { header, extents: DirtyExtents::default() });
+        }
+        self.commit();
     }
 
     /// Starts tracking an inherited file, whose record is already in the journal.
@@ -216,6 +239,14 @@ impl FileInner {
         }
         Ok(inner)
     }
+}
+
+/// Returns the pending removal that `record` stands for, if any. Its condition names the version to
+/// delete. A file has such a condition only together with a base or with dirty data.
+pub(super) fn removal(record: &state::DirtyFile) -> Option<Removal> {
+    let Condition::Version(version) = condition(record) else { return None };
+    let is_removal = record.removed && record.base.is_none() && !record.data_dirty;
+    is_removal.then(|| Removal { number: record.number, locator: record.locator.clone(), version })
 }
 
 /// Converts a file's state to a journal record, without its size and extents.

@@ -5,6 +5,8 @@
 use super::file::FileInner;
 use super::meta::{self, MetadataCache};
 use super::names::ChangedNames;
+use super::removals::Removals;
+use super::staging::StagingSpace;
 use super::store::{Store, check_deleted};
 use super::{absent_is_none, directory, not_supported, split};
 use bytes::Bytes;
@@ -19,20 +21,32 @@ use tracing::warn;
 
 /// What this mount knows about the store's entries beyond their listings.
 pub(super) struct Entries {
-    store: Arc<Store>,
+    pub(super) store: Arc<Store>,
     pub(super) names: ChangedNames,
+    pub(super) removals: Removals,
     pub(super) metadata_cache: MetadataCache,
 }
 
 impl Entries {
     /// Creates an empty record, in which names and metadata stay for `ttl`.
-    pub(super) fn new(store: Arc<Store>, ttl: Duration) -> Entries {
-        Entries { store, names: ChangedNames::new(ttl), metadata_cache: MetadataCache::new(ttl) }
+    pub(super) fn new(store: Arc<Store>, ttl: Duration, space: Arc<StagingSpace>) -> Entries {
+        let removals = Removals::new(space);
+        Entries { store, names: ChangedNames::new(ttl), removals, metadata_cache: MetadataCache::new(ttl) }
+    }
+
+    /// Like [`ChangedNames::find`], but a pending removal overrides every listing.
+    pub(super) fn find(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
+        // This comes first, because a removal that ends moves from the queue to the names.
+        let is_removed = self.removals.has_name(dir, name);
+        self.names.find(dir, name, requested_at).or(is_removed.then_some(None))
     }
 
     /// Fetches an object's current node and metadata, and caches the metadata.
     pub(super) async fn head(&self, locator: &Bytes) -> Result<(Node, Metadata)> {
         let asked = Instant::now();
+        if self.removals.find(locator).is_some() {
+            return Err(Error::new(Kind::NotFound, "the file has been removed"));
+        }
         let (node, mut metadata) = self.store.objects.head(locator).await?;
         meta::ensure_id(&node, &mut metadata);
         if let Some(known) = self.metadata_cache.get(&node.locator, &node.version) {
@@ -115,6 +129,7 @@ impl Entries {
     pub(super) async fn create_directory(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
         let locator = self.store.objects.child(dir, name, true)?;
         self.check_name_free(dir, name)?;
+        self.finish_removals().await?;
         let metadata = metadata(new, libc::S_IFDIR);
         self.store
             .objects
@@ -130,6 +145,7 @@ impl Entries {
     pub(super) async fn create_link(&self, dir: &Bytes, name: &[u8], target: &Bytes, new: &NewNode) -> Result<Node> {
         let locator = self.store.objects.child(dir, name, false)?;
         self.check_name_free(dir, name)?;
+        self.finish_removals().await?;
         let metadata = metadata(new, libc::S_IFLNK);
         let body = vec![target.clone()];
         let node =
@@ -145,6 +161,7 @@ impl Entries {
     }
 
     pub(super) async fn delete_one(&self, dir: &Bytes, locator: &Bytes) -> Result<()> {
+        self.finish_removals().await?;
         // Give the parent a marker so that it outlives its last entry. Skip this if the object is
         // already gone, because another client may have removed the parent too.
         let is_kept = dir.len() <= self.store.root.len() || self.metadata_cache.dir(dir).is_some_and(|k| k.exists);
@@ -161,6 +178,11 @@ impl Entries {
         Ok(())
     }
 
+    /// Like `delete_one`, for an application's removal. Its success lets the next one be deferred.
+    pub(super) async fn remove_one(&self, dir: &Bytes, locator: &Bytes) -> Result<()> {
+        self.delete_one(dir, locator).await.inspect(|()| self.removals.continue_series())
+    }
+
     /// Returns whether `dir` has neither local dirty files nor entries at the store.
     pub(super) async fn is_empty(&self, dir: &Bytes) -> Result<bool> {
         if !self.names.dirty_files_in(dir, None).is_empty() {
@@ -168,8 +190,9 @@ impl Entries {
         }
         let mut from = None;
         loop {
+            let asked = Instant::now();
             let Some(page) = absent_is_none(self.store.backend.list(dir, from).await)? else { return Ok(true) };
-            if !page.entries.is_empty() || !page.hidden.is_empty() {
+            if page.entries.iter().any(|e| self.find(dir, &e.name, asked) != Some(None)) || !page.hidden.is_empty() {
                 return Ok(false);
             }
             from = page.next;
@@ -179,12 +202,14 @@ impl Entries {
         }
     }
 
+    pub(super) async fn check_empty(&self, dir: &Bytes) -> Result<()> {
+        if self.is_empty(dir).await? { Ok(()) } else { Err(Error::new(Kind::NotEmpty, "the directory is not empty")) }
+    }
+
     pub(super) async fn remove_directory(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
         let locator = self.store.objects.child(dir, name, true)?;
-        if !self.is_empty(&locator).await? {
-            return Err(Error::new(Kind::NotEmpty, "the directory is not empty"));
-        }
-        self.delete_one(dir, &locator).await?;
+        self.check_empty(&locator).await?;
+        self.remove_one(dir, &locator).await?;
         self.names.invalidate_subtree(&locator);
         self.names.set_removed(dir, &Bytes::copy_from_slice(name));
         Ok(())
@@ -195,9 +220,14 @@ impl Entries {
     /// defaults.
     pub(super) async fn mark_dir(&self, dir: &Bytes) -> Result<()> {
         let locator = marker_of(dir);
-        let there = self.marker(&locator).await?;
+        let mut there = self.marker(&locator).await?;
         if there.as_ref().is_some_and(Metadata::signals_attributes) {
             return Ok(());
+        }
+        if !self.removals.is_empty() {
+            // A removal may give the directory a marker.
+            self.finish_removals().await?;
+            there = self.marker(&locator).await?;
         }
         let condition = if there.is_some() { Condition::Any } else { Condition::Absent };
         let mut metadata = there.unwrap_or_default();
@@ -220,6 +250,7 @@ impl Entries {
 
     /// Changes a directory's attributes by rewriting its marker.
     pub(super) async fn set_directory(&self, locator: &Bytes, change: &Change) -> Result<Node> {
+        self.finish_removals().await?;
         let kept = self.marker(locator).await?;
         let mut there = kept.is_some();
         let mut metadata = kept.unwrap_or_default();

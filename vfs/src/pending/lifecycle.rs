@@ -1,6 +1,6 @@
 //! Chooses a source's [`ChangeLog`], and takes an [`ObjectTree`] through start, takeover and exit.
 
-use super::dirty_journal::DirtyJournal;
+use super::dirty_journal::{self, DirtyJournal};
 use super::file::FileState;
 use super::log::WriteThrough;
 use super::staging::{StagedLocation, StagingSpace};
@@ -15,6 +15,7 @@ use efc_client::peers::Peers;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::Checkpoint;
+use futures::future::join;
 use futures::{StreamExt, stream};
 use std::collections::HashMap;
 use std::fs::File;
@@ -90,6 +91,11 @@ impl ObjectTree {
         }
         for record in records {
             core.next_number.fetch_max(record.number + 1, Relaxed);
+            if let Some(removal) = dirty_journal::removal(record) {
+                journal.record_removal(&removal);
+                core.entries.removals.insert(removal);
+                continue;
+            }
             let file = files.remove(&record.number).map(StagedLocation::File);
             match FileState::inherited(core, record, record.slot.map(StagedLocation::Slot).or(file)) {
                 Ok(file) => {
@@ -110,6 +116,7 @@ impl ObjectTree {
     }
 
     pub(super) async fn flush_all(&self) -> Result<()> {
+        self.core.entries.finish_removals().await?;
         let closed = self.core.commit_ahead(None, Ahead::All, None).await;
         let mut rest = self.core.entries.names.dirty_files_below(b"");
         rest.retain(|file| closed.is_ok() || !self.core.writeback.order.is_blocked(file));
@@ -167,6 +174,7 @@ impl Lifecycle for ObjectTree {
     async fn finish_resume(&self, all: bool) {
         let inherited = std::mem::take(&mut *self.core.inherited.lock());
         let dirty: Vec<_> = inherited.into_values().filter(|f| f.is_dirty()).collect();
+        self.core.start_removing();
         self.core.requeue(dirty.clone());
         let (now, later): (Vec<_>, Vec<_>) = dirty.into_iter().partition(|_| all);
         for file in &later {
@@ -176,11 +184,16 @@ impl Lifecycle for ObjectTree {
                 self.core.commit_times_later(file);
             }
         }
-        if now.is_empty() {
+        if now.is_empty() && self.core.entries.removals.is_empty() {
             return;
         }
         let files = now.len();
-        match tokio::time::timeout(RESUME_TIMEOUT, self.core.commit_all_to_the_end(now)).await {
+        let flushed = async {
+            let (files, removals) =
+                join(self.core.commit_all_to_the_end(now), self.core.entries.finish_removals()).await;
+            files.and(removals)
+        };
+        match tokio::time::timeout(RESUME_TIMEOUT, flushed).await {
             Ok(Ok(())) => tracing::info!(files, "committed the inherited dirty files"),
             Ok(Err(e)) => tracing::warn!(error = %e, "an inherited dirty file is not at the store yet"),
             Err(_) => tracing::warn!(
@@ -212,7 +225,7 @@ impl Lifecycle for ObjectTree {
             warn!(error = %e, "cannot flush all dirty files to the origin; retrying before the mount process exits");
             tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
         }
-        Ok(())
+        self.take_refusal()
     }
 
     async fn report_before_exit(&self, peers: &Peers) {

@@ -124,6 +124,22 @@ pub(crate) trait ChangeLog: Lifecycle {
         None
     }
 
+    /// Tries to remove `node` in the background. A lookup under the lease of `dir` must just have
+    /// found it at `name`. Returns false if the caller must remove it through the tree.
+    async fn remove_later(&self, _dir: &Bytes, _name: &Bytes, _node: &Node) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Waits until the origin has the removals from [`ChangeLog::remove_later`], or refuses them.
+    async fn flush_removals(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Fails once if the origin has refused one of those removals.
+    fn take_refusal(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Flushes the dirty files in `dir`, or only the file `name`, so that other mounts can see the
     /// changes.
     async fn flush(&self, _dir: &Bytes, _name: Option<&[u8]>) -> Result<()> {
@@ -136,7 +152,7 @@ pub(crate) trait ChangeLog: Lifecycle {
         Ok(())
     }
 
-    /// Returns all dirty files.
+    /// Returns all dirty files, and the removals that the origin lacks.
     fn pending(&self) -> Vec<Pending> {
         Vec::new()
     }

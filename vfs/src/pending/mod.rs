@@ -12,7 +12,7 @@
 //! - `file` implements the operations on a file, and `extents` tracks which bytes have changed.
 //! - `staging` stores those bytes, and `pressure` frees staging space when it runs out.
 //! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background,
-//!   and `order` keeps later changes from overtaking it.
+//!   and `order` keeps later changes from overtaking it. `removals` deletes in the background.
 //! - `stream` uploads large files while they are written, and `ledger` records open uploads.
 //! - `holes` and `copies` use server-side copies for sparse files and for whole-file copies.
 //! - `names` tracks local changes that listings may not show yet, and `meta` caches modes, owners
@@ -47,6 +47,7 @@ mod order;
 mod paths;
 mod prepared;
 mod pressure;
+mod removals;
 mod rename;
 mod rename_gate;
 mod rename_journal;
@@ -142,7 +143,8 @@ impl ObjectTree {
         owner: u64,
     ) -> ObjectTree {
         let store = Arc::new(Store::new(interfaces, root, owner));
-        let (entries, uploads) = (Arc::new(Entries::new(store.clone(), ttl)), Arc::new(Uploads::new(store.clone())));
+        let (entries, uploads) =
+            (Arc::new(Entries::new(store.clone(), ttl, space.clone())), Arc::new(Uploads::new(store.clone())));
         let core = Core {
             renames: Renames { store: store.clone(), entries: entries.clone(), abandoned: Notify::new() },
             prepared: Arc::new(PreparedCopies::new(store.clone(), uploads.clone(), tasks.clone())),

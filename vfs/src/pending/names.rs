@@ -75,8 +75,20 @@ impl ChangedNames {
         self.insert(dir, name, NameState::Removed);
     }
 
-    fn insert(&self, dir: &Bytes, name: &Bytes, state: NameState) {
+    /// Records that the removal of `name` has reached the store, unless a new file has the name.
+    pub(super) fn confirm_removed(&self, dir: &Bytes, name: &Bytes) {
         let mut inner = self.inner.lock();
+        let known = inner.dirs.get(dir).and_then(|names| names.get(name));
+        if !known.is_some_and(|c| matches!(c.state, NameState::Dirty(_))) {
+            self.insert_locked(&mut inner, dir, name, NameState::Removed);
+        }
+    }
+
+    fn insert(&self, dir: &Bytes, name: &Bytes, state: NameState) {
+        self.insert_locked(&mut self.inner.lock(), dir, name, state);
+    }
+
+    fn insert_locked(&self, inner: &mut OverlayState, dir: &Bytes, name: &Bytes, state: NameState) {
         if !matches!(state, NameState::Dirty(_)) {
             let below = inner.unreported.get(dir).is_some_and(|(_, below)| *below);
             inner.unreported.insert(dir.clone(), (Instant::now(), below));

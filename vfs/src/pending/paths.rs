@@ -153,14 +153,14 @@ impl Core {
             if !inner.removed {
                 self.detach(&open, &mut inner).await?;
                 if !inner.loaded || inner.base.is_some() || !inner.attempts.is_empty() || hides_object(&inner) {
-                    self.unlink_with(&open, &mut inner, self.entries.delete_one(dir, &locator)).await?;
+                    self.unlink_with(&open, &mut inner, self.entries.remove_one(dir, &locator)).await?;
                 }
                 self.mark_removed(&open, &mut inner);
                 self.entries.names.set_removed(dir, &known);
                 return Ok(());
             }
         }
-        self.entries.delete_one(dir, &locator).await?;
+        self.entries.remove_one(dir, &locator).await?;
         self.entries.names.set_removed(dir, &known);
         Ok(())
     }

@@ -104,6 +104,7 @@ impl Core {
         let (begun, mut copied) = (Instant::now(), Originals::new());
         let is_whole = journal.copy_below(&mut copied, &HashSet::new()).await?;
         let closed = self.rename_gate.close(source, target).await;
+        self.entries.finish_removals().await?;
         let files = self.files_below(source);
         let mut locked = Vec::with_capacity(files.len());
         for file in &files {

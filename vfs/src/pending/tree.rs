@@ -214,6 +214,7 @@ impl ChangeLog for ObjectTree {
             return Err(Error::new(Kind::Unsupported, "object stores cannot swap two names"));
         }
         self.check_not_reserved(to.0, to.1)?;
+        self.core.entries.finish_removals().await?;
         self.core.flush_copies(from.0, from.1).await?;
         self.core.flush_copies(to.0, to.1).await?;
         let ([from_dir, to_dir], guard) = self.core.rename_gate.enter([from.0.clone(), to.0.clone()]).await;
@@ -231,6 +232,20 @@ impl ChangeLog for ObjectTree {
         Ok(node)
     }
 
+    async fn remove_later(&self, dir: &Bytes, name: &Bytes, node: &Node) -> Result<bool> {
+        self.core.flush_copies(dir, name).await?;
+        let ([dir], _guard) = self.core.rename_gate.enter([dir.clone()]).await;
+        self.core.remove_later(&dir, name, node).await
+    }
+
+    async fn flush_removals(&self) -> Result<()> {
+        self.core.entries.finish_removals().await
+    }
+
+    fn take_refusal(&self) -> Result<()> {
+        self.core.entries.removals.take_refusal()
+    }
+
     async fn flush(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
         self.core.commit_all(self.core.entries.names.dirty_files_in(dir, name)).await
     }
@@ -242,12 +257,16 @@ impl ChangeLog for ObjectTree {
             let error = file.failed.lock().clone();
             Pending { path: Bytes::copy_from_slice(path), bytes: node.attr.size, error }
         };
-        self.core.entries.names.dirty_files_below(b"").into_iter().map(pending).collect()
+        let removals = self.core.entries.removals.pending(&self.core.store.root);
+        self.core.entries.names.dirty_files_below(b"").into_iter().map(pending).chain(removals).collect()
     }
 
     async fn discard(&self, path: &[u8]) -> Result<()> {
         let key = [&self.core.store.root[..], path].concat();
         let file = self.core.entries.names.dirty_files_below(b"").into_iter().find(|f| f.node().locator == key);
+        if file.is_none() && self.core.entries.discard_removal(&key.clone().into()).await {
+            return Ok(());
+        }
         let file = file.ok_or_else(|| Error::new(Kind::NotFound, "no file of this name has pending changes"))?;
         let (dir, name) = split(&file.node().locator);
         if self.core.open_again(&file).discard().await? {

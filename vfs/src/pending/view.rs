@@ -15,6 +15,7 @@ use efc_common::id::SourceId;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use tokio::time::Instant;
 
@@ -98,11 +99,12 @@ impl Backend for ObjectTree {
 #[async_trait]
 impl Overlay for ObjectTree {
     fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)> {
-        self.core.entries.names.all(dir, requested_at)
+        let removed = self.core.entries.removals.names_in(dir).into_iter().map(|name| (name, None));
+        removed.chain(self.core.entries.names.all(dir, requested_at)).collect::<BTreeMap<_, _>>().into_iter().collect()
     }
 
     fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
-        self.core.entries.names.find(dir, name, requested_at)
+        self.core.entries.find(dir, name, requested_at)
     }
 
     async fn wait_for_renames(&self, dir: &Bytes) {

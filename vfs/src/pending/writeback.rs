@@ -42,7 +42,7 @@ pub(super) struct WritebackQueue {
     /// Whether the `writeback` option is set.
     pub(super) writes_back: bool,
     pub(super) order: CloseOrder,
-    tasks: TaskGroup,
+    pub(super) tasks: TaskGroup,
     permits: Semaphore,
     waiting: AtomicUsize,
 }
