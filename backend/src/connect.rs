@@ -130,7 +130,8 @@ pub(crate) fn stack(raw: RawOrigin, source: String, s: &DecoratorSettings) -> Co
     let raw = raw.wrap(counters.clone()).wrap(limits.clone());
     let backend: DynBackend = Arc::new(Retry::new(raw.backend, policy.clone(), s.timeout));
     let tree = raw.tree.map(|tree| Arc::new(RetryTree::new(tree, backend.clone(), policy.clone())) as DynTree);
-    let objects = raw.objects.map(|objects| Arc::new(retry::objects::Retry::new(objects, policy)) as DynObjects);
+    let objects =
+        raw.objects.map(|objects| Arc::new(retry::objects::Retry::new(objects, backend.clone(), policy)) as DynObjects);
     Connected { backend, tree, objects, signer: raw.signer, limits, counters }
 }
 

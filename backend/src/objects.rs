@@ -58,7 +58,7 @@ pub struct ObjectLimits {
     pub part_bytes_max: u64,
     /// The maximum number of parts in an upload.
     pub parts_max: u32,
-    /// Whether the store supports AppendObject (OSS).
+    /// Whether the store supports AppendObject (OSS), and can also copy the resulting objects.
     pub append: bool,
     /// Whether the store can copy a range of another object into a part (UploadPartCopy) and
     /// verifies the source version while doing so.

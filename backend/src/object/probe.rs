@@ -5,6 +5,9 @@
 //! forbid-overwrite. Some servers (moto) ignore the source version of a copy, which makes it unsafe
 //! to assemble files from copied parts. MinIO ignores `If-Match` if the object has been removed.
 //!
+//! A store that imitates OSS may treat an append as an overwrite. A versioned OSS bucket can
+//! append, but cannot copy the result, so such files could not be renamed.
+//!
 //! The probe runs once, when a conditional change, a copy or `limits` first needs its result. It
 //! uses a temporary key and removes it afterwards. Amazon's own endpoints enforce everything and
 //! are not probed. If the server rejects a header, that precondition counts as unsupported. If we
@@ -33,6 +36,8 @@ pub(super) struct Conditions {
     pub(super) removal: bool,
     /// Whether the store verifies the version of a copy's source.
     pub(super) source: bool,
+    /// Whether the store appends, and verifies the position.
+    pub(super) append: bool,
 }
 
 /// The content of the temporary object.
@@ -48,7 +53,7 @@ impl ObjectBackend {
             part_bytes_min: self.client.dialect.pick(5 << 20, 100 << 10),
             part_bytes_max: 5 << 30,
             parts_max: 10_000,
-            append: self.client.dialect == Dialect::Oss,
+            append: conditions.append,
             compose: conditions.source,
             conditional: conditions.absent,
             conditional_version: conditions.version,
@@ -62,7 +67,7 @@ impl ObjectBackend {
 
     async fn probe(&self) -> Result<Conditions> {
         if self.client.is_amazon() {
-            return Ok(Conditions { absent: true, version: true, removal: true, source: true });
+            return Ok(Conditions { absent: true, version: true, removal: true, source: true, append: false });
         }
         let mut key = self.path.to_vec();
         key.extend_from_slice(format!(".efc/probe-{:016x}", rand::random::<u64>()).as_bytes());
@@ -128,7 +133,26 @@ impl ObjectBackend {
         if found.version && resent(|| self.delete_one(locator)).await.is_ok() {
             found.removal = refuses(put(known).await, &other)?;
         }
+        if !is_s3 && found.absent {
+            found.append = match self.try_append(locator).await {
+                Err(e) if e.retry() == Retry::Never => false,
+                appends => appends?,
+            };
+        }
         Ok(found)
+    }
+
+    async fn try_append(&self, locator: &Bytes) -> Result<bool> {
+        let (metadata, length) = (Metadata::default(), BODY.len() as u64);
+        let append = |at| {
+            let metadata = &metadata;
+            resent(move || self.append_object(locator, at, vec![Bytes::from_static(BODY)], metadata))
+        };
+        resent(|| self.delete_one(locator)).await?;
+        append(0).await?;
+        append(length).await?;
+        let (again, found) = join!(append(length), resent(|| self.head_object(locator)));
+        Ok(refuses(again, &Condition::Any)? && found?.0.attr.size == 2 * length)
     }
 }
 

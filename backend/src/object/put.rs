@@ -209,7 +209,10 @@ impl ObjectBackend {
             return Err(Error::new(Kind::Unsupported, "S3 cannot append to objects"));
         }
         let key = key_of(locator)?;
-        let headers = if position == 0 { self.client.metadata_headers(locator, m)? } else { Vec::new() };
+        let headers = match position {
+            0 => self.client.with_defaults(key, self.client.metadata_headers(locator, m)?),
+            _ => Vec::new(),
+        };
         let at = position.to_string();
         let query: &[(&'static str, &[u8])] = &[("append", b""), ("position", at.as_bytes())];
         let call = StoreRequest { query, headers, body: &body, ..StoreRequest::new(Method::POST, key) };

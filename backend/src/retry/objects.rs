@@ -11,7 +11,7 @@
 //! | conditional PUT | our mark |
 //! | conditional copy with new metadata, or copy onto itself | our mark |
 //! | completing an upload that this process started | the mark set at the start |
-//! | append | the expected size |
+//! | append | our bytes at the end of the object |
 //! | conditional copy that keeps the metadata | the source's version |
 //!
 //! The mark is a short text in the user metadata ([`MARK`]). It stays on the
@@ -24,7 +24,6 @@
 //! reply to `begin` leaves an upload behind, which the cleanup of abandoned uploads removes.
 
 use super::{Outage, Policy};
-use crate::ListPage;
 use crate::around::Request;
 use crate::object::copy;
 use crate::object::delete::BATCH_KEYS;
@@ -33,6 +32,7 @@ use crate::objects::{
     Body, Condition, DynObjects, MARK, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
     new_mark,
 };
+use crate::{DynBackend, ListPage};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::Node;
@@ -52,14 +52,16 @@ const CONCURRENT_CHECKS: usize = 16;
 /// An [`Objects`] decorator that retries transient errors.
 pub(crate) struct Retry {
     inner: DynObjects,
+    /// Reads objects, with retries.
+    backend: DynBackend,
     policy: Arc<Policy>,
     /// The marks of unfinished uploads.
     marks: Mutex<HashMap<UploadId, String>>,
 }
 
 impl Retry {
-    pub(crate) fn new(inner: DynObjects, policy: Arc<Policy>) -> Retry {
-        Retry { inner, policy, marks: Mutex::default() }
+    pub(crate) fn new(inner: DynObjects, backend: DynBackend, policy: Arc<Policy>) -> Retry {
+        Retry { inner, backend, policy, marks: Mutex::default() }
     }
 
     /// Retries a call that is safe to repeat. `extra` extends the deadline.
@@ -249,9 +251,14 @@ impl Objects for Retry {
     async fn append(&self, locator: &Bytes, position: u64, body: Body, metadata: &Metadata) -> Result<Node> {
         let bytes = body_bytes(&body);
         let call = || self.inner.append(locator, position, body.clone(), metadata);
-        let done = || async move {
-            let found = self.head_if_exists(locator).await?;
-            Ok(found.map(|(node, _)| node).filter(|node| node.attr.size == position + bytes))
+        let done = || async {
+            let found = self.head_if_exists(locator).await?.map(|(node, _)| node);
+            let Some(node) = found.filter(|node| bytes > 0 && node.attr.size == position + bytes) else {
+                return Ok(None);
+            };
+            // The lines of a log often have one length, so the size may be another writer's work.
+            let end = self.backend.read(locator, &node.version, position..node.attr.size).await?;
+            Ok((end.try_collect::<Vec<_>>().await?.concat() == body.concat()).then_some(node))
         };
         self.retry_verified(Request::Append, Duration::ZERO, call, done).await
     }

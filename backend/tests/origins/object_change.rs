@@ -144,7 +144,22 @@ async fn an_append_with_a_lost_response_is_applied_once() {
     }
     r.refuse("append");
     assert_kind(r.objects.append(&log, 3, body("x"), &none).await, Kind::Conflict);
+    r.refuse("append");
+    assert_kind(r.objects.append(&log, 4, body("six"), &none).await, Kind::Conflict);
     assert_eq!(r.server.get("bucket", "log").as_deref(), Some(&b"one two"[..]));
+}
+
+#[tokio::test]
+async fn the_probe_detects_stores_that_cannot_be_trusted_with_appends() {
+    for quirk in [BucketQuirk::AppendOverwrites, BucketQuirk::Versioned] {
+        let server = std::thread::spawn(OssServer::start).join().expect("a thread").expect("a server");
+        server.create_bucket("bucket");
+        server.set("bucket", quirk);
+        let source = spec("oss://bucket", &server.endpoint(), &[("sig", "v1")]);
+        let objects = connect_counted(&source, Some(&keys())).await.expect("connect").objects.expect("objects");
+        assert!(!objects.limits().await.expect("limits").append, "{quirk:?}");
+        assert!(server.keys("bucket").is_empty(), "{quirk:?}");
+    }
 }
 
 #[tokio::test]

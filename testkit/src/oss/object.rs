@@ -290,6 +290,9 @@ pub(super) fn check_delete(dialect: Dialect, bucket: &Bucket, key: &[u8], etag: 
 
 /// Handles `POST ?append&position=N`.
 pub(super) fn append(req: &Req, state: &mut Buckets) -> HandlerResult {
+    if bucket(state, req)?.quirks.contains(&BucketQuirk::AppendOverwrites) {
+        return put(req, state);
+    }
     let position = req.number("position")?.ok_or_else(|| ApiError::invalid_argument("position is missing."))?;
     check_md5(req)?;
     check_metadata(req)?;

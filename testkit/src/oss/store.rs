@@ -197,6 +197,8 @@ pub enum BucketQuirk {
     Retained,
     /// Listings return different ETags than GET and HEAD do.
     OtherEtags,
+    /// An append replaces the object, like a PUT.
+    AppendOverwrites,
 }
 
 /// A bucket.
