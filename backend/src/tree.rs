@@ -234,6 +234,9 @@ pub trait OpenFile: Send + Sync + 'static {
         0
     }
 
+    /// Records that the file was opened with `O_APPEND`, so that it will probably keep growing.
+    async fn expect_appends(&self) {}
+
     /// Records that a previous process wrote to the file, so that the next [`OpenFile::sync`] or
     /// [`OpenFile::close`] makes those writes durable too.
     fn resumed(&self) {}

@@ -249,6 +249,9 @@ impl Edits {
         // The creator gets the requested access even if the new file's mode forbids it.
         let write = how.writes();
         let file = tree.open(&node.locator, write).await?;
+        if how.appends() {
+            file.expect_appends().await;
+        }
         if !write && let Some(made) = file.close().await? {
             // A read-only handle does not flush when it is closed, so the call above flushed the
             // new file right away.

@@ -109,6 +109,9 @@ impl FileIo {
             Some(file) => file,
             None => self.writes.tree()?.open(&inode.locator(), write).await?,
         };
+        if how.appends() {
+            file.expect_appends().await;
+        }
         let is_other =
             |node: Node| self.meta.is_other_file(inode, &node) || node.attr.nlink == 0 && !inode.is_nameless();
         if inode.is_stale() || write && file.staged_node().is_some_and(is_other) {

@@ -39,6 +39,11 @@ impl Opening {
         self.flags & libc::O_ACCMODE != libc::O_RDONLY
     }
 
+    /// Returns whether the file is opened for appending.
+    pub(super) fn appends(self) -> bool {
+        self.writes() && self.flags & libc::O_APPEND != 0
+    }
+
     /// Returns whether the kernel should send FLUSH on every close.
     ///
     /// A read-only handle would need FLUSH only to release POSIX locks. Few such handles are ever

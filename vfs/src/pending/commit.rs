@@ -15,7 +15,7 @@
 
 use super::file::{Base, FileInner, ObjectHandle};
 use super::store::check_deleted;
-use super::stream::{PUT_BYTES_MAX, StreamingUpload};
+use super::stream::{PUT_BYTES_MAX, PartLayout, StreamingUpload};
 use super::{Core, absent_is_none, meta};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, UploadedPart};
@@ -166,7 +166,11 @@ impl Core {
         if attempts.is_empty() {
             return Ok(false);
         }
-        let Some((node, _)) = self.store.objects.made_by(&inner.locator, attempts).await? else { return Ok(false) };
+        let made = match self.store.objects.made_by(&inner.locator, attempts).await? {
+            Some((node, _)) => Some(node),
+            None => self.appended_by(inner, attempts).await?,
+        };
+        let Some(node) = made else { return Ok(false) };
         tracing::info!(key = %inner.locator.escape_ascii(), "an earlier commit of this file had succeeded");
         inner.base = Some(Base { locator: node.locator, version: node.version, mtime: node.attr.mtime });
         inner.copied = None;
@@ -185,6 +189,9 @@ impl Core {
     /// base version no longer exists.
     async fn store_at(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         self.entries.finish_removals().await?;
+        if let Some(node) = self.append(inner, condition).await? {
+            return Ok(node);
+        }
         let outcome = match inner.base.clone() {
             Some(base) if !inner.data_dirty || inner.is_copy() => {
                 let metadata = self.mark(inner);
@@ -193,7 +200,7 @@ impl Core {
                     .copy((&base.locator, &base.version), &inner.locator, Some(&metadata), condition)
                     .await
             }
-            _ if inner.extents.size() <= PUT_BYTES_MAX => {
+            _ if inner.extents.size() <= PUT_BYTES_MAX && self.layout_of_growth(inner).await?.is_none() => {
                 self.uploads.abort(inner).await;
                 let metadata = self.mark(inner);
                 self.put(inner, &metadata, condition).await
@@ -244,12 +251,25 @@ impl Core {
         Ok(node)
     }
 
+    /// Returns parts that spare a grown file the upload of its base, if the store can copy that.
+    /// Only OSS takes parts small enough for this to help a log.
+    async fn layout_of_growth(&self, inner: &FileInner) -> Result<Option<PartLayout>> {
+        let Some((kept, layout)) = inner.added().and_then(|r| Some((r.start, PartLayout::for_growth(r)?))) else {
+            return Ok(None);
+        };
+        let limits = self.store.limits().await?;
+        Ok((limits.append && limits.compose && kept >= limits.part_bytes_min).then_some(layout))
+    }
+
     async fn upload_once(&self, inner: &mut FileInner, condition: &Condition) -> Result<(Node, Metadata)> {
         self.uploads.abort_outgrown(inner).await;
         if inner.stream.is_none() {
+            let layout = self.layout_of_growth(inner).await?;
             let metadata = inner.begin_attempt();
             let upload = self.uploads.ledger.begin(&inner.locator, &metadata).await?;
-            inner.stream = Some(StreamingUpload::new(upload, inner.metadata.clone(), inner.extents.size()));
+            let stream =
+                inner.stream.insert(StreamingUpload::new(upload, inner.metadata.clone(), inner.extents.size()));
+            stream.layout = layout.unwrap_or(stream.layout);
         }
         self.record_now(inner);
         let outcome = self.upload_parts(inner, condition).await;

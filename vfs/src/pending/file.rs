@@ -68,6 +68,8 @@ pub(super) struct FileInner {
     pub(super) stream: Option<StreamingUpload>,
     /// The ids (marks) of the commit attempts whose result is unknown. See `begin_attempt`.
     pub(super) attempts: Vec<String>,
+    /// Whether the file was opened with `O_APPEND`. The journal omits this hint.
+    pub(super) is_log: bool,
     pub(super) removed: bool,
     /// Whether `removed` was only set because another mount was about to remove or replace the
     /// file. That operation may have failed.
@@ -129,14 +131,15 @@ impl FileState {
             base: None,
             condition: Condition::Absent,
             copied: None,
+            changed: new.as_ref().and_then(|metadata| metadata.mtime),
             metadata: new.unwrap_or_default(),
-            changed: is_new.then(now),
             extents: DirtyExtents::new(0),
             staging: Staging::new(core.space.clone(), number),
             data_dirty: is_new,
             meta_dirty: is_new,
             stream: None,
             attempts: Vec::new(),
+            is_log: false,
             removed: false,
             presumed_removed: false,
             edition: meta::edition(),
@@ -296,11 +299,16 @@ impl FileInner {
         let mark = new_mark();
         let mut metadata = self.metadata.clone();
         metadata.other.insert(MARK.into(), mark.clone());
+        self.note_attempt(mark);
+        metadata
+    }
+
+    /// Remembers a commit attempt until its result is known.
+    pub(super) fn note_attempt(&mut self, name: String) {
         if self.attempts.len() >= ATTEMPTS_MAX {
             self.attempts.remove(0);
         }
-        self.attempts.push(mark);
-        metadata
+        self.attempts.push(name);
     }
 
     /// Sets the modification and change times to now.

@@ -125,6 +125,11 @@ pub(super) fn with_new_id(mut m: Metadata) -> Metadata {
     m
 }
 
+/// Returns whether both have the same file id.
+pub(super) fn is_same_file(one: &Metadata, other: &Metadata) -> bool {
+    one.other.get(FILE_ID) == other.other.get(FILE_ID)
+}
+
 /// Returns the id of an object that another program has stored. All mounts derive the same one.
 pub(crate) fn implied_id(version: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(version)

@@ -14,6 +14,7 @@
 //! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background,
 //!   and `order` keeps later changes from overtaking it. `removals` deletes in the background.
 //! - `stream` uploads large files while they are written, and `ledger` records open uploads.
+//! - `append` uploads only the end of a file that has grown.
 //! - `holes` and `copies` use server-side copies for sparse files and for whole-file copies.
 //! - `names` tracks local changes that listings may not show yet, and `meta` caches modes, owners
 //!   and times. `view` combines both with the contents of the store.
@@ -30,6 +31,7 @@
 //! The lock order is `rename_gate`, then each file's `inner` in key order, then `files`, then
 //! `names`. Only the first two may be held across an await.
 
+mod append;
 mod commit;
 mod copies;
 mod dirty_journal;

@@ -29,6 +29,8 @@ pub(super) const PARTS_MAX: u64 = 10_000;
 /// Each part costs a request, so a file that would need more parts gets longer ones.
 const PARTS_WANTED: u64 = 1000;
 const PART_BYTES_MIN: u64 = 8 << 20;
+/// The largest base that is copied as one part.
+const COPIED_PART_BYTES_MAX: u64 = 1 << 30;
 /// The number of bytes in flight that one permit of [`Uploads`] allows.
 const UPLOAD_UNIT: u64 = 1 << 20;
 /// The number of upload permits, which allows 64 MiB in flight.
@@ -45,6 +47,13 @@ pub(super) struct PartLayout {
 impl PartLayout {
     fn for_size(size: u64) -> PartLayout {
         PartLayout { part_bytes: size.div_ceil(PARTS_WANTED).next_power_of_two().clamp(PART_BYTES_MIN, PART_BYTES_MAX) }
+    }
+
+    /// Returns a layout whose first part is the base, and whose second part is the `added` range.
+    /// Returns `None` if the second part would be the longer one, or if either is too long.
+    pub(super) fn for_growth(added: Range<u64>) -> Option<PartLayout> {
+        let fits = added.start <= COPIED_PART_BYTES_MAX && added.end - added.start <= added.start.min(PUT_BYTES_MAX);
+        (fits && !added.is_empty()).then_some(PartLayout { part_bytes: added.start })
     }
 
     fn holds(self, size: u64) -> bool {

@@ -266,6 +266,10 @@ impl OpenFile for ObjectHandle {
         self.sync(false).await.map(Some)
     }
 
+    async fn expect_appends(&self) {
+        self.state.inner.lock().await.is_log = true;
+    }
+
     fn is_clean(&self) -> bool {
         let shown = self.state.snapshot.lock();
         !shown.dirty && shown.node.attr.nlink > 0

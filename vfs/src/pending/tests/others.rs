@@ -174,3 +174,45 @@ async fn an_upload_begins_again_when_the_file_outgrows_its_parts() {
     let stored = rig.stored("f").expect("stored object");
     assert!(stored.len() == 70 << 20 && stored[(17 << 20) - 1..].starts_with(b"\x01more\0"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_append_by_a_crashed_process_happens_once() {
+    for before in [&b""[..], b"one "] {
+        let rig = rig(false).await;
+        let process = FakeMountProcess::first(&rig).await;
+        let file = rig.create_in(&process.tree, "log", before).await;
+        file.expect_appends().await;
+        process.tree.core.store.limits().await.expect("probe");
+        if !before.is_empty() {
+            file.sync(false).await.expect("first sync");
+        }
+        file.write(before.len() as u64, "two".into()).await.expect("write");
+        // The store appends but drops the reply, and the process dies during the retry.
+        rig.server.fault(Fault::on("append", Action::Drop).times(1));
+        rig.server.fault(Fault::on("append", Action::Latency { ms: 600_000 }).after(1));
+        assert!(tokio::time::timeout(Duration::from_secs(2), file.sync(false)).await.is_err());
+        rig.server.clear_faults();
+        assert_eq!(rig.stored("log").expect("object"), [before, b"two"].concat());
+        let next = process.start_successor(&rig, &process.supervisor.read_journal()).await;
+        let again = next.open_again(file.number(), &Bytes::new()).await;
+        again.write(before.len() as u64 + 3, "!".into()).await.expect("write");
+        again.sync(false).await.expect("no conflict");
+        std::mem::forget((process, file));
+        assert_eq!(rig.stored("log").expect("object"), [before, b"two!"].concat());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_append_after_another_writer_is_a_conflict() {
+    let rig = rig(false).await;
+    let ours = rig.create("log", b"one ").await;
+    ours.expect_appends().await;
+    ours.sync(false).await.expect("sync");
+    ours.write(4, "two".into()).await.expect("write");
+    let theirs = rig.tree(rig.space()).await.open(&"m/log".into(), true).await.expect("open");
+    theirs.write(4, "six".into()).await.expect("write");
+    theirs.sync(false).await.expect("sync");
+    assert!(ours.sync(false).await.is_err_and(|e| e.is(Kind::Conflict)));
+    assert_eq!(rig.stored("log").expect("object"), "one six");
+    assert_eq!(ours.read(0..10).await.expect("read the conflict file"), "one two");
+}
