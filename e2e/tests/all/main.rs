@@ -4,6 +4,7 @@
 //! environment, or assume that the pid identifies the test.
 
 mod admin;
+mod changes;
 mod cluster;
 mod conformance;
 mod consistency;
