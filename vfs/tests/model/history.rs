@@ -40,6 +40,8 @@ pub(crate) struct Observer {
     pub(crate) refreshes: Vec<(Place, Duration, Duration)>,
     /// Until when the mount may be without its leases.
     pub(crate) cut_off_until: Duration,
+    /// Until when its lookups may bypass the leases, after a takeover.
+    pub(crate) resumes_until: Duration,
 }
 
 #[derive(Default)]
@@ -112,7 +114,8 @@ impl History {
         let strict_writer = step.by.map(|by| &self.mounts[by]).filter(|writer| writer.config.consistency.is_strict());
         // Only a recall makes a writer flush, and a read-only mount can miss what that brings.
         let is_recalled = |writer: &Observer| {
-            me.config.read_write && before(step.returned) && Some(writer.cut_off_until) < step.returned
+            let recalls = me.config.read_write && !(of_name && begun < me.resumes_until);
+            recalls && before(step.returned) && Some(writer.cut_off_until) < step.returned
         };
         let is_leased = me.config.consistency.is_strict()
             && strict_writer.is_some_and(|writer| before(step.stored) || is_recalled(writer));

@@ -113,6 +113,7 @@ impl World {
             config: m.config.clone(),
             refreshes: Vec::new(),
             cut_off_until: Duration::ZERO,
+            resumes_until: Duration::ZERO,
         };
         world.history.borrow_mut().mounts = world.mounts.iter().map(observer).collect();
         for dir in ["", "d"] {
@@ -175,6 +176,8 @@ impl World {
         // A known gap: a successor does not know the absent names, so it cannot invalidate them.
         mount.kernel.forget_absent_names();
         self.start_process(mount, keeper).await;
+        // Another one: until it has a session, it misses the names that others have not flushed.
+        self.history.borrow_mut().mounts[mount.number].resumes_until = moment() + Duration::from_millis(100);
         event!("a successor takes over m{}", mount.number);
     }
 
