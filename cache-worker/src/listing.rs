@@ -36,8 +36,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The target payload size of a frame. A payload exceeds it by at most one entry or one directory of
-/// a subtree.
+/// The target payload size of a frame. A payload exceeds it by at most one entry or one directory
+/// of a subtree.
 const BULK_BYTES: usize = 1 << 20;
 
 /// The listing of a whole directory, encoded and ready to send.

@@ -140,7 +140,7 @@ impl Trace {
     /// Reads the trace `name` of a source through its workers. Returns `None` if there is none.
     ///
     /// # Errors
-    /// Returns [`Kind::Corrupt`] if the trace is damaged, or the error of the workers or the origin.
+    /// Returns [`Kind::Corrupt`] if the trace is damaged, or the error from reading it.
     pub async fn load(name: &TraceName, source: &WarmTarget) -> Result<Option<Trace>> {
         let damaged = || {
             let text = format!("the trace {} is damaged; record it again with `-o record={name}`", name.file());

@@ -50,8 +50,8 @@ impl DirState {
         !self.attributes_floor.lock().admits(stamp.asked)
     }
 
-    /// Records that the subdirectory `id` is listed on demand. Returns how many have been since this
-    /// directory's own listing was requested at `listed`, or 1 if `id` was also the last one.
+    /// Records that the subdirectory `id` is listed on demand. Returns how many have been since
+    /// this directory's own listing was requested at `listed`, or 1 if `id` was also the last one.
     pub fn enter(&self, id: u64, listed: Stamp) -> u32 {
         let (last, count, since) = &mut *self.entered.lock();
         if since.admits(listed.asked) {

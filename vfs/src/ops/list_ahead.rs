@@ -158,8 +158,8 @@ impl ListAhead {
         is_free.then(|| Claim(self, locator.clone()))
     }
 
-    /// Returns the guessed listing of `dir`, if the shared floor and the leases allow it. The caller
-    /// must check the directory's own floors.
+    /// Returns the guessed listing of `dir`, if the shared floor and the leases allow it. The
+    /// caller must check the directory's own floors.
     pub(super) fn guessed(&self, dir: &Inode, locator: &Bytes) -> Option<Arc<Listing>> {
         let CachedListing { listing, .. } = self.cache.get(locator).filter(|cached| cached.owner.is_none())?;
         let is_current = self.walks.lock().floor.admits(listing.stamp().asked);

@@ -187,8 +187,8 @@ impl Guesser {
         (self.recent[0]..self.files.len()).take(WINDOW_MAX.min(2 * self.streak)).all(|at| self.offer(at, &mut take));
     }
 
-    /// Continues the sweep over all files for at most `steps`, which it counts down. Returns whether
-    /// the sweep is complete. See [`Guesser::window`] for `take`.
+    /// Continues the sweep over all files for at most `steps`, which it counts down. Returns
+    /// whether the sweep is complete. See [`Guesser::window`] for `take`.
     pub(super) fn sweep(&mut self, steps: &mut usize, mut take: impl FnMut(usize, u64) -> Option<u64>) -> bool {
         let count = self.files.len();
         let start = *self.sweep_start.get_or_insert(self.recent[0]);

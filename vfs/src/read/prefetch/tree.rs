@@ -324,7 +324,8 @@ mod tests {
             for reads in [shuffled(files.clone()), by_dir] {
                 let reads = &reads[..files.len() / 100];
                 let wasted = run(&files, reads, u64::MAX).1;
-                let allowed = if shape[0] == 20 { super::super::guess::WINDOW_MAX } else { reads.len() / 2 };
+                // A sample can end in the middle of a directory that it was reading whole.
+                let allowed = reads.len() / 4 + shape[shape.len() - 1].min(super::super::guess::WINDOW_MAX);
                 assert!(wasted <= allowed, "{shape:?}: {wasted} wasted for {} reads", reads.len());
             }
         }
