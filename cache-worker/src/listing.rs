@@ -243,12 +243,14 @@ impl Listings {
     async fn pages(&self, source: &AttachedSource, request: &data::List) -> Result<EncodedListing> {
         let mut encoder = Encoder { complete: true, ..Encoder::default() };
         let mut time_left = ATTRIBUTES_TIMEOUT;
-        let (mut from, mut entries) = (None, 0);
+        let (mut from, mut entries, mut heads) = (None, 0, 0);
         let mut counted = WalkMemory { total: &self.walking, bytes: 0 };
         loop {
             let mut page = self.request(source.backend.list(&request.dir, from.take())).await?;
             entries += page.entries.len();
-            if (1..=entries).contains(&(request.entries_max as usize)) && page.next.is_some() {
+            heads += page.entries.iter().filter(|e| request.attributes && e.node.attr.partial).count();
+            let is_over = |count| (1..=count).contains(&(request.entries_max as usize));
+            if is_over(entries) && page.next.is_some() || is_over(heads * ENTRIES_PER_HEAD) {
                 return Err(Error::new(Kind::Busy, "the directory is too large to list ahead").with(LIMIT, entries));
             }
             if !request.attributes {
@@ -358,6 +360,8 @@ const ATTRIBUTES_CONCURRENCY: usize = 64;
 
 /// The context of the error with which a walk stops at its `entries_max`.
 const LIMIT: &str = "entries_max";
+/// An entry whose attributes need a request of their own counts this many times towards that limit.
+const ENTRIES_PER_HEAD: usize = 256;
 /// A walk of a subtree ends after this many pages, or after one with fewer directories than a mount
 /// lists in parallel.
 const SUBTREE_PAGES_MAX: usize = 16;

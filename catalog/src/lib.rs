@@ -7,6 +7,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod catalog;
+mod target;
 pub mod trace;
 mod walk;
 pub mod warm;

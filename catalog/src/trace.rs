@@ -4,7 +4,7 @@
 //! versions, so an outdated trace only fetches some of today's data. `docs/FORMATS.md` has the
 //! format.
 
-use crate::{Walker, warm::WarmTarget};
+use crate::{Walker, target::WarmTarget};
 use bytes::Bytes;
 use efc_client::peers::{FileRef, ReadFlags, concat};
 use efc_common::block::{BLOCK_BYTES, FILE_BYTES_MAX, SEGMENT_BYTES, segments, split_blocks};
@@ -25,6 +25,9 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 const BYTES_MAX: usize = 32 << 20;
 /// The memory of one path or block, apart from the path's bytes.
 const ENTRY_BYTES: usize = 48;
+/// Longer or deeper paths are left out, because a replay keeps track of all their ancestors.
+const PATH_BYTES_MAX: usize = 4096;
+const DEPTH_MAX: usize = 64;
 const TEXT_BYTES_MAX: u64 = 128 << 20;
 const BLOCK_SEGMENTS: u32 = BLOCK_BYTES / SEGMENT_BYTES;
 /// The number of directories that are listed at a time.
@@ -75,11 +78,12 @@ pub struct Trace {
 impl Trace {
     /// Adds a read of the file at `path`, and returns whether that changed the trace.
     pub fn add(&mut self, path: &[u8], range: Range<u64>) -> bool {
-        if self.is_full() {
+        let depth = path.iter().filter(|byte| **byte == b'/').count();
+        if self.is_full() || depth > DEPTH_MAX || path.len() > PATH_BYTES_MAX {
             return false;
         }
         let file = self.paths.get_index_of(path).unwrap_or_else(|| {
-            self.bytes += ENTRY_BYTES + path.len();
+            self.bytes += ENTRY_BYTES + path.len() + depth * size_of::<&[u8]>();
             self.paths.insert_full(Bytes::copy_from_slice(path)).0
         });
         let mut has_changed = false;
@@ -226,6 +230,11 @@ mod tests {
             changed[at] ^= 1;
             assert_eq!([Trace::decode(&text[..at]), Trace::decode(&changed)], [None, None], "at {at}");
         }
+    }
+
+    #[test]
+    fn absurd_paths_are_left_out() {
+        assert!([&[b'/'; 65][..], &[b'a'; 5000]].iter().all(|path| !Trace::default().add(path, 0..1)));
     }
 
     #[test]

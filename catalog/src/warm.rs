@@ -6,13 +6,14 @@
 //! progress to the dashboard, and [`Loaded`] checks that a warm-up's data is still cached when it
 //! ends.
 
+use crate::Walker;
+pub use crate::target::WarmTarget;
 use crate::trace::{self, Trace, TraceName};
-use crate::{Catalog, Walker};
 use bytes::Bytes;
 use efc_client::master::MasterClient;
 use efc_client::peers::{FileRef, Peers};
 use efc_common::block::split_blocks;
-use efc_common::node::{FileKind, Node};
+use efc_common::node::FileKind;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::manage::Action;
@@ -39,38 +40,6 @@ const CHECKED_FILES_MAX: usize = 1 << 16;
 const CHECKS: usize = 64;
 /// How often a job's progress is sent to the masters.
 const UPDATE_EVERY: Duration = Duration::from_secs(1);
-
-/// A file or directory tree to walk, within one source.
-pub struct WarmTarget {
-    /// Reads the source's directories.
-    pub names: Catalog,
-    /// The workers that cache the source.
-    pub peers: Peers,
-    /// The root of the source.
-    pub root: Node,
-    /// Where the source appears in its mount or dataset, for messages.
-    pub at: String,
-    /// The path to walk, relative to `root`.
-    pub path: String,
-}
-
-impl WarmTarget {
-    /// Resolves `path` to a node.
-    ///
-    /// # Errors
-    /// Returns [`Kind::NotFound`] if the path does not exist, [`Kind::Invalid`] if it contains
-    /// `..`, or the origin's error.
-    pub async fn resolve(&self) -> Result<Node> {
-        let mut node = self.root.clone();
-        for name in self.path.split('/').filter(|name| !matches!(*name, "" | ".")) {
-            if name == ".." {
-                return Err(Error::new(Kind::Invalid, "write the path without `..`"));
-            }
-            node = self.names.lookup(&node.locator, name.as_bytes()).await?;
-        }
-        Ok(node)
-    }
-}
 
 /// Returns `path` relative to a source that is mounted at `at`, which must have no trailing slash.
 /// Returns an empty string if `path` covers the whole source, and `None` if the two do not overlap.

@@ -219,6 +219,11 @@ impl Peers {
         self.inner.pool.replace_source(source, keys);
     }
 
+    /// Returns whether the source has a rate limit now, for which guesses would compete with reads.
+    pub fn is_rate_limited(&self) -> bool {
+        self.inner.pool.is_rate_limited()
+    }
+
     /// Reads `range` directly from a local worker's shared memory, without sending a request.
     /// `take` extracts the data from the payloads, or returns `None` if it has been evicted.
     ///

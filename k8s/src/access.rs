@@ -40,7 +40,8 @@ pub(crate) async fn check_pod(volume: &VolumeSpec, pod: Pod<'_>) -> Result<()> {
         )));
     }
     let Some(dataset) = volume.dataset() else { return Ok(()) };
-    let (verb, other_cure) = if volume.is_writable() { ("write", ", or set readOnly: true") } else { ("read", "") };
+    let read_only = ", or set readOnly: true and no `record`";
+    let (verb, other_cure) = if volume.is_writable() { ("write", read_only) } else { ("read", "") };
     if is_allowed(&api, &user, verb, Some(dataset)).await? {
         return Ok(());
     }

@@ -163,10 +163,11 @@ impl VolumeSpec {
         self.dataset().is_some() || kind_of(&self.source).is_some_and(|kind| kind.is_object_store())
     }
 
-    /// Returns whether the options make the mount writable.
+    /// Returns whether the mount may write to its source. Even a read-only one stores its trace.
     pub(crate) fn is_writable(&self) -> bool {
-        let mut last_first = options::split(&self.options).into_iter().rev().map(|(name, _)| name);
-        last_first.find(|name| ACCESS_OPTIONS.contains(&name.as_str())).is_some_and(|name| name != "ro")
+        let names = Vec::from_iter(options::split(&self.options).into_iter().map(|(name, _)| name));
+        names.iter().rfind(|name| ACCESS_OPTIONS.contains(&name.as_str())).is_some_and(|name| name != "ro")
+            || names.iter().any(|name| name == "record")
     }
 
     /// Adds an option unless the volume has one of this name.
@@ -220,6 +221,16 @@ mod tests {
         VolumeCapability {
             access_type: Some(AccessType::Mount(mount)),
             access_mode: Some(AccessMode { mode: mode.into() }),
+        }
+    }
+
+    #[test]
+    fn recording_a_trace_counts_as_writing() {
+        for (name, value, writes) in [("replay", "t", false), ("record", "t", true), ("options", "record=t", true)] {
+            let attributes = texts(&[("source", "dataset://d"), (name, value)]);
+            let volume = VolumeSpec::new(&attributes, &used(Mode::MultiNodeReaderOnly, &[], "")).expect("a volume");
+            assert!(volume.options.iter().any(|option| option.ends_with("=t")));
+            assert_eq!(volume.is_writable(), writes, "{name}");
         }
     }
 

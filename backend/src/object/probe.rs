@@ -13,11 +13,11 @@
 //! are not probed. If the server rejects a header, that precondition counts as unsupported. If we
 //! may not write the key, all preconditions do.
 
-use super::ObjectBackend;
-use super::client::Dialect;
+use super::client::{Dialect, StoreRequest};
 use super::put::{Headers, if_match, map_condition_error};
 use super::route::{AFTER_BREAK, is_break};
 use super::version::Version;
+use super::{ObjectBackend, document};
 use crate::objects::{Condition, Metadata, ObjectLimits, UploadId};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result, Retry};
@@ -152,7 +152,13 @@ impl ObjectBackend {
         append(0).await?;
         append(length).await?;
         let (again, found) = join!(append(length), resent(|| self.head_object(locator)));
-        Ok(refuses(again, &Condition::Any)? && found?.0.attr.size == 2 * length)
+        let (node, copy) = (found?.0, Bytes::from([&locator[..], b"-copy"].concat()));
+        // Renames need a copy, and some versions of OSS refuse it for an appendable object.
+        let headers = self.source_headers(locator, &Version::decode(&node.version)?)?;
+        let call = StoreRequest { headers, ..StoreRequest::new(http::Method::PUT, &copy) };
+        document::fields(&self.client, resent(|| self.client.send(&call)).await?, "CopyObjectResult").await?;
+        resent(|| self.delete_one(&copy)).await?;
+        Ok(refuses(again, &Condition::Any)? && node.attr.size == 2 * length)
     }
 }
 

@@ -151,7 +151,7 @@ async fn an_append_with_a_lost_response_is_applied_once() {
 
 #[tokio::test]
 async fn the_probe_detects_stores_that_cannot_be_trusted_with_appends() {
-    for quirk in [BucketQuirk::AppendOverwrites, BucketQuirk::Versioned] {
+    for quirk in [BucketQuirk::AppendOverwrites, BucketQuirk::AppendedNotCopied, BucketQuirk::Versioned] {
         let server = std::thread::spawn(OssServer::start).join().expect("a thread").expect("a server");
         server.create_bucket("bucket");
         server.set("bucket", quirk);

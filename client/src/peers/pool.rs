@@ -11,8 +11,9 @@ use efc_common::backoff::Backoff;
 use efc_common::error::Context;
 use efc_common::id::{RingEpoch, WorkerId};
 use efc_common::ring::{Member, Ring};
-use efc_common::source::{SourceSpec, StaticKeys};
+use efc_common::source::{RATES, SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
+use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -74,6 +75,11 @@ impl Pool {
         *self.settings.source.write() = (source, keys);
         // Discard the pooled connections, so that the next request attaches the new source.
         self.remotes.lock().1.clear();
+    }
+
+    pub(super) fn is_rate_limited(&self) -> bool {
+        let (source, _) = &*self.settings.source.read();
+        RATES.iter().filter_map(|name| source.option(name)).any(|rate| parse_bytes(rate).is_ok_and(|rate| rate > 0))
     }
 
     /// Returns the [`Remote`] for `member`, creating a new one if the member's address has changed.

@@ -367,6 +367,9 @@ pub(super) fn copy(req: &Req, state: &mut Buckets) -> HandlerResult {
     let mut object = Object::clone(&source);
     object.modified = std::time::SystemTime::now();
     if object.kind == ObjectKind::Appendable {
+        if bucket.quirks.contains(&BucketQuirk::AppendedNotCopied) {
+            return Err(ApiError::invalid_argument("An appendable object cannot be copied."));
+        }
         object.kind = ObjectKind::Normal;
     }
     if replaces {

@@ -199,6 +199,8 @@ pub enum BucketQuirk {
     OtherEtags,
     /// An append replaces the object, like a PUT.
     AppendOverwrites,
+    /// An object that was made by appending cannot be copied.
+    AppendedNotCopied,
 }
 
 /// A bucket.

@@ -175,7 +175,8 @@ impl ListAhead {
 
     /// Records that a program waits for the listing of `dir`. Returns whether it seems to walk.
     pub(super) fn miss(self: &Arc<Self>, dir: &Inode) -> bool {
-        let Some(dentry) = dir.dentry().filter(|_| self.is_enabled) else { return false };
+        let may_guess = self.is_enabled && !self.source.peers().is_rate_limited();
+        let Some(dentry) = dir.dentry().filter(|_| may_guess) else { return false };
         let Some(parent) = &dentry.parent.dir else { return false };
         let Some(cached) = self.cache.get(&dentry.parent.locator()) else { return false };
         let is_first = match parent.enter(dir.id, cached.listing.stamp()) {

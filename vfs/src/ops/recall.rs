@@ -150,8 +150,8 @@ impl Recalls {
     async fn flush(&self, leasing: &LeaseContext, scope: &Scope) {
         let begun = Instant::now();
         let mut changed = false;
-        if let Err(e) = self.writes.changes.flush_removals().await {
-            warn!(error = %e, "{UNFLUSHED}");
+        if !matches!(tokio::time::timeout(FLUSH_TIMEOUT, self.writes.changes.flush_removals()).await, Ok(Ok(()))) {
+            self.writes.changes.abandon_removals();
         }
         for (inode, file) in self.files.writers() {
             if !self.is_in(leasing, &inode, scope) {
@@ -285,6 +285,7 @@ impl Recalls {
     }
 
     async fn invalidate_everything(&self) {
+        self.writes.changes.abandon_removals();
         let mut invalidations = Invalidations::default();
         for inode in self.namespace.all() {
             self.forget_names(&inode, &mut invalidations);

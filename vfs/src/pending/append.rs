@@ -110,7 +110,7 @@ fn has_same_attributes(stored: &Metadata, wanted: &Metadata) -> bool {
     stored.attributes() == wanted.attributes() && stored.other == wanted.other
 }
 
-fn is_rejection(e: &Error) -> bool {
+pub(super) fn is_rejection(e: &Error) -> bool {
     let kinds = [Kind::Unsupported, Kind::Invalid, Kind::TooLarge, Kind::NotPermitted, Kind::PermissionDenied];
     e.retry() == Retry::Never && kinds.contains(&e.kind())
 }

@@ -13,6 +13,7 @@
 //! which looks like a conflict. To recognize its own object, each attempt puts a unique *mark* in
 //! the object's metadata.
 
+use super::append::is_rejection;
 use super::file::{Base, FileInner, ObjectHandle};
 use super::store::check_deleted;
 use super::stream::{PUT_BYTES_MAX, PartLayout, StreamingUpload};
@@ -328,7 +329,11 @@ impl Core {
     ) -> Result<UploadedPart> {
         if let Some(base) = inner.base.as_ref().filter(|_| compose && inner.extents.is_base(&range)) {
             let from = (&base.locator, &base.version);
-            return self.store.objects.part_copy(&inner.locator, upload, number, from, range).await;
+            match self.store.objects.part_copy(&inner.locator, upload, number, from, range.clone()).await {
+                // Not every kind of object can be copied, but its bytes can be uploaded again.
+                Err(e) if is_rejection(&e) => {}
+                copied => return copied,
+            }
         }
         let len = range.end - range.start;
         let is_hole = inner.extents.is_hole(&range);

@@ -225,7 +225,7 @@ impl Lifecycle for ObjectTree {
             warn!(error = %e, "cannot flush all dirty files to the origin; retrying before the mount process exits");
             tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
         }
-        self.take_refusal()
+        self.core.entries.removals.take_refusal()
     }
 
     async fn report_before_exit(&self, peers: &Peers) {

@@ -78,7 +78,7 @@ pub(crate) struct Rename<'a> {
 
 /// Takes the changes to one source, and owns those that the origin lacks.
 #[async_trait]
-pub(crate) trait ChangeLog: Lifecycle {
+pub(crate) trait ChangeLog: Lifecycle + DeferredRemovals {
     /// Returns the tree that takes the changes, or `None` if the source is read-only.
     fn tree(&self) -> Option<DynTree>;
 
@@ -122,22 +122,6 @@ pub(crate) trait ChangeLog: Lifecycle {
     /// `file` is a locator and a size. Keep the result until the rename has ended.
     async fn prepare_rename(&self, _file: (&Bytes, u64), _to: (&Bytes, &[u8])) -> Option<Box<dyn Send + Sync>> {
         None
-    }
-
-    /// Tries to remove `node` in the background. A lookup under the lease of `dir` must just have
-    /// found it at `name`. Returns false if the caller must remove it through the tree.
-    async fn remove_later(&self, _dir: &Bytes, _name: &Bytes, _node: &Node) -> Result<bool> {
-        Ok(false)
-    }
-
-    /// Waits until the origin has the removals from [`ChangeLog::remove_later`], or refuses them.
-    async fn flush_removals(&self) -> Result<()> {
-        Ok(())
-    }
-
-    /// Fails once if the origin has refused one of those removals.
-    fn take_refusal(&self) -> Result<()> {
-        Ok(())
     }
 
     /// Flushes the dirty files in `dir`, or only the file `name`, so that other mounts can see the
@@ -231,6 +215,29 @@ pub(crate) trait Lifecycle: Send + Sync + 'static {
     async fn report_before_exit(&self, _peers: &Peers) {}
 }
 
+/// Removes names in the background. By default, no removal is deferred.
+#[async_trait]
+pub(crate) trait DeferredRemovals: Send + Sync + 'static {
+    /// Tries to remove `node` in the background. A lookup under the lease of `dir` must just have
+    /// found it at `name`. Returns false if the caller must remove it through the tree.
+    async fn remove_later(&self, _dir: &Bytes, _name: &Bytes, _node: &Node) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Waits until the origin has the removals from `remove_later`, or refuses them.
+    async fn flush_removals(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Gives up those removals, because their leases are ending.
+    fn abandon_removals(&self) {}
+
+    /// Fails once if the origin has refused one of those removals.
+    fn take_refusal(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
 /// Corrects and completes what the origin says about names and attributes.
 #[async_trait]
 pub(crate) trait Overlay: Send + Sync + 'static {
@@ -275,6 +282,8 @@ pub(crate) trait Overlay: Send + Sync + 'static {
 pub(super) struct WriteThrough(pub(super) Option<DynTree>);
 
 impl Lifecycle for WriteThrough {}
+
+impl DeferredRemovals for WriteThrough {}
 
 #[async_trait]
 impl ChangeLog for WriteThrough {

@@ -8,7 +8,8 @@
 //! That also keeps a removal from deleting a later object of this mount.
 //!
 //! Other programs take no leases, so each object is checked just before it is deleted. If it has
-//! changed, or if the store refuses, it stays and gets its name back.
+//! changed, or if the store refuses, it stays and gets its name back. So does every pending object
+//! when the mount has to give up a lease, because another mount may then write the same bytes.
 
 use super::entries::Entries;
 use super::staging::StagingSpace;
@@ -24,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -64,12 +66,14 @@ pub(super) struct Removals {
     queue: Mutex<RemovalQueue>,
     /// Held while a batch is on its way.
     sending: tokio::sync::Mutex<()>,
+    /// Cancels that batch.
+    abandoned: Notify,
     space: Arc<StagingSpace>,
 }
 
 impl Removals {
     pub(super) fn new(space: Arc<StagingSpace>) -> Removals {
-        Removals { queue: Mutex::default(), sending: tokio::sync::Mutex::default(), space }
+        Removals { queue: Mutex::default(), sending: tokio::sync::Mutex::default(), abandoned: Notify::new(), space }
     }
 
     /// Adds a removal that the journal already has.
@@ -115,7 +119,7 @@ impl Removals {
     }
 
     fn refused(&self, e: Error) {
-        warn!(error = %e, "the store refuses to delete what was removed, so it appears again");
+        warn!(error = %e, "what was removed cannot be deleted, so it appears again");
         let mut queue = self.queue.lock();
         (queue.last, queue.refused) = (None, Some(e));
     }
@@ -185,6 +189,7 @@ impl Entries {
         let (removals, begun) = (&self.removals, Instant::now());
         let Some(last) = removals.queue.lock().pending.values().map(|r| r.number).max() else { return Ok(()) };
         let _only_one = removals.sending.lock().await;
+        let abandoned = removals.abandoned.notified();
         let mut batch: Vec<Removal> = {
             let queue = removals.queue.lock();
             if queue.pending.values().all(|r| r.number > last) {
@@ -197,7 +202,12 @@ impl Entries {
             queue.pending.values().cloned().collect()
         };
         batch.sort_by_key(|removal| removal.number);
-        let is_complete = match self.delete_batch(&batch).await {
+        let deleted = tokio::select! {
+            biased;
+            () = abandoned => return Ok(()),
+            deleted = self.delete_batch(&batch) => deleted,
+        };
+        let is_complete = match deleted {
             Ok(is_complete) => is_complete,
             Err(e) if is_refusal(&e) => {
                 removals.refused(e);
@@ -211,6 +221,18 @@ impl Entries {
         removals.queue.lock().failed = None;
         self.end_removals(&batch, is_complete);
         Ok(())
+    }
+
+    /// Gives up all pending removals, as if the store had refused them.
+    pub(super) fn abandon_removals(&self) {
+        let pending = Vec::from_iter(self.removals.queue.lock().pending.values().cloned());
+        if !pending.is_empty() {
+            self.end_removals(&pending, false);
+            self.removals.space.journal().inspect(|journal| journal.commit());
+            self.removals.abandoned.notify_waiters();
+            let text = "the mount lost a lease before it could delete the files that were removed; remove them again";
+            self.removals.refused(Error::new(Kind::Timeout, text).with("files", pending.len()));
+        }
     }
 
     /// Gives up the removal of `locator`. Returns false if none is pending.

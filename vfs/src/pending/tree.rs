@@ -1,6 +1,7 @@
 //! Implements [`Tree`] and [`ChangeLog`] for [`ObjectTree`].
 
 use super::file::FileState;
+use super::log::DeferredRemovals;
 use super::{Ahead, ObjectTree, RESERVED_PREFIX, absent_is_none, directory, is_dirty_version, not_supported, split};
 use super::{ChangeLog, Content, Overlay, Pending, Quirks, Rename, entries, prepared};
 use async_trait::async_trait;
@@ -232,20 +233,6 @@ impl ChangeLog for ObjectTree {
         Ok(node)
     }
 
-    async fn remove_later(&self, dir: &Bytes, name: &Bytes, node: &Node) -> Result<bool> {
-        self.core.flush_copies(dir, name).await?;
-        let ([dir], _guard) = self.core.rename_gate.enter([dir.clone()]).await;
-        self.core.remove_later(&dir, name, node).await
-    }
-
-    async fn flush_removals(&self) -> Result<()> {
-        self.core.entries.finish_removals().await
-    }
-
-    fn take_refusal(&self) -> Result<()> {
-        self.core.entries.removals.take_refusal()
-    }
-
     async fn flush(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
         self.core.commit_all(self.core.entries.names.dirty_files_in(dir, name)).await
     }
@@ -297,5 +284,26 @@ impl ChangeLog for ObjectTree {
             return Ok(());
         }
         self.core.commit_ahead(None, ahead, own.as_deref()).await
+    }
+}
+
+#[async_trait]
+impl DeferredRemovals for ObjectTree {
+    async fn remove_later(&self, dir: &Bytes, name: &Bytes, node: &Node) -> Result<bool> {
+        self.core.flush_copies(dir, name).await?;
+        let ([dir], _guard) = self.core.rename_gate.enter([dir.clone()]).await;
+        self.core.remove_later(&dir, name, node).await
+    }
+
+    async fn flush_removals(&self) -> Result<()> {
+        self.core.entries.finish_removals().await
+    }
+
+    fn abandon_removals(&self) {
+        self.core.entries.abandon_removals();
+    }
+
+    fn take_refusal(&self) -> Result<()> {
+        self.core.entries.removals.take_refusal()
     }
 }

@@ -1,9 +1,9 @@
 //! Tests that twenty takeovers (replacements of the mount process) leak no memory, descriptors,
 //! threads or inodes.
 
-use super::write::{WriteFixture, changes, names, rig, trees};
+use super::write::{TestOrigin, WriteFixture, changes, names, rig, trees};
 use efc_e2e::load::Load;
-use efc_e2e::{Mount, within};
+use efc_e2e::within;
 use nix::mount::{MsFlags, mount};
 use std::time::Duration;
 
@@ -22,13 +22,24 @@ struct ResourceUsage {
     threads: u64,
 }
 
-fn used(pid: u32) -> ResourceUsage {
+/// Counts a process's descriptors, except for its connections to `store_port`. That pool is as
+/// large as the latest burst of requests was.
+fn descriptors(pid: u32, store_port: u16) -> u64 {
+    let sockets = std::fs::read_to_string(format!("/proc/{pid}/net/tcp")).expect("sockets");
+    let rows = sockets.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+    let to_store = rows.filter(|row| row[2].ends_with(&format!(":{store_port:04X}")));
+    let pooled = Vec::from_iter(to_store.map(|row| std::path::PathBuf::from(format!("socket:[{}]", row[9]))));
+    let targets = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("fds").flat_map(|fd| fd?.path().read_link());
+    targets.filter(|target| !pooled.contains(target)).count() as u64
+}
+
+fn used(pid: u32, store_port: u16) -> ResourceUsage {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
     let number = |name: &str| {
         let line = status.lines().find_map(|l| l.strip_prefix(name)).expect("line");
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("number")
     };
-    let fds = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("fds").count() as u64;
+    let fds = descriptors(pid, store_port);
     ResourceUsage { memory: (number("RssAnon:") + number("RssShmem:")) << 10, fds, threads: number("Threads:") }
 }
 
@@ -39,7 +50,10 @@ struct Sample {
     inodes: u64,
 }
 
-fn sample(m: &Mount) -> Sample {
+fn sample(r: &WriteFixture) -> Sample {
+    let port_of = |endpoint: String| endpoint.rsplit(':').next()?.parse().ok();
+    let store_port = if let TestOrigin::Bucket(server) = &r.origin { port_of(server.endpoint()) } else { None };
+    let (m, store_port) = (&r.mount, store_port.unwrap_or(0));
     // A remount makes the kernel evict this mount's dentries and send FORGET shortly afterwards.
     // `drop_caches` would affect all mounts and disturb other tests that count requests.
     let path = m.path.clone();
@@ -49,7 +63,7 @@ fn sample(m: &Mount) -> Sample {
     });
     std::thread::sleep(IDLE);
     let inodes = m.stats().expect("stats")["inodes"].as_u64().expect("inodes");
-    Sample { supervisor: used(m.supervisor()), process: used(m.pid()), inodes }
+    Sample { supervisor: used(m.supervisor(), 0), process: used(m.pid(), store_port), inodes }
 }
 
 fn work(r: &WriteFixture) -> Load {
@@ -69,7 +83,7 @@ fn used_by_work(r: &WriteFixture) -> Sample {
     load.finish();
     // The mount closes the pipes of its replies twice a second.
     std::thread::sleep(std::time::Duration::from_secs(1));
-    sample(&r.mount)
+    sample(r)
 }
 
 fn takeovers(origin: &str) {
@@ -126,6 +140,6 @@ fn listings_that_a_crash_interrupts_leak_no_inodes() {
         load.kill(&r.mount);
     }
     load.finish();
-    assert_eq!(sample(&r.mount).inodes, 1, "only the root should be left");
+    assert_eq!(sample(&r).inodes, 1, "only the root should be left");
     r.unmount(&["the mount process is gone"]);
 }

@@ -175,7 +175,8 @@ impl Prefetcher {
 
     fn load_next_shards(&self, thread: u32, inode: &Inode, end: u64, bytes: u64, is_miss: bool) {
         let Some(dentry) = inode.dentry() else { return };
-        if !is_miss && !self.predictor.lock().knows(&dentry.parent.locator()) {
+        let is_known = is_miss || self.predictor.lock().knows(&dentry.parent.locator());
+        if !is_known || self.reader.source.peers().is_rate_limited() {
             return;
         }
         let Some((listing, index)) = self.place(inode, &dentry) else { return };

@@ -135,6 +135,13 @@ impl World {
                 while mount.config.writeback && kernel.serving().await.vfs.dirty_count() > 0 && moment() < deadline {
                     sleep(Duration::from_millis(50)).await;
                 }
+                // A mount that loses its session gives up the removals that it has deferred.
+                let may_give_up =
+                    mount.config.writeback && self.history.borrow().mounts[mount.number].cut_off_until > begun;
+                if may_give_up && other.is_none() && self.history.borrow().latest(at).is_none() && !self.is_stored(at) {
+                    self.history.borrow_mut().unknown.insert(at);
+                    return;
+                }
                 places.iter().for_each(|at| self.confirm_stored(*at));
             }
             Err(e) => {
