@@ -49,6 +49,18 @@ pub fn marker_of(dir: &Bytes) -> Bytes {
     if dir.is_empty() { Bytes::from_static(b".efc/") } else { dir.clone() }
 }
 
+/// What a store can rename in one atomic step. See [`Objects::rename`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum NativeRename {
+    /// Nothing. A rename must copy and delete.
+    #[default]
+    Nothing,
+    /// Single objects, even over an existing one (S3's RenameObject).
+    Objects,
+    /// Objects and directories, if the new name is free (OSS with a hierarchical namespace).
+    ToFreeNames,
+}
+
 /// The features and size limits of an object store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObjectLimits {
@@ -60,6 +72,8 @@ pub struct ObjectLimits {
     pub parts_max: u32,
     /// Whether the store supports AppendObject (OSS), and can also copy the resulting objects.
     pub append: bool,
+    /// What the store renames itself.
+    pub rename: NativeRename,
     /// Whether the store can copy a range of another object into a part (UploadPartCopy) and
     /// verifies the source version while doing so.
     ///
@@ -288,6 +302,16 @@ pub trait Objects: Send + Sync + 'static {
         metadata: Option<&Metadata>,
         condition: &Condition,
     ) -> Result<Node>;
+
+    /// Moves an object or a directory atomically. An object keeps its version and its metadata.
+    ///
+    /// `source` is a locator and a version, which is empty for a directory. `condition` is `Any` or
+    /// `Absent`. Fails with [`efc_common::Kind::Unsupported`] and changes nothing if the store has
+    /// no such rename, or if a condition does not hold. The caller then copies and deletes.
+    async fn rename(&self, source: (&Bytes, &Bytes), target: &Bytes, condition: &Condition) -> Result<()> {
+        let _ = (source, target, condition);
+        Err(Error::new(Kind::Unsupported, "the store cannot rename"))
+    }
 
     /// Deletes objects in batches of 1,000, ignoring missing ones. Returns each failure with its
     /// index in `locators`.

@@ -111,6 +111,10 @@ impl<P: Around> Objects for Decorated<dyn Objects, P> {
         self.policy.around_objects(Request::Copy, effort, || self.inner.copy(source, target, metadata, condition)).await
     }
 
+    async fn rename(&self, source: (&Bytes, &Bytes), target: &Bytes, condition: &Condition) -> Result<()> {
+        self.policy.around_objects(Request::Rename, up_to(18), || self.inner.rename(source, target, condition)).await
+    }
+
     async fn delete(&self, locators: &[Bytes]) -> Result<Vec<(usize, Error)>> {
         self.policy.around_objects(Request::Delete, up_to(20), || self.inner.delete(locators)).await
     }

@@ -94,6 +94,10 @@ impl Objects for ObjectBackend {
         self.copy_object((source.0, &expected), target, metadata, condition).await
     }
 
+    async fn rename(&self, source: (&Bytes, &Bytes), target: &Bytes, condition: &Condition) -> Result<()> {
+        self.rename_natively(source, target, condition).await
+    }
+
     async fn delete(&self, locators: &[Bytes]) -> Result<Vec<(usize, Error)>> {
         self.delete_objects(locators, &[]).await
     }

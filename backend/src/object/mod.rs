@@ -39,6 +39,7 @@ mod probe;
 mod proxy;
 mod put;
 mod read;
+mod rename;
 mod route;
 mod settings;
 mod sign;

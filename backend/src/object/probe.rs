@@ -18,7 +18,7 @@ use super::put::{Headers, if_match, map_condition_error};
 use super::route::{AFTER_BREAK, is_break};
 use super::version::Version;
 use super::{ObjectBackend, document};
-use crate::objects::{Condition, Metadata, ObjectLimits, UploadId};
+use crate::objects::{Condition, Metadata, NativeRename, ObjectLimits, UploadId};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result, Retry};
 use futures::future::{join_all, try_join_all};
@@ -38,6 +38,8 @@ pub(super) struct Conditions {
     pub(super) source: bool,
     /// Whether the store appends, and verifies the position.
     pub(super) append: bool,
+    /// What the store renames itself.
+    pub(super) rename: NativeRename,
 }
 
 /// The content of the temporary object.
@@ -54,6 +56,7 @@ impl ObjectBackend {
             part_bytes_max: 5 << 30,
             parts_max: 10_000,
             append: conditions.append,
+            rename: conditions.rename,
             compose: conditions.source,
             conditional: conditions.absent,
             conditional_version: conditions.version,
@@ -67,13 +70,14 @@ impl ObjectBackend {
 
     async fn probe(&self) -> Result<Conditions> {
         if self.client.is_amazon() {
-            return Ok(Conditions { absent: true, version: true, removal: true, source: true, append: false });
+            return Ok(Conditions { absent: true, version: true, removal: true, source: true, ..Conditions::default() });
         }
         let mut key = self.path.to_vec();
         key.extend_from_slice(format!(".efc/probe-{:016x}", rand::random::<u64>()).as_bytes());
         let locator = Bytes::from(key);
         let mut uploads = Vec::new();
-        let found = self.try_conditions(&locator, &mut uploads).await;
+        let (found, rename) = join!(self.try_conditions(&locator, &mut uploads), self.probe_rename(&locator));
+        let found = found.and_then(|found| Ok(Conditions { rename: rename?, ..found }));
         // Clean up regardless of the result. A failed cleanup leaves only a few bytes, so a warning
         // is enough.
         let aborts = join_all(uploads.iter().map(|upload| resent(|| self.abort_upload(&locator, upload))));
@@ -164,7 +168,7 @@ impl ObjectBackend {
 
 /// Sends a request again on a new connection if its connection breaks, where the retry layer would
 /// repeat the whole probe. Every request of the probe may take effect twice.
-async fn resent<T, C: Future<Output = Result<T>>>(request: impl Fn() -> C) -> Result<T> {
+pub(super) async fn resent<T, C: Future<Output = Result<T>>>(request: impl Fn() -> C) -> Result<T> {
     match request().await {
         Err(e) if is_break(&e) => {}
         answer => return answer,

@@ -26,7 +26,7 @@ use percent_encoding::percent_decode_str;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The maximum size of a PUT response body, which should be empty.
-const RESPONSE_BYTES_MAX: usize = 64 << 10;
+pub(super) const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) type Headers = Vec<(HeaderName, HeaderValue)>;
 

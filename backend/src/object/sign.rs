@@ -44,7 +44,7 @@ const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.'
 const PATH: &AsciiSet = &QUERY.remove(b'/');
 
 /// The query parameters that we use and that an OSS V1 signature covers.
-const V1_SUBRESOURCES: [&str; 10] = [
+const V1_SUBRESOURCES: [&str; 11] = [
     "append",
     "bucketInfo",
     "continuation-token",
@@ -55,6 +55,7 @@ const V1_SUBRESOURCES: [&str; 10] = [
     "tagging",
     "uploadId",
     "uploads",
+    "x-oss-rename",
 ];
 
 /// Percent-encodes raw bytes for a path, leaving slashes unchanged.

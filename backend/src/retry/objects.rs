@@ -13,6 +13,7 @@
 //! | completing an upload that this process started | the mark set at the start |
 //! | append | our bytes at the end of the object |
 //! | conditional copy that keeps the metadata | the source's version |
+//! | rename | the new name has what the old name has lost |
 //!
 //! The mark is a short text in the user metadata ([`MARK`]). It stays on the
 //! object, is hidden from callers and needs no extra request. ETags cannot serve as evidence
@@ -292,6 +293,22 @@ impl Objects for Retry {
             }
         };
         self.retry_verified(Request::Copy, extra, call, done).await
+    }
+
+    async fn rename(&self, source: (&Bytes, &Bytes), target: &Bytes, condition: &Condition) -> Result<()> {
+        let done = || async {
+            if !source.1.is_empty() {
+                let (old, new) = (self.head_if_exists(source.0).await?, self.head_if_exists(target).await?);
+                let [old, new] = [old, new].map(|found| found.is_some_and(|(node, _)| node.version == source.1));
+                return Ok((new && !old).then_some(()));
+            }
+            match self.backend.getattr(source.0).await {
+                Err(e) if e.is(Kind::NotFound) => self.backend.getattr(target).await.map(|_| Some(())),
+                other => other.map(|_| None),
+            }
+        };
+        let call = || self.inner.rename(source, target, condition);
+        self.retry_verified(Request::Rename, Duration::ZERO, call, done).await
     }
 
     async fn delete(&self, locators: &[Bytes]) -> Result<Vec<(usize, Error)>> {

@@ -10,13 +10,13 @@
 use bytes::Bytes;
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::object::copy_by_parts;
-use efc_backend::objects::{Body, Condition, DynObjects, Metadata, ObjectLimits};
+use efc_backend::objects::{Body, Condition, DynObjects, Metadata, NativeRename, ObjectLimits};
 use efc_common::node::{FileKind, Node, Time};
 use efc_common::source::{Secret, SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind};
 use efc_testkit::http::Connection;
 use efc_testkit::target::object_path;
-use efc_testkit::{Minio, Moto, OssOptions, OssServer, S3Target, Weed};
+use efc_testkit::{BucketQuirk, Minio, Moto, OssOptions, OssServer, S3Target, Weed};
 use futures::TryStreamExt;
 use std::collections::BTreeMap;
 
@@ -388,6 +388,26 @@ impl ObjectsSuite<'_> {
         assert_eq!((&file.name[..], self.read(&file.node).await), (&b"c"[..], b"1234".to_vec()));
     }
 
+    async fn renames(&self) {
+        let (old, new) = (self.file("moves", "a b+%41"), self.file("moves", "new"));
+        let node = self.objects.put(&old, whole(b"moved"), &metadata(), &Condition::Any).await.expect("put");
+        let rename = async |condition| self.objects.rename((&old, &node.version), &new, &condition).await;
+        self.put(&new, b"kept").await;
+        assert_kind(rename(Condition::Absent).await, Kind::Unsupported);
+        if self.limits.rename != NativeRename::Objects {
+            assert_kind(rename(Condition::Any).await, Kind::Unsupported);
+        }
+        assert_eq!(self.view.get(b"moves/new").expect("the target"), b"kept");
+        match self.limits.rename {
+            NativeRename::Nothing => return,
+            NativeRename::Objects => {}
+            NativeRename::ToFreeNames => drop(self.objects.delete(std::slice::from_ref(&new)).await.expect("delete")),
+        }
+        rename(Condition::Any).await.expect("rename");
+        assert_eq!((self.view.get(&old), self.view.get(b"moves/new")), (None, Some(b"moved".to_vec())));
+        assert_eq!(self.objects.head(&new).await.expect("head").1.other, metadata().other);
+    }
+
     async fn run(&self) {
         self.whole_objects().await;
         self.directory_markers().await;
@@ -396,6 +416,7 @@ impl ObjectsSuite<'_> {
         self.appending().await;
         self.copies().await;
         self.large_copies().await;
+        self.renames().await;
         self.deletions().await;
         self.keys().await;
         let page = self.objects.keys_below(&Bytes::from_static(b".efc/"), None).await.expect("keys");
@@ -431,11 +452,16 @@ fn start(options: OssOptions) -> OssServer {
 
 async fn oss(sig: &str, faults: bool) {
     let server = start(OssOptions::default());
+    let is_hierarchical = faults || sig == "v1";
+    if is_hierarchical {
+        server.set("bucket", BucketQuirk::Hierarchical);
+    }
     let options = [("endpoint", server.endpoint()), ("region", "cn-hangzhou".into()), ("sig", sig.into())];
     let options: Vec<(&str, &str)> = options.iter().map(|(k, v)| (*k, v.as_str())).collect();
     let quirks = Quirks { meta: "x-oss-meta-", ..Quirks::default() };
     let limits = run("oss://bucket/", &options, &server, quirks, faults).await;
     assert_eq!((limits.append, limits.conditional, limits.conditional_version), (true, true, false));
+    assert_eq!(limits.rename == NativeRename::ToFreeNames, is_hierarchical);
 }
 
 async fn s3(payload_hash: &str, faults: bool) {
@@ -482,6 +508,7 @@ async fn seaweedfs_passes_the_write_suite() {
     let limits =
         run("s3://bucket/", &[("endpoint", &endpoint), ("payload_hash", "false")], &target, quirks, false).await;
     assert!(limits.conditional && limits.conditional_version && limits.compose, "{limits:?}");
+    assert_eq!(limits.rename, NativeRename::Objects);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

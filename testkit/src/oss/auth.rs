@@ -110,6 +110,7 @@ const V1_SUBRESOURCES: &[&str] = &[
     "website",
     "worm",
     "x-oss-process",
+    "x-oss-rename",
     "x-oss-request-payer",
     "x-oss-traffic-limit",
 ];

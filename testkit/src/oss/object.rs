@@ -325,6 +325,31 @@ pub(super) fn append(req: &Req, state: &mut Buckets) -> HandlerResult {
     Ok(reply)
 }
 
+/// Moves an object, or all keys of a directory, to a name that must be free.
+pub(super) fn rename(req: &Req, state: &mut Buckets) -> HandlerResult {
+    let bucket = bucket_mut(state, req)?;
+    if !bucket.quirks.contains(&BucketQuirk::Hierarchical) {
+        return Err(ApiError::new(400, "OperationNotSupported", "The bucket has no hierarchical namespace."));
+    }
+    let source: Vec<u8> = percent_decode_str(req.vendor_header("rename-source").unwrap_or("")).collect();
+    let keys_of = |name: &[u8]| -> Vec<Vec<u8>> {
+        let is_part = |key: &&Vec<u8>| key.strip_prefix(name).is_some_and(|rest| matches!(rest, [] | [b'/', ..]));
+        bucket.objects.keys().filter(is_part).cloned().collect()
+    };
+    let moved = keys_of(&source);
+    if moved.is_empty() {
+        return Err(ApiError::new(404, "NoSuchKey", "The source does not exist."));
+    }
+    if !keys_of(&req.key).is_empty() {
+        return Err(ApiError::new(409, "FileAlreadyExists", "The destination exists."));
+    }
+    for key in moved {
+        let object = bucket.objects.remove(&key);
+        bucket.objects.extend(object.map(|object| ([&req.key, &key[source.len()..]].concat(), object)));
+    }
+    Ok(Reply::new(200))
+}
+
 /// Returns the source object of a copy after checking the conditions on it.
 pub(super) fn copy_source(req: &Req, state: &Buckets) -> Result<Arc<Object>, ApiError> {
     let text = req.vendor_header("copy-source").unwrap_or("");

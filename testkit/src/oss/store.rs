@@ -201,6 +201,8 @@ pub enum BucketQuirk {
     AppendOverwrites,
     /// An object that was made by appending cannot be copied.
     AppendedNotCopied,
+    /// The bucket renames objects and directories, as with a hierarchical namespace on OSS.
+    Hierarchical,
 }
 
 /// A bucket.

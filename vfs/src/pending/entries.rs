@@ -10,7 +10,7 @@ use super::staging::StagingSpace;
 use super::store::{Store, check_deleted};
 use super::{absent_is_none, directory, not_supported, split};
 use bytes::Bytes;
-use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, is_forbidden, marker_of};
+use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, NativeRename, is_forbidden, marker_of};
 use efc_backend::tree::{Change, NewKind, NewNode};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
@@ -176,6 +176,27 @@ impl Entries {
         // A later object with the same content has the same version, but not the same metadata.
         self.metadata_cache.invalidate(locator);
         Ok(())
+    }
+
+    /// Lets the store move an entry of `dir`. Returns false if the caller must copy and delete it.
+    pub(super) async fn rename_natively(
+        &self,
+        dir: &Bytes,
+        from: (&Bytes, &Bytes),
+        target: &Bytes,
+        condition: &Condition,
+    ) -> Result<bool> {
+        if self.store.limits().await?.rename == NativeRename::Nothing {
+            return Ok(false);
+        }
+        self.finish_removals().await?;
+        self.keep_dir(dir).await?;
+        match self.store.objects.rename(from, target, condition).await {
+            Err(e) if e.is(Kind::Unsupported) => return Ok(false),
+            renamed => renamed?,
+        }
+        self.metadata_cache.invalidate(from.0);
+        Ok(true)
     }
 
     /// Like `delete_one`, for an application's removal. Its success lets the next one be deferred.

@@ -249,6 +249,13 @@ impl Core {
             return Ok(());
         };
         let from = (&base.locator, &base.version);
+        if self.entries.rename_natively(&inner.dir, from, target, &condition).await? {
+            inner.locator = target.clone();
+            let node = inner.node(self);
+            open.committed(inner, &node);
+            inner.changed = Some(meta::now());
+            return Ok(());
+        }
         let copied = self.prepared.copy_renamed(from, target, is_current.then_some(&inner.metadata), &condition).await;
         let node = match copied.map_err(conflict_is_exists) {
             Err(e) if is_in_doubt && e.is(Kind::AlreadyExists) => {

@@ -5,11 +5,12 @@
 //! they can be copied without any lease. The rename then only completes the upload. If the file
 //! has changed meanwhile, the rename copies it as usual.
 
+use super::absent_is_none;
 use super::ledger::Upload;
 use super::store::Store;
 use super::stream::Uploads;
 use bytes::Bytes;
-use efc_backend::objects::{Condition, Metadata, UploadedPart};
+use efc_backend::objects::{Condition, Metadata, NativeRename, UploadedPart};
 use efc_common::node::Node;
 use efc_common::task::TaskGroup;
 use efc_common::{Kind, Result};
@@ -66,7 +67,7 @@ impl PreparedCopies {
     }
 
     /// Copies the object at `source` into an upload to `target`. Returns `None` if the file is
-    /// dirty, or if the store cannot guarantee that all parts come from one version.
+    /// dirty, if the store can move it, or if the parts might come from different versions.
     pub(super) async fn prepare_copy(
         self: &Arc<Self>,
         source: &Bytes,
@@ -75,6 +76,13 @@ impl PreparedCopies {
     ) -> Result<Option<PreparedRename>> {
         let limits = self.store.limits().await?;
         if !limits.compose || is_dirty() {
+            return Ok(None);
+        }
+        let moves_natively = match limits.rename {
+            NativeRename::ToFreeNames => absent_is_none(self.store.objects.head(&target).await)?.is_none(),
+            other => other == NativeRename::Objects,
+        };
+        if moves_natively {
             return Ok(None);
         }
         let original = self.store.objects.head(source).await?;

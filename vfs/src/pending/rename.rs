@@ -1,4 +1,5 @@
 //! Renames directories on an object store by copying every key and then deleting the originals.
+//! Only a store with a hierarchical namespace moves a directory itself.
 //!
 //! A copy never replaces an object, and only the versions that were copied are deleted. If another
 //! client writes below the target during the rename, the rename fails or merges with those keys. If
@@ -12,7 +13,7 @@ use super::rename_gate::RenameGuard;
 use super::rename_journal::{CONCURRENT_KEYS, Originals, RenameJournal, Stamp, marked_directory, moved_key};
 use super::{Core, absent_is_none, directory, meta};
 use bytes::Bytes;
-use efc_backend::objects::{Condition, MARK};
+use efc_backend::objects::{Condition, MARK, NativeRename};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
@@ -61,13 +62,35 @@ impl Core {
         }
         self.commit_all(self.entries.names.dirty_files_below(&source)).await?;
         self.entries.keep_dir(from.0).await?;
-        let journal = self.renames.begin_journal((from.0, to.0), (&source, &target), replaces).await?;
-        let closed = self.move_keys(&journal).await?;
+        let moved = if replaces { None } else { self.move_natively(from.0, &source, &target).await? };
+        let closed = match moved {
+            Some(closed) => closed,
+            None => {
+                let journal = self.renames.begin_journal((from.0, to.0), (&source, &target), replaces).await?;
+                self.move_keys(&journal).await?
+            }
+        };
         let marker = self.entries.marker(&target).await?.unwrap_or_default();
         let node = meta::apply(directory(&target), &marker);
         self.entries.names.set_removed(from.0, &Bytes::copy_from_slice(from.1));
         self.entries.names.set_present(to.0, &Bytes::copy_from_slice(to.1), node.clone());
         Ok((node, Some(closed)))
+    }
+
+    /// Lets the store move the directory `source` out of `dir`. Returns `None` if it cannot.
+    async fn move_natively(
+        self: &Arc<Self>,
+        dir: &Bytes,
+        source: &Bytes,
+        target: &Bytes,
+    ) -> Result<Option<RenameGuard<'_>>> {
+        if self.store.limits().await?.rename != NativeRename::ToFreeNames {
+            return Ok(None);
+        }
+        let mut closed = self.rename_gate.close(source, target).await;
+        let moving = async { self.entries.rename_natively(dir, (source, &Bytes::new()), target, &Condition::Absent).await };
+        closed.is_moved = self.move_with_open_files(source, target, moving).await?;
+        Ok(closed.is_moved.then_some(closed))
     }
 
     async fn move_keys(self: &Arc<Self>, journal: &RenameJournal<'_>) -> Result<RenameGuard<'_>> {
@@ -104,6 +127,27 @@ impl Core {
         let (begun, mut copied) = (Instant::now(), Originals::new());
         let is_whole = journal.copy_below(&mut copied, &HashSet::new()).await?;
         let closed = self.rename_gate.close(source, target).await;
+        let finish = async {
+            let changed = self.entries.names.changed_below(source, begun);
+            if (changed.is_some() || !is_whole)
+                && !journal.copy_below(&mut copied, &changed.unwrap_or_default()).await?
+            {
+                return Err(Error::new(Kind::Busy, "other mounts are changing files below the directory"));
+            }
+            journal.commit().await.map(|()| true)
+        };
+        self.move_with_open_files(source, target, finish).await?;
+        Ok((closed, copied))
+    }
+
+    /// Runs `moving` while the files below `source` are clean and locked. If it returns true, they
+    /// follow to `target`. The caller has closed the rename gate.
+    async fn move_with_open_files(
+        self: &Arc<Self>,
+        source: &Bytes,
+        target: &Bytes,
+        moving: impl Future<Output = Result<bool>>,
+    ) -> Result<bool> {
         self.entries.finish_removals().await?;
         let files = self.files_below(source);
         let mut locked = Vec::with_capacity(files.len());
@@ -114,19 +158,17 @@ impl Core {
             file.commit(&mut inner).await?;
             locked.push(inner);
         }
-        let changed = self.entries.names.changed_below(source, begun);
-        if (changed.is_some() || !is_whole) && !journal.copy_below(&mut copied, &changed.unwrap_or_default()).await? {
-            return Err(Error::new(Kind::Busy, "other mounts are changing files below the directory"));
+        if !moving.await? {
+            return Ok(false);
         }
-        journal.commit().await?;
         for dir in [source, target] {
-            self.entries.metadata_cache.invalidate(dir);
+            self.entries.metadata_cache.invalidate_below(dir);
             self.entries.names.invalidate_subtree(dir);
         }
         for (file, mut inner) in files.iter().zip(locked) {
             self.follow(&file.state, &mut inner, source, target);
         }
-        Ok((closed, copied))
+        Ok(true)
     }
 
     /// Updates the keys of an open or dirty file after its directory was renamed.

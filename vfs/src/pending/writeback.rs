@@ -33,6 +33,9 @@ pub(super) const CONCURRENT_COMMITS: usize = 64;
 const WAITING_MAX: usize = 10_000;
 /// How long a timestamp change waits for the next step of a copying tool.
 const TIMESTAMP_DELAY: Duration = Duration::from_secs(1);
+/// How long a closed file waits for its upload. Programs rename or remove a temporary file at once,
+/// and the store then sees one request instead of four.
+const RENAME_DELAY: Duration = Duration::from_millis(50);
 /// The initial delay after a failure. It doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -89,7 +92,7 @@ impl Core {
         // wait for the file.
         let has_room = self.has_room();
         self.writeback.order.closed(state);
-        self.enqueue(state, Duration::ZERO);
+        self.enqueue(state, RENAME_DELAY);
         has_room
     }
 

@@ -27,6 +27,7 @@ impl Objects for StoreLink {
             part_bytes_max: 5 << 30,
             parts_max: 10_000,
             append: false,
+            rename: Default::default(),
             compose: false,
             conditional: true,
             conditional_version: true,

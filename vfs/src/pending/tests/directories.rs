@@ -260,3 +260,38 @@ async fn a_failed_directory_rename_rolls_back_and_can_be_retried() {
     rename().await.expect("retry the rename");
     assert_eq!(rig.server.keys("b").iter().filter(|k| k.starts_with(b"m/g/")).count(), 20);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_renames_copies_only_to_replace() {
+    let rig = rig(false).await;
+    rig.server.set("b", efc_testkit::BucketQuirk::Hierarchical);
+    let (tree, root) = (&rig.tree, &rig.root);
+    let d = tree.create(root, b"d", &new(NewKind::Directory)).await.expect("mkdir").locator;
+    for i in 0..40 {
+        rig.server.put("b", format!("m/d/{i}"), format!("{i}"));
+    }
+    let made = tree.create(&d, b"draft", &new(NewKind::File)).await.expect("create");
+    let file = tree.open(&made.locator, true).await.expect("open");
+    file.write(0, Bytes::from_static(b"draft")).await.expect("write");
+    rig.server.reset_stats();
+    let g = tree.rename((root, b"d"), (root, b"g"), RenameMode::Replace).await.expect("rename the directory").locator;
+    tree.rename((&g, b"draft"), (&g, b"final"), RenameMode::NoReplace).await.expect("rename the file");
+    let requests = rig.server.stats().requests;
+    assert_eq!((requests.get("rename"), requests.get("copy")), (Some(&2), None), "{requests:?}");
+    file.write(5, Bytes::from_static(b"!")).await.expect("write after the renames");
+    file.close().await.expect("close");
+    assert_eq!(rig.stored("g/final").expect("the moved file")[..], b"draft!"[..]);
+
+    let taken = tree.rename((&g, b"1"), (&g, b"2"), RenameMode::NoReplace).await.expect_err("the name is taken");
+    assert!(taken.is(Kind::AlreadyExists), "{taken}");
+    tree.rename((&g, b"1"), (&g, b"2"), RenameMode::Replace).await.expect("replace");
+    assert_eq!((rig.stored("g/1"), rig.stored("g/2")), (None, Some("1".into())));
+
+    // The store executes these renames, but their replies are lost.
+    for (dir, from, to) in [(&g, b"3", b"x"), (root, b"g", b"h")] {
+        rig.server.fault(Fault::on("rename", Action::Drop).times(1));
+        tree.rename((dir, from), (dir, to), RenameMode::Replace).await.expect("rename with a lost reply");
+    }
+    assert_eq!(rig.stored("h/x"), Some("3".into()));
+    assert_eq!(rig.server.keys("b").iter().filter(|key| key.starts_with(b"m/h/")).count(), 41);
+}

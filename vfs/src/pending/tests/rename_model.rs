@@ -195,6 +195,7 @@ impl Objects for ModelConnection {
             part_bytes_max,
             parts_max,
             append,
+            rename: Default::default(),
             compose,
             conditional,
             conditional_version,
