@@ -6,12 +6,14 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// Determines how long cached names and attributes stay valid. The text form is `strict`,
-/// `strict=DURATION`, `ttl=DURATION` or `immutable`.
+/// `strict=DURATION`, `cto`, `cto=DURATION`, `ttl=DURATION` or `immutable`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
     /// Leases invalidate cached metadata as soon as another mount in the cluster changes it.
     /// Changes that bypass EFC become visible after the given time.
     Strict(Duration),
+    /// Close-to-open: like `Ttl`, but opening a file always asks the origin for its version.
+    CloseToOpen(Duration),
     /// Cached metadata is valid for the given time.
     Ttl(Duration),
     /// The data is assumed never to change.
@@ -34,11 +36,14 @@ impl FromStr for Consistency {
             None if s == "immutable" => Some(Consistency::Immutable),
             None if s == "strict" => Some(Consistency::strict()),
             Some(("strict", time)) => parse_duration(time).ok().map(Consistency::Strict),
+            None if s == "cto" => Some(Consistency::CloseToOpen(TTL)),
+            Some(("cto", time)) => parse_duration(time).ok().map(Consistency::CloseToOpen),
             Some(("ttl", time)) => parse_duration(time).ok().map(Consistency::Ttl),
             _ => None,
         };
         known.ok_or_else(|| {
-            let text = format!("consistency `{s}` is unknown; use strict, strict=SECONDS, ttl=SECONDS or immutable");
+            let text =
+                format!("consistency `{s}` is unknown; use strict[=SECONDS], cto[=SECONDS], ttl=SECONDS or immutable");
             Error::new(Kind::Invalid, text)
         })
     }
@@ -55,10 +60,19 @@ impl Consistency {
         matches!(self, Consistency::Strict(_))
     }
 
+    /// Returns the same level with another time to live.
+    pub fn with_ttl(self, ttl: Duration) -> Consistency {
+        match self {
+            Consistency::Strict(_) => Consistency::Strict(ttl),
+            Consistency::CloseToOpen(_) => Consistency::CloseToOpen(ttl),
+            Consistency::Ttl(_) | Consistency::Immutable => Consistency::Ttl(ttl),
+        }
+    }
+
     /// Returns the maximum time for which cached metadata is valid.
     pub fn ttl(self) -> Duration {
         match self {
-            Consistency::Strict(t) | Consistency::Ttl(t) => t,
+            Consistency::Strict(t) | Consistency::CloseToOpen(t) | Consistency::Ttl(t) => t,
             Consistency::Immutable => Duration::from_secs(30 * 86400),
         }
     }
@@ -88,6 +102,7 @@ mod tests {
             ("immutable", Consistency::Immutable),
             ("ttl=0", Consistency::Ttl(Duration::ZERO)),
             ("strict", Consistency::strict()),
+            ("cto=5", Consistency::CloseToOpen(Duration::from_secs(5))),
             ("strict=5", Consistency::Strict(Duration::from_secs(5))),
         ];
         for (text, want) in good {

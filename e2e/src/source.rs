@@ -47,7 +47,8 @@ impl Source {
     /// Returns the source's URL and the mount options that it requires.
     pub fn address(&self) -> (String, Vec<String>) {
         match (&self.nfs, &self.s3) {
-            (Some(nfs), _) => (nfs.url(), vec![format!("mount_port={}", nfs.mount_port())]),
+            // All files of a test are new, and its counts must not depend on how long it takes.
+            (Some(nfs), _) => (nfs.url(), vec![format!("mount_port={}", nfs.mount_port()), "acregmin=60".into()]),
             (_, Some(s3)) => {
                 let options = vec![format!("endpoint={}", s3.endpoint()), "region=us-east-1".into()];
                 ("s3://b".into(), options)

@@ -47,11 +47,19 @@ pub const OPTIONS: &[MountOption] = &[
     o("writable", "", "same as rw; use it with mount(8), which passes rw by default"),
     o(
         "consistency",
-        "strict[=SECONDS]|ttl=SECONDS|immutable",
+        "strict[=SECONDS]|cto[=SECONDS]|ttl=SECONDS|immutable",
         "how long names and attributes are cached. strict (default with rw): changes by other mounts in the \
          cluster appear immediately, and changes that bypass EFC after SECONDS (60). ttl (default with ro, 60): \
-         all changes appear after SECONDS. immutable: cache forever",
+         all changes appear after SECONDS. cto (close-to-open): like ttl, but each open asks the source. \
+         immutable: cache forever",
     ),
+    o("cto", "", "same as consistency=cto"),
+    o("acregmin", "SECONDS", "NFS: how long a file or directory is cached if it has just changed (3)"),
+    o("acregmax", "SECONDS", "how long anything is cached at most, instead of the SECONDS of consistency"),
+    o("acdirmin", "SECONDS", "same as acregmin"),
+    o("acdirmax", "SECONDS", "same as acregmax"),
+    o("actimeo", "SECONDS", "sets both acregmin and acregmax"),
+    o("nocto", "", "accepted for NFS lines in fstab; only consistency=cto asks the source at each open"),
     o("noexec", "", "do not allow programs on the mount to be executed"),
     o("allow_other", "", "allow access by other users (default when root mounts)"),
     o("default_permissions", "", "let the kernel check modes and owners (default)"),
@@ -181,6 +189,10 @@ pub struct MountOptions {
     /// The consistency level, if given. The default depends on the dataset, and on whether the
     /// mount is writable.
     pub consistency: Option<Consistency>,
+    /// How long metadata of an NFS export is cached if its file has just changed.
+    pub ttl_min: Duration,
+    /// Replaces the time to live of `consistency`.
+    pub ttl_max: Option<Duration>,
     /// Whether the mount is writable.
     pub read_write: bool,
     /// Whether executing programs from the mount is forbidden.
@@ -368,6 +380,8 @@ impl MountOptions {
         let tenth = memory_limit_bytes() / 10;
         let mut m = MountOptions {
             consistency: None,
+            ttl_min: Duration::from_secs(3),
+            ttl_max: None,
             read_write: false,
             no_exec: false,
             baseline_kernel: false,
@@ -455,6 +469,7 @@ impl MountOptions {
         match name {
             "ro" => self.read_write = false,
             "rw" | "writable" => self.read_write = true,
+            "cto" => self.consistency = "cto".parse().ok(),
             "noexec" => self.no_exec = true,
             "baseline_kernel" => self.baseline_kernel = true,
             "allow_other" => self.allow_other = true,
@@ -476,6 +491,9 @@ impl MountOptions {
         let number = || v.parse::<u32>().map_err(|_| Error::new(Kind::Invalid, format!("`{v}` is not a number")));
         match name {
             "consistency" => self.consistency = Some(v.parse()?),
+            "acregmin" | "acdirmin" => self.ttl_min = parse_duration(v)?,
+            "acregmax" | "acdirmax" => self.ttl_max = Some(parse_duration(v)?),
+            "actimeo" => (self.ttl_min, self.ttl_max) = (parse_duration(v)?, Some(parse_duration(v)?)),
             "uid" => self.ownership.uid = Some(number()?),
             "gid" => self.ownership.gid = Some(number()?),
             "fs_group" => self.ownership.fs_group = Some(number()?),

@@ -126,6 +126,7 @@ pub(crate) async fn resolve(source: &SourceArg, options: &MountOptions, remember
     };
     let tenant = trust.own().filter(|own| own.is_tenant());
     let consistency = options.consistency.unwrap_or(default_consistency(offered, read_write, tenant.is_some()));
+    let consistency = options.ttl_max.map_or(consistency, |ttl| consistency.with_ttl(ttl));
     match (tenant, &mut tree) {
         // A tenant is a client that may only access specific datasets. Workers enforce this by
         // comparing the source's path with the dataset's, so the path must stay as it is.

@@ -18,6 +18,7 @@ use efc_backend::limit::Limits;
 use efc_backend::object::Signer;
 use efc_common::Result;
 use efc_common::policy::Consistency;
+use efc_common::source::SourceKind;
 use efc_common::task::TaskGroup;
 use efc_vfs::{Config, Failover, InheritedSource, Origin, Vfs};
 use std::path::Path;
@@ -73,14 +74,16 @@ pub(crate) struct SourceContext<'a> {
 }
 
 impl SourceContext<'_> {
-    fn config(&self) -> Config {
+    fn config(&self, kind: SourceKind) -> Config {
         let options = &self.spec.options;
         let shared = || crate::dirs::system_or_own("/var/tmp/efc", "staging");
         let default = || options.data_dir.as_ref().map_or_else(shared, |d| d.join("staging"));
         // An embedded cluster has no other mounts and no volumes. Tenants get no leases.
         let is_shared = !options.masters.is_empty();
+        let revalidates_sooner = kind == SourceKind::Nfs && self.consistency != Consistency::Immutable;
         Config {
             consistency: self.consistency,
+            ttl_min: if revalidates_sooner { options.ttl_min } else { Duration::MAX },
             read_write: options.read_write,
             writeback: options.writeback,
             protects_open_files: is_shared && !self.cluster.trust.own().is_some_and(|own| own.is_tenant()),
@@ -139,7 +142,7 @@ impl Source {
         saved: InheritedSource,
         tasks: TaskGroup,
     ) -> Result<Source> {
-        let (config, at, is_successor) = (context.config(), context.mountpoint, saved.nodes.is_some());
+        let (config, at, is_successor) = (context.config(origin.spec.kind), context.mountpoint, saved.nodes.is_some());
         let (locations, resumes) = (config.shares(&origin).locations, is_successor && !config.consistency.is_strict());
         let cluster =
             ClusterLink::new(context.cluster, &context.spec.options, &mounted, at, locations, resumes, &tasks).await?;

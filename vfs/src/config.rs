@@ -31,6 +31,8 @@ const STAGING_SHARE: u64 = 4;
 pub struct Config {
     /// How long metadata may be cached, and whether that needs leases.
     pub consistency: Consistency,
+    /// How long it may be cached for a file or directory that has just changed.
+    pub ttl_min: Duration,
     /// Whether files can be changed.
     pub read_write: bool,
     /// Whether a bucket's closed files are flushed in the background.
@@ -63,6 +65,7 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             consistency: Consistency::default(),
+            ttl_min: Duration::MAX,
             read_write: false,
             writeback: false,
             protects_open_files: false,

@@ -115,9 +115,9 @@ pub trait Downstream: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether the process of `thread` has mapped the file `node` into its memory. This can
-    /// block until that process's reads are answered.
-    fn is_mapped(&self, _thread: u32, _node: u64) -> bool {
+    /// Returns whether the process of `thread` has mapped the file with the inode number `_ino`.
+    /// This can block until that process's reads are answered.
+    fn is_mapped(&self, _thread: u32, _ino: u64) -> bool {
         false
     }
 

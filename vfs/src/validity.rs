@@ -4,7 +4,7 @@
 //! fact therefore carries a [`Stamp`] of the moment when its request was *sent*. An invalidation
 //! raises a [`Floor`] to the present. A fact is valid while all of these hold:
 //!
-//! - It is younger than its TTL.
+//! - It is younger than its TTL, which on a NAS is shorter for what has changed recently.
 //! - It is younger than every floor that applies to it.
 //! - Any lease that it needs has been held since its request was sent.
 //!
@@ -12,6 +12,7 @@
 
 use crate::lease::GrantCount;
 use bytes::Bytes;
+use efc_common::node::{Attr, Time};
 use efc_common::packed::{put, take};
 use std::collections::VecDeque;
 use std::sync::LazyLock;
@@ -28,6 +29,8 @@ pub struct Stamp {
     /// ended, so that the result outranks every request that overlapped the change.
     pub asked: Instant,
     ttl: Duration,
+    /// See [`Freshness::ttl_min`], in milliseconds.
+    ttl_min_ms: u32,
     /// The number of lease grants that the mount had accepted at the time of the request.
     pub grants: GrantCount,
 }
@@ -40,12 +43,32 @@ impl Stamp {
 
     /// Like [`Stamp::now`], for a request that was sent at `asked`.
     pub fn at(asked: Instant, ttl: Duration) -> Stamp {
-        Stamp { asked, ttl, grants: GrantCount::default() }
+        Stamp { asked, ttl, ttl_min_ms: u32::MAX, grants: GrantCount::default() }
     }
 
     /// Returns the stamp of a reply that came from a cache in which it was already `age` old.
     pub fn backdated(self, age: Duration) -> Stamp {
         Stamp { asked: self.asked.checked_sub(age).unwrap_or(self.asked), ..self }
+    }
+
+    /// Returns the stamp of a fact about a file or directory with these attributes.
+    ///
+    /// What has just changed will probably change again. The fact is therefore believed only for as
+    /// long as the file had been unchanged. Each revalidation doubles that time, as it does between
+    /// `acregmin` and `acregmax` in nfs(5).
+    pub fn of(self, attr: &Attr) -> Stamp {
+        let least = Duration::from_millis(self.ttl_min_ms.into());
+        if self.ttl <= least {
+            return self;
+        }
+        let age = u64::try_from(Time::now().secs.saturating_sub(attr.ctime.secs)).unwrap_or(0);
+        let quiet = Duration::from_secs(age).saturating_sub(self.asked.elapsed());
+        Stamp { ttl: quiet.clamp(least, self.ttl), ..self }
+    }
+
+    /// Returns the stamp of a change that has just ended, which replaces this one.
+    pub fn after_change(self, ttl: Duration) -> Stamp {
+        Stamp { ttl_min_ms: self.ttl_min_ms, ..Stamp::now(ttl) }
     }
 
     /// Returns a copy that allows no caching.
@@ -56,6 +79,11 @@ impl Stamp {
     /// Returns the stamp of a fact that also rests on `other`, and so expires with it.
     pub fn limited_by(self, other: Stamp) -> Stamp {
         Stamp { ttl: self.ttl.min((other.asked + other.ttl).saturating_duration_since(self.asked)), ..self }
+    }
+
+    /// Returns the whole TTL.
+    pub fn ttl(self) -> Duration {
+        self.ttl
     }
 
     /// Returns what is left of the TTL.
@@ -79,15 +107,22 @@ impl Stamp {
         reply.ttl.is_zero() || reply.asked < self.asked
     }
 
+    /// Returns whether this fact was requested after `reply`, and has at most grown old since.
+    pub fn follows(self, reply: Stamp) -> bool {
+        !self.ttl.is_zero() && reply.asked < self.asked
+    }
+
     /// Appends the stamp without its grants.
     pub(crate) fn pack(self, out: &mut Vec<u8>) {
         put(out, self.asked.saturating_duration_since(*TIME_BASE).as_nanos() as u64);
         put(out, self.ttl.as_millis() as u64);
+        put(out, self.ttl_min_ms.wrapping_add(1).into());
     }
 
     pub(crate) fn unpack(from: &mut &[u8]) -> Stamp {
         let asked = *TIME_BASE + Duration::from_nanos(take(from));
-        Stamp::at(asked, Duration::from_millis(take(from)))
+        let stamp = Stamp::at(asked, Duration::from_millis(take(from)));
+        Stamp { ttl_min_ms: (take(from) as u32).wrapping_sub(1), ..stamp }
     }
 }
 
@@ -96,6 +131,8 @@ impl Stamp {
 pub struct Freshness {
     /// How long the reply may be cached. Zero means that the cache is neither read nor filled.
     pub ttl: Duration,
+    /// How long it may be cached if the file has just changed (see [`Stamp::of`]).
+    pub ttl_min: Duration,
     /// The maximum age of a reply that a worker has already fetched for another mount.
     pub max_age: Duration,
     /// The mount's current grant count, or zero without leases.
@@ -104,16 +141,17 @@ pub struct Freshness {
 
 impl Freshness {
     /// The rule that disables caching.
-    pub const NONE: Freshness = Freshness { ttl: Duration::ZERO, max_age: Duration::ZERO, since: GrantCount(0) };
+    pub const NONE: Freshness = Freshness::from_ttl(Duration::ZERO);
 
     /// Returns the rule for a mount without leases.
-    pub fn from_ttl(ttl: Duration) -> Freshness {
-        Freshness { ttl, max_age: ttl, since: GrantCount::default() }
+    pub const fn from_ttl(ttl: Duration) -> Freshness {
+        Freshness { ttl, ttl_min: Duration::MAX, max_age: ttl, since: GrantCount(0) }
     }
 
     /// Returns the stamp of a request that is sent now.
     pub fn stamp(self) -> Stamp {
-        Stamp { grants: self.since, ..Stamp::now(self.ttl) }
+        let ttl_min_ms = u32::try_from(self.ttl_min.as_millis()).unwrap_or(u32::MAX);
+        Stamp { grants: self.since, ttl_min_ms, ..Stamp::now(self.ttl) }
     }
 }
 
@@ -203,6 +241,21 @@ impl Floors {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_fact_is_believed_for_as_long_as_its_file_had_been_unchanged() {
+        let ttl = |ttl_min: Duration, age: i64| {
+            let attr = Attr::object(0, Time { secs: Time::now().secs - age, nanos: 0 });
+            let (stamp, mut packed) =
+                (Freshness { ttl_min, ..Freshness::from_ttl(Duration::from_secs(60)) }.stamp(), vec![]);
+            stamp.pack(&mut packed);
+            Stamp::unpack(&mut &packed[..]).of(&attr).ttl().as_secs_f32().round() as u64
+        };
+        let least = Duration::from_secs(3);
+        assert_eq!([-500, 0, 500].map(|age| ttl(least, age)), [3, 3, 60]);
+        assert!((19..=21).contains(&ttl(least, 20)));
+        assert_eq!(ttl(Duration::MAX, 0), 60);
+    }
     use tokio::time::advance;
 
     const TTL: Duration = Duration::from_secs(60);

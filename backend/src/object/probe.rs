@@ -70,7 +70,13 @@ impl ObjectBackend {
 
     async fn probe(&self) -> Result<Conditions> {
         if self.client.is_amazon() {
-            return Ok(Conditions { absent: true, version: true, removal: true, source: true, ..Conditions::default() });
+            return Ok(Conditions {
+                absent: true,
+                version: true,
+                removal: true,
+                source: true,
+                ..Conditions::default()
+            });
         }
         let mut key = self.path.to_vec();
         key.extend_from_slice(format!(".efc/probe-{:016x}", rand::random::<u64>()).as_bytes());

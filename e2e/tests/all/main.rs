@@ -28,6 +28,7 @@ mod mount_errors;
 mod node;
 mod oddities;
 mod others;
+mod outside;
 mod prefetch;
 mod programs;
 mod requests;

@@ -82,8 +82,9 @@ impl NodeSpace {
     }
 
     /// Converts a number in this space to a kernel node id. Zero means "no node" and stays zero.
+    /// It also converts inode numbers, which can have all 64 bits.
     pub fn node(self, id: u64) -> u64 {
-        if id == 0 { 0 } else { (u64::from(self.0) << Self::SHIFT) | id }
+        if id == 0 { 0 } else { (u64::from(self.0) << Self::SHIFT) ^ id }
     }
 }
 

@@ -93,7 +93,7 @@ impl ChangeGuard {
                 }
                 // Keep the inode's locator, because a concurrent rename may have updated it.
                 node.locator = before.locator.clone();
-                state.set(node, Stamp::now(if alone { ttl } else { Duration::ZERO }));
+                state.set(node, before.stamp.after_change(if alone { ttl } else { Duration::ZERO }));
             }
             None => state.set(before.node(), before.stamp.expired()),
         }
@@ -162,7 +162,7 @@ impl Inode {
         }
         // Valid cached attributes also win over a reply that may have missed a running change.
         let cached = state.stamp();
-        cached.is_fresh() && (running > 0 || cached.outranks(stamp))
+        cached.is_fresh() && (running > 0 || cached.outranks(stamp)) || stamp.is_fresh() && cached.follows(stamp)
     }
 
     /// Applies a reply from the origin, unless it is outdated.

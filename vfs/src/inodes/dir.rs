@@ -8,7 +8,7 @@ use bytes::Bytes;
 use efc_common::lease::DirKey;
 use parking_lot::Mutex;
 use std::sync::Weak;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
 /// The additional state of a directory's inode.
 #[derive(Debug, Default)]
@@ -18,6 +18,8 @@ pub struct DirState {
     pub(super) shared_parent: Mutex<Weak<ParentDir>>,
     /// The subdirectory that was last listed on demand, and how many have been since `Floor`.
     entered: Mutex<(u64, u32, Floor)>,
+    /// The number of lookups at the origin since the directory last changed.
+    lookups: AtomicU32,
     /// The floor of the listing and of the results of lookups.
     names_floor: Mutex<Floor>,
     /// The floor of the attributes of the directory and of its entries.
@@ -36,6 +38,12 @@ impl DirState {
     pub fn changed(&self) {
         self.names_floor.lock().raise();
         self.forget_absent();
+        self.lookups.store(0, Relaxed);
+    }
+
+    /// Counts a lookup at the origin, and returns how many there have been since the last change.
+    pub fn count_lookup(&self) -> u32 {
+        self.lookups.fetch_add(1, Relaxed).wrapping_add(1)
     }
 
     /// Like [`DirState::changed`], but also outdates the attributes that are being fetched. Call

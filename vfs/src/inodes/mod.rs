@@ -88,7 +88,7 @@ impl Dentry {
 /// A file or directory that the kernel knows by a node id.
 #[derive(Debug)]
 pub struct Inode {
-    /// The node id, which applications see as the inode number.
+    /// The node id.
     pub id: u64,
     /// The file type.
     pub kind: FileKind,
@@ -116,6 +116,8 @@ const READ: u8 = 4;
 const VERIFIED: u8 = 8;
 /// This mount has changed the file.
 const CHANGED: u8 = 16;
+/// See [`Inode::number`].
+const SHOWS_FILEID: u8 = 32;
 
 impl Inode {
     fn new(id: u64, name: Option<Dentry>, node: Node, stamp: Stamp, lookups: u64) -> Self {
@@ -145,6 +147,14 @@ impl Inode {
     /// Returns the cached attributes.
     pub fn attr(&self) -> Attr {
         self.current().attr.clone()
+    }
+
+    /// Returns the inode number that applications see.
+    ///
+    /// Programs such as git store these numbers, and read a file again if its number has changed.
+    /// An inode that follows an NFS file therefore shows the server's number, like every other mount.
+    pub fn number(&self) -> u64 {
+        self.has(SHOWS_FILEID).then(|| self.current().attr.fileid).filter(|id| *id != 0).unwrap_or(self.id)
     }
 
     /// Returns the size in bytes.
@@ -313,7 +323,15 @@ impl Namespace {
         (&self.shards[(id % SHARDS) as usize], id / SHARDS)
     }
 
+    /// Returns whether [`Inode::number`] is the origin's file id.
+    pub fn shows_fileids(&self) -> bool {
+        self.mode == InodeMode::Follow { paths: false }
+    }
+
     fn insert(&self, inode: Arc<Inode>) {
+        if self.shows_fileids() {
+            inode.set(SHOWS_FILEID);
+        }
         let (shard, number) = self.shard(inode.id);
         shard.write().insert(number, inode);
         self.count.fetch_add(1, Ordering::Relaxed);

@@ -175,6 +175,7 @@ impl InodeState {
     }
 
     fn put(&mut self, first: Option<Dentry>, node: Node, stamp: Stamp) {
+        let stamp = stamp.of(&node.attr);
         self.parent = first.as_ref().map(|d| ParentDir::of(d, &node.locator));
         let name = first.map_or_else(Bytes::new, |d| d.name);
         self.form = match self.form {

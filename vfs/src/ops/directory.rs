@@ -23,16 +23,23 @@ use crate::read::source::DataSource;
 use crate::validity::{Floor, Floors, Freshness, Stamp};
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_client::peers::ListAhead as Wanted;
 use efc_common::lease::{FileKey, LeaseSpec};
 use efc_common::node::{Entry, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The maximum number of refreshed directories that are tracked individually.
 const REFRESHED_MAX: usize = 1024;
+/// The number of lookups in an unchanged NFS directory at which it is listed.
+const LOOKUPS_MIN: u32 = 4;
+/// About this many entries of a listing cost the server as much as one lookup with its round trip.
+const ENTRIES_PER_LOOKUP: u32 = 64;
 
 /// The result of a lookup.
 pub(super) struct LookupResult {
@@ -63,7 +70,7 @@ impl Directories {
         guesses: bool,
     ) -> Self {
         // A new mount must not use older listings that workers fetched for other mounts.
-        let mut refreshed = Floors::new(leasing.ttl, REFRESHED_MAX);
+        let mut refreshed = Floors::new(leasing.usual.ttl, REFRESHED_MAX);
         refreshed.raise(&Bytes::new(), true);
         let cache = Arc::new(ListingCache::new(bytes));
         let ahead = Arc::new(ListAhead::new(source.clone(), leasing.clone(), cache.clone(), guesses));
@@ -78,7 +85,8 @@ impl Directories {
 
     /// Returns whether a listing of `dir` has neither expired nor been invalidated.
     pub(super) fn is_valid(&self, dir: &Inode, stamp: Stamp) -> bool {
-        stamp.is_fresh() && dir.dir.as_ref().is_some_and(|state| self.floor(state, &dir.locator()).admits(stamp.asked))
+        stamp.of(&dir.current().attr).is_fresh()
+            && dir.dir.as_ref().is_some_and(|state| self.floor(state, &dir.locator()).admits(stamp.asked))
     }
 
     /// Returns the highest floor that applies to the listing of a directory.
@@ -128,8 +136,14 @@ impl Directories {
     /// missing.
     pub(super) fn find_cached(&self, dir: &Inode, name: &[u8]) -> Option<LookupResult> {
         let found = self.find_in(dir, name, &*self.cached(dir)?);
-        let Some(node) = &found.node else { return Some(found) };
-        self.complete_now(node, found.stamp).map(|(node, stamp)| LookupResult { node: Some(node), stamp })
+        let Some(node) = &found.node else {
+            // A program that opens a NAS file by name expects to find what another host has just made.
+            let was_listed = dir.dir.as_ref().is_some_and(|state| state.was_listed.load(Relaxed));
+            return (was_listed || self.source.shared_listing()).then_some(found);
+        };
+        let (node, stamp) = self.complete_now(node, found.stamp)?;
+        let is_too_recent = stamp.is_fresh() && !stamp.of(&node.attr).is_fresh();
+        (!is_too_recent).then_some(LookupResult { node: Some(node), stamp })
     }
 
     /// Returns the cached listing with the overlay applied, if it is still valid.
@@ -216,11 +230,7 @@ impl Directories {
             // The caller's lease does not cover the new location of a renamed directory.
             let freshness = if locator == leased { freshness } else { Freshness::NONE };
             let may_cache = !freshness.ttl.is_zero();
-            if let Some(listing) =
-                self.ahead.guessed(dir, &locator).filter(|l| may_cache && self.is_valid(dir, l.stamp()))
-            {
-                self.cache.insert(&locator, Some(dir.id), listing.clone());
-                self.ahead.hit(&listing);
+            if let Some(listing) = may_cache.then(|| self.adopt_guess(dir, &locator)).flatten() {
                 return Ok(listing);
             }
             let is_walking = may_cache && self.ahead.miss(dir);
@@ -266,7 +276,38 @@ impl Directories {
                 Err(e) => return Err(e),
             }
         }
+        if !freshness.ttl.is_zero()
+            && self.list_for_lookups(dir, freshness).await
+            && let Some(found) = self.find_cached(dir, name)
+        {
+            return Ok(found);
+        }
         self.find_at_origin(dir, name, freshness).await
+    }
+
+    /// Lists an NFS directory in which a program looks up one name after another, and returns
+    /// whether it has. Each attempt is limited to a multiple of the lookups that have led to it.
+    async fn list_for_lookups(&self, dir: &Inode, freshness: Freshness) -> bool {
+        let is_nfs = !self.source.shared_listing() && !self.source.path_locators();
+        let Some(state) = dir.dir.as_ref().filter(|_| is_nfs && self.cached(dir).is_none()) else { return false };
+        let (locator, lookups) = (dir.locator(), state.count_lookup());
+        if self.adopt_guess(dir, &locator).is_some() {
+            return true;
+        }
+        if !self.ahead.is_enabled || lookups < LOOKUPS_MIN || !lookups.is_power_of_two() {
+            return false;
+        }
+        let wanted = Wanted::UpTo(lookups.saturating_mul(ENTRIES_PER_LOOKUP));
+        let listed = self.source.list_ahead(&locator, freshness, Duration::ZERO, wanted).await.pop();
+        listed.map(|(_, listing)| self.cache.insert(&locator, Some(dir.id), listing)).is_some()
+    }
+
+    /// Makes a valid listing that was fetched ahead the directory's own.
+    fn adopt_guess(&self, dir: &Inode, locator: &Bytes) -> Option<Arc<Listing>> {
+        let listing = self.ahead.guessed(dir, locator).filter(|listing| self.is_valid(dir, listing.stamp()))?;
+        self.cache.insert(locator, Some(dir.id), listing.clone());
+        self.ahead.hit(&listing);
+        Some(listing)
     }
 
     /// Looks up a name at the origin, bypassing the cache.

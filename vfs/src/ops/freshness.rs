@@ -236,9 +236,9 @@ impl RequestGuards {
         RequestGuards { lease: None, entries: Mutex::default(), freshness, bypassing: false }
     }
 
-    fn from_guard(guard: LeaseGuard, ttl: Duration) -> RequestGuards {
+    fn from_guard(guard: LeaseGuard, usual: Freshness) -> RequestGuards {
         let freshness = match guard.access() {
-            CacheAccess::Leased { .. } => Freshness { ttl, max_age: Duration::ZERO, since: guard.grants() },
+            CacheAccess::Leased { .. } => Freshness { max_age: Duration::ZERO, since: guard.grants(), ..usual },
             CacheAccess::Uncached => Freshness::NONE,
         };
         RequestGuards {
@@ -306,14 +306,15 @@ pub(super) struct Leasing {
     pub(super) opens_only: Option<LeaseContext>,
     pub(super) namespace: Arc<Namespace>,
     pub(super) files: Arc<OpenFiles>,
-    pub(super) ttl: Duration,
+    /// The caching rule that the mount's options give.
+    pub(super) usual: Freshness,
     pub(super) tasks: TaskGroup,
 }
 
 impl Leasing {
     /// Returns an empty set of guards that allows caching for the `ttl`.
     pub(super) fn ttl_only(&self) -> RequestGuards {
-        RequestGuards::unleased(Freshness::from_ttl(self.ttl))
+        RequestGuards::unleased(self.usual)
     }
 
     /// Returns whether a file must be looked up again before it is changed. A file's lease is keyed
@@ -330,7 +331,7 @@ impl Leasing {
     ) -> Option<RequestGuards> {
         let Some(leasing) = &self.strict else { return Some(self.ttl_only()) };
         match need(leasing).ok()? {
-            Some(want) => Some(RequestGuards::from_guard(leasing.leases.try_guard(&want)?, self.ttl)),
+            Some(want) => Some(RequestGuards::from_guard(leasing.leases.try_guard(&want)?, self.usual)),
             None => None,
         }
     }
@@ -416,7 +417,7 @@ impl Leasing {
             Error::new(Kind::Timeout, text).with("seconds", leasing.timeout.as_secs())
         };
         let guard = tokio::time::timeout(leasing.timeout, leasing.leases.guard(wants)).await.map_err(late)??;
-        Ok(RequestGuards::from_guard(guard, self.ttl))
+        Ok(RequestGuards::from_guard(guard, self.usual))
     }
 
     /// Guards the shared lease of the directory at `locator`, so that a request may cache what it
@@ -468,7 +469,7 @@ impl Leasing {
         let Some(leasing) = &self.strict else { return Some(self.ttl_only()) };
         let want = LeaseSpec::read(leasing.dir(&self.namespace, dir).ok()?);
         let guard = leasing.leases.try_guard_since(&want, Some(since))?;
-        Some(RequestGuards::from_guard(guard, self.ttl))
+        Some(RequestGuards::from_guard(guard, self.usual))
     }
 
     /// Returns the lease needed to change the names in a directory.

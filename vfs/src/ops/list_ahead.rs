@@ -124,7 +124,7 @@ pub(super) struct ListAhead {
     source: Arc<DataSource>,
     leasing: Arc<Leasing>,
     cache: Arc<ListingCache>,
-    is_enabled: bool,
+    pub(super) is_enabled: bool,
     walks: Mutex<Walks>,
     released: Notify,
 }

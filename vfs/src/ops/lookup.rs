@@ -26,6 +26,9 @@ impl Metadata {
     /// Looks up a name for the kernel, under `guards`. Adds the guards for whatever else it caches.
     pub(super) async fn look_up(&self, dir: &Inode, name: &Bytes, guards: &RequestGuards) -> Result<LookupResult> {
         let directories = &self.directories;
+        if self.is_close_to_open {
+            return directories.complete(directories.find_at_origin(dir, name, guards.freshness).await?).await;
+        }
         let Some(overlay) = self.writes.overlay.as_ref().filter(|_| !guards.is_uncached()) else {
             return directories.find(dir, name, guards.freshness).await;
         };

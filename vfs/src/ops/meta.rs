@@ -45,6 +45,8 @@ const CLEANUP_POLL: Duration = Duration::from_millis(20);
 /// Answers what is known about names and attributes, and fetches it again when it is outdated.
 pub(super) struct Metadata {
     pub(super) ownership: Ownership,
+    /// Whether only the names of directories are cached, so that every open asks the origin.
+    pub(super) is_close_to_open: bool,
     pub(super) namespace: Arc<Namespace>,
     pub(super) source: Arc<DataSource>,
     pub(super) files: Arc<OpenFiles>,
@@ -58,12 +60,12 @@ pub(super) struct Metadata {
 }
 
 impl Metadata {
-    fn node_attr(&self, id: u64, attr: &Attr) -> NodeAttr {
+    fn node_attr(&self, inode: &Inode, attr: &Attr) -> NodeAttr {
         let own = &self.ownership;
         let has_hidden = attr.kind == FileKind::File && self.writes.tree.is_some();
-        let hidden = if has_hidden { self.files.hidden_names(id) } else { 0 };
+        let hidden = if has_hidden { self.files.hidden_names(inode.id) } else { 0 };
         NodeAttr {
-            ino: id,
+            ino: inode.number(),
             size: attr.size,
             blocks: attr::blocks(attr),
             atime: attr.atime.unwrap_or(attr.mtime),
@@ -113,15 +115,17 @@ impl Metadata {
         // If an inode stands for one version, any write makes the name refer to a new inode. The
         // name can then be cached only under a lease on the file.
         let holds = cacheable || inode.dir.is_some() || self.namespace.follows();
+        let of_name = stamp.of(&dir.current().attr);
+        let of_name = if self.leasing.is_version(&inode) { of_name.of(&node.attr) } else { of_name };
         if holds
             && !guards.is_uncached()
             && self.remembers_names()
             && let Some(state) = &dir.dir
         {
-            state.cache_present(&inode, stamp.asked, self.ttl);
+            state.cache_present(&inode, stamp.asked, of_name.ttl());
         }
-        let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), stamp);
-        if !holds {
+        let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), of_name);
+        if !holds || self.is_close_to_open && inode.dir.is_none() {
             entry.entry_ttl = Duration::ZERO;
         }
         if dir.dir.as_ref().is_some_and(|state| state.outdates(stamp)) {
@@ -187,12 +191,13 @@ impl Metadata {
             (true, _) => now.stamp.remaining(),
             // An object's attributes can change while its version stays the same.
             (false, _) if self.source.shared_listing() && self.leasing.needs_name_check(inode) => Duration::ZERO,
-            (false, kind) if kind == FileKind::Directory || self.source.shared_listing() => dir_ttl,
+            (false, _) if self.source.shared_listing() => dir_ttl,
+            (false, FileKind::Directory) => dir_ttl.min(self.leasing.usual.stamp().of(&now.attr).ttl()),
             (false, _) => FILE_ATTR_TTL,
         };
         match self.dir_times(inode, &now.attr) {
-            Some((attr, valid)) => (self.node_attr(inode.id, &attr), ttl.min(valid)),
-            None => (self.node_attr(inode.id, &now.attr), ttl),
+            Some((attr, valid)) => (self.node_attr(inode, &attr), ttl.min(valid)),
+            None => (self.node_attr(inode, &now.attr), ttl),
         }
     }
 
@@ -207,9 +212,10 @@ impl Metadata {
         match found.node {
             Some(node) => self.entry(guards, dir, (name, &node), found.stamp).1,
             None => {
-                let (asked, ttl) = (found.stamp.asked, self.name_ttl(found.stamp));
-                let names = dir.dir.as_ref().filter(|_| !guards.is_uncached());
-                let entry_ttl = names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, self.ttl, ttl));
+                let stamp = found.stamp.of(&dir.current().attr);
+                let (asked, ours, kernels) = (stamp.asked, stamp.ttl(), self.name_ttl(stamp));
+                let names = dir.dir.as_ref().filter(|_| !guards.is_uncached() && !self.is_close_to_open);
+                let entry_ttl = names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, ours, kernels));
                 EntryOut { entry_ttl, ..EntryOut::default() }
             }
         }
@@ -246,7 +252,7 @@ impl Metadata {
                     && inode.id != ROOT_ID =>
             {
                 let attr = Attr { nlink: 0, ..inode.attr() };
-                let gone = AttrOut { attr: self.node_attr(inode.id, &attr), ttl: Duration::ZERO };
+                let gone = AttrOut { attr: self.node_attr(inode, &attr), ttl: Duration::ZERO };
                 return Ok((gone, RequestGuards::none()));
             }
             guards => guards?,
@@ -283,7 +289,7 @@ impl Metadata {
             if let Ok(node) = self.source.getattr(&inode.locator()).await {
                 self.writes.overlay.iter().for_each(|overlay| overlay.forget_attributes(&node));
                 let attr = self.dir_times(inode, &node.attr).map_or(node.attr, |(attr, _)| attr);
-                return AttrOut { attr: self.node_attr(inode.id, &attr), ttl: Duration::ZERO };
+                return AttrOut { attr: self.node_attr(inode, &attr), ttl: Duration::ZERO };
             }
         }
         std::future::pending().await

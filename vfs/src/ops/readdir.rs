@@ -38,24 +38,26 @@ impl FsCore {
         let guards = self.leasing.try_guard_names_since(dir, stamp.grants).filter(|_| !is_outdated);
         if let Some(state) = self.meta.bucket_dir(dir).filter(|_| offset == 0) {
             state.times.lock().compare(listing);
-            state.was_listed.store(true, Ordering::Relaxed);
         }
-        let parent = dir.dentry().map_or(dir.id, |d| d.parent.id);
+        dir.dir.iter().for_each(|state| state.was_listed.store(true, Ordering::Relaxed));
+        let parent = dir.dentry().map_or(dir.number(), |d| d.parent.number());
         // `.` and `..` carry only an inode number and a type. Node id 0 keeps the kernel from
         // counting them as lookups.
         let dot = |ino| EntryOut {
             attr: NodeAttr { ino, mode: libc::S_IFDIR, ..NodeAttr::default() },
             ..EntryOut::default()
         };
-        let dots = [(b".".as_slice(), dir.id), (b"..".as_slice(), parent)];
+        let dots = [(b".".as_slice(), dir.number()), (b"..".as_slice(), parent)];
         for (i, (name, id)) in dots.into_iter().enumerate().skip(offset.min(DOTS) as usize) {
             if !page.fits(name) {
                 return guards.unwrap_or_else(RequestGuards::none);
             }
             page.add(name, i as u64 + 1, &dot(id));
         }
-        let hint = |name: &[u8], mode| {
-            let ino = self.namespace.child(dir, name).map_or(UNKNOWN_INO, |known| known.id);
+        let hint = |name: &[u8], index, mode| {
+            let listed = || self.namespace.shows_fileids().then(|| listing.get(index).node.attr.fileid);
+            let ino = self.namespace.child(dir, name).map(|known| known.number()).or_else(listed);
+            let ino = ino.filter(|ino| *ino != 0).unwrap_or(UNKNOWN_INO);
             EntryOut { attr: NodeAttr { ino, mode, ..NodeAttr::default() }, ..EntryOut::default() }
         };
         let mut name = Vec::new();
@@ -76,10 +78,10 @@ impl FsCore {
                     {
                         self.meta.entry(guards, dir, (&e.name, &node), stamp).1
                     }
-                    (whole, _) => hint(&name, type_hint((kind, size), whole.map(|(node, _)| node.attr.kind))),
+                    (whole, _) => hint(&name, index, type_hint((kind, size), whole.map(|(node, _)| node.attr.kind))),
                 }
             } else {
-                hint(&name, type_hint((kind, size), (!partial).then_some(kind)))
+                hint(&name, index, type_hint((kind, size), (!partial).then_some(kind)))
             };
             page.add(&name, next + DOTS, &entry);
         }

@@ -44,7 +44,7 @@ impl Vfs {
             Err(e) => return Answer::failed(e),
         };
         let name = Bytes::copy_from_slice(name);
-        if let Some(guards) = s.leasing.try_guard_lookup(&dir, &name) {
+        if let Some(guards) = s.leasing.try_guard_lookup(&dir, &name).filter(|_| !s.meta.is_close_to_open) {
             if let Some((entry, own)) = s.meta.lookup_cached(&dir, &name) {
                 own.into_iter().for_each(|own| guards.keep_with(own));
                 s.handover.commit_journal();

@@ -24,9 +24,11 @@ use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::read::traces::Traces;
 use crate::read::{ReadConfig, Reader};
+use crate::validity::Freshness;
 use crate::volumes::Volumes;
 use crate::{Cluster, Config, Downstream, Failover, Keeper, MemoryShares, Origin, SourceItem, journal, pending};
 use efc_common::limit::ByteBudget;
+use efc_common::policy::Consistency;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -185,7 +187,8 @@ impl FsCore {
         let (namespace, writes) = (Arc::new(namespace), Arc::new(writes));
         let files = Arc::new(OpenFiles::new(failover.as_ref().map(|f| f.journal.clone())));
         let strict = leases.take_if(|_| config.consistency.is_strict());
-        let leasing = part!(Leasing { strict, opens_only: leases } uses namespace, files, ttl, tasks);
+        let usual = Freshness { ttl_min: config.ttl_min, ..Freshness::from_ttl(ttl) };
+        let leasing = part!(Leasing { strict, opens_only: leases, usual } uses namespace, files, tasks);
         let (overlay, guesses) = (writes.overlay.clone(), ahead_max > 0);
         let directories =
             Arc::new(Directories::new(source.clone(), overlay, leasing.clone(), shares.listings, guesses));
@@ -194,7 +197,8 @@ impl FsCore {
         let handover = part!(Handover { failover } uses namespace, files, writes, leasing);
         let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);
         let locks = part!(Locks {} uses source, files, writes, leasing, kernel);
-        let meta = part!(Metadata { ownership: config.ownership.clone() }
+        let is_close_to_open = matches!(config.consistency, Consistency::CloseToOpen(_));
+        let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open }
             uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
         let silly = part!(SillyDirs { state: Default::default() }
             uses namespace, source, files, ttl, writes, handover);

@@ -88,7 +88,8 @@ impl Core {
             return Ok(None);
         }
         let mut closed = self.rename_gate.close(source, target).await;
-        let moving = async { self.entries.rename_natively(dir, (source, &Bytes::new()), target, &Condition::Absent).await };
+        let moving =
+            async { self.entries.rename_natively(dir, (source, &Bytes::new()), target, &Condition::Absent).await };
         closed.is_moved = self.move_with_open_files(source, target, moving).await?;
         Ok(closed.is_moved.then_some(closed))
     }

@@ -126,6 +126,7 @@ fn freshness(dataset: Option<&Dataset>) -> String {
     match dataset.map(|d| d.consistency.as_str()) {
         None => "set by each mount".into(),
         Some("immutable") => "never revalidated".into(),
+        Some(other) if other.starts_with("cto") => "close-to-open".into(),
         Some(other) => other.strip_prefix("ttl=").map_or("strict".into(), |ttl| format!("at most {ttl} s old")),
     }
 }

@@ -204,7 +204,7 @@ impl Prefetcher {
         let file = self.reader.source.file(inode);
         self.queue_blocks(&active, &file, thread);
         if must_check {
-            let (me, node) = (self.clone(), inode.id);
+            let (me, node) = (self.clone(), inode.number());
             self.reader.runtime.spawn_blocking(move || {
                 if me.downstream.is_mapped(thread, node) {
                     active.loading.lock().iter_mut().for_each(|loading| loading.set_mapped());
