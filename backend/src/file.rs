@@ -266,6 +266,7 @@ impl Backend for File {
             conditional_read: true,
             symlinks: true,
             xattr: true,
+            system_xattr: true,
             posix_attr: true,
             statfs: true,
         }

@@ -55,6 +55,8 @@ pub struct Capabilities {
     pub symlinks: bool,
     /// The origin supports extended attributes.
     pub xattr: bool,
+    /// Those include names that do not start with `user.`.
+    pub system_xattr: bool,
     /// The origin stores owners and modes natively.
     pub posix_attr: bool,
     /// `statfs` returns real numbers.

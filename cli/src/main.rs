@@ -134,7 +134,16 @@ fn expand_link_name(mut args: Vec<OsString>) -> Vec<OsString> {
     }
     args.splice(1..1, command.iter().map(Into::into));
     if command == ["mount"] {
-        remove_rw(&mut args);
+        match args.get(2).and_then(|source| source.to_str()).filter(|s| s.contains(":/") && !s.contains("://")) {
+            // The line is for the kernel's NFS client, so its `rw` is meant. mount(8) finds
+            // a mount by its source, so the mount table keeps that spelling.
+            Some(export) => {
+                let name = format!("fsname={}", efc_fuse::options::escaped(export));
+                let ours = [format!("nfs://{export}"), "-o".into(), name];
+                args.splice(2..3, ours.map(Into::into));
+            }
+            None => remove_rw(&mut args),
+        }
     }
     args
 }

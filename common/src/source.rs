@@ -20,7 +20,7 @@ use std::os::unix::fs::PermissionsExt;
 pub enum SourceKind {
     /// A local directory that is the same on every host.
     File,
-    /// NFSv3 in user space.
+    /// NFS in user space.
     Nfs,
     /// Alibaba Cloud OSS, native API.
     Oss,
@@ -310,13 +310,14 @@ pub const OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "retry_timeout",
         kinds: REMOTE,
-        help: "how long a request and its retries may make no progress (default 60s)",
+        help: "how long a request and its retries may make no progress (default 60s; an NFS mount waits for ever)",
     },
     SourceOption {
-        name: "nfs_port",
+        name: "vers",
         kinds: &[SourceKind::Nfs],
-        help: "port of the NFS service (default: 2049, or from the portmapper)",
+        help: "NFS version: 3, 4.1, 4.2, or 4 for the newer of those (default: 3 if the export has it, else 4)",
     },
+    SourceOption { name: "nfs_port", kinds: &[SourceKind::Nfs], help: "port of the NFS service (default 2049)" },
     SourceOption {
         name: "mount_port",
         kinds: &[SourceKind::Nfs],
@@ -427,6 +428,11 @@ impl SourceSpec {
     /// Returns whether requests to the origin are signed.
     pub fn needs_keys(&self) -> bool {
         self.kind.is_object_store() && self.secret != SecretRef::Anonymous
+    }
+
+    /// Returns whether a mount waits for this origin without a limit, like a hard mount in nfs(5).
+    pub fn is_hard(&self) -> bool {
+        self.kind.is_nas() && self.option("retry_timeout").is_none()
     }
 
     /// Returns the value of an option, if it is set.

@@ -28,7 +28,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// Starts an empty source and its cluster. `kind` is `file`, `nfs` or `s3`.
+    /// Starts an empty source and its cluster. `kind` is `file`, `nfs`, `nfs4` or `s3`.
     ///
     /// # Panics
     /// Panics if a server does not start.
@@ -38,7 +38,7 @@ impl Source {
         let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
         Source {
             cluster: Cluster::start(1, &[worker]).expect("cluster"),
-            nfs: (kind == "nfs").then(|| Ganesha::start(dir.path()).expect("ganesha")),
+            nfs: Ganesha::of_kind(kind, dir.path()),
             s3,
             dir,
         }

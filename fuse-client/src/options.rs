@@ -3,6 +3,8 @@
 //! Both `--help` and the parser read the [`OPTIONS`] table. Options marked as live can be changed
 //! on a running mount. Changing any other option requires a new mount process.
 
+mod nfs;
+
 use crate::kernel::buffers::THREADS_MAX;
 use crate::kernel::is_efc;
 use efc_catalog::trace::TraceName;
@@ -53,13 +55,14 @@ pub const OPTIONS: &[MountOption] = &[
          all changes appear after SECONDS. cto (close-to-open): like ttl, but each open asks the source. \
          immutable: cache forever",
     ),
-    o("cto", "", "same as consistency=cto"),
     o("acregmin", "SECONDS", "NFS: how long a file or directory is cached if it has just changed (3)"),
     o("acregmax", "SECONDS", "how long anything is cached at most, instead of the SECONDS of consistency"),
-    o("acdirmin", "SECONDS", "same as acregmin"),
-    o("acdirmax", "SECONDS", "same as acregmax"),
-    o("actimeo", "SECONDS", "sets both acregmin and acregmax"),
-    o("nocto", "", "accepted for NFS lines in fstab; only consistency=cto asks the source at each open"),
+    o(
+        "soft",
+        "",
+        "NFS: fail after retrans + 1 times timeo (180s) instead of waiting for the server; most other options of \
+         nfs(5) work too",
+    ),
     o("noexec", "", "do not allow programs on the mount to be executed"),
     o("allow_other", "", "allow access by other users (default when root mounts)"),
     o("default_permissions", "", "let the kernel check modes and owners (default)"),
@@ -101,7 +104,11 @@ pub const OPTIONS: &[MountOption] = &[
     live("readahead", "SIZE", "maximum read-ahead for a sequential stream (default 128MiB; 0 = off)"),
     o("record", "NAME", "store which files and ranges are read, as a trace in the root of the source"),
     o("replay", "NAME", "fetch what this trace has recorded, ahead of the job"),
-    live("read_timeout", "DURATION", "time after which a read fails with EIO (default 150s)"),
+    live(
+        "read_timeout",
+        "DURATION",
+        "time after which a read fails with EIO, except on a hard NFS mount (default 150s)",
+    ),
     live("log_level", "FILTER", "log filter, overriding --log-level (write a comma as \\,)"),
     o("threads", "N", "threads that handle kernel requests (default: cores, 2 to 16)"),
     o(
@@ -255,6 +262,8 @@ pub struct MountOptions {
     pub secret: SecretRef,
     /// Whether reads must never bypass the workers.
     pub workers_only: bool,
+    /// One of the options that only an NFS source takes, if there is any.
+    pub(crate) nfs_option: Option<String>,
     /// Options of the source.
     pub source: BTreeMap<String, String>,
 }
@@ -377,6 +386,7 @@ impl MountOptions {
     /// # Errors
     /// Returns [`Kind::Invalid`] with the name of the invalid option and how to fix it.
     pub fn parse(texts: &[String], who: (u32, u32)) -> Result<Self> {
+        let nfs::Translation { options, example: nfs_option } = nfs::translate(split(texts))?;
         let tenth = memory_limit_bytes() / 10;
         let mut m = MountOptions {
             consistency: None,
@@ -422,9 +432,10 @@ impl MountOptions {
             known_as: None,
             labels: PodLabels::default(),
             writeback: false,
+            nfs_option,
             source: BTreeMap::new(),
         };
-        for (name, value) in split(texts) {
+        for (name, value) in options {
             m.set(&name, value)?;
         }
         if let SecretRef::Passwd(path) = &m.secret {
@@ -443,7 +454,7 @@ impl MountOptions {
             self.source.insert(name.into(), value);
             return Ok(());
         }
-        if IGNORED_OPTIONS.contains(&name) {
+        if IGNORED_OPTIONS.contains(&name) || name.starts_with("x-") {
             return Ok(());
         }
         let Some(known) = OPTIONS.iter().find(|o| o.name == name) else {
@@ -469,7 +480,6 @@ impl MountOptions {
         match name {
             "ro" => self.read_write = false,
             "rw" | "writable" => self.read_write = true,
-            "cto" => self.consistency = "cto".parse().ok(),
             "noexec" => self.no_exec = true,
             "baseline_kernel" => self.baseline_kernel = true,
             "allow_other" => self.allow_other = true,
@@ -491,9 +501,8 @@ impl MountOptions {
         let number = || v.parse::<u32>().map_err(|_| Error::new(Kind::Invalid, format!("`{v}` is not a number")));
         match name {
             "consistency" => self.consistency = Some(v.parse()?),
-            "acregmin" | "acdirmin" => self.ttl_min = parse_duration(v)?,
-            "acregmax" | "acdirmax" => self.ttl_max = Some(parse_duration(v)?),
-            "actimeo" => (self.ttl_min, self.ttl_max) = (parse_duration(v)?, Some(parse_duration(v)?)),
+            "acregmin" => self.ttl_min = parse_duration(v)?,
+            "acregmax" => self.ttl_max = Some(parse_duration(v)?),
             "uid" => self.ownership.uid = Some(number()?),
             "gid" => self.ownership.gid = Some(number()?),
             "fs_group" => self.ownership.fs_group = Some(number()?),

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 /// How long to wait for a source's tasks to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const FOR_EVER: &str = "3650d";
 
 /// A source that is connected to its origin but not yet served.
 pub(crate) struct ConnectedSource {
@@ -43,7 +44,10 @@ impl ConnectedSource {
     /// # Errors
     /// Fails if an option or credential is invalid, or with the origin's error.
     pub(crate) async fn new(mut mounted: ResolvedSource, resumes: bool) -> Result<ConnectedSource> {
-        let connected = connect_counted(&mounted.spec, mounted.keys.as_ref()).await?;
+        // Workers keep the usual limit. When they give up, this process reads for itself.
+        let mut own = mounted.spec.clone();
+        own.options.extend(own.is_hard().then(|| ("retry_timeout".into(), FOR_EVER.into())));
+        let connected = connect_counted(&own, mounted.keys.as_ref()).await?;
         let (signer, limits) = (connected.signer.clone(), connected.limits.clone());
         signer.iter().filter(|_| resumes).for_each(Signer::assume_accepted);
         let origin = Origin::of(mounted.spec.clone(), connected).await?;
@@ -80,7 +84,7 @@ impl SourceContext<'_> {
         let default = || options.data_dir.as_ref().map_or_else(shared, |d| d.join("staging"));
         // An embedded cluster has no other mounts and no volumes. Tenants get no leases.
         let is_shared = !options.masters.is_empty();
-        let revalidates_sooner = kind == SourceKind::Nfs && self.consistency != Consistency::Immutable;
+        let revalidates_sooner = kind.is_nas() && self.consistency != Consistency::Immutable;
         Config {
             consistency: self.consistency,
             ttl_min: if revalidates_sooner { options.ttl_min } else { Duration::MAX },

@@ -59,47 +59,6 @@ const KNOWN: [&str; 17] = [
 ];
 /// The ossfs options that EFC also supports.
 const SHARED_OPTIONS: [&str; 6] = ["ro", "uid", "gid", "umask", "allow_other", "noexec"];
-/// Options of the kernel's NFS client. EFC does not use that client.
-const KERNEL_NFS: [&str; 38] = [
-    "nolock",
-    "lock",
-    "local_lock",
-    "tcp",
-    "proto",
-    "resvport",
-    "noresvport",
-    "vers",
-    "nfsvers",
-    "rsize",
-    "wsize",
-    "hard",
-    "soft",
-    "softerr",
-    "timeo",
-    "retrans",
-    "retry",
-    "ac",
-    "noac",
-    "actimeo",
-    "acregmin",
-    "acregmax",
-    "acdirmin",
-    "acdirmax",
-    "lookupcache",
-    "nconnect",
-    "bg",
-    "fg",
-    "intr",
-    "nointr",
-    "cto",
-    "nocto",
-    "rdirplus",
-    "nordirplus",
-    "sharecache",
-    "nosharecache",
-    "mountproto",
-    "mountvers",
-];
 
 fn refused(name: &str, value: &str, cure: &str) -> Error {
     Error::new(Kind::Invalid, format!("`{name}: {value}` is not supported by EFC: {cure}"))
@@ -214,32 +173,13 @@ fn nas(all: &Attributes) -> Result<Translated> {
         }
     }
     let texts = all.get("options").into_iter().map(Into::into).chain(all.get("vers").map(|v| format!("vers={v}")));
-    let options = without_kernel_nfs(&texts.collect::<Vec<String>>())?;
+    let options = texts.collect();
     // A StorageClass may list several servers. Volumes are created on the first.
     let (host, path) = match server.split(',').next().unwrap_or(server).split_once(":/") {
         Some((host, path)) => (host, path),
         None => (server, all.get("path").unwrap_or_default()),
     };
     Ok(Translated { source: format!("nfs://{host}/{}", path.trim_matches('/')), options, key: None, role: None })
-}
-
-/// Removes the options that are meant for the kernel's NFS client.
-///
-/// # Errors
-/// Returns [`Kind::Invalid`] if they request an NFS version other than 3.
-pub(crate) fn without_kernel_nfs(texts: &[String]) -> Result<Vec<String>> {
-    let mut kept = Vec::new();
-    for (name, value) in options::split(texts) {
-        let value = value.unwrap_or_default();
-        if matches!(name.as_str(), "vers" | "nfsvers") && !value.starts_with('3') {
-            return Err(refused(&name, &value, "use vers=3, which the same server speaks"));
-        }
-        if !KERNEL_NFS.contains(&name.as_str()) {
-            let separator = if value.is_empty() { "" } else { "=" };
-            kept.push(format!("{name}{separator}{}", options::escaped(&value)));
-        }
-    }
-    Ok(kept)
 }
 
 #[cfg(test)]
@@ -272,7 +212,7 @@ mod tests {
             (
                 &[("server", "x.nas.aliyuncs.com"), ("path", "/csi"), ("vers", "3"), ("options", "nolock,tcp,ro")],
                 "nfs://x.nas.aliyuncs.com/csi",
-                &["ro"],
+                &["nolock,tcp,ro", "vers=3"],
             ),
             (&[("server", "x:/a/,y:/b"), ("volumeAs", "subpath"), ("mountProtocol", "efc")], "nfs://x/a", &[]),
         ] {
@@ -294,7 +234,6 @@ mod tests {
             ([&bucket[..], &[("containerNetworkFileSystem", "x")]].concat(), "containernetworkfilesystem"),
             ([&bucket[..], &[("secretRef", "keys")]].concat(), "nodePublishSecretRef"),
             (vec![("bucket", "b")], "`url`"),
-            (vec![("server", "h"), ("vers", "4.0")], "vers=3"),
             (vec![("server", "h"), ("mountType", "losetup")], "losetup"),
             (vec![("server", "h"), ("mountProtocol", "cpfs")], "NFS"),
         ] {

@@ -1,6 +1,6 @@
 //! Turns the attributes of a PersistentVolume or an inline volume into a source and mount options.
 
-use crate::alibaba::{Translated, translated, without_kernel_nfs};
+use crate::alibaba::{Translated, translated};
 use crate::attributes::{KUBERNETES_PREFIXES, unknown};
 use crate::identity::{CloudRole, PROVIDER, ROLE};
 use efc_common::source::{SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of};
@@ -90,11 +90,7 @@ impl VolumeSpec {
             None => parse_native(attributes)?,
         };
         let mount = mount_of(capability)?;
-        if kind_of(&source).is_some_and(|kind| kind.is_nas()) {
-            all.extend(without_kernel_nfs(&mount.mount_flags)?);
-        } else {
-            all.extend(mount.mount_flags.iter().cloned());
-        }
+        all.extend(mount.mount_flags.iter().cloned());
         let has_any =
             |all: &[String], names: &[&str]| options::split(all).iter().any(|(n, _)| names.contains(&n.as_str()));
         let mode = capability.access_mode.unwrap_or_default().mode();

@@ -27,6 +27,12 @@ pub struct GaneshaOptions {
     pub root_squash: bool,
     /// Whether to listen on all addresses instead of loopback only.
     pub everywhere: bool,
+    /// Whether the server refuses NFSv3.
+    pub only_v4: bool,
+    /// Whether NFSv4 has a grace period of five seconds after a restart.
+    pub has_grace: bool,
+    /// Whether the export demands Kerberos.
+    pub kerberos: bool,
 }
 
 /// A running nfs-ganesha server. It stops on drop.
@@ -47,6 +53,15 @@ impl Ganesha {
     /// Fails if ganesha is not installed or does not become ready. The error includes its log.
     pub fn start(export_dir: &Path) -> Result<Ganesha> {
         Ganesha::start_with(export_dir, &GaneshaOptions::default())
+    }
+
+    /// Starts a server if a test's kind of origin is `nfs`, or `nfs4` for one that refuses NFSv3.
+    ///
+    /// # Panics
+    /// Panics if the server does not start.
+    pub fn of_kind(kind: &str, export_dir: &Path) -> Option<Ganesha> {
+        let options = GaneshaOptions { only_v4: kind == "nfs4", ..GaneshaOptions::default() };
+        kind.starts_with("nfs").then(|| Ganesha::start_with(export_dir, &options).expect("ganesha"))
     }
 
     /// Exports `export_dir` with the given options.
@@ -78,8 +93,7 @@ impl Ganesha {
         self.mount.number()
     }
 
-    /// Returns the exported directory, which is also the NFSv3 export path. The NFSv4 pseudo path
-    /// is `/export`.
+    /// Returns the exported directory, which is also its path in both versions of NFS.
     pub fn export(&self) -> &Path {
         &self.export
     }
@@ -170,11 +184,13 @@ fn config(export: &Path, state: &Path, ports: [&Port; 4], options: &GaneshaOptio
     let [nfs, mount, nlm, quota] = ports.map(Port::number);
     let access = if options.read_only { "RO" } else { "RW" };
     let squash = if options.root_squash { "Root_Squash" } else { "No_Root_Squash" };
+    let (protocols, graceless) = (if options.only_v4 { "4" } else { "3, 4" }, !options.has_grace);
+    let security = if options.kerberos { "krb5" } else { "sys" };
     let bind = if options.everywhere { "0.0.0.0" } else { "127.0.0.1" };
     let (export, state) = (export.display(), state.display());
     format!(
         r#"NFS_CORE_PARAM {{
-  Protocols = 3, 4;
+  Protocols = {protocols};
   NFS_Port = {nfs}; MNT_Port = {mount}; NLM_Port = {nlm}; Rquota_Port = {quota};
   Bind_addr = {bind};
   Enable_NLM = false; Enable_RQUOTA = false;
@@ -183,13 +199,13 @@ fn config(export: &Path, state: &Path, ports: [&Port; 4], options: &GaneshaOptio
 NFSv4 {{
   RecoveryBackend = fs; RecoveryRoot = "{state}/recov";
   Minor_Versions = 0, 1, 2;
-  Grace_Period = 5; Lease_Lifetime = 20; Graceless = true;
+  Grace_Period = 5; Lease_Lifetime = 20; Graceless = {graceless};
   Only_Numeric_Owners = true; Allow_Numeric_Owners = true;
 }}
 MDCACHE {{ Entries_HWMark = 200000; }}
 EXPORT {{
-  Export_Id = 1; Path = "{export}"; Pseudo = /export;
-  Access_Type = {access}; Squash = {squash}; SecType = sys; Protocols = 3, 4; Transports = TCP;
+  Export_Id = 1; Path = "{export}"; Pseudo = "{export}";
+  Access_Type = {access}; Squash = {squash}; SecType = {security}; Protocols = {protocols}; Transports = TCP;
   Attr_Expiration_Time = 0;
   FSAL {{ Name = VFS; }}
 }}

@@ -147,7 +147,7 @@ fn attributes(size: u64, ctime: u32) -> fattr3 {
 }
 
 fn file(size: u64) -> Node {
-    node(Bytes::from_static(b"handle"), &attributes(size, 1))
+    node(Bytes::from_static(b"handle"), &super::v3::codec::stat(attributes(size, 1)))
 }
 
 fn dir() -> Bytes {

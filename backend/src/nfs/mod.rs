@@ -1,29 +1,28 @@
-//! A user-space NFSv3 client, built on the codecs of `nfs3_types`.
+//! A user-space client for NFS versions 3, 4.1 and 4.2.
 //!
 //! It needs neither the kernel's NFS client nor privileges, although it uses a reserved port when
 //! permitted. Names and handles from the server are validated before use.
 //!
 //! This file implements [`Backend`]. A locator is a file handle, and a version consists of the
-//! fileid, ctime, mtime and size. NFSv3 has no conditional READ, so we compare the attributes in
+//! fileid, ctime, mtime and size. NFS has no conditional READ, so we compare the attributes in
 //! each reply with the version and fail the stream on a mismatch. Reading needs only a handle, so
 //! a worker does not call MOUNT to serve a cache miss.
 //!
 //! - `rpc` multiplexes calls over several TCP connections.
-//! - `mount` finds the export's root handle.
-//! - `ops` and `changes` implement the reading and the modifying procedures.
+//! - `protocol` defines the calls that `v3` and `v4` implement.
 //! - `status` maps NFS status codes to errors.
 //! - `tree` and `open` implement the write interface and open files.
 
-mod changes;
 #[cfg(test)]
 mod fake;
-mod mount;
 mod open;
-mod ops;
 mod outgoing;
+mod protocol;
 mod rpc;
 mod status;
 mod tree;
+mod v3;
+mod v4;
 mod xdr;
 
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage};
@@ -31,20 +30,21 @@ use async_trait::async_trait;
 use bytes::{BufMut, Bytes, BytesMut};
 use efc_common::error::Context;
 use efc_common::id::SourceId;
-use efc_common::node::{Attr, Entry, FileKind, Node, Time};
+use efc_common::node::{Attr, Entry, FileKind, Node};
 use efc_common::source::SourceSpec;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, Retry};
 use futures::{StreamExt, TryStreamExt, stream};
-use nfs3_types::nfs3::{fattr3, ftype3, nfstime3};
 use open::UncommittedFiles;
-use ops::{DirCursor, LookupReply};
 use parking_lot::Mutex;
-use rpc::RpcClient;
+use protocol::{DirCursor, IoSizes, LookupReply, Protocol, Stat};
 use std::hash::RandomState;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::OnceCell;
+use v3::Nfs3;
+use v4::Nfs4;
 
 /// The default number of connections to a server.
 const CONNECTIONS: usize = 4;
@@ -61,7 +61,7 @@ const DEPTH_MAX: usize = 256;
 /// The length of an encoded version.
 const VERSION_BYTES: usize = 32;
 
-/// An NFSv3 export.
+/// An NFS export.
 pub(crate) struct Nfs {
     id: SourceId,
     shared: Arc<NfsState>,
@@ -69,12 +69,19 @@ pub(crate) struct Nfs {
     mount_port: Option<u16>,
     path: String,
     timeout: Duration,
+    /// The major version that the option `vers` demands.
+    version: Option<u32>,
     root: Mutex<Option<Bytes>>,
+    /// It is known once the root is.
+    has_xattrs: AtomicBool,
 }
 
 /// The state that the backend shares with its streams and open files.
 struct NfsState {
-    client: RpcClient,
+    /// The server's `host:port`.
+    address: String,
+    v3: Nfs3,
+    v4: Nfs4,
     io_sizes: OnceCell<IoSizes>,
     /// The id of the file system at the top of the export. It is known once the root is.
     top_fsid: OnceCell<u64>,
@@ -82,13 +89,6 @@ struct NfsState {
     uncommitted: UncommittedFiles,
     /// The random hash keys from which CREATE verifiers are derived.
     keys: RandomState,
-}
-
-/// The sizes of one READ and one WRITE in bytes: the server's maximums, capped at our own limit.
-#[derive(Debug, Clone, Copy)]
-struct IoSizes {
-    read: u32,
-    write: u32,
 }
 
 impl Nfs {
@@ -99,10 +99,23 @@ impl Nfs {
     pub(crate) fn new(spec: &SourceSpec, timeout: Duration) -> Result<Nfs> {
         let host = spec.endpoint.rsplit_once(':').map_or(spec.endpoint.as_str(), |(host, _)| host);
         let connections = number(spec, "connections", CONNECTIONS_MAX)?.unwrap_or(CONNECTIONS);
+        let (version, minors) = match spec.option("vers") {
+            None => (None, 1..=2),
+            Some("3") => (Some(3), 1..=2),
+            Some("4") => (Some(4), 1..=2),
+            Some("4.1") => (Some(4), 1..=1),
+            Some("4.2") => (Some(4), 2..=2),
+            Some(other) => {
+                let text = format!("option vers={other} is not supported; remove it, or use vers=3, 4.1 or 4.2");
+                return Err(Error::new(Kind::Invalid, text));
+            }
+        };
         Ok(Nfs {
             id: spec.id(),
             shared: Arc::new(NfsState {
-                client: RpcClient::new(ops::NFS, &spec.endpoint, connections, timeout),
+                address: spec.endpoint.clone(),
+                v3: Nfs3::new(&spec.endpoint, connections, timeout),
+                v4: Nfs4::new(&spec.endpoint, connections, timeout, minors),
                 io_sizes: OnceCell::new(),
                 top_fsid: OnceCell::new(),
                 uncommitted: UncommittedFiles::default(),
@@ -112,7 +125,9 @@ impl Nfs {
             mount_port: number(spec, "mount_port", u16::MAX as usize)?.map(|p| p as u16),
             path: spec.path.clone(),
             timeout,
+            version,
             root: Mutex::new(None),
+            has_xattrs: AtomicBool::new(false),
         })
     }
 
@@ -130,20 +145,44 @@ impl Nfs {
         }
     }
 
-    async fn root_attributes(&self) -> Result<(Bytes, fattr3)> {
+    async fn root_attributes(&self) -> Result<(Bytes, Stat)> {
         let handle = self.root_handle().await?;
-        let attributes = ops::getattr(&self.shared.client, &handle).await?;
+        let attributes = self.shared.of(&handle).getattr(&handle).await?;
         Ok((handle, attributes))
     }
 
+    /// Chooses the version, and returns the handle of the source's directory.
+    ///
+    /// Leases are keyed by handles, so all mounts of an export must make the same choice. They take
+    /// version 4 only if the server has refused version 3, never because it was slow to answer.
     async fn mount(&self) -> Result<Bytes> {
-        let export = mount::mount(&self.host, self.mount_port, &self.path, self.timeout).await?;
-        let mut handle = export.handle;
-        for name in export.subpath.split('/').filter(|n| !n.is_empty()) {
-            let found = ops::lookup(&self.shared.client, &handle, name.as_bytes()).await;
-            handle = found.context(format!("cannot open {} on {}", self.path, self.host))?.handle;
+        if self.version == Some(4) || self.version.is_none() && !self.shared.v3.is_offered().await? {
+            return self.mount_v4().await;
+        }
+        match v3::mount::mount(&self.host, self.mount_port, &self.path, self.timeout).await {
+            Ok(export) => self.descend(export.handle, &export.subpath).await,
+            Err(e) if self.version.is_none() && e.retry() == Retry::Never => self.mount_v4().await.map_err(|_| e),
+            Err(e) => Err(e),
+        }
+    }
+
+    async fn mount_v4(&self) -> Result<Bytes> {
+        let handle = self.descend(self.shared.v4.top().await?, &self.path).await?;
+        self.has_xattrs.store(self.shared.v4.has_xattrs(&handle).await?, Relaxed);
+        Ok(handle)
+    }
+
+    async fn descend(&self, mut handle: Bytes, path: &str) -> Result<Bytes> {
+        for name in path.split('/').filter(|name| !matches!(*name, "" | ".")) {
+            handle = self.shared.of(&handle).lookup(&handle, name.as_bytes()).await?.handle;
         }
         Ok(handle)
+    }
+
+    /// Returns the client for extended attributes, if the export has them.
+    fn with_xattrs(&self) -> Result<&Nfs4> {
+        let lacking = || Error::new(Kind::Unsupported, "extended attributes need -o vers=4.2 and a server with them");
+        self.has_xattrs.load(Relaxed).then_some(&self.shared.v4).ok_or_else(lacking)
     }
 }
 
@@ -168,7 +207,8 @@ impl Backend for Nfs {
             path_locators: false,
             conditional_read: true,
             symlinks: true,
-            xattr: false,
+            xattr: self.has_xattrs.load(Relaxed),
+            system_xattr: false,
             posix_attr: true,
             statfs: true,
         }
@@ -184,7 +224,7 @@ impl Backend for Nfs {
             other => other,
         };
         let (handle, attributes) = found.context(format!("cannot open {} on {}", self.path, self.host))?;
-        if attributes.type_ != ftype3::NF3DIR {
+        if attributes.attr.kind != FileKind::Directory {
             return Err(Error::new(Kind::NotADirectory, format!("{} on {} is not a directory", self.path, self.host)));
         }
         self.shared.find_top_file_system(&handle, attributes.fsid).await?;
@@ -197,12 +237,12 @@ impl Backend for Nfs {
     }
 
     async fn getattr(&self, locator: &Bytes) -> Result<Node> {
-        Ok(self.shared.node(locator.clone(), &ops::getattr(&self.shared.client, locator).await?))
+        Ok(self.shared.node(locator.clone(), &self.shared.of(locator).getattr(locator).await?))
     }
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         let cursor = from.map_or(Ok(DirCursor::default()), |token| decode_cursor(&token))?;
-        let page = ops::list(&self.shared.client, dir, cursor).await?;
+        let page = self.shared.of(dir).list(dir, cursor).await?;
         let mut hidden = Vec::new();
         let mut shown = Vec::with_capacity(page.entries.len());
         for entry in page.entries {
@@ -254,34 +294,34 @@ impl Backend for Nfs {
     }
 
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        ops::readlink(&self.shared.client, locator).await
+        self.shared.of(locator).readlink(locator).await
     }
 
-    async fn xattrs(&self, _locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        Ok(Vec::new())
+    async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
+        let Ok(nfs) = self.with_xattrs() else { return Ok(Vec::new()) };
+        nfs.xattrs(locator).await
     }
 
     async fn statfs(&self) -> Result<FsStats> {
-        let s = ops::fsstat(&self.shared.client, &self.root_handle().await?).await?;
-        Ok(FsStats {
-            total_bytes: s.tbytes,
-            free_bytes: s.fbytes,
-            available_bytes: s.abytes,
-            total_files: s.tfiles,
-            free_files: s.ffiles,
-        })
+        let root = self.root_handle().await?;
+        self.shared.of(&root).statfs(&root).await
     }
 }
 
 impl NfsState {
+    /// Returns the version of NFS to which `handle` belongs.
+    fn of(&self, handle: &[u8]) -> &dyn Protocol {
+        if handle.starts_with(v4::LOCATOR_PREFIX) { &self.v4 } else { &self.v3 }
+    }
+
     /// Builds a node whose file id is unique in the whole export.
     ///
     /// An export can span several file systems, and each numbers its files independently. Files
     /// that are not on the top one therefore get the id of their file system mixed in.
-    fn node(&self, locator: Bytes, a: &fattr3) -> Node {
+    fn node(&self, locator: Bytes, a: &Stat) -> Node {
         let mut node = node(locator, a);
         if self.top_fsid.get().is_some_and(|top| *top != a.fsid) {
-            let id = SourceId::of(&[&a.fsid.to_be_bytes(), &a.fileid.to_be_bytes()]);
+            let id = SourceId::of(&[&a.fsid.to_be_bytes(), &a.attr.fileid.to_be_bytes()]);
             node.attr.fileid = id.0.iter().fold(0, |n: u64, byte| n << 8 | u64::from(*byte));
         }
         node
@@ -293,9 +333,9 @@ impl NfsState {
         let climb = || async {
             let (mut at, mut fsid) = (root.clone(), fsid);
             for _ in 0..DEPTH_MAX {
-                match ops::lookup(&self.client, &at, b"..").await {
+                match self.of(&at).lookup(&at, b"..").await {
                     Ok(LookupReply { handle, attributes: Some(a) }) if handle != at => (at, fsid) = (handle, a.fsid),
-                    Err(e) if e.retry() == efc_common::Retry::Later => return Err(e),
+                    Err(e) if e.retry() == Retry::Later => return Err(e),
                     // A server either refuses to leave the export, or returns the same directory.
                     _ => break,
                 }
@@ -308,18 +348,18 @@ impl NfsState {
     /// Returns the READ and WRITE sizes, querying the server on first use.
     async fn io_sizes(&self, handle: &[u8]) -> Result<IoSizes> {
         let query = || async {
-            let info = ops::fsinfo(&self.client, handle).await?;
+            let info = self.of(handle).io_sizes(handle).await?;
             let unit = |max: u32| max.clamp(4096, UNIT_BYTES_MAX);
-            Ok(IoSizes { read: unit(info.rtmax), write: unit(info.wtmax) })
+            Ok(IoSizes { read: unit(info.read), write: unit(info.write) })
         };
         self.io_sizes.get_or_try_init(query).await.copied()
     }
 
     async fn resolve(&self, dir: &[u8], name: &[u8]) -> Result<Node> {
-        let LookupReply { handle, attributes } = ops::lookup(&self.client, dir, name).await?;
+        let LookupReply { handle, attributes } = self.of(dir).lookup(dir, name).await?;
         let attributes = match attributes {
             Some(a) => a,
-            None => ops::getattr(&self.client, &handle).await?,
+            None => self.of(&handle).getattr(&handle).await?,
         };
         Ok(self.node(handle, &attributes))
     }
@@ -329,20 +369,20 @@ impl NfsState {
         let mut parts = Vec::with_capacity(1);
         let mut at = range.start;
         while at < range.end {
-            let piece = ops::read(&self.client, file, at, (range.end - at) as u32).await?;
+            let piece = self.of(file).read(file, at, (range.end - at) as u32).await?;
             let attributes = match piece.attributes {
                 Some(a) => a,
                 // A later GETATTR is just as good. If the version matches now, it also matched
                 // during the READ.
-                None => ops::getattr(&self.client, file).await?,
+                None => self.of(file).getattr(file).await?,
             };
-            if version_of(&attributes) != version[..] {
+            if version_of(&attributes.attr) != version[..] {
                 return Err(Error::new(Kind::Stale, "the file changed while it was read").with("offset", at));
             }
             if piece.data.is_empty() {
                 let what =
                     if piece.eof { "reported end of file before the file's stated size" } else { "sent no data" };
-                return Err(Error::new(Kind::Io, format!("{} {what}", self.client.address())).with("offset", at));
+                return Err(Error::new(Kind::Io, format!("{} {what}", self.address)).with("offset", at));
             }
             at += piece.data.len() as u64;
             parts.push(piece.data);
@@ -374,53 +414,20 @@ fn check_name(name: &[u8]) -> Result<()> {
     }
 }
 
-/// Encodes a device number in Linux's 32-bit format, which puts the 12 major bits between the low 8
-/// and high 12 minor bits.
-fn device(major: u32, minor: u32) -> u32 {
-    minor & 0xff | (major & 0xfff) << 8 | (minor & 0xfff00) << 12
-}
-
-fn time(t: nfstime3) -> Time {
-    Time { secs: t.seconds.into(), nanos: t.nseconds.min(999_999_999) }
-}
-
-fn node(locator: Bytes, a: &fattr3) -> Node {
-    let kind = match a.type_ {
-        ftype3::NF3REG => FileKind::File,
-        ftype3::NF3DIR => FileKind::Directory,
-        ftype3::NF3LNK => FileKind::Symlink,
-        ftype3::NF3BLK => FileKind::BlockDevice,
-        ftype3::NF3CHR => FileKind::CharDevice,
-        ftype3::NF3SOCK => FileKind::Socket,
-        ftype3::NF3FIFO => FileKind::Fifo,
-    };
-    let version = if kind == FileKind::Directory { Bytes::new() } else { Bytes::copy_from_slice(&version_of(a)) };
-    let attr = Attr {
-        kind,
-        size: a.size,
-        mtime: time(a.mtime),
-        ctime: time(a.ctime),
-        mode: Some(a.mode & 0o7777),
-        uid: Some(a.uid),
-        gid: Some(a.gid),
-        nlink: a.nlink,
-        fileid: a.fileid,
-        used: Some(a.used),
-        atime: Some(time(a.atime)),
-        rdev: device(a.rdev.specdata1, a.rdev.specdata2),
-        partial: false,
-    };
-    Node { locator, version, attr }
+fn node(locator: Bytes, Stat { attr, .. }: &Stat) -> Node {
+    let version =
+        if attr.kind == FileKind::Directory { Bytes::new() } else { Bytes::copy_from_slice(&version_of(attr)) };
+    Node { locator, version, attr: attr.clone() }
 }
 
 /// Encodes the fileid, ctime, mtime and size in big-endian order.
-fn version_of(a: &fattr3) -> [u8; VERSION_BYTES] {
+fn version_of(a: &Attr) -> [u8; VERSION_BYTES] {
     let mut token = [0; VERSION_BYTES];
     let mut out = &mut token[..];
     out.put_u64(a.fileid);
     for t in [a.ctime, a.mtime] {
-        out.put_u32(t.seconds);
-        out.put_u32(t.nseconds);
+        out.put_u32(t.secs as u32);
+        out.put_u32(t.nanos);
     }
     out.put_u64(a.size);
     token

@@ -1,4 +1,4 @@
-//! Open files of an NFSv3 export, and the buffering of their uncommitted writes.
+//! Open files of an NFS export, and the buffering of their uncommitted writes.
 //!
 //! WRITEs are sent as UNSTABLE, so the server can lose them in a crash until we send a COMMIT.
 //! WRITE and COMMIT replies carry a verifier, which changes when the server restarts. We buffer
@@ -23,10 +23,9 @@
 //! - The NFS-Ganesha server uses its start time in seconds as the verifier, so two starts within
 //!   one second look the same.
 
-use super::changes::{self, Verifier};
-use super::rpc::RpcClient;
+use super::protocol::{Stat, Verifier};
 use super::tree::unsupported;
-use super::{NfsState, READ_AHEAD, ops};
+use super::{NfsState, READ_AHEAD};
 use crate::tree::{Allocate, Change, OpenFile};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
@@ -34,7 +33,6 @@ use efc_common::metrics::counter;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
-use nfs3_types::nfs3::fattr3;
 use parking_lot::Mutex;
 use std::any::Any;
 use std::collections::HashMap;
@@ -112,14 +110,14 @@ impl UncommittedWrites {
     }
 
     /// Makes all buffered writes durable. Returns the file's attributes if the server sent them.
-    pub(super) async fn commit(&self, client: &RpcClient, file: &[u8]) -> Result<Option<fattr3>> {
+    pub(super) async fn commit(&self, server: &NfsState, file: &[u8]) -> Result<Option<Stat>> {
         let _turn = self.committing.lock().await;
         for _ in 0..ROUNDS {
             if self.is_empty() {
                 return Ok(None);
             }
             let n = self.pieces.lock().len();
-            let (attributes, verifier) = changes::commit(client, file).await?;
+            let (attributes, verifier) = server.of(file).commit(file).await?;
             self.resumed.store(false, Relaxed);
             {
                 let mut pieces = self.pieces.lock();
@@ -128,19 +126,19 @@ impl UncommittedWrites {
                     return Ok(attributes);
                 }
             }
-            self.resend(client, file).await?;
+            self.resend(server, file).await?;
         }
         Err(Error::new(
             Kind::Unavailable,
-            format!("{} keeps restarting, so writes cannot be committed", client.address()),
+            format!("{} keeps restarting, so writes cannot be committed", server.address),
         ))
     }
 
     /// Resends all buffered writes in preparation for another COMMIT.
-    async fn resend(&self, client: &RpcClient, file: &[u8]) -> Result<()> {
+    async fn resend(&self, server: &NfsState, file: &[u8]) -> Result<()> {
         let _alone = self.gate.write().await;
         let n = self.pieces.lock().len();
-        tracing::warn!(server = client.address(), pieces = n, "the server restarted, sending uncommitted data again");
+        tracing::warn!(server = server.address, pieces = n, "the server restarted, sending uncommitted data again");
         counter!("efc_nfs_resent_total").increment(n as u64);
         for i in 0..n {
             let (mut offset, mut data) = {
@@ -149,7 +147,7 @@ impl UncommittedWrites {
             };
             let mut first = None;
             while !data.is_empty() {
-                let written = changes::write(client, file, offset, data.clone(), false).await?;
+                let written = server.of(file).write(file, offset, data.clone(), false).await?;
                 offset += written.count as u64;
                 let _ = data.split_to(written.count);
                 // Keep the first verifier, so that the COMMIT detects a restart between the parts.
@@ -183,19 +181,19 @@ impl NfsFile {
         if let Ok(budget) = budget.clone().try_acquire_many_owned(len as u32) {
             return Ok(Some(budget));
         }
-        self.uncommitted.commit(&self.shared.client, &self.file).await?;
+        self.uncommitted.commit(&self.shared, &self.file).await?;
         Ok(budget.clone().try_acquire_many_owned(len as u32).ok())
     }
 
     /// Writes `data`, which must fit in one WRITE. Returns the file's attributes if the server sent
     /// them.
-    async fn write_piece(&self, mut offset: u64, mut data: Bytes) -> Result<Option<fattr3>> {
+    async fn write_piece(&self, mut offset: u64, mut data: Bytes) -> Result<Option<Stat>> {
         let mut permit = self.reserve(data.len()).await?;
         let _in_flight = self.uncommitted.gate.read().await;
         let mut attributes = None;
         while !data.is_empty() {
             let stable = permit.is_none();
-            let written = changes::write(&self.shared.client, &self.file, offset, data.clone(), stable).await?;
+            let written = self.shared.of(&self.file).write(&self.file, offset, data.clone(), stable).await?;
             let part = data.split_to(written.count);
             if let Some(permit) = permit.as_mut().and_then(|r| r.split(part.len())) {
                 let mut pieces = self.uncommitted.pieces.lock();
@@ -216,7 +214,7 @@ impl NfsFile {
         let mut parts = Vec::with_capacity(1);
         let mut at = range.start;
         while at < range.end {
-            let piece = match ops::read(&self.shared.client, &self.file, at, (range.end - at) as u32).await {
+            let piece = match self.shared.of(&self.file).read(&self.file, at, (range.end - at) as u32).await {
                 // The offset exceeds the server's maximum file size, so treat it as end of file.
                 Err(e) if e.is(Kind::TooLarge) => return Ok((parts, true)),
                 other => other?,
@@ -281,7 +279,7 @@ impl OpenFile for NfsFile {
     }
 
     async fn sync(&self, _data_only: bool) -> Result<Node> {
-        let attributes = self.uncommitted.commit(&self.shared.client, &self.file).await?;
+        let attributes = self.uncommitted.commit(&self.shared, &self.file).await?;
         self.shared.fresh(&self.file, attributes).await
     }
 

@@ -69,6 +69,8 @@ struct QueuedCall {
     /// Opaque data that follows the frame. The frame ends with the length of this data. XDR padding
     /// is added later, by [`Outgoing::put`].
     payload: Bytes,
+    /// The arguments that follow the payload.
+    tail: Vec<u8>,
     reply: oneshot::Sender<Result<Bytes>>,
 }
 
@@ -163,21 +165,27 @@ impl RpcClient {
     /// - [`Kind::Unsupported`] if the program or procedure is unknown.
     /// - [`Kind::Corrupt`] if the reply is malformed.
     pub(super) async fn call(&self, procedure: u32, arguments: &impl Pack) -> Result<Reader> {
-        self.call_with(procedure, arguments, Bytes::new()).await
+        self.call_with(procedure, arguments, Bytes::new(), &[]).await
     }
 
     /// Like [`Self::call`], but sends `payload` after `arguments`, which must end with the
-    /// payload's length.
+    /// payload's length. `tail` has any further arguments.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::call`].
-    pub(super) async fn call_with(&self, procedure: u32, arguments: &impl Pack, payload: Bytes) -> Result<Reader> {
+    pub(super) async fn call_with(
+        &self,
+        procedure: u32,
+        arguments: &impl Pack,
+        payload: Bytes,
+        tail: &[u8],
+    ) -> Result<Reader> {
         let (slot, queue) = &self.slots[self.next_slot.fetch_add(1, Relaxed) % self.slots.len()];
         let xid = self.xid.fetch_add(1, Relaxed);
-        let frame = self.encode(xid, procedure, arguments, payload.len())?;
+        let frame = self.encode(xid, procedure, arguments, payload.len() + tail.len())?;
         let _forget = WaitingGuard(slot, xid);
         let answer =
-            while_sending(self.timeout, || slot.delivered(xid), exchange(slot, queue, xid, frame, payload)).await;
+            while_sending(self.timeout, || slot.delivered(xid), exchange(slot, queue, xid, frame, payload, tail)).await;
         let Some(answer) = answer else {
             slot.close_if_silent(xid);
             let text = format!("{} at {} did not answer within {:?}", self.program.name, self.address, self.timeout);
@@ -240,6 +248,7 @@ impl ConnectionSlot {
     fn register(&self, connection: u64, meter: &SendMeter, call: QueuedCall, out: &mut Outgoing) {
         if !call.reply.is_closed() {
             out.put(&call.frame, call.payload);
+            out.put(&call.tail, Bytes::new());
             let end = meter.written() + out.remaining() as u64;
             self.waiting.lock().insert(call.xid, Waiting { connection, sent: Instant::now(), end, reply: call.reply });
         }
@@ -266,11 +275,12 @@ async fn exchange(
     xid: u32,
     frame: BytesMut,
     payload: Bytes,
+    tail: &[u8],
 ) -> Result<Bytes> {
     let stopping = || Error::new(Kind::Cancelled, "the NFS client is stopping");
     let _permit = slot.permits.acquire().await.map_err(|_| stopping())?;
     let (reply, answer) = oneshot::channel();
-    queue.send(QueuedCall { xid, frame, payload, reply }).await.map_err(|_| stopping())?;
+    queue.send(QueuedCall { xid, frame, payload, tail: tail.into(), reply }).await.map_err(|_| stopping())?;
     answer.await.map_err(|_| stopping())?
 }
 
@@ -304,8 +314,8 @@ fn accepted(frame: Bytes, program: Program) -> Result<Reader> {
                 (1, why) => Error::new(
                     Kind::PermissionDenied,
                     format!(
-                        "{} refused our AUTH_SYS identity (auth_stat {why}); the export may require another \
-                         security flavor",
+                        "{} refused our AUTH_SYS identity (auth_stat {why}); the export may demand Kerberos, \
+                         which EFC does not speak",
                         program.name
                     ),
                 ),

@@ -1,13 +1,13 @@
-//! Decodes XDR (RFC 4506) from RPC replies.
+//! Encodes and decodes XDR (RFC 4506).
 //!
-//! `nfs3_types` encodes our calls and decodes fixed-size structures. For variable-length data, that
-//! crate allocates whatever length the peer claims before it checks that the bytes exist.
+//! `nfs3_types` encodes NFSv3 calls and decodes fixed-size structures. For variable-length data,
+//! it allocates whatever length the peer claims before it checks that the bytes exist.
 //! [`Reader`] decodes such data instead. It checks each length against a limit and against the
 //! frame, and returns slices of the frame rather than copies.
 
 use bytes::{Buf, Bytes};
 use efc_common::{Error, Kind, Result};
-use nfs3_types::xdr_codec::Unpack;
+use nfs3_types::xdr_codec::{self, Pack, Unpack};
 
 /// A cursor over one reply.
 #[derive(Debug, Clone)]
@@ -19,7 +19,8 @@ pub(super) fn garbled(what: &str) -> Error {
 }
 
 impl Reader {
-    fn skip(&mut self, n: usize) -> Result<()> {
+    /// Skips `n` bytes.
+    pub(super) fn skip(&mut self, n: usize) -> Result<()> {
         if self.0.len() < n {
             return Err(garbled("it is truncated"));
         }
@@ -35,6 +36,12 @@ impl Reader {
     /// Reads an unsigned 64-bit integer.
     pub(super) fn u64(&mut self) -> Result<u64> {
         self.0.try_get_u64().map_err(|_| garbled("it is truncated"))
+    }
+
+    /// Reads opaque data of a fixed length, which must be a multiple of four.
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        let array = *self.0.first_chunk().ok_or_else(|| garbled("it is truncated"))?;
+        self.skip(N).map(|()| array)
     }
 
     /// Reads a boolean, or the presence flag of an optional value.
@@ -72,6 +79,50 @@ impl Reader {
     pub(super) fn optional<T: Unpack>(&mut self) -> Result<Option<T>> {
         if self.bool()? { self.fixed().map(Some) } else { Ok(None) }
     }
+}
+
+/// The encoded arguments of a call.
+#[derive(Debug, Default)]
+pub(super) struct Writer(pub(super) Vec<u8>);
+
+impl Writer {
+    /// Appends bytes as they are.
+    pub(super) fn raw(&mut self, bytes: &[u8]) -> &mut Writer {
+        self.0.extend_from_slice(bytes);
+        self
+    }
+
+    /// Appends unsigned 32-bit integers.
+    pub(super) fn words(&mut self, words: &[u32]) -> &mut Writer {
+        words.iter().fold(self, |w, word| w.raw(&word.to_be_bytes()))
+    }
+
+    /// Appends an unsigned 64-bit integer.
+    pub(super) fn u64(&mut self, number: u64) -> &mut Writer {
+        self.raw(&number.to_be_bytes())
+    }
+
+    /// Appends variable-length opaque data.
+    pub(super) fn opaque(&mut self, data: &[u8]) -> &mut Writer {
+        self.words(&[data.len() as u32]).raw(data).raw(&[0; 3][..data.len().next_multiple_of(4) - data.len()])
+    }
+}
+
+impl Pack for Writer {
+    fn packed_size(&self) -> usize {
+        self.0.len()
+    }
+
+    fn pack(&self, out: &mut impl std::io::Write) -> xdr_codec::Result<usize> {
+        out.write_all(&self.0).map_err(xdr_codec::Error::Io)?;
+        Ok(self.0.len())
+    }
+}
+
+/// Returns a reply that consists of these words.
+#[cfg(test)]
+pub(super) fn words(list: &[u32]) -> Reader {
+    Reader(list.iter().flat_map(|word| word.to_be_bytes()).collect())
 }
 
 #[cfg(test)]

@@ -49,11 +49,11 @@ async fn file_tree(faults: bool) {
     run_tree(&format!("file://{}", dir.path().display()), &[], dir.path(), faults).await;
 }
 
-async fn nfs_tree(faults: bool) {
+async fn nfs_tree(version: &str, faults: bool) {
     let dir = scratch("tree-nfs").expect("scratch");
     let server = Ganesha::start(dir.path()).expect("ganesha");
     let port = server.mount_port().to_string();
-    run_tree(&server.url(), &[("mount_port", &port)], dir.path(), faults).await;
+    run_tree(&server.url(), &[("mount_port", &port), ("vers", version)], dir.path(), faults).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,12 +68,12 @@ async fn file_passes_the_tree_suite_with_lost_replies() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nfs_passes_the_tree_suite() {
-    nfs_tree(false).await;
+    nfs_tree("3", false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nfs_passes_the_tree_suite_with_lost_replies() {
-    nfs_tree(true).await;
+    nfs_tree("3", true).await;
 }
 
 async fn file(faults: bool) {
@@ -81,10 +81,11 @@ async fn file(faults: bool) {
     run(&format!("file://{}", dir.path().display()), &[], &DirStore(dir.path().into()), faults).await;
 }
 
-async fn nfs(dir: &Path, faults: bool) {
-    let server = Ganesha::start(dir).expect("ganesha");
+async fn nfs(version: &str, faults: bool) {
+    let dir = scratch("suite-nfs").expect("scratch");
+    let server = Ganesha::start(dir.path()).expect("ganesha");
     let port = server.mount_port().to_string();
-    run(&server.url(), &[("mount_port", &port)], &DirStore(dir.into()), faults).await;
+    run(&server.url(), &[("mount_port", &port), ("vers", version)], &DirStore(dir.path().into()), faults).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,12 +100,30 @@ async fn file_passes_the_read_suite_with_faults() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nfs_passes_the_read_suite() {
-    let dir = scratch("suite-nfs").expect("scratch");
-    nfs(dir.path(), false).await;
+    nfs("3", false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nfs_passes_the_read_suite_with_faults() {
-    let dir = scratch("suite-nfs").expect("scratch");
-    nfs(dir.path(), true).await;
+    nfs("3", true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nfs4_passes_the_tree_suite() {
+    nfs_tree("4.2", false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nfs4_passes_the_tree_suite_with_lost_replies() {
+    nfs_tree("4.1", true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nfs4_passes_the_read_suite() {
+    nfs("4.2", false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nfs4_passes_the_read_suite_with_faults() {
+    nfs("4.1", true).await;
 }

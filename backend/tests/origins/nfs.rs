@@ -13,6 +13,7 @@ use efc_testkit::ganesha::GaneshaOptions;
 use efc_testkit::port::Port;
 use efc_testkit::{Ganesha, assert_in_time, scratch};
 use futures::TryStreamExt;
+use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -30,11 +31,19 @@ struct NfsFixture {
 
 impl NfsFixture {
     fn start() -> NfsFixture {
+        NfsFixture::with(&GaneshaOptions::default())
+    }
+
+    fn only_v4() -> NfsFixture {
+        NfsFixture::with(&GaneshaOptions { only_v4: true, has_grace: true, ..GaneshaOptions::default() })
+    }
+
+    fn with(options: &GaneshaOptions) -> NfsFixture {
         let dir = scratch("nfs").expect("scratch");
         let data = content(3, LEN);
         std::fs::create_dir(dir.path().join("sub")).expect("a directory");
         std::fs::write(dir.path().join("sub/file"), &data).expect("a file");
-        NfsFixture { server: Ganesha::start(dir.path()).expect("ganesha"), dir, data }
+        NfsFixture { server: Ganesha::start_with(dir.path(), options).expect("ganesha"), dir, data }
     }
 
     /// Connects to the path `below` within the export.
@@ -73,7 +82,11 @@ async fn find(backend: &DynBackend, path: &str) -> Node {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_survive_a_server_restart() {
-    let mut rig = NfsFixture::start();
+    read_through_a_restart(NfsFixture::start()).await;
+    read_through_a_restart(NfsFixture::only_v4()).await;
+}
+
+async fn read_through_a_restart(mut rig: NfsFixture) {
     let backend = rig.source("", &[("timeout", "5s"), ("retry_timeout", "30s")]).await;
     let file = find(&backend, "sub/file").await;
     let mut stream = backend.read(&file.locator, &file.version, 0..LEN as u64).await.expect("open");
@@ -169,10 +182,22 @@ async fn crash(mut rig: NfsFixture) -> NfsFixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_in_the_middle_of_writes_lose_nothing() {
-    const PIECE: usize = 96 << 10;
-    const COUNT: usize = 512;
     let metrics = efc_common::metrics::install().expect("the only recorder of this process");
-    let mut rig = NfsFixture::start();
+    let mut before = 0;
+    for rig in [NfsFixture::start(), NfsFixture::only_v4()] {
+        write_through_restarts(rig).await;
+        let text = metrics.render();
+        let resent = text.lines().find_map(|line| line.strip_prefix("efc_nfs_resent_total ")).expect("a counter");
+        let resent: usize = resent.parse().expect("a number");
+        assert!(resent - before >= COUNT, "every uncommitted write must be resent: {resent}");
+        before = resent;
+    }
+}
+
+const PIECE: usize = 96 << 10;
+const COUNT: usize = 512;
+
+async fn write_through_restarts(mut rig: NfsFixture) {
     let origin = connected(&rig.server, &[("timeout", "5s"), ("retry_timeout", "60s")]).await;
     let (backend, tree) = (origin.backend, origin.tree.expect("a tree"));
     let root = backend.root().await.expect("root");
@@ -207,9 +232,6 @@ async fn restarts_in_the_middle_of_writes_lose_nothing() {
     assert!(std::fs::read(rig.dir.path().join("new")).expect("read the backing file") == data, "the bytes differ");
     let stats = origin.counters.stats();
     assert!(stats.bytes_sent as usize == data.len() && stats.retries > 0, "{stats:?}");
-    let text = metrics.render();
-    let resent = text.lines().find_map(|line| line.strip_prefix("efc_nfs_resent_total ")).expect("a counter");
-    assert!(resent.parse::<usize>().expect("a number") >= COUNT, "every uncommitted write must be resent: {resent}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -228,5 +250,31 @@ async fn create_under_root_squash_fails_with_a_helpful_error() {
     match tree.create(&root.locator, b"dir", &NewNode { kind: NewKind::Directory, ..new }).await {
         Ok(node) => assert_eq!((node.attr.uid, node.attr.gid), (Some(1234), Some(4321))),
         Err(e) => assert!(e.is(Kind::PermissionDenied), "{e:?}"),
+    }
+}
+
+/// A call that is abandoned leaves its slot in doubt, whether or not the server has received it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nfs4_never_gives_a_call_the_reply_to_an_abandoned_one() {
+    let rig = NfsFixture::only_v4();
+    let origin = connected(&rig.server, &[]).await;
+    let (dir, file) = (find(&origin.backend, "sub").await, find(&origin.backend, "sub/file").await);
+    for micros in [0, 100_000, 0, 1000] {
+        rig.server.freeze().expect("freeze");
+        let abandoned = join_all((0..200).map(|_| origin.backend.getattr(&dir.locator)));
+        assert!(tokio::time::timeout(Duration::from_micros(micros), abandoned).await.is_err());
+        rig.server.thaw().expect("thaw");
+        for answer in join_all((0..200).map(|_| origin.backend.getattr(&file.locator))).await {
+            assert_eq!(answer.expect("getattr").attr.fileid, file.attr.fileid);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_that_demands_kerberos_says_so() {
+    let rig = NfsFixture::with(&GaneshaOptions { kerberos: true, ..GaneshaOptions::default() });
+    for version in ["3", "4"] {
+        let e = rig.source("", &[("vers", version)]).await.root().await.expect_err("no ticket");
+        assert!(e.is(Kind::PermissionDenied) && e.to_string().contains("Kerberos"), "{version}: {e}");
     }
 }

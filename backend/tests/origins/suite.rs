@@ -372,8 +372,14 @@ impl Suite<'_> {
     /// Changes a file during a read. The stream must yield only old content, and either finish or
     /// fail with `Stale`.
     async fn stale_in_the_middle(&self) {
+        let dir = self.find("stale").await;
+        // Over NFSv4, Ganesha notices a rename behind its back only in a GETATTR of the directory.
+        let put = async |seed| {
+            self.store.put(b"stale/middle", &content(seed, LARGE));
+            self.backend.getattr(&dir.locator).await.expect("getattr");
+        };
         for in_place in [false, true] {
-            self.store.put(b"stale/middle", &content(10, LARGE));
+            put(10).await;
             let node = self.find("stale/middle").await;
             let mut stream = self.backend.read(&node.locator, &node.version, 0..LARGE as u64).await.expect("open");
             let mut got = stream.try_next().await.expect("the first piece").expect("not empty").to_vec();
@@ -382,7 +388,7 @@ impl Suite<'_> {
                     return;
                 }
             } else {
-                self.store.put(b"stale/middle", &content(11, LARGE));
+                put(11).await;
             }
             let end = loop {
                 match stream.try_next().await {

@@ -26,7 +26,7 @@ fn rig(origin: &str) -> ConformanceFixture {
     let dir = scratch("conformance").expect("scratch");
     // pjdfstest switches to other users, who need access to the directory.
     std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("chmod");
-    let server = (origin == "nfs").then(|| Ganesha::start(dir.path()).expect("ganesha"));
+    let server = Ganesha::of_kind(origin, dir.path());
     let (url, port) = match &server {
         Some(s) => (s.url(), format!("mount_port={}", s.mount_port())),
         None => (format!("file://{}", dir.path().display()), "umask=000".into()),
@@ -121,6 +121,16 @@ fn pjdfstest_over_file() {
 #[test]
 fn pjdfstest_over_nfs() {
     suite("nfs", include_str!("conformance/nfs.txt"));
+}
+
+#[test]
+fn pjdfstest_over_nfs4() {
+    suite("nfs4", include_str!("conformance/nfs4.txt"));
+}
+
+#[test]
+fn fsx_over_nfs4() {
+    fsx("nfs4", 10);
 }
 
 #[test]

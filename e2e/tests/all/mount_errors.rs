@@ -178,6 +178,16 @@ fn the_system_mount_and_umount_commands_work() {
     let owner = run("stat", &["-c", "%u", &format!("{at}/hello")]);
     run("umount", &[&at]);
     assert_eq!((output.as_str(), owner.trim()), ("there", "5"));
+
+    // This line was written for the kernel's NFS client, and only its type has changed.
+    let (server, fstab) = (efc_testkit::Ganesha::start(&src).expect("ganesha"), format!("{at}.fstab"));
+    let theirs = format!("nfsvers=4.1,port={},rsize=1048576,hard,timeo=600,_netdev,x-systemd.automount", server.port());
+    std::fs::write(&fstab, format!("127.0.0.1:{} {at} efc {theirs},{options}4 0 0\n", src.display())).expect("fstab");
+    // The second call must see that the line is mounted.
+    (0..2).for_each(|_| drop(run("mount", &["--all", "--fstab", &fstab])));
+    run("cp", &[&format!("{at}/hello"), &format!("{at}/copy")]);
+    run("umount", &[&at]);
+    assert_eq!(std::fs::read(src.join("copy")).expect("the copy"), b"there");
 }
 
 #[test]

@@ -1,11 +1,12 @@
-//! Tests an NFS export that other machines change without EFC, and that outlives its mounts.
+//! Tests an NFS export that other machines change without EFC, and whose server goes down.
 
-use efc_e2e::{Source, run_in, wait_for, within};
-use efc_testkit::assert_in_time;
+use efc_e2e::{Source, program, run, run_in, sized, tool, wait_for, within};
+use efc_testkit::{assert_in_time, scratch};
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -64,7 +65,7 @@ fn files_that_have_just_changed_are_revalidated_soon() {
 #[test]
 fn with_close_to_open_every_open_sees_the_last_close() {
     for kind in ["nfs", "file"] {
-        change_outside(kind, &[&["rw", "cto"], &["consistency=cto=600"]], |there, here| {
+        change_outside(kind, &[&["rw", "consistency=cto"], &["consistency=cto=600"]], |there, here| {
             assert_eq!(contents(here), contents(there));
         });
     }
@@ -119,4 +120,37 @@ fn many_lookups_lead_to_a_listing_but_few_do_not() {
         assert!(here.exists(), "a listing that no program has asked for hides a new file");
     });
     [mount, other].into_iter().for_each(|mount| mount.finish(&[]).expect("unmount"));
+}
+
+/// The outage outlasts the limit of a worker, and of any other origin.
+#[test]
+fn a_hard_mount_waits_for_its_server_and_a_soft_one_does_not() {
+    let mut source = Source::new("nfs4");
+    fs::write(source.dir.path().join("old"), "old").expect("write");
+    let (hard, soft) = (source.mount(&["rw", "read_timeout=20s"]), source.mount(&["soft", "timeo=10", "retrans=1"]));
+    let (old, new, absent) = (hard.path.join("old"), hard.path.join("new"), soft.path.join("absent"));
+    let old = within(TIMEOUT, || fs::File::open(old)).expect("open");
+    let server = source.nfs.as_mut().expect("a server");
+    server.kill();
+    let reader = std::thread::spawn(|| std::io::read_to_string(old));
+    let writer = std::thread::spawn(|| fs::write(new, "new"));
+    let failed = within(TIMEOUT, || fs::metadata(absent)).expect_err("no server");
+    assert_eq!(failed.raw_os_error(), Some(libc::EIO));
+    std::thread::sleep(Duration::from_secs(sized(400, 65)));
+    assert!(!reader.is_finished() && !writer.is_finished());
+    server.restart().expect("restart");
+    assert_eq!(within(TIMEOUT, || reader.join()).expect("reader").expect("read"), "old");
+    within(TIMEOUT, || writer.join()).expect("writer").expect("write");
+    assert_eq!(fs::read(source.dir.path().join("new")).expect("read"), b"new");
+    [hard, soft].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+}
+
+/// Ganesha is only one reading of the protocol, and most servers run Linux's own.
+#[test]
+fn the_nfs_server_and_client_of_linux_6_1_agree_with_efc() {
+    let (work, kernel) = (scratch("guest").expect("scratch"), tool("fsx").with_file_name("../kernel"));
+    run(Command::new("strip").arg("-o").arg(work.path().join("efc")).arg(program("efc").expect("efc")));
+    fs::write(work.path().join("test.sh"), include_str!("kernel_nfs.sh")).expect("write");
+    let mut vm = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/vm.sh"));
+    run(vm.arg(&kernel).arg(work.path()).args(["bash", "test.sh"]).arg(&kernel).env("VM_SECONDS", "580"));
 }

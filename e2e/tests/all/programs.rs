@@ -23,7 +23,7 @@ fn over(origin: &str, work: fn(&Path, &Path)) {
     if origin == "s3" {
         return over_bucket(&scratch_dir, work);
     }
-    let server = (origin == "nfs").then(|| Ganesha::start(&behind).expect("ganesha"));
+    let server = Ganesha::of_kind(origin, &behind);
     let (url, port) = match &server {
         Some(s) => (s.url(), format!("mount_port={}", s.mount_port())),
         None => (format!("file://{}", behind.display()), "umask=000".into()),

@@ -101,7 +101,7 @@ fn over(origin: &str, work: fn(&Path, &OriginView)) {
         return m.finish(&[]).expect("log");
     }
     let dir = scratch("write").expect("scratch");
-    let server = (origin == "nfs").then(|| Ganesha::start(dir.path()).expect("ganesha"));
+    let server = Ganesha::of_kind(origin, dir.path());
     let (url, port) = match &server {
         Some(s) => (s.url(), format!("mount_port={}", s.mount_port())),
         None => (format!("file://{}", dir.path().display()), String::new()),

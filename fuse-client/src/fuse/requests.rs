@@ -203,6 +203,10 @@ impl FileSystem for FuseFs {
     }
 
     fn getxattr(&self, _ctx: &Caller, node: u64, name: &[u8], reply: XattrReply) {
+        // The kernel asks for `security.capability` before writes. That must cost no request.
+        if self.vfs.source().lacks_namespace_of(name) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
         let name = name.to_vec();
         self.with_xattrs(node, reply, move |all| all.into_iter().find(|(n, _)| *n == name).map(|(_, value)| value));
     }

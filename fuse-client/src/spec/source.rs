@@ -70,7 +70,11 @@ pub(crate) enum SourceArg {
 /// Returns [`Kind::Invalid`] if the argument is malformed or conflicts with `options`.
 pub(crate) fn parse_source(text: &str, options: &MountOptions) -> Result<SourceArg> {
     let Some((name, path)) = source::dataset_of(text) else {
-        return Ok(SourceArg::Store(SourceSpec::parse(text, options.source.clone(), options.secret.clone())?));
+        let spec = SourceSpec::parse(text, options.source.clone(), options.secret.clone())?;
+        if let Some(name) = options.nfs_option.as_ref().filter(|_| !spec.kind.is_nas()) {
+            return Err(Error::new(Kind::Invalid, format!("option `{name}` applies only to nfs:// sources")));
+        }
+        return Ok(SourceArg::Store(spec));
     };
     if name.is_empty() {
         return Err(Error::new(Kind::Invalid, format!("source `{text}` has no dataset; write dataset://name")));

@@ -34,6 +34,7 @@ impl<T> Held<T> {
 #[must_use = "an operation does nothing until its answer is delivered or awaited"]
 pub struct Answer<T>(Progress<T>);
 
+#[expect(clippy::large_enum_variant, reason = "an answer that is ready must not allocate")]
 enum Progress<T> {
     Now(Result<(T, RequestGuards)>),
     Later(Arc<FsCore>, BoxFuture<'static, Result<Held<T>>>),

@@ -39,7 +39,8 @@ use tokio::sync::{Notify, OnceCell};
 
 /// How long shutdown waits for the operations that still use a lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
-const TRACE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long it waits for the origin to do what is merely nice to have.
+const TIDYING_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Vfs {
     /// Builds a file system whose background work runs in `tasks`, on the current runtime. After a
@@ -87,7 +88,8 @@ impl Vfs {
         changes.start(&cluster.peers, state.is_some(), tasks).await;
         let traces = Traces::start(config, &origin, &cluster.peers, state.is_some(), tasks);
         let source = Arc::new(DataSource::new(backend, cluster.peers, config.workers_only));
-        let read = ReadConfig { readahead_bytes: config.readahead_bytes, deadline: config.read_timeout };
+        let (readahead_bytes, is_hard) = (config.readahead_bytes, origin.spec.is_hard());
+        let read = ReadConfig { readahead_bytes, deadline: config.read_timeout, is_hard };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
         let ahead_max = origin.spec.prefetch_bytes()?;
         let writes =
@@ -145,14 +147,13 @@ impl Vfs {
         peers.report_reads();
         let flushed = shared.writes.changes.flush_before_exit().await;
         if let Some(tree) = shared.writes.tree.as_ref().filter(|_| shared.writes.needs_silly_rename()) {
-            shared.silly.remove_empty_silly_dirs(tree).await;
+            drop(tokio::time::timeout(TIDYING_TIMEOUT, shared.silly.remove_empty_silly_dirs(tree)).await);
         }
         if let Some(leasing) = shared.leasing.any() {
             leasing.leases.close(LEASE_TIMEOUT).await;
         }
         shared.writes.changes.report_before_exit(peers).await;
-        // An unmount must not hang on a dead origin for the sake of a trace.
-        drop(tokio::time::timeout(TRACE_TIMEOUT, shared.reads.traces.save()).await);
+        drop(tokio::time::timeout(TIDYING_TIMEOUT, shared.reads.traces.save()).await);
         flushed
     }
 }

@@ -79,6 +79,8 @@ pub struct ReadConfig {
     pub readahead_bytes: u64,
     /// The timeout for a read. The kernel's retry of a failed read gets a tenth of it.
     pub deadline: Duration,
+    /// Whether reads ignore `deadline`, and wait for the origin.
+    pub is_hard: bool,
 }
 
 /// Serves the reads of one source.
@@ -233,7 +235,8 @@ impl Reader {
         };
         let used = inode.active();
         let second = used.streams.lock().is_retry();
-        let whole = self.config.lock().deadline;
+        let ReadConfig { deadline, is_hard, .. } = *self.config.lock();
+        let whole = if is_hard { Duration::MAX } else { deadline };
         let deadline = if second { whole / RETRY_TIMEOUT_DIVISOR } else { whole };
         let outcome = tokio::time::timeout(deadline, work).await.unwrap_or_else(|_| {
             let e = Error::new(Kind::Timeout, "read timed out");

@@ -72,6 +72,12 @@ impl DataSource {
         self.backend.capabilities().xattr
     }
 
+    /// Returns whether the origin has extended attributes, but none in the namespace of `name`.
+    pub fn lacks_namespace_of(&self, name: &[u8]) -> bool {
+        let can = self.backend.capabilities();
+        can.xattr && !can.system_xattr && !name.starts_with(b"user.")
+    }
+
     /// Returns the file version to which `inode` currently refers.
     pub fn file(&self, inode: &Inode) -> FileRef {
         let now = inode.current();

@@ -42,9 +42,9 @@ impl TestOrigin {
         let dir = || scratch("failover").expect("scratch");
         match origin {
             "file" => TestOrigin::Dir(dir()),
-            "nfs" => {
+            "nfs" | "nfs4" => {
                 let dir = dir();
-                let server = Ganesha::start(dir.path()).expect("ganesha");
+                let server = Ganesha::of_kind(origin, dir.path()).expect("a kind of NFS");
                 TestOrigin::Nfs(dir, server)
             }
             _ => {
@@ -306,6 +306,11 @@ fn writes_to_a_directory_happen_exactly_once_across_kills() {
 #[test]
 fn writes_to_an_nfs_export_happen_exactly_once_across_kills() {
     storm("nfs", &[], kills());
+}
+
+#[test]
+fn writes_over_nfs4_happen_exactly_once_across_kills() {
+    storm("nfs4", &[], kills());
 }
 
 #[test]

@@ -125,12 +125,21 @@ fn two_mounts_of_a_directory_are_linearizable_while_leaders_die() {
     run(Scene::new(true), &format!("file://{}", dir.path().display()), &[], &[], 15_000);
 }
 
-#[test]
-fn two_mounts_of_an_nfs_export_are_linearizable() {
+fn run_over_nfs(kind: &str) {
     let dir = scratch("origin").expect("scratch");
-    let server = Ganesha::start(dir.path()).expect("ganesha");
+    let server = Ganesha::of_kind(kind, dir.path()).expect("a kind of NFS");
     let port = format!("mount_port={}", server.mount_port());
     run(Scene::new(false), &server.url(), &[&port], &[], 10_000);
+}
+
+#[test]
+fn two_mounts_of_an_nfs_export_are_linearizable() {
+    run_over_nfs("nfs");
+}
+
+#[test]
+fn two_mounts_over_nfs4_are_linearizable() {
+    run_over_nfs("nfs4");
 }
 
 #[test]

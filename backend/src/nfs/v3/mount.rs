@@ -4,8 +4,8 @@
 //! 2). MOUNT version 3 (RFC 1813 appendix I) then returns the handle. The backend mounts when it
 //! first needs the root. Reading by handle works without mounting.
 
-use super::rpc::{Program, RpcClient};
-use super::xdr::{Reader, garbled};
+use crate::nfs::rpc::{Program, RpcClient};
+use crate::nfs::xdr::{Reader, garbled};
 use bytes::Bytes;
 use efc_common::error::Context;
 use efc_common::{Error, Kind, Result, Retry};
@@ -26,12 +26,12 @@ pub(super) const HANDLE_BYTES_MAX: usize = 64;
 const EXPORTS_SHOWN: usize = 8;
 
 /// The export that contains the source's path.
-pub(super) struct Export {
+pub(in crate::nfs) struct Export {
     /// Handle of the exported directory.
-    pub(super) handle: Bytes,
+    pub(in crate::nfs) handle: Bytes,
     /// The rest of the path, which the caller must look up. It is empty unless only an ancestor
     /// directory is exported.
-    pub(super) subpath: String,
+    pub(in crate::nfs) subpath: String,
 }
 
 /// Mounts `path` on `host`, falling back to the nearest exported ancestor.
@@ -39,7 +39,7 @@ pub(super) struct Export {
 /// # Errors
 /// Fails if the server is unreachable or refuses the path. A refusal names the host, the path and
 /// the available exports.
-pub(super) async fn mount(host: &str, port: Option<u16>, path: &str, timeout: Duration) -> Result<Export> {
+pub(in crate::nfs) async fn mount(host: &str, port: Option<u16>, path: &str, timeout: Duration) -> Result<Export> {
     let port = match port {
         Some(port) => port,
         None => query_portmapper(host, timeout).await?,
@@ -67,13 +67,11 @@ async fn query_portmapper(host: &str, timeout: Duration) -> Result<u16> {
     let what = mapping { prog: MOUNT.number, vers: MOUNT.version, prot: IPPROTO_TCP, port: 0 };
     let reply = portmapper.call(PMAPPROC_GETPORT, &what).await;
     let port =
-        reply.context("cannot find the port of the MOUNT service; specify it with `-o mount_port=PORT`")?.u32()?;
+        reply.context("cannot find the port of the MOUNT service; set `-o mount_port=PORT` or `-o vers=4`")?.u32()?;
     match u16::try_from(port) {
         Ok(0) => Err(Error::new(
             Kind::Unavailable,
-            format!(
-                "{host} does not offer MOUNT version 3 over TCP; enable NFSv3 on the server or set `-o mount_port=PORT`"
-            ),
+            format!("{host} does not offer MOUNT version 3 over TCP; set `-o mount_port=PORT` or `-o vers=4`"),
         )),
         Ok(port) => Ok(port),
         Err(_) => Err(garbled(&format!("port {port}"))),
@@ -93,7 +91,9 @@ async fn mnt(service: &RpcClient, path: &str) -> Result<std::result::Result<Byte
             if !flavors.is_empty() && !flavors.contains(&1) && !flavors.contains(&0) {
                 return Err(Error::new(
                     Kind::PermissionDenied,
-                    format!("the export {path} accepts security flavors {flavors:?} only; allow sec=sys for it"),
+                    format!(
+                        "the export {path} demands Kerberos or the like (flavors {flavors:?}); allow sec=sys for it"
+                    ),
                 ));
             }
             Ok(Ok(Bytes::copy_from_slice(&handle)))

@@ -1,0 +1,316 @@
+//! NFS versions 4.1 and 4.2 (RFC 8881), with extended attributes (RFC 8276).
+//!
+//! The client keeps no file open at the server. It reads and writes with the anonymous stateid, and
+//! closes a new file in the call that creates it. A worker or a successor therefore needs only a
+//! handle, and nobody has anything to reclaim after a restart of the server.
+
+mod attributes;
+mod compound;
+mod session;
+
+pub(super) use compound::LOCATOR_PREFIX;
+
+use super::protocol::{
+    CreateReply, DirCursor, IoSizes, LookupReply, PAGE_BYTES, Protocol, ReadReply, ReaddirEntry, ReaddirReply, Stat,
+    Verifier, WriteReply, link_target, major_and_minor, stable_how,
+};
+use super::xdr::{Reader, garbled};
+use crate::FsStats;
+use crate::tree::{Change, NewKind};
+use async_trait::async_trait;
+use attributes::{STAT, Values, read_bitmap, type_of, write_bitmap, write_change};
+use bytes::Bytes;
+use compound::{Compound, Op, Results, locator};
+use efc_common::node::FileKind;
+use efc_common::{Error, Kind, Result};
+use futures::{StreamExt, TryStreamExt, stream};
+use session::Channel;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+const ANONYMOUS_STATEID: [u32; 4] = [0; 4];
+/// Stands for the stateid that an earlier operation of the same call has returned.
+const CURRENT_STATEID: [u32; 4] = [1, 0, 0, 0];
+/// OPEN4_SHARE_ACCESS_BOTH and OPEN4_SHARE_ACCESS_WANT_NO_DELEG.
+const ACCESS_WITHOUT_DELEGATION: u32 = 0x403;
+const CHANGE_INFO_BYTES: usize = 20;
+/// The statuses of a failed NVERIFY and VERIFY.
+const SAME: u32 = 10009;
+const NOT_SAME: u32 = 10027;
+/// ISDIR, BADTYPE, SYMLINK and WRONG_TYPE, which an exclusive OPEN can return instead of EXIST.
+const NOT_A_FILE: [u32; 4] = [21, 10007, 10029, 10083];
+/// NFS carries only this namespace of extended attributes, and leaves the prefix out.
+const USER: &[u8] = b"user.";
+/// Linux's limit for the value of an extended attribute, and for the list of their names.
+const XATTR_BYTES_MAX: usize = 64 * 1024;
+/// The number of extended attributes that are fetched concurrently.
+const XATTR_FETCHES: usize = 8;
+
+/// A client of one server.
+pub(super) struct Nfs4(Channel);
+
+impl Nfs4 {
+    /// Creates a client that speaks the highest of the minor versions `minors` that the server has.
+    pub(super) fn new(address: &str, connections: usize, timeout: Duration, minors: RangeInclusive<u32>) -> Nfs4 {
+        Nfs4(Channel::new(address, connections, timeout, minors))
+    }
+
+    /// Returns the directory above all of the server's exports.
+    pub(super) async fn top(&self) -> Result<Bytes> {
+        let mut c = Compound::default();
+        c.add(Op::Putrootfh);
+        c.add(Op::Getfh);
+        locator(self.0.call(&c).await?.of(Op::Getfh)?)
+    }
+
+    async fn values(&self, object: &[u8], wanted: u128) -> Result<Values> {
+        let mut c = Compound::on(object)?;
+        write_bitmap(c.add(Op::Getattr), wanted);
+        Values::decode(self.0.call(&c).await?.of(Op::Getattr)?)
+    }
+
+    /// Runs `c`, followed by a GETATTR for [`stat`].
+    async fn call_and_stat(&self, mut c: Compound) -> Result<Results> {
+        write_bitmap(c.add(Op::Getattr), STAT);
+        self.0.call(&c).await
+    }
+
+    /// Returns whether the file system that holds `object` has extended attributes.
+    pub(super) async fn has_xattrs(&self, object: &[u8]) -> Result<bool> {
+        if self.0.session().await?.minor_version < 2 {
+            return Ok(false);
+        }
+        match self.values(object, attributes::XATTR_SUPPORT).await {
+            // The server is older than that attribute.
+            Err(e) if matches!(e.kind(), Kind::Invalid | Kind::Unsupported) => Ok(false),
+            values => Ok(values?.has_xattrs),
+        }
+    }
+
+    /// Returns the names and values of all extended attributes.
+    pub(super) async fn xattrs(&self, object: &[u8]) -> Result<Vec<(Bytes, Bytes)>> {
+        let (mut keys, mut cookie, mut is_complete) = (Vec::new(), 0, false);
+        let page_bytes = self.0.session().await?.data_bytes_max.min(XATTR_BYTES_MAX as u32);
+        while !is_complete {
+            let mut c = Compound::on(object)?;
+            c.add(Op::Listxattrs).u64(cookie).words(&[page_bytes]);
+            let mut results = self.0.call(&c).await?;
+            let (r, before) = (results.of(Op::Listxattrs)?, keys.len());
+            cookie = r.u64()?;
+            for _ in 0..r.u32()? {
+                keys.push(r.opaque(255)?.to_vec());
+            }
+            is_complete = r.bool()?;
+            if !is_complete && keys.len() == before || keys.len() * USER.len() > XATTR_BYTES_MAX {
+                return Err(garbled("the list of extended attributes does not end"));
+            }
+        }
+        let fetch = |key: Vec<u8>| async move {
+            let mut c = Compound::on(object)?;
+            c.add(Op::Getxattr).opaque(&key);
+            match self.0.call(&c).await?.of(Op::Getxattr) {
+                // It was removed after the server listed it.
+                Err(e) if e.is(Kind::NoData) => Ok::<_, Error>(None),
+                r => Ok(Some(([USER, &key].concat().into(), r?.opaque(XATTR_BYTES_MAX)?))),
+            }
+        };
+        let found: Vec<_> = stream::iter(keys).map(fetch).buffered(XATTR_FETCHES).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
+    }
+
+    /// Sets an extended attribute to a value with the flags of `setxattr(2)`, or removes it.
+    pub(super) async fn change_xattr(&self, object: &[u8], name: &[u8], to: Option<(&[u8], i32)>) -> Result<()> {
+        let foreign = || Error::new(Kind::Unsupported, "NFS has only extended attributes that start with `user.`");
+        let (mut c, key) = (Compound::on(object)?, name.strip_prefix(USER).ok_or_else(foreign)?);
+        let op = if to.is_some() { Op::Setxattr } else { Op::Removexattr };
+        match to {
+            // The flags have the same numbers as `setxattr_option4`.
+            Some((value, flags @ 0..=2)) => c.add(op).words(&[flags as u32]).opaque(key).opaque(value),
+            Some(_) => return Err(Error::new(Kind::Invalid, "XATTR_CREATE and XATTR_REPLACE exclude each other")),
+            None => c.add(op).opaque(key),
+        };
+        self.0.call(&c).await?.of(op).map(drop)
+    }
+}
+
+/// Decodes the next GETATTR. Its failure must not pass for that of a change before it.
+fn stat(results: &mut Results) -> Option<Stat> {
+    results.of(Op::Getattr).and_then(Values::decode).and_then(Values::stat).ok()
+}
+
+/// Starts a call with two files, for an operation such as RENAME.
+fn from_to(from: &[u8], to: &[u8]) -> Result<Compound> {
+    let mut c = Compound::on(from)?;
+    c.add(Op::Savefh);
+    c.go_to(to).map(|()| c)
+}
+
+/// Skips the result of an OPEN.
+fn skip_opened(r: &mut Reader) -> Result<()> {
+    r.skip(size_of_val(&CURRENT_STATEID) + CHANGE_INFO_BYTES + 4)?;
+    read_bitmap(r)?;
+    // The server may say why it gives no delegation. Two of its reasons come with a flag.
+    match r.u32()? {
+        0 => Ok(()),
+        3 if matches!(r.u32()?, 1 | 2) => r.skip(4),
+        3 => Ok(()),
+        _ => Err(garbled("a delegation that we have declined")),
+    }
+}
+
+#[async_trait]
+impl Protocol for Nfs4 {
+    async fn getattr(&self, object: &[u8]) -> Result<Stat> {
+        self.values(object, STAT).await?.stat()
+    }
+
+    async fn lookup(&self, dir: &[u8], name: &[u8]) -> Result<LookupReply> {
+        let (mut c, is_parent) = (Compound::on(dir)?, name == b"..");
+        let op = if is_parent { Op::Lookupp } else { Op::Lookup };
+        let arguments = c.add(op);
+        if !is_parent {
+            arguments.opaque(name);
+        }
+        c.add(Op::Getfh);
+        let mut results = self.call_and_stat(c).await?;
+        results.of(op)?;
+        Ok(LookupReply { handle: locator(results.of(Op::Getfh)?)?, attributes: stat(&mut results) })
+    }
+
+    async fn readlink(&self, link: &[u8]) -> Result<Bytes> {
+        let mut c = Compound::on(link)?;
+        c.add(Op::Readlink);
+        link_target(self.0.call(&c).await?.of(Op::Readlink)?)
+    }
+
+    async fn read(&self, file: &[u8], offset: u64, count: u32) -> Result<ReadReply> {
+        let mut c = Compound::on(file)?;
+        c.add(Op::Read).words(&ANONYMOUS_STATEID).u64(offset).words(&[count]);
+        let mut results = self.call_and_stat(c).await?;
+        let r = results.of(Op::Read)?;
+        Ok(ReadReply { eof: r.bool()?, data: r.opaque(count as usize)?, attributes: stat(&mut results) })
+    }
+
+    async fn list(&self, dir: &[u8], cursor: DirCursor) -> Result<ReaddirReply> {
+        let (mut c, most) = (Compound::on(dir)?, self.0.session().await?.data_bytes_max);
+        let w = c.add(Op::Readdir).u64(cursor.cookie).raw(&cursor.verifier);
+        write_bitmap(w.words(&[PAGE_BYTES.0.min(most), PAGE_BYTES.1.min(most)]), attributes::ENTRY);
+        ReaddirReply::decode(self.0.call(&c).await?.of(Op::Readdir)?, cursor, |r| {
+            let (cookie, name, mut values) = (r.u64()?, r.opaque(usize::MAX)?, Values::decode(r)?);
+            Ok((cookie, ReaddirEntry { name, handle: values.handle.take(), attributes: values.stat().ok() }))
+        })
+    }
+
+    async fn statfs(&self, object: &[u8]) -> Result<FsStats> {
+        Ok(self.values(object, attributes::USAGE).await?.usage)
+    }
+
+    async fn io_sizes(&self, object: &[u8]) -> Result<IoSizes> {
+        let IoSizes { read, write } = self.values(object, attributes::IO_SIZES).await?.io_sizes;
+        let most = self.0.session().await?.data_bytes_max;
+        Ok(IoSizes { read: read.min(most), write: write.min(most) })
+    }
+
+    async fn create(
+        &self,
+        at: (&[u8], &[u8]),
+        kind: &NewKind,
+        with: &Change,
+        verifier: Verifier,
+    ) -> Result<CreateReply> {
+        let (mut c, is_file) = (Compound::on(at.0)?, *kind == NewKind::File);
+        write_bitmap(c.add(Op::Getattr), STAT);
+        let w = c.add(if is_file { Op::Open } else { Op::Create });
+        let w = match kind {
+            NewKind::File => {
+                // A session ignores the sequence number and the client id. Nobody is denied access.
+                w.words(&[0, ACCESS_WITHOUT_DELEGATION, 0]).u64(0).opaque(b"efc");
+                // OPEN4_CREATE with EXCLUSIVE4_1, no attributes and CLAIM_NULL.
+                w.words(&[1, 3]).raw(&verifier).words(&[0, 0, 0])
+            }
+            NewKind::Directory => w.words(&[type_of(FileKind::Directory)]),
+            NewKind::Symlink(target) => w.words(&[type_of(FileKind::Symlink)]).opaque(target),
+            NewKind::Fifo => w.words(&[type_of(FileKind::Fifo)]),
+            NewKind::Socket => w.words(&[type_of(FileKind::Socket)]),
+            NewKind::CharDevice(n) => w.words(&[type_of(FileKind::CharDevice)]).words(&major_and_minor(*n)),
+            NewKind::BlockDevice(n) => w.words(&[type_of(FileKind::BlockDevice)]).words(&major_and_minor(*n)),
+        };
+        w.opaque(at.1);
+        if is_file {
+            c.add(Op::Close).words(&[0]).words(&CURRENT_STATEID);
+        } else {
+            write_change(w, with);
+        }
+        c.add(Op::Getfh);
+        let mut results = self.call_and_stat(c).await?;
+        let parent_attributes = Values::decode(results.of(Op::Getattr)?)?.stat().ok();
+        let rest = if is_file {
+            if NOT_A_FILE.contains(&results.status) {
+                return Err(Error::new(Kind::AlreadyExists, "OPEN: the name exists, and is not a regular file"));
+            }
+            skip_opened(results.of(Op::Open)?)?;
+            results.of(Op::Close).and_then(|r| r.skip(size_of_val(&CURRENT_STATEID)))
+        } else {
+            let r = results.of(Op::Create)?;
+            r.skip(CHANGE_INFO_BYTES).and_then(|()| read_bitmap(r)).map(drop)
+        };
+        let handle = rest.and_then(|()| locator(results.of(Op::Getfh)?)).ok();
+        Ok(CreateReply { attributes: handle.as_ref().and_then(|_| stat(&mut results)), handle, parent_attributes })
+    }
+
+    async fn remove(&self, dir: &[u8], name: &[u8], directory: bool) -> Result<()> {
+        // REMOVE takes any type, so `rmdir` could delete a file that has just taken the name.
+        let mut c = Compound::on(dir)?;
+        c.add(Op::Lookup).opaque(name);
+        let is_directory = c.add(if directory { Op::Verify } else { Op::Nverify });
+        write_bitmap(is_directory, attributes::TYPE).opaque(&type_of(FileKind::Directory).to_be_bytes());
+        c.go_to(dir)?;
+        c.add(Op::Remove).opaque(name);
+        let mut results = self.0.call(&c).await?;
+        match results.status {
+            SAME => Err(Error::new(Kind::IsADirectory, "REMOVE: the name is a directory")),
+            NOT_SAME => Err(Error::new(Kind::NotADirectory, "REMOVE: the name is not a directory")),
+            _ => results.of(Op::Remove).map(drop),
+        }
+    }
+
+    async fn rename(&self, from: (&[u8], &[u8]), to: (&[u8], &[u8])) -> Result<()> {
+        let mut c = from_to(from.0, to.0)?;
+        c.add(Op::Rename).opaque(from.1).opaque(to.1);
+        self.0.call(&c).await?.of(Op::Rename).map(drop)
+    }
+
+    async fn link(&self, file: &[u8], dir: &[u8], name: &[u8]) -> Result<Option<Stat>> {
+        let mut c = from_to(file, dir)?;
+        c.add(Op::Link).opaque(name);
+        c.go_to(file)?;
+        let mut results = self.call_and_stat(c).await?;
+        results.of(Op::Link)?.skip(CHANGE_INFO_BYTES)?;
+        Ok(stat(&mut results))
+    }
+
+    async fn setattr(&self, object: &[u8], change: &Change) -> Result<Option<Stat>> {
+        let mut c = Compound::on(object)?;
+        write_change(c.add(Op::Setattr).words(&ANONYMOUS_STATEID), change);
+        let mut results = self.call_and_stat(c).await?;
+        read_bitmap(results.of(Op::Setattr)?)?;
+        Ok(stat(&mut results))
+    }
+
+    async fn write(&self, file: &[u8], offset: u64, data: Bytes, stable: bool) -> Result<WriteReply> {
+        let (mut c, len) = (Compound::on(file)?, data.len());
+        c.add(Op::Write).words(&ANONYMOUS_STATEID).u64(offset).words(&[stable_how(stable), len as u32]);
+        c.payload = data;
+        let mut results = self.call_and_stat(c).await?;
+        let written = WriteReply::decode(results.of(Op::Write)?, len, stable)?;
+        Ok(WriteReply { attributes: stat(&mut results), ..written })
+    }
+
+    async fn commit(&self, file: &[u8]) -> Result<(Option<Stat>, Verifier)> {
+        let mut c = Compound::on(file)?;
+        c.add(Op::Commit).u64(0).words(&[0]);
+        let mut results = self.call_and_stat(c).await?;
+        let verifier = results.of(Op::Commit)?.array()?;
+        Ok((stat(&mut results), verifier))
+    }
+}

@@ -1,0 +1,52 @@
+#!/bin/bash
+# Runs in the guest of `outside::the_nfs_server_and_client_of_linux_6_1_agree_with_efc`.
+# $1 is the unpacked kernel, which also has the programs of the NFS server.
+set -eEuo pipefail
+trap 'echo "line $LINENO failed: $BASH_COMMAND"; tail -n 20 /run/state*/mount.log' ERR
+PATH=/run/bin:$PATH:$1/usr/sbin
+modprobe -d "$1" -a crc32c_generic ext4 nfsd nfsv4
+install -D efc /run/bin/efc
+cd /run
+mkdir -p export kernel ours rpcbind /var/lib/nfs/{v4recovery,rpc_pipefs}
+touch /var/lib/nfs/{etab,rmtab}
+truncate -s 64M disk
+mkfs.ext4 -q disk
+mount -o loop disk export
+mount -t nfsd nfsd /proc/fs/nfsd
+rpcbind
+exportfs -i -o rw,no_root_squash,no_subtree_check,fsid=0 127.0.0.1:/run/export
+rpc.mountd
+serve() { rpc.nfsd --grace-time 10 --lease-time 10 4; }
+serve
+mount -t nfs4 -o noac 127.0.0.1:/ kernel
+head -c 3000000 /dev/urandom >data
+
+# Only NFSv3 knows the first path, and only NFSv4 the second.
+for path in /run/export /; do
+  efc mount "nfs://127.0.0.1$path" ours -o "rw,cto,cache_memory=64MiB,data_dir=$(mktemp -d /run/stateXXX)"
+  mkdir ours/d
+  cp data ours/d/file
+  cmp data kernel/d/file
+  echo theirs >>kernel/d/file
+  echo ours >>ours/d/file
+  cmp ours/d/file <(cat data; echo theirs; echo ours)
+  cmp ours/d/file kernel/d/file
+  (cd ours/d; ln file hard; ln -s file soft; mkfifo fifo; mknod device c 260 300; mv hard moved)
+  (cd ours/d; chown 12:34 file; chmod 4640 file; truncate -s 7 file; touch -d @1000000000.5 file)
+  describe() { (cd "$1/d"; stat -c '%N %i %A %h %u %g %s %y %t %T' ./*); }
+  diff <(describe ours) <(describe export)
+  [ "$(stat -c '%u:%g %s %.1Y' export/d/file)" = '12:34 7 1000000000.5' ]
+  if [ $path = / ]; then
+    setfattr -n user.ours -v 1 ours/d/file
+    setfattr -n user.theirs -v 2 kernel/d/file
+    [ "$(getfattr -d ours/d/file | xargs)" = '# file: ours/d/file user.ours=1 user.theirs=2' ]
+    setfattr -x user.theirs ours/d/file
+    [ "$(getfattr -d export/d/file | xargs)" = '# file: export/d/file user.ours=1' ]
+    # The restart ends the session, and begins a grace period.
+    { cat data; rpc.nfsd 0; serve; cat data; } >ours/d/across
+    cmp export/d/across <(cat data data)
+  fi
+  rm -r ours/d
+  [ ! -e export/d ]
+  efc umount ours
+done
