@@ -188,6 +188,45 @@ fn a_removal_that_outlasts_its_lease_deletes_nothing() {
     assert_eq!(keys_below(&s, "d/"), ["d/", "d/slow"]);
 }
 
+/// The store refuses more successors than the supervisor would let crash, and the session expires.
+#[test]
+fn a_late_successor_keeps_its_files_and_spares_what_others_have_written() {
+    let s = bucket_with(&["d/first", "d/held-removed", "d/held-saved"]);
+    let cluster = Cluster::start(1, &[]).expect("cluster");
+    let m = mount(&s, &["writeback", &cluster.option()]);
+    assert!(shell(&m, "ls -l d"));
+    s.fault(Fault::on("put", Action::Status { status: 503, code: String::new() }).keys("d/held"));
+    assert!(shell(&m, "cd d; echo older > held-new; mv held-new held-saved"));
+    s.fault(Fault::on("head", Action::Status { status: 503, code: String::new() }).keys("d/held"));
+    assert!(shell(&m, "rm d/first d/held-removed"));
+    for request in ["location", "list"] {
+        s.fault(Fault::on(request, Action::Status { status: 403, code: "InvalidAccessKeyId".into() }));
+    }
+    m.kill_server();
+    let refusals = || Ok(m.log()?.matches("could not take over").count() > 10);
+    wait_for("the successors", TIMEOUT, refusals).expect("the supervisor should go on");
+    s.put("b", "d/held-removed", "old");
+    s.put("b", "d/held-saved", "newer");
+    s.clear_faults();
+    assert!(!shell(&m, "sync d"), "the removal was given up, which must be reported");
+    let contents = keys_below(&s, "d/held").into_iter().map(|key| s.get("b", &key).expect("object"));
+    assert_eq!(contents.collect::<Vec<_>>(), ["old", "newer", "older\n"]);
+    m.unmount().expect("unmount");
+}
+
+#[test]
+fn an_object_stays_until_the_file_that_has_replaced_it_is_stored() {
+    let s = bucket_with(&["d/held"]);
+    let m = mount(&s, &["writeback"]);
+    s.fault(Fault::on("put", Action::Status { status: 403, code: "AccessDenied".into() }).keys("d/held"));
+    assert!(shell(&m, "cd d; echo new > held-new; mv held-new held; ! mv held held-backup"));
+    assert_eq!(s.get("b", "d/held").expect("object"), "old");
+    s.clear_faults();
+    assert!(shell(&m, "sync d"));
+    assert_eq!(s.get("b", "d/held").expect("object"), "new\n");
+    m.unmount().expect("unmount");
+}
+
 /// Opens a file, appends a line and closes it, `cycles` times. Returns all the lines.
 fn append_lines(m: &Mount, name: &str, cycles: usize, line_bytes: usize) -> Vec<u8> {
     let path = m.path.join(name);

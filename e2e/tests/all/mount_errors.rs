@@ -207,3 +207,15 @@ fn a_missing_dev_fuse_is_reported() {
         .expect("run");
     refused("no /dev/fuse", &out, 7, &["/dev/fuse"], &mnt);
 }
+
+#[test]
+fn a_first_mount_process_that_fails_after_mounting_gets_no_successor() {
+    let (_dir, src, mnt) = source_and_mountpoint("late");
+    // The control socket needs the directory /run/efc.
+    let script = "mount -t tmpfs none /run; touch /run/efc; $0 mount file://$1 $2 -o data_dir=/run/state 2>&1; \
+                  grep -c $2 /proc/mounts; grep -c 'take over' /run/state/mount.log";
+    let mut private = Command::new("timeout");
+    private.args(["60", "unshare", "-m", "sh", "-c", script]).arg(program("efc").expect("built"));
+    let output = String::from_utf8(private.args([src, mnt]).output().expect("run").stdout).expect("text");
+    assert!(output.contains("/run/efc") && output.ends_with("\n0\n0\n"), "{output}");
+}

@@ -21,6 +21,7 @@ pub mod node;
 pub(crate) mod pod;
 pub mod replace;
 mod report;
+mod restarts;
 pub mod sidecar;
 mod signal;
 mod spawn;
@@ -39,13 +40,13 @@ use crate::shared::UsageMonitor;
 use crate::spec::MountSpec;
 use channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
 use child::{inherited_channel, reap_later, start, terminate};
-use efc_common::backoff::Backoff;
 use efc_common::cli::set_process_name;
 use efc_common::{Error, Kind, Result};
 use manager::{Manager, SupervisorState};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 use nix::sys::signalfd::SignalFd;
+use restarts::{EARLY_EXITS_MAX, PAUSE, PAUSE_MAX, RestartBackoff, UPTIME_MIN};
 use signal::signals;
 use spawn::{Spawned, start_orphan_reaper};
 use std::collections::BTreeMap;
@@ -71,14 +72,6 @@ const TICK_MS: u16 = 200;
 const HANG_AFTER: Duration = Duration::from_secs(4);
 /// How long a successor may take to become ready before it is replaced as well.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
-/// A process that exits sooner than this may be in a crash loop.
-const UPTIME_MIN: Duration = Duration::from_secs(2);
-/// The number of consecutive early exits after which the mount is aborted. Errors are better than a
-/// mount that blocks forever.
-const EARLY_EXITS_MAX: u32 = 10;
-/// The delay after the second early exit. It doubles each time, up to `PAUSE_MAX`.
-const PAUSE: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The supervisor's record of the mount process that is currently running.
 struct ProcessRun {
@@ -127,26 +120,6 @@ pub(crate) fn run_replacement(spec: &MountSpec) -> Option<Result<()>> {
         Supervisor::new(spec, Some((pid, channel)))?.supervise(|| {})
     };
     Some(again())
-}
-
-/// Counts consecutive early exits to slow down, and eventually stop, a crash loop.
-#[derive(Default)]
-struct RestartBackoff(u32);
-
-impl RestartBackoff {
-    /// Records that a process exited after `uptime`, and sleeps for the backoff delay. Returns
-    /// `false` if the caller should give up instead of restarting it.
-    fn wait_before_restart(&mut self, uptime: Duration) -> bool {
-        self.0 = if uptime > UPTIME_MIN { 0 } else { self.0 + 1 };
-        if self.0 >= EARLY_EXITS_MAX {
-            return false;
-        }
-        let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
-        if let Some(pause) = (1..self.0).map(|_| backoff.pause()).last() {
-            std::thread::sleep(pause);
-        }
-        true
-    }
 }
 
 /// The items kept for a successor, each with its text and optional descriptor.
@@ -264,7 +237,7 @@ impl Supervisor {
     fn run(&mut self, ready: impl FnOnce()) -> Result<()> {
         let mut ready = Some(ready);
         loop {
-            let begun = Instant::now();
+            let (begun, is_first) = (Instant::now(), !self.can_resume() && self.adopted.is_none());
             let end = self.run_process(&mut || {
                 if let Some(notify) = ready.take() {
                     notify();
@@ -273,14 +246,7 @@ impl Supervisor {
             let (reason, text) = match end {
                 ProcessExit::Reported(Ok(())) => return Ok(()),
                 // A stop was requested before the process had any state for a successor to flush.
-                _ if self.stopping && !self.can_resume() => {
-                    // Close the connection first, because the unmount may wait for a reply.
-                    self.kept.clear();
-                    if let Ok(mount) = Mount::existing(&self.mountpoint) {
-                        mount.unmount(true)?;
-                    }
-                    return Ok(());
-                }
+                _ if self.stopping && !self.can_resume() => return self.remove_mount(),
                 ProcessExit::HandedOver => ("upgrade", String::new()),
                 // The new program never served, so the previous process's state is intact.
                 ProcessExit::Reported(Err(e)) if self.trial.is_some() => ("upgrade_failed", e.to_string()),
@@ -289,10 +255,18 @@ impl Supervisor {
                 }
                 ProcessExit::Died(status) if self.trial.is_some() => ("upgrade_failed", status),
                 // The error is final if the process was serving or no takeover is possible.
-                // Otherwise a successor failed to start. The next arm retries, because the dying
+                // Otherwise a successor failed to start. That is retried, because the dying
                 // predecessor may still have held a resource that the successor needed.
                 ProcessExit::Reported(Err(e)) if self.is_ready || !self.can_resume() => return Err(e),
-                ProcessExit::Reported(Err(e)) => ("failed", e.to_string()),
+                // Nobody uses the mount yet, and its user waits for the reason.
+                ProcessExit::Reported(Err(e)) if is_first => return self.remove_mount().and(Err(e)),
+                ProcessExit::Reported(Err(e)) => {
+                    // An origin or a master may relent, and giving up would lose the dirty files.
+                    if matches!(e.kind(), Kind::PermissionDenied | Kind::Unavailable | Kind::Timeout) {
+                        self.backoff.excuse_next_exit();
+                    }
+                    ("failed", e.to_string())
+                }
                 ProcessExit::Died(status) if !self.can_resume() => {
                     let text =
                         format!("the mount process is gone and did not save enough state for a takeover ({status})");
@@ -305,6 +279,12 @@ impl Supervisor {
             };
             self.handle_exit(reason, &text, begun.elapsed())?;
         }
+    }
+
+    fn remove_mount(&mut self) -> Result<()> {
+        // Close the connection first, because the unmount may wait for a reply.
+        self.kept.clear();
+        Mount::existing(&self.mountpoint).map_or(Ok(()), |mount| mount.unmount(true).map(drop))
     }
 
     /// Returns whether the kept items are sufficient for a takeover.

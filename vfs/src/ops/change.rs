@@ -24,7 +24,7 @@ use super::removed::{SillyDirs, remove_silly_renamed};
 use super::replaced::gone;
 use super::uploads::WritePath;
 use crate::inodes::{Inode, Namespace, ROOT_ID};
-use crate::pending::{Ahead, Rename, split};
+use crate::pending::{Ahead, Rename, Replaces, split};
 use crate::read::source::DataSource;
 use crate::validity::Stamp;
 use crate::{AttrOut, CreateOut, EntryOut};
@@ -169,6 +169,15 @@ impl Edits {
     /// while a lease keeps other mounts from changing the name.
     fn needs_lookup_first(&self) -> bool {
         self.leasing.strict.is_some() && self.writes.quirks.ignores_name_conflicts
+    }
+
+    /// Returns what a rename to `at` replaces. The caller holds the lease of its directory.
+    fn replaced_at(&self, at: &NameInDir) -> Replaces {
+        match self.needs_lookup_first().then(|| self.directories.find_cached(&at.dir, &at.name)) {
+            None => Replaces::Anything,
+            Some(Some(LookupResult { node: None, .. })) => Replaces::Nothing,
+            Some(_) => Replaces::Current,
+        }
     }
 
     /// Looks a name up before it is changed, if that is necessary.
@@ -428,8 +437,9 @@ impl Edits {
                 self.meta.renamed((&from.dir, &from.name), (&to.dir, &to.name), node);
             }
         };
-        let (is_dir, is_in_doubt) = (moved.is_some(), request.is_in_doubt());
-        let rename = Rename { from: (&from_dir, &from.name), to: (&to_dir, &to.name), mode, is_dir, is_in_doubt };
+        let (is_dir, is_in_doubt, replaces) = (moved.is_some(), request.is_in_doubt(), self.replaced_at(&to));
+        let rename =
+            Rename { from: (&from_dir, &from.name), to: (&to_dir, &to.name), mode, is_dir, is_in_doubt, replaces };
         let active = self.namespace.child(&from.dir, &from.name).map(|inode| inode.active());
         let renamed = guards.while_valid(async {
             let _renaming = OptionFuture::from(active.as_ref().map(|active| active.renaming.lock())).await;

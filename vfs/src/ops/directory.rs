@@ -317,6 +317,9 @@ impl Directories {
     pub(super) async fn find_at_origin(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
         let stamp = freshness.stamp();
         match self.source.lookup(&dir.locator(), name).await {
+            Ok(_) if self.source.shared_listing() && self.is_internal(dir, name) => {
+                Ok(LookupResult { node: None, stamp })
+            }
             Ok(node) => Ok(LookupResult { node: Some(node), stamp }),
             Err(e) if e.is(Kind::NotFound) => Ok(LookupResult { node: None, stamp }),
             Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => Ok(LookupResult { node: None, stamp }),

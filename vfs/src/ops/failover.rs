@@ -20,13 +20,17 @@ use crate::lock::InheritedLocks;
 use crate::pending::ChangeLog;
 use crate::{Caller, Keeper, SourceItem};
 use efc_backend::tree::DynTree;
+use efc_client::master::MasterClient;
 use efc_common::id::{Incarnation, SessionId};
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::{self, attempt};
 use std::collections::HashMap;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 use tracing::{error, warn};
+
+const SESSION_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that lets the mount outlive this process.
 pub(super) struct Journaling {
@@ -121,6 +125,19 @@ pub(super) fn session_from(text: &str) -> Result<(SessionId, Incarnation)> {
     let (session, incarnation) =
         numbers.ok_or_else(|| Error::new(Kind::Corrupt, "cannot parse the session of the previous mount process"))?;
     Ok((SessionId(session), Incarnation(incarnation)))
+}
+
+/// Gives up the predecessor's pending removals unless its session is alive. Once its leases have
+/// ended, another mount may have written the same bytes under the same names.
+pub(super) async fn check_inherited_removals(
+    master: &MasterClient,
+    (session, incarnation): (SessionId, Incarnation),
+    changes: &dyn ChangeLog,
+) {
+    let master = master.with_deadline(SESSION_CHECK_TIMEOUT);
+    if !changes.pending().is_empty() && master.keep_session(session, incarnation).await.is_err() {
+        changes.abandon_removals();
+    }
 }
 
 /// Records what a successor needs in order to take over.

@@ -2,7 +2,7 @@
 
 use super::change::Edits;
 use super::directory::Directories;
-use super::failover::{Handover, Journaling, session_from};
+use super::failover::{Handover, Journaling, check_inherited_removals, session_from};
 use super::freshness::{LeaseContext, Leasing};
 use super::io::FileIo;
 use super::locks::Locks;
@@ -85,6 +85,10 @@ impl Vfs {
         let staged = std::mem::take(&mut saved.staged);
         let journaling = |keeper| Journaling::start(keeper, &mut namespace, &*changes, state.as_ref(), staged);
         let failover = keeper.map(journaling).transpose()?;
+        let last = saved.session.as_deref().map(session_from).transpose()?;
+        if let Some(((master, _), last)) = lessor.as_ref().zip(last).filter(|_| config.writeback) {
+            check_inherited_removals(master, last, &*changes).await;
+        }
         changes.start(&cluster.peers, state.is_some(), tasks).await;
         let traces = Traces::start(config, &origin, &cluster.peers, state.is_some(), tasks);
         let source = Arc::new(DataSource::new(backend, cluster.peers, config.workers_only));
@@ -94,7 +98,6 @@ impl Vfs {
         let ahead_max = origin.spec.prefetch_bytes()?;
         let writes =
             WritePath { tree: changes.tree(), overlay: changes.as_overlay(), quirks: changes.quirks(), changes };
-        let last = saved.session.as_deref().map(session_from).transpose()?;
         let locks = state.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
         let succession = failover.as_ref().map(|f| f.succession(last, locks));
         let shared = Arc::new_cyclic(|shared| {

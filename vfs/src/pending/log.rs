@@ -74,6 +74,20 @@ pub(crate) struct Rename<'a> {
     pub is_dir: bool,
     /// Whether a previous process may already have made the request.
     pub is_in_doubt: bool,
+    /// What the file may replace if it reaches the origin only later.
+    pub replaces: Replaces,
+}
+
+/// What a pending file may replace under its new name. Its upload can outlast the lease of the
+/// rename, and must then spare what another strict mount has written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Replaces {
+    /// Whatever it finds, because the mount promises no order among writers.
+    Anything,
+    /// Nothing, because the name is known to be free.
+    Nothing,
+    /// The file that has the name now.
+    Current,
 }
 
 /// Takes the changes to one source, and owns those that the origin lacks.

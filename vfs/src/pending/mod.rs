@@ -64,7 +64,7 @@ mod view;
 mod writeback;
 
 pub(crate) use lifecycle::open;
-pub(crate) use log::{ChangeLog, Content, Lifecycle, Overlay, Pending, Quirks, Rename};
+pub(crate) use log::{ChangeLog, Content, Lifecycle, Overlay, Pending, Quirks, Rename, Replaces};
 pub(crate) use meta::implied_id;
 pub(crate) use order::Ahead;
 

@@ -9,10 +9,10 @@
 use super::entries::{conflict_is_exists, exists, metadata};
 use super::file::{FileInner, FileState, ObjectHandle};
 use super::rename_gate::RenameGuard;
-use super::{Core, absent_is_none, meta};
+use super::{Core, Rename, Replaces, absent_is_none, meta};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, is_forbidden};
-use efc_backend::tree::NewNode;
+use efc_backend::tree::{NewNode, RenameMode};
 use efc_common::node::Node;
 use efc_common::{Kind, Result};
 use std::sync::Arc;
@@ -152,7 +152,7 @@ impl Core {
             let mut inner = open.state.inner.lock().await;
             if !inner.removed {
                 self.detach(&open, &mut inner).await?;
-                if !inner.loaded || inner.base.is_some() || !inner.attempts.is_empty() || hides_object(&inner) {
+                if !is_local(&inner) {
                     self.unlink_with(&open, &mut inner, self.entries.remove_one(dir, &locator)).await?;
                 }
                 self.mark_removed(&open, &mut inner);
@@ -171,12 +171,9 @@ impl Core {
     /// once the new location has been recorded.
     pub(super) async fn rename(
         self: &Arc<Self>,
-        from: (&Bytes, &[u8]),
-        to: (&Bytes, &[u8]),
-        no_replace: bool,
-        is_dir: bool,
-        is_in_doubt: bool,
+        Rename { from, to, mode, is_dir, is_in_doubt, replaces }: Rename<'_>,
     ) -> Result<(Node, Option<RenameGuard<'_>>)> {
+        let no_replace = mode == RenameMode::NoReplace;
         if no_replace {
             self.entries.check_name_free(to.0, to.1)?;
         }
@@ -208,11 +205,20 @@ impl Core {
             (moved.state.inner.lock().await, second)
         };
         self.resolve_attempts(&mut inner).await?;
-        if inner.base.is_some() && inner.is_dirty() {
+        if inner.base.is_some() || hides_object(&inner) {
             moved.commit(&mut inner).await?;
         }
         self.detach(&replaced, &mut old).await?;
-        let moving = self.move_file(&moved, &mut inner, &target, no_replace, is_current, is_in_doubt);
+        if no_replace && inner.base.is_none() && absent_is_none(self.store.objects.head(&target).await)?.is_some() {
+            return Err(exists());
+        }
+        let condition = match replaces {
+            _ if no_replace => Condition::Absent,
+            Replaces::Nothing if inner.base.is_none() => Condition::Absent,
+            Replaces::Current if inner.base.is_none() => current_state(self, &target, &old).await?,
+            _ => Condition::Any,
+        };
+        let moving = self.move_file(&moved, &mut inner, &target, condition, is_current, is_in_doubt);
         self.unlink_with(&replaced, &mut old, moving).await?;
         self.mark_removed(&replaced, &mut old);
         (inner.dir, inner.name) = (to.0.clone(), Bytes::copy_from_slice(to.1));
@@ -231,18 +237,11 @@ impl Core {
         open: &ObjectHandle,
         inner: &mut FileInner,
         target: &Bytes,
-        no_replace: bool,
+        condition: Condition,
         is_current: bool,
         is_in_doubt: bool,
     ) -> Result<()> {
-        let condition = if no_replace { Condition::Absent } else { Condition::Any };
         let Some(base) = inner.base.clone() else {
-            if no_replace && absent_is_none(self.store.objects.head(target).await)?.is_some() {
-                return Err(exists());
-            }
-            if hides_object(inner) {
-                self.entries.delete_one(&inner.dir.clone(), &inner.locator.clone()).await?;
-            }
             self.uploads.abort(inner).await;
             inner.condition = condition;
             inner.locator = target.clone();
@@ -284,9 +283,24 @@ impl Core {
     }
 }
 
+/// Returns a condition that holds until somebody changes the key `locator`, whose file is `file`.
+async fn current_state(core: &Core, locator: &Bytes, file: &FileInner) -> Result<Condition> {
+    if file.is_dirty() && file.base.is_none() && file.attempts.is_empty() {
+        return Ok(file.condition.clone());
+    }
+    match absent_is_none(core.store.objects.head(locator).await) {
+        Err(e) if is_forbidden(&e) => Ok(Condition::Any),
+        found => Ok(found?.map_or(Condition::Absent, |(node, _)| Condition::Version(node.version))),
+    }
+}
+
 /// Returns whether a new file was renamed onto a key that may still hold an older object. Only the
-/// file's first commit replaces that object. If the file is removed or renamed again before that
-/// commit, the caller must delete the older object.
+/// file's first commit replaces that object.
 fn hides_object(file: &FileInner) -> bool {
-    file.base.is_none() && matches!(file.condition, Condition::Any)
+    file.base.is_none() && !matches!(file.condition, Condition::Absent)
+}
+
+/// Returns whether the store has nothing under a file's key.
+pub(super) fn is_local(file: &FileInner) -> bool {
+    file.loaded && file.base.is_none() && file.attempts.is_empty() && !hides_object(file)
 }

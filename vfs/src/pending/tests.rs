@@ -113,7 +113,14 @@ impl FakeMountProcess {
 
 /// Returns the request to rename a directory within `dir`.
 fn move_directory<'a>(dir: &'a Bytes, from: &'a [u8], to: &'a [u8]) -> Rename<'a> {
-    Rename { from: (dir, from), to: (dir, to), mode: RenameMode::Replace, is_dir: true, is_in_doubt: false }
+    Rename {
+        from: (dir, from),
+        to: (dir, to),
+        mode: RenameMode::Replace,
+        is_dir: true,
+        is_in_doubt: false,
+        replaces: super::Replaces::Anything,
+    }
 }
 
 async fn rig(s3: bool) -> TreeFixture {

@@ -101,7 +101,8 @@ impl Tree for ObjectTree {
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
-        self.rename_then(Rename { from, to, mode, is_dir: false, is_in_doubt: self.is_in_doubt }, &|_| ()).await
+        let (is_in_doubt, replaces) = (self.is_in_doubt, super::Replaces::Anything);
+        self.rename_then(Rename { from, to, mode, is_dir: false, is_in_doubt, replaces }, &|_| ()).await
     }
 
     async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node> {
@@ -210,7 +211,7 @@ impl ChangeLog for ObjectTree {
     }
 
     async fn rename_then(&self, rename: Rename<'_>, then: &(dyn for<'n> Fn(&'n Node) + Send + Sync)) -> Result<Node> {
-        let Rename { from, to, mode, is_dir, is_in_doubt } = rename;
+        let Rename { from, to, mode, is_in_doubt, .. } = rename;
         if mode == RenameMode::Exchange {
             return Err(Error::new(Kind::Unsupported, "object stores cannot swap two names"));
         }
@@ -223,7 +224,7 @@ impl ChangeLog for ObjectTree {
         if from_dir != to_dir {
             self.core.entries.mark_dir(&to_dir).await?;
         }
-        let renamed = self.core.rename(from, to, mode == RenameMode::NoReplace, is_dir, is_in_doubt).await;
+        let renamed = self.core.rename(Rename { from, to, ..rename }).await;
         drop(guard);
         let (node, _closed) = match renamed {
             Err(e) if is_in_doubt && e.is(Kind::NotFound) => (self.lookup(to.0, to.1).await.map_err(|_| e)?, None),
@@ -277,9 +278,7 @@ impl ChangeLog for ObjectTree {
         }
         let own = own.and_then(|(dir, name)| self.core.file(&self.core.store.objects.child(&dir, name, false).ok()?));
         // Removing a file that the store never had changes nothing there.
-        let is_local = |file: &Arc<FileState>| {
-            file.inner.try_lock().is_ok_and(|inner| inner.loaded && inner.base.is_none() && inner.attempts.is_empty())
-        };
+        let is_local = |file: &Arc<FileState>| file.inner.try_lock().is_ok_and(|inner| super::paths::is_local(&inner));
         if ahead == Ahead::Large && own.as_ref().is_some_and(is_local) {
             return Ok(());
         }

@@ -157,11 +157,12 @@ impl Traces {
     }
 }
 
-/// Writes a file under a temporary name first, so that no reader sees a part of it.
+/// Writes a file under a temporary name first, so that no reader sees a part of it. The file is
+/// private, because it can have names from private directories.
 async fn replace_file(tree: &DynTree, dir: &Bytes, name: &str, text: Bytes) -> Result<()> {
     let temporary = format!("{name}~{:016x}", rand::random::<u64>());
     let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
-    let node = tree.create(dir, temporary.as_bytes(), &NewNode { kind: NewKind::File, mode: 0o644, uid, gid }).await?;
+    let node = tree.create(dir, temporary.as_bytes(), &NewNode { kind: NewKind::File, mode: 0o600, uid, gid }).await?;
     let written = async {
         let file = tree.open(&node.locator, true).await?;
         file.write(0, text).await?;

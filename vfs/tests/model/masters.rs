@@ -7,7 +7,8 @@ use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind};
 use efc_master::lease::{Bounds, Effect, Engine, Event};
 use efc_proto::control::{
-    CloseSessionReply, LeaseClientMessage, LeaseServerMessage, OpenSessionReply, OpenSessionRequest, SessionRef,
+    CloseSessionReply, KeepSessionReply, LeaseClientMessage, LeaseServerMessage, OpenSessionReply, OpenSessionRequest,
+    SessionRef,
 };
 use efc_proto::lease::{ClientMessage, ServerMessage, Welcome, down_to_wire, up_from_wire};
 use efc_proto::status::to_status;
@@ -143,6 +144,9 @@ impl LeaderLink {
             Some("OpenSession") => {
                 Grpc::new(ProstCodec::default()).unary(service_fn(|r| ready(self.open(r))), request).await
             }
+            Some("KeepSession") => {
+                Grpc::new(ProstCodec::default()).unary(service_fn(|r| ready(self.keep(r))), request).await
+            }
             Some("CloseSession") => {
                 Grpc::new(ProstCodec::default()).unary(service_fn(|r| ready(self.close(r))), request).await
             }
@@ -176,6 +180,12 @@ impl LeaderLink {
             term: leader.welcome.term,
             ..Default::default()
         }))
+    }
+
+    fn keep(&self, request: Request<SessionRef>) -> Result<Response<KeepSessionReply>, Status> {
+        let request = request.into_inner();
+        self.leader.lock().check(SessionId(request.session), Incarnation(request.incarnation))?;
+        Ok(Response::new(KeepSessionReply::default()))
     }
 
     fn close(&self, request: Request<SessionRef>) -> Result<Response<CloseSessionReply>, Status> {
