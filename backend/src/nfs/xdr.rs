@@ -83,32 +83,32 @@ impl Reader {
 
 /// The encoded arguments of a call.
 #[derive(Debug, Default)]
-pub(super) struct Writer(pub(super) Vec<u8>);
+pub(super) struct Encoder(pub(super) Vec<u8>);
 
-impl Writer {
+impl Encoder {
     /// Appends bytes as they are.
-    pub(super) fn raw(&mut self, bytes: &[u8]) -> &mut Writer {
+    pub(super) fn raw(&mut self, bytes: &[u8]) -> &mut Encoder {
         self.0.extend_from_slice(bytes);
         self
     }
 
     /// Appends unsigned 32-bit integers.
-    pub(super) fn words(&mut self, words: &[u32]) -> &mut Writer {
+    pub(super) fn words(&mut self, words: &[u32]) -> &mut Encoder {
         words.iter().fold(self, |w, word| w.raw(&word.to_be_bytes()))
     }
 
     /// Appends an unsigned 64-bit integer.
-    pub(super) fn u64(&mut self, number: u64) -> &mut Writer {
+    pub(super) fn u64(&mut self, number: u64) -> &mut Encoder {
         self.raw(&number.to_be_bytes())
     }
 
     /// Appends variable-length opaque data.
-    pub(super) fn opaque(&mut self, data: &[u8]) -> &mut Writer {
+    pub(super) fn opaque(&mut self, data: &[u8]) -> &mut Encoder {
         self.words(&[data.len() as u32]).raw(data).raw(&[0; 3][..data.len().next_multiple_of(4) - data.len()])
     }
 }
 
-impl Pack for Writer {
+impl Pack for Encoder {
     fn packed_size(&self) -> usize {
         self.0.len()
     }

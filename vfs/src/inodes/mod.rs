@@ -152,7 +152,7 @@ impl Inode {
     /// Returns the inode number that applications see.
     ///
     /// Programs such as git store these numbers, and read a file again if its number has changed.
-    /// An inode that follows an NFS file therefore shows the server's number, like every other mount.
+    /// An inode that follows an NFS file therefore shows the server's number on all mounts.
     pub fn number(&self) -> u64 {
         self.has(SHOWS_FILEID).then(|| self.current().attr.fileid).filter(|id| *id != 0).unwrap_or(self.id)
     }

@@ -137,7 +137,7 @@ impl Directories {
     pub(super) fn find_cached(&self, dir: &Inode, name: &[u8]) -> Option<LookupResult> {
         let found = self.find_in(dir, name, &*self.cached(dir)?);
         let Some(node) = &found.node else {
-            // A program that opens a NAS file by name expects to find what another host has just made.
+            // A program that opens a NAS file by name must find what another host has just made.
             let was_listed = dir.dir.as_ref().is_some_and(|state| state.was_listed.load(Relaxed));
             return (was_listed || self.source.shared_listing()).then_some(found);
         };

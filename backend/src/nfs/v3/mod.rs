@@ -9,7 +9,7 @@ use super::protocol::{
 };
 use super::rpc::{Program, RpcClient};
 use super::status::check;
-use super::xdr::{Reader, Writer};
+use super::xdr::{Encoder, Reader};
 use crate::FsStats;
 use crate::tree::{Change, NewKind};
 use async_trait::async_trait;
@@ -164,7 +164,7 @@ impl Protocol for Nfs3 {
     }
 
     async fn write(&self, file: &[u8], offset: u64, data: Bytes, stable: bool) -> Result<WriteReply> {
-        let (mut head, len) = (Writer::default(), data.len());
+        let (mut head, len) = (Encoder::default(), data.len());
         // The length appears twice, as the count and as the data's length prefix.
         head.opaque(fh(file)?.data.as_ref()).u64(offset).words(&[len as u32, stable_how(stable), len as u32]);
         let mut r = self.0.call_with(Procedure::Write as u32, &head, data, &[]).await?;

@@ -4,7 +4,7 @@
 use super::compound::locator;
 use crate::FsStats;
 use crate::nfs::protocol::{IoSizes, Stat, device};
-use crate::nfs::xdr::{Reader, Writer, garbled};
+use crate::nfs::xdr::{Encoder, Reader, garbled};
 use crate::tree::{Change, SetTime};
 use bytes::Bytes;
 use efc_common::node::{Attr, FileKind, Time};
@@ -139,14 +139,14 @@ pub(super) fn read_bitmap(r: &mut Reader) -> Result<u128> {
     })
 }
 
-pub(super) fn write_bitmap(w: &mut Writer, bits: u128) -> &mut Writer {
+pub(super) fn write_bitmap(w: &mut Encoder, bits: u128) -> &mut Encoder {
     let count = (u128::BITS - bits.leading_zeros()).div_ceil(32);
     (0..count).fold(w.words(&[count]), |w, index| w.words(&[(bits >> (32 * index)) as u32]))
 }
 
 /// Encodes the attributes to set.
-pub(super) fn write_change(w: &mut Writer, change: &Change) {
-    let (mut bits, mut values) = (0, Writer::default());
+pub(super) fn write_change(w: &mut Encoder, change: &Change) {
+    let (mut bits, mut values) = (0, Encoder::default());
     if let Some(size) = change.size {
         bits |= SIZE;
         values.u64(size);
@@ -194,7 +194,7 @@ mod tests {
             bits in any::<u128>(),
             list in proptest::collection::vec(prop_oneof![0u32..8, any::<u32>()], 0..60),
         ) {
-            let mut w = Writer::default();
+            let mut w = Encoder::default();
             write_bitmap(&mut w, bits & (ENTRY | USAGE | IO_SIZES)).opaque(&words(&list).0);
             let _ = Values::decode(&mut Reader(w.0.into()));
             let _ = Values::decode(&mut words(&list));

@@ -3,7 +3,7 @@
 //! The server runs the operations in order, and stops at the first that fails.
 
 use crate::nfs::status::check;
-use crate::nfs::xdr::{Reader, Writer, garbled};
+use crate::nfs::xdr::{Encoder, Reader, garbled};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
 
@@ -49,10 +49,10 @@ pub(super) enum Op {
 #[derive(Default)]
 pub(super) struct Compound {
     pub(super) count: u32,
-    pub(super) head: Writer,
+    pub(super) head: Encoder,
     /// The data of a WRITE, which is not copied. Later operations go to `tail`.
     pub(super) payload: Bytes,
-    pub(super) tail: Writer,
+    pub(super) tail: Encoder,
 }
 
 impl Compound {
@@ -71,7 +71,7 @@ impl Compound {
     }
 
     /// Appends an operation, and returns the place for its arguments.
-    pub(super) fn add(&mut self, op: Op) -> &mut Writer {
+    pub(super) fn add(&mut self, op: Op) -> &mut Encoder {
         self.count += 1;
         if self.payload.is_empty() { &mut self.head } else { &mut self.tail }.words(&[op as u32])
     }

@@ -10,7 +10,7 @@
 
 use super::compound::{Compound, Op, Results};
 use crate::nfs::rpc::{Program, REPLY_BYTES_MAX, RpcClient};
-use crate::nfs::xdr::{Writer, garbled};
+use crate::nfs::xdr::{Encoder, garbled};
 use crate::tree::unsent;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -142,7 +142,7 @@ impl Channel {
     }
 
     async fn send(&self, minor_version: u32, first: &Compound, rest: &Compound) -> Result<Results> {
-        let mut head = Writer::default();
+        let mut head = Encoder::default();
         head.opaque(b"").words(&[minor_version, first.count + rest.count]).raw(&first.head.0).raw(&rest.head.0);
         Results::new(self.rpc.call_with(COMPOUND, &head, rest.payload.clone(), &rest.tail.0).await?)
     }
