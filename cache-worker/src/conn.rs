@@ -288,7 +288,11 @@ impl Conn {
                 to.message(data::Attached { source_id }).await
             }
             Message::Read(read) => service.fill(to, self.slot(read.slot, &read.locator)?, &read).await,
+            Message::ReadMany(m) if [&m.items, &m.prefetch, &m.locate].iter().any(|reads| reads.len() > ITEMS_MAX) => {
+                Err(Error::new(Kind::Invalid, "a batch has too many reads").with("max", ITEMS_MAX))
+            }
             Message::ReadMany(m) if !m.prefetch.is_empty() => self.prefetch(to, m.prefetch).await,
+            Message::ReadMany(m) if !m.locate.is_empty() => self.locate(to, &m.locate).await,
             Message::ReadMany(m) => self.serve_batch(to, m.items, deadline).await,
             Message::List(l) => service.list(to, self.slot(l.slot, &l.dir)?.0, l).await,
             Message::Manage(m) => {
@@ -321,8 +325,8 @@ impl Conn {
     /// Serves a batch of small reads. All fetches start first, so that they run concurrently. Each
     /// reply is sent as soon as it is ready.
     async fn serve_batch(self: &Arc<Self>, to: &Replier, items: Vec<data::Read>, deadline: Instant) -> Result<()> {
-        if items.len() > ITEMS_MAX || items.is_empty() {
-            return Err(Error::new(Kind::Invalid, "a batch must contain 1 to 128 reads").with("items", items.len()));
+        if items.is_empty() {
+            return Err(Error::new(Kind::Invalid, "a batch has no reads"));
         }
         let service = self.server.service();
         let mut all: Vec<(u32, Result<ReadPlan>)> = Vec::with_capacity(items.len());
@@ -349,13 +353,8 @@ impl Conn {
     }
 
     async fn prefetch(&self, to: &Replier, files: Vec<data::Read>) -> Result<()> {
-        if files.len() > ITEMS_MAX {
-            return Err(Error::new(Kind::Invalid, "a batch must contain 1 to 128 files").with("files", files.len()));
-        }
         let fetches = files.into_iter().map(|read| async move {
-            let (source, keep) = self.slot(read.slot, &read.locator)?;
-            let file = FileVersion { keep, ..file_version(source, &read.locator, &read.version, read.size)? };
-            let file = Arc::new(file);
+            let file = Arc::new(self.file(&read)?);
             let was_fetched = self.server.service().prefetch(&file, read.offset, read.needs_memory).await?;
             Ok((was_fetched, self.takes_locations(&read).then_some(file)))
         });
@@ -366,6 +365,20 @@ impl Conn {
         };
         let files = fetched.into_iter().map(describe).collect();
         to.message(data::Data { last: true, files, ..Default::default() }).await
+    }
+
+    async fn locate(&self, to: &Replier, files: &[data::Read]) -> Result<()> {
+        let locate = |read| {
+            let file = Some(self.file(read)?).filter(|_| self.takes_locations(read));
+            Ok(file.and_then(|file| self.server.service().read_location(&file)).unwrap_or_default())
+        };
+        let files = files.iter().map(locate).collect::<Result<_>>()?;
+        to.message(data::Data { last: true, files, ..Default::default() }).await
+    }
+
+    fn file(&self, read: &data::Read) -> Result<FileVersion> {
+        let (source, keep) = self.slot(read.slot, &read.locator)?;
+        Ok(FileVersion { keep, ..file_version(source, &read.locator, &read.version, read.size)? })
     }
 
     fn plan_read(&self, read: &data::Read, item: u32) -> Result<ReadPlan> {

@@ -83,6 +83,9 @@ pub struct Stats {
     /// The part of `fuse_read_bytes` that went straight from a local worker's memory to the kernel.
     #[serde(default)]
     pub fuse_spliced_bytes: u64,
+    /// The READs from a local worker that needed no request.
+    #[serde(default)]
+    pub fuse_direct_reads: u64,
     /// The number of inodes that the kernel may reference.
     pub inodes: u64,
     /// The read memory budget, as (used bytes, total bytes, number of waits).
@@ -145,6 +148,7 @@ impl Stats {
                 "efc_read_hits_total" => self.tiers.entry(label("tier")).or_default().reads += n,
                 "efc_read_bytes_total" => self.tiers.entry(label("tier")).or_default().bytes += n,
                 "efc_fuse_read_bytes_total" => self.fuse_read_bytes = n,
+                "efc_fuse_direct_reads_total" => self.fuse_direct_reads = n,
                 "efc_fuse_spliced_bytes_total" => self.fuse_spliced_bytes = n,
                 "efc_origin_requests_total" => *self.origin_requests.entry(label("kind")).or_default() += n,
                 "efc_fuse_listings_ahead_total" => *self.listings_ahead.entry(label("outcome")).or_default() += n,

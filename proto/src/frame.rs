@@ -304,8 +304,12 @@ mod tests {
     fn message() -> impl Strategy<Value = Message> {
         prop_oneof![
             read().prop_map(Message::from),
-            proptest::collection::vec(read(), 0..5)
-                .prop_map(|items| data::ReadMany { prefetch: items.clone(), items }.into()),
+            proptest::collection::vec(read(), 0..5).prop_map(|items| data::ReadMany {
+                prefetch: items.clone(),
+                locate: items.clone(),
+                items
+            }
+            .into()),
             (any::<u32>(), any::<u64>(), proptest::collection::vec(any::<u32>(), 0..16), any::<bool>()).prop_map(
                 |(item, offset, sums, last)| {
                     let (places, placed) =

@@ -20,8 +20,8 @@ fn frames() -> impl Strategy<Value = Vec<u8>> {
                 0 => data::Data { offset: n, sums, last: true, ..Default::default() }.into(),
                 1 => data::Read { locator: bulk.clone().into(), size: n, ..Default::default() }.into(),
                 _ => data::ReadMany {
-                    prefetch: Vec::new(),
                     items: vec![data::Read { offset: n, ..Default::default() }; 3],
+                    ..Default::default()
                 }
                 .into(),
             };

@@ -15,7 +15,7 @@ use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
 use efc_common::metrics::{Total, counter};
 use efc_common::{Error, Kind, Result};
-use efc_proto::data::{FileLocation, PrefetchStats};
+use efc_proto::data::{FileLocation, Location, PrefetchStats};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -126,14 +126,24 @@ impl Service {
 
     /// Returns the location of a small prefetched file, if it is in shared memory and still unread.
     pub(crate) fn unread_location(&self, file: &FileVersion) -> Option<FileLocation> {
-        if file.size > PREFETCH_FILE_BYTES_MAX {
-            return None;
-        }
-        let locate = |index| self.store.location(&file.key(index));
-        let locations = segments(0..file.size).map(locate).collect::<Option<_>>()?;
+        let locations = self.locations(file)?;
         // Check last, so that a concurrent first read either is seen here or revokes the locations.
         let is_unread = self.prefetches.unread.lock().young.contains_key(&(file.content, 0));
         is_unread.then(|| FileLocation { locations, content: file.content.0.to_vec().into(), was_cached: false })
+    }
+
+    /// Returns the location of a small file in shared memory, unless it was prefetched and is still
+    /// unread. That read must come as a request, which counts it as the first.
+    pub(crate) fn read_location(&self, file: &FileVersion) -> Option<FileLocation> {
+        let locations = self.locations(file)?;
+        let (unread, key) = (self.prefetches.unread.lock(), (file.content, 0));
+        let is_unread = unread.young.contains_key(&key) || unread.old.contains_key(&key);
+        (!is_unread).then(|| FileLocation { locations, was_cached: true, ..FileLocation::default() })
+    }
+
+    fn locations(&self, file: &FileVersion) -> Option<Vec<Location>> {
+        let locate = |index| self.store.location(&file.key(index));
+        (file.size <= PREFETCH_FILE_BYTES_MAX).then(|| segments(0..file.size).map(locate).collect())?
     }
 
     /// Fetches what is neither cached nor being fetched of the block at `offset`, and returns

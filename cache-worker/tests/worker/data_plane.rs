@@ -215,7 +215,7 @@ async fn a_batch_of_128_small_files_is_one_request_and_bad_items_fail_alone() {
     for pass in 0..2 {
         let mut replies = c
             .request(
-                data::ReadMany { prefetch: Vec::new(), items: items.clone() }.into(),
+                data::ReadMany { items: items.clone(), ..Default::default() }.into(),
                 Duration::from_secs(10),
                 64 << 20,
             )

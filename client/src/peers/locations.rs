@@ -15,6 +15,7 @@ use super::payload::{Payload, SharedRun};
 use crate::wire::Connection;
 use efc_common::block::{SEGMENT_BYTES, segments};
 use efc_common::id::ContentId;
+use efc_common::metrics::{Counter, counter};
 use efc_proto::data;
 use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock};
@@ -33,8 +34,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the report of a prefetched file's first read waits for other reads. Until it arrives,
 /// the worker would count another client's read as the first.
 const FIRST_READ_DELAY: Duration = Duration::from_millis(20);
-/// The maximum number of segments reported per interval. Reads of further segments are not counted
-/// as hits.
+/// The maximum number of segments in a report. Reads of further segments are not counted as hits,
+/// so a report is due early when it is a quarter full.
 const TOUCHED_MAX: usize = 4096;
 
 /// The result of a read that needed no request.
@@ -64,19 +65,21 @@ pub(super) struct LocationCache {
     touched: Mutex<Vec<Arc<CachedLocation>>>,
     /// The unreported first reads of prefetched segments. There is at most one for each entry.
     first_reads: Mutex<Vec<(Weak<Connection>, data::Touch)>>,
-    first_read: Notify,
+    report_due: Notify,
+    direct_reads: Counter,
 }
 
 impl LocationCache {
     /// Creates a cache that uses about `bytes` of memory when it is full.
     pub(super) fn new(bytes: u64) -> Self {
-        let (known, touched, first_reads, first_read) = Default::default();
+        let (known, touched, first_reads, report_due) = Default::default();
         LocationCache {
             known,
             capacity: usize::try_from(bytes / ENTRY_BYTES).unwrap_or(usize::MAX),
             touched,
             first_reads,
-            first_read,
+            report_due,
+            direct_reads: counter!("efc_fuse_direct_reads_total"),
         }
     }
 
@@ -108,6 +111,11 @@ impl LocationCache {
         }
     }
 
+    /// Returns whether the first segment of `content` has a location, which may be stale.
+    pub(super) fn knows(&self, content: ContentId) -> bool {
+        self.known.read().contains_key(&(content, 0))
+    }
+
     /// See [`super::Peers::read_shared`].
     pub(super) fn read<T>(
         &self,
@@ -128,6 +136,7 @@ impl LocationCache {
             segments(range.clone()).for_each(|index| _ = self.known.write().swap_remove(&(content, index)));
             return None;
         };
+        self.direct_reads.increment(1);
         let mut prefetched = false;
         for (known, part) in parts {
             prefetched |= self.count_read(known, part.len() as u64);
@@ -140,11 +149,14 @@ impl LocationCache {
         if let Some(id) = known.prefetched.lock().take() {
             let touch = data::Touch { prefetched: id.0.to_vec().into(), ..known.touch(bytes) };
             self.first_reads.lock().push((known.conn.clone(), touch));
-            self.first_read.notify_one();
+            self.report_due.notify_one();
             return true;
         }
         if known.unreported.fetch_add(bytes, Relaxed) == 0 {
             let mut touched = self.touched.lock();
+            if touched.len() == TOUCHED_MAX / 4 {
+                self.report_due.notify_one();
+            }
             if touched.len() < TOUCHED_MAX {
                 touched.push(known);
             } else {
@@ -159,7 +171,7 @@ impl LocationCache {
     /// Periodically reports direct reads to the workers. Never returns.
     pub(super) async fn keep_reporting(self: Arc<Self>) {
         loop {
-            if timeout(REPORT_INTERVAL, self.first_read.notified()).await.is_ok() {
+            if timeout(REPORT_INTERVAL, self.report_due.notified()).await.is_ok() {
                 sleep(FIRST_READ_DELAY).await;
             }
             self.report();

@@ -178,7 +178,7 @@ impl Batch {
                     return Err(Error::new(Kind::Unavailable, "the batch has no worker to send to"));
                 };
                 let bulk_max = self.pending.iter().flatten().map(|p| reply_bytes(&p.item.file, &p.item.range)).sum();
-                let message = data::ReadMany { prefetch: Vec::new(), items: std::mem::take(&mut self.reads) }.into();
+                let message = data::ReadMany { items: std::mem::take(&mut self.reads), ..Default::default() }.into();
                 let deadline = Instant::now() + self.peers.options.deadline;
                 let sent = self.peers.send(remote, &message, deadline, bulk_max, &mut false).await?;
                 self.sent.insert(sent)

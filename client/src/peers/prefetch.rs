@@ -1,7 +1,7 @@
 //! Asks workers to load small files and blocks into the cache before they are read.
 //!
 //! A worker on this host replies with the files' locations in its memory. Reading those files then
-//! needs no further request.
+//! needs no further request. The same reply can be asked for files that are cached already.
 
 use super::pool::Remote;
 use super::{FileRef, Peers, ReadFlags, wire_read};
@@ -12,7 +12,7 @@ use efc_common::id::ContentId;
 use efc_common::ring::RingKey;
 use efc_proto::data::{Read, ReadMany};
 use efc_proto::frame::Message;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -27,6 +27,9 @@ pub struct PrefetchItem {
     pub needs_memory: bool,
 }
 
+/// The items for one worker, each with its index among all items.
+type Batch<'a> = (Arc<Remote>, Vec<(usize, &'a PrefetchItem)>);
+
 impl Peers {
     /// Asks the worker that owns each item to fetch it. Accepts up to 128 items. Returns the
     /// indexes of the items that were already cached or being fetched.
@@ -35,6 +38,25 @@ impl Peers {
     /// Returns [`efc_common::Kind::NoSpace`] if a worker's cache is full, and
     /// [`efc_common::Kind::Busy`] if the source is rate-limited. Can also fail like a read.
     pub async fn prefetch(&self, items: &[PrefetchItem]) -> Result<Vec<usize>> {
+        let request = |prefetch| ReadMany { prefetch, ..ReadMany::default() };
+        let sent = self.by_owner(items).map(|batch| self.send_batch(batch, request));
+        Ok(join_all(sent).await.into_iter().collect::<Result<Vec<_>>>()?.concat())
+    }
+
+    /// Asks the workers on this host where they keep these small files, for [`Peers::read_shared`].
+    /// Accepts up to 128 files, and fetches nothing.
+    ///
+    /// # Errors
+    /// Returns [`efc_common::Kind::Invalid`] if a worker is too old. Can also fail like a read.
+    pub async fn locate(&self, files: impl Iterator<Item = FileRef>) -> Result<()> {
+        let unknown = files.filter(|file| !self.inner.locations.knows(file.content));
+        let items = Vec::from_iter(unknown.map(|file| PrefetchItem { file, offset: 0, needs_memory: false }));
+        let request = |locate| ReadMany { locate, ..ReadMany::default() };
+        let local = self.by_owner(&items).filter(|(remote, _)| remote.local());
+        try_join_all(local.map(|batch| self.send_batch(batch, request))).await.map(drop)
+    }
+
+    fn by_owner<'a>(&self, items: &'a [PrefetchItem]) -> impl Iterator<Item = Batch<'a>> + use<'a> {
         let (ring, mut batches) = (self.inner.ring.current(), BTreeMap::new());
         for (index, item) in items.iter().enumerate() {
             let key = RingKey::block(item.file.content, item.offset);
@@ -42,11 +64,11 @@ impl Peers {
             let new = || (self.inner.pool.remote(&ring, owner), Vec::new());
             batches.entry(&owner.id).or_insert_with(new).1.push((index, item));
         }
-        let sent = batches.values().map(|(remote, items)| self.prefetch_at(remote, items));
-        Ok(join_all(sent).await.into_iter().collect::<Result<Vec<_>>>()?.concat())
+        Vec::from_iter(batches.into_values()).into_iter()
     }
 
-    async fn prefetch_at(&self, remote: &Arc<Remote>, items: &[(usize, &PrefetchItem)]) -> Result<Vec<usize>> {
+    /// Remembers the locations in the reply, and returns the indexes of the cached items.
+    async fn send_batch(&self, (remote, items): Batch<'_>, request: fn(Vec<Read>) -> ReadMany) -> Result<Vec<usize>> {
         remote.check_circuit()?;
         let read = |(_, item): &(usize, &PrefetchItem)| Read {
             by_location: true,
@@ -57,8 +79,8 @@ impl Peers {
                 ReadFlags::default(),
             )
         };
-        let request = ReadMany { prefetch: items.iter().map(read).collect(), ..ReadMany::default() };
-        let (conn, frames) = self.inner.exchange(remote, &request.into(), 0).await?;
+        let request = request(items.iter().map(read).collect());
+        let (conn, frames) = self.inner.exchange(&remote, &request.into(), 0).await?;
         let mut cached = Vec::new();
         for frame in frames {
             let Message::Data(reply) = frame.message else { continue };

@@ -28,9 +28,8 @@ impl CachedBucket {
         Ok(CachedBucket { cluster: Cluster::start(1, &[worker.clone(), worker])?, s3, dir })
     }
 
-    /// Reads and verifies files in the given order through a new mount. Returns the number of bytes
-    /// that came from the origin.
-    fn read(&self, source: &str, option: &str, order: impl Iterator<Item = u64>) -> Result<u64> {
+    /// Reads and verifies files in the given order through a new mount. Returns its stats.
+    fn read(&self, source: &str, option: &str, order: impl Iterator<Item = u64>) -> Result<serde_json::Value> {
         let endpoint = format!("endpoint={}", self.s3.endpoint());
         let options: [&str; 3] =
             [&self.cluster.option(), if source.starts_with("s3") { &endpoint } else { "ro" }, option];
@@ -40,8 +39,8 @@ impl CachedBucket {
         within(Duration::from_secs(120), move || {
             names.iter().try_for_each(|name| efc_e2e::tree::same_bytes(&theirs.join(name), &ours.join(name)))
         })?;
-        let bytes = mount.stats()?["tiers"]["origin"]["bytes"].as_u64().unwrap_or(0);
-        mount.finish(&[]).map(|()| bytes)
+        let stats = mount.stats()?;
+        mount.finish(&[]).map(|()| stats)
     }
 
     /// Creates `dataset://d` for the bucket, with additional arguments for `efc dataset create`.
@@ -69,7 +68,7 @@ fn an_epoch_is_prefetched_with_one_request_for_each_file() -> Result<()> {
         (Duration::ZERO, "ro", shuffled().collect()),
     ] {
         let store = CachedBucket::start(latency, "64MiB")?;
-        let from_origin = store.read("s3://data", option, order.into_iter())?;
+        let from_origin = store.read("s3://data", option, order.into_iter())?["tiers"]["origin"]["bytes"].take();
         assert_eq!(from_origin, FILES * BYTES, "prefetched bytes must count as read from the origin");
         assert_eq!(store.s3.stats().bytes, FILES * BYTES);
         assert_eq!(store.cluster.metric("efc_origin_requests_total", "get")? as u64, FILES);
@@ -79,6 +78,20 @@ fn an_epoch_is_prefetched_with_one_request_for_each_file() -> Result<()> {
         store.cluster.check_logs(&[])?;
     }
     Ok(())
+}
+
+#[test]
+fn cached_files_on_this_host_are_located_in_groups() -> Result<()> {
+    let store = CachedBucket::start(Duration::ZERO, "64MiB")?;
+    store.read("s3://data", "prefetch=off", 0..FILES - 10)?;
+    for order in [Vec::from_iter(0..FILES), shuffled().collect()] {
+        let stats = store.read("s3://data", "ro", order.into_iter().filter(|n| *n < FILES - 10))?;
+        let direct = stats["fuse_direct_reads"].as_u64().unwrap_or(0);
+        ensure!(direct > FILES / 2, "only {direct} reads needed no request");
+        assert_eq!(stats["tiers"]["local_worker"]["bytes"], (FILES - 10) * BYTES);
+    }
+    assert_eq!(store.s3.stats().bytes, (FILES - 10) * BYTES, "locating a file must not fetch it");
+    store.cluster.check_logs(&[])
 }
 
 #[test]

@@ -98,6 +98,10 @@ pub struct ReadMany {
     /// worker replies with one Data frame without a bulk once all of them are cached.
     #[prost(message, repeated, tag = "2")]
     pub prefetch: ::prost::alloc::vec::Vec<Read>,
+    /// Small files whose locations in shared memory are wanted, sent instead of `items`. The worker
+    /// fetches nothing, and replies with one Data frame without a bulk.
+    #[prost(message, repeated, tag = "3")]
+    pub locate: ::prost::alloc::vec::Vec<Read>,
 }
 /// A contiguous range of a file. The bytes are either in the frame's bulk or in shared memory.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -142,12 +146,13 @@ pub struct Data {
     /// request therefore says nothing about the origin's speed.
     #[prost(bool, tag = "13")]
     pub head_start: bool,
-    /// In the reply to a prefetch, the location of each requested file, in order.
+    /// In the reply to `prefetch` or `locate`, the location of each requested file, in order.
     #[prost(message, repeated, tag = "14")]
     pub files: ::prost::alloc::vec::Vec<FileLocation>,
 }
-/// The segments of a prefetched file in shared memory. There are none unless the request set
-/// `by_location` and started the fetch, and the file is in memory and still unread.
+/// The segments of a small file in shared memory. There are none unless the request set
+/// `by_location` and the file is in memory. A prefetch must also have started the fetch, and its
+/// file must still be unread. `locate` leaves out such unread files.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FileLocation {
     #[prost(message, repeated, tag = "1")]

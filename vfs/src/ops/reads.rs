@@ -147,7 +147,7 @@ impl Reads {
         self.traces.read(inode, &range);
         let readahead = self.quota.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
         self.reader
-            .try_read(call, inode, range.clone(), readahead, |miss| self.prefetcher.read(call.0, inode, range, miss))
+            .try_read(call, inode, range.clone(), readahead, |fetch| self.prefetcher.read(call.0, inode, range, fetch))
     }
 
     /// Reads through the caches.
@@ -159,7 +159,7 @@ impl Reads {
         plan: ReadPlan,
     ) -> Result<R::Data> {
         self.reader
-            .read(call, inode, range.clone(), plan, |miss| self.prefetcher.read(call.0, inode, range, miss))
+            .read(call, inode, range.clone(), plan, |fetch| self.prefetcher.read(call.0, inode, range, fetch))
             .await
     }
 

@@ -205,7 +205,7 @@ impl Reader {
     }
 
     /// Reads `range`, which must be within the file. On success, calls `on_served` with the trace
-    /// of the miss if data came from the origin, and with `None` after a cache hit.
+    /// of the slowest fetch, or with `None` if there was no fetch.
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if the file has changed at the origin, [`Kind::Timeout`] if the read
@@ -254,7 +254,8 @@ impl Reader {
         }
         if outcome.is_ok() {
             let miss = read.slowest.as_ref().filter(|fetch| fetch.miss.is_some());
-            on_served(miss.inspect(|fetch| measure_origin(inode, range.start, fetch)));
+            miss.inspect(|fetch| measure_origin(inode, range.start, fetch));
+            on_served(read.slowest.as_ref());
         }
         self.source.activity.waited(call, inode, range, read.slowest);
         outcome

@@ -7,9 +7,11 @@
 //! - `shards` predicts the next large files of a directory, for the mount's read-ahead memory.
 //! - [`Loading`] predicts all blocks of a mapped file.
 //!
-//! `send` asks the workers that own the guessed data to fetch it.
+//! `send` asks the workers that own the guessed data to fetch it. `locate` saves the requests for
+//! small files that a worker on this host has already.
 
 mod guess;
+mod locate;
 mod send;
 mod shards;
 mod tree;
@@ -25,7 +27,9 @@ use bytes::Bytes;
 use efc_client::peers::FileRef;
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 use efc_common::node::{Entry, FileKind, Node, Time};
+use efc_common::usage::ReadTier;
 use guess::Pattern;
+use locate::Locator;
 use parking_lot::Mutex;
 use send::{Guess, Reason};
 use std::ops::Range;
@@ -65,6 +69,7 @@ pub struct Prefetcher {
     surroundings: Arc<dyn Surroundings>,
     downstream: Arc<dyn Downstream>,
     predictor: Mutex<Predictor>,
+    locator: Mutex<Locator>,
     last_miss: Mutex<Instant>,
     queue: mpsc::Sender<Guess>,
     ahead_max: u64,
@@ -79,17 +84,18 @@ impl Prefetcher {
         downstream: Arc<dyn Downstream>,
         ahead_max: u64,
     ) -> Arc<Prefetcher> {
-        let ((queue, queued), predictor, last_miss) =
-            (mpsc::channel(QUEUE_FILES), Mutex::default(), Instant::now().into());
-        let me = Arc::new(Prefetcher { reader, surroundings, downstream, predictor, last_miss, queue, ahead_max });
+        let ((queue, queued), last_miss) = (mpsc::channel(QUEUE_FILES), Instant::now().into());
+        let (predictor, locator) = Default::default();
+        let me = Prefetcher { reader, surroundings, downstream, predictor, locator, last_miss, queue, ahead_max };
+        let me = Arc::new(me);
         me.reader.tasks.spawn(send::send_all(Arc::downgrade(&me), queued));
         me
     }
 
-    /// Records that `range` of a file was read, and queues new guesses. `miss` is the fetch if the
-    /// data came from the origin.
-    pub fn read(self: &Arc<Self>, call: ReadCall, inode: &Inode, range: Range<u64>, miss: Option<&FetchTrace>) {
-        let size = inode.size();
+    /// Records that `range` of a file was read, and queues new guesses. `fetch` is what the read
+    /// has waited for.
+    pub fn read(self: &Arc<Self>, call: ReadCall, inode: &Inode, range: Range<u64>, fetch: Option<&FetchTrace>) {
+        let (size, miss) = (inode.size(), fetch.filter(|fetch| fetch.miss.is_some()));
         if self.ahead_max == 0 || size == 0 {
             return;
         }
@@ -106,7 +112,27 @@ impl Prefetcher {
                 Some(fetch) => self.missed(call.thread, inode, &dentry, fetch),
                 None => self.hit(&dentry, size),
             }
+            match fetch {
+                None => self.locator.lock().saved(),
+                Some(FetchTrace { tier: ReadTier::LocalWorker, stages, .. }) if stages.disk_us == 0 => {
+                    self.locate_neighbours(inode, &dentry);
+                }
+                Some(_) => {}
+            }
         }
+    }
+
+    fn locate_neighbours(&self, inode: &Inode, dentry: &Dentry) {
+        let Some((listing, index)) = self.place(inode, dentry) else { return };
+        let Some(group) = self.locator.lock().requested(dentry.parent.id, index) else { return };
+        let source = self.reader.source.clone();
+        self.reader.tasks.spawn(async move {
+            let nodes = (group.start..group.end.min(listing.count())).map(|index| listing.get(index).node);
+            let small = nodes.filter(|n| n.attr.kind == FileKind::File && is_small(n.attr.size));
+            if let Err(e) = source.peers().locate(small.map(|node| FileRef::new(source.id(), node))).await {
+                tracing::debug!(error = %e, "a worker did not locate files");
+            }
+        });
     }
 
     /// Records that a small file was read from a cache, so that it does not look skipped.
@@ -154,7 +180,7 @@ impl Prefetcher {
             return None;
         }
         let (slot, size) = (self.queue.try_reserve().ok()?, entry.node.attr.size);
-        if !(1..=PREFETCH_FILE_BYTES_MAX).contains(&size) || !self.is_stable(&entry.node) {
+        if !is_small(size) || !self.is_stable(&entry.node) {
             return Some(0);
         }
         if ahead_bytes.saturating_add(size) > self.ahead_max {
@@ -221,6 +247,10 @@ impl Prefetcher {
         };
         active.loading.lock().iter_mut().for_each(|loading| loading.offer(file.size, self.ahead_max, take));
     }
+}
+
+fn is_small(size: u64) -> bool {
+    (1..=PREFETCH_FILE_BYTES_MAX).contains(&size)
 }
 
 /// Returns whether `node` is a file that cannot change without getting a new version. If versions
