@@ -16,9 +16,12 @@ use futures::TryStreamExt;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 
 const LEN: usize = 8 << 20;
 
@@ -268,6 +271,60 @@ async fn nfs4_never_gives_a_call_the_reply_to_an_abandoned_one() {
             assert_eq!(answer.expect("getattr").attr.fileid, file.attr.fileid);
         }
     }
+}
+
+/// Relays connections to `port`. The first call that contains `marker` is sent to `held` instead,
+/// together with its connection to the server.
+async fn relay_except(
+    listener: TcpListener,
+    port: u16,
+    marker: &'static [u8],
+    held: mpsc::Sender<(TcpStream, Vec<u8>)>,
+) {
+    let is_due = Arc::new(AtomicBool::new(true));
+    while let Ok((mut client, _)) = listener.accept().await {
+        let (mut server, is_due, held) =
+            (TcpStream::connect(("127.0.0.1", port)).await.expect("connect"), is_due.clone(), held.clone());
+        tokio::spawn(async move {
+            let mut reply = vec![0; 1 << 16];
+            while let Ok(head) = client.read_u32().await {
+                let mut call = [&head.to_be_bytes()[..], &vec![0; head as usize & 0xff_ffff]].concat();
+                client.read_exact(&mut call[4..]).await.expect("a call");
+                if call.windows(marker.len()).any(|w| w == marker) && is_due.swap(false, SeqCst) {
+                    held.send((server, call)).await.expect("the test is waiting");
+                    return drop(client.read_to_end(&mut reply).await);
+                }
+                server.write_all(&call).await.expect("send the call");
+                let head = server.read_u32().await.expect("a reply");
+                reply.resize(head as usize & 0xff_ffff, 0);
+                server.read_exact(&mut reply).await.expect("a reply");
+                client.write_all(&[&head.to_be_bytes()[..], &reply].concat()).await.expect("send the reply");
+            }
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nfs4_never_runs_a_delayed_write_after_its_retry() {
+    let (rig, listener) = (NfsFixture::only_v4(), TcpListener::bind("127.0.0.1:0").await.expect("listen"));
+    let [real, relay] =
+        [rig.server.port(), listener.local_addr().expect("an address").port()].map(|p| format!(":{p}/"));
+    let (sender, mut held) = mpsc::channel(1);
+    tokio::spawn(relay_except(listener, rig.server.port(), b"delayed", sender));
+    let options = [("vers", "4.1"), ("timeout", "2s")].map(|(name, value)| (name.into(), value.into())).into();
+    let spec =
+        SourceSpec::parse(&rig.server.url().replace(&real, &relay), options, SecretRef::Anonymous).expect("a source");
+    let origin = connect_counted(&spec, None).await.expect("connect");
+    let file = find(&origin.backend, "sub/file").await;
+    let open = origin.tree.expect("a tree").open(&file.locator, true).await.expect("open");
+    for text in ["delayed", "current"] {
+        open.write(0, text.into()).await.expect("write");
+        open.sync(false).await.expect("sync");
+    }
+    let (mut server, call) = held.try_recv().expect("the relay has held a call back");
+    server.write_all(&call).await.expect("send the call");
+    server.read_u32().await.expect("a reply");
+    assert_eq!(&std::fs::read(rig.dir.path().join("sub/file")).expect("read")[..7], b"current");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

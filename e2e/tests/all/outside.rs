@@ -130,6 +130,13 @@ fn a_hard_mount_waits_for_its_server_and_a_soft_one_does_not() {
     let (hard, soft) = (source.mount(&["rw", "read_timeout=20s"]), source.mount(&["soft", "timeo=10", "retrans=1"]));
     let (old, new, absent) = (hard.path.join("old"), hard.path.join("new"), soft.path.join("absent"));
     let old = within(TIMEOUT, || fs::File::open(old)).expect("open");
+    let removed = hard.path.join("removed");
+    let mut removed = within(TIMEOUT, move || {
+        let file = fs::File::create_new(&removed).expect("create");
+        fs::remove_file(removed).map(|()| file).expect("remove")
+    });
+    // This mount looks at the other's removed files at once, and must not take it for dead later.
+    let watcher = source.mount(&["rw"]);
     let server = source.nfs.as_mut().expect("a server");
     server.kill();
     let reader = std::thread::spawn(|| std::io::read_to_string(old));
@@ -142,7 +149,10 @@ fn a_hard_mount_waits_for_its_server_and_a_soft_one_does_not() {
     assert_eq!(within(TIMEOUT, || reader.join()).expect("reader").expect("read"), "old");
     within(TIMEOUT, || writer.join()).expect("writer").expect("write");
     assert_eq!(fs::read(source.dir.path().join("new")).expect("read"), b"new");
-    [hard, soft].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+    let seen = watcher.path.join("new");
+    assert_eq!(within(TIMEOUT, || fs::read(seen)).expect("read"), b"new");
+    within(TIMEOUT, move || removed.write_all(b"alive").and_then(|()| removed.sync_all())).expect("a removed file");
+    [hard, soft, watcher].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
 }
 
 /// Ganesha is only one reading of the protocol, and most servers run Linux's own.

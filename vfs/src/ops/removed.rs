@@ -41,6 +41,8 @@ const SILLY_ROOT: &[u8] = b".efc-removed-open";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a silly-rename directory must be untouched before its mount is considered dead.
 const DEAD_AFTER: Duration = Duration::from_secs(60);
+/// After a longer gap between two checks, the server may have been down for the other mount too.
+const CHECK_GAP_MAX: Duration = Duration::from_secs(25);
 /// The number of fallback locations: a new silly-rename directory, then the file's own directory.
 const FALLBACKS_MAX: usize = 2;
 
@@ -78,9 +80,9 @@ impl SillyRenamed {
 pub(super) struct SillyState {
     /// The name and locator of this mount's directory, once it has been created.
     own: Mutex<Option<(Bytes, Bytes)>>,
-    /// For each directory of another mount, its mtime and the local time when that mtime was first
-    /// seen.
-    others: parking_lot::Mutex<HashMap<Bytes, (Time, Instant)>>,
+    /// For each directory of another mount, its mtime and the local times when that mtime was first
+    /// and last seen.
+    others: parking_lot::Mutex<HashMap<Bytes, (Time, Instant, Instant)>>,
     /// Whether neither this nor a previous mount process has left an empty directory behind.
     is_clean: AtomicBool,
 }
@@ -264,9 +266,8 @@ impl SillyDirs {
 
     async fn heartbeat(&self) -> Result<()> {
         let tree = self.writes.tree()?;
-        let now = Change { mtime: Some(SetTime::Now), ..Change::default() };
         for silly_dir in self.files.silly_dirs() {
-            tree.set_attr(&silly_dir, &now).await?;
+            touch(tree, &silly_dir).await?;
         }
         self.remove_own_silly_dir(tree).await;
         self.remove_dead_silly_dirs(tree).await
@@ -309,18 +310,23 @@ impl SillyDirs {
         };
         let listing = self.source.list(&all, Freshness::NONE, Duration::ZERO, None).await?;
         let mine = self.files.silly_dirs();
-        let mut dead = Vec::new();
+        let others = Vec::from_iter(listing.entries().filter(|e| !mine.contains(&e.node.locator)));
+        // Silence counts only while the server takes heartbeats. In its grace period, it may list
+        // directories and still refuse those.
+        if !others.is_empty() {
+            touch(tree, &all).await?;
+        }
+        let (mut dead, now) = (Vec::new(), Instant::now());
         {
             let mut known = self.state.others.lock();
-            known.retain(|name, _| listing.find(name).is_some());
-            for entry in listing.entries().filter(|e| !mine.contains(&e.node.locator)) {
+            let before = std::mem::take(&mut *known);
+            for entry in others {
                 let touched = entry.node.attr.mtime;
-                let seen = known.entry(entry.name.clone()).or_insert((touched, Instant::now()));
-                if seen.0 != touched {
-                    *seen = (touched, Instant::now());
-                } else if seen.1.elapsed() >= DEAD_AFTER {
-                    dead.push(entry.name);
-                }
+                let seen =
+                    before.get(&entry.name).filter(|(at, _, last)| *at == touched && now - *last <= CHECK_GAP_MAX);
+                let first = seen.map_or(now, |(_, first, _)| *first);
+                known.insert(entry.name.clone(), (touched, first, now));
+                dead.extend((now - first >= DEAD_AFTER).then_some(entry.name));
             }
         }
         let is_last = dead.len() == listing.names().count();
@@ -351,19 +357,32 @@ impl SillyDirs {
 impl FsCore {
     /// Maintains the open leases, sends heartbeats and cleans up after dead mounts until shutdown.
     pub(super) async fn maintain_open_files(this: Weak<FsCore>) {
-        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            let Some(shared) = this.upgrade() else { return };
-            shared.leasing.hold_open_leases(None).await;
+        // The leases must not wait for the heartbeat, which waits for a server that is down.
+        let leases = repeat(&this, |shared| async move { shared.leasing.hold_open_leases(None).await });
+        let heartbeats = repeat(&this, |shared| async move {
             if shared.writes.needs_silly_rename()
                 && let Err(e) = shared.silly.heartbeat().await
             {
                 debug!(error = %e, "cannot maintain the silly-rename directories");
             }
-        }
+        });
+        futures::join!(leases, heartbeats);
     }
+}
+
+/// Runs `work` once for each heartbeat, until the file system is dropped.
+async fn repeat<F: Future<Output = ()>>(core: &Weak<FsCore>, work: impl Fn(Arc<FsCore>) -> F) {
+    let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let Some(shared) = core.upgrade() else { return };
+        work(shared).await;
+    }
+}
+
+async fn touch(tree: &DynTree, dir: &Bytes) -> Result<()> {
+    tree.set_attr(dir, &Change { mtime: Some(SetTime::Now), ..Change::default() }).await.map(drop)
 }
 
 async fn move_aside(tree: &DynTree, from: (&Bytes, &Bytes), to: (&Bytes, &Bytes)) -> Result<()> {

@@ -53,7 +53,8 @@ const KINDS: [FileKind; 7] = [
     FileKind::Socket,
     FileKind::Fifo,
 ];
-const NOBODY: u32 = 65534;
+/// The id of every owner that is not a number. No process has it, whereas many run as `nobody`.
+const UNMAPPED: u32 = u32::MAX - 1;
 
 /// The attributes in one reply. Those that it lacks have neutral values.
 pub(super) struct Values {
@@ -123,7 +124,7 @@ fn time(r: &mut Reader) -> Result<Time> {
 /// up to map names.
 fn id_of(name: &[u8]) -> u32 {
     let number = str::from_utf8(name).ok().and_then(|text| text.parse().ok());
-    number.unwrap_or(if name.starts_with(b"root@") { 0 } else { NOBODY })
+    number.unwrap_or(if name.starts_with(b"root@") { 0 } else { UNMAPPED })
 }
 
 /// Returns the `nfs_ftype4` of `kind`.
@@ -179,7 +180,7 @@ mod tests {
 
     #[test]
     fn an_unknown_name_owns_nothing() {
-        assert_eq!(["1000", "root@a.b", "rooter@a.b", ""].map(|n| id_of(n.as_bytes())), [1000, 0, NOBODY, NOBODY]);
+        assert_eq!(["1000", "root@a.b", "rooter@a.b", ""].map(|n| id_of(n.as_bytes())), [1000, 0, UNMAPPED, UNMAPPED]);
     }
 
     #[test]

@@ -43,6 +43,8 @@ const NOT_A_FILE: [u32; 4] = [21, 10007, 10029, 10083];
 const USER: &[u8] = b"user.";
 /// Linux's limit for the value of an extended attribute, and for the list of their names.
 const XATTR_BYTES_MAX: usize = 64 * 1024;
+/// The limit for all values of one file.
+const XATTRS_BYTES_MAX: usize = 4 << 20;
 /// The number of extended attributes that are fetched concurrently.
 const XATTR_FETCHES: usize = 8;
 
@@ -98,24 +100,33 @@ impl Nfs4 {
             let (r, before) = (results.of(Op::Listxattrs)?, keys.len());
             cookie = r.u64()?;
             for _ in 0..r.u32()? {
-                keys.push(r.opaque(255)?.to_vec());
+                keys.push([USER, &r.opaque(255)?].concat());
             }
             is_complete = r.bool()?;
-            if !is_complete && keys.len() == before || keys.len() * USER.len() > XATTR_BYTES_MAX {
+            if !is_complete && keys.len() == before || keys.iter().map(Vec::len).sum::<usize>() > XATTR_BYTES_MAX {
                 return Err(garbled("the list of extended attributes does not end"));
             }
         }
         let fetch = |key: Vec<u8>| async move {
             let mut c = Compound::on(object)?;
-            c.add(Op::Getxattr).opaque(&key);
+            c.add(Op::Getxattr).opaque(&key[USER.len()..]);
             match self.0.call(&c).await?.of(Op::Getxattr) {
                 // It was removed after the server listed it.
                 Err(e) if e.is(Kind::NoData) => Ok::<_, Error>(None),
-                r => Ok(Some(([USER, &key].concat().into(), r?.opaque(XATTR_BYTES_MAX)?))),
+                // A slice would keep the whole reply in memory.
+                r => Ok(Some((Bytes::from(key), Bytes::copy_from_slice(&r?.opaque(XATTR_BYTES_MAX)?)))),
             }
         };
-        let found: Vec<_> = stream::iter(keys).map(fetch).buffered(XATTR_FETCHES).try_collect().await?;
-        Ok(found.into_iter().flatten().collect())
+        let (mut values, mut found, mut bytes) = (stream::iter(keys).map(fetch).buffered(XATTR_FETCHES), vec![], 0);
+        while let Some(pair) = values.try_next().await? {
+            bytes += pair.as_ref().map_or(0, |(_, value)| value.len());
+            if bytes > XATTRS_BYTES_MAX {
+                let text = "the extended attributes of the file are too large";
+                return Err(Error::new(Kind::Exhausted, text).with("max_bytes", XATTRS_BYTES_MAX));
+            }
+            found.extend(pair);
+        }
+        Ok(found)
     }
 
     /// Sets an extended attribute to a value with the flags of `setxattr(2)`, or removes it.

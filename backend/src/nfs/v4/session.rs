@@ -6,7 +6,8 @@
 //!
 //! After a call without a reply, we cannot know whether the server has seen its number. Another
 //! call under that number might get the first call's reply. The slot therefore repeats the number
-//! with an empty call first, after which the server has seen it either way.
+//! with an empty call, after which the server has seen it either way. No other call starts before
+//! that, because a delayed change could otherwise run after its retry and undo later changes.
 
 use super::compound::{Compound, Op, Results};
 use crate::nfs::rpc::{Program, REPLY_BYTES_MAX, RpcClient};
@@ -54,7 +55,10 @@ pub(super) struct SlotTable {
     highest_slot: u32,
     /// Has a permit for each slot in `free`.
     permits: Semaphore,
+    /// The slots that are in doubt come first.
     free: Mutex<VecDeque<SlotState>>,
+    /// Held while a call looks for a slot.
+    turn: tokio::sync::Mutex<()>,
     is_lost: AtomicBool,
 }
 
@@ -76,7 +80,7 @@ struct BusySlot<'a> {
 impl Drop for BusySlot<'_> {
     fn drop(&mut self) {
         let mut free = self.session.free.lock();
-        if self.state.is_in_doubt { free.push_back(self.state) } else { free.push_front(self.state) }
+        if self.state.is_in_doubt { free.push_front(self.state) } else { free.push_back(self.state) }
     }
 }
 
@@ -111,13 +115,18 @@ impl Channel {
 
     /// Returns `None` if the session is lost. The call has not run then.
     async fn call_in(&self, session: &SlotTable, compound: &Compound) -> Result<Option<Results>> {
-        let Ok(permit) = session.permits.acquire().await else { return Ok(None) };
-        let Some(state) = session.free.lock().pop_front() else { return Ok(None) };
-        let mut slot = BusySlot { session, state, _permit: permit };
-        if state.is_in_doubt && self.call_on(&mut slot, &Compound::default()).await.map_err(unsent)?.is_none() {
-            return Ok(None);
+        let turn = session.turn.lock().await;
+        while !session.is_lost.load(Relaxed) {
+            let Ok(permit) = session.permits.acquire().await else { break };
+            let Some(state) = session.free.lock().pop_front() else { break };
+            let mut slot = BusySlot { session, state, _permit: permit };
+            if !state.is_in_doubt {
+                drop(turn);
+                return self.call_on(&mut slot, compound).await;
+            }
+            self.call_on(&mut slot, &Compound::default()).await.map_err(unsent)?;
         }
-        self.call_on(&mut slot, compound).await
+        Ok(None)
     }
 
     async fn call_on(&self, slot: &mut BusySlot<'_>, compound: &Compound) -> Result<Option<Results>> {
@@ -185,6 +194,7 @@ impl Channel {
             highest_slot: slots.checked_sub(1).ok_or_else(|| garbled("a session without slots"))?,
             permits: Semaphore::new(slots as usize),
             free: Mutex::new((0..slots).map(|index| SlotState { index, sequence: 1, is_in_doubt: false }).collect()),
+            turn: Default::default(),
             is_lost: AtomicBool::new(false),
         };
         // The server refuses OPEN until we have said that we reclaim nothing.
