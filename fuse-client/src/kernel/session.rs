@@ -223,8 +223,16 @@ impl Session {
     }
 
     /// Waits for the changes whose callers were killed. They do not keep the mount busy.
+    ///
+    /// The wait has a limit, because a hard mount would retry them for as long as its server is
+    /// down. No caller has been told that they succeeded.
     pub async fn finish_abandoned_changes(&self) {
+        const TIMEOUT: Duration = Duration::from_secs(120);
+        let begun = Instant::now();
         while self.conn.interrupts.has_abandoned_change() {
+            if begun.elapsed() > TIMEOUT {
+                return tracing::warn!("giving up the changes of killed processes, because the origin does not answer");
+            }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

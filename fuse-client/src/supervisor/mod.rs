@@ -42,6 +42,7 @@ use channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
 use child::{inherited_channel, reap_later, start, terminate};
 use efc_common::cli::set_process_name;
 use efc_common::{Error, Kind, Result};
+use efc_vfs::SourceItem;
 use manager::{Manager, SupervisorState};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
@@ -262,7 +263,9 @@ impl Supervisor {
                 ProcessExit::Reported(Err(e)) if is_first => return self.remove_mount().and(Err(e)),
                 ProcessExit::Reported(Err(e)) => {
                     // An origin or a master may relent, and giving up would lose the dirty files.
-                    if matches!(e.kind(), Kind::PermissionDenied | Kind::Unavailable | Kind::Timeout) {
+                    let may_pass = matches!(e.kind(), Kind::PermissionDenied | Kind::Unavailable | Kind::Timeout);
+                    let is_staging = self.kept.keys().any(|item| matches!(item, Item::Of(_, SourceItem::Staging)));
+                    if may_pass && (is_staging || !(self.stopping || is_closed(&self.kept)?)) {
                         self.backoff.excuse_next_exit();
                     }
                     ("failed", e.to_string())
@@ -283,7 +286,9 @@ impl Supervisor {
 
     fn remove_mount(&mut self) -> Result<()> {
         // Close the connection first, because the unmount may wait for a reply.
-        self.kept.clear();
+        for item in std::mem::take(&mut self.kept).into_keys() {
+            self.manager.iter_mut().for_each(|manager| manager.drop_item(item));
+        }
         Mount::existing(&self.mountpoint).map_or(Ok(()), |mount| mount.unmount(true).map(drop))
     }
 
@@ -546,6 +551,15 @@ impl Supervisor {
 /// Returns whether `kept` is sufficient for a takeover.
 fn can_resume(kept: &KeptItems) -> bool {
     Item::are_enough(|item| kept.contains_key(&item))
+}
+
+/// Returns whether the mount has been unmounted or aborted.
+fn is_closed(kept: &KeptItems) -> Result<bool> {
+    let Some((_, Some(connection))) = kept.get(&Item::Connection) else { return Ok(true) };
+    // Poll without waiting, because every FUSE request would wake a waiting process.
+    let mut fds = [PollFd::new(connection.as_fd(), PollFlags::empty())];
+    poll(&mut fds, PollTimeout::ZERO).map_err(std::io::Error::from)?;
+    Ok(fds[0].revents().is_some_and(|e| e.contains(PollFlags::POLLERR)))
 }
 
 /// Sends the history and all kept items over a new channel. `relay` is the socket for kernel

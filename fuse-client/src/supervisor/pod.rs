@@ -23,7 +23,7 @@ use super::killed::StuckProcessDetector;
 use super::manager::{Manager, in_memory};
 use super::sidecar::stamp;
 use super::signal::signals;
-use super::{KeptItems, PAUSE_MAX, RestartBackoff, can_resume, host, send_or_log, send_state};
+use super::{KeptItems, PAUSE_MAX, RestartBackoff, can_resume, host, is_closed, send_or_log, send_state};
 use crate::kernel::{Mount, SIDECAR_SUBTYPE, SessionConfig};
 use crate::options::{self, all_but};
 use crate::shared::{SharedMountDir, UsageMonitor};
@@ -177,7 +177,7 @@ impl<'a> PodSupervisor<'a> {
     fn supervise(&mut self, listener: &OwnedFd, signals: &SignalFd) -> Result<()> {
         let mut channel: Option<(Channel, Instant)> = None;
         // Wait for a connected sidecar even after the unmount, because it may still be flushing.
-        while channel.is_some() || !self.is_closed()? {
+        while channel.is_some() || !is_closed(&self.kept)? {
             let sockets = [listener.as_fd(), signals.as_fd()].into_iter();
             let sockets = sockets.chain(channel.iter().map(|(channel, _)| channel.socket().as_fd()));
             let mut fds: Vec<_> = sockets.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
@@ -235,16 +235,6 @@ impl<'a> PodSupervisor<'a> {
             }
         }
         Ok(())
-    }
-
-    /// Returns whether the FUSE connection has closed. It closes after an abort, or once the mount
-    /// is unmounted and its last file is closed.
-    fn is_closed(&self) -> Result<bool> {
-        let Some((_, Some(connection))) = self.kept.get(&Item::Connection) else { return Ok(true) };
-        // Poll without waiting, because every FUSE request would wake a waiting process.
-        let mut fds = [PollFd::new(connection.as_fd(), PollFlags::empty())];
-        poll(&mut fds, PollTimeout::ZERO).map_err(std::io::Error::from)?;
-        Ok(fds[0].revents().is_some_and(|e| e.contains(PollFlags::POLLERR)))
     }
 
     /// Accepts a sidecar and sends it the source, the credentials and the state of its predecessor.
@@ -394,7 +384,7 @@ impl<'a> PodSupervisor<'a> {
         if !self.backoff.wait_before_restart(uptime) {
             std::thread::sleep(PAUSE_MAX);
         }
-        if can_resume(&self.kept) || self.is_closed()? {
+        if can_resume(&self.kept) || is_closed(&self.kept)? {
             return Ok(());
         }
         // The sidecar may have consumed INIT, which the kernel sends only once. Remounting is safe,

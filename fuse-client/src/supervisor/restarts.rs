@@ -14,25 +14,48 @@ pub(super) const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Counts consecutive early exits to slow down, and eventually stop, a crash loop.
 #[derive(Default)]
-pub(super) struct RestartBackoff(u32);
+pub(super) struct RestartBackoff {
+    early_exits: u32,
+    /// The early exits that were not excused.
+    failures: u32,
+    is_excused: bool,
+}
 
 impl RestartBackoff {
-    /// Lets the next exit lengthen the pause, but not end the restarts.
+    /// Lets the next exit lengthen the pause, but not count towards the end of the restarts.
     pub(super) fn excuse_next_exit(&mut self) {
-        self.0 = self.0.min(EARLY_EXITS_MAX - 2);
+        self.is_excused = true;
     }
 
     /// Records that a process exited after `uptime`, and sleeps for the backoff delay. Returns
     /// `false` if the caller should give up instead of restarting it.
     pub(super) fn wait_before_restart(&mut self, uptime: Duration) -> bool {
-        self.0 = if uptime > UPTIME_MIN { 0 } else { self.0 + 1 };
-        if self.0 >= EARLY_EXITS_MAX {
-            return false;
-        }
+        self.pause(uptime).map(std::thread::sleep).is_some()
+    }
+
+    fn pause(&mut self, uptime: Duration) -> Option<Duration> {
+        let failures = self.failures + u32::from(!self.is_excused);
+        let early =
+            RestartBackoff { early_exits: EARLY_EXITS_MAX.min(self.early_exits + 1), failures, is_excused: false };
+        *self = if uptime > UPTIME_MIN { RestartBackoff::default() } else { early };
         let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
-        if let Some(pause) = (1..self.0).map(|_| backoff.pause()).last() {
-            std::thread::sleep(pause);
+        (self.failures < EARLY_EXITS_MAX)
+            .then(|| (1..self.early_exits).map(|_| backoff.pause()).last().unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn excused_exits_leave_all_restarts_for_real_crashes() {
+        let mut backoff = RestartBackoff::default();
+        for _ in 0..100 {
+            backoff.excuse_next_exit();
+            assert!(backoff.pause(Duration::ZERO).is_some());
         }
-        true
+        let restarts = std::iter::from_fn(|| backoff.pause(Duration::ZERO)).count();
+        assert_eq!(restarts as u32, EARLY_EXITS_MAX - 1);
     }
 }
