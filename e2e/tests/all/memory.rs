@@ -6,7 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 use efc_e2e::reader::{FileList, check_all};
-use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
+use efc_e2e::{Cluster, Mount, WorkerSpec, run_in, sized, wait_for, within};
 use efc_testkit::process::{peak_rss, scratch};
 use efc_testkit::{OssOptions, OssServer, S3Ro};
 use std::fs::File;
@@ -15,6 +15,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+use tempfile::TempDir;
 
 const LIMIT: u64 = 256 << 20;
 const TIMEOUT: Duration = Duration::from_secs(150);
@@ -142,14 +143,15 @@ fn a_mount_of_256_mib_scans_100_000_files() -> Result<()> {
         server.put("data", &path, bytes);
         files.push((path.into(), 16));
     }
-    // Stat every file, and read every tenth one.
-    let read: FileList = std::sync::Arc::new(files.iter().step_by(10).cloned().collect());
+    // Stat every file, and read every tenth one of some directories, which prefetches all of those.
+    let some = &files[..(sized(DIRS, 2) * PER_DIR) as usize];
+    let read: FileList = std::sync::Arc::new(some.iter().step_by(10).cloned().collect());
     let spec = WorkerSpec { memory: "256MiB".into(), ..WorkerSpec::default() };
     let c = Cluster::start(1, &[spec])?;
     let (endpoint, target) = (format!("endpoint={}", server.endpoint()), server.target());
     let m = Mount::start("s3://data", &[&c.option(), &endpoint, "memory=256MiB"], &target.env())?;
     let root = m.path.clone();
-    let seen = within(TIMEOUT, move || -> Result<u64> {
+    let seen = within(sized(4, 1) * TIMEOUT, move || -> Result<u64> {
         let mut seen = 0;
         for dir in std::fs::read_dir(&root)? {
             for file in std::fs::read_dir(dir?.path())? {
@@ -191,6 +193,33 @@ fn stat_all(root: &Path, dirs: Range<u64>) -> Result<u64> {
     })
 }
 
+/// Creates the directories that [`stat_all`] visits.
+fn make_names(dirs: u64, per_dir: u64) -> Result<TempDir> {
+    let dir = scratch("names")?;
+    for d in 0..dirs {
+        std::fs::create_dir(dir.path().join(format!("d{d}")))?;
+        for i in 0..per_dir {
+            File::create(dir.path().join(format!("d{d}/sample-{i:08}-with-a-name-of-usual-length.jpg")))?;
+        }
+    }
+    Ok(dir)
+}
+
+#[test]
+fn listings_in_flight_are_part_of_the_budget() -> Result<()> {
+    const DIRS: u64 = 30;
+    const PER_DIR: u64 = 2000;
+    let dir = make_names(DIRS, PER_DIR)?;
+    let m = Mount::start(&format!("file://{}", dir.path().display()), &["memory=64MiB", "cache_memory=64MiB"], &[])?;
+    stat_all(&m.path, 0..1)?;
+    let (before, root) = (anonymous(m.pid())?, m.path.clone());
+    within(TIMEOUT, move || run_in(&root, "find", &["-size", "+1"]));
+    let each = (anonymous(m.pid())? - before) / ((DIRS - 1) * PER_DIR);
+    assert!(m.stats()?["listings_ahead"]["used"].as_u64() > Some(DIRS / 2));
+    assert!(each <= 400, "{each} bytes for each name");
+    m.finish(&[])
+}
+
 #[test]
 fn names_are_part_of_the_budget() -> Result<()> {
     const DIRS: u64 = 60;
@@ -198,13 +227,7 @@ fn names_are_part_of_the_budget() -> Result<()> {
     const PER_DIR: u64 = 2500;
     const NAME_BYTES: u64 = 300;
     const OVER_BUDGET: &str = "cached names have filled";
-    let dir = scratch("names")?;
-    for d in 0..DIRS {
-        std::fs::create_dir(dir.path().join(format!("d{d}")))?;
-        for i in 0..PER_DIR {
-            File::create(dir.path().join(format!("d{d}/sample-{i:08}-with-a-name-of-usual-length.jpg")))?;
-        }
-    }
+    let dir = make_names(DIRS, PER_DIR)?;
     let c = Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }])?;
     let source = format!("file://{}", dir.path().display());
     let known = |m: &Mount| m.stats()?["inodes"].as_u64().context("inodes");

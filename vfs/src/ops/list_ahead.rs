@@ -37,7 +37,10 @@ const HIT_GAIN: i64 = 8;
 const MISS_SHARE: i64 = 4;
 /// A guess is given up at this multiple of the cost of the last directory that was entered.
 const SIZE_FACTOR: i64 = 4;
-const CONCURRENT_GUESSES: usize = 32;
+const CONCURRENT_GUESSES: u64 = 32;
+/// A listing in flight is not packed yet, and may be larger than expected. Each expected entry
+/// therefore needs this much of the cache's capacity.
+const ENTRY_BYTES: u64 = 512 * SIZE_FACTOR as u64;
 /// The number of subdirectories from which a request for the whole subtree is worth a round trip.
 const SUBTREE_DIRS_MIN: usize = 4;
 /// The number of directories whose subdirectories wait to be listed. The last ones are dropped.
@@ -80,7 +83,7 @@ struct Walks {
     typical: i64,
     cursors: BTreeMap<Rank, Cursor>,
     triggers: u64,
-    running: usize,
+    running: u64,
     /// The directories that are being listed, ahead or on demand.
     claimed: HashSet<Bytes>,
     /// The directories whose subtrees are being listed.
@@ -211,7 +214,8 @@ impl ListAhead {
     fn advance(self: &Arc<Self>) {
         let (mut walks, by_name) = (self.walks.lock(), self.leasing.namespace.follows());
         let (has_room, floor) = (self.cache.free_bytes() >= FREE_BYTES_MIN, walks.floor);
-        while has_room && walks.running < CONCURRENT_GUESSES && walks.credit >= walks.typical {
+        let running_max = (self.cache.capacity() / ENTRY_BYTES / walks.typical as u64).clamp(1, CONCURRENT_GUESSES);
+        while has_room && walks.running < running_max && walks.credit >= walks.typical {
             let Some((rank, mut cursor)) = walks.cursors.pop_first() else { break };
             let Some(listing) = self.current(&cursor.dir, floor).filter(|l| !l.subdirs().is_empty()) else { continue };
             let is_missing = |index: usize| {

@@ -40,10 +40,14 @@ impl ListingCache {
         }
     }
 
+    /// Returns the capacity in bytes.
+    pub(super) fn capacity(&self) -> u64 {
+        self.0.read().policy().max_capacity().unwrap_or_default()
+    }
+
     /// Returns the unused capacity in bytes.
     pub(super) fn free_bytes(&self) -> u64 {
-        let cache = self.0.read();
-        cache.policy().max_capacity().unwrap_or_default().saturating_sub(cache.weighted_size())
+        self.capacity().saturating_sub(self.0.read().weighted_size())
     }
 
     pub(super) fn get(&self, locator: &Bytes) -> Option<CachedListing> {
