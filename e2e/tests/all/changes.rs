@@ -122,6 +122,29 @@ fn write_back_removes_a_tree_in_batches() {
 }
 
 #[test]
+fn removing_a_tree_lists_no_directory_ahead_twice() {
+    const DIRS: u64 = 20;
+    let s = s3_with_bucket();
+    (0..DIRS).for_each(|n| s.put("b", format!("tree/{n}/f"), "x"));
+    let m = mount(&s, &[]);
+    assert!(shell(&m, "rm -r tree"));
+    // `rmdir` lists each directory once more.
+    assert!(s.stats().of("list") <= 3 * DIRS, "{:?}", s.stats());
+    m.unmount().expect("unmount");
+}
+
+#[test]
+fn write_back_knows_the_version_that_it_has_uploaded() {
+    let s = s3_with_bucket();
+    let m = mount(&s, &["writeback"]);
+    assert!(shell(&m, "mkdir d; for n in $(seq 20); do echo $n > d/$n; done; sync d"));
+    s.reset_stats();
+    assert!(shell(&m, "for n in $(seq 20); do test $(cat d/$n) = $n; done"));
+    assert!(s.stats().of("head") < 5, "{:?}", s.stats());
+    m.unmount().expect("unmount");
+}
+
+#[test]
 fn nothing_overtakes_a_pending_removal_even_after_a_takeover() {
     let s = bucket_with(&["d/first", "d/held-1", "d/held-2", "d/held-3", "d/held-dir/f"]);
     let m = mount(&s, &["writeback"]);

@@ -371,8 +371,9 @@ impl Edits {
         self.quota.credit_removal(&at.dir, freed);
         let gone = self.namespace.removed(&at.dir, &at.name, |dir, name| tree.child(dir, name));
         if let Some(inode) = gone {
-            // The link count and ctime have changed, and the lease key may have changed too.
-            self.meta.invalidate(&inode, Outdated::Identity);
+            // The link count and ctime have changed, and so may the lease key of a hard link. For a
+            // directory, more than that would also outdate the listings of its neighbours.
+            self.meta.invalidate(&inode, if directory { Outdated::Attributes } else { Outdated::Identity });
         }
         Ok(((), guards))
     }

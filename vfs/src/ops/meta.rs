@@ -354,6 +354,20 @@ impl Metadata {
         Ok(())
     }
 
+    /// Replaces the placeholder version of a dirty file that has been flushed since. The overlay
+    /// has the result of this process's own upload, which is as valid as the inode's attributes.
+    pub(super) async fn resolve_placeholder(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
+        let stamp = inode.current().stamp;
+        let ours = self.writes.overlay.as_ref().zip(inode.dentry()).filter(|_| stamp.is_fresh());
+        let stored = ours.and_then(|(overlay, d)| overlay.find_overlay(&d.parent.locator(), &d.name, stamp.asked)?);
+        let is_same = |node: &Node| inode.has_same_fileid(node) && !self.writes.changes.is_placeholder(&node.version);
+        match stored.filter(is_same).map(|n| self.namespace.refresh(inode, &n, freshness.stamp().limited_by(stamp))) {
+            Some(Update::NewVersion) => self.kernel.mark_pages_stale(inode),
+            _ => self.refresh(inode, freshness).await?,
+        }
+        Ok(())
+    }
+
     async fn refresh_once(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Update> {
         let stamp = freshness.stamp();
         let placed =

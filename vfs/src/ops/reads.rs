@@ -90,9 +90,8 @@ impl Reads {
         }
         for _ in 0..VERSIONS_MAX {
             if self.writes.changes.is_placeholder(&inode.current().version) {
-                // The cached version is a local placeholder for a dirty file. Write-back or a
-                // previous mount process has flushed the file since.
-                self.meta.refresh(inode, freshness).await?;
+                // Write-back or a previous mount process has flushed the file.
+                self.meta.resolve_placeholder(inode, freshness).await?;
             }
             let end = range.end.min(inode.size());
             if range.start >= end {
