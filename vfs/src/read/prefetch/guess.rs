@@ -187,13 +187,24 @@ impl Guesser {
         (self.recent[0]..self.files.len()).take(WINDOW_MAX.min(2 * self.streak)).all(|at| self.offer(at, &mut take));
     }
 
-    /// Continues the sweep over all files for at most `steps`, which it counts down. Returns
+    /// Makes the sweep look at all files again.
+    pub(super) fn restart_sweep(&mut self) {
+        self.swept = 0;
+    }
+
+    /// Continues the sweep over the wanted files for at most `steps`, which it counts down. Returns
     /// whether the sweep is complete. See [`Guesser::window`] for `take`.
-    pub(super) fn sweep(&mut self, steps: &mut usize, mut take: impl FnMut(usize, u64) -> Option<u64>) -> bool {
+    pub(super) fn sweep(
+        &mut self,
+        steps: &mut usize,
+        is_wanted: impl Fn(usize) -> bool,
+        mut take: impl FnMut(usize, u64) -> Option<u64>,
+    ) -> bool {
         let count = self.files.len();
         let start = *self.sweep_start.get_or_insert(self.recent[0]);
         while *steps > 0 && self.swept < count {
-            let is_taken = self.offer((start + self.swept) % count, &mut take);
+            let index = (start + self.swept) % count;
+            let is_taken = !is_wanted(index) || self.offer(index, &mut take);
             (*steps, self.swept) = if is_taken { (*steps - 1, self.swept + 1) } else { (0, self.swept) };
         }
         self.swept == count
@@ -228,7 +239,7 @@ mod tests {
             guesser.read(index, 1);
             let take = |index, ahead| (ahead < ahead_max).then(|| assert!(guessed.insert(index))).map(|()| 1);
             match guesser.pattern(timer.speed()) {
-                Some(Pattern::Shuffled) => _ = guesser.sweep(&mut { GUESSES_PER_READ }, take),
+                Some(Pattern::Shuffled) => _ = guesser.sweep(&mut { GUESSES_PER_READ }, |_| true, take),
                 Some(_) => guesser.window(take),
                 None => {}
             }

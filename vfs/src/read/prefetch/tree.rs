@@ -5,11 +5,14 @@
 //! reads in its busiest subdirectory do not count, because they say nothing about the others.
 //!
 //! A read in a consumed subtree sweeps its own directory first, and then ever more distant ones.
+//! A sweep takes only the *kinds* of file that have been read. A job that reads each sample's label
+//! therefore does not fetch the images beside it or below it.
 
 use super::guess::{GUESSES_PER_READ, Guesser, OriginSpeed, OriginTimer, Pattern, exceeds_sample};
 use super::shards::Shards;
 use crate::inodes::listing::Listing;
 use bytes::Bytes;
+use efc_common::checksum::crc32c;
 use efc_common::node::Entry;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,11 +44,24 @@ pub(super) struct Candidate<'a> {
 /// Returns the number of bytes that it will fetch for a file, or `None` to stop guessing for now.
 pub(super) type Take<'a> = &'a mut dyn FnMut(Candidate) -> Option<u64>;
 
+/// A set of kinds of file. A kind is a depth and an extension. Kinds can share a bit, so a job that
+/// reads many of them sweeps everything.
+type Kinds = u128;
+
+fn kind_of(depth: usize, name: &[u8]) -> Kinds {
+    let extension = name.iter().rposition(|byte| *byte == b'.').map_or(&[][..], |dot| &name[dot..]);
+    1 << ((crc32c(extension) as usize % 127 + depth) % 127)
+}
+
 /// What is known about a directory and the tree below it.
 #[derive(Default)]
 struct Scope {
     locator: Bytes,
     parent: Option<usize>,
+    depth: usize,
+    /// The kinds that have been read in the whole subtree, and those that its sweep takes.
+    read_kinds: Kinds,
+    swept_kinds: Kinds,
     guesser: Guesser,
     shards: Shards,
     subdirs: usize,
@@ -67,6 +83,22 @@ impl Scope {
     fn files(&self) -> usize {
         let below = self.known.1.saturating_mul(self.subdirs).checked_div(self.known.0).unwrap_or(0);
         self.guesser.files().saturating_add(below).min(u32::MAX as usize)
+    }
+
+    /// Continues the sweep of the directory's own files, and returns whether it is complete. With
+    /// new `kinds`, the sweep of the whole subtree starts again.
+    fn sweep_files(
+        &mut self,
+        (listing, kinds): (&Listing, Kinds),
+        steps: &mut usize,
+        take: impl FnMut(usize, u64) -> Option<u64>,
+    ) -> bool {
+        if kinds & !self.swept_kinds != 0 {
+            self.swept_kinds |= kinds;
+            self.sweep = self.sweep.map(|(start, _)| (start, 0));
+            self.guesser.restart_sweep();
+        }
+        self.guesser.sweep(steps, |index| self.swept_kinds & kind_of(self.depth, &listing.get(index).name) != 0, take)
     }
 
     fn is_consumed(&self) -> bool {
@@ -129,7 +161,8 @@ impl Predictor {
             let locator = Bytes::copy_from_slice(dir);
             self.bytes += size_of::<Scope>() + 64 + locator.len();
             self.by_locator.insert(locator.clone(), self.scopes.len());
-            self.scopes.push(Scope { locator, parent, ..Scope::default() });
+            let depth = parent.map_or(0, |parent| self.scopes[parent].depth + 1);
+            self.scopes.push(Scope { locator, parent, depth, ..Scope::default() });
             parent.inspect(|parent| self.change(*parent, |scope| scope.known.0 += 1));
             self.scopes.len() - 1
         });
@@ -175,8 +208,9 @@ impl Predictor {
     pub(super) fn read(&mut self, id: usize, (listing, index): (&Listing, usize), listings: Listings, take: Take) {
         let (dir, origin) = (self.scopes[id].locator.clone(), self.timer.speed());
         self.scope(&dir, None, listing);
-        if self.change(id, |scope| scope.guesser.read(index, listing.get(index).node.attr.size)) {
-            self.count_read(id);
+        let Entry { name, node } = listing.get(index);
+        if self.change(id, |scope| scope.guesser.read(index, node.attr.size)) {
+            self.count_read(id, kind_of(self.scopes[id].depth, &name));
         }
         self.paused_reads = self.paused_reads.saturating_sub(1);
         let pattern = self.scopes[id].guesser.pattern(origin);
@@ -187,7 +221,7 @@ impl Predictor {
                 take(Candidate { dir: &dir, entry: listing.get(index), index, pattern, of_files, ahead_bytes })
             };
             self.change(id, |scope| match pattern {
-                Pattern::Shuffled => _ = scope.guesser.sweep(&mut steps, take),
+                Pattern::Shuffled => _ = scope.sweep_files((listing, scope.read_kinds), &mut steps, take),
                 _ => scope.guesser.window(take),
             });
         }
@@ -200,11 +234,13 @@ impl Predictor {
         }
     }
 
-    fn count_read(&mut self, mut at: usize) {
+    fn count_read(&mut self, mut at: usize, kind: Kinds) {
         self.scopes[at].reads += 1;
+        self.scopes[at].read_kinds |= kind;
         while let Scope { reads, parent: Some(parent), .. } = self.scopes[at] {
             let above = &mut self.scopes[parent];
             above.reads += 1;
+            above.read_kinds |= kind;
             above.entered += usize::from(reads == 1);
             above.busiest = above.busiest.max(reads);
             at = parent;
@@ -219,11 +255,12 @@ impl Predictor {
         self.scope(&dir, None, &listing);
         let top = &self.scopes[sweep.top];
         let (elsewhere, of_files) = (top.ahead_bytes.saturating_sub(self.scopes[id].guesser.ahead_bytes), top.files());
+        let kinds = top.read_kinds;
         let take = |index, here| {
             let (entry, pattern) = (listing.get(index), Pattern::Shuffled);
             (sweep.take)(Candidate { dir: &dir, entry, index, pattern, of_files, ahead_bytes: elsewhere + here })
         };
-        if !self.change(id, |scope| scope.guesser.sweep(&mut sweep.steps, take)) {
+        if !self.change(id, |scope| scope.sweep_files((&listing, kinds), &mut sweep.steps, take)) {
             return false;
         }
         let subdirs = listing.subdirs();
@@ -328,6 +365,20 @@ mod tests {
                 let allowed = reads.len() / 4 + shape[shape.len() - 1].min(super::super::guess::WINDOW_MAX);
                 assert!(wasted <= allowed, "{shape:?}: {wasted} wasted for {} reads", reads.len());
             }
+        }
+    }
+
+    #[test]
+    fn a_sweep_takes_only_the_kinds_of_file_that_are_read() {
+        let labels = Vec::from_iter(paths(&[300]).iter().map(|dir| format!("{dir}/label.json")));
+        for place in ["{n}.png", "frames/{n}.json"] {
+            let others = |dir: String| (0..8).map(move |n| format!("{dir}/{}", place.replace("{n}", &n.to_string())));
+            let others = shuffled(paths(&[300]).into_iter().flat_map(others).collect());
+            let files = [&labels[..], &others].concat();
+            let (missed, wasted) = run(&files, &labels, u64::MAX);
+            assert!(missed < labels.len() / 3 && wasted == 0, "{place}: {missed} missed, {wasted} wasted");
+            let (missed, wasted) = run(&files, &files, u64::MAX);
+            assert!(missed < files.len() / 8 && wasted == 0, "{place}: {missed} missed when all kinds were read");
         }
     }
 
