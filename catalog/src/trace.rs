@@ -6,6 +6,7 @@
 
 use crate::{Walker, target::WarmTarget};
 use bytes::Bytes;
+use efc_backend::objects::TRACE_PREFIX;
 use efc_client::peers::{FileRef, ReadFlags, concat};
 use efc_common::block::{BLOCK_BYTES, FILE_BYTES_MAX, SEGMENT_BYTES, segments, split_blocks};
 use efc_common::checksum::crc32c;
@@ -61,7 +62,7 @@ impl std::fmt::Display for TraceName {
 impl TraceName {
     /// Returns the name of the trace's file in the root of the source.
     pub fn file(&self) -> String {
-        format!(".efc-trace-{self}")
+        format!("{TRACE_PREFIX}{self}")
     }
 }
 
@@ -162,9 +163,12 @@ impl Trace {
         Trace::decode(&text).ok_or_else(damaged).map(Some)
     }
 
-    /// Returns the trace's ranges at and below `source.path` that still exist, in order. Each lies
-    /// within one block, and comes with its path and its file's current version.
-    pub async fn resolve(&self, source: &WarmTarget) -> Vec<(Bytes, FileRef, Range<u64>)> {
+    /// Finds the current versions of the trace's files at and below `source.path`.
+    pub async fn resolve(self, source: &WarmTarget) -> ResolvedTrace {
+        ResolvedTrace { files: self.find_files(source).await, trace: self }
+    }
+
+    async fn find_files(&self, source: &WarmTarget) -> Vec<Option<FileRef>> {
         let top = source.path.trim_end_matches('/').as_bytes();
         let is_inside = |path: &&Bytes| path.strip_prefix(top).is_some_and(|rest| matches!(rest, [] | [b'/', ..]));
         let mut needed = HashSet::<&[u8]>::new();
@@ -184,12 +188,25 @@ impl Trace {
                 files[index] = Some(FileRef::new(source.peers.source(), node));
             }
         }
-        let existing = self.ranges().filter_map(|(index, range)| {
-            let file = files[index].clone().filter(|file| range.start < file.size)?;
+        files
+    }
+}
+
+/// A trace with the current version of each of its files.
+pub struct ResolvedTrace {
+    trace: Trace,
+    files: Vec<Option<FileRef>>,
+}
+
+impl ResolvedTrace {
+    /// Returns the ranges that still exist, in order. Each lies within one block, and comes with
+    /// its path and its file. There can be millions of them.
+    pub fn ranges(&self) -> Box<dyn Iterator<Item = (Bytes, FileRef, Range<u64>)> + Send + '_> {
+        Box::new(self.trace.ranges().filter_map(|(index, range)| {
+            let file = self.files[index].clone().filter(|file| range.start < file.size)?;
             let range = range.start..range.end.min(file.size);
-            Some((self.paths[index].clone(), file, range))
-        });
-        existing.collect()
+            Some((self.trace.paths[index].clone(), file, range))
+        }))
     }
 }
 

@@ -190,15 +190,15 @@ impl Walk {
             let trace = Trace::load(name, tree).await.inspect_err(|e| self.fail(&format!("{}/", tree.at), e));
             is_found |= !matches!(trace, Ok(None));
             let Ok(Some(trace)) = trace else { continue };
-            let ranges = trace.resolve(tree).await;
+            let trace = trace.resolve(tree).await;
             let mut left = HashMap::<Bytes, usize>::new();
-            ranges.iter().for_each(|(path, ..)| *left.entry(path.clone()).or_default() += 1);
+            trace.ranges().for_each(|(path, ..)| *left.entry(path).or_default() += 1);
             self.progress.lock().files_total += left.len() as u64;
-            self.progress.lock().bytes_total += ranges.iter().map(|(.., range)| range.end - range.start).sum::<u64>();
+            self.progress.lock().bytes_total += trace.ranges().map(|(.., range)| range.end - range.start).sum::<u64>();
             let fill = |(path, file, range): (Bytes, FileRef, Range<u64>)| async move {
                 (path, self.fill(&tree.peers, &file, range).await)
             };
-            let mut filled = stream::iter(ranges).map(fill).buffer_unordered(trace::FILLS).boxed();
+            let mut filled = stream::iter(trace.ranges()).map(fill).buffer_unordered(trace::FILLS).boxed();
             while let Some((path, outcome)) = filled.next().await {
                 match (outcome, left.get_mut(&path)) {
                     (Ok(()), Some(1)) => self.progress.lock().files += 1,

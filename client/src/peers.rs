@@ -219,6 +219,16 @@ impl Peers {
         self.inner.pool.replace_source(source, keys);
     }
 
+    /// Returns the capacity of all workers in bytes.
+    pub fn cache_bytes(&self) -> u64 {
+        self.inner
+            .ring
+            .current()
+            .members()
+            .iter()
+            .fold(0, |sum, m| m.weight.saturating_mul(1 << 20).saturating_add(sum))
+    }
+
     /// Returns whether the source has a rate limit now, for which guesses would compete with reads.
     pub fn is_rate_limited(&self) -> bool {
         self.inner.pool.is_rate_limited()

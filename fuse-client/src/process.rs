@@ -441,7 +441,10 @@ impl MountProcess {
     /// Exits without unmounting. The supervisor has the state that a successor needs, which also
     /// gets the unanswered requests.
     async fn hand_over(self) -> Result<()> {
-        let session = self.session.clone();
+        let (session, sources) = (self.session.clone(), self.sources.all());
+        let traces = join_all(sources.iter().map(|(_, source)| source.vfs.save_trace()));
+        // A trace is not worth a late handover.
+        drop(tokio::time::timeout(DRAIN_TIMEOUT, traces).await);
         let drained = tokio::task::spawn_blocking(move || session.drain(DRAIN_TIMEOUT)).await;
         self.sources.all().iter().for_each(|(_, source)| source.vfs.commit_journal());
         info!(?drained, "handing the mount over to another process");

@@ -16,6 +16,7 @@
 
 use super::list::{ListResponse, Object};
 use super::version::{Version, file_locator};
+use crate::objects::TRACE_PREFIX;
 use crate::{ListPage, names};
 use bytes::Bytes;
 use efc_common::node::{Attr, Entry, LOCATOR_BYTES_MAX, Node, Time};
@@ -91,7 +92,10 @@ impl Cursor {
 pub(crate) fn file_node(object: Object) -> Node {
     let version = object.version.encode();
     let mtime = Time { secs: object.version.mtime_secs, nanos: 0 };
-    Node { locator: file_locator(object.key), version, attr: Attr::object(object.version.size, mtime) }
+    let is_trace =
+        object.key.rsplit(|byte| *byte == b'/').take(1).any(|name| name.starts_with(TRACE_PREFIX.as_bytes()));
+    let attr = Attr { mode: is_trace.then_some(0o600), ..Attr::object(object.version.size, mtime) };
+    Node { locator: file_locator(object.key), version, attr }
 }
 
 /// Builds the node for a prefix. `mtime_secs` is the time of its marker (the empty object that

@@ -2,9 +2,10 @@
 
 use crate::jobs::{MIB, TIMEOUT, write};
 use anyhow::{Result, ensure};
-use efc_e2e::{Mount, Source, wait_for, within};
+use efc_e2e::{Mount, Source, program, run, wait_for, within};
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::process::Command;
 
 const SMALL: u64 = 3000;
 const SEGMENT: u64 = MIB / 4;
@@ -106,8 +107,45 @@ fn a_successor_extends_the_trace() -> Result<()> {
     wait_for("the trace to be stored", TIMEOUT, || Ok(trace.exists()))?;
     mount.kill_server();
     read(&mount, &["a/1"])?;
+    mount.wait_until_stable()?;
+    run(Command::new(program("efc")?).arg("upgrade").arg(&mount.path));
     mount.finish(&["the mount process is gone"])?;
     let text = fs::read_to_string(trace)?;
     assert_eq!(Vec::from_iter(text.lines().skip(1).take(2)), ["0 262144 /d/3", "0 262144 /a/1"]);
+    Ok(())
+}
+
+#[test]
+fn a_replay_does_not_evict_its_own_data() -> Result<()> {
+    let (source, names) = (Source::new("s3"), Vec::from_iter((0..48).map(|n| format!("f{n:02}"))));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    source.s3.iter().for_each(|s3| names.iter().for_each(|name| s3.put("b", name, vec![1; 3 * MIB as usize])));
+    let mount = source.mount(&["record=job", "prefetch=off"]);
+    read(&mount, &names)?;
+    mount.finish(&[])?;
+    let (fetched, mount) = (start_cold(&source)?, source.mount(&["replay=job"]));
+    wait_for("the replay to begin", TIMEOUT, || Ok(fetched()? > 9 * MIB))?;
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    ensure!(fetched()? < 32 * MIB, "{} bytes of a cache of 64 MiB were fetched before the first read", fetched()?);
+    read(&mount, &names)?;
+    wait_for("the replay", TIMEOUT, || Ok(mount.log()?.contains("replayed the trace")))?;
+    mount.finish(&[])
+}
+
+#[test]
+fn a_trace_is_private_on_mounts_of_a_parent_too() -> Result<()> {
+    let source = start("s3")?;
+    let ((url, options), keys) = (source.address(), source.target().expect("a bucket"));
+    let options = [&options[0], &options[1], &source.cluster.option(), "record=job"];
+    let mount = Mount::start(&format!("{url}/d"), &options, &keys.env())?;
+    read(&mount, &["3"])?;
+    mount.finish(&[])?;
+    source.s3.iter().for_each(|s3| s3.put("b", "unmarked/.efc-trace-job", "names"));
+    for (option, dir) in [("rw", "d"), ("ro", "d"), ("ro", "unmarked")] {
+        let mount = source.mount(&[option]);
+        let trace = mount.path.join(dir).join(".efc-trace-job");
+        assert_eq!(within(TIMEOUT, || fs::metadata(trace))?.mode() & 0o777, 0o600, "{option}, {dir}");
+        mount.finish(&[])?;
+    }
     Ok(())
 }

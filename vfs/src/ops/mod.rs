@@ -161,6 +161,11 @@ impl Vfs {
         &self.shared.reads.reader
     }
 
+    /// Stores what `record` has collected so far, and logs a failure.
+    pub async fn save_trace(&self) {
+        self.shared.reads.traces.save().await;
+    }
+
     /// Commits the journal for a successor, after this process has stopped answering requests.
     pub fn commit_journal(&self) {
         self.shared.handover.commit_journal();

@@ -156,7 +156,7 @@ impl Vfs {
             leasing.leases.close(LEASE_TIMEOUT).await;
         }
         shared.writes.changes.report_before_exit(peers).await;
-        drop(tokio::time::timeout(TIDYING_TIMEOUT, shared.reads.traces.save()).await);
+        drop(tokio::time::timeout(TIDYING_TIMEOUT, self.save_trace()).await);
         flushed
     }
 }

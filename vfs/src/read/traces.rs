@@ -19,10 +19,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tracing::{debug, info, warn};
 
-/// How often a growing trace is stored. A crash or an upgrade loses the reads since then.
+/// How often a growing trace is stored. A crash loses the reads since then.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-/// How far a replay runs ahead of the job. A trace may be larger than the cache.
+/// How far a replay runs ahead of the job, and at most 1/N of the cache. A trace may be larger than
+/// the cache, and would then evict its own data.
 const REPLAY_AHEAD_BYTES: u64 = 4 << 30;
+const REPLAY_CACHE_SHARE: u64 = 4;
 const REPLAY_POLL: Duration = Duration::from_millis(100);
 
 /// The traces that one source records and replays.
@@ -91,11 +93,11 @@ impl Traces {
 
     async fn replay(&self, name: &TraceName) {
         let (Some(trace), Some(read_bytes)) = (self.load(name).await, &self.read_bytes) else { return };
-        let (ranges, mut bytes) = (trace.resolve(&self.source).await, 0);
-        let count = ranges.len();
-        let fills = stream::iter(ranges).for_each_concurrent(FILLS, |(_, file, range)| {
-            bytes += range.end - range.start;
-            let due_at = bytes.saturating_sub(REPLAY_AHEAD_BYTES);
+        let (trace, mut count, mut bytes) = (trace.resolve(&self.source).await, 0, 0);
+        let ahead = REPLAY_AHEAD_BYTES.min(self.source.peers.cache_bytes() / REPLAY_CACHE_SHARE);
+        let fills = stream::iter(trace.ranges()).for_each_concurrent(FILLS, |(_, file, range)| {
+            (count, bytes) = (count + 1, bytes + range.end - range.start);
+            let due_at = u64::saturating_sub(bytes, ahead);
             async move {
                 while read_bytes.load(Relaxed) < due_at {
                     tokio::time::sleep(REPLAY_POLL).await;
@@ -149,7 +151,8 @@ impl Traces {
         match (&self.origin.objects, &self.origin.tree) {
             (Some(objects), _) => {
                 let key = objects.child(root, name.as_bytes(), false)?;
-                objects.put(&key, vec![text], &Metadata::default(), &Condition::Any).await.map(drop)
+                let private = Metadata { mode: Some(libc::S_IFREG | 0o600), ..Metadata::default() };
+                objects.put(&key, vec![text], &private, &Condition::Any).await.map(drop)
             }
             (None, Some(tree)) => replace_file(tree, root, name, text).await,
             (None, None) => Err(Error::new(Kind::Unsupported, "the source cannot be changed")),
