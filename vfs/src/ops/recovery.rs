@@ -241,7 +241,9 @@ impl Recovery {
             let kept = fd.is_some();
             let file = match handles.iter().find_map(|h| self.writes.changes.resume(h.dirty_file)) {
                 Some(file) => {
-                    file.staged_node().inspect(|node| self.catch_up(&inode, node));
+                    // The predecessor may have preserved another file that had taken the key.
+                    let own = file.staged_node().filter(|node| write || !self.meta.is_other_file(&inode, node));
+                    own.inspect(|node| self.catch_up(&inode, node));
                     Ok(file)
                 }
                 None => self.open_again(&inode, fd, write).await,

@@ -107,7 +107,10 @@ impl Core {
         let mut inner = open.state.inner.lock().await;
         if !inner.removed {
             open.commit(&mut inner).await?;
-            self.detach(&open, &mut inner).await?;
+            let detached = self.detach(&open, &mut inner).await;
+            // No lease covers what that has fetched, and the next object may have the same version.
+            self.entries.metadata_cache.invalidate(locator);
+            detached?;
             inner.presumed_removed = true;
             self.mark_removed(&open, &mut inner);
         }

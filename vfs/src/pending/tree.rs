@@ -122,7 +122,7 @@ impl Tree for ObjectTree {
         // The first attempt has left the file dirty. `change` then relies on the close of any other
         // handle, but a reader's close commits nothing.
         let is_repeated = self.is_in_doubt && !self.core.writeback.writes_back;
-        if is_repeated && open.state.is_dirty() && open.state.has_only_attributes() {
+        if is_repeated && open.state.is_dirty() && !open.state.inner.lock().await.data_dirty {
             return open.sync(false).await;
         }
         Ok(node)

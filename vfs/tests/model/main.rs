@@ -74,6 +74,14 @@ fn mounts_keep_their_promises_whatever_happens() {
     assert!(counts.iter().all(|(_, count)| count.load(Relaxed) >= seeds / 10), "{counts:?}");
 }
 
+/// Longer runs have found faults with these. A change of timing can make a seed miss its race.
+#[test]
+fn the_seeds_of_former_faults_pass() {
+    for seed in [1136, 1435, 2037, 2691, 3907] {
+        assert!(events_of(seed).contains("origin:"));
+    }
+}
+
 #[test]
 fn a_seed_replays_exactly() {
     for seed in 0..10 {

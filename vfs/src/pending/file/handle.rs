@@ -282,13 +282,18 @@ impl OpenFile for ObjectHandle {
     async fn attr(&self) -> Result<Node> {
         // Without the lock, a writer could load a new object before the file is marked as removed.
         let mut inner = self.state.inner.lock().await;
-        match self.refresh_locked(&mut inner).await {
-            // Another client deleted the object. Keep reporting the last known attributes.
-            Err(e) if e.is(Kind::NotFound) && inner.loaded => {
-                self.core.mark_removed(self, &mut inner);
-                Ok(self.state.node())
+        loop {
+            let opens = self.state.opens.load(Relaxed);
+            match self.refresh_locked(&mut inner).await {
+                // A handle that was opened after the request may belong to a newer object.
+                Err(e) if e.is(Kind::NotFound) && self.state.opens.load(Relaxed) > opens => {}
+                // Another client deleted the object. Keep reporting the last known attributes.
+                Err(e) if e.is(Kind::NotFound) && inner.loaded => {
+                    self.core.mark_removed(self, &mut inner);
+                    return Ok(self.state.node());
+                }
+                other => return other,
             }
-            other => other,
         }
     }
 
