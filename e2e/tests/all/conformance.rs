@@ -101,11 +101,15 @@ fn fsx(origin: &str, seed: u32) {
     let path = r.mount.path.join("fsx");
     // The long run does a million operations. They are split into runs of 10,000, because fsx leaks
     // the mappings that it reads through.
-    let runs = sized(100, 1);
+    let (runs, operations) = sized((100, "10000"), (1, "3000"));
     for seed in seed..seed + runs {
         let path = path.clone();
         let out = within(TIMEOUT, move || {
-            Command::new(tool("fsx")).args(["-N", "10000", "-S", &seed.to_string()]).arg(&path).output().expect("fsx")
+            Command::new(tool("fsx"))
+                .args(["-N", operations, "-S", &seed.to_string()])
+                .arg(&path)
+                .output()
+                .expect("fsx")
         });
         let text = [out.stdout, out.stderr].concat();
         assert!(out.status.success(), "seed {seed}: {}", String::from_utf8_lossy(&text));

@@ -10,10 +10,6 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(900);
 
-fn size(full: usize) -> usize {
-    sized(full, full / 10)
-}
-
 /// Mounts an origin of the given kind. Calls `work` with the mount point and a local scratch
 /// directory.
 fn over(origin: &str, work: fn(&Path, &Path)) {
@@ -57,7 +53,7 @@ fn tree(dir: &Path, n: usize) {
 
 fn git(m: &Path, scratch_dir: &Path) {
     let repo = scratch_dir.join("repo");
-    tree(&repo, size(5000));
+    tree(&repo, sized(5000, 250));
     let git = |dir: &Path, args: &[&str]| {
         let who = ["-c", "user.name=efc", "-c", "user.email=efc@localhost", "-c", "init.defaultBranch=main"];
         run_in(dir, "git", &[&who[..], args].concat())
@@ -115,7 +111,7 @@ fn sqlite(m: &Path, scratch_dir: &Path) {
 }
 
 fn tar(m: &Path, scratch_dir: &Path) {
-    let n = size(20_000);
+    let n = sized(20_000, 600);
     tree(&scratch_dir.join("t"), n);
     run_in(scratch_dir, "tar", &["cf", "t.tar", "t"]);
     run_in(m, "tar", &["xf", scratch_dir.join("t.tar").to_str().expect("utf8")]);

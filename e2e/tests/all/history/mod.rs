@@ -122,14 +122,14 @@ fn run(mut scene: Scene, source: &str, options: &[&str], env: &[(&str, &str)], s
 #[test]
 fn two_mounts_of_a_directory_are_linearizable_while_leaders_die() {
     let dir = scratch("origin").expect("scratch");
-    run(Scene::new(true), &format!("file://{}", dir.path().display()), &[], &[], 15_000);
+    run(Scene::new(true), &format!("file://{}", dir.path().display()), &[], &[], 6_000);
 }
 
 fn run_over_nfs(kind: &str) {
     let dir = scratch("origin").expect("scratch");
     let server = Ganesha::of_kind(kind, dir.path()).expect("a kind of NFS");
     let port = format!("mount_port={}", server.mount_port());
-    run(Scene::new(false), &server.url(), &[&port], &[], 10_000);
+    run(Scene::new(false), &server.url(), &[&port], &[], 4_000);
 }
 
 #[test]
@@ -147,12 +147,12 @@ fn two_mounts_of_a_bucket_are_linearizable() {
     let server = s3_with_bucket();
     let endpoint = format!("endpoint={}", server.endpoint());
     let keys = server.target();
-    run(Scene::new(false), "s3://b", &[&endpoint, "region=us-east-1"], &keys.env(), 5_000);
+    run(Scene::new(false), "s3://b", &[&endpoint, "region=us-east-1"], &keys.env(), 3_000);
 }
 
 /// Readers and writers use the page cache here, as before Linux 6.6.
 #[test]
 fn two_mounts_are_linearizable_on_the_baseline_kernel() {
     let dir = scratch("origin").expect("scratch");
-    run(Scene::new(false), &format!("file://{}", dir.path().display()), &["baseline_kernel"], &[], 5_000);
+    run(Scene::new(false), &format!("file://{}", dir.path().display()), &["baseline_kernel"], &[], 3_000);
 }

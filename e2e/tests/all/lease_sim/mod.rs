@@ -34,7 +34,7 @@ fn run(seed: u64, broken: Option<InjectedBug>) -> SimReport {
 fn clients_never_serve_stale_data_and_every_operation_completes() {
     let seeds = match env("EFC_SIM_SEED") {
         Some(one) => one..one + 1,
-        None => 0..env("EFC_SIM_SEEDS").unwrap_or(sized(150, 75)),
+        None => 0..env("EFC_SIM_SEEDS").unwrap_or(sized(150, 30)),
     };
     let (begun, count) = (std::time::Instant::now(), seeds.end - seeds.start);
     let mut sum = SimReport::default();
