@@ -58,15 +58,15 @@ impl DirState {
         !self.attributes_floor.lock().admits(stamp.asked)
     }
 
-    /// Records that the subdirectory `id` is listed on demand. Returns how many have been since
-    /// this directory's own listing was requested at `listed`, or 1 if `id` was also the last one.
-    pub fn enter(&self, id: u64, listed: Stamp) -> u32 {
+    /// Records that the subdirectory at `position` is listed on demand. Returns how many have been
+    /// since this directory's own listing was requested at `listed`, or 1 if it was the last one.
+    pub fn enter(&self, position: u64, listed: Stamp) -> u32 {
         let (last, count, since) = &mut *self.entered.lock();
         if since.admits(listed.asked) {
-            (*last, *count) = (0, 0);
+            (*last, *count) = (u64::MAX, 0);
             since.raise();
         }
-        if std::mem::replace(last, id) == id {
+        if std::mem::replace(last, position) == position {
             return 1;
         }
         *count = count.saturating_add(1);

@@ -182,11 +182,12 @@ impl ListAhead {
         let Some(dentry) = dir.dentry().filter(|_| may_guess) else { return false };
         let Some(parent) = &dentry.parent.dir else { return false };
         let Some(cached) = self.cache.get(&dentry.parent.locator()) else { return false };
-        let is_first = match parent.enter(dir.id, cached.listing.stamp()) {
+        // A directory keeps its position, but not its id, when the kernel forgets it.
+        let position = cached.listing.position(&dentry.name, self.leasing.namespace.follows()).unwrap_or(0);
+        let is_first = match parent.enter(position, cached.listing.stamp()) {
             1 => return false,
             entered => entered == 2,
         };
-        let position = cached.listing.position(&dentry.name, self.leasing.namespace.follows()).unwrap_or(0);
         let subtree = if is_first { Subtree::Untried } else { Subtree::Listed };
         self.walks.lock().trigger(Cursor { dir: dentry.parent.locator(), position, subtree });
         self.advance();
