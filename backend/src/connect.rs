@@ -487,7 +487,6 @@ mod tests {
         let fd = open.descriptor().expect("a descriptor").try_clone_to_owned().expect("dup");
         drop(open);
         let open = tree.reopen(fd, &file.locator).expect("the same file");
-        open.resumed();
         let node = open.write(LEN as u64, "end".into()).await.expect("write");
         assert_eq!((node.attr.nlink, node.attr.size, node.locator), (0, LEN as u64 + 3, file.locator));
         assert!(open.read(0..LEN as u64).await.expect("read") == rig.data);

@@ -267,6 +267,8 @@ impl Backend for File {
             symlinks: true,
             xattr: true,
             system_xattr: true,
+            acl: true,
+            checks_users: false,
             posix_attr: true,
             statfs: true,
         }
@@ -412,6 +414,7 @@ fn node(locator: Bytes, s: &Statx) -> Node {
         atime: Some(time(&s.stx_atime)),
         rdev: rustix::fs::makedev(s.stx_rdev_major, s.stx_rdev_minor) as u32,
         partial: false,
+        has_xattrs: false,
     };
     Node { locator, version, attr }
 }
@@ -471,7 +474,8 @@ fn kind_of(e: Errno) -> Kind {
         Errno::DQUOT => Kind::NoQuota,
         Errno::NOSPC => Kind::NoSpace,
         Errno::NAMETOOLONG => Kind::NameTooLong,
-        Errno::RANGE | Errno::TOOBIG => Kind::OutOfRange,
+        Errno::RANGE => Kind::OutOfRange,
+        Errno::TOOBIG => Kind::ValueTooLarge,
         Errno::NODATA => Kind::NoData,
         Errno::STALE => Kind::Stale,
         Errno::BUSY | Errno::TXTBSY => Kind::Busy,

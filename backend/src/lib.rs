@@ -32,6 +32,7 @@ pub use connect::connect;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::Result;
+use efc_common::acl::Acls;
 use efc_common::id::SourceId;
 use efc_common::node::{Entry, Node};
 use futures::stream::BoxStream;
@@ -57,6 +58,10 @@ pub struct Capabilities {
     pub xattr: bool,
     /// Those include names that do not start with `user.`.
     pub system_xattr: bool,
+    /// The origin supports POSIX ACLs.
+    pub acl: bool,
+    /// The origin checks each call against its [`efc_common::user::Actor`].
+    pub checks_users: bool,
     /// The origin stores owners and modes natively.
     pub posix_attr: bool,
     /// `statfs` returns real numbers.
@@ -97,6 +102,17 @@ pub struct FsStats {
     pub total_files: u64,
     /// The number of free inodes, or 0 if unknown.
     pub free_files: u64,
+}
+
+/// Something that a user may be allowed to do with a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Right {
+    /// Read a file, or list a directory.
+    Read,
+    /// Change a file, or the names in a directory.
+    Write,
+    /// Look up a name in a directory.
+    Search,
 }
 
 /// A stream of file content, in file order and in chunks of any size.
@@ -155,8 +171,18 @@ pub trait Backend: Send + Sync + 'static {
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes>;
 
     /// Returns all extended attributes as name-value pairs. The list is empty if the origin does
-    /// not support them.
+    /// not support them. It may lack the ACLs.
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>>;
+
+    /// Returns the POSIX ACLs. This needs no permission on the node.
+    async fn acls(&self, locator: &Bytes) -> Result<Acls> {
+        Acls::among(&self.xattrs(locator).await?)
+    }
+
+    /// Returns whether the origin gives the current actor a right.
+    async fn allows(&self, _locator: &Bytes, _right: Right) -> Result<bool> {
+        Ok(true)
+    }
 
     /// Returns the origin's space usage, or [`efc_common::Kind::Unsupported`] if it has no such
     /// concept.

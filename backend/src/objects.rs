@@ -11,6 +11,7 @@
 //! Errors are final unless they are marked [`efc_common::Retry::Later`].
 //! [`efc_common::Kind::Conflict`] means that a condition failed and nothing was changed.
 
+use crate::object::xattrs::XATTR_KEY;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::error::Reason;
@@ -95,6 +96,8 @@ pub struct ObjectLimits {
     pub conditional: bool,
     /// Like `conditional`, but for [`Condition::Version`] (`If-Match`). Always false for OSS.
     pub conditional_version: bool,
+    /// The most bytes in the keys and values of an object's user metadata.
+    pub metadata_bytes_max: usize,
 }
 
 /// The metadata stored with an object.
@@ -142,11 +145,11 @@ impl Metadata {
         times || self.mode.or(self.uid).or(self.gid).is_some() || self.other.contains_key(ATTRIBUTES_FLAG)
     }
 
-    /// Returns a copy with only the fields that [`Metadata::apply`] and
+    /// Returns a copy with only as much as [`Metadata::apply`] and
     /// [`Metadata::signals_attributes`] need.
     pub fn attributes(&self) -> Metadata {
-        let other =
-            self.other.get_key_value(ATTRIBUTES_FLAG).map(|(k, v)| (k.clone(), v.clone())).into_iter().collect();
+        let kept = [ATTRIBUTES_FLAG, XATTR_KEY].into_iter().filter(|key| self.other.contains_key(*key));
+        let other = kept.map(|key| (key.into(), String::new())).collect();
         let Metadata { mode, uid, gid, mtime, atime, ctime, .. } = *self;
         Metadata { mode, uid, gid, mtime, atime, ctime, other, ..Metadata::default() }
     }
@@ -165,7 +168,7 @@ impl Metadata {
         attr.mtime = self.mtime.unwrap_or(attr.mtime);
         attr.atime = self.atime.or(attr.atime);
         attr.ctime = attr.ctime.max(attr.mtime.min(Time::now())).max(self.ctime.unwrap_or_default());
-        attr.partial = false;
+        (attr.partial, attr.has_xattrs) = (false, self.other.contains_key(XATTR_KEY));
         node
     }
 

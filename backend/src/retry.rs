@@ -20,9 +20,10 @@ pub(crate) mod tree;
 use crate::around::{Around, Call, Request};
 use crate::count::Counters;
 use crate::object::{AFTER_BREAK, is_break};
-use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, SubtreePage, progress};
+use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, Right, SubtreePage, progress};
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_common::acl::Acls;
 use efc_common::backoff::Backoff;
 use efc_common::id::SourceId;
 use efc_common::node::Node;
@@ -298,6 +299,14 @@ impl Backend for Retry {
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
         self.policy.retry(Request::Other, || self.inner.xattrs(locator)).await
+    }
+
+    async fn acls(&self, locator: &Bytes) -> Result<Acls> {
+        self.policy.retry(Request::Other, || self.inner.acls(locator)).await
+    }
+
+    async fn allows(&self, locator: &Bytes, right: Right) -> Result<bool> {
+        self.policy.retry(Request::Other, || self.inner.allows(locator, right)).await
     }
 
     async fn statfs(&self) -> Result<FsStats> {

@@ -10,7 +10,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::node::{Node, Time};
+use efc_common::node::{Attr, Node, Time};
 use efc_common::{Error, Result};
 use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -24,11 +24,36 @@ pub struct NewNode {
     /// The permission and set-id bits (0o7777), with the umask already applied. Ignored for
     /// symbolic links.
     pub mode: u32,
-    /// The owner's user id.
+    /// The owner's user id. An NFS server may map the caller to another one.
     pub uid: u32,
     /// The group id. If the parent directory has the set-group-id bit, the node inherits the
     /// parent's group instead, and a new directory also inherits the bit.
     pub gid: u32,
+}
+
+impl NewNode {
+    /// Returns the group and the mode that the node gets in a directory with the attributes
+    /// `parent`.
+    pub fn group_and_mode(&self, parent: &Attr) -> (u32, u32) {
+        let inherits = parent.mode.unwrap_or(0) & libc::S_ISGID != 0;
+        let bit = if inherits && self.kind == NewKind::Directory { libc::S_ISGID } else { 0 };
+        (parent.gid.filter(|_| inherits).unwrap_or(self.gid), self.mode & 0o7777 | bit)
+    }
+
+    /// Returns what is left to set on a node that was created with the attributes `made`.
+    pub(crate) fn lacking(&self, made: &Attr, parent: &Attr, sets_owner: bool) -> Change {
+        let ((gid, mode), has_mode) = (self.group_and_mode(parent), !matches!(self.kind, NewKind::Symlink(_)));
+        let uid = (sets_owner && made.uid != Some(self.uid)).then_some(self.uid);
+        let gid = (sets_owner && made.gid != Some(gid)).then_some(gid);
+        // A change of owner clears the set-id bits.
+        let is_cleared = uid.or(gid).is_some() && mode & (libc::S_ISUID | libc::S_ISGID) != 0;
+        Change {
+            uid,
+            gid,
+            mode: (has_mode && (made.mode != Some(mode) || is_cleared)).then_some(mode),
+            ..Change::default()
+        }
+    }
 }
 
 /// The type of a node to create.
@@ -134,6 +159,12 @@ pub trait Tree: Send + Sync + 'static {
         None
     }
 
+    /// Returns the directory `dir` as the latest change to its names has left it, if the origin's
+    /// reply said so. This sends no request. Call it once, right after such a change.
+    fn changed_dir(&self, _dir: &Bytes) -> Option<Node> {
+        None
+    }
+
     /// Creates `name` in `dir`. Fails with [`efc_common::Kind::AlreadyExists`] if the name exists.
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node>;
 
@@ -153,7 +184,7 @@ pub trait Tree: Send + Sync + 'static {
     /// in the order size, owner, mode, times.
     async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node>;
 
-    /// Sets an extended attribute, with `flags` as in `setxattr(2)`. Fails with
+    /// Sets an extended attribute or an ACL, with `flags` as in `setxattr(2)`. Fails with
     /// [`efc_common::Kind::Unsupported`] if the origin has no extended attributes.
     async fn set_xattr(&self, locator: &Bytes, name: &[u8], value: &[u8], flags: i32) -> Result<()>;
 
@@ -198,6 +229,15 @@ pub trait OpenFile: Send + Sync + 'static {
     /// A crash of the origin can lose the data before the next [`OpenFile::sync`].
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node>;
 
+    /// Makes several writes, each an offset with its data, and makes them durable. They must not
+    /// overlap, because they can run in any order. Returns the updated node.
+    async fn write_durably(&self, writes: &[(u64, Bytes)]) -> Result<Node> {
+        for (offset, data) in writes {
+            self.write(*offset, data.clone()).await?;
+        }
+        self.sync(true).await
+    }
+
     /// Makes all writes durable and returns the updated node. Fails if the origin has lost an
     /// earlier write.
     async fn sync(&self, data_only: bool) -> Result<Node>;
@@ -236,10 +276,6 @@ pub trait OpenFile: Send + Sync + 'static {
 
     /// Records that the file was opened with `O_APPEND`, so that it will probably keep growing.
     async fn expect_appends(&self) {}
-
-    /// Records that a previous process wrote to the file, so that the next [`OpenFile::sync`] or
-    /// [`OpenFile::close`] makes those writes durable too.
-    fn resumed(&self) {}
 
     /// Returns the current attributes. For an unlinked file, `nlink` is 0.
     async fn attr(&self) -> Result<Node>;

@@ -378,7 +378,7 @@ impl Conn {
 
     fn file(&self, read: &data::Read) -> Result<FileVersion> {
         let (source, keep) = self.slot(read.slot, &read.locator)?;
-        Ok(FileVersion { keep, ..file_version(source, &read.locator, &read.version, read.size)? })
+        Ok(file_version(source, &read.locator, &read.version, read.size)?.for_read(read, keep))
     }
 
     fn plan_read(&self, read: &data::Read, item: u32) -> Result<ReadPlan> {

@@ -107,7 +107,7 @@ impl Fetcher {
         let range = flight.range();
         let Ok(_turn) = self.fetch_permits.acquire().await else { return };
         let hold = Arc::new(self.budget.reserve(range.end - range.start).await);
-        let outcome = self.stream(flight, hold).await;
+        let outcome = flight.file.reader.clone().run(self.stream(flight, hold)).await;
         if let Err(e) = &outcome {
             tracing::debug!(error = %e, source = %flight.file.source.id, "fetch failed");
         }

@@ -19,7 +19,9 @@ use efc_common::block::{segment_len, segment_range};
 use efc_common::id::{ContentId, SegmentKey};
 use efc_common::limit::Reservation;
 use efc_common::metrics::{Counter, counter};
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
+use efc_proto::{convert, data};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
@@ -37,12 +39,27 @@ pub(crate) struct FileVersion {
     pub(crate) content: ContentId,
     /// The options for caching the file's segments.
     pub(crate) keep: InsertOptions,
+    /// For whom the origin is read.
+    pub(crate) reader: Actor,
 }
 
 impl FileVersion {
     pub(crate) fn new(source: Arc<AttachedSource>, locator: Bytes, version: Bytes, size: u64) -> Self {
         let content = ContentId::of(&[&source.id.0, &locator, &version, &size.to_le_bytes()]);
-        FileVersion { source, locator, version, size, content, keep: InsertOptions::default() }
+        FileVersion {
+            source,
+            locator,
+            version,
+            size,
+            content,
+            keep: InsertOptions::default(),
+            reader: Actor::default(),
+        }
+    }
+
+    /// Returns the file as `read` asks for it.
+    pub(crate) fn for_read(self, read: &data::Read, keep: InsertOptions) -> Self {
+        FileVersion { keep, reader: convert::actor_from_wire(read.user.as_ref()), ..self }
     }
 
     pub(crate) fn key(&self, index: u32) -> SegmentKey {

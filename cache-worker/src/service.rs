@@ -164,7 +164,7 @@ impl Service {
         read: &data::Read,
         item: u32,
     ) -> Result<ReadPlan> {
-        let file = FileVersion { keep, ..file_version(source, &read.locator, &read.version, read.size)? };
+        let file = file_version(source, &read.locator, &read.version, read.size)?.for_read(read, keep);
         let end = read.offset.checked_add(read.length as u64).filter(|e| *e <= read.size && *e > read.offset);
         let range = match end {
             Some(end) if block_of(read.offset) == block_of(end - 1) => read.offset..end,

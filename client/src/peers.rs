@@ -43,6 +43,7 @@ use efc_common::policy::CachePolicy;
 use efc_common::ring::RingKey;
 use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert::entry_from_wire;
 use efc_proto::data;
@@ -59,7 +60,7 @@ use std::time::Duration;
 const LISTING_BYTES_MAX: usize = 1 << 30;
 
 /// Identifies one version of a file for reads from a worker or the origin.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct FileRef {
     /// The hash of the source, `locator` and `version`. It decides which workers own the file.
     pub content: ContentId,
@@ -69,13 +70,21 @@ pub struct FileRef {
     pub version: Bytes,
     /// The file size in bytes.
     pub size: u64,
+    /// For whom the origin is read. The caller must know that this user may read the file.
+    pub reader: Actor,
 }
 
 impl FileRef {
     /// Refers to the version of a file of `source` that `node` describes.
     pub fn new(source: SourceId, node: Node) -> FileRef {
         let content = ContentId::new(source, &node.locator, &node.version);
-        FileRef { content, locator: node.locator, version: node.version, size: node.attr.size }
+        FileRef {
+            content,
+            locator: node.locator,
+            version: node.version,
+            size: node.attr.size,
+            reader: Actor::default(),
+        }
     }
 }
 
@@ -504,6 +513,7 @@ fn wire_read(file: &FileRef, range: &Range<u64>, flags: ReadFlags) -> data::Read
         by_location: false,
         knows_appended: true,
         needs_memory: false,
+        user: efc_proto::convert::actor_to_wire(&file.reader),
     }
 }
 

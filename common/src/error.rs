@@ -61,6 +61,8 @@ pub enum Kind {
     NotPermitted,
     /// The file would become larger than the origin permits (EFBIG).
     TooLarge,
+    /// The extended attributes would become larger than the origin permits (E2BIG).
+    ValueTooLarge,
     /// The origin permits no further hard link (EMLINK).
     TooManyLinks,
     /// Source and target are in different file systems (EXDEV).
@@ -111,6 +113,7 @@ impl Kind {
             Kind::Deadlock => "deadlock",
             Kind::Fenced => "fenced",
             Kind::OutOfRange => "out_of_range",
+            Kind::ValueTooLarge => "value_too_large",
             Kind::Io => "io",
         }
     }

@@ -7,6 +7,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod access;
+pub mod acl;
 pub mod alloc;
 pub mod amount;
 pub mod backoff;
@@ -31,5 +32,6 @@ pub mod source;
 pub mod task;
 pub mod units;
 pub mod usage;
+pub mod user;
 
 pub use error::{Error, Kind, Result, Retry};

@@ -174,6 +174,13 @@ pub const TABLE: &[Metric] = &[
         "",
         "pieces of uncommitted data sent again after an NFS server restarted",
     ),
+    m(
+        "efc_nfs_delayed_errors_total",
+        Series::Counter,
+        "outcome",
+        "acknowledged changes that an NFS server refused: `retried`, `conflict` (stored under another name) or \
+         `given_up`",
+    ),
     m("efc_origin_request_seconds", Series::Histogram, "kind", "seconds until the first byte of the origin's response"),
     m(
         "efc_listing_requests_total",

@@ -79,6 +79,9 @@ pub struct Attr {
     /// Whether these attributes come from a listing and may be incomplete. The origin may store a
     /// different owner, mode or times, and the file may really be a symbolic link.
     pub partial: bool,
+    /// Whether an object's metadata holds extended attributes. Other origins never set this.
+    #[serde(default)]
+    pub has_xattrs: bool,
 }
 
 impl Attr {
@@ -98,6 +101,7 @@ impl Attr {
             used: None,
             rdev: 0,
             partial: false,
+            has_xattrs: false,
         }
     }
 

@@ -47,6 +47,7 @@ const GID: u16 = 1 << 10;
 const USED: u16 = 1 << 11;
 const RDEV: u16 = 1 << 12;
 const PARTIAL: u16 = 1 << 13;
+const XATTRS: u16 = 1 << 14;
 
 /// The first tag for pieces of hex digits.
 const HEX: u8 = 64;
@@ -72,7 +73,8 @@ pub fn base_of<'a>(locator: &'a [u8], name: &[u8]) -> &'a [u8] {
 /// Appends the encoding of `node` to `out`. `base` is the directory's locator prefix from
 /// [`base_of`]. Neither `base` nor `name` is stored.
 pub fn pack(out: &mut Vec<u8>, base: &[u8], name: &[u8], node: &Node) {
-    let Attr { kind, size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial } = &node.attr;
+    let Attr { kind, size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial, has_xattrs } =
+        &node.attr;
     let path = node.locator.strip_prefix(base).and_then(|rest| rest.strip_prefix(name));
     let mut head = KINDS.iter().position(|k| k == kind).unwrap_or_default() as u16;
     head |= match path {
@@ -90,6 +92,7 @@ pub fn pack(out: &mut Vec<u8>, base: &[u8], name: &[u8], node: &Node) {
     flag(used.is_some(), USED);
     flag(*rdev != 0, RDEV);
     flag(*partial, PARTIAL);
+    flag(*has_xattrs, XATTRS);
 
     out.extend(head.to_le_bytes());
     put(out, *size);
@@ -147,8 +150,8 @@ pub fn unpack(from: &mut &[u8], base: &[u8], name: &[&[u8]]) -> Entry {
     }
     let locator = if path == 0 { end } else { 0 }..bytes.len();
     let kind = kind_of(head);
-    let partial = head & PARTIAL != 0;
-    let attr = Attr { kind, size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial };
+    let (partial, has_xattrs) = (head & PARTIAL != 0, head & XATTRS != 0);
+    let attr = Attr { kind, size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial, has_xattrs };
     take_version(from, &attr, &mut bytes);
     let bytes = Bytes::from(bytes);
     let version = bytes.slice(locator.end..);
@@ -321,7 +324,8 @@ mod tests {
         ) -> Attr {
             let ctime = if changed { ctime } else { mtime };
             let atime = if read { atime } else { Some(mtime) };
-            Attr { kind: KINDS[kind], size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial }
+            let (kind, has_xattrs) = (KINDS[kind], nlink % 2 == 0);
+            Attr { kind, size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial, has_xattrs }
         }
     }
 

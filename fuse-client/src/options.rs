@@ -63,6 +63,10 @@ pub const OPTIONS: &[MountOption] = &[
         "NFS: fail after retrans + 1 times timeo (180s) instead of waiting for the server; most other options of \
          nfs(5) work too",
     ),
+    o("sync", "", "NFS: make every write durable before it returns"),
+    o("async", "", "NFS: collect writes until close or fsync, or for a second (default)"),
+    o("acl", "", "enforce the origin's POSIX ACLs (default, unless owners or modes are overridden)"),
+    o("noacl", "", "ignore ACLs, which saves a request to an NFS server for each file of another user"),
     o("noexec", "", "do not allow programs on the mount to be executed"),
     o("allow_other", "", "allow access by other users (default when root mounts)"),
     o("default_permissions", "", "let the kernel check modes and owners (default)"),
@@ -88,8 +92,8 @@ pub const OPTIONS: &[MountOption] = &[
     o(
         "writeback",
         "",
-        "for object stores: only fsync waits for the upload, close does not; a host crash loses files that were \
-         closed but not synced",
+        "only fsync waits for the origin, close does not; on NFS, neither do most creates, removals and renames; \
+         a host crash loses changes that were not synced",
     ),
     o(
         "staging",
@@ -141,7 +145,7 @@ pub const OPTIONS: &[MountOption] = &[
 
 /// Generic options from mount(8) and /etc/fstab, which are accepted and ignored. Some are meant for
 /// mount(8) itself, and the others select behavior that is fixed in EFC.
-const IGNORED_OPTIONS: [&str; 21] = [
+const IGNORED_OPTIONS: [&str; 19] = [
     "defaults",
     "auto",
     "noauto",
@@ -155,8 +159,6 @@ const IGNORED_OPTIONS: [&str; 21] = [
     "exec",
     "nosuid",
     "nodev",
-    "async",
-    "sync",
     "atime",
     "noatime",
     "relatime",
@@ -242,6 +244,10 @@ pub struct MountOptions {
     pub(crate) labels: PodLabels,
     /// Whether closed files are flushed in the background.
     pub writeback: bool,
+    /// `sync`.
+    pub is_sync: bool,
+    /// `acl` or `noacl`.
+    pub acls: bool,
     /// The directory that holds the data of dirty files.
     pub staging: Option<PathBuf>,
     /// The capacity of the staging directory.
@@ -432,6 +438,8 @@ impl MountOptions {
             known_as: None,
             labels: PodLabels::default(),
             writeback: false,
+            is_sync: false,
+            acls: true,
             nfs_option,
             source: BTreeMap::new(),
         };
@@ -476,6 +484,11 @@ impl MountOptions {
         Ok(())
     }
 
+    /// Returns whether the kernel should enforce the ACLs of sources that have them.
+    pub fn enforces_acls(&self) -> bool {
+        self.acls && self.default_permissions && self.ownership.is_the_origins()
+    }
+
     fn set_flag(&mut self, name: &str) {
         match name {
             "ro" => self.read_write = false,
@@ -487,6 +500,8 @@ impl MountOptions {
             "no_default_permissions" => self.default_permissions = false,
             "workers_only" => self.workers_only = true,
             "writeback" => self.writeback = true,
+            "sync" | "async" => self.is_sync = name == "sync",
+            "acl" | "noacl" => self.acls = name == "acl",
             "no_failover" => self.failover = false,
             "insecure" => self.trust = TrustArgs { pki: None, insecure: true },
             _ => {}

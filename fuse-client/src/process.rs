@@ -194,10 +194,10 @@ impl MountStartup<'_> {
             MountLayout::One(mounted) => Either::Left(ConnectedSource::new(*mounted, resumes).await?),
             MountLayout::Several(entries) => Either::Right(entries),
         };
-        let writes_through = matches!(&tree, Either::Left(only) if !only.is_object_store());
+        let writes_through = matches!(&tree, Either::Left(only) if only.is_local());
         if options.writeback && (!options.read_write || writes_through) {
-            let text = "writeback is for read-write mounts of object stores: remove the option, or add -o rw \
-                (NAS sources are written through)";
+            let text = "writeback is for read-write mounts of object stores and NFS exports: remove the option, or \
+                add -o rw (local directories are written through)";
             return Err(Error::new(Kind::Invalid, text));
         }
         Ok(tree)
@@ -253,12 +253,18 @@ impl MountStartup<'_> {
     fn start_session(&self, sources: &Sources, inherited: Option<InheritedState>) -> Result<(Session, Mount)> {
         let MountStartup { spec, consistency, supervisor, begun } = *self;
         let options = &spec.options;
+        let (all, relay) = (sources.all(), supervisor.and_then(|h| h.relay()));
         let config = SessionConfig {
+            // A source that is added later may have them.
+            acls: all.iter().any(|(_, s)| s.vfs.has_acls())
+                || matches!(sources, Sources::Several(_)) && options.enforces_acls(),
+            // A sidecar cannot look its callers up.
+            needs_ids: relay.is_some() && all.iter().any(|(_, source)| source.vfs.source().users().limits_root()),
             threads: options.threads,
             no_open: !options.read_write,
             locks: options.read_write && consistency.is_strict(),
             default_permissions: options.default_permissions,
-            relay: supervisor.and_then(|h| h.relay()),
+            relay,
             delays_unmount: options.writeback,
             baseline: options.baseline_kernel,
             ..SessionConfig::default()

@@ -57,8 +57,8 @@ impl ConnectedSource {
         Ok(ConnectedSource { mounted, origin, signer, limits })
     }
 
-    pub(crate) fn is_object_store(&self) -> bool {
-        self.origin.objects.is_some()
+    pub(crate) fn is_local(&self) -> bool {
+        self.origin.spec.kind == SourceKind::File
     }
 }
 
@@ -90,6 +90,9 @@ impl SourceContext<'_> {
             ttl_min: if revalidates_sooner { options.ttl_min } else { Duration::MAX },
             read_write: options.read_write,
             writeback: options.writeback,
+            is_sync: options.is_sync,
+            checks_permissions: options.default_permissions,
+            uses_acls: options.acls,
             protects_open_files: is_shared && !self.cluster.trust.own().is_some_and(|own| own.is_tenant()),
             has_volumes: is_shared,
             workers_only: options.workers_only,
@@ -166,7 +169,12 @@ impl Source {
         let live = Arc::new(LiveOptions::new(context.spec, mounted.spec, mounted.keys, context.source_count, targets));
         let sharing = live.clone();
         tasks.spawn(async move { sharing.share_keys().await });
-        let fs = Arc::new(FuseFs { vfs: vfs.clone(), kernel, duplicates: context.duplicates });
+        let fs = Arc::new(FuseFs {
+            is_alone: context.space == NodeSpace::default(),
+            vfs: vfs.clone(),
+            kernel,
+            duplicates: context.duplicates,
+        });
         Ok(Source { vfs, fs, live, cluster, tasks })
     }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use efc_common::amount::{Amount, IoLimits};
 use efc_common::node::{Attr, Entry, FileKind, LOCATOR_BYTES_MAX, Node, Time, VERSION_BYTES_MAX};
 use efc_common::policy::CachePolicy;
+use efc_common::user::{Actor, GROUPS_MAX, User};
 use efc_common::{Error, Kind, Result};
 
 pub(crate) fn corrupt<T>(what: &'static str) -> Result<T> {
@@ -44,6 +45,18 @@ pub fn io_limits_to_wire(IoLimits { bandwidth, request_rate, readahead }: IoLimi
     Some(control::IoLimits { bandwidth, request_rate, readahead })
 }
 
+/// Encodes the user of `actor`. There is none if a process acts for itself.
+pub fn actor_to_wire(actor: &Actor) -> Option<data::User> {
+    let User { uid, gid, groups } = actor.user()?;
+    Some(data::User { uid: *uid, gid: *gid, groups: groups.iter().copied().take(GROUPS_MAX).collect() })
+}
+
+/// Decodes the result of [`actor_to_wire`].
+pub fn actor_from_wire(wire: Option<&data::User>) -> Actor {
+    let groups = |user: &data::User| user.groups.iter().copied().take(GROUPS_MAX).collect();
+    wire.map(|user| User { uid: user.uid, gid: user.gid, groups: groups(user) }).into()
+}
+
 fn kind_code(k: FileKind) -> u32 {
     match k {
         FileKind::File => 0,
@@ -77,6 +90,7 @@ pub fn node_to_wire(n: &Node) -> data::Node {
         atime_nanos: n.attr.atime.map_or(0, |t| t.nanos),
         rdev: n.attr.rdev,
         partial: n.attr.partial,
+        has_xattrs: n.attr.has_xattrs,
     }
 }
 
@@ -117,6 +131,7 @@ pub fn node_from_wire(n: data::Node) -> Result<Node> {
         atime: n.atime_secs.map(|secs| Time { secs, nanos: n.atime_nanos }),
         rdev: n.rdev,
         partial: n.partial,
+        has_xattrs: n.has_xattrs,
     };
     Ok(Node { locator: n.locator, version: n.version, attr })
 }

@@ -344,6 +344,7 @@ mod tests {
     fn read() -> impl Strategy<Value = data::Read> {
         (any::<u32>(), bytes(40), bytes(40), any::<u64>(), any::<u64>(), any::<u32>(), any::<bool>()).prop_map(
             |(slot, locator, version, size, offset, length, fill_only)| data::Read {
+                user: None,
                 slot,
                 locator,
                 version,

@@ -36,6 +36,7 @@ const TABLE: &[(Kind, u32, Code)] = &[
     (Kind::Deadlock, 27, Code::Aborted),
     (Kind::Fenced, 28, Code::FailedPrecondition),
     (Kind::OutOfRange, 29, Code::OutOfRange),
+    (Kind::ValueTooLarge, 30, Code::OutOfRange),
     (Kind::Io, 19, Code::Internal),
 ];
 

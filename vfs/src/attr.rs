@@ -28,6 +28,11 @@ pub struct Ownership {
 }
 
 impl Ownership {
+    /// Returns whether no option overrides the origin's owners and modes.
+    pub fn is_the_origins(&self) -> bool {
+        *self == Ownership { mount_uid: self.mount_uid, mount_gid: self.mount_gid, ..Ownership::default() }
+    }
+
     /// Returns the owner to report for `attr`.
     pub fn uid(&self, attr: &Attr) -> u32 {
         self.uid.or(attr.uid).unwrap_or(self.mount_uid)

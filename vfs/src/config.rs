@@ -13,7 +13,7 @@ use efc_client::ring::RingWatch;
 use efc_common::Result;
 use efc_common::node::Node;
 use efc_common::policy::Consistency;
-use efc_common::source::{SourceSpec, StaticKeys};
+use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const LISTING_SHARE: u64 = 4;
 const NAMES_SHARE: u64 = 8;
 /// The locations of data in a local worker's memory get 1/N of the budget.
 const LOCATION_SHARE: u64 = 32;
-/// Staged writes to an object store get 1/N of the budget.
+/// Writes that the origin lacks get 1/N of the budget.
 const STAGING_SHARE: u64 = 4;
 
 /// The settings of a file system. The default is read-only.
@@ -35,8 +35,14 @@ pub struct Config {
     pub ttl_min: Duration,
     /// Whether files can be changed.
     pub read_write: bool,
-    /// Whether a bucket's closed files are flushed in the background.
+    /// Whether closed files are flushed in the background.
     pub writeback: bool,
+    /// Whether every change to a NAS is durable when it returns.
+    pub is_sync: bool,
+    /// Whether the users of the file system check owners and modes, as the kernel does.
+    pub checks_permissions: bool,
+    /// Whether the origin's ACLs are used, if [`Config::keeps_permissions`] allows that.
+    pub uses_acls: bool,
     /// Whether leases keep other mounts from removing open files, even without strict consistency.
     pub protects_open_files: bool,
     /// Whether the masters' volume limits apply.
@@ -68,6 +74,9 @@ impl Default for Config {
             ttl_min: Duration::MAX,
             read_write: false,
             writeback: false,
+            is_sync: false,
+            checks_permissions: true,
+            uses_acls: true,
             protects_open_files: false,
             has_volumes: false,
             workers_only: false,
@@ -95,9 +104,14 @@ impl Config {
         self.read_write && origin.tree.as_ref().is_none_or(|tree| !tree.keeps_removed())
     }
 
+    /// Returns whether a file system of `origin` holds changes that the origin lacks.
+    pub fn holds_changes(&self, origin: &Origin) -> bool {
+        self.read_write && origin.spec.kind != SourceKind::File
+    }
+
     /// Returns how a file system of `origin` divides its memory.
     pub fn shares(&self, origin: &Origin) -> MemoryShares {
-        MemoryShares::of(self.memory_bytes, self.read_write && origin.objects.is_some())
+        MemoryShares::of(self.memory_bytes, self.holds_changes(origin))
     }
 }
 
@@ -169,7 +183,7 @@ pub struct MemoryShares {
 }
 
 impl MemoryShares {
-    /// Divides `memory` bytes. `stages` is true if the mount stages writes to an object store.
+    /// Divides `memory` bytes. `stages` is true if the mount holds writes that the origin lacks.
     pub(crate) fn of(memory: u64, stages: bool) -> MemoryShares {
         let (listings, names, locations) = (memory / LISTING_SHARE, memory / NAMES_SHARE, memory / LOCATION_SHARE);
         let staged = if stages { memory / STAGING_SHARE } else { 0 };

@@ -1,6 +1,6 @@
 //! The journal records the state that a new mount process needs to resume the mount if this process
-//! is killed. That state consists of open files, locks, the inodes known to the kernel, and dirty
-//! files (files with changes that the object store does not have yet).
+//! is killed. That state consists of open files, locks, the inodes known to the kernel, and the
+//! changes that the origin does not have yet.
 //!
 //! The journal is an in-memory file (memfd). The supervisor, which restarts the mount process,
 //! keeps it open. The file system must call [`Journal::commit`] before it sends a reply that
@@ -29,6 +29,8 @@
 //! 13   number, start, end, secs, nanos u64  a range of a dirty file was written at this time
 //! 14   number u64                           the dirty file was flushed or discarded
 //! 15   (none)                               this file is obsolete; a newer one replaced it
+//! 16   efc.state.Deferred                   a change that the NAS may lack, or its new state
+//! 17   number u64                           the NAS has that change, or it was given up
 //! ```
 //! Integers are little-endian. An incomplete last frame is ignored, because the process died while
 //! writing it and sent no reply that depends on it.
@@ -67,6 +69,8 @@ const DIRTY_FILE: u8 = 12;
 const WROTE: u8 = 13;
 const CLEAN: u8 = 14;
 const SUPERSEDED: u8 = 15;
+const DEFERRED: u8 = 16;
+const SENT: u8 = 17;
 /// The first record kind that a reader may skip if it does not know the kind.
 const OPTIONAL: u8 = 128;
 /// The journal is replaced once it exceeds both this many bytes and three times the size of its
@@ -127,6 +131,8 @@ impl Log {
         file.write_all_at(&[&MAGIC[..], &FORMAT.to_le_bytes()].concat(), 0)?;
         let mut log = Log { file, end: HEAD_BYTES, snapshot_end: 0, waiting: Vec::new() };
         log.message(SNAPSHOT, snapshot);
+        // A program that does not know these must fail, but would skip them within the snapshot.
+        snapshot.deferred.iter().for_each(|change| log.message(DEFERRED, change));
         for node in nodes {
             log.message(NODE, &node);
             (1..node.lookups).for_each(|_| log.numbers(SEEN, &[node.id]));
@@ -241,6 +247,16 @@ impl Journal {
         self.log.lock().numbers(CLEAN, &[number]);
     }
 
+    /// Records a change that the NAS may lack. It replaces any record with the same number.
+    pub fn deferred(&self, change: &state::Deferred) {
+        self.log.lock().message(DEFERRED, change);
+    }
+
+    /// Records that the change `number` no longer has to be sent.
+    pub fn sent(&self, number: u64) {
+        self.log.lock().numbers(SENT, &[number]);
+    }
+
     /// Records that the kernel forgot `count` lookups of an inode.
     pub fn forgotten(&self, id: u64, count: u64) {
         let mut log = self.log.lock();
@@ -340,6 +356,7 @@ struct ReplayState {
     silly_renamed: BTreeMap<u64, Vec<state::SillyRenamed>>,
     locks: BTreeMap<(Vec<u8>, u64), state::Locks>,
     dirty_files: BTreeMap<u64, state::DirtyFile>,
+    deferred: BTreeMap<u64, state::Deferred>,
     owner: u64,
     staging_secret: Bytes,
 }
@@ -402,6 +419,11 @@ impl ReplayState {
                 apply_write(file, &(start..end), Time { secs, nanos });
             }
             CLEAN => drop(self.dirty_files.remove(&take_u64(&mut content)?)),
+            DEFERRED => {
+                let change: state::Deferred = decode(content)?;
+                self.deferred.insert(change.number, change);
+            }
+            SENT => drop(self.deferred.remove(&take_u64(&mut content)?)),
             SUPERSEDED => return Err(corrupt("it continues in another file, which is lost")),
             OPTIONAL.. => {}
             _ => return Err(corrupt("unknown record")),
@@ -435,6 +457,7 @@ impl ReplayState {
             silly_renamed: self.silly_renamed.into_values().flatten().collect(),
             locks: self.locks.into_values().collect(),
             dirty_files: self.dirty_files.into_values().collect(),
+            deferred: self.deferred.into_values().collect(),
             owner: self.owner,
             staging_secret: self.staging_secret,
         })
@@ -657,13 +680,14 @@ mod tests {
     #[test]
     fn replay_yields_the_latest_open_files_and_locks() {
         let (ns, journal, kept) = journaled_namespace(InodeMode::Follow { paths: true });
-        let handle = |fh| state::Handle { fh, node: 1, flags: 2, by: 3, direct: true, unique: fh, dirty_file: 0 };
+        let handle =
+            |fh| state::Handle { fh, node: 1, flags: 2, by: 3, direct: true, unique: fh, ..Default::default() };
         let locks = |owner, held: usize| {
             let range = efc_proto::control::LockRange { start: 0, end: 9, exclusive: true };
             let state = efc_proto::control::LockState { owner, held: vec![range; held], ..Default::default() };
             state::Locks { state: Some(state), handles: vec![owner], descriptor: 3, inode: owner }
         };
-        let renamed = |node| state::SillyRenamed { node, dir: "/".into(), name: format!("p{node}").into() };
+        let renamed = |node| state::SillyRenamed { node, dir: "/".into(), name: format!("p{node}").into(), user: None };
         (1..4).for_each(|fh| journal.opened(&handle(fh)));
         journal.closed(2);
         (1..3).for_each(|owner| journal.locks(&locks(owner, 1)));

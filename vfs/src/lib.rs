@@ -27,6 +27,7 @@ mod pending;
 pub mod read;
 pub mod streams;
 mod types;
+pub mod users;
 pub mod validity;
 pub mod volumes;
 

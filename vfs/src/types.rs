@@ -16,6 +16,10 @@ pub struct Caller {
     /// Whether the kernel is resending a request that an earlier mount process did not answer. That
     /// process may have executed it.
     pub resent: bool,
+    /// The caller's uid and gid, if the request states them.
+    pub ids: Option<(u32, u32)>,
+    /// The bits to clear in the mode of a new node, unless its directory has a default ACL.
+    pub umask: u32,
 }
 
 /// Attributes of a node.
@@ -113,6 +117,8 @@ pub struct WriteAt {
     /// Whether the data belongs at the end of the file. The flags of the OPEN do not tell, because
     /// `fcntl` can change `O_APPEND`, and a mapping ignores it.
     pub appends: bool,
+    /// Whether the file has `O_SYNC`, `O_DSYNC` or `O_DIRECT`, so that a NAS must get the data now.
+    pub is_sync: bool,
 }
 
 /// Receives one page of a directory's entries, which begin with `.` and `..`.

@@ -1,10 +1,11 @@
 //! Applies a policy to a [`Backend`].
 
 use super::{Around, Decorated, Request};
-use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, SubtreePage};
+use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, Right, SubtreePage};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::Result;
+use efc_common::acl::Acls;
 use efc_common::id::SourceId;
 use efc_common::node::Node;
 use std::ops::Range;
@@ -49,6 +50,14 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
         self.policy.around(Request::Other, || self.inner.xattrs(locator)).await
+    }
+
+    async fn acls(&self, locator: &Bytes) -> Result<Acls> {
+        self.policy.around(Request::Other, || self.inner.acls(locator)).await
+    }
+
+    async fn allows(&self, locator: &Bytes, right: Right) -> Result<bool> {
+        self.policy.around(Request::Other, || self.inner.allows(locator, right)).await
     }
 
     async fn statfs(&self) -> Result<FsStats> {

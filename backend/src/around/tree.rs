@@ -21,6 +21,10 @@ impl<P: Around> Tree for Decorated<dyn Tree, P> {
         self.inner.child(dir, name)
     }
 
+    fn changed_dir(&self, dir: &Bytes) -> Option<Node> {
+        self.inner.changed_dir(dir)
+    }
+
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
         self.policy.around(Request::Create, || self.inner.create(dir, name, new)).await
     }
@@ -73,6 +77,12 @@ impl<P: Around> OpenFile for Decorated<dyn OpenFile, P> {
         Ok(node)
     }
 
+    async fn write_durably(&self, writes: &[(u64, Bytes)]) -> Result<Node> {
+        let node = self.policy.around(Request::Write, || self.inner.write_durably(writes)).await?;
+        self.policy.transferred(Request::Write, writes.iter().map(|(_, data)| data.len() as u64).sum()).await;
+        Ok(node)
+    }
+
     async fn sync(&self, data_only: bool) -> Result<Node> {
         self.policy.around(Request::Sync, || self.inner.sync(data_only)).await
     }
@@ -83,10 +93,6 @@ impl<P: Around> OpenFile for Decorated<dyn OpenFile, P> {
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         self.inner.descriptor()
-    }
-
-    fn resumed(&self) {
-        self.inner.resumed();
     }
 
     async fn attr(&self) -> Result<Node> {

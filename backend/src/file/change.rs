@@ -26,9 +26,6 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-/// The set-group-id bit.
-const SETGID: u32 = 0o2000;
-
 #[async_trait]
 impl Tree for File {
     fn keeps_removed(&self) -> bool {
@@ -195,17 +192,8 @@ fn create_entry(parent: &OwnedFd, name: &OsStr, new: &NewNode) -> rustix::io::Re
 /// Sets the owner and mode of a new node, honouring the parent's set-group-id bit.
 fn finish(fd: &OwnedFd, new: &NewNode, parent_stat: &Statx, locator: &[u8]) -> Result<Statx> {
     let stat = stat(fd).map_err(|e| error(e, locator))?;
-    let inherits = u32::from(parent_stat.stx_mode) & SETGID != 0;
-    let gid = if inherits { parent_stat.stx_gid } else { new.gid };
-    let bit = if inherits && new.kind == NewKind::Directory { SETGID } else { 0 };
-    let mode = new.mode & 0o7777 | bit;
-    let has_mode = !matches!(new.kind, NewKind::Symlink(_));
-    let change = Change {
-        uid: (stat.stx_uid != new.uid).then_some(new.uid),
-        gid: (stat.stx_gid != gid).then_some(gid),
-        mode: (has_mode && u32::from(stat.stx_mode) & 0o7777 != mode).then_some(mode),
-        ..Change::default()
-    };
+    let attr = |stat| node(Bytes::new(), stat).attr;
+    let change = new.lacking(&attr(&stat), &attr(parent_stat), true);
     if change == Change::default() { Ok(stat) } else { apply(fd.as_fd(), &change, locator) }
 }
 

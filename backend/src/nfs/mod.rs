@@ -25,19 +25,19 @@ mod v3;
 mod v4;
 mod xdr;
 
-use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage};
+use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, Right};
 use async_trait::async_trait;
 use bytes::{BufMut, Bytes, BytesMut};
+use efc_common::acl::Acls;
 use efc_common::error::Context;
 use efc_common::id::SourceId;
 use efc_common::node::{Attr, Entry, FileKind, Node};
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result, Retry};
 use futures::{StreamExt, TryStreamExt, stream};
-use open::UncommittedFiles;
 use parking_lot::Mutex;
 use protocol::{DirCursor, IoSizes, LookupReply, Protocol, Stat};
-use std::hash::RandomState;
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -72,8 +72,9 @@ pub(crate) struct Nfs {
     /// The major version that the option `vers` demands.
     version: Option<u32>,
     root: Mutex<Option<Bytes>>,
-    /// It is known once the root is.
+    /// These are known once the root is.
     has_xattrs: AtomicBool,
+    has_acls: AtomicBool,
 }
 
 /// The state that the backend shares with its streams and open files.
@@ -85,10 +86,8 @@ struct NfsState {
     io_sizes: OnceCell<IoSizes>,
     /// The id of the file system at the top of the export. It is known once the root is.
     top_fsid: OnceCell<u64>,
-    /// Written data that the server could still lose in a crash.
-    uncommitted: UncommittedFiles,
-    /// The random hash keys from which CREATE verifiers are derived.
-    keys: RandomState,
+    /// See [`crate::tree::Tree::changed_dir`].
+    changed_dirs: Mutex<HashMap<Bytes, Stat>>,
 }
 
 impl Nfs {
@@ -118,8 +117,7 @@ impl Nfs {
                 v4: Nfs4::new(&spec.endpoint, connections, timeout, minors),
                 io_sizes: OnceCell::new(),
                 top_fsid: OnceCell::new(),
-                uncommitted: UncommittedFiles::default(),
-                keys: RandomState::new(),
+                changed_dirs: Mutex::default(),
             }),
             host: host.into(),
             mount_port: number(spec, "mount_port", u16::MAX as usize)?.map(|p| p as u16),
@@ -128,6 +126,7 @@ impl Nfs {
             version,
             root: Mutex::new(None),
             has_xattrs: AtomicBool::new(false),
+            has_acls: AtomicBool::new(false),
         })
     }
 
@@ -139,6 +138,10 @@ impl Nfs {
             Some(handle) => Ok(handle),
             None => {
                 let handle = self.mount().await?;
+                match self.shared.of(&handle).acls(&handle).await {
+                    Err(e) if e.retry() == Retry::Later => return Err(e),
+                    acls => self.has_acls.store(acls.is_ok(), Relaxed),
+                }
                 *self.root.lock() = Some(handle.clone());
                 Ok(handle)
             }
@@ -209,6 +212,8 @@ impl Backend for Nfs {
             symlinks: true,
             xattr: self.has_xattrs.load(Relaxed),
             system_xattr: false,
+            acl: self.has_acls.load(Relaxed),
+            checks_users: true,
             posix_attr: true,
             statfs: true,
         }
@@ -300,6 +305,25 @@ impl Backend for Nfs {
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
         let Ok(nfs) = self.with_xattrs() else { return Ok(Vec::new()) };
         nfs.xattrs(locator).await
+    }
+
+    async fn acls(&self, locator: &Bytes) -> Result<Acls> {
+        if !self.has_acls.load(Relaxed) {
+            return Ok(Acls::default());
+        }
+        match self.shared.of(locator).acls(locator).await {
+            // An export can span several file systems, and a server may hide a list.
+            Err(e) if matches!(e.kind(), Kind::Unsupported | Kind::PermissionDenied) => Ok(Acls::default()),
+            acls => acls,
+        }
+    }
+
+    async fn allows(&self, locator: &Bytes, right: Right) -> Result<bool> {
+        let wanted = protocol::access_bits(right);
+        match self.shared.of(locator).access(locator, wanted).await {
+            Err(e) if e.is(Kind::PermissionDenied) => Ok(false),
+            granted => Ok(granted? & wanted != 0),
+        }
     }
 
     async fn statfs(&self) -> Result<FsStats> {

@@ -1,31 +1,17 @@
-//! Open files of an NFS export, and the buffering of their uncommitted writes.
+//! Open files of an NFS export.
 //!
-//! WRITEs are sent as UNSTABLE, so the server can lose them in a crash until we send a COMMIT.
-//! WRITE and COMMIT replies carry a verifier, which changes when the server restarts. We buffer
-//! each write with its verifier until a COMMIT returns the same one. If the verifiers differ, we
-//! resend all of the file's buffered writes in their original order and commit again.
+//! A write returns only when its data is durable, so that nothing here has to outlive a call. One
+//! small write is a single stable WRITE. Anything larger is sent in parallel as UNSTABLE, and then
+//! committed. The server can lose such data in a crash. Its replies therefore carry a verifier,
+//! which changes with each start. If the verifiers differ, we send everything again.
 //!
-//! All [`NfsFile`]s for the same file share one buffer. The buffer is committed before the file's
-//! size is changed. It is discarded when the last `NfsFile` is dropped, so writes that were never
-//! synced can be lost.
-//!
-//! A mount buffers at most [`UNCOMMITTED_BYTES_MAX`]. At the limit, a writer first commits its own
-//! file. If other files still use up the buffer space, the writer uses stable WRITEs, which need no
-//! buffering.
-//!
-//! Resending must never overwrite newer data. It therefore never runs while other WRITEs to the
-//! file are in flight, and it includes all newer acknowledged writes.
-//!
-//! Two kinds of loss cannot be detected:
-//!
-//! - We commit the writes of a previous mount process ([`OpenFile::resumed`]), but have no copy to
-//!   resend. Those writes are lost if the server has restarted in the meantime.
-//! - The NFS-Ganesha server uses its start time in seconds as the verifier, so two starts within
-//!   one second look the same.
+//! NFS-Ganesha uses its start time in seconds as the verifier, so two starts within one second look
+//! the same.
 
 use super::protocol::{Stat, Verifier};
 use super::tree::unsupported;
 use super::{NfsState, READ_AHEAD};
+use crate::progress;
 use crate::tree::{Allocate, Change, OpenFile};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
@@ -33,180 +19,34 @@ use efc_common::metrics::counter;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
-use parking_lot::Mutex;
 use std::any::Any;
-use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
-use tokio::sync::{Mutex as Turn, OwnedSemaphorePermit, RwLock, Semaphore};
+use std::sync::Arc;
 
-/// The maximum amount of uncommitted data buffered across all files of a mount.
-const UNCOMMITTED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The number of concurrent WRITEs per call.
-const WRITES: usize = 4;
-/// The number of commit-and-resend rounds before the server is considered unavailable.
+const WRITES: usize = 32;
+/// How often data is sent before the server is considered unavailable.
 const ROUNDS: usize = 5;
 
-/// The uncommitted writes of all open files, by file handle.
-pub(super) struct UncommittedFiles {
-    budget: Arc<Semaphore>,
-    files: Mutex<HashMap<Bytes, Weak<UncommittedWrites>>>,
-}
-
-impl Default for UncommittedFiles {
-    fn default() -> Self {
-        UncommittedFiles { budget: Arc::new(Semaphore::new(UNCOMMITTED_BYTES_MAX)), files: Mutex::default() }
-    }
-}
-
-impl UncommittedFiles {
-    /// Returns the uncommitted writes of `file`, if it is open.
-    pub(super) fn of(&self, file: &Bytes) -> Option<Arc<UncommittedWrites>> {
-        self.files.lock().get(file).and_then(Weak::upgrade)
-    }
-
-    /// Returns the write buffer of `file`, creating it if necessary.
-    fn open(&self, file: &Bytes) -> Arc<UncommittedWrites> {
-        let mut files = self.files.lock();
-        if let Some(kept) = files.get(file).and_then(Weak::upgrade) {
-            return kept;
-        }
-        // Prune the entries of closed files before the table grows.
-        if files.len() == files.capacity() {
-            files.retain(|_, kept| kept.strong_count() > 0);
-        }
-        let kept = Arc::new(UncommittedWrites::default());
-        files.insert(file.clone(), Arc::downgrade(&kept));
-        kept
-    }
-}
-
-/// The writes to one file that the server could still lose.
-#[derive(Default)]
-pub(super) struct UncommittedWrites {
-    /// The buffered writes, in the order in which their replies arrived.
-    pieces: Mutex<Vec<BufferedWrite>>,
-    /// Whether a previous process may have left uncommitted writes on the server.
-    resumed: AtomicBool,
-    /// In-flight WRITEs hold this lock shared. Resending holds it exclusively.
-    gate: RwLock<()>,
-    /// Serializes commits. Only the holder removes entries from `pieces`.
-    committing: Turn<()>,
-}
-
-/// A write that the server has acknowledged but not committed.
-struct BufferedWrite {
-    offset: u64,
-    data: Bytes,
-    verifier: Verifier,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl UncommittedWrites {
-    /// Returns whether there is nothing to commit.
-    fn is_empty(&self) -> bool {
-        self.pieces.lock().is_empty() && !self.resumed.load(Relaxed)
-    }
-
-    /// Makes all buffered writes durable. Returns the file's attributes if the server sent them.
-    pub(super) async fn commit(&self, server: &NfsState, file: &[u8]) -> Result<Option<Stat>> {
-        let _turn = self.committing.lock().await;
-        for _ in 0..ROUNDS {
-            if self.is_empty() {
-                return Ok(None);
-            }
-            let n = self.pieces.lock().len();
-            let (attributes, verifier) = server.of(file).commit(file).await?;
-            self.resumed.store(false, Relaxed);
-            {
-                let mut pieces = self.pieces.lock();
-                if pieces[..n].iter().all(|p| p.verifier == verifier) {
-                    pieces.drain(..n);
-                    return Ok(attributes);
-                }
-            }
-            self.resend(server, file).await?;
-        }
-        Err(Error::new(
-            Kind::Unavailable,
-            format!("{} keeps restarting, so writes cannot be committed", server.address),
-        ))
-    }
-
-    /// Resends all buffered writes in preparation for another COMMIT.
-    async fn resend(&self, server: &NfsState, file: &[u8]) -> Result<()> {
-        let _alone = self.gate.write().await;
-        let n = self.pieces.lock().len();
-        tracing::warn!(server = server.address, pieces = n, "the server restarted, sending uncommitted data again");
-        counter!("efc_nfs_resent_total").increment(n as u64);
-        for i in 0..n {
-            let (mut offset, mut data) = {
-                let pieces = self.pieces.lock();
-                (pieces[i].offset, pieces[i].data.clone())
-            };
-            let mut first = None;
-            while !data.is_empty() {
-                let written = server.of(file).write(file, offset, data.clone(), false).await?;
-                offset += written.count as u64;
-                let _ = data.split_to(written.count);
-                // Keep the first verifier, so that the COMMIT detects a restart between the parts.
-                first.get_or_insert(written.verifier);
-            }
-            if let Some(verifier) = first {
-                self.pieces.lock()[i].verifier = verifier;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// An open NFS file: its handle and its uncommitted writes.
+/// An open NFS file, which is no more than its handle.
 pub(super) struct NfsFile {
-    shared: Arc<NfsState>,
-    file: Bytes,
-    uncommitted: Arc<UncommittedWrites>,
+    pub(super) shared: Arc<NfsState>,
+    pub(super) file: Bytes,
 }
 
 impl NfsFile {
-    pub(super) fn new(shared: Arc<NfsState>, file: Bytes) -> NfsFile {
-        let kept = shared.uncommitted.open(&file);
-        NfsFile { shared, file, uncommitted: kept }
-    }
-
-    /// Reserves `len` bytes of buffer space, committing this file first if necessary. Returns
-    /// `None` if other files have used up the space.
-    async fn reserve(&self, len: usize) -> Result<Option<OwnedSemaphorePermit>> {
-        let budget = &self.shared.uncommitted.budget;
-        if let Ok(budget) = budget.clone().try_acquire_many_owned(len as u32) {
-            return Ok(Some(budget));
-        }
-        self.uncommitted.commit(&self.shared, &self.file).await?;
-        Ok(budget.clone().try_acquire_many_owned(len as u32).ok())
-    }
-
     /// Writes `data`, which must fit in one WRITE. Returns the file's attributes if the server sent
-    /// them.
-    async fn write_piece(&self, mut offset: u64, mut data: Bytes) -> Result<Option<Stat>> {
-        let mut permit = self.reserve(data.len()).await?;
-        let _in_flight = self.uncommitted.gate.read().await;
-        let mut attributes = None;
+    /// them, and the verifiers of what it has not made durable.
+    async fn write_piece(&self, (mut offset, mut data): (u64, Bytes), stable: bool) -> Result<Written> {
+        let (mut attributes, mut verifiers) = (None, Vec::new());
         while !data.is_empty() {
-            let stable = permit.is_none();
             let written = self.shared.of(&self.file).write(&self.file, offset, data.clone(), stable).await?;
-            let part = data.split_to(written.count);
-            if let Some(permit) = permit.as_mut().and_then(|r| r.split(part.len())) {
-                let mut pieces = self.uncommitted.pieces.lock();
-                // After a server restart, we resend the buffered writes, which may overlap this
-                // newer one. So if any are buffered, buffer this write too, even if it is stable.
-                if !written.stable || !pieces.is_empty() {
-                    pieces.push(BufferedWrite { offset, data: part, verifier: written.verifier, _permit: permit });
-                }
-            }
-            offset += written.count as u64;
+            progress::report();
+            (offset, data) = (offset + written.count as u64, data.slice(written.count..));
+            verifiers.extend((!written.stable).then_some(written.verifier));
             attributes = written.attributes;
         }
-        Ok(attributes)
+        Ok((attributes, verifiers))
     }
 
     /// Reads `range`. Returns the data and whether the end of the file was reached.
@@ -229,6 +69,8 @@ impl NfsFile {
         Ok((parts, false))
     }
 }
+
+type Written = (Option<Stat>, Vec<Verifier>);
 
 /// Splits a range at multiples of `unit`.
 fn split_range(range: Range<u64>, unit: u64) -> impl Iterator<Item = Range<u64>> {
@@ -260,38 +102,40 @@ impl OpenFile for NfsFile {
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
-        let Some(end) = offset.checked_add(data.len() as u64) else {
-            return Err(Error::new(Kind::TooLarge, "the write exceeds the maximum file size"));
-        };
-        let unit = self.shared.io_sizes(&self.file).await?.write as u64;
-        let pieces = split_range(offset..end, unit).map(|piece| {
-            let part = data.slice((piece.start - offset) as usize..(piece.end - offset) as usize);
-            (piece.start, part)
-        });
-        let mut replies = stream::iter(pieces)
-            .map(|(at, part)| self.write_piece(at, part))
-            .buffer_unordered(WRITES)
-            .try_collect::<Vec<_>>()
-            .await?;
-        // With several replies, we cannot tell which one has the latest attributes.
-        let attributes = if replies.len() == 1 { replies.pop().flatten() } else { None };
-        self.shared.fresh(&self.file, attributes).await
+        self.write_durably(&[(offset, data)]).await
+    }
+
+    async fn write_durably(&self, writes: &[(u64, Bytes)]) -> Result<Node> {
+        let (unit, mut pieces) = (self.shared.io_sizes(&self.file).await?.write as u64, Vec::new());
+        for (offset, data) in writes {
+            let too_large = || Error::new(Kind::TooLarge, "the write exceeds the maximum file size");
+            let end = offset.checked_add(data.len() as u64).ok_or_else(too_large)?;
+            let cut = |r: Range<u64>| (r.start, data.slice((r.start - offset) as usize..(r.end - offset) as usize));
+            pieces.extend(split_range(*offset..end, unit).map(cut));
+        }
+        let is_alone = pieces.len() == 1;
+        for _ in 0..ROUNDS {
+            let sent = stream::iter(pieces.clone()).map(|piece| self.write_piece(piece, is_alone));
+            // Even after a failure, no WRITE may stay in flight and overtake a later one.
+            let replies: Vec<_> = sent.buffer_unordered(WRITES).collect().await;
+            let mut replies = replies.into_iter().collect::<Result<Vec<_>>>()?;
+            if is_alone {
+                return self.shared.fresh(&self.file, replies.pop().and_then(|reply| reply.0)).await;
+            }
+            let (attributes, verifier) = self.shared.of(&self.file).commit(&self.file).await?;
+            if replies.iter().flat_map(|reply| &reply.1).all(|earlier| *earlier == verifier) {
+                return self.shared.fresh(&self.file, attributes).await;
+            }
+            let server = &self.shared.address;
+            tracing::warn!(server, pieces = pieces.len(), "the server restarted, sending uncommitted data again");
+            counter!("efc_nfs_resent_total").increment(pieces.len() as u64);
+        }
+        let text = format!("{} keeps restarting, so writes cannot be committed", self.shared.address);
+        Err(Error::new(Kind::Unavailable, text))
     }
 
     async fn sync(&self, _data_only: bool) -> Result<Node> {
-        let attributes = self.uncommitted.commit(&self.shared, &self.file).await?;
-        self.shared.fresh(&self.file, attributes).await
-    }
-
-    async fn close(&self) -> Result<Option<Node>> {
-        if self.uncommitted.is_empty() {
-            return Ok(None);
-        }
-        self.sync(true).await.map(Some)
-    }
-
-    fn resumed(&self) {
-        self.uncommitted.resumed.store(true, Relaxed);
+        self.attr().await
     }
 
     async fn attr(&self) -> Result<Node> {

@@ -1,11 +1,12 @@
 //! The calls that both versions of NFS offer, in terms that belong to neither.
 
 use super::xdr::{Reader, garbled};
-use crate::FsStats;
 use crate::tree::{Change, NewKind};
+use crate::{FsStats, Right};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::Result;
+use efc_common::acl::{Acl, Acls};
 use efc_common::node::Attr;
 
 /// The maximum length of a symbolic link's target.
@@ -14,7 +15,7 @@ const TARGET_BYTES_MAX: usize = 4096;
 /// The second also covers attributes and handles.
 pub(super) const PAGE_BYTES: (u32, u32) = (64 * 1024, 256 * 1024);
 
-/// A token by which the server tells one of its lives, listings or creations from another.
+/// A token by which the server tells one of its lives or listings from another.
 pub(super) type Verifier = [u8; 8];
 
 /// The attributes of a file, whose id is unique only within the file system `fsid`.
@@ -87,6 +88,7 @@ pub(super) struct ReadReply {
 pub(super) struct CreateReply {
     pub(super) handle: Option<Bytes>,
     pub(super) attributes: Option<Stat>,
+    /// The attributes of the directory afterwards.
     pub(super) parent_attributes: Option<Stat>,
 }
 
@@ -144,21 +146,25 @@ pub(super) trait Protocol: Send + Sync {
     /// Returns the limits of the file system that holds `object`.
     async fn io_sizes(&self, object: &[u8]) -> Result<IoSizes>;
 
-    /// Creates a node at a directory and name. A regular file gets `verifier` instead of the
-    /// attributes in `with`, and a second call with the same verifier returns the same file.
-    async fn create(
-        &self,
-        at: (&[u8], &[u8]),
-        kind: &NewKind,
-        with: &Change,
-        verifier: Verifier,
-    ) -> Result<CreateReply>;
+    /// Returns those of the rights `wanted`, as from [`access_bits`], that the caller has.
+    async fn access(&self, object: &[u8], wanted: u32) -> Result<u32>;
 
-    /// Removes a name, but only if its type matches `directory`.
-    async fn remove(&self, dir: &[u8], name: &[u8], directory: bool) -> Result<()>;
+    /// Fails with [`efc_common::Kind::Unsupported`] if the file system has no ACLs.
+    async fn acls(&self, object: &[u8]) -> Result<Acls>;
 
-    /// Renames an entry. `from` and `to` are each a directory and a name.
-    async fn rename(&self, from: (&[u8], &[u8]), to: (&[u8], &[u8])) -> Result<()>;
+    /// Replaces both ACLs.
+    async fn set_acls(&self, object: &[u8], is_dir: bool, access: &Acl, default: Option<&Acl>) -> Result<()>;
+
+    /// Creates a node at a directory and name, unless that name exists.
+    async fn create(&self, at: (&[u8], &[u8]), kind: &NewKind, with: &Change) -> Result<CreateReply>;
+
+    /// Removes a name, but only if its type matches `directory`. Returns the new attributes of
+    /// `dir`.
+    async fn remove(&self, dir: &[u8], name: &[u8], directory: bool) -> Result<Option<Stat>>;
+
+    /// Renames an entry. `from` and `to` are each a directory and a name. Returns the new
+    /// attributes of the second directory.
+    async fn rename(&self, from: (&[u8], &[u8]), to: (&[u8], &[u8])) -> Result<Option<Stat>>;
 
     /// Creates a hard link, and returns the file's new attributes.
     async fn link(&self, file: &[u8], dir: &[u8], name: &[u8]) -> Result<Option<Stat>>;
@@ -170,6 +176,18 @@ pub(super) trait Protocol: Send + Sync {
 
     /// Commits a whole file. Earlier writes are durable only if they returned the same verifier.
     async fn commit(&self, file: &[u8]) -> Result<(Option<Stat>, Verifier)>;
+}
+
+/// Returns the bits of ACCESS of which a right needs one. A program that may only be executed must
+/// still be read.
+pub(super) fn access_bits(right: Right) -> u32 {
+    const EXECUTE: u32 = 0x20;
+    match right {
+        Right::Read => 1 | EXECUTE,
+        Right::Search => 2,
+        // MODIFY and EXTEND.
+        Right::Write => 4 | 8,
+    }
 }
 
 /// Decodes the target of a symbolic link.

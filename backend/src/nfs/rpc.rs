@@ -1,5 +1,5 @@
 //! An ONC RPC client over TCP (RFC 5531), with record marking and AUTH_SYS. It carries the NFS,
-//! MOUNT and portmapper calls.
+//! MOUNT and portmapper calls. Each call has the ids of the task's [`Actor`].
 //!
 //! An [`RpcClient`] spreads calls over several slots. Each slot manages one connection, which is
 //! opened on first use and reopened after a failure. The slot's writer task takes calls from a
@@ -25,8 +25,9 @@ use crate::progress::{SendMeter, while_sending};
 use crate::tree::unsent;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use efc_common::task::TaskGroup;
+use efc_common::user::{Actor, GROUPS_MAX, User};
 use efc_common::{Error, Kind, Result, Retry};
-use nfs3_types::rpc::{auth_flavor, auth_unix, call_body, msg_body, opaque_auth, rpc_msg};
+use nfs3_types::rpc::{auth_unix, call_body, msg_body, opaque_auth, rpc_msg};
 use nfs3_types::xdr_codec::{Opaque, Pack};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -104,7 +105,8 @@ pub(super) struct RpcClient {
     program: Program,
     address: String,
     timeout: Duration,
-    credential: Vec<u8>,
+    /// The name of this host, which is part of each credential.
+    host: Vec<u8>,
     slots: Vec<(Arc<ConnectionSlot>, mpsc::Sender<QueuedCall>)>,
     next_slot: AtomicUsize,
     xid: AtomicU32,
@@ -143,7 +145,7 @@ impl RpcClient {
             program,
             address: address.into(),
             timeout,
-            credential: credential(),
+            host: host_name(),
             slots: slots.collect(),
             next_slot: AtomicUsize::new(0),
             xid: AtomicU32::new(rand::random()),
@@ -202,7 +204,7 @@ impl RpcClient {
                 prog: self.program.number,
                 vers: self.program.version,
                 proc: procedure,
-                cred: opaque_auth { flavor: auth_flavor::AUTH_UNIX, body: Opaque::borrowed(&self.credential) },
+                cred: credential(&self.host, Actor::current().ids()),
                 verf: opaque_auth::default(),
             }),
         };
@@ -284,20 +286,16 @@ async fn exchange(
     answer.await.map_err(|_| stopping())?
 }
 
-/// Encodes this process's AUTH_SYS credential (RFC 5531 appendix A), with its effective ids and up
-/// to 16 groups.
-fn credential() -> Vec<u8> {
-    let gids = rustix::process::getgroups().unwrap_or_default();
+fn host_name() -> Vec<u8> {
     let mut host = fs_err::read("/proc/sys/kernel/hostname").unwrap_or_default();
     host.truncate(host.trim_ascii_end().len().min(255));
-    let auth = auth_unix {
-        stamp: std::process::id(),
-        machinename: Opaque::owned(host),
-        uid: rustix::process::geteuid().as_raw(),
-        gid: rustix::process::getegid().as_raw(),
-        gids: gids.into_iter().take(16).map(|g| g.as_raw()).collect(),
-    };
-    opaque_auth::auth_unix(&auth).body.into_owned()
+    host
+}
+
+/// Encodes an AUTH_SYS credential (RFC 5531 appendix A).
+fn credential(host: &[u8], User { uid, gid, groups }: &User) -> opaque_auth<'static> {
+    let gids = groups.iter().copied().take(GROUPS_MAX).collect();
+    opaque_auth::auth_unix(&auth_unix { stamp: 0, machinename: Opaque::owned(host.into()), uid: *uid, gid: *gid, gids })
 }
 
 /// Checks the RPC header of a reply (RFC 5531 section 9) and returns a reader positioned at the

@@ -57,7 +57,7 @@ fn meaning(status: u32) -> (&'static str, Kind, Retry) {
         10046 => ("FILE_OPEN", Kind::Busy, Never),
         10083 => ("WRONG_TYPE", Kind::Invalid, Never),
         10095 => ("NOXATTR", Kind::NoData, Never),
-        10096 => ("XATTR2BIG", Kind::NoSpace, Never),
+        10096 => ("XATTR2BIG", Kind::ValueTooLarge, Never),
         _ => ("UNKNOWN", Kind::Io, Never),
     }
 }

@@ -2,16 +2,10 @@
 //!
 //! # Creating nodes
 //!
-//! Every call carries this process's identity (AUTH_SYS), usually root. We must therefore set each
-//! new node's owner ourselves, normally in the creating call. A follow-up SETATTR is needed if the
-//! reply shows a set-group-id parent directory, or if the change of owner cleared the set-id bits.
-//! If that SETATTR fails permanently, the node is removed.
-//!
-//! Regular files use CREATE EXCLUSIVE, which takes no attributes, so they always need a SETATTR.
-//! The CREATE carries a token, the verifier, which is a hash of the request with a random key per
-//! client. A retry therefore sends the same verifier, and the server recognizes the file. The
-//! server stores the verifier in the file's timestamps. Setting the times erases it, so only the
-//! *last* SETATTR sets them.
+//! The server gives a new node to the user of the call, who is normally its intended owner. If the
+//! mount acts as itself, it sets the owner in the same call. A SETATTR follows only if the reply
+//! shows that something is lacking, such as set-id bits that the change of owner has cleared. If
+//! that SETATTR fails permanently, the node is removed.
 //!
 //! # Protocol limitations
 //!
@@ -25,29 +19,40 @@
 use super::open::NfsFile;
 use super::protocol::{CreateReply, Stat};
 use super::{Nfs, NfsState, check_name};
-use crate::tree::{Change, NewKind, NewNode, OpenFile, RenameMode, SetTime, Tree};
+use crate::tree::{Change, NewKind, NewNode, OpenFile, RenameMode, Tree};
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::node::Node;
+use efc_common::acl::{self, Acl};
+use efc_common::node::{FileKind, Node};
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result, Retry};
-use std::hash::BuildHasher;
 use std::sync::Arc;
 
-/// The set-group-id bit.
-const SETGID: u32 = 0o2000;
+/// Nobody asks for the directories that background work has changed, so their number needs a limit.
+const CHANGED_DIRS_MAX: usize = 1024;
 /// The bits that a change of owner clears.
 const SETID: u32 = 0o6000;
 
 #[async_trait]
 impl Tree for Nfs {
+    fn changed_dir(&self, dir: &Bytes) -> Option<Node> {
+        let attributes = self.shared.changed_dirs.lock().remove(dir)?;
+        Some(self.shared.node(dir.clone(), &attributes))
+    }
+
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
         check_name(name)?;
         let (shared, nfs) = (&self.shared, self.shared.of(dir));
         let mode = (!matches!(new.kind, NewKind::Symlink(_))).then_some(new.mode);
-        let wanted = Change { mode, uid: Some(new.uid), gid: Some(new.gid), ..Change::default() };
-        let verifier = shared.keys.hash_one((&dir[..], name, new.mode, new.uid, new.gid)).to_be_bytes();
-        let created = nfs.create((dir, name), &new.kind, &wanted, verifier).await?;
-        match shared.finish(dir, name, new, created).await {
+        let actor = Actor::current();
+        let sets_owner = (actor.ids().uid, actor.ids().gid) != (new.uid, new.gid);
+        let (uid, gid) = sets_owner.then_some((new.uid, new.gid)).unzip();
+        shared.note_dir(dir, None);
+        let created = nfs.create((dir, name), &new.kind, &Change { mode, uid, gid, ..Change::default() }).await;
+        let is_about_owner = |e: &Error| sets_owner && e.is(Kind::NotPermitted);
+        let created = created.map_err(|e| if is_about_owner(&e) { explain_chown_error(e) } else { e })?;
+        shared.note_dir(dir, created.parent_attributes.clone());
+        match shared.finish((dir, name), new, created, sets_owner).await {
             Ok(node) => Ok(node),
             // A retry finds the node and finishes it. The error may be marked `unsent`, meaning
             // that the server is unchanged. The node does exist, so `share` copies the error
@@ -56,7 +61,7 @@ impl Tree for Nfs {
             Err(e) => {
                 let left = nfs.remove(dir, name, new.kind == NewKind::Directory).await;
                 Err(match left {
-                    Ok(()) => explain_chown_error(e),
+                    Ok(_) => explain_chown_error(e),
                     Err(left) => explain_chown_error(e).with("left_behind", left),
                 })
             }
@@ -65,13 +70,16 @@ impl Tree for Nfs {
 
     async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
         check_name(name)?;
+        self.shared.note_dir(dir, None);
         let attributes = self.shared.of(file).link(file, dir, name).await?;
         self.shared.fresh(file, attributes).await
     }
 
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
         check_name(name)?;
-        self.shared.of(dir).remove(dir, name, directory).await
+        self.shared.note_dir(dir, None);
+        self.shared.note_dir(dir, self.shared.of(dir).remove(dir, name, directory).await?);
+        Ok(())
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
@@ -87,11 +95,13 @@ impl Tree for Nfs {
             },
             RenameMode::Exchange => return Err(unsupported("exchanging two names")),
         }
-        nfs.rename((from.0, from.1), (to.0, to.1)).await.map_err(|e| match e.kind() {
+        [from.0, to.0].into_iter().for_each(|dir| self.shared.note_dir(dir, None));
+        let after = nfs.rename((from.0, from.1), (to.0, to.1)).await.map_err(|e| match e.kind() {
             // Some servers report a non-empty target directory this way (RFC 1813 section 3.3.14).
             Kind::AlreadyExists => Error::new(Kind::NotEmpty, "the target of the rename is not empty").caused_by(e),
             _ => e,
         })?;
+        self.shared.note_dir(to.0, after);
         self.shared.resolve(to.0, to.1).await.map_err(|e| e.share())
     }
 
@@ -100,15 +110,21 @@ impl Tree for Nfs {
     }
 
     async fn set_xattr(&self, locator: &Bytes, name: &[u8], value: &[u8], flags: i32) -> Result<()> {
+        if acl::is_acl(name) {
+            return self.shared.change_acl(locator, name, Some(Acl::decode(value)?)).await;
+        }
         self.with_xattrs()?.change_xattr(locator, name, Some((value, flags))).await
     }
 
     async fn remove_xattr(&self, locator: &Bytes, name: &[u8]) -> Result<()> {
+        if acl::is_acl(name) {
+            return self.shared.change_acl(locator, name, None).await;
+        }
         self.with_xattrs()?.change_xattr(locator, name, None).await
     }
 
     async fn open(&self, locator: &Bytes, _write: bool) -> Result<Arc<dyn OpenFile>> {
-        Ok(Arc::new(NfsFile::new(self.shared.clone(), locator.clone())))
+        Ok(Arc::new(NfsFile { shared: self.shared.clone(), file: locator.clone() }))
     }
 }
 
@@ -122,15 +138,38 @@ impl NfsState {
         Ok(self.node(locator.clone(), &attributes))
     }
 
+    /// Records the attributes of a directory after a change, or that they are unknown.
+    fn note_dir(&self, dir: &Bytes, attributes: Option<Stat>) {
+        let mut dirs = self.changed_dirs.lock();
+        if dirs.len() >= CHANGED_DIRS_MAX {
+            dirs.clear();
+        }
+        match attributes {
+            Some(attributes) => dirs.insert(dir.clone(), attributes),
+            None => dirs.remove(dir),
+        };
+    }
+
+    /// Sets or removes the ACL `name`. Servers replace both lists together.
+    async fn change_acl(&self, object: &Bytes, name: &[u8], to: Option<Acl>) -> Result<()> {
+        let nfs = self.of(object);
+        let (mut acls, stat) = futures::try_join!(nfs.acls(object), nfs.getattr(object))?;
+        let mode = stat.attr.mode.unwrap_or(0);
+        acls.access = acls.access.map(|acl| acl.with_mode(mode));
+        let removes_default = name == acl::DEFAULT && to.is_none();
+        *(if name == acl::ACCESS { &mut acls.access } else { &mut acls.default }) = to;
+        let (access, is_dir) =
+            (acls.access.unwrap_or_else(|| Acl::of_mode(mode)), stat.attr.kind == FileKind::Directory);
+        nfs.set_acls(object, is_dir, &access, acls.default.as_ref()).await?;
+        // Some versions of Linux's server ignore this over NFSv4.
+        if removes_default && nfs.acls(object).await?.default.is_some() {
+            return Err(unsupported("removing a default ACL from this server"));
+        }
+        Ok(())
+    }
+
     /// Sets attributes and returns the updated node.
     pub(super) async fn change(&self, locator: &Bytes, change: &Change) -> Result<Node> {
-        if change.size.is_some()
-            && let Some(kept) = self.uncommitted.of(locator)
-        {
-            // Commit first. Otherwise, writes resent after a server restart could undo the size
-            // change.
-            kept.commit(self, locator).await?;
-        }
         let attributes = self.set(locator, change).await?;
         self.fresh(locator, attributes).await
     }
@@ -149,7 +188,13 @@ impl NfsState {
     }
 
     /// Sets any attributes of a new node that the creating call could not set.
-    async fn finish(&self, dir: &Bytes, name: &[u8], new: &NewNode, created: CreateReply) -> Result<Node> {
+    async fn finish(
+        &self,
+        (dir, name): (&Bytes, &[u8]),
+        new: &NewNode,
+        created: CreateReply,
+        sets_owner: bool,
+    ) -> Result<Node> {
         let handle = match created.handle {
             Some(handle) => handle,
             None => self.of(dir).lookup(dir, name).await?.handle,
@@ -162,19 +207,7 @@ impl NfsState {
             Some(a) => a,
             None => self.of(dir).getattr(dir).await?,
         };
-        let inherits = parent.attr.mode.unwrap_or(0) & SETGID != 0;
-        let gid = parent.attr.gid.filter(|_| inherits).unwrap_or(new.gid);
-        let mode = new.mode & 0o7777 | if inherits && new.kind == NewKind::Directory { SETGID } else { 0 };
-        let has_mode = !matches!(new.kind, NewKind::Symlink(_));
-        let times = (new.kind == NewKind::File).then_some(SetTime::Now);
-        let change = Change {
-            uid: (current.attr.uid != Some(new.uid)).then_some(new.uid),
-            gid: (current.attr.gid != Some(gid)).then_some(gid),
-            mode: (has_mode && current.attr.mode != Some(mode)).then_some(mode),
-            size: None,
-            atime: times,
-            mtime: times,
-        };
+        let change = new.lacking(&current.attr, &parent.attr, sets_owner);
         if change == Change::default() {
             return Ok(self.node(handle, &current));
         }
@@ -217,23 +250,16 @@ mod tests {
             let tree = connect_counted(&spec, None).await.expect("connect").tree.expect("a tree");
             let doubt = tree.in_doubt().expect("a tree for retries");
             let dead = Nfs::new(&spec, std::time::Duration::from_secs(5)).expect("a client");
-            let (root, now) = (dead.root().await.expect("root").locator, efc_common::node::Time::now().secs);
+            let root = dead.root().await.expect("root").locator;
             for (name, mode, uid) in [(&b"root"[..], 0o600, 0), (b"user", 0o4711, 1234), (b"object", 0o444, 1234)] {
                 let wanted = NewNode { kind: NewKind::File, mode, uid, gid: uid };
-                let create = async || {
-                    let made =
-                        dead.shared.of(&root).create((&root, name), &wanted.kind, &Change::default(), [7; 8]).await;
-                    made.expect("create").attributes.expect("attributes").attr
-                };
-                let left = create().await;
-                assert_eq!(create().await.fileid, left.fileid, "the same verifier should return the same file");
-                assert!((left.mtime.secs - now).abs() > 3600, "no verifier in mtime: {:?}", left.mtime);
+                let first = Change { mode: Some(mode & 0o700), ..Change::default() };
+                let made = dead.shared.of(&root).create((&root, name), &wanted.kind, &first).await;
+                let left = made.expect("create").attributes.expect("attributes").attr;
                 assert!(tree.create(&root, name, &wanted).await.is_err_and(|e| e.is(Kind::AlreadyExists)));
                 let made = doubt.create(&root, name, &wanted).await.expect("finished").attr;
                 assert_eq!(made.fileid, left.fileid);
                 assert_eq!((made.mode, made.uid, made.gid), (Some(mode), Some(uid), Some(uid)), "{left:?}");
-                assert!((made.mtime.secs - now).abs() < 3600, "{:?}", made.mtime);
-                // The file is now complete, and is recognized even though the verifier differs.
                 let again = doubt.create(&root, name, &wanted).await.expect("retry the create").attr;
                 assert_eq!(again.fileid, left.fileid);
                 if uid != 0 {

@@ -106,7 +106,7 @@ pub(crate) fn headers(dialect: Dialect, m: &Metadata) -> Result<Vec<(HeaderName,
 /// # Errors
 /// Fails in the same cases as [`headers`].
 pub(crate) fn in_content_type(dialect: Dialect, m: &Metadata) -> Result<Option<HeaderValue>> {
-    let is_token = |text: &&str| text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
+    let is_token = |text: &&str| text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._%".contains(&b));
     let parameter = |(name, value): &(HeaderName, HeaderValue)| {
         let (name, value) = (name.as_str().strip_prefix(prefix(dialect))?, value.to_str().ok().filter(is_token)?);
         Some(format!("{PARAMETER}{name}={value}"))

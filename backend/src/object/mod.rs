@@ -45,6 +45,7 @@ mod settings;
 mod sign;
 mod subtree;
 mod version;
+pub(crate) mod xattrs;
 
 pub use copy::by_parts as copy_by_parts;
 pub use credentials::{AssumedRole, WebIdentity};
@@ -165,7 +166,8 @@ impl Backend for ObjectBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { shared_listing: true, path_locators: true, conditional_read: true, ..Capabilities::default() }
+        let keys = Capabilities { shared_listing: true, path_locators: true, ..Capabilities::default() };
+        Capabilities { conditional_read: true, xattr: true, acl: true, ..keys }
     }
 
     /// Checks the bucket, access key and endpoint with GetBucketLocation, which avoids a LIST or
@@ -294,8 +296,15 @@ impl Backend for ObjectBackend {
         Ok(target.try_collect::<Vec<_>>().await?.concat().into())
     }
 
-    async fn xattrs(&self, _locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        Ok(Vec::new())
+    async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
+        if locator.is_empty() {
+            return Ok(Vec::new());
+        }
+        match self.head_raw(version::key_of(locator)?).await {
+            // The directory has no marker.
+            Err(e) if e.is(Kind::NotFound) && locator.ends_with(b"/") => Ok(Vec::new()),
+            headers => Ok(metadata::read(self.client.dialect, &headers?).xattrs()),
+        }
     }
 
     async fn statfs(&self) -> Result<FsStats> {

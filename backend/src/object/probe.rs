@@ -52,6 +52,7 @@ impl ObjectBackend {
     pub(super) async fn object_limits(&self) -> Result<ObjectLimits> {
         let conditions = self.conditions().await?;
         Ok(ObjectLimits {
+            metadata_bytes_max: self.client.dialect.pick(2 << 10, 8 << 10),
             part_bytes_min: self.client.dialect.pick(5 << 20, 100 << 10),
             part_bytes_max: 5 << 30,
             parts_max: 10_000,

@@ -10,18 +10,16 @@
 //!
 //! Other EFC clients cannot interfere between two attempts, because the caller holds an exclusive
 //! lease on the directory. However, if a writer outside EFC makes the same change, we may mistake
-//! that change for ours. For CREATE, an NFS server itself recognizes a repeated request by a token
-//! that the request contains (the verifier).
+//! that change for ours.
 //!
 //! Calls that a crashed process may already have made are in doubt from the first attempt
-//! ([`Tree::in_doubt`]). That process used a different verifier, and may have created a node
-//! without setting its owner and mode. We recognize such a node by its initial attributes and then
-//! set its owner and mode.
+//! ([`Tree::in_doubt`]). That process may have created a node without setting its owner and mode.
+//! We recognize such a node by its initial attributes and then set its owner and mode.
 
 use super::{Outage, Policy};
 use crate::DynBackend;
 use crate::around::{Around, Decorated, Request};
-use crate::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, SetTime, Tree, in_doubt};
+use crate::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree, in_doubt};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::{FileKind, Node};
@@ -30,12 +28,10 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// The set-group-id bit.
-const SETGID: u32 = 0o2000;
 /// The user and group id of a new node before its owner is set.
 const ROOT: u32 = 0;
-/// The permission bits that an NFS server may choose for CREATE EXCLUSIVE, which takes no mode.
-const EXCLUSIVE_MODE: u32 = 0o600;
+/// The user to whom an NFS server normally maps those that it does not trust.
+const NOBODY: u32 = 65534;
 
 /// The outermost decorator of a tree. It retries all calls and verifies those that are in doubt.
 pub(crate) struct RetryTree {
@@ -89,34 +85,24 @@ impl RetryTree {
         }
     }
 
-    /// Returns `node` if it looks like the result of creating `new` in `dir`. If a previous process
-    /// may have created it, also sets its final attributes.
+    /// Returns `node` if it looks like the result of creating `new` in `dir`, after setting any
+    /// attributes that it still lacks.
     async fn adopt_created(&self, node: Node, dir: &Bytes, new: &NewNode) -> Result<Option<Node>> {
-        let parent = self.backend.getattr(dir).await?.attr;
-        let inherits = parent.mode.unwrap_or(0) & SETGID != 0;
-        let (gid, directory) = (if inherits { parent.gid } else { Some(new.gid) }, new.kind == NewKind::Directory);
-        let mode = new.mode & 0o7777 | if inherits && directory { SETGID } else { 0 };
+        let (parent, attr) = (self.backend.getattr(dir).await?.attr, &node.attr);
         let has_mode = !matches!(new.kind, NewKind::Symlink(_));
-        let attr = &node.attr;
-        let owned = if self.starts_in_doubt {
-            // Accept the attributes of any stage of creation. The full mode is set last.
-            [Some(ROOT), Some(new.uid)].contains(&attr.uid)
-                && [Some(ROOT), Some(new.gid), parent.gid].contains(&attr.gid)
-                && (!has_mode || attr.mode.is_some_and(|m| m & !(mode | EXCLUSIVE_MODE) == 0))
-        } else {
-            !has_mode || attr.uid == Some(new.uid) && attr.gid == gid && attr.mode == Some(mode)
-        };
-        if !owned || !self.is_new(&node, &new.kind).await? {
+        let is_squashed = attr.uid == Some(NOBODY) && self.backend.capabilities().checks_users;
+        let is_owned = attr.uid == Some(new.uid) || is_squashed || self.starts_in_doubt && attr.uid == Some(ROOT);
+        let has_group = is_squashed || [Some(ROOT), Some(new.gid), parent.gid].contains(&attr.gid);
+        let bits = attr.mode.unwrap_or(0) & 0o777;
+        // The mode is set last, and a local umask may have narrowed it until then.
+        let has_bits = if self.starts_in_doubt { bits & !new.mode == 0 } else { bits == new.mode & 0o777 };
+        if !(is_owned && has_group && (has_bits || !has_mode) && self.is_new(&node, &new.kind).await?) {
             return Ok(None);
         }
-        if !self.starts_in_doubt {
-            return Ok(Some(node));
+        match new.lacking(attr, &parent, !is_squashed) {
+            rest if rest == Change::default() => Ok(Some(node)),
+            rest => self.repeated.set_attr(&node.locator, &rest).await.map(Some),
         }
-        // CREATE EXCLUSIVE stores its verifier in the file's timestamps, so reset them.
-        let times = (new.kind == NewKind::File).then_some(SetTime::Now);
-        let mode = has_mode.then_some(mode);
-        let rest = Change { mode, uid: Some(new.uid), gid, size: None, atime: times, mtime: times };
-        self.repeated.set_attr(&node.locator, &rest).await.map(Some)
     }
 
     /// Returns whether `node` looks newly created and has the given type.
@@ -175,6 +161,10 @@ impl Tree for RetryTree {
 
     fn child(&self, dir: &Bytes, name: &[u8]) -> Option<Bytes> {
         self.inner.child(dir, name)
+    }
+
+    fn changed_dir(&self, dir: &Bytes) -> Option<Node> {
+        self.inner.changed_dir(dir)
     }
 
     fn in_doubt(&self) -> Option<DynTree> {

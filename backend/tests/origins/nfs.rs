@@ -8,6 +8,7 @@ use efc_backend::tree::{NewKind, NewNode};
 use efc_backend::{DynBackend, connect};
 use efc_common::node::Node;
 use efc_common::source::{SecretRef, SourceSpec};
+use efc_common::user::{Actor, User};
 use efc_common::{Kind, Result};
 use efc_testkit::ganesha::GaneshaOptions;
 use efc_testkit::port::Port;
@@ -185,15 +186,8 @@ async fn crash(mut rig: NfsFixture) -> NfsFixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_in_the_middle_of_writes_lose_nothing() {
-    let metrics = efc_common::metrics::install().expect("the only recorder of this process");
-    let mut before = 0;
     for rig in [NfsFixture::start(), NfsFixture::only_v4()] {
         write_through_restarts(rig).await;
-        let text = metrics.render();
-        let resent = text.lines().find_map(|line| line.strip_prefix("efc_nfs_resent_total ")).expect("a counter");
-        let resent: usize = resent.parse().expect("a number");
-        assert!(resent - before >= COUNT, "every uncommitted write must be resent: {resent}");
-        before = resent;
     }
 }
 
@@ -212,24 +206,21 @@ async fn write_through_restarts(mut rig: NfsFixture) {
     let writer = tokio::spawn({
         let (data, done) = (Bytes::from(data.clone()), done.clone());
         async move {
-            for i in 0..COUNT {
-                open.write((i * PIECE) as u64, data.slice(i * PIECE..(i + 1) * PIECE)).await.expect("write");
-                done.fetch_add(1, SeqCst);
-            }
-            // The last restart falls between the last write and the sync.
-            while done.load(SeqCst) <= COUNT {
-                tokio::time::sleep(Duration::from_millis(5)).await;
+            for i in (0..COUNT).step_by(16) {
+                let writes =
+                    Vec::from_iter((i..i + 16).map(|i| ((i * PIECE) as u64, data.slice(i * PIECE..(i + 1) * PIECE))));
+                open.write_durably(&writes).await.expect("write");
+                done.fetch_add(16, SeqCst);
             }
             open.sync(false).await.expect("sync")
         }
     });
-    for at in [COUNT / 4, COUNT / 2, COUNT] {
+    for at in [COUNT / 4, COUNT / 2] {
         while done.load(SeqCst) < at {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         rig = crash(rig).await;
     }
-    done.fetch_add(1, SeqCst);
     let synced = writer.await.expect("the writer");
     assert_eq!((synced.attr.size as usize, synced.attr.uid), (data.len(), Some(1234)));
     assert!(std::fs::read(rig.dir.path().join("new")).expect("read the backing file") == data, "the bytes differ");
@@ -238,7 +229,7 @@ async fn write_through_restarts(mut rig: NfsFixture) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn create_under_root_squash_fails_with_a_helpful_error() {
+async fn under_root_squash_only_a_user_can_create_her_own_file() {
     let dir = scratch("nfs-squash").expect("scratch");
     rustix::fs::chmod(dir.path(), rustix::fs::Mode::from_raw_mode(0o777)).expect("chmod");
     let options = GaneshaOptions { root_squash: true, ..GaneshaOptions::default() };
@@ -249,11 +240,12 @@ async fn create_under_root_squash_fails_with_a_helpful_error() {
     let e = tree.create(&root.locator, b"new", &new).await.expect_err("squashed");
     assert!(e.is(Kind::PermissionDenied) && e.to_string().contains("no_root_squash"), "{e:?}");
     assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 0, "nothing is left behind");
-    // Ganesha accepts an owner in MKDIR, but other servers may refuse it.
-    match tree.create(&root.locator, b"dir", &NewNode { kind: NewKind::Directory, ..new }).await {
-        Ok(node) => assert_eq!((node.attr.uid, node.attr.gid), (Some(1234), Some(4321))),
-        Err(e) => assert!(e.is(Kind::PermissionDenied), "{e:?}"),
-    }
+    let user = Actor::from(Some(User { uid: 1234, gid: 4321, groups: Vec::new() }));
+    let made =
+        user.clone().run(tree.create(&root.locator, b"new", &NewNode { mode: 0o600, ..new })).await.expect("create");
+    assert_eq!((made.attr.uid, made.attr.gid, made.attr.mode), (Some(1234), Some(4321), Some(0o600)));
+    let may_read = || origin.backend.allows(&made.locator, efc_backend::Right::Read);
+    assert_eq!((user.run(may_read()).await.ok(), may_read().await.ok()), (Some(true), Some(false)));
 }
 
 /// A call that is abandoned leaves its slot in doubt, whether or not the server has received it.

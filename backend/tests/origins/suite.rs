@@ -426,7 +426,8 @@ impl Suite<'_> {
 
     async fn xattrs(&self) {
         self.store.put(b"xattrs/file", b"x");
-        if !self.backend.capabilities().xattr {
+        // Mounts set those of objects, and the end-to-end tests read them back.
+        if !self.backend.capabilities().xattr || self.backend.capabilities().shared_listing {
             let file = self.find("xattrs/file").await;
             assert_eq!(self.backend.xattrs(&file.locator).await.expect("xattrs"), []);
             return;

@@ -32,6 +32,7 @@ fn with_version(file: &FileRef, version: &str) -> FileRef {
 
 fn read_request(file: &FileRef, range: Range<u64>) -> data::Read {
     data::Read {
+        user: None,
         slot: 1,
         locator: file.locator.clone(),
         version: file.version.clone(),

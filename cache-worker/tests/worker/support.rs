@@ -232,7 +232,13 @@ pub(crate) async fn start(config: WorkerConfig, origin: &Arc<FakeOrigin>) -> Wor
 
 pub(crate) fn file_ref(name: &str, version: &str, size: u64) -> FileRef {
     let (locator, version) = (Bytes::from(name.to_string()), Bytes::from(version.to_string()));
-    FileRef { content: ContentId::new(spec("/t").id(), &locator, &version), locator, version, size }
+    FileRef {
+        content: ContentId::new(spec("/t").id(), &locator, &version),
+        locator,
+        version,
+        size,
+        reader: Default::default(),
+    }
 }
 
 pub(crate) fn spec(path: &str) -> SourceSpec {

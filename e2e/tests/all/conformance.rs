@@ -26,12 +26,13 @@ fn rig(origin: &str) -> ConformanceFixture {
     let dir = scratch("conformance").expect("scratch");
     // pjdfstest switches to other users, who need access to the directory.
     std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("chmod");
+    let (origin, more) = origin.split_once(',').unwrap_or((origin, "rw"));
     let server = Ganesha::of_kind(origin, dir.path());
     let (url, port) = match &server {
         Some(s) => (s.url(), format!("mount_port={}", s.mount_port())),
         None => (format!("file://{}", dir.path().display()), "umask=000".into()),
     };
-    let mount = Mount::start(&url, &["rw", "cache_memory=64MiB", &port], &[]).expect("mount");
+    let mount = Mount::start(&url, &["rw", "cache_memory=64MiB", &port, more], &[]).expect("mount");
     ConformanceFixture { mount, _server: Box::new(server), _dir: dir }
 }
 
@@ -73,7 +74,7 @@ fn parse_expected_failures(text: &str) -> Vec<(&str, Vec<&str>)> {
 }
 
 fn suite(origin: &str, list: &str) {
-    let r = rig(origin);
+    let (r, origin) = (rig(origin), origin.trim_end_matches(",writeback"));
     let config = r.mount.path.with_extension("pjdfstest.toml");
     // POSIX does not require a rename to update the file's ctime, and object stores do not track it
     // across a rename.
@@ -130,6 +131,16 @@ fn pjdfstest_over_nfs() {
 #[test]
 fn pjdfstest_over_nfs4() {
     suite("nfs4", include_str!("conformance/nfs4.txt"));
+}
+
+#[test]
+fn pjdfstest_over_nfs_with_writeback() {
+    suite("nfs,writeback", include_str!("conformance/nfs.txt"));
+}
+
+#[test]
+fn fsx_over_nfs4_with_writeback() {
+    fsx("nfs4,writeback", 11);
 }
 
 #[test]

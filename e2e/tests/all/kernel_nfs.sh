@@ -50,3 +50,35 @@ for path in /run/export /; do
   [ ! -e export/d ]
   efc umount ours
 done
+
+as() { setpriv --reuid "$1" --regid "$1" --clear-groups "${@:2}"; }
+refused() { [[ $("$@" 2>&1 || true) = *'Permission denied' ]]; }
+acls() { (cd "$1"; getfacl -n . ./* ./*/*); }
+exportfs -i -o rw,root_squash,no_subtree_check,fsid=0 127.0.0.1:/run/export
+exportfs -f
+for path in /run/export /; do
+  mkdir -m 700 export/home export/local
+  chown 1000:1000 export/home export/local
+  efc mount "nfs://127.0.0.1$path" ours -o "rw,writeback,cache_memory=64MiB,data_dir=$(mktemp -d /run/stateXXX)"
+  for home in ours/home export/local; do
+    as 1000 sh -ec 'cd $0; umask 022; for f in granted denied private; do echo secret >$f; done; chmod 600 granted private
+      setfacl -m u:1001:r granted; setfacl -m u:1001:- denied; setfacl -m u:1001:x,g:1002:x .
+      mkdir team; setfacl -m g:1002:rwx,d:g:1002:rwx,d:o::- team; echo x >team/f; sync .' $home
+  done
+  diff <(acls export/home) <(acls export/local)
+  # NFSv4 cannot tell the bits that a mask hides.
+  effective() { as 1000 bash -c "$(declare -f acls); acls $1" | sed -E 's/[^:]*\t#effective://'; }
+  diff <(effective ours/home) <(effective export/local)
+  as 1000 cat ours/home/{granted,denied,private} >/dev/null
+  for mount in ours kernel; do
+    as 1001 cat $mount/home/granted >/dev/null
+    as 1002 cat $mount/home/denied >/dev/null
+    as 1002 sh -ec "echo $mount >>$mount/home/team/f; sync $mount/home/team/f"
+    refused as 1001 cat $mount/home/denied
+    refused as 1002 cat $mount/home/granted
+    refused cat $mount/home/private
+  done
+  [ "$(xargs <export/home/team/f)" = 'x ours kernel' ]
+  efc umount ours
+  rm -r export/{home,local}
+done

@@ -4,6 +4,7 @@
 //! environment, or assume that the pid identifies the test.
 
 mod admin;
+mod behind;
 mod changes;
 mod cluster;
 mod conformance;
@@ -29,6 +30,7 @@ mod node;
 mod oddities;
 mod others;
 mod outside;
+mod permissions;
 mod prefetch;
 mod programs;
 mod requests;

@@ -119,6 +119,11 @@ fn idmapped_pods_own_their_files_in_a_directory() {
 }
 
 #[test]
+fn idmapped_pods_own_their_files_on_a_nas() {
+    check_idmapped_ownership("nfs");
+}
+
+#[test]
 fn idmapped_pods_own_their_files_in_a_bucket() {
     check_idmapped_ownership("s3");
 }

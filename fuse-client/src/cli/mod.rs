@@ -34,7 +34,7 @@ pub enum MountCommand {
     /// List files whose changes have not reached the source yet
     #[command(after_help = "A file is listed while it is being written. It stays listed after it is closed if the \
             mount uses `writeback` or the upload failed. Failed uploads are retried. `--discard` reverts one \
-            file to the version in the store.\n\nExamples:\n  efc dirty /mnt\n  efc dirty /mnt --discard \
+            file to the version in the source.\n\nExamples:\n  efc dirty /mnt\n  efc dirty /mnt --discard \
             results/broken.bin")]
     Dirty(DirtyArgs),
     /// Wait until all mounts on this host have uploaded their closed files

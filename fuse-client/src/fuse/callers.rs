@@ -1,11 +1,13 @@
 //! Inspects the threads that send FUSE requests, using `/proc`.
 //!
 //! Lock and close handling need facts that requests do not carry. For example, a POSIX lock and an
-//! OFD lock arrive in the same form.
+//! OFD lock arrive in the same form. Requests also lack the caller's groups, and since Linux 6.12
+//! most of them lack its ids, if the mount allows idmapping.
 //!
 //! A thread that is not visible in the mount's pid namespace has id 0 and cannot be inspected.
 
-use efc_vfs::{Descriptor, Locking};
+use efc_common::user::{GROUPS_MAX, User};
+use efc_vfs::{Caller, Descriptor, Locking};
 use std::time::Duration;
 
 /// How many times to check whether a thread has blocked after sending its request.
@@ -47,6 +49,61 @@ pub(super) fn has_mapped(thread: u32, ino: u64) -> bool {
     String::from_utf8_lossy(&maps).lines().any(|line| line.split_ascii_whitespace().nth(4) == Some(&ino))
 }
 
+/// Returns the user who has made a request about a node of `group`, or `None` if the mount must act
+/// as itself. It prefers that to a user with unknown groups, unless the server `limits_root`.
+pub(super) fn user(by: &Caller, group: Option<u32>, limits_root: bool) -> Option<User> {
+    let seen = (by.pid != 0).then(|| user_of(by.pid, by.ids)).flatten();
+    let Some(mut user) = seen.filter(|user| by.ids.is_none_or(|ids| ids == (user.uid, user.gid))) else {
+        // The kernel has allowed the request, so the user has that group or does not need it.
+        let (uid, gid) = by.ids.filter(|_| limits_root)?;
+        return Some(User { uid, gid, groups: group.filter(|_| uid != 0).into_iter().collect() });
+    };
+    if let Some(at) = user.groups.iter().position(|gid| Some(*gid) == group).filter(|at| *at >= GROUPS_MAX) {
+        user.groups.swap(0, at);
+    }
+    Some(user)
+}
+
+/// Reads a thread's ids, as they appear on its mount. `stated` are those in the request.
+fn user_of(thread: u32, stated: Option<(u32, u32)>) -> Option<User> {
+    let read = |name: &str| {
+        fs_err::read(format!("/proc/{thread}/{name}")).map(|text| String::from_utf8_lossy(&text).into_owned()).ok()
+    };
+    let numbers =
+        |text: &str| Vec::from_iter(text.split_ascii_whitespace().filter_map(|word| word.parse::<u32>().ok()));
+    let status = read("status")?;
+    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(numbers);
+    // The fourth id is the one for file systems.
+    let user = User { uid: *field("Uid:")?.get(3)?, gid: *field("Gid:")?.get(3)?, groups: field("Groups:")? };
+    let namespace = |of: &str| fs_err::read_link(format!("/proc/{of}/ns/user")).ok();
+    if stated == Some((user.uid, user.gid))
+        || namespace(&thread.to_string()).is_none_or(|theirs| Some(theirs) == namespace("self"))
+        || !has_idmapped_mount(&read("mountinfo")?, &fs_err::read_to_string("/proc/self/mountinfo").ok()?)
+    {
+        return Some(user);
+    }
+    // A pod's idmapped mount shows the ids of its user namespace.
+    let (uids, gids) = (numbers(&read("uid_map")?), numbers(&read("gid_map")?));
+    let inside = |map: &[u32], id: u32| {
+        map.as_chunks()
+            .0
+            .iter()
+            .find_map(|[to, from, count]| to.checked_add(id.checked_sub(*from).filter(|n| n < count)?))
+    };
+    let groups = user.groups.iter().filter_map(|gid| inside(&gids, *gid)).collect();
+    Some(User { uid: inside(&uids, user.uid)?, gid: inside(&gids, user.gid)?, groups })
+}
+
+/// Returns whether the mount table `theirs` has an idmapped FUSE mount of a device in `ours`. Only
+/// the host's root can make one.
+fn has_idmapped_mount(theirs: &str, ours: &str) -> bool {
+    let is_ours = |device: &str| ours.lines().any(|mount| mount.split(' ').nth(2) == Some(device));
+    theirs.lines().filter(|mount| mount.contains(" - fuse")).any(|mount| {
+        let fields = Vec::from_iter(mount.split(' '));
+        matches!(fields[..], [_, _, device, _, _, options, ..] if options.split(',').any(|o| o == "idmapped") && is_ours(device))
+    })
+}
+
 fn process_of(thread: u32) -> Option<u32> {
     let status = fs_err::read_to_string(format!("/proc/{thread}/status")).ok()?;
     status.lines().find_map(|line| line.strip_prefix("Tgid:"))?.trim().parse().ok()
@@ -72,6 +129,14 @@ mod tests {
         held.unlock().expect("unlock");
         waits.wait().expect("wait");
         assert_eq!(locking(waits.id()).await, None);
+    }
+
+    #[test]
+    fn a_user_cannot_fake_an_idmapped_mount() {
+        let ours = "30 1 0:50 / /mnt/efc rw - fuse.efc x rw";
+        assert!(has_idmapped_mount("31 1 0:50 / /data rw,idmapped - fuse.efc x rw", ours));
+        assert!(!has_idmapped_mount("31 1 0:50 / /tmp/,idmapped rw - fuse.efc x rw", ours));
+        assert!(!has_idmapped_mount("31 1 0:51 / /own rw,idmapped - fuse.own x rw", ours));
     }
 
     #[test]

@@ -40,6 +40,7 @@ pub(crate) fn errno(kind: Kind) -> i32 {
         // The mount was disconnected for longer than its lease lasted.
         Kind::Fenced => libc::EIO,
         Kind::OutOfRange => libc::ERANGE,
+        Kind::ValueTooLarge => libc::E2BIG,
         // `Kind` is non-exhaustive. Any kind that is not listed above becomes an I/O error.
         _ => libc::EIO,
     }

@@ -14,7 +14,8 @@ pub(crate) use downstream::KernelCache;
 pub(crate) use keeper::{SourceKeeper, report_resent};
 pub(crate) use requests::statfs_out;
 
-use crate::kernel::{DuplicateRequestCache, Errno, Reply, ReplyPayload, Session};
+use crate::kernel::{Caller, DuplicateRequestCache, Errno, Reply, ReplyPayload, Session};
+use efc_common::user::Actor;
 use efc_vfs::{Answer, Vfs};
 use errno::errno_of;
 use std::sync::Arc;
@@ -26,6 +27,8 @@ pub(crate) struct FuseFs {
     pub(crate) kernel: Arc<KernelCache>,
     /// The duplicate request cache of the connection, if failover is enabled.
     pub(crate) duplicates: Option<Arc<DuplicateRequestCache>>,
+    /// Whether this is the mount's only source. ENOSYS would affect all others.
+    pub(crate) is_alone: bool,
 }
 
 impl FuseFs {
@@ -36,9 +39,29 @@ impl FuseFs {
         self.vfs.begin();
     }
 
+    /// Returns the user who has made a request about `node`.
+    fn actor(&self, ctx: &Caller, node: u64) -> Actor {
+        let (vfs, by) = (self.vfs.clone(), *ctx);
+        Actor::lazy(move || callers::user(&by, vfs.group_of(node), vfs.source().users().limits_root()))
+    }
+
+    /// Makes `answer` run as the user who has made a request about `node`.
+    fn by<T: Send + 'static>(&self, ctx: &Caller, node: u64, answer: Answer<T>) -> Answer<T> {
+        answer.by(|| self.actor(ctx, node))
+    }
+
     /// Replies with the answer of `change`, or with EROFS on a read-only mount.
-    fn change<T: ReplyPayload + Send + 'static>(&self, reply: Reply<T>, change: impl FnOnce(&Vfs) -> Answer<T>) {
-        if self.vfs.is_read_only() { reply.error(Errno::EROFS) } else { send(change(&self.vfs), reply) }
+    fn change<T: ReplyPayload + Send + 'static>(
+        &self,
+        (ctx, node): (&Caller, u64),
+        reply: Reply<T>,
+        change: impl FnOnce(&Vfs) -> Answer<T>,
+    ) {
+        if self.vfs.is_read_only() {
+            reply.error(Errno::EROFS)
+        } else {
+            send(self.by(ctx, node, change(&self.vfs)), reply)
+        }
     }
 }
 

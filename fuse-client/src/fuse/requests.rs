@@ -14,7 +14,7 @@ use bytes::Bytes;
 use efc_backend::FsStats;
 use efc_backend::tree::{Allocate, NewKind, NewNode, RenameMode};
 use efc_client::peers::Payload;
-use efc_vfs::{IO_BYTES, ReadTarget};
+use efc_vfs::{Answer, IO_BYTES, ReadTarget};
 use std::sync::Arc;
 use tracing::info;
 
@@ -27,24 +27,24 @@ impl FileSystem for FuseFs {
         info!(abi = ?negotiated.abi, adopted = negotiated.adopted, max_readahead = negotiated.max_readahead, "kernel session is up");
     }
 
-    fn lookup(&self, _ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>) {
-        send(self.vfs.lookup(parent, name), reply);
+    fn lookup(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>) {
+        send(self.by(ctx, parent, self.vfs.lookup(parent, name)), reply);
     }
 
     fn forget(&self, node: u64, count: u64) {
         self.vfs.forget(node, count);
     }
 
-    fn getattr(&self, _ctx: &Caller, node: u64, reply: Reply<AttrOut>) {
-        send(self.vfs.getattr(node), reply);
+    fn getattr(&self, ctx: &Caller, node: u64, reply: Reply<AttrOut>) {
+        send(self.by(ctx, node, self.vfs.getattr(node)), reply);
     }
 
     fn setattr(&self, ctx: &Caller, node: u64, set: &SetAttr, reply: Reply<AttrOut>) {
-        self.change(reply, |vfs| vfs.setattr(ctx, node, set.change, set.fh));
+        self.change((ctx, node), reply, |vfs| vfs.setattr(ctx, node, set.change, set.fh));
     }
 
-    fn readlink(&self, _ctx: &Caller, node: u64, reply: Reply<Bytes>) {
-        send(self.vfs.readlink(node), reply);
+    fn readlink(&self, ctx: &Caller, node: u64, reply: Reply<Bytes>) {
+        send(self.by(ctx, node, self.vfs.readlink(node)), reply);
     }
 
     fn mknod(&self, ctx: &Caller, dir: u64, name: &[u8], mode: u32, owner: Owner, rdev: u32, reply: Reply<EntryOut>) {
@@ -56,24 +56,27 @@ impl FileSystem for FuseFs {
             libc::S_IFBLK => NewKind::BlockDevice(rdev),
             _ => return reply.error(Errno::EINVAL),
         };
-        self.change(reply, |vfs| vfs.make(ctx, dir, name, new_node(kind, mode, owner)));
+        let ctx = &creator(ctx, owner);
+        self.change((ctx, dir), reply, |vfs| vfs.make(ctx, dir, name, new_node(kind, mode, owner)));
     }
 
     fn mkdir(&self, ctx: &Caller, dir: u64, name: &[u8], mode: u32, owner: Owner, reply: Reply<EntryOut>) {
-        self.change(reply, |vfs| vfs.make(ctx, dir, name, new_node(NewKind::Directory, mode, owner)));
+        let ctx = &creator(ctx, owner);
+        self.change((ctx, dir), reply, |vfs| vfs.make(ctx, dir, name, new_node(NewKind::Directory, mode, owner)));
     }
 
     fn symlink(&self, ctx: &Caller, dir: u64, name: &[u8], target: &[u8], owner: Owner, reply: Reply<EntryOut>) {
         let kind = NewKind::Symlink(Bytes::copy_from_slice(target));
-        self.change(reply, |vfs| vfs.make(ctx, dir, name, new_node(kind, 0o777, owner)));
+        let ctx = &creator(ctx, owner);
+        self.change((ctx, dir), reply, |vfs| vfs.make(ctx, dir, name, new_node(kind, 0o777, owner)));
     }
 
     fn unlink(&self, ctx: &Caller, dir: u64, name: &[u8], reply: Reply<()>) {
-        self.change(reply, |vfs| vfs.remove(ctx, dir, name, false));
+        self.change((ctx, dir), reply, |vfs| vfs.remove(ctx, dir, name, false));
     }
 
     fn rmdir(&self, ctx: &Caller, dir: u64, name: &[u8], reply: Reply<()>) {
-        self.change(reply, |vfs| vfs.remove(ctx, dir, name, true));
+        self.change((ctx, dir), reply, |vfs| vfs.remove(ctx, dir, name, true));
     }
 
     fn rename(&self, ctx: &Caller, dir: u64, name: &[u8], to: u64, new_name: &[u8], flags: u32, reply: Reply<()>) {
@@ -83,24 +86,29 @@ impl FileSystem for FuseFs {
             libc::RENAME_EXCHANGE => RenameMode::Exchange,
             _ => return reply.error(Errno::EINVAL),
         };
-        self.change(reply, |vfs| vfs.rename(ctx, (dir, name), (to, new_name), mode));
+        self.change((ctx, dir), reply, |vfs| vfs.rename(ctx, (dir, name), (to, new_name), mode));
     }
 
     fn link(&self, ctx: &Caller, node: u64, dir: u64, name: &[u8], reply: Reply<EntryOut>) {
-        self.change(reply, |vfs| vfs.link(ctx, node, dir, name));
+        self.change((ctx, dir), reply, |vfs| vfs.link(ctx, node, dir, name));
     }
 
     fn create(&self, ctx: &Caller, dir: u64, name: &[u8], mode: u32, by: Owner, flags: i32, reply: Reply<CreateOut>) {
-        self.change(reply, |vfs| vfs.create(ctx, dir, name, new_node(NewKind::File, mode, by), flags));
+        let ctx = &creator(ctx, by);
+        self.change((ctx, dir), reply, |vfs| vfs.create(ctx, dir, name, new_node(NewKind::File, mode, by), flags));
     }
 
     fn open(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>) {
         // Without OPEN, the kernel keeps a file's pages between opens.
-        if self.vfs.is_read_only() { reply.error(Errno::ENOSYS) } else { send(self.vfs.open(ctx, node, flags), reply) }
+        if self.is_alone && !self.needs_opens() {
+            return reply.error(Errno::ENOSYS);
+        }
+        send(self.by(ctx, node, self.vfs.open(ctx, node, flags)), reply);
     }
 
     fn read(&self, ctx: &Caller, node: u64, fh: u64, at: ReadAt, reply: ReadReply) {
-        self.vfs.read(ctx, node, fh, at, reply.id()).deliver(|result| match result {
+        self.vfs.restore_reader(node, || self.actor(ctx, node));
+        self.by(ctx, node, self.vfs.read(ctx, node, fh, at, reply.id())).deliver(|result| match result {
             Ok(data) => reply.data(data),
             Err(e) => reply.error(errno_of(e)),
         });
@@ -111,7 +119,7 @@ impl FileSystem for FuseFs {
             return reply.error(Errno::EROFS);
         }
         let length = data.len() as u32;
-        send_as(self.vfs.write(ctx, node, fh, at, data), reply, move |()| Ok(WriteOut(length)));
+        send_as(self.by(ctx, node, self.vfs.write(ctx, node, fh, at, data)), reply, move |()| Ok(WriteOut(length)));
     }
 
     fn flush(&self, ctx: &Caller, node: u64, fh: u64, lock_owner: u64, reply: Reply<()>) {
@@ -147,7 +155,7 @@ impl FileSystem for FuseFs {
         send(self.vfs.release(fh), reply);
     }
 
-    fn fallocate(&self, _ctx: &Caller, node: u64, fh: u64, offset: u64, length: u64, mode: i32, reply: Reply<()>) {
+    fn fallocate(&self, ctx: &Caller, node: u64, fh: u64, offset: u64, length: u64, mode: i32, reply: Reply<()>) {
         let keep_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
         let how = match mode & !libc::FALLOC_FL_KEEP_SIZE {
             0 => Allocate::Reserve { keep_size },
@@ -155,7 +163,7 @@ impl FileSystem for FuseFs {
             libc::FALLOC_FL_PUNCH_HOLE if keep_size => Allocate::PunchHole,
             _ => return reply.error(Errno::EOPNOTSUPP),
         };
-        self.change(reply, |vfs| vfs.allocate(node, fh, offset..offset + length, how));
+        self.change((ctx, node), reply, |vfs| vfs.allocate(node, fh, offset..offset + length, how));
     }
 
     fn copy_file_range(
@@ -172,12 +180,12 @@ impl FileSystem for FuseFs {
         send_as(self.vfs.copy(to.0, (from.1, from.2), (to.1, to.2), length), reply, |copied| Ok(WriteOut(copied)));
     }
 
-    fn opendir(&self, _ctx: &Caller, node: u64, _flags: i32, reply: Reply<OpenOut>) {
-        send(self.vfs.opendir(node), reply);
+    fn opendir(&self, ctx: &Caller, node: u64, _flags: i32, reply: Reply<OpenOut>) {
+        send(self.by(ctx, node, self.vfs.opendir(node)), reply);
     }
 
-    fn readdir(&self, _ctx: &Caller, node: u64, fh: u64, offset: u64, reply: DirReply) {
-        self.vfs.readdir(node, fh, offset, reply.page()).deliver(|result| match result {
+    fn readdir(&self, ctx: &Caller, node: u64, fh: u64, offset: u64, reply: DirReply) {
+        self.by(ctx, node, self.vfs.readdir(node, fh, offset, reply.page())).deliver(|result| match result {
             Ok(page) => reply.finish(page),
             Err(e) => reply.error(errno_of(e)),
         });
@@ -195,24 +203,20 @@ impl FileSystem for FuseFs {
     }
 
     fn setxattr(&self, ctx: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32, reply: Reply<()>) {
-        self.change(reply, |vfs| vfs.set_xattr(ctx, node, name, value, flags));
+        self.change((ctx, node), reply, |vfs| vfs.set_xattr(ctx, node, name, Some((value, flags))));
     }
 
     fn removexattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: Reply<()>) {
-        self.change(reply, |vfs| vfs.remove_xattr(ctx, node, name));
+        self.change((ctx, node), reply, |vfs| vfs.set_xattr(ctx, node, name, None));
     }
 
-    fn getxattr(&self, _ctx: &Caller, node: u64, name: &[u8], reply: XattrReply) {
-        // The kernel asks for `security.capability` before writes. That must cost no request.
-        if self.vfs.source().lacks_namespace_of(name) {
-            return reply.error(Errno::EOPNOTSUPP);
-        }
-        let name = name.to_vec();
-        self.with_xattrs(node, reply, move |all| all.into_iter().find(|(n, _)| *n == name).map(|(_, value)| value));
+    fn getxattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: XattrReply) {
+        self.send_xattr(self.by(ctx, node, self.vfs.xattr(node, name)), reply, |value| value);
     }
 
-    fn listxattr(&self, _ctx: &Caller, node: u64, reply: XattrReply) {
-        self.with_xattrs(node, reply, |all| Some(all.iter().flat_map(|(n, _)| n.iter().copied().chain([0])).collect()));
+    fn listxattr(&self, ctx: &Caller, node: u64, reply: XattrReply) {
+        let join = |names: Vec<Bytes>| Some(names.iter().flat_map(|name| name.iter().copied().chain([0])).collect());
+        self.send_xattr(self.by(ctx, node, self.vfs.xattr_names(node)), reply, join);
     }
 
     fn lseek(&self, _ctx: &Caller, node: u64, fh: u64, offset: i64, whence: i32, reply: Reply<LseekOut>) {
@@ -227,16 +231,16 @@ impl FileSystem for FuseFs {
 }
 
 impl FuseFs {
-    fn with_xattrs(
-        &self,
-        node: u64,
-        reply: XattrReply,
-        pick: impl FnOnce(Vec<(Bytes, Bytes)>) -> Option<Bytes> + Send + 'static,
-    ) {
-        if !self.vfs.source().has_xattrs() {
+    /// Returns whether the kernel must tell this source about every open.
+    pub(crate) fn needs_opens(&self) -> bool {
+        !self.vfs.is_read_only() || self.vfs.source().users().limits_root()
+    }
+
+    fn send_xattr<T: Send + 'static>(&self, answer: Answer<T>, reply: XattrReply, value: fn(T) -> Option<Bytes>) {
+        if self.is_alone && !self.vfs.has_xattrs() {
             return reply.error(Errno::ENOSYS);
         }
-        self.vfs.xattrs(node).deliver(|all| match all.map(pick) {
+        answer.deliver(move |found| match found.map(value) {
             Ok(Some(value)) => reply.value(&value),
             Ok(None) => reply.error(Errno::ENODATA),
             Err(e) => reply.error(errno_of(e)),
@@ -265,7 +269,12 @@ impl ReadTarget for ReadId {
     }
 }
 
-fn new_node(kind: NewKind, mode: u32, Owner { uid, gid }: Owner) -> NewNode {
+/// Returns the caller of a request that creates a node for `owner`.
+fn creator(ctx: &Caller, owner: Owner) -> Caller {
+    Caller { ids: Some((owner.uid, owner.gid)), umask: owner.umask, ..*ctx }
+}
+
+fn new_node(kind: NewKind, mode: u32, Owner { uid, gid, .. }: Owner) -> NewNode {
     NewNode { kind, mode: mode & 0o7777, uid, gid }
 }
 

@@ -85,7 +85,8 @@ impl Adapter {
             return;
         }
         let resent = is_replayed || raw & RESENT != 0;
-        let caller = Caller { pid: self.visible_pid(req.pid()), unique: raw & !RESENT, resent };
+        let (pid, ids) = (self.visible_pid(req.pid()), req.uid().zip(req.gid()));
+        let caller = Caller { pid, unique: raw & !RESENT, resent, ids, umask: 0 };
         let slot = PendingRequest::new(self.conn.clone(), raw, access.op, reply, logged);
         let Some(slot) = (if caller.resent { slot.replay_recorded_reply() } else { Some(slot) }) else { return };
         self.conn.interrupts.admit(&*self.fs, (raw, req.pid()), (access, new_name), move |fs| match fs {
@@ -95,8 +96,8 @@ impl Adapter {
     }
 }
 
-fn owner(o: fuser::Owner) -> Owner {
-    Owner { uid: o.uid, gid: o.gid }
+fn owner(o: fuser::Owner, umask: u32) -> Owner {
+    Owner { uid: o.uid, gid: o.gid, umask }
 }
 
 fn time(t: SystemTime) -> Time {
@@ -187,13 +188,13 @@ impl fuser::Filesystem for Adapter {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         rdev: u32,
         by: fuser::Owner,
         reply: fuser::ReplyEntry,
     ) {
         self.add_name(req, (FuseOp::Mknod, None), (parent, name), reply, move |fs, c, name, s| {
-            fs.mknod(c, parent.0, name, mode, owner(by), rdev, Reply::new(s))
+            fs.mknod(c, parent.0, name, mode, owner(by, umask), rdev, Reply::new(s))
         });
     }
 
@@ -203,12 +204,12 @@ impl fuser::Filesystem for Adapter {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         by: fuser::Owner,
         reply: fuser::ReplyEntry,
     ) {
         self.add_name(req, (FuseOp::Mkdir, None), (parent, name), reply, move |fs, c, name, s| {
-            fs.mkdir(c, parent.0, name, mode, owner(by), Reply::new(s))
+            fs.mkdir(c, parent.0, name, mode, owner(by, umask), Reply::new(s))
         });
     }
 
@@ -233,7 +234,7 @@ impl fuser::Filesystem for Adapter {
     ) {
         let target = target.as_os_str().as_bytes().to_vec();
         self.add_name(req, (FuseOp::Symlink, None), (parent, link_name), reply, move |fs, c, name, s| {
-            fs.symlink(c, parent.0, name, &target, owner(by), Reply::new(s))
+            fs.symlink(c, parent.0, name, &target, owner(by, 0), Reply::new(s))
         });
     }
 
@@ -300,7 +301,9 @@ impl fuser::Filesystem for Adapter {
         reply: fuser::ReplyWrite,
     ) {
         let from_cache = write_flags.contains(fuser::WriteFlags::FUSE_WRITE_CACHE);
-        let at = WriteAt { offset, from_cache, appends: !from_cache && flags.0 & libc::O_APPEND != 0 };
+        let has = |bits: i32| !from_cache && flags.0 & bits != 0;
+        let at =
+            WriteAt { offset, from_cache, appends: has(libc::O_APPEND), is_sync: has(libc::O_DSYNC | libc::O_DIRECT) };
         let inherited = self.conn.requests.take_data(req.request_id().0);
         let data = inherited.unwrap_or_else(|| Bytes::copy_from_slice(data));
         // A change may be waiting for the kernel's write-back, so never delay that.
@@ -467,14 +470,14 @@ impl fuser::Filesystem for Adapter {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         flags: i32,
         _kill_suid_gid: bool,
         by: fuser::Owner,
         reply: fuser::ReplyCreate,
     ) {
         self.add_name(req, (FuseOp::Create, None), (parent, name), reply, move |fs, c, name, s| {
-            fs.create(c, parent.0, name, mode, owner(by), flags, Reply::new(s))
+            fs.create(c, parent.0, name, mode, owner(by, umask), flags, Reply::new(s))
         });
     }
 

@@ -158,9 +158,8 @@ pub(super) struct InitRequest {
 }
 
 impl InitRequest {
-    /// Derives the request from `config`. Three flags are deliberately never requested:
+    /// Derives the request from `config`. Two flags are deliberately never requested:
     ///
-    /// - POSIX_ACL, because EFC's permissions consist of mode bits only.
     /// - READDIRPLUS_AUTO, because the kernel would stop requesting attributes after the first
     ///   page, and each further file would cost a LOOKUP.
     /// - EXPORT_SUPPORT, because the kernel would request inodes by number long after it has
@@ -178,7 +177,8 @@ impl InitRequest {
         flags.set(InitFlags::FUSE_NO_OPEN_SUPPORT, config.no_open);
         // The kernel allows idmapped mounts (pods with `hostUsers: false`) only if it checks
         // permissions itself.
-        flags.set(InitFlags::FUSE_ALLOW_IDMAP, config.default_permissions);
+        flags.set(InitFlags::FUSE_ALLOW_IDMAP, config.default_permissions && !config.needs_ids);
+        flags.set(InitFlags::FUSE_POSIX_ACL | InitFlags::FUSE_DONT_MASK, config.acls);
         flags.set(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS, config.locks);
         if config.baseline {
             // Linux 5.10 has only the lower 32 flags.

@@ -257,7 +257,7 @@ impl Interrupts {
             let next = state.held.iter().position(|held| !state.must_hold(held.access));
             (std::mem::take(&mut state.unclaimed), next.and_then(|at| state.held.remove(at)))
         };
-        let nobody = Caller { pid: 0, unique: 0, resent: false };
+        let nobody = Caller::default();
         let reply = |op| Reply::new(PendingRequest::unwanted(conn.clone(), op));
         for reference in unclaimed {
             contain_panic(FuseOp::Release, || match reference {

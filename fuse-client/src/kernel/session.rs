@@ -56,6 +56,10 @@ pub struct SessionConfig {
     /// Whether the mount has `default_permissions`. The kernel then checks permissions itself and
     /// allows idmapped mounts for containers.
     pub default_permissions: bool,
+    /// Whether the kernel also enforces ACLs. It then leaves the umask to the file system.
+    pub acls: bool,
+    /// Whether each request must state its caller's ids, which rules out idmapped mounts.
+    pub needs_ids: bool,
     /// Set if this process runs in a container, and a process outside created the mount. The
     /// outside process then sends the notifications to the kernel. Requests carry pids from outside
     /// the container, so callers cannot be looked up in `/proc`.
@@ -78,6 +82,8 @@ impl Default for SessionConfig {
             no_open: true,
             locks: false,
             default_permissions: false,
+            acls: false,
+            needs_ids: false,
             relay: None,
             baseline: false,
             delays_unmount: false,

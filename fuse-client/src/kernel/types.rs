@@ -63,6 +63,8 @@ pub struct Owner {
     pub uid: u32,
     /// The group id.
     pub gid: u32,
+    /// The creator's umask, which the kernel may not have applied.
+    pub umask: u32,
 }
 
 /// Identifies the source to which a node belongs, since one mount can have several sources.

@@ -6,7 +6,7 @@ type Item = (String, Option<String>);
 
 /// Options that tune the kernel's client, or that ask for what EFC does anyway.
 const HARMLESS: &str = "ac nocto bg fg retry intr nointr rsize wsize bsize namlen tcp mountproto mountvers addr \
-    clientaddr mountaddr resvport noresvport rdirplus nordirplus sharecache nosharecache fsc nofsc noacl nolock \
+    clientaddr mountaddr resvport noresvport rdirplus nordirplus sharecache nosharecache fsc nofsc nolock \
     local_lock sloppy softreval nosoftreval nomigration";
 
 /// A list of options after its translation.
@@ -57,7 +57,7 @@ pub(super) fn translate(given: Vec<Item>) -> Result<Translation> {
             ("sec", _) => return Err(refused("EFC does not speak Kerberos; use sec=sys")),
             ("udp" | "rdma" | "proto" | "xprtsec", _) => return Err(refused("EFC speaks NFS only over plain TCP")),
             ("lock", _) => return Err(refused("EFC's locks do not reach the server or its other clients; remove it")),
-            ("acl" | "migration" | "mounthost", _) => return Err(refused("EFC does not support it; remove it")),
+            ("migration" | "mounthost", _) => return Err(refused("EFC does not support it; remove it")),
             _ if HARMLESS.split(' ').any(|harmless| harmless == name) => {}
             _ => {
                 done.options.push((name, value));

@@ -86,6 +86,18 @@ pub struct Read {
     /// In a prefetch, fails with `no_space` unless the memory tier has room for the file.
     #[prost(bool, tag = "11")]
     pub needs_memory: bool,
+    /// If the origin checks users, a miss is fetched as this one instead of as the worker.
+    #[prost(message, optional, tag = "12")]
+    pub user: ::core::option::Option<User>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct User {
+    #[prost(uint32, tag = "1")]
+    pub uid: u32,
+    #[prost(uint32, tag = "2")]
+    pub gid: u32,
+    #[prost(uint32, repeated, tag = "3")]
+    pub groups: ::prost::alloc::vec::Vec<u32>,
 }
 /// Batches many small reads into one round trip. The worker replies to the items in any order, with
 /// Data frames that have `item` set. The final frame of each item has `last` set. A failed item gets
@@ -329,6 +341,9 @@ pub struct Node {
     /// The origin may have attributes that are missing here.
     #[prost(bool, tag = "18")]
     pub partial: bool,
+    /// An object's metadata holds extended attributes.
+    #[prost(bool, tag = "19")]
+    pub has_xattrs: bool,
 }
 /// Counts, evicts, pins or unpins all cached segments of one file version.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

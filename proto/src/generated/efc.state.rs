@@ -25,6 +25,9 @@ pub struct Checkpoint {
     /// The secret that encrypts the staging files.
     #[prost(bytes = "bytes", tag = "9")]
     pub staging_secret: ::prost::bytes::Bytes,
+    /// Sorted by number.
+    #[prost(message, repeated, tag = "10")]
+    pub deferred: ::prost::alloc::vec::Vec<Deferred>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Inode {
@@ -48,6 +51,9 @@ pub struct Inode {
     /// Another client moved it, and its new location is unknown.
     #[prost(bool, tag = "8")]
     pub lost: bool,
+    /// It has shown an inode number before the NAS gave it one.
+    #[prost(bool, tag = "9")]
+    pub own_number: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Name {
@@ -57,7 +63,7 @@ pub struct Name {
     pub name: ::prost::bytes::Bytes,
 }
 /// An open file.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Handle {
     #[prost(uint64, tag = "1")]
     pub fh: u64,
@@ -78,6 +84,9 @@ pub struct Handle {
     /// On an object store, the `number` of the handle's dirty file.
     #[prost(uint64, tag = "7")]
     pub dirty_file: u64,
+    /// Who opened the file, if the origin checks users.
+    #[prost(message, optional, tag = "8")]
+    pub user: ::core::option::Option<super::data::User>,
 }
 /// The hidden name of a file that was unlinked while it was open. The rename to this name may not
 /// have happened yet. The file is removed when its last handle is closed.
@@ -89,6 +98,9 @@ pub struct SillyRenamed {
     pub dir: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "3")]
     pub name: ::prost::bytes::Bytes,
+    /// Who may remove it, if the mount itself may not.
+    #[prost(message, optional, tag = "4")]
+    pub user: ::core::option::Option<super::data::User>,
 }
 /// The advisory locks that one owner holds on one file.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -222,6 +234,94 @@ pub mod dirty_file {
             #[prost(bytes, tag = "2")]
             Version(::prost::bytes::Bytes),
         }
+    }
+}
+/// A change that has been acknowledged, but that the NAS may lack.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Deferred {
+    /// Later changes have higher numbers.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(message, optional, tag = "2")]
+    pub user: ::core::option::Option<super::data::User>,
+    /// The file or directory after the change.
+    #[prost(message, optional, tag = "3")]
+    pub node: ::core::option::Option<super::data::Node>,
+    #[prost(oneof = "deferred::What", tags = "4, 5, 6, 7, 8, 9, 10")]
+    pub what: ::core::option::Option<deferred::What>,
+}
+/// Nested message and enum types in `Deferred`.
+pub mod deferred {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Name {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub dir: ::prost::bytes::Bytes,
+        #[prost(bytes = "bytes", tag = "2")]
+        pub name: ::prost::bytes::Bytes,
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Create {
+        #[prost(message, optional, tag = "1")]
+        pub at: ::core::option::Option<Name>,
+        /// The group that the caller asked for.
+        #[prost(uint32, tag = "2")]
+        pub gid: u32,
+    }
+    /// Data within one aligned MiB of the file, which lies at the same offsets in a memory slot.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Write {
+        /// The file offset of the slot.
+        #[prost(uint64, tag = "1")]
+        pub start: u64,
+        #[prost(uint32, tag = "2")]
+        pub slot: u32,
+        /// Pairs of start and end offsets in the slot.
+        #[prost(uint64, repeated, tag = "3")]
+        pub extents: ::prost::alloc::vec::Vec<u64>,
+    }
+    /// Which attributes take their values from `node`.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct SetAttr {
+        #[prost(bool, tag = "1")]
+        pub mode: bool,
+        #[prost(bool, tag = "2")]
+        pub uid: bool,
+        #[prost(bool, tag = "3")]
+        pub gid: bool,
+        /// Absent if the time does not change.
+        #[prost(bool, optional, tag = "4")]
+        pub atime_is_now: ::core::option::Option<bool>,
+        #[prost(bool, optional, tag = "5")]
+        pub mtime_is_now: ::core::option::Option<bool>,
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Rename {
+        #[prost(message, optional, tag = "1")]
+        pub from: ::core::option::Option<Name>,
+        #[prost(message, optional, tag = "2")]
+        pub to: ::core::option::Option<Name>,
+        /// The locator of the file that had the new name, if any.
+        #[prost(bytes = "bytes", tag = "3")]
+        pub replaces: ::prost::bytes::Bytes,
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum What {
+        #[prost(message, tag = "4")]
+        Create(Create),
+        #[prost(message, tag = "5")]
+        Write(Write),
+        #[prost(message, tag = "6")]
+        SetAttr(SetAttr),
+        #[prost(message, tag = "7")]
+        Remove(Name),
+        #[prost(message, tag = "8")]
+        Rename(Rename),
+        /// The NAS has created `node`. Other records may still call it by this provisional locator.
+        #[prost(bytes, tag = "9")]
+        Created(::prost::bytes::Bytes),
+        /// A change to `node` was given up for this reason, which a program has yet to learn.
+        #[prost(string, tag = "10")]
+        Failure(::prost::alloc::string::String),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

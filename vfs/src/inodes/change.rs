@@ -92,8 +92,10 @@ impl ChangeGuard {
                     node = before.node();
                 }
                 // Keep the inode's locator, because a concurrent rename may have updated it.
-                node.locator = before.locator.clone();
-                state.set(node, before.stamp.after_change(if alone { ttl } else { Duration::ZERO }));
+                state.set(
+                    before.with_identity(node),
+                    before.stamp.after_change(if alone { ttl } else { Duration::ZERO }),
+                );
             }
             None => state.set(before.node(), before.stamp.expired()),
         }
@@ -176,7 +178,7 @@ impl Inode {
         let moved = now.version != node.version;
         let same = !moved && now.attr == node.attr && now.locator == node.locator;
         if !same || stamp.outlasts(now.stamp) {
-            state.set(Node { locator: now.locator.clone(), ..node.clone() }, stamp);
+            state.set(now.with_identity(node.clone()), stamp);
         }
         if moved { Update::NewVersion } else { Update::SameVersion }
     }
@@ -375,7 +377,8 @@ impl Namespace {
     /// Replaces an inode's locator, and those of its descendants if locators are paths.
     fn move_tree(&self, inode: &Arc<Inode>, locator: Bytes) {
         let old = inode.locator();
-        if old == locator {
+        // The server may have created a new file since its rename was deferred.
+        if old == locator || super::is_provisional(&locator) {
             return;
         }
         inode.relocate(locator.clone());

@@ -3,7 +3,7 @@
 //! The kernel keeps using its node ids, so each id must refer to the same file in the new process.
 //! `proto/efc/state.proto` defines the format.
 
-use super::{Dentry, Inode, InodeMode, LOST, Namespace, ROOT_ID, STALE};
+use super::{Dentry, Inode, InodeMode, LOST, Namespace, OWN_NUMBER, ROOT_ID, STALE};
 use crate::journal::Snapshot;
 use crate::validity::Stamp;
 use bytes::Bytes;
@@ -35,6 +35,7 @@ pub(super) fn wire(inode: &Inode) -> state::Inode {
         stale: inode.has(STALE),
         more: links.into_iter().map(|d| state::Name { parent: d.parent.id, name: d.name }).collect(),
         lost: inode.is_lost(),
+        own_number: inode.has(OWN_NUMBER),
     }
 }
 
@@ -95,7 +96,10 @@ impl Namespace {
             last = saved.id;
             let node = convert::node_from_wire(saved.node.clone().ok_or_else(|| corrupt("node without content"))?)?;
             let inode = Inode::new(saved.id, None, node, Stamp::now(Duration::ZERO), saved.lookups);
-            for (_, flag) in [(saved.stale, STALE), (saved.lost, LOST)].into_iter().filter(|(is, _)| *is) {
+            for (_, flag) in [(saved.stale, STALE), (saved.lost, LOST), (saved.own_number, OWN_NUMBER)]
+                .into_iter()
+                .filter(|(is, _)| *is)
+            {
                 inode.set(flag);
             }
             if nodes == InodeMode::Objects && !open.contains(&saved.id) {

@@ -19,7 +19,7 @@ pub struct DirState {
     /// The subdirectory that was last listed on demand, and how many have been since `Floor`.
     entered: Mutex<(u64, u32, Floor)>,
     /// The number of lookups at the origin since the directory last changed.
-    lookups: AtomicU32,
+    pub(super) lookups: AtomicU32,
     /// The floor of the listing and of the results of lookups.
     names_floor: Mutex<Floor>,
     /// The floor of the attributes of the directory and of its entries.
@@ -36,9 +36,18 @@ pub struct DirState {
 impl DirState {
     /// Marks all existing listings as stale and clears the cache of absent names.
     pub fn changed(&self) {
+        self.changed_here(false);
+        self.forget_all();
+    }
+
+    /// Like [`DirState::changed`], for a change of this mount, which has noted the names. If it
+    /// `is_filling` directories, the lookups go on counting towards a listing.
+    pub fn changed_here(&self, is_filling: bool) {
         self.names_floor.lock().raise();
         self.forget_absent();
-        self.lookups.store(0, Relaxed);
+        if !is_filling {
+            self.lookups.store(0, Relaxed);
+        }
     }
 
     /// Counts a lookup at the origin, and returns how many there have been since the last change.

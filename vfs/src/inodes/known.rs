@@ -15,17 +15,23 @@
 //!
 //! Each result belongs to a *generation* of its directory. A lease recall ends the generation. So
 //! does the `ttl`, because names can also change outside EFC.
+//!
+//! A change of this mount outdates the directory's listing. The generation can then keep the hashes
+//! of all names instead, so that a program which fills or empties a directory needs no lookups.
 
 use super::{Inode, VERIFIED};
 use crate::validity::Stamp;
 use bytes::Bytes;
 use std::collections::HashSet;
+use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The maximum number of absent names cached for one directory.
 const ABSENT_MAX: usize = 4096;
+/// The maximum number of names in a directory whose hashes are kept.
+pub(super) const ALL_MAX: usize = 1 << 16;
 /// How long the kernel may take to handle a reply. A dentry's timeout only starts at that point.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 
@@ -42,11 +48,26 @@ pub(super) struct KnownNames {
     /// another.
     begun: Option<Stamp>,
     absent: HashSet<Bytes>,
+    /// The hashes of all names that may exist, if they are known.
+    all: Option<Box<AllNames>>,
     /// The names that the kernel may have cached as absent (negative dentries). The kernel knows
     /// nothing of generations, so these names are kept when a generation ends.
     negative: HashSet<Bytes>,
     /// When the last of the negative dentries times out.
     negative_until: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+struct AllNames(HashSet<u64>);
+
+impl AllNames {
+    fn hash(&self, name: &[u8]) -> u64 {
+        self.0.hasher().hash_one(name)
+    }
+
+    fn insert(&mut self, name: &[u8]) {
+        self.0.insert(self.hash(name));
+    }
 }
 
 impl KnownNames {
@@ -62,7 +83,7 @@ impl KnownNames {
     fn current(&mut self, ttl: Duration) -> u32 {
         if !self.begun.is_some_and(Stamp::is_fresh) {
             self.generation = NEXT_GENERATION.fetch_add(1, Ordering::Relaxed).max(1);
-            (self.begun, self.absent) = (Some(Stamp::now(ttl)), HashSet::new());
+            (self.begun, self.absent, self.all) = (Some(Stamp::now(ttl)), HashSet::new(), None);
         }
         self.generation
     }
@@ -103,10 +124,47 @@ impl super::DirState {
         self.known.lock().absent.clear();
     }
 
+    /// Forgets which names there are.
+    pub(super) fn forget_all(&self) {
+        self.known.lock().all = None;
+    }
+
+    /// Records for `ttl` that the directory has only these names, unless there are too many. The
+    /// caller must hold its lease.
+    pub fn know_all(&self, (count, names): (usize, impl Iterator<Item = Bytes>), ttl: Duration) {
+        if count <= ALL_MAX {
+            let mut all = AllNames::default();
+            names.for_each(|name| all.insert(&name));
+            let mut known = self.known.lock();
+            known.admit(Instant::now(), ttl);
+            known.all = Some(Box::new(all));
+            self.lookups.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Records that `name` may exist from now on, or that it is gone.
+    pub fn note_name(&self, name: &[u8], may_exist: bool) {
+        let all = &mut self.known.lock().all;
+        match all {
+            Some(names) if names.0.len() > 2 * ALL_MAX => *all = None,
+            Some(names) if may_exist => names.insert(name),
+            Some(names) => drop(names.0.remove(&names.hash(name))),
+            None => {}
+        }
+    }
+
+    /// Returns whether all names are known, and `name` is not among them. For `None`, returns
+    /// whether there are none.
+    pub fn lacks(&self, name: Option<&[u8]>) -> bool {
+        let known = self.known.lock();
+        let all = known.all.as_ref().filter(|_| known.begun.is_some_and(Stamp::is_fresh));
+        all.is_some_and(|all| name.map_or(all.0.is_empty(), |name| !all.0.contains(&all.hash(name))))
+    }
+
     /// Invalidates all cached names by ending the generation.
     pub fn forget_names(&self) {
         let mut known = self.known.lock();
-        (known.begun, known.absent) = (None, HashSet::new());
+        (known.begun, known.absent, known.all) = (None, HashSet::new(), None);
     }
 
     /// Caches the name of `inode`, unless the directory has changed since the lookup was sent at

@@ -25,6 +25,7 @@ mod children;
 mod dir;
 mod known;
 pub mod listing;
+mod provisional;
 mod state;
 mod table;
 #[cfg(test)]
@@ -40,6 +41,7 @@ use children::Children;
 pub use dir::DirState;
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+pub use provisional::{PROVISIONAL_PREFIX, is_provisional};
 use state::InodeState;
 pub use state::{ActiveState, Content, PendingWrite};
 use std::collections::{HashMap, VecDeque};
@@ -118,16 +120,17 @@ const VERIFIED: u8 = 8;
 const CHANGED: u8 = 16;
 /// See [`Inode::number`].
 const SHOWS_FILEID: u8 = 32;
+const OWN_NUMBER: u8 = 64;
 
 impl Inode {
     fn new(id: u64, name: Option<Dentry>, node: Node, stamp: Stamp, lookups: u64) -> Self {
-        let kind = node.attr.kind;
+        let (kind, flags) = (node.attr.kind, if is_provisional(&node.locator) { OWN_NUMBER } else { 0 }.into());
         Inode {
             id,
             kind,
             state: RwLock::new(InodeState::new(name, node, stamp)),
             lookups: AtomicU64::new(lookups),
-            flags: AtomicU8::new(0),
+            flags,
             pages_stale: AtomicBool::new(false),
             name_generation: AtomicU32::new(0),
             dir: (kind == FileKind::Directory).then(Box::default),
@@ -147,14 +150,6 @@ impl Inode {
     /// Returns the cached attributes.
     pub fn attr(&self) -> Attr {
         self.current().attr.clone()
-    }
-
-    /// Returns the inode number that applications see.
-    ///
-    /// Programs such as git store these numbers, and read a file again if its number has changed.
-    /// An inode that follows an NFS file therefore shows the server's number on all mounts.
-    pub fn number(&self) -> u64 {
-        self.has(SHOWS_FILEID).then(|| self.current().attr.fileid).filter(|id| *id != 0).unwrap_or(self.id)
     }
 
     /// Returns the size in bytes.
@@ -397,7 +392,7 @@ impl Namespace {
     pub fn is_same_file(&self, inode: &Inode, node: &Node) -> bool {
         let now = inode.current();
         let has_id = self.mode == InodeMode::Objects || now.attr.fileid == node.attr.fileid;
-        inode.kind == node.attr.kind && now.locator == node.locator && has_id
+        inode.kind == node.attr.kind && now.locator == node.locator && has_id || inode.was_born_as(&node.locator)
     }
 
     /// Returns the inode for `name` in `dir`, which the origin describes as `node`. An existing

@@ -10,8 +10,9 @@ use crate::streams::{Loading, Streams};
 use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use efc_common::id::{ContentId, SourceId};
-use efc_common::node::{Attr, Entry, Node};
+use efc_common::node::{Attr, Entry, Node, Time};
 use efc_common::packed::{base_of, pack, put_bytes, take_bytes, unpack};
+use efc_common::user::Actor;
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -44,8 +45,17 @@ impl Content {
         *self.id.get_or_init(|| ContentId::new(source, &self.locator, &self.version))
     }
 
+    /// Returns `node` with this snapshot's locator, and with its file id if the node is older than
+    /// that.
+    pub(super) fn with_identity(&self, mut node: Node) -> Node {
+        if super::is_provisional(&node.locator) {
+            node.attr.fileid = self.attr.fileid;
+        }
+        Node { locator: self.locator.clone(), ..node }
+    }
+
     /// Converts the snapshot to the origin's representation.
-    pub(super) fn node(&self) -> Node {
+    pub fn node(&self) -> Node {
         Node { locator: self.locator.clone(), version: self.version.clone(), attr: self.attr.clone() }
     }
 }
@@ -124,6 +134,12 @@ pub struct ActiveState {
     pub has_no_pages: AtomicBool,
     /// The write in progress, on mounts with leases.
     pub write: Mutex<Option<PendingWrite>>,
+    /// The user who has last opened the file for reading, if the origin needs to know.
+    pub reader: Mutex<Option<Actor>>,
+    /// The provisional locator that the inode has had.
+    pub(super) born_as: Mutex<Option<Bytes>>,
+    /// The server's ctime after a deferred change, and the one that programs have seen instead.
+    pub(super) shown_ctime: Mutex<Option<(Time, Time)>>,
     /// The inode's names other than the primary one.
     links: Mutex<Vec<Dentry>>,
 }

@@ -6,6 +6,7 @@
 
 use super::freshness::RequestGuards;
 use super::{FsCore, inline};
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
@@ -62,6 +63,17 @@ impl<T: Send + 'static> Answer<T> {
                 let _entered = core.runtime.enter();
                 inline::start(work.boxed(), &core.runtime, &core.tasks);
             }
+        }
+    }
+
+    /// Makes the operation's calls to the origin run on behalf of a user. `actor` is called only if
+    /// the operation has to wait, and the origin checks users.
+    pub fn by(self, actor: impl FnOnce() -> Actor) -> Answer<T> {
+        match self.0 {
+            Progress::Later(core, work) if core.source.users().acts_for_callers() => {
+                Answer(Progress::Later(core, actor().run(work).boxed()))
+            }
+            other => Answer(other),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Implements the operations that change names and attributes on read-write mounts.
+//! Implements the operations that change names on read-write mounts.
 //!
 //! Each operation acquires its lease guards and applies the change at the origin. It then records
 //! the result in the namespace and invalidates the affected listings. A guard keeps a lease from
@@ -9,6 +9,7 @@
 //! is *in doubt* if the previous process may already have applied it. Such a request skips any
 //! check that would fail if the first attempt had succeeded.
 
+use super::defer::{Deferrals, Outcome};
 use super::directory::{Directories, LookupResult};
 use super::failover::{Handover, TrackedRequest};
 use super::freshness::{LeaseContext, Leasing, RequestGuards};
@@ -21,23 +22,22 @@ use super::pages::KernelView;
 use super::quota::{ONE_FILE, Quota};
 use super::recovery::Recovery;
 use super::removed::{SillyDirs, remove_silly_renamed};
-use super::replaced::gone;
 use super::uploads::WritePath;
 use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::pending::{Ahead, Rename, Replaces, split};
 use crate::read::source::DataSource;
 use crate::validity::Stamp;
-use crate::{AttrOut, CreateOut, EntryOut};
+use crate::{CreateOut, EntryOut};
 use bytes::Bytes;
-use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode};
+use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
+use efc_common::acl::Acls;
 use efc_common::amount::Amount;
 use efc_common::lease::LeaseSpec;
-use efc_common::node::{FileKind, Node};
+use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::attempt;
 use futures::future::OptionFuture;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::sync::OnceCell;
 
@@ -65,6 +65,7 @@ pub(super) struct Edits {
     pub(super) silly: Arc<SillyDirs>,
     pub(super) recovery: Arc<Recovery>,
     pub(super) io: Arc<FileIo>,
+    pub(super) deferrals: Arc<Deferrals>,
 }
 
 impl Edits {
@@ -81,20 +82,16 @@ impl Edits {
         self.meta.acquire(&[], &|b| Ok(vec![self.leasing.names_lease(b, &at.dir)?])).await
     }
 
-    /// Invalidates a directory's listing and attributes after an attempt to change its names. An
-    /// error leaves the outcome unknown, so it also invalidates the individually cached names.
-    fn dir_changed<T>(&self, dir: &Inode, outcome: &Result<T>) {
-        self.meta.invalidate(dir, Outdated::OwnChange { failed: outcome.is_err() });
-        if let (Ok(_), Some(state)) = (outcome, self.meta.bucket_dir(dir)) {
-            state.times.lock().touch();
-        }
+    /// Updates what is cached about a directory after the origin has answered a change of names.
+    fn dir_changed<T>(&self, dir: &Arc<Inode>, outcome: &Result<T>, guards: &RequestGuards) {
+        self.deferrals.dir_changed(dir, Outcome::of(outcome, false), guards.freshness.ttl);
     }
 
     /// Handles MKNOD, MKDIR and SYMLINK.
     pub(super) async fn create_node(
         &self,
         at: NameInDir,
-        new: NewNode,
+        (mut new, umask): (NewNode, u32),
         request: TrackedRequest,
     ) -> Result<(EntryOut, RequestGuards)> {
         self.writes.upload_ahead(Ahead::Large, None).await?;
@@ -105,14 +102,16 @@ impl Edits {
             return Err(already_exists());
         }
         // A new directory is known to be empty for as long as this mount holds its lease.
-        let own = match self.writes.tree()?.child(&at.dir.locator(), &at.name) {
+        let mut own = match self.writes.tree()?.child(&at.dir.locator(), &at.name) {
             Some(key) if found.is_some() && new.kind == NewKind::Directory => self.leasing.guard_if_quick(&key).await,
             _ => None,
         };
+        let acls = self.meta.inherit(&at.dir, &mut new, umask, &guards).await?;
         let reservation = self.quota.reserve_entry(&at.dir).await?;
         let tree = request.begin(&self.handover, None)?;
+        self.directories.will_change(&at.dir, Some(&at.name));
         let made = guards.while_valid(tree.create(&at.dir.locator(), &at.name, &new)).await;
-        self.dir_changed(&at.dir, &made);
+        self.dir_changed(&at.dir, &made, &guards);
         let mut node = made?;
         reservation.commit(ONE_FILE);
         // A new object is normally uploaded on close, but MKNOD does not open the file.
@@ -121,10 +120,17 @@ impl Edits {
         {
             node = guards.while_valid(file.sync(false)).await?;
         }
+        // Nobody can have found a directory on a NAS while we hold the lease of its parent.
+        if new.kind == NewKind::Directory && !self.source.path_locators() && !request.is_in_doubt() {
+            own = self.leasing.guard_if_quick(&node.locator).await;
+        }
         let stamp = own.as_ref().unwrap_or(&guards).freshness.stamp();
         let (inode, entry) = self.add_entry(&guards, &at, &node, stamp);
-        if let (Some(own), Some(absent)) = (own, found) {
-            self.directories.created((&at.dir, absent.stamp), (&inode, node.locator), stamp);
+        let is_leased = own.is_some() || inode.dir.is_none() || self.leasing.strict.is_none();
+        self.meta.acls.insert(&node, is_leased.then_some(inode.id), acls, stamp);
+        if let Some(own) = own {
+            found.inspect(|absent| self.directories.created((&at.dir, absent.stamp), (&inode, node.locator), stamp));
+            self.directories.made_empty(&inode, own.freshness);
             guards.keep_with(own);
         }
         Ok((entry, guards))
@@ -135,7 +141,7 @@ impl Edits {
     /// Creating the first file would create the directory implicitly, but mounts of its ancestors
     /// would keep their old listings. Taking exclusive leases on the ancestors makes those mounts
     /// invalidate their listings.
-    async fn ensure_root(&self, dir: &Inode) -> Result<()> {
+    pub(super) async fn ensure_root(&self, dir: &Inode) -> Result<()> {
         let Some(leasing) =
             self.leasing.strict.as_ref().filter(|_| dir.id == ROOT_ID && self.writes.quirks.implies_directories)
         else {
@@ -220,7 +226,7 @@ impl Edits {
     pub(super) async fn create(
         &self,
         at: NameInDir,
-        new: NewNode,
+        (mut new, umask): (NewNode, u32),
         how: Opening,
         request: TrackedRequest,
     ) -> Result<(CreateOut, RequestGuards)> {
@@ -229,13 +235,17 @@ impl Edits {
         let must_be_new = how.flags & libc::O_EXCL != 0;
         let sure = !(request.is_in_doubt() && must_be_new);
         let is_taken = sure && self.object_exists(&at, &guards).await?;
+        let acls = self.meta.inherit(&at.dir, &mut new, umask, &guards).await?;
         let reservation = self.quota.reserve_entry(&at.dir).await?;
         let tree = request.begin(&self.handover, None)?;
+        let may_defer =
+            !request.is_in_doubt() && acls == Acls::default() && self.meta.is_known_absent(&at.dir, &at.name);
+        self.directories.will_change(&at.dir, Some(&at.name));
         let made = match is_taken {
             true => Err(already_exists()),
-            false => guards.while_valid(tree.create(&at.dir.locator(), &at.name, &new)).await,
+            false => guards.while_valid(self.deferrals.create(&tree, &at, &new, may_defer)).await,
         };
-        self.dir_changed(&at.dir, &made);
+        self.deferrals.dir_changed(&at.dir, Outcome::of(&made, matches!(made, Ok((_, true)))), guards.freshness.ttl);
         if made.is_ok() {
             reservation.commit(ONE_FILE);
         }
@@ -250,7 +260,7 @@ impl Edits {
                     None => return Err(self.meta.retry_lookup(&at.dir, guards)),
                 }
             }
-            other => other?,
+            other => other?.0,
         };
         if node.attr.kind != FileKind::File {
             return Err(already_exists());
@@ -267,6 +277,7 @@ impl Edits {
             node = made;
         }
         let (inode, mut entry) = self.add_entry(&guards, &at, &node, guards.freshness.stamp());
+        self.meta.acls.insert(&node, Some(inode.id), acls, guards.freshness.stamp());
         let how = Opening { direct: self.kernel.is_direct(&inode, how, false), ..how };
         if how.reads_directly() {
             entry.attr_ttl = Duration::ZERO;
@@ -304,8 +315,9 @@ impl Edits {
         let guards = self.meta.acquire(std::slice::from_ref(inode), &needs).await?;
         let change = inode.begin_change();
         let (file, dir) = (inode.locator(), at.dir.locator());
+        self.directories.will_change(&at.dir, Some(&at.name));
         let linked = guards.while_valid(request.begin(&self.handover, None)?.link(&file, &dir, &at.name)).await;
-        self.dir_changed(&at.dir, &linked);
+        self.dir_changed(&at.dir, &linked, &guards);
         let node = linked?;
         change.finish(node.clone(), guards.freshness.ttl);
         self.namespace.note_links(inode, &node.attr);
@@ -343,22 +355,33 @@ impl Edits {
             self.handover.keep_file(inode.id);
         }
         let tree = request.begin(&self.handover, None)?;
+        self.directories.will_change(&at.dir, None);
+        let may_defer = !request.is_in_doubt() && known.as_ref().is_some_and(|known| known.dir.is_some() == directory);
+        let is_deferred = guards.while_valid(self.deferrals.remove(&at, may_defer)).await?;
         let removed = match open {
+            _ if is_deferred => Ok(()),
             Some(inode) if !tree.keeps_removed() && inode.attr().nlink < 2 => {
-                self.silly.silly_rename(&tree, &guards, &at, inode).await
+                self.source.users().housekeeper().run(self.silly.silly_rename(&tree, &guards, &at, inode)).await
             }
             _ => guards.while_valid(self.remove_entry(&tree, &at, directory, found.and_then(|f| f.node))).await,
         };
         let removed = match removed {
             Err(e) if directory && e.is(Kind::NotEmpty) && self.writes.needs_silly_rename() => {
-                match self.silly.clear_hidden(&tree, &at).await {
+                match self.source.users().housekeeper().run(self.silly.clear_hidden(&tree, &at)).await {
                     Ok(true) => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,
                     _ => Err(e),
                 }
             }
             other => other,
         };
-        self.dir_changed(&at.dir, &removed);
+        self.deferrals.dir_changed(&at.dir, Outcome::of(&removed, is_deferred), guards.freshness.ttl);
+        if is_deferred && directory {
+            let now = at.dir.current();
+            at.dir.set_attr(
+                Attr { nlink: now.attr.nlink - u32::from(now.attr.nlink > 2), ..now.attr.clone() },
+                now.stamp,
+            );
+        }
         match removed {
             // The previous mount process already moved the open file to a hidden name (a silly
             // rename).
@@ -369,6 +392,7 @@ impl Edits {
             other => other?,
         }
         self.quota.credit_removal(&at.dir, freed);
+        at.dir.dir.iter().for_each(|state| state.note_name(&at.name, false));
         let gone = self.namespace.removed(&at.dir, &at.name, |dir, name| tree.child(dir, name));
         if let Some(inode) = gone {
             // The link count and ctime have changed, and so may the lease key of a hard link. For a
@@ -400,8 +424,9 @@ impl Edits {
         self.writes.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
         if self.recovery.was_renamed(&request) {
             let guards = self.guard_rename(&from, &to).await?;
-            self.dir_changed(&from.dir, &Ok(()));
-            self.dir_changed(&to.dir, &Ok(()));
+            self.directories.will_change(&to.dir, Some(&to.name));
+            self.dir_changed(&from.dir, &Ok(()), &RequestGuards::none());
+            self.dir_changed(&to.dir, &Ok(()), &RequestGuards::none());
             return Ok(((), guards));
         }
         self.quota.check_one_volume(&from, &to)?;
@@ -422,19 +447,31 @@ impl Edits {
         }
         let moved = self.namespace.child(&from.dir, &from.name).filter(|i| i.dir.is_some()).map(|i| i.locator());
         let tree = self.begin_rename(&request, (&from, &to), mode)?;
+        let deferred = guards.while_valid(self.deferrals.rename((&from, &to), mode, !request.is_in_doubt())).await?;
+        self.directories.will_change(&from.dir, None);
+        self.directories.will_change(&to.dir, Some(&to.name));
         let kept = match &target {
-            Some(t) if mode == RenameMode::Replace && !tree.keeps_removed() && self.files.is_open(t.id) => {
-                self.silly.keep_replaced(&tree, &guards, t, &to_dir).await?
+            Some(t)
+                if mode == RenameMode::Replace
+                    && deferred.is_none()
+                    && !tree.keeps_removed()
+                    && self.files.is_open(t.id) =>
+            {
+                self.source.users().housekeeper().run(self.silly.keep_replaced(&tree, &guards, t, &to_dir)).await?
             }
             _ => None,
         };
         let enter = |node: &Node| {
             // Do this first, so that a lookup in flight cannot cache the old name again.
-            self.meta.invalidate(&from.dir, Outdated::OwnChange { failed: false });
+            match deferred {
+                Some(_) => self.deferrals.dir_changed(&from.dir, Outcome::Deferred, guards.freshness.ttl),
+                None => self.meta.invalidate(&from.dir, Outdated::OwnChange { failed: false }),
+            }
             if let Some(state) = &to.dir.dir {
                 state.created(&to.name);
             }
             if mode != RenameMode::Exchange {
+                from.dir.dir.iter().for_each(|state| state.note_name(&from.name, false));
                 self.meta.renamed((&from.dir, &from.name), (&to.dir, &to.name), node);
             }
         };
@@ -444,14 +481,19 @@ impl Edits {
         let active = self.namespace.child(&from.dir, &from.name).map(|inode| inode.active());
         let renamed = guards.while_valid(async {
             let _renaming = OptionFuture::from(active.as_ref().map(|active| active.renaming.lock())).await;
-            self.writes.changes.rename_then(rename, &enter).await
+            match deferred.clone() {
+                Some(node) => Ok(node).inspect(enter),
+                None => self.writes.changes.rename_then(rename, &enter).await,
+            }
         });
         let renamed = renamed.await;
         if !has_parents {
             self.add_parent_guards(&guards, &from, &to).await;
         }
-        self.dir_changed(&from.dir, &renamed);
-        self.dir_changed(&to.dir, &renamed);
+        let outcome = Outcome::of(&renamed, deferred.is_some());
+        for dir in [&from.dir, &to.dir].into_iter().skip(usize::from(from.dir.id == to.dir.id)) {
+            self.deferrals.dir_changed(dir, outcome, guards.freshness.ttl);
+        }
         let node = match (renamed, kept, &target) {
             (Ok(node), Some(hidden), Some(t)) => {
                 self.silly.finish_silly_rename(&tree, t, &hidden, true).await?;
@@ -516,54 +558,6 @@ impl Edits {
         };
         request.begin(&self.handover, Some(attempt::What::Rename(what)))
     }
-
-    /// Handles SETATTR.
-    pub(super) async fn set_attr(
-        &self,
-        inode: &Arc<Inode>,
-        change: Change,
-        fh: Option<u64>,
-        request: TrackedRequest,
-    ) -> Result<(AttrOut, RequestGuards)> {
-        if change == Change::default() {
-            return self.meta.getattr(inode).await;
-        }
-        self.ensure_root(inode).await?;
-        let (active, waits) = (inode.active(), usize::from(change.size.is_some()));
-        active.waiting_resizes.fetch_add(waits, SeqCst);
-        self.kernel.page_activity.notify_waiters();
-        let guards = self.meta.guard_change(inode).await;
-        active.waiting_resizes.fetch_sub(waits, SeqCst);
-        let guards = guards?;
-        fh.map_or(Ok(()), |fh| self.locks.check_locks(fh))?;
-        let _content_lock = if change.size.is_some() { self.io.lock_content(inode).await } else { None };
-        let reservation = match change.size {
-            Some(size) => Some(self.quota.reserve_growth(inode, inode.size(), size).await?),
-            None => None,
-        };
-        let tree = request.begin(&self.handover, None)?;
-        let guard = inode.begin_change();
-        let node = match self.files.direct(inode) {
-            Some(file) if needs_open_file(&change) || inode.is_nameless() => {
-                guards.while_valid(file.set_attr(&change)).await?
-            }
-            _ => guards.while_valid(tree.set_attr(&inode.locator(), &change)).await?,
-        };
-        if let Some(reservation) = reservation {
-            reservation.commit(&node);
-        }
-        let is_other = self.meta.is_other_file(inode, &node);
-        if is_other && self.files.is_open(inode.id) {
-            // The kernel's pages belong to the old file, so the inode must not take this version.
-            return gone();
-        }
-        inode.pages_stale.fetch_or(is_other, SeqCst);
-        guard.finish(node, guards.freshness.ttl);
-        if let Some(state) = self.meta.bucket_dir(inode).filter(|_| change.mtime.is_some()) {
-            state.times.lock().reset();
-        }
-        Ok((self.meta.attr_out(inode, &guards), guards))
-    }
 }
 
 /// Returns whether the previous mount process could have created `node` for the request `new`.
@@ -574,9 +568,4 @@ fn matches_new_file(node: &Node, new: &NewNode) -> bool {
 
 fn already_exists() -> Error {
     Error::new(Kind::AlreadyExists, "the name already exists")
-}
-
-/// Returns whether a change must go through the open file to stay ordered with its writes.
-fn needs_open_file(change: &Change) -> bool {
-    change.size.is_some() || change.mtime.is_some()
 }

@@ -40,6 +40,9 @@ const REFRESHED_MAX: usize = 1024;
 const LOOKUPS_MIN: u32 = 4;
 /// About this many entries of a listing cost the server as much as one lookup with its round trip.
 const ENTRIES_PER_LOOKUP: u32 = 64;
+/// After this many new names with less than this time between them, the mount is filling
+/// directories.
+const FILLING: (u32, Duration) = (3, Duration::from_secs(1));
 
 /// The result of a lookup.
 pub(super) struct LookupResult {
@@ -58,6 +61,8 @@ pub(super) struct Directories {
     pub(super) ahead: Arc<ListAhead>,
     /// These floors outlive inodes, because the workers may still have older listings.
     refreshed: Mutex<Floors>,
+    /// The length of the latest run of new names, and its end.
+    creations: Mutex<(u32, Floor)>,
 }
 
 impl Directories {
@@ -74,7 +79,15 @@ impl Directories {
         refreshed.raise(&Bytes::new(), true);
         let cache = Arc::new(ListingCache::new(bytes));
         let ahead = Arc::new(ListAhead::new(source.clone(), leasing.clone(), cache.clone(), guesses));
-        Directories { source, overlay, leasing, cache, ahead, refreshed: Mutex::new(refreshed) }
+        Directories {
+            source,
+            overlay,
+            leasing,
+            cache,
+            ahead,
+            refreshed: Mutex::new(refreshed),
+            creations: Mutex::default(),
+        }
     }
 
     /// Returns the cached listing if it is still valid, without applying the overlay.
@@ -360,6 +373,48 @@ impl Directories {
             let empty = Listing::new(Vec::new(), 0, stamp.limited_by(absent));
             self.cache.insert(&locator, Some(dir.id), Arc::new(empty));
         }
+    }
+
+    /// Returns the state of `dir` if this mount keeps track of all its names. That needs a lease,
+    /// and only saves round trips to an NFS server.
+    fn tracked<'a>(&self, dir: &'a Inode) -> Option<&'a DirState> {
+        dir.dir.as_deref().filter(|_| self.leasing.strict.is_some() && !self.source.path_locators())
+    }
+
+    /// Keeps the names of a directory's listing before this mount changes them. `new` is the name
+    /// that it may add. The caller holds the directory's lease.
+    pub(super) fn will_change(&self, dir: &Inode, new: Option<&[u8]>) {
+        let Some(state) = self.tracked(dir) else { return };
+        if let Some(listing) = self.cached(dir) {
+            let ttl = listing.stamp().of(&dir.current().attr).remaining().min(self.leasing.usual.ttl_min);
+            state.know_all((listing.count(), listing.names()), ttl);
+        }
+        if let Some(name) = new {
+            state.note_name(name, true);
+            let (count, last) = &mut *self.creations.lock();
+            *count = if last.age() < FILLING.1 { count.saturating_add(1) } else { 1 };
+            last.raise();
+        }
+    }
+
+    /// Records that this mount has just made the empty directory `dir` on a NAS.
+    pub(super) fn made_empty(&self, dir: &Inode, freshness: Freshness) {
+        let ttl = freshness.ttl.min(freshness.ttl_min);
+        self.tracked(dir).inspect(|state| state.know_all((0, std::iter::empty()), ttl));
+    }
+
+    /// Returns whether this mount is creating one name after another. A lookup that finds nothing
+    /// is then probably the start of the next create. At other times, it may be a program that
+    /// expects another host's file, so it must reach the server.
+    pub(super) fn is_filling(&self) -> bool {
+        let (count, last) = *self.creations.lock();
+        count >= FILLING.0 && last.age() < FILLING.1
+    }
+
+    /// Returns whether a directory on a NAS is known to be empty. The caller holds its lease.
+    pub(super) fn is_known_empty(&self, dir: &Inode) -> bool {
+        self.will_change(dir, None);
+        self.tracked(dir).is_some_and(|state| state.lacks(None))
     }
 
     /// Frees the memory of an outdated listing.

@@ -6,6 +6,7 @@ use super::failover::TrackedRequest;
 use super::freshness::RequestGuards;
 use crate::Caller;
 use crate::inodes::Inode;
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use tracing::{debug, info, warn};
@@ -82,6 +83,10 @@ impl FsCore {
 pub(super) fn log(operation: &'static str, inode: &Inode, e: &Error) {
     match e.kind() {
         Kind::Stale => info!(operation, path = inode.path(), error = %e, "file changed at the origin"),
+        // An NFS server refuses users all the time.
+        Kind::PermissionDenied if Actor::current().user().is_some() && operation != "read" => {
+            debug!(operation, path = inode.path(), error = %e, "refused");
+        }
         kind if is_callers_fault(kind) => debug!(operation, path = inode.path(), error = %e, "refused"),
         _ => warn!(operation, path = inode.path(), error = %e, "operation failed"),
     }
@@ -101,6 +106,7 @@ fn is_callers_fault(kind: Kind) -> bool {
             | Kind::NoData
             | Kind::NameTooLong
             | Kind::OutOfRange
+            | Kind::ValueTooLarge
             | Kind::CrossDevice
             | Kind::Busy
             | Kind::NoQuota

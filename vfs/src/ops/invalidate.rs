@@ -39,6 +39,9 @@ impl Metadata {
         if inode.dir.is_some() && !is_overlaid && !matches!(what, Outdated::Attributes) {
             self.directories.ahead.outdate();
         }
+        if matches!(what, Outdated::Attributes | Outdated::Identity) {
+            self.acls.invalidate(inode);
+        }
         match (what, &inode.dir) {
             (Outdated::Attributes, _) => inode.expire(),
             (Outdated::Identity, _) => inode.invalidate(),
@@ -55,7 +58,7 @@ impl Metadata {
             }
             (Outdated::OwnChange { failed }, Some(dir)) => {
                 if !self.directories.has_overlay() {
-                    dir.changed();
+                    dir.changed_here(self.directories.is_filling());
                     self.directories.evict(inode);
                 }
                 if failed {

@@ -7,6 +7,7 @@
 //! file's pages. The kernel keeps pages locked until their READ or WRITE is answered, so such a
 //! request would deadlock if it waited for the recall. See `pages.rs` for how that is avoided.
 
+use super::defer::Deferrals;
 use super::dispatch::log;
 use super::failover::{Handover, TrackedRequest};
 use super::freshness::{Leasing, RequestGuards};
@@ -25,8 +26,10 @@ use crate::read::source::DataSource;
 use crate::validity::Freshness;
 use crate::{Notification, OpenOut, WriteAt};
 use bytes::Bytes;
+use efc_backend::Right;
 use efc_backend::tree::{Allocate, OpenFile};
 use efc_common::node::Node;
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::attempt;
 use std::ops::Range;
@@ -65,6 +68,7 @@ pub(super) struct FileIo {
     pub(super) locks: Arc<Locks>,
     pub(super) meta: Arc<Metadata>,
     pub(super) recovery: Arc<Recovery>,
+    pub(super) deferrals: Arc<Deferrals>,
 }
 
 impl FileIo {
@@ -102,6 +106,9 @@ impl FileIo {
             self.meta.check_permissions(inode, &guards).await?;
         } else if self.leasing.strict.is_none() && !inode.is_fresh() {
             self.meta.refresh(inode, guards.freshness).await?;
+        }
+        for (_, right) in [(how.reads(), Right::Read), (write, Right::Write)].into_iter().filter(|(is, _)| *is) {
+            self.source.users().check(inode, right).await?;
         }
         // Readers can keep a former writer's file open, whose attributes may be outdated by now.
         let must_reload = write && self.writes.quirks.refreshes_on_open && self.files.direct(inode).is_none();
@@ -149,7 +156,12 @@ impl FileIo {
             _ => {
                 let fh = self.files.next_handle.fetch_add(1, Ordering::Relaxed);
                 self.namespace.record_identity(inode);
-                self.files.insert(fh, inode.clone(), how, file);
+                let users = self.source.users();
+                let actor = if how.writes() { Actor::kept() } else { users.housekeeper() };
+                if how.reads() {
+                    users.note_reader(inode, actor.clone());
+                }
+                self.files.insert(fh, inode.clone(), (how, actor), file);
                 (fh, how)
             }
         };
@@ -169,7 +181,7 @@ impl FileIo {
     pub(super) async fn write(
         &self,
         handle: &Handle,
-        WriteAt { offset, appends, .. }: WriteAt,
+        WriteAt { offset, appends, is_sync, .. }: WriteAt,
         data: Bytes,
         freshness: Freshness,
         request: &TrackedRequest,
@@ -177,7 +189,8 @@ impl FileIo {
         if !handle.writes() {
             return Err(Error::new(Kind::Invalid, "the file is not open for writing"));
         }
-        let len = data.len() as u64;
+        // Without a lease, no recall would make the log send the data.
+        let (len, must_send) = (data.len() as u64, is_sync || freshness.ttl.is_zero());
         let inode = &handle.inode;
         if appends {
             self.recovery.wait_for_inherited_appends(request, inode.id).await;
@@ -187,7 +200,7 @@ impl FileIo {
         if !appends {
             let reservation = self.quota.reserve_growth(inode, inode.size(), offset + len).await?;
             let change = inode.begin_change();
-            let node = handle.file.write(offset, data).await?;
+            let node = self.deferrals.write(handle, None, (offset, data), must_send).await?;
             reservation.commit(&node);
             change.finish(node, freshness.ttl);
             return Ok(offset..offset + len);
@@ -208,7 +221,7 @@ impl FileIo {
             &self.handover,
             Some(attempt::What::Append(attempt::Append { node: inode.id, offset: end, length: len })),
         )?;
-        let node = handle.file.write(end, data).await?;
+        let node = self.deferrals.write(handle, Some(now), (end, data), must_send).await?;
         reservation.commit(&node);
         change.finish(node, freshness.ttl);
         self.recovery.appended(request);
@@ -229,6 +242,9 @@ impl FileIo {
         self.locks.check_locks(handle.fh)?;
         let change = handle.inode.begin_change();
         change.finish(handle.file.sync(data_only).await?, guards.freshness.ttl);
+        if self.writes.changes.as_write_behind().is_some() {
+            self.writes.changes.take_refusal()?;
+        }
         Ok(((), guards))
     }
 
@@ -279,6 +295,13 @@ impl FileIo {
         {
             // No caller can receive this error. The data was written after the last flush, for
             // example through a mapping.
+            log("release", &handle.inode, &e);
+        }
+        // Deferred writes would fail once the hidden name is gone.
+        if let Ok(handle) = self.files.get(fh)
+            && self.files.hidden_names(handle.inode.id) > 0
+            && let Err(e) = self.deferrals.flush_doomed(&handle.inode).await
+        {
             log("release", &handle.inode, &e);
         }
         let (handle, left) = self.files.remove(fh);

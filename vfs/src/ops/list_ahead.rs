@@ -237,7 +237,8 @@ impl ListAhead {
                 let child_rank = below(&rank, position);
                 cursor.position = position;
                 walks.push(rank, cursor);
-                self.leasing.tasks.spawn(async move { me.finish(paid, me.list_dir(child_rank, child, paid).await) });
+                let list = async move { me.finish(paid, me.list_dir(child_rank, child, paid).await) };
+                self.leasing.tasks.spawn(self.source.users().housekeeper().run(list));
             }
             walks.running += 1;
             walks.credit -= paid;

@@ -12,7 +12,7 @@ use super::freshness::Leasing;
 use super::open::OpenFiles;
 use super::pages::KernelView;
 use super::uploads::WritePath;
-use crate::inodes::Inode;
+use crate::inodes::{Inode, is_provisional};
 use crate::lock::Requester;
 use crate::read::source::DataSource;
 use crate::{Caller, LockRange, LockRefusal, LockResult, Locking};
@@ -41,7 +41,11 @@ impl Locks {
         }
     }
 
-    fn requester(&self, inode: &Inode, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
+    async fn requester(&self, inode: &Inode, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
+        // Other mounts know a new file only by the identity that the server gives it.
+        if let Some(log) = self.writes.changes.as_write_behind().filter(|_| is_provisional(&inode.locator())) {
+            log.flush_node(&inode.locator()).await?;
+        }
         Ok(Requester {
             file: self.lock_file(inode)?,
             owner: LockOwner(owner),
@@ -62,7 +66,7 @@ impl Locks {
     ) -> Result<LockResult<LockRange>> {
         let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
         let lock = lock_from_range(range);
-        let by = self.requester(inode, owner, fh, range.pid)?;
+        let by = self.requester(inode, owner, fh, range.pid).await?;
         let asked = tokio::time::timeout(leasing.timeout, leasing.leases.locks().lock(&by, lock, WaitMode::Test)).await;
         Ok(match asked {
             Err(_) | Ok(Ok(Verdict::TooMany | Verdict::Deadlock)) => Err(LockRefusal::Unavailable),
@@ -86,7 +90,7 @@ impl Locks {
         wait: bool,
     ) -> Result<LockResult<()>> {
         let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
-        let mut by = self.requester(inode, owner, fh, range.pid)?;
+        let mut by = self.requester(inode, owner, fh, range.pid).await?;
         if range.kind == libc::F_UNLCK {
             self.losses_of(fh).into_iter().for_each(|lost| leasing.leases.locks().forget_loss(lost));
             leasing.leases.locks().unlock(&by.file, by.owner, range.start, range.end).await;

@@ -3,6 +3,7 @@
 //! With leases, current attributes and the right lease depend on each other. A file's name and link
 //! count decide which lease covers it, and only that lease makes them reliable.
 
+use super::acls::AclCache;
 use super::directory::{Directories, LookupResult};
 use super::failover::Handover;
 use super::freshness::{LeaseContext, LeaseTarget, Leasing, Needs, RequestGuards};
@@ -13,6 +14,7 @@ use super::pages::KernelView;
 use super::uploads::WritePath;
 use crate::inodes::change::Update;
 use crate::inodes::{Inode, Namespace, ROOT_ID};
+use crate::pending::is_dirty_version;
 use crate::read::source::DataSource;
 use crate::validity::{Freshness, Stamp};
 use crate::{AttrOut, EntryOut, IO_BYTES, NodeAttr, Ownership, attr};
@@ -20,6 +22,7 @@ use bytes::Bytes;
 use efc_common::lease::{LeaseSpec, Mode};
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::task::TaskGroup;
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -47,6 +50,7 @@ pub(super) struct Metadata {
     pub(super) ownership: Ownership,
     /// Whether only the names of directories are cached, so that every open asks the origin.
     pub(super) is_close_to_open: bool,
+    pub(super) acls: AclCache,
     pub(super) namespace: Arc<Namespace>,
     pub(super) source: Arc<DataSource>,
     pub(super) files: Arc<OpenFiles>,
@@ -70,7 +74,7 @@ impl Metadata {
             blocks: attr::blocks(attr),
             atime: attr.atime.unwrap_or(attr.mtime),
             mtime: attr.mtime,
-            ctime: attr.ctime,
+            ctime: inode.shown_ctime(attr.ctime),
             mode: attr::type_bits(attr.kind) | own.permissions(attr),
             nlink: attr.nlink.saturating_sub(hidden),
             uid: own.uid(attr),
@@ -107,6 +111,9 @@ impl Metadata {
         if moved {
             self.kernel.mark_pages_stale(&inode);
         }
+        if let Some(log) = self.writes.changes.as_write_behind().filter(|_| is_dirty_version(&node.version)) {
+            log.follow(&inode);
+        }
         if let Some(leasing) = self.leasing.strict.as_ref().filter(|_| cacheable) {
             inode.set_name_verified(true);
             // `target` indexes the inode by its lease key, which lets a recall find the inode.
@@ -122,6 +129,7 @@ impl Metadata {
             && self.remembers_names()
             && let Some(state) = &dir.dir
         {
+            state.note_name(name, true);
             state.cache_present(&inode, stamp.asked, of_name.ttl());
         }
         let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), of_name);
@@ -175,7 +183,14 @@ impl Metadata {
             let guards = self.leasing.guard_if_held(&inode);
             return Some((self.entry_out(&inode, guards.is_some(), inode.current().stamp), guards));
         }
-        dir.dir.as_ref()?.is_absent(name, ttl).then(|| (EntryOut::default(), None))
+        self.is_known_absent(dir, name).then(|| (EntryOut::default(), None))
+    }
+
+    /// Returns whether `name` is cached as absent under the lease on `dir`.
+    pub(super) fn is_known_absent(&self, dir: &Inode, name: &[u8]) -> bool {
+        let Some(state) = dir.dir.as_ref().filter(|_| self.remembers_names()) else { return false };
+        let is_valid = name.len() <= libc::NAME_MAX as usize;
+        state.is_absent(name, self.ttl) || is_valid && state.lacks(Some(name)) && self.directories.is_filling()
     }
 
     /// Returns the attributes for the kernel and how long it may cache them. On a read-only mount,
@@ -414,8 +429,16 @@ impl Metadata {
         let place = || inode.dentry().map(|d| (d.parent.locator(), d.name));
         let found = loop {
             let Some((dir, name)) = place() else { return Ok(None) };
-            let there = match self.source.lookup(&dir, &name).await {
+            let there = match self.name_checker(inode).run(self.source.lookup(&dir, &name)).await {
                 Ok(node) if self.namespace.is_same_file(inode, &node) => break Some(node),
+                // An open file must keep working for a user who cannot reach its name.
+                Err(e)
+                    if e.is(Kind::PermissionDenied)
+                        && self.source.users().limits_root()
+                        && self.files.is_open(inode.id) =>
+                {
+                    None
+                }
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotADirectory) => return Err(e),
                 there => there.ok(),
             };
@@ -439,6 +462,16 @@ impl Metadata {
             }
         }
         Ok(found)
+    }
+
+    /// Returns as whom to look up a known file. Whoever has opened it could reach it then.
+    fn name_checker(&self, inode: &Inode) -> Actor {
+        let users = self.source.users();
+        if users.limits_root() && self.files.is_open(inode.id) {
+            self.files.opener(inode.id)
+        } else {
+            users.housekeeper()
+        }
     }
 
     /// Refreshes an inode from the origin. Returns false if its name no longer refers to it.

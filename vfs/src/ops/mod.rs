@@ -12,9 +12,12 @@
 //!   request holds [`RequestGuards`] until its reply is written, which delays a recall of those
 //!   leases. Without leases, only the `ttl` limits caching.
 
+mod acls;
 mod answer;
+mod attributes;
 mod change;
 mod change_leases;
+mod defer;
 mod directory;
 mod dispatch;
 mod failover;
@@ -47,6 +50,7 @@ mod uploads;
 
 pub use answer::Answer;
 pub use refresh::Dirty;
+pub(crate) use removed::HIDDEN_PREFIX;
 
 use crate::inodes::listing::Listing;
 use crate::inodes::{Inode, Namespace, ROOT_ID};
@@ -154,6 +158,11 @@ impl Vfs {
     /// Returns the way to the workers and the origin, which bypasses this file system's caches.
     pub fn source(&self) -> &Arc<DataSource> {
         &self.shared.source
+    }
+
+    /// Returns the group of a node at the origin.
+    pub fn group_of(&self, node: u64) -> Option<u32> {
+        self.shared.namespace.get(node)?.current().attr.gid
     }
 
     /// Returns the reader that serves file data.

@@ -12,8 +12,9 @@ use crate::inodes::Inode;
 use crate::journal::Journal;
 use bytes::Bytes;
 use efc_backend::tree::OpenFile;
+use efc_common::user::{Actor, User};
 use efc_common::{Error, Kind, Result};
-use efc_proto::state;
+use efc_proto::{convert, state};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -39,6 +40,11 @@ impl Opening {
         self.flags & libc::O_ACCMODE != libc::O_RDONLY
     }
 
+    /// Returns whether the file is opened for reading.
+    pub(super) fn reads(self) -> bool {
+        self.flags & libc::O_ACCMODE != libc::O_WRONLY
+    }
+
     /// Returns whether the file is opened for appending.
     pub(super) fn appends(self) -> bool {
         self.writes() && self.flags & libc::O_APPEND != 0
@@ -55,7 +61,7 @@ impl Opening {
 
     /// Returns whether reads bypass the kernel's cached pages and file size.
     pub(super) fn reads_directly(self) -> bool {
-        self.direct && self.flags & libc::O_ACCMODE != libc::O_WRONLY
+        self.direct && self.reads()
     }
 }
 
@@ -69,6 +75,8 @@ pub(super) struct Handle {
     pub(super) opening: Opening,
     /// The open file at the origin.
     pub(super) file: Arc<dyn OpenFile>,
+    /// Who opened the file. The origin must check that user, whoever uses the handle.
+    pub(super) actor: Actor,
     /// Serializes appends to the inode, so that its size cannot change between the query and the
     /// write.
     pub(super) append: Arc<tokio::sync::Mutex<()>>,
@@ -89,6 +97,8 @@ pub(super) struct SillyRenamed {
     pub(super) dir: Bytes,
     /// The hidden name in that directory.
     pub(super) name: Bytes,
+    /// Who may remove it, or `None` for the mount itself.
+    pub(super) user: Option<User>,
 }
 
 /// The state that all handles of one inode share.
@@ -179,7 +189,8 @@ impl OpenFiles {
     /// successor would resolve the old number to the wrong file.
     pub(super) fn restore(&self, handle: &state::Handle, inode: Arc<Inode>, file: Arc<dyn OpenFile>) {
         let state::Handle { fh, flags, by, direct, unique, .. } = *handle;
-        self.insert(fh, inode, Opening { flags, by, direct, unique }, file);
+        let actor = convert::actor_from_wire(handle.user.as_ref());
+        self.insert(fh, inode, (Opening { flags, by, direct, unique }, actor), file);
         self.tables.lock().opened_by.insert(unique, fh);
     }
 
@@ -211,8 +222,14 @@ impl OpenFiles {
     }
 
     /// Adds a handle. If it is the inode's first writer, `file` becomes the inode's shared file.
-    pub(super) fn insert(&self, fh: u64, inode: Arc<Inode>, opening: Opening, file: Arc<dyn OpenFile>) {
-        let handle = Handle { fh, inode, opening, file, append: Arc::default() };
+    pub(super) fn insert(
+        &self,
+        fh: u64,
+        inode: Arc<Inode>,
+        (opening, actor): (Opening, Actor),
+        file: Arc<dyn OpenFile>,
+    ) {
+        let handle = Handle { fh, inode, opening, file, actor, append: Arc::default() };
         self.change(|t, journal| {
             if let Some(journal) = journal {
                 journal.opened(&wire(&handle));
@@ -225,8 +242,8 @@ impl OpenFiles {
     pub(super) fn replace(&self, node: u64, file: Arc<dyn OpenFile>) {
         self.change(|t, journal| {
             for handle in t.handles.values_mut().filter(|h| h.inode.id == node) {
-                let (inode, append) = (handle.inode.clone(), handle.append.clone());
-                *handle = Arc::new(Handle { inode, append, file: file.clone(), ..**handle });
+                let (inode, append, actor) = (handle.inode.clone(), handle.append.clone(), handle.actor.clone());
+                *handle = Arc::new(Handle { inode, append, actor, file: file.clone(), ..**handle });
                 if let Some(journal) = journal {
                     journal.opened(&wire(handle));
                 }
@@ -283,6 +300,12 @@ impl OpenFiles {
     /// Returns the inode's open file, regardless of its access mode.
     pub(super) fn any(&self, node: u64) -> Option<Arc<dyn OpenFile>> {
         self.tables.lock().nodes.get(&node).map(|n| n.file.clone())
+    }
+
+    /// Returns one of the users who have the inode open.
+    pub(super) fn opener(&self, node: u64) -> Actor {
+        let t = self.tables.lock();
+        t.handles.values().find(|h| h.inode.id == node).map(|h| h.actor.clone()).unwrap_or_default()
     }
 
     /// Returns whether the inode is open for writing.
@@ -388,20 +411,22 @@ impl OpenFiles {
 
 impl From<&state::SillyRenamed> for SillyRenamed {
     fn from(hidden: &state::SillyRenamed) -> SillyRenamed {
-        SillyRenamed { dir: hidden.dir.clone(), name: hidden.name.clone() }
+        let user = convert::actor_from_wire(hidden.user.as_ref()).user().cloned();
+        SillyRenamed { dir: hidden.dir.clone(), name: hidden.name.clone(), user }
     }
 }
 
 impl SillyRenamed {
     fn wire(&self, node: u64) -> state::SillyRenamed {
-        state::SillyRenamed { node, dir: self.dir.clone(), name: self.name.clone() }
+        let user = convert::actor_to_wire(&self.user.clone().into());
+        state::SillyRenamed { node, dir: self.dir.clone(), name: self.name.clone(), user }
     }
 }
 
 fn wire(handle: &Handle) -> state::Handle {
     let Opening { flags, by, direct, unique } = handle.opening;
-    let dirty_file = handle.file.number();
-    state::Handle { fh: handle.fh, node: handle.inode.id, flags, by, direct, unique, dirty_file }
+    let (dirty_file, user) = (handle.file.number(), convert::actor_to_wire(&handle.actor));
+    state::Handle { fh: handle.fh, node: handle.inode.id, flags, by, direct, unique, dirty_file, user }
 }
 
 /// Returns the first handle number, which is the current time in microseconds.

@@ -92,6 +92,9 @@ impl Reads {
             if self.writes.changes.is_placeholder(&inode.current().version) {
                 // Write-back or a previous mount process has flushed the file.
                 self.meta.resolve_placeholder(inode, freshness).await?;
+                if self.is_behind(inode) {
+                    break;
+                }
             }
             let end = range.end.min(inode.size());
             if range.start >= end {
@@ -110,14 +113,20 @@ impl Reads {
                 other => return other,
             }
         }
-        // The file changes too fast to read a fixed version, so read it without the caches.
+        // The file has no fixed version, so read it without the caches.
         let handle = self.files.get(fh)?;
         self.read_open::<R>(inode, &*handle.file, range).await
     }
 
+    /// Returns whether a NAS may lack the file's latest version.
+    fn is_behind(&self, inode: &Inode) -> bool {
+        let changes = &self.writes.changes;
+        changes.as_write_behind().is_some() && changes.is_placeholder(&inode.current().version)
+    }
+
     /// Reads without the caches.
     async fn read_open<R: ReadTarget>(&self, inode: &Inode, file: &dyn OpenFile, range: Range<u64>) -> Result<R::Data> {
-        let data = file.read(range).await?;
+        let data = self.meta.source.users().reader(&inode.current().attr, Some(inode)).run(file.read(range)).await?;
         // An open object loads or preserves whatever its key holds at that time.
         let is_other = file.staged_node().is_some_and(|node| self.meta.is_other_file(inode, &node));
         if is_other && !self.files.has_writer(inode.id) { gone() } else { Ok(R::copied(vec![data])) }
@@ -170,7 +179,7 @@ impl Reads {
         range: Range<u64>,
         for_cache: bool,
     ) -> Option<R::Data> {
-        if self.uncached(inode).is_some() {
+        if self.uncached(inode).is_some() || self.is_behind(inode) {
             return None;
         }
         let end = range.end.min(inode.size());

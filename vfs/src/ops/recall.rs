@@ -337,7 +337,9 @@ impl Recalls {
                 _ => self.namespace.children(&dir),
             };
             for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
-                if let Err(e) = self.preserve_open_file(tree, &dir, &inode).await {
+                let actor =
+                    if self.source.users().limits_root() { self.files.opener(inode.id) } else { Default::default() };
+                if let Err(e) = actor.run(self.preserve_open_file(tree, &dir, &inode)).await {
                     warn!(path = inode.path(), error = %e, "cannot preserve an open file that another mount is \
                         removing; its readers may lose access");
                 }

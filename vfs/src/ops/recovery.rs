@@ -10,13 +10,14 @@ use super::removed::remove_silly_renamed;
 use super::replaced::LostFile;
 use super::uploads::WritePath;
 use crate::inodes::change::Update;
-use crate::inodes::{Inode, Namespace};
+use crate::inodes::{Inode, Namespace, is_provisional};
 use crate::read::source::DataSource;
 use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::tree::OpenFile;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
+use efc_proto::convert;
 use efc_proto::state::{self, attempt};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -89,7 +90,11 @@ impl Recovery {
         let last = state.inodes.iter().map(|inode| inode.id).max();
         self.left.last_inherited.store(last.unwrap_or(0), Relaxed);
         let begun = failover.keeper.unfinished();
-        if self.writes.quirks.is_remote && !begun.is_empty() {
+        if let Some(log) = self.writes.changes.as_write_behind() {
+            let new = state.inodes.iter().filter(|i| i.node.as_ref().is_some_and(|n| is_provisional(&n.locator)));
+            new.filter_map(|i| self.namespace.get(i.id)).for_each(|inode| log.follow(&inode));
+        }
+        if self.writes.quirks.is_remote && !(begun.is_empty() && state.deferred.is_empty()) {
             tokio::time::sleep(ORIGIN_DRAIN_DELAY).await;
         }
         for (unique, attempt) in begun {
@@ -167,7 +172,12 @@ impl Recovery {
         self.writes.changes.recover_own_renames(&from.locator(), &to.locator()).await?;
         // A rename can change an object's file id, so it is enough that only the new name exists.
         let has_id = |n: &Node, id| self.writes.quirks.identifies_by_key || id != 0 && n.attr.fileid == id;
-        let is_it = |n: &Node| has_id(n, r.fileid);
+        // A file that the server had yet to create had no id.
+        let is_known_as = |dir: &Inode, name: &Bytes, n: &Node| {
+            r.fileid == 0 && namespace.child(dir, name).is_some_and(|known| namespace.is_same_file(&known, n))
+        };
+        let is_it =
+            |n: &Node| has_id(n, r.fileid) || is_known_as(&from, &r.name, n) || is_known_as(&to, &r.new_name, n);
         let at_target = self.lookup_if_exists(&to, &r.new_name).await?;
         let Some(moved) = at_target.filter(is_it) else { return Ok(()) };
         let at_source = self.lookup_if_exists(&from, &r.name).await?;
@@ -179,7 +189,8 @@ impl Recovery {
             "a rename by the previous mount process had already taken effect"
         );
         self.left.renamed.lock().insert(unique);
-        let is_known = namespace.child(&from, &r.name).is_some_and(|i| has_id(&moved, i.attr().fileid));
+        let is_known = namespace.child(&from, &r.name).is_some_and(|i| has_id(&moved, i.attr().fileid))
+            || is_known_as(&from, &r.name, &moved);
         match at_source {
             _ if !is_known => {}
             Some(back) if r.exchange => {
@@ -261,7 +272,12 @@ impl Recovery {
             });
             // The journal does not record reads.
             inode.note_read();
-            handles.iter().for_each(|h| self.files.restore(h, inode.clone(), file.clone()));
+            for handle in &handles {
+                self.files.restore(handle, inode.clone(), file.clone());
+                if handle.flags & libc::O_ACCMODE != libc::O_WRONLY {
+                    self.source.users().note_reader(&inode, convert::actor_from_wire(handle.user.as_ref()));
+                }
+            }
             if kept {
                 self.files.keep(inode.id);
             }
@@ -314,9 +330,6 @@ impl Recovery {
         }
         if self.leasing.strict.is_none() {
             self.catch_up(inode, &node);
-        }
-        if write {
-            file.resumed();
         }
         Ok(file)
     }

@@ -23,6 +23,7 @@ use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode, SetTime};
 use efc_common::node::Time;
+use efc_common::user::{Actor, User};
 use efc_common::{Error, Kind, Result};
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
@@ -34,7 +35,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 /// The prefix of hidden names, which never appear in listings.
-pub(super) const HIDDEN_PREFIX: &[u8] = b".efc-removed-";
+pub(crate) const HIDDEN_PREFIX: &[u8] = b".efc-removed-";
 /// The parent of the silly-rename directories of all mounts.
 const SILLY_ROOT: &[u8] = b".efc-removed-open";
 /// How often a mount touches its silly-rename directories and marks its open leases as in use.
@@ -47,7 +48,7 @@ const CHECK_GAP_MAX: Duration = Duration::from_secs(25);
 const FALLBACKS_MAX: usize = 2;
 
 fn directory() -> NewNode {
-    NewNode { kind: NewKind::Directory, mode: 0o700, uid: 0, gid: 0 }
+    NewNode { kind: NewKind::Directory, mode: 0o700, uid: User::own().uid, gid: User::own().gid }
 }
 
 /// Creates a directory unless it exists, and returns its locator.
@@ -61,7 +62,7 @@ async fn ensure_directory(tree: &DynTree, source: &DataSource, dir: &Bytes, name
 /// Removes a hidden name. A concurrent close or a previous mount process may already have removed
 /// the name and its directory, which is not an error.
 pub(super) async fn remove_silly_renamed(tree: &DynTree, hidden: &SillyRenamed) -> Result<()> {
-    match tree.remove(&hidden.dir, &hidden.name, false).await {
+    match Actor::from(hidden.user.clone()).run(tree.remove(&hidden.dir, &hidden.name, false)).await {
         Err(e) if e.is(Kind::NotFound) || e.is(Kind::Stale) => Ok(()),
         other => other,
     }
@@ -102,6 +103,10 @@ impl SillyDirs {
     /// Returns this mount's silly-rename directory, creating it if necessary. Returns `None` if
     /// that fails, in which case files are hidden in their own directories.
     async fn silly_dir(&self, tree: &DynTree) -> Option<Bytes> {
+        // No single user may both change the file's directory and use this one.
+        if self.source.users().limits_root() {
+            return None;
+        }
         let mut own = self.state.own.lock().await;
         if let Some((_, locator)) = &*own {
             return Some(locator.clone());
@@ -174,10 +179,18 @@ impl SillyDirs {
     /// Chooses a hidden name and journals it. [`SillyDirs::finish_silly_rename`] must follow.
     fn begin_silly_rename(&self, inode: &Inode, silly_dir: Option<&Bytes>, dir: &Bytes) -> SillyRenamed {
         let name = format!("{:x}-{:016x}", inode.id, rand::random::<u64>());
+        let user = Actor::current().user().cloned();
         let hidden = match silly_dir {
-            Some(silly_dir) => SillyRenamed { dir: silly_dir.clone(), name: name.into() },
-            None => SillyRenamed { dir: dir.clone(), name: [HIDDEN_PREFIX, name.as_bytes()].concat().into() },
+            Some(silly_dir) => SillyRenamed { dir: silly_dir.clone(), name: name.into(), user },
+            None => SillyRenamed { dir: dir.clone(), name: [HIDDEN_PREFIX, name.as_bytes()].concat().into(), user },
         };
+        // The hidden name keeps its directory from being empty.
+        inode
+            .dentry()
+            .iter()
+            .filter(|_| silly_dir.is_none())
+            .flat_map(|d| &d.parent.dir)
+            .for_each(|dir| dir.forget_names());
         self.files.begin_silly_rename(inode.id, &hidden);
         self.handover.commit_journal();
         hidden
@@ -236,7 +249,10 @@ impl SillyDirs {
     pub(super) async fn clear_hidden(&self, tree: &DynTree, at: &NameInDir) -> Result<bool> {
         let dir = self.source.lookup(&at.dir.locator(), &at.name).await?.locator;
         let names = self.names_in(&dir).await?;
-        if names.is_empty() || !names.iter().all(|name| name.starts_with(HIDDEN_PREFIX)) {
+        if self.source.users().limits_root()
+            || names.is_empty()
+            || !names.iter().all(|name| name.starts_with(HIDDEN_PREFIX))
+        {
             return Ok(false);
         }
         let all = ensure_directory(tree, &self.source, &self.namespace.root().locator(), SILLY_ROOT).await?;
@@ -348,7 +364,7 @@ impl SillyDirs {
     async fn remove_silly_dir(&self, tree: &DynTree, all: &Bytes, name: &Bytes) -> Result<()> {
         let silly_dir = self.source.lookup(all, name).await?.locator;
         for file in self.names_in(&silly_dir).await? {
-            remove_silly_renamed(tree, &SillyRenamed { dir: silly_dir.clone(), name: file }).await?;
+            remove_silly_renamed(tree, &SillyRenamed { dir: silly_dir.clone(), name: file, user: None }).await?;
         }
         tree.remove(all, name, true).await
     }
@@ -361,6 +377,7 @@ impl FsCore {
         let leases = repeat(&this, |shared| async move { shared.leasing.hold_open_leases(None).await });
         let heartbeats = repeat(&this, |shared| async move {
             if shared.writes.needs_silly_rename()
+                && !shared.source.users().limits_root()
                 && let Err(e) = shared.silly.heartbeat().await
             {
                 debug!(error = %e, "cannot maintain the silly-rename directories");

@@ -8,7 +8,6 @@ use super::answer::{Answer, Held};
 use super::change::NameInDir;
 use super::dispatch::log;
 use super::freshness::RequestGuards;
-use super::invalidate::Outdated;
 use super::io::{VERSIONS_MAX, seek_by_size};
 use super::open::Opening;
 use crate::inodes::ROOT_ID;
@@ -20,11 +19,12 @@ use crate::{
     AttrOut, Caller, CreateOut, DirPage, EntryOut, LockRange, LockRefusal, LockResult, OpenOut, ReadAt, WriteAt,
 };
 use bytes::Bytes;
-use efc_backend::FsStats;
 use efc_backend::tree::{Allocate, Change, NewKind, NewNode, RenameMode};
+use efc_backend::{FsStats, Right};
 use efc_common::amount::Amount;
 use efc_common::lease::Mode;
 use efc_common::node::FileKind;
+use efc_common::user::Actor;
 use efc_common::{Error, Kind};
 use std::ops::Range;
 use std::sync::Arc;
@@ -108,7 +108,8 @@ impl Vfs {
     /// Changes attributes. `fh` is the handle if the call was made on an open file.
     pub fn setattr(&self, by: &Caller, node: u64, change: Change, fh: Option<u64>) -> Answer<AttrOut> {
         self.shared.change_once(by, "setattr", node, move |s, inode, request| async move {
-            s.edits.set_attr(&inode, change, fh, request).await
+            let actor = fh.and_then(|fh| s.files.get(fh).ok()).map_or_else(Actor::current, |h| h.actor.clone());
+            actor.run(s.edits.set_attr(&inode, change, fh, request)).await
         })
     }
 
@@ -125,14 +126,14 @@ impl Vfs {
 
     /// Creates a node of any kind without opening it. The entry counts as a lookup.
     pub fn make(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode) -> Answer<EntryOut> {
-        let name = Bytes::copy_from_slice(name);
+        let (name, umask) = (Bytes::copy_from_slice(name), by.umask);
         let operation = match new.kind {
             NewKind::Directory => "mkdir",
             NewKind::Symlink(_) => "symlink",
             _ => "mknod",
         };
-        self.shared.change_once(by, operation, parent, |s, dir, request| async move {
-            s.edits.create_node(NameInDir { dir, name }, new, request).await
+        self.shared.change_once(by, operation, parent, move |s, dir, request| async move {
+            s.edits.create_node(NameInDir { dir, name }, (new, umask), request).await
         })
     }
 
@@ -172,41 +173,6 @@ impl Vfs {
             Ok((s.quota.volume_usage(&inode).map_or(stats, |usage| apply_quota(stats, usage)), RequestGuards::none()))
         })
     }
-
-    /// Returns all extended attributes as names and values.
-    pub fn xattrs(&self, node: u64) -> Answer<Vec<(Bytes, Bytes)>> {
-        self.shared.with_inode(node, |inode| {
-            Answer::later(&self.shared, |s| async move {
-                let all = s.source.xattrs(&inode.locator()).await.inspect_err(|e| log("xattr", &inode, e))?;
-                Ok(Held::new(all, RequestGuards::none()))
-            })
-        })
-    }
-
-    /// Sets an extended attribute. `flags` has the same meaning as in `setxattr(2)`.
-    pub fn set_xattr(&self, by: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32) -> Answer<()> {
-        let (name, value) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value));
-        self.shared.change_once(by, "setxattr", node, move |s, inode, request| async move {
-            let guards = s.meta.guard_change(&inode).await?;
-            let set = guards
-                .while_valid(request.begin(&s.handover, None)?.set_xattr(&inode.locator(), &name, &value, flags))
-                .await;
-            s.meta.invalidate(&inode, Outdated::Attributes);
-            set.map(|()| ((), guards))
-        })
-    }
-
-    /// Removes an extended attribute.
-    pub fn remove_xattr(&self, by: &Caller, node: u64, name: &[u8]) -> Answer<()> {
-        let name = Bytes::copy_from_slice(name);
-        self.shared.change_once(by, "removexattr", node, move |s, inode, request| async move {
-            let guards = s.meta.guard_change(&inode).await?;
-            let removed =
-                guards.while_valid(request.begin(&s.handover, None)?.remove_xattr(&inode.locator(), &name)).await;
-            s.meta.invalidate(&inode, Outdated::Attributes);
-            removed.map(|()| ((), guards))
-        })
-    }
 }
 
 /// Directory handles.
@@ -215,12 +181,14 @@ impl Vfs {
     pub fn opendir(&self, node: u64) -> Answer<OpenOut> {
         let s = &self.shared;
         s.with_inode(node, |dir| {
-            if let Some(guards) = s.leasing.try_guard_names(&dir)
+            if !s.source.users().needs_check(&dir, Right::Read)
+                && let Some(guards) = s.leasing.try_guard_names(&dir)
                 && let Some(listing) = s.directories.snapshot(&dir)
             {
                 return Answer::now(s.open_dir(listing), guards);
             }
             s.dispatch("opendir", node, |s, dir| async move {
+                s.source.users().check(&dir, Right::Read).await?;
                 let guards = s.meta.guard_names(&dir).await?;
                 let listing = s.directories.list(&dir, guards.freshness).await?;
                 Ok((s.open_dir(listing), guards))
@@ -277,15 +245,27 @@ impl Vfs {
     /// Creates a file and opens it with the `flags` of `open(2)`. The entry counts as a lookup. If
     /// the name exists and `O_EXCL` is not set, [`Kind::Stale`] asks for a new lookup.
     pub fn create(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode, flags: i32) -> Answer<CreateOut> {
-        let name = Bytes::copy_from_slice(name);
+        let (name, umask) = (Bytes::copy_from_slice(name), by.umask);
         let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
         self.shared.change_once(by, "create", parent, move |s, dir, request| async move {
-            s.edits.create(NameInDir { dir, name }, new, how, request).await
+            s.edits.create(NameInDir { dir, name }, (new, umask), how, request).await
         })
     }
 
     /// Opens a file with the `flags` of `open(2)`. [`Kind::Stale`] asks for a new lookup.
+    ///
+    /// A read-only file system only checks the user here, which matters if it
+    /// [limits root](crate::users::Users::limits_root).
     pub fn open(&self, by: &Caller, node: u64, flags: i32) -> Answer<OpenOut> {
+        if self.is_read_only() {
+            let (s, opened) = (&self.shared, OpenOut { keeps_pages: true, skips_flush: true, ..OpenOut::default() });
+            return s.with_inode(node, |inode| match s.source.users().needs_check(&inode, Right::Read) {
+                false => Answer::unguarded(opened),
+                true => s.dispatch("open", node, move |s, inode| async move {
+                    s.source.users().check(&inode, Right::Read).await.map(|()| (opened, RequestGuards::none()))
+                }),
+            });
+        }
         let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
         self.shared.dispatch("open", node, move |s, inode| async move { s.io.open(&inode, how).await })
     }
@@ -305,6 +285,19 @@ impl Vfs {
         })
     }
 
+    /// Names the reader of a file that a previous process has opened on a read-only file system.
+    pub fn restore_reader(&self, node: u64, actor: impl FnOnce() -> Actor) {
+        let users = self.shared.source.users();
+        let Some(inode) =
+            (users.limits_root() && self.is_read_only()).then(|| self.shared.namespace.get(node)).flatten()
+        else {
+            return;
+        };
+        if users.is_private(&inode.current().attr) && inode.active().reader.lock().is_none() {
+            users.note_reader(&inode, actor());
+        }
+    }
+
     /// Writes all of `data`.
     pub fn write(&self, by: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes) -> Answer<()> {
         self.shared.change_once(by, "write", node, move |s, inode, request| async move {
@@ -314,7 +307,9 @@ impl Vfs {
             let (handle, range) = (s.files.get(fh)?, at.offset..at.offset + data.len() as u64);
             let write = async |guards: &RequestGuards| {
                 s.locks.check_locks(fh)?;
-                guards.while_valid(s.io.write(&handle, at, data, guards.freshness, &request)).await
+                guards
+                    .while_valid(handle.actor.clone().run(s.io.write(&handle, at, data, guards.freshness, &request)))
+                    .await
             };
             let guards = if at.from_cache {
                 let guards = s.io.guard_page_writeback(&inode).await?;
@@ -378,6 +373,9 @@ impl Vfs {
 
     /// Releases a handle after its last close.
     pub fn release(&self, fh: u64) -> Answer<()> {
+        if self.is_read_only() {
+            return Answer::unguarded(());
+        }
         Answer::later(&self.shared, |s| async move {
             s.locks.unlock_handle(fh).await;
             s.io.release(fh).await;

@@ -1,6 +1,8 @@
 //! Assembles a file system from its components, and shuts it down.
 
+use super::acls::AclCache;
 use super::change::Edits;
+use super::defer::Deferrals;
 use super::directory::Directories;
 use super::failover::{Handover, Journaling, check_inherited_removals, session_from};
 use super::freshness::{LeaseContext, Leasing};
@@ -24,6 +26,7 @@ use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::read::traces::Traces;
 use crate::read::{ReadConfig, Reader};
+use crate::users::Users;
 use crate::validity::Freshness;
 use crate::volumes::Volumes;
 use crate::{Cluster, Config, Downstream, Failover, Keeper, MemoryShares, Origin, SourceItem, journal, pending};
@@ -86,12 +89,15 @@ impl Vfs {
         let journaling = |keeper| Journaling::start(keeper, &mut namespace, &*changes, state.as_ref(), staged);
         let failover = keeper.map(journaling).transpose()?;
         let last = saved.session.as_deref().map(session_from).transpose()?;
-        if let Some(((master, _), last)) = lessor.as_ref().zip(last).filter(|_| config.writeback) {
+        if let Some(((master, _), last)) =
+            lessor.as_ref().zip(last).filter(|_| config.writeback && origin.tree.is_none())
+        {
             check_inherited_removals(master, last, &*changes).await;
         }
         changes.start(&cluster.peers, state.is_some(), tasks).await;
         let traces = Traces::start(config, &origin, &cluster.peers, state.is_some(), tasks);
-        let source = Arc::new(DataSource::new(backend, cluster.peers, config.workers_only));
+        let users = Users::of(config, &origin, backend.clone()).await?;
+        let source = Arc::new(DataSource::new(backend, cluster.peers, config.workers_only).with_users(users));
         let (readahead_bytes, is_hard) = (config.readahead_bytes, origin.spec.is_hard());
         let read = ReadConfig { readahead_bytes, deadline: config.read_timeout, is_hard };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
@@ -110,6 +116,7 @@ impl Vfs {
                 Base { namespace, source, writes, volumes, leases, failover, downstream, reader, ahead_max, traces };
             FsCore::new(base, config, shares, tasks.clone())
         });
+        shared.writes.changes.as_write_behind().inspect(|log| log.begin(Box::new(Arc::downgrade(&shared))));
         if let Some(state) = state {
             shared.recovery.restore(state, saved.files).await?;
         }
@@ -202,18 +209,22 @@ impl FsCore {
         let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);
         let locks = part!(Locks {} uses source, files, writes, leasing, kernel);
         let is_close_to_open = matches!(config.consistency, Consistency::CloseToOpen(_));
-        let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open }
+        let acls = AclCache::new(config.uses_acls && config.keeps_permissions() && source.has_acls());
+        let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls }
             uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
         let silly = part!(SillyDirs { state: Default::default() }
             uses namespace, source, files, ttl, writes, handover);
         let recovery = part!(Recovery { left: Default::default() }
             uses namespace, source, files, runtime, writes, leasing, handover, kernel, meta);
         let reads = part!(Reads { reader, prefetcher, traces } uses files, writes, quota, kernel, meta);
+        let (is_sync, defers_names) = (config.is_sync, config.writeback && leasing.strict.is_some());
+        let deferrals = part!(Deferrals { is_sync, defers_names, creators: Mutex::default() }
+            uses namespace, source, files, directories, writes, meta);
         let io = part!(FileIo {}
-            uses namespace, source, files, writes, quota, leasing, handover, kernel, locks, meta, recovery);
+            uses namespace, source, files, writes, quota, leasing, handover, kernel, locks, meta, recovery, deferrals);
         let edits = part!(Edits { root_exists: OnceCell::new() }
             uses namespace, source, files, directories, writes, quota, leasing, handover, kernel, locks, meta, silly,
-            recovery, io);
+            recovery, io, deferrals);
         let recalls = part!(Recalls {}
             uses namespace, source, files, writes, leasing, handover, kernel, meta, silly);
         FsCore {

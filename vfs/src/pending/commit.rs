@@ -104,7 +104,7 @@ impl ObjectHandle {
     /// Stores the local content as `NAME.efc-REASON-HOST-SECONDS`, and returns that name. The file
     /// then stands for the copy.
     pub(super) async fn save_copy(&self, inner: &mut FileInner, reason: &str) -> Result<Bytes> {
-        let name = copy_name(&inner.name, reason);
+        let name = copy_name(&inner.name, reason, efc_backend::names::NAME_BYTES_MAX);
         let before = (inner.locator.clone(), inner.name.clone(), inner.base.clone());
         let stored = async {
             inner.locator = self.core.store.objects.child(&inner.dir, &name, false)?;
@@ -145,11 +145,12 @@ impl ObjectHandle {
     }
 }
 
-fn copy_name(name: &Bytes, reason: &str) -> Bytes {
+/// Returns a name of at most `bytes_max` bytes for a copy of the file `name`.
+pub(super) fn copy_name(name: &Bytes, reason: &str, bytes_max: usize) -> Bytes {
     let host = fs_err::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let host = host.trim();
     let end = format!(".efc-{reason}-{host}-{}", meta::now().secs);
-    let keep = name.len().min(efc_backend::names::NAME_BYTES_MAX.saturating_sub(end.len()));
+    let keep = name.len().min(bytes_max.saturating_sub(end.len()));
     [&name[..keep], end.as_bytes()].concat().into()
 }
 

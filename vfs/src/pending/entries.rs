@@ -8,6 +8,7 @@ use super::names::ChangedNames;
 use super::removals::Removals;
 use super::staging::StagingSpace;
 use super::store::{Store, check_deleted};
+use super::xattrs::XattrChange;
 use super::{absent_is_none, directory, not_supported, split};
 use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, NativeRename, is_forbidden, marker_of};
@@ -126,11 +127,10 @@ impl Entries {
         }
     }
 
-    pub(super) async fn create_directory(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
+    pub(super) async fn create_directory(&self, dir: &Bytes, name: &[u8], metadata: Metadata) -> Result<Node> {
         let locator = self.store.objects.child(dir, name, true)?;
         self.check_name_free(dir, name)?;
         self.finish_removals().await?;
-        let metadata = metadata(new, libc::S_IFDIR);
         self.store
             .objects
             .put(&locator, Vec::new(), &metadata, &Condition::Absent)
@@ -146,7 +146,7 @@ impl Entries {
         let locator = self.store.objects.child(dir, name, false)?;
         self.check_name_free(dir, name)?;
         self.finish_removals().await?;
-        let metadata = metadata(new, libc::S_IFLNK);
+        let metadata = metadata(new, libc::S_IFLNK, Metadata::default());
         let body = vec![target.clone()];
         let node =
             self.store.objects.put(&locator, body, &metadata, &Condition::Absent).await.map_err(conflict_is_exists)?;
@@ -270,15 +270,21 @@ impl Entries {
     }
 
     /// Changes a directory's attributes by rewriting its marker.
-    pub(super) async fn set_directory(&self, locator: &Bytes, change: &Change) -> Result<Node> {
+    pub(super) async fn set_directory(
+        &self,
+        locator: &Bytes,
+        change: &Change,
+        xattr: Option<&XattrChange<'_>>,
+    ) -> Result<Node> {
         self.finish_removals().await?;
         let kept = self.marker(locator).await?;
         let mut there = kept.is_some();
         let mut metadata = kept.unwrap_or_default();
-        if meta::change(&mut metadata, libc::S_IFDIR, change) {
+        xattr.map_or(Ok(()), |xattr| xattr.apply(&mut metadata, libc::S_IFDIR))?;
+        if meta::change(&mut metadata, libc::S_IFDIR, change) || xattr.is_some() {
             if !locator.is_empty() {
                 let (dir, name) = split(locator);
-                if meta::sets_custom_attributes(change) && dir.len() >= self.store.root.len() {
+                if (meta::sets_custom_attributes(change) || xattr.is_some()) && dir.len() >= self.store.root.len() {
                     self.mark_dir(&dir).await?;
                 }
                 self.store.objects.put(locator, Vec::new(), &metadata, &Condition::Any).await?;
@@ -321,13 +327,13 @@ pub(super) fn has_default_attributes(new: &NewNode) -> bool {
     new.mode & 0o7777 == mode && (new.uid, new.gid) == ours
 }
 
-pub(super) fn metadata(new: &NewNode, kind: u32) -> Metadata {
+pub(super) fn metadata(new: &NewNode, kind: u32, inherited: Metadata) -> Metadata {
     Metadata {
         mode: Some(kind | new.mode & 0o7777),
         uid: Some(new.uid),
         gid: Some(new.gid),
         mtime: Some(meta::now()),
-        ..Metadata::default()
+        ..inherited
     }
 }
 

@@ -3,6 +3,7 @@
 use super::dirty_journal::{self, DirtyJournal};
 use super::file::FileState;
 use super::log::WriteThrough;
+use super::nas::NasLog;
 use super::staging::{StagedLocation, StagingSpace};
 use super::{Ahead, ChangeLog, Lifecycle, ObjectTree};
 use crate::journal::Journal;
@@ -30,8 +31,8 @@ use tracing::warn;
 /// leases keep other mounts from changing those files, but expire 10 s after their last renewal.
 pub(super) const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long shutdown keeps retrying while no dirty file reaches the origin.
-const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
-const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
+pub(super) const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long an unmount waits for the upload ledger to be deleted.
 const LEDGER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long shutdown may take to report the last changes to the workers.
@@ -52,7 +53,11 @@ pub(crate) fn open(
     before: Option<(&File, &Checkpoint)>,
     tasks: &TaskGroup,
 ) -> Result<(Arc<dyn ChangeLog>, DynBackend)> {
-    if !config.read_write || origin.tree.is_some() {
+    if let Some(tree) = origin.tree.clone().filter(|_| config.holds_changes(origin)) {
+        let log = NasLog::new(config, (origin, tree), before, tasks)?;
+        return Ok((Arc::new(log.clone()), Arc::new(log)));
+    }
+    if !config.holds_changes(origin) {
         let tree = origin.tree.clone().filter(|_| config.read_write);
         return Ok((Arc::new(WriteThrough(tree)), origin.backend.clone()));
     }

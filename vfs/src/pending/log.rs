@@ -3,13 +3,14 @@
 //! A [`ChangeLog`] decides when a change reaches the origin. The default methods suit a log that
 //! holds nothing back, such as [`WriteThrough`].
 
-use super::Ahead;
+use super::{Ahead, Place};
+use crate::inodes::Inode;
 use crate::journal::Journal;
 use crate::validity::Stamp;
 use crate::{Keeper, MemoryShares};
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_backend::tree::{DynTree, OpenFile, RenameMode};
+use efc_backend::tree::{Change, DynTree, NewNode, OpenFile, RenameMode};
 use efc_client::peers::Peers;
 use efc_common::node::Node;
 use efc_common::task::TaskGroup;
@@ -45,6 +46,8 @@ pub(crate) enum Content {
     Sent,
     /// Only this mount has them, so a flush changes the origin.
     Dirty,
+    /// The log is sending them by itself, under the lease that it took them with.
+    Behind,
     /// The log has flushed them.
     Clean,
 }
@@ -104,6 +107,11 @@ pub(crate) trait ChangeLog: Lifecycle + DeferredRemovals {
 
     /// Returns the corrections to the origin's replies, if they can need any.
     fn as_overlay(&self) -> Option<Arc<dyn Overlay>> {
+        None
+    }
+
+    /// Returns the way to defer single changes, if the log has one.
+    fn as_write_behind(&self) -> Option<&dyn WriteBehind> {
         None
     }
 
@@ -170,6 +178,75 @@ pub(crate) trait ChangeLog: Lifecycle + DeferredRemovals {
 
     /// Redirects open files under the directory `from` to `to`, after another mount has renamed it.
     fn renamed_elsewhere(&self, _from: &Bytes, _to: &Bytes) {}
+}
+
+/// A change that [`WriteBehind`] acknowledges before the origin has it.
+pub(crate) enum Deferral<'a> {
+    /// Creates a regular file under a name that is known to be free.
+    Create {
+        at: Place,
+        new: &'a NewNode,
+    },
+    Write {
+        offset: u64,
+        data: Bytes,
+    },
+    /// Must not change the size.
+    SetAttr(Change),
+    /// Removes a file, or a directory that is known to be empty.
+    Remove(Place),
+    /// Renames a file. `replaces` is the locator of the file at `to`.
+    Rename {
+        from: Place,
+        to: Place,
+        replaces: Option<Bytes>,
+    },
+}
+
+/// Takes changes that reach the origin later.
+#[async_trait]
+pub(crate) trait WriteBehind: Send + Sync {
+    /// Starts to send changes. Call this once, before anything waits for them.
+    fn begin(&self, owner: Box<dyn LogOwner>);
+
+    /// Takes a change to `inode`, which the origin describes as `known`. For a create, both are the
+    /// directory. The caller holds the leases. Returns the changed or new node, or `None` if the
+    /// caller must use the tree.
+    ///
+    /// # Errors
+    /// Fails if the origin refuses earlier changes to the node.
+    async fn defer(&self, inode: &Inode, known: Node, change: Deferral<'_>) -> Result<Option<Node>>;
+
+    /// Returns whether no change is waiting because the origin has refused it.
+    fn is_healthy(&self) -> bool;
+
+    /// Waits until the origin has all changes to a node, and to its names if it is a directory.
+    async fn flush_node(&self, locator: &Bytes) -> Result<()>;
+
+    /// Like [`WriteBehind::flush_node`], for a node that is about to lose its name. Changes that
+    /// the origin refuses are given up.
+    async fn flush_doomed(&self, locator: &Bytes) -> Result<()>;
+
+    /// Has [`LogOwner::stored`] called for an inode that was made from a node with changes.
+    fn follow(&self, inode: &Inode);
+}
+
+/// The file system, as a [`WriteBehind`] sees it. Inodes are named by their ids, and may be gone.
+pub(crate) trait LogOwner: Send + Sync {
+    /// Returns whether the leases under which changes were taken still hold.
+    fn has_leases(&self) -> bool;
+
+    /// Reports that the origin has `node`. `is_clean` means that it lacks no other change.
+    fn stored(&self, inode: u64, node: &Node, is_clean: bool);
+
+    /// Invalidates an inode and the directories at some locators, because a change has failed.
+    fn outdate(&self, inode: u64, dirs: &[Bytes]);
+
+    /// Returns the path of an inode within the mount.
+    fn path(&self, inode: u64) -> Option<String>;
+
+    /// Like [`LogOwner::path`], for the directory at a locator.
+    fn dir_path(&self, dir: &Bytes) -> Option<String>;
 }
 
 /// What a [`ChangeLog`] does when its process starts, takes over from another, or ends.
@@ -306,7 +383,7 @@ impl ChangeLog for WriteThrough {
     }
 
     fn quirks(&self) -> Quirks {
-        Quirks { is_remote: self.0.as_ref().is_some_and(|tree| !tree.keeps_removed()), ..Quirks::default() }
+        Quirks::default()
     }
 
     async fn rename_then(&self, rename: Rename<'_>, then: &(dyn for<'n> Fn(&'n Node) + Send + Sync)) -> Result<Node> {

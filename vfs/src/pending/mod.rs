@@ -1,7 +1,8 @@
 //! Owns every change that the origin lacks (see docs/design/leases.md).
 //!
 //! The rest of the file system sees only the [`ChangeLog`] in `log`, which `lifecycle` chooses. A
-//! NAS takes each change at once. The other modules are the log for object stores.
+//! local directory takes each change at once, and `nas` is the log for NFS. The other modules are
+//! the log for object stores.
 //!
 //! An object store can only replace whole objects. [`ObjectTree`] builds a writable directory tree
 //! on top of that for read-write mounts of `s3://` and `oss://`. Writes are *staged* in local
@@ -17,7 +18,7 @@
 //! - `append` uploads only the end of a file that has grown.
 //! - `holes` and `copies` use server-side copies for sparse files and for whole-file copies.
 //! - `names` tracks local changes that listings may not show yet, and `meta` caches modes, owners
-//!   and times. `view` combines both with the contents of the store.
+//!   and times, and `xattrs` adds extended attributes. `view` combines them with the store.
 //! - `store` is the bucket, and `entries` changes its directories and links.
 //! - `paths` creates, removes and renames files. `prepared` copies large files ahead of that.
 //! - `rename` moves directories, while `rename_gate` blocks conflicting operations. Its
@@ -45,6 +46,7 @@ mod lifecycle;
 mod log;
 mod meta;
 mod names;
+mod nas;
 mod order;
 mod paths;
 mod prepared;
@@ -53,6 +55,7 @@ mod removals;
 mod rename;
 mod rename_gate;
 mod rename_journal;
+mod slots;
 mod staged_file;
 mod staging;
 mod store;
@@ -62,10 +65,14 @@ mod tests;
 mod tree;
 mod view;
 mod writeback;
+mod xattrs;
 
 pub(crate) use lifecycle::open;
-pub(crate) use log::{ChangeLog, Content, Lifecycle, Overlay, Pending, Quirks, Rename, Replaces};
+pub(crate) use log::{
+    ChangeLog, Content, Deferral, Lifecycle, LogOwner, Overlay, Pending, Quirks, Rename, Replaces, WriteBehind,
+};
 pub(crate) use meta::implied_id;
+pub(crate) use nas::Place;
 pub(crate) use order::Ahead;
 
 use bytes::Bytes;
@@ -96,7 +103,7 @@ pub(crate) const RESERVED_PREFIX: &[u8] = b".efc";
 const DIRTY_VERSION_PREFIX: &[u8] = b"\xffdraft-";
 
 /// Returns whether `version` identifies local content that the store does not have yet.
-fn is_dirty_version(version: &Bytes) -> bool {
+pub(crate) fn is_dirty_version(version: &Bytes) -> bool {
     version.starts_with(DIRTY_VERSION_PREFIX)
 }
 

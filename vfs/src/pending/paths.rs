@@ -6,13 +6,14 @@
 //! Creating a file does not check that the key is free, since the first commit is conditional.
 //! Removing a file does not fail if the object is already gone.
 
-use super::entries::{conflict_is_exists, exists, metadata};
+use super::entries::{conflict_is_exists, exists};
 use super::file::{FileInner, FileState, ObjectHandle};
 use super::rename_gate::RenameGuard;
 use super::{Core, Rename, Replaces, absent_is_none, meta};
 use bytes::Bytes;
+use efc_backend::objects::Metadata;
 use efc_backend::objects::{Condition, is_forbidden};
-use efc_backend::tree::{NewNode, RenameMode};
+use efc_backend::tree::RenameMode;
 use efc_common::node::Node;
 use efc_common::{Kind, Result};
 use std::sync::Arc;
@@ -40,12 +41,12 @@ impl ObjectHandle {
 }
 
 impl Core {
-    pub(super) async fn create_file(self: &Arc<Self>, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
+    pub(super) async fn create_file(self: &Arc<Self>, dir: &Bytes, name: &[u8], metadata: Metadata) -> Result<Node> {
         let locator = self.store.objects.child(dir, name, false)?;
         self.entries.check_name_free(dir, name)?;
         self.detach_removed(&locator).await?;
         let name = Bytes::copy_from_slice(name);
-        let state = FileState::created(self, &locator, (dir, &name), meta::with_new_id(metadata(new, libc::S_IFREG)));
+        let state = FileState::created(self, &locator, (dir, &name), meta::with_new_id(metadata));
         {
             let mut files = self.files.lock();
             if files.contains_key(&locator) {

@@ -1,8 +1,7 @@
 //! Staging, the local storage for written data that the object store does not have yet.
 //!
-//! A small file is staged in a 1 MiB *slot* of one sparse memfd. The memfd is accessed with system
-//! calls rather than mapped, because the data has to be copied either way. A larger file is staged
-//! in its own unlinked sparse file in the staging directory.
+//! A small file is staged in a slot of memory. A larger file is staged in its own unlinked sparse
+//! file in the staging directory.
 //!
 //! All files share a memory quota and a disk quota. When the memory quota is exhausted, files move
 //! to disk. When the disk quota is exhausted, the `pressure` module commits (uploads) files before
@@ -16,14 +15,15 @@
 //! that a streaming upload does not have to read them back from disk.
 
 use super::dirty_journal::DirtyJournal;
+use super::slots::{SLOT_BYTES, Slots, slot_offset};
 use super::staged_file::{StagedFile, read_whole, zero_file};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state;
 use efc_trust::at_rest::Secret;
 use parking_lot::Mutex;
-use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
-use std::collections::{HashSet, VecDeque};
+use rustix::fs::{MemfdFlags, memfd_create};
+use std::collections::VecDeque;
 use std::fs::File;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -35,8 +35,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The size of a slot. Larger files get their own staging file.
-const MEMORY_FILE_MAX: u64 = 1 << 20;
 /// The limit on retained write buffers per file, which equals two upload parts.
 const RECENT_BYTES_MAX: u64 = 16 << 20;
 /// A disk that was full is tried again after this time.
@@ -56,62 +54,6 @@ pub(super) struct StagingSpace {
     freed: watch::Sender<()>,
     /// The journal of dirty files, if failover is enabled.
     journal: OnceLock<Arc<DirtyJournal>>,
-}
-
-/// The memfd for small files, and its slot allocator.
-#[derive(Debug)]
-struct Slots {
-    file: File,
-    free: Mutex<FreeSlots>,
-}
-
-#[derive(Debug, Default)]
-struct FreeSlots {
-    /// The first slot that has never been used.
-    next: u32,
-    free: Vec<u32>,
-}
-
-impl Slots {
-    fn new() -> Result<Slots> {
-        let file = memfd_create("efc-staging", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
-        Ok(Slots { file: file.into(), free: Mutex::default() })
-    }
-
-    /// Adopts the previous mount process's memfd, and frees all slots that are not in `used`.
-    fn inherited(file: File, used: &HashSet<u32>) -> Result<Slots> {
-        let next = used.iter().max().map_or(0, |last| last + 1);
-        file.set_len(slot_offset(next))?;
-        let slots = Slots { file, free: Mutex::new(FreeSlots { next, free: Vec::new() }) };
-        (0..next).filter(|n| !used.contains(n)).for_each(|n| slots.release(n));
-        Ok(slots)
-    }
-
-    fn take(&self) -> u32 {
-        let mut free = self.free.lock();
-        free.free.pop().unwrap_or_else(|| {
-            free.next += 1;
-            free.next - 1
-        })
-    }
-
-    fn release(&self, slot: u32) {
-        // A failure only wastes memory, because the old contents are never read.
-        if let Err(e) = fallocate(
-            &self.file,
-            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
-            slot_offset(slot),
-            MEMORY_FILE_MAX,
-        ) {
-            tracing::debug!(error = %e, "cannot release the memory of a staging slot");
-        }
-        self.free.lock().free.push(slot);
-    }
-}
-
-/// Returns the offset of a slot in the memfd.
-fn slot_offset(slot: u32) -> u64 {
-    u64::from(slot) * MEMORY_FILE_MAX
 }
 
 #[derive(Debug)]
@@ -488,7 +430,7 @@ impl Staging {
         if !self.has_file() {
             let have = if let Backing::Memory(_, end) = self.store { end } else { 0 };
             let more = end.saturating_sub(have);
-            if end <= MEMORY_FILE_MAX && self.space.memory.take(more) {
+            if end <= SLOT_BYTES && self.space.memory.take(more) {
                 let slot = self.slot().unwrap_or_else(|| self.space.slots.take());
                 self.store = Backing::Memory(slot, have + more);
                 self.used.fetch_add(more, Relaxed);

@@ -2,6 +2,7 @@
 
 use super::file::FileState;
 use super::log::DeferredRemovals;
+use super::xattrs::{self, XattrChange};
 use super::{Ahead, ObjectTree, RESERVED_PREFIX, absent_is_none, directory, is_dirty_version, not_supported, split};
 use super::{ChangeLog, Content, Overlay, Pending, Quirks, Rename, entries, prepared};
 use async_trait::async_trait;
@@ -25,6 +26,41 @@ impl ObjectTree {
     async fn is_at_store(&self, dir: &Bytes, name: &[u8]) -> Result<bool> {
         let locator = self.core.store.objects.child(dir, name, false)?;
         Ok(absent_is_none(self.core.entries.head(&locator).await)?.is_some())
+    }
+
+    async fn change(&self, locator: &Bytes, change: &Change, xattr: Option<&XattrChange<'_>>) -> Result<Node> {
+        let ([locator], _guard) = self.core.rename_gate.enter([locator.clone()]).await;
+        let locator = &locator;
+        if locator.is_empty() || locator.ends_with(b"/") {
+            self.core.commit_ahead(None, Ahead::Large, None).await?;
+            return self.core.entries.set_directory(locator, change, xattr).await;
+        }
+        if change.size.is_some() {
+            let (dir, name) = split(locator);
+            self.core.flush_copies(&dir, &name).await?;
+        }
+        let open = self.core.open_handle(locator);
+        open.ensure_loaded().await?;
+        let node = open.change(change, xattr, true).await?;
+        // The first attempt has left the file dirty. `change` then relies on the close of any other
+        // handle, but a reader's close commits nothing.
+        let is_repeated = self.is_in_doubt && !self.core.writeback.writes_back;
+        if is_repeated && open.state.is_dirty() && !open.state.inner.lock().await.data_dirty {
+            return open.sync(false).await;
+        }
+        Ok(node)
+    }
+
+    async fn change_xattr(&self, locator: &Bytes, name: &[u8], to: Option<(&[u8], i32)>) -> Result<()> {
+        if locator.is_empty() {
+            return Err(Error::new(
+                Kind::Unsupported,
+                "a bucket's root has no attributes; mount a subdirectory instead",
+            ));
+        }
+        let bytes_max = self.core.store.limits().await?.metadata_bytes_max;
+        let xattr = XattrChange { name, to, is_in_doubt: self.is_in_doubt, bytes_max };
+        self.change(locator, &Change::default(), Some(&xattr)).await.map(drop)
     }
 
     /// Returns whether `node` looks like the result of creating `new`.
@@ -61,7 +97,9 @@ impl Tree for ObjectTree {
         self.check_not_reserved(dir, name)?;
         let ([dir], guard) = self.core.rename_gate.enter([dir.clone()]).await;
         let dir = &dir;
-        let new = &entries::inherit_group(new, self.core.entries.visible_marker(dir).await?);
+        let marker = self.core.entries.visible_marker(dir).await?;
+        let inherited = || xattrs::inherited(marker.as_ref(), new.mode, new.kind == NewKind::Directory);
+        let new = &entries::inherit_group(new, marker.clone());
         if !entries::has_default_attributes(new) {
             self.core.entries.mark_dir(dir).await?;
         }
@@ -69,8 +107,12 @@ impl Tree for ObjectTree {
             // The predecessor may have created this file and died before replying. If
             // `finish_resume` then committed the file, it exists as an empty object.
             NewKind::File if self.is_in_doubt && self.is_at_store(dir, name).await? => Err(entries::exists()),
-            NewKind::File => self.core.create_file(dir, name, new).await,
-            NewKind::Directory => self.core.entries.create_directory(dir, name, new).await,
+            NewKind::File => {
+                self.core.create_file(dir, name, entries::metadata(new, libc::S_IFREG, inherited()?)).await
+            }
+            NewKind::Directory => {
+                self.core.entries.create_directory(dir, name, entries::metadata(new, libc::S_IFDIR, inherited()?)).await
+            }
             NewKind::Symlink(target) => self.core.entries.create_link(dir, name, target, new).await,
             NewKind::Fifo => Err(not_supported("FIFOs")),
             NewKind::Socket => Err(not_supported("sockets")),
@@ -106,34 +148,15 @@ impl Tree for ObjectTree {
     }
 
     async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node> {
-        let ([locator], _guard) = self.core.rename_gate.enter([locator.clone()]).await;
-        let locator = &locator;
-        if locator.is_empty() || locator.ends_with(b"/") {
-            self.core.commit_ahead(None, Ahead::Large, None).await?;
-            return self.core.entries.set_directory(locator, change).await;
-        }
-        if change.size.is_some() {
-            let (dir, name) = split(locator);
-            self.core.flush_copies(&dir, &name).await?;
-        }
-        let open = self.core.open_handle(locator);
-        open.ensure_loaded().await?;
-        let node = open.change(change, true).await?;
-        // The first attempt has left the file dirty. `change` then relies on the close of any other
-        // handle, but a reader's close commits nothing.
-        let is_repeated = self.is_in_doubt && !self.core.writeback.writes_back;
-        if is_repeated && open.state.is_dirty() && !open.state.inner.lock().await.data_dirty {
-            return open.sync(false).await;
-        }
-        Ok(node)
+        self.change(locator, change, None).await
     }
 
-    async fn set_xattr(&self, _locator: &Bytes, _name: &[u8], _value: &[u8], _flags: i32) -> Result<()> {
-        Err(Error::new(Kind::Unsupported, "object stores have no extended attributes"))
+    async fn set_xattr(&self, locator: &Bytes, name: &[u8], value: &[u8], flags: i32) -> Result<()> {
+        self.change_xattr(locator, name, Some((value, flags))).await
     }
 
-    async fn remove_xattr(&self, _locator: &Bytes, _name: &[u8]) -> Result<()> {
-        Err(Error::new(Kind::Unsupported, "object stores have no extended attributes"))
+    async fn remove_xattr(&self, locator: &Bytes, name: &[u8]) -> Result<()> {
+        self.change_xattr(locator, name, None).await
     }
 
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {

@@ -88,7 +88,11 @@ impl Backend for ObjectTree {
     }
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        self.core.store.backend.xattrs(locator).await
+        let locator = &self.core.rename_gate.resolve(locator).await;
+        if locator.is_empty() || locator.ends_with(b"/") {
+            return Ok(self.core.entries.visible_marker(locator).await?.unwrap_or_default().xattrs());
+        }
+        Ok(self.core.open_handle(locator).lock_loaded().await?.metadata.xattrs())
     }
 
     async fn statfs(&self) -> Result<FsStats> {

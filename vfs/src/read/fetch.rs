@@ -6,6 +6,7 @@
 
 use super::activity::{FetchTrace, Miss};
 use super::source::DataSource;
+use crate::pending::is_dirty_version;
 use efc_backend::ByteStream;
 use efc_client::peers::{Chunk, FileRef, Payload, ReadFlags, ReadStream, Tier};
 use efc_common::block::BLOCK_BYTES;
@@ -51,6 +52,10 @@ impl<'a> Fetch<'a> {
     pub(super) async fn next(&mut self, may_defer: bool) -> Result<Option<Payload>> {
         while !self.remaining.is_empty() {
             match &mut self.step {
+                // The file was written after the caller chose its version.
+                FetchPhase::Start if is_dirty_version(&self.file.version) && !self.source.shared_listing() => {
+                    self.step = FetchPhase::Origin(None);
+                }
                 FetchPhase::Start => {
                     let chunks = self.source.peers().read(self.file, self.remaining.clone(), ReadFlags::default())?;
                     self.step = FetchPhase::Workers(Box::new(chunks));
@@ -61,13 +66,15 @@ impl<'a> Fetch<'a> {
                     (Err(e), _) => self.bypass(e)?,
                 },
                 FetchPhase::Origin(stream @ None) => {
-                    let FileRef { locator, version, .. } = self.file;
-                    let bytes = self.source.backend.read(locator, version, self.remaining.clone()).await;
+                    let FileRef { locator, version, reader, .. } = self.file;
+                    let bytes =
+                        reader.clone().run(self.source.backend.read(locator, version, self.remaining.clone())).await;
                     *stream = Some(bytes.map_err(gone_is_stale)?);
                 }
                 FetchPhase::Origin(Some(bytes)) => {
                     let short = || Error::new(Kind::Io, "the origin returned fewer bytes than requested");
-                    let piece = bytes.next().await.ok_or_else(short)?.map_err(gone_is_stale)?;
+                    let piece =
+                        self.file.reader.clone().run(bytes.next()).await.ok_or_else(short)?.map_err(gone_is_stale)?;
                     self.trace.stages.origin_us += self.lap(Instant::now());
                     return Ok(Some(self.deliver(ReadTier::Origin, Payload::Buffer(piece))));
                 }

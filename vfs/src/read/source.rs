@@ -7,11 +7,13 @@ use super::activity::Activity;
 use super::capacity::Capacity;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
+use crate::users::Users;
 use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::{DynBackend, FsStats};
 use efc_catalog::Catalog;
 use efc_client::peers::{FileRef, ListAhead, Peers};
+use efc_common::acl::Acls;
 use efc_common::id::SourceId;
 use efc_common::metrics::counter;
 use efc_common::node::Node;
@@ -35,6 +37,7 @@ pub struct DataSource {
     /// Whether reads currently bypass the workers. Used to log only when this changes.
     degraded: AtomicBool,
     capacity: Capacity,
+    users: Users,
 }
 
 impl DataSource {
@@ -43,6 +46,7 @@ impl DataSource {
     pub fn new(backend: DynBackend, peers: Peers, workers_only: bool) -> Self {
         DataSource {
             capacity: Capacity::of(backend.clone()),
+            users: Users::unchecked(backend.clone()),
             catalog: Catalog::shared(backend.clone(), &peers, workers_only),
             backend,
             peers,
@@ -50,6 +54,15 @@ impl DataSource {
             activity: Activity::default(),
             degraded: AtomicBool::new(false),
         }
+    }
+
+    pub(crate) fn with_users(self, users: Users) -> Self {
+        DataSource { users, ..self }
+    }
+
+    /// Returns what the origin allows its users.
+    pub fn users(&self) -> &Users {
+        &self.users
     }
 
     /// Returns the source's names, without any cache of this process.
@@ -67,22 +80,27 @@ impl DataSource {
         self.backend.capabilities().shared_listing
     }
 
-    /// Returns whether the origin supports extended attributes.
-    pub fn has_xattrs(&self) -> bool {
-        self.backend.capabilities().xattr
+    /// Returns whether the origin supports POSIX ACLs.
+    pub fn has_acls(&self) -> bool {
+        self.backend.capabilities().acl
     }
 
-    /// Returns whether the origin has extended attributes, but none in the namespace of `name`.
-    pub fn lacks_namespace_of(&self, name: &[u8]) -> bool {
+    /// Returns whether the origin has extended attributes in the namespace of `name`.
+    pub fn keeps_xattr(&self, name: &[u8]) -> bool {
         let can = self.backend.capabilities();
-        can.xattr && !can.system_xattr && !name.starts_with(b"user.")
+        can.xattr && (can.system_xattr || name.starts_with(b"user."))
+    }
+
+    /// Refers to a file that nobody has asked for yet.
+    pub(super) fn guess(&self, node: Node) -> FileRef {
+        FileRef { reader: self.users.reader(&node.attr, None), ..FileRef::new(self.id(), node) }
     }
 
     /// Returns the file version to which `inode` currently refers.
     pub fn file(&self, inode: &Inode) -> FileRef {
         let now = inode.current();
-        let content = now.id(self.backend.source_id());
-        FileRef { content, locator: now.locator.clone(), version: now.version.clone(), size: now.attr.size }
+        let (content, reader) = (now.id(self.backend.source_id()), self.users.reader(&now.attr, Some(inode)));
+        FileRef { content, locator: now.locator.clone(), version: now.version.clone(), size: now.attr.size, reader }
     }
 
     /// Decides whether a read goes to the origin after the workers failed with `e`.
@@ -214,6 +232,14 @@ impl DataSource {
     /// Returns the origin's error.
     pub async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
         self.backend.xattrs(locator).await
+    }
+
+    /// Returns the POSIX ACLs of a node.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub async fn acls(&self, locator: &Bytes) -> Result<Acls> {
+        self.backend.acls(locator).await
     }
 
     /// Returns the origin's recent space usage. Object stores have no limit and report 1 PiB free.

@@ -119,7 +119,7 @@ impl Kernel {
     ) -> Result<U> {
         // A real clock would have moved since the event that led to this request.
         sleep(Duration::from_millis(1)).await;
-        let mut by = Caller { pid: 1, unique: self.tick(), resent: false };
+        let mut by = Caller { pid: 1, unique: self.tick(), ..Caller::default() };
         loop {
             let ModelProcess { vfs, tasks, keeper } = self.serving().await;
             let ((reply, replied), kernel, apply, alive) =
@@ -323,8 +323,11 @@ impl Kernel {
     }
 
     pub(crate) async fn write(self: &Arc<Self>, file: &Descriptor, offset: u64, data: Bytes) -> Result<()> {
-        let (node, fh, at) =
-            (file.node.clone(), file.fh.expect("a handle"), WriteAt { offset, from_cache: false, appends: false });
+        let (node, fh, at) = (
+            file.node.clone(),
+            file.fh.expect("a handle"),
+            WriteAt { offset, from_cache: false, appends: false, is_sync: false },
+        );
         self.request(|vfs, by| vfs.write(by, file.node.id, fh, at, data.clone()), move |k, (), _| k.expire_attr(&node))
             .await
     }

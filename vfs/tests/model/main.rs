@@ -36,8 +36,18 @@ const SEEDS: u64 = 200;
 /// The test that runs a single seed if `EFC_SIM_SEED` is set.
 const MAIN_TEST: &str = "mounts_keep_their_promises_whatever_happens";
 /// Events that the seeds must contain, so that the checks cannot pass for lack of trouble.
-const TROUBLE: [&str; 8] =
-    ["holds back", "outside:", "refreshed", "Recall", "fences", "elects", "takes over", "resends"];
+const TROUBLE: [&str; 10] = [
+    "holds back",
+    "outside:",
+    "refreshed",
+    "Recall",
+    "fences",
+    "elects",
+    "takes over",
+    "resends",
+    "defers a write",
+    "defers with write-back",
+];
 
 fn env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))

@@ -96,6 +96,7 @@ pub(in crate::nfs) fn stat(a: fattr3) -> Stat {
         atime: Some(time(a.atime)),
         rdev: device([a.rdev.specdata1, a.rdev.specdata2]),
         partial: false,
+        has_xattrs: false,
     };
     Stat { attr, fsid: a.fsid }
 }

@@ -1,5 +1,6 @@
 //! NFS version 3 (RFC 1813), on the codecs of `nfs3_types`.
 
+mod acl;
 pub(super) mod codec;
 pub(super) mod mount;
 
@@ -15,11 +16,12 @@ use crate::tree::{Change, NewKind};
 use async_trait::async_trait;
 use bytes::Bytes;
 use codec::{after_change, attributes, decode_create, decode_list, decode_read, fh, handle, name_in, sattr, stat};
+use efc_common::acl::{Acl, Acls};
 use efc_common::{Kind, Result};
 use nfs3_types::nfs3::{
-    COMMIT3args, CREATE3args, FSINFO3resok, FSSTAT3resok, LINK3args, MKDIR3args, MKNOD3args, READ3args,
-    READDIRPLUS3args, RENAME3args, SETATTR3args, SYMLINK3args, cookieverf3, createhow3, createverf3, devicedata3,
-    mknoddata3, nfspath3, sattrguard3, specdata3, symlinkdata3,
+    ACCESS3args, COMMIT3args, CREATE3args, FSINFO3resok, FSSTAT3resok, LINK3args, MKDIR3args, MKNOD3args, READ3args,
+    READDIRPLUS3args, RENAME3args, SETATTR3args, SYMLINK3args, cookieverf3, createhow3, devicedata3, mknoddata3,
+    nfspath3, sattrguard3, specdata3, symlinkdata3,
 };
 use nfs3_types::xdr_codec::{Opaque, Pack, Void};
 use std::time::Duration;
@@ -32,6 +34,7 @@ enum Procedure {
     Getattr = 1,
     Setattr = 2,
     Lookup = 3,
+    Access = 4,
     Readlink = 5,
     Read = 6,
     Write = 7,
@@ -49,12 +52,12 @@ enum Procedure {
     Commit = 21,
 }
 
-/// A client of one server.
-pub(super) struct Nfs3(RpcClient);
+/// A client of one server, with its connections for NFS and for NFSACL.
+pub(super) struct Nfs3(RpcClient, RpcClient);
 
 impl Nfs3 {
     pub(super) fn new(address: &str, connections: usize, timeout: Duration) -> Nfs3 {
-        Nfs3(RpcClient::new(NFS, address, connections, timeout))
+        Nfs3(RpcClient::new(NFS, address, connections, timeout), RpcClient::new(acl::NFSACL, address, 1, timeout))
     }
 
     /// Returns whether the server speaks this version.
@@ -115,13 +118,21 @@ impl Protocol for Nfs3 {
         Ok(IoSizes { read: info.rtmax, write: info.wtmax })
     }
 
-    async fn create(
-        &self,
-        at: (&[u8], &[u8]),
-        kind: &NewKind,
-        with: &Change,
-        verifier: Verifier,
-    ) -> Result<CreateReply> {
+    async fn access(&self, object: &[u8], wanted: u32) -> Result<u32> {
+        let mut r = self.call(Procedure::Access, ACCESS3args { object: fh(object)?, access: wanted }).await?;
+        attributes(&mut r)?;
+        r.u32()
+    }
+
+    async fn acls(&self, object: &[u8]) -> Result<Acls> {
+        acl::get(&self.1, object).await
+    }
+
+    async fn set_acls(&self, object: &[u8], is_dir: bool, access: &Acl, default: Option<&Acl>) -> Result<()> {
+        acl::set(&self.1, (object, is_dir), access, default).await
+    }
+
+    async fn create(&self, at: (&[u8], &[u8]), kind: &NewKind, with: &Change) -> Result<CreateReply> {
         let (where_, attributes) = (name_in(at)?, sattr(with));
         let device = |dev_attributes, number: &u32| {
             let [specdata1, specdata2] = major_and_minor(*number);
@@ -130,8 +141,7 @@ impl Protocol for Nfs3 {
         let mknod = |where_, what| self.call(Procedure::Mknod, MKNOD3args { where_, what });
         decode_create(match kind {
             NewKind::File => {
-                let how = createhow3::EXCLUSIVE(createverf3(verifier));
-                self.call(Procedure::Create, CREATE3args { where_, how }).await
+                self.call(Procedure::Create, CREATE3args { where_, how: createhow3::GUARDED(attributes) }).await
             }
             NewKind::Directory => self.call(Procedure::Mkdir, MKDIR3args { where_, attributes }).await,
             NewKind::Symlink(target) => {
@@ -146,12 +156,14 @@ impl Protocol for Nfs3 {
         }?)
     }
 
-    async fn remove(&self, dir: &[u8], name: &[u8], directory: bool) -> Result<()> {
-        self.call(if directory { Procedure::Rmdir } else { Procedure::Remove }, name_in((dir, name))?).await.map(drop)
+    async fn remove(&self, dir: &[u8], name: &[u8], directory: bool) -> Result<Option<Stat>> {
+        let procedure = if directory { Procedure::Rmdir } else { Procedure::Remove };
+        after_change(&mut self.call(procedure, name_in((dir, name))?).await?)
     }
 
-    async fn rename(&self, from: (&[u8], &[u8]), to: (&[u8], &[u8])) -> Result<()> {
-        self.call(Procedure::Rename, RENAME3args { from: name_in(from)?, to: name_in(to)? }).await.map(drop)
+    async fn rename(&self, from: (&[u8], &[u8]), to: (&[u8], &[u8])) -> Result<Option<Stat>> {
+        let mut r = self.call(Procedure::Rename, RENAME3args { from: name_in(from)?, to: name_in(to)? }).await?;
+        after_change(&mut r).and_then(|_| after_change(&mut r))
     }
 
     async fn link(&self, file: &[u8], dir: &[u8], name: &[u8]) -> Result<Option<Stat>> {

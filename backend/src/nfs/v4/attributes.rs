@@ -7,6 +7,7 @@ use crate::nfs::protocol::{IoSizes, Stat, device};
 use crate::nfs::xdr::{Encoder, Reader, garbled};
 use crate::tree::{Change, SetTime};
 use bytes::Bytes;
+use efc_common::acl::Acls;
 use efc_common::node::{Attr, FileKind, Time};
 use efc_common::{Error, Kind, Result};
 
@@ -14,6 +15,8 @@ pub(super) const TYPE: u128 = 1 << 1;
 const SIZE: u128 = 1 << 4;
 const FSID: u128 = 1 << 8;
 const RDATTR_ERROR: u128 = 1 << 11;
+pub(super) const ACL: u128 = 1 << 12;
+const ACL_SUPPORT: u128 = 1 << 13;
 const FILEHANDLE: u128 = 1 << 19;
 const FILEID: u128 = 1 << 20;
 const FILES_FREE: u128 = 1 << 22;
@@ -41,6 +44,7 @@ const ESSENTIAL: u128 = TYPE | SIZE | FSID | FILEID | MODE | OWNER | OWNER_GROUP
 pub(super) const STAT: u128 = ESSENTIAL | NUMLINKS | RAWDEV | SPACE_USED | TIME_ACCESS;
 pub(super) const ENTRY: u128 = STAT | RDATTR_ERROR | FILEHANDLE;
 pub(super) const USAGE: u128 = FILES_FREE | FILES_TOTAL | SPACE_AVAIL | SPACE_FREE | SPACE_TOTAL;
+pub(super) const ACLS: u128 = ACL | ACL_SUPPORT;
 pub(super) const IO_SIZES: u128 = MAXREAD | MAXWRITE;
 
 /// The values of `nfs_ftype4`, starting at 1.
@@ -64,6 +68,10 @@ pub(super) struct Values {
     pub(super) usage: FsStats,
     pub(super) io_sizes: IoSizes,
     pub(super) has_xattrs: bool,
+    /// See [`super::acl::decode`].
+    pub(super) acls: Option<(Acls, bool)>,
+    /// Whether ACLs can both allow and deny.
+    pub(super) has_acls: bool,
 }
 
 impl Values {
@@ -71,7 +79,8 @@ impl Values {
         let (present, r) = (read_bitmap(r)?, &mut Reader(r.opaque(usize::MAX)?));
         let stat = Stat { attr: Attr { partial: false, ..Attr::object(0, Time { secs: 0, nanos: 0 }) }, fsid: 0 };
         let io_sizes = IoSizes { read: u32::MAX, write: u32::MAX };
-        let mut v = Values { present, stat, handle: None, usage: FsStats::default(), io_sizes, has_xattrs: false };
+        let (handle, usage, has_xattrs, acls, has_acls) = Default::default();
+        let mut v = Values { present, stat, handle, usage, io_sizes, has_xattrs, acls, has_acls };
         let (attr, mut left) = (&mut v.stat.attr, present);
         while left != 0 {
             match 1 << left.trailing_zeros() {
@@ -79,6 +88,8 @@ impl Values {
                 SIZE => attr.size = r.u64()?,
                 FSID => v.stat.fsid = r.u64()?.rotate_left(32) ^ r.u64()?,
                 RDATTR_ERROR => r.skip(4)?,
+                ACL => v.acls = Some(super::acl::decode(r)?),
+                ACL_SUPPORT => v.has_acls = r.u32()? & 3 == 3,
                 FILEHANDLE => v.handle = Some(locator(r)?),
                 FILEID => attr.fileid = r.u64()?,
                 FILES_FREE => v.usage.free_files = r.u64()?,
@@ -196,7 +207,7 @@ mod tests {
             list in proptest::collection::vec(prop_oneof![0u32..8, any::<u32>()], 0..60),
         ) {
             let mut w = Encoder::default();
-            write_bitmap(&mut w, bits & (ENTRY | USAGE | IO_SIZES)).opaque(&words(&list).0);
+            write_bitmap(&mut w, bits & (ENTRY | USAGE | IO_SIZES | ACLS)).opaque(&words(&list).0);
             let _ = Values::decode(&mut Reader(w.0.into()));
             let _ = Values::decode(&mut words(&list));
         }

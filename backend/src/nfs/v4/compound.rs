@@ -14,6 +14,7 @@ const HANDLE_BYTES_MAX: usize = 128;
 /// The operations of RFC 8881 section 18 and RFC 8276 that we use.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Op {
+    Access = 3,
     Close = 4,
     Commit = 5,
     Create = 6,

@@ -4,6 +4,7 @@
 //! closes a new file in the call that creates it. A worker or a successor therefore needs only a
 //! handle, and nobody has anything to reclaim after a restart of the server.
 
+mod acl;
 mod attributes;
 mod compound;
 mod session;
@@ -14,13 +15,14 @@ use super::protocol::{
     CreateReply, DirCursor, IoSizes, LookupReply, PAGE_BYTES, Protocol, ReadReply, ReaddirEntry, ReaddirReply, Stat,
     Verifier, WriteReply, link_target, major_and_minor, stable_how,
 };
-use super::xdr::{Reader, garbled};
+use super::xdr::{Encoder, Reader, garbled};
 use crate::FsStats;
 use crate::tree::{Change, NewKind};
 use async_trait::async_trait;
 use attributes::{STAT, Values, read_bitmap, type_of, write_bitmap, write_change};
 use bytes::Bytes;
 use compound::{Compound, Op, Results, locator};
+use efc_common::acl::{Acl, Acls};
 use efc_common::node::FileKind;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -37,7 +39,7 @@ const CHANGE_INFO_BYTES: usize = 20;
 /// The statuses of a failed NVERIFY and VERIFY.
 const SAME: u32 = 10009;
 const NOT_SAME: u32 = 10027;
-/// ISDIR, BADTYPE, SYMLINK and WRONG_TYPE, which an exclusive OPEN can return instead of EXIST.
+/// ISDIR, BADTYPE, SYMLINK and WRONG_TYPE, which a guarded OPEN can return instead of EXIST.
 const NOT_A_FILE: [u32; 4] = [21, 10007, 10029, 10083];
 /// NFS carries only this namespace of extended attributes, and leaves the prefix out.
 const USER: &[u8] = b"user.";
@@ -222,22 +224,40 @@ impl Protocol for Nfs4 {
         Ok(IoSizes { read: read.min(most), write: write.min(most) })
     }
 
-    async fn create(
-        &self,
-        at: (&[u8], &[u8]),
-        kind: &NewKind,
-        with: &Change,
-        verifier: Verifier,
-    ) -> Result<CreateReply> {
+    async fn access(&self, object: &[u8], wanted: u32) -> Result<u32> {
+        let mut c = Compound::on(object)?;
+        c.add(Op::Access).words(&[wanted]);
+        let mut results = self.0.call(&c).await?;
+        let r = results.of(Op::Access)?;
+        r.skip(4).and_then(|()| r.u32())
+    }
+
+    async fn acls(&self, object: &[u8]) -> Result<Acls> {
+        let values = self.values(object, attributes::ACLS).await?;
+        let acls = values.acls.filter(|_| values.has_acls).map(|(acls, _)| acls);
+        acls.ok_or_else(|| Error::new(Kind::Unsupported, "the server keeps no ACLs here"))
+    }
+
+    async fn set_acls(&self, object: &[u8], _is_dir: bool, access: &Acl, default: Option<&Acl>) -> Result<()> {
+        if self.values(object, attributes::ACL).await?.acls.is_some_and(|(_, is_whole)| !is_whole) {
+            return Err(Error::new(Kind::Unsupported, "the server's ACL has entries that a POSIX ACL would lose"));
+        }
+        let (mut c, mut value) = (Compound::on(object)?, Encoder::default());
+        acl::encode(&mut value, access, default);
+        write_bitmap(c.add(Op::Setattr).words(&ANONYMOUS_STATEID), attributes::ACL).opaque(&value.0);
+        self.0.call(&c).await?.of(Op::Setattr).map(drop)
+    }
+
+    async fn create(&self, at: (&[u8], &[u8]), kind: &NewKind, with: &Change) -> Result<CreateReply> {
         let (mut c, is_file) = (Compound::on(at.0)?, *kind == NewKind::File);
-        write_bitmap(c.add(Op::Getattr), STAT);
         let w = c.add(if is_file { Op::Open } else { Op::Create });
         let w = match kind {
             NewKind::File => {
                 // A session ignores the sequence number and the client id. Nobody is denied access.
                 w.words(&[0, ACCESS_WITHOUT_DELEGATION, 0]).u64(0).opaque(b"efc");
-                // OPEN4_CREATE with EXCLUSIVE4_1, no attributes and CLAIM_NULL.
-                w.words(&[1, 3]).raw(&verifier).words(&[0, 0, 0])
+                // OPEN4_CREATE with GUARDED4, and then CLAIM_NULL.
+                write_change(w.words(&[1, 1]), with);
+                w.words(&[0])
             }
             NewKind::Directory => w.words(&[type_of(FileKind::Directory)]),
             NewKind::Symlink(target) => w.words(&[type_of(FileKind::Symlink)]).opaque(target),
@@ -253,8 +273,9 @@ impl Protocol for Nfs4 {
             write_change(w, with);
         }
         c.add(Op::Getfh);
+        write_bitmap(c.add(Op::Getattr), STAT);
+        c.go_to(at.0)?;
         let mut results = self.call_and_stat(c).await?;
-        let parent_attributes = Values::decode(results.of(Op::Getattr)?)?.stat().ok();
         let rest = if is_file {
             if NOT_A_FILE.contains(&results.status) {
                 return Err(Error::new(Kind::AlreadyExists, "OPEN: the name exists, and is not a regular file"));
@@ -266,10 +287,11 @@ impl Protocol for Nfs4 {
             r.skip(CHANGE_INFO_BYTES).and_then(|()| read_bitmap(r)).map(drop)
         };
         let handle = rest.and_then(|()| locator(results.of(Op::Getfh)?)).ok();
-        Ok(CreateReply { attributes: handle.as_ref().and_then(|_| stat(&mut results)), handle, parent_attributes })
+        let attributes = handle.as_ref().and_then(|_| stat(&mut results));
+        Ok(CreateReply { parent_attributes: attributes.as_ref().and_then(|_| stat(&mut results)), handle, attributes })
     }
 
-    async fn remove(&self, dir: &[u8], name: &[u8], directory: bool) -> Result<()> {
+    async fn remove(&self, dir: &[u8], name: &[u8], directory: bool) -> Result<Option<Stat>> {
         // REMOVE takes any type, so `rmdir` could delete a file that has just taken the name.
         let mut c = Compound::on(dir)?;
         c.add(Op::Lookup).opaque(name);
@@ -277,18 +299,19 @@ impl Protocol for Nfs4 {
         write_bitmap(is_directory, attributes::TYPE).opaque(&type_of(FileKind::Directory).to_be_bytes());
         c.go_to(dir)?;
         c.add(Op::Remove).opaque(name);
-        let mut results = self.0.call(&c).await?;
+        let mut results = self.call_and_stat(c).await?;
         match results.status {
             SAME => Err(Error::new(Kind::IsADirectory, "REMOVE: the name is a directory")),
             NOT_SAME => Err(Error::new(Kind::NotADirectory, "REMOVE: the name is not a directory")),
-            _ => results.of(Op::Remove).map(drop),
+            _ => results.of(Op::Remove)?.skip(CHANGE_INFO_BYTES).map(|()| stat(&mut results)),
         }
     }
 
-    async fn rename(&self, from: (&[u8], &[u8]), to: (&[u8], &[u8])) -> Result<()> {
+    async fn rename(&self, from: (&[u8], &[u8]), to: (&[u8], &[u8])) -> Result<Option<Stat>> {
         let mut c = from_to(from.0, to.0)?;
         c.add(Op::Rename).opaque(from.1).opaque(to.1);
-        self.0.call(&c).await?.of(Op::Rename).map(drop)
+        let mut results = self.call_and_stat(c).await?;
+        results.of(Op::Rename)?.skip(2 * CHANGE_INFO_BYTES).map(|()| stat(&mut results))
     }
 
     async fn link(&self, file: &[u8], dir: &[u8], name: &[u8]) -> Result<Option<Stat>> {

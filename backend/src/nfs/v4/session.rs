@@ -13,6 +13,7 @@ use super::compound::{Compound, Op, Results};
 use crate::nfs::rpc::{Program, REPLY_BYTES_MAX, RpcClient};
 use crate::nfs::xdr::{Encoder, garbled};
 use crate::tree::unsent;
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -105,7 +106,7 @@ impl Channel {
         let mut current = self.session.lock().await;
         match current.as_ref().filter(|session| !session.is_lost.load(Relaxed)) {
             Some(session) => Ok(session.clone()),
-            None => Ok(current.insert(Arc::new(self.open().await.map_err(unsent)?)).clone()),
+            None => Ok(current.insert(Arc::new(Actor::default().run(self.open()).await.map_err(unsent)?)).clone()),
         }
     }
 

@@ -314,6 +314,11 @@ fn writes_over_nfs4_happen_exactly_once_across_kills() {
 }
 
 #[test]
+fn deferred_changes_to_an_nfs_export_happen_exactly_once_across_kills() {
+    storm("nfs", &["writeback"], kills());
+}
+
+#[test]
 fn writes_to_a_bucket_happen_exactly_once_across_kills() {
     storm("s3", &[], kills());
 }

@@ -125,21 +125,26 @@ fn two_mounts_of_a_directory_are_linearizable_while_leaders_die() {
     run(Scene::new(true), &format!("file://{}", dir.path().display()), &[], &[], 6_000);
 }
 
-fn run_over_nfs(kind: &str) {
+fn run_over_nfs(kind: &str, option: &str) {
     let dir = scratch("origin").expect("scratch");
     let server = Ganesha::of_kind(kind, dir.path()).expect("a kind of NFS");
     let port = format!("mount_port={}", server.mount_port());
-    run(Scene::new(false), &server.url(), &[&port], &[], 4_000);
+    run(Scene::new(false), &server.url(), &[&port, option], &[], 4_000);
 }
 
 #[test]
 fn two_mounts_of_an_nfs_export_are_linearizable() {
-    run_over_nfs("nfs");
+    run_over_nfs("nfs", "rw");
 }
 
 #[test]
 fn two_mounts_over_nfs4_are_linearizable() {
-    run_over_nfs("nfs4");
+    run_over_nfs("nfs4", "rw");
+}
+
+#[test]
+fn two_mounts_of_an_nfs_export_are_linearizable_with_writeback() {
+    run_over_nfs("nfs", "writeback");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use super::{FILE_BYTES_MAX, FileInner, FileState, gone_is_stale, join, too_large};
 use crate::pending::extents::ContentRange;
 use crate::pending::meta::{self, now};
+use crate::pending::xattrs::XattrChange;
 use crate::pending::{Core, absent_is_none};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -114,13 +115,21 @@ impl ObjectHandle {
     ///
     /// `by_path` means that the caller has no descriptor, so no `close` will follow. The change is
     /// then committed or queued now, unless the file was already dirty and is open elsewhere.
-    pub(in crate::pending) async fn change(&self, change: &Change, by_path: bool) -> Result<Node> {
+    pub(in crate::pending) async fn change(
+        &self,
+        change: &Change,
+        xattr: Option<&XattrChange<'_>>,
+        by_path: bool,
+    ) -> Result<Node> {
         if change.size.is_some() {
             self.before_change().await?;
         }
         let mut inner = self.lock_loaded().await?;
         let defer_to_close = inner.is_dirty() || (!by_path && change.size.is_some());
-        let may_delay = meta::sets_only_times(change) && !inner.data_dirty && self.core.entries.has_written(&inner);
+        let may_delay = meta::sets_only_times(change)
+            && xattr.is_none()
+            && !inner.data_dirty
+            && self.core.entries.has_written(&inner);
         if let Some(size) = change.size {
             if size > FILE_BYTES_MAX {
                 return Err(too_large());
@@ -133,10 +142,11 @@ impl ObjectHandle {
                 inner.meta_dirty = true;
             }
         }
-        if meta::sets_custom_attributes(change) {
+        if meta::sets_custom_attributes(change) || xattr.is_some() {
             self.core.entries.mark_dir(&inner.dir).await?;
         }
-        if meta::change(&mut inner.metadata, libc::S_IFREG, change) {
+        xattr.map_or(Ok(()), |xattr| xattr.apply(&mut inner.metadata, libc::S_IFREG))?;
+        if meta::change(&mut inner.metadata, libc::S_IFREG, change) || xattr.is_some() {
             (inner.meta_dirty, inner.changed) = (true, Some(now()));
         }
         self.state.publish(&self.core, &inner);
@@ -298,7 +308,7 @@ impl OpenFile for ObjectHandle {
     }
 
     async fn set_attr(&self, change: &Change) -> Result<Node> {
-        self.change(change, false).await
+        self.change(change, None, false).await
     }
 
     async fn allocate(&self, range: Range<u64>, how: Allocate) -> Result<Node> {

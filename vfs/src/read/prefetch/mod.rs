@@ -186,7 +186,7 @@ impl Prefetcher {
         if ahead_bytes.saturating_add(size) > self.ahead_max {
             return None;
         }
-        let file = FileRef::new(self.reader.source.id(), entry.node.clone());
+        let file = self.reader.source.guess(entry.node.clone());
         if pattern == Pattern::Ordered {
             self.reader.guessed.lock().insert(file.content);
         }
@@ -215,7 +215,7 @@ impl Prefetcher {
         let loads = predictor.shards(scope).read((index, end, bytes), memory, size_of);
         drop(predictor);
         for (index, range) in loads {
-            self.reader.load(&FileRef::new(self.reader.source.id(), listing.get(index).node), range, thread);
+            self.reader.load(&self.reader.source.guess(listing.get(index).node), range, thread);
         }
     }
 
@@ -257,7 +257,9 @@ fn is_small(size: u64) -> bool {
 /// are timestamps, a file can change unnoticed until the server's clock has ticked.
 fn is_stable(node: &Node, has_timed_versions: bool) -> bool {
     let is_recent = || Time::now().secs.abs_diff(node.attr.ctime.secs) <= CLOCK_TICK.as_secs();
-    node.attr.kind == FileKind::File && !(has_timed_versions && is_recent())
+    node.attr.kind == FileKind::File
+        && !crate::pending::is_dirty_version(&node.version)
+        && !(has_timed_versions && is_recent())
 }
 
 #[cfg(test)]

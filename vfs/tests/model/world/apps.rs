@@ -180,7 +180,11 @@ impl World {
         states.iter().for_each(|(at, state)| self.history.borrow_mut().begin(*at, state.clone(), Some(mount.number)));
         let value = call.await?;
         event!("m{} has made {states:?}", mount.number);
-        let is_stored = self.store.lock().is_nas;
+        let is_nas = self.store.lock().is_nas;
+        let is_stored = is_nas && states.iter().all(|(at, _)| self.is_stored(*at));
+        if is_nas && !is_stored {
+            event!("m{} defers {}", mount.number, if mount.config.writeback { "with write-back" } else { "a write" });
+        }
         states.iter().for_each(|(at, _)| self.history.borrow_mut().finish(*at, is_stored));
         Ok(value)
     }

@@ -1,0 +1,85 @@
+//! The user on whose behalf a task calls an origin.
+//!
+//! An NFS server checks each call against the ids that it carries. Those calls start many layers
+//! below the operation that knows the user, so the user travels as a task-local value. Finding out
+//! who made a request can be costly, and most requests never reach the server. It is therefore put
+//! off until somebody asks.
+
+use std::sync::{Arc, LazyLock};
+
+/// The most supplementary groups that AUTH_SYS can carry (RFC 5531 appendix A).
+pub const GROUPS_MAX: usize = 16;
+
+/// The ids of a process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct User {
+    /// The user id.
+    pub uid: u32,
+    /// The primary group.
+    pub gid: u32,
+    /// The supplementary groups. An origin gets only the first [`GROUPS_MAX`].
+    pub groups: Vec<u32>,
+}
+
+impl User {
+    /// Returns the ids of this process.
+    pub fn own() -> &'static User {
+        static OWN: LazyLock<User> = LazyLock::new(|| User {
+            uid: rustix::process::geteuid().as_raw(),
+            gid: rustix::process::getegid().as_raw(),
+            groups: rustix::process::getgroups().unwrap_or_default().into_iter().map(|g| g.as_raw()).collect(),
+        });
+        &OWN
+    }
+}
+
+type LazyUser = LazyLock<Option<User>, Box<dyn FnOnce() -> Option<User> + Send>>;
+
+tokio::task_local! {
+    static CURRENT: Actor;
+}
+
+/// Whoever a task acts for. The default is this process itself.
+#[derive(Debug, Clone, Default)]
+pub struct Actor(Option<Arc<LazyUser>>);
+
+impl Actor {
+    /// Returns the actor that `find` will name, or this process if it returns `None`.
+    pub fn lazy(find: impl FnOnce() -> Option<User> + Send + 'static) -> Actor {
+        Actor(Some(Arc::new(LazyLock::new(Box::new(find)))))
+    }
+
+    /// Returns the actor of the running task.
+    pub fn current() -> Actor {
+        CURRENT.try_with(Actor::clone).unwrap_or_default()
+    }
+
+    /// Like [`Actor::current`], for work that outlasts the request. Its caller may be gone by then,
+    /// so this finds the user now.
+    pub fn kept() -> Actor {
+        let actor = Actor::current();
+        actor.user();
+        actor
+    }
+
+    /// Returns the user, or `None` for this process.
+    pub fn user(&self) -> Option<&User> {
+        LazyLock::force(self.0.as_deref()?).as_ref()
+    }
+
+    /// Returns the ids that the origin sees.
+    pub fn ids(&self) -> &User {
+        self.user().unwrap_or_else(|| User::own())
+    }
+
+    /// Runs `work` on behalf of this actor.
+    pub fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
+    }
+}
+
+impl From<Option<User>> for Actor {
+    fn from(user: Option<User>) -> Actor {
+        user.map_or_else(Actor::default, |user| Actor::lazy(|| Some(user)))
+    }
+}

@@ -1,0 +1,160 @@
+//! Tests who may do what: exports with `root_squash`, POSIX ACLs and extended attributes.
+
+use efc_e2e::{Mount, Source, within};
+use efc_testkit::{Ganesha, GaneshaOptions};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const DENIED: &str = "Permission denied";
+
+/// Runs a script in `dir` as a user with further `groups`, and returns all that it prints.
+fn run_as((uid, groups): (u32, &str), dir: &Path, script: &str) -> String {
+    let mut command = Command::new("setpriv");
+    command.args([format!("--reuid={uid}"), format!("--regid={uid}"), format!("--groups={groups}{uid}")]);
+    command.args(["sh", "-ec", &format!("exec 2>&1; umask 022; {script}")]).current_dir(dir).env("LC_ALL", "C");
+    String::from_utf8_lossy(&within(TIMEOUT, move || command.output()).expect("setpriv").stdout).trim().into()
+}
+
+const ROOT: (u32, &str) = (0, "");
+const ALICE: (u32, &str) = (1000, "");
+/// His group 3000 comes after more groups than an NFS call can carry.
+const BOB: (u32, &str) = (1001, "1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16,17,3000,");
+
+fn squashing(only_v4: bool) -> Source {
+    let mut source = Source::new("file");
+    let prepare = "chmod 755 .; mkdir -m 700 home; mkdir -m 1777 tmp; mkdir home/open; echo open >home/open/f; \
+        for f in home/private tmp/private tmp/team; do seq 100000 >$f; chmod 600 $f; done; \
+        chown -R 1000:1000 home tmp/private; chown 0:3000 tmp/team; chmod 640 tmp/team";
+    assert_eq!(run_as(ROOT, source.dir.path(), prepare), "");
+    let options = GaneshaOptions { root_squash: true, only_v4, ..GaneshaOptions::default() };
+    source.nfs = Some(Ganesha::start_with(source.dir.path(), &options).expect("ganesha"));
+    source
+}
+
+#[test]
+fn with_root_squash_each_user_reads_only_what_the_server_allows() {
+    for only_v4 in [false, true] {
+        let source = squashing(only_v4);
+        for mode in ["ro", "rw"] {
+            // The workers must fetch for the user, or these reads fail.
+            let m = source.mount(&[mode, "workers_only"]);
+            let read = "tail -qn1 home/private tmp/private home/open/f | xargs; ls home | xargs";
+            assert_eq!(run_as(ALICE, &m.path, read), "100000 100000 open\nopen private");
+            assert_eq!(run_as(BOB, &m.path, "tail -n1 tmp/team"), "100000");
+            // All of this is cached now.
+            for script in ["cat tmp/private", "cat tmp/team", "cat home/private", "cat home/open/f", "ls home"] {
+                assert!(run_as(ROOT, &m.path, script).ends_with(DENIED), "{mode}: {script}");
+            }
+            assert!(run_as(BOB, &m.path, "cat tmp/private").ends_with(DENIED));
+            m.finish(&[]).expect("unmount");
+        }
+    }
+}
+
+#[test]
+fn with_root_squash_users_own_what_they_make() {
+    for (only_v4, option) in [(false, "rw"), (true, "rw"), (false, "writeback")] {
+        let source = squashing(only_v4);
+        let m = source.mount(&["rw", option]);
+        let work = "cd home; for i in 1 2 3 4 5; do echo $i >f$i; done; mkdir d; ln -s f1 l; mv f2 d; rm f3; \
+            cp -p f1 copy; (umask 277; echo sealed >sealed); exec 3<f4; rm f4; cat - sealed <&3; exec 3<&-; sync .";
+        assert_eq!(run_as(ALICE, &m.path, work), "4\nsealed");
+        let owner = run_as(ROOT, &m.path, "for i in 1 2 3 4 5; do echo x >tmp/r$i; done; stat -c %u tmp/r5");
+        assert_eq!(owner, "4294967294", "Ganesha's anonymous user");
+        for script in ["echo x >>tmp/private", "echo x >new", "rm home/f1"] {
+            assert!(run_as(ROOT, &m.path, script).ends_with(DENIED), "{option}: {script}");
+        }
+        assert!(run_as(ROOT, &m.path, "exec 3>>tmp/r1; chown 5 tmp/r1").ends_with("not permitted"));
+        m.finish(&[]).expect("unmount");
+        let left = run_as(ROOT, source.dir.path(), "find home -mindepth 1 -uid 1000 -printf '%P\\n' | sort | xargs");
+        assert_eq!(left, "copy d d/f2 f1 f5 l open open/f private sealed");
+    }
+}
+
+#[test]
+fn a_successor_goes_on_as_the_user_who_opened_a_file() {
+    let source = squashing(false);
+    let (m, ready) = (source.mount(&["rw"]), source.dir.path().join("tmp"));
+    let script = "exec 3<home/private 4>home/out; echo a >&4; : >tmp/open; read go; \
+        echo b >&4; tail -n1 <&3; exec 4>&-; cat home/out";
+    let (mut command, (waiting, mut go)) = (Command::new("setpriv"), std::io::pipe().expect("a pipe"));
+    command.args(["--reuid=1000", "--regid=1000", "--clear-groups", "sh", "-ec", script]);
+    command.current_dir(&m.path).stdin(waiting);
+    let user = std::thread::spawn(move || command.output());
+    efc_e2e::wait_for("the open files", TIMEOUT, || Ok(ready.join("open").exists())).expect("opened");
+    m.kill_server();
+    std::io::Write::write_all(&mut go, b"\n").expect("write");
+    let out = within(TIMEOUT, move || user.join()).expect("the thread").expect("sh");
+    assert_eq!(String::from_utf8_lossy(&[out.stdout, out.stderr].concat()), "100000\na\nb\n");
+    m.finish(&["the mount process is gone"]).expect("unmount");
+}
+
+const ACLS: &str = "mkdir d; cd d; echo secret >for-alice; echo secret >not-for-alice; chgrp 3000 for-alice; \
+    setfacl -m u:1000:rw,g::-,o::- for-alice; setfacl -m u:1000:- not-for-alice; \
+    mkdir team; setfacl -m g:3000:rwx,d:g:3000:rwx,d:o::- team; mkdir team/sub; echo x >team/sub/f; \
+    cp -p for-alice copy; cp -p for-alice narrowed; chmod g-w narrowed; cp -p for-alice plain; setfacl -b plain";
+
+fn check_acls(m: &Mount, is_writable: bool, want: &str) {
+    let d = m.path.join("d");
+    assert_eq!(run_as(ROOT, &d, "getfacl -n $(find . | sort); stat -c '%n %a' $(find . | sort)"), want);
+    assert_eq!(run_as(ALICE, &d, "cat for-alice copy narrowed | uniq"), "secret");
+    assert_eq!(run_as(BOB, &d, "cat not-for-alice team/sub/f | xargs"), "secret x");
+    for (user, file) in [(ALICE, "not-for-alice"), (ALICE, "plain"), (ALICE, "team/sub/f"), (BOB, "for-alice")] {
+        assert!(run_as(user, &d, &format!("cat {file}")).ends_with(DENIED), "{user:?} {file}");
+    }
+    if is_writable {
+        assert_eq!(run_as(ALICE, &d, "test -w for-alice; test -w narrowed || echo narrowed"), "narrowed");
+    }
+}
+
+/// `outside.rs` does the same with Linux's NFS server, because Ganesha keeps no ACLs.
+#[test]
+fn acls_work_as_on_a_local_file_system() {
+    let local = efc_testkit::scratch("local").expect("scratch");
+    assert_eq!(run_as(ROOT, local.path(), ACLS), "");
+    let want = run_as(ROOT, &local.path().join("d"), "getfacl -n $(find . | sort); stat -c '%n %a' $(find . | sort)");
+    for (kind, option) in [("file", "rw"), ("s3", "rw"), ("s3", "writeback")] {
+        let source = Source::new(kind);
+        assert_eq!(run_as(ROOT, source.dir.path(), "chmod 755 ."), "");
+        let (m, other) = (source.mount(&["rw", option]), source.mount(&["rw"]));
+        assert_eq!(run_as(ROOT, &m.path, ACLS), "", "{kind}");
+        check_acls(&m, true, &want);
+        check_acls(&other, true, &want);
+        let reader = source.mount(&["ro"]);
+        check_acls(&reader, false, &want);
+        assert_eq!(run_as(ROOT, &m.path, "setfacl -m u:1000:- d/copy; setfacl -x u:1000 d/not-for-alice"), "");
+        assert!(
+            run_as(ALICE, &other.path, "cat d/not-for-alice d/copy")
+                .ends_with("secret\ncat: d/copy: Permission denied")
+        );
+        [m, other, reader].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
+    }
+}
+
+#[test]
+fn a_bucket_keeps_extended_attributes_and_others_pay_nothing() {
+    let source = Source::new("s3");
+    let (m, other) = (source.mount(&["rw"]), source.mount(&["rw"]));
+    let set = "mkdir d; echo x >d/f; echo y >d/plain; setfattr -n user.a -v 1 d d/f; setfattr -n user.b -v 0x00ff d/f; \
+        setfattr -n user.c -v 3 d/f; setfattr -x user.c d/f; echo new >d/f; chmod 640 d/f; mv d/f d/g; mv d e";
+    assert_eq!(run_as(ROOT, &m.path, set), "");
+    for (script, error) in [
+        ("setfattr -n user.long -v $(printf %03000d 1) e/g", "Argument list too long"),
+        ("setfattr -x user.c e/g", "No such attribute"),
+        ("setfattr -n trusted.a -v 1 e/g", "Operation not supported"),
+    ] {
+        assert!(run_as(ROOT, &m.path, script).ends_with(error), "{script}");
+    }
+    let reader = source.mount(&["ro"]);
+    for m in [m, other, reader] {
+        let all = run_as(ROOT, &m.path, "getfattr -d -e hex e e/* | xargs");
+        assert_eq!(all, "# file: e user.a=0x31 # file: e/g user.a=0x31 user.b=0x00ff");
+        let requests = || m.stats().expect("stats")["origin_requests"].clone();
+        let before = requests();
+        assert_eq!(run_as(ALICE, &m.path, "getfattr -d e/plain; getfacl -s e/plain; test -r e/plain"), "");
+        assert_eq!(requests(), before);
+        m.finish(&[]).expect("unmount");
+    }
+}

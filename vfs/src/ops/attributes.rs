@@ -1,0 +1,242 @@
+//! Implements the operations on attributes, extended attributes and ACLs.
+
+use super::answer::Answer;
+use super::change::Edits;
+use super::failover::TrackedRequest;
+use super::freshness::RequestGuards;
+use super::invalidate::Outdated;
+use super::replaced::gone;
+use super::{FsCore, Vfs};
+use crate::inodes::Inode;
+use crate::{AttrOut, Caller};
+use bytes::Bytes;
+use efc_backend::Right;
+use efc_backend::tree::Change;
+use efc_common::acl::{self, Acl, Acls};
+use efc_common::lease::Mode;
+use efc_common::user::Actor;
+use efc_common::{Error, Kind, Result};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+fn pick(all: impl IntoIterator<Item = (Bytes, Bytes)>, name: &[u8]) -> Option<Bytes> {
+    all.into_iter().find(|(known, _)| known == name).map(|(_, value)| value)
+}
+
+fn unsupported<T: Send + 'static>() -> Answer<T> {
+    Answer::failed(Error::new(Kind::Unsupported, "the mount has no such extended attributes"))
+}
+
+/// Extended attributes, which include the ACLs.
+impl Vfs {
+    /// Returns whether ACLs are kept and must be enforced.
+    pub fn has_acls(&self) -> bool {
+        self.shared.meta.acls.is_on
+    }
+
+    /// Returns whether there can be any extended attributes.
+    pub fn has_xattrs(&self) -> bool {
+        self.has_acls() || self.shared.source.keeps_xattr(b"user.")
+    }
+
+    /// Returns the value of an extended attribute, or `None` if the node lacks it.
+    pub fn xattr(&self, node: u64, name: &[u8]) -> Answer<Option<Bytes>> {
+        let (s, name) = (&self.shared, Bytes::copy_from_slice(name));
+        if !acl::is_acl(&name) {
+            // The kernel asks for `security.capability` before writes. That must cost no request.
+            if !s.source.keeps_xattr(&name) {
+                return unsupported();
+            }
+            return s.dispatch("getxattr", node, |s, inode| async move {
+                s.source.users().check(&inode, Right::Read).await?;
+                let guards = s.meta.guard_inode(&inode, Mode::Shared).await?;
+                Ok((pick(s.plain_xattrs(&inode).await?, &name), guards))
+            });
+        }
+        s.with_inode(node, |inode| {
+            if !self.has_acls() {
+                return Answer::unguarded(None);
+            }
+            if let Some((guards, acls)) = s.leasing.try_guard_inode(&inode).zip(s.meta.cached_acls(&inode)) {
+                return Answer::now(pick(acls.xattrs(), &name), guards);
+            }
+            s.dispatch("getxattr", node, |s, inode| async move {
+                let (acls, guards) = s.acls(&inode).await?;
+                Ok((pick(acls.xattrs(), &name), guards))
+            })
+        })
+    }
+
+    /// Returns the names of all extended attributes.
+    pub fn xattr_names(&self, node: u64) -> Answer<Vec<Bytes>> {
+        self.shared.dispatch("listxattr", node, |s, inode| async move {
+            let (acls, guards) = s.acls(&inode).await?;
+            let plain = match s.plain_xattrs(&inode).await {
+                // Listing needs no permission, but an NFS server may demand it.
+                Err(e) if e.is(Kind::PermissionDenied) => Vec::new(),
+                plain => plain?,
+            };
+            Ok((plain.into_iter().chain(acls.xattrs()).map(|(name, _)| name).collect(), guards))
+        })
+    }
+
+    /// Sets an extended attribute to a value with the flags of `setxattr(2)`, or removes it.
+    pub fn set_xattr(&self, by: &Caller, node: u64, name: &[u8], to: Option<(&[u8], i32)>) -> Answer<()> {
+        if !if acl::is_acl(name) { self.has_acls() } else { self.shared.source.keeps_xattr(name) } {
+            return unsupported();
+        }
+        let (name, to) =
+            (Bytes::copy_from_slice(name), to.map(|(value, flags)| (Bytes::copy_from_slice(value), flags)));
+        self.shared.change_once(by, "setxattr", node, move |s, inode, request| async move {
+            if let Some(change) = s.as_mode(&inode, &name, to.as_ref().map(|(value, _)| value)).await? {
+                return Ok(((), s.edits.set_attr(&inode, change, None, request).await?.1));
+            }
+            if s.has_lost_locator(&inode) {
+                return gone();
+            }
+            s.edits.ensure_root(&inode).await?;
+            let guards = s.meta.guard_change(&inode).await?;
+            let (tree, locator) = (request.begin(&s.handover, None)?, inode.locator());
+            // An unfinished change expires the attributes, and outdates the replies in flight.
+            let change = inode.begin_change();
+            if let Some(mode) =
+                inode.attr().mode.filter(|mode| name == acl::ACCESS && s.kept_bits(&inode) != mode & 0o7000)
+            {
+                let narrowed = Change { mode: Some(mode & !libc::S_ISGID), ..Change::default() };
+                guards.while_valid(tree.set_attr(&locator, &narrowed)).await?;
+            }
+            let set = match &to {
+                Some((value, flags)) => guards.while_valid(tree.set_xattr(&locator, &name, value, *flags)).await,
+                None => guards.while_valid(tree.remove_xattr(&locator, &name)).await,
+            };
+            drop(change);
+            s.meta.invalidate(&inode, Outdated::Attributes);
+            set.map(|()| ((), guards))
+        })
+    }
+}
+
+impl FsCore {
+    /// Returns whether the inode's locator may refer to another file by now.
+    fn has_lost_locator(&self, inode: &Inode) -> bool {
+        inode.is_nameless() && self.source.path_locators()
+    }
+
+    /// Returns the bits above the permissions that a node keeps when it gets an ACL. A file may
+    /// stay set-group-id only for a member of its group, and only an NFS server knows the caller.
+    fn kept_bits(&self, inode: &Inode) -> u32 {
+        let is_checked = inode.dir.is_some() || self.source.users().acts_for_callers();
+        inode.current().attr.mode.unwrap_or(0) & if is_checked { 0o7000 } else { 0o5000 }
+    }
+
+    async fn acls(&self, inode: &Arc<Inode>) -> Result<(Acls, RequestGuards)> {
+        // An unlinked file may be gone from the origin, and nobody can open it again.
+        if inode.is_nameless() {
+            return Ok((self.meta.cached_acls(inode).unwrap_or_default(), RequestGuards::none()));
+        }
+        let fetch = async {
+            let guards = self.meta.guard_inode(inode, Mode::Shared).await?;
+            Ok((self.meta.acls_of(inode, &guards).await?, guards))
+        };
+        // The kernel asks during a permission check, which it repeats after ESTALE.
+        fetch.await.or_else(|e: Error| if e.is(Kind::NotFound) { gone() } else { Err(e) })
+    }
+
+    /// Returns the extended attributes that are not ACLs.
+    async fn plain_xattrs(&self, inode: &Arc<Inode>) -> Result<Vec<(Bytes, Bytes)>> {
+        if self.namespace.follows() && !inode.is_fresh() && self.source.shared_listing() {
+            self.meta.getattr(inode).await?;
+        }
+        let node = inode.current().node();
+        if !self.source.keeps_xattr(b"user.") || !self.meta.may_have_xattrs(&node) || self.has_lost_locator(inode) {
+            return Ok(Vec::new());
+        }
+        let all = self.source.xattrs(&node.locator).await?;
+        Ok(all.into_iter().filter(|(name, _)| !acl::is_acl(name)).collect())
+    }
+
+    /// Returns the change of mode that does the same as giving the ACL `name` a `value`, if there
+    /// is one. `cp -p` sets every mode in this way.
+    async fn as_mode(&self, inode: &Arc<Inode>, name: &[u8], value: Option<&Bytes>) -> Result<Option<Change>> {
+        if !acl::is_acl(name) {
+            return Ok(None);
+        }
+        let (new, old) = (value.map(|value| Acl::decode(value)).transpose()?, self.acls(inode).await?.0);
+        let special = self.kept_bits(inode);
+        Ok(match new {
+            _ if pick(old.xattrs(), name).is_some() => None,
+            None => Some(Change::default()),
+            Some(acl) => (name == acl::ACCESS && acl.is_minimal())
+                .then(|| Change { mode: Some(special | acl.mode()), ..Change::default() }),
+        })
+    }
+}
+
+impl Edits {
+    /// Handles SETATTR.
+    pub(super) async fn set_attr(
+        &self,
+        inode: &Arc<Inode>,
+        change: Change,
+        fh: Option<u64>,
+        request: TrackedRequest,
+    ) -> Result<(AttrOut, RequestGuards)> {
+        let change = self.without_setid_removal(inode, change);
+        if change == Change::default() {
+            return self.meta.getattr(inode).await;
+        }
+        self.ensure_root(inode).await?;
+        let (active, waits) = (inode.active(), usize::from(change.size.is_some()));
+        active.waiting_resizes.fetch_add(waits, SeqCst);
+        self.kernel.page_activity.notify_waiters();
+        let guards = self.meta.guard_change(inode).await;
+        active.waiting_resizes.fetch_sub(waits, SeqCst);
+        let guards = guards?;
+        fh.map_or(Ok(()), |fh| self.locks.check_locks(fh))?;
+        let _content_lock = if change.size.is_some() { self.io.lock_content(inode).await } else { None };
+        let reservation = match change.size {
+            Some(size) => Some(self.quota.reserve_growth(inode, inode.size(), size).await?),
+            None => None,
+        };
+        let tree = request.begin(&self.handover, None)?;
+        let guard = inode.begin_change();
+        let may_defer = !guards.is_uncached() && !request.is_in_doubt();
+        let deferred =
+            if may_defer { guards.while_valid(self.deferrals.set_attr(inode, &change)).await? } else { None };
+        let node = match (deferred, self.files.direct(inode)) {
+            (Some(node), _) => node,
+            (_, Some(file)) if needs_open_file(&change) || inode.is_nameless() => {
+                guards.while_valid(file.set_attr(&change)).await?
+            }
+            _ => guards.while_valid(tree.set_attr(&inode.locator(), &change)).await?,
+        };
+        if let Some(reservation) = reservation {
+            reservation.commit(&node);
+        }
+        let is_other = self.meta.is_other_file(inode, &node);
+        if is_other && self.files.is_open(inode.id) {
+            // The kernel's pages belong to the old file, so the inode must not take this version.
+            return gone();
+        }
+        inode.pages_stale.fetch_or(is_other, SeqCst);
+        guard.finish(node, guards.freshness.ttl);
+        if let Some(state) = self.meta.bucket_dir(inode).filter(|_| change.mtime.is_some()) {
+            state.times.lock().reset();
+        }
+        Ok((self.meta.attr_out(inode, &guards), guards))
+    }
+
+    /// Drops the mode from a change if it only clears set-id bits for a writer who is not the
+    /// owner. An NFS server would refuse that, and clears them by itself.
+    fn without_setid_removal(&self, inode: &Inode, change: Change) -> Change {
+        let (attr, setid) = (&inode.current().attr, libc::S_ISUID | libc::S_ISGID);
+        let only_clears = change.mode.zip(attr.mode).is_some_and(|(new, old)| new != old && new | old & setid == old);
+        let is_stranger = || Actor::current().user().is_some_and(|user| user.uid != 0 && Some(user.uid) != attr.uid);
+        Change { mode: change.mode.filter(|_| !(only_clears && is_stranger())), ..change }
+    }
+}
+
+/// Returns whether a change must go through the open file to stay ordered with its writes.
+fn needs_open_file(change: &Change) -> bool {
+    change.size.is_some() || change.mtime.is_some()
+}

@@ -1,0 +1,372 @@
+//! Takes the steps of the queue to the server.
+//!
+//! An operation leaves the journal only when the server has made it durable, and the next one that
+//! depends on it starts only after that. A successor therefore repeats at most the operations that
+//! were running, none of which depend on each other.
+//!
+//! A step that the server refuses stays in the queue and is tried again, because the cause may
+//! pass. It is given up if another client has overtaken it.
+
+use super::LogCore;
+use super::op::{Effect, Operation, Place};
+use super::records::{Failure, Records};
+use super::state::LogState;
+use crate::inodes::is_provisional;
+use crate::pending::absent_is_none;
+use crate::pending::commit::copy_name;
+use bytes::Bytes;
+use efc_backend::tree::{NewKind, NewNode, RenameMode};
+use efc_common::metrics::counter;
+use efc_common::node::{FileKind, Node};
+use efc_common::{Error, Kind, Result};
+use efc_proto::convert;
+use efc_proto::state::{Deferred, deferred};
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tracing::warn;
+
+/// How long the changes to an open file may collect.
+const BATCH_AGE_MAX: Duration = Duration::from_millis(750);
+const TICK: Duration = Duration::from_millis(250);
+/// The pause before a failed step is tried again. It doubles up to the second value.
+const RETRY_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
+
+/// The operations of a step that go to the server together.
+struct Turn {
+    id: u64,
+    locator: Bytes,
+    /// One operation, or any number of writes that do not overlap.
+    operations: Vec<Operation>,
+    /// The locator of the file that a rename replaces.
+    replaces: Option<Bytes>,
+    is_in_doubt: bool,
+    is_unleased: bool,
+    /// The version that the file has unless somebody else has changed it.
+    expected: Option<Bytes>,
+}
+
+impl LogState {
+    fn next_turn(&self, number: u64) -> Option<Turn> {
+        let step = self.queue.steps.get(&number)?;
+        let (node, first, mut starts) = (self.nodes.get(&step.id)?, step.operations.front()?, HashSet::new());
+        let joins = |op: &&Operation| {
+            op.window().is_some_and(|w| starts.insert(w.start)) && op.actor.user() == first.actor.user()
+        };
+        let count = step.operations.iter().take_while(joins).count().max(1);
+        let replaces = if let Effect::Rename { replaces, .. } = &first.effect { replaces.as_ref() } else { None };
+        Some(Turn {
+            id: step.id,
+            locator: node.locator.clone(),
+            operations: step.operations.range(..count).cloned().collect(),
+            replaces: replaces.map(|locator| self.resolve(locator)),
+            is_in_doubt: step.is_in_doubt || node.is_unleased,
+            is_unleased: node.is_unleased,
+            expected: node.base.clone().filter(|_| node.is_unleased && !is_provisional(&node.locator)),
+        })
+    }
+
+    /// Restores a record that is not an operation.
+    fn restore_note(&mut self, record: &Deferred, records: &Arc<Records>) -> Result<()> {
+        let Some(node) = record.node.clone().map(convert::node_from_wire).transpose()? else { return Ok(()) };
+        match &record.what {
+            Some(deferred::What::Created(provisional)) => {
+                let id = self.track(provisional).0;
+                self.created(id, &node, record.number);
+                self.outcomes.insert(provisional.clone(), node);
+            }
+            Some(deferred::What::Failure(text)) => {
+                let error = Error::new(Kind::Io, text.clone());
+                let failure = Arc::new(Failure { error, number: record.number, records: records.clone() });
+                let tracked = self.track(&node.locator).1;
+                tracked.lost = Some(failure.clone());
+                let pin = tracked.pin.clone();
+                self.inherited_pins.push(pin);
+                self.refusal = self.is_ordered.then_some(failure);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Records that other mounts may change the nodes whose ids `wanted` selects.
+    pub(super) fn lose_leases(&mut self, wanted: impl Fn(&LogState, u64) -> bool) {
+        let changed = self.nodes.iter().filter(|(id, node)| node.view.is_some() && wanted(self, **id));
+        for id in Vec::from_iter(changed.map(|(id, _)| *id)) {
+            self.nodes.get_mut(&id).into_iter().for_each(|node| node.is_unleased = true);
+            self.release(id);
+        }
+    }
+}
+
+/// Rebuilds the state of a predecessor from its records.
+///
+/// The journal does not say when a file was closed. Between two changes of names, large files
+/// therefore go first and empty ones last.
+pub(super) fn restore(inherited: &[Deferred], records: &Arc<Records>, is_ordered: bool) -> Result<LogState> {
+    let last_number = inherited.last().map_or(0, |record| record.number);
+    let mut state = LogState { is_ordered, last_number, ..LogState::default() };
+    let close_all = |state: &mut LogState| {
+        let open = state.nodes.iter().filter(|(_, node)| !node.batch.is_empty());
+        let mut sizes = Vec::from_iter(open.map(|(id, node)| (Reverse(node.view.as_ref().map(|v| v.attr.size)), *id)));
+        sizes.sort_unstable();
+        sizes.into_iter().for_each(|(_, id)| state.close(id));
+    };
+    for record in inherited {
+        let Some(mut operation) = Operation::from_wire(record)? else {
+            state.restore_note(record, records)?;
+            continue;
+        };
+        let is_alone =
+            operation.node.attr.kind == FileKind::Directory || !operation.creates() && !operation.names().is_empty();
+        if is_alone {
+            close_all(&mut state);
+        }
+        let (id, node) = state.track(&operation.node.locator);
+        node.is_closed = is_alone;
+        // A write can have joined an older operation than the last.
+        let size = node.view.as_ref().map_or(0, |view| view.attr.size);
+        operation.node.attr.size = operation.node.attr.size.max(size);
+        operation.node = state.identify(operation.node);
+        state.put(id, None, operation);
+        if is_alone {
+            state.release(id);
+        }
+    }
+    close_all(&mut state);
+    state.doubt_names();
+    Ok(state)
+}
+
+/// Returns whether the later operations on a node can do without one that has failed with `e`.
+fn is_dispensable(operation: &Operation, e: &Error) -> bool {
+    let is_refusal = matches!(e.kind(), Kind::NotPermitted | Kind::Invalid | Kind::Unsupported);
+    matches!(operation.effect, Effect::Remove(_)) || matches!(operation.effect, Effect::SetAttr(_)) && is_refusal
+}
+
+/// Returns whether `e` means that another client has removed or changed the file.
+fn is_overtaken(e: &Error) -> bool {
+    matches!(e.kind(), Kind::Stale | Kind::NotFound | Kind::Conflict)
+}
+
+fn changed_by_others() -> Error {
+    Error::new(Kind::Conflict, "another client has changed the file since this mount acknowledged its own change")
+}
+
+impl LogCore {
+    /// Starts every step that may run.
+    pub(super) fn start_steps(self: &Arc<Self>, state: &mut LogState) {
+        let Some(owner) = self.owner.get().filter(|_| !state.queue.steps.is_empty()) else { return };
+        if !owner.has_leases() {
+            state.lose_leases(|_, _| true);
+        }
+        state.queue.start().into_iter().for_each(|number| self.tasks.spawn(self.clone().run(number)));
+    }
+
+    /// Sends the batches that have waited long enough, and looks after failed steps.
+    pub(super) async fn keep_sending(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(TICK).await;
+            self.give_up_released().await;
+            let mut state = self.state.lock();
+            state.sweep();
+            state.release_all(|node| node.batch_since.elapsed() >= BATCH_AGE_MAX);
+            state.queue.retry(Some(Instant::now()));
+            self.start_steps(&mut state);
+        }
+    }
+
+    async fn run(self: Arc<Self>, number: u64) {
+        let mut next = self.state.lock().next_turn(number);
+        while let Some(turn) = next {
+            let Some(first) = turn.operations.first() else { break };
+            // A call can wait for hours, and must not then run without its checks.
+            let unleased = async {
+                while turn.is_unleased || self.state.lock().nodes.get(&turn.id).is_none_or(|node| !node.is_unleased) {
+                    tokio::time::sleep(TICK).await;
+                }
+            };
+            let send = async {
+                let is_changed = self.is_changed(&turn, first).await?;
+                Ok::<_, Error>((self.send(&turn, first, is_changed).await?, is_changed))
+            };
+            let sent = tokio::select! {
+                biased;
+                sent = first.actor.clone().run(send) => Some(sent),
+                () = unleased => None,
+            };
+            next = match sent {
+                None => self.state.lock().next_turn(number),
+                Some(Ok((outcome, is_changed))) => self.sent(number, &turn, outcome, is_changed),
+                Some(Err(e)) if is_dispensable(first, &e) => self.skip(number, &turn, &e),
+                Some(Err(e)) => return self.refused(number, &turn, e).await,
+            };
+        }
+    }
+
+    /// Returns whether a file has changed since its lease has ended.
+    async fn is_changed(&self, turn: &Turn, first: &Operation) -> Result<bool> {
+        match turn.expected.as_ref().filter(|_| !matches!(first.effect, Effect::Remove(_))) {
+            Some(expected) => Ok(self.backend.getattr(&turn.locator).await?.version != expected),
+            None => Ok(false),
+        }
+    }
+
+    /// Runs one turn at the server, and returns the node afterwards unless it was removed.
+    async fn send(&self, turn: &Turn, first: &Operation, is_changed: bool) -> Result<Option<Node>> {
+        let (tree, attr) = (&self.tree, &first.node.attr);
+        let holder = async |at: &Place| absent_is_none(self.backend.lookup(&at.dir, &at.name).await);
+        let has = |found: &Option<Node>, locator: &Bytes| found.as_ref().is_some_and(|node| node.locator == locator);
+        match &first.effect {
+            Effect::Create { at, gid } => {
+                let (mode, uid) = (attr.mode.unwrap_or(0), attr.uid.unwrap_or(0));
+                self.create(turn, at, &NewNode { kind: NewKind::File, mode, uid, gid: *gid }).await.map(Some)
+            }
+            Effect::Remove(at) if turn.is_in_doubt && !has(&holder(at).await?, &turn.locator) => Ok(None),
+            Effect::Remove(at) => {
+                absent_is_none(tree.remove(&at.dir, &at.name, attr.kind == FileKind::Directory).await).map(|_| None)
+            }
+            _ if is_provisional(&turn.locator) => Err(Error::new(Kind::Stale, "the file could not be created")),
+            Effect::Write(_) => self.write_windows(turn, is_changed).await.map(Some),
+            Effect::SetAttr(change) => tree.set_attr(&turn.locator, change).await.map(Some),
+            Effect::Rename { from, to, .. } => {
+                if turn.is_in_doubt {
+                    let (source, target) = futures::try_join!(holder(from), holder(to))?;
+                    if has(&target, &turn.locator) {
+                        return Ok(target);
+                    }
+                    // A successor cannot resolve the locator of a new file that is complete.
+                    let is_expected = |old: &Bytes| has(&target, old) || is_provisional(old);
+                    let is_replaceable = target.is_none() || turn.replaces.as_ref().is_some_and(is_expected);
+                    if !has(&source, &turn.locator) || !is_replaceable {
+                        return Err(changed_by_others());
+                    }
+                }
+                tree.rename((&from.dir, &from.name), (&to.dir, &to.name), RenameMode::Replace).await.map(Some)
+            }
+        }
+    }
+
+    /// Creates a file. If another client has taken its name, it becomes a conflict file.
+    async fn create(&self, turn: &Turn, at: &Place, new: &NewNode) -> Result<Node> {
+        let doubtful = self.tree.in_doubt().filter(|_| turn.is_in_doubt);
+        match doubtful.as_ref().unwrap_or(&self.tree).create(&at.dir, &at.name, new).await {
+            Err(e) if e.is(Kind::AlreadyExists) => {}
+            made => return made,
+        }
+        let name = copy_name(&at.name, "conflict", libc::NAME_MAX as usize);
+        let made = self.tree.create(&at.dir, &name, new).await?;
+        let e = Error::new(Kind::Conflict, "another client has taken the name of a new file");
+        let (mut state, e) = (self.state.lock(), e.with("saved_as", name.escape_ascii()));
+        warn!(path = self.path(&state, turn.id), error = %e, "a new file is stored under another name");
+        counter!("efc_nfs_delayed_errors_total", "outcome" => "conflict").increment(1);
+        state.doubt_names();
+        self.report(&mut state, turn.id, &e);
+        Ok(made)
+    }
+
+    /// Sends written data. If the file `is_changed`, an earlier attempt may have done that, so the
+    /// data is refused only if it would overwrite other bytes.
+    async fn write_windows(&self, turn: &Turn, is_changed: bool) -> Result<Node> {
+        let (file, mut writes) = (self.tree.open(&turn.locator, true).await?, Vec::new());
+        for window in turn.operations.iter().filter_map(Operation::window) {
+            writes.extend(self.records.read(window, &(0..u64::MAX))?);
+            tokio::task::coop::consume_budget().await;
+        }
+        for (offset, data) in writes.iter().filter(|_| is_changed) {
+            let there = file.read(*offset..offset + data.len() as u64).await?;
+            if there.iter().zip(data).any(|(theirs, ours)| theirs != ours && *theirs != 0) {
+                return Err(changed_by_others());
+            }
+        }
+        file.write_durably(&writes).await
+    }
+
+    /// Gives up a turn that has failed with `e`, and returns the step's next one.
+    fn skip(self: &Arc<Self>, number: u64, turn: &Turn, e: &Error) -> Option<Turn> {
+        let inode = {
+            let mut state = self.state.lock();
+            warn!(path = self.path(&state, turn.id), error = %e, "giving up a change that the server refuses");
+            counter!("efc_nfs_delayed_errors_total", "outcome" => "given_up").increment(1);
+            state.doubt_names();
+            self.report(&mut state, turn.id, e);
+            state.nodes.get(&turn.id).map_or(0, |node| node.inode)
+        };
+        let next = self.sent(number, turn, None, true);
+        self.outdate(inode, &turn.operations);
+        next
+    }
+
+    /// Ends a turn that the server has made durable, and returns the step's next one. `keeps_base`
+    /// means that the version of `outcome` may include the changes of others.
+    fn sent(self: &Arc<Self>, number: u64, turn: &Turn, outcome: Option<Node>, keeps_base: bool) -> Option<Turn> {
+        let state = &mut *self.state.lock();
+        state.queue.steps.get_mut(&number)?.operations.drain(..turn.operations.len());
+        for operation in &turn.operations {
+            state.retire(operation);
+            match outcome.as_ref().filter(|_| operation.creates()) {
+                Some(made) => {
+                    let (node, what) =
+                        (Some(convert::node_to_wire(made)), deferred::What::Created(turn.locator.clone()));
+                    self.records.put(|| Deferred { number: operation.number, user: None, node, what: Some(what) });
+                    state.created(turn.id, made, operation.number);
+                }
+                None => self.records.remove(operation.number),
+            }
+        }
+        let node = state.nodes.get_mut(&turn.id)?;
+        if !keeps_base {
+            node.base = outcome.as_ref().map(|node| node.version.clone());
+        }
+        let (inode, was_displaced) = (node.inode, node.lost.is_some() || state.refusal.is_some());
+        let next = state.next_turn(number);
+        let is_clean = next.is_none() && state.finish(number, outcome.as_ref(), &self.records);
+        if let Some(owner) = self.owner.get() {
+            outcome.inspect(|outcome| owner.stored(inode, outcome, is_clean));
+            if was_displaced && turn.operations.iter().any(Operation::creates) {
+                self.outdate(inode, &turn.operations);
+            }
+        }
+        self.records.commit(&turn.operations);
+        if next.is_none() {
+            self.release_if_due(state, turn.id);
+            self.start_steps(state);
+            self.progress.send_replace(());
+        }
+        next
+    }
+
+    /// Handles a turn that has failed with `e`.
+    async fn refused(self: &Arc<Self>, number: u64, turn: &Turn, e: Error) {
+        let is_final = is_overtaken(&e);
+        // Some of the data may have been written, which must not pass for another client's change.
+        let is_worth_asking = !is_final && !turn.is_unleased && !e.is(Kind::Timeout) && !is_provisional(&turn.locator);
+        let now = if is_worth_asking { self.backend.getattr(&turn.locator).await.ok() } else { None };
+        let abandoned = {
+            let mut state = self.state.lock();
+            let failures = state.queue.steps.get(&number).map_or(0, |step| step.failures);
+            let pause = RETRY_PAUSES.1.min(RETRY_PAUSES.0 * 2u32.pow(failures.min(8)));
+            state.queue.fail(number, e.share(), Instant::now() + pause);
+            if let Some((node, now)) = state.nodes.get_mut(&turn.id).zip(now) {
+                node.base = Some(now.version);
+            }
+            if !is_final && failures == 0 {
+                warn!(path = self.path(&state, turn.id), error = %e, "the server refuses a change, which will be \
+                    tried again");
+                counter!("efc_nfs_delayed_errors_total", "outcome" => "retried").increment(1);
+            }
+            let abandoned = is_final.then(|| {
+                self.report(&mut state, turn.id, &e);
+                self.abandon(&mut state, turn.id)
+            });
+            self.start_steps(&mut state);
+            abandoned
+        };
+        self.progress.send_replace(());
+        if let Some(abandoned) = abandoned {
+            self.set_aside(abandoned, e).await;
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! Implements [`Tree`] and [`ChangeLog`] for [`NasLog`].
+//!
+//! A change through the tree reaches the server before it returns. It first waits for the deferred
+//! changes that it must not overtake.
+
+use super::op::{Operation, Place};
+use super::queue::{Key, Step};
+use super::state::LogState;
+use super::view::LoggedFile;
+use super::{NasLog, bytes_max};
+use crate::journal::Journal;
+use crate::pending::lifecycle::{FINAL_FLUSH_RETRY_DELAY, FINAL_FLUSH_TIMEOUT, RESUME_TIMEOUT};
+use crate::pending::log::{DeferredRemovals, WriteBehind};
+use crate::pending::{Ahead, ChangeLog, Content, Lifecycle, Pending, Quirks, Rename};
+use crate::{Keeper, MemoryShares, SourceItem};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::tree::{Change, DynTree, NewNode, OpenFile, RenameMode, Tree};
+use efc_common::node::Node;
+use efc_common::{Error, Kind, Result};
+use efc_proto::state::Checkpoint;
+use std::collections::{BTreeMap, HashMap};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::time::Instant;
+use tracing::warn;
+
+impl NasLog {
+    /// Waits for what a change to these names must not overtake, and for the holders of `order`.
+    async fn wait_for_names(&self, names: &[(&Bytes, &[u8])], order: &[Key]) -> Result<()> {
+        let select = |state: &mut LogState| {
+            let mut needs = if state.is_ordered { order.to_vec() } else { Vec::new() };
+            for at in names.iter().map(|(dir, name)| Place::new(dir, name)) {
+                state.find(&at).flatten().and_then(|node| state.id_of(&node.locator)).inspect(|id| state.release(*id));
+                needs.extend(Key::for_name(&at));
+            }
+            needs
+        };
+        self.shared.wait(select).await
+    }
+
+    /// Waits until the server has every change, also those of open files.
+    async fn flush_all(&self) -> Result<()> {
+        let select = |state: &mut LogState| {
+            state.release_all(|_| true);
+            vec![Key::ANY]
+        };
+        self.shared.wait(select).await
+    }
+
+    fn changed_ids(&self) -> Vec<u64> {
+        self.shared.state.lock().nodes.iter().filter(|(_, node)| node.view.is_some()).map(|(id, _)| *id).collect()
+    }
+}
+
+#[async_trait]
+impl Tree for NasLog {
+    fn keeps_removed(&self) -> bool {
+        self.tree.keeps_removed()
+    }
+
+    fn changed_dir(&self, dir: &Bytes) -> Option<Node> {
+        self.tree.changed_dir(dir).filter(|_| self.shared.state.lock().view(dir).is_none())
+    }
+
+    fn in_doubt(&self) -> Option<DynTree> {
+        Some(Arc::new(NasLog { shared: self.shared.clone(), tree: self.tree.in_doubt()? }))
+    }
+
+    async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
+        // A file is empty at first, so it could pass for a marker.
+        let is_file = new.kind == efc_backend::tree::NewKind::File;
+        self.wait_for_names(&[(dir, name)], if is_file { &[Key::ANY] } else { &[Key::LARGE, Key::REMOVAL] }).await?;
+        self.tree.create(dir, name, new).await
+    }
+
+    async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        let file = self.shared.flushed(file).await?;
+        self.wait_for_names(&[(dir, name)], &[Key::ANY]).await?;
+        self.tree.link(&file, dir, name).await
+    }
+
+    async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
+        self.wait_for_names(&[(dir, name)], &[Key::LARGE]).await?;
+        self.tree.remove(dir, name, directory).await
+    }
+
+    async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
+        self.wait_for_names(&[from, to], &[Key::ANY]).await?;
+        let node = self.tree.rename(from, to, mode).await?;
+        // An open file can have got new writes meanwhile.
+        Ok(self.shared.state.lock().view(&node.locator).cloned().unwrap_or(node))
+    }
+
+    async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node> {
+        self.shared.wait_for_change(locator).await?;
+        self.tree.set_attr(&self.shared.real(locator)?, change).await
+    }
+
+    async fn set_xattr(&self, locator: &Bytes, name: &[u8], value: &[u8], flags: i32) -> Result<()> {
+        self.shared.wait_for_change(locator).await?;
+        self.tree.set_xattr(&self.shared.real(locator)?, name, value, flags).await
+    }
+
+    async fn remove_xattr(&self, locator: &Bytes, name: &[u8]) -> Result<()> {
+        self.shared.wait_for_change(locator).await?;
+        self.tree.remove_xattr(&self.shared.real(locator)?, name).await
+    }
+
+    async fn open(&self, locator: &Bytes, _write: bool) -> Result<Arc<dyn OpenFile>> {
+        self.shared.give_up_released().await;
+        let mut state = self.shared.state.lock();
+        let (id, node) = state.track(locator);
+        node.lost = node.lost.take().filter(|_| node.is_open());
+        let log = NasLog { shared: self.shared.clone(), tree: self.shared.tree.clone() };
+        Ok(Arc::new(LoggedFile { log, id, locator: node.locator.clone(), _pin: node.pin.clone() }))
+    }
+}
+
+#[async_trait]
+impl ChangeLog for NasLog {
+    fn tree(&self) -> Option<DynTree> {
+        Some(Arc::new(self.clone()))
+    }
+
+    fn quirks(&self) -> Quirks {
+        Quirks { is_remote: true, ..Quirks::default() }
+    }
+
+    fn as_write_behind(&self) -> Option<&dyn WriteBehind> {
+        Some(self)
+    }
+
+    async fn rename_then(&self, rename: Rename<'_>, then: &(dyn for<'n> Fn(&'n Node) + Send + Sync)) -> Result<Node> {
+        let doubtful = Tree::in_doubt(self).filter(|_| rename.is_in_doubt);
+        doubtful.as_deref().unwrap_or(self).rename(rename.from, rename.to, rename.mode).await.inspect(then)
+    }
+
+    fn content(&self, file: &dyn OpenFile) -> Content {
+        let is_behind = file.as_any().downcast_ref().is_some_and(LoggedFile::has_changes);
+        if is_behind { Content::Behind } else { Content::Clean }
+    }
+
+    fn is_placeholder(&self, version: &Bytes) -> bool {
+        crate::pending::is_dirty_version(version)
+    }
+
+    /// Waits for all closed files and all names, because the log does not know every file's
+    /// directory. The caller flushes the open files.
+    async fn flush(&self, _dir: &Bytes, _name: Option<&[u8]>) -> Result<()> {
+        let due = {
+            let state = self.shared.state.lock();
+            let is_due = |step: &&Step| {
+                let has_names = step.operations.iter().any(|operation| !operation.names().is_empty());
+                has_names || state.nodes.get(&step.id).is_some_and(|node| node.is_closed)
+            };
+            BTreeMap::from_iter(
+                state.queue.steps.iter().filter(|(_, step)| is_due(step)).map(|(n, step)| (step.id, *n)),
+            )
+        };
+        // One file's failure must not keep the others from being waited for.
+        let (mut failed, mut outcome) = (Vec::new(), Ok(()));
+        for (id, last) in due {
+            if let Err(e) = self.shared.wait_until(last + 1, vec![Key::node(id)]).await {
+                failed.push(id);
+                outcome = Err(e);
+            }
+        }
+        if !self.is_healthy() {
+            self.shared.state.lock().lose_leases(|state, id| failed.contains(&id) || state.failure(id).is_some());
+        }
+        outcome
+    }
+
+    /// The tree keeps the order by itself, so this waits only for `sync`.
+    async fn flush_ahead(&self, ahead: Ahead<'_>, own: Option<(Bytes, &[u8])>) -> Result<()> {
+        if ahead == Ahead::Large || own.is_some() {
+            return Ok(());
+        }
+        let select = |state: &mut LogState| {
+            state.release_all(|node| node.batch.first().is_some_and(Operation::creates));
+            Vec::from_iter(state.is_ordered.then_some(Key::ANY))
+        };
+        self.shared.wait(select).await
+    }
+
+    fn pending(&self) -> Vec<Pending> {
+        let state = self.shared.state.lock();
+        let changed = state.nodes.iter().filter_map(|(id, node)| Some((*id, node.view.as_ref()?.attr.size)));
+        let path = |id| self.shared.path(&state, id).trim_start_matches('/').to_string().into();
+        let error = |id| state.failure(id).map(Error::to_string);
+        changed.map(|(id, bytes)| Pending { path: path(id), bytes, error: error(id) }).collect()
+    }
+
+    async fn discard(&self, path: &[u8]) -> Result<()> {
+        let is_it = |id: &u64| self.shared.path(&self.shared.state.lock(), *id).as_bytes().get(1..) == Some(path);
+        let none = || Error::new(Kind::NotFound, "no file of this name has pending changes");
+        let id = self.changed_ids().into_iter().find(is_it).ok_or_else(none)?;
+        let was_refused = self.shared.state.lock().refusal.is_some();
+        self.shared.give_up(id, Error::new(Kind::Io, "an operator has discarded the changes")).await?;
+        // The operator knows, so only a program that has the file open must be told.
+        self.shared.state.lock().refusal.take_if(|_| !was_refused);
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl DeferredRemovals for NasLog {
+    fn abandon_removals(&self) {
+        self.shared.state.lock().lose_leases(|_, _| true);
+    }
+
+    fn take_refusal(&self) -> Result<()> {
+        self.shared.state.lock().refusal.take().map_or(Ok(()), |failure| Err(failure.error.share()))
+    }
+}
+
+#[async_trait]
+impl Lifecycle for NasLog {
+    fn checkpoint(&self, state: Checkpoint) -> Checkpoint {
+        Checkpoint { deferred: self.shared.records.all.lock().values().cloned().collect(), ..state }
+    }
+
+    fn preserve(
+        &self,
+        keeper: &Arc<dyn Keeper>,
+        journal: &Arc<Journal>,
+        _before: (&Checkpoint, HashMap<u64, OwnedFd>),
+    ) -> Result<()> {
+        let records = &self.shared.records;
+        records.journal.get_or_init(|| journal.clone());
+        keeper.keep(SourceItem::Staging, "", Some(records.slots.file.as_fd()))
+    }
+
+    async fn finish_resume(&self, _all: bool) {
+        self.shared.state.lock().inherited_pins.clear();
+        match tokio::time::timeout(RESUME_TIMEOUT, self.flush_all()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(e)) => warn!(error = %e, "an inherited change is not at the server yet"),
+            Err(_) => warn!("inherited changes are slow to reach the server; other mounts may miss them for now"),
+        }
+    }
+
+    fn resize(&self, memory_bytes: u64, _staging_bytes: u64) -> MemoryShares {
+        let shares = MemoryShares::of(memory_bytes, true);
+        self.shared.bytes_max.store(bytes_max(shares.staged), Relaxed);
+        shares
+    }
+
+    async fn flush_before_exit(&self) -> Result<()> {
+        let (mut left, mut since, mut outcome) = (usize::MAX, Instant::now(), Ok(()));
+        while let Err(e) = self.flush_all().await {
+            let ids = self.changed_ids();
+            if ids.len() < left {
+                (left, since) = (ids.len(), Instant::now());
+            }
+            if self.shared.writes_back && since.elapsed() < FINAL_FLUSH_TIMEOUT {
+                warn!(error = %e, "cannot send all changes to the server; retrying before the mount process exits");
+                tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
+                continue;
+            }
+            // The last ones go first, so that none of them is sent without those ahead of it.
+            let queued = Vec::from_iter(self.shared.state.lock().queue.steps.values().rev().map(|step| step.id));
+            for id in queued.into_iter().filter(|id| self.changed_ids().contains(id)) {
+                // One that is being sent ends in the next round.
+                let _ = self.shared.give_up(id, e.share()).await;
+            }
+            outcome = if self.shared.writes_back { Err(e) } else { Ok(()) };
+        }
+        drop(self.shared.unsent.saving.write().await);
+        outcome.and(self.take_refusal())
+    }
+}

@@ -1,0 +1,196 @@
+//! Keeps the shared caches from giving a user what an NFS server would refuse (decision 0037).
+//!
+//! The kernel checks modes and ACLs, but it lets root do everything, and it does not know how the
+//! server maps users. A read that the mode grants to everybody needs no further check. For anything
+//! else we ask the server, once for each user and each combination of owner, group and mode. A
+//! refusal is never cached.
+
+use crate::inodes::{Content, Inode};
+use crate::ops::HIDDEN_PREFIX;
+use crate::{Config, Origin};
+use efc_backend::tree::{NewKind, NewNode};
+use efc_backend::{DynBackend, Right};
+use efc_common::node::{Attr, FileKind};
+use efc_common::user::{Actor, User};
+use efc_common::{Error, Kind, Result};
+use moka::sync::Cache;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the server's consent is remembered.
+const CONSENT_TTL: Duration = Duration::from_secs(60);
+const CONSENTS_MAX: u64 = 4096;
+
+/// The owner, group and mode of a node.
+type Class = [Option<u32>; 3];
+
+fn class(attr: &Attr) -> Class {
+    [attr.uid, attr.gid, attr.mode]
+}
+
+/// Returns whether the mode gives a right to everybody.
+fn is_public(attr: &Attr, right: Right) -> bool {
+    let bits = match right {
+        Right::Read => 0o444,
+        Right::Search => 0o111,
+        // The export may be read-only.
+        Right::Write => return false,
+    };
+    attr.mode.is_none_or(|mode| mode & bits == bits)
+}
+
+fn ancestors(inode: &Inode) -> impl Iterator<Item = Arc<Content>> {
+    let dirs = std::iter::successors(inode.dentry().map(|d| d.parent), |dir| Some(dir.dentry()?.parent));
+    dirs.map(|dir| dir.current())
+}
+
+/// What one source allows its users.
+pub struct Users {
+    backend: DynBackend,
+    acts_for_callers: bool,
+    trusts_root: bool,
+    consents: Cache<(u32, u32, Class, FileKind, u64, Right), ()>,
+    /// For each class of files, the last user who was allowed to read one.
+    readers: Cache<Class, Actor>,
+}
+
+impl Users {
+    /// Returns the rules of an origin that does not check users.
+    pub(crate) fn unchecked(backend: DynBackend) -> Users {
+        let consents = Cache::builder().max_capacity(CONSENTS_MAX).time_to_live(CONSENT_TTL).build();
+        Users { backend, acts_for_callers: false, trusts_root: true, consents, readers: Cache::new(CONSENTS_MAX) }
+    }
+
+    /// Finds out how `origin` treats this process. `backend` reads it.
+    ///
+    /// # Errors
+    /// Fails if the origin does not respond.
+    pub(crate) async fn of(config: &Config, origin: &Origin, backend: DynBackend) -> Result<Users> {
+        if !backend.capabilities().checks_users {
+            return Ok(Users::unchecked(backend));
+        }
+        let trusts_root = User::own().uid == 0 && trusts_root(origin, config.read_write).await?;
+        // Options such as `uid` open the files to users whom the server would refuse.
+        let acts_for_callers = config.keeps_permissions() || config.read_write && !trusts_root;
+        Ok(Users { acts_for_callers, trusts_root, ..Users::unchecked(backend) })
+    }
+
+    /// Returns whether calls should run as the [`Actor`] who has caused them.
+    pub fn acts_for_callers(&self) -> bool {
+        self.acts_for_callers
+    }
+
+    /// Returns whether the server may refuse this process something. Every open then needs a check.
+    pub fn limits_root(&self) -> bool {
+        self.acts_for_callers && !self.trusts_root
+    }
+
+    /// Returns whether the server lets the current actor do everything.
+    pub(crate) fn is_privileged(&self) -> bool {
+        self.trusts_root && Actor::current().ids().uid == 0
+    }
+
+    /// Returns for whom to do what no user has asked for, such as hiding an open file.
+    pub(crate) fn housekeeper(&self) -> Actor {
+        if self.limits_root() { Actor::kept() } else { Actor::default() }
+    }
+
+    /// Returns whether [`Users::check`] has anything to check.
+    pub(crate) fn needs_check(&self, inode: &Inode, right: Right) -> bool {
+        let is_hidden = || self.limits_root() && ancestors(inode).any(|dir| !is_public(&dir.attr, Right::Search));
+        self.acts_for_callers && (!is_public(&inode.current().attr, right) || is_hidden())
+    }
+
+    /// Checks that the current actor may open `inode` for a right. Its reads then run as that user.
+    ///
+    /// # Errors
+    /// Returns [`Kind::PermissionDenied`], or the origin's error.
+    pub(crate) async fn check(&self, inode: &Inode, right: Right) -> Result<()> {
+        if !self.needs_check(inode, right) {
+            return Ok(());
+        }
+        let mut is_allowed = self.allows(&inode.current(), right).await?;
+        // The kernel has cached the path, and has let root pass without asking.
+        if self.limits_root() && Actor::current().ids().uid == 0 {
+            for dir in ancestors(inode) {
+                is_allowed = is_allowed && self.allows(&dir, Right::Search).await?;
+            }
+        }
+        if !is_allowed {
+            return Err(Error::new(Kind::PermissionDenied, "the NFS server refuses this user"));
+        }
+        if right == Right::Read {
+            self.note_reader(inode, Actor::current());
+        }
+        Ok(())
+    }
+
+    /// Returns whether the server gives the current actor a right.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub(crate) async fn allows(&self, node: &Content, right: Right) -> Result<bool> {
+        if !self.acts_for_callers || is_public(&node.attr, right) || self.is_privileged() {
+            return Ok(true);
+        }
+        let actor = Actor::current();
+        // The kernel has checked the node's ACL for everybody but root.
+        let (User { uid, gid, .. }, attr) = (actor.ids(), &node.attr);
+        let key = (*uid, *gid, class(attr), attr.kind, if *uid == 0 { attr.fileid } else { 0 }, right);
+        let is_known = self.consents.contains_key(&key);
+        let is_allowed = is_known || self.backend.allows(&node.locator, right).await?;
+        if is_allowed && !is_known {
+            self.consents.insert(key, ());
+        }
+        Ok(is_allowed)
+    }
+
+    /// Returns whether a file can be read only on behalf of a user.
+    pub(crate) fn is_private(&self, attr: &Attr) -> bool {
+        self.limits_root() && !is_public(attr, Right::Read)
+    }
+
+    /// Records that `actor` has a file open for reading.
+    pub(crate) fn note_reader(&self, inode: &Inode, actor: Actor) {
+        let attr = &inode.current().attr;
+        if self.limits_root() && inode.dir.is_none() && actor.user().is_some() {
+            if self.is_private(attr) {
+                self.readers.insert(class(attr), actor.clone());
+            }
+            *inode.active().reader.lock() = Some(actor);
+        }
+    }
+
+    /// Returns for whom the workers should read a file. A guess has no `inode`.
+    pub(crate) fn reader(&self, attr: &Attr, inode: Option<&Inode>) -> Actor {
+        if !self.is_private(attr) {
+            return Actor::default();
+        }
+        let own = inode.and_then(|inode| inode.active().reader.lock().clone());
+        own.or_else(|| self.readers.get(&class(attr))).unwrap_or_default()
+    }
+}
+
+impl Config {
+    /// Returns whether the kernel enforces the origin's own owners and modes.
+    pub fn keeps_permissions(&self) -> bool {
+        self.checks_permissions && self.ownership.is_the_origins()
+    }
+}
+
+/// Returns whether the server lets root do everything. No call tells that, so we see whether root
+/// may change the top directory. If that could be the right of whomever root is mapped to, a
+/// read-write mount sees who gets a file that it creates.
+async fn trusts_root(origin: &Origin, may_write: bool) -> Result<bool> {
+    let root = &origin.root;
+    let may_change = origin.backend.allows(&root.locator, Right::Write).await?;
+    if !may_change || root.attr.uid == Some(0) && root.attr.mode.is_some_and(|mode| mode & 0o022 == 0) {
+        return Ok(may_change);
+    }
+    let Some(tree) = origin.tree.as_ref().filter(|_| may_write) else { return Ok(false) };
+    let name = [HIDDEN_PREFIX, format!("probe-{:016x}", rand::random::<u64>()).as_bytes()].concat();
+    let new = NewNode { kind: NewKind::File, mode: 0o600, uid: 0, gid: User::own().gid };
+    // A full disk must not keep the mount from starting.
+    let Ok(made) = tree.create(&root.locator, &name, &new).await else { return Ok(false) };
+    tree.remove(&root.locator, &name, false).await.map(|()| made.attr.uid == Some(0))
+}
