@@ -11,7 +11,7 @@ use std::sync::{Arc, LazyLock};
 pub const GROUPS_MAX: usize = 16;
 
 /// The ids of a process.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct User {
     /// The user id.
     pub uid: u32,

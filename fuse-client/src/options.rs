@@ -145,27 +145,8 @@ pub const OPTIONS: &[MountOption] = &[
 
 /// Generic options from mount(8) and /etc/fstab, which are accepted and ignored. Some are meant for
 /// mount(8) itself, and the others select behavior that is fixed in EFC.
-const IGNORED_OPTIONS: [&str; 19] = [
-    "defaults",
-    "auto",
-    "noauto",
-    "nofail",
-    "_netdev",
-    "user",
-    "nouser",
-    "users",
-    "owner",
-    "group",
-    "exec",
-    "nosuid",
-    "nodev",
-    "atime",
-    "noatime",
-    "relatime",
-    "strictatime",
-    "nodiratime",
-    "lazytime",
-];
+const IGNORED_OPTIONS: &str = "defaults auto noauto nofail _netdev user nouser users owner group exec nosuid nodev \
+    atime noatime relatime strictatime nodiratime lazytime";
 
 /// Returns the names of all mount and source options that can be changed on a running mount.
 pub fn all_live() -> Vec<&'static str> {
@@ -462,7 +443,7 @@ impl MountOptions {
             self.source.insert(name.into(), value);
             return Ok(());
         }
-        if IGNORED_OPTIONS.contains(&name) || name.starts_with("x-") {
+        if IGNORED_OPTIONS.split(' ').any(|ignored| ignored == name) || name.starts_with("x-") {
             return Ok(());
         }
         let Some(known) = OPTIONS.iter().find(|o| o.name == name) else {

@@ -39,9 +39,13 @@ fn is_public(attr: &Attr, right: Right) -> bool {
     attr.mode.is_none_or(|mode| mode & bits == bits)
 }
 
-fn ancestors(inode: &Inode) -> impl Iterator<Item = Arc<Content>> {
-    let dirs = std::iter::successors(inode.dentry().map(|d| d.parent), |dir| Some(dir.dentry()?.parent));
-    dirs.map(|dir| dir.current())
+/// Returns `dir` and the directories above it.
+fn upwards(dir: Option<Arc<Inode>>) -> impl Iterator<Item = Arc<Content>> {
+    std::iter::successors(dir, |dir| Some(dir.dentry()?.parent)).map(|dir| dir.current())
+}
+
+fn refusal() -> Error {
+    Error::new(Kind::PermissionDenied, "the NFS server refuses this user")
 }
 
 /// What one source allows its users.
@@ -49,7 +53,7 @@ pub struct Users {
     backend: DynBackend,
     acts_for_callers: bool,
     trusts_root: bool,
-    consents: Cache<(u32, u32, Class, FileKind, u64, Right), ()>,
+    consents: Cache<(User, Class, FileKind, u64, Right), ()>,
     /// For each class of files, the last user who was allowed to read one.
     readers: Cache<Class, Actor>,
 }
@@ -97,7 +101,8 @@ impl Users {
 
     /// Returns whether [`Users::check`] has anything to check.
     pub(crate) fn needs_check(&self, inode: &Inode, right: Right) -> bool {
-        let is_hidden = || self.limits_root() && ancestors(inode).any(|dir| !is_public(&dir.attr, Right::Search));
+        let ancestors = || upwards(inode.dentry().map(|d| d.parent));
+        let is_hidden = || self.limits_root() && ancestors().any(|dir| !is_public(&dir.attr, Right::Search));
         self.acts_for_callers && (!is_public(&inode.current().attr, right) || is_hidden())
     }
 
@@ -109,20 +114,36 @@ impl Users {
         if !self.needs_check(inode, right) {
             return Ok(());
         }
-        let mut is_allowed = self.allows(&inode.current(), right).await?;
-        // The kernel has cached the path, and has let root pass without asking.
-        if self.limits_root() && Actor::current().ids().uid == 0 {
-            for dir in ancestors(inode) {
-                is_allowed = is_allowed && self.allows(&dir, Right::Search).await?;
-            }
+        if !self.allows(&inode.current(), right).await? {
+            return Err(refusal());
         }
-        if !is_allowed {
-            return Err(Error::new(Kind::PermissionDenied, "the NFS server refuses this user"));
-        }
+        self.check_path(inode).await?;
         if right == Right::Read {
             self.note_reader(inode, Actor::current());
         }
         Ok(())
+    }
+
+    /// Checks that the current actor may reach `inode` by one of its names. The kernel has cached
+    /// the path, and lets root pass without asking.
+    ///
+    /// # Errors
+    /// Returns [`Kind::PermissionDenied`], or the origin's error.
+    pub(crate) async fn check_path(&self, inode: &Inode) -> Result<()> {
+        if !self.limits_root() || Actor::current().ids().uid != 0 {
+            return Ok(());
+        }
+        let mut outcome = Ok(());
+        'names: for name in inode.dentries() {
+            for dir in upwards(Some(name.parent)) {
+                if !self.allows(&dir, Right::Search).await? {
+                    outcome = Err(refusal());
+                    continue 'names;
+                }
+            }
+            return Ok(());
+        }
+        outcome
     }
 
     /// Returns whether the server gives the current actor a right.
@@ -135,8 +156,8 @@ impl Users {
         }
         let actor = Actor::current();
         // The kernel has checked the node's ACL for everybody but root.
-        let (User { uid, gid, .. }, attr) = (actor.ids(), &node.attr);
-        let key = (*uid, *gid, class(attr), attr.kind, if *uid == 0 { attr.fileid } else { 0 }, right);
+        let (user, attr) = (actor.ids(), &node.attr);
+        let key = (user.clone(), class(attr), attr.kind, if user.uid == 0 { attr.fileid } else { 0 }, right);
         let is_known = self.consents.contains_key(&key);
         let is_allowed = is_known || self.backend.allows(&node.locator, right).await?;
         if is_allowed && !is_known {

@@ -76,8 +76,8 @@ fn a_file_that_stays_open_reaches_the_server_soon_or_at_once_if_asked() {
 }
 
 const CHANGES: &str = "cd d; for i in $(seq 50); do seq $i >f$i; done; head -c 3000000 /dev/zero >large; \
-    chmod 600 f1; echo new >tmp; mv tmp old1; rm old2 f2; mv f3 moved; echo again >f2; : >done; \
-    test \"$(cat old1 moved)\" = \"$(echo new; seq 3)\"";
+    chmod 600 f1; echo new >tmp; mv tmp old1; rm old2 f2; perl -e 'rename f3, moved'; echo again >f2; \
+    : >done; test \"$(cat old1 moved)\" = \"$(echo new; seq 3)\"";
 
 /// Returns what [`CHANGES`] leave behind on a local file system.
 fn expected() -> String {
@@ -116,6 +116,9 @@ fn another_strict_mount_sees_deferred_changes() {
     let (m, other) = (source.mount(&["rw", "writeback", "fault=latency=100ms"]), source.mount(&["rw"]));
     sh(&m.path, &format!("{PRIME}; {CHANGES}"));
     assert_eq!(describe(&other.path), expected());
+    // A file that is sent while it is still empty needs its times twice, and waits for all others.
+    let changes = m.stats().expect("stats")["origin_requests"]["setattr"].as_u64().expect("a count");
+    assert!(changes < 90, "{changes} changes of attributes for 56 files");
     sh(&m.path, "rm -r d");
     assert_eq!(sh(&other.path, "ls"), "");
     [m, other].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
@@ -156,7 +159,10 @@ fn a_name_that_another_client_has_taken_is_reported_and_both_files_stay() {
         let refusal = File::open(&here).and_then(|dir| dir.sync_all()).expect_err("a conflict");
         assert_eq!(refusal.raw_os_error(), Some(libc::ESTALE));
     });
-    assert_eq!(sh(&m.path, "cat d/f d/f.efc-conflict-*"), "theirsours");
+    assert_eq!(sh(&m.path, "! mv d/f d/published && cat d/f d/f.efc-conflict-*"), "theirsours");
+    sh(&m.path, "echo ours >d/t; ! test -e d/u");
+    sh(&other.path, "printf theirs >d/u");
+    assert_eq!(sh(&m.path, "mv -n d/t d/u || true; ! touch d/$(printf %0256d 0) && sync d && cat d/u"), "theirs");
     m.finish(&["stored under another name", "operation failed"]).expect("unmount");
     other.finish(&[]).expect("unmount");
 }
@@ -211,11 +217,12 @@ fn a_full_server_fails_fsync_and_close_and_the_data_is_kept() {
 fn nothing_overtakes_a_checkpoint_that_a_full_server_refuses() {
     let export = SmallExport::new();
     let (m, there) = (export.0.mount(&["rw", "writeback", "fault=latency=200ms"]), &export.1);
-    sh(&m.path, &format!("{PRIME}; head -c 3000000 /dev/zero >d/new; : >d/done; rm d/old1; ! sync d"));
+    sh(&m.path, &format!("chmod 777 .; {PRIME}; head -c 3000000 /dev/zero >d/new; : >d/done; rm d/old1; ! sync d"));
     assert_eq!(sh(there, "ls d | xargs"), "new old1 old2 old3\n");
     let dirty = run(Command::new(program("efc").expect("efc")).arg("dirty").arg(&m.path)).stdout;
     assert!(String::from_utf8_lossy(&dirty).lines().any(|line| line.contains("d/new") && line.contains("NOSPC")));
-    fs::remove_file(there.join("filler")).expect("remove");
+    // Another user is not held up.
+    sh(&m.path, "setpriv --reuid 1000 rm -f filler");
     assert_eq!(sh(&m.path, "sync d; ls d | xargs"), "done new old2 old3\n");
     assert_eq!(fs::metadata(there.join("d/new")).expect("stat").size(), 3_000_000);
     m.finish(&FULL).expect("unmount");

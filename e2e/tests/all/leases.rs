@@ -570,7 +570,7 @@ fn bucket_events_make_external_changes_visible_immediately() {
 }
 
 /// An origin cannot reject a mount that has lost its lease. So before the lease expires, the mount
-/// itself must fail any change that is still in flight.
+/// itself must fail any change that a call still waits for.
 #[test]
 fn a_change_does_not_outlive_its_lease() {
     let dir = scratch("leases").expect("scratch");
@@ -582,7 +582,7 @@ fn a_change_does_not_outlive_its_lease() {
     let path = m.path.join("f");
     let file = within(TIMEOUT, move || {
         fs::write(&path, b"before").expect("write");
-        fs::OpenOptions::new().write(true).open(&path).expect("open")
+        fs::OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).open(&path).expect("open")
     });
     server.freeze().expect("freeze");
     cluster.masters[0].kill();

@@ -63,7 +63,11 @@ fn with_root_squash_users_own_what_they_make() {
         assert_eq!(run_as(ALICE, &m.path, work), "4\nsealed");
         let owner = run_as(ROOT, &m.path, "for i in 1 2 3 4 5; do echo x >tmp/r$i; done; stat -c %u tmp/r5");
         assert_eq!(owner, "4294967294", "Ganesha's anonymous user");
-        for script in ["echo x >>tmp/private", "echo x >new", "rm home/f1"] {
+        assert_eq!(run_as(ALICE, &m.path, "chmod 777 home/open; ln home/open/f tmp/link; cat home/open/f"), "open");
+        assert_eq!(run_as(BOB, &m.path, "cat tmp/link"), "open");
+        assert_eq!(run_as(ROOT, &m.path, "cat tmp/link"), "open");
+        assert_eq!(run_as(ALICE, &m.path, "ls -lR >/dev/null; rm tmp/link; stat -c %h home/open/f"), "1");
+        for script in ["echo x >>tmp/private", "echo x >new", "rm home/f1", "rm home/open/f", "mkdir home/open/d"] {
             assert!(run_as(ROOT, &m.path, script).ends_with(DENIED), "{option}: {script}");
         }
         assert!(run_as(ROOT, &m.path, "exec 3>>tmp/r1; chown 5 tmp/r1").ends_with("not permitted"));

@@ -398,8 +398,16 @@ impl Edits {
             // The link count and ctime have changed, and so may the lease key of a hard link. For a
             // directory, more than that would also outdate the listings of its neighbours.
             self.meta.invalidate(&inode, if directory { Outdated::Attributes } else { Outdated::Identity });
+            self.outdate_links(&inode);
         }
         Ok(((), guards))
+    }
+
+    /// Keeps the listings with a file's other names from bringing back its former link count.
+    fn outdate_links(&self, inode: &Arc<Inode>) {
+        if inode.dir.is_none() && inode.attr().nlink > 1 {
+            drop(inode.begin_change());
+        }
     }
 
     /// Removes an entry at the origin. The log may defer that if a lookup has `found` the entry.
@@ -524,6 +532,7 @@ impl Edits {
     fn invalidate_renamed(&self, target: Option<Arc<Inode>>, (to, node): (&NameInDir, Node), guards: &RequestGuards) {
         if let Some(t) = target {
             self.meta.invalidate(&t, Outdated::Identity);
+            self.outdate_links(&t);
         }
         if let Some(moved) = self.namespace.child(&to.dir, &to.name) {
             // A rename updates the ctime, and therefore the version.

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use efc_backend::Right;
 use efc_backend::tree::{Change, DynTree, NewNode, RenameMode, SetTime};
 use efc_common::Result;
-use efc_common::node::{FileKind, Node, Time};
+use efc_common::node::{Attr, FileKind, Node, Time};
 use efc_common::user::Actor;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -29,6 +29,8 @@ use tokio::time::Instant;
 
 /// The server clears these bits on some changes, so a file that has them is changed at once.
 const SETID: u32 = libc::S_ISUID | libc::S_ISGID;
+/// Only the server knows how large a file may be, so it gets a write after a larger hole at once.
+const HOLE_BYTES_MAX: u64 = 1 << 30;
 /// The most users whose files are created in the background.
 const CREATORS_MAX: usize = 4096;
 
@@ -79,6 +81,9 @@ impl Deferrals {
     /// Returns the log if a change to the name `at` may be deferred. `entry` has that name now.
     async fn log_for(&self, at: &NameInDir, entry: Option<&Inode>) -> Result<Option<&dyn WriteBehind>> {
         let Some(log) = self.log().filter(|log| self.defers_names && log.is_healthy()) else { return Ok(None) };
+        if at.name.len() > libc::NAME_MAX as usize {
+            return Ok(None);
+        }
         let (dir, users) = (at.dir.current(), self.source.users());
         let is_sticky = dir.attr.mode.is_some_and(|mode| mode & libc::S_ISVTX != 0);
         let is_known =
@@ -102,7 +107,8 @@ impl Deferrals {
         must_send: bool,
     ) -> Result<Node> {
         let inode = &handle.inode;
-        if let Some(log) = self.log().filter(|_| !must_send && inode.current().attr.mode.unwrap_or(0) & SETID == 0) {
+        let is_plain = |attr: &Attr| attr.mode.unwrap_or(0) & SETID == 0 && offset <= attr.size + HOLE_BYTES_MAX;
+        if let Some(log) = self.log().filter(|_| !must_send && is_plain(&inode.current().attr)) {
             let known = match now.or_else(|| inode.is_fresh().then(|| inode.current().node())) {
                 Some(node) => node,
                 None => handle.file.attr().await?,
@@ -199,12 +205,13 @@ impl Deferrals {
     ) -> Result<Option<Node>> {
         let (moved, target) = (self.namespace.child(&from.dir, &from.name), self.namespace.child(&to.dir, &to.name));
         let is_free = |target: &Option<Arc<Inode>>| match target {
-            Some(target) => mode == RenameMode::Replace && target.kind == FileKind::File,
-            None => mode != RenameMode::Exchange && self.meta.is_known_absent(&to.dir, &to.name),
+            Some(target) => target.kind == FileKind::File && target.current().attr.nlink <= 1,
+            None => self.meta.is_known_absent(&to.dir, &to.name),
         };
         if let Some(moved) =
             moved.as_ref().filter(|moved| may_defer && moved.kind == FileKind::File && moved.is_fresh())
             && from.dir.id == to.dir.id
+            && mode == RenameMode::Replace
             && is_free(&target)
             && self.owns(moved)
             && let Some(log) = self.log_for(to, target.as_deref()).await?

@@ -55,7 +55,10 @@ impl FsCore {
         F: Future<Output = Result<(T, RequestGuards)>> + Send + 'static,
     {
         let request = self.handover.track(by);
-        self.dispatch(operation, node, |s, inode| work(s, inode, request))
+        self.dispatch(operation, node, |s, inode| async move {
+            s.source.users().check_path(&inode).await?;
+            work(s, inode, request).await
+        })
     }
 
     /// Answers with `answer`, unless `node` is unknown.

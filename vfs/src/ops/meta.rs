@@ -431,11 +431,11 @@ impl Metadata {
             let Some((dir, name)) = place() else { return Ok(None) };
             let there = match self.name_checker(inode).run(self.source.lookup(&dir, &name)).await {
                 Ok(node) if self.namespace.is_same_file(inode, &node) => break Some(node),
-                // An open file must keep working for a user who cannot reach its name.
+                // A user who cannot reach this name may have the file open, or use another link.
                 Err(e)
                     if e.is(Kind::PermissionDenied)
                         && self.source.users().limits_root()
-                        && self.files.is_open(inode.id) =>
+                        && (self.files.is_open(inode.id) || inode.attr().nlink > 1) =>
                 {
                     None
                 }

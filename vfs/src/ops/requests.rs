@@ -153,6 +153,7 @@ impl Vfs {
         let (name, new_parent, new_name) = (Bytes::copy_from_slice(from.1), to.0, Bytes::copy_from_slice(to.1));
         self.shared.change_once(by, "rename", from.0, move |s, dir, request| async move {
             let to = NameInDir { dir: s.inode(new_parent)?, name: new_name };
+            s.source.users().check_path(&to.dir).await?;
             s.edits.rename(NameInDir { dir, name }, to, mode, request).await
         })
     }
@@ -162,6 +163,7 @@ impl Vfs {
         let name = Bytes::copy_from_slice(name);
         self.shared.change_once(by, "link", node, move |s, inode, request| async move {
             let at = NameInDir { dir: s.inode(parent)?, name };
+            s.source.users().check_path(&at.dir).await?;
             s.edits.link(&inode, at, request).await
         })
     }

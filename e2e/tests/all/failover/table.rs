@@ -227,6 +227,10 @@ fn open_handles_survive_failover_over_s3() {
 /// state.
 fn check_loss_of_both_processes(origin: &str) {
     let (mut r, open) = opened(origin);
+    // Otherwise it would depend on the timing whether the server has got the writes.
+    if origin == "nfs" {
+        open.held.sync_all().expect("sync");
+    }
     r.mount.kill();
     let (at, other) = (r.mount.path.clone(), r.other.path.clone());
     within(TIMEOUT, move || {
@@ -255,7 +259,7 @@ fn check_loss_of_both_processes(origin: &str) {
 }
 
 #[test]
-fn nfs_keeps_unsynced_writes_when_both_processes_die() {
+fn nfs_keeps_synced_writes_when_both_processes_die() {
     check_loss_of_both_processes("nfs");
 }
 

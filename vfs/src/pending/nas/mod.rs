@@ -293,6 +293,15 @@ impl LogCore {
         if let Some(lost) = tracked.lost.as_ref().filter(|_| tracked.is_open()) {
             return Err(lost.error.share());
         }
+        // The times of a file that was closed while empty are set again after its writes.
+        if let ([first, last], Deferral::Write { .. }) = (&tracked.batch[..], &change)
+            && tracked.is_closed
+            && first.creates()
+            && matches!(last.effect, Effect::SetAttr(Change { mode: None, uid: None, gid: None, .. }))
+        {
+            self.forget_last(state, id);
+        }
+        let tracked = state.track(&node.locator).1;
         tracked.inode = if is_new { 0 } else { inode.id };
         tracked.is_closed &= !is_new && !matches!(change, Deferral::Write { .. });
         let operation = |effect| Operation { number, actor, node: node.clone(), effect };
@@ -312,8 +321,17 @@ impl LogCore {
         Ok(node)
     }
 
+    /// Drops the last operation of the batch of the node `id`. It must hold no data.
+    fn forget_last(&self, state: &mut LogState, id: u64) {
+        if let Some(operation) = state.nodes.get_mut(&id).and_then(|node| node.batch.pop()) {
+            state.retire(&operation);
+            self.records.remove(operation.number);
+        }
+    }
+
     /// Like `put`, for an operation that is a step of its own.
     fn put_alone(self: &Arc<Self>, state: &mut LogState, id: u64, before: &Node, operation: Operation) {
+        state.release_all(|node| node.is_closed);
         state.release(id);
         self.put(state, id, before, operation);
         state.release(id);
@@ -334,6 +352,9 @@ impl WriteBehind for NasLog {
         // Nothing would wait for the attributes of a file that has been closed.
         if !log.writes_back && matches!(change, Deferral::SetAttr(_)) && !log.state.lock().awaits_close(&known.locator)
         {
+            return Ok(None);
+        }
+        if matches!(change, Deferral::Remove(_) | Deferral::Rename { .. }) && !log.state.lock().taken.is_empty() {
             return Ok(None);
         }
         // A writer must learn that the server refuses its data, or it would go on for hours.

@@ -5,11 +5,13 @@
 //! Steps wait only for earlier ones, so they cannot deadlock.
 //!
 //! Keys express both what the server requires and, with `writeback`, the order that protects
-//! markers and renames (see `pending/order.rs`).
+//! markers and renames (see `pending/order.rs`). That order holds for each user, so that one
+//! user's exhausted quota does not stop the others.
 
 use super::op::{Effect, Operation, Place};
 use efc_common::Error;
 use efc_common::node::FileKind;
+use efc_common::user::Actor;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher;
 use tokio::time::Instant;
@@ -24,9 +26,6 @@ pub(super) struct Key(u64);
 impl Key {
     /// Every step holds it.
     pub(super) const ANY: Key = Key(0);
-    /// The last step of a closed file above 1 MiB holds it.
-    pub(super) const LARGE: Key = Key(1);
-    pub(super) const REMOVAL: Key = Key(2);
 
     fn of(what: impl std::hash::Hash) -> Key {
         Key(foldhash::fast::FixedState::default().hash_one(what))
@@ -59,6 +58,27 @@ impl Key {
     /// Returns what any change to the name `at` needs.
     pub(super) fn for_name(at: &Place) -> [Key; 2] {
         [Key::name(at), Key::dir(&at.dir)]
+    }
+}
+
+/// The keys that order the changes of one user.
+pub(super) struct OrderKeys {
+    /// Each step holds it.
+    pub(super) any: Key,
+    /// The last step of a closed file above 1 MiB holds it.
+    pub(super) large: Key,
+    pub(super) removal: Key,
+}
+
+impl OrderKeys {
+    pub(super) fn of(actor: &Actor) -> OrderKeys {
+        let [any, large, removal] = [5u8, 6, 7].map(|kind| Key::of((kind, actor.ids().uid)));
+        OrderKeys { any, large, removal }
+    }
+
+    /// Returns the keys of the current actor.
+    pub(super) fn own() -> OrderKeys {
+        OrderKeys::of(&Actor::current())
     }
 }
 
@@ -100,15 +120,17 @@ impl Step {
                 holds.push(Key::dir(&first.node.locator));
                 needs.push(Key::inside(&first.node.locator));
             }
+            let OrderKeys { any, large, removal } = OrderKeys::of(&last.actor);
+            holds.push(any);
             match first.effect {
                 _ if !is_ordered => {}
                 Effect::Remove(_) => {
-                    holds.push(Key::REMOVAL);
-                    needs.push(Key::LARGE);
+                    holds.push(removal);
+                    needs.push(large);
                 }
-                Effect::Rename { .. } => needs.push(Key::ANY),
-                Effect::Create { .. } if last.node.attr.size == 0 => needs.push(Key::ANY),
-                _ => needs.extend([Key::LARGE, Key::REMOVAL]),
+                Effect::Rename { .. } => needs.push(any),
+                Effect::Create { .. } if last.node.attr.size == 0 => needs.push(any),
+                _ => needs.extend([large, removal]),
             }
         }
         let operations = operations.into();
@@ -153,7 +175,7 @@ impl StepQueue {
     pub(super) fn start(&mut self) -> Vec<u64> {
         let (mut held, mut started) = (foldhash::HashSet::default(), Vec::new());
         for (number, step) in &mut self.steps {
-            if self.running >= RUNNING_MAX || held.contains(&Key::LARGE) {
+            if self.running >= RUNNING_MAX {
                 break;
             }
             if matches!(step.progress, StepState::Waiting) && !step.needs.iter().any(|key| held.contains(key)) {
@@ -250,7 +272,7 @@ mod tests {
         let rename = step(2, 5, Effect::Rename { from: at("2"), to: at("9"), replaces: None });
         assert_eq!(rounds([create(1, 5), rename, create(9, 5)]), [[0], [1], [2]]);
         let mut large = create(1, 2 << 20);
-        large.holds.push(Key::LARGE);
+        large.holds.push(OrderKeys::own().large);
         let remove = |id| step(id, 5, Effect::Remove(at(&id.to_string())));
         assert_eq!(rounds([large, remove(2), remove(3), create(4, 5)]), [vec![0], vec![1, 2], vec![3]]);
     }

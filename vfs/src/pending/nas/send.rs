@@ -263,6 +263,7 @@ impl LogCore {
         warn!(path = self.path(&state, turn.id), error = %e, "a new file is stored under another name");
         counter!("efc_nfs_delayed_errors_total", "outcome" => "conflict").increment(1);
         state.doubt_names();
+        state.taken.push((at.clone(), Instant::now()));
         self.report(&mut state, turn.id, &e);
         Ok(made)
     }

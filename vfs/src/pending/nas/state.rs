@@ -5,7 +5,7 @@
 //! with earlier ones. *Releasing* the batch makes it a step of the queue, which no longer changes.
 
 use super::op::{Effect, Operation, Place};
-use super::queue::{Key, Step, StepQueue};
+use super::queue::{OrderKeys, Step, StepQueue};
 use super::records::{Failure, Records};
 use crate::pending::is_dirty_version;
 use crate::pending::order::SMALL_BYTES_MAX;
@@ -15,10 +15,13 @@ use efc_common::node::Node;
 use foldhash::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The number of nodes whose last change is remembered.
 const RECENT_MAX: usize = 8192;
+/// For how long a program may still take a name that another client has got for its own.
+const TAKEN_FOR: Duration = Duration::from_secs(60);
 
 /// A node that is open or has operations.
 pub(super) struct Tracked {
@@ -113,6 +116,8 @@ pub(super) struct LogState {
     pub(super) bytes: u64,
     /// Why a closed file's change was given up, until somebody has been told.
     pub(super) refusal: Option<Arc<Failure>>,
+    /// The names that other clients had taken when new files were to get them, and since when.
+    pub(super) taken: Vec<(Place, Instant)>,
     /// Keeps the inherited failures until their files have been reopened.
     pub(super) inherited_pins: Vec<Arc<()>>,
 }
@@ -238,7 +243,7 @@ impl LogState {
             && self.is_ordered
             && let Some(last) = self.queue.steps.values_mut().rfind(|step| step.id == id)
         {
-            last.holds.push(Key::LARGE);
+            last.holds.extend(last.operations.back().map(|operation| OrderKeys::of(&operation.actor).large));
         }
     }
 
@@ -315,6 +320,7 @@ impl LogState {
 
     /// Forgets the nodes that are neither open nor changed.
     pub(super) fn sweep(&mut self) {
+        self.taken.retain(|(_, since)| since.elapsed() < TAKEN_FOR);
         for (id, node) in self.nodes.extract_if(.., |_, node| node.view.is_none() && !node.is_open()) {
             for locator in [node.locator].into_iter().chain(node.birth.map(|(provisional, _)| provisional)) {
                 if self.ids.get(&locator) == Some(&id) {

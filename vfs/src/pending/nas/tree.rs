@@ -4,7 +4,7 @@
 //! changes that it must not overtake.
 
 use super::op::{Operation, Place};
-use super::queue::{Key, Step};
+use super::queue::{Key, OrderKeys, Step};
 use super::state::LogState;
 use super::view::LoggedFile;
 use super::{NasLog, bytes_max};
@@ -30,6 +30,7 @@ impl NasLog {
     /// Waits for what a change to these names must not overtake, and for the holders of `order`.
     async fn wait_for_names(&self, names: &[(&Bytes, &[u8])], order: &[Key]) -> Result<()> {
         let select = |state: &mut LogState| {
+            state.release_all(|node| node.is_closed);
             let mut needs = if state.is_ordered { order.to_vec() } else { Vec::new() };
             for at in names.iter().map(|(dir, name)| Place::new(dir, name)) {
                 state.find(&at).flatten().and_then(|node| state.id_of(&node.locator)).inspect(|id| state.release(*id));
@@ -38,6 +39,16 @@ impl NasLog {
             needs
         };
         self.shared.wait(select).await
+    }
+
+    /// Fails once if another client has taken this name from a new file. Its creator would
+    /// otherwise remove or publish the other client's file, such as a lock file.
+    fn check_not_taken(&self, (dir, name): (&Bytes, &[u8])) -> Result<()> {
+        let (at, mut state) = (Place::new(dir, name), self.shared.state.lock());
+        match state.taken.extract_if(.., |(taken, _)| *taken == at).count() {
+            0 => Ok(()),
+            _ => Err(Error::new(Kind::Io, "another client has taken this name; our file has become a conflict file")),
+        }
     }
 
     /// Waits until the server has every change, also those of open files.
@@ -71,23 +82,26 @@ impl Tree for NasLog {
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
         // A file is empty at first, so it could pass for a marker.
         let is_file = new.kind == efc_backend::tree::NewKind::File;
-        self.wait_for_names(&[(dir, name)], if is_file { &[Key::ANY] } else { &[Key::LARGE, Key::REMOVAL] }).await?;
+        let OrderKeys { any, large, removal } = OrderKeys::own();
+        self.wait_for_names(&[(dir, name)], &[if is_file { any } else { large }, removal]).await?;
         self.tree.create(dir, name, new).await
     }
 
     async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let file = self.shared.flushed(file).await?;
-        self.wait_for_names(&[(dir, name)], &[Key::ANY]).await?;
+        self.wait_for_names(&[(dir, name)], &[OrderKeys::own().any]).await?;
         self.tree.link(&file, dir, name).await
     }
 
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
-        self.wait_for_names(&[(dir, name)], &[Key::LARGE]).await?;
+        self.wait_for_names(&[(dir, name)], &[OrderKeys::own().large]).await?;
+        self.check_not_taken((dir, name))?;
         self.tree.remove(dir, name, directory).await
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
-        self.wait_for_names(&[from, to], &[Key::ANY]).await?;
+        self.wait_for_names(&[from, to], &[OrderKeys::own().any]).await?;
+        self.check_not_taken(from)?;
         let node = self.tree.rename(from, to, mode).await?;
         // An open file can have got new writes meanwhile.
         Ok(self.shared.state.lock().view(&node.locator).cloned().unwrap_or(node))
@@ -114,7 +128,7 @@ impl Tree for NasLog {
         let (id, node) = state.track(locator);
         node.lost = node.lost.take().filter(|_| node.is_open());
         let log = NasLog { shared: self.shared.clone(), tree: self.shared.tree.clone() };
-        Ok(Arc::new(LoggedFile { log, id, locator: node.locator.clone(), _pin: node.pin.clone() }))
+        Ok(Arc::new(LoggedFile { log, id, locator: node.locator.clone(), pin: node.pin.clone() }))
     }
 }
 
@@ -180,7 +194,7 @@ impl ChangeLog for NasLog {
         }
         let select = |state: &mut LogState| {
             state.release_all(|node| node.batch.first().is_some_and(Operation::creates));
-            Vec::from_iter(state.is_ordered.then_some(Key::ANY))
+            Vec::from_iter(state.is_ordered.then(|| OrderKeys::own().any))
         };
         self.shared.wait(select).await
     }

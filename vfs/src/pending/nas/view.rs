@@ -5,7 +5,7 @@
 //! outcomes that have arrived since.
 
 use super::op::{Effect, Operation, Place};
-use super::queue::Key;
+use super::queue::OrderKeys;
 use super::state::LogState;
 use super::{LogCore, NasLog};
 use crate::inodes::is_provisional;
@@ -184,7 +184,7 @@ pub(super) struct LoggedFile {
     pub(super) id: u64,
     /// The locator with which it was opened. The log resolves that for as long as it has the pin.
     pub(super) locator: Bytes,
-    pub(super) _pin: Arc<()>,
+    pub(super) pin: Arc<()>,
 }
 
 impl LoggedFile {
@@ -261,6 +261,16 @@ impl LoggedFile {
             let operation = Operation { number: state.next_number(), node: node.clone(), effect, ..last };
             log.put(state, self.id, &node, operation);
         }
+        // A shell closes a new file once before it writes. Each such file would pass for a marker,
+        // and wait for all before it. If it stays empty, the release of its handle sends it.
+        if let Some(node) = state.nodes.get_mut(&self.id)
+            && node.batch.first().is_some_and(Operation::creates)
+            && node.view.as_ref().is_some_and(|view| view.attr.size == 0)
+            && !std::mem::replace(&mut node.is_closed, true)
+        {
+            return;
+        }
+        state.release_all(|node| node.is_closed && !Arc::ptr_eq(&node.pin, &self.pin));
         state.close(self.id);
         log.start_steps(state);
     }
@@ -348,7 +358,8 @@ impl LogCore {
         let select = |state: &mut LogState| {
             let node = state.id_of(locator).and_then(|id| state.nodes.get_mut(&id));
             node.into_iter().for_each(|node| node.direct_changes += 1);
-            vec![Key::LARGE, Key::REMOVAL]
+            let OrderKeys { large, removal, .. } = OrderKeys::own();
+            vec![large, removal]
         };
         self.wait(select).await
     }
