@@ -78,6 +78,11 @@ impl Catalog {
         label
     }
 
+    /// Records that segments with `label` have come from another worker.
+    pub(crate) fn mark_used(&mut self, label: u64) {
+        self.stores.values_mut().flatten().filter(|k| k.label == label).for_each(|k| k.is_used = true);
+    }
+
     /// Takes the complete list of a cluster's datasets. Returns the labels of the segments that no
     /// dataset contains any more.
     pub(crate) fn update(&mut self, cluster: &str, datasets: &[Dataset]) -> HashSet<u64> {

@@ -32,12 +32,12 @@ Examples:
     efc worker --master m1:7480,m2:7480,m3:7480 --listen 0.0.0.0:7100 --advertise $HOSTNAME \\
                --memory 16GiB --disk /ssd/efc:500GiB --http 0.0.0.0:7101 --pki /etc/efc/pki
 
-On SIGTERM, the worker leaves the cluster. Other workers take over its share of the cache and
-refill it from the origin.
+On SIGTERM, the worker leaves the cluster. It hands its data over to the other workers, the
+hottest first, for up to --drain-timeout.
 
-On SIGUSR2, the worker exits immediately but stays in the cluster, so that you can start a new
-version with the same --id. The new process reuses the disk cache. It also reuses the memory cache
-if --memory names a directory.";
+On SIGUSR2, the worker exits within a second but stays in the cluster, so that you can start a
+new version with the same --id. The new process reuses the disk cache. It also reuses the memory
+cache if --memory names a directory.";
 
 /// Arguments of `efc worker`.
 #[derive(Debug, Args)]
@@ -97,13 +97,17 @@ pub struct WorkerArgs {
     /// How long a request to an origin may stall, including its retries
     #[arg(long, default_value = "90s")]
     fetch_timeout: String,
+    /// Repeat an unusually slow request to a bucket after at least this long [default:
+    /// $EFC_HEDGE_AFTER, or else 300ms]
+    #[arg(long)]
+    hedge_after: Option<String>,
     /// Let TCP clients attach sources that read this host's files (file://)
     #[arg(long)]
     allow_local_sources: bool,
     /// See [`WorkerConfig::configured_sources`].
     #[arg(skip)]
     pub configured_sources: Option<ConfiguredSources>,
-    /// How long to keep serving after SIGTERM while clients move to other workers
+    /// How long to hand data over and keep serving after SIGTERM
     #[arg(long, default_value = "30s")]
     drain_timeout: String,
     #[command(flatten)]
@@ -250,6 +254,7 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
     c.inflight_bytes = inflight;
     c.listing_bytes = listings;
     c.fetch_timeout = parse_duration(&args.fetch_timeout).context("--fetch-timeout")?;
+    c.hedge_after = efc_common::hedge::configured_after(args.hedge_after.clone())?;
     c.allow_local_sources = args.allow_local_sources;
     c.configured_sources.clone_from(&args.configured_sources);
     c.trust = trust;

@@ -245,6 +245,7 @@ impl Conn {
             },
             Message::Read(_) | Message::ReadMany(_) | Message::Attach(_) | Message::List(_) => {}
             Message::Manage(_) | Message::CacheStat(_) | Message::EvictAll(_) | Message::Resize(_) => {}
+            Message::Borrow(_) | Message::Put(_) => {}
             Message::Touched(t) => {
                 if self.shares_memory {
                     self.server.service().touched(&t.touches);
@@ -305,6 +306,8 @@ impl Conn {
                 }
                 to.message(service.manage(source, m).await?).await
             }
+            Message::Borrow(request) => service.lend(to, request).await,
+            Message::Put(put) => service.take_over(to, put).await,
             Message::CacheStat(_) => to.message(service.cache_stats().await).await,
             Message::EvictAll(_) => {
                 service.evict_all().await;
@@ -425,6 +428,8 @@ fn roles(request: &Message) -> &'static [Role] {
             &[Role::Admin, Role::Worker, Role::Client, Role::Tenant, Role::ReadOnly]
         }
         Message::EvictAll(_) | Message::Resize(_) => &[Role::Admin],
+        // They name data by its hash, which no grant confines.
+        Message::Borrow(_) | Message::Put(_) => &[Role::Worker],
         _ => &[Role::Admin, Role::Worker, Role::Client, Role::Tenant],
     }
 }

@@ -1,4 +1,4 @@
-//! Fetches missing segments (256 KiB pieces of a file) from the origin.
+//! Fetches missing segments (256 KiB pieces of a file) from their former owners or the origin.
 //!
 //! Each [`Flight`] is one range request that all readers of its segments share. The response is
 //! split into segments, checksummed and stored as it streams in.
@@ -8,8 +8,11 @@
 //! size from the process's memory budget before it starts, which bounds memory use regardless of
 //! the number of concurrent misses.
 
+use crate::WorkerConfig;
 use crate::catalog::Catalog;
 use crate::flight::{FetchedSegment, FileVersion, Flight, FlightGuard, Flights, SegmentSource};
+use crate::neighbours::Neighbours;
+use crate::origin::Origins;
 use crate::store::{InsertOptions, Inserted, Store};
 use bytes::Bytes;
 use efc_common::block::segment_len;
@@ -17,10 +20,9 @@ use efc_common::checksum::GranuleHasher;
 use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use futures::StreamExt;
 use parking_lot::Mutex;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -50,35 +52,26 @@ pub(crate) struct Fetcher {
     tasks: TaskGroup,
     /// Labels the fetched segments.
     pub(crate) catalog: Arc<Mutex<Catalog>>,
-    /// The number of range requests sent.
-    pub(crate) requests: AtomicU64,
-    /// The number of bytes received from origins.
-    pub(crate) bytes: AtomicU64,
+    pub(crate) origins: Origins,
+    /// A standalone worker has none.
+    pub(crate) neighbours: OnceLock<Arc<Neighbours>>,
 }
 
 impl Fetcher {
-    /// Creates a fetcher that runs up to `concurrency` range requests concurrently. A request
-    /// times out if it receives nothing for `deadline`.
-    pub(crate) fn new(
-        store: Arc<Store>,
-        budget: ByteBudget,
-        concurrency: usize,
-        deadline: Duration,
-        tasks: TaskGroup,
-    ) -> Arc<Self> {
+    pub(crate) fn new(store: Arc<Store>, budget: ByteBudget, config: &WorkerConfig, tasks: TaskGroup) -> Arc<Self> {
         Arc::new(Fetcher {
             flights: Arc::new(Flights::new(store.clone())),
             store,
             budget,
-            fetch_permits: Semaphore::new(concurrency.max(1)),
+            fetch_permits: Semaphore::new(config.fetch_concurrency.max(1)),
             memory_write: Semaphore::new(1),
             disk_writes: Arc::new(Semaphore::new(DISK_WRITES_MAX)),
             disks_hang: Arc::default(),
-            deadline,
+            deadline: config.fetch_timeout,
             tasks,
             catalog: Arc::default(),
-            requests: AtomicU64::new(0),
-            bytes: AtomicU64::new(0),
+            origins: Origins::new(config.hedge_after),
+            neighbours: OnceLock::new(),
         })
     }
 
@@ -116,18 +109,24 @@ impl Fetcher {
 
     async fn stream(&self, flight: &Arc<Flight>, hold: Arc<Reservation>) -> Result<()> {
         let file = &flight.file;
-        self.requests.fetch_add(1, Relaxed);
+        let borrowed = match self.neighbours.get() {
+            Some(neighbours) => neighbours.borrow((file.content, file.size), flight.segments.clone()).await,
+            None => Vec::new(),
+        };
+        flight.set_borrowed(borrowed.len());
+        let mut borrowed = borrowed.into_iter();
+        let mut rest =
+            Some(flight.origin_range()).filter(|range| !range.is_empty()).map(|r| self.origins.read(file, r));
         let stalled = |_| Error::new(Kind::Timeout, "the read from the origin timed out");
-        let opening = file.source.backend.read(&file.locator, &file.version, flight.range());
-        let mut bytes = timeout(self.deadline, opening).await.map_err(stalled)??;
         let label = self.catalog.lock().label(file.source.id, &file.source.spec, &file.locator);
         let keep = InsertOptions { label, ..file.keep };
         let mut cutter = SegmentSplitter::default();
         let mut index = flight.segments.start;
         let mut inserts = JoinSet::new();
-        while let Some(piece) = timeout(self.deadline, bytes.next()).await.map_err(stalled)? {
-            let mut piece = piece?;
-            self.bytes.fetch_add(piece.len() as u64, Relaxed);
+        while let Some(mut piece) = match (borrowed.next(), &mut rest) {
+            (None, Some(rest)) => timeout(self.deadline, rest.next()).await.map_err(stalled)??,
+            (piece, _) => piece,
+        } {
             while !piece.is_empty() {
                 if index == flight.segments.end {
                     return Err(Error::new(Kind::Io, "the origin sent more data than requested"));

@@ -15,7 +15,7 @@ use crate::fetched::FetchHistory;
 use crate::source::AttachedSource;
 use crate::store::{InsertOptions, Segment, Store};
 use bytes::Bytes;
-use efc_common::block::{segment_len, segment_range};
+use efc_common::block::{SEGMENT_BYTES, segment_len, segment_range};
 use efc_common::id::{ContentId, SegmentKey};
 use efc_common::limit::Reservation;
 use efc_common::metrics::{Counter, counter};
@@ -34,8 +34,7 @@ pub(crate) struct FileVersion {
     pub(crate) locator: Bytes,
     pub(crate) version: Bytes,
     pub(crate) size: u64,
-    /// The cache key. It includes the size, so a client that sends a wrong size cannot affect the
-    /// entries that other clients read.
+    /// The cache key.
     pub(crate) content: ContentId,
     /// The options for caching the file's segments.
     pub(crate) keep: InsertOptions,
@@ -45,7 +44,7 @@ pub(crate) struct FileVersion {
 
 impl FileVersion {
     pub(crate) fn new(source: Arc<AttachedSource>, locator: Bytes, version: Bytes, size: u64) -> Self {
-        let content = ContentId::of(&[&source.id.0, &locator, &version, &size.to_le_bytes()]);
+        let content = ContentId::new(source.id, &locator, &version, size);
         FileVersion {
             source,
             locator,
@@ -82,6 +81,8 @@ struct FlightState {
     filled: Vec<Option<FetchedSegment>>,
     /// One bit for each segment that a reader has waited for. The others wake nobody.
     awaited: u64,
+    /// The number of leading segments that came from another worker.
+    borrowed: usize,
     has_ended: bool,
     error: Option<Error>,
 }
@@ -147,6 +148,22 @@ impl Flight {
             }
             changed.await;
         }
+    }
+
+    /// Records that the first `count` segments come from another worker.
+    pub(crate) fn set_borrowed(&self, count: usize) {
+        self.state.lock().borrowed = count;
+    }
+
+    /// Returns the part of [`Flight::range`] that comes from the origin, which may be empty.
+    pub(crate) fn origin_range(&self) -> Range<u64> {
+        let (range, borrowed) = (self.range(), self.state.lock().borrowed as u64);
+        range.end.min(range.start + borrowed * u64::from(SEGMENT_BYTES))..range.end
+    }
+
+    /// Returns the tier that clients are told for segment `index`, once it is ready.
+    pub(crate) fn tier(&self, index: u32) -> data::Tier {
+        if self.position(index) < self.state.lock().borrowed { data::Tier::Memory } else { data::Tier::Origin }
     }
 
     pub(crate) fn is_ready(&self, index: u32) -> bool {

@@ -65,7 +65,7 @@ async fn stats(State(s): State<HttpState>) -> Json<Value> {
         "served_bytes": {"memory": c.served_memory_bytes, "disk": c.served_disk_bytes, "origin": c.served_origin_bytes},
         "hits": c.hits,
         "misses": c.misses,
-        "origin": {"requests": c.origin_requests, "bytes": service.fetcher.bytes.load(Relaxed)},
+        "origin": {"requests": c.origin_requests, "bytes": service.fetcher.origins.bytes.load(Relaxed)},
         "corrupt": c.corrupt,
         "evictions": c.evictions,
         "inflight_bytes": service.budget.used(),

@@ -4,6 +4,7 @@
 //! - `grant` decides which sources and credentials a caller may use.
 //! - `service` serves each request from the cache or from the origin.
 //! - `flight` and `fetch` fetch missing segments, and `store` caches them in memory and on disk.
+//! - `origin` reads from the origin, and `neighbours` exchanges segments with other workers.
 //! - `listing` caches directory listings for all clients.
 //! - `membership` keeps the worker in the ring, which assigns blocks of files to workers.
 //!
@@ -24,6 +25,8 @@ mod http;
 mod listener;
 mod listing;
 mod membership;
+mod neighbours;
+mod origin;
 mod reply;
 mod server;
 mod service;
@@ -40,6 +43,8 @@ use datasets::Datasets;
 use efc_client::agent::Agent;
 use efc_client::master::MasterClient;
 use efc_client::peers::host_name;
+use efc_client::ring::RingWatch;
+use efc_client::wire::Identity;
 use efc_common::error::Context;
 use efc_common::limit::ByteBudget;
 use efc_common::metrics::{counter, gauge};
@@ -49,9 +54,12 @@ use efc_proto::control::WorkerInfo;
 use efc_proto::telemetry::Reporter;
 use efc_trust::Trust;
 use fetch::Fetcher;
+use futures::FutureExt;
+use futures::future::join;
 use listener::{UnixSocketFile, bind_tcp, bind_unix};
 use listing::Listings;
 use membership::Membership;
+use neighbours::Neighbours;
 use server::Server;
 use service::{Prefetches, Service};
 use source::Sources;
@@ -95,6 +103,8 @@ pub struct WorkerConfig {
     pub listing_bytes: u64,
     /// How long a range request may stall, and how long one page of a listing may take.
     pub fetch_timeout: Duration,
+    /// How long a bucket must be silent before a range request is repeated.
+    pub hedge_after: Duration,
     /// Whether TCP clients may attach sources that read files on this host (`file://`).
     pub allow_local_sources: bool,
     /// The sources, other than datasets, for which the worker uses its own credentials.
@@ -122,6 +132,7 @@ impl WorkerConfig {
             inflight_bytes: 256 << 20,
             listing_bytes: 128 << 20,
             fetch_timeout: Duration::from_secs(90),
+            hedge_after: efc_common::hedge::AFTER_DEFAULT,
             allow_local_sources: false,
             configured_sources: None,
             limits: Limits::default(),
@@ -188,7 +199,7 @@ impl Worker {
         let (listeners, tasks) = (TaskGroup::new(), TaskGroup::new());
         let budget = ByteBudget::new(config.inflight_bytes);
         let deadline = config.fetch_timeout;
-        let fetcher = Fetcher::new(store.clone(), budget.clone(), config.fetch_concurrency, deadline, tasks.clone());
+        let fetcher = Fetcher::new(store.clone(), budget.clone(), &config, tasks.clone());
         let listings = Listings::new(config.listing_bytes, deadline, tasks.clone());
         let sources = Sources::new(connect, config.allow_local_sources);
         let prefetches = Prefetches::new(config.fetch_concurrency, config.inflight_bytes);
@@ -235,6 +246,10 @@ impl Worker {
             metrics_addr: self.http.map(|a| a.to_string()).unwrap_or_default(),
             ..Default::default()
         };
+        let me = Identity { peer: config.id.clone(), trust: config.trust.clone(), ..Identity::default() };
+        let neighbours = Neighbours::new(me, RingWatch::start_quietly(master.clone(), &self.tasks), self.store.clone());
+        self.server.service().fetcher.neighbours.get_or_init(|| neighbours.clone());
+        self.tasks.spawn(neighbours.watch_for_drains());
         let membership = Membership::new(master.clone(), self.server.clone(), info);
         // The worker is already serving requests while it waits for the masters, because a client's
         // copy of the ring may still list this worker.
@@ -262,14 +277,15 @@ impl Worker {
         self.http
     }
 
-    /// Shuts down gracefully. The worker leaves the ring and keeps serving until it is idle or
-    /// `drain_timeout` elapses. It then deregisters and completes its pending disk writes.
+    /// Shuts down gracefully. The worker leaves the ring, hands its segments over and keeps serving
+    /// until it is idle or `drain_timeout` elapses. It then deregisters and completes its pending
+    /// disk writes.
     pub async fn stop(self, drain_timeout: Duration) {
         if let Some(m) = &self.membership {
             match m.drain().await {
                 // Keep serving during the short time that clients need to see the new ring.
                 Ok(()) => {
-                    let _ = timeout(drain_timeout, self.drained()).await;
+                    let _ = timeout(drain_timeout, join(self.hand_over(), self.drained())).await;
                 }
                 Err(e) => tracing::warn!(error = %e, "cannot notify the masters of the shutdown; stopping anyway"),
             }
@@ -288,12 +304,18 @@ impl Worker {
     /// Stops quickly but stays in the ring, so that a new process with the same id can replace this
     /// one before the masters notice.
     ///
-    /// Requests in flight get `drain_timeout` to finish. Clients fall back to the origin until the
-    /// new process is ready.
+    /// Clients use the second owners until the new process is ready. Those get the hottest segments
+    /// during `drain_timeout`, which is also the time for requests in flight to finish.
     pub async fn stop_for_replacement(self, drain_timeout: Duration) {
         self.heartbeats.shutdown(STOP_TIMEOUT).await;
-        let _ = timeout(drain_timeout, self.server.wait_until_idle()).await;
+        let _ = timeout(drain_timeout, self.hand_over().then(|()| self.server.wait_until_idle())).await;
         self.close().await;
+    }
+
+    async fn hand_over(&self) {
+        if let Some(neighbours) = self.server.service().fetcher.neighbours.get() {
+            neighbours.hand_over().await;
+        }
     }
 
     async fn close(self) {

@@ -164,7 +164,7 @@ impl Membership {
             served_bytes: s.served_memory_bytes + s.served_disk_bytes + s.served_origin_bytes,
             hits: s.hits,
             misses: s.misses,
-            origin_bytes: service.fetcher.bytes.load(Relaxed),
+            origin_bytes: service.fetcher.origins.bytes.load(Relaxed),
             connections: self.server.connections() as u64,
         }
     }

@@ -10,6 +10,7 @@
 //! - A disk hit is copied once, to verify its checksums.
 //! - A miss is only copied inside the backend and by the write to the store.
 
+mod exchange;
 mod fill;
 mod frame;
 mod prefetch;
@@ -285,20 +286,21 @@ impl Service {
                         }
                         Err(e) => return Err(e),
                     }
+                    let tier = flight.tier(index);
                     match flight.get(index)? {
                         FetchedSegment::Stored(segment) => {
                             // A location does not keep a segment cached. If the segment were lost
                             // before the client copied it, it would have to be fetched again.
                             let by_location = w.by_location && !self.store.may_lose(&w.file.key(index));
                             let location = by_location.then(|| segment.location()).flatten();
-                            match self.add_stored(run, segment, location, data::Tier::Origin, &part, to).await {
+                            match self.add_stored(run, segment, location, tier, &part, to).await {
                                 Ok(added) => return Ok(added),
                                 Err(e) if e.is(Kind::Corrupt) || e.is(Kind::Io) => retries += 1,
                                 Err(e) => return Err(e),
                             }
                         }
                         FetchedSegment::Buffered { pieces, sums, hold } => {
-                            if !run.accepts(data::Tier::Origin, part.len()) {
+                            if !run.accepts(tier, part.len()) {
                                 return Ok(false);
                             }
                             let Some(window) = reserve_for_frame(to.window(), part.len(), empty).await else {
@@ -306,7 +308,7 @@ impl Service {
                             };
                             push_range(&pieces, &part, &mut run.parts);
                             run.holds.extend([window, hold]);
-                            run.add(data::Tier::Origin, &part, &sums);
+                            run.add(tier, &part, &sums);
                             return Ok(true);
                         }
                     }
@@ -466,10 +468,10 @@ impl Service {
             served_origin_bytes,
             hits: stats.hits,
             misses: stats.misses,
-            origin_requests: self.fetcher.requests.load(Relaxed) + self.listings.requests.load(Relaxed),
+            origin_requests: self.fetcher.origins.requests.load(Relaxed) + self.listings.requests.load(Relaxed),
             corrupt: stats.corrupt,
             evictions: stats.evictions,
-            origin_bytes: Some(self.fetcher.bytes.load(Relaxed)),
+            origin_bytes: Some(self.fetcher.origins.bytes.load(Relaxed)),
             prefetch: Some(self.prefetches.stats()),
         }
     }

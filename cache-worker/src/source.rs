@@ -6,6 +6,7 @@
 //! decides about credentials.
 
 use efc_backend::DynBackend;
+use efc_common::hedge::AnswerTimes;
 use efc_common::id::{ContentId, SourceId};
 use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
@@ -28,6 +29,8 @@ pub(crate) struct AttachedSource {
     pub(crate) id: SourceId,
     pub(crate) spec: SourceSpec,
     pub(crate) backend: DynBackend,
+    /// How long recent range requests took to bring their first bytes.
+    pub(crate) answer_times: AnswerTimes,
 }
 
 /// All attached sources.
@@ -83,7 +86,7 @@ impl Sources {
         if known.len() >= SOURCES_MAX {
             return Err(Error::new(Kind::Exhausted, "the worker serves too many sources").with("most", SOURCES_MAX));
         }
-        let source = Arc::new(AttachedSource { id, spec, backend });
+        let source = Arc::new(AttachedSource { id, spec, backend, answer_times: AnswerTimes::default() });
         known.insert(name, source.clone());
         Ok(source)
     }

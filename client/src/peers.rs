@@ -12,9 +12,11 @@
 //!   stays open until a background probe succeeds.
 //! - A slow origin does not cause a failover, which would fetch the data twice. A silent worker is
 //!   pinged on the same connection, and is abandoned only if the ping also fails.
+//! - A worker that lags behind the others costs a fraction of a second, and is then avoided.
 //! - If no worker is available, the error is [`Kind::Unavailable`] and the caller reads from the
 //!   origin itself. Origin errors, such as a stale or missing file, are returned unchanged.
 
+mod hedge;
 mod locations;
 mod many;
 mod payload;
@@ -36,6 +38,7 @@ use bytes::{Bytes, BytesMut};
 use efc_common::block::block_of;
 use efc_common::checksum::crc32c;
 use efc_common::error::Context as _;
+use efc_common::hedge::HedgeBudget;
 use efc_common::id::{ContentId, SourceId, WorkerId};
 use efc_common::metrics::counter;
 use efc_common::node::{Entry, Node};
@@ -62,7 +65,7 @@ const LISTING_BYTES_MAX: usize = 1 << 30;
 /// Identifies one version of a file for reads from a worker or the origin.
 #[derive(Debug, Clone)]
 pub struct FileRef {
-    /// The hash of the source, `locator` and `version`. It decides which workers own the file.
+    /// The hash of the source, `locator`, `version` and `size`. It decides who owns the file.
     pub content: ContentId,
     /// The opaque bytes with which the backend finds the file.
     pub locator: Bytes,
@@ -77,7 +80,7 @@ pub struct FileRef {
 impl FileRef {
     /// Refers to the version of a file of `source` that `node` describes.
     pub fn new(source: SourceId, node: Node) -> FileRef {
-        let content = ContentId::new(source, &node.locator, &node.version);
+        let content = ContentId::new(source, &node.locator, &node.version, node.attr.size);
         FileRef {
             content,
             locator: node.locator,
@@ -95,6 +98,8 @@ pub struct PeersOptions {
     pub deadline: Duration,
     /// How long a worker may be silent before it is pinged. If the ping takes this long too, the
     /// request fails over to the next owner.
+    pub silence_max: Duration,
+    /// How long a worker must lag before a request is repeated at the next owner.
     pub hedge_after: Duration,
     /// The timeout for connecting, including the handshake.
     pub connect: Duration,
@@ -114,7 +119,8 @@ impl Default for PeersOptions {
     fn default() -> Self {
         PeersOptions {
             deadline: Duration::from_secs(60),
-            hedge_after: Duration::from_secs(2),
+            silence_max: Duration::from_secs(2),
+            hedge_after: efc_common::hedge::AFTER_DEFAULT,
             connect: Duration::from_secs(1),
             connections_per_worker: 2,
             host: host_name(),
@@ -177,6 +183,7 @@ struct PeersState {
     source: SourceId,
     options: PeersOptions,
     pool: Pool,
+    hedges: HedgeBudget,
     locations: Arc<LocationCache>,
     /// Starts the task that reports shared-memory reads to the workers.
     start_reporter: Once,
@@ -209,6 +216,7 @@ impl Peers {
                 source: id,
                 options,
                 pool,
+                hedges: HedgeBudget::default(),
                 locations,
                 start_reporter: Once::new(),
                 tasks,
@@ -268,6 +276,11 @@ impl Peers {
         let ring = self.inner.ring.current();
         let owner = placement::first_owner(&ring, key)?;
         self.inner.pool.remote(&ring, owner).check_circuit().is_err().then(|| owner.id.clone())
+    }
+
+    /// Returns the workers that are unreachable, or have lagged within the last minute.
+    pub fn avoided_workers(&self) -> Vec<WorkerId> {
+        self.inner.pool.avoided()
     }
 
     /// Returns a stream that yields the data of `range` in order, as it arrives. No request is sent

@@ -26,6 +26,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct RingWatch {
     ring: ArcSwap<Ring>,
+    with_draining: ArcSwap<Ring>,
     /// The id of the ring's cluster. It is empty until a master has reported it.
     cluster: ArcSwap<String>,
     epoch: watch::Sender<RingEpoch>,
@@ -38,19 +39,32 @@ impl RingWatch {
         let (ring, cluster) = initial.unwrap_or_default();
         let watch = Self::fixed(ring);
         watch.cluster.store(Arc::new(cluster));
-        tasks.spawn(follow(watch.clone(), master.with_deadline(OUTAGE_TIMEOUT)));
+        tasks.spawn(follow(watch.clone(), master.with_deadline(OUTAGE_TIMEOUT), true));
+        watch
+    }
+
+    /// Like [`RingWatch::start`], for a process that reports trouble with the masters by itself.
+    pub fn start_quietly(master: MasterClient, tasks: &TaskGroup) -> Arc<RingWatch> {
+        let watch = Self::fixed(Ring::default());
+        tasks.spawn(follow(watch.clone(), master.with_deadline(OUTAGE_TIMEOUT), false));
         watch
     }
 
     /// Creates a watch whose ring never changes, for tests and for processes without a master.
     pub fn fixed(ring: Ring) -> Arc<RingWatch> {
         let (epoch, _) = watch::channel(ring.epoch());
-        Arc::new(RingWatch { ring: ArcSwap::from_pointee(ring), cluster: ArcSwap::default(), epoch })
+        let (with_draining, cluster) = Default::default();
+        Arc::new(RingWatch { ring: ArcSwap::from_pointee(ring), with_draining, cluster, epoch })
     }
 
     /// Returns the current ring.
     pub fn current(&self) -> Arc<Ring> {
         self.ring.load_full()
+    }
+
+    /// Returns the ring as it would be with the draining workers. It is empty until the first poll.
+    pub fn with_draining(&self) -> Arc<Ring> {
+        self.with_draining.load_full()
     }
 
     /// Returns the cluster id, once a master has reported it. The id changes if the masters lose
@@ -101,7 +115,7 @@ pub fn member_of(w: &WorkerInfo) -> Member {
     }
 }
 
-async fn follow(watch: Arc<RingWatch>, master: MasterClient) {
+async fn follow(watch: Arc<RingWatch>, master: MasterClient, warns: bool) {
     let mut in_outage = false;
     loop {
         let (known, cluster) = (watch.current().epoch(), watch.cluster.load_full());
@@ -116,18 +130,20 @@ async fn follow(watch: Arc<RingWatch>, master: MasterClient) {
                     continue;
                 }
                 let is_other = !cluster.is_empty() && *cluster != reply.cluster;
-                if is_other {
+                if is_other && warns {
                     tracing::warn!(was = %cluster, now = %reply.cluster, "the masters belong to another cluster now");
                 }
                 watch.cluster.store(Arc::new(reply.cluster.clone()));
                 // Epochs of different clusters are not comparable, even if they are equal.
                 if is_other || RingEpoch(reply.epoch) > known {
                     tracing::info!(epoch = reply.epoch, members = reply.members.len(), "new ring");
+                    let all = reply.members.iter().chain(&reply.draining).map(member_of).collect();
+                    watch.with_draining.store(Arc::new(Ring::new(RingEpoch(reply.epoch), all)));
                     watch.swap(ring_of(&reply));
                 }
             }
             Err(e) => {
-                if !in_outage {
+                if !in_outage && warns {
                     tracing::warn!(epoch = %known, error = %e, "no master is reachable; using the last known ring");
                     in_outage = true;
                 }

@@ -27,11 +27,11 @@ use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
-use efc_proto::frame::{self, BULK_BYTES_MAX, Frame, Message, PROTOCOL_VERSION};
+use efc_proto::frame::{self, BULK_BYTES_MAX, Frame, Message};
 use efc_proto::status::from_fail;
 use efc_trust::stream::{Halves, Stream};
 use efc_trust::{Peer, Role, Trust};
-use handshake::{authorities, first_bytes, greeting, hello};
+use handshake::{authorities, check_hello, first_bytes, greeting, hello};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fmt;
@@ -44,6 +44,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::io::InspectReader;
 
 /// The maximum amount of request data queued for the socket.
 const OUT_BYTES_MAX: usize = 4 << 20;
@@ -53,6 +54,7 @@ const STAGE_BYTES: usize = 4096;
 const REQUESTS_DEFAULT: u32 = 16;
 /// The receive buffer size for Unix sockets, which the kernel does not tune automatically.
 const UNIX_BUFFER_BYTES: usize = 2 << 20;
+const NOT_RECEIVING: u64 = u64::MAX;
 
 /// Where a worker listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,6 +127,10 @@ struct ConnectionState {
     next: AtomicU64,
     started: Instant,
     last_received_ms: AtomicU64,
+    /// When the payload that is arriving began, or [`NOT_RECEIVING`].
+    payload_began_ms: AtomicU64,
+    /// How long the last payload took.
+    payload_ms: AtomicU64,
 }
 
 /// An open connection to a worker. Dropping it fails the requests in flight.
@@ -132,6 +138,7 @@ pub struct Connection {
     inner: Arc<ConnectionState>,
     hello: data::Hello,
     peer: Peer,
+    handshake_time: Duration,
     request_permits: Arc<Semaphore>,
     tasks: TaskGroup,
 }
@@ -214,32 +221,19 @@ impl Connection {
             next: AtomicU64::new(1),
             started: Instant::now(),
             last_received_ms: AtomicU64::new(0),
+            payload_began_ms: AtomicU64::new(NOT_RECEIVING),
+            payload_ms: AtomicU64::new(0),
         });
-        let mut reader = BufReader::with_capacity(STAGE_BYTES, reader);
+        let receiver = inner.clone();
+        let mark_received = move |_: &[u8]| receiver.last_received_ms.store(receiver.age_ms(), Relaxed);
+        let mut reader = BufReader::with_capacity(STAGE_BYTES, InspectReader::new(reader, mark_received));
         let tasks = TaskGroup::new();
         let flusher = inner.clone();
         tasks.spawn(async move { flusher.flush_loop().await });
         // If the handshake fails, this guard cancels the flush task, which releases `inner`.
         let stop = tasks.token().drop_guard();
-        let reply = frame::read_frame(&mut reader).await?;
-        let hello = match reply.map(|f| f.message) {
-            Some(Message::Hello(h)) if h.protocol == PROTOCOL_VERSION => h,
-            Some(Message::Hello(h)) => {
-                return Err(Error::new(
-                    Kind::Unsupported,
-                    "worker uses a different protocol version; upgrade the older side",
-                )
-                .with("ours", PROTOCOL_VERSION)
-                .with("theirs", h.protocol));
-            }
-            Some(Message::Fail(f)) => return Err(from_fail(&f)),
-            Some(m) => {
-                return Err(
-                    Error::new(Kind::Corrupt, "worker did not reply with a Hello message").with("message", m.name())
-                );
-            }
-            None => return Err(Error::new(Kind::Unavailable, "worker closed the connection during the handshake")),
-        };
+        let hello = check_hello(frame::read_frame(&mut reader).await?)?;
+        let handshake_time = inner.started.elapsed();
         let requests = if hello.requests == 0 { REQUESTS_DEFAULT } else { hello.requests };
         let request_permits = Arc::new(Semaphore::new(requests as usize));
         let read_side = inner.clone();
@@ -252,7 +246,7 @@ impl Connection {
         });
         stop.disarm();
         inner.share(shared.filter(|_| hello.share));
-        Ok(Arc::new(Connection { inner, hello, peer, request_permits, tasks }))
+        Ok(Arc::new(Connection { inner, hello, peer, handshake_time, request_permits, tasks }))
     }
 
     /// Returns the id that the worker reported in the handshake.
@@ -261,7 +255,7 @@ impl Connection {
     }
 
     /// Returns the worker's identity, as far as a certificate has proved it.
-    pub(crate) fn peer(&self) -> &Peer {
+    pub fn peer(&self) -> &Peer {
         &self.peer
     }
 
@@ -304,6 +298,22 @@ impl Connection {
     pub fn silent_for(&self) -> Duration {
         let last_received = Duration::from_millis(self.inner.last_received_ms.load(Relaxed));
         self.inner.started.elapsed().saturating_sub(last_received)
+    }
+
+    /// Returns for how long a payload has been arriving, if one is.
+    pub(crate) fn receiving_for(&self) -> Option<Duration> {
+        let began = self.inner.payload_began_ms.load(Relaxed);
+        (began != NOT_RECEIVING).then(|| Duration::from_millis(self.inner.age_ms().saturating_sub(began)))
+    }
+
+    /// Returns how long the last payload took, or the current one if that is longer.
+    pub(crate) fn payload_time(&self) -> Duration {
+        Duration::from_millis(self.inner.payload_ms.load(Relaxed)).max(self.receiving_for().unwrap_or_default())
+    }
+
+    /// Returns how long the worker took to answer the first `Hello`.
+    pub(crate) fn handshake_time(&self) -> Duration {
+        self.handshake_time
     }
 
     /// Sends a request and returns the stream of its replies. Waits while the connection is at the
@@ -511,7 +521,6 @@ impl ConnectionState {
 
     async fn read_loop<R: AsyncRead + Unpin>(&self, from: &mut R) -> Result<()> {
         while let Some(head) = frame::read_head(from, BULK_BYTES_MAX).await? {
-            self.mark_received();
             let wanted = {
                 let mut waiters = self.waiters.lock();
                 match waiters.get_mut(&head.request) {
@@ -526,12 +535,8 @@ impl ConnectionState {
                     }
                 }
             };
-            let Some(replies) = wanted else {
-                frame::skip_bulk(from, head.bulk_len).await?;
-                continue;
-            };
-            let bulk = if head.bulk_len == 0 { Bytes::new() } else { frame::read_bulk(from, head.bulk_len).await? };
-            self.mark_received();
+            let bulk = self.read_payload(from, head.bulk_len, wanted.is_some()).await?;
+            let Some(replies) = wanted else { continue };
             let frame = Frame { request: head.request, deadline_ms: 0, message: head.message, bulk };
             // The caller may have cancelled the request in the meantime.
             let _ = replies.send(Ok(frame));
@@ -539,8 +544,24 @@ impl ConnectionState {
         Ok(())
     }
 
-    fn mark_received(&self) {
-        self.last_received_ms.store(self.started.elapsed().as_millis() as u64, Relaxed);
+    /// Reads or discards a payload of `len` bytes, and measures how long that takes.
+    async fn read_payload<R: AsyncRead + Unpin>(&self, from: &mut R, len: usize, is_wanted: bool) -> Result<Bytes> {
+        if len == 0 {
+            return Ok(Bytes::new());
+        }
+        let began = self.age_ms();
+        self.payload_began_ms.store(began, Relaxed);
+        let bulk = match is_wanted {
+            true => frame::read_bulk(from, len).await?,
+            false => frame::skip_bulk(from, len).await.map(|()| Bytes::new())?,
+        };
+        self.payload_ms.store(self.age_ms() - began, Relaxed);
+        self.payload_began_ms.store(NOT_RECEIVING, Relaxed);
+        Ok(bulk)
+    }
+
+    fn age_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
     }
 
     fn share(&self, shared: Option<SharedMemory>) {

@@ -87,16 +87,16 @@ hash_id!(
     SourceId
 );
 hash_id!(
-    /// Identifies one version of a file by a hash of its source, locator and version. A file gets a
-    /// new id whenever it changes.
+    /// Identifies one version of a file by a hash of its source, locator, version and size. A
+    /// file gets a new id whenever it changes.
     ContentId
 );
 
 impl ContentId {
     /// Returns the id of one version of a file. `locator` is the file's key, file handle or path in
-    /// `source`.
-    pub fn new(source: SourceId, locator: &[u8], version: &[u8]) -> Self {
-        ContentId::of(&[&source.0, locator, version])
+    /// `source`. The size counts, so a client that states a wrong one cannot affect others.
+    pub fn new(source: SourceId, locator: &[u8], version: &[u8], size: u64) -> Self {
+        ContentId::of(&[&source.0, locator, version, &size.to_le_bytes()])
     }
 }
 

@@ -16,6 +16,7 @@ pub mod checksum;
 pub mod cli;
 pub mod error;
 pub mod events;
+pub mod hedge;
 pub mod hint;
 pub mod id;
 pub mod lease;

@@ -110,6 +110,7 @@ pub const TABLE: &[Metric] = &[
         "tier",
         "bytes read by the client, by tier: client, local_worker, remote_worker, origin",
     ),
+    m("efc_hedges_total", Series::Counter, "against,outcome", "hedges `sent` and `won` against a `worker` or `origin`"),
     m("efc_peer_errors_total", Series::Counter, "kind", "data-plane calls that failed, by error kind"),
     m("efc_budget_used_bytes", Series::Gauge, "budget", "bytes currently reserved, by budget"),
     m("efc_budget_total_bytes", Series::Gauge, "budget", "size of each budget in bytes"),
@@ -146,6 +147,7 @@ pub const TABLE: &[Metric] = &[
         "bytes that a worker prefetched: fetched, used, wasted (failed, read after eviction, or \
          unread for 30 to 60 minutes)",
     ),
+    m("efc_cache_moved_bytes_total", Series::Counter, "how", "data `borrowed` from or `handed_over` to other workers"),
     m("efc_flight_waiters_total", Series::Counter, "", "reads that joined a fetch already in flight"),
     m(
         "efc_origin_requests_total",

@@ -100,7 +100,7 @@ impl Worker {
     /// Fails if the worker does not become ready.
     pub fn start(&mut self) -> Result<()> {
         let mut command = Command::new(program("efc")?);
-        command.arg("worker").args(&self.args);
+        command.arg("worker").args(&self.args).envs([crate::NO_HEDGES]);
         // Each run gets its own log, so that we never read an earlier run's ready line.
         let incarnation = std::fs::read_dir(&self.dir)?.count();
         let mut child = Guarded::spawn(&format!("{}-{incarnation}", self.id), command, &self.dir)?;

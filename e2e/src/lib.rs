@@ -33,6 +33,8 @@ use std::time::{Duration, Instant};
 
 /// How long a process may take to report that it is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
+/// A busy machine would cause hedges, which spoil the counts of requests.
+const NO_HEDGES: (&str, &str) = (efc_common::hedge::AFTER_VARIABLE, "1h");
 
 /// Returns the pid of the mount process that runs under `supervisor`.
 ///

@@ -50,7 +50,7 @@ impl Mount {
         let path = dir.path().join("mnt");
         std::fs::create_dir(&path)?;
         let mut m = Mount { path, child: None, supervisor: AtomicU32::new(0), _dir: dir };
-        command.args(["mount", "--foreground", source]).arg(&m.path).envs(env.iter().copied());
+        command.args(["mount", "--foreground", source]).arg(&m.path).envs([crate::NO_HEDGES]).envs(env.iter().copied());
         let embedded =
             !options.iter().any(|o| o.contains("master=")) && env.iter().all(|(name, _)| *name != "EFC_MASTER");
         if embedded {

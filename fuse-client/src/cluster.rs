@@ -185,7 +185,13 @@ impl ClusterLink {
             me,
             // A read-write mount can change attributes, which would make those in a worker's
             // listing stale. It fetches each file's attributes from the origin instead.
-            PeersOptions { location_bytes, cache: source.cache, attributes: !options.read_write, ..Default::default() },
+            PeersOptions {
+                location_bytes,
+                cache: source.cache,
+                attributes: !options.read_write,
+                hedge_after: efc_common::hedge::configured_after(None)?,
+                ..Default::default()
+            },
         );
         if let Some(embedded) = cluster.embedded.as_ref().filter(|e| e.found_worker)
             && tokio::time::timeout(RESIZE_TIMEOUT, resize_inherited_worker(&peers, embedded.sizes.get()))

@@ -86,6 +86,8 @@ messages! {
     14 Fail: "The request, or one item of it, failed.";
     15 Touched: "Reports the client's reads from shared memory. It has no reply.";
     16 Resize: "Changes the sizes of the cache tiers.";
+    17 Borrow: "Requests cached segments from their former owner.";
+    18 Put: "Hands a segment over to its next owner.";
 }
 
 /// A complete frame, including its payload.

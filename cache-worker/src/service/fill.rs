@@ -58,8 +58,8 @@ impl Service {
             flight.ended().await?;
             reply.set_tier(data::Tier::Origin);
             has_joined |= !started;
-            if *started {
-                let range = flight.range();
+            let range = flight.origin_range();
+            if *started && !range.is_empty() {
                 reply.filled += (range.end - range.start) as u32;
                 let mut preloaded = self.preloaded.lock();
                 preloaded.preloaded_bytes += range.end - range.start;

@@ -59,6 +59,11 @@ impl Secrets {
         self.0.read().of_dataset.get(&dataset).copied().unwrap_or(0)
     }
 
+    /// Returns the dataset whose secret has this id.
+    pub(super) fn dataset_of(&self, id: u32) -> Option<u64> {
+        self.0.read().of_dataset.iter().find(|(_, secret)| **secret == id).map(|(dataset, _)| *dataset)
+    }
+
     pub(super) fn has(&self, id: u32) -> bool {
         self.0.read().secrets.contains_key(&id)
     }

@@ -23,6 +23,7 @@ mod counters;
 mod encryption;
 mod index;
 mod mapping;
+mod moving;
 mod policy;
 mod recover;
 #[cfg(test)]

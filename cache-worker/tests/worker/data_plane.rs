@@ -749,15 +749,15 @@ async fn reads_fail_over_quickly_from_a_misbehaving_owner() {
         let origin = FakeOrigin::new();
         let worker = start(config("good", memory(64 << 20)), &origin).await;
         let members = vec![member("bad", &scripted(script).await), member("good", worker.addr())];
-        let hedge_after = Duration::from_millis(200);
-        let peers = peers_with(members, PeersOptions { hedge_after, ..options() });
+        let silence_max = Duration::from_millis(200);
+        let peers = peers_with(members, PeersOptions { silence_max, ..options() });
         let began = Instant::now();
         for i in 0..40 {
             let data = pattern(i, 50_000);
             let file = origin.put(&format!("f{i}"), "1", data.clone());
             assert!(read(&peers, &file, 1..file.size).await.expect("read").0 == data.slice(1..));
         }
-        // Detecting a silent worker takes twice `hedge_after`. That delay must not apply to each of
+        // Detecting a silent worker takes twice `silence_max`. That delay must not apply to each of
         // the 40 reads.
         assert_in_time("failing over for 40 reads", began.elapsed(), Duration::from_secs(3));
         assert_eq!(origin.read_count(), 40);
@@ -772,13 +772,13 @@ async fn slow_origin_does_not_cause_a_duplicate_fetch() {
     let a = start(config("a", memory(64 << 20)), &origin).await;
     let b = start(config("b", memory(64 << 20)), &origin).await;
     let members = vec![member("a", a.addr()), member("b", b.addr())];
-    let peers = peers_with(members, PeersOptions { hedge_after: Duration::from_millis(50), ..options() });
+    let peers = peers_with(members, PeersOptions { silence_max: Duration::from_millis(50), ..options() });
     origin.hold_after(0);
     let reader = tokio::spawn({
         let (peers, file) = (peers.clone(), file.clone());
         async move { read(&peers, &file, 0..file.size).await }
     });
-    // Wait much longer than `hedge_after`.
+    // Wait much longer than `silence_max`.
     tokio::time::sleep(Duration::from_millis(700)).await;
     origin.release();
     assert!(reader.await.expect("task").expect("read").0 == data);

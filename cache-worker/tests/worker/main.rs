@@ -5,4 +5,5 @@ mod data_plane;
 mod frozen_disk;
 mod process;
 mod shared;
+mod slow_link;
 mod support;

@@ -233,7 +233,7 @@ pub(crate) async fn start(config: WorkerConfig, origin: &Arc<FakeOrigin>) -> Wor
 pub(crate) fn file_ref(name: &str, version: &str, size: u64) -> FileRef {
     let (locator, version) = (Bytes::from(name.to_string()), Bytes::from(version.to_string()));
     FileRef {
-        content: ContentId::new(spec("/t").id(), &locator, &version),
+        content: ContentId::new(spec("/t").id(), &locator, &version, size),
         locator,
         version,
         size,
@@ -261,7 +261,11 @@ pub(crate) fn me() -> Identity {
 }
 
 pub(crate) fn options() -> PeersOptions {
-    PeersOptions { deadline: Duration::from_secs(20), ..PeersOptions::default() }
+    PeersOptions {
+        deadline: Duration::from_secs(20),
+        hedge_after: Duration::from_secs(3600),
+        ..PeersOptions::default()
+    }
 }
 
 pub(crate) fn peers_with(members: Vec<Member>, options: PeersOptions) -> Peers {

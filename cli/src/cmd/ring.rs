@@ -170,7 +170,7 @@ async fn key(cluster: &ClusterView, path: &DatasetPath, offset: Option<u64>) -> 
             ));
         }
     }
-    let content = ContentId::new(origin.id, &node.locator, &node.version);
+    let content = ContentId::new(origin.id, &node.locator, &node.version, node.attr.size);
     let range = match offset {
         Some(at) if at >= key.size => {
             return Err(Error::new(

@@ -23,7 +23,7 @@ pub(crate) struct WorkersArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Remove a worker from the ring; it keeps serving its cached data.
+    /// Remove a worker from the ring; it hands its cached data over to the others.
     #[command(after_help = "Example: efc workers drain w3")]
     Drain(IdArg),
     /// Put a drained worker back into the ring.
@@ -56,6 +56,9 @@ struct WorkerRow {
     /// `live` (in the ring), `draining` (serving, but outside the ring) or `gone` (timed out or
     /// left).
     state: &'static str,
+    /// The number of mounts that find the worker slow or unreachable. If there are any, the table
+    /// shows a live worker as `degraded`.
+    avoided_by: u32,
     /// Data plane `host:port`.
     addr: String,
     host: String,
@@ -154,6 +157,7 @@ fn worker(w: WorkerInfo) -> WorkerRow {
     WorkerRow {
         id: w.id,
         state,
+        avoided_by: w.avoided_by,
         addr: w.addr,
         host: w.host,
         zone: w.zone,
@@ -177,7 +181,7 @@ fn table(r: &WorkersReport) -> String {
     for w in &r.workers {
         t.row([
             w.id.clone(),
-            w.state.into(),
+            if w.state == "live" && w.avoided_by > 0 { "degraded" } else { w.state }.into(),
             w.addr.clone(),
             if w.zone.is_empty() { "-".into() } else { w.zone.clone() },
             show_bytes(w.capacity_bytes),

@@ -3,6 +3,9 @@
 //! Each worker in the ring has a [`Remote`] with a circuit breaker. The circuit opens if the worker
 //! is unreachable or its connection breaks twice in a row. While it is open, requests skip the
 //! worker, and a background task probes it until it responds or leaves the ring.
+//!
+//! The circuit of a worker that lags opens too. A probe cannot tell whether that has ended, so the
+//! worker gets requests again after a pause, which doubles each time.
 
 use super::PeersOptions;
 use crate::ring::RingWatch;
@@ -16,13 +19,14 @@ use efc_common::task::TaskGroup;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;
-use futures::future::{BoxFuture, Shared};
+use futures::future::{BoxFuture, Shared, try_join_all};
 use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The number by which requests refer to the pool's source. Every new connection registers
 /// (attaches) the source with its worker under this number.
@@ -30,6 +34,12 @@ pub(super) const SLOT: u32 = 1;
 /// The initial delay between probes of an open circuit. It doubles up to [`PROBE_DELAY_MAX`].
 const PROBE_DELAY_MIN: Duration = Duration::from_millis(250);
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(10);
+/// The first and the longest pause for a worker that lags.
+const AVOID_MIN: Duration = Duration::from_secs(2);
+const AVOID_MAX: Duration = Duration::from_secs(60);
+/// At most one worker in this many is avoided, and at least one may be. If more of them lag, the
+/// fault is probably ours, and their data would all come from the origin.
+const AVOIDED_ONE_IN: usize = 4;
 
 /// The settings that all connections of a pool share.
 struct PoolSettings {
@@ -82,6 +92,42 @@ impl Pool {
         RATES.iter().filter_map(|name| source.option(name)).any(|rate| parse_bytes(rate).is_ok_and(|rate| rate > 0))
     }
 
+    /// Returns the median of `time` over the connections to all workers but `remote`.
+    pub(super) fn median_of_others(&self, remote: &Remote, time: fn(&Connection) -> Duration) -> Option<Duration> {
+        let remotes = self.remotes.lock();
+        let others = remotes.1.values().filter(|other| other.member.id != remote.member.id);
+        let mut times = Vec::from_iter(others.flat_map(|other| other.connections()).map(|conn| time(&conn)));
+        times.sort_unstable();
+        times.get(times.len() / 2).copied()
+    }
+
+    /// Stops using a worker that lags, unless too many are avoided. Its requests fail over.
+    pub(super) fn avoid(&self, remote: &Arc<Remote>) {
+        let remotes = self.remotes.lock();
+        let open = remotes.1.values().filter(|other| other.circuit_open.load(Relaxed)).count();
+        let most = (self.settings.ring.current().members().len() / AVOIDED_ONE_IN).max(1);
+        if open >= most || remote.circuit_open.swap(true, Relaxed) {
+            return;
+        }
+        let mut lagged = remote.lagged.lock();
+        let again = lagged.filter(|(at, pause)| at.elapsed() < *pause + AVOID_MAX);
+        let pause = again.map_or(AVOID_MIN, |(_, pause)| AVOID_MAX.min(2 * pause));
+        *lagged = Some((Instant::now(), pause));
+        tracing::warn!(worker = %remote.member.id, addr = remote.member.addr, ?pause,
+            "cache worker is much slower than the others; avoiding it for a while");
+        let slow = || Error::new(Kind::Unavailable, "worker is too slow").with("worker", &remote.member.id);
+        remote.connections().iter().for_each(|conn| conn.close(slow()));
+        remote.probe_after(pause);
+    }
+
+    /// Returns the workers that are unreachable, or have lagged recently.
+    pub(super) fn avoided(&self) -> Vec<WorkerId> {
+        let is_avoided = |remote: &&Arc<Remote>| {
+            remote.circuit_open.load(Relaxed) || remote.lagged.lock().is_some_and(|(at, _)| at.elapsed() < AVOID_MAX)
+        };
+        self.remotes.lock().1.values().filter(is_avoided).map(|remote| remote.member.id.clone()).collect()
+    }
+
     /// Returns the [`Remote`] for `member`, creating a new one if the member's address has changed.
     /// Also discards workers that have left the ring.
     pub(super) fn remote(&self, ring: &Ring, member: &Member) -> Arc<Remote> {
@@ -116,6 +162,8 @@ pub(super) struct Remote {
     slots: Vec<Mutex<PooledConnection>>,
     turn: AtomicUsize,
     circuit_open: AtomicBool,
+    /// When the worker last lagged, and for how long it was avoided then.
+    lagged: Mutex<Option<(Instant, Duration)>>,
 }
 
 impl Remote {
@@ -124,7 +172,17 @@ impl Remote {
         let unix = here.then(|| PathBuf::from(&member.unix));
         let slots =
             (0..settings.options.connections_per_worker.max(1)).map(|_| Mutex::new(PooledConnection::Empty)).collect();
-        Remote { settings, member, unix, slots, turn: AtomicUsize::new(0), circuit_open: AtomicBool::new(false) }
+        let (turn, circuit_open, lagged) = Default::default();
+        Remote { settings, member, unix, slots, turn, circuit_open, lagged }
+    }
+
+    /// Returns the healthy connections.
+    pub(super) fn connections(&self) -> Vec<Arc<Connection>> {
+        let ready = |slot: &Mutex<PooledConnection>| match &*slot.lock() {
+            PooledConnection::Ready(conn) if conn.broken().is_none() => Some(conn.clone()),
+            _ => None,
+        };
+        self.slots.iter().filter_map(ready).collect()
     }
 
     fn same_address(&self, m: &Member) -> bool {
@@ -156,16 +214,18 @@ impl Remote {
         }
         tracing::warn!(worker = %self.member.id, addr = self.member.addr, error = %why,
             "cache worker does not answer; failing over to other workers until it recovers");
-        for slot in &self.slots {
-            *slot.lock() = PooledConnection::Empty;
-        }
-        let weak = Arc::downgrade(self);
-        self.settings.tasks.spawn(probe(weak));
+        self.probe_after(Duration::ZERO);
+    }
+
+    fn probe_after(self: &Arc<Self>, pause: Duration) {
+        self.slots.iter().for_each(|slot| *slot.lock() = PooledConnection::Empty);
+        self.settings.tasks.spawn(probe(Arc::downgrade(self), pause));
     }
 
     /// Returns a connection and whether it is new. If `fresh` is set, an established connection is
     /// not reused. Opens the circuit if connecting fails.
     pub(super) async fn connection(self: &Arc<Self>, fresh: bool) -> Result<(Arc<Connection>, bool)> {
+        self.check_circuit()?;
         let slot = &self.slots[self.turn.fetch_add(1, Relaxed) % self.slots.len()];
         let connecting = {
             let mut s = slot.lock();
@@ -230,15 +290,19 @@ async fn connect(
     attempt.await.map_err(Arc::new)
 }
 
-/// Retries connecting and closes the circuit on success. Stops if the [`Remote`] is dropped.
-async fn probe(remote: Weak<Remote>) {
+/// Retries connecting after `pause`, and closes the circuit on success. Stops if the [`Remote`] is
+/// dropped.
+async fn probe(remote: Weak<Remote>, pause: Duration) {
+    tokio::time::sleep(pause).await;
     let mut backoff = Backoff::new(PROBE_DELAY_MIN, PROBE_DELAY_MAX);
     loop {
         tokio::time::sleep(backoff.pause()).await;
         let Some(r) = remote.upgrade() else { return };
-        match connect(r.settings.clone(), r.member.clone(), r.unix.clone()).await {
-            Ok(c) => {
-                *r.slots[0].lock() = PooledConnection::Ready(c);
+        // A request that has to connect cannot be hedged, so all connections are made here.
+        match try_join_all(r.slots.iter().map(|_| connect(r.settings.clone(), r.member.clone(), r.unix.clone()))).await
+        {
+            Ok(all) => {
+                r.slots.iter().zip(all).for_each(|(slot, conn)| *slot.lock() = PooledConnection::Ready(conn));
                 r.circuit_open.store(false, Relaxed);
                 tracing::info!(worker = %r.member.id, "cache worker is reachable again");
                 return;

@@ -84,7 +84,7 @@ impl ReadStream {
                 Some(c) => c,
                 None => self.try_next_owner().await?,
             };
-            let frame = self.peers.next_frame(&attempt.conn, &mut attempt.replies).await;
+            let frame = self.next_frame(&mut attempt).await;
             let chunk = match frame {
                 Ok(Frame { message: Message::Data(d), .. }) if d.shared_len > 0 => {
                     self.read_shared(&d, &mut attempt, may_defer)
@@ -133,6 +133,26 @@ impl ReadStream {
             out.push(c);
         }
         Ok(out)
+    }
+
+    /// Waits for the next frame of `attempt`. If a hedge brings it, that becomes the attempt.
+    async fn next_frame(&mut self, attempt: &mut ReadAttempt) -> Result<Frame> {
+        let this = &*self;
+        let second = this.owners.iter().flat_map(|owners| owners.as_slice()).next().map(|remote| async move {
+            let mut other = Box::pin(this.request(remote.clone(), false)).await?;
+            match Box::pin(this.peers.next_frame(&other.conn, &mut other.replies)).await? {
+                Frame { message: Message::Fail(f), .. } => Err(from_fail(&f)),
+                frame => Ok((frame, Some(other))),
+            }
+        });
+        let first = async { Ok((this.peers.next_frame(&attempt.conn, &mut attempt.replies).await?, None)) };
+        let (frame, other) = this.peers.hedged(&attempt.remote, first, second).await?;
+        if let Some(other) = other {
+            // The first owner stays as the fallback, in case it is not avoided.
+            self.owners = Some(vec![std::mem::replace(attempt, other).remote].into_iter());
+            self.failed_at = Some(Instant::now());
+        }
+        Ok(frame)
     }
 
     async fn try_next_owner(&mut self) -> Result<ReadAttempt> {

@@ -24,8 +24,12 @@ impl PeersState {
     /// the reply.
     pub(super) async fn request_owners(&self, key: RingKey, message: &Message, bulk_max: usize) -> Result<Vec<Frame>> {
         let mut last = None;
-        for remote in self.owners(key) {
-            match self.request_one(&remote, message, bulk_max).await {
+        let owners = self.owners(key);
+        for (rank, remote) in owners.iter().enumerate() {
+            // Other requests are about what one particular worker has cached.
+            let next = owners.get(rank + 1).filter(|_| matches!(message, Message::List(_)));
+            let second = next.map(|next| self.request_one(next, message, bulk_max));
+            match self.hedged(remote, self.request_one(remote, message, bulk_max), second).await {
                 Err(e) if next_owner_may_help(&e) => {
                     count_error(&e);
                     last = Some(e);
@@ -100,6 +104,7 @@ impl PeersState {
         bulk_max: usize,
         fresh: &mut bool,
     ) -> Result<(Arc<Connection>, Replies)> {
+        self.hedges.earn();
         loop {
             let (conn, new) = remote.connection(*fresh).await?;
             let left = deadline.saturating_duration_since(Instant::now());
@@ -118,10 +123,10 @@ impl PeersState {
         }
     }
 
-    /// Waits for the next reply frame. Pings the worker once it has been silent for `hedge_after`.
+    /// Waits for the next reply frame. Pings the worker once it has been silent for `silence_max`.
     /// If the ping fails too, closes the connection and fails the request.
     pub(super) async fn next_frame(&self, conn: &Arc<Connection>, replies: &mut Replies) -> Result<Frame> {
-        let max_silence = self.options.hedge_after;
+        let max_silence = self.options.silence_max;
         loop {
             match timeout(max_silence, replies.next()).await {
                 Ok(frame) => return frame,

@@ -3,11 +3,12 @@
 use super::{Identity, STAGE_BYTES};
 use crate::shared::SharedMemory;
 use bytes::BytesMut;
-use efc_common::Result;
 use efc_common::error::Context;
 use efc_common::source::{PEM_START, SourceSpec};
+use efc_common::{Error, Kind, Result};
 use efc_proto::data;
-use efc_proto::frame::{self, PROTOCOL_VERSION};
+use efc_proto::frame::{self, Message, PROTOCOL_VERSION};
+use efc_proto::status::from_fail;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use std::io::IoSliceMut;
 use std::mem::MaybeUninit;
@@ -60,4 +61,21 @@ pub(super) async fn first_bytes(s: &UnixStream) -> Result<(Vec<u8>, Option<Share
             .ok()
     });
     Ok((bytes, shared))
+}
+
+/// Returns the worker's `Hello` from its first frame, or the reason why it cannot be used.
+pub(super) fn check_hello(reply: Option<frame::Frame>) -> Result<data::Hello> {
+    match reply.map(|f| f.message) {
+        Some(Message::Hello(h)) if h.protocol == PROTOCOL_VERSION => Ok(h),
+        Some(Message::Hello(h)) => {
+            Err(Error::new(Kind::Unsupported, "worker uses a different protocol version; upgrade the older side")
+                .with("ours", PROTOCOL_VERSION)
+                .with("theirs", h.protocol))
+        }
+        Some(Message::Fail(f)) => Err(from_fail(&f)),
+        Some(m) => {
+            Err(Error::new(Kind::Corrupt, "worker did not reply with a Hello message").with("message", m.name()))
+        }
+        None => Err(Error::new(Kind::Unavailable, "worker closed the connection during the handshake")),
+    }
 }

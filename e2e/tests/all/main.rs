@@ -31,6 +31,7 @@ mod oddities;
 mod others;
 mod outside;
 mod permissions;
+mod pool;
 mod prefetch;
 mod programs;
 mod requests;

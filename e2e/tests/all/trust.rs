@@ -158,7 +158,7 @@ async fn each_rpc_accepts_only_its_permitted_roles() -> Result<()> {
         let me = Identity { trust, ..Identity::default() };
         let conn = Connection::open(&worker, &me, LIMIT).await?;
         let reads = [Role::Admin, Role::Worker, Role::Client, Role::Tenant].contains(&role);
-        let requests: [(Message, bool); 6] = [
+        let requests: [(Message, bool); 8] = [
             (data::CacheStat {}.into(), role != Role::Master),
             (data::Read::default().into(), reads),
             (data::List::default().into(), reads),
@@ -166,6 +166,8 @@ async fn each_rpc_accepts_only_its_permitted_roles() -> Result<()> {
             // Resize is only accepted on the worker's Unix socket.
             (data::Resize::default().into(), false),
             (data::EvictAll {}.into(), role == Role::Admin),
+            (data::Borrow::default().into(), role == Role::Worker),
+            (data::Put::default().into(), role == Role::Worker),
         ];
         for (request, may) in requests {
             let name = request.name();

@@ -84,6 +84,7 @@ pub(super) fn worker_info(w: &WorkerRecord) -> control::WorkerInfo {
         state: state.into(),
         load: None,
         silent_ms: 0,
+        avoided_by: 0,
     }
 }
 

@@ -76,6 +76,7 @@ pub(crate) fn ring_reply(s: &State) -> RingReply {
         revocations: s.certificates().revocations().map(revocation).collect(),
         epoch: s.epoch().0,
         members: s.workers().filter(|w| w.in_ring()).map(worker_info).collect(),
+        draining: s.workers().filter(|w| !w.gone && w.is_draining()).map(worker_info).collect(),
         cluster: s.cluster().to_string(),
     }
 }
@@ -190,7 +191,9 @@ impl MasterService {
     fn workers(&self) -> Result<ListWorkersReply> {
         self.node.require_leader()?;
         let (mut workers, epoch) = self.node.read(|s| (s.workers().map(worker_info).collect::<Vec<_>>(), s.epoch().0));
+        let avoided = self.telemetry.avoided_workers();
         for w in &mut workers {
+            w.avoided_by = avoided.get(&w.id).copied().unwrap_or(0);
             if let Some((silent, load)) = self.heartbeats.of_worker(&WorkerId(w.id.clone()), Incarnation(w.incarnation))
             {
                 w.silent_ms = silent.as_millis() as u64;

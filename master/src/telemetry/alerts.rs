@@ -106,12 +106,18 @@ impl Telemetry {
             let text = "No worker is in the ring, so all reads go to the origin.".into();
             raise(Severity::Critical, "no-workers", text, "Start one with `efc worker`, or undrain one.");
         }
+        let avoided = self.avoided_workers();
         let latest = self.latest.lock();
         for worker in &workers {
             let id = &worker.id.0;
             if worker.gone && !worker.is_draining() && latest.departed.contains_key(id) {
                 let cure = format!("Restart it. If it is gone for good, run `efc workers forget {id}`.");
                 raise(Severity::Critical, "worker-gone", format!("Worker {id} is down."), &cure);
+            }
+            if let Some(mounts) = avoided.get(id).filter(|_| worker.in_ring()) {
+                let text = format!("Worker {id} is slow or unreachable. Mounts that avoid it: {mounts}.");
+                let cure = format!("Check its host and its data port, or run `efc workers drain {id}`.");
+                raise(Severity::Warning, "worker-degraded", text, &cure);
             }
             let Some(stats) = latest.workers.get(id).filter(|_| !worker.gone) else { continue };
             for tier in stats.tiers.iter().filter(|tier| tier.ejected) {

@@ -107,7 +107,8 @@ pub(super) fn address(peer: &Peer, reporter: &Reporter) -> Result<String> {
 }
 
 fn check_size(report: &ReportRequest, usage: &UsageTable) -> Result<()> {
-    let mut lists = report.mount.iter().flat_map(|m| [m.options.len(), m.datasets.len(), m.diagnoses.len()]);
+    let mut lists =
+        report.mount.iter().flat_map(|m| [m.options.len(), m.datasets.len(), m.diagnoses.len(), m.avoided.len()]);
     let fits = lists.all(|len| len <= ITEMS_MAX) && usage.rows().nth(UsageSums::ROWS_MAX).is_none();
     (fits && report.encoded_len() <= STATUS_BYTES_MAX)
         .then_some(())
@@ -179,6 +180,15 @@ impl Telemetry {
                 ago_ms: left.elapsed().as_millis() as u64,
             });
         Ok(ReportReply { next_ms: until_next_report().as_millis() as u64, departed: departed.collect() })
+    }
+
+    /// Returns how many mounts avoid each worker. A tenant's word does not count.
+    pub(crate) fn avoided_workers(&self) -> HashMap<String, u32> {
+        let mut counts = HashMap::new();
+        for mount in self.latest.lock().mounts.values().filter(|mount| !mount.is_tenant && !mount.is_silent()) {
+            mount.status.avoided.iter().for_each(|id| *counts.entry(id.clone()).or_default() += 1);
+        }
+        counts
     }
 
     /// Returns all mounts that have reported recently.

@@ -456,6 +456,9 @@ pub struct WorkerInfo {
     /// The time since the last heartbeat. Leader only.
     #[prost(uint64, tag = "11")]
     pub silent_ms: u64,
+    /// How many mounts find it slow or unreachable. Leader only.
+    #[prost(uint32, tag = "12")]
+    pub avoided_by: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WorkerLoad {
@@ -552,6 +555,9 @@ pub struct RingReply {
     pub cluster: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "4")]
     pub revocations: ::prost::alloc::vec::Vec<Revocation>,
+    /// Running workers outside the ring, which may still have data.
+    #[prost(message, repeated, tag = "5")]
+    pub draining: ::prost::alloc::vec::Vec<WorkerInfo>,
 }
 /// Revokes the certificates of one role and name that were granted until `at_us` (Unix time).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

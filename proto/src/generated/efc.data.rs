@@ -215,6 +215,43 @@ pub struct Touch {
     #[prost(bytes = "bytes", tag = "4")]
     pub prefetched: ::prost::bytes::Bytes,
 }
+/// Requests up to a block of cached segments. The worker replies with one Data frame for each, in
+/// order. If a segment is missing, a frame without a bulk ends the reply. Nothing is fetched.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Borrow {
+    /// The file version's ContentId.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub content: ::prost::bytes::Bytes,
+    /// The index of the first segment.
+    #[prost(uint32, tag = "2")]
+    pub first: u32,
+    #[prost(uint32, tag = "3")]
+    pub count: u32,
+}
+/// Hands one segment over to its next owner. The reply is an empty Data frame.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Put {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub content: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub index: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub data: ::prost::bytes::Bytes,
+    /// The CRC-32C of each granule.
+    #[prost(fixed32, repeated, tag = "4")]
+    pub sums: ::prost::alloc::vec::Vec<u32>,
+    #[prost(bool, tag = "5")]
+    pub pinned: bool,
+    /// The time until the segment expires. 0 means never.
+    #[prost(uint64, tag = "6")]
+    pub ttl_ms: u64,
+    /// Whose secret encrypts it. Only a worker that encrypts knows that.
+    #[prost(uint64, optional, tag = "7")]
+    pub dataset: ::core::option::Option<u64>,
+    /// The label by which the deletion of a dataset finds it.
+    #[prost(fixed64, tag = "8")]
+    pub label: u64,
+}
 /// Requests a directory listing from a source whose listings the workers cache. The worker replies
 /// with Listing frames in order. The final frame has `last` set.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -87,6 +87,9 @@ pub struct MountStatus {
     pub datasets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "10")]
     pub diagnoses: ::prost::alloc::vec::Vec<Diagnosis>,
+    /// The workers that the mount finds slow or unreachable.
+    #[prost(string, repeated, tag = "11")]
+    pub avoided: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize, serde::Deserialize)]
 #[serde(default)]

@@ -42,7 +42,7 @@ impl Content {
 
     /// Returns the id of this content in the cache, computing it on first use.
     pub fn id(&self, source: SourceId) -> ContentId {
-        *self.id.get_or_init(|| ContentId::new(source, &self.locator, &self.version))
+        *self.id.get_or_init(|| ContentId::new(source, &self.locator, &self.version, self.attr.size))
     }
 
     /// Returns `node` with this snapshot's locator, and with its file id if the node is older than

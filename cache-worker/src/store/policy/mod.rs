@@ -63,6 +63,10 @@ pub(super) trait EvictionPolicy: Send {
     /// Chooses a `usable` entry to evict for `candidate`, and stops tracking it. Examines a bounded
     /// number of entries.
     fn victim(&mut self, candidate: Candidate, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32>;
+    /// Returns a number that is higher for entries that are read more, if the policy knows that.
+    fn heat(&self, _id: u32) -> u64 {
+        0
+    }
     /// Sets the tier's capacity, in bytes.
     fn resize(&mut self, capacity: u64);
     /// Records an access to a key that is not in this tier. The data came from the origin or from

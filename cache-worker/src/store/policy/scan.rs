@@ -259,6 +259,11 @@ impl EvictionPolicy for ScanResistant {
         true
     }
 
+    fn heat(&self, id: u32) -> u64 {
+        let age = |stamp| self.stamp().wrapping_sub(stamp);
+        self.lists.get(id).map_or(0, |node| u64::from(node.list.max(ONCE)) << 32 | u64::from(!age(node.stamps[0])))
+    }
+
     fn remove(&mut self, id: u32) {
         self.lists.unlink(id);
     }

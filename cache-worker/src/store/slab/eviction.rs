@@ -8,6 +8,7 @@ use super::super::policy::Candidate;
 use super::super::segment::SlabEntry;
 use super::super::table::{SlabTable, cost};
 use super::{INDEX_SLACK_SLOTS, PutRequest, SLOTS_MAX, Slab};
+use efc_common::id::SegmentKey;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -46,6 +47,12 @@ impl Slab {
     fn space_of(&self, s: &SlabTable) -> Space {
         let total_bytes = self.resident_limit(s);
         Space { total_bytes, free_bytes: total_bytes.saturating_sub(s.resident) }
+    }
+
+    /// Returns each key with its policy's heat, or with `None` if it is pinned.
+    pub(in super::super) fn heats(&self) -> Vec<(SegmentKey, Option<u64>)> {
+        let s = self.state.lock();
+        s.slots.iter().flatten().map(|e| (e.key, (!e.pinned.load(Relaxed)).then(|| s.policy.heat(e.slot)))).collect()
     }
 
     /// Changes the quota, in bytes, and immediately evicts any excess. An entry stays for now if it

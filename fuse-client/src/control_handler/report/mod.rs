@@ -39,6 +39,7 @@ const ATTRIBUTE_EVERY: Duration = Duration::from_secs(1);
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 /// The maximum number of diagnoses in a status. The masters refuse a status over 32 KiB.
 const DIAGNOSES_MAX: usize = 32;
+const AVOIDED_MAX: usize = 64;
 
 /// The dashboard's state in a mount process.
 pub(crate) struct Telemetry {
@@ -151,7 +152,10 @@ impl ControlHandler {
         let (failovers, last) = self.supervisor.as_ref().map(|held| held.takeovers()).unwrap_or_default();
         let mut datasets: Vec<String> = sources.iter().map(|(_, source)| source.cluster.who.dataset.clone()).collect();
         datasets.dedup();
+        let avoided = sources.iter().flat_map(|(_, source)| source.cluster.peers.avoided_workers());
+        let avoided = std::collections::BTreeSet::from_iter(avoided.map(|id| id.0));
         MountStatus {
+            avoided: avoided.into_iter().take(AVOIDED_MAX).collect(),
             source: self.source.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             options: self.telemetry.options(),

@@ -20,8 +20,9 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Render
     let stats = |w: &WorkerRecord| {
         telemetry.latest.lock().workers.get(&w.id.0).filter(|_| !w.gone).cloned().unwrap_or_default()
     };
-    let rows =
-        html! { @for w in &workers[visit.shown(workers.len())] { (worker_row(visit, w, &stats(w), ring_bytes)) } };
+    let avoided = telemetry.avoided_workers();
+    let row = |w: &WorkerRecord| worker_row(visit, w, &stats(w), ring_bytes, avoided.contains_key(&w.id.0));
+    let rows = html! { @for w in &workers[visit.shown(workers.len())] { (row(w)) } };
     let columns =
         ["Worker", "State", "Zone", "#Ring share", "Tiers", "#Evictions", "#Prefetch used", "Disks", "Action"];
     Rendered::Html(html! {
@@ -35,7 +36,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Render
     })
 }
 
-fn worker_row(visit: &Visit, worker: &WorkerRecord, stats: &CacheStats, ring_bytes: f64) -> Markup {
+fn worker_row(visit: &Visit, worker: &WorkerRecord, stats: &CacheStats, ring_bytes: f64, is_avoided: bool) -> Markup {
     let (verb, button) = if worker.draining { ("undrain", "Undrain") } else { ("drain", "Drain") };
     let id = worker.id.0.as_str();
     html! {
@@ -44,6 +45,7 @@ fn worker_row(visit: &Visit, worker: &WorkerRecord, stats: &CacheStats, ring_byt
             td {
                 @if worker.gone { span.badge.critical { "gone" } }
                 @else if worker.is_draining() { span.badge.warning { "drained" } }
+                @else if is_avoided { span.badge.warning { "degraded" } }
                 @else { span.badge.good { "live" } }
             }
             td { @if worker.zone.is_empty() { span.muted { "–" } } @else { (worker.zone) } }

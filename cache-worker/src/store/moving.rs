@@ -1,0 +1,100 @@
+//! The operations of a [`Store`] that move segments to and from other workers.
+
+use super::{InsertOptions, Inserted, Segment, Store};
+use efc_common::checksum;
+use efc_common::id::SegmentKey;
+use efc_common::{Error, Kind, Result};
+use efc_proto::data::Put;
+use std::cmp::Reverse;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+impl Store {
+    /// Looks up a segment without counting a hit or miss.
+    pub fn peek(&self, key: &SegmentKey) -> Option<Segment> {
+        let entry = self.tiers.all().find_map(|tier| tier.peek(key))?;
+        let has_expired = entry.expires_ms != 0 && entry.expires_ms <= self.tiers.clock.now_ms();
+        (!has_expired || entry.pinned.load(Relaxed)).then_some(Segment { entry })
+    }
+
+    /// Returns each key once. Pinned ones come first, then those in memory, and within a tier those
+    /// that its policy values most.
+    pub fn hottest_first(&self) -> Vec<SegmentKey> {
+        let mut all = Vec::new();
+        for tier in self.tiers.all() {
+            let is_memory = tier.tier() == super::Tier::Memory;
+            all.extend(tier.heats().into_iter().map(|(key, heat)| (key, Reverse((heat.is_none(), is_memory, heat)))));
+        }
+        all.sort_unstable();
+        all.dedup_by_key(|(key, _)| *key);
+        all.sort_unstable_by_key(|(_, rank)| *rank);
+        all.into_iter().map(|(key, _)| key).collect()
+    }
+
+    /// Reads a segment with all that another store needs to keep it on the same terms. Returns
+    /// `None` if it cannot be read. May block on a disk.
+    pub fn export(&self, segment: &Segment) -> Option<Put> {
+        let (t, entry) = (&*self.tiers, &segment.entry);
+        let left_ms = entry.expires_ms.saturating_sub(t.clock.now_ms()).max(1);
+        Some(Put {
+            content: entry.key.content.0.to_vec().into(),
+            index: entry.key.index,
+            data: segment.read(0..segment.len()).ok()?,
+            sums: segment.sums().to_vec(),
+            pinned: t.all().filter_map(|tier| tier.peek(&entry.key)).any(|copy| copy.pinned.load(Relaxed)),
+            ttl_ms: if entry.expires_ms == 0 { 0 } else { left_ms },
+            dataset: t.secrets.as_ref().and_then(|secrets| secrets.dataset_of(entry.secret)),
+            label: entry.label,
+        })
+    }
+
+    /// Stores what [`Store::export`] has returned. May block on a disk.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Corrupt`] if the data is damaged, and [`Kind::NoSpace`] if it is not stored.
+    pub fn import(&self, key: SegmentKey, put: Put) -> Result<()> {
+        checksum::verify(&put.data, &put.sums)?;
+        // Under another secret, the data would outlive the deletion of its dataset.
+        if self.encrypts() && put.dataset.is_none() {
+            return Err(Error::new(Kind::NoSpace, "this worker encrypts, so it must know the segment's dataset"));
+        }
+        if !put.pinned && self.contains(&key) {
+            return Ok(());
+        }
+        let (ttl, dataset) = ((put.ttl_ms > 0).then(|| Duration::from_millis(put.ttl_ms)), put.dataset.unwrap_or(0));
+        let options = InsertOptions { pinned: put.pinned, ttl, dataset, label: put.label, warmed: false };
+        match self.insert(key, &[put.data], &put.sums, options) {
+            Inserted::Stored(_) => Ok(()),
+            Inserted::Bypassed(why) => Err(Error::new(Kind::NoSpace, "not cached").with("reason", why.label())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::{MemoryTier, StoreConfig};
+    use bytes::Bytes;
+    use efc_common::id::ContentId;
+
+    #[test]
+    fn segments_move_in_order_of_their_value_and_keep_their_terms() {
+        let memory = Some(MemoryTier { quota_bytes: 8 << 20, path: None });
+        let [from, to] = [(); 2].map(|()| Store::open(StoreConfig { memory: memory.clone(), ..Default::default() }));
+        let (from, to) = (from.expect("open"), to.expect("open"));
+        let (key, data) = (|index| SegmentKey { content: ContentId::default(), index }, Bytes::from(vec![7; 200_000]));
+        for index in 0..8 {
+            let options = InsertOptions { pinned: index == 1, label: 9, ..Default::default() };
+            from.insert(key(index), std::slice::from_ref(&data), &checksum::granule_sums(&data), options);
+        }
+        from.get(&key(3));
+        assert_eq!(from.hottest_first()[..3], [1, 3, 7].map(key));
+
+        let export = |index| from.export(&from.peek(&key(index)).expect("cached")).expect("read");
+        let damaged = Put { data: vec![8; 200_000].into(), ..export(2) };
+        assert!(to.import(key(2), damaged).is_err_and(|e| e.is(Kind::Corrupt)));
+        [0, 1].into_iter().for_each(|index| to.import(key(index), export(index)).expect("import"));
+        assert_eq!((to.evict_all(), to.hottest_first()), (1, vec![key(1)]));
+        assert_eq!(to.remove_labelled(&[9].into()), 1);
+    }
+}
