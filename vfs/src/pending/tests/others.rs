@@ -39,12 +39,12 @@ async fn timestamps_of_a_new_file_are_committed_with_the_next_change() {
     let last = Bytes::from_static(b"m/last");
     tree.set_attr(&last, &times()).await.expect("times");
     let committed = async {
-        while rig.stored_mtime(&last).await != Some(OLD) {
+        while !tree.pending().is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(10), committed).await.expect("the mtime should reach the store");
-    assert_eq!(tree.pending().len(), 0);
+    assert_eq!(rig.stored_mtime(&last).await, Some(OLD));
 
     // This mount may lack permission to change a file that it did not write, so the change is
     // committed immediately, while the caller can still get the error.
