@@ -40,6 +40,12 @@ pub fn new_mark() -> String {
     format!("{:016x}", rand::random::<u64>())
 }
 
+/// Returns the write mark for a random `secret`. It is a hash, so the writer can later prove to a
+/// worker that it has made the object.
+pub fn mark_of(secret: &[u8]) -> String {
+    efc_common::id::ContentId::of(&[MARK.as_bytes(), secret]).to_string()[..16].into()
+}
+
 /// The metadata key that flags a directory whose objects have POSIX attributes. See
 /// [`Metadata::signals_attributes`].
 pub const ATTRIBUTES_FLAG: &str = "efc-attributes";
@@ -104,7 +110,8 @@ pub struct ObjectLimits {
 ///
 /// The mode, owner and times are stored as decimal user metadata. This is the layout of s3fs and
 /// ossfs, which rclone also reads.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
 pub struct Metadata {
     /// `st_mode`, including the type bits that identify symbolic links and directory markers. A
     /// link's target is stored as the object's content.

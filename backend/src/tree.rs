@@ -242,6 +242,12 @@ pub trait OpenFile: Send + Sync + 'static {
     /// earlier write.
     async fn sync(&self, data_only: bool) -> Result<Node>;
 
+    /// Like [`OpenFile::sync`], for an application's call. It is enough that the writes are safe,
+    /// even if the origin gets them later.
+    async fn secure(&self, data_only: bool) -> Result<Node> {
+        self.sync(data_only).await
+    }
+
     /// Handles the close of one descriptor, with the close-to-open behaviour of kernel NFS clients.
     ///
     /// This flushes any writes that the origin would lose in a restart, and reports lost writes as

@@ -36,7 +36,7 @@ fn contains(outer: &SourceSpec, inner: &SourceSpec) -> bool {
 }
 
 /// Returns the label of a source, which is never 0.
-fn label_of(store: SourceId, spec: &SourceSpec) -> u64 {
+pub(crate) fn label_of(store: SourceId, spec: &SourceSpec) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = ContentId::of(&[&store.0, spec.path.as_bytes()]).0;
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
 }

@@ -101,6 +101,10 @@ pub struct WorkerArgs {
     /// $EFC_HEDGE_AFTER, or else 300ms]
     #[arg(long)]
     hedge_after: Option<String>,
+    /// Most bytes per second to send to other hosts, a little below the speed of the link; shares
+    /// divide it by their weights (0 means no limit and no weights)
+    #[arg(long, value_name = "SIZE", default_value = "0")]
+    bandwidth: String,
     /// Let TCP clients attach sources that read this host's files (file://)
     #[arg(long)]
     allow_local_sources: bool,
@@ -243,6 +247,7 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
         return Err(invalid("the host has no name; set --id".into()));
     }
     let mut c = WorkerConfig::new(id, store);
+    c.bandwidth = parse_bytes(&args.bandwidth).context("--bandwidth")?;
     c.masters = args.master.iter().filter(|m| !m.is_empty()).cloned().collect();
     c.listen.clone_from(&args.listen);
     c.advertise.clone_from(&args.advertise);

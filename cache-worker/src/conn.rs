@@ -16,7 +16,7 @@ use crate::flight::FileVersion;
 use crate::grant::{SourceGrant, is_own_user};
 use crate::reply::Replier;
 use crate::server::{REQUESTS_MAX, Server};
-use crate::service::{ReadPlan, file_version};
+use crate::service::{ReadPlan, blocking, file_version};
 use crate::socket::{Outgoing, WriteHalf};
 use crate::source::AttachedSource;
 use crate::store::InsertOptions;
@@ -33,6 +33,7 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::sync::{Semaphore, mpsc};
@@ -52,6 +53,8 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for requests that do not specify one.
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+/// The roles that may send file data, which takes a worker's space.
+const WRITERS: &[Role] = &[Role::Client];
 
 /// An attached source, with the terms of its [`SourceGrant`].
 struct GrantedSource {
@@ -66,6 +69,10 @@ pub(crate) struct Conn {
     peer: Peer,
     /// Whether the peer received the memory tier's descriptors and can read the tier directly.
     shares_memory: bool,
+    /// A hash of the client's name.
+    reader: u16,
+    /// The dataset of the source that was attached last, whose share pays for the replies.
+    dataset: AtomicU64,
     slots: Mutex<HashMap<u32, GrantedSource>>,
     request_permits: Arc<Semaphore>,
     out: mpsc::Sender<Outgoing>,
@@ -79,9 +86,9 @@ where
     R: AsyncRead + Unpin + Send + 'static,
 {
     let mut reader = BufReader::with_capacity(4096, reader);
-    let greeting = timeout(HANDSHAKE_TIMEOUT, handshake(&server, &mut reader, &mut writer, is_own_user(&peer))).await;
-    let shares = match greeting {
-        Ok(Ok(Some(shares))) => shares,
+    let greeting = timeout(HANDSHAKE_TIMEOUT, handshake(&server, &mut reader, &mut writer, &peer)).await;
+    let (shares_memory, name) = match greeting {
+        Ok(Ok(Some(greeted))) => greeted,
         Ok(Ok(None)) => return,
         Ok(Err(e)) => return record_refusal("handshake", &e),
         Err(_) => return record_refusal("handshake", &Error::new(Kind::Timeout, "the handshake timed out")),
@@ -92,7 +99,9 @@ where
     let conn = Arc::new(Conn {
         server,
         peer,
-        shares_memory: shares,
+        shares_memory,
+        reader: efc_common::checksum::crc32c(name.as_bytes()) as u16,
+        dataset: AtomicU64::new(0),
         slots: Mutex::default(),
         request_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
         out,
@@ -137,14 +146,14 @@ pub(crate) fn record_refusal(why: &'static str, e: &Error) {
     tracing::debug!(reason = why, error = %e, "data-plane connection refused");
 }
 
-/// Performs the handshake and returns whether the memory tier was shared with the peer. Returns
-/// `None` if the peer disconnected without sending anything.
+/// Performs the handshake. Returns whether the memory tier was shared with the peer, and its name.
+/// Returns `None` if the peer disconnected without sending anything.
 async fn handshake<R: AsyncRead + Unpin>(
     server: &Server,
     reader: &mut R,
     writer: &mut WriteHalf,
-    own_user: bool,
-) -> Result<Option<bool>> {
+    peer: &Peer,
+) -> Result<Option<(bool, String)>> {
     let Some(head) = frame::read_head(reader, 0).await? else { return Ok(None) };
     let theirs = match head.message {
         Message::Hello(h) => h,
@@ -168,10 +177,10 @@ async fn handshake<R: AsyncRead + Unpin>(
     };
     // Sharing the memory tier exposes nothing new, because the worker's own user could request the
     // same data.
-    let files = server.service().store.shared_files().filter(|_| theirs.share && own_user && error.is_none());
+    let files = server.service().store.shared_files().filter(|_| theirs.share && is_own_user(peer) && error.is_none());
     let reply: Message = match &error {
         Some(e) => to_fail(e, 0).into(),
-        None => data::Hello { share: files.is_some(), ..server.hello() }.into(),
+        None => data::Hello { share: files.is_some(), takes_writes: peer.is_one_of(WRITERS), ..server.hello() }.into(),
     };
     let head = frame::encode_head(head.request, 0, &reply, 0)?;
     match &files {
@@ -181,7 +190,7 @@ async fn handshake<R: AsyncRead + Unpin>(
             writer.send(&frames, HANDSHAKE_TIMEOUT).await?;
         }
     }
-    error.map_or(Ok(Some(files.is_some())), Err)
+    error.map_or(Ok(Some((files.is_some(), theirs.peer))), Err)
 }
 
 /// Writes queued replies until all senders are dropped.
@@ -218,7 +227,8 @@ impl Conn {
 
     /// Handles a request inline or spawns a task for it. An error closes the connection.
     async fn dispatch(self: &Arc<Self>, head: Head) -> Result<()> {
-        let to = Replier::new(self.out.clone(), head.request, self.window.clone());
+        let link = self.peer.ip.map(|_| (self.server.service().shares.clone(), self.dataset.load(Relaxed)));
+        let to = Replier::new(self.out.clone(), head.request, self.window.clone(), link);
         let requested = Duration::from_millis(head.deadline_ms as u64);
         let request_timeout =
             if requested.is_zero() { REQUEST_TIMEOUT_DEFAULT } else { requested.min(REQUEST_TIMEOUT_MAX) };
@@ -235,7 +245,7 @@ impl Conn {
             Message::Hello(_) => return to.message(self.server.hello()).await,
             Message::Read(read) if !read.fill_only => match self.plan_read(read, 0) {
                 // All data is in memory and only the socket can block, so no task is needed.
-                Ok(w) if w.is_sendable() => {
+                Ok(w) if w.is_sendable() && !to.is_paced() => {
                     if let Err(e) = self.server.service().serve_read(&to, w).await {
                         to.fail(&e, 0).await;
                     }
@@ -245,7 +255,7 @@ impl Conn {
             },
             Message::Read(_) | Message::ReadMany(_) | Message::Attach(_) | Message::List(_) => {}
             Message::Manage(_) | Message::CacheStat(_) | Message::EvictAll(_) | Message::Resize(_) => {}
-            Message::Borrow(_) | Message::Put(_) => {}
+            Message::Borrow(_) | Message::Put(_) | Message::Offer(_) | Message::Replicate(_) => {}
             Message::Touched(t) => {
                 if self.shares_memory {
                     self.server.service().touched(&t.touches);
@@ -285,6 +295,7 @@ impl Conn {
                 let source = service.sources.attach(grant.spec, &grant.keys_json, is_own_user(&self.peer)).await?;
                 let source_id = Bytes::copy_from_slice(&source.id.0);
                 self.server.datasets().learn(grant.keep.dataset, service).await;
+                self.dataset.store(grant.keep.dataset, Relaxed);
                 self.assign_slot(a.slot, GrantedSource { source, keep: grant.keep, is_confined: grant.is_confined })?;
                 to.message(data::Attached { source_id }).await
             }
@@ -308,6 +319,21 @@ impl Conn {
             }
             Message::Borrow(request) => service.lend(to, request).await,
             Message::Put(put) => service.take_over(to, put).await,
+            Message::Offer(mut offer) => {
+                let read = offer.segment.take().unwrap_or_default();
+                let file = self.file(&read)?;
+                // The worker's own user could write to its tiers anyway.
+                if !is_own_user(&self.peer) {
+                    file.source.check_author(&read.locator, file.content, &offer.secret).await?;
+                }
+                service.take_upload(file, read.offset, offer).await?;
+                to.message(data::Data { last: true, ..Default::default() }).await
+            }
+            Message::Replicate(request) => {
+                let (replicas, cluster) = (service.replicas.clone(), self.server.cluster());
+                blocking(move || replicas.change(&cluster, request)).await??;
+                to.message(data::Data { last: true, ..Default::default() }).await
+            }
             Message::CacheStat(_) => to.message(service.cache_stats().await).await,
             Message::EvictAll(_) => {
                 service.evict_all().await;
@@ -385,8 +411,7 @@ impl Conn {
     }
 
     fn plan_read(&self, read: &data::Read, item: u32) -> Result<ReadPlan> {
-        let (source, keep) = self.slot(read.slot, &read.locator)?;
-        let wanted = self.server.service().plan_read(source, keep, read, item)?;
+        let wanted = self.server.service().plan_read(self.slot(read.slot, &read.locator)?, read, item, self.reader)?;
         Ok(wanted.with_locations(self.takes_locations(read)))
     }
 
@@ -430,6 +455,7 @@ fn roles(request: &Message) -> &'static [Role] {
         Message::EvictAll(_) | Message::Resize(_) => &[Role::Admin],
         // They name data by its hash, which no grant confines.
         Message::Borrow(_) | Message::Put(_) => &[Role::Worker],
+        Message::Offer(_) | Message::Replicate(_) => WRITERS,
         _ => &[Role::Admin, Role::Worker, Role::Client, Role::Tenant],
     }
 }

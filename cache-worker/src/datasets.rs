@@ -149,7 +149,7 @@ impl Datasets {
     async fn fetch_list(&self, service: &Service) -> bool {
         let Some(master) = &self.master else { return false };
         let list = async {
-            let datasets = master.list_datasets().await?;
+            let datasets = master.list_datasets_and_shares().await?;
             // Ask for the cluster afterwards. If the masters have just lost their state, their
             // empty list must not pass for the old cluster's.
             Ok::<_, Error>((master.status().await?, datasets))
@@ -160,7 +160,8 @@ impl Datasets {
         if status.leader_node == 0 {
             return false;
         }
-        let freed = service.fetcher.catalog.lock().update(&status.cluster, &datasets);
+        service.shares.update(&datasets);
+        let freed = service.fetcher.catalog.lock().update(&status.cluster, &datasets.datasets);
         if !freed.is_empty() {
             let store = service.store.clone();
             tokio::task::spawn_blocking(move || {

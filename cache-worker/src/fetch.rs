@@ -1,4 +1,4 @@
-//! Fetches missing segments (256 KiB pieces of a file) from their former owners or the origin.
+//! Fetches missing segments (256 KiB pieces of a file) from other workers or the origin.
 //!
 //! Each [`Flight`] is one range request that all readers of its segments share. The response is
 //! split into segments, checksummed and stored as it streams in.
@@ -11,9 +11,10 @@
 use crate::WorkerConfig;
 use crate::catalog::Catalog;
 use crate::flight::{FetchedSegment, FileVersion, Flight, FlightGuard, Flights, SegmentSource};
-use crate::neighbours::Neighbours;
-use crate::origin::Origins;
-use crate::store::{InsertOptions, Inserted, Store};
+use crate::neighbours::{CopyRead, Neighbours, no_copy};
+use crate::origin::{OriginRead, Origins};
+use crate::spread::LINGER_S;
+use crate::store::{CopyTerms, InsertOptions, Inserted, Store};
 use bytes::Bytes;
 use efc_common::block::segment_len;
 use efc_common::checksum::GranuleHasher;
@@ -37,11 +38,33 @@ const DISK_WRITES_MAX: usize = 16;
 /// are considered hung, and later fetches do not wait at all until a disk write completes.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Where the data of a flight comes from.
+enum Upstream<'a> {
+    /// What former owners had, and then the rest.
+    Origin(std::vec::IntoIter<Bytes>, Option<OriginRead<'a>>),
+    Copy(CopyRead<'a>),
+}
+
+impl Upstream<'_> {
+    async fn next(&mut self, deadline: Duration) -> Result<Option<Bytes>> {
+        let stalled = |_| Error::new(Kind::Timeout, "the read from the origin timed out");
+        match self {
+            Upstream::Origin(borrowed, rest) => match (borrowed.next(), rest) {
+                (None, Some(rest)) => timeout(deadline, rest.next()).await.map_err(stalled)?,
+                (piece, _) => Ok(piece),
+            },
+            Upstream::Copy(copy) => Box::pin(copy.next()).await,
+        }
+    }
+}
+
 /// Runs a worker's fetches within its concurrency and memory limits.
 pub(crate) struct Fetcher {
     flights: Arc<Flights>,
     store: Arc<Store>,
     budget: ByteBudget,
+    /// The part of `budget` that hot blocks may keep if the store has no room for them.
+    lingering: ByteBudget,
     fetch_permits: Semaphore,
     /// Serializes writes to the memory tier. The file system would serialize them anyway, but
     /// waiting here does not block a thread.
@@ -62,6 +85,7 @@ impl Fetcher {
         Arc::new(Fetcher {
             flights: Arc::new(Flights::new(store.clone())),
             store,
+            lingering: ByteBudget::new(budget.total() / 4),
             budget,
             fetch_permits: Semaphore::new(config.fetch_concurrency.max(1)),
             memory_write: Semaphore::new(1),
@@ -98,35 +122,46 @@ impl Fetcher {
     async fn run(self: Arc<Self>, guard: FlightGuard, _permits: impl Send) {
         let flight = &guard.flight;
         let range = flight.range();
-        let Ok(_turn) = self.fetch_permits.acquire().await else { return };
+        let Ok(turn) = self.fetch_permits.acquire().await else { return };
         let hold = Arc::new(self.budget.reserve(range.end - range.start).await);
         let outcome = flight.file.reader.clone().run(self.stream(flight, hold)).await;
         if let Err(e) = &outcome {
             tracing::debug!(error = %e, source = %flight.file.source.id, "fetch failed");
         }
-        guard.end(outcome.err());
+        drop(turn);
+        let is_hot = outcome.is_ok() && flight.file.keep.copy == Some(CopyTerms::HOT) && flight.has_buffers();
+        match is_hot.then(|| self.lingering.try_reserve(range.end - range.start)).flatten() {
+            Some(_room) => guard.linger(Duration::from_secs(LINGER_S.into())).await,
+            None => guard.end(outcome.err()),
+        }
     }
 
-    async fn stream(&self, flight: &Arc<Flight>, hold: Arc<Reservation>) -> Result<()> {
-        let file = &flight.file;
+    /// Returns the label for the segments of `file`.
+    pub(crate) fn label(&self, file: &FileVersion) -> u64 {
+        self.catalog.lock().label(file.source.id, &file.source.spec, &file.locator)
+    }
+
+    async fn upstream<'a>(&'a self, flight: &'a Flight) -> Result<Upstream<'a>> {
+        if flight.file.is_relayed {
+            flight.set_borrowed(flight.segments.len());
+            return Ok(Upstream::Copy(self.neighbours.get().ok_or_else(no_copy)?.copy(flight)));
+        }
         let borrowed = match self.neighbours.get() {
-            Some(neighbours) => neighbours.borrow((file.content, file.size), flight.segments.clone()).await,
+            Some(neighbours) => neighbours.borrow(flight).await,
             None => Vec::new(),
         };
         flight.set_borrowed(borrowed.len());
-        let mut borrowed = borrowed.into_iter();
-        let mut rest =
-            Some(flight.origin_range()).filter(|range| !range.is_empty()).map(|r| self.origins.read(file, r));
-        let stalled = |_| Error::new(Kind::Timeout, "the read from the origin timed out");
-        let label = self.catalog.lock().label(file.source.id, &file.source.spec, &file.locator);
-        let keep = InsertOptions { label, ..file.keep };
+        let rest = Some(flight.origin_range()).filter(|range| !range.is_empty());
+        Ok(Upstream::Origin(borrowed.into_iter(), rest.map(|range| self.origins.read(&flight.file, range))))
+    }
+
+    async fn stream(&self, flight: &Arc<Flight>, hold: Arc<Reservation>) -> Result<()> {
+        let (file, mut upstream) = (&flight.file, self.upstream(flight).await?);
+        let keep = InsertOptions { label: self.label(file), ..file.keep };
         let mut cutter = SegmentSplitter::default();
         let mut index = flight.segments.start;
         let mut inserts = JoinSet::new();
-        while let Some(mut piece) = match (borrowed.next(), &mut rest) {
-            (None, Some(rest)) => timeout(self.deadline, rest.next()).await.map_err(stalled)??,
-            (piece, _) => piece,
-        } {
+        while let Some(mut piece) = upstream.next(self.deadline).await? {
             while !piece.is_empty() {
                 if index == flight.segments.end {
                     return Err(Error::new(Kind::Io, "the origin sent more data than requested"));

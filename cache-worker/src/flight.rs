@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// One version of one file at its source.
@@ -40,6 +41,8 @@ pub(crate) struct FileVersion {
     pub(crate) keep: InsertOptions,
     /// For whom the origin is read.
     pub(crate) reader: Actor,
+    /// Whether another worker owns the data, so that it must come from there.
+    pub(crate) is_relayed: bool,
 }
 
 impl FileVersion {
@@ -53,12 +56,14 @@ impl FileVersion {
             content,
             keep: InsertOptions::default(),
             reader: Actor::default(),
+            is_relayed: false,
         }
     }
 
     /// Returns the file as `read` asks for it.
     pub(crate) fn for_read(self, read: &data::Read, keep: InsertOptions) -> Self {
-        FileVersion { keep, reader: convert::actor_from_wire(read.user.as_ref()), ..self }
+        let is_relayed = matches!(read.via(), data::Via::Copy | data::Via::CopyIfRepeated);
+        FileVersion { keep, reader: convert::actor_from_wire(read.user.as_ref()), is_relayed, ..self }
     }
 
     pub(crate) fn key(&self, index: u32) -> SegmentKey {
@@ -97,6 +102,8 @@ impl FlightState {
 
 /// A range request to the origin that all readers of its segments share.
 pub(crate) struct Flight {
+    /// A random number other than 0, by which other workers name the flight.
+    pub(crate) id: u64,
     pub(crate) file: Arc<FileVersion>,
     /// The indexes of the segments being fetched, which are all in one 4 MiB block.
     pub(crate) segments: Range<u32>,
@@ -110,7 +117,8 @@ impl Flight {
     fn new(file: Arc<FileVersion>, segments: Range<u32>, fetched: &FetchHistory) -> Arc<Self> {
         let refetched = segments.clone().any(|index| fetched.contains(&file.key(index)));
         let state = FlightState { filled: vec![None; segments.len()], ..FlightState::default() };
-        Arc::new(Flight { file, segments, refetched, state: Mutex::new(state), progress: Notify::new() })
+        let id = rand::random_range(1..=u64::MAX);
+        Arc::new(Flight { id, file, segments, refetched, state: Mutex::new(state), progress: Notify::new() })
     }
 
     /// Returns the byte range of the file that this flight fetches.
@@ -164,6 +172,16 @@ impl Flight {
     /// Returns the tier that clients are told for segment `index`, once it is ready.
     pub(crate) fn tier(&self, index: u32) -> data::Tier {
         if self.position(index) < self.state.lock().borrowed { data::Tier::Memory } else { data::Tier::Origin }
+    }
+
+    /// Returns whether the store lacks a segment that has arrived.
+    pub(crate) fn has_buffers(&self) -> bool {
+        self.state.lock().filled.iter().any(|segment| matches!(segment, Some(FetchedSegment::Buffered { .. })))
+    }
+
+    fn finish(&self) {
+        self.state.lock().has_ended = true;
+        self.progress.notify_waiters();
     }
 
     pub(crate) fn is_ready(&self, index: u32) -> bool {
@@ -223,8 +241,14 @@ impl Flights {
     /// Looks up segment `index` of `file` in the store. An entry of the wrong length counts as a
     /// miss.
     pub(crate) fn stored(&self, file: &FileVersion, index: u32) -> Option<Segment> {
-        let found = self.store.get(&file.key(index))?;
+        let key = file.key(index);
+        let found = if file.is_relayed { self.store.get_copy(&key) } else { self.store.get(&key) }?;
         (found.len() == segment_len(file.size, index)).then_some(found)
+    }
+
+    /// Returns the flight with this id, if it has the segment `key`.
+    pub(crate) fn find(&self, key: &SegmentKey, id: u64) -> Option<Arc<Flight>> {
+        self.active.lock().get(key).filter(|flight| flight.id == id).cloned()
     }
 
     /// Fills every `None` in `pieces` with a stored segment, an existing flight or a new flight.
@@ -243,7 +267,8 @@ impl Flights {
         for (index, piece) in (first..).zip(pieces.iter_mut()) {
             if piece.is_none() {
                 let key = file.key(index);
-                if let Some(flight) = active.get(&key) {
+                // The buffers of a flight that lingers will never reach the store.
+                if let Some(flight) = active.get(&key).filter(|f| !file.keep.warmed || !f.state.lock().has_ended) {
                     self.joined.increment(1);
                     *piece = Some(SegmentSource::InFlight { flight: flight.clone(), started: false });
                 } else if self.store.contains(&key) {
@@ -281,21 +306,28 @@ pub(crate) struct FlightGuard {
 impl FlightGuard {
     /// Ends the flight, passing `error` to its waiters if the fetch failed.
     pub(crate) fn end(self, error: Option<Error>) {
-        if error.is_none() {
+        if error.is_none() && !self.flight.file.is_relayed {
             self.flight.segments.clone().for_each(|index| self.flights.fetched.insert(&self.flight.file.key(index)));
         }
         self.flight.state.lock().error = error;
+    }
+
+    /// Ends a flight that has succeeded, but lets readers join it for some more `time`.
+    pub(crate) async fn linger(self, time: Duration) {
+        self.flight.finish();
+        tokio::time::sleep(time).await;
     }
 }
 
 impl Drop for FlightGuard {
     fn drop(&mut self) {
         let mut active = self.flights.active.lock();
-        for index in self.flight.segments.clone() {
-            active.remove(&self.flight.file.key(index));
+        for key in self.flight.segments.clone().map(|index| self.flight.file.key(index)) {
+            if active.get(&key).is_some_and(|flight| Arc::ptr_eq(flight, &self.flight)) {
+                active.remove(&key);
+            }
         }
         drop(active);
-        self.flight.state.lock().has_ended = true;
-        self.flight.progress.notify_waiters();
+        self.flight.finish();
     }
 }

@@ -96,7 +96,7 @@ impl SourceGrant {
 }
 
 /// Replaces everything in `spec` that refers to this host with what the caller has sent.
-fn self_contained(mut spec: SourceSpec, request: &Attach) -> Result<SourceSpec> {
+pub(crate) fn self_contained(mut spec: SourceSpec, request: &Attach) -> Result<SourceSpec> {
     if spec.needs_keys() {
         if request.keys_json.is_empty() {
             return Err(refusal("credentials", &spec));

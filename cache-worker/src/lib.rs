@@ -5,6 +5,8 @@
 //! - `service` serves each request from the cache or from the origin.
 //! - `flight` and `fetch` fetch missing segments, and `store` caches them in memory and on disk.
 //! - `origin` reads from the origin, and `neighbours` exchanges segments with other workers.
+//! - `spread` decides about copies, and `shares` divides the cache and the link between jobs.
+//! - `replicas` holds the files that mounts on other hosts have yet to upload.
 //! - `listing` caches directory listings for all clients.
 //! - `membership` keeps the worker in the ring, which assigns blocks of files to workers.
 //!
@@ -27,11 +29,14 @@ mod listing;
 mod membership;
 mod neighbours;
 mod origin;
+mod replicas;
 mod reply;
 mod server;
 mod service;
+mod shares;
 mod socket;
 mod source;
+mod spread;
 pub mod store;
 
 pub use datasets::ConfiguredSources;
@@ -60,8 +65,9 @@ use listener::{UnixSocketFile, bind_tcp, bind_unix};
 use listing::Listings;
 use membership::Membership;
 use neighbours::Neighbours;
+use replicas::Replicas;
 use server::Server;
-use service::{Prefetches, Service};
+use service::Service;
 use source::Sources;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -105,6 +111,8 @@ pub struct WorkerConfig {
     pub fetch_timeout: Duration,
     /// How long a bucket must be silent before a range request is repeated.
     pub hedge_after: Duration,
+    /// The bytes per second that the shares divide between them, or 0 for no limit.
+    pub bandwidth: u64,
     /// Whether TCP clients may attach sources that read files on this host (`file://`).
     pub allow_local_sources: bool,
     /// The sources, other than datasets, for which the worker uses its own credentials.
@@ -133,6 +141,7 @@ impl WorkerConfig {
             listing_bytes: 128 << 20,
             fetch_timeout: Duration::from_secs(90),
             hedge_after: efc_common::hedge::AFTER_DEFAULT,
+            bandwidth: 0,
             allow_local_sources: false,
             configured_sources: None,
             limits: Limits::default(),
@@ -195,15 +204,16 @@ impl Worker {
         let http_addr = http.as_ref().map(TcpListener::local_addr).transpose().context("address of the http server")?;
         http_addr.map_or(Ok(()), |addr| config.trust.check_listener(addr)).context("--http")?;
         let tiers = config.store.clone();
-        let store = service::blocking(move || Store::open(tiers)).await??;
+        let open =
+            move || Store::open(tiers.clone()).map(|store| (Replicas::open(tiers.disks.first(), store.clone()), store));
+        let (replicas, store) = service::blocking(open).await??;
         let (listeners, tasks) = (TaskGroup::new(), TaskGroup::new());
         let budget = ByteBudget::new(config.inflight_bytes);
         let deadline = config.fetch_timeout;
         let fetcher = Fetcher::new(store.clone(), budget.clone(), &config, tasks.clone());
         let listings = Listings::new(config.listing_bytes, deadline, tasks.clone());
         let sources = Sources::new(connect, config.allow_local_sources);
-        let prefetches = Prefetches::new(config.fetch_concurrency, config.inflight_bytes);
-        let service = Service::new(store.clone(), fetcher, sources, listings, budget, prefetches);
+        let service = Service::new(store.clone(), fetcher, sources, listings, budget, replicas, &config);
         let masters = config.masters.clone();
         let master = (!masters.is_empty()).then(|| MasterClient::new(masters, &config.trust)).transpose()?;
         let datasets = Datasets::new(master.clone(), config.configured_sources.clone());
@@ -247,8 +257,12 @@ impl Worker {
             ..Default::default()
         };
         let me = Identity { peer: config.id.clone(), trust: config.trust.clone(), ..Identity::default() };
-        let neighbours = Neighbours::new(me, RingWatch::start_quietly(master.clone(), &self.tasks), self.store.clone());
-        self.server.service().fetcher.neighbours.get_or_init(|| neighbours.clone());
+        let (service, ring) = (self.server.service(), RingWatch::start_quietly(master.clone(), &self.tasks));
+        let neighbours = Neighbours::new(me, ring.clone(), self.store.clone(), config.hedge_after);
+        self.tasks.spawn(service.shares.clone().keep_applying(ring, self.store.clone()));
+        self.tasks.spawn(service.replicas.clone().look_after(master.clone(), config.id.clone(), self.tasks.clone()));
+        service.fetcher.neighbours.get_or_init(|| neighbours.clone());
+        self.tasks.spawn(neighbours.clone().keep_reporting_hits());
         self.tasks.spawn(neighbours.watch_for_drains());
         let membership = Membership::new(master.clone(), self.server.clone(), info);
         // The worker is already serving requests while it waits for the masters, because a client's
@@ -361,8 +375,13 @@ fn advertised(config: &WorkerConfig, data: SocketAddr) -> Result<String> {
 }
 
 async fn refresh_gauges(server: Arc<Server>) {
+    let mut sent = 0;
     loop {
-        let service = server.service();
+        let (service, store) = (server.service(), server.service().store.clone());
+        let before = std::mem::replace(&mut sent, service.shares.sent.get());
+        gauge!("efc_cache_sent_bytes_per_second").set((sent - before) as f64 / GAUGES_EVERY.as_secs_f64());
+        // It fails only while the runtime stops.
+        let _ = service::blocking(move || store.drop_cooled()).await;
         gauge!("efc_budget_used_bytes", "budget" => "inflight").set(service.budget.used() as f64);
         gauge!("efc_budget_total_bytes", "budget" => "inflight").set(service.budget.total() as f64);
         counter!("efc_budget_waits_total", "budget" => "inflight").absolute(service.budget.waits());

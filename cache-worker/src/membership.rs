@@ -98,6 +98,9 @@ impl Membership {
                 if reply.state() == WorkerState::WorkerGone {
                     return self.register_until_done().await;
                 }
+                if reply.has_orphans {
+                    self.server.service().replicas.orphaned.notify_one();
+                }
                 if reply.last_revocation_us > self.master.trust().last_revocation_us() {
                     // The revocations arrive with the ring.
                     self.master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;

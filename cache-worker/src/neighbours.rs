@@ -1,185 +1,196 @@
-//! Moves segments between workers, so that a change of the ring costs the origin nothing (decision
-//! 0039).
+//! Moves segments between workers, so that neither a change of the ring nor a copy costs the origin
+//! anything (decisions 0039 and 0040).
 //!
 //! A worker that lacks a segment first asks those that may have owned it before. A worker that
 //! leaves *hands over* its segments to their next owners. Both are attempts: after any failure, the
-//! data comes from the origin.
+//! data comes from the origin. A copy only ever comes from another worker.
 
+use crate::flight::Flight;
 use crate::service::blocking;
 use crate::store::{Segment, Store};
 use bytes::Bytes;
+use efc_client::peers::{Exchange, Lent, Loan};
+use efc_client::placement;
 use efc_client::ring::RingWatch;
-use efc_client::wire::{Connection, Endpoint, Identity};
-use efc_common::block::{SEGMENT_BYTES, segment_len};
-use efc_common::checksum;
-use efc_common::id::{ContentId, RingEpoch, SegmentKey, WorkerId};
+use efc_client::wire::Identity;
+use efc_common::block::SEGMENT_BYTES;
+use efc_common::id::{RingEpoch, SegmentKey, WorkerId};
 use efc_common::metrics::counter;
 use efc_common::ring::{Member, Ring, RingKey};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
-use efc_proto::frame::Message;
-use efc_proto::status::from_fail;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
 
 /// How many of the workers that rank below this one may have owned its data.
 const FORMER_OWNERS: usize = 2;
-/// How long a reader waits for one neighbour.
+/// How long a reader waits for each segment from a former owner.
 const BORROW_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for a copy, whose lender may be waiting for it too.
+const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 const PUT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a neighbour is left alone after a failure.
-const REST: Duration = Duration::from_secs(10);
 /// After this many misses in a row, a neighbour is asked only for one fetch in [`SAMPLE`]. Data
 /// that is new to the whole pool then costs few requests.
 const MISSES_MAX: u32 = 256;
 const SAMPLE: u32 = 16;
 /// The number of segments that are handed over at the same time.
 const PUTS_MAX: usize = 8;
-
-/// The connection to another worker.
-#[derive(Default)]
-struct Link {
-    conn: tokio::sync::Mutex<Option<Arc<Connection>>>,
-    failed_at: Mutex<Option<Instant>>,
-    misses: AtomicU32,
-}
-
-impl Link {
-    /// Runs `work` within `limit`, unless the neighbour has just failed.
-    async fn attempt<T>(&self, limit: Duration, work: impl Future<Output = Result<T>>) -> Option<T> {
-        if self.failed_at.lock().is_some_and(|at| at.elapsed() < REST) {
-            return None;
-        }
-        let outcome = timeout(limit, work).await.unwrap_or_else(|_| Err(Error::new(Kind::Timeout, "no answer")));
-        if let Err(e) = &outcome {
-            tracing::debug!(error = %e, "cannot exchange data with another worker");
-            *self.failed_at.lock() = Some(Instant::now());
-            // The next attempt must not queue behind what is still on its way.
-            self.conn.try_lock().into_iter().for_each(|mut conn| *conn = None);
-        }
-        outcome.ok()
-    }
-}
+const HITS_EVERY: Duration = Duration::from_millis(250);
+/// This many hits fit in one message.
+const HITS_MAX: usize = 16_384;
 
 /// The other workers of the cluster.
 pub(crate) struct Neighbours {
     id: WorkerId,
-    me: Identity,
     ring: Arc<RingWatch>,
+    exchange: Exchange,
+    /// How long a mount's request for a copy waits for a new connection.
+    connect_wait: Duration,
     store: Arc<Store>,
-    /// A new ring can make any neighbour worth asking again, so it starts with new links.
-    links: Mutex<(RingEpoch, HashMap<WorkerId, Arc<Link>>)>,
+    /// Each former owner's misses in a row. A new ring makes all of them worth asking again.
+    misses: Mutex<(RingEpoch, HashMap<WorkerId, u32>)>,
     /// Whether the segments have been handed over since the worker has left the ring.
     has_handed_over: tokio::sync::Mutex<bool>,
+}
+
+/// Whom a [`CopyRead`] asks.
+enum Asking {
+    /// The owner, which may name a lender.
+    First,
+    Lender(data::Lender),
+    /// The owner again, because the lender has failed.
+    Last,
+}
+
+/// Streams the segments of a flight from their owner, or from the lender that it names.
+pub(crate) struct CopyRead<'a> {
+    neighbours: &'a Neighbours,
+    flight: &'a Flight,
+    next: u32,
+    asking: Asking,
+    loan: Option<Loan<'a>>,
 }
 
 fn ring_key(key: SegmentKey) -> RingKey {
     RingKey::block(key.content, u64::from(key.index) * u64::from(SEGMENT_BYTES))
 }
 
+/// Returns a request for the segments of `flight` from `first` on.
+fn request(flight: &Flight, first: u32) -> data::Borrow {
+    let content = flight.file.content.0.to_vec().into();
+    data::Borrow { content, first, count: flight.segments.end - first, ..Default::default() }
+}
+
+fn count_moved(how: &'static str, bytes: usize) {
+    counter!("efc_cache_moved_bytes_total", "how" => how).increment(bytes as u64);
+}
+
 impl Neighbours {
-    pub(crate) fn new(me: Identity, ring: Arc<RingWatch>, store: Arc<Store>) -> Arc<Neighbours> {
-        let (id, links, has_handed_over) = (WorkerId(me.peer.clone()), Mutex::default(), Default::default());
-        Arc::new(Neighbours { id, me, ring, store, links, has_handed_over })
+    pub(crate) fn new(me: Identity, ring: Arc<RingWatch>, store: Arc<Store>, hedge_after: Duration) -> Arc<Neighbours> {
+        let (id, (misses, has_handed_over)) = (WorkerId(me.peer.clone()), Default::default());
+        let (exchange, connect_wait) = (Exchange::new(ring.clone(), me, hedge_after), hedge_after.min(COPY_TIMEOUT));
+        Arc::new(Neighbours { id, ring, exchange, connect_wait, store, misses, has_handed_over })
     }
 
-    fn link(&self, member: &Member) -> Arc<Link> {
-        let (mut links, epoch) = (self.links.lock(), self.ring.current().epoch());
-        if links.0 != epoch {
-            *links = (epoch, HashMap::new());
+    fn with_misses<T>(&self, member: &Member, change: impl FnOnce(&mut u32) -> T) -> T {
+        let (mut misses, epoch) = (self.misses.lock(), self.ring.current().epoch());
+        if misses.0 != epoch {
+            *misses = (epoch, HashMap::new());
         }
-        links.1.entry(member.id.clone()).or_default().clone()
-    }
-
-    async fn connection(&self, member: &Member, link: &Link) -> Result<Arc<Connection>> {
-        let mut pooled = link.conn.lock().await;
-        if let Some(conn) = pooled.as_ref().filter(|conn| conn.broken().is_none()) {
-            return Ok(conn.clone());
-        }
-        let me = Identity { cluster: self.ring.cluster().as_deref().cloned().unwrap_or_default(), ..self.me.clone() };
-        let conn = Connection::open(&Endpoint::Tcp(member.addr.clone()), &me, PUT_TIMEOUT).await?;
-        conn.peer().check_worker(&member.id.0)?;
-        Ok(pooled.insert(conn).clone())
+        change(misses.1.entry(member.id.clone()).or_default())
     }
 
     /// Returns the workers that may have owned `key` before this one, the likeliest first.
     fn former_owners(&self, key: RingKey) -> Vec<Member> {
-        let (ring, all) = (self.ring.current(), self.ring.with_draining());
+        let (ring, draining) = (self.ring.current(), self.ring.draining());
         let owners = ring.owners(key, 1 + FORMER_OWNERS);
         // Readers come to any other owner only if the first one has failed them.
-        if owners.first().is_none_or(|first| first.id != self.id) {
+        let Some((me, others)) = owners.split_first().filter(|(first, _)| first.id == self.id) else {
             return Vec::new();
-        }
-        let draining = all.owners(key, FORMER_OWNERS).into_iter().take_while(|member| member.id != self.id);
-        draining.chain(owners.into_iter().skip(1)).cloned().collect()
+        };
+        let above = draining.owners(key, FORMER_OWNERS).into_iter().filter(|member| member.score(key) > me.score(key));
+        above.chain(others.iter().copied()).cloned().collect()
     }
 
-    /// Returns as many of the first `segments` of a file of `size` bytes as former owners have.
-    pub(crate) async fn borrow(&self, (content, size): (ContentId, u64), segments: Range<u32>) -> Vec<Bytes> {
+    /// Returns as many of the first segments of `flight` as former owners have.
+    pub(crate) async fn borrow(&self, flight: &Flight) -> Vec<Bytes> {
         let mut found = Vec::new();
-        for member in self.former_owners(ring_key(SegmentKey { content, index: segments.start })) {
-            let (link, had) = (self.link(&member), found.len());
-            let left = segments.start + had as u32..segments.end;
-            if left.is_empty() {
+        for member in self.former_owners(ring_key(flight.file.key(flight.segments.start))) {
+            let had = found.len();
+            if had == flight.segments.len() {
                 break;
             }
-            let misses = link.misses.fetch_add(1, Relaxed);
-            if misses < MISSES_MAX || misses.is_multiple_of(SAMPLE) {
-                link.attempt(BORROW_TIMEOUT, self.borrow_from(&member, &link, (content, size), left, &mut found)).await;
+            let misses = self.with_misses(&member, |misses| std::mem::replace(misses, misses.wrapping_add(1)));
+            if (misses < MISSES_MAX || misses.is_multiple_of(SAMPLE))
+                && let Err(e) = self.borrow_from(&member, flight, &mut found).await
+            {
+                tracing::debug!(error = %e, "cannot borrow from a former owner");
             }
             if found.len() > had {
-                link.misses.store(0, Relaxed);
+                self.with_misses(&member, |misses| *misses = 0);
             }
         }
-        let bytes = found.iter().map(|segment| segment.len() as u64).sum();
-        counter!("efc_cache_moved_bytes_total", "how" => "borrowed").increment(bytes);
+        count_moved("borrowed", found.iter().map(Bytes::len).sum());
         found
     }
 
-    async fn borrow_from(
-        &self,
-        member: &Member,
-        link: &Link,
-        (content, size): (ContentId, u64),
-        segments: Range<u32>,
-        found: &mut Vec<Bytes>,
-    ) -> Result<()> {
-        let (first, count) = (segments.start, segments.len() as u32);
-        let request = data::Borrow { content: content.0.to_vec().into(), first, count };
-        let conn = self.connection(member, link).await?;
-        let mut replies = conn.request(request.into(), BORROW_TIMEOUT, (count * SEGMENT_BYTES) as usize).await?;
-        for index in segments {
-            let frame = replies.next().await?;
-            let offset = u64::from(index) * u64::from(SEGMENT_BYTES);
-            match frame.message {
-                Message::Data(_) if frame.bulk.is_empty() => break,
-                Message::Data(d) if d.offset == offset && frame.bulk.len() == segment_len(size, index) as usize => {
-                    checksum::verify(&frame.bulk, &d.sums)?;
-                    found.push(frame.bulk);
-                }
-                Message::Fail(fail) => return Err(from_fail(&fail)),
-                _ => return Err(Error::new(Kind::Corrupt, "a worker has sent another segment than requested")),
-            }
+    async fn borrow_from(&self, member: &Member, flight: &Flight, found: &mut Vec<Bytes>) -> Result<()> {
+        let request = request(flight, flight.segments.start + found.len() as u32);
+        let mut loan = self.exchange.borrow(member, request, flight.file.size, BORROW_TIMEOUT).await?;
+        while found.len() < flight.segments.len()
+            && let Lent::Segment(bytes) = loan.next(BORROW_TIMEOUT).await?
+        {
+            found.push(bytes);
         }
         Ok(())
+    }
+
+    /// Prepares to copy the segments of `flight`.
+    pub(crate) fn copy<'a>(&'a self, flight: &'a Flight) -> CopyRead<'a> {
+        CopyRead { neighbours: self, flight, next: flight.segments.start, asking: Asking::First, loan: None }
+    }
+
+    /// Tells the owners which of their segments this host reads from copies. They would otherwise
+    /// take their most popular data for unused, and evict it.
+    pub(crate) async fn keep_reporting_hits(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(HITS_EVERY).await;
+            let (ring, store) = (self.ring.current(), self.store.clone());
+            let by_owner = move || {
+                let (mut owners, mut all) = (HashMap::new(), HashMap::<_, (Member, Vec<_>)>::new());
+                for key in store.take_copy_hits().into_iter().take(HITS_MAX) {
+                    let block = ring_key(key);
+                    let owner = *owners.entry(block.0).or_insert_with(|| placement::first_owner(&ring, block));
+                    let Some(owner) = owner else { continue };
+                    let hit = data::CopyHit { content: key.content.0.to_vec().into(), index: key.index };
+                    all.entry(owner.id.clone()).or_insert_with(|| (owner.clone(), Vec::new())).1.push(hit);
+                }
+                all
+            };
+            let (all, me) = (blocking(by_owner).await.unwrap_or_default(), &self);
+            let tell = |(_, (owner, hits))| async move {
+                let message = data::Borrow { hits, ..Default::default() }.into();
+                if let Err(e) = me.exchange.tell(&owner, message, PUT_TIMEOUT).await {
+                    tracing::debug!(error = %e, "cannot report the hits on copies");
+                }
+            };
+            futures::stream::iter(all).for_each_concurrent(PUTS_MAX, tell).await;
+        }
     }
 
     /// Hands the segments over whenever the worker is drained.
     pub(crate) async fn watch_for_drains(self: Arc<Self>) {
         let mut ring = self.ring.current();
-        let has_me = |ring: &Ring| ring.members().iter().any(|member| member.id == self.id);
+        let has_me = |ring: &Ring| ring.member(&self.id.0).is_some();
         loop {
             let was_member = has_me(&ring);
             ring = self.ring.changed_since(ring.epoch()).await;
             if has_me(&ring) {
                 *self.has_handed_over.lock().await = false;
-            } else if was_member && has_me(&self.ring.with_draining()) {
+            } else if was_member && has_me(&self.ring.draining()) {
                 self.hand_over().await;
             }
         }
@@ -202,19 +213,68 @@ impl Neighbours {
 
     /// Returns `None` unless the next owner has the segment afterwards.
     async fn put(&self, key: SegmentKey) -> Option<()> {
-        let ring = self.ring.current();
-        let member = ring.owners(ring_key(key), 2).into_iter().find(|member| member.id != self.id)?;
-        let link = self.link(member);
-        let send = async {
-            let store = self.store.clone();
-            let read = move || store.peek(&key).and_then(|segment: Segment| store.export(&segment));
-            let Some(request) = blocking(read).await? else { return Ok(None) };
-            let (bytes, conn) = (request.data.len() as u64, self.connection(member, &link).await?);
-            let reply = conn.request(request.into(), PUT_TIMEOUT, 0).await?.next().await?;
-            Ok(matches!(reply.message, Message::Data(_)).then_some(bytes))
-        };
-        let bytes = link.attempt(PUT_TIMEOUT, send).await??;
-        counter!("efc_cache_moved_bytes_total", "how" => "handed_over").increment(bytes);
-        Some(())
+        let (ring, store) = (self.ring.current(), self.store.clone());
+        let next = placement::owners(&ring, ring_key(key)).into_iter().find(|member| member.id != self.id);
+        let member = next.filter(|member| self.exchange.is_reachable(member))?;
+        let request =
+            blocking(move || store.peek(&key).and_then(|segment: Segment| store.export(&segment))).await.ok()??;
+        let bytes = request.data.len();
+        self.exchange.tell(member, request.into(), PUT_TIMEOUT).await.ok().map(|()| count_moved("handed_over", bytes))
     }
+}
+
+impl<'a> CopyRead<'a> {
+    /// Returns the next segment, or `None` after the last.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Unavailable`] if the owner does not supply it.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
+        while self.next < self.flight.segments.end {
+            self.asking = match (self.ask().await, &self.asking) {
+                (Ok(Lent::Segment(bytes)), _) => {
+                    self.next += 1;
+                    count_moved("copied", bytes.len());
+                    return Ok(Some(bytes));
+                }
+                (Ok(Lent::Elsewhere(lender)), Asking::First) => Asking::Lender(lender),
+                (_, Asking::Lender(_)) => Asking::Last,
+                (Ok(_), _) => return Err(no_copy()),
+                (Err(e), _) => return Err(no_copy().caused_by(e)),
+            };
+            self.loan = None;
+        }
+        Ok(None)
+    }
+
+    async fn ask(&mut self) -> Result<Lent> {
+        let loan = match self.loan.take() {
+            Some(loan) => loan,
+            None => self.begin().await?,
+        };
+        self.loan.insert(loan).next(COPY_TIMEOUT).await
+    }
+
+    async fn begin(&mut self) -> Result<Loan<'a>> {
+        let (all, flight) = (self.neighbours, self.flight);
+        let (ring, key, mut request) = (all.ring.current(), flight.file.key(self.next), request(flight, self.next));
+        let is_usable = |member: &&Member| member.id != all.id && all.exchange.is_reachable(member);
+        let mut member = placement::owners(&ring, ring_key(key)).into_iter().find(is_usable);
+        let (terms, range) = (flight.file.keep.copy, flight.range());
+        match &self.asking {
+            Asking::First => {
+                let keeps = terms.is_none_or(|terms| all.store.takes_copy(&key, terms, range.end - range.start));
+                request.borrower = Some(data::Lender { worker: all.id.0.clone(), flight: flight.id, keeps });
+            }
+            Asking::Lender(lender) => (member, request.flight) = (ring.member(&lender.worker), lender.flight),
+            Asking::Last => {}
+        }
+        // A mount can ask the owner itself, whereas a warm-up has no other way.
+        let wait = if terms.is_some() { all.connect_wait } else { COPY_TIMEOUT };
+        all.exchange.borrow(member.ok_or_else(no_copy)?, request, flight.file.size, wait).await
+    }
+}
+
+/// Returns the error for a copy that cannot be made.
+pub(crate) fn no_copy() -> Error {
+    Error::new(Kind::Unavailable, "the data cannot be copied from its owner")
 }

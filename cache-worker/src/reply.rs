@@ -1,5 +1,6 @@
 //! Queues the replies to a request for its connection's write loop.
 
+use crate::shares::Shares;
 use crate::socket::{Outgoing, PayloadPart};
 use bytes::Bytes;
 use efc_common::limit::{ByteBudget, Reservation};
@@ -15,11 +16,23 @@ pub(crate) struct Replier {
     out: mpsc::Sender<Outgoing>,
     request: u64,
     window: ByteBudget,
+    /// For a client on the network, the link to it and the id of its dataset.
+    link: Option<(Arc<Shares>, u64)>,
 }
 
 impl Replier {
-    pub(crate) fn new(out: mpsc::Sender<Outgoing>, request: u64, window: ByteBudget) -> Replier {
-        Replier { out, request, window }
+    pub(crate) fn new(
+        out: mpsc::Sender<Outgoing>,
+        request: u64,
+        window: ByteBudget,
+        link: Option<(Arc<Shares>, u64)>,
+    ) -> Replier {
+        Replier { out, request, window, link }
+    }
+
+    /// Returns whether data may have to wait for its share of the bandwidth.
+    pub(crate) fn is_paced(&self) -> bool {
+        self.link.as_ref().is_some_and(|(shares, _)| shares.bandwidth() > 0)
     }
 
     /// Queues a reply frame, waiting while the queue is full. `bulk` is the total length of
@@ -32,6 +45,9 @@ impl Replier {
         holds: Vec<Arc<Reservation>>,
     ) -> Result<()> {
         let head = frame::encode_head(self.request, 0, message, bulk)?;
+        if let Some((shares, dataset)) = self.link.as_ref().filter(|_| bulk > 0) {
+            shares.pace(*dataset, bulk as u64).await;
+        }
         let gone = |_| Error::new(Kind::Cancelled, "the client has disconnected");
         self.out.send(Outgoing { head, parts, _holds: holds }).await.map_err(gone)
     }

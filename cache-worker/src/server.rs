@@ -100,7 +100,14 @@ impl Server {
 
     pub(crate) fn hello(&self) -> data::Hello {
         let (cluster, peer, epoch) = (self.cluster(), self.id.clone(), self.epoch());
-        data::Hello { protocol: PROTOCOL_VERSION, cluster, peer, epoch, requests: REQUESTS_MAX as u32, share: false }
+        data::Hello {
+            protocol: PROTOCOL_VERSION,
+            cluster,
+            peer,
+            epoch,
+            requests: REQUESTS_MAX as u32,
+            ..Default::default()
+        }
     }
 
     pub(crate) fn connections(&self) -> usize {

@@ -10,6 +10,8 @@
 //! - A disk hit is copied once, to verify its checksums.
 //! - A miss is only copied inside the backend and by the write to the store.
 
+mod admin;
+mod copies;
 mod exchange;
 mod fill;
 mod frame;
@@ -17,12 +19,16 @@ mod prefetch;
 
 pub(crate) use prefetch::Prefetches;
 
+use crate::WorkerConfig;
 use crate::fetch::Fetcher;
 use crate::flight::{FetchedSegment, FileVersion, Flight, SegmentSource};
 use crate::listing::Listings;
+use crate::replicas::Replicas;
 use crate::reply::Replier;
+use crate::shares::Shares;
 use crate::socket::PayloadPart;
 use crate::source::{AttachedSource, Sources};
+use crate::spread::{Demand, Lenders};
 use crate::store::{InsertOptions, Segment, Store, Tier};
 use bytes::Bytes;
 use efc_common::block::{BLOCK_BYTES, FILE_BYTES_MAX, SEGMENT_BYTES, block_of, segment_range, segments, widen};
@@ -93,6 +99,10 @@ pub(crate) struct Service {
     pub(crate) prefetches: Prefetches,
     /// The bytes and origin requests spent on preloading the cache since the last dashboard report.
     pub(crate) preloaded: Mutex<Usage>,
+    pub(crate) shares: Arc<Shares>,
+    pub(crate) replicas: Arc<Replicas>,
+    demand: Demand,
+    lenders: Mutex<Lenders>,
     tier_reads: Arc<Semaphore>,
 }
 
@@ -107,6 +117,8 @@ pub(crate) struct ReadPlan {
     pieces: Vec<Option<SegmentSource>>,
     cached_only: bool,
     by_location: bool,
+    /// If nonzero, the reader is sent to a copy. See `Data.spread`.
+    spread: u32,
 }
 
 impl ReadPlan {
@@ -141,7 +153,8 @@ impl Service {
         sources: Sources,
         listings: Arc<Listings>,
         budget: ByteBudget,
-        prefetches: Prefetches,
+        replicas: Arc<Replicas>,
+        config: &WorkerConfig,
     ) -> Self {
         let tier_reads = Arc::new(Semaphore::new(TIER_READS_MAX));
         Service {
@@ -151,21 +164,26 @@ impl Service {
             listings,
             budget,
             served: ServedCounters::new(),
-            prefetches,
+            prefetches: Prefetches::new(config.fetch_concurrency, config.inflight_bytes),
+            shares: Arc::new(Shares::new(config.bandwidth)),
+            replicas,
+            demand: Demand::new(config.capacity()),
+            lenders: Mutex::default(),
             preloaded: Mutex::default(),
             tier_reads,
         }
     }
 
-    /// Validates a read request and looks up its segments in the store.
+    /// Validates a read request and looks up its segments in the store. `reader` is a hash of the
+    /// client's name.
     pub(crate) fn plan_read(
         &self,
-        source: Arc<AttachedSource>,
-        keep: InsertOptions,
+        (source, keep): (Arc<AttachedSource>, InsertOptions),
         read: &data::Read,
         item: u32,
+        reader: u16,
     ) -> Result<ReadPlan> {
-        let file = file_version(source, &read.locator, &read.version, read.size)?.for_read(read, keep);
+        let mut file = file_version(source, &read.locator, &read.version, read.size)?.for_read(read, keep);
         let end = read.offset.checked_add(read.length as u64).filter(|e| *e <= read.size && *e > read.offset);
         let range = match end {
             Some(end) if block_of(read.offset) == block_of(end - 1) => read.offset..end,
@@ -178,6 +196,7 @@ impl Service {
         };
         let wide = widen(range, read.size);
         let indexes = segments(wide.clone());
+        let (may_fetch, spread) = self.weigh(&mut file, read, indexes.clone(), reader);
         let flights = self.fetcher.flights();
         let pieces = indexes.clone().map(|i| flights.stored(&file, i).map(SegmentSource::Stored)).collect();
         Ok(ReadPlan {
@@ -186,8 +205,9 @@ impl Service {
             wide,
             first: indexes.start,
             pieces,
-            cached_only: read.cached_only,
+            cached_only: !may_fetch,
             by_location: false,
+            spread,
         })
     }
 
@@ -204,6 +224,9 @@ impl Service {
         if w.pieces.iter().any(Option::is_none) {
             return Err(Error::new(Kind::NotFound, "not in the cache"));
         }
+        if w.spread > 0 && self.can_lend(&w).await {
+            return to.message(data::Data { item: w.item, spread: w.spread, last: true, ..Default::default() }).await;
+        }
         let existed = |piece: &Option<SegmentSource>| piece.as_ref().and_then(SegmentSource::own_flight).is_none();
         let is_first_use = self.record_request(&w, |index| existed(&w.pieces[index]));
         let head_start = w.pieces.iter().any(existed);
@@ -214,6 +237,7 @@ impl Service {
             let (mut run, begun) = (FrameBuilder::default(), Instant::now());
             let first = &w.pieces[(at - w.first) as usize];
             let refetched = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.refetched);
+            let relayed = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.file.is_relayed);
             // The first segment goes out at once, so that its arrival shows the origin's latency.
             // Later segments wait for a whole frame.
             if let Some(SegmentSource::InFlight { flight, .. }) = first.as_ref().filter(|_| at > w.first) {
@@ -236,7 +260,6 @@ impl Service {
                 sums,
                 last,
                 tier,
-                filled: 0,
                 locations: places,
                 shared_len: placed,
                 spent_us,
@@ -244,7 +267,8 @@ impl Service {
                 prefetched,
                 head_start,
                 stable: run.is_stable,
-                files: Vec::new(),
+                relayed,
+                ..Default::default()
             };
             was_stable = run.is_stable;
             self.served.add(run.tier, run.bytes);
@@ -277,9 +301,10 @@ impl Service {
                     }
                     match flight.ready(index).await {
                         Ok(()) => {}
-                        // Another request started the flight, possibly with other credentials.
-                        // Retry with the credentials of this client.
-                        Err(e) if e.is(Kind::PermissionDenied) && !started && retries == 0 => {
+                        // Another request started the flight, with other credentials or for a copy.
+                        Err(e)
+                            if (e.is(Kind::PermissionDenied) || flight.file.is_relayed) && !started && retries == 0 =>
+                        {
                             retries += 1;
                             self.retry_segment(w, index);
                             continue;
@@ -406,74 +431,6 @@ impl Service {
             to.bulk(data::Listing { last, bulk_sum: *sum, ..head }, bulk.clone()).await?;
         }
         Ok(())
-    }
-
-    pub(crate) async fn manage(&self, source: Arc<AttachedSource>, m: data::Manage) -> Result<data::Managed> {
-        let file = file_version(source, &m.locator, &m.version, m.size)?;
-        let store = self.store.clone();
-        blocking(move || {
-            use data::manage::Action;
-            let action = m.action();
-            let mut sum = data::Managed::default();
-            for info in store.content_segments(file.content, file.size) {
-                let key = file.key(info.index);
-                let there = match action {
-                    Action::Stat => true,
-                    Action::Evict => store.remove(&key),
-                    Action::Pin => store.pin(&key, true),
-                    Action::Unpin => store.pin(&key, false),
-                };
-                if there {
-                    sum.segments += 1;
-                    sum.bytes += info.len as u64;
-                    let pinned = action == Action::Pin || (action == Action::Stat && info.pinned);
-                    sum.pinned_bytes += if pinned { info.len as u64 } else { 0 };
-                }
-            }
-            sum
-        })
-        .await
-    }
-
-    pub(crate) async fn evict_all(&self) {
-        let store = self.store.clone();
-        self.listings.clear();
-        if let Err(e) = blocking(move || store.evict_all()).await {
-            tracing::error!(error = %e, "evicting the cache failed");
-        }
-    }
-
-    pub(crate) async fn resize(&self, r: data::Resize) -> Result<()> {
-        let store = self.store.clone();
-        let given = |bytes| (bytes > 0).then_some(bytes);
-        blocking(move || store.resize(given(r.memory_bytes), given(r.disk_bytes))).await?
-    }
-
-    pub(crate) async fn cache_stats(&self) -> data::CacheStats {
-        let store = self.store.clone();
-        let stats = blocking(move || store.stats()).await.unwrap_or_default();
-        let tiers = stats.tiers.into_iter().map(|t| data::TierStats {
-            name: t.name,
-            capacity: t.capacity_bytes,
-            used: t.used_bytes,
-            segments: t.segments,
-            pinned: t.pinned_bytes,
-            ejected: t.ejected,
-        });
-        let [served_memory_bytes, served_disk_bytes, served_origin_bytes] = self.served.bytes();
-        data::CacheStats {
-            tiers: tiers.collect(),
-            served_memory_bytes,
-            served_disk_bytes,
-            served_origin_bytes,
-            hits: stats.hits,
-            misses: stats.misses,
-            origin_requests: self.fetcher.origins.requests.load(Relaxed) + self.listings.requests.load(Relaxed),
-            corrupt: stats.corrupt,
-            evictions: stats.evictions,
-            origin_bytes: Some(self.fetcher.origins.bytes.load(Relaxed)),
-            prefetch: Some(self.prefetches.stats()),
-        }
     }
 }
 

@@ -5,7 +5,10 @@
 //! accepted through the Unix socket, which is restricted to the worker's own user. [`crate::grant`]
 //! decides about credentials.
 
+use bytes::Bytes;
 use efc_backend::DynBackend;
+use efc_backend::connect::connect_counted;
+use efc_backend::objects::{DynObjects, mark_of};
 use efc_common::hedge::AnswerTimes;
 use efc_common::id::{ContentId, SourceId};
 use efc_common::source::{SourceSpec, StaticKeys};
@@ -14,11 +17,13 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
+use tokio::sync::OnceCell;
 
 /// The maximum number of backends per worker. Each mount with temporary keys needs its own.
 const SOURCES_MAX: usize = 4096;
 /// Unused backends are dropped once there are this many. Every renewed key leaves one behind.
 const SOURCES_KEPT: usize = 256;
+const AUTHORS_MAX: usize = 256;
 
 /// Creates the backend for a source. This is [`efc_backend::connect`], except in tests.
 pub type Connector =
@@ -31,6 +36,38 @@ pub(crate) struct AttachedSource {
     pub(crate) backend: DynBackend,
     /// How long recent range requests took to bring their first bytes.
     pub(crate) answer_times: AnswerTimes,
+    keys: Option<StaticKeys>,
+    objects: OnceCell<Option<DynObjects>>,
+    /// The latest checks of `check_author`, by the file and the secret.
+    authors: Mutex<HashMap<ContentId, Arc<OnceCell<bool>>>>,
+}
+
+impl AttachedSource {
+    /// Checks that the version `content` of an object was written by whoever knows `secret`. A
+    /// client could otherwise put its own bytes in the place of any object.
+    ///
+    /// # Errors
+    /// Returns [`Kind::PermissionDenied`] if it was not, or the store's error.
+    pub(crate) async fn check_author(&self, locator: &Bytes, content: ContentId, secret: &[u8]) -> Result<()> {
+        let check = {
+            let mut authors = self.authors.lock();
+            if authors.len() >= AUTHORS_MAX {
+                authors.retain(|_, check| Arc::strong_count(check) > 1);
+            }
+            authors.entry(ContentId::of(&[&content.0, secret])).or_default().clone()
+        };
+        let connect = || async { connect_counted(&self.spec, self.keys.as_ref()).await.map(|origin| origin.objects) };
+        let ask =
+            || async {
+                let Some(objects) = self.objects.get_or_try_init(connect).await? else { return Ok(false) };
+                let made = objects.made_by(locator, &[mark_of(secret)]).await?;
+                Ok::<_, Error>(made.is_some_and(|(node, _)| {
+                    ContentId::new(self.id, locator, &node.version, node.attr.size) == content
+                }))
+            };
+        let refused = || Error::new(Kind::PermissionDenied, "only the writer of an object may offer its data");
+        check.get_or_try_init(ask).await?.then_some(()).ok_or_else(refused)
+    }
 }
 
 /// All attached sources.
@@ -53,13 +90,7 @@ impl Sources {
         keys_json: &str,
         own_user: bool,
     ) -> Result<Arc<AttachedSource>> {
-        let keys: Option<StaticKeys> = if keys_json.is_empty() {
-            None
-        } else {
-            // Discard the parser's message, because it could quote a secret.
-            let malformed = |_| Error::new(Kind::Invalid, "attach: malformed keys");
-            Some(serde_json::from_str(keys_json).map_err(malformed)?)
-        };
+        let keys = parse_keys(keys_json)?;
         if spec.kind.is_local() && !own_user && !self.trust_network {
             return Err(Error::new(
                 Kind::PermissionDenied,
@@ -72,7 +103,7 @@ impl Sources {
             return Ok(s.clone());
         }
         let id = spec.id();
-        let backend = (self.connect)(spec.clone(), keys).await?;
+        let backend = (self.connect)(spec.clone(), keys.clone()).await?;
         if backend.source_id() != id {
             return Err(Error::new(Kind::Invalid, "source and its backend have different identities"));
         }
@@ -86,10 +117,18 @@ impl Sources {
         if known.len() >= SOURCES_MAX {
             return Err(Error::new(Kind::Exhausted, "the worker serves too many sources").with("most", SOURCES_MAX));
         }
-        let source = Arc::new(AttachedSource { id, spec, backend, answer_times: AnswerTimes::default() });
+        let (answer_times, objects, authors) = Default::default();
+        let source = Arc::new(AttachedSource { id, spec, backend, answer_times, keys, objects, authors });
         known.insert(name, source.clone());
         Ok(source)
     }
+}
+
+/// Parses the keys of an `Attach` request, if it has any.
+pub(crate) fn parse_keys(json: &str) -> Result<Option<StaticKeys>> {
+    // Discard the parser's message, because it could quote a secret.
+    let malformed = |_| Error::new(Kind::Invalid, "attach: malformed keys");
+    (!json.is_empty()).then(|| serde_json::from_str(json).map_err(malformed)).transpose()
 }
 
 fn canonical(spec: &SourceSpec) -> Result<String> {

@@ -11,7 +11,7 @@ pub use crate::target::WarmTarget;
 use crate::trace::{self, Trace, TraceName};
 use bytes::Bytes;
 use efc_client::master::MasterClient;
-use efc_client::peers::{FileRef, Peers};
+use efc_client::peers::{FileRef, Peers, Replicas};
 use efc_common::block::split_blocks;
 use efc_common::node::FileKind;
 use efc_common::units::show_bytes;
@@ -124,6 +124,7 @@ impl Loaded {
 #[derive(Default)]
 pub struct Walk {
     trace: Option<TraceName>,
+    replicas: Replicas,
     measure: bool,
     files_max: Option<u64>,
     progress: Mutex<JobProgress>,
@@ -131,9 +132,10 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// Creates a walk that warms only what `trace` has recorded, if it is given.
-    pub fn of(trace: Option<TraceName>) -> Walk {
-        Walk { trace, ..Walk::default() }
+    /// Creates a walk that loads each block into `replicas` workers. With a `trace`, it loads only
+    /// what that has recorded.
+    pub fn of(trace: Option<TraceName>, replicas: Replicas) -> Walk {
+        Walk { trace, replicas, ..Walk::default() }
     }
 
     /// Returns a snapshot of the progress.
@@ -275,7 +277,7 @@ impl Walk {
     }
 
     async fn fill(&self, peers: &Peers, file: &FileRef, range: Range<u64>) -> Result<()> {
-        let fetched = peers.fill(file, range.clone()).await?;
+        let fetched = peers.fill(file, range.clone(), self.replicas).await?;
         let mut progress = self.progress.lock();
         progress.origin_bytes += fetched;
         progress.bytes += range.end - range.start;

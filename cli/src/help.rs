@@ -54,6 +54,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         &[
             ("warmup", "efc warmup dataset://images/train"),
             ("cache", "efc cache stat dataset://images/train"),
+            ("share", "efc share set images --reserve 500GiB"),
             ("ring", "efc ring show dataset://images/train/a.tar"),
         ],
     ),

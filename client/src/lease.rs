@@ -385,6 +385,10 @@ impl LeaseTask {
                 }
                 Err(end) => end,
             };
+            // Leases expire, so the stream comes back before the other calls do.
+            let is_redirect =
+                matches!(&ended, StreamEnd::Failed(e) if e.is(Kind::NotLeader)) && self.master.leader().is_some();
+            let spread = if is_redirect { Duration::ZERO } else { self.master.crowd_delay() / 3 };
             match ended {
                 StreamEnd::Interrupted => return,
                 StreamEnd::Refused => {
@@ -394,7 +398,7 @@ impl LeaseTask {
                 StreamEnd::Failed(e) => tracing::debug!(error = %e, "the lease stream failed; reconnecting"),
             }
             tokio::select! {
-                () = sleep(pause.jittered()) => {}
+                () = sleep(pause.jittered().max(spread.min(current.lease / 5))) => {}
                 _ = interrupted(&self.control_rx) => return,
             }
         }

@@ -8,6 +8,7 @@
 //! that. For example, creating the same dataset twice creates it once. Registering a worker twice
 //! just starts a new incarnation (lifetime) of it.
 
+mod pool;
 mod recovery;
 mod routing;
 mod telemetry;
@@ -18,15 +19,14 @@ pub use telemetry::ORDER_POLL;
 
 use crate::channel::endpoint;
 use efc_common::hint::Hint;
-use efc_common::id::{Incarnation, RingEpoch, SessionId};
+use efc_common::id::{Incarnation, SessionId};
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::cluster_client::ClusterClient;
 use efc_proto::control::{
-    CertifyRequest, Dataset, DatasetPermission, DatasetRef, GetRingRequest, GetSecretsReply, GetSecretsRequest,
-    HeartbeatReply, HeartbeatRequest, HintRequest, KeepSessionReply, ListDatasetsRequest, ListSessionsRequest,
-    ListWorkersReply, ListWorkersRequest, MasterNode, OpenSessionReply, OpenSessionRequest, RegisterWorkerReply,
-    RegisterWorkerRequest, RevokeRequest, RingReply, Session, SessionRef, StatusReply, StatusRequest, WorkerLoad,
-    WorkerRef,
+    CertifyRequest, Dataset, DatasetPermission, DatasetRef, GetSecretsReply, GetSecretsRequest, HeartbeatReply,
+    HeartbeatRequest, HintRequest, KeepSessionReply, ListSessionsRequest, ListWorkersReply, ListWorkersRequest,
+    MasterNode, OpenSessionReply, OpenSessionRequest, RegisterWorkerReply, RegisterWorkerRequest, RevokeRequest,
+    RingReply, Session, SessionRef, StatusReply, StatusRequest, WorkerLoad, WorkerRef,
 };
 use efc_proto::lease::hint_to_wire;
 use efc_proto::status::from_status;
@@ -182,21 +182,6 @@ impl MasterClient {
         self.call(Route::Leader, &ListWorkersRequest {}, |mut c, r| async move { c.list_workers(r).await }).await
     }
 
-    /// Long-polls for the ring. Returns immediately if the ring is newer than `known` or the
-    /// masters belong to a different `cluster`. Otherwise waits up to `wait` for a change.
-    ///
-    /// This client's [`Trust`] also learns which certificates are revoked.
-    ///
-    /// # Errors
-    /// Returns [`Kind::Unavailable`] if no master replies in time.
-    pub async fn get_ring(&self, known: RingEpoch, cluster: &str, wait: Duration) -> Result<RingReply> {
-        let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-        let request = GetRingRequest { known_epoch: known.0, wait_ms, cluster: cluster.into() };
-        let ring = self.call_within(Route::Any, wait, &request, |mut c, r| async move { c.get_ring(r).await }).await?;
-        self.learn_revocations(&ring);
-        Ok(ring)
-    }
-
     /// Creates a dataset, or returns the existing one if it is identical.
     ///
     /// # Errors
@@ -235,9 +220,7 @@ impl MasterClient {
     /// # Errors
     /// Returns [`Kind::Unavailable`] if no master replies in time.
     pub async fn list_datasets(&self) -> Result<Vec<Dataset>> {
-        let all =
-            self.call(Route::Any, &ListDatasetsRequest {}, |mut c, r| async move { c.list_datasets(r).await }).await?;
-        Ok(all.datasets)
+        Ok(self.list_datasets_and_shares().await?.datasets)
     }
 
     /// Deletes a dataset and returns its definition.

@@ -12,10 +12,13 @@
 //!   stays open until a background probe succeeds.
 //! - A slow origin does not cause a failover, which would fetch the data twice. A silent worker is
 //!   pinged on the same connection, and is abandoned only if the ping also fails.
+//! - A read may come from a copy on another worker. Any failure there sends it to the owner.
 //! - A worker that lags behind the others costs a fraction of a second, and is then avoided.
 //! - If no worker is available, the error is [`Kind::Unavailable`] and the caller reads from the
 //!   origin itself. Origin errors, such as a stale or missing file, are returned unchanged.
 
+mod admin;
+mod exchange;
 mod hedge;
 mod locations;
 mod many;
@@ -24,12 +27,16 @@ mod pool;
 mod prefetch;
 mod read;
 mod request;
+mod warm;
+mod write;
 
+pub use exchange::{Exchange, Lent, Loan};
 pub use locations::DirectRead;
 pub use many::{ManyStream, ReadItem};
 pub use payload::{Chunk, Payload, SharedRun, Tier};
 pub use prefetch::PrefetchItem;
 pub use read::ReadStream;
+pub use warm::Replicas;
 
 use crate::placement;
 use crate::ring::RingWatch;
@@ -37,13 +44,12 @@ use crate::wire::{Identity, unexpected};
 use bytes::{Bytes, BytesMut};
 use efc_common::block::block_of;
 use efc_common::checksum::crc32c;
-use efc_common::error::Context as _;
 use efc_common::hedge::HedgeBudget;
 use efc_common::id::{ContentId, SourceId, WorkerId};
 use efc_common::metrics::counter;
 use efc_common::node::{Entry, Node};
 use efc_common::policy::CachePolicy;
-use efc_common::ring::RingKey;
+use efc_common::ring::{Member, RingKey};
 use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
 use efc_common::user::Actor;
@@ -53,11 +59,12 @@ use efc_proto::data;
 use efc_proto::frame::{Frame, Message};
 use futures::future::join_all;
 use locations::LocationCache;
-use pool::Pool;
+use pool::{KeyedSource, Pool};
 use prost::Message as _;
 use std::ops::Range;
 use std::sync::{Arc, Once};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// The maximum size of a directory listing from a worker.
 const LISTING_BYTES_MAX: usize = 1 << 30;
@@ -131,6 +138,12 @@ impl Default for PeersOptions {
     }
 }
 
+impl PeersOptions {
+    fn is_beside(&self, member: &Member) -> bool {
+        member.host == self.host && !member.host.is_empty() && !member.unix.is_empty()
+    }
+}
+
 /// Returns the host name, or an empty string if it is unavailable. Clients compare host names to
 /// detect local workers.
 pub fn host_name() -> String {
@@ -184,6 +197,9 @@ struct PeersState {
     options: PeersOptions,
     pool: Pool,
     hedges: HedgeBudget,
+    /// One permit for each byte that may be on its way to a worker. A slow offer delays no replica.
+    offers: Semaphore,
+    replicas: Semaphore,
     locations: Arc<LocationCache>,
     /// Starts the task that reports shared-memory reads to the workers.
     start_reporter: Once,
@@ -206,22 +222,7 @@ impl Peers {
         me: Identity,
         options: PeersOptions,
     ) -> Self {
-        let tasks = TaskGroup::new();
-        let id = source.id();
-        let pool = Pool::new(ring.clone(), source, keys, me, options.clone(), tasks.clone());
-        let locations = Arc::new(LocationCache::new(options.location_bytes));
-        Peers {
-            inner: Arc::new(PeersState {
-                ring,
-                source: id,
-                options,
-                pool,
-                hedges: HedgeBudget::default(),
-                locations,
-                start_reporter: Once::new(),
-                tasks,
-            }),
-        }
+        Peers { inner: PeersState::new(ring, Some((source, keys)), me, options) }
     }
 
     /// Returns the id of the source that this client reads.
@@ -238,12 +239,7 @@ impl Peers {
 
     /// Returns the capacity of all workers in bytes.
     pub fn cache_bytes(&self) -> u64 {
-        self.inner
-            .ring
-            .current()
-            .members()
-            .iter()
-            .fold(0, |sum, m| m.weight.saturating_mul(1 << 20).saturating_add(sum))
+        self.inner.ring.current().capacity_bytes()
     }
 
     /// Returns whether the source has a rate limit now, for which guesses would compete with reads.
@@ -297,39 +293,7 @@ impl Peers {
     /// Reads many small ranges with one round trip per owner. Each range must be within one block.
     /// Results arrive in any order.
     pub fn read_many(&self, items: Vec<ReadItem>, flags: ReadFlags) -> ManyStream {
-        ManyStream::new(self.inner.clone(), items, flags)
-    }
-
-    /// Loads `range` into the cache without transferring it to this client. The range must be
-    /// within one block. Returns the number of bytes fetched from the origin.
-    ///
-    /// # Errors
-    /// Returns [`Kind::NoSpace`] if the worker cannot cache the range. See also [`Peers::read`] and
-    /// [`ReadStream::next`].
-    pub async fn fill(&self, file: &FileRef, range: Range<u64>) -> Result<u64> {
-        self.request_fill(file, range, false).await
-    }
-
-    /// Returns whether the owner of `range` has all of it cached. This does not count as a read.
-    ///
-    /// # Errors
-    /// See [`Peers::read`] and [`ReadStream::next`].
-    pub async fn is_cached(&self, file: &FileRef, range: Range<u64>) -> Result<bool> {
-        match self.request_fill(file, range, true).await {
-            Err(e) if e.is(Kind::NoSpace) => Ok(false),
-            other => other.map(|_| true),
-        }
-    }
-
-    async fn request_fill(&self, file: &FileRef, range: Range<u64>, cached_only: bool) -> Result<u64> {
-        check_range(file, &range)?;
-        let message = data::Read { fill_only: true, cached_only, ..wire_read(file, &range, ReadFlags::default()) };
-        let key = RingKey::block(file.content, range.start);
-        let frames = self.inner.request_owners(key, &message.into(), 0).await?;
-        match frames.into_iter().next().map(|f| f.message) {
-            Some(Message::Data(d)) => Ok(d.filled as u64),
-            m => Err(unexpected(&m)),
-        }
+        ManyStream::new(self.inner.clone(), items, flags, None)
     }
 
     /// Returns a listing of `dir` that is at most `max_age` old. `known` is the version that the
@@ -394,90 +358,25 @@ impl Peers {
             tracing::debug!(error = %failed, "cannot notify a worker that a directory changed");
         }
     }
-
-    /// Counts, evicts, pins or unpins the cached segments of one file version on every worker, and
-    /// returns the totals.
-    ///
-    /// # Errors
-    /// Returns [`Kind::Unavailable`] if any worker is unreachable, because the totals would be
-    /// incomplete.
-    pub async fn manage(&self, file: &FileRef, action: data::manage::Action) -> Result<data::Managed> {
-        let mut sum = data::Managed::default();
-        for (_, answer) in self.manage_each(file, action).await {
-            let answer = answer?;
-            sum.segments += answer.segments;
-            sum.bytes += answer.bytes;
-            sum.pinned_bytes += answer.pinned_bytes;
-        }
-        Ok(sum)
-    }
-
-    /// Like [`Peers::manage`], but returns each worker's result separately.
-    pub async fn manage_each(
-        &self,
-        file: &FileRef,
-        action: data::manage::Action,
-    ) -> Vec<(WorkerId, Result<data::Managed>)> {
-        // An empty file has no segments.
-        if file.size == 0 {
-            return Vec::new();
-        }
-        let message = data::Manage {
-            action: action.into(),
-            slot: pool::SLOT,
-            locator: file.locator.clone(),
-            version: file.version.clone(),
-            size: file.size,
-        };
-        let managed = |m: Message| if let Message::Managed(m) = m { Ok(m) } else { Err(unexpected(&Some(m))) };
-        self.request_all(&message.into()).await.into_iter().map(|(id, answer)| (id, answer.and_then(managed))).collect()
-    }
-
-    /// Returns the cache statistics of every worker.
-    pub async fn cache_stat(&self) -> Vec<(WorkerId, Result<data::CacheStats>)> {
-        self.stats_of(data::CacheStat {}.into()).await
-    }
-
-    /// Evicts all unpinned data on every worker and returns the resulting statistics.
-    pub async fn evict_all(&self) -> Vec<(WorkerId, Result<data::CacheStats>)> {
-        self.stats_of(data::EvictAll {}.into()).await
-    }
-
-    /// Sets the tier sizes of all workers, in bytes. A size of 0 leaves that tier unchanged. A
-    /// worker only accepts this from a local client that runs as the same user.
-    ///
-    /// # Errors
-    /// Fails if any worker is unreachable or rejects the sizes.
-    pub async fn resize(&self, memory_bytes: u64, disk_bytes: u64) -> Result<()> {
-        let answers = self.stats_of(data::Resize { memory_bytes, disk_bytes }.into()).await;
-        answers.into_iter().try_for_each(|(id, result)| result.map(|_| ()).context(format!("worker {}", id.0)))
-    }
-
-    async fn stats_of(&self, message: Message) -> Vec<(WorkerId, Result<data::CacheStats>)> {
-        let answers = self.request_all(&message).await;
-        let stats = |m: Message| if let Message::CacheStats(s) = m { Ok(s) } else { Err(unexpected(&Some(m))) };
-        answers.into_iter().map(|(id, r)| (id, r.and_then(stats))).collect()
-    }
-
-    async fn request_all(&self, message: &Message) -> Vec<(WorkerId, Result<Message>)> {
-        let ring = self.inner.ring.current();
-        let requests = ring.members().iter().map(|member| {
-            let (inner, id) = (self.inner.clone(), member.id.clone());
-            let (remote, message) = (inner.pool.remote(&ring, member), message.clone());
-            async move {
-                let answer = match remote.check_circuit() {
-                    Err(e) => Err(e),
-                    Ok(()) => inner.request_one(&remote, &message, 0).await,
-                };
-                let first = answer.map(|frames| frames.into_iter().next().map(|f| f.message));
-                (id, first.and_then(|m| m.ok_or_else(|| unexpected(&None))))
-            }
-        });
-        join_all(requests).await
-    }
 }
 
 impl PeersState {
+    fn new(ring: Arc<RingWatch>, source: Option<KeyedSource>, me: Identity, options: PeersOptions) -> Arc<Self> {
+        let tasks = TaskGroup::new();
+        Arc::new(PeersState {
+            source: source.as_ref().map_or(SourceId([0; 16]), |(spec, _)| spec.id()),
+            pool: Pool::new(ring.clone(), source, me, options.clone(), tasks.clone()),
+            hedges: HedgeBudget::default(),
+            offers: Semaphore::new(write::BYTES_IN_FLIGHT),
+            replicas: Semaphore::new(write::BYTES_IN_FLIGHT),
+            locations: Arc::new(LocationCache::new(options.location_bytes)),
+            start_reporter: Once::new(),
+            ring,
+            options,
+            tasks,
+        })
+    }
+
     /// Returns the cache of locations, after making sure that reads from it will be reported.
     fn locations(&self) -> &LocationCache {
         self.start_reporter.call_once(|| self.tasks.spawn(self.locations.clone().keep_reporting()));
@@ -527,7 +426,18 @@ fn wire_read(file: &FileRef, range: &Range<u64>, flags: ReadFlags) -> data::Read
         knows_appended: true,
         needs_memory: false,
         user: efc_proto::convert::actor_to_wire(&file.reader),
+        via: data::Via::Owner.into(),
     }
+}
+
+/// Returns whether `via` asks another worker than an owner.
+fn is_copy(via: data::Via) -> bool {
+    matches!(via, data::Via::Copy | data::Via::CopyIfRepeated)
+}
+
+/// Returns `read` with another route. An older worker must not fetch a copy from the origin.
+fn routed(read: data::Read, via: data::Via) -> data::Read {
+    data::Read { via: via.into(), cached_only: read.cached_only || is_copy(via), ..read }
 }
 
 /// Returns the maximum payload of the replies to a read of `range`. Workers widen the range to

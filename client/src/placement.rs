@@ -6,6 +6,8 @@ use efc_common::ring::{Member, Ring, RingKey};
 
 /// How many workers a reader tries before it falls back to the origin.
 const OWNERS: usize = 2;
+/// How many hosts without a worker share one copy of a hot block. The owner serves as many itself.
+pub const READERS_PER_COPY: u32 = 4;
 
 /// Returns the workers that may hold `key`, in the order in which readers try them.
 pub fn owners(ring: &Ring, key: RingKey) -> Vec<&Member> {
@@ -15,4 +17,10 @@ pub fn owners(ring: &Ring, key: RingKey) -> Vec<&Member> {
 /// Returns the worker that holds `key` while all workers are reachable.
 pub fn first_owner(ring: &Ring, key: RingKey) -> Option<&Member> {
     ring.owners(key, 1).pop()
+}
+
+/// Returns the worker that keeps a copy of `key` for a reader that has come after so many others.
+pub fn relay(ring: &Ring, key: RingKey, readers: u32) -> Option<&Member> {
+    let copy = (readers / READERS_PER_COPY).saturating_sub(1) as usize;
+    ring.owners(key, 2 + copy.checked_rem(ring.members().len().checked_sub(1)?)?).pop()
 }

@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct RingWatch {
     ring: ArcSwap<Ring>,
-    with_draining: ArcSwap<Ring>,
+    draining: ArcSwap<Ring>,
     /// The id of the ring's cluster. It is empty until a master has reported it.
     cluster: ArcSwap<String>,
     epoch: watch::Sender<RingEpoch>,
@@ -53,8 +53,8 @@ impl RingWatch {
     /// Creates a watch whose ring never changes, for tests and for processes without a master.
     pub fn fixed(ring: Ring) -> Arc<RingWatch> {
         let (epoch, _) = watch::channel(ring.epoch());
-        let (with_draining, cluster) = Default::default();
-        Arc::new(RingWatch { ring: ArcSwap::from_pointee(ring), with_draining, cluster, epoch })
+        let (draining, cluster) = Default::default();
+        Arc::new(RingWatch { ring: ArcSwap::from_pointee(ring), draining, cluster, epoch })
     }
 
     /// Returns the current ring.
@@ -62,9 +62,9 @@ impl RingWatch {
         self.ring.load_full()
     }
 
-    /// Returns the ring as it would be with the draining workers. It is empty until the first poll.
-    pub fn with_draining(&self) -> Arc<Ring> {
-        self.with_draining.load_full()
+    /// Returns a ring of the workers that were draining at the last change.
+    pub fn draining(&self) -> Arc<Ring> {
+        self.draining.load_full()
     }
 
     /// Returns the cluster id, once a master has reported it. The id changes if the masters lose
@@ -87,6 +87,16 @@ impl RingWatch {
         // The sender lives as long as `self`.
         let _ = epochs.wait_for(|e| *e != known).await;
         self.current()
+    }
+
+    fn apply(&self, reply: &RingReply) {
+        let (old, changed) = (self.current(), ring_of(reply));
+        let kept = old.members().iter().filter(|member| reply.is_change && !reply.removed.contains(&member.id.0));
+        // Of two members with one id, the first counts.
+        let ring = Ring::new(changed.epoch(), changed.members().iter().chain(kept).cloned().collect());
+        tracing::info!(epoch = reply.epoch, members = ring.members().len(), "new ring");
+        self.draining.store(Arc::new(Ring::new(ring.epoch(), reply.draining.iter().map(member_of).collect())));
+        self.swap(ring);
     }
 
     fn swap(&self, ring: Ring) {
@@ -119,7 +129,7 @@ async fn follow(watch: Arc<RingWatch>, master: MasterClient, warns: bool) {
     let mut in_outage = false;
     loop {
         let (known, cluster) = (watch.current().epoch(), watch.cluster.load_full());
-        match master.get_ring(known, &cluster, POLL).await {
+        match master.get_ring_changes(known, &cluster, POLL).await {
             Ok(reply) => {
                 if in_outage {
                     tracing::info!(epoch = reply.epoch, "the masters are reachable again");
@@ -136,10 +146,7 @@ async fn follow(watch: Arc<RingWatch>, master: MasterClient, warns: bool) {
                 watch.cluster.store(Arc::new(reply.cluster.clone()));
                 // Epochs of different clusters are not comparable, even if they are equal.
                 if is_other || RingEpoch(reply.epoch) > known {
-                    tracing::info!(epoch = reply.epoch, members = reply.members.len(), "new ring");
-                    let all = reply.members.iter().chain(&reply.draining).map(member_of).collect();
-                    watch.with_draining.store(Arc::new(Ring::new(RingEpoch(reply.epoch), all)));
-                    watch.swap(ring_of(&reply));
+                    watch.apply(&reply);
                 }
             }
             Err(e) => {
@@ -176,6 +183,20 @@ mod tests {
         let ring = ring_of(&reply);
         let got: Vec<_> = ring.members().iter().map(|m| (m.id.0.as_str(), m.weight)).collect();
         assert_eq!((ring.epoch().0, got), (7, vec![("a", 5), ("c", 1)]));
+    }
+
+    #[test]
+    fn a_change_is_applied_to_the_known_ring() {
+        let (w, live) = (RingWatch::fixed(Ring::default()), |id, mib| worker(id, WorkerState::WorkerLive, mib));
+        let after = |reply: RingReply| {
+            w.apply(&reply);
+            Vec::from_iter(w.current().members().iter().map(|m| format!("{}{}", m.id, m.weight))).concat()
+        };
+        let whole = |members| RingReply { members, ..RingReply::default() };
+        assert_eq!(after(whole(vec![live("a", 1), live("b", 1), live("c", 1)])), "a1b1c1");
+        let change = whole(vec![live("c", 2), live("d", 1)]);
+        assert_eq!(after(RingReply { is_change: true, removed: vec!["a".into()], ..change }), "b1c2d1");
+        assert_eq!(after(whole(vec![live("e", 1)])), "e1");
     }
 
     #[tokio::test]

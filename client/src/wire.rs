@@ -31,7 +31,8 @@ use efc_proto::frame::{self, BULK_BYTES_MAX, Frame, Message};
 use efc_proto::status::from_fail;
 use efc_trust::stream::{Halves, Stream};
 use efc_trust::{Peer, Role, Trust};
-use handshake::{authorities, check_hello, first_bytes, greeting, hello};
+pub(crate) use handshake::describe_source;
+use handshake::{check_hello, first_bytes, greeting, hello};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fmt;
@@ -264,6 +265,11 @@ impl Connection {
         &self.hello.cluster
     }
 
+    /// Returns whether the worker accepts written data from this client.
+    pub(crate) fn takes_writes(&self) -> bool {
+        self.hello.takes_writes
+    }
+
     /// Returns the worker's address.
     pub fn endpoint(&self) -> &Endpoint {
         &self.inner.endpoint
@@ -378,13 +384,7 @@ impl Connection {
         cache: CachePolicy,
         limit: Duration,
     ) -> Result<SourceId> {
-        let json =
-            |r: serde_json::Result<String>| r.map_err(|e| Error::new(Kind::Invalid, "encode source").caused_by(e));
-        let spec_json = json(serde_json::to_string(spec))?;
-        let keys_json = keys.map_or(Ok(String::new()), |k| json(serde_json::to_string(k)))?;
-        let ttl_ms = cache.ttl.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX).max(1));
-        let (pin, dataset) = (cache.pin, cache.dataset);
-        let attach = data::Attach { slot, spec_json, keys_json, ttl_ms, pin, dataset, ca_pem: authorities(spec).await };
+        let attach = data::Attach { slot, ..describe_source(spec, keys, cache).await? };
         let mut replies = self.request(attach.into(), limit, 0).await?;
         match replies.next().await?.message {
             Message::Attached(a) => match <[u8; 16]>::try_from(a.source_id.as_ref()) {

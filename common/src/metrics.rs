@@ -111,6 +111,7 @@ pub const TABLE: &[Metric] = &[
         "bytes read by the client, by tier: client, local_worker, remote_worker, origin",
     ),
     m("efc_hedges_total", Series::Counter, "against,outcome", "hedges `sent` and `won` against a `worker` or `origin`"),
+    m("efc_replicated_writes_total", Series::Counter, "outcome", "calls that waited for the `replicas` or the `store`"),
     m("efc_peer_errors_total", Series::Counter, "kind", "data-plane calls that failed, by error kind"),
     m("efc_budget_used_bytes", Series::Gauge, "budget", "bytes currently reserved, by budget"),
     m("efc_budget_total_bytes", Series::Gauge, "budget", "size of each budget in bytes"),
@@ -147,7 +148,16 @@ pub const TABLE: &[Metric] = &[
         "bytes that a worker prefetched: fetched, used, wasted (failed, read after eviction, or \
          unread for 30 to 60 minutes)",
     ),
-    m("efc_cache_moved_bytes_total", Series::Counter, "how", "data `borrowed` from or `handed_over` to other workers"),
+    m(
+        "efc_cache_moved_bytes_total",
+        Series::Counter,
+        "how",
+        "data `borrowed` or `copied` from other workers, `handed_over` to them, or `uploaded` by mounts",
+    ),
+    m("efc_cache_copy_bytes", Series::Gauge, "", "space that copies of other workers' data use"),
+    m("efc_cache_replica_bytes", Series::Gauge, "", "space that holds files which mounts have yet to upload"),
+    m("efc_cache_sent_bytes_total", Series::Counter, "", "data sent over the network"),
+    m("efc_cache_sent_bytes_per_second", Series::Gauge, "", "its rate over five seconds, for an autoscaler"),
     m("efc_flight_waiters_total", Series::Counter, "", "reads that joined a fetch already in flight"),
     m(
         "efc_origin_requests_total",
@@ -203,6 +213,7 @@ pub const TABLE: &[Metric] = &[
     m("efc_master_term", Series::Gauge, "", "Raft term"),
     m("efc_master_applied_index", Series::Gauge, "", "last applied Raft log index"),
     m("efc_master_workers", Series::Gauge, "state", "workers by state: live, draining, gone"),
+    m("efc_master_orphaned_writes", Series::Gauge, "", "dead mounts whose files the workers have yet to upload"),
     m("efc_master_sessions", Series::Gauge, "", "open client sessions"),
     m("efc_master_leases", Series::Gauge, "", "leases held (exported by the leader)"),
     m("efc_master_event_keys_total", Series::Counter, "", "changed keys that object stores reported to /events"),

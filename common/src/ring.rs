@@ -61,6 +61,16 @@ impl Ring {
         &self.members
     }
 
+    /// Returns the member with this id.
+    pub fn member(&self, id: &str) -> Option<&Member> {
+        self.members.binary_search_by(|member| member.id.0.as_str().cmp(id)).ok().map(|at| &self.members[at])
+    }
+
+    /// Returns the capacity of all members in bytes.
+    pub fn capacity_bytes(&self) -> u64 {
+        self.members.iter().fold(0, |sum, m| m.weight.saturating_mul(1 << 20).saturating_add(sum))
+    }
+
     /// Returns whether the ring has no members.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
@@ -70,11 +80,7 @@ impl Ring {
     pub fn owners(&self, key: RingKey, n: usize) -> Vec<&Member> {
         let mut best: Vec<(f64, usize)> = Vec::with_capacity(n + 1);
         for (i, (member, seed)) in self.members.iter().zip(&self.seeds).enumerate() {
-            // Map 53 bits of the hash into the open interval (0, 1), so that the logarithm is
-            // finite and negative.
-            let h = xxh3_64_with_seed(&key.0.to_le_bytes(), *seed) >> 11;
-            let unit = (h as f64 + 0.5) / (1u64 << 53) as f64;
-            let score = -(member.weight.max(1) as f64) / unit.ln();
+            let score = score(key, *seed, member.weight);
             let at = best.partition_point(|(s, _)| *s >= score);
             if at < n {
                 best.insert(at, (score, i));
@@ -83,6 +89,21 @@ impl Ring {
         }
         best.into_iter().map(|(_, i)| &self.members[i]).collect()
     }
+}
+
+impl Member {
+    /// Returns the member's claim to `key`. The owners are the members with the highest.
+    pub fn score(&self, key: RingKey) -> f64 {
+        score(key, xxh3_64(self.id.0.as_bytes()), self.weight)
+    }
+}
+
+fn score(key: RingKey, seed: u64, weight: u64) -> f64 {
+    // Map 53 bits of the hash into the open interval (0, 1), so that the logarithm is finite and
+    // negative.
+    let h = xxh3_64_with_seed(&key.0.to_le_bytes(), seed) >> 11;
+    let unit = (h as f64 + 0.5) / (1u64 << 53) as f64;
+    -(weight.max(1) as f64) / unit.ln()
 }
 
 /// A position on the ring.

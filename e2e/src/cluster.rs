@@ -75,8 +75,20 @@ pub struct WorkerSpec {
     pub disk: String,
     /// Whether the worker is reachable over TCP only, as if it ran on another host.
     pub remote: bool,
+    /// The host name that the worker sees. If empty, it is the real one.
+    pub host: String,
     /// Extra command-line arguments.
     pub args: Vec<String>,
+}
+
+/// Returns a command that runs `efc` under the host name `host`, or the real one if that is empty.
+pub(crate) fn efc_on_host(host: &str) -> Result<Command> {
+    if host.is_empty() {
+        return Ok(Command::new(program("efc")?));
+    }
+    let mut command = Command::new("unshare");
+    command.args(["--uts", "sh", "-c", r#"hostname "$0" && exec "$@""#, host]).arg(program("efc")?);
+    Ok(command)
 }
 
 /// A worker process.
@@ -89,6 +101,7 @@ pub struct Worker {
     pub http: String,
     /// The running process, or `None` after it was stopped.
     pub child: Option<Guarded>,
+    host: String,
     args: Vec<String>,
     dir: PathBuf,
 }
@@ -99,7 +112,7 @@ impl Worker {
     /// # Errors
     /// Fails if the worker does not become ready.
     pub fn start(&mut self) -> Result<()> {
-        let mut command = Command::new(program("efc")?);
+        let mut command = efc_on_host(&self.host)?;
         command.arg("worker").args(&self.args).envs([crate::NO_HEDGES]);
         // Each run gets its own log, so that we never read an earlier run's ready line.
         let incarnation = std::fs::read_dir(&self.dir)?.count();
@@ -349,7 +362,15 @@ impl Cluster {
         }
         args.extend(self.certificate("worker"));
         args.extend(spec.args.iter().cloned());
-        let mut worker = Worker { id, addr: String::new(), http: String::new(), child: None, args, dir: home };
+        let mut worker = Worker {
+            id,
+            addr: String::new(),
+            http: String::new(),
+            child: None,
+            host: spec.host.clone(),
+            args,
+            dir: home,
+        };
         worker.start()?;
         self.workers.push(worker);
         Ok(self.workers.len() - 1)

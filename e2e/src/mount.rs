@@ -45,6 +45,14 @@ impl Mount {
         Mount::start_by(command, source, options, env)
     }
 
+    /// Like [`Mount::start`], but the mount's processes see the host name `host`.
+    ///
+    /// # Errors
+    /// See [`Mount::start`].
+    pub fn start_on(host: &str, source: &str, options: &[&str], env: &[(&str, &str)]) -> Result<Mount> {
+        Mount::start_by(crate::cluster::efc_on_host(host)?, source, options, env)
+    }
+
     fn start_by(mut command: Command, source: &str, options: &[&str], env: &[(&str, &str)]) -> Result<Mount> {
         let dir = scratch("mount")?;
         let path = dir.path().join("mnt");

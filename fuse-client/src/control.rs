@@ -93,6 +93,9 @@ pub enum Request {
     Warm {
         /// Files or directories, relative to the mount's root. Directories are loaded recursively.
         paths: Vec<String>,
+        /// How many workers should hold each block.
+        #[serde(default)]
+        replicas: u32,
     },
     /// Like `Warm`, for only the ranges in a trace. It is a request of its own, because an older
     /// process would ignore a new field and load everything.
@@ -101,6 +104,9 @@ pub enum Request {
         trace: String,
         /// The files or directories to which the trace is limited.
         paths: Vec<String>,
+        /// How many workers should hold each block.
+        #[serde(default)]
+        replicas: u32,
     },
 }
 
@@ -113,9 +119,9 @@ impl Request {
             Request::Refresh { path } => Request::Refresh { path: join(&path) },
             Request::Why { path } => Request::Why { path: join(&path) },
             Request::Dirty { discard } => Request::Dirty { discard: discard.as_ref().map(join) },
-            Request::Warm { paths } => Request::Warm { paths: paths.iter().map(join).collect() },
-            Request::WarmTrace { trace, paths } => {
-                Request::WarmTrace { trace, paths: paths.iter().map(join).collect() }
+            Request::Warm { paths, replicas } => Request::Warm { paths: paths.iter().map(join).collect(), replicas },
+            Request::WarmTrace { trace, paths, replicas } => {
+                Request::WarmTrace { trace, paths: paths.iter().map(join).collect(), replicas }
             }
             other => other,
         }

@@ -19,6 +19,7 @@ use crate::upgrade::{self, MountContract};
 use axum::Router;
 use axum::routing::get;
 use efc_catalog::warm::{Walk, WarmTarget, part_of};
+use efc_client::peers::Replicas;
 use efc_common::error::Context as _;
 use efc_common::metrics::{PrometheusHandle, counter, gauge};
 use efc_common::task::TaskGroup;
@@ -305,9 +306,9 @@ impl Handler for ControlHandler {
     fn handle(&self, request: Request, out: mpsc::Sender<Value>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let reply = match request {
-                Request::Warm { paths } => self.warm(Walk::default(), &paths, &out).await,
-                Request::WarmTrace { trace, paths } => match trace.parse() {
-                    Ok(trace) => self.warm(Walk::of(Some(trace)), &paths, &out).await,
+                Request::Warm { paths, replicas } => self.warm(Walk::of(None, Replicas(replicas)), &paths, &out).await,
+                Request::WarmTrace { trace, paths, replicas } => match trace.parse() {
+                    Ok(trace) => self.warm(Walk::of(Some(trace), Replicas(replicas)), &paths, &out).await,
                     Err(e) => json!({ "error": e.to_string() }),
                 },
                 Request::Logs => json!(efc_common::log::tail()),

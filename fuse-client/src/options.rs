@@ -4,6 +4,9 @@
 //! on a running mount. Changing any other option requires a new mount process.
 
 mod nfs;
+mod table;
+
+pub use table::{MountOption, OPTIONS};
 
 use crate::kernel::buffers::THREADS_MAX;
 use crate::kernel::is_efc;
@@ -20,128 +23,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
-
-/// One mount option.
-#[derive(Debug, Clone, Copy)]
-pub struct MountOption {
-    /// The name, as in `-o name=value` or `-o name`.
-    pub name: &'static str,
-    /// The placeholder for the value in help text. Empty for a flag.
-    pub value: &'static str,
-    /// One line of help. It is empty for an option that only tests use, which `--help` omits.
-    pub help: &'static str,
-    /// Whether the option can be changed on a running mount.
-    live: bool,
-}
-
-const fn o(name: &'static str, value: &'static str, help: &'static str) -> MountOption {
-    MountOption { name, value, help, live: false }
-}
-
-const fn live(name: &'static str, value: &'static str, help: &'static str) -> MountOption {
-    MountOption { name, value, help, live: true }
-}
-
-/// All mount options, except for the source options in [`source::OPTIONS`].
-pub const OPTIONS: &[MountOption] = &[
-    o("ro", "", "read-only (default): writes fail with EROFS and the source is never changed"),
-    o("rw", "", "read-write: changes are written to the source"),
-    o("writable", "", "same as rw; use it with mount(8), which passes rw by default"),
-    o(
-        "consistency",
-        "strict[=SECONDS]|cto[=SECONDS]|ttl=SECONDS|immutable",
-        "how long names and attributes are cached. strict (default with rw): changes by other mounts in the \
-         cluster appear immediately, and changes that bypass EFC after SECONDS (60). ttl (default with ro, 60): \
-         all changes appear after SECONDS. cto (close-to-open): like ttl, but each open asks the source. \
-         immutable: cache forever",
-    ),
-    o("acregmin", "SECONDS", "NFS: how long a file or directory is cached if it has just changed (3)"),
-    o("acregmax", "SECONDS", "how long anything is cached at most, instead of the SECONDS of consistency"),
-    o(
-        "soft",
-        "",
-        "NFS: fail after retrans + 1 times timeo (180s) instead of waiting for the server; most other options of \
-         nfs(5) work too",
-    ),
-    o("sync", "", "NFS: make every write durable before it returns"),
-    o("async", "", "NFS: collect writes until close or fsync, or for a second (default)"),
-    o("acl", "", "enforce the origin's POSIX ACLs (default, unless owners or modes are overridden)"),
-    o("noacl", "", "ignore ACLs, which saves a request to an NFS server for each file of another user"),
-    o("noexec", "", "do not allow programs on the mount to be executed"),
-    o("allow_other", "", "allow access by other users (default when root mounts)"),
-    o("default_permissions", "", "let the kernel check modes and owners (default)"),
-    o("no_default_permissions", "", "do not check modes and owners"),
-    o("uid", "UID", "owner of all files (default: from the origin, else the mounting user)"),
-    o("gid", "GID", "group of all files (default: from the origin, else the mounting user's group)"),
-    o("fs_group", "GID", "group of all files, with the same permissions as the owner (fsGroup in Kubernetes)"),
-    o("file_mode", "OCTAL", "permission bits of files (default: the origin's, else 0644)"),
-    o("dir_mode", "OCTAL", "permission bits of directories (default: the origin's, else 0755)"),
-    o("umask", "OCTAL", "permission bits to clear from every mode (default 000)"),
-    o(
-        "master",
-        "HOST:PORT[;HOST:PORT...]",
-        "cluster to join (default: EFC_MASTER, or else an embedded master and worker)",
-    ),
-    o("pki", "DIR", "certificate to present to masters and workers (see `efc pki`; default: EFC_PKI)"),
-    o("insecure", "", "talk to a cluster that has no certificates, without encryption"),
-    o("data_dir", "DIR", "state of the embedded cluster (default /var/lib/efc/NAME-HASH, derived from the mountpoint)"),
-    live("cache_memory", "SIZE", "memory tier of the embedded worker (default 1GiB, at most 10% of memory)"),
-    o("cache_dir", "DIR", "disk tier of the embedded worker (default: none)"),
-    live("cache_size", "SIZE", "quota of cache_dir (default 10GiB)"),
-    live("memory", "SIZE", "memory budget of the mount process (default 1GiB, at most 10% of memory)"),
-    o(
-        "writeback",
-        "",
-        "only fsync waits for the origin, close does not; on NFS, neither do most creates, removals and renames; \
-         a host crash loses changes that were not synced",
-    ),
-    o(
-        "staging",
-        "DIR",
-        "local directory for data that awaits upload to an object store (default data_dir/staging, else /var/tmp/efc)",
-    ),
-    live(
-        "staging_size",
-        "SIZE",
-        "capacity of the staging directory; when it is full, writers wait for uploads (default 10GiB)",
-    ),
-    live("readahead", "SIZE", "maximum read-ahead for a sequential stream (default 128MiB; 0 = off)"),
-    o("record", "NAME", "store which files and ranges are read, as a trace in the root of the source"),
-    o("replay", "NAME", "fetch what this trace has recorded, ahead of the job"),
-    live(
-        "read_timeout",
-        "DURATION",
-        "time after which a read fails with EIO, except on a hard NFS mount (default 150s)",
-    ),
-    live("log_level", "FILTER", "log filter, overriding --log-level (write a comma as \\,)"),
-    o("threads", "N", "threads that handle kernel requests (default: cores, 2 to 16)"),
-    o(
-        "subpath",
-        "DIR",
-        "mount only this directory of the source; such mounts on a host share one process if their source and \
-         options match",
-    ),
-    o(
-        "sidecar",
-        "SOCKET",
-        "let `efc sidecar` serve the mount from inside a pod; it receives the mount through this socket",
-    ),
-    o("known_as", "PATH", "path that `efc sessions` shows, for a mount that its users see elsewhere"),
-    o("label", "NAME=VALUE", "pod, namespace or pv under which the dashboard shows this mount; may be repeated"),
-    o("no_failover", "", "run without a supervisor, so the mount fails if its process dies"),
-    o("baseline_kernel", "", "decline the FUSE features that Linux 5.10 lacks, to try how older nodes behave"),
-    o("fsname", "TEXT", "source that `mount` and `df` show (default: SOURCE)"),
-    o("subtype", "NAME", "type that `mount` shows, fuse.NAME; NAME contains `efc` (default efc)"),
-    live(
-        "secret",
-        "REF",
-        "credentials: env (default), dir:/path, files:/id:/secret[:/token], process:/command, role[:NAME], \
-         oidc, anonymous",
-    ),
-    live("passwd_file", "FILE", "file with KEY_ID:KEY_SECRET[:TOKEN], mode 0600; reread when it changes"),
-    // Makes a read fail where it would bypass the workers.
-    o("workers_only", "", ""),
-];
 
 /// Generic options from mount(8) and /etc/fstab, which are accepted and ignored. Some are meant for
 /// mount(8) itself, and the others select behavior that is fixed in EFC.
@@ -225,6 +106,8 @@ pub struct MountOptions {
     pub(crate) labels: PodLabels,
     /// Whether closed files are flushed in the background.
     pub writeback: bool,
+    /// `write_replicas`, or 0.
+    pub write_replicas: u32,
     /// `sync`.
     pub is_sync: bool,
     /// `acl` or `noacl`.
@@ -419,6 +302,7 @@ impl MountOptions {
             known_as: None,
             labels: PodLabels::default(),
             writeback: false,
+            write_replicas: 0,
             is_sync: false,
             acls: true,
             nfs_option,
@@ -497,6 +381,10 @@ impl MountOptions {
         let number = || v.parse::<u32>().map_err(|_| Error::new(Kind::Invalid, format!("`{v}` is not a number")));
         match name {
             "consistency" => self.consistency = Some(v.parse()?),
+            "write_replicas" => match number()? {
+                count @ 1..=16 => self.write_replicas = count,
+                _ => return Err(Error::new(Kind::Invalid, format!("`{v}` is not a number from 1 to 16"))),
+            },
             "acregmin" => self.ttl_min = parse_duration(v)?,
             "acregmax" => self.ttl_max = Some(parse_duration(v)?),
             "uid" => self.ownership.uid = Some(number()?),

@@ -90,6 +90,7 @@ impl SourceContext<'_> {
             ttl_min: if revalidates_sooner { options.ttl_min } else { Duration::MAX },
             read_write: options.read_write,
             writeback: options.writeback,
+            write_replicas: options.write_replicas,
             is_sync: options.is_sync,
             checks_permissions: options.default_permissions,
             uses_acls: options.acls,

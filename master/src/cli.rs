@@ -192,5 +192,7 @@ pub fn run(mut args: MasterArgs) -> Result<()> {
     set_process_name(c"efc-master");
     args.log.install()?;
     raise_descriptor_limit()?;
+    let raft = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    crate::raft::RAFT_RUNTIME.get_or_init(|| raft.handle().clone());
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(serve(args))
 }

@@ -264,6 +264,7 @@ fn export_metrics(node: &RaftNode, term: u64, applied: u64, leads: bool) {
     for (state, n) in [("live", live), ("draining", draining), ("gone", gone)] {
         gauge!("efc_master_workers", "state" => state).set(n as f64);
     }
+    gauge!("efc_master_orphaned_writes").set(node.read(State::orphan_count) as f64);
     gauge!("efc_master_sessions").set(sessions as f64);
     gauge!("efc_ring_epoch").set(epoch as f64);
 }

@@ -88,6 +88,8 @@ messages! {
     16 Resize: "Changes the sizes of the cache tiers.";
     17 Borrow: "Requests cached segments from their former owner.";
     18 Put: "Hands a segment over to its next owner.";
+    19 Offer: "Gives the owner a segment that the client has uploaded.";
+    20 Replicate: "Changes the files that a worker holds until the store has them.";
 }
 
 /// A complete frame, including its payload.
@@ -358,6 +360,7 @@ mod tests {
                 by_location: fill_only,
                 knows_appended: fill_only,
                 needs_memory: fill_only,
+                via: fill_only.into(),
             },
         )
     }

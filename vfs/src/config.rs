@@ -37,6 +37,8 @@ pub struct Config {
     pub read_write: bool,
     /// Whether closed files are flushed in the background.
     pub writeback: bool,
+    /// How many other hosts hold a closed file until the store has it. 0 means none.
+    pub write_replicas: u32,
     /// Whether every change to a NAS is durable when it returns.
     pub is_sync: bool,
     /// Whether the users of the file system check owners and modes, as the kernel does.
@@ -74,6 +76,7 @@ impl Default for Config {
             ttl_min: Duration::MAX,
             read_write: false,
             writeback: false,
+            write_replicas: 0,
             is_sync: false,
             checks_permissions: true,
             uses_acls: true,

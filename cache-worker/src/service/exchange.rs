@@ -1,40 +1,89 @@
-//! Serves the requests with which other workers move segments (see [`crate::neighbours`]).
+//! Serves the requests that move segments: those of other workers (see [`crate::neighbours`]), and
+//! a mount's offer of what it has uploaded.
 
+use super::frame::push_range;
 use super::{Service, blocking, wire_tier};
+use crate::flight::{FetchedSegment, FileVersion};
 use crate::reply::Replier;
 use crate::socket::PayloadPart;
-use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES};
+use crate::store::{InsertOptions, Inserted};
+use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES, segment_of, segment_range};
+use efc_common::checksum;
 use efc_common::id::{ContentId, SegmentKey};
+use efc_common::metrics::counter;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
 use std::sync::Arc;
+
+const WORKER_ID_BYTES_MAX: usize = 253;
 
 fn content_id(bytes: &[u8]) -> Result<ContentId> {
     bytes.try_into().map(ContentId).map_err(|_| Error::new(Kind::Invalid, "a content id must have 16 bytes"))
 }
 
 impl Service {
-    /// Sends the requested segments up to the first one that is missing. They do not count as hits,
-    /// because the readers have gone to another worker.
+    /// Sends the requested segments up to the first one that is missing, or names a lender.
     pub(crate) async fn lend(&self, to: &Replier, request: data::Borrow) -> Result<()> {
+        let end = data::Data { last: true, ..Default::default() };
+        for hit in &request.hits {
+            self.store.count_copy_hit(&SegmentKey { content: content_id(&hit.content)?, index: hit.index });
+        }
+        if request.count == 0 {
+            return to.message(end).await;
+        }
         let content = content_id(&request.content)?;
-        let end = request.first.saturating_add(request.count.min(BLOCK_BYTES / SEGMENT_BYTES));
-        for index in request.first..end {
-            // The budget for data in flight may be held by fetches that wait for the borrower.
-            let hold = Arc::new(to.window().reserve(SEGMENT_BYTES.into()).await);
-            let found = match self.store.peek(&SegmentKey { content, index }) {
-                Some(segment) => self.read_tier(segment.clone(), 0..segment.len()).await.ok().zip(Some(segment)),
-                None => None,
-            };
-            let Some((bytes, segment)) = found else {
-                return to.message(data::Data { last: true, ..Default::default() }).await;
-            };
-            let (offset, sums) = (u64::from(index) * u64::from(SEGMENT_BYTES), segment.sums().to_vec());
-            let tier = wire_tier(segment.tier()).into();
-            let head = data::Data { offset, sums, tier, last: index + 1 == end, ..Default::default() };
-            to.send(&head.into(), vec![PayloadPart::Bytes(bytes)], segment.len() as usize, vec![hold]).await?;
+        let segments = request.first..request.first.saturating_add(request.count.min(BLOCK_BYTES / SEGMENT_BYTES));
+        if let Some(borrower) = request.borrower.filter(|borrower| borrower.worker.len() <= WORKER_ID_BYTES_MAX) {
+            // A copy has readers, so it counts as a hit. Those of a former owner have gone
+            // elsewhere.
+            if !segments.clone().all(|index| self.store.get(&SegmentKey { content, index }).is_some()) {
+                return to.message(end).await;
+            }
+            let lender = self.lenders.lock().choose(content, segments.clone(), borrower, self.store.now_s());
+            if lender.is_some() {
+                return to.message(data::Data { lender, ..end }).await;
+            }
+        }
+        for index in segments.clone() {
+            if !self.lend_one(to, SegmentKey { content, index }, request.flight, index + 1 == segments.end).await? {
+                return to.message(end).await;
+            }
         }
         Ok(())
+    }
+
+    /// Sends a segment from the store or from the flight with this id. Returns whether it was
+    /// there.
+    async fn lend_one(&self, to: &Replier, key: SegmentKey, flight: u64, last: bool) -> Result<bool> {
+        let found = match self.fetcher.flights().find(&key, flight) {
+            Some(flight) => flight.ready(key.index).await.and_then(|()| flight.get(key.index)).ok(),
+            None => self.store.peek(&key).map(FetchedSegment::Stored),
+        };
+        // The budget for data in flight may be held by fetches that wait for the borrower.
+        let (mut parts, mut holds) = (Vec::new(), vec![Arc::new(to.window().reserve(SEGMENT_BYTES.into()).await)]);
+        let (sums, len, tier) = match found {
+            Some(FetchedSegment::Stored(segment)) => {
+                let (sums, len, tier) = (segment.sums().to_vec(), segment.len(), wire_tier(segment.tier()));
+                parts.push(match segment.sendable() {
+                    true => PayloadPart::Stored { segment, from: 0, len },
+                    false => match self.read_tier(segment, 0..len).await {
+                        Ok(bytes) => PayloadPart::Bytes(bytes),
+                        Err(_) => return Ok(false),
+                    },
+                });
+                (sums, len, tier)
+            }
+            Some(FetchedSegment::Buffered { pieces, sums, hold }) => {
+                let len = pieces.iter().map(|piece| piece.len() as u32).sum();
+                push_range(&pieces, &(0..len), &mut parts);
+                holds.push(hold);
+                (sums.to_vec(), len, data::Tier::Memory)
+            }
+            None => return Ok(false),
+        };
+        let offset = u64::from(key.index) * u64::from(SEGMENT_BYTES);
+        let head = data::Data { offset, sums, tier: tier.into(), last, ..Default::default() };
+        to.send(&head.into(), parts, len as usize, holds).await.map(|()| true)
     }
 
     /// Stores a segment that another worker hands over.
@@ -46,5 +95,25 @@ impl Service {
         self.fetcher.catalog.lock().mark_used(put.label);
         blocking(move || store.import(key, put)).await??;
         to.message(data::Data { last: true, ..Default::default() }).await
+    }
+
+    /// Stores the segment at `offset` of a file that a mount has uploaded, like one that was read.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Corrupt`] if it is damaged, and [`Kind::NoSpace`] if it is not stored.
+    pub(crate) async fn take_upload(&self, file: FileVersion, offset: u64, offer: data::Offer) -> Result<()> {
+        let (index, bytes) = (segment_of(offset), offer.data.len() as u64);
+        if segment_range(file.size, index) != (offset..offset.saturating_add(bytes)) {
+            return Err(Error::new(Kind::Invalid, "an offer must be one whole segment of the file"));
+        }
+        checksum::verify(&offer.data, &offer.sums)?;
+        let (store, keep) = (self.store.clone(), InsertOptions { label: self.fetcher.label(&file), ..file.keep });
+        // A version that nobody reads would stay pinned for good.
+        let insert = move || (!keep.pinned).then(|| store.insert(file.key(index), &[offer.data], &offer.sums, keep));
+        let Some(Inserted::Stored(_)) = blocking(insert).await? else {
+            return Err(Error::new(Kind::NoSpace, "not cached"));
+        };
+        counter!("efc_cache_moved_bytes_total", "how" => "uploaded").increment(bytes);
+        Ok(())
     }
 }

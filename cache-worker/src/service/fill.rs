@@ -29,7 +29,7 @@ impl Service {
             let end = read.offset.saturating_add(read.length.min(BLOCK_BYTES).into()).min(read.size);
             read.offset < end && segments(read.offset..end).all(|index| self.store.contains(&file.key(index)))
         } else {
-            let plan = || self.plan_read(source.clone(), InsertOptions { warmed: true, ..keep }, read, 0);
+            let plan = || self.plan_read((source.clone(), InsertOptions { warmed: true, ..keep }), read, 0, 0);
             // The first attempt may join a reader's fetch, whose data the cache is free to refuse.
             let (is_cached, has_joined) = self.load(plan()?, &mut reply).await?;
             is_cached || has_joined && self.load(plan()?, &mut reply).await?.0

@@ -174,7 +174,9 @@ impl Service {
         let Some(first) = missing.first().map(|index| file.key(*index)) else { return Ok(false) };
         let running = all.running_bytes.fetch_add(bytes, Relaxed) + bytes;
         let _running = RunningPrefetch(&all.running_bytes, bytes);
-        let has_space = self.store.has_space(&first, running) && (!needs_memory || self.store.has_memory(running));
+        let label = self.fetcher.label(file);
+        let has_space =
+            self.store.has_space(&first, label, running) && (!needs_memory || self.store.has_memory(running));
         let mut started = Vec::new();
         {
             // Start the fetch under this lock, so that any reader joining the fetch also finds the

@@ -1,7 +1,7 @@
 //! The operations of a [`Store`] that an administrator's commands cause.
 
 use super::counters::Removal;
-use super::{InsertOptions, Inserted, Segment, SegmentInfo, Store};
+use super::{InsertOptions, Inserted, Segment, SegmentInfo, ShareTerms, Store};
 use efc_common::block::segments;
 use efc_common::id::{ContentId, SegmentKey};
 use std::collections::HashSet;
@@ -18,9 +18,34 @@ impl Store {
         let Some(memory) = &t.memory else { return false };
         let Some(entry) = memory.peek(key).filter(|_| t.disk_for(key).is_some()) else { return memory.rewarm(key) };
         let options = InsertOptions { label: entry.label, ..options };
+        if entry.copy().is_some() {
+            memory.get(key, true);
+        }
         let segment = Segment { entry };
         let copy = |bytes| matches!(self.insert_disk(*key, &[bytes], segment.sums(), options), Inserted::Stored(_));
         segment.read(0..segment.len()).is_ok_and(copy)
+    }
+
+    /// Replaces the shares. Blocks while it evicts what exceeds their limits.
+    pub fn set_shares(&self, shares: &[ShareTerms]) {
+        self.tiers.all().for_each(|tier| tier.set_shares(shares));
+    }
+
+    /// Leaves `bytes` of the first disk's quota to other files, instead of what it has left before.
+    /// Returns `false` if the disk has failed, or needs the space for pinned data. May block.
+    pub fn set_aside(&self, bytes: u64) -> bool {
+        let Some((disk, quota)) = self.tiers.disks.first().zip(self.tiers.weights.first()) else { return false };
+        let (left, stats) = (quota.saturating_sub(bytes), disk.stats());
+        let fits = !stats.ejected && (left >= stats.capacity_bytes || left >= stats.pinned_bytes);
+        if fits && left != stats.capacity_bytes {
+            disk.resize(left);
+        }
+        fits
+    }
+
+    /// Returns the secret for data outside any dataset, if the store encrypts and has received it.
+    pub fn common_secret(&self) -> Option<efc_trust::at_rest::Secret> {
+        self.tiers.secrets.as_ref().and_then(|secrets| secrets.get(secrets.id_for(0)))
     }
 
     /// Removes all segments with one of these labels, including pinned ones, and returns the number
@@ -71,7 +96,13 @@ impl Store {
         for slab in self.tiers.all() {
             slab.of_content(content, segments(0..size).end, &mut |e| {
                 let pinned = e.pinned.load(Relaxed);
-                let info = SegmentInfo { index: e.key.index, len: e.len, tier: slab.tier(), pinned };
+                let info = SegmentInfo {
+                    index: e.key.index,
+                    len: e.len,
+                    tier: slab.tier(),
+                    pinned,
+                    is_copy: e.copy().is_some(),
+                };
                 out.entry(info.index).or_insert(info).pinned |= pinned;
             });
         }

@@ -19,6 +19,8 @@
 
 mod admin;
 mod append;
+#[cfg(test)]
+mod classes;
 mod counters;
 mod encryption;
 mod index;
@@ -31,6 +33,7 @@ mod restart;
 mod segment;
 mod sharing;
 mod slab;
+mod stats;
 #[cfg(test)]
 mod suite;
 mod table;
@@ -47,12 +50,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use efc_common::block::SEGMENT_BYTES;
 use efc_common::id::SegmentKey;
-use efc_common::metrics::gauge;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 
-pub use policy::Policy;
+pub use policy::{CopyTerms, Policy, ShareTerms};
 pub use segment::{Segment, Tier};
+pub use stats::{SegmentInfo, StoreStats, TierStats};
 
 use counters::{Counters, Removal};
 use efc_trust::at_rest::Secret;
@@ -114,6 +117,8 @@ pub struct InsertOptions {
     pub label: u64,
     /// Whether a warm-up asked for the segment, so that the eviction policy must admit it.
     pub warmed: bool,
+    /// Set if another worker owns the segment, so that it may only use spare room.
+    pub copy: Option<CopyTerms>,
 }
 
 /// The result of an insert.
@@ -160,55 +165,6 @@ impl BypassReason {
     }
 }
 
-/// Describes a cached segment for admin commands.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SegmentInfo {
-    /// The index of the segment within its file.
-    pub index: u32,
-    /// The length in bytes.
-    pub len: u32,
-    /// The fastest tier that contains the segment.
-    pub tier: Tier,
-    /// Whether the segment is pinned in any tier.
-    pub pinned: bool,
-}
-
-/// A snapshot of one tier's usage.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TierStats {
-    /// The tier that these statistics describe.
-    pub tier: Tier,
-    /// The display name, either `memory` or `disk:PATH`.
-    pub name: String,
-    /// The tier's quota.
-    pub capacity_bytes: u64,
-    /// The space in use, including the index.
-    pub used_bytes: u64,
-    /// The number of segments that lookups can find.
-    pub segments: u64,
-    /// The space used by pinned segments.
-    pub pinned_bytes: u64,
-    /// Whether the tier was disabled after repeated I/O errors.
-    pub ejected: bool,
-}
-
-/// The store's current usage, and its counters since it was opened.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct StoreStats {
-    /// The usage of each tier, starting with the memory tier.
-    pub tiers: Vec<TierStats>,
-    /// The number of lookups that found a segment.
-    pub hits: u64,
-    /// The number of lookups that found no segment.
-    pub misses: u64,
-    /// The number of segments and index records discarded after a checksum mismatch.
-    pub corrupt: u64,
-    /// The number of segments removed from a tier for any reason.
-    pub evictions: u64,
-    /// The number of inserts that did not store their segment.
-    pub bypassed: u64,
-}
-
 /// A monotonic millisecond clock that starts at the Unix time when the store was opened.
 pub(crate) struct Clock {
     start: Instant,
@@ -225,6 +181,10 @@ impl Clock {
 
     fn now_ms(&self) -> u64 {
         self.start_unix_ms + self.start.elapsed().as_millis() as u64 + self.ahead_ms.load(Relaxed)
+    }
+
+    fn now_s(&self) -> u32 {
+        (self.now_ms() / 1000) as u32
     }
 }
 
@@ -339,23 +299,32 @@ impl Store {
     /// `efc_cache_requests_total`. A repeated disk hit promotes the segment to memory in the
     /// background.
     pub fn get(&self, key: &SegmentKey) -> Option<Segment> {
+        self.look_up(key, true)
+    }
+
+    /// Like [`Store::get`], for a segment that another worker owns. A miss is not counted.
+    pub fn get_copy(&self, key: &SegmentKey) -> Option<Segment> {
+        self.contains(key).then(|| self.look_up(key, false))?
+    }
+
+    fn look_up(&self, key: &SegmentKey, as_owner: bool) -> Option<Segment> {
         let t = &*self.tiers;
         if let Some(memory) = &t.memory {
-            let found = memory.get(key);
+            let found = memory.get(key, as_owner);
             t.counters.looked_up(Tier::Memory, found.is_some());
             if let Some((entry, counted)) = found {
                 if counted {
-                    t.hit_on_disks(key);
+                    t.hit_on_disks(key, as_owner);
                 }
                 return Some(Segment { entry });
             }
         }
         if !t.disks.is_empty() {
-            let found = t.disks.iter().find_map(|d| d.get(key));
+            let found = t.disks.iter().find_map(|d| d.get(key, as_owner));
             t.counters.looked_up(Tier::Disk(0), found.is_some());
             if let Some((entry, counted)) = found {
                 if counted && let Some(memory) = &t.memory {
-                    memory.seen(key, entry.len);
+                    memory.seen(&entry);
                 }
                 if entry.hit_before.swap(true, Relaxed) {
                     self.writer.promote(&entry);
@@ -369,11 +338,11 @@ impl Store {
 
     /// Returns whether the slowest tier for `key` could store `bytes` more and still have an eighth
     /// free. Pending copies from memory count as stored. Prefetching leaves this margin for data
-    /// that clients request.
-    pub fn has_space(&self, key: &SegmentKey, bytes: u64) -> bool {
+    /// that clients request. The limit of the share that has `label` applies too.
+    pub fn has_space(&self, key: &SegmentKey, label: u64, bytes: u64) -> bool {
         let last = self.tiers.disk_for(key).or(self.tiers.memory.as_ref());
         let bytes = bytes + self.writer.backlog_bytes() / self.tiers.disks.len().max(1) as u64;
-        last.map(|tier| tier.space()).is_some_and(|space| bytes + space.total_bytes / 8 <= space.free_bytes)
+        last.map(|tier| tier.space_for(label)).is_some_and(|space| bytes + space.total_bytes / 8 <= space.free_bytes)
     }
 
     /// Returns whether the memory tier could store `bytes` more without evicting anything.
@@ -476,6 +445,7 @@ impl Store {
             warmed: options.warmed,
             trial: true,
             spares_hot: false,
+            copy: options.copy,
             admitted: false,
         })
     }
@@ -510,30 +480,6 @@ impl Store {
     pub fn flush(&self) {
         self.writer.flush();
     }
-
-    /// Returns the current statistics and updates the `efc_cache_used_bytes` and
-    /// `efc_cache_capacity_bytes` gauges.
-    ///
-    /// This may block, because it also punches holes for removed entries whose last reader has
-    /// finished.
-    pub fn stats(&self) -> StoreStats {
-        let tiers: Vec<TierStats> = self.tiers.all().map(|s| s.stats()).collect();
-        for label in ["memory", "disk"] {
-            let of =
-                |f: fn(&TierStats) -> u64| tiers.iter().filter(|t| t.tier.label() == label).map(f).sum::<u64>() as f64;
-            gauge!("efc_cache_used_bytes", "tier" => label).set(of(|t| t.used_bytes));
-            gauge!("efc_cache_capacity_bytes", "tier" => label).set(of(|t| t.capacity_bytes));
-        }
-        let c = &self.tiers.counters;
-        StoreStats {
-            tiers,
-            hits: c.hits.load(Relaxed),
-            misses: c.misses.load(Relaxed),
-            corrupt: c.corrupt.load(Relaxed),
-            evictions: c.evictions.load(Relaxed),
-            bypassed: c.bypassed.load(Relaxed),
-        }
-    }
 }
 
 impl Tiers {
@@ -543,8 +489,8 @@ impl Tiers {
     }
 
     /// Reports a hit in memory to the disks, which would otherwise evict the hottest data first.
-    fn hit_on_disks(&self, key: &SegmentKey) {
-        self.disks.iter().find_map(|disk| disk.get(key));
+    fn hit_on_disks(&self, key: &SegmentKey, as_owner: bool) {
+        self.disks.iter().find_map(|disk| disk.get(key, as_owner));
     }
 
     /// Chooses the disk for a new key by weighted rendezvous hashing over the healthy disks. When a

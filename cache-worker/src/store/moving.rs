@@ -1,11 +1,12 @@
 //! The operations of a [`Store`] that move segments to and from other workers.
 
-use super::{InsertOptions, Inserted, Segment, Store};
+use super::{CopyTerms, InsertOptions, Inserted, Segment, Store};
 use efc_common::checksum;
 use efc_common::id::SegmentKey;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Put;
 use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -17,8 +18,33 @@ impl Store {
         (!has_expired || entry.pinned.load(Relaxed)).then_some(Segment { entry })
     }
 
-    /// Returns each key once. Pinned ones come first, then those in memory, and within a tier those
-    /// that its policy values most.
+    /// Returns the time on the store's clock, in Unix seconds.
+    pub fn now_s(&self) -> u32 {
+        self.tiers.clock.now_s()
+    }
+
+    /// Returns whether a tier has spare room for a copy of `bytes` that begins at `key`.
+    pub fn takes_copy(&self, key: &SegmentKey, terms: CopyTerms, bytes: u64) -> bool {
+        self.tiers.memory.iter().chain(self.tiers.disk_for(key)).any(|tier| tier.takes_copy(terms, bytes))
+    }
+
+    /// Returns the copies that have been read since the last call.
+    pub fn take_copy_hits(&self) -> HashSet<SegmentKey> {
+        self.tiers.all().flat_map(|tier| tier.take_copy_hits()).collect()
+    }
+
+    /// Tells the eviction policy that another worker's copy of `key` has been read.
+    pub fn count_copy_hit(&self, key: &SegmentKey) {
+        self.tiers.all().for_each(|tier| drop(tier.get(key, true)));
+    }
+
+    /// Removes the copies of hot blocks that nobody reads any more. May block on a disk.
+    pub fn drop_cooled(&self) {
+        self.tiers.all().for_each(|tier| tier.drop_cooled());
+    }
+
+    /// Returns each key that is no copy. Pinned ones come first, then those in memory, and within a
+    /// tier those that its policy values most.
     pub fn hottest_first(&self) -> Vec<SegmentKey> {
         let mut all = Vec::new();
         for tier in self.tiers.all() {
@@ -58,11 +84,11 @@ impl Store {
         if self.encrypts() && put.dataset.is_none() {
             return Err(Error::new(Kind::NoSpace, "this worker encrypts, so it must know the segment's dataset"));
         }
-        if !put.pinned && self.contains(&key) {
+        if !put.pinned && self.tiers.all().filter_map(|tier| tier.get(&key, true)).count() > 0 {
             return Ok(());
         }
         let (ttl, dataset) = ((put.ttl_ms > 0).then(|| Duration::from_millis(put.ttl_ms)), put.dataset.unwrap_or(0));
-        let options = InsertOptions { pinned: put.pinned, ttl, dataset, label: put.label, warmed: false };
+        let options = InsertOptions { pinned: put.pinned, ttl, dataset, label: put.label, ..Default::default() };
         match self.insert(key, &[put.data], &put.sums, options) {
             Inserted::Stored(_) => Ok(()),
             Inserted::Bypassed(why) => Err(Error::new(Kind::NoSpace, "not cached").with("reason", why.label())),

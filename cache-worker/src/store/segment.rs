@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use super::append::Appender;
 use super::encryption::Encryption;
 use super::mapping::Mapping;
+use super::policy::CopyTerms;
 use super::slab::Slab;
 use super::whole::WholeFile;
 
@@ -128,6 +129,8 @@ pub(super) struct SlabEntry {
     pub(super) label: u64,
     sums: [u32; GRANULES_PER_SEGMENT],
     pub(super) pinned: AtomicBool,
+    /// The [`CopyTerms`] of a copy, or 0. Only modified while the slab's state is locked.
+    pub(super) copy: AtomicU32,
     /// Whether this disk entry has had a hit. If so, the next hit may promote it to memory.
     pub(super) hit_before: AtomicBool,
     /// For a memory entry, whether a disk tier has been asked to store a copy. For a disk entry,
@@ -150,6 +153,7 @@ pub(super) struct NewEntry<'a> {
     pub(super) label: u64,
     pub(super) sums: &'a [u32],
     pub(super) pinned: bool,
+    pub(super) copy: Option<CopyTerms>,
     pub(super) verified: bool,
 }
 
@@ -167,11 +171,16 @@ impl SlabEntry {
             label: n.label,
             sums,
             pinned: AtomicBool::new(n.pinned),
+            copy: AtomicU32::new(n.copy.map_or(0, |terms| terms.0.get())),
             hit_before: AtomicBool::new(false),
             offered: AtomicBool::new(false),
             copy_resolved: AtomicBool::new(false),
             verified: AtomicBool::new(n.verified),
         }
+    }
+
+    pub(super) fn copy(&self) -> Option<CopyTerms> {
+        std::num::NonZeroU32::new(self.copy.load(Relaxed)).map(CopyTerms)
     }
 
     pub(super) fn sums(&self) -> &[u32] {

@@ -49,7 +49,7 @@ impl Store {
     /// if the slot's seal is no longer `seal`.
     pub fn touch(&self, at: u64, seal: u64) {
         if let Some(memory) = &self.tiers.memory {
-            memory.touch(at, seal).inspect(|key| self.tiers.hit_on_disks(key));
+            memory.touch(at, seal).inspect(|key| self.tiers.hit_on_disks(key, false));
             self.tiers.counters.looked_up(Tier::Memory, true);
         }
     }

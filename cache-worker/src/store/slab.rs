@@ -36,7 +36,7 @@ use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, tags_bytes};
 use super::index::{Index, IndexRecord, index_bytes};
 use super::mapping::Mapping;
-use super::policy::{self, Candidate, Policy};
+use super::policy::{Candidate, CopyTerms, Partitions, Policy};
 use super::segment::{FreedSlot, LargeFolios, MemoryShare, NewEntry, SlabEntry, SlabStorage, Tier, sum_count};
 use super::table::{SlabTable, SlotAllocator, candidate, cost};
 use super::whole::MARKER_BYTES;
@@ -105,13 +105,16 @@ pub(super) struct PutRequest<'a> {
     pub(super) trial: bool,
     /// See [`Candidate::spares_hot`].
     pub(super) spares_hot: bool,
+    /// See [`Candidate::copy`].
+    pub(super) copy: Option<CopyTerms>,
     /// Whether [`Slab::admits`] has already accepted this key.
     pub(super) admitted: bool,
 }
 
 impl PutRequest<'_> {
     fn candidate(&self) -> Candidate {
-        Candidate { spares_hot: self.spares_hot, warmed: self.warmed, ..candidate(&self.key, self.len, self.trial) }
+        let (spares_hot, warmed, trial) = (self.spares_hot, self.warmed, self.trial);
+        Candidate { spares_hot, warmed, trial, ..candidate(&self.key, self.len, self.label, self.copy) }
     }
 }
 
@@ -119,6 +122,7 @@ impl Slab {
     /// Creates an empty slab. Use [`Slab::adopt`] to add recovered entries.
     pub(super) fn new(spec: SlabSpec) -> Arc<Self> {
         let free = SlotAllocator::new(spec.folios.is_some());
+        let policy = Partitions::new(spec.policy, spec.quota, spec.clock.clone());
         Arc::new_cyclic(|weak| Slab {
             shared: Arc::new(SlabStorage {
                 tier: spec.tier,
@@ -137,7 +141,7 @@ impl Slab {
             clock: spec.clock,
             counters: spec.counters,
             ejected: AtomicBool::new(false),
-            state: Mutex::new(SlabTable::new(policy::build(spec.policy, spec.quota), spec.quota, free)),
+            state: Mutex::new(SlabTable::new(policy, spec.quota, free)),
             reclaim: Mutex::new(()),
         })
     }
@@ -157,12 +161,14 @@ impl Slab {
                 label: r.label,
                 sums: &r.sums[..sum_count(r.len)],
                 pinned: r.pinned,
+                copy: (r.is_copy && !r.pinned).then(|| CopyTerms::repeated(0)),
                 verified: false,
             };
             s.used += cost(r.len);
             s.resident += cost(r.len);
             s.generation = s.generation.max(r.generation);
-            s.link(Arc::new(SlabEntry::new(&self.shared, entry)), candidate(&r.key, r.len, false));
+            let entry = Arc::new(SlabEntry::new(&self.shared, entry));
+            s.link(entry.clone(), entry.candidate());
         }
         // Reverse the list, so that low slots are reused first and the files stay short.
         let free = (0..slots).rev().filter(|i| s.slots[*i as usize].is_none()).collect();
@@ -173,8 +179,9 @@ impl Slab {
     /// and treated as a miss.
     ///
     /// The returned flag is true if the policy counted a new access, rather than a continuation of
-    /// the previous one.
-    pub(super) fn get(&self, key: &SegmentKey) -> Option<(Arc<SlabEntry>, bool)> {
+    /// the previous one. A lookup `as_owner` makes a copy an ordinary entry, because it may be the
+    /// last one.
+    pub(super) fn get(&self, key: &SegmentKey, as_owner: bool) -> Option<(Arc<SlabEntry>, bool)> {
         let mut s = self.state.lock();
         let entry = s.find(key).filter(|e| self.is_readable(e))?.clone();
         if !entry.pinned.load(Relaxed) {
@@ -185,7 +192,11 @@ impl Slab {
                 self.counters.removed(self.shared.tier, Removal::Ttl, gone.is_some() as u64);
                 return None;
             }
-            return Some((entry.clone(), s.policy.hit(entry.slot)));
+            if as_owner && entry.copy().is_some() {
+                s.own(&entry, false);
+                return Some((entry, true));
+            }
+            return Some((entry.clone(), s.hit(&entry)));
         }
         Some((entry, false))
     }
@@ -210,9 +221,14 @@ impl Slab {
         let s = &mut *guard;
         // A slot is reused only after its entry has left the table and its seal has been broken.
         // The lock keeps entries in the table, so a matching seal identifies the segment.
-        let entry = s.slots.get(slot as usize)?.as_ref()?;
+        let entry = s.slots.get(slot as usize)?.clone()?;
         let is_tracked = share.seals.get(slot) == Some(seal) && !entry.pinned.load(Relaxed);
-        (is_tracked && s.policy.hit(slot as u32)).then_some(entry.key)
+        (is_tracked && s.hit(&entry)).then_some(entry.key)
+    }
+
+    /// Returns the copies that have been read since the last call.
+    pub(super) fn take_copy_hits(&self) -> impl Iterator<Item = SegmentKey> {
+        std::mem::take(&mut self.state.lock().copy_hits).into_iter()
     }
 
     /// Treats an entry as if a warm-up had just stored it. Returns whether it is present.
@@ -220,7 +236,7 @@ impl Slab {
         let mut s = self.state.lock();
         let Some(entry) = s.find(key).filter(|e| self.is_readable(e)).cloned() else { return false };
         if !entry.pinned.load(Relaxed) {
-            s.policy.insert(entry.slot, Candidate { warmed: true, ..candidate(key, entry.len, false) });
+            s.own(&entry, true);
         }
         true
     }
@@ -230,9 +246,9 @@ impl Slab {
         self.shared.share.as_ref()
     }
 
-    /// Informs the eviction policy that another tier served a request for `key`.
-    pub(super) fn seen(&self, key: &SegmentKey, len: u32) {
-        self.state.lock().policy.seen(candidate(key, len, false));
+    /// Informs the eviction policy that another tier served a request for `entry`.
+    pub(super) fn seen(&self, entry: &SlabEntry) {
+        self.state.lock().policy.seen(entry.candidate());
     }
 
     /// Stores a segment. If space is needed, evicts entries that `can_evict` accepts. The segment
@@ -276,18 +292,18 @@ impl Slab {
         self.publish(slot, r)
     }
 
-    /// Returns whether `key` is missing and the eviction policy would admit it directly, skipping
-    /// its window for provisional entries (see [`Candidate::trial`]).
+    /// Returns whether another tier's `entry` is missing and would be admitted directly, skipping
+    /// the window for provisional entries (see [`Candidate::trial`]).
     ///
     /// If `fetched` is true, this also counts an access to the key. Hits in other tiers are counted
     /// through `seen` instead.
-    pub(super) fn admits(&self, key: &SegmentKey, len: u32, fetched: bool) -> bool {
-        let mut s = self.state.lock();
+    pub(super) fn admits(&self, entry: &SlabEntry, fetched: bool) -> bool {
+        let (mut s, key, len) = (self.state.lock(), &entry.key, entry.len);
         if self.ejected() || s.find(key).is_some_and(|e| self.is_readable(e)) {
             return false;
         }
         let full = s.resident + cost(len) > self.resident_limit(&s);
-        let c = Candidate { full, promoted: self.tier() == Tier::Memory, ..candidate(key, len, false) };
+        let c = Candidate { full, promoted: self.tier() == Tier::Memory, ..entry.candidate() };
         if fetched {
             s.policy.seen(c);
         }
@@ -338,10 +354,10 @@ impl Slab {
         let mut sums = [0; GRANULES_PER_SEGMENT];
         sums[..r.sums.len()].copy_from_slice(r.sums);
         let (key, len, pinned, expires_ms, secret) = (r.key, r.len, r.pinned, r.expires_ms, r.secret);
-        let encrypted = self.shared.encryption.is_some();
+        let (encrypted, is_copy, label) = (self.shared.encryption.is_some(), r.copy.is_some(), r.label);
         index.write(
             slot,
-            &IndexRecord { key, len, pinned, encrypted, generation, expires_ms, secret, label: r.label, sums },
+            &IndexRecord { key, len, pinned, encrypted, is_copy, generation, expires_ms, secret, label, sums },
         )
     }
 
@@ -356,6 +372,7 @@ impl Slab {
             label: r.label,
             sums: r.sums,
             pinned: r.pinned,
+            copy: r.copy,
             verified: true,
         };
         let entry = Arc::new(SlabEntry::new(&self.shared, fresh));
@@ -470,10 +487,11 @@ impl Slab {
         }
         if pinned {
             s.pinned += cost(entry.len);
-            s.policy.remove(entry.slot);
+            s.policy.remove(entry.slot, cost(entry.len));
+            entry.copy.store(0, Relaxed);
         } else {
             s.pinned -= cost(entry.len);
-            s.policy.insert(entry.slot, candidate(key, entry.len, false));
+            s.policy.insert(entry.slot, entry.candidate());
         }
         drop(guard);
         // Our reference keeps the slot from being reused while its record is rewritten.
@@ -524,6 +542,8 @@ impl Slab {
             used_bytes: s.used + self.overhead_bytes(s.free.charged(None)),
             segments: s.map.len() as u64,
             pinned_bytes: s.pinned,
+            copy_bytes: s.policy.copy_bytes(),
+            share_bytes: s.policy.share_bytes().map(|(name, bytes)| (name.into(), bytes)).collect(),
             ejected: self.ejected(),
         }
     }

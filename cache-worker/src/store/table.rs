@@ -5,13 +5,14 @@
 //! unless it is pinned.
 
 use std::collections::HashMap;
+use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use efc_common::id::SegmentKey;
 
-use super::policy::{Candidate, EvictionPolicy};
+use super::policy::{Candidate, CopyTerms, Partitions};
 use super::segment::SlabEntry;
 use super::whole::WholeFile;
 
@@ -118,7 +119,7 @@ pub(super) struct SlabTable {
     pub(super) map: KeyMap,
     pub(super) slots: Vec<Option<Arc<SlabEntry>>>,
     pub(super) free: SlotAllocator,
-    pub(super) policy: Box<dyn EvictionPolicy>,
+    pub(super) policy: Partitions,
     /// The effective quota. It is lowered when the file system runs out of space.
     pub(super) limit: u64,
     /// An upper bound on the bytes that the data file occupies now. It includes writes in progress,
@@ -130,16 +131,27 @@ pub(super) struct SlabTable {
     pub(super) generation: u64,
     /// When an entry was last evicted to free space, on the store's clock.
     pub(super) evicted_ms: u64,
+    /// The copies that have been read since their owners were last told.
+    pub(super) copy_hits: HashSet<SegmentKey>,
 }
 
+/// The hits on copies that are kept for one report.
+const COPY_HITS_MAX: usize = 8192;
+
 /// Describes a key to the eviction policy.
-pub(super) fn candidate(key: &SegmentKey, len: u32, trial: bool) -> Candidate {
-    Candidate { hash: key_hash(key), cost: cost(len) as u32, trial, ..Candidate::default() }
+pub(super) fn candidate(key: &SegmentKey, len: u32, label: u64, copy: Option<CopyTerms>) -> Candidate {
+    Candidate { hash: key_hash(key), cost: cost(len) as u32, label, copy, ..Candidate::default() }
+}
+
+impl SlabEntry {
+    pub(super) fn candidate(&self) -> Candidate {
+        candidate(&self.key, self.len, self.label, self.copy())
+    }
 }
 
 impl SlabTable {
     /// Creates an empty table with a limit of `limit` bytes.
-    pub(super) fn new(policy: Box<dyn EvictionPolicy>, limit: u64, free: SlotAllocator) -> Self {
+    pub(super) fn new(policy: Partitions, limit: u64, free: SlotAllocator) -> Self {
         SlabTable {
             map: KeyMap::default(),
             slots: Vec::new(),
@@ -151,16 +163,34 @@ impl SlabTable {
             pinned: 0,
             generation: 0,
             evicted_ms: 0,
+            copy_hits: HashSet::new(),
         }
+    }
+
+    /// Counts a read of an entry, and returns whether the policy takes it for a new access.
+    pub(super) fn hit(&mut self, entry: &SlabEntry) -> bool {
+        if entry.copy().is_some() && self.copy_hits.len() < COPY_HITS_MAX {
+            self.copy_hits.insert(entry.key);
+        }
+        self.policy.hit(entry.slot)
     }
 
     /// Removes an entry from the table and the policy.
     pub(super) fn unlink(&mut self, key: &SegmentKey) -> Option<Arc<SlabEntry>> {
         let slot = self.map.remove(key)?;
         let entry = self.slots[slot as usize].take()?;
-        self.policy.remove(slot);
+        if !entry.pinned.load(Relaxed) {
+            self.policy.remove(slot, cost(entry.len));
+        }
         self.forget(&entry);
         Some(entry)
+    }
+
+    /// Tracks an unpinned entry anew, as one that this worker owns.
+    pub(super) fn own(&mut self, entry: &SlabEntry, warmed: bool) {
+        self.policy.remove(entry.slot, cost(entry.len));
+        entry.copy.store(0, Relaxed);
+        self.policy.insert(entry.slot, Candidate { warmed, ..entry.candidate() });
     }
 
     /// Updates the byte counts for an entry that was just removed from the table and the policy.

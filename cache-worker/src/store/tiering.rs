@@ -77,7 +77,7 @@ fn delayed_copies_count_against_the_space_for_prefetching() {
     let dir = TierKind::Disk.dir();
     let store = open(two_tiers(dir.path(), 256 << 20, 32 << 20)).expect("open");
     let mut stored = 0;
-    while store.has_space(&key(stored), 0) {
+    while store.has_space(&key(stored), 0, 0) {
         insert(&store, stored);
         stored += 1;
     }
@@ -215,7 +215,7 @@ fn full_disk_rejects_segments_that_it_would_soon_evict() {
 }
 
 /// Returns configurations of the same capacity: memory only, disk only, and memory above a disk.
-fn layouts(dir: &std::path::Path) -> [StoreConfig; 3] {
+pub(super) fn layouts(dir: &std::path::Path) -> [StoreConfig; 3] {
     let [alone, below] = ["alone", "below"].map(|name| dir.join(name));
     [
         TierKind::Memfd.config(dir, 32 << 20),
@@ -225,7 +225,7 @@ fn layouts(dir: &std::path::Path) -> [StoreConfig; 3] {
 }
 
 /// Reads `keys` as segments of 64 KiB, of which the layouts hold about 500. Returns the hit rate.
-fn read_small(store: &Store, keys: impl IntoIterator<Item = u64>, options: InsertOptions) -> f64 {
+pub(super) fn read_small(store: &Store, keys: impl IntoIterator<Item = u64>, options: InsertOptions) -> f64 {
     let bytes = content(1, 64 << 10);
     let sums = efc_common::checksum::granule_sums(&bytes);
     let hits = Vec::from_iter(keys.into_iter().map(|n| {
@@ -358,6 +358,7 @@ fn table_uses_at_most_320_bytes_per_segment() {
             len: SEGMENT_BYTES,
             pinned: false,
             encrypted: false,
+            is_copy: false,
             secret: 0,
             label: 0,
             generation: n as u64,

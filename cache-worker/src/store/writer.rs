@@ -122,7 +122,7 @@ impl Writer {
         if entry.offered.swap(true, Relaxed) {
             return;
         }
-        if !(disk.admits(&entry.key, entry.len, true) || entry.pinned.load(Relaxed)) {
+        if !(disk.admits(entry, true) || entry.pinned.load(Relaxed)) {
             return entry.copy_resolved.store(true, Relaxed);
         }
         let mut q = self.state.queue.lock();
@@ -158,7 +158,7 @@ impl Writer {
     /// Queues a disk entry for promotion after a repeated hit, if the memory tier admits it.
     pub(super) fn promote(&self, entry: &Arc<SlabEntry>) {
         let Some(memory) = &self.state.tiers.memory else { return };
-        if self.thread.is_none() || entry.offered.load(Relaxed) || !memory.admits(&entry.key, entry.len, false) {
+        if self.thread.is_none() || entry.offered.load(Relaxed) || !memory.admits(entry, false) {
             return;
         }
         let mut q = self.state.queue.lock();
@@ -361,7 +361,7 @@ impl WriterState {
         let promote = matches!(job, Job::Promote(_));
         let pinned = !promote && entry.pinned.load(Relaxed);
         // The target may have filled up since its policy admitted the entry, so ask it again.
-        if !(pinned || target.admits(&entry.key, entry.len, false)) {
+        if !(pinned || target.admits(entry, false)) {
             return;
         }
         let segment = Segment { entry: entry.clone() };
@@ -381,6 +381,7 @@ impl WriterState {
             warmed: false,
             trial: false,
             spares_hot: false,
+            copy: entry.copy(),
             admitted: true,
         };
         let can_evict = |e: &SlabEntry| !promote || e.copy_resolved.load(Relaxed);

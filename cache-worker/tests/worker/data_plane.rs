@@ -2,7 +2,7 @@
 //! its requests.
 
 use bytes::Bytes;
-use efc_client::peers::{FileRef, PeersOptions, ReadFlags, ReadItem, Tier, concat};
+use efc_client::peers::{FileRef, PeersOptions, ReadFlags, ReadItem, Replicas, Tier, concat};
 use efc_client::wire::{Connection, Endpoint, Identity};
 use efc_common::block::{SEGMENT_BYTES, widen};
 use efc_common::checksum::{granule_sums, verify};
@@ -44,6 +44,7 @@ fn read_request(file: &FileRef, range: Range<u64>) -> data::Read {
         by_location: false,
         knows_appended: true,
         needs_memory: false,
+        via: 0,
     }
 }
 
@@ -363,8 +364,8 @@ async fn fill_pin_and_evict_control_which_segments_are_cached() {
     let cached = ReadFlags { cached_only: true };
     let e = peers.read(&file, 0..100, cached).expect("stream").collect().await.expect_err("cold");
     assert!(e.is(Kind::NotFound) && origin.read_count() == 0);
-    assert_eq!(peers.fill(&file, 0..MIB).await.expect("fill"), MIB);
-    assert_eq!(peers.fill(&file, 0..MIB).await.expect("fill again"), 0);
+    assert_eq!(peers.fill(&file, 0..MIB, Replicas(1)).await.expect("fill"), MIB);
+    assert_eq!(peers.fill(&file, 0..MIB, Replicas(1)).await.expect("fill again"), 0);
     let got = peers.read(&file, 0..MIB, cached).expect("stream").collect().await.expect("warm");
     assert!(concat(&got) == data.slice(..MIB as usize));
     use data::manage::Action;

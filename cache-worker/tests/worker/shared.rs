@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use bytes::Bytes;
-use efc_client::peers::{FileRef, Payload, Peers, PeersOptions, PrefetchItem, ReadFlags};
+use efc_client::peers::{FileRef, Payload, Peers, PeersOptions, PrefetchItem, ReadFlags, Replicas};
 use efc_client::wire::{Connection, Endpoint};
 use efc_common::Kind;
 use efc_common::block::SEGMENT_BYTES;
@@ -178,7 +178,7 @@ async fn a_prefetched_file_needs_no_request_and_only_its_first_read_counts_as_a_
     assert!(read_shared(&peers, &mine, 0..mine.size) == Some(data));
 
     // A warm-up stands in for another client, because it does not refresh this client's locations.
-    peers.fill(&taken, 0..taken.size).await.expect("fill");
+    peers.fill(&taken, 0..taken.size, Replicas(1)).await.expect("fill");
     assert!(read_shared(&peers, &taken, 0..10).is_none(), "another client's first read must revoke the location");
 
     // The worker must learn of the first read even if it has evicted the file by then.

@@ -113,6 +113,8 @@ struct Tier {
     used_bytes: u64,
     segments: u64,
     pinned_bytes: u64,
+    /// The part of `used_bytes` that holds copies of other workers' data.
+    copy_bytes: u64,
     /// Whether the tier was disabled after an I/O error.
     ejected: bool,
 }
@@ -128,10 +130,10 @@ struct FilesReport {
     bytes: u64,
     /// Files that were fully cached, so that the action covered every byte.
     files_whole: u64,
-    /// Cached segments that the action covered. After a ring change, two workers may hold the same
-    /// segment, which then counts twice.
+    /// Cached segments that the action covered. A segment counts for each worker that holds it
+    /// after a ring change or a warm-up with replicas.
     segments: u64,
-    /// The total size of those segments.
+    /// The size of those segments, up to that of each file.
     cached_bytes: u64,
     /// The part of `cached_bytes` that is now pinned.
     pinned_bytes: u64,
@@ -191,6 +193,7 @@ fn worker(w: &WorkerInfo, reply: Result<data::CacheStats>) -> WorkerCache {
         used_bytes: t.used,
         segments: t.segments,
         pinned_bytes: t.pinned,
+        copy_bytes: t.copies,
         ejected: t.ejected,
     };
     WorkerCache {
@@ -208,7 +211,7 @@ fn worker(w: &WorkerInfo, reply: Result<data::CacheStats>) -> WorkerCache {
 }
 
 fn workers_table(r: &CacheReport) -> String {
-    let mut t = TextTable::new(&["WORKER", "TIER", "CAPACITY", "USED", "USED%", "SEGMENTS", "PINNED"]);
+    let mut t = TextTable::new(&["WORKER", "TIER", "CAPACITY", "USED", "USED%", "SEGMENTS", "PINNED", "COPIES"]);
     for w in &r.workers {
         for tier in &w.tiers {
             let name = if tier.ejected { format!("{} (out of use)", tier.name) } else { tier.name.clone() };
@@ -220,6 +223,7 @@ fn workers_table(r: &CacheReport) -> String {
                 percent(tier.used_bytes, tier.capacity_bytes),
                 tier.segments.to_string(),
                 show_bytes(tier.pinned_bytes),
+                show_bytes(tier.copy_bytes),
             ]);
         }
     }
@@ -289,7 +293,8 @@ async fn manage(found: &DatasetFile, action: Action, sum: &[AtomicU64; 3], progr
     let size = found.file.size;
     match found.origin.peers.manage(&found.file, action).await {
         Ok(m) => {
-            sum.iter().zip([m.segments, m.bytes, m.pinned_bytes]).for_each(|(n, add)| {
+            // Several workers may hold the same data.
+            sum.iter().zip([m.segments, m.bytes.min(size), m.pinned_bytes.min(size)]).for_each(|(n, add)| {
                 n.fetch_add(add, Relaxed);
             });
             progress.bytes.fetch_add(size, Relaxed);

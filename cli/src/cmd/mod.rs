@@ -10,6 +10,7 @@ mod dataset;
 mod masters;
 mod ring;
 mod sessions;
+mod share;
 mod status;
 mod token;
 mod volume;
@@ -102,6 +103,13 @@ pub(crate) enum AdminCommand {
         #[command(subcommand)]
         command: cache::CacheCommand,
     },
+    /// Reserve or limit the cache of some datasets, and weight their bandwidth
+    Share {
+        #[command(flatten)]
+        context: Context,
+        #[command(subcommand)]
+        command: share::ShareCommand,
+    },
     /// Open the dashboard: hit rates, workloads, mounts, datasets and nodes
     Dashboard {
         #[command(flatten)]
@@ -154,6 +162,7 @@ impl AdminCommand {
                 AdminCommand::Volume { context, command } => volume::run(&context, command).await,
                 AdminCommand::Warmup { context, args } => warmup::run(&context, args).await,
                 AdminCommand::Cache { context, command } => cache::run(&context, command).await,
+                AdminCommand::Share { context, command } => share::run(&context, command).await,
                 AdminCommand::Dashboard { context, args } => dashboard::open(&context, args).await,
                 AdminCommand::Top { context, args } => dashboard::top(&context, args).await,
                 AdminCommand::Why { context, args } => why::run(&context, args).await,

@@ -14,6 +14,7 @@ use crate::progress::{Failure, Progress};
 use clap::Args;
 use efc_catalog::trace::TraceName;
 use efc_catalog::warm::{Loaded, Walk, WarmTarget, part_of, track};
+use efc_client::peers::Replicas;
 use efc_common::block::split_blocks;
 use efc_common::error::Context as _;
 use efc_common::task::TaskGroup;
@@ -36,7 +37,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 const EXAMPLES: &str = "Examples:\n  efc warmup dataset://images/train\n  efc warmup /mnt/images/train\n  efc \
     warmup --list-from files.txt --concurrency 64\n  efc warmup dataset://images --dry-run -o json\n  efc warmup \
-    --trace start-up dataset://envs";
+    --trace start-up dataset://envs\n  efc warmup --everywhere dataset://models/llama";
 
 /// Arguments of `efc warmup`.
 #[derive(Debug, Args)]
@@ -52,6 +53,12 @@ pub(crate) struct WarmupArgs {
     /// Number of 4 MiB blocks to load concurrently. Applies only to dataset:// paths.
     #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=4096))]
     concurrency: u32,
+    /// Keep each block on this many workers. One of them fetches it, and the others copy it.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    replicas: u32,
+    /// Keep each block on every worker, so that each host reads it from its own.
+    #[arg(long, conflicts_with = "replicas")]
+    everywhere: bool,
     /// Only count files, bytes and the requests the origin would get.
     #[arg(long)]
     dry_run: bool,
@@ -61,6 +68,12 @@ pub(crate) struct WarmupArgs {
     /// Cancel a running warm-up. The dashboard shows its number.
     #[arg(long, value_name = "JOB", conflicts_with_all = ["paths", "list_from", "dry_run"])]
     cancel: Option<u64>,
+}
+
+impl WarmupArgs {
+    fn replicas(&self) -> Replicas {
+        if self.everywhere { Replicas::EVERYWHERE } else { Replicas(self.replicas) }
+    }
 }
 
 /// The JSON output of `efc warmup`.
@@ -107,15 +120,15 @@ pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
             .await?;
         return context.print(&serde_json::json!({ "cancelled": job }), |_| format!("job {job} is cancelled"));
     }
-    let mut paths = args.paths;
+    let mut paths = args.paths.clone();
     if let Some(file) = &args.list_from {
         paths.extend(read_list(file)?);
     }
     let targets = group_paths(&paths)?;
     let progress = Progress::new();
     let cancelled = match &args.trace {
-        Some(trace) => progress.drive(replay(context, &targets, trace, &progress)).await?,
-        None => progress.drive(warm(context, &targets, args.concurrency as usize, args.dry_run, &progress)).await?,
+        Some(trace) => progress.drive(replay(context, &targets, trace, args.replicas(), &progress)).await?,
+        None => progress.drive(warm(context, &targets, &args, &progress)).await?,
     };
     let blocks_counted = args.trace.is_none() && targets.mounts.is_empty() || args.dry_run;
     let report = report(&progress, args.dry_run, cancelled, blocks_counted);
@@ -123,13 +136,8 @@ pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
     progress.verdict(cancelled, "warmed")
 }
 
-async fn warm(
-    context: &Context,
-    targets: &Targets,
-    concurrency: usize,
-    dry_run: bool,
-    progress: &Progress,
-) -> Result<()> {
+async fn warm(context: &Context, targets: &Targets, args: &WarmupArgs, progress: &Progress) -> Result<()> {
+    let (dry_run, replicas) = (args.dry_run, args.replicas());
     if !targets.datasets.is_empty() {
         let cluster = context.cluster().await?;
         if cluster.ring.is_empty() && !dry_run {
@@ -139,7 +147,7 @@ async fn warm(
         }
         let work = async |files: BoxStream<'static, DatasetFile>| match dry_run {
             true => files.for_each(async |_| ()).await,
-            false => fill(files, concurrency, progress).await,
+            false => fill(files, args.concurrency as usize, replicas, progress).await,
         };
         let walk = each_file(&cluster, &targets.datasets, progress, work);
         if dry_run {
@@ -153,13 +161,19 @@ async fn warm(
         if dry_run {
             count_mounted(mountpoint, paths, progress);
         } else {
-            warm_mounted(mountpoint, Request::Warm { paths: paths.clone() }, progress).await;
+            warm_mounted(mountpoint, Request::Warm { paths: paths.clone(), replicas: replicas.0 }, progress).await;
         }
     }
     Ok(())
 }
 
-async fn replay(context: &Context, targets: &Targets, trace: &TraceName, progress: &Progress) -> Result<()> {
+async fn replay(
+    context: &Context,
+    targets: &Targets,
+    trace: &TraceName,
+    replicas: Replicas,
+    progress: &Progress,
+) -> Result<()> {
     for path in &targets.datasets {
         let (cluster, tasks) = (context.cluster().await?, TaskGroup::new());
         let (_stop, ring) = (tasks.token().drop_guard(), cluster.watch(&tasks));
@@ -171,13 +185,14 @@ async fn replay(context: &Context, targets: &Targets, trace: &TraceName, progres
             let (names, peers, root) = (source.catalog.clone(), source.peers.clone(), source.backend.root().await?);
             trees.push(WarmTarget { names, peers, root, at: at.into(), path: part });
         }
-        let (walk, top) = (Walk::of(Some(trace.clone())), PathBuf::from(format!("dataset://{}", path.name)));
+        let (walk, top) = (Walk::of(Some(trace.clone()), replicas), PathBuf::from(format!("dataset://{}", path.name)));
         let mut tracker = WarmupTracker::new(&top, progress);
         walk.run_showing(&trees, |now| tracker.add(now.into())).await;
         tracker.add(WarmupUpdate { done: true, ..walk.progress().into() });
     }
     for (mountpoint, paths) in &targets.mounts {
-        warm_mounted(mountpoint, Request::WarmTrace { trace: trace.to_string(), paths: paths.clone() }, progress).await;
+        let request = Request::WarmTrace { trace: trace.to_string(), paths: paths.clone(), replicas: replicas.0 };
+        warm_mounted(mountpoint, request, progress).await;
     }
     Ok(())
 }
@@ -195,7 +210,7 @@ struct Filling {
     failed: AtomicBool,
 }
 
-async fn fill(files: BoxStream<'static, DatasetFile>, concurrency: usize, progress: &Progress) {
+async fn fill(files: BoxStream<'static, DatasetFile>, concurrency: usize, replicas: Replicas, progress: &Progress) {
     let blocks = files.flat_map(|found| {
         let mut ranges: Vec<Range<u64>> = split_blocks(0..found.file.size).collect();
         if ranges.is_empty() {
@@ -208,7 +223,9 @@ async fn fill(files: BoxStream<'static, DatasetFile>, concurrency: usize, progre
     });
     let loaded = Loaded::default();
     blocks
-        .for_each_concurrent(concurrency, async |(file, range)| fill_block(&file, range, progress, &loaded).await)
+        .for_each_concurrent(concurrency, async |(file, range)| {
+            fill_block(&file, range, replicas, progress, &loaded).await
+        })
         .await;
     if let Some(lost) = loaded.check().await {
         progress.files.fetch_sub(lost.files, Ordering::Relaxed);
@@ -217,11 +234,11 @@ async fn fill(files: BoxStream<'static, DatasetFile>, concurrency: usize, progre
     }
 }
 
-async fn fill_block(file: &Filling, range: Range<u64>, progress: &Progress, loaded: &Loaded) {
+async fn fill_block(file: &Filling, range: Range<u64>, replicas: Replicas, progress: &Progress, loaded: &Loaded) {
     let bytes = range.end - range.start;
     let DatasetFile { path, origin, file: version } = &file.found;
     if bytes > 0 && !file.failed.load(Ordering::Relaxed) {
-        match origin.peers.fill(version, range).await {
+        match origin.peers.fill(version, range, replicas).await {
             Ok(from_origin) => {
                 progress.bytes.fetch_add(bytes, Ordering::Relaxed);
                 progress.origin_bytes.fetch_add(from_origin, Ordering::Relaxed);

@@ -20,6 +20,10 @@ use tonic::{Request, Response, Status, Streaming};
 /// jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// How much each client of the cluster lengthens that delay, and the limit. When a leader dies, the
+/// retries of thousands would otherwise keep the other masters too busy to elect one.
+const DELAY_PER_CLIENT: Duration = Duration::from_micros(500);
+const CROWD_DELAY_MAX: Duration = Duration::from_secs(5);
 /// How often a successful call also refreshes the list of masters.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,6 +37,8 @@ pub(super) struct KnownMasters {
     discovered: Vec<String>,
     discovered_at: Option<Instant>,
     leader: Option<String>,
+    /// The number of sessions and workers.
+    clients: u32,
     /// The round-robin position, used while the leader is unknown.
     next: usize,
     channels: HashMap<String, Channel>,
@@ -102,6 +108,12 @@ impl MasterClient {
         }
     }
 
+    /// Returns a random delay that spreads the retries of all clients of the cluster.
+    pub(crate) fn crowd_delay(&self) -> Duration {
+        let most = CROWD_DELAY_MAX.min(DELAY_PER_CLIENT * self.shared.known.lock().clients);
+        Backoff::new(most, most).jittered()
+    }
+
     /// Forgets an unresponsive leader, so that the next call searches for a new one.
     pub(crate) fn forget_leader(&self) {
         self.shared.known.lock().leader = None;
@@ -153,17 +165,18 @@ impl MasterClient {
                 continue;
             }
             let masters = self.addrs().len();
-            let jitter = (failures >= masters).then(|| backoff.jittered());
+            let jitter = if failures >= masters { backoff.jittered() } else { Duration::ZERO };
             // One master may have outdated certificates while the others elect a leader, so give
             // up early only if all of them refuse.
-            if refusals.len() >= masters || Instant::now() + jitter.unwrap_or_default() >= end {
+            if refusals.len() >= masters || Instant::now() + jitter >= end {
                 return Err(match refusals.pop_first() {
                     Some((master, refusal)) => refusal.with("master", master),
                     None => self.unavailable_error(error),
                 });
             }
-            if let Some(jitter) = jitter {
-                tokio::time::sleep(jitter).await;
+            let pause = jitter.max(self.crowd_delay().min(end.saturating_duration_since(Instant::now()) / 2));
+            if pause > Duration::from_millis(1) {
+                tokio::time::sleep(pause).await;
             }
         }
     }
@@ -254,6 +267,7 @@ impl MasterClient {
         }
         let mut known = self.shared.known.lock();
         known.discovered_at = Some(Instant::now());
+        known.clients = status.sessions.saturating_add(status.workers).try_into().unwrap_or(u32::MAX);
         known.discovered = status.masters.iter().map(|m| m.addr.clone()).filter(|a| endpoint(a).is_ok()).collect();
         let keep: Vec<String> = known.discovered.iter().chain(&self.shared.seeds).cloned().collect();
         known.channels.retain(|a, _| keep.contains(a));

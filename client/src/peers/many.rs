@@ -7,7 +7,8 @@
 use super::pool::Remote;
 use super::read::verify;
 use super::{
-    Chunk, FileRef, PeersState, ReadFlags, ReadStream, check_range, next_owner_may_help, reply_bytes, wire_read,
+    Chunk, FileRef, Peers, PeersState, ReadFlags, ReadStream, check_range, next_owner_may_help, reply_bytes, routed,
+    wire_read,
 };
 use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
@@ -39,20 +40,28 @@ pub struct ManyStream {
 }
 
 impl ManyStream {
-    pub(super) fn new(peers: Arc<PeersState>, items: Vec<ReadItem>, flags: ReadFlags) -> Self {
+    /// Asks the owners, or else the worker `host` for its copies.
+    pub(super) fn new(
+        peers: Arc<PeersState>,
+        items: Vec<ReadItem>,
+        flags: ReadFlags,
+        host: Option<Arc<Remote>>,
+    ) -> Self {
+        let via = if host.is_some() { data::Via::CopyIfRepeated } else { data::Via::Owner };
         let mut groups: HashMap<usize, (Arc<Remote>, Vec<Group>)> = HashMap::new();
         let mut alone = Vec::new();
         for (at, item) in items.into_iter().enumerate() {
             let owner = match check_range(&item.file, &item.range) {
                 // Read an invalid item individually, which reports the error for that item.
                 Err(_) => None,
+                Ok(()) if host.is_some() => host.clone(),
                 Ok(()) => peers.owners(RingKey::block(item.file.content, item.range.start)).into_iter().next(),
             };
             match owner {
                 None => alone.push((at, item)),
                 Some(remote) => {
                     let of = &mut groups.entry(Arc::as_ptr(&remote) as usize).or_insert((remote, Vec::new())).1;
-                    let read = wire_read(&item.file, &item.range, flags);
+                    let read = routed(wire_read(&item.file, &item.range, flags), via);
                     let meta = read.encoded_len() + 8;
                     match of.last_mut() {
                         Some(g) if g.items.len() < ITEMS_MAX && g.meta + meta <= META_BYTES_MAX as usize => {
@@ -79,6 +88,31 @@ impl ManyStream {
     /// Returns the next result, or `None` after the last one.
     pub async fn next(&mut self) -> Option<(usize, Result<Vec<Chunk>>)> {
         self.groups.next().await
+    }
+}
+
+impl Peers {
+    /// Returns whether the owner of a small file is on another host.
+    pub fn is_far(&self, file: &FileRef) -> bool {
+        self.inner.owners(RingKey::block(file.content, 0)).first().is_some_and(|owner| !owner.is_beside())
+    }
+
+    /// Passes to `take` those of the small `files` that are cached, each with its index. This takes
+    /// one round trip to each worker, and fetches nothing from the origin.
+    pub async fn gather(&self, files: &[FileRef], mut take: impl FnMut(usize, Vec<Chunk>)) {
+        let mut left = Vec::from_iter(0..files.len());
+        for host in self.inner.host_worker().into_iter().map(Some).chain([None]) {
+            let asked = std::mem::take(&mut left);
+            let items =
+                asked.iter().map(|at| ReadItem { file: files[*at].clone(), range: 0..files[*at].size }).collect();
+            let mut answers = ManyStream::new(self.inner.clone(), items, ReadFlags { cached_only: true }, host);
+            while let Some((item, answer)) = answers.next().await {
+                match answer {
+                    Ok(chunks) => take(asked[item], chunks),
+                    Err(_) => left.push(asked[item]),
+                }
+            }
+        }
     }
 }
 
@@ -209,7 +243,7 @@ impl Batch {
                 let to = p.item.range.end.min(chunk.offset + chunk.bytes.len() as u64);
                 if from < to {
                     let bytes = chunk.bytes.slice((from - chunk.offset) as usize..(to - chunk.offset) as usize);
-                    let local = self.remote.as_ref().is_some_and(|r| r.local());
+                    let local = chunk.local && self.remote.as_ref().is_some_and(|r| r.local());
                     p.chunks.push(Chunk { offset: from, bytes, local, ..chunk });
                 }
                 if !ended {
@@ -222,7 +256,9 @@ impl Batch {
             Err(e) => {
                 let p = entry.take();
                 self.waiting -= 1;
-                super::count_error(&e);
+                if !e.is(Kind::NotFound) {
+                    super::count_error(&e);
+                }
                 if next_owner_may_help(&e) {
                     self.alone.extend(p.map(|p| (p.at, p.item)));
                     return Ok(None);

@@ -38,7 +38,7 @@ pub struct Chunk<D = Bytes> {
     pub bytes: D,
     /// Where the worker found the data.
     pub tier: Tier,
-    /// Whether the worker is on this host.
+    /// Whether the worker is on this host, and did not have to ask another.
     pub local: bool,
     /// How long the worker waited for the tier.
     pub spent: Duration,
@@ -52,7 +52,10 @@ pub struct Chunk<D = Bytes> {
 
 impl<D> Chunk<D> {
     /// Converts the data, and keeps the other fields.
-    pub(super) fn try_map<T>(self, convert: impl FnOnce(D) -> Result<T>) -> Result<Chunk<T>> {
+    ///
+    /// # Errors
+    /// Returns the error of `convert`.
+    pub fn try_map<T>(self, convert: impl FnOnce(D) -> Result<T>) -> Result<Chunk<T>> {
         let Chunk { offset, bytes, tier, local, spent, refetched, prefetched, head_start } = self;
         Ok(Chunk { offset, bytes: convert(bytes)?, tier, local, spent, refetched, prefetched, head_start })
     }

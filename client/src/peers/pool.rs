@@ -41,10 +41,14 @@ const AVOID_MAX: Duration = Duration::from_secs(60);
 /// fault is probably ours, and their data would all come from the origin.
 const AVOIDED_ONE_IN: usize = 4;
 
+/// A source, and the keys with which workers reach it.
+pub(super) type KeyedSource = (SourceSpec, Option<StaticKeys>);
+
 /// The settings that all connections of a pool share.
 struct PoolSettings {
     ring: Arc<RingWatch>,
-    source: RwLock<(SourceSpec, Option<StaticKeys>)>,
+    /// The connections between workers have none.
+    source: RwLock<Option<KeyedSource>>,
     me: Identity,
     options: PeersOptions,
     tasks: TaskGroup,
@@ -66,13 +70,12 @@ pub(super) struct Pool {
 impl Pool {
     pub(super) fn new(
         ring: Arc<RingWatch>,
-        source: SourceSpec,
-        keys: Option<StaticKeys>,
+        source: Option<KeyedSource>,
         me: Identity,
         options: PeersOptions,
         tasks: TaskGroup,
     ) -> Self {
-        let settings = Arc::new(PoolSettings { ring, source: RwLock::new((source, keys)), me, options, tasks });
+        let settings = Arc::new(PoolSettings { ring, source: RwLock::new(source), me, options, tasks });
         Pool { settings, remotes: Mutex::default() }
     }
 
@@ -82,13 +85,17 @@ impl Pool {
 
     /// Replaces the source and keys that new connections register with their workers.
     pub(super) fn replace_source(&self, source: SourceSpec, keys: Option<StaticKeys>) {
-        *self.settings.source.write() = (source, keys);
+        *self.settings.source.write() = Some((source, keys));
         // Discard the pooled connections, so that the next request attaches the new source.
         self.remotes.lock().1.clear();
     }
 
+    pub(super) fn source(&self) -> Option<KeyedSource> {
+        self.settings.source.read().clone()
+    }
+
     pub(super) fn is_rate_limited(&self) -> bool {
-        let (source, _) = &*self.settings.source.read();
+        let Some((source, _)) = &*self.settings.source.read() else { return false };
         RATES.iter().filter_map(|name| source.option(name)).any(|rate| parse_bytes(rate).is_ok_and(|rate| rate > 0))
     }
 
@@ -113,8 +120,7 @@ impl Pool {
         let again = lagged.filter(|(at, pause)| at.elapsed() < *pause + AVOID_MAX);
         let pause = again.map_or(AVOID_MIN, |(_, pause)| AVOID_MAX.min(2 * pause));
         *lagged = Some((Instant::now(), pause));
-        tracing::warn!(worker = %remote.member.id, addr = remote.member.addr, ?pause,
-            "cache worker is much slower than the others; avoiding it for a while");
+        remote.log("cache worker is much slower than the others; avoiding it for a while", &format_args!("{pause:?}"));
         let slow = || Error::new(Kind::Unavailable, "worker is too slow").with("worker", &remote.member.id);
         remote.connections().iter().for_each(|conn| conn.close(slow()));
         remote.probe_after(pause);
@@ -168,8 +174,7 @@ pub(super) struct Remote {
 
 impl Remote {
     fn new(settings: Arc<PoolSettings>, member: Member) -> Self {
-        let here = !member.unix.is_empty() && !member.host.is_empty() && member.host == settings.options.host;
-        let unix = here.then(|| PathBuf::from(&member.unix));
+        let unix = settings.options.is_beside(&member).then(|| PathBuf::from(&member.unix));
         let slots =
             (0..settings.options.connections_per_worker.max(1)).map(|_| Mutex::new(PooledConnection::Empty)).collect();
         let (turn, circuit_open, lagged) = Default::default();
@@ -194,6 +199,11 @@ impl Remote {
         !self.member.host.is_empty() && self.member.host == self.settings.options.host
     }
 
+    /// Returns whether the worker is on this host, and has a Unix socket.
+    pub(super) fn is_beside(&self) -> bool {
+        self.unix.is_some()
+    }
+
     /// Checks that the worker can currently be used.
     ///
     /// # Errors
@@ -212,9 +222,16 @@ impl Remote {
         if self.circuit_open.swap(true, Relaxed) {
             return;
         }
-        tracing::warn!(worker = %self.member.id, addr = self.member.addr, error = %why,
-            "cache worker does not answer; failing over to other workers until it recovers");
+        self.log("cache worker does not answer; failing over to other workers until it recovers", why);
         self.probe_after(Duration::ZERO);
+    }
+
+    /// Logs a fault. The workers need not repeat the warnings of the mounts.
+    fn log(&self, text: &str, detail: &dyn std::fmt::Display) {
+        match self.settings.source.read().is_some() {
+            true => tracing::warn!(worker = %self.member.id, addr = self.member.addr, %detail, "{text}"),
+            false => tracing::info!(worker = %self.member.id, addr = self.member.addr, %detail, "{text}"),
+        }
     }
 
     fn probe_after(self: &Arc<Self>, pause: Duration) {
@@ -279,7 +296,7 @@ async fn connect(
             None => Connection::open(&tcp, &me, limit).await?,
         };
         conn.peer().check_worker(&member.id.0)?;
-        let (source, keys) = settings.source.read().clone();
+        let Some((source, keys)) = settings.source.read().clone() else { return Ok(conn) };
         let id =
             conn.attach(SLOT, &source, keys.as_ref(), settings.options.cache, limit).await.context("attach source")?;
         if id != source.id() {

@@ -52,8 +52,17 @@ impl Peers {
         let unknown = files.filter(|file| !self.inner.locations.knows(file.content));
         let items = Vec::from_iter(unknown.map(|file| PrefetchItem { file, offset: 0, needs_memory: false }));
         let request = |locate| ReadMany { locate, ..ReadMany::default() };
-        let local = self.by_owner(&items).filter(|(remote, _)| remote.local());
-        try_join_all(local.map(|batch| self.send_batch(batch, request))).await.map(drop)
+        let host = self.inner.host_worker();
+        let beside =
+            |(owner, items): (Arc<Remote>, _)| Some((if owner.is_beside() { owner } else { host.clone()? }, items));
+        let mut local: Vec<Batch<'_>> = Vec::new();
+        for (worker, items) in self.by_owner(&items).filter_map(beside) {
+            match local.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &worker)) {
+                Some((_, all)) => all.extend(items),
+                None => local.push((worker, items)),
+            }
+        }
+        try_join_all(local.into_iter().map(|batch| self.send_batch(batch, request))).await.map(drop)
     }
 
     fn by_owner<'a>(&self, items: &'a [PrefetchItem]) -> impl Iterator<Item = Batch<'a>> + use<'a> {

@@ -3,24 +3,29 @@
 //! The ring assigns each block to an ordered list of workers, its owners. The read goes to the
 //! first owner. If that worker fails, the second owner serves the rest of the range. A local worker
 //! may reply with locations in its shared memory instead of data.
+//!
+//! If the owner is on another host, this host's worker is first asked for a copy. The owner of a
+//! hot block sends its readers to a copy too (decision 0040).
 
 use super::payload::{Payload, SharedRun};
 use super::pool::Remote;
+use super::request::Hop;
 use super::{
-    Chunk, FileRef, PeersState, ReadFlags, Tier, count_error, next_owner_may_help, no_worker, reply_bytes, wire_read,
+    Chunk, FileRef, PeersState, ReadFlags, Tier, count_error, is_copy, next_owner_may_help, no_worker, reply_bytes,
+    routed, wire_read,
 };
 use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
 use efc_common::checksum;
 use efc_common::ring::RingKey;
 use efc_common::{Error, Kind, Result};
-use efc_proto::data;
+use efc_proto::data::{self, Via};
 use efc_proto::frame::{Frame, Message};
 use efc_proto::status::from_fail;
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use std::vec;
 use tokio::time::Instant;
 
 /// Yields the data of one read in order, as it arrives.
@@ -35,7 +40,8 @@ pub struct ReadStream {
     /// stream requests data instead of locations.
     evicted: Option<(u64, Tier)>,
     deadline: Instant,
-    owners: Option<vec::IntoIter<Arc<Remote>>>,
+    /// The workers that have not been tried yet. `None` before the first request.
+    route: Option<VecDeque<Hop>>,
     current: Option<ReadAttempt>,
     last_error: Option<Error>,
     failed_at: Option<Instant>,
@@ -44,6 +50,7 @@ pub struct ReadStream {
 /// A request in flight to one worker.
 struct ReadAttempt {
     remote: Arc<Remote>,
+    via: Via,
     conn: Arc<Connection>,
     replies: Replies,
     /// Whether the attempt uses a new connection, so that reconnecting would not help.
@@ -56,8 +63,8 @@ struct ReadAttempt {
 impl ReadStream {
     pub(super) fn new(peers: Arc<PeersState>, file: FileRef, range: Range<u64>, flags: ReadFlags) -> Self {
         let deadline = Instant::now() + peers.options.deadline;
-        let (evicted, owners, current, last_error) = (None, None, None, None);
-        ReadStream { peers, file, left: range, flags, evicted, deadline, owners, current, last_error, failed_at: None }
+        let (evicted, route, current, last_error) = (None, None, None, None);
+        ReadStream { peers, file, left: range, flags, evicted, deadline, route, current, last_error, failed_at: None }
     }
 
     /// Returns the next chunk, or `None` at the end of the range.
@@ -86,6 +93,10 @@ impl ReadStream {
             };
             let frame = self.next_frame(&mut attempt).await;
             let chunk = match frame {
+                Ok(Frame { message: Message::Data(d), .. }) if d.spread > 0 && may_spread(attempt.via) => {
+                    self.spread(attempt.remote, d.spread);
+                    continue;
+                }
                 Ok(Frame { message: Message::Data(d), .. }) if d.shared_len > 0 => {
                     self.read_shared(&d, &mut attempt, may_defer)
                 }
@@ -94,9 +105,9 @@ impl ReadStream {
                 }
             };
             match chunk {
-                Ok(None) => match self.request(attempt.remote, false).await {
+                Ok(None) => match self.request((attempt.remote, attempt.via), false).await {
                     Ok(c) => self.current = Some(c),
-                    Err(e) => self.record_error(e)?,
+                    Err(e) => self.record_error(e, attempt.via)?,
                 },
                 Ok(Some(chunk)) => {
                     let cut = self.cut(chunk, attempt.remote.local());
@@ -138,8 +149,8 @@ impl ReadStream {
     /// Waits for the next frame of `attempt`. If a hedge brings it, that becomes the attempt.
     async fn next_frame(&mut self, attempt: &mut ReadAttempt) -> Result<Frame> {
         let this = &*self;
-        let second = this.owners.iter().flat_map(|owners| owners.as_slice()).next().map(|remote| async move {
-            let mut other = Box::pin(this.request(remote.clone(), false)).await?;
+        let second = this.route.iter().flatten().next().map(|hop| async move {
+            let mut other = Box::pin(this.request(hop.clone(), false)).await?;
             match Box::pin(this.peers.next_frame(&other.conn, &mut other.replies)).await? {
                 Frame { message: Message::Fail(f), .. } => Err(from_fail(&f)),
                 frame => Ok((frame, Some(other))),
@@ -148,31 +159,44 @@ impl ReadStream {
         let first = async { Ok((this.peers.next_frame(&attempt.conn, &mut attempt.replies).await?, None)) };
         let (frame, other) = this.peers.hedged(&attempt.remote, first, second).await?;
         if let Some(other) = other {
-            // The first owner stays as the fallback, in case it is not avoided.
-            self.owners = Some(vec![std::mem::replace(attempt, other).remote].into_iter());
+            // The first worker stays as the fallback, in case it is not avoided.
+            let (first, route) = (std::mem::replace(attempt, other), self.route.get_or_insert_default());
+            route.pop_front();
+            route.push_back((first.remote, first.via));
             self.failed_at = Some(Instant::now());
         }
         Ok(frame)
     }
 
+    fn key(&self) -> RingKey {
+        RingKey::block(self.file.content, self.left.start)
+    }
+
+    /// Tries a copy next, because `owner` has had so many other `readers`.
+    fn spread(&mut self, owner: Arc<Remote>, readers: u32) {
+        let (relay, route) = (self.peers.relay(self.key(), readers), self.route.get_or_insert_default());
+        route.push_front((owner, Via::Owner));
+        relay.into_iter().for_each(|relay| route.push_front((relay, Via::Copy)));
+    }
+
     async fn try_next_owner(&mut self) -> Result<ReadAttempt> {
         loop {
-            let key = RingKey::block(self.file.content, self.left.start);
-            let owners = self.owners.get_or_insert_with(|| self.peers.owners(key).into_iter());
-            let Some(remote) = owners.next() else { return Err(no_worker(self.last_error.take())) };
-            match self.request(remote, false).await {
+            let key = self.key();
+            let route = self.route.get_or_insert_with(|| self.peers.route(key, self.flags));
+            let Some((remote, via)) = route.pop_front() else { return Err(no_worker(self.last_error.take())) };
+            match self.request((remote, via), false).await {
                 Ok(c) => return Ok(c),
-                Err(e) => self.record_error(e)?,
+                Err(e) => self.record_error(e, via)?,
             }
         }
     }
 
-    async fn request(&self, remote: Arc<Remote>, mut fresh: bool) -> Result<ReadAttempt> {
-        let read = wire_read(&self.file, &self.left, self.flags);
+    async fn request(&self, (remote, via): Hop, mut fresh: bool) -> Result<ReadAttempt> {
+        let read = routed(wire_read(&self.file, &self.left, self.flags), via);
         let message = data::Read { by_location: self.evicted.is_none(), ..read }.into();
         let bulk_max = reply_bytes(&self.file, &self.left);
         let (conn, replies) = self.peers.send(&remote, &message, self.deadline, bulk_max, &mut fresh).await?;
-        Ok(ReadAttempt { remote, conn, replies, fresh, wide: widen(self.left.clone(), self.file.size) })
+        Ok(ReadAttempt { remote, via, conn, replies, fresh, wide: widen(self.left.clone(), self.file.size) })
     }
 
     /// Handles a failed attempt. If a pooled connection broke, retries the same worker on a new
@@ -182,21 +206,25 @@ impl ReadStream {
         if attempt.conn.broken().is_some() {
             if !attempt.fresh {
                 self.failed_at = Some(Instant::now());
-                match self.request(attempt.remote, true).await {
+                match self.request((attempt.remote, attempt.via), true).await {
                     Ok(c) => {
                         self.current = Some(c);
                         return Ok(());
                     }
-                    Err(e) => return self.record_error(e),
+                    Err(e) => return self.record_error(e, attempt.via),
                 }
             }
             attempt.remote.trip(&e);
         }
-        self.record_error(e)
+        self.record_error(e, attempt.via)
     }
 
     /// Counts an error, and returns it if failing over cannot help.
-    fn record_error(&mut self, e: Error) -> Result<()> {
+    fn record_error(&mut self, e: Error, via: Via) -> Result<()> {
+        // Most requests for a copy fail, because there is none.
+        if is_copy(via) && !e.is(Kind::Corrupt) {
+            return Ok(());
+        }
         count_error(&e);
         self.failed_at = Some(Instant::now());
         if !next_owner_may_help(&e) {
@@ -251,7 +279,7 @@ impl ReadStream {
         let from = (self.left.start - chunk.offset) as usize;
         chunk.bytes = chunk.bytes.slice(from..(end - chunk.offset) as usize);
         chunk.offset = self.left.start;
-        chunk.local = local;
+        chunk.local &= local;
         // Report the tier of the first reply. Data that was fetched for this read counts as origin
         // data, even if the retry found it on the worker's disk.
         if let Some((_, tier)) = self.evicted.filter(|(end, _)| chunk.offset < *end) {
@@ -260,6 +288,10 @@ impl ReadStream {
         self.left.start = end;
         Some(chunk)
     }
+}
+
+fn may_spread(via: Via) -> bool {
+    matches!(via, Via::OwnerOrHost | Via::OwnerOrRing)
 }
 
 /// Verifies a reply frame's range and checksums, and advances `wide` past it.
@@ -293,7 +325,7 @@ fn chunk<D>(d: &data::Data, bytes: D) -> Chunk<D> {
         offset: d.offset,
         bytes,
         tier: tier(d),
-        local: false,
+        local: !d.relayed,
         spent,
         refetched: d.refetched,
         prefetched: d.prefetched,

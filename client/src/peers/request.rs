@@ -1,15 +1,20 @@
 //! Sends a request to a worker, and handles stale connections, silent workers and failover.
 
 use super::pool::Remote;
-use super::{PeersState, count_error, next_owner_may_help, no_worker};
+use super::{PeersState, ReadFlags, count_error, next_owner_may_help, no_worker};
 use crate::placement;
 use crate::wire::{Connection, Replies};
 use efc_common::ring::RingKey;
 use efc_common::{Error, Kind, Result};
+use efc_proto::data::Via;
 use efc_proto::frame::{Frame, Message};
 use efc_proto::status::from_fail;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout};
+
+/// A worker to try, and what to ask of it.
+pub(super) type Hop = (Arc<Remote>, Via);
 
 impl PeersState {
     /// Returns the owners of `key` in order of preference, skipping any whose circuit breaker is
@@ -18,6 +23,31 @@ impl PeersState {
         let ring = self.ring.current();
         let owners = placement::owners(&ring, key).into_iter();
         owners.map(|m| self.pool.remote(&ring, m)).filter(|r| r.check_circuit().is_ok()).collect()
+    }
+
+    /// Returns the worker that keeps this host's copies.
+    pub(super) fn host_worker(&self) -> Option<Arc<Remote>> {
+        let ring = self.ring.current();
+        let member = ring.members().iter().find(|member| self.options.is_beside(member))?;
+        Some(self.pool.remote(&ring, member)).filter(|remote| remote.check_circuit().is_ok())
+    }
+
+    /// Returns the workers that a read of `key` tries, in order.
+    pub(super) fn route(&self, key: RingKey, flags: ReadFlags) -> VecDeque<Hop> {
+        let mut route = VecDeque::from_iter(self.owners(key).into_iter().map(|owner| (owner, Via::Owner)));
+        let has_choice = route.len() > 1 && !flags.cached_only;
+        if let Some((_, via)) = route.front_mut().filter(|(owner, _)| has_choice && !owner.is_beside()) {
+            let host = self.host_worker();
+            *via = if host.is_some() { Via::OwnerOrHost } else { Via::OwnerOrRing };
+            host.into_iter().for_each(|host| route.push_front((host, Via::CopyIfRepeated)));
+        }
+        route
+    }
+
+    /// Returns the worker to ask for a copy of `key`, whose owner has had so many other `readers`.
+    pub(super) fn relay(&self, key: RingKey, readers: u32) -> Option<Arc<Remote>> {
+        let ring = self.ring.current();
+        self.host_worker().or_else(|| Some(self.pool.remote(&ring, placement::relay(&ring, key, readers)?)))
     }
 
     /// Sends a request to each owner of `key` in turn until one serves it. Returns all frames of

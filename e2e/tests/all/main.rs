@@ -34,6 +34,7 @@ mod permissions;
 mod pool;
 mod prefetch;
 mod programs;
+mod replicas;
 mod requests;
 mod rolling;
 mod secrets;

@@ -85,7 +85,10 @@ fn read_from_a_distant_store(files: u64, small: u64) -> Result<()> {
     (0..STREAMS).try_for_each(|i| File::create(data.join(i.to_string()))?.set_len(large))?;
     let server = S3Ro::start(dir.path(), Duration::from_millis(20))?;
     let args = vec!["--memory-limit".into(), "256MiB".into()];
-    let c = Cluster::start(1, &[WorkerSpec { memory: "1GiB".into(), disk: "3GiB".into(), args, remote: false }])?;
+    let c = Cluster::start(
+        1,
+        &[WorkerSpec { memory: "1GiB".into(), disk: "3GiB".into(), args, remote: false, ..Default::default() }],
+    )?;
     let endpoint = format!("endpoint={}", server.endpoint());
     let m = Mount::start("s3://data", &[&c.option(), &endpoint, "memory=256MiB"], &server.target().env())?;
 

@@ -188,7 +188,8 @@ fn the_disk_cache_is_encrypted_and_deleted_with_its_dataset() -> Result<()> {
         let lan = Lan::new(0)?;
         let mut args = vec!["--allow-local-sources".to_string()];
         args.extend(encrypt.then(|| "--encrypt".to_string()));
-        let worker = WorkerSpec { memory: "16MiB".into(), disk: "64MiB".into(), remote: true, args };
+        let worker =
+            WorkerSpec { memory: "16MiB".into(), disk: "64MiB".into(), remote: true, args, ..Default::default() };
         let mut cluster = Cluster::start_at(&lan.host(), 1, &[worker])?;
         let origin = cluster.dir().join("origin");
         std::fs::create_dir(&origin)?;

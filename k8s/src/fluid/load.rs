@@ -7,15 +7,18 @@ use super::{cluster, masters};
 use bytes::Bytes;
 use efc_catalog::Catalog;
 use efc_catalog::warm::{Walk, WarmTarget};
-use efc_client::peers::{Peers, PeersOptions};
+use efc_client::peers::{Peers, PeersOptions, Replicas};
 use efc_common::node::{Attr, Node, Time};
 use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The environment variable with the colon-separated dataset paths to load.
 const PATHS: &str = "FLUID_DATALOAD_DATA_PATH";
+/// The environment variable with the `replicas` of each of those paths.
+const REPLICAS: &str = "FLUID_DATALOAD_PATH_REPLICAS";
 /// How often the progress goes to the Pod's log.
 const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -25,16 +28,13 @@ const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 /// Returns [`Kind::NotFound`] for a path outside the dataset. Also fails if any file cannot be
 /// cached.
 pub(super) async fn load(config: &RuntimeConfig) -> Result<()> {
-    let path_list = std::env::var(PATHS).unwrap_or_default();
-    let mut paths: Vec<&str> = path_list.split(':').filter(|path| !path.is_empty()).collect();
-    if paths.is_empty() {
-        paths.push("/");
-    }
+    let [paths, counts] = [PATHS, REPLICAS].map(|name| std::env::var(name).unwrap_or_default());
     let cluster = cluster(masters(config)).await?;
     let tasks = TaskGroup::new();
     let ring = cluster.watch(&tasks);
-    let mut trees = Vec::new();
-    for path in paths {
+    let mut walks = BTreeMap::<Replicas, Vec<WarmTarget>>::new();
+    for (path, replicas) in targets(&paths, &counts) {
+        let trees = walks.entry(replicas).or_default();
         let before = trees.len();
         for (mount, below) in config.sources().filter_map(|mount| Some((mount, mount.part_of(path)?))) {
             let (spec, keys) = mount.source()?;
@@ -50,8 +50,28 @@ pub(super) async fn load(config: &RuntimeConfig) -> Result<()> {
             return Err(Error::new(Kind::NotFound, text));
         }
     }
-    let (walk, mut printed) = (Walk::default(), Instant::now());
-    walk.run_showing(&trees, |so_far| {
+    let mut failed = 0;
+    for (replicas, trees) in walks {
+        failed += run(&Walk::of(None, replicas), &trees).await;
+    }
+    match failed {
+        0 => Ok(()),
+        n => Err(Error::new(Kind::Io, format!("{n} paths could not be loaded, for the reasons above"))),
+    }
+}
+
+/// Pairs the two colon-separated lists. Fluid writes 0 for a target without `replicas`.
+fn targets<'a>(paths: &'a str, counts: &str) -> Vec<(&'a str, Replicas)> {
+    let mut counts = counts.split(':').map(|count| count.trim().parse().unwrap_or(1).max(1));
+    let pairs = paths.split(':').map(|path| (path, Replicas(counts.next().unwrap_or(1))));
+    let targets = Vec::from_iter(pairs.filter(|(path, _)| !path.is_empty()));
+    if targets.is_empty() { vec![("/", Replicas(1))] } else { targets }
+}
+
+/// Runs a walk and logs its progress. Returns the number of paths that have failed.
+async fn run(walk: &Walk, trees: &[WarmTarget]) -> u64 {
+    let mut printed = Instant::now();
+    walk.run_showing(trees, |so_far| {
         if printed.elapsed() >= PRINT_INTERVAL {
             printed = Instant::now();
             let (bytes, total) = (show_bytes(so_far.bytes), show_bytes(so_far.bytes_total));
@@ -62,12 +82,20 @@ pub(super) async fn load(config: &RuntimeConfig) -> Result<()> {
     let done = walk.progress();
     eprintln!("efc: {} files ({}) are cached", done.files, show_bytes(done.bytes));
     done.errors.iter().for_each(|error| eprintln!("efc: failed: {}", error.escape_debug()));
-    match done.failed {
-        0 => Ok(()),
-        n => Err(Error::new(Kind::Io, format!("{n} paths could not be loaded, for the reasons above"))),
-    }
+    done.failed
 }
 
 fn directory(path: String) -> Node {
     Node { locator: path.into(), version: Bytes::new(), attr: Attr::prefix(Time::default()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_path_gets_its_own_replicas() {
+        assert_eq!(targets("/a:/b:/c", "3:0"), [("/a", Replicas(3)), ("/b", Replicas(1)), ("/c", Replicas(1))]);
+        assert_eq!(targets("", ""), [("/", Replicas(1))]);
+    }
 }

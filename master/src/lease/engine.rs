@@ -105,6 +105,9 @@ pub enum Event {
         /// The message.
         message: LeaseRequest,
     },
+    /// No lease may be granted in or above these directories until the next such event. Workers
+    /// are uploading the files that dead mounts have left there.
+    Barred(Vec<DirKey>),
     /// Time has passed.
     Tick,
 }
@@ -221,6 +224,10 @@ pub struct Engine {
     /// The directories in which requests are waiting, for the directory itself or for a file.
     pub(super) queued: BTreeSet<DirKey>,
     pub(super) subtrees: Vec<Subtree>,
+    /// See [`Event::Barred`].
+    pub(super) barred: Vec<DirKey>,
+    /// The number of sessions that are about to be fenced.
+    ending: usize,
     /// All leases, oldest first.
     pub(super) grants: BTreeMap<GrantNumber, SessionId>,
     /// The highest grant number recalled so far because the cluster held too many leases.
@@ -243,6 +250,8 @@ impl Engine {
             dirs: BTreeMap::new(),
             queued: BTreeSet::new(),
             subtrees: Vec::new(),
+            barred: Vec::new(),
+            ending: 0,
             grants: BTreeMap::new(),
             shed: GrantNumber::default(),
             due: BTreeSet::new(),
@@ -265,6 +274,11 @@ impl Engine {
                 }
             }
             Event::Received { session, incarnation, message } => self.handle_message(t, session, incarnation, message),
+            Event::Barred(prefixes) => {
+                for prefix in std::mem::replace(&mut self.barred, prefixes) {
+                    self.advance_below(t, &prefix);
+                }
+            }
             Event::Tick => {}
         }
         self.run_due(t);
@@ -351,7 +365,7 @@ impl Engine {
 
     /// Returns whether a session is about to be fenced. It may still be resumed instead.
     pub fn is_fencing(&self) -> bool {
-        self.sessions.values().any(|s| s.ending)
+        self.ending > 0
     }
 
     /// Returns the reason to refuse this incarnation's messages, or `None` if they are accepted.
@@ -423,6 +437,7 @@ impl Engine {
     fn remove_session(&mut self, t: &mut EventContext<'_>, session: SessionId) {
         self.drop_waits(t, session);
         let Some(ended) = self.sessions.remove(&session) else { return };
+        self.ending -= usize::from(ended.ending);
         let mut touched = BTreeSet::new();
         for (number, scope) in ended.holds {
             self.grants.remove(&number);
@@ -480,7 +495,7 @@ impl Engine {
             self.refuse(t, session, want.0, want.1.scope, RefusalReason::Fenced);
         }
         if let Some(s) = self.sessions.get_mut(&session) {
-            s.ending = true;
+            self.ending += usize::from(!std::mem::replace(&mut s.ending, true));
         }
     }
 

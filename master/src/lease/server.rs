@@ -24,10 +24,10 @@
 use super::{Bounds, Effect, Engine, Event};
 use crate::lock::LockTable;
 use crate::raft::RaftNode;
-use crate::state::SessionChange;
+use crate::state::{SessionChange, State};
 use efc_common::hint::Hint;
 use efc_common::id::{Incarnation, SessionId};
-use efc_common::lease::{LeaseNotice, LeaseRequest, LeaseTimings, Moment};
+use efc_common::lease::{DirKey, LeaseNotice, LeaseRequest, LeaseTimings, Moment};
 use efc_common::lock::{LockNotice, LockState};
 use efc_common::metrics::{counter, gauge};
 use efc_common::{Error, Kind, Result};
@@ -96,12 +96,40 @@ pub(super) struct ProofBatch {
     engine: bool,
 }
 
+/// The directories that hold the replicated writes of mounts that are dead, or may be.
+struct Bars {
+    /// See [`State::barred`].
+    orphaned: Vec<DirKey>,
+    /// The sessions with replica sets that this leader has yet to hear from. It does not know their
+    /// leases, and may begin to grant others just before they expire.
+    unheard: BTreeMap<SessionId, DirKey>,
+    /// Whether the engine lacks a change.
+    has_changed: bool,
+}
+
+impl Bars {
+    fn of(state: &State) -> Bars {
+        let unheard = state.sessions().values().filter_map(|s| Some((s.id, s.replicas.as_ref()?.dir()?)));
+        Bars { orphaned: state.barred(), unheard: unheard.collect(), has_changed: true }
+    }
+
+    fn heard(&mut self, session: SessionId) {
+        self.has_changed |= self.unheard.remove(&session).is_some();
+    }
+
+    fn take_change(&mut self) -> Option<Event> {
+        let all = self.orphaned.iter().chain(self.unheard.values());
+        std::mem::take(&mut self.has_changed).then(|| Event::Barred(all.cloned().collect()))
+    }
+}
+
 /// The lease server's state during one period of leadership.
 struct LeaderEpoch {
     number: u64,
     times: LeaseTimings,
     engine: Engine,
     locks: LockTable,
+    bars: Bars,
     /// The sessions from earlier epochs that have not reported their locks, until the table opens.
     unreported: BTreeSet<SessionId>,
     clock: Clock,
@@ -169,10 +197,10 @@ impl LeaseServer {
         if inner.closed {
             return;
         }
-        let ((sessions, longest), session_changes) = node.read_and_follow(|s| {
+        let ((sessions, longest, bars), session_changes) = node.read_and_follow(|s| {
             let leasing = || s.sessions().values().filter(|s| s.lease_ms > 0);
             let sessions: Vec<_> = leasing().map(|s| (s.id, s.incarnation)).collect();
-            (sessions, Duration::from_millis(leasing().map(|s| s.lease_ms).max().unwrap_or(0)))
+            (sessions, Duration::from_millis(leasing().map(|s| s.lease_ms).max().unwrap_or(0)), Bars::of(s))
         });
         // An earlier leader may have promised a longer lease period than ours. Sessions still rely
         // on that promise, so use the longest period.
@@ -184,6 +212,7 @@ impl LeaseServer {
             times,
             engine: Engine::new(times, Bounds::default()),
             locks: LockTable::default(),
+            bars,
             unreported: sessions.iter().map(|(session, _)| *session).collect(),
             clock,
             session_changes,
@@ -218,6 +247,11 @@ impl LeaseServer {
     /// [`Kind::Unavailable`] if no leader epoch is open.
     pub(crate) fn welcome(&self) -> Result<Welcome> {
         self.inner.lock().epoch.as_ref().map(LeaderEpoch::welcome).ok_or_else(closed)
+    }
+
+    /// Processes session changes, which hands the leases of ended sessions to their waiters.
+    pub(crate) fn follow_sessions(&self) {
+        self.catch_up(&mut self.inner.lock());
     }
 
     /// Processes session changes and expired timers, and updates the metrics. Returns the delay
@@ -305,6 +339,7 @@ impl LeaseServer {
                     epoch.receive_locks(session, incarnation, locks);
                     if epoch.engine.is_up(session, incarnation) {
                         epoch.unreported.remove(&session);
+                        epoch.bars.heard(session);
                     }
                 }
                 self.feed(epoch, Event::Received { session, incarnation, message }, 0);
@@ -367,11 +402,17 @@ impl LeaseServer {
                 Ok(SessionChange::Begun(session, incarnation)) => {
                     let until = epoch.clock.read() + epoch.times.lease;
                     epoch.change_locks(|locks, out| locks.begin_incarnation(session, until, out));
+                    epoch.bars.heard(session);
                     self.feed(epoch, Event::SessionUp { session, incarnation }, 0);
                 }
                 Ok(SessionChange::Ended(session, incarnation)) => {
+                    epoch.bars.heard(session);
                     self.feed(epoch, Event::SessionEnded { session, incarnation }, 0);
                     epoch.change_locks(|locks, out| locks.end(session, out));
+                }
+                Ok(SessionChange::Barred(prefixes)) => {
+                    (epoch.bars.orphaned, epoch.bars.has_changed) = (prefixes, true);
+                    self.feed(epoch, Event::Tick, 0);
                 }
                 Err(broadcast::error::TryRecvError::Empty) => return Some(()),
                 Err(_) => {
@@ -390,6 +431,12 @@ impl LeaseServer {
     fn feed(&self, epoch: &mut LeaderEpoch, event: Event, renewal: u64) {
         let mut effects = Vec::new();
         let now = epoch.clock.read();
+        // Bars matter only once the engine grants leases.
+        if (epoch.engine.serves() || matches!(event, Event::Proved { .. }))
+            && let Some(bars) = epoch.bars.take_change()
+        {
+            epoch.engine.on(now, bars, &mut effects);
+        }
         epoch.engine.on(now, event, &mut effects);
         for effect in effects {
             self.carry_out(epoch, effect, renewal);

@@ -46,6 +46,11 @@ impl Subtree {
         self.prefix.is_in(other) || other.is_in(&self.prefix)
     }
 
+    fn is_ready(&self, barred: &[DirKey]) -> bool {
+        matches!(&self.state, SubtreeState::Active(blockers) if blockers.is_empty())
+            && !barred.iter().any(|prefix| self.overlaps(prefix))
+    }
+
     fn arrival(&self) -> u64 {
         self.waiter.as_ref().map_or(0, |w| w.arrival)
     }
@@ -58,9 +63,12 @@ impl Engine {
         self.advance_subtrees(t);
     }
 
-    /// Returns whether another session's subtree blocks a request for `key`. A held subtree lease
-    /// blocks the request, and so does an active subtree request that arrived earlier.
+    /// Returns whether a request for `key` is blocked by a barred prefix, by another session's
+    /// subtree lease, or by an active subtree request that arrived earlier.
     pub(super) fn is_barred(&self, key: &DirKey, session: SessionId, arrival: u64) -> bool {
+        if self.barred.iter().any(|prefix| key.is_in(prefix)) {
+            return true;
+        }
         self.subtrees.iter().filter(|s| s.session != session && key.is_in(&s.prefix)).any(|s| match s.state {
             SubtreeState::Held(_) => true,
             SubtreeState::Active(_) => s.arrival() < arrival,
@@ -86,9 +94,7 @@ impl Engine {
             return;
         }
         self.activate_waiting(t);
-        while let Some(ready) =
-            self.subtrees.iter().position(|s| matches!(&s.state, SubtreeState::Active(b) if b.is_empty()))
-        {
+        while let Some(ready) = self.subtrees.iter().position(|s| s.is_ready(&self.barred)) {
             self.grant_subtree(t, ready);
             // Later requests may need the new lease to be recalled.
             self.activate_waiting(t);

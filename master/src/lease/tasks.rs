@@ -59,7 +59,7 @@ pub(crate) async fn fence(server: Arc<LeaseServer>, telemetry: Arc<Telemetry>) {
                     break;
                 }
             }
-            server.tick();
+            server.follow_sessions();
         }
     }
 }

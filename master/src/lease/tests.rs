@@ -185,6 +185,17 @@ fn a_subtree_waits_for_leases_below_it_and_blocks_later_requests() {
 }
 
 #[test]
+fn a_barred_prefix_holds_back_every_lease_that_overlaps_it() {
+    let mut s = Scene::new();
+    s.on(Event::Barred(vec![dir("a/b/")]));
+    assert_eq!(s.acquire(1, LeaseSpec::read(dir("a/b/c/"))), "");
+    assert_eq!(s.acquire(1, LeaseSpec::read(dir("x/"))), "1:rx/");
+    assert_eq!(s.on(Event::Barred(vec![dir("y/z/")])), "1:ra/b/c/");
+    assert_eq!(s.acquire(2, LeaseSpec::subtree(dir("y/"))), "");
+    assert_eq!(s.on(Event::Barred(Vec::new())), "2:wy/*");
+}
+
+#[test]
 fn a_silent_session_keeps_its_leases_until_its_expiry_is_committed() {
     let mut s = Scene::new();
     s.acquire(1, LeaseSpec::change(dir("a/")));

@@ -181,8 +181,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 outcomes.push(match e.payload {
                     EntryPayload::Blank => CommandOutcome::Done,
                     EntryPayload::Normal(command) => {
+                        let before = a.state.barred();
                         let outcome = a.state.apply(&command);
-                        if let Some(change) = a.state.session_change(&command, &outcome) {
+                        let barred = Some(a.state.barred()).filter(|now| *now != before).map(SessionChange::Barred);
+                        for change in barred.into_iter().chain(a.state.session_change(&command, &outcome)) {
                             // A follower has no receiver, so ignore the error.
                             let _ = self.shared.session_changes.send(change);
                         }

@@ -20,6 +20,6 @@ mod service;
 mod table;
 mod types;
 
-pub(crate) use node::{RaftNode, Tuning};
+pub(crate) use node::{RAFT_RUNTIME, RaftNode, Tuning};
 pub(crate) use service::RaftService;
 pub(crate) use table::LocalTable;

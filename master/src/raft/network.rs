@@ -79,6 +79,7 @@ impl Network {
         let channel = match channels.get(addr) {
             Some(c) => c.clone(),
             None => {
+                let _entered = super::RAFT_RUNTIME.get().map(tokio::runtime::Handle::enter);
                 let channel = to_master(addr, &self.shared.trust)?;
                 channels.insert(addr.to_string(), channel.clone());
                 channel

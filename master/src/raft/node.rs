@@ -17,9 +17,10 @@ use openraft::error::{ClientWriteError, RaftError};
 use openraft::{Config, RaftMetrics, ServerState, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, broadcast, watch};
 
 /// How long to wait for a quorum to commit a proposal or confirm a read.
@@ -80,6 +81,10 @@ pub(crate) struct RaftNode {
     pub(super) changing: Semaphore,
 }
 
+/// Threads for Raft alone, if the process has set some aside. Heartbeats that queue behind the
+/// calls of thousands of clients would cause an election.
+pub(crate) static RAFT_RUNTIME: OnceLock<Handle> = OnceLock::new();
+
 impl RaftNode {
     /// Opens the data directory and starts openraft. `advertise` is the address at which others
     /// reach this node.
@@ -98,9 +103,11 @@ impl RaftNode {
         let network = Network::new(tuning.heartbeat, trust);
         let config = raft_config(tuning)?;
         let election = tuning.election;
-        let raft = Raft::new(id, Arc::new(config), network.clone(), LogStore::new(db.clone()), machine.clone())
-            .await
-            .map_err(|e| Error::new(Kind::Io, "cannot start Raft").caused_by(e))?;
+        let start = Raft::new(id, Arc::new(config), network.clone(), LogStore::new(db.clone()), machine.clone());
+        let failed = || Error::new(Kind::Io, "cannot start Raft");
+        // openraft's tasks stay on the runtime on which it starts.
+        let started = RAFT_RUNTIME.get().cloned().unwrap_or_else(Handle::current).spawn(start).await;
+        let raft = started.map_err(|e| failed().caused_by(e))?.map_err(|e| failed().caused_by(e))?;
         let changing = Semaphore::new(1);
         let (contact, _) = watch::channel(false);
         let (store, dir) = (AtomicU64::new(identity.store), dir.into());

@@ -7,6 +7,7 @@
 mod certificates;
 mod convert;
 mod leases;
+mod pool;
 mod recovery;
 mod tenants;
 mod volumes;
@@ -23,6 +24,7 @@ use crate::status::status_reply;
 use crate::telemetry::Telemetry;
 use convert::{check_text, dataset, dataset_wire, registration, worker_id, worker_info};
 use efc_common::id::{Incarnation, SessionId, WorkerId};
+use efc_common::limit::RateLimit;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::cluster_server::{Cluster, ClusterServer};
 use efc_proto::control::*;
@@ -37,12 +39,8 @@ use efc_trust::at_rest::Secret;
 use efc_trust::authority::Authority;
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
 use tenants::{author, caller};
 use tonic::{Request, Response, Status};
-
-/// The maximum duration of a long poll for ring changes.
-const POLL_MAX: Duration = Duration::from_secs(60);
 
 /// Implements the `Cluster` gRPC service.
 pub(crate) struct MasterService {
@@ -53,6 +51,8 @@ pub(crate) struct MasterService {
     lease_server: Arc<LeaseServer>,
     allowances: Allowances,
     grace: Grace,
+    ring_news: RateLimit,
+    ring_turn: tokio::sync::Mutex<()>,
     authority: Option<Arc<Authority>>,
     /// Ends long polls when the process stops.
     stop: efc_common::task::TaskGroup,
@@ -66,19 +66,6 @@ fn respond<T>(r: Result<T>) -> RpcResult<T> {
 
 fn unexpected() -> Error {
     Error::new(Kind::Io, "the state machine returned an unexpected outcome")
-}
-
-/// Returns the current ring in its wire format.
-pub(crate) fn ring_reply(s: &State) -> RingReply {
-    let revocation =
-        |(role, name, at_us): (&str, &str, u64)| Revocation { role: role.into(), name: name.into(), at_us };
-    RingReply {
-        revocations: s.certificates().revocations().map(revocation).collect(),
-        epoch: s.epoch().0,
-        members: s.workers().filter(|w| w.in_ring()).map(worker_info).collect(),
-        draining: s.workers().filter(|w| !w.gone && w.is_draining()).map(worker_info).collect(),
-        cluster: s.cluster().to_string(),
-    }
 }
 
 impl MasterService {
@@ -100,6 +87,8 @@ impl MasterService {
             lease_server,
             allowances: Allowances::default(),
             grace,
+            ring_news: RateLimit::new(pool::RING_NEWS_PER_SECOND),
+            ring_turn: Default::default(),
             authority,
             stop,
         })
@@ -111,7 +100,7 @@ impl MasterService {
     }
 
     fn ring(&self) -> RingReply {
-        self.node.read(ring_reply)
+        self.node.read(|s| pool::ring_reply(s, None))
     }
 
     async fn propose_worker(&self, author: &str, command: Command) -> Result<Incarnation> {
@@ -165,8 +154,9 @@ impl MasterService {
         let (draining, epoch, datasets) = self.node.read(look)?;
         self.heartbeats.record_worker(&id, incarnation, request.load);
         let state = if draining { WorkerState::WorkerDraining } else { WorkerState::WorkerLive };
-        let last_revocation_us = self.node.read(|s| s.certificates().last_revocation_us());
-        Ok(HeartbeatReply { epoch, state: state.into(), datasets, last_revocation_us })
+        let (last_revocation_us, has_orphans) =
+            self.node.read(|s| (s.certificates().last_revocation_us(), s.orphans_of(&id).next().is_some()));
+        Ok(HeartbeatReply { epoch, state: state.into(), datasets, last_revocation_us, has_orphans })
     }
 
     async fn change_worker(
@@ -203,21 +193,6 @@ impl MasterService {
         Ok(ListWorkersReply { workers, epoch })
     }
 
-    async fn poll_ring(&self, r: GetRingRequest) -> Result<RingReply> {
-        let mut epochs = self.node.epochs();
-        let news = |epoch: &u64| {
-            *epoch > r.known_epoch
-                || (!r.cluster.is_empty() && self.node.read(|s| !s.cluster().is_empty() && s.cluster() != r.cluster))
-        };
-        let wait = Duration::from_millis(r.wait_ms).min(POLL_MAX);
-        tokio::select! {
-            _ = epochs.wait_for(news) => {}
-            () = tokio::time::sleep(wait) => {}
-            () = self.stop.stopped() => return Err(Error::new(Kind::Unavailable, "this master is stopping")),
-        }
-        Ok(self.ring())
-    }
-
     /// Checks whether this master may serve a read, and returns whether its state is up to date.
     ///
     /// The leader first confirms that it has applied everything committed. A follower redirects the
@@ -250,7 +225,10 @@ impl MasterService {
 
     async fn list(&self) -> Result<ListDatasetsReply> {
         self.prepare_read().await?;
-        Ok(ListDatasetsReply { datasets: self.node.read(|s| s.datasets().values().map(dataset_wire).collect()) })
+        Ok(self.node.read(|s| ListDatasetsReply {
+            datasets: s.datasets().values().map(dataset_wire).collect(),
+            shares: s.shares().map(pool::share_wire).collect(),
+        }))
     }
 
     /// Returns the encryption secrets of all datasets. Missing secrets are created on demand, so a
@@ -405,6 +383,24 @@ impl Cluster for MasterService {
         })
     }
 
+    async fn set_share(&self, r: Request<Share>) -> RpcResult<Share> {
+        respond(self.put_share(&author(&r), r.into_inner()).await)
+    }
+
+    async fn delete_share(&self, r: Request<Share>) -> RpcResult<Share> {
+        let command = Command::DeleteShare { name: r.get_ref().name.clone() };
+        respond(self.telemetry.propose(command, &author(&r)).await.map(|_| r.into_inner()))
+    }
+
+    async fn set_replicas(&self, r: Request<ReplicaSet>) -> RpcResult<ReplicaSet> {
+        respond(self.put_replicas(r.into_inner()).await)
+    }
+
+    async fn check_replicas(&self, r: Request<CheckReplicasRequest>) -> RpcResult<CheckReplicasReply> {
+        self.check_worker(&r, &r.get_ref().worker).map_err(|e| to_status(&e))?;
+        respond(self.judge_replicas(r.into_inner()).await)
+    }
+
     async fn create_volume(&self, r: Request<Volume>) -> RpcResult<Volume> {
         respond(self.add_volume(&author(&r), r.into_inner()).await)
     }
@@ -452,8 +448,7 @@ impl Cluster for MasterService {
         let command = Command::CloseSession { session: SessionId(r.session), incarnation: Incarnation(r.incarnation) };
         respond(match self.node.require_leader() {
             Ok(()) => self.telemetry.propose(command, "").await.map(|_| {
-                // Hand the session's leases to their waiters immediately.
-                self.lease_server.tick();
+                self.lease_server.follow_sessions();
                 CloseSessionReply {}
             }),
             Err(e) => Err(e),

@@ -22,17 +22,7 @@ impl State {
     /// Applies one command.
     pub(crate) fn apply(&mut self, command: &Command) -> CommandOutcome {
         match command {
-            Command::Found { cluster } => {
-                if self.cluster.is_empty() {
-                    self.cluster.clone_from(cluster);
-                    // Every cluster numbers its sessions from 1. A client from another cluster (or
-                    // from before the masters lost their state) could therefore name someone else's
-                    // session. Resuming also needs the right incarnation, so each cluster starts
-                    // its incarnations at a random offset below 2^52.
-                    self.last_incarnation += u64::from_str_radix(cluster, 16).unwrap_or(0) >> 12;
-                }
-                CommandOutcome::Done
-            }
+            Command::Found { cluster } => self.found(cluster),
             Command::RegisterWorker(r) => self.register(r),
             Command::DrainWorker { id, incarnation, draining } => self.drain(id, *incarnation, *draining),
             Command::LeaveWorker { id, incarnation } | Command::ExpireWorker { id, incarnation } => {
@@ -55,6 +45,7 @@ impl State {
                     client: client.clone(),
                     dataset: dataset.clone(),
                     lease_ms: *lease_ms,
+                    replicas: None,
                 };
                 self.open_session(opened)
             }
@@ -73,6 +64,10 @@ impl State {
             Command::Revoke { roles, name, at_us } => self.revoke(roles, name, *at_us),
             Command::SpendToken { token, now } => self.spend_token(token, *now),
             Command::Restore { progress, items } => self.restore(progress, items),
+            Command::SetShare(share) => self.set_share(share),
+            Command::DeleteShare { name } => self.delete_share(name),
+            Command::SetReplicas { session, incarnation, set } => self.set_replicas(*session, *incarnation, set),
+            Command::EndUpload { set, worker, outcome } => self.end_upload(*set, worker, *outcome),
             Command::Rebuilt => self.skip_lost_numbers(),
             Command::StartEpoch => {
                 self.leader_epoch += 1;
@@ -101,6 +96,18 @@ impl State {
         }
     }
 
+    fn found(&mut self, cluster: &str) -> CommandOutcome {
+        if self.cluster.is_empty() {
+            self.cluster = cluster.into();
+            // Every cluster numbers its sessions from 1. A client from another cluster (or from
+            // before the masters lost their state) could therefore name someone else's session.
+            // Resuming also needs the right incarnation, so each cluster starts its incarnations at
+            // a random offset below 2^52.
+            self.last_incarnation += u64::from_str_radix(cluster, 16).unwrap_or(0) >> 12;
+        }
+        CommandOutcome::Done
+    }
+
     fn next_incarnation(&mut self) -> Incarnation {
         self.last_incarnation += 1;
         Incarnation(self.last_incarnation)
@@ -116,6 +123,7 @@ impl State {
         };
         if old.filter(WorkerRecord::in_ring) != new.filter(WorkerRecord::in_ring) {
             self.epoch.0 += 1;
+            self.ring_log.push(self.epoch, id);
         }
         CommandOutcome::Worker { incarnation, epoch: self.epoch }
     }
@@ -192,7 +200,10 @@ impl State {
             ),
             Ok(_) if at_us == 0 => self.put_worker(id, None),
             Ok(_) => match self.certificates.revoke(&[Role::Worker.to_string()], &id.0, at_us) {
-                Ok(()) => self.put_worker(id, None),
+                Ok(()) => {
+                    self.forget_replicas(id);
+                    self.put_worker(id, None)
+                }
                 Err(refused) => refused,
             },
         }
@@ -244,6 +255,7 @@ impl State {
         match self.datasets.remove(name) {
             Some(d) => {
                 self.secrets.remove(&d.id);
+                self.leave_share(name);
                 CommandOutcome::Dataset(d)
             }
             None => CommandOutcome::refused(RefusalKind::NotFound, format!("dataset `{name}` does not exist")),
@@ -280,7 +292,8 @@ impl State {
             }
         };
         let incarnation = self.next_incarnation();
-        self.sessions.insert(id, SessionRecord { id, incarnation, ..opened });
+        let replicas = self.sessions.remove(&id).and_then(|old| old.replicas);
+        self.sessions.insert(id, SessionRecord { id, incarnation, replicas, ..opened });
         CommandOutcome::Session { session: id, incarnation }
     }
 
@@ -291,7 +304,9 @@ impl State {
                 CommandOutcome::refused(RefusalKind::Stale, format!("session {id} was taken over"))
             }
             Some(_) => {
-                self.sessions.remove(&id);
+                if let Some(set) = self.sessions.remove(&id).and_then(|ended| ended.replicas) {
+                    self.add_orphan(set);
+                }
                 CommandOutcome::Done
             }
         }

@@ -5,9 +5,10 @@
 //! timestamps and random values into the command, so that applying it is deterministic.
 
 use super::backup::{Item, Progress};
-use super::{Dataset, Registration, SpentToken, VolumeRecord, VolumeUsageReport};
+use super::{Dataset, Registration, ReplicaSet, Share, SpentToken, UploadOutcome, VolumeRecord, VolumeUsageReport};
 use efc_common::amount::{Amount, IoLimits};
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
+use efc_common::lease::DirKey;
 use efc_common::{Error, Kind};
 use efc_trust::at_rest::Secret;
 use serde::{Deserialize, Serialize};
@@ -95,6 +96,14 @@ pub(crate) enum Command {
     /// Skips the numbers that the group may have handed out without this master's knowledge, before
     /// it was rebuilt.
     Rebuilt,
+    /// Creates or replaces a share.
+    SetShare(Share),
+    /// Removes a share. Its data stays cached.
+    DeleteShare { name: String },
+    /// Replaces the replica set of a session. A set without workers removes it.
+    SetReplicas { session: SessionId, incarnation: Incarnation, set: ReplicaSet },
+    /// Records how a worker's upload of an orphaned replica set has ended.
+    EndUpload { set: u64, worker: WorkerId, outcome: UploadOutcome },
 }
 
 /// The result of applying a command.
@@ -120,13 +129,15 @@ pub(crate) enum CommandOutcome {
     Refused { why: RefusalKind, message: String },
 }
 
-/// The start or end of a session's incarnation, as reported to the lease server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The start or end of a session's incarnation, or a consequence, as reported to the lease server.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SessionChange {
     /// This incarnation has started and replaces the previous one.
     Begun(SessionId, Incarnation),
     /// This incarnation and all earlier ones have ended.
     Ended(SessionId, Incarnation),
+    /// The new result of [`super::State::barred`]. It precedes the end that causes it.
+    Barred(Vec<DirKey>),
 }
 
 /// Why a command was refused.

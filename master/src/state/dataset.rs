@@ -23,7 +23,7 @@ fn invalid(message: String) -> Error {
 /// # Errors
 /// [`Kind::Invalid`], with a message that names the field and explains the fix.
 pub(crate) fn check(d: &Dataset) -> Result<()> {
-    check_name(&d.name)?;
+    check_name("dataset", &d.name)?;
     check_consistency(&d.consistency)?;
     if d.mounts.is_empty() || d.mounts.len() > MOUNTS_MAX {
         return Err(invalid(format!("dataset `{}` has {} mounts; give 1 to {MOUNTS_MAX}", d.name, d.mounts.len())));
@@ -47,7 +47,7 @@ pub(crate) fn check(d: &Dataset) -> Result<()> {
 }
 
 /// Checks that `name` is a DNS label, so that it can also name a host, a PVC or a directory.
-pub(crate) fn check_name(name: &str) -> Result<()> {
+pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
     let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     let bytes = name.as_bytes();
     let good = (1..=NAME_BYTES_MAX).contains(&bytes.len())
@@ -57,7 +57,7 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     match good {
         true => Ok(()),
         false => Err(invalid(format!(
-            "dataset name `{name}` must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9 and -, not beginning \
+            "{what} name `{name}` must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9 and -, not beginning \
              or ending with -"
         ))),
     }

@@ -17,12 +17,17 @@ pub(crate) mod backup;
 mod certificates;
 mod command;
 pub(crate) mod dataset;
+mod replicas;
+mod ring_log;
+mod share;
 #[cfg(test)]
 mod tests;
 pub(crate) mod volume;
 
 pub(crate) use certificates::SpentToken;
 pub(crate) use command::{Command, CommandOutcome, SessionChange};
+pub(crate) use replicas::{ReplicaSet, UploadOutcome};
+pub(crate) use share::Share;
 pub(crate) use volume::{VolumeRecord, VolumeUsageReport};
 
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
@@ -122,6 +127,9 @@ pub(crate) struct SessionRecord {
     /// How long the session's leases last without a renewal. 0 if the session does not use leases.
     #[serde(default)]
     pub(crate) lease_ms: u64,
+    /// Who holds the session's unflushed files, if anybody does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) replicas: Option<ReplicaSet>,
 }
 
 /// The complete replicated state.
@@ -158,6 +166,15 @@ pub(crate) struct State {
     certificates: certificates::Certificates,
     #[serde(default)]
     last_restore: backup::Progress,
+    #[serde(default)]
+    shares: BTreeMap<String, Share>,
+    #[serde(default)]
+    share_changes: u64,
+    /// The replica sets of sessions that have ended, by id.
+    #[serde(default)]
+    orphans: BTreeMap<u64, replicas::Orphan>,
+    #[serde(default)]
+    ring_log: ring_log::RingLog,
 }
 
 impl State {
@@ -186,10 +203,11 @@ impl State {
         &self.datasets
     }
 
-    /// Returns a counter that increases whenever a dataset is created or deleted.
+    /// Returns a counter that increases whenever a dataset is created or deleted, or a share
+    /// changes.
     pub(crate) fn dataset_changes(&self) -> u64 {
         let deleted = self.last_dataset - self.datasets.len() as u64;
-        self.last_dataset + deleted
+        self.last_dataset + deleted + self.share_changes
     }
 
     /// Returns the disk encryption secrets by dataset id.

@@ -3,21 +3,23 @@
 //! The gRPC service, the dashboard and the coordinator all propose commands through
 //! [`Telemetry::propose`], so a change is recorded no matter where it came from.
 
-use super::Telemetry;
-use crate::state::{Command, CommandOutcome, State};
+use super::{EVENTS_QUEUED_MAX, Telemetry};
+use crate::state::{Command, CommandOutcome, State, UploadOutcome};
 use efc_common::Result;
-use efc_common::events::EventKind::{self, Change, Death, Join, Leave};
+use efc_common::events::EventKind::{self, Change, Death, Failover, Join, Leave};
 use efc_common::id::{Incarnation, SessionId};
 
 /// Returns whether another process has a session for the same mount.
 ///
 /// If a mount uses no leases and its process is replaced, the new process opens a new session and
 /// lets the old session expire. The mount itself stays up, so neither the opening nor the expiry
-/// should produce an event.
+/// should produce an event. The search would slow a large cluster down, which gets the events.
 fn has_twin(state: &State, client: &str) -> bool {
     // A client is `HOST:PID:MOUNTPOINT`.
-    let is_twin = |other: &str| other != client && other.splitn(3, ':').step_by(2).eq(client.splitn(3, ':').step_by(2));
-    state.sessions().values().any(|session| is_twin(&session.client))
+    let [host, _, mountpoint] = Vec::from_iter(client.splitn(3, ':'))[..] else { return false };
+    let is_twin = |other: &str| other != client && other.splitn(3, ':').step_by(2).eq([host, mountpoint]);
+    state.sessions().len() <= 2000
+        && state.sessions().values().any(|session| session.client.starts_with(host) && is_twin(&session.client))
 }
 
 /// Returns the kind, text and link of the event for a command, given the state before it is
@@ -40,6 +42,14 @@ fn describe(command: &Command, state: &State) -> Option<(EventKind, String, &'st
         }
         Command::CreateDataset(d) => (Change, format!("Created dataset {}.", d.name), "/datasets"),
         Command::DeleteDataset { name } => (Change, format!("Deleted dataset {name}."), "/datasets"),
+        Command::SetShare(share) => (Change, format!("Set share {}.", share.name), "/datasets"),
+        Command::DeleteShare { name } => (Change, format!("Deleted share {name}."), "/datasets"),
+        Command::EndUpload { worker, outcome: UploadOutcome::Uploaded, .. } => {
+            (Failover, format!("Worker {worker} finished the uploads of a dead mount."), "/nodes")
+        }
+        Command::EndUpload { worker, outcome: UploadOutcome::Refused, .. } => {
+            (Failover, format!("Worker {worker} cannot upload the files of a dead mount. Its log says why."), "/nodes")
+        }
         Command::CreateVolume(v) => (Change, format!("Created volume {}.", v.name), ""),
         Command::ChangeVolume { name, .. } => (Change, format!("Changed the limits of volume {name}."), ""),
         Command::DeleteVolume { name } => (Change, format!("Deleted volume {name}."), ""),
@@ -62,7 +72,10 @@ impl Telemetry {
     /// # Errors
     /// See [`crate::raft::RaftNode::propose`].
     pub(crate) async fn propose(&self, command: Command, author: &str) -> Result<CommandOutcome> {
-        let event = self.node.read(|state| describe(&command, state));
+        // The event of a session costs a look at all others, which a storm of mounts cannot afford.
+        let is_dropped = matches!(command, Command::OpenSession { .. } | Command::ExpireSession { .. })
+            && self.queued_events.lock().len() >= EVENTS_QUEUED_MAX;
+        let event = self.node.read(|state| if is_dropped { None } else { describe(&command, state) });
         let outcome = self.node.propose(command).await?;
         match event {
             Some((Change, text, link)) => self.change(author, &text, link),

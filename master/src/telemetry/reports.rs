@@ -25,7 +25,10 @@ const SILENT_AFTER: Duration = Duration::from_secs(35);
 const FORGET_AFTER: Duration = Duration::from_secs(300);
 /// How long cache misses may be attributed to a worker that has left.
 const DEPARTED_FOR: Duration = Duration::from_secs(3600);
-const MOUNTS_MAX: usize = 10_000;
+/// The most departed workers that a reply names.
+const DEPARTED_MAX: usize = 32;
+/// The most mounts and workers that may report.
+const MOUNTS_MAX: usize = 32_000;
 const STATUS_BYTES_MAX: usize = 32 << 10;
 /// The maximum length of each list in a mount's status.
 const ITEMS_MAX: usize = 256;
@@ -117,9 +120,10 @@ fn check_size(report: &ReportRequest, usage: &UsageTable) -> Result<()> {
 
 /// Returns the delay until a reporter's next report, which is due shortly before a frame closes.
 /// Each frame then gets one report from every reporter, and little is lost if the leader crashes.
-fn until_next_report() -> Duration {
-    let (now, tick) = (now_us(), LEVELS[0]);
-    let due = tick.start_of(now + 7 * SECOND_US / 2) + 7 * SECOND_US + rand::random_range(0..2 * SECOND_US);
+/// Many `reporters` use more of the frame, because a burst would delay Raft's heartbeats.
+fn until_next_report(reporters: usize) -> Duration {
+    let (now, tick, window) = (now_us(), LEVELS[0], (reporters as u64 * 4000).clamp(2 * SECOND_US, 17 * SECOND_US / 2));
+    let due = tick.start_of(now + window + 3 * SECOND_US / 2) + 9 * SECOND_US - rand::random_range(0..window);
     Duration::from_micros(due - now)
 }
 
@@ -179,7 +183,10 @@ impl Telemetry {
                 capacity_bytes: *capacity_bytes,
                 ago_ms: left.elapsed().as_millis() as u64,
             });
-        Ok(ReportReply { next_ms: until_next_report().as_millis() as u64, departed: departed.collect() })
+        Ok(ReportReply {
+            next_ms: until_next_report(latest.counted.len()).as_millis() as u64,
+            departed: departed.take(DEPARTED_MAX).collect(),
+        })
     }
 
     /// Returns how many mounts avoid each worker. A tenant's word does not count.

@@ -518,6 +518,9 @@ pub struct HeartbeatReply {
     /// The highest `at_us` in RingReply.revocations.
     #[prost(uint64, tag = "4")]
     pub last_revocation_us: u64,
+    /// The worker should call CheckReplicas, because it has a set to upload.
+    #[prost(bool, tag = "5")]
+    pub has_orphans: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WorkerRef {
@@ -544,6 +547,9 @@ pub struct GetRingRequest {
     /// The cluster id of the caller's ring, or empty if it has none.
     #[prost(string, tag = "3")]
     pub cluster: ::prost::alloc::string::String,
+    /// The caller understands `RingReply.is_change`.
+    #[prost(bool, tag = "4")]
+    pub takes_changes: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RingReply {
@@ -558,6 +564,12 @@ pub struct RingReply {
     /// Running workers outside the ring, which may still have data.
     #[prost(message, repeated, tag = "5")]
     pub draining: ::prost::alloc::vec::Vec<WorkerInfo>,
+    /// If set, `members` has only those that are new or have changed since `known_epoch`.
+    #[prost(bool, tag = "6")]
+    pub is_change: bool,
+    /// With `is_change`, the workers that are no longer members.
+    #[prost(string, repeated, tag = "7")]
+    pub removed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Revokes the certificates of one role and name that were granted until `at_us` (Unix time).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -647,6 +659,120 @@ pub struct ListDatasetsRequest {}
 pub struct ListDatasetsReply {
     #[prost(message, repeated, tag = "1")]
     pub datasets: ::prost::alloc::vec::Vec<Dataset>,
+    #[prost(message, repeated, tag = "2")]
+    pub shares: ::prost::alloc::vec::Vec<Share>,
+}
+/// A part of the pool for some datasets (decision 0042).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Share {
+    /// A DNS label.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub datasets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Other jobs do not evict this much of the datasets' data.
+    #[prost(uint64, tag = "3")]
+    pub reserve_bytes: u64,
+    /// 0 means unlimited.
+    #[prost(uint64, tag = "4")]
+    pub limit_bytes: u64,
+    /// From 1 to 100. Readers outside any share have the weight 1.
+    #[prost(uint32, tag = "5")]
+    pub weight: u32,
+}
+/// The workers that hold the unflushed files of a session (decision 0041).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaSet {
+    #[prost(uint64, tag = "1")]
+    pub session: u64,
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+    /// Random.
+    #[prost(fixed64, tag = "3")]
+    pub id: u64,
+    /// The mounted directory, in the form of `LeaseScope.dir`.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(string, repeated, tag = "5")]
+    pub workers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckReplicasRequest {
+    #[prost(string, tag = "1")]
+    pub worker: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub sets: ::prost::alloc::vec::Vec<check_replicas_request::Set>,
+}
+/// Nested message and enum types in `CheckReplicasRequest`.
+pub mod check_replicas_request {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Set {
+        #[prost(uint64, tag = "1")]
+        pub session: u64,
+        #[prost(fixed64, tag = "2")]
+        pub id: u64,
+        #[prost(enumeration = "Outcome", tag = "3")]
+        pub outcome: i32,
+    }
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Outcome {
+        Held = 0,
+        Uploaded = 1,
+        /// The store did not answer.
+        Failed = 2,
+        /// The store refuses a file, or the worker cannot read it.
+        Refused = 3,
+        /// The worker does not have the set.
+        Absent = 4,
+    }
+    impl Outcome {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Held => "HELD",
+                Self::Uploaded => "UPLOADED",
+                Self::Failed => "FAILED",
+                Self::Refused => "REFUSED",
+                Self::Absent => "ABSENT",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "HELD" => Some(Self::Held),
+                "UPLOADED" => Some(Self::Uploaded),
+                "FAILED" => Some(Self::Failed),
+                "REFUSED" => Some(Self::Refused),
+                "ABSENT" => Some(Self::Absent),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckReplicasReply {
+    /// The sets of ended sessions that this worker must upload now.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub upload: ::prost::alloc::vec::Vec<u64>,
+    /// The sets of the request that nobody needs any more.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub discard: ::prost::alloc::vec::Vec<u64>,
+    #[prost(string, tag = "3")]
+    pub cluster: ::prost::alloc::string::String,
 }
 /// A directory of a source with its own quota and rate limits.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1494,6 +1620,99 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "GetSecrets"));
             self.inner.unary(req, path, codec).await
         }
+        /// ---- shares (leader; ListDatasets returns them) ----
+        /// Creates or replaces a share.
+        pub async fn set_share(
+            &mut self,
+            request: impl tonic::IntoRequest<super::Share>,
+        ) -> std::result::Result<tonic::Response<super::Share>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/SetShare",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "SetShare"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Deletes the share with the given name.
+        pub async fn delete_share(
+            &mut self,
+            request: impl tonic::IntoRequest<super::Share>,
+        ) -> std::result::Result<tonic::Response<super::Share>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/DeleteShare",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "DeleteShare"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// ---- replicated writes (leader) ----
+        /// Records which workers hold the unflushed files of a session. No workers means that none do.
+        pub async fn set_replicas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplicaSet>,
+        ) -> std::result::Result<tonic::Response<super::ReplicaSet>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/SetReplicas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "SetReplicas"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Tells a worker what to do with the sets that it holds, and records how its uploads have ended.
+        pub async fn check_replicas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckReplicasReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/CheckReplicas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "CheckReplicas"));
+            self.inner.unary(req, path, codec).await
+        }
         /// ---- volumes (leader; a master without a leader also serves reads) ----
         /// Creates a volume, or returns the existing volume if it is identical. Fails with
         /// `already_exists` if a volume of this name has a different source or different limits.
@@ -2156,6 +2375,31 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::GetSecretsRequest>,
         ) -> std::result::Result<tonic::Response<super::GetSecretsReply>, tonic::Status>;
+        /// ---- shares (leader; ListDatasets returns them) ----
+        /// Creates or replaces a share.
+        async fn set_share(
+            &self,
+            request: tonic::Request<super::Share>,
+        ) -> std::result::Result<tonic::Response<super::Share>, tonic::Status>;
+        /// Deletes the share with the given name.
+        async fn delete_share(
+            &self,
+            request: tonic::Request<super::Share>,
+        ) -> std::result::Result<tonic::Response<super::Share>, tonic::Status>;
+        /// ---- replicated writes (leader) ----
+        /// Records which workers hold the unflushed files of a session. No workers means that none do.
+        async fn set_replicas(
+            &self,
+            request: tonic::Request<super::ReplicaSet>,
+        ) -> std::result::Result<tonic::Response<super::ReplicaSet>, tonic::Status>;
+        /// Tells a worker what to do with the sets that it holds, and records how its uploads have ended.
+        async fn check_replicas(
+            &self,
+            request: tonic::Request<super::CheckReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckReplicasReply>,
+            tonic::Status,
+        >;
         /// ---- volumes (leader; a master without a leader also serves reads) ----
         /// Creates a volume, or returns the existing volume if it is identical. Fails with
         /// `already_exists` if a volume of this name has a different source or different limits.
@@ -2944,6 +3188,180 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSecretsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/SetShare" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetShareSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::Share>
+                    for SetShareSvc<T> {
+                        type Response = super::Share;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Share>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::set_share(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetShareSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/DeleteShare" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteShareSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::Share>
+                    for DeleteShareSvc<T> {
+                        type Response = super::Share;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Share>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::delete_share(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteShareSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/SetReplicas" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetReplicasSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::ReplicaSet>
+                    for SetReplicasSvc<T> {
+                        type Response = super::ReplicaSet;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReplicaSet>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::set_replicas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetReplicasSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/CheckReplicas" => {
+                    #[allow(non_camel_case_types)]
+                    struct CheckReplicasSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::CheckReplicasRequest>
+                    for CheckReplicasSvc<T> {
+                        type Response = super::CheckReplicasReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CheckReplicasRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::check_replicas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CheckReplicasSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -24,6 +24,9 @@ pub struct Hello {
     /// for the tier's data and one for its seals.
     #[prost(bool, tag = "6")]
     pub share: bool,
+    /// The worker accepts Offer and Replicate from this client.
+    #[prost(bool, tag = "7")]
+    pub takes_writes: bool,
 }
 /// Binds a source to a slot number for the rest of the connection. The client chooses the number.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -89,6 +92,8 @@ pub struct Read {
     /// If the origin checks users, a miss is fetched as this one instead of as the worker.
     #[prost(message, optional, tag = "12")]
     pub user: ::core::option::Option<User>,
+    #[prost(enumeration = "Via", tag = "13")]
+    pub via: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct User {
@@ -161,6 +166,16 @@ pub struct Data {
     /// In the reply to `prefetch` or `locate`, the location of each requested file, in order.
     #[prost(message, repeated, tag = "14")]
     pub files: ::prost::alloc::vec::Vec<FileLocation>,
+    /// If nonzero, the frame has no data. About this many other clients have just read the range, so
+    /// this one should ask for a copy.
+    #[prost(uint32, tag = "15")]
+    pub spread: u32,
+    /// The bytes have just come from another worker.
+    #[prost(bool, tag = "16")]
+    pub relayed: bool,
+    /// In the reply to `Borrow`, whom to ask instead.
+    #[prost(message, optional, tag = "17")]
+    pub lender: ::core::option::Option<Lender>,
 }
 /// The segments of a small file in shared memory. There are none unless the request set
 /// `by_location` and the file is in memory. A prefetch must also have started the fetch, and its
@@ -217,7 +232,7 @@ pub struct Touch {
 }
 /// Requests up to a block of cached segments. The worker replies with one Data frame for each, in
 /// order. If a segment is missing, a frame without a bulk ends the reply. Nothing is fetched.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Borrow {
     /// The file version's ContentId.
     #[prost(bytes = "bytes", tag = "1")]
@@ -227,6 +242,35 @@ pub struct Borrow {
     pub first: u32,
     #[prost(uint32, tag = "3")]
     pub count: u32,
+    /// Set in a request for a copy to the owner, which may then name a lender. It may also name the
+    /// borrower to later ones.
+    #[prost(message, optional, tag = "4")]
+    pub borrower: ::core::option::Option<Lender>,
+    /// From a Lender. The worker waits for this fetch if it still runs.
+    #[prost(fixed64, tag = "5")]
+    pub flight: u64,
+    /// Segments whose copies have been read. The owner counts them as hits, and lends nothing.
+    #[prost(message, repeated, tag = "6")]
+    pub hits: ::prost::alloc::vec::Vec<CopyHit>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyHit {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub content: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub index: u32,
+}
+/// A worker that has a copy, or is fetching one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Lender {
+    #[prost(string, tag = "1")]
+    pub worker: ::prost::alloc::string::String,
+    /// The random id of its fetch.
+    #[prost(fixed64, tag = "2")]
+    pub flight: u64,
+    /// Whether it has room for the copy.
+    #[prost(bool, tag = "3")]
+    pub keeps: bool,
 }
 /// Hands one segment over to its next owner. The reply is an empty Data frame.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -251,6 +295,102 @@ pub struct Put {
     /// The label by which the deletion of a dataset finds it.
     #[prost(fixed64, tag = "8")]
     pub label: u64,
+}
+/// Gives the owner one segment of a file version that the client has just uploaded. The reply is an
+/// empty Data frame.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Offer {
+    /// Names the file, and the segment by its `offset`.
+    #[prost(message, optional, tag = "1")]
+    pub segment: ::core::option::Option<Read>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub data: ::prost::bytes::Bytes,
+    /// The CRC-32C of each granule.
+    #[prost(fixed32, repeated, tag = "3")]
+    pub sums: ::prost::alloc::vec::Vec<u32>,
+    /// Its hash is the object's write mark, so only the writer knows it.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub secret: ::prost::bytes::Bytes,
+}
+/// Changes a replica set, the files that a worker holds for a mount until the store has them
+/// (decision 0041). The reply is an empty Data frame.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Replicate {
+    #[prost(uint64, tag = "1")]
+    pub session: u64,
+    #[prost(fixed64, tag = "2")]
+    pub set: u64,
+    #[prost(oneof = "replicate::Step", tags = "3, 4, 5, 6, 7")]
+    pub step: ::core::option::Option<replicate::Step>,
+}
+/// Nested message and enum types in `Replicate`.
+pub mod replicate {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Step {
+        #[prost(bool, tag = "3")]
+        Open(bool),
+        #[prost(message, tag = "4")]
+        Write(super::ReplicaData),
+        /// Makes written data durable, and replaces the file's earlier replica.
+        #[prost(message, tag = "5")]
+        Seal(super::Replica),
+        /// Deletes the replica of the file with this number.
+        #[prost(uint64, tag = "6")]
+        Release(u64),
+        /// Deletes the whole set.
+        #[prost(bool, tag = "7")]
+        Close(bool),
+    }
+}
+/// One segment of a replica.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaData {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(uint64, tag = "2")]
+    pub edition: u64,
+    /// The size of the whole file.
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    #[prost(uint32, tag = "4")]
+    pub index: u32,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub data: ::prost::bytes::Bytes,
+}
+/// All that a worker needs to finish an upload.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Replica {
+    /// The mount's id for the file.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// Identifies the content among those of the file.
+    #[prost(uint64, tag = "2")]
+    pub edition: u64,
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    /// The CRC-32C of each block.
+    #[prost(fixed32, repeated, tag = "4")]
+    pub sums: ::prost::alloc::vec::Vec<u32>,
+    /// The order in which the files of the set were closed.
+    #[prost(uint64, tag = "5")]
+    pub sequence: u64,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub locator: ::prost::bytes::Bytes,
+    /// Where the content goes if another writer was first.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub conflict_locator: ::prost::bytes::Bytes,
+    /// The version that the upload replaces. If unset, the key is free.
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    pub version: ::core::option::Option<::prost::bytes::Bytes>,
+    /// An efc_backend::objects::Metadata, with the worker's write mark.
+    #[prost(string, tag = "9")]
+    pub metadata_json: ::prost::alloc::string::String,
+    /// The write marks of objects that have this content or a later one.
+    #[prost(string, repeated, tag = "10")]
+    pub marks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// With the mount's own keys.
+    #[prost(message, optional, tag = "11")]
+    pub source: ::core::option::Option<Attach>,
 }
 /// Requests a directory listing from a source whose listings the workers cache. The worker replies
 /// with Listing frames in order. The final frame has `last` set.
@@ -478,6 +618,12 @@ pub struct CacheStats {
     pub origin_bytes: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "11")]
     pub prefetch: ::core::option::Option<PrefetchStats>,
+    /// What each share uses of the slowest tiers.
+    #[prost(map = "string, uint64", tag = "12")]
+    pub share_bytes: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// The value of `--bandwidth` in bytes per second, or 0.
+    #[prost(uint64, tag = "13")]
+    pub bandwidth: u64,
 }
 /// The values of the metric `efc_prefetch_bytes_total`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -505,6 +651,9 @@ pub struct TierStats {
     /// Whether the tier was disabled after an I/O error.
     #[prost(bool, tag = "6")]
     pub ejected: bool,
+    /// The part of `used` that holds copies of other workers' data.
+    #[prost(uint64, tag = "7")]
+    pub copies: u64,
 }
 /// Evicts every segment that is not pinned.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -531,6 +680,46 @@ pub struct Fail {
     pub retry: bool,
     #[prost(string, tag = "4")]
     pub message: ::prost::alloc::string::String,
+}
+/// How a read may use the copies that workers keep beside a block's owner (decision 0040). A worker
+/// that is asked for a copy never reads from the origin. It fails if it cannot get one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Via {
+    Owner = 0,
+    /// The owner may answer with `spread` instead of data. The client's host has a worker.
+    OwnerOrHost = 1,
+    /// The same, from a host without a worker.
+    OwnerOrRing = 2,
+    /// Makes a copy only if the worker was asked for the range before.
+    CopyIfRepeated = 3,
+    Copy = 4,
+}
+impl Via {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Owner => "VIA_OWNER",
+            Self::OwnerOrHost => "VIA_OWNER_OR_HOST",
+            Self::OwnerOrRing => "VIA_OWNER_OR_RING",
+            Self::CopyIfRepeated => "VIA_COPY_IF_REPEATED",
+            Self::Copy => "VIA_COPY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "VIA_OWNER" => Some(Self::Owner),
+            "VIA_OWNER_OR_HOST" => Some(Self::OwnerOrHost),
+            "VIA_OWNER_OR_RING" => Some(Self::OwnerOrRing),
+            "VIA_COPY_IF_REPEATED" => Some(Self::CopyIfRepeated),
+            "VIA_COPY" => Some(Self::Copy),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

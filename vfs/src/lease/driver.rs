@@ -88,9 +88,8 @@ struct DriverState {
     /// The reply channels of the operations that wait for admission.
     waiters: HashMap<OpId, oneshot::Sender<Result<GuardState>>>,
     ops: u64,
-    /// The incarnation (one lifetime of the session) to name in outgoing messages, if there is a
-    /// session.
-    incarnation: Option<Incarnation>,
+    /// The session, if there is one, and the incarnation (one lifetime of it) that messages name.
+    session: Option<(SessionId, Incarnation)>,
     closed: bool,
 }
 
@@ -172,7 +171,7 @@ impl Leases {
         let (link, news) = LeaseLink::start(master, who, last, tasks);
         let link = Arc::new(link);
         let table = LeaseTable::new(config);
-        let inner = DriverState { table, waiters: HashMap::new(), ops: 0, incarnation: None, closed: false };
+        let inner = DriverState { table, waiters: HashMap::new(), ops: 0, session: None, closed: false };
         let (hints, hinted) = mpsc::channel(HINT_QUEUE_LEN);
         let shared = Arc::new(LeaseDriver {
             base: Instant::now(),
@@ -269,6 +268,12 @@ impl Leases {
         self.shared.base + self.shared.inner.lock().table.valid_until()
     }
 
+    /// Returns the session and its incarnation, unless its leases have expired.
+    pub fn session(&self) -> Option<(SessionId, Incarnation)> {
+        let inner = self.shared.inner.lock();
+        inner.session.filter(|_| self.shared.base + inner.table.valid_until() > Instant::now())
+    }
+
     /// Returns whether exactly this scope is leased. For a file, its directory's lease does not
     /// count.
     pub fn has(&self, scope: &Scope) -> bool {
@@ -355,7 +360,7 @@ impl LeaseDriver {
         for effect in effects {
             match effect {
                 Effect::Send(message) => {
-                    if let Some(incarnation) = inner.incarnation {
+                    if let Some((_, incarnation)) = inner.session {
                         // Send failures are ignored, because the protocol repeats lost messages.
                         match message {
                             LeaseRequest::Reclaim { .. } => self.locks.send_with_locks(incarnation, message),
@@ -380,7 +385,7 @@ impl LeaseDriver {
                 Effect::Flush { recall, scope } => self.tasks.spawn(self.clone().flush(recall, scope)),
                 Effect::Invalidate { recall, target: what } => self.tasks.spawn(self.clone().invalidate(recall, what)),
                 Effect::SessionLost { incarnation } => {
-                    if inner.incarnation.take().is_some() {
+                    if inner.session.take().is_some() {
                         tracing::warn!(%incarnation, "the session with the masters was lost; all cached data \
                             was invalidated");
                         self.locks.doubt();
@@ -433,7 +438,7 @@ impl LeaseDriver {
         let mut inner = self.inner.lock();
         let event = match news {
             LinkEvent::Opened { session, incarnation, welcome, sent, resumed } => {
-                inner.incarnation = Some(incarnation);
+                inner.session = Some((session, incarnation));
                 if let Some(keep) = &self.keep {
                     keep(session, incarnation);
                 }

@@ -241,7 +241,7 @@ impl FileIo {
         let guards = self.guard_flush(handle).await?;
         self.locks.check_locks(handle.fh)?;
         let change = handle.inode.begin_change();
-        change.finish(handle.file.sync(data_only).await?, guards.freshness.ttl);
+        change.finish(handle.file.secure(data_only).await?, guards.freshness.ttl);
         if self.writes.changes.as_write_behind().is_some() {
             self.writes.changes.take_refusal()?;
         }

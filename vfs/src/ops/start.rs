@@ -97,7 +97,7 @@ impl Vfs {
         changes.start(&cluster.peers, state.is_some(), tasks).await;
         let traces = Traces::start(config, &origin, &cluster.peers, state.is_some(), tasks);
         let users = Users::of(config, &origin, backend.clone()).await?;
-        let source = Arc::new(DataSource::new(backend, cluster.peers, config.workers_only).with_users(users));
+        let source = Arc::new(DataSource::new(backend, cluster.peers.clone(), config.workers_only).with_users(users));
         let (readahead_bytes, is_hard) = (config.readahead_bytes, origin.spec.is_hard());
         let read = ReadConfig { readahead_bytes, deadline: config.read_timeout, is_hard };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
@@ -117,6 +117,21 @@ impl Vfs {
             FsCore::new(base, config, shares, tasks.clone())
         });
         shared.writes.changes.as_write_behind().inspect(|log| log.begin(Box::new(Arc::downgrade(&shared))));
+        if let Some(((master, _), leasing)) =
+            cluster.masters.zip(shared.leasing.any()).filter(|_| config.write_replicas > 0)
+        {
+            let (leases, root) = (leasing.leases.clone(), leasing.key_of(&origin.root.locator)?);
+            let (count, session) = (config.write_replicas as usize, Box::new(move || leases.session()));
+            let (peers, has_predecessor) = (cluster.peers, state.is_some());
+            shared.writes.changes.replicate(pending::Replication {
+                count,
+                peers,
+                master,
+                root,
+                session,
+                has_predecessor,
+            });
+        }
         if let Some(state) = state {
             shared.recovery.restore(state, saved.files).await?;
         }

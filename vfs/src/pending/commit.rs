@@ -23,6 +23,7 @@ use efc_backend::objects::{Condition, Metadata, UploadedPart};
 use efc_common::events::{self, EventKind};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
+use futures::future::OptionFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 
@@ -35,7 +36,7 @@ impl ObjectHandle {
         if !inner.is_dirty() {
             return Ok(());
         }
-        let earlier = inner.attempts.clone();
+        let earlier = Vec::from_iter(inner.attempts.iter().cloned().chain(self.core.mark_of_replica(inner)));
         let mut stored = self.core.store(inner).await;
         if stored.as_ref().is_err_and(|e| e.is(Kind::Conflict)) && self.core.adopt_attempt(inner, &earlier).await? {
             stored = self.core.store(inner).await;
@@ -43,8 +44,11 @@ impl ObjectHandle {
         *self.state.failed.lock() = stored.as_ref().err().map(ToString::to_string);
         match stored {
             Ok(node) => {
+                self.core.release_replicas(inner).await;
+                let offered = self.core.offer(inner, &node);
                 self.committed(inner, &node);
                 self.state.publish(&self.core, inner);
+                OptionFuture::from(offered).await;
                 Ok(())
             }
             Err(e) if e.is(Kind::Conflict) && !inner.data_dirty => Err(self.discard_on_conflict(inner, e).await),
@@ -135,6 +139,7 @@ impl ObjectHandle {
                     }
                     None => self.core.entries.names.set_removed(&inner.dir, &before.1),
                 }
+                self.core.release_replicas(inner).await;
                 Ok(name)
             }
             Err(e) => {
@@ -180,10 +185,7 @@ impl Core {
     }
 
     async fn store(&self, inner: &mut FileInner) -> Result<Node> {
-        let condition = match &inner.base {
-            Some(base) if inner.copied.is_none() => Condition::Version(base.version.clone()),
-            _ => inner.condition.clone(),
-        };
+        let condition = inner.commit_condition();
         self.store_at(inner, &condition).await
     }
 

@@ -230,6 +230,7 @@ impl FileInner {
             meta_dirty: record.meta_dirty,
             stream: None,
             attempts: record.attempts.clone(),
+            secrets: rand::random(),
             is_log: false,
             removed: record.removed,
             presumed_removed: record.name_released,

@@ -18,7 +18,7 @@ use super::staging::{StagedLocation, Staging};
 use super::stream::{PART_BYTES_MAX, PARTS_MAX, StreamingUpload};
 use super::{Core, split};
 use bytes::Bytes;
-use efc_backend::objects::{Condition, MARK, Metadata, new_mark};
+use efc_backend::objects::{Condition, MARK, Metadata, mark_of};
 use efc_common::node::{Attr, Node, Time};
 use efc_common::{Error, Kind, Result};
 use efc_proto::state;
@@ -68,6 +68,8 @@ pub(super) struct FileInner {
     pub(super) stream: Option<StreamingUpload>,
     /// The ids (marks) of the commit attempts whose result is unknown. See `begin_attempt`.
     pub(super) attempts: Vec<String>,
+    /// The secrets behind the marks of the latest attempt and of the next one.
+    pub(super) secrets: [[u8; 16]; 2],
     /// Whether the file was opened with `O_APPEND`. The journal omits this hint.
     pub(super) is_log: bool,
     pub(super) removed: bool,
@@ -139,6 +141,7 @@ impl FileState {
             meta_dirty: is_new,
             stream: None,
             attempts: Vec::new(),
+            secrets: rand::random(),
             is_log: false,
             removed: false,
             presumed_removed: false,
@@ -290,13 +293,22 @@ impl FileInner {
         (self.metadata, self.loaded, self.data_dirty, self.meta_dirty) = (metadata, true, false, false);
     }
 
+    /// Returns what must hold at the store for the changes to apply.
+    pub(super) fn commit_condition(&self) -> Condition {
+        match &self.base {
+            Some(base) if self.copied.is_none() => Condition::Version(base.version.clone()),
+            _ => self.condition.clone(),
+        }
+    }
+
     /// Starts a commit attempt. Returns the file's metadata with a unique mark, which later shows
     /// whether this attempt created the object.
     pub(super) fn begin_attempt(&mut self) -> Metadata {
         if self.data_dirty {
             self.metadata.forget_content(!self.extents.needs_base());
         }
-        let mark = new_mark();
+        self.secrets = [self.secrets[1], rand::random()];
+        let mark = mark_of(&self.secrets[0]);
         let mut metadata = self.metadata.clone();
         metadata.other.insert(MARK.into(), mark.clone());
         self.note_attempt(mark);

@@ -4,8 +4,9 @@ use super::dirty_journal::{self, DirtyJournal};
 use super::file::FileState;
 use super::log::WriteThrough;
 use super::nas::NasLog;
+use super::offers::Offers;
 use super::staging::{StagedLocation, StagingSpace};
-use super::{Ahead, ChangeLog, Lifecycle, ObjectTree};
+use super::{Ahead, ChangeLog, Lifecycle, ObjectTree, Replication};
 use crate::journal::Journal;
 use crate::{Config, Keeper, MemoryShares, Origin, SourceItem};
 use async_trait::async_trait;
@@ -53,6 +54,11 @@ pub(crate) fn open(
     before: Option<(&File, &Checkpoint)>,
     tasks: &TaskGroup,
 ) -> Result<(Arc<dyn ChangeLog>, DynBackend)> {
+    let can_replicate = config.writeback && config.consistency.is_strict() && origin.objects.is_some();
+    if config.write_replicas > 0 && config.read_write && !can_replicate {
+        let text = "write_replicas is for s3:// and oss:// mounts with -o writeback and consistency=strict";
+        return Err(Error::new(Kind::Invalid, text));
+    }
     if let Some(tree) = origin.tree.clone().filter(|_| config.holds_changes(origin)) {
         let log = NasLog::new(config, (origin, tree), before, tasks)?;
         return Ok((Arc::new(log.clone()), Arc::new(log)));
@@ -161,10 +167,15 @@ impl Lifecycle for ObjectTree {
     }
 
     async fn start(&self, peers: &Peers, has_predecessor: bool, tasks: &TaskGroup) {
+        _ = self.core.offers.set(Offers::new(peers.clone()));
         self.recover(tasks).await;
         // A predecessor may have died before it reported its changes.
         let changed = has_predecessor.then(|| self.core.store.root.clone());
         tasks.spawn(keep_reporting_changes(self.clone(), peers.clone(), changed));
+    }
+
+    fn replicate(&self, how: Replication) {
+        self.start_replicating(how);
     }
 
     fn resume(&self, number: u64) -> Option<Arc<dyn OpenFile>> {
@@ -230,6 +241,7 @@ impl Lifecycle for ObjectTree {
             warn!(error = %e, "cannot flush all dirty files to the origin; retrying before the mount process exits");
             tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
         }
+        self.core.tidy_replicas(Duration::ZERO).await;
         self.core.entries.removals.take_refusal()
     }
 

@@ -274,6 +274,9 @@ pub(crate) trait Lifecycle: Send + Sync + 'static {
     /// Recovers what dead mounts left at the origin, and starts the background work.
     async fn start(&self, _peers: &Peers, _has_predecessor: bool, _tasks: &TaskGroup) {}
 
+    /// Lets workers stand in for the origin on `close` and `fsync`. Call this before `resume`.
+    fn replicate(&self, _how: super::Replication) {}
+
     /// Reopens the inherited file with this number. Returns `None` if the journal did not have it.
     fn resume(&self, _number: u64) -> Option<Arc<dyn OpenFile>> {
         None

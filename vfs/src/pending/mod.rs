@@ -14,6 +14,7 @@
 //! - `staging` stores those bytes, and `pressure` frees staging space when it runs out.
 //! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background,
 //!   and `order` keeps later changes from overtaking it. `removals` deletes in the background.
+//! - `replicas` lets workers stand in for the store until then, and `offers` fills their caches.
 //! - `stream` uploads large files while they are written, and `ledger` records open uploads.
 //! - `append` uploads only the end of a file that has grown.
 //! - `holes` and `copies` use server-side copies for sparse files and for whole-file copies.
@@ -47,6 +48,7 @@ mod log;
 mod meta;
 mod names;
 mod nas;
+mod offers;
 mod order;
 mod paths;
 mod prepared;
@@ -55,6 +57,7 @@ mod removals;
 mod rename;
 mod rename_gate;
 mod rename_journal;
+mod replicas;
 mod slots;
 mod staged_file;
 mod staging;
@@ -74,6 +77,7 @@ pub(crate) use log::{
 pub(crate) use meta::implied_id;
 pub(crate) use nas::Place;
 pub(crate) use order::Ahead;
+pub(crate) use replicas::Replication;
 
 use bytes::Bytes;
 use efc_backend::DynBackend;
@@ -89,8 +93,8 @@ use rename_gate::RenameGate;
 use rename_journal::Renames;
 use staging::StagingSpace;
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use store::Store;
 use stream::Uploads;
@@ -119,6 +123,8 @@ struct Core {
     rename_gate: RenameGate,
     space: Arc<StagingSpace>,
     writeback: WritebackQueue,
+    offers: OnceLock<Arc<offers::Offers>>,
+    replicas: OnceLock<replicas::Replicator>,
     /// The number of files with a pending server-side copy.
     copies: AtomicUsize,
     /// A random id of this process, which makes dirty versions unique.
@@ -164,6 +170,8 @@ impl ObjectTree {
             rename_gate: RenameGate::default(),
             space,
             writeback: WritebackQueue::new(tasks.clone(), writes_back),
+            offers: OnceLock::new(),
+            replicas: OnceLock::new(),
             copies: AtomicUsize::new(0),
             instance: rand::random(),
             next_number: AtomicU64::new(1),

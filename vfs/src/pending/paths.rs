@@ -161,6 +161,7 @@ impl Core {
                 }
                 self.mark_removed(&open, &mut inner);
                 self.entries.names.set_removed(dir, &known);
+                self.release_replicas(&inner).await;
                 return Ok(());
             }
         }
@@ -209,7 +210,9 @@ impl Core {
             (moved.state.inner.lock().await, second)
         };
         self.resolve_attempts(&mut inner).await?;
-        if inner.base.is_some() || hides_object(&inner) {
+        // After a failed upload, the replicas could not follow the file to its new name.
+        let is_stuck = !inner.attempts.is_empty() && self.mark_of_replica(&inner).is_some();
+        if inner.base.is_some() || hides_object(&inner) || is_stuck {
             moved.commit(&mut inner).await?;
         }
         self.detach(&replaced, &mut old).await?;
@@ -231,6 +234,8 @@ impl Core {
         if !inner.is_dirty() {
             self.entries.names.set_present(&inner.dir, &inner.name, inner.node(self));
         }
+        self.release_replicas(&old).await;
+        moved.rename_replicas(&mut inner).await;
         Ok((inner.node(self), None))
     }
 

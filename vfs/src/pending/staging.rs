@@ -255,6 +255,30 @@ impl Recent {
     }
 }
 
+/// What a file had staged when it was committed. No quota counts it.
+pub(super) enum StagedData {
+    Memory(Bytes),
+    /// With the bytes that it takes on the disk.
+    File(Arc<StagedFile>, u64),
+}
+
+impl StagedData {
+    pub(super) fn disk_bytes(&self) -> u64 {
+        if let StagedData::File(_, bytes) = self { *bytes } else { 0 }
+    }
+
+    /// Reads `range`, all of which must have been staged.
+    pub(super) async fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        match self {
+            StagedData::Memory(bytes) => Ok(bytes.slice(range.start as usize..range.end as usize)),
+            StagedData::File(file, _) => {
+                let file = file.clone();
+                blocking(move || file.read(range)).await
+            }
+        }
+    }
+}
+
 /// The staged data of one file, stored at its file offsets.
 pub(super) struct Staging {
     space: Arc<StagingSpace>,
@@ -367,6 +391,7 @@ impl Staging {
         match std::mem::replace(&mut self.store, Backing::None) {
             Backing::None => {}
             Backing::Memory(slot, _) => self.space.slots.release(slot),
+            Backing::File { file, .. } if Arc::strong_count(&file) > 1 => {}
             // Truncate the file, because the supervisor may keep it open a little longer.
             Backing::File { file, .. } => {
                 if let Err(e) = file.clear() {
@@ -374,6 +399,18 @@ impl Staging {
                         is closed");
                 }
             }
+        }
+    }
+
+    /// Returns the staged data in a form that outlives [`Staging::clear`], but not a write.
+    pub(super) fn share(&self) -> Option<StagedData> {
+        match &self.store {
+            Backing::Memory(slot, end) => {
+                let bytes = read_whole(&self.space.slots.file, slot_offset(*slot)..slot_offset(*slot) + end).ok()?;
+                Some(StagedData::Memory(bytes.into()))
+            }
+            Backing::File { file, in_memory: false } => Some(StagedData::File(file.clone(), self.used.load(Relaxed))),
+            Backing::None | Backing::File { .. } => None,
         }
     }
 

@@ -178,6 +178,11 @@ impl ObjectHandle {
         if inner.removed || inner.extents.needs_base() || staged <= PUT_BYTES_MAX || staged > FILE_BYTES_MAX {
             return;
         }
+        // A stream would make the writer wait for the store, which replicas are there to avoid.
+        let may_replicate = || self.core.replicas.get().is_some_and(|replicas| replicas.is_ready());
+        if inner.stream.is_none() && staged < self.core.space.free_bytes() && may_replicate() {
+            return;
+        }
         if let Err(e) = self.send_full(inner, staged).await {
             tracing::info!(error = %e, "streaming upload failed; the commit will upload the whole file");
             self.core.uploads.abort(inner).await;

@@ -66,6 +66,10 @@ impl ObjectTree {
             let (is_held_back, open) = (self.core.writeback.order.is_blocked(&file), self.core.open_again(&file));
             let mut inner = file.inner.lock().await;
             let key = inner.locator.escape_ascii().to_string();
+            if self.core.is_replicated(&file) {
+                warn!(key, "this file could not be stored; the workers that hold its replicas will go on trying");
+                continue;
+            }
             if is_reachable && is_held_back && inner.data_dirty && inner.extents.size() > 0 {
                 match open.save_copy(&mut inner, "unordered").await {
                     Ok(name) => {

@@ -90,7 +90,7 @@ impl<'a> Fetch<'a> {
         lap.as_micros() as u64
     }
 
-    fn take_chunk(&mut self, chunk: Chunk<Payload>, failed_at: Option<Instant>) -> Payload {
+    pub(super) fn take_chunk(&mut self, chunk: Chunk<Payload>, failed_at: Option<Instant>) -> Payload {
         self.source.note_worker_reply();
         self.is_full_miss &= chunk.tier == Tier::Origin && !chunk.head_start;
         self.trace.stages.retries_us += failed_at.map_or(0, |at| self.lap(at));

@@ -21,7 +21,7 @@ use crate::inodes::Inode;
 use crate::streams::{PART_BYTES, ReadPlan};
 use activity::{FetchTrace, Miss, ReadCall};
 use bytes::Bytes;
-use efc_client::peers::{DirectRead, FileRef, Payload};
+use efc_client::peers::{Chunk, DirectRead, FileRef, Payload};
 use efc_common::block::split_blocks;
 use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
@@ -340,6 +340,26 @@ impl Reader {
             let guard = LoadGuard { run: vec![part], done: 0, parts: self.parts.clone() };
             load_run(self.source.clone(), file, guard, thread).await;
         }
+    }
+
+    /// Loads those of the guessed `files` that the workers have, and that are still unread when
+    /// they arrive. No read waits for this, so a slow worker delays nobody.
+    async fn gather(&self, files: &[FileRef], thread: u32) {
+        let _in_flight = self.parts.reserve(files.iter().map(|file| file.size).sum()).await;
+        let take = |at: usize, chunks: Vec<Chunk>| {
+            let (file, mut guessed) = (&files[at], self.guessed.lock());
+            let part = guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size));
+            let Some(part) = part else { return };
+            let mut fetch = Fetch::new(&self.source, file, 0..file.size, thread);
+            let chunks = chunks.into_iter().flat_map(|chunk| chunk.try_map(|bytes| Ok(Payload::Buffer(bytes))));
+            let pieces = chunks.map(|chunk| fetch.take_chunk(chunk, None)).collect();
+            part.trace.get_or_init(|| fetch.trace.clone());
+            part.complete(pieces);
+            self.parts.notify_loaded();
+        };
+        self.source.peers().gather(files, take).await;
+        let mut guessed = self.guessed.lock();
+        files.iter().for_each(|file| _ = guessed.remove(&file.content));
     }
 
     fn start(&self, file: &FileRef, run: Vec<Arc<ReadAheadPart>>, thread: u32) {

@@ -8,7 +8,7 @@ use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
 use efc_catalog::Catalog;
 use efc_catalog::trace::{FILLS, Trace, TraceName};
 use efc_catalog::warm::WarmTarget;
-use efc_client::peers::Peers;
+use efc_client::peers::{Peers, Replicas};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
@@ -103,7 +103,7 @@ impl Traces {
                     tokio::time::sleep(REPLAY_POLL).await;
                 }
                 // The job's own read will report any error.
-                if let Err(e) = self.source.peers.fill(&file, range).await {
+                if let Err(e) = self.source.peers.fill(&file, range, Replicas(1)).await {
                     debug!(error = %e, "cannot fetch a part of the trace");
                 }
             }

@@ -11,9 +11,13 @@ mod arc;
 mod history;
 mod list;
 mod lru;
+mod partitions;
 mod scan;
 #[cfg(test)]
 mod tests;
+
+pub(super) use partitions::Partitions;
+pub use partitions::{CopyTerms, ShareTerms};
 
 /// Selects the eviction policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -46,6 +50,10 @@ pub(super) struct Candidate {
     pub(super) promoted: bool,
     /// Whether a warm-up asked for the entry. The policy must admit it.
     pub(super) warmed: bool,
+    /// See [`super::InsertOptions::label`].
+    pub(super) label: u64,
+    /// Set if the entry is a copy, which no [`EvictionPolicy`] sees.
+    pub(super) copy: Option<CopyTerms>,
 }
 
 /// The interface between a tier and its eviction policy.

@@ -78,6 +78,8 @@ pub(super) struct ScanResistant {
     /// Two times that a quarter of a window of misses separates, and the bytes missed since the
     /// later one. A resident is abandoned if nothing has renewed it since the earlier one.
     marks: ([u64; 2], u64),
+    /// When an entry that is read often was last requested.
+    often_at: u64,
 }
 
 impl ScanResistant {
@@ -91,6 +93,7 @@ impl ScanResistant {
             now: 1 << 32,
             fraction: 0,
             marks: Default::default(),
+            often_at: 0,
         }
     }
 
@@ -180,7 +183,10 @@ impl ScanResistant {
         if c.promoted && last == 0 {
             return None;
         }
-        let may_go = |t: &&Tail| if self.is_reserved(t) { last > t.last } else { !self.take_turns(t, last, previous) };
+        // A scan repeats a few requests, which must not displace a hot set that is in use.
+        let may_go = |t: &&Tail| {
+            if self.is_reserved(t) { last > t.last.max(self.often_at) } else { !self.take_turns(t, last, previous) }
+        };
         let oldest = || tails.iter().flatten().filter(may_go).map(|t| (self.renewed(t), t.list, t.id)).min();
         self.outrun(c, tails).or_else(|| oldest().filter(|(at, ..)| *at < self.marks.0[0]).map(|(.., id)| id))
     }
@@ -254,6 +260,7 @@ impl EvictionPolicy for ScanResistant {
         }
         self.advance(node.cost);
         let list = if node.list == WINDOW { Self::list_for(node.stamps) } else { node.list };
+        self.often_at = if list == OFTEN { self.now } else { self.often_at };
         (list..=OFTEN).for_each(|list| self.renew(list, last));
         self.lists.add(id, (list + 1).clamp(TWICE, OFTEN), node.hash, node.cost, [self.stamp(), node.stamps[0]]);
         true

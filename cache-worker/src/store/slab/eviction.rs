@@ -4,7 +4,7 @@
 
 use super::super::BypassReason;
 use super::super::counters::Removal;
-use super::super::policy::Candidate;
+use super::super::policy::{Candidate, CopyTerms, ShareTerms};
 use super::super::segment::SlabEntry;
 use super::super::table::{SlabTable, cost};
 use super::{INDEX_SLACK_SLOTS, PutRequest, SLOTS_MAX, Slab};
@@ -21,7 +21,7 @@ const STABLE_FREE_BYTES: u64 = 64 << 20;
 /// The space that a tier has for entries.
 pub(in super::super) struct Space {
     pub(in super::super) total_bytes: u64,
-    /// How much the tier can store before it has to evict.
+    /// How much the tier can store before it has to evict more than copies.
     pub(in super::super) free_bytes: u64,
 }
 
@@ -46,13 +46,59 @@ impl Slab {
 
     fn space_of(&self, s: &SlabTable) -> Space {
         let total_bytes = self.resident_limit(s);
-        Space { total_bytes, free_bytes: total_bytes.saturating_sub(s.resident) }
+        Space { total_bytes, free_bytes: total_bytes.saturating_sub(s.resident - s.policy.copy_bytes()) }
     }
 
-    /// Returns each key with its policy's heat, or with `None` if it is pinned.
+    /// Like [`Slab::space`], within the limit of the share that has `label`.
+    pub(in super::super) fn space_for(&self, label: u64) -> Space {
+        let s = self.state.lock();
+        let (all, (limit, used)) = (self.space_of(&s), s.policy.limit_of(label).unwrap_or((u64::MAX, 0)));
+        Space { total_bytes: all.total_bytes.min(limit), free_bytes: all.free_bytes.min(limit.saturating_sub(used)) }
+    }
+
+    /// Returns whether the tier would store a copy of `bytes`.
+    pub(in super::super) fn takes_copy(&self, terms: CopyTerms, bytes: u64) -> bool {
+        let mut s = self.state.lock();
+        let full = s.resident + bytes > self.resident_limit(&s);
+        !self.ejected() && s.policy.admit(Candidate { full, copy: Some(terms), ..Candidate::default() })
+    }
+
+    /// Removes the copies of hot blocks that nobody reads any more.
+    pub(in super::super) fn drop_cooled(&self) {
+        let cooled = |s: &SlabTable| Some(s.slots[s.policy.cooled()? as usize].as_ref()?.key);
+        while let Some(key) = { cooled(&self.state.lock()) } {
+            self.remove(&key, Removal::Ttl);
+        }
+    }
+
+    /// Replaces the shares, and evicts what exceeds their limits.
+    pub(in super::super) fn set_shares(&self, shares: &[ShareTerms]) {
+        let (mut guard, mut out) = (self.state.lock(), Vec::new());
+        let s = &mut *guard;
+        s.policy.set_shares(shares);
+        for slot in 0..s.slots.len() {
+            let is_misplaced = |e: &&Arc<SlabEntry>| !e.pinned.load(Relaxed) && s.policy.is_misplaced(e.slot, e.label);
+            s.slots[slot].as_ref().filter(is_misplaced).cloned().inspect(|entry| s.own(entry, false));
+        }
+        for &label in shares.iter().flat_map(|share| &share.labels) {
+            let c = Candidate { label, ..Candidate::default() };
+            while s.policy.exceeds_limit(c) && self.evict_one(s, c, &|_| true, &mut out) {}
+        }
+        drop(guard);
+        self.free_evicted(out);
+    }
+
+    fn free_evicted(&self, evicted: Vec<Arc<SlabEntry>>) {
+        self.counters.removed(self.shared.tier, Removal::Capacity, evicted.len() as u64);
+        drop(evicted);
+        self.reclaim_all();
+    }
+
+    /// Returns each key with its policy's heat, or with `None` if it is pinned. Leaves out copies.
     pub(in super::super) fn heats(&self) -> Vec<(SegmentKey, Option<u64>)> {
         let s = self.state.lock();
-        s.slots.iter().flatten().map(|e| (e.key, (!e.pinned.load(Relaxed)).then(|| s.policy.heat(e.slot)))).collect()
+        let owned = s.slots.iter().flatten().filter(|e| e.copy().is_none());
+        owned.map(|e| (e.key, (!e.pinned.load(Relaxed)).then(|| s.policy.heat(e.slot)))).collect()
     }
 
     /// Changes the quota, in bytes, and immediately evicts any excess. An entry stays for now if it
@@ -69,9 +115,7 @@ impl Slab {
         let anybody = Candidate { full: true, ..Candidate::default() };
         while s.resident > limit && self.evict_one(s, anybody, &|_| true, &mut out) {}
         drop(guard);
-        self.counters.removed(self.shared.tier, Removal::Capacity, out.len() as u64);
-        drop(out);
-        self.reclaim_all();
+        self.free_evicted(out);
     }
 
     /// Frees space for `c` by evicting one entry that `can_evict` accepts. Appends that entry to
@@ -90,6 +134,7 @@ impl Slab {
         let Some(id) = s.policy.victim(c, &mut usable) else { return false };
         if let Some(entry) = s.slots[id as usize].take() {
             s.map.remove(&entry.key);
+            s.policy.evicted(id, cost(entry.len));
             s.forget(&entry);
             s.evicted_ms = self.clock.now_ms();
             out.push(entry);
@@ -108,9 +153,12 @@ impl Slab {
         let bytes = cost(r.len);
         let mut guard = self.state.lock();
         let s = &mut *guard;
-        if let Some(entry) = s.find(&r.key) {
-            if self.is_readable(entry) {
-                return Ok(Some(entry.clone()));
+        if let Some(entry) = s.find(&r.key).cloned() {
+            if self.is_readable(&entry) {
+                if r.copy.is_none() && entry.copy().is_some() {
+                    s.own(&entry, r.warmed);
+                }
+                return Ok(Some(entry));
             }
             out.extend(s.unlink(&r.key));
         }
@@ -126,7 +174,8 @@ impl Slab {
                 return Err(BypassReason::NotAdmitted);
             }
         }
-        while s.resident + bytes > limit || s.map.len() >= SLOTS_MAX as usize {
+        while s.resident + bytes > limit || s.map.len() >= SLOTS_MAX as usize || !r.pinned && s.policy.exceeds_limit(c)
+        {
             if !self.evict_one(s, c, can_evict, out) {
                 return Err(BypassReason::Busy);
             }

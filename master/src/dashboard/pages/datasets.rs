@@ -8,7 +8,7 @@ use super::workloads::hit_rate_cell;
 use crate::dashboard::query::{Visit, link};
 use crate::dashboard::ui::{self, action, cell, count, percent, quoted};
 use crate::dashboard::{Dashboard, Rendered};
-use crate::state::Dataset;
+use crate::state::{Dataset, Share};
 use crate::telemetry::Telemetry;
 use crate::telemetry::frames::{HOUR_US, MINUTE_US};
 use crate::telemetry::history::Series;
@@ -113,6 +113,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
         section.card #datasets {
             (ui::table("Datasets", &columns, rows, "There are no datasets yet.")) (ui::pager(visit, all.len()))
         }
+        (shares(telemetry, id))
         section.card #jobs {
             h2 { "Warm-ups" }
             (ui::table("Warm-ups", &["Job", "State", "Progress", "#Rate", "#Time left", "Started"], jobs,
@@ -120,6 +121,30 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
         }
         @if id.is_empty() { (create_form(visit)) } @else { (actions(visit, id, &all[0].1)) }
     }))
+}
+
+/// Renders the shares, or only that of the dataset `id`. Renders nothing if there are none.
+fn shares(telemetry: &Telemetry, id: &str) -> Markup {
+    let is_shown = |share: &&Share| id.is_empty() || share.datasets.iter().any(|name| name == id);
+    let (all, workers) = telemetry.node.read(|s| {
+        let workers = s.workers().filter(|w| w.in_ring()).map(|w| (w.id.0.clone(), w.capacity_bytes));
+        (Vec::from_iter(s.shares().filter(is_shown).cloned()), Vec::from_iter(workers))
+    });
+    let (pool, latest) = (workers.iter().map(|(_, capacity)| capacity).sum::<u64>(), telemetry.latest.lock());
+    let stats = Vec::from_iter(workers.iter().filter_map(|(id, _)| latest.workers.get(id)));
+    let rows = html! {
+        @for share in &all {
+            @let used = stats.iter().filter_map(|stats| stats.share_bytes.get(&share.name)).sum();
+            tr {
+                th.name scope="row" { (share.name) small { (share.datasets.join(", ")) } }
+                td { (ui::gauge(used, if share.limit_bytes == 0 { pool } else { share.limit_bytes })) }
+                (cell(share.reserve_bytes, show_bytes)) (cell(share.limit_bytes, show_bytes))
+                (cell(share.weight.into(), count))
+            }
+        }
+    };
+    let columns = ["Share", "Used", "#Reserved", "#Limit", "#Weight"];
+    html! { @if !all.is_empty() { section.card #shares { h2 { "Shares" } (ui::table("Shares", &columns, rows, "")) } } }
 }
 
 fn freshness(dataset: Option<&Dataset>) -> String {

@@ -57,6 +57,7 @@ fn worker_row(visit: &Visit, worker: &WorkerRecord, stats: &CacheStats, ring_byt
                         span.muted {
                             (if tier.name == "memory" { "memory" } else { "disk" })
                             @if tier.pinned > 0 { ", " (show_bytes(tier.pinned)) " pinned" }
+                            @if tier.copies > 0 { ", " (show_bytes(tier.copies)) " of copies" }
                         }
                     }
                 }

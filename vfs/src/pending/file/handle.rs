@@ -66,6 +66,7 @@ impl ObjectHandle {
     pub(in crate::pending) async fn discard(&self) -> Result<bool> {
         let mut inner = self.state.inner.lock().await;
         self.core.uploads.abort(&mut inner).await;
+        self.core.release_replicas(&inner).await;
         tracing::warn!(key = %inner.locator.escape_ascii(), "discarding the changes of a file");
         if inner.base.is_some() && absent_is_none(self.load(&mut inner).await)?.is_some() {
             return Ok(false);
@@ -111,6 +112,14 @@ impl ObjectHandle {
         }
     }
 
+    /// Commits the file in its turn, and returns its node.
+    pub(in crate::pending) async fn store(&self) -> Result<Node> {
+        let mut inner = self.lock_in_order().await?;
+        self.try_reattach(&mut inner).await?;
+        self.commit(&mut inner).await?;
+        Ok(self.state.publish(&self.core, &inner))
+    }
+
     /// Changes attributes.
     ///
     /// `by_path` means that the caller has no descriptor, so no `close` will follow. The change is
@@ -150,8 +159,11 @@ impl ObjectHandle {
             (inner.meta_dirty, inner.changed) = (true, Some(now()));
         }
         self.state.publish(&self.core, &inner);
-        let try_queue =
-            || self.core.commit_later(&self.state) || may_delay && self.core.commit_times_later(&self.state);
+        // No close follows that would replicate the new size.
+        let may_wait = change.size.is_none() || self.core.replicas.get().is_none();
+        let try_queue = || {
+            self.core.commit_later(&self.state) && may_wait || may_delay && self.core.commit_times_later(&self.state)
+        };
         if inner.is_dirty() && (!defer_to_close || by_path && !self.state.is_shared()) && !(by_path && try_queue()) {
             if self.core.writeback.writes_back {
                 drop(inner);
@@ -261,19 +273,26 @@ impl OpenFile for ObjectHandle {
 
     async fn sync(&self, _data_only: bool) -> Result<Node> {
         self.take_deferred_error()?;
-        let mut inner = self.lock_in_order().await?;
-        self.try_reattach(&mut inner).await?;
-        self.commit(&mut inner).await?;
-        Ok(self.state.publish(&self.core, &inner))
+        self.store().await
+    }
+
+    async fn secure(&self, data_only: bool) -> Result<Node> {
+        if self.core.replicas.get().is_none() {
+            return self.sync(data_only).await;
+        }
+        Ok(self.close().await?.unwrap_or_else(|| self.state.node()))
     }
 
     async fn close(&self) -> Result<Option<Node>> {
         self.take_deferred_error()?;
+        if let Some(replicas) = self.core.replicas.get().filter(|_| self.state.is_dirty()) {
+            return self.outlive_host(replicas).await;
+        }
         let is_done = !self.state.is_dirty() || self.core.commit_later(&self.state);
         if is_done && !self.state.snapshot.lock().presumed_removed {
             return Ok(None);
         }
-        self.sync(false).await.map(Some)
+        self.store().await.map(Some)
     }
 
     async fn expect_appends(&self) {

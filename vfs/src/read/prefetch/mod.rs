@@ -8,8 +8,10 @@
 //! - [`Loading`] predicts all blocks of a mapped file.
 //!
 //! `send` asks the workers that own the guessed data to fetch it. `locate` saves the requests for
-//! small files that a worker on this host has already.
+//! small files that a worker on this host has already, and `follow` saves the round trips for those
+//! on other hosts.
 
+mod follow;
 mod guess;
 mod locate;
 mod send;
@@ -28,6 +30,7 @@ use efc_client::peers::FileRef;
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 use efc_common::node::{Entry, FileKind, Node, Time};
 use efc_common::usage::ReadTier;
+use follow::Follower;
 use guess::Pattern;
 use locate::Locator;
 use parking_lot::Mutex;
@@ -70,6 +73,7 @@ pub struct Prefetcher {
     downstream: Arc<dyn Downstream>,
     predictor: Mutex<Predictor>,
     locator: Mutex<Locator>,
+    follower: Mutex<Follower>,
     last_miss: Mutex<Instant>,
     queue: mpsc::Sender<Guess>,
     ahead_max: u64,
@@ -85,8 +89,9 @@ impl Prefetcher {
         ahead_max: u64,
     ) -> Arc<Prefetcher> {
         let ((queue, queued), last_miss) = (mpsc::channel(QUEUE_FILES), Instant::now().into());
-        let (predictor, locator) = Default::default();
-        let me = Prefetcher { reader, surroundings, downstream, predictor, locator, last_miss, queue, ahead_max };
+        let (predictor, locator, follower) = Default::default();
+        let me =
+            Prefetcher { reader, surroundings, downstream, predictor, locator, follower, last_miss, queue, ahead_max };
         let me = Arc::new(me);
         me.reader.tasks.spawn(send::send_all(Arc::downgrade(&me), queued));
         me
@@ -119,7 +124,31 @@ impl Prefetcher {
                 }
                 Some(_) => {}
             }
+            let is_far = fetch.is_some_and(|fetch| fetch.tier == ReadTier::RemoteWorker);
+            if is_far || self.follower.lock().follows(dentry.parent.id) {
+                self.follow(call.thread, inode, &dentry, is_far);
+            }
         }
+    }
+
+    fn follow(&self, thread: u32, inode: &Inode, dentry: &Dentry, is_far: bool) {
+        let Some((listing, index)) = self.place(inode, dentry) else { return };
+        let (reader, mut memory) = (self.reader.clone(), self.memory_ahead());
+        let room = if is_far { memory / inode.size().max(1) } else { 0 };
+        let Some(next) = self.follower.lock().read(dentry.parent.id, index, room as usize) else { return };
+        let nodes = (next.start..next.end.min(listing.count())).map(|index| listing.get(index).node);
+        let small = nodes.filter(|node| is_small(node.attr.size) && self.is_stable(node));
+        let far = small.map(|node| reader.source.guess(node)).filter(|file| reader.source.peers().is_far(file));
+        let fits = |file: &FileRef| memory.checked_sub(file.size).map(|left| memory = left).is_some();
+        let files = Vec::from_iter(far.take_while(fits));
+        reader.guessed.lock().extend(files.iter().map(|file| file.content));
+        let _entered = self.reader.runtime.enter();
+        self.reader.tasks.spawn(async move { reader.gather(&files, thread).await });
+    }
+
+    /// Returns how many bytes may be loaded into this process ahead of one reader.
+    fn memory_ahead(&self) -> u64 {
+        self.reader.config.lock().readahead_bytes.min(self.reader.budget.total() / 2).min(self.ahead_max)
     }
 
     fn locate_neighbours(&self, inode: &Inode, dentry: &Dentry) {
@@ -209,8 +238,7 @@ impl Prefetcher {
         let node = |index: usize| (index < listing.count()).then(|| listing.get(index).node);
         let size_of =
             |index| node(index).filter(|n| self.is_stable(n)).map(|n| n.attr.size).filter(|n| *n > PART_BYTES);
-        let memory = self.reader.config.lock().readahead_bytes.min(self.reader.budget.total() / 2).min(self.ahead_max);
-        let mut predictor = self.predictor.lock();
+        let (memory, mut predictor) = (self.memory_ahead(), self.predictor.lock());
         let Some(scope) = self.enter(&mut predictor, &dentry) else { return };
         let loads = predictor.shards(scope).read((index, end, bytes), memory, size_of);
         drop(predictor);

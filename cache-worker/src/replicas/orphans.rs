@@ -1,0 +1,250 @@
+//! Uploads the replica sets whose mounts have died, and deletes those that nobody needs.
+//!
+//! The masters give each orphan to one worker at a time. It uploads the files in the order of their
+//! closes, each under the condition that the mount would have used. A file that the mount or
+//! another worker has uploaded already is recognized by its write mark, or else by its content.
+
+use super::Replicas;
+use crate::grant::self_contained;
+use crate::service::blocking;
+use crate::source::checked_spec;
+use bytes::Bytes;
+use efc_backend::DynBackend;
+use efc_backend::connect::connect_counted;
+use efc_backend::objects::{Condition, DynObjects, Metadata};
+use efc_client::master::MasterClient;
+use efc_common::block::{BLOCK_BYTES, split_blocks};
+use efc_common::checksum::crc32c;
+use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind, Result, Retry};
+use efc_proto::control::check_replicas_request::{Outcome, Set};
+use efc_proto::control::{CheckReplicasReply, CheckReplicasRequest};
+use efc_proto::data::Replica;
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use std::collections::HashSet;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How often a worker that holds sets asks whether they are still needed.
+const CHECK_EVERY: Duration = Duration::from_secs(30);
+/// A mount tells the masters about a set only after its workers have opened it.
+const OPENING: Duration = Duration::from_secs(60);
+/// How often an upload confirms that it is still this worker's turn, and how long that may take.
+const CONFIRM_EVERY: Duration = Duration::from_secs(3);
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// Files up to this size may overtake each other, as they do in the mount.
+const SMALL_BYTES_MAX: u64 = 1 << 20;
+const CONCURRENT_FILES: usize = 32;
+const CONCURRENT_PARTS: usize = 4;
+const PART_BLOCKS_MIN: usize = 2;
+
+/// Looks after the sets of one worker.
+struct Executor {
+    replicas: Arc<Replicas>,
+    master: MasterClient,
+    worker: String,
+    /// The sets that a task is working on.
+    busy: Mutex<HashSet<u64>>,
+}
+
+impl Replicas {
+    /// Follows the masters' word on the sets of the worker with this id, for as long as `tasks`
+    /// run.
+    pub(crate) async fn look_after(self: Arc<Self>, master: MasterClient, worker: String, tasks: TaskGroup) {
+        let master = master.with_deadline(CONFIRM_EVERY);
+        let executor = Arc::new(Executor { replicas: self.clone(), master, worker, busy: Mutex::default() });
+        loop {
+            let has_orphans = timeout(CHECK_EVERY, self.orphaned.notified()).await.is_ok();
+            if let Err(e) = executor.round(has_orphans, &tasks).await {
+                tracing::debug!(error = %e, "cannot check the replica sets");
+            }
+        }
+    }
+}
+
+impl Executor {
+    async fn check(&self, sets: Vec<Set>) -> Result<CheckReplicasReply> {
+        self.master.check_replicas(&CheckReplicasRequest { worker: self.worker.clone(), sets }).await
+    }
+
+    async fn round(self: &Arc<Self>, has_orphans: bool, tasks: &TaskGroup) -> Result<()> {
+        let replicas = self.replicas.clone();
+        let settled = move || {
+            let held = replicas.held.lock();
+            let old = held.sets.iter().filter(|(_, set)| set.opened.elapsed() > OPENING);
+            Vec::from_iter(
+                old.map(|(id, set)| (Set { id: *id, session: set.session, outcome: 0 }, set.cluster.clone())),
+            )
+        };
+        let held = blocking(settled).await?;
+        if held.is_empty() && !has_orphans {
+            return Ok(());
+        }
+        let reply = self.check(held.iter().map(|(set, _)| *set).collect()).await?;
+        reply.upload.iter().for_each(|id| self.start(*id, true, tasks));
+        for (set, cluster) in held.into_iter().filter(|(set, _)| reply.discard.contains(&set.id)) {
+            // Masters that have lost their state cannot tell whether the mount has uploaded its
+            // files.
+            if cluster == reply.cluster { self.delete(set.id).await? } else { self.start(set.id, false, tasks) }
+        }
+        Ok(())
+    }
+
+    async fn delete(&self, id: u64) -> Result<()> {
+        let replicas = self.replicas.clone();
+        blocking(move || replicas.delete(id)).await?
+    }
+
+    fn start(self: &Arc<Self>, id: u64, is_known: bool, tasks: &TaskGroup) {
+        if !self.busy.lock().insert(id) {
+            return;
+        }
+        let me = self.clone();
+        tasks.spawn(async move {
+            if let Err(e) = me.attempt(id, is_known).await {
+                tracing::error!(error = %e, "cannot upload the files of a dead mount; trying again later");
+                sleep(RETRY_PAUSE).await;
+            }
+            me.busy.lock().remove(&id);
+        });
+    }
+
+    /// Uploads a set and reports the outcome. `is_known` means that the masters know the set.
+    async fn attempt(&self, id: u64, is_known: bool) -> Result<()> {
+        let turn_ends = async {
+            sleep(CONFIRM_EVERY).await;
+            while self.check(Vec::new()).await.is_ok_and(|reply| reply.upload.contains(&id)) {
+                sleep(CONFIRM_EVERY).await;
+            }
+        };
+        let uploaded = tokio::select! {
+            uploaded = self.upload(id) => uploaded,
+            () = turn_ends, if is_known => return Ok(()),
+        };
+        let outcome = match &uploaded {
+            Ok(true) => Outcome::Uploaded,
+            Ok(false) => Outcome::Absent,
+            Err(e) if e.retry() == Retry::Later => Outcome::Failed,
+            Err(_) => Outcome::Refused,
+        };
+        let reported = self.check(vec![Set { id, session: 0, outcome: outcome.into() }]).await;
+        uploaded?;
+        // The empty set shows a later attempt that nothing is missing.
+        if reported.is_ok() { self.delete(id).await } else { Ok(()) }
+    }
+
+    /// Returns `false` if this worker does not hold the set.
+    async fn upload(&self, id: u64) -> Result<bool> {
+        let replicas = self.replicas.clone();
+        let found = blocking(move || {
+            let is_held = replicas.held.lock().sets.contains_key(&id);
+            is_held.then(|| replicas.records(id)).transpose()
+        });
+        let Some((dir, files)) = found.await?? else { return Ok(false) };
+        // The last file has the newest keys.
+        let Some(source) = files.last().and_then(|last| last.source.as_ref()) else { return Ok(true) };
+        let spec = self_contained(checked_spec(&source.spec_json)?, source)?;
+        let origin = connect_counted(&spec, crate::source::parse_keys(&source.keys_json)?.as_ref()).await?;
+        let objects =
+            origin.objects.ok_or_else(|| Error::new(Kind::Invalid, "the source of a replica is not a bucket"))?;
+        let upload = &Upload { replicas: self.replicas.clone(), set: id, dir, objects, backend: origin.backend };
+        let is_small = |file: &Replica| (1..=SMALL_BYTES_MAX).contains(&file.size);
+        for run in Vec::from_iter(files.chunk_by(|a, b| is_small(a) && is_small(b))) {
+            let each = Vec::from_iter(run.iter().map(|file| upload.file(Arc::new(file.clone()))));
+            stream::iter(each).buffer_unordered(CONCURRENT_FILES).try_collect::<()>().await?;
+        }
+        tracing::info!(files = files.len(), source = spec.url(), "uploaded the files of a dead mount");
+        Ok(true)
+    }
+}
+
+/// The upload of one set.
+struct Upload {
+    replicas: Arc<Replicas>,
+    set: u64,
+    dir: PathBuf,
+    objects: DynObjects,
+    backend: DynBackend,
+}
+
+impl Upload {
+    async fn file(&self, file: Arc<Replica>) -> Result<()> {
+        let condition = file.version.clone().map_or(Condition::Absent, Condition::Version);
+        match self.store(&file, &file.locator, &condition).await {
+            Err(e) if matches!(e.kind(), Kind::Conflict | Kind::Stale | Kind::NotFound) => {
+                if !self.is_stored(&file).await? {
+                    self.store(&file, &file.conflict_locator, &Condition::Any).await?;
+                    let key = file.conflict_locator.escape_ascii();
+                    tracing::warn!(%key, "another writer changed a dead mount's file, which got another name");
+                }
+            }
+            stored => stored.map_err(|e| e.with("key", file.locator.escape_ascii()))?,
+        }
+        let (replicas, set) = (self.replicas.clone(), self.set);
+        blocking(move || replicas.release(set, file.number, None)).await?
+    }
+
+    /// Returns whether the object has the file's content, or a later one from the same mount. The
+    /// marks miss what the mount has stored at a second attempt, or after a takeover.
+    async fn is_stored(&self, file: &Replica) -> Result<bool> {
+        let (node, _, mark) = match self.objects.head_marked(&file.locator).await {
+            Err(e) if e.is(Kind::NotFound) => return Ok(false),
+            found => found?,
+        };
+        let is_marked = mark.is_some_and(|mark| file.marks.contains(&mark));
+        if is_marked || node.attr.size != file.size {
+            return Ok(is_marked);
+        }
+        for (block, sum) in split_blocks(0..file.size).zip(&file.sums) {
+            let pieces: Vec<Bytes> =
+                self.backend.read(&file.locator, &node.version, block).await?.try_collect().await?;
+            if crc32c(&pieces.concat()) != *sum {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn read(&self, file: &Arc<Replica>, blocks: Range<usize>) -> Result<Vec<Bytes>> {
+        let (replicas, dir, file) = (self.replicas.clone(), self.dir.clone(), file.clone());
+        let unreadable = |e| Error::new(Kind::Corrupt, "cannot read a replica").with_retry(Retry::Never).caused_by(e);
+        let read = move || blocks.map(|block| replicas.read_block(&dir, &file, block)).collect::<Result<_>>();
+        blocking(read).await?.map_err(unreadable)
+    }
+
+    async fn store(&self, file: &Arc<Replica>, locator: &Bytes, condition: &Condition) -> Result<()> {
+        // A mount that has outlived its session may release the file, and then remove it.
+        let is_held = |set: &super::HeldSet| set.files.contains_key(&(file.number, file.edition));
+        if !self.replicas.held.lock().sets.get(&self.set).is_some_and(is_held) {
+            return Ok(());
+        }
+        let malformed = |e| Error::new(Kind::Invalid, "a replica has malformed metadata").caused_by(e);
+        let metadata: Metadata = serde_json::from_str(&file.metadata_json).map_err(malformed)?;
+        let blocks = file.size.div_ceil(BLOCK_BYTES.into()) as usize;
+        if blocks <= PART_BLOCKS_MIN {
+            return self.objects.put(locator, self.read(file, 0..blocks).await?, &metadata, condition).await.map(drop);
+        }
+        let each = blocks.div_ceil(self.objects.limits().await?.parts_max as usize).max(PART_BLOCKS_MIN);
+        let id = &self.objects.begin(locator, &metadata).await?;
+        let part = |at: usize| async move {
+            let body = self.read(file, at * each..blocks.min((at + 1) * each)).await?;
+            self.objects.part(locator, id, at as u32 + 1, body).await
+        };
+        let sent = async {
+            let parts: Vec<_> =
+                stream::iter(0..blocks.div_ceil(each)).map(part).buffered(CONCURRENT_PARTS).try_collect().await?;
+            self.objects.complete(locator, id, &parts, condition).await.map(drop)
+        };
+        let outcome = sent.await;
+        if outcome.is_err()
+            && let Err(e) = self.objects.abort(locator, id).await
+        {
+            tracing::debug!(error = %e, "cannot abort an upload");
+        }
+        outcome
+    }
+}

@@ -1,0 +1,90 @@
+//! Serves the requests of administrators.
+
+use super::{Service, blocking, file_version};
+use crate::source::AttachedSource;
+use crate::store::Tier;
+use efc_common::Result;
+use efc_proto::data;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+impl Service {
+    pub(crate) async fn manage(&self, source: Arc<AttachedSource>, m: data::Manage) -> Result<data::Managed> {
+        let file = file_version(source, &m.locator, &m.version, m.size)?;
+        let store = self.store.clone();
+        blocking(move || {
+            use data::manage::Action;
+            let action = m.action();
+            let mut sum = data::Managed::default();
+            for info in store.content_segments(file.content, file.size) {
+                let key = file.key(info.index);
+                let there = match action {
+                    Action::Evict => store.remove(&key) && !info.is_copy,
+                    _ if info.is_copy => false,
+                    Action::Stat => true,
+                    Action::Pin => store.pin(&key, true),
+                    Action::Unpin => store.pin(&key, false),
+                };
+                if there {
+                    sum.segments += 1;
+                    sum.bytes += info.len as u64;
+                    let pinned = action == Action::Pin || (action == Action::Stat && info.pinned);
+                    sum.pinned_bytes += if pinned { info.len as u64 } else { 0 };
+                }
+            }
+            sum
+        })
+        .await
+    }
+
+    pub(crate) async fn evict_all(&self) {
+        let store = self.store.clone();
+        self.listings.clear();
+        if let Err(e) = blocking(move || store.evict_all()).await {
+            tracing::error!(error = %e, "evicting the cache failed");
+        }
+    }
+
+    pub(crate) async fn resize(&self, r: data::Resize) -> Result<()> {
+        let store = self.store.clone();
+        let given = |bytes| (bytes > 0).then_some(bytes);
+        blocking(move || store.resize(given(r.memory_bytes), given(r.disk_bytes))).await?
+    }
+
+    pub(crate) async fn cache_stats(&self) -> data::CacheStats {
+        let store = self.store.clone();
+        let stats = blocking(move || store.stats()).await.unwrap_or_default();
+        let (has_disk, mut share_bytes) = (stats.tiers.iter().any(|t| t.tier != Tier::Memory), HashMap::new());
+        for (name, bytes) in
+            stats.tiers.iter().filter(|t| !has_disk || t.tier != Tier::Memory).flat_map(|t| &t.share_bytes)
+        {
+            *share_bytes.entry(name.clone()).or_default() += bytes;
+        }
+        let tiers = stats.tiers.into_iter().map(|t| data::TierStats {
+            name: t.name,
+            capacity: t.capacity_bytes,
+            used: t.used_bytes,
+            segments: t.segments,
+            pinned: t.pinned_bytes,
+            ejected: t.ejected,
+            copies: t.copy_bytes,
+        });
+        let [served_memory_bytes, served_disk_bytes, served_origin_bytes] = self.served.bytes();
+        data::CacheStats {
+            tiers: tiers.collect(),
+            served_memory_bytes,
+            served_disk_bytes,
+            served_origin_bytes,
+            hits: stats.hits,
+            misses: stats.misses,
+            origin_requests: self.fetcher.origins.requests.load(Relaxed) + self.listings.requests.load(Relaxed),
+            corrupt: stats.corrupt,
+            evictions: stats.evictions,
+            origin_bytes: Some(self.fetcher.origins.bytes.load(Relaxed)),
+            prefetch: Some(self.prefetches.stats()),
+            share_bytes,
+            bandwidth: self.shares.bandwidth(),
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The requests of administrators, which go to every worker.
+
+use super::{FileRef, Peers, pool};
+use crate::wire::unexpected;
+use efc_common::Result;
+use efc_common::error::Context as _;
+use efc_common::id::WorkerId;
+use efc_proto::data;
+use efc_proto::frame::Message;
+use futures::future::join_all;
+
+impl Peers {
+    /// Counts, evicts, pins or unpins the cached segments of one file version on every worker, and
+    /// returns the totals.
+    ///
+    /// # Errors
+    /// Returns [`efc_common::Kind::Unavailable`] if any worker is unreachable, because the totals
+    /// would be incomplete.
+    pub async fn manage(&self, file: &FileRef, action: data::manage::Action) -> Result<data::Managed> {
+        let mut sum = data::Managed::default();
+        for (_, answer) in self.manage_each(file, action).await {
+            let answer = answer?;
+            sum.segments += answer.segments;
+            sum.bytes += answer.bytes;
+            sum.pinned_bytes += answer.pinned_bytes;
+        }
+        Ok(sum)
+    }
+
+    /// Like [`Peers::manage`], but returns each worker's result separately.
+    pub async fn manage_each(
+        &self,
+        file: &FileRef,
+        action: data::manage::Action,
+    ) -> Vec<(WorkerId, Result<data::Managed>)> {
+        // An empty file has no segments.
+        if file.size == 0 {
+            return Vec::new();
+        }
+        let message = data::Manage {
+            action: action.into(),
+            slot: pool::SLOT,
+            locator: file.locator.clone(),
+            version: file.version.clone(),
+            size: file.size,
+        };
+        let managed = |m: Message| if let Message::Managed(m) = m { Ok(m) } else { Err(unexpected(&Some(m))) };
+        self.request_all(&message.into()).await.into_iter().map(|(id, answer)| (id, answer.and_then(managed))).collect()
+    }
+
+    /// Returns the cache statistics of every worker.
+    pub async fn cache_stat(&self) -> Vec<(WorkerId, Result<data::CacheStats>)> {
+        self.stats_of(data::CacheStat {}.into()).await
+    }
+
+    /// Evicts all unpinned data on every worker and returns the resulting statistics.
+    pub async fn evict_all(&self) -> Vec<(WorkerId, Result<data::CacheStats>)> {
+        self.stats_of(data::EvictAll {}.into()).await
+    }
+
+    /// Sets the tier sizes of all workers, in bytes. A size of 0 leaves that tier unchanged. A
+    /// worker only accepts this from a local client that runs as the same user.
+    ///
+    /// # Errors
+    /// Fails if any worker is unreachable or rejects the sizes.
+    pub async fn resize(&self, memory_bytes: u64, disk_bytes: u64) -> Result<()> {
+        let answers = self.stats_of(data::Resize { memory_bytes, disk_bytes }.into()).await;
+        answers.into_iter().try_for_each(|(id, result)| result.map(|_| ()).context(format!("worker {}", id.0)))
+    }
+
+    async fn stats_of(&self, message: Message) -> Vec<(WorkerId, Result<data::CacheStats>)> {
+        let answers = self.request_all(&message).await;
+        let stats = |m: Message| if let Message::CacheStats(s) = m { Ok(s) } else { Err(unexpected(&Some(m))) };
+        answers.into_iter().map(|(id, r)| (id, r.and_then(stats))).collect()
+    }
+
+    async fn request_all(&self, message: &Message) -> Vec<(WorkerId, Result<Message>)> {
+        let ring = self.inner.ring.current();
+        let requests = ring.members().iter().map(|member| {
+            let (inner, id) = (self.inner.clone(), member.id.clone());
+            let (remote, message) = (inner.pool.remote(&ring, member), message.clone());
+            async move {
+                let answer = match remote.check_circuit() {
+                    Err(e) => Err(e),
+                    Ok(()) => inner.request_one(&remote, &message, 0).await,
+                };
+                let first = answer.map(|frames| frames.into_iter().next().map(|f| f.message));
+                (id, first.and_then(|m| m.ok_or_else(|| unexpected(&None))))
+            }
+        });
+        join_all(requests).await
+    }
+}

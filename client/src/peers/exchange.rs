@@ -1,0 +1,110 @@
+//! The requests with which workers move segments between each other (decisions 0039 and 0040).
+//!
+//! They share the mounts' pooled connections, circuit breakers and test for a worker that lags.
+
+use super::pool::Remote;
+use super::{PeersOptions, PeersState};
+use crate::ring::RingWatch;
+use crate::wire::{Connection, Identity, Replies};
+use bytes::Bytes;
+use efc_common::block::{SEGMENT_BYTES, segment_range};
+use efc_common::checksum;
+use efc_common::ring::Member;
+use efc_common::{Error, Kind, Result};
+use efc_proto::data;
+use efc_proto::frame::Message;
+use efc_proto::status::from_fail;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// A worker's client for the other workers.
+pub struct Exchange(Arc<PeersState>);
+
+/// The replies to one `Borrow`.
+pub struct Loan<'a> {
+    peers: &'a PeersState,
+    remote: Arc<Remote>,
+    conn: Arc<Connection>,
+    replies: Replies,
+    size: u64,
+    next: u32,
+}
+
+/// What a worker has answered.
+pub enum Lent {
+    /// The next segment, which has been verified.
+    Segment(Bytes),
+    /// The worker to ask instead.
+    Elsewhere(data::Lender),
+    /// The worker lacks the next segment.
+    Nothing,
+}
+
+fn slow() -> Error {
+    Error::new(Kind::Unavailable, "another worker is slow to answer")
+}
+
+impl Exchange {
+    /// Creates a client that gives up on a worker that lags for `hedge_after`.
+    pub fn new(ring: Arc<RingWatch>, me: Identity, hedge_after: Duration) -> Exchange {
+        let options =
+            PeersOptions { hedge_after, connections_per_worker: 1, host: String::new(), ..Default::default() };
+        Exchange(PeersState::new(ring, None, me, options))
+    }
+
+    fn remote(&self, member: &Member) -> Arc<Remote> {
+        self.0.pool.remote(&self.0.ring.current(), member)
+    }
+
+    /// Returns whether `member` is neither down nor avoided.
+    pub fn is_reachable(&self, member: &Member) -> bool {
+        self.remote(member).check_circuit().is_ok()
+    }
+
+    /// Asks `member` for segments of a file of `size` bytes.
+    ///
+    /// # Errors
+    /// Fails if the worker is unreachable, or if the request is not on its way within `limit`.
+    pub async fn borrow(&self, member: &Member, request: data::Borrow, size: u64, limit: Duration) -> Result<Loan<'_>> {
+        let (remote, next, bytes) = (self.remote(member), request.first, request.count * SEGMENT_BYTES);
+        let (message, deadline, mut fresh) = (request.into(), Instant::now() + self.0.options.deadline, false);
+        let sent = timeout(limit, self.0.send(&remote, &message, deadline, bytes as usize, &mut fresh)).await;
+        let (conn, replies) = sent.map_err(|_| slow())??;
+        Ok(Loan { peers: &self.0, remote, conn, replies, size, next })
+    }
+
+    /// Sends a `Put`, or another request whose answer has no data.
+    ///
+    /// # Errors
+    /// Returns [`Kind::NoSpace`] if the worker does not store a segment. Also fails after `limit`.
+    pub async fn tell(&self, member: &Member, message: Message, limit: Duration) -> Result<()> {
+        let remote = self.remote(member);
+        let sent = timeout(limit, self.0.request_one(&remote, &message, 0)).await;
+        sent.inspect_err(|_| self.0.pool.avoid(&remote)).map_err(|_| slow())?.map(drop)
+    }
+}
+
+impl Loan<'_> {
+    /// Returns the next answer. A worker that lags or takes longer than `limit` is then avoided.
+    ///
+    /// # Errors
+    /// Fails in those cases too.
+    pub async fn next(&mut self, limit: Duration) -> Result<Lent> {
+        let first = async { self.peers.next_frame(&self.conn, &mut self.replies).await.map(Some) };
+        let frame = timeout(limit, self.peers.hedged(&self.remote, first, Some(async { Ok(None) }))).await;
+        let frame =
+            frame.inspect_err(|_| self.peers.pool.avoid(&self.remote)).map_err(|_| slow())??.ok_or_else(slow)?;
+        let range = segment_range(self.size, self.next);
+        match frame.message {
+            Message::Data(d) if frame.bulk.is_empty() => Ok(d.lender.map_or(Lent::Nothing, Lent::Elsewhere)),
+            Message::Data(d) if d.offset == range.start && frame.bulk.len() as u64 == range.end - range.start => {
+                checksum::verify(&frame.bulk, &d.sums)?;
+                self.next += 1;
+                Ok(Lent::Segment(frame.bulk))
+            }
+            Message::Fail(fail) => Err(from_fail(&fail)),
+            _ => Err(Error::new(Kind::Corrupt, "a worker has sent another segment than requested")),
+        }
+    }
+}

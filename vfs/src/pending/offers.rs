@@ -1,0 +1,94 @@
+//! Gives the workers what a commit has uploaded, so that its readers cause no request to the store
+//! (decision 0041).
+//!
+//! This runs in the background, and only the commit of a large file waits briefly for it. Nothing
+//! depends on the outcome, so the first refusal or failure ends it.
+
+use super::Core;
+use super::file::FileInner;
+use super::order::SMALL_BYTES_MAX;
+use super::staging::{StagedData, StagingSpace};
+use efc_client::peers::{FileRef, Peers};
+use efc_common::block::{segment_range, segments};
+use efc_common::node::Node;
+use efc_common::{Error, Kind, Result};
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, timeout};
+
+/// How long a commit waits. A reader that starts after it then stays behind the offers.
+const HEAD_START: Duration = Duration::from_secs(2);
+/// How long a slow worker or network keeps the mount from offering anything.
+const SLOW_PAUSE: Duration = Duration::from_secs(30);
+/// Each of these files may hold 1 MiB of memory. Further ones are not offered.
+const CONCURRENT_FILES: usize = 32;
+const CONCURRENT_SEGMENTS: usize = 8;
+
+/// The way from one mount to the workers.
+pub(super) struct Offers {
+    peers: Peers,
+    files: Arc<Semaphore>,
+    paused_until: Mutex<Instant>,
+}
+
+impl Offers {
+    pub(super) fn new(peers: Peers) -> Arc<Offers> {
+        Arc::new(Offers { peers, files: Semaphore::new(CONCURRENT_FILES).into(), paused_until: Instant::now().into() })
+    }
+
+    /// Sends the segments that lie within the `staged` extents.
+    async fn send(
+        &self,
+        (file, secret): (FileRef, [u8; 16]),
+        staged: Vec<(u64, u64)>,
+        data: StagedData,
+        space: &StagingSpace,
+    ) {
+        let (file, data, size) = (&file, &data, file.size);
+        let inside = move |(start, end): (u64, u64)| {
+            let is_whole = move |index: &u32| (start..end).contains(&segment_range(size, *index).start);
+            segments(start..end).filter(is_whole).filter(move |index| segment_range(size, *index).end <= end)
+        };
+        let offer = |index| async move {
+            // The data no longer counts against the quota, so it must give way to new writes.
+            if space.free_bytes() < data.disk_bytes() {
+                return Err(Error::new(Kind::NoSpace, "new writes need the staging space"));
+            }
+            self.peers.offer(file, &secret, index, data.read(segment_range(size, index)).await?).await
+        };
+        let indexes = stream::iter(Vec::from_iter(staged.into_iter().flat_map(inside))).map(Ok);
+        let sent: Result<()> = indexes.try_for_each_concurrent(CONCURRENT_SEGMENTS, offer).await;
+        if let Err(e) = sent {
+            tracing::debug!(key = %file.locator.escape_ascii(), error = %e, "an upload did not go into the cache");
+            if e.is(Kind::Timeout) {
+                *self.paused_until.lock() = Instant::now() + SLOW_PAUSE;
+            }
+        }
+    }
+}
+
+impl Core {
+    /// Prepares to offer the content of a file that has been stored as `node`. The caller must
+    /// clear the staged data before it changes the file, and only then await the result.
+    pub(super) fn offer(&self, inner: &FileInner, node: &Node) -> Option<impl Future<Output = ()> + use<>> {
+        let offers = self.offers.get().filter(|offers| *offers.paused_until.lock() <= Instant::now())?.clone();
+        let permit = offers.files.clone().try_acquire_owned().ok()?;
+        let data = inner.staging.share().filter(|_| node.attr.size == inner.extents.size())?;
+        let (file, staged) = (FileRef::new(offers.peers.source(), node.clone()), inner.extents.extents().collect());
+        let (space, tasks, secret) = (self.space.clone(), self.writeback.tasks.clone(), inner.secrets[0]);
+        let is_large = file.size > SMALL_BYTES_MAX;
+        Some(async move {
+            let (running, ended) = oneshot::channel::<()>();
+            tasks.spawn(async move {
+                offers.send((file, secret), staged, data, &space).await;
+                drop((running, permit));
+            });
+            if is_large {
+                _ = timeout(HEAD_START, ended).await;
+            }
+        })
+    }
+}
