@@ -57,6 +57,17 @@ workers:
   disk: 10GiB
   # Encrypts the disk cache. Changing this setting empties the cache.
   encrypt: false
+  # The most that each worker sends to other hosts per second, for example 2GiB. Set it a little
+  # below the speed of the link. The weights of `efc share` need it.
+  bandwidth: ""
+  # By default, every node that matches `nodeSelector` runs a worker. With autoscaling, only as many
+  # do as the readers need. It needs `monitoring.podMonitor` and an adapter for custom metrics.
+  autoscaling:
+    enabled: false
+    min: 2
+    max: 16
+    # What each worker should send on average, as a Kubernetes quantity.
+    bytesPerSecond: 1Gi
   resources:
     requests: {cpu: 100m, memory: 2Gi}
     limits: {memory: 3Gi}

@@ -1,12 +1,18 @@
 {{- $part := dict "root" . "part" "worker" }}
 {{- $name := include "efc.name" $part }}
+{{- $scaling := .Values.workers.autoscaling }}
 apiVersion: apps/v1
-kind: DaemonSet
+kind: {{ ternary "Deployment" "DaemonSet" $scaling.enabled }}
 metadata:
   name: {{ $name }}
   labels:
     {{- include "efc.labels" $part | nindent 4 }}
 spec:
+  {{- if $scaling.enabled }}
+  # A new pod needs the old one's host ports and cache, so it must not start first.
+  strategy:
+    rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
+  {{- end }}
   selector:
     matchLabels:
       {{- include "efc.selector" $part | nindent 6 }}
@@ -45,6 +51,9 @@ spec:
             - --unix=/run/efc/worker.sock
             - --memory={{ .Values.workers.memory }}:/memory
             - --disk=/disk:{{ .Values.workers.disk }}
+            {{- with .Values.workers.bandwidth }}
+            - --bandwidth={{ . }}
+            {{- end }}
             {{- if .Values.workers.encrypt }}
             - --encrypt
             {{- end }}
@@ -58,10 +67,13 @@ spec:
           readinessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 5
+          {{- /* A scaled pod may not come back, so SIGTERM makes it hand its data over. */}}
+          {{- if not $scaling.enabled }}
           lifecycle:
             preStop:
               # After SIGUSR2 the worker stays in the ring, and the next pod reuses its cache.
               exec: {command: [kill, -USR2, "1"]}
+          {{- end }}
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
@@ -83,3 +95,26 @@ spec:
           hostPath: {path: /dev/shm/efc, type: DirectoryOrCreate}
         - name: disk
           hostPath: {path: {{ .Values.hostDir }}/cache, type: DirectoryOrCreate}
+{{- if $scaling.enabled }}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "efc.labels" $part | nindent 4 }}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: {{ $name }}}
+  minReplicas: {{ $scaling.min }}
+  maxReplicas: {{ $scaling.max }}
+  metrics:
+    - type: Pods
+      pods:
+        metric: {name: efc_cache_sent_bytes_per_second}
+        target: {type: AverageValue, averageValue: {{ $scaling.bytesPerSecond | quote }}}
+  behavior:
+    scaleDown:
+      # Jobs pause between epochs. One worker at a time leaves, so that the others can take its data.
+      stabilizationWindowSeconds: 900
+      policies: [{type: Pods, value: 1, periodSeconds: 120}]
+{{- end }}

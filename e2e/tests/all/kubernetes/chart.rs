@@ -74,6 +74,7 @@ fn the_chart_renders_valid_manifests() {
     let other = rendered(&[
         "masters.replicas=1,masters.storageClass=ssd",
         "kubeletDir=/k",
+        "workers.autoscaling.enabled=true,workers.bandwidth=1GiB,workers.nodeSelector.pool=cache",
         "networkPolicy=false",
         "sidecars.webhook=true",
         "backup.to=s3://b/backups,backup.secret=key,backup.options=endpoint=http://h:1",
@@ -104,6 +105,12 @@ fn the_chart_renders_valid_manifests() {
     let count = |kind: &str| usual.iter().filter(|m| m["kind"] == kind).count();
     assert_eq!(["DaemonSet", "StatefulSet", "Deployment", "CSIDriver", "StorageClass"].map(count), [3, 1, 2, 1, 0]);
     assert!(usual.iter().any(|m| m["kind"] == "CSIDriver" && m["spec"]["requiresRepublish"] == true));
+    let scaler = &other.iter().find(|m| m["kind"] == "HorizontalPodAutoscaler").expect("an autoscaler")["spec"];
+    let is_target = |m: &&Value| m["kind"] == "Deployment" && m["metadata"]["name"] == scaler["scaleTargetRef"]["name"];
+    let scaled = &other.iter().find(is_target).expect("its target")["spec"]["template"]["spec"];
+    assert!(scaled["nodeSelector"]["pool"] == "cache" && scaled["containers"][0]["lifecycle"].is_null(), "{scaled}");
+    let metric = text(&scaler["metrics"][0]["pods"]["metric"]["name"]);
+    assert!(efc_common::metrics::TABLE.iter().any(|known| known.name == metric), "{metric}");
     let classes: Vec<&Value> = other.iter().filter(|m| m["kind"] == "StorageClass").collect();
     let secret = "csi.storage.k8s.io/node-publish-secret-name";
     assert!(classes.len() == 3 && classes.iter().all(|c| c["parameters"][secret] == "key"), "{classes:?}");
