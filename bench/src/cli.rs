@@ -1,21 +1,21 @@
 //! The `efc-bench` command line.
 //!
 //! It generates the data, starts the S3 server, runs the chosen benchmark and prints the results.
-//! It also cleans up after success, failure or a signal.
 //!
 //! A *peer* is a file system that EFC is compared with. A *floor* is a performance target that EFC
 //! must reach.
 
+mod work_dir;
+
 use crate::data::{BenchData, DataPlan};
 use crate::floors::floors;
 use crate::run::{Measurement, Phase, RunSettings, Test, load, mount_env, run};
-use crate::tool::{Efc, Kind, Tool, clean_up};
+use crate::tool::{Efc, Kind, Tool};
 use crate::training::{Samples, Shape, checkpoint};
-use crate::{dashboard, juicefs, names, proc, report, tmpfs, writes};
+use crate::{dashboard, juicefs, masters, names, report, tmpfs, writes};
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 use efc_testkit::S3Ro;
-use nix::sys::signal::{SigSet, Signal};
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::fs;
@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use work_dir::prepare;
 
 /// Benchmark EFC against other file systems, using the same data and S3 server.
 ///
@@ -49,6 +50,8 @@ enum Mode {
     Names(NamesArgs),
     /// Measure dashboard response times and master memory with 30 days of history.
     Dashboard(DashboardArgs),
+    /// Measure three masters that serve simulated workers and mounts.
+    Masters(MastersArgs),
     /// Measure the utilisation of emulated accelerators under MLPerf-style workloads.
     Training(TrainingArgs),
 }
@@ -88,6 +91,15 @@ struct TrainingArgs {
     /// Write the result as JSON to this file.
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
+    json: Option<PathBuf>,
+}
+
+#[derive(Debug, clap::Args)]
+struct MastersArgs {
+    #[command(flatten)]
+    size: masters::ClusterSize,
+    /// Write the result as JSON to this file.
+    #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
 
@@ -228,6 +240,7 @@ pub fn main() -> ExitCode {
         Some(Mode::Writes(args)) => measure_writes(args),
         Some(Mode::Names(args)) => measure_names(args),
         Some(Mode::Dashboard(args)) => measure_dashboard(args),
+        Some(Mode::Masters(args)) => measure_masters(args),
         Some(Mode::Training(args)) => measure_training(args),
         None => with_data(&cli.compare.common, if cli.compare.quick { 0.1 } else { 1.0 }, |b| compare(&cli.compare, b)),
     };
@@ -274,95 +287,6 @@ fn with_data(common: &CommonArgs, factor: f64, work: impl Fn(&Bench) -> Result<V
         results.push(work(&Bench { dir: dir.path.clone(), data: data.clone(), efc: efc.clone(), latency_ms })?);
     }
     save(&common.json, &if results.len() == 1 { results.remove(0) } else { results.into() })
-}
-
-/// Claims the working directory and ensures that no mount or process outlives the run.
-fn prepare(dir: &Path, keep: bool) -> Result<WorkDirGuard> {
-    ensure!(nix::unistd::geteuid().is_root(), "mounting and dropping the kernel's caches need root");
-    let dir = WorkDirGuard(WorkDir::new(dir, keep)?);
-    clean_up_on_signals(&dir)?;
-    proc::become_subreaper()?;
-    Ok(dir)
-}
-
-/// The working directory. If `keep` is set, cleanup leaves the generated data in it.
-#[derive(Clone)]
-struct WorkDir {
-    path: PathBuf,
-    keep: bool,
-}
-
-impl WorkDir {
-    fn new(path: &Path, keep: bool) -> Result<WorkDir> {
-        fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
-        let path = path.canonicalize()?;
-        // The directory is deleted later, so reject it if it contains anyone else's files.
-        let known = ["origin", "origin.plan.json", "juicefs.db", "juicefs.plan.json", "node", "node2", "import"];
-        for entry in fs::read_dir(&path)? {
-            let name = entry?.file_name();
-            let name = name.to_string_lossy();
-            ensure!(
-                known.iter().any(|k| name == *k || name.starts_with("juicefs.db")),
-                "{} contains `{name}`, which efc-bench did not create; pass an empty directory as --dir",
-                path.display()
-            );
-        }
-        ensure!(
-            tmpfs::is_tmpfs(&path)?,
-            "{} is not on tmpfs, so disk speed would affect the results; choose another --dir",
-            path.display()
-        );
-        Ok(WorkDir { path, keep })
-    }
-
-    fn remove(&self) {
-        // Never delete recursively through a live mount.
-        let mounted = ["node", "node2", "import"].iter().any(|n| proc::is_mounted(&self.path.join(n).join("mnt")));
-        if mounted {
-            return;
-        }
-        let remove_subdir = |name: &str| drop(fs::remove_dir_all(self.path.join(name)));
-        ["node", "node2", "import"].into_iter().for_each(remove_subdir);
-        if !self.keep {
-            let _ = fs::remove_dir_all(&self.path);
-        }
-    }
-}
-
-/// Cleans up the working directory on drop, whether or not the run succeeded.
-struct WorkDirGuard(WorkDir);
-
-impl Drop for WorkDirGuard {
-    fn drop(&mut self) {
-        self.0.remove();
-    }
-}
-
-impl std::ops::Deref for WorkDirGuard {
-    type Target = WorkDir;
-    fn deref(&self) -> &WorkDir {
-        &self.0
-    }
-}
-
-/// Starts a thread that handles SIGINT, SIGTERM and SIGHUP. It unmounts, stops the child processes,
-/// removes the files and exits.
-///
-/// Call this before starting any other thread, so that all threads inherit the signal mask.
-fn clean_up_on_signals(dir: &WorkDir) -> Result<()> {
-    let mut signals = SigSet::empty();
-    [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().for_each(|s| signals.add(s));
-    signals.thread_block()?;
-    let dir = dir.clone();
-    std::thread::Builder::new().name("signals".into()).spawn(move || {
-        if let Ok(signal) = signals.wait() {
-            eprintln!("efc-bench: {signal}: cleaning up");
-            clean_up();
-            dir.remove();
-            std::process::exit(128 + signal as i32);
-        }
-    })?;
-    Ok(())
 }
 
 fn compare(args: &CompareArgs, bench: &Bench) -> Result<Value> {
@@ -509,6 +433,12 @@ fn measure_dashboard(args: &DashboardArgs) -> Result<()> {
         &args.json,
         &json!({ "machine": machine(start_load), "mounts": args.mounts, "datasets": args.datasets, "dashboard": cost }),
     )
+}
+
+fn measure_masters(args: &MastersArgs) -> Result<()> {
+    let (start_load, cost) = (load(), masters::run(args.size)?);
+    cost.print(args.size);
+    save(&args.json, &json!({ "machine": machine(start_load), "size": args.size, "masters": cost }))
 }
 
 fn measure_training(args: &TrainingArgs) -> Result<()> {

@@ -4,6 +4,7 @@
 //! It then starts a real master on that history, sends reports on behalf of all the mounts, and
 //! times each page over HTTP.
 
+use crate::masters::until_done;
 use anyhow::{Result, ensure};
 use efc_client::master::MasterClient;
 use efc_common::units::now_us;
@@ -42,7 +43,7 @@ pub struct PageCost {
     pub bytes: usize,
 }
 
-fn workloads(mount: usize, datasets: usize) -> Vec<Workload> {
+pub(crate) fn workloads(mount: usize, datasets: usize) -> Vec<Workload> {
     let of = |dataset| Workload {
         dataset: format!("dataset-{dataset}"),
         node: format!("gpu-node-{mount}"),
@@ -97,25 +98,33 @@ fn get(http: &str, path: &str) -> Result<usize> {
     Ok(efc_testkit::http::request("GET", &format!("http://{http}{path}"), b"")?.ok()?.body.len())
 }
 
-/// Sends reports and polls for the master's orders (tasks for the mount) over a dedicated
-/// connection, as a real mount does.
-async fn simulate_mount(grpc: String, workloads: Vec<Workload>) -> Result<()> {
-    let master = MasterClient::new(vec![grpc], &Default::default())?;
+/// Sends reports and polls for the master's orders (tasks for the mount), as a real mount does.
+pub(crate) async fn simulate_mount(master: &MasterClient, workloads: Vec<Workload>) {
     let Workload { node, mountpoint, .. } = workloads[0].clone();
     let reporter = Reporter { node, mountpoint, ..Reporter::default() };
     let status = MountStatus { datasets: workloads.iter().map(|w| w.dataset.clone()).collect(), ..Default::default() };
-    loop {
-        let usage = Some(usage(workloads.iter(), LEVELS[0].span_us).into_table());
-        let report = ReportRequest {
-            reporter: Some(reporter.clone()),
-            id: rand::random(),
-            usage,
-            mount: Some(status.clone()),
-            ..Default::default()
-        };
-        let pause = Duration::from_millis(master.report(&report).await?.next_ms);
-        let _ = tokio::time::timeout(pause, master.next_order(&reporter)).await;
-    }
+    let report = || ReportRequest {
+        usage: Some(usage(workloads.iter(), LEVELS[0].span_us).into_table()),
+        mount: Some(status.clone()),
+        ..Default::default()
+    };
+    keep_reporting(master, reporter, report).await;
+}
+
+/// Sends reports as `reporter`, and polls for its orders.
+pub(crate) async fn keep_reporting(master: &MasterClient, reporter: Reporter, report: impl Fn() -> ReportRequest) {
+    let reports = async {
+        loop {
+            let report = ReportRequest { reporter: Some(reporter.clone()), id: rand::random(), ..report() };
+            tokio::time::sleep(Duration::from_millis(until_done(|| master.report(&report)).await.next_ms)).await;
+        }
+    };
+    let orders = async {
+        loop {
+            until_done(|| master.next_order(&reporter)).await;
+        }
+    };
+    tokio::join!(reports, orders);
 }
 
 fn paths() -> Vec<String> {
@@ -138,7 +147,10 @@ pub fn run(mounts: usize, datasets: usize) -> Result<DashboardCost> {
 
     let master = start_master(full.path(), &grpc, &http)?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let reporting = Vec::from_iter(mounts.into_iter().map(|mount| runtime.spawn(simulate_mount(grpc.clone(), mount))));
+    for mount in mounts {
+        let master = MasterClient::new(vec![grpc.clone()], &Default::default())?;
+        runtime.spawn(async move { simulate_mount(&master, mount).await });
+    }
     let mut pages = Vec::from_iter(paths().into_iter().map(|path| PageCost { path, ms: Vec::new(), bytes: 0 }));
     for _ in 0..ROUNDS {
         std::thread::sleep(Duration::from_micros(LEVELS[0].span_us));
@@ -152,6 +164,7 @@ pub fn run(mounts: usize, datasets: usize) -> Result<DashboardCost> {
     let oldest = format!("http://{http}/workloads?period=1h&until={}", now_us() / 1_000_000 - 29 * 86_400);
     let page = efc_testkit::http::request("GET", &oldest, b"")?.ok()?.body;
     ensure!(String::from_utf8_lossy(&page).contains("trainer-"), "the history has lost its oldest workloads");
-    reporting.into_iter().filter(|mount| mount.is_finished()).try_for_each(|mount| runtime.block_on(mount)?)?;
+    let page = efc_testkit::http::request("GET", &format!("http://{http}/mounts"), b"")?.ok()?.body;
+    ensure!(String::from_utf8_lossy(&page).contains("gpu-node-"), "the master has taken no reports");
     Ok(DashboardCost { history_bytes, extra_memory_bytes: peak_rss(master.pid())?.saturating_sub(idle_memory), pages })
 }

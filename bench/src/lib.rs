@@ -20,6 +20,7 @@ pub mod dashboard;
 pub mod data;
 pub mod floors;
 pub mod juicefs;
+pub mod masters;
 pub mod names;
 pub mod proc;
 pub mod report;
