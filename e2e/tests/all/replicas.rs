@@ -102,7 +102,8 @@ impl ReplicaFixture {
 /// Half of the writers cannot reach the store before they die, and the others race with it.
 #[test]
 fn closed_files_outlive_their_writer_and_one_replica() -> Result<()> {
-    let mut f = ReplicaFixture::start(&["1GiB", "1GiB"])?;
+    // A worker keeps a set that the other has uploaded for over a minute.
+    let mut f = ReplicaFixture::start(&["8GiB", "8GiB"])?;
     let (rounds, writers) = sized((10, 10), (2, 2));
     let jobs = Vec::from_iter((0..rounds * writers).map(|number| format!("job-{number}")));
     jobs.iter().for_each(|job| f.server.put("data", format!("{job}/out-old"), "the older version"));
