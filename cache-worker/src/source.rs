@@ -11,6 +11,7 @@ use efc_backend::connect::connect_counted;
 use efc_backend::objects::{DynObjects, mark_of};
 use efc_common::hedge::AnswerTimes;
 use efc_common::id::{ContentId, SourceId};
+use efc_common::node::Node;
 use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use futures::future::BoxFuture;
@@ -43,6 +44,12 @@ pub(crate) struct AttachedSource {
 }
 
 impl AttachedSource {
+    /// Returns the calls that only a bucket has, or `None` for other origins.
+    pub(crate) async fn objects(&self) -> Result<Option<&DynObjects>> {
+        let connect = || async { connect_counted(&self.spec, self.keys.as_ref()).await.map(|origin| origin.objects) };
+        Ok(self.objects.get_or_try_init(connect).await?.as_ref())
+    }
+
     /// Checks that the version `content` of an object was written by whoever knows `secret`. A
     /// client could otherwise put its own bytes in the place of any object.
     ///
@@ -56,15 +63,11 @@ impl AttachedSource {
             }
             authors.entry(ContentId::of(&[&content.0, secret])).or_default().clone()
         };
-        let connect = || async { connect_counted(&self.spec, self.keys.as_ref()).await.map(|origin| origin.objects) };
-        let ask =
-            || async {
-                let Some(objects) = self.objects.get_or_try_init(connect).await? else { return Ok(false) };
-                let made = objects.made_by(locator, &[mark_of(secret)]).await?;
-                Ok::<_, Error>(made.is_some_and(|(node, _)| {
-                    ContentId::new(self.id, locator, &node.version, node.attr.size) == content
-                }))
-            };
+        let is_content = |node: Node| ContentId::new(self.id, locator, &node.version, node.attr.size) == content;
+        let ask = || async {
+            let Some(objects) = self.objects().await? else { return Ok::<_, Error>(false) };
+            Ok(objects.made_by(locator, &[mark_of(secret)]).await?.is_some_and(|(node, _)| is_content(node)))
+        };
         let refused = || Error::new(Kind::PermissionDenied, "only the writer of an object may offer its data");
         check.get_or_try_init(ask).await?.then_some(()).ok_or_else(refused)
     }
@@ -143,4 +146,37 @@ pub(crate) fn checked_spec(json: &str) -> Result<SourceSpec> {
         serde_json::from_str(json).map_err(|e| Error::new(Kind::Invalid, "attach: malformed source").caused_by(e))?;
     spec.check_canonical()?;
     Ok(spec)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use efc_backend::objects::{Condition, MARK, Metadata};
+    use efc_common::source::SecretRef;
+    use efc_testkit::{OssOptions, OssServer};
+
+    #[test]
+    fn only_the_writer_of_a_version_passes_as_its_author() {
+        let server = OssServer::start_with(OssOptions::s3()).expect("server");
+        server.create_bucket("b");
+        tokio::runtime::Runtime::new().expect("runtime").block_on(check_authors(&server));
+    }
+
+    async fn check_authors(server: &OssServer) {
+        let (target, options) = (server.target(), [("endpoint".into(), server.endpoint())].into());
+        let spec = SourceSpec::parse("s3://b", options, SecretRef::Keys).expect("spec");
+        let keys = serde_json::json!({ "id": target.key_id, "secret": target.secret }).to_string();
+        let connect: Connector =
+            Arc::new(|spec, keys| Box::pin(async move { efc_backend::connect(&spec, keys.as_ref()).await }));
+        let source = Sources::new(connect, false).attach(spec, &keys, false).await.expect("attach");
+        let (key, objects) = (Bytes::from("key"), source.objects().await.expect("connect").expect("bucket"));
+        let metadata = Metadata { other: [(MARK.into(), mark_of(b"secret"))].into(), ..Metadata::default() };
+        let node = objects.put(&key, vec!["data".into()], &metadata, &Condition::Any).await.expect("put");
+        let content = |size| ContentId::new(source.id, &key, &node.version, size);
+        source.check_author(&key, content(4), b"secret").await.expect("the writer");
+        for (content, secret) in [(content(4), &b"guess"[..]), (content(5), b"secret")] {
+            let refused = source.check_author(&key, content, secret).await.expect_err("not the writer");
+            assert_eq!(refused.kind(), Kind::PermissionDenied);
+        }
+    }
 }

@@ -57,6 +57,7 @@ pub const MAY_CALL: &[(&str, &[Role])] = &[
     ("Cluster/SetShare",       MANAGE),
     ("Cluster/DeleteShare",    MANAGE),
     ("Cluster/SetReplicas",    &[Client]),
+    ("Cluster/GetReplicas",    &[Client]),
     ("Cluster/CheckReplicas",  &[Worker]),
     ("Cluster/CreateVolume",   MANAGE),
     ("Cluster/ChangeVolume",   MANAGE),

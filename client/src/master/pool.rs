@@ -74,6 +74,15 @@ impl MasterClient {
         self.call(Route::Leader, set, |mut c, r| async move { c.set_replicas(r).await }).await.map(drop)
     }
 
+    /// Returns the replica set of `session`, and whether workers have uploaded the set `id`.
+    ///
+    /// # Errors
+    /// Fails if no leader replies.
+    pub async fn get_replicas(&self, session: u64, id: u64) -> Result<ReplicaSet> {
+        let asked = ReplicaSet { session, id, ..ReplicaSet::default() };
+        self.call(Route::Leader, &asked, |mut c, r| async move { c.get_replicas(r).await }).await
+    }
+
     /// Reports the replica sets that a worker holds, and returns what it must do with them.
     ///
     /// # Errors

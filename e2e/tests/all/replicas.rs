@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
 use efc_testkit::{Action, Fault, OssOptions, OssServer, data};
+use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
@@ -169,5 +170,50 @@ fn a_worker_recognizes_what_the_mount_has_stored_at_a_later_attempt() -> Result<
     wait_for("the upload", TIMEOUT, || Ok(f.cluster.workers.iter().any(holds_nothing)))?;
     let keys = Vec::from_iter(f.server.keys("data").into_iter().filter(|key| key.starts_with(b"job/out-")));
     ensure!(keys.len() == 3 && keys.iter().any(|key| key.starts_with(b"job/out-other.efc-conflict-")), "{keys:?}");
+    Ok(())
+}
+
+#[test]
+fn a_writer_that_comes_back_leaves_what_the_workers_have_uploaded() -> Result<()> {
+    let f = ReplicaFixture::start(&["64MiB", "64MiB"])?;
+    let mount = f.mount("writer", "job", &format!("{REPLICATED},no_failover"))?;
+    f.block("job");
+    let root = mount.path.clone();
+    within(TIMEOUT, move || ["out-kept", "out-gone"].iter().try_for_each(|name| fs::write(root.join(name), "ours")))?;
+    let pid = mount.pid();
+    efc_e2e::kill(pid, Signal::SIGSTOP)?;
+    f.server.clear_faults();
+    let other = f.mount("other", "job", "rw")?;
+    let root = other.path.clone();
+    // The lease comes only after the workers' upload.
+    within(TIMEOUT, move || fs::remove_file(root.join("out-gone")))?;
+    other.unmount()?;
+    efc_e2e::kill(pid, Signal::SIGCONT)?;
+    let root = mount.path.clone();
+    assert_eq!(within(TIMEOUT, move || fs::read_to_string(root.join("out-kept")))?, "ours");
+    mount.unmount()?;
+    let keys = Vec::from_iter(f.server.keys("data").into_iter().filter(|key| key.starts_with(b"job/out-")));
+    assert_eq!(keys, [b"job/out-kept"]);
+    Ok(())
+}
+
+#[test]
+fn a_successor_releases_each_inherited_file() -> Result<()> {
+    let f = ReplicaFixture::start(&["64MiB", "64MiB"])?;
+    let mount = f.mount("writer", "job", REPLICATED)?;
+    f.block("job");
+    let root = mount.path.clone();
+    within(TIMEOUT, move || fs::write(root.join("out-first"), vec![1; 500_000]))?;
+    let root = mount.path.clone();
+    within(TIMEOUT, move || fs::write(root.join("out-second"), "small"))?;
+    ensure!(f.replica_bytes()? > 1e6);
+    mount.kill_server();
+    let unavailable = Action::Status { status: 503, code: String::new() };
+    f.server.clear_faults();
+    f.server.fault(Fault::on("put", unavailable).keys("job/out-second"));
+    wait_for("the release", TIMEOUT, || Ok(f.replica_bytes()? < 100_000.0))?;
+    f.server.clear_faults();
+    mount.unmount()?;
+    ensure!(f.replica_bytes()? == 0.0 && f.server.get("data", "job/out-second").is_some());
     Ok(())
 }

@@ -396,6 +396,10 @@ impl Cluster for MasterService {
         respond(self.put_replicas(r.into_inner()).await)
     }
 
+    async fn get_replicas(&self, r: Request<ReplicaSet>) -> RpcResult<ReplicaSet> {
+        respond(self.find_replicas(r.into_inner()).await)
+    }
+
     async fn check_replicas(&self, r: Request<CheckReplicasRequest>) -> RpcResult<CheckReplicasReply> {
         self.check_worker(&r, &r.get_ref().worker).map_err(|e| to_status(&e))?;
         respond(self.judge_replicas(r.into_inner()).await)

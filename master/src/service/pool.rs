@@ -109,6 +109,16 @@ impl MasterService {
         Ok(wire)
     }
 
+    pub(super) async fn find_replicas(&self, asked: ReplicaSet) -> Result<ReplicaSet> {
+        self.node.require_leader()?;
+        self.node.linearizable().await?;
+        Ok(self.node.read(|s| {
+            let set = s.sessions().get(&SessionId(asked.session)).and_then(|session| session.replicas.as_ref());
+            let workers = set.iter().flat_map(|set| &set.workers).map(|id| id.0.clone()).collect();
+            ReplicaSet { id: set.map_or(0, |set| set.id), workers, uploaded: s.was_uploaded(asked.id), ..asked }
+        }))
+    }
+
     pub(super) async fn judge_replicas(&self, r: CheckReplicasRequest) -> Result<CheckReplicasReply> {
         self.node.require_leader()?;
         let worker = worker_id(r.worker)?;

@@ -34,7 +34,7 @@ use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
 use efc_common::{Error, Kind, Result};
 use efc_trust::at_rest::Secret;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The format version, stored as the first byte of an encoded state or log entry.
 pub(crate) const FORMAT: u8 = 1;
@@ -173,6 +173,9 @@ pub(crate) struct State {
     /// The replica sets of sessions that have ended, by id.
     #[serde(default)]
     orphans: BTreeMap<u64, replicas::Orphan>,
+    /// The ids of the latest orphans that workers have uploaded, oldest first.
+    #[serde(default)]
+    uploaded: VecDeque<u64>,
     #[serde(default)]
     ring_log: ring_log::RingLog,
 }

@@ -10,7 +10,7 @@ use efc_common::id::{Incarnation, SessionId, WorkerId};
 use efc_common::lease::DirKey;
 use serde::{Deserialize, Serialize};
 
-/// Beyond this many orphans, no session gets a new set.
+/// Beyond this many orphans, no session gets a new set. As many uploaded ones are remembered.
 const ORPHANS_MAX: usize = 10_000;
 
 /// The workers that hold the unflushed files of one session.
@@ -64,6 +64,11 @@ impl State {
         self.orphans.values().map(|orphan| &orphan.set).filter(uploads).map(|set| set.id)
     }
 
+    /// Returns whether workers have uploaded the set `id`. Its mount may come back and ask.
+    pub(crate) fn was_uploaded(&self, id: u64) -> bool {
+        self.uploaded.contains(&id)
+    }
+
     /// Returns whether `worker` must keep the set `id` of `session`.
     pub(crate) fn needs_replicas(&self, worker: &WorkerId, session: SessionId, id: u64) -> bool {
         let living = self.sessions.get(&session).and_then(|s| s.replicas.as_ref()).filter(|set| set.id == id);
@@ -113,6 +118,10 @@ impl State {
         orphan.refused.extend((outcome == UploadOutcome::Refused).then(|| worker.clone()));
         if orphan.set.workers.is_empty() {
             self.orphans.remove(&id);
+        }
+        if outcome == UploadOutcome::Uploaded {
+            self.uploaded.push_back(id);
+            self.uploaded.drain(..self.uploaded.len().saturating_sub(ORPHANS_MAX));
         }
         CommandOutcome::Done
     }

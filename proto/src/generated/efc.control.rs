@@ -695,6 +695,9 @@ pub struct ReplicaSet {
     pub prefix: ::prost::bytes::Bytes,
     #[prost(string, repeated, tag = "5")]
     pub workers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Only in the reply to GetReplicas.
+    #[prost(bool, tag = "6")]
+    pub uploaded: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckReplicasRequest {
@@ -1688,6 +1691,29 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "SetReplicas"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the set of the given session, if it has one, and whether workers have uploaded the set
+        /// with the given id.
+        pub async fn get_replicas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplicaSet>,
+        ) -> std::result::Result<tonic::Response<super::ReplicaSet>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/GetReplicas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "GetReplicas"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Tells a worker what to do with the sets that it holds, and records how its uploads have ended.
         pub async fn check_replicas(
             &mut self,
@@ -2389,6 +2415,12 @@ pub mod cluster_server {
         /// ---- replicated writes (leader) ----
         /// Records which workers hold the unflushed files of a session. No workers means that none do.
         async fn set_replicas(
+            &self,
+            request: tonic::Request<super::ReplicaSet>,
+        ) -> std::result::Result<tonic::Response<super::ReplicaSet>, tonic::Status>;
+        /// Returns the set of the given session, if it has one, and whether workers have uploaded the set
+        /// with the given id.
+        async fn get_replicas(
             &self,
             request: tonic::Request<super::ReplicaSet>,
         ) -> std::result::Result<tonic::Response<super::ReplicaSet>, tonic::Status>;
@@ -3317,6 +3349,49 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetReplicasSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/GetReplicas" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetReplicasSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::ReplicaSet>
+                    for GetReplicasSvc<T> {
+                        type Response = super::ReplicaSet;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReplicaSet>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::get_replicas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetReplicasSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

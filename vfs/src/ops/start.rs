@@ -122,15 +122,8 @@ impl Vfs {
         {
             let (leases, root) = (leasing.leases.clone(), leasing.key_of(&origin.root.locator)?);
             let (count, session) = (config.write_replicas as usize, Box::new(move || leases.session()));
-            let (peers, has_predecessor) = (cluster.peers, state.is_some());
-            shared.writes.changes.replicate(pending::Replication {
-                count,
-                peers,
-                master,
-                root,
-                session,
-                has_predecessor,
-            });
+            let (peers, predecessor) = (cluster.peers, last.map(|(session, _)| session));
+            shared.writes.changes.replicate(pending::Replication { count, peers, master, root, session, predecessor });
         }
         if let Some(state) = state {
             shared.recovery.restore(state, saved.files).await?;

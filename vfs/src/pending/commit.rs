@@ -37,13 +37,23 @@ impl ObjectHandle {
             return Ok(());
         }
         let earlier = Vec::from_iter(inner.attempts.iter().cloned().chain(self.core.mark_of_replica(inner)));
-        let mut stored = self.core.store(inner).await;
-        if stored.as_ref().is_err_and(|e| e.is(Kind::Conflict)) && self.core.adopt_attempt(inner, &earlier).await? {
-            stored = self.core.store(inner).await;
-        }
+        let upload = async {
+            let stored = self.core.store(inner).await;
+            if stored.as_ref().is_err_and(|e| e.is(Kind::Conflict)) && self.core.adopt_attempt(inner, &earlier).await? {
+                return self.core.store(inner).await;
+            }
+            stored
+        };
+        let stored = self.core.unless_uploaded(&self.state, Box::pin(upload)).await;
         *self.state.failed.lock() = stored.as_ref().err().map(ToString::to_string);
         match stored {
-            Ok(node) => {
+            Ok(None) => {
+                self.core.uploads.abort(inner).await;
+                self.follow_store(inner).await?;
+                self.core.release_replicas(inner).await;
+                Ok(())
+            }
+            Ok(Some(node)) => {
                 self.core.release_replicas(inner).await;
                 let offered = self.core.offer(inner, &node);
                 self.committed(inner, &node);
@@ -64,17 +74,21 @@ impl ObjectHandle {
         inner.reset_to(node, metadata);
     }
 
+    /// Drops the local changes, for whatever the store has under the file's key.
+    async fn follow_store(&self, inner: &mut FileInner) -> Result<()> {
+        if absent_is_none(self.load(inner).await)?.is_none() {
+            inner.removed = true;
+            self.state.publish(&self.core, inner);
+            self.core.entries.names.set_removed(&inner.dir, &inner.name);
+        }
+        Ok(())
+    }
+
     /// Resolves a conflict on a file whose only local changes are attributes, by discarding those
     /// changes. Returns the error to report.
     async fn discard_on_conflict(&self, inner: &mut FileInner, e: Error) -> Error {
-        match self.load(inner).await {
-            Err(gone) if gone.is(Kind::NotFound) => {
-                inner.removed = true;
-                self.state.publish(&self.core, inner);
-                self.core.entries.names.set_removed(&inner.dir, &inner.name);
-            }
-            Err(other) => return other,
-            Ok(()) => {}
+        if let Err(other) = self.follow_store(inner).await {
+            return other;
         }
         Error::new(
             Kind::Conflict,

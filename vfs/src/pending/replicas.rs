@@ -33,6 +33,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const CONCURRENT_BLOCKS: usize = 2;
 const TIDY_EVERY: Duration = Duration::from_secs(1);
+/// How often an upload checks that the workers have not taken it over.
+const WATCH_EVERY: Duration = Duration::from_millis(500);
 
 /// A file of which the workers may have something.
 #[derive(Clone)]
@@ -227,6 +229,34 @@ impl Core {
             .get()
             .and_then(|replicas| replicas.get(file.number))
             .is_some_and(|known| known.sealed.is_some_and(|(node, _)| node == file.node()))
+    }
+
+    /// Runs the `upload` of `file`, unless workers have made it for an ended session. Others may
+    /// have removed the object since, and it must not come back.
+    pub(super) async fn unless_uploaded<T>(
+        &self,
+        file: &FileState,
+        upload: impl Future<Output = Result<T>>,
+    ) -> Result<Option<T>> {
+        let replicas = self.replicas.get().filter(|_| self.is_replicated(file));
+        let Some((sets, known)) = replicas.and_then(|all| Some((&all.sets, all.get(file.number)?))) else {
+            return upload.await.map(Some);
+        };
+        if sets.was_uploaded(&known.set).await? {
+            return Ok(None);
+        }
+        let watch = async {
+            tokio::time::sleep(WATCH_EVERY).await;
+            while !sets.was_uploaded(&known.set).await? {
+                tokio::time::sleep(WATCH_EVERY).await;
+            }
+            Ok(None)
+        };
+        tokio::select! {
+            biased;
+            ended = watch => ended,
+            uploaded = upload => uploaded.map(Some),
+        }
     }
 
     /// Returns the mark that the file's object has if a worker has stored it.

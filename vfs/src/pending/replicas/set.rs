@@ -5,6 +5,7 @@
 
 use efc_client::master::MasterClient;
 use efc_client::peers::Peers;
+use efc_common::error::Context as _;
 use efc_common::id::{Incarnation, SessionId, WorkerId};
 use efc_common::lease::DirKey;
 use efc_common::task::TaskGroup;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{OnceCell, oneshot};
 use tokio::time::Instant;
 
 /// How long an empty set stays open. While it is, the mount's death holds up others for a moment.
@@ -38,14 +39,15 @@ pub(crate) struct Replication {
     pub(crate) root: DirKey,
     /// Returns the session, unless its leases have expired.
     pub(crate) session: Box<dyn Fn() -> Option<(SessionId, Incarnation)> + Send + Sync>,
-    /// Whether the masters may know a set of an earlier mount process.
-    pub(crate) has_predecessor: bool,
+    /// The session of an earlier mount process, for which the masters may know a set.
+    pub(crate) predecessor: Option<SessionId>,
 }
 
 /// A set that the masters may know. Each file in it holds a reference.
 pub(super) struct OpenSet {
-    id: u64,
-    /// `None` for the set of a predecessor, of which nothing else is known either.
+    /// Unset until the masters have described the set of a predecessor.
+    id: OnceCell<u64>,
+    /// `None` for the set of a predecessor.
     session: Option<SessionId>,
     workers: Mutex<Vec<WorkerId>>,
     has_failed: AtomicBool,
@@ -66,13 +68,14 @@ fn no_session() -> Error {
 
 impl OpenSet {
     fn new(id: u64, session: Option<SessionId>, workers: Vec<WorkerId>) -> Arc<OpenSet> {
+        let id = OnceCell::new_with(session.map(|_| id));
         Arc::new(OpenSet { id, session, workers: workers.into(), has_failed: session.is_none().into() })
     }
 }
 
 impl Sets {
     pub(super) fn new(how: Replication, tasks: TaskGroup) -> Arc<Sets> {
-        let current = how.has_predecessor.then(|| (OpenSet::new(0, None, Vec::new()), Instant::now())).into();
+        let current = how.predecessor.map(|_| (OpenSet::new(0, None, Vec::new()), Instant::now())).into();
         let how = Replication { master: how.master.with_deadline(MASTERS_TIMEOUT), ..how };
         Arc::new(Sets { how, tasks, current, paused_until: Instant::now().into() })
     }
@@ -150,13 +153,31 @@ impl Sets {
             return Ok(());
         }
         let (prefix, workers) = (self.how.root.as_bytes().clone(), workers.into_iter().map(|id| id.0).collect());
-        let wire = ReplicaSet { session: session.0, incarnation: incarnation.0, id: set.id, prefix, workers };
+        let (session, incarnation, id) = (session.0, incarnation.0, set.id.get().copied().unwrap_or(0));
+        let wire = ReplicaSet { session, incarnation, id, prefix, workers, uploaded: false };
         self.how.master.set_replicas(&wire).await
+    }
+
+    /// Asks the masters for the workers of a predecessor's set, and returns its id.
+    async fn learn(&self, set: &OpenSet) -> Result<u64> {
+        let session = self.how.predecessor.ok_or_else(no_session)?;
+        let known = self.how.master.get_replicas(session.0, 0).await?;
+        *set.workers.lock() = known.workers.into_iter().map(WorkerId).collect();
+        Ok(known.id)
+    }
+
+    /// Returns whether the session of `set` has ended, and the workers have uploaded its files.
+    pub(super) async fn was_uploaded(&self, set: &OpenSet) -> Result<bool> {
+        let has_ended = set.session.is_some() && (self.how.session)().map(|(session, _)| session) != set.session;
+        let Some(id) = set.id.get().filter(|_| has_ended) else { return Ok(false) };
+        let known = self.how.master.get_replicas(0, *id).await;
+        Ok(known.context("cannot learn whether workers have uploaded the file")?.uploaded)
     }
 
     /// Sends `step` to every worker of `set`, and returns those that failed.
     async fn send_each(&self, set: &OpenSet, step: Step) -> Vec<(WorkerId, Error)> {
-        let request = &Replicate { session: set.session.map_or(0, |id| id.0), set: set.id, step: Some(step) };
+        let Ok(id) = set.id.get_or_try_init(|| self.learn(set)).await else { return Vec::new() };
+        let request = &Replicate { session: set.session.map_or(0, |id| id.0), set: *id, step: Some(step) };
         let send = |worker: WorkerId| async move {
             let e = self.how.peers.replicate(&worker, request.clone()).await.err()?;
             if !e.is(Kind::NoSpace) && !set.has_failed.swap(true, Relaxed) {
@@ -213,6 +234,7 @@ impl Sets {
         let unused = current.as_ref().filter(|(set, used)| Arc::strong_count(set) == 1 && is_due(set, used));
         let Some((set, _)) = unused else { return };
         set.has_failed.store(true, Relaxed);
+        _ = set.id.get_or_try_init(|| self.learn(set)).await;
         if self.record(set, Vec::new()).await.is_ok() {
             // A worker that misses this learns it from the masters.
             self.send_each(set, Step::Close(true)).await;
