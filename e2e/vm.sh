@@ -16,7 +16,7 @@ trap 'rm -rf "$boot"' EXIT
 
 mkdir -p "$boot"/root/{bin,host,modules}
 cp /bin/busybox "$boot/root/bin/"
-/sbin/modprobe -d "$kernel" -S "$version" --show-depends -a virtio_pci 9pnet_virtio 9p fuse loop |
+/sbin/modprobe -d "$kernel" -S "$version" --show-depends -a virtio_pci 9pnet_virtio 9p fuse loop erofs |
   awk '$1 == "insmod" && !seen[$2]++ { print 100 + NR, $2 }' |
   while read -r order module; do cp "$module" "$boot/root/modules/$order.ko"; done
 echo "cd /mnt; ${*@Q}; echo \$? >/mnt/${boot##*/}/status" >"$boot/command"

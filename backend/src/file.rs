@@ -261,6 +261,7 @@ impl Backend for File {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities {
+            is_index: false,
             shared_listing: false,
             path_locators: true,
             conditional_read: true,

@@ -66,6 +66,8 @@ pub struct Capabilities {
     pub posix_attr: bool,
     /// `statfs` returns real numbers.
     pub statfs: bool,
+    /// Names come from the index of a snapshot, so listing them costs the origin nothing.
+    pub is_index: bool,
 }
 
 /// One page of a directory listing.

@@ -54,6 +54,9 @@ pub const ATTRIBUTES_FLAG: &str = "efc-attributes";
 /// directories, so it is listed with mode 0600 even where attributes are not fetched.
 pub const TRACE_PREFIX: &str = ".efc-trace-";
 
+/// The directory that holds the indexes of snapshots. Its objects are listed like traces.
+pub const INDEX_DIR: &str = ".efc-index";
+
 /// Returns the locator of a directory's marker, the empty object that represents the directory. The
 /// root of a bucket has no key, so it uses the marker of EFC's internal `.efc/` directory.
 pub fn marker_of(dir: &Bytes) -> Bytes {
@@ -355,6 +358,11 @@ pub trait Objects: Send + Sync + 'static {
     /// An entry's name is only the last segment of its key, so locators are unique but names are
     /// not.
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<crate::ListPage>;
+
+    /// Returns whether the bucket keeps the objects that are overwritten or deleted.
+    async fn keeps_versions(&self) -> Result<bool> {
+        Ok(false)
+    }
 }
 
 impl dyn Objects {

@@ -208,7 +208,7 @@ mod tests {
             seconds,
             p99_us: 5,
             daemon_cpu_s: cpu,
-            origin: S3RoStats { get: 1000, head: 2000, list: 2, other: 0, bytes: 1 << 31 },
+            origin: S3RoStats { serial: 0, get: 1000, head: 2000, list: 2, other: 0, bytes: 1 << 31 },
             fuse_requests: (tool == "efc").then(|| [("read".to_string(), 3000)].into()),
             load: 0.0,
             stolen_s: 0.0,

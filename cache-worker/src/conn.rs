@@ -253,7 +253,7 @@ impl Conn {
                 }
                 other => looked_up = Some(other),
             },
-            Message::Read(_) | Message::ReadMany(_) | Message::Attach(_) | Message::List(_) => {}
+            Message::Read(_) | Message::ReadMany(_) | Message::Attach(_) | Message::List(_) | Message::Scan(_) => {}
             Message::Manage(_) | Message::CacheStat(_) | Message::EvictAll(_) | Message::Resize(_) => {}
             Message::Borrow(_) | Message::Put(_) | Message::Offer(_) | Message::Replicate(_) => {}
             Message::Touched(t) => {
@@ -307,6 +307,10 @@ impl Conn {
             Message::ReadMany(m) if !m.locate.is_empty() => self.locate(to, &m.locate).await,
             Message::ReadMany(m) => self.serve_batch(to, m.items, deadline).await,
             Message::List(l) => service.list(to, self.slot(l.slot, &l.dir)?.0, l).await,
+            Message::Scan(scan) => {
+                let page = service.listings.scan(&self.slot(scan.slot, &scan.dir)?.0, scan).await?;
+                page.send(to, page.head()).await
+            }
             Message::Manage(m) => {
                 let (source, keep) = self.slot(m.slot, &m.locator)?;
                 // The cache is shared, so a tenant may only pin what its dataset pins anyway.

@@ -12,7 +12,7 @@
 use crate::datasets::Datasets;
 use crate::source::checked_spec;
 use crate::store::InsertOptions;
-use efc_common::source::{PEM_START, SecretRef, SourceSpec};
+use efc_common::source::{OLD_VERSIONS, PEM_START, SecretRef, SourceSpec};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Attach;
 use efc_trust::{Peer, Role};
@@ -69,7 +69,11 @@ impl SourceGrant {
                 && !has_keys
                 && !peer.is_one_of(&[Role::Admin, Role::Worker])
         };
-        let grant = |spec: SourceSpec, keep, is_confined| {
+        let has_snapshot = asked.option(OLD_VERSIONS) == Some("true");
+        let grant = |mut spec: SourceSpec, keep, is_confined| {
+            if has_snapshot {
+                spec.allow_old_versions();
+            }
             let keys_json = if is_self_loaded(&spec.secret) { String::new() } else { request.keys_json.clone() };
             Ok(SourceGrant { spec, keys_json, keep, is_confined })
         };

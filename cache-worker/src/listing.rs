@@ -14,6 +14,7 @@
 //!   fails if the running walks together exceed their half of the budget, and clients then list the
 //!   directory themselves.
 
+use crate::reply::Replier;
 use crate::source::AttachedSource;
 use bytes::{Bytes, BytesMut};
 use efc_backend::ListPage;
@@ -63,6 +64,14 @@ impl EncodedListing {
             origin: false,
             bulk_sum: 0,
         }
+    }
+
+    /// Sends all frames, with the fields in `head`.
+    pub(crate) async fn send(&self, to: &Replier, head: data::Listing) -> Result<()> {
+        for (i, (bulk, sum)) in self.bulks.iter().enumerate() {
+            to.bulk(data::Listing { last: i + 1 == self.bulks.len(), bulk_sum: *sum, ..head }, bulk.clone()).await?;
+        }
+        Ok(())
     }
 }
 
@@ -167,7 +176,7 @@ impl Listings {
                 // so try again.
                 Ok(Some(Ok(_))) => {}
                 // Another client's walk has reached that client's limit.
-                Ok(Some(Err(e))) if e.context(LIMIT).is_some() && request.entries_max == 0 => {}
+                Ok(Some(Err(e))) if e.context(LIMIT).is_some() && request.entries_max == 0 && !walked => {}
                 Ok(Some(Err(e))) => return Err(e.share()),
                 _ => return Err(Error::new(Kind::Cancelled, "the worker is stopping")),
             }
@@ -224,6 +233,20 @@ impl Listings {
         timeout(self.deadline, page).await.map_err(late)?
     }
 
+    /// Fetches one page for the builder of a snapshot, and keeps nothing.
+    pub(crate) async fn scan(&self, source: &AttachedSource, request: data::Scan) -> Result<EncodedListing> {
+        let objects = if request.flat { source.objects().await? } else { None };
+        let mut page = match objects {
+            Some(objects) => self.request(objects.keys_below(&request.dir, request.from)).await?,
+            None if request.flat => return Err(Error::new(Kind::Invalid, "only a bucket has keys")),
+            None => self.request(source.backend.list(&request.dir, request.from)).await?,
+        };
+        let (mut encoder, next) = (Encoder::default(), page.next.take());
+        encoder.add(page)?;
+        (encoder.part.next, encoder.part_bytes) = (next, encoder.part_bytes + 1);
+        Ok(encoder.finish())
+    }
+
     /// Fetches pages of a subtree for as long as that beats listing its directories in parallel.
     async fn subtree(&self, source: &AttachedSource, dir: &Bytes) -> Result<EncodedListing> {
         let (mut encoder, mut from) = (Encoder { complete: true, ..Encoder::default() }, None);
@@ -252,6 +275,11 @@ impl Listings {
             let is_over = |count| (1..=count).contains(&(request.entries_max as usize));
             if is_over(entries) && page.next.is_some() || is_over(heads * ENTRIES_PER_HEAD) {
                 return Err(Error::new(Kind::Busy, "the directory is too large to list ahead").with(LIMIT, entries));
+            }
+            if (1..=entries).contains(&(request.whole_max as usize)) && page.next.is_some() {
+                return Err(
+                    Error::new(Kind::TooLarge, "the directory is too large to list at once").with(LIMIT, entries)
+                );
             }
             if !request.attributes {
                 encoder.complete &= page.entries.iter().all(|e| !e.node.attr.partial);

@@ -426,11 +426,7 @@ impl Service {
             head.last = true;
             return to.message(head).await;
         }
-        for (i, (bulk, sum)) in listing.bulks.iter().enumerate() {
-            let last = i + 1 == listing.bulks.len();
-            to.bulk(data::Listing { last, bulk_sum: *sum, ..head }, bulk.clone()).await?;
-        }
-        Ok(())
+        listing.send(to, head).await
     }
 }
 

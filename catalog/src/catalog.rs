@@ -11,8 +11,13 @@ use efc_common::{Error, Kind, Result};
 use std::time::Duration;
 use tracing::info;
 
-/// The maximum number of entries in a directory that is listed as a whole at the origin.
-const ENTRIES_MAX: usize = 2_000_000;
+/// The maximum number of entries in a directory that is listed as a whole.
+pub const ENTRIES_MAX: u32 = 2_000_000;
+
+/// A reader that can take a larger directory page by page does so.
+pub const WHOLE_MAX: u32 = 200_000;
+/// The most entries that a bucket lists with one request.
+pub const PAGE_ENTRIES: u32 = 1000;
 
 /// The names of one source. A directory is identified by its locator.
 #[derive(Clone)]
@@ -39,12 +44,19 @@ impl Catalog {
     /// its version is still `known`. Returns `None` if the caller must ask the origin instead.
     ///
     /// # Errors
-    /// Returns the workers' error if the origin would fail too, or must not be asked.
-    pub async fn list_at_workers(&self, dir: &Bytes, max_age: Duration, known: u64) -> Result<Option<SharedListing>> {
+    /// Returns [`Kind::TooLarge`] if more than about `max` entries would have to be fetched, or the
+    /// workers' error if the origin would fail too, or must not be asked.
+    pub async fn list_at_workers(
+        &self,
+        dir: &Bytes,
+        max_age: Duration,
+        known: u64,
+        max: u32,
+    ) -> Result<Option<SharedListing>> {
         let Some(workers) = &self.workers else { return Ok(None) };
-        match workers.list(dir, max_age, known).await {
+        match workers.list_within(dir, max_age, known, max).await {
             Ok(listing) => Ok(Some(listing)),
-            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotADirectory | Kind::Exhausted) => Err(e),
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotADirectory | Kind::TooLarge) => Err(e),
             Err(e) if self.workers_only => Err(e),
             Err(e) => {
                 info!(error = %e, "bypassing the workers to list at the origin");
@@ -56,9 +68,21 @@ impl Catalog {
     /// Returns the origin's listing of `dir` as a single page.
     ///
     /// # Errors
-    /// Returns [`Kind::Exhausted`] if the directory is too large, or the origin's error.
-    pub async fn list_at_origin(&self, dir: &Bytes) -> Result<ListPage> {
-        self.list_up_to(dir, ENTRIES_MAX).await
+    /// Returns [`Kind::TooLarge`] if it has more than about `max` entries, or the origin's error.
+    pub async fn list_at_origin(&self, dir: &Bytes, max: u32) -> Result<ListPage> {
+        let mut all = ListPage::default();
+        loop {
+            let page = self.backend.list(dir, all.next).await?;
+            all.entries.extend(page.entries);
+            all.hidden.extend(page.hidden);
+            all.next = page.next;
+            if all.next.is_none() {
+                return Ok(all);
+            }
+            if all.entries.len() >= max.min(ENTRIES_MAX) as usize {
+                return Err(Error::new(Kind::TooLarge, "directory has too many entries to list").with("max", max));
+            }
+        }
     }
 
     /// Returns listings that nobody needs yet, which are at most `max_age` old. Only workers list
@@ -71,28 +95,21 @@ impl Catalog {
             (Some(workers), _) => workers.list_ahead(dir, max_age, what).await,
             (None, ListAhead::Subtree) => Ok(SharedListing::default()),
             (None, ListAhead::UpTo(max)) => {
-                let ListPage { entries, hidden, .. } = self.list_up_to(dir, max as usize).await?;
+                let ListPage { entries, hidden, .. } = self.list_at_origin(dir, max).await?;
                 let hidden = hidden.into_iter().map(|(name, reason)| (name, reason.into())).collect();
                 Ok(SharedListing { entries, hidden, ..SharedListing::default() })
             }
         }
     }
 
-    async fn list_up_to(&self, dir: &Bytes, entries_max: usize) -> Result<ListPage> {
-        let mut all = ListPage::default();
-        loop {
-            let page = self.backend.list(dir, all.next).await?;
-            all.entries.extend(page.entries);
-            all.hidden.extend(page.hidden);
-            all.next = page.next;
-            if all.entries.len() > entries_max {
-                let error = Error::new(Kind::Exhausted, "directory has too many entries to list");
-                return Err(error.with("max", entries_max));
-            }
-            if all.next.is_none() {
-                return Ok(all);
-            }
-        }
+    /// Returns the workers' listing of `dir`, unless they have none or it has over `max` entries.
+    ///
+    /// # Errors
+    /// Fails like [`Catalog::list_at_workers`].
+    pub async fn list_if_small(&self, dir: &Bytes, max_age: Duration, max: u32) -> Result<Option<SharedListing>> {
+        self.list_at_workers(dir, max_age, 0, max)
+            .await
+            .or_else(|e| if e.is(Kind::TooLarge) { Ok(None) } else { Err(e) })
     }
 
     /// Returns the page of `dir` that starts at `from`, or its first page. A listing from the
@@ -102,7 +119,7 @@ impl Catalog {
     /// Returns the error from the workers or the origin.
     pub async fn page(&self, dir: &Bytes, from: Option<Bytes>, max_age: Duration) -> Result<ListPage> {
         if from.is_none()
-            && let Some(listing) = self.list_at_workers(dir, max_age, 0).await?
+            && let Some(listing) = self.list_if_small(dir, max_age, WHOLE_MAX).await?
         {
             return Ok(ListPage { entries: listing.entries, ..ListPage::default() });
         }
@@ -116,7 +133,7 @@ impl Catalog {
     /// Returns [`Kind::NotFound`] if there is no such name, or the error from the workers or the
     /// origin.
     pub async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        let Some(listing) = self.list_at_workers(dir, Duration::ZERO, 0).await? else {
+        let Some(listing) = self.list_if_small(dir, Duration::ZERO, PAGE_ENTRIES).await? else {
             return self.backend.lookup(dir, name).await;
         };
         let found = listing.entries.into_iter().find(|entry| entry.name == name);

@@ -1,10 +1,13 @@
 //! The options and connections shared by all commands that talk to a cluster.
 
 use crate::output;
+use efc_backend::object::options_from_env;
 use efc_client::cluster::ClusterView;
 use efc_client::master::MasterClient;
 use efc_common::cli::Output;
+use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
+use efc_fuse::options::MountOptions;
 use efc_trust::{Trust, TrustArgs};
 use serde::Serialize;
 use std::path::Path;
@@ -22,7 +25,37 @@ pub(crate) struct Context {
     output: Output,
 }
 
+/// The options for a source that a command names by its URL.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StoreArgs {
+    /// An option of the source (see `efc mount --help`); may be repeated
+    #[arg(short = 'O', long = "option", value_name = "KEY=VALUE")]
+    options: Vec<String>,
+    /// Where a bucket's credentials are: env, dir:/path, role[:NAME], oidc or anonymous
+    #[arg(long, value_name = "REF")]
+    secret: Option<String>,
+}
+
+impl StoreArgs {
+    pub(crate) fn parse(&self) -> Result<MountOptions> {
+        let secret = self.secret.iter().map(|secret| format!("secret={secret}"));
+        MountOptions::parse(&Vec::from_iter(self.options.iter().cloned().chain(secret)), (0, 0))
+    }
+
+    /// Returns the source at `url`, with these options and those of the environment.
+    pub(crate) fn source(&self, url: &str) -> Result<SourceSpec> {
+        let mut options = self.parse()?;
+        options.source.extend(options_from_env(url, &options.source)?);
+        SourceSpec::parse(url, options.source, options.secret)
+    }
+}
+
 impl Context {
+    /// Returns whether the command was given a cluster.
+    pub(crate) fn has_masters(&self) -> bool {
+        !self.addresses().is_empty()
+    }
+
     /// Returns the individual master addresses. Also splits at `;`, which mount options use because
     /// a comma would end the option.
     fn addresses(&self) -> Vec<String> {
@@ -52,6 +85,11 @@ impl Context {
     /// Fails like [`Context::master`], or if the certificate cannot be loaded.
     pub(crate) fn master_with(&self, pki: &Path) -> Result<MasterClient> {
         MasterClient::new(self.addresses(), &Trust::load(pki)?.without_expiry_warning())
+    }
+
+    /// Returns whether `-o json` was given.
+    pub(crate) fn is_json(&self) -> bool {
+        self.output == Output::Json
     }
 
     /// Returns whether human-readable output is going to a terminal.

@@ -14,7 +14,7 @@
 mod origin;
 mod walk;
 
-pub(crate) use origin::{ConnectedSource, get, source_of};
+pub(crate) use origin::{ConnectedSource, get, only_source, source_of};
 pub(crate) use walk::{DatasetFile, DatasetTree, each_file};
 
 use efc_common::{Error, Kind, Result};
@@ -29,7 +29,7 @@ const CONCURRENT_LISTINGS: usize = 8;
 /// be UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DatasetPath {
-    /// The name of the dataset.
+    /// The name of the dataset, and any `@SNAPSHOT`.
     pub(crate) name: String,
     /// The components of the path. Empty for the root of the dataset.
     pub(crate) parts: Vec<Vec<u8>>,

@@ -7,7 +7,7 @@ use efc_common::cli::absolute_path;
 use efc_common::error::Context as _;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::{self, Request};
-use efc_fuse::kernel::is_efc;
+use efc_fuse::kernel::{image_of_view, is_efc};
 use efc_proto::telemetry::JobProgress;
 use serde::Deserialize;
 use std::ffi::OsString;
@@ -80,11 +80,12 @@ fn parse_mountinfo(table: &[u8]) -> Vec<MountinfoEntry> {
         let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
         let dash = fields.iter().position(|f| *f == b"-")?;
         let path = |i: usize| fields.get(i).map(|f| PathBuf::from(unescape(f)));
+        let fs_type = std::str::from_utf8(fields.get(dash + 1)?).ok()?;
         Some(MountinfoEntry {
             device: fields.get(2)?.to_vec(),
             root: path(3)?,
             point: path(4)?,
-            ours: is_efc(std::str::from_utf8(fields.get(dash + 1)?).ok()?),
+            ours: is_efc(fs_type) || image_of_view(fs_type, &path(dash + 2)?).is_some(),
         })
     };
     table.split(|b| *b == b'\n').filter_map(mount).collect()

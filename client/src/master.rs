@@ -11,6 +11,7 @@
 mod pool;
 mod recovery;
 mod routing;
+mod snapshots;
 mod telemetry;
 mod volumes;
 

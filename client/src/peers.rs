@@ -174,6 +174,8 @@ pub struct SharedListing {
     pub hidden: Vec<(Bytes, String)>,
     /// For [`ListAhead::Subtree`], the locator and all entries of each listed directory.
     pub below: Vec<(Bytes, Vec<Entry>)>,
+    /// For [`Peers::scan`], the cursor of the next page.
+    pub next: Option<Bytes>,
 }
 
 /// A request for listings that nobody needs yet.
@@ -223,6 +225,12 @@ impl Peers {
         options: PeersOptions,
     ) -> Self {
         Peers { inner: PeersState::new(ring, Some((source, keys)), me, options) }
+    }
+
+    /// Returns a client that reads another source through the same workers.
+    pub fn for_source(&self, source: SourceSpec, keys: Option<StaticKeys>) -> Peers {
+        let PeersState { ring, pool, options, .. } = &*self.inner;
+        Peers::new(ring.clone(), source, keys, pool.identity(), PeersOptions { location_bytes: 0, ..options.clone() })
     }
 
     /// Returns the id of the source that this client reads.
@@ -302,7 +310,32 @@ impl Peers {
     /// # Errors
     /// Returns [`Kind::Unavailable`] if no worker is available, or the origin's error.
     pub async fn list(&self, dir: &Bytes, max_age: Duration, known: u64) -> Result<SharedListing> {
-        self.request_listing(dir, max_age, data::List { known, ..Default::default() }).await
+        self.list_within(dir, max_age, known, 0).await
+    }
+
+    /// Like [`Peers::list`], but a worker fetches at most about `whole_max` entries, unless that
+    /// is 0.
+    ///
+    /// # Errors
+    /// Also returns [`Kind::TooLarge`].
+    pub async fn list_within(
+        &self,
+        dir: &Bytes,
+        max_age: Duration,
+        known: u64,
+        whole_max: u32,
+    ) -> Result<SharedListing> {
+        self.request_listing(dir, max_age, data::List { known, whole_max, ..Default::default() }).await
+    }
+
+    /// Lets any worker fetch one page of `dir` from the origin, or of all keys below it if `flat`
+    /// is set. `from` is the origin's cursor.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Unavailable`] if no worker is available, or the origin's error.
+    pub async fn scan(&self, dir: &Bytes, from: Option<Bytes>, flat: bool) -> Result<SharedListing> {
+        let key = RingKey::directory(self.inner.source, &[&dir[..], from.as_deref().unwrap_or_default()].concat());
+        self.fetch_listing(key, data::Scan { slot: pool::SLOT, dir: dir.clone(), from, flat }.into()).await
     }
 
     /// Like [`Peers::list`], for a guess.
@@ -322,7 +355,11 @@ impl Peers {
         let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
         let attributes = self.inner.options.attributes;
         let message = data::List { slot: pool::SLOT, dir: dir.clone(), max_age_ms, attributes, ..request };
-        let frames = self.inner.request_owners(key, &message.into(), LISTING_BYTES_MAX).await?;
+        self.fetch_listing(key, message.into()).await
+    }
+
+    async fn fetch_listing(&self, key: RingKey, request: Message) -> Result<SharedListing> {
+        let frames = self.inner.request_owners(key, &request, LISTING_BYTES_MAX).await?;
         let mut listing = SharedListing::default();
         for frame in frames {
             add_listing(&mut listing, frame).map_err(|e| no_worker(Some(e)))?;
@@ -462,6 +499,7 @@ fn add_listing(listing: &mut SharedListing, frame: Frame) -> Result<()> {
     listing.from_origin = head.origin;
     let part =
         data::Entries::decode(frame.bulk).map_err(|e| Error::new(Kind::Corrupt, "malformed listing").caused_by(e))?;
+    listing.next = part.next;
     listing.entries.reserve(part.entries.len());
     for e in part.entries {
         listing.entries.push(entry_from_wire(e)?);

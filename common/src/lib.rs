@@ -29,6 +29,7 @@ pub mod packed;
 pub mod parent;
 pub mod policy;
 pub mod ring;
+pub mod snapshot;
 pub mod source;
 pub mod task;
 pub mod units;

@@ -61,9 +61,16 @@ pub fn kind_of(url: &str) -> Option<SourceKind> {
     ANY.iter().copied().find(|kind| kind.scheme() == scheme)
 }
 
-/// Splits `dataset://NAME[/PATH]` into the name and the path. Returns `None` for other schemes.
+/// Returns the name and the path in `dataset://NAME[@SNAPSHOT][/PATH]`, or `None` for other
+/// schemes.
 pub fn dataset_of(url: &str) -> Option<(&str, &str)> {
-    url.strip_prefix("dataset://").map(|rest| rest.split_once('/').unwrap_or((rest, "")))
+    let (name, path) = url.strip_prefix("dataset://").map(|rest| rest.split_once('/').unwrap_or((rest, "")))?;
+    Some((crate::snapshot::split(name).0, path))
+}
+
+/// Returns the snapshot in `dataset://NAME@SNAPSHOT[/PATH]`.
+pub fn snapshot_of(url: &str) -> Option<&str> {
+    crate::snapshot::split(url.strip_prefix("dataset://")?.split('/').next()?).1
 }
 
 /// Specifies where the credentials of a source come from. Each variant shows its text form in
@@ -284,6 +291,7 @@ pub const OPTIONS: &[SourceOption] = &[
         help: "id of the KMS key for sse; an object that already has a key keeps it",
     },
     SourceOption { name: "requester_pays", kinds: OBJECT, help: "true: accept the charges of a Requester Pays bucket" },
+    SourceOption { name: OLD_VERSIONS, kinds: OBJECT, help: "true: read replaced objects from the bucket's history" },
     SourceOption { name: "ca_file", kinds: OBJECT, help: "PEM file of a private certificate authority" },
     SourceOption {
         name: "connections",
@@ -326,6 +334,9 @@ pub const OPTIONS: &[SourceOption] = &[
     // Injects faults, for example `latency=5ms,error=0.01`.
     SourceOption { name: "fault", kinds: ANY, help: "" },
 ];
+
+/// The option that every reader of a snapshot has. Like [`RATES`], it is each reader's own.
+pub const OLD_VERSIONS: &str = "old_versions";
 
 /// Marks a `ca_file` option that holds the certificates themselves, instead of their path.
 pub const PEM_START: &str = "-----BEGIN CERTIFICATE-----";
@@ -495,6 +506,11 @@ impl SourceSpec {
     pub fn take_rates(&mut self, options: &BTreeMap<String, String>) {
         let rates = options.iter().filter(|(name, _)| RATES.contains(&name.as_str()));
         self.options.extend(rates.map(|(name, value)| (name.clone(), value.clone())));
+    }
+
+    /// Makes reads find the versions that a snapshot names, if the origin keeps them.
+    pub fn allow_old_versions(&mut self) {
+        self.options.extend(self.kind.is_object_store().then(|| (OLD_VERSIONS.into(), "true".into())));
     }
 
     /// Returns the id of the origin. All sources in one store have the same id, regardless of their

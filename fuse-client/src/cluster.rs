@@ -41,7 +41,7 @@ pub struct MountCluster {
     /// server may.
     pub(crate) http_trust: Trust,
     embedded: Option<Embedded>,
-    remembered: Arc<Remembered>,
+    pub(crate) remembered: Arc<Remembered>,
 }
 
 impl MountCluster {

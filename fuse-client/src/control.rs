@@ -59,6 +59,9 @@ pub enum Request {
     Refresh {
         /// The path, relative to the mount's root. An empty path selects the whole mount.
         path: String,
+        /// Whether a mount of the latest snapshot moves to a newer one.
+        #[serde(default)]
+        advances: bool,
     },
     /// Lists the files with changes that the origin does not have yet.
     Dirty {
@@ -116,7 +119,7 @@ impl Request {
         let root = root.to_string_lossy();
         let join = |path: &String| format!("{}/{path}", root.trim_matches('/')).trim_matches('/').to_string();
         match self.clone() {
-            Request::Refresh { path } => Request::Refresh { path: join(&path) },
+            Request::Refresh { path, advances } => Request::Refresh { path: join(&path), advances },
             Request::Why { path } => Request::Why { path: join(&path) },
             Request::Dirty { discard } => Request::Dirty { discard: discard.as_ref().map(join) },
             Request::Warm { paths, replicas } => Request::Warm { paths: paths.iter().map(join).collect(), replicas },
@@ -302,10 +305,11 @@ fn find_shared_mount(mountpoint: &Path) -> Option<(PathBuf, PathBuf)> {
     if socket_path(mountpoint).exists() {
         return None;
     }
-    let places = Mount::existing(mountpoint).ok()?.mountpoints().ok()?;
+    let mount = Mount::existing(mountpoint).ok()?;
+    let places = mount.mountpoints().ok()?;
     let (_, root) = places.iter().rev().find(|(place, _)| place == mountpoint)?;
-    let mount = places.iter().map(|(place, _)| place).find(|place| shared_dir_of(place).is_some())?;
-    Some((mount.clone(), root.clone()))
+    let shared = || places.iter().map(|(place, _)| place).find(|place| shared_dir_of(place).is_some()).cloned();
+    Some((mount.below_view().map(|image| image.mountpoint().into()).or_else(shared)?, root.clone()))
 }
 
 /// A running mount, as described by its reply to [`Request::Status`].
@@ -315,6 +319,8 @@ pub struct RunningMount {
     pub mountpoint: PathBuf,
     /// The pid of the mount process.
     pub pid: u32,
+    /// `URL@NAME`, if the mount shows a snapshot.
+    pub snapshot: Option<String>,
 }
 
 /// Returns the sockets of all mounts that have this extension, including leftovers.

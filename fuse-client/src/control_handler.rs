@@ -186,13 +186,26 @@ impl ControlHandler {
         last
     }
 
-    /// Invalidates cached metadata at and below `path`. Returns the number of affected inodes.
-    pub(crate) async fn refresh(&self, path: &str) -> Result<usize> {
+    /// Invalidates cached metadata at and below `path`, and returns the number of affected inodes.
+    /// A snapshot changes only if it `advances`, and then as a whole.
+    pub(crate) async fn refresh(&self, path: &str, advances: bool) -> Result<usize> {
         let mut forgotten = 0;
         for (_, source, path) in self.sources_at(path) {
-            forgotten += source.vfs.forget_below(path.as_bytes()).await?;
+            forgotten += match &source.snapshot {
+                None => source.vfs.forget_below(path.as_bytes()).await?,
+                Some(snapshot) if advances => {
+                    snapshot.advance().await?;
+                    source.vfs.forget_below(b"").await?
+                }
+                Some(_) => 0,
+            };
         }
         Ok(forgotten)
+    }
+
+    /// Returns `URL@NAME` and the digest, if the mount shows a snapshot.
+    fn snapshot(&self) -> (Option<String>, Option<String>) {
+        self.sources.all().iter().find_map(|(_, source)| Some(source.snapshot.as_ref()?.describe())).unzip()
     }
 
     /// Discards the changes to the file `discard`, if given, and lists the remaining dirty files.
@@ -314,8 +327,8 @@ impl Handler for ControlHandler {
                 Request::Logs => json!(efc_common::log::tail()),
                 Request::Bundle => json!(format!("{:#}", self.bundle().await)),
                 Request::Why { path } => json!(self.explain(&path).await),
-                Request::Refresh { path } => match self.refresh(&path).await {
-                    Ok(n) => json!({ "forgotten": n }),
+                Request::Refresh { path, advances } => match self.refresh(&path, advances).await {
+                    Ok(n) => json!({ "forgotten": n, "snapshot": self.snapshot().0, "digest": self.snapshot().1 }),
                     Err(e) => json!({ "error": e.to_string() }),
                 },
                 Request::Dirty { discard } => match self.dirty(discard.as_deref()).await {
@@ -326,6 +339,7 @@ impl Handler for ControlHandler {
                     "pid": std::process::id(),
                     "source": self.source,
                     "mountpoint": self.mountpoint,
+                    "snapshot": self.snapshot().0,
                     "masters": self.masters,
                     "uptime_s": self.started.elapsed().as_secs(),
                     "version": env!("CARGO_PKG_VERSION"),

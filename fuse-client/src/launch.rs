@@ -15,15 +15,17 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-/// Mounts `spec`, and returns as soon as the mount is ready. With the option `subpath`, this
+/// Mounts `spec`, and returns as soon as the mount is ready. With `subpath` or `erofs`, this
 /// bind-mounts a directory of a shared mount, which it starts first if necessary.
 ///
 /// # Errors
 /// Fails if the mount cannot be started. Nothing is left mounted in that case.
 pub fn mount(spec: &MountSpec, node: Option<&NodeSupervisor>) -> Result<()> {
     kernel::check(&spec.mountpoint)?;
-    let Some(sub) = &spec.options.subpath else { return start(spec, node) };
-    spec.shared_dir().bind(sub, &spec.mountpoint, |mountpoint| {
+    if spec.options.subpath.is_none() && !spec.options.erofs {
+        return start(spec, node);
+    }
+    spec.shared_dir().bind(&spec.options, &spec.mountpoint, |mountpoint| {
         start(&spec.moved_to(mountpoint, &all_but(&spec.option_texts, "subpath"))?, node)
     })
 }

@@ -37,6 +37,7 @@ mod program;
 pub mod remembered;
 pub mod resolve;
 pub mod shared;
+mod snapshot;
 mod source;
 pub mod spec;
 pub mod stats;

@@ -3,9 +3,11 @@
 //! Both `--help` and the parser read the [`OPTIONS`] table. Options marked as live can be changed
 //! on a running mount. Changing any other option requires a new mount process.
 
+mod memory;
 mod nfs;
 mod table;
 
+pub use memory::memory_limit_bytes;
 pub use table::{MountOption, OPTIONS};
 
 use crate::kernel::buffers::THREADS_MAX;
@@ -122,6 +124,12 @@ pub struct MountOptions {
     pub record: Option<TraceName>,
     /// The trace to fetch ahead of the reads.
     pub replay: Option<TraceName>,
+    /// The snapshot to show: a name, a digest, `latest` or `auto`.
+    pub snapshot: Option<String>,
+    /// The URL that has the snapshot's index, if the source does not.
+    pub index: Option<String>,
+    /// Whether the kernel mounts the snapshot as EROFS.
+    pub erofs: bool,
     /// The timeout for a read.
     pub read_timeout: Duration,
     /// A log filter that overrides `--log-level`.
@@ -289,6 +297,9 @@ impl MountOptions {
             readahead_bytes: 128 << 20,
             record: None,
             replay: None,
+            snapshot: None,
+            index: None,
+            erofs: false,
             read_timeout: Duration::from_secs(150),
             log_level: None,
             threads: std::thread::available_parallelism().map_or(4, |n| n.get()).clamp(2, 16),
@@ -358,6 +369,7 @@ impl MountOptions {
         match name {
             "ro" => self.read_write = false,
             "rw" | "writable" => self.read_write = true,
+            "erofs" => self.erofs = true,
             "noexec" => self.no_exec = true,
             "baseline_kernel" => self.baseline_kernel = true,
             "allow_other" => self.allow_other = true,
@@ -418,6 +430,8 @@ impl MountOptions {
             "readahead" => self.readahead_bytes = parse_bytes(v)?,
             "record" => self.record = Some(v.parse()?),
             "replay" => self.replay = Some(v.parse()?),
+            "snapshot" => self.snapshot = Some(v.into()),
+            "index" => self.index = Some(v.into()),
             "read_timeout" => self.read_timeout = parse_duration(v)?,
             "log_level" => {
                 efc_common::log::check_level(v)?;
@@ -463,22 +477,6 @@ impl MountOptions {
 
 fn invalid(name: &str, what: &str) -> Error {
     Error::new(Kind::Invalid, format!("option `{name}`: {what}"))
-}
-
-/// Returns the memory available to this process, which is the smaller of its cgroup limit and the
-/// host's memory.
-pub fn memory_limit_bytes() -> u64 {
-    let number = |path: &str| fs_err::read_to_string(path).ok()?.trim().parse::<u64>().ok();
-    let cgroup = fs_err::read_to_string("/proc/self/cgroup").ok().and_then(|text| {
-        let path = text.lines().find_map(|l| l.strip_prefix("0::"))?.to_string();
-        number(&format!("/sys/fs/cgroup{path}/memory.max")).or_else(|| number("/sys/fs/cgroup/memory.max"))
-    });
-    let machine = fs_err::read_to_string("/proc/meminfo").ok().and_then(|text| {
-        let line = text.lines().find(|l| l.starts_with("MemTotal:"))?;
-        Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? * 1024)
-    });
-    let v1 = number("/sys/fs/cgroup/memory/memory.limit_in_bytes");
-    [cgroup, v1, machine].into_iter().flatten().min().unwrap_or(1 << 30)
 }
 
 #[cfg(test)]

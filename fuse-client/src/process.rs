@@ -123,11 +123,12 @@ pub fn preflight(spec: &MountSpec) -> Result<()> {
         // A mount whose list of sources can change tolerates unavailable sources, so only a fixed
         // list is checked.
         if !matches!(spec.parsed_source, SourceArg::List(_)) {
-            try_join_all(resolved.tree.sources().map(|source| ConnectedSource::new(source.clone(), false))).await?;
+            try_join_all(resolved.tree.sources().map(|source| ConnectedSource::new(source.clone(), options, false)))
+                .await?;
         }
         Ok::<_, Error>(resolved)
     })?;
-    let agreed = MountContract::new(source.read_write, source.consistency.is_strict());
+    let agreed = MountContract::new(options, source.read_write, source.consistency.is_strict());
     let report = Preflight { version: env!("CARGO_PKG_VERSION").into(), agreed };
     println!(
         "{}",
@@ -191,7 +192,7 @@ impl MountStartup<'_> {
     async fn open_layout(&self, tree: MountLayout, resumes: bool) -> Result<OpenedLayout> {
         let options = &self.spec.options;
         let tree = match tree {
-            MountLayout::One(mounted) => Either::Left(ConnectedSource::new(*mounted, resumes).await?),
+            MountLayout::One(mounted) => Either::Left(ConnectedSource::new(*mounted, options, resumes).await?),
             MountLayout::Several(entries) => Either::Right(entries),
         };
         let writes_through = matches!(&tree, Either::Left(only) if only.is_local());
@@ -354,7 +355,7 @@ impl MountProcess {
             masters: cluster.masters.clone(),
             telemetry: Telemetry::new(spec, mount.device(), supervisor.as_ref().and_then(|h| h.takeovers().1)),
             supervisor: supervisor.clone(),
-            agreed: MountContract::new(options.read_write, consistency.is_strict()),
+            agreed: MountContract::new(options, options.read_write, consistency.is_strict()),
             ended: watch::Sender::default(),
         });
         let is_attached = is_sidecar || mount.is_mounted()?;

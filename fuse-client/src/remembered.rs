@@ -1,14 +1,15 @@
 //! Keeps what the masters told a mount, so that a successor can take over while they are down.
 //!
-//! A mount needs the definition of its dataset and the ring of workers. The supervisor holds the
-//! latest copy of both. A successor starts from that copy and catches up with the masters in the
-//! background.
+//! A mount needs the definition of its dataset, its snapshot and the ring of workers. The
+//! supervisor holds the latest copy of each. A successor starts from that copy and catches up with
+//! the masters in the background.
 
 use crate::supervisor::SupervisorLink;
 use efc_client::ring::RingWatch;
 use efc_common::id::RingEpoch;
 use efc_common::ring::{Member, Ring};
-use efc_proto::control::Dataset;
+use efc_common::{Error, Kind, Result};
+use efc_proto::control::{Dataset, Snapshot};
 use parking_lot::Mutex;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,8 @@ struct Answers {
     dataset: Option<Vec<u8>>,
     /// The cluster's id, and the epoch and members of its ring.
     ring: Option<(String, u64, Vec<Member>)>,
+    /// The encoded [`Snapshot`] that the mount shows. It stays with any masters, and without them.
+    snapshot: Option<Vec<u8>>,
 }
 
 /// The masters' latest answers to this mount. The default value knows and keeps nothing.
@@ -34,10 +37,11 @@ pub struct Remembered {
 impl Remembered {
     /// Returns what the predecessor, if there was one, learnt from the same `masters`.
     pub(crate) fn inherit(supervisor: Option<Arc<SupervisorLink>>, masters: &[String]) -> Remembered {
-        let supervisor = supervisor.filter(|_| !masters.is_empty());
         let kept = supervisor.as_ref().and_then(|link| link.masters_answers());
-        let kept = kept.and_then(|json| serde_json::from_slice::<Answers>(&json).ok()).filter(|a| a.masters == masters);
-        let answers = kept.unwrap_or_else(|| Answers { masters: masters.to_vec(), ..Answers::default() });
+        let mut answers = kept.and_then(|json| serde_json::from_slice::<Answers>(&json).ok()).unwrap_or_default();
+        if answers.masters != masters {
+            answers = Answers { masters: masters.to_vec(), snapshot: answers.snapshot, ..Answers::default() };
+        }
         Remembered { supervisor, answers: Mutex::new(answers) }
     }
 
@@ -48,6 +52,23 @@ impl Remembered {
     /// Notes the dataset. It reaches the supervisor together with the first ring.
     pub(crate) fn set_dataset(&self, dataset: &Dataset) {
         self.answers.lock().dataset = Some(dataset.encode_to_vec());
+    }
+
+    pub(crate) fn snapshot(&self) -> Option<Snapshot> {
+        Snapshot::decode(&self.answers.lock().snapshot.as_ref()?[..]).ok()
+    }
+
+    /// Gives the supervisor the snapshot that every successor must show.
+    pub(crate) fn keep_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
+        let mut answers = self.answers.lock();
+        answers.snapshot = Some(snapshot.encode_to_vec());
+        self.save(&answers)
+    }
+
+    fn save(&self, answers: &Answers) -> Result<()> {
+        let json =
+            serde_json::to_string(answers).map_err(|e| Error::new(Kind::Io, "cannot encode them").caused_by(e))?;
+        self.supervisor.as_ref().map_or(Ok(()), |supervisor| supervisor.keep_masters_answers(&json))
     }
 
     /// Returns the ring and the id of its cluster.
@@ -72,11 +93,10 @@ impl Remembered {
         let (ring, cluster) = (watch.current(), watch.cluster().unwrap_or_default());
         let latest = Some((cluster.to_string(), ring.epoch().0, ring.members().to_vec()));
         // All sources of a mount follow the same ring.
-        if let Some(supervisor) = self.supervisor.as_ref().filter(|_| answers.ring != latest) {
+        if !answers.masters.is_empty() && answers.ring != latest {
             answers.ring = latest;
-            let kept = serde_json::to_string(&*answers).map(|json| supervisor.keep_masters_answers(&json));
-            if !matches!(kept, Ok(Ok(()))) {
-                tracing::warn!(?kept, "cannot save the ring; after a crash, this mount may need the masters");
+            if let Err(e) = self.save(&answers) {
+                tracing::warn!(error = %e, "cannot save the ring; after a crash, this mount may need the masters");
             }
         }
         ring.epoch()

@@ -124,6 +124,12 @@ pub(crate) async fn resolve(source: &SourceArg, options: &MountOptions, remember
             MountLayout::of(places)?
         }
     };
+    if options.snapshot.is_some() {
+        let (MountLayout::One(mounted), false) = (&mut tree, matches!(source, SourceArg::List(_))) else {
+            return Err(Error::new(Kind::Invalid, "a snapshot is of one source, and this mount has a list of them"));
+        };
+        mounted.spec.allow_old_versions();
+    }
     let tenant = trust.own().filter(|own| own.is_tenant());
     let consistency = options.consistency.unwrap_or(default_consistency(offered, read_write, tenant.is_some()));
     let consistency = options.ttl_max.map_or(consistency, |ttl| consistency.with_ttl(ttl));

@@ -8,13 +8,16 @@
 //! /run/efc/shared/KEY/lock    locked (flock) to mount, bind or unmount, or by a serving container
 //! /run/efc/shared/KEY/used    locked while bind mounts exist (only if a container runs the mount)
 //! /run/efc/shared/KEY/mnt     the mount point
+//! /run/efc/shared/KEY/view    with `erofs`, the mount of the image in `mnt`, which the users get
 //! ```
 //! KEY is a hash of the source and its options, so different options get different mounts. The
 //! supervisor (the process that keeps a mount alive) unmounts a shared mount shortly after its last
 //! bind mount is removed.
 
 use crate::control::{self, Request};
-use crate::kernel::{Mount, mounted_at};
+use crate::fuse::IMAGE_NAME;
+use crate::kernel::{Mount, VIEW, mount_erofs, mounted_at};
+use crate::options::MountOptions;
 use efc_common::id::{ContentId, hex};
 use efc_common::{Error, Kind, Result};
 use nix::fcntl::{Flock, FlockArg};
@@ -61,6 +64,10 @@ impl SharedMountDir {
     /// Returns the private mount point.
     pub fn mountpoint(&self) -> PathBuf {
         self.dir.join("mnt")
+    }
+
+    fn view(&self) -> PathBuf {
+        self.dir.join(VIEW)
     }
 
     /// Returns the certificate directory for a mount whose container has its own certificate.
@@ -134,31 +141,43 @@ impl SharedMountDir {
         }
     }
 
-    /// Bind-mounts the subdirectory `sub` at `mountpoint`. Calls `start` first if the shared mount
-    /// is not running.
+    /// Bind-mounts the subdirectory of `options` at `mountpoint`. Calls `start` first if the shared
+    /// mount is not running.
     ///
     /// # Errors
     /// Returns the error of `start`, [`Kind::NotFound`] if the source has no such directory, or
     /// [`Kind::PermissionDenied`] if the caller may not mount.
-    pub fn bind(&self, sub: &str, mountpoint: &Path, start: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-        let root = self.mountpoint();
+    pub fn bind(
+        &self,
+        options: &MountOptions,
+        mountpoint: &Path,
+        start: impl FnOnce(&Path) -> Result<()>,
+    ) -> Result<()> {
+        let (root, view, sub) = (self.mountpoint(), self.view(), options.subpath.as_deref().unwrap_or_default());
+        let open = || match is_served(&root, sub)? && (!options.erofs || mounted_at(&view)?.is_some()) {
+            true => open_below(if options.erofs { &view } else { &root }, sub).map(Some),
+            false => Ok(None),
+        };
         // A shared lock prevents an unmount until the bind mount exists, but allows concurrent
         // binds.
         let mut _held = self.lock("lock", FlockArg::LockShared)?;
-        let mut dir = open_served(&root, sub)?;
+        let mut dir = open()?;
         if dir.is_none() {
             drop(_held);
             _held = self.lock("lock", FlockArg::LockExclusive)?;
             // Another process may have started the mount in the meantime.
-            dir = open_served(&root, sub)?;
-        }
-        if dir.is_none() {
-            match Mount::existing(&root) {
-                Ok(dead) => drop(dead.unmount(true)?),
-                Err(_) => fs_err::create_dir_all(&root)?,
+            if !is_served(&root, sub)? {
+                for dead in [&view, &root].into_iter().flat_map(|path| Mount::existing(path)) {
+                    dead.unmount(true)?;
+                }
+                fs_err::create_dir_all(&root)?;
+                start(&root)?;
             }
-            start(&root)?;
-            dir = open_served(&root, sub)?;
+            if options.erofs && mounted_at(&view)?.is_none() {
+                fs_err::create_dir_all(&view)?;
+                mount_erofs(&root.join(IMAGE_NAME), &self.dir.join("device"), &view, options.no_exec)?;
+            }
+            dir = open()?;
         }
         let dir =
             dir.ok_or_else(|| Error::new(Kind::Unavailable, "the shared mount stopped immediately after it started"))?;
@@ -179,21 +198,19 @@ fn no_directory(sub: &str, e: std::io::Error) -> Error {
     Error::from(e).with("subpath", sub)
 }
 
-/// Opens the directory `sub` of a shared mount for a new user. Returns `None` if no process serves
-/// the mount. Waits if the mount process is being replaced.
+/// Returns whether a process serves a shared mount. Waits if it is being replaced.
 ///
-/// The directory is refreshed first, so that the new user does not see state that was cached for
+/// The directory `sub` is refreshed, so that the new user does not see state that was cached for
 /// others.
 ///
 /// Kubelet requests hundreds of volumes at once when a node starts. This function therefore avoids
 /// the mount table, which is slow to read.
 ///
 /// # Errors
-/// Returns [`Kind::Timeout`] if the mount is alive but does not respond, or [`Kind::NotFound`] if
-/// the source has no such directory.
-fn open_served(root: &Path, sub: &str) -> Result<Option<OwnedFd>> {
+/// Returns [`Kind::Timeout`] if the mount is alive but does not respond.
+fn is_served(root: &Path, sub: &str) -> Result<bool> {
     let is_plain = sub.split('/').all(|name| !matches!(name, "." | ".."));
-    let refresh = Request::Refresh { path: if is_plain { sub } else { "" }.into() };
+    let refresh = Request::Refresh { path: if is_plain { sub } else { "" }.into(), advances: false };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let begun = Instant::now();
     let late = || Error::new(Kind::Timeout, "the mount does not answer");
@@ -204,17 +221,17 @@ fn open_served(root: &Path, sub: &str) -> Result<Option<OwnedFd>> {
         // A process can still reply on its control socket after its FUSE connection has closed.
         // Such a mount can never be served again.
         if !is_alive(root, left)? {
-            return Ok(None);
+            return Ok(false);
         }
         match reply {
-            Ok(()) => return open_below(root, sub).map(Some),
+            Ok(()) => return Ok(true),
             // The mount process is being replaced, and the new one is not listening yet.
             Err(e) if e.is(Kind::NotFound) || e.is(Kind::Unavailable) => {}
             Err(e) => return Err(e),
         }
         std::thread::sleep(PAUSE);
     }
-    Ok(None)
+    Ok(false)
 }
 
 /// Returns `true` if the mount responds, and `false` if it is gone or its connection has closed.
@@ -314,6 +331,8 @@ impl UsageMonitor {
         // Errors are ignored, because missing files and leftovers are both harmless.
         let _ = fs_err::remove_file(control::socket_path(&mountpoint));
         let _ = fs_err::remove_dir(mountpoint);
+        let _ = Mount::existing(&self.location.view()).map(|view| view.unmount(true));
+        let _ = fs_err::remove_dir(self.location.view());
         let _ = fs_err::remove_dir_all(self.location.certificate());
         ["used", "lock"].iter().for_each(|name| drop(fs_err::remove_file(self.location.dir.join(name))));
         let _ = fs_err::remove_dir(&self.location.dir);
@@ -324,7 +343,9 @@ impl UsageMonitor {
             self.mount = Mount::existing(&self.location.mountpoint()).ok();
         }
         let Some(mount) = self.mount.as_ref().filter(|m| m.is_mounted().unwrap_or(false)) else { return Ok(()) };
-        if mount.mountpoints()?.len() > 1 {
+        let view = || Mount::existing(&self.location.view()).ok();
+        let is_bound = || Ok::<_, Error>(view().as_ref().unwrap_or(mount).mountpoints()?.len() > 1);
+        if is_bound()? {
             self.idle = None;
             return Ok(());
         }
@@ -334,9 +355,14 @@ impl UsageMonitor {
         // Restart the idle timer, so that a failed attempt is not repeated immediately.
         self.idle = Some(Instant::now());
         let Some(held) = self.location.lock("lock", FlockArg::LockExclusiveNonblock)? else { return Ok(()) };
-        if mount.mountpoints()?.len() == 1 {
+        if !is_bound()? {
             info!("the shared mount has no bind mounts left; unmounting it");
-            mount.unmount(false)?;
+            view().map(|view| view.unmount(false)).transpose()?;
+            match mount.unmount(false) {
+                // A loop device closes its image a little later.
+                Err(e) if e.is(Kind::Busy) && self.location.view().exists() => return Ok(()),
+                unmounted => unmounted?,
+            };
             self.unmounted = Some((Instant::now(), Some(held)));
         }
         Ok(())

@@ -8,19 +8,21 @@
 //! predecessor) stored with the supervisor.
 
 use crate::cluster::{ClusterLink, MountCluster};
-use crate::fuse::{FuseFs, KernelCache, SourceKeeper, report_resent};
+use crate::fuse::{FuseFs, ImageFs, KernelCache, SourceKeeper, report_resent};
 use crate::kernel::{DuplicateRequestCache, NodeSpace};
 use crate::live::{LiveOptions, LiveTargets};
+use crate::options::MountOptions;
+use crate::snapshot::MountedSnapshot;
 use crate::spec::{MountSpec, ResolvedSource};
 use crate::supervisor::{SourceLink, SupervisorLink};
-use efc_backend::connect::connect_counted;
-use efc_backend::limit::Limits;
+use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::object::Signer;
 use efc_common::Result;
+use efc_common::node::Node;
 use efc_common::policy::Consistency;
 use efc_common::source::SourceKind;
 use efc_common::task::TaskGroup;
-use efc_vfs::{Config, Failover, InheritedSource, Origin, Vfs};
+use efc_vfs::{Config, Failover, Image, InheritedSource, Origin, Vfs};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,9 +34,9 @@ const FOR_EVER: &str = "3650d";
 /// A source that is connected to its origin but not yet served.
 pub(crate) struct ConnectedSource {
     mounted: ResolvedSource,
-    origin: Origin,
-    signer: Option<Signer>,
-    limits: Arc<Limits>,
+    connected: Connected,
+    /// The top directory at the origin. A snapshot has its own, and spares the origin the request.
+    root: Option<Node>,
 }
 
 impl ConnectedSource {
@@ -43,22 +45,25 @@ impl ConnectedSource {
     ///
     /// # Errors
     /// Fails if an option or credential is invalid, or with the origin's error.
-    pub(crate) async fn new(mut mounted: ResolvedSource, resumes: bool) -> Result<ConnectedSource> {
+    pub(crate) async fn new(
+        mut mounted: ResolvedSource,
+        options: &MountOptions,
+        resumes: bool,
+    ) -> Result<ConnectedSource> {
         // Workers keep the usual limit. When they give up, this process reads for itself.
         let mut own = mounted.spec.clone();
         own.options.extend(own.is_hard().then(|| ("retry_timeout".into(), FOR_EVER.into())));
         let connected = connect_counted(&own, mounted.keys.as_ref()).await?;
-        let (signer, limits) = (connected.signer.clone(), connected.limits.clone());
-        signer.iter().filter(|_| resumes).for_each(Signer::assume_accepted);
-        let origin = Origin::of(mounted.spec.clone(), connected).await?;
-        if let Some(signer) = &signer {
+        connected.signer.iter().filter(|_| resumes).for_each(Signer::assume_accepted);
+        let root = if options.snapshot.is_none() { Some(connected.backend.root().await?) } else { None };
+        if let Some(signer) = &connected.signer {
             mounted.keys = signer.keys_to_send().await?;
         }
-        Ok(ConnectedSource { mounted, origin, signer, limits })
+        Ok(ConnectedSource { mounted, connected, root })
     }
 
     pub(crate) fn is_local(&self) -> bool {
-        self.origin.spec.kind == SourceKind::File
+        self.mounted.spec.kind == SourceKind::File
     }
 }
 
@@ -119,6 +124,9 @@ impl SourceContext<'_> {
 pub(crate) struct Source {
     pub(crate) vfs: Vfs,
     pub(crate) fs: Arc<FuseFs>,
+    pub(crate) snapshot: Option<Arc<MountedSnapshot>>,
+    /// With `erofs`, this answers the kernel instead of `fs`.
+    pub(crate) image: Option<Arc<ImageFs>>,
     pub(crate) live: Arc<LiveOptions>,
     pub(crate) cluster: ClusterLink,
     tasks: TaskGroup,
@@ -146,16 +154,36 @@ impl Source {
 
     async fn start_with(
         context: SourceContext<'_>,
-        ConnectedSource { mounted, origin, signer, limits }: ConnectedSource,
-        saved: InheritedSource,
+        ConnectedSource { mounted, connected, root }: ConnectedSource,
+        mut saved: InheritedSource,
         tasks: TaskGroup,
     ) -> Result<Source> {
-        let (config, at, is_successor) = (context.config(origin.spec.kind), context.mountpoint, saved.nodes.is_some());
-        let (locations, resumes) = (config.shares(&origin).locations, is_successor && !config.consistency.is_strict());
+        let (config, at, is_successor) = (context.config(mounted.spec.kind), context.mountpoint, saved.nodes.is_some());
+        let (options, resumes) = (&context.spec.options, is_successor && !config.consistency.is_strict());
         let cluster =
-            ClusterLink::new(context.cluster, &context.spec.options, &mounted, at, locations, resumes, &tasks).await?;
-        if !config.takes_leases(&origin) {
-            cluster.keep_session(&tasks);
+            ClusterLink::new(context.cluster, options, &mounted, at, config.location_bytes(), resumes, &tasks).await?;
+        let snapshot = match &options.snapshot {
+            Some(wanted) => {
+                Some(MountedSnapshot::open(&context, wanted, (&mounted.spec, connected.clone()), &cluster).await?)
+            }
+            None => None,
+        };
+        let (spec, Connected { backend, tree, objects, signer, limits, .. }) = (mounted.spec.clone(), connected);
+        let origin = match root {
+            Some(root) => Origin { spec, root, backend, tree, objects },
+            None => {
+                let backend = snapshot.as_ref().map_or(backend, |snapshot| snapshot.backend.clone());
+                Origin { spec, root: backend.root().await?, backend, tree: None, objects: None }
+            }
+        };
+        match &snapshot {
+            Some(snapshot) => snapshot.keep_session(&cluster, &tasks),
+            None if config.takes_leases(&origin) => {}
+            None => cluster.keep_session(&tasks),
+        }
+        if options.erofs {
+            // The kernel knows none of the predecessor's inodes.
+            saved = InheritedSource::default();
         }
         let has_staging = config.read_write && origin.objects.is_some();
         let (peers, kernel) = (cluster.peers.clone(), Arc::new(KernelCache::new(context.space, at.into())));
@@ -176,7 +204,12 @@ impl Source {
             kernel,
             duplicates: context.duplicates,
         });
-        Ok(Source { vfs, fs, live, cluster, tasks })
+        let image = snapshot
+            .as_ref()
+            .filter(|_| options.erofs)
+            .map(|snapshot| Image::new(vfs.clone(), snapshot.backend.index()));
+        let image = image.transpose()?.map(|image| Arc::new(ImageFs(image)));
+        Ok(Source { vfs, fs, snapshot, image, live, cluster, tasks })
     }
 
     /// Stops the source's background tasks. Reads in flight are abandoned, because nothing waits

@@ -7,6 +7,7 @@
 //! contract differs, the upgrade is refused and the old process keeps serving.
 
 use crate::kernel::INIT_RECORD_FORMAT;
+use crate::options::MountOptions;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::journal;
 use serde::{Deserialize, Serialize};
@@ -30,18 +31,24 @@ pub struct MountContract {
     pub read_write: bool,
     /// Whether the mount uses leases (`consistency=strict`).
     pub strict: bool,
+    /// The options `snapshot`, `index` and `erofs`.
+    #[serde(default)]
+    pub snapshot: (Option<String>, Option<String>, bool),
 }
 
 impl MountContract {
     /// Returns a contract with this program's format versions.
-    pub fn new(read_write: bool, strict: bool) -> MountContract {
-        MountContract { journal: journal::FORMAT, init: INIT_RECORD_FORMAT, read_write, strict }
+    pub fn new(options: &MountOptions, read_write: bool, strict: bool) -> MountContract {
+        let snapshot = (options.snapshot.clone(), options.index.clone(), options.erofs);
+        MountContract { journal: journal::FORMAT, init: INIT_RECORD_FORMAT, read_write, strict, snapshot }
     }
 
     /// Explains to the user why a program with the contract `other` cannot take over.
     fn mismatch_reason(&self, other: &MountContract) -> &'static str {
         if self.read_write != other.read_write {
             "a mount stays read-only or read-write"
+        } else if self.snapshot != other.snapshot {
+            "a running mount keeps its options `snapshot`, `index` and `erofs`"
         } else if self.strict != other.strict {
             "a running mount cannot switch leases (consistency=strict) on or off"
         } else {

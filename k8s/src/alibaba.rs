@@ -153,13 +153,30 @@ fn object_store(bucket: &str, all: &Attributes) -> Result<Translated> {
         info!(bucket, ignored = names.join(","), "ignoring ossfs options that EFC does not need");
     }
     found.extend(ours.into_iter().map(|(name, value)| value.map_or(name.clone(), |v| format!("{name}={v}"))));
-    if all.get("directMode").is_some() || all.get("resourceLimit").is_some() {
-        // These attributes identify a StrmVol volume, which is read-only.
-        found.push("ro".into());
-    }
+    found.extend(strmvol(all)?);
     let path = all.get("path").unwrap_or_default().trim_matches('/');
     let key = all.get("akId").zip(all.get("akSecret")).map(|(id, secret)| format!("{id}:{secret}\n"));
     Ok(Translated { source: format!("oss://{bucket}/{path}"), options: found, key, role })
+}
+
+/// Returns the options of a StrmVol volume, which only its two attributes tell from one of ossfs.
+fn strmvol(all: &Attributes) -> Result<Vec<String>> {
+    let (direct, limit) = (all.get("directMode"), all.get("resourceLimit"));
+    let mut options = Vec::from_iter(direct.or(limit).map(|_| "snapshot=auto".to_string()));
+    match direct {
+        Some("true") => options.extend(["prefetch=off".into(), "readahead=0".into()]),
+        None | Some("false") => {}
+        Some(other) => return Err(refused("directMode", other, "write \"true\" or \"false\"")),
+    }
+    if let Some(limit) = limit {
+        let number = |text: &str| text.parse::<u16>().ok().filter(|number| *number > 0);
+        let parts = limit.strip_suffix('g').and_then(|rest| rest.split_once('c'));
+        let parsed = parts.and_then(|(cores, gib)| number(cores).zip(number(gib)));
+        let (cores, gib) = parsed.ok_or_else(|| refused("resourceLimit", limit, "write cores and GiB, as in 4c8g"))?;
+        // The other half is left for the kernel's caches and the process itself.
+        options.extend([format!("threads={}", cores.min(16)), format!("memory={}MiB", u32::from(gib) * 512)]);
+    }
+    Ok(options)
 }
 
 fn nas(all: &Attributes) -> Result<Translated> {
@@ -207,7 +224,7 @@ mod tests {
             (
                 &[("BUCKET", "b"), ("URL", "http://h"), ("authtype", "sts"), ("ramRole", "r"), ("directMode", "false")],
                 "oss://b/",
-                &["endpoint=http://h", "secret=role:r", "ro"],
+                &["endpoint=http://h", "secret=role:r", "snapshot=auto"],
             ),
             (
                 &[("server", "x.nas.aliyuncs.com"), ("path", "/csi"), ("vers", "3"), ("options", "nolock,tcp,ro")],

@@ -3,7 +3,8 @@
 use crate::alibaba::{Translated, translated};
 use crate::attributes::{KUBERNETES_PREFIXES, unknown};
 use crate::identity::{CloudRole, PROVIDER, ROLE};
-use efc_common::source::{SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of};
+use efc_common::snapshot::AUTO;
+use efc_common::source::{SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of, snapshot_of};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::options;
 use efc_proto::csi::VolumeCapability;
@@ -12,14 +13,16 @@ use efc_proto::csi::volume_capability::{AccessType, MountVolume};
 use std::collections::HashMap;
 
 /// The valid `volumeAttributes`. `profile` is only a note that explains the volume's options.
-const ATTRIBUTES: [&str; 9] =
-    ["source", "options", "subpath", "sidecar", "profile", "record", "replay", ROLE, PROVIDER];
+const ATTRIBUTES: [&str; 12] = [
+    "source", "options", "subpath", "sidecar", "profile", "record", "replay", "snapshot", "index", "erofs", ROLE,
+    PROVIDER,
+];
 /// The options that decide whether a mount is writable. The last one wins.
 const ACCESS_OPTIONS: [&str; 3] = ["ro", "rw", "writable"];
-/// The options that are forbidden in inline volumes. They name either files on the node or the
-/// masters, which decide what the node mounts.
-const PRIVILEGED_OPTIONS: [&str; 8] =
-    ["passwd_file", "ca_file", "data_dir", "cache_dir", "staging", "sidecar", "master", "pki"];
+/// The options that are forbidden in inline volumes. They name files on the node or the masters,
+/// which decide what the node mounts, or they let the kernel parse what the pod has chosen.
+const PRIVILEGED_OPTIONS: [&str; 10] =
+    ["index", "erofs", "passwd_file", "ca_file", "data_dir", "cache_dir", "staging", "sidecar", "master", "pki"];
 /// The accepted field names in a Secret, as [key id, key secret, optional session token].
 const KEY_NAMES: [[&str; 3]; 5] = [
     ["akId", "akSecret", "securityToken"],
@@ -62,6 +65,14 @@ pub(crate) fn mount_of(capability: &VolumeCapability) -> Result<&MountVolume> {
     }
 }
 
+fn flag(attributes: &HashMap<String, String>, name: &str) -> Result<bool> {
+    match attributes.get(name).map(String::as_str) {
+        Some("true") => Ok(true),
+        None | Some("false") => Ok(false),
+        Some(other) => Err(Error::new(Kind::Invalid, format!("{name}: `{other}` is neither \"true\" nor \"false\""))),
+    }
+}
+
 /// Parses attributes that are in EFC's own format rather than Alibaba's.
 fn parse_native(attributes: &HashMap<String, String>) -> Result<Translated> {
     let is_ours = |name: &&String| !KUBERNETES_PREFIXES.iter().any(|p| name.starts_with(p));
@@ -72,9 +83,10 @@ fn parse_native(attributes: &HashMap<String, String>) -> Result<Translated> {
         let text = "volumeAttributes has no `source`: set it to a URL such as s3://bucket/path or nfs://server/export";
         Error::new(Kind::Invalid, text)
     })?;
-    let trace = |name| Some(format!("{name}={}", options::escaped(attributes.get(name)?)));
-    let options =
-        attributes.get("options").cloned().into_iter().chain(trace("record")).chain(trace("replay")).collect();
+    let option = |name| Some(format!("{name}={}", options::escaped(attributes.get(name)?)));
+    let named = ["record", "replay", "snapshot", "index"].into_iter().filter_map(option);
+    let view = flag(attributes, "erofs")?.then(|| "erofs".into());
+    let options = attributes.get("options").cloned().into_iter().chain(named).chain(view).collect();
     let role = CloudRole::of(|name| attributes.get(name).map(String::as_str).filter(|v| !v.is_empty()));
     Ok(Translated { source: source.clone(), options, key: None, role })
 }
@@ -94,7 +106,8 @@ impl VolumeSpec {
         let has_any =
             |all: &[String], names: &[&str]| options::split(all).iter().any(|(n, _)| names.contains(&n.as_str()));
         let mode = capability.access_mode.unwrap_or_default().mode();
-        if matches!(mode, Mode::MultiNodeReaderOnly | Mode::SingleNodeReaderOnly) {
+        let has_snapshot = snapshot_of(&source).is_some() || has_any(&all, &["snapshot"]);
+        if has_snapshot || matches!(mode, Mode::MultiNodeReaderOnly | Mode::SingleNodeReaderOnly) {
             all.push("ro".into());
         } else if !has_any(&all, &ACCESS_OPTIONS) {
             all.push("rw".into());
@@ -102,13 +115,7 @@ impl VolumeSpec {
         if !mount.volume_mount_group.is_empty() && !has_any(&all, &["gid", "fs_group"]) {
             all.push(format!("fs_group={}", mount.volume_mount_group));
         }
-        let by_sidecar = match attributes.get("sidecar").map(String::as_str) {
-            Some("true") => true,
-            None | Some("false") => false,
-            Some(other) => {
-                return Err(Error::new(Kind::Invalid, format!("sidecar: `{other}` is neither \"true\" nor \"false\"")));
-            }
-        };
+        let by_sidecar = flag(attributes, "sidecar")?;
         let subpath = attributes.get("subpath");
         if by_sidecar && subpath.is_some() {
             let text = "a sidecar volume cannot have a `subpath`; append the directory to `source` instead";
@@ -159,11 +166,14 @@ impl VolumeSpec {
         self.dataset().is_some() || kind_of(&self.source).is_some_and(|kind| kind.is_object_store())
     }
 
-    /// Returns whether the mount may write to its source. Even a read-only one stores its trace.
+    /// Returns whether the mount may write to its source. Even a read-only one stores its trace, or
+    /// its first snapshot.
     pub(crate) fn is_writable(&self) -> bool {
         let names = Vec::from_iter(options::split(&self.options).into_iter().map(|(name, _)| name));
         names.iter().rfind(|name| ACCESS_OPTIONS.contains(&name.as_str())).is_some_and(|name| name != "ro")
             || names.iter().any(|name| name == "record")
+            || snapshot_of(&self.source) == Some(AUTO)
+            || options::split(&self.options).contains(&("snapshot".into(), Some(AUTO.into())))
     }
 
     /// Adds an option unless the volume has one of this name.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The libraries in link order. Each one comes before its dependencies.
-const LIBRARIES: [&str; 7] = ["rocksdb", "snappy", "lz4", "zstd", "bz2", "z", "stdc++"];
+const LIBRARIES: [&str; 6] = ["rocksdb", "snappy", "lz4", "bz2", "z", "stdc++"];
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");

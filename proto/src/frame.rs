@@ -90,6 +90,7 @@ messages! {
     18 Put: "Hands a segment over to its next owner.";
     19 Offer: "Gives the owner a segment that the client has uploaded.";
     20 Replicate: "Changes the files that a worker holds until the store has them.";
+    21 Scan: "Requests one page of a listing from the origin.";
 }
 
 /// A complete frame, including its payload.

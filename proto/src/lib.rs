@@ -24,6 +24,11 @@ pub mod data {
     include!("generated/efc.data.rs");
 }
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
+/// Generated types for the pages of a snapshot's index (`efc/index.proto`).
+pub mod index {
+    include!("generated/efc.index.rs");
+}
+#[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
 /// Generated types for the saved state of a mount process (`efc/state.proto`).
 pub mod state {
     include!("generated/efc.state.rs");

@@ -7,6 +7,10 @@
 //!
 //! Requests name the bucket in the path or in the host (`BUCKET.s3.localhost`). Signatures are not
 //! checked. `GET /-/stats` returns the counters as JSON, and `/-/reset` resets them.
+//!
+//! There are also [`generated`] buckets of any size. `/-/edit` changes some of their objects.
+
+mod generated;
 
 use crate::listing::{Query, page};
 use crate::sign::{http_date, iso_date, sha256_hex};
@@ -43,6 +47,8 @@ pub struct S3RoStats {
     pub other: u64,
     /// The number of object bytes sent.
     pub bytes: u64,
+    /// The longest chain of requests in which each has arrived after the previous one's response.
+    pub serial: u64,
 }
 
 #[derive(Debug)]
@@ -60,6 +66,9 @@ struct Counters {
     list: AtomicU64,
     other: AtomicU64,
     bytes: AtomicU64,
+    serial: AtomicU64,
+    /// The number of edits to the generated buckets. A reset keeps it.
+    edition: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -122,6 +131,11 @@ impl S3Ro {
         self.shared.counters.read()
     }
 
+    /// Changes one in 10,000 objects of the generated buckets: number 5,000, 15,000 and so on.
+    pub fn edit(&self) {
+        self.shared.counters.edition.fetch_add(1, Relaxed);
+    }
+
     /// Zeroes the counters.
     pub fn reset_stats(&self) {
         self.shared.counters.reset();
@@ -154,11 +168,12 @@ impl Counters {
             list: self.list.load(Relaxed),
             other: self.other.load(Relaxed),
             bytes: self.bytes.load(Relaxed),
+            serial: self.serial.load(Relaxed),
         }
     }
 
     fn reset(&self) {
-        for counter in [&self.get, &self.head, &self.list, &self.other, &self.bytes] {
+        for counter in [&self.get, &self.head, &self.list, &self.other, &self.bytes, &self.serial] {
             counter.store(0, Relaxed);
         }
     }
@@ -271,13 +286,16 @@ fn serve(stream: &TcpStream, shared: &S3RoState) -> std::io::Result<()> {
             if side == b"reset" {
                 shared.counters.reset();
             }
+            shared.counters.edition.fetch_add((side == b"edit").into(), Relaxed);
             let text = serde_json::to_string(&shared.counters.read()).map_err(std::io::Error::other)?;
             send_response(stream, 200, "application/json", &text, false)?;
             continue;
         }
+        let earlier = shared.counters.serial.load(Relaxed);
         if !shared.latency.is_zero() {
             std::thread::sleep(shared.latency);
         }
+        shared.counters.serial.fetch_max(earlier + 1, Relaxed);
         handle_request(stream, shared, &head)?;
     }
     Ok(())
@@ -308,6 +326,9 @@ fn handle_request(stream: &TcpStream, shared: &S3RoState, head: &Head) -> std::i
     if !head_only && head.method != "GET" {
         count(&shared.counters.other);
         return send_error(stream, 403, "AccessDenied", false);
+    }
+    if let Some(bucket) = generated::GeneratedBucket::named(&name, shared.counters.edition.load(Relaxed)) {
+        return bucket.respond(stream, &shared.counters, head, key);
     }
     let Some(objects) = shared.buckets.get(name.as_ref()) else {
         count(&shared.counters.other);
@@ -470,7 +491,7 @@ mod tests {
         assert!(listing.contains("<Key>a b</Key>") && listing.contains("<NextContinuationToken>a b<"), "{listing}");
         let listing = get("/bkt?list-type=2&delimiter=%2F&continuation-token=a%20b", &[]).text();
         assert!(listing.contains("<Prefix>d/</Prefix>") && !listing.contains("<Key>"), "{listing}");
-        assert_eq!(server.stats(), S3RoStats { get: 8, head: 0, list: 2, other: 1, bytes: 16 });
+        assert_eq!(server.stats(), S3RoStats { get: 8, head: 0, list: 2, other: 1, bytes: 16, serial: 11 });
         assert!(get("/-/stats", &[]).text().contains("\"get\":8"));
         server.reset_stats();
         assert_eq!(server.stats(), S3RoStats::default());

@@ -112,6 +112,11 @@ impl Config {
         self.read_write && origin.spec.kind != SourceKind::File
     }
 
+    /// Returns [`MemoryShares::locations`], which does not depend on the origin.
+    pub fn location_bytes(&self) -> u64 {
+        MemoryShares::of(self.memory_bytes, false).locations
+    }
+
     /// Returns how a file system of `origin` divides its memory.
     pub fn shares(&self, origin: &Origin) -> MemoryShares {
         MemoryShares::of(self.memory_bytes, self.holds_changes(origin))

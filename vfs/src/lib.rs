@@ -11,12 +11,14 @@
 //! - [`lease`] tracks what may be cached and changed, and [`volumes`] enforces quotas.
 //! - [`inodes`] maps node ids to names and attributes.
 //! - [`journal`] records what a successor needs.
+//! - `erofs` describes a snapshot to the kernel.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod attr;
 mod config;
 mod downstream;
+mod erofs;
 pub mod inodes;
 pub mod journal;
 mod keeper;
@@ -36,6 +38,6 @@ pub use config::{Cluster, Config, MemoryShares, Origin};
 pub use downstream::{Abilities, Downstream, Locking, Notification};
 pub use keeper::{Failover, InheritedSource, Keeper, SourceItem};
 pub use lock::Descriptor;
-pub use ops::{Answer, Dirty, Vfs};
+pub use ops::{Answer, Dirty, Image, Vfs};
 pub use read::{Buffers, ReadTarget};
 pub use types::*;

@@ -127,6 +127,10 @@ impl<P: Around> Objects for Decorated<dyn Objects, P> {
         self.policy.around_objects(Request::Getattr, up_to(1), || self.inner.head(locator)).await
     }
 
+    async fn keeps_versions(&self) -> Result<bool> {
+        self.policy.around_objects(Request::Other, up_to(1), || self.inner.keeps_versions()).await
+    }
+
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         self.policy.around_objects(Request::List, up_to(1), || self.inner.keys_below(dir, from.clone())).await
     }

@@ -206,6 +206,7 @@ impl Backend for Nfs {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities {
+            is_index: false,
             shared_listing: false,
             path_locators: false,
             conditional_read: true,

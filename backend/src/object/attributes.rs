@@ -58,7 +58,15 @@ fn key(node: &Node) -> ContentId {
 impl ObjectBackend {
     /// Fetches a node and its attributes with HEAD.
     pub(super) async fn node_with_attributes(&self, locator: &Bytes) -> Result<Node> {
-        let (node, metadata) = self.fetch_attributes(locator).await?;
+        let fetched = self.fetch_attributes(locator).await;
+        // A lookup in a directory often follows its `stat`, and needs the same marker.
+        match fetched.as_ref().map_err(|e| e.kind()) {
+            _ if !locator.ends_with(b"/") => {}
+            Ok((_, metadata)) => self.attribute_cache.dirs.insert(locator.clone(), metadata.signals_attributes()),
+            Err(Kind::NotFound) => self.attribute_cache.dirs.insert(locator.clone(), false),
+            Err(_) => {}
+        }
+        let (node, metadata) = fetched?;
         Ok(metadata.apply(node?))
     }
 

@@ -110,6 +110,10 @@ impl Objects for ObjectBackend {
         self.head_object(locator).await
     }
 
+    async fn keeps_versions(&self) -> Result<bool> {
+        self.has_versioning().await
+    }
+
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         let ParsedLocator::Directory(prefix) = parse_locator(dir) else { return Err(not_a_directory()) };
         let cursor = from.as_deref().map_or(Ok(Cursor::default()), Cursor::decode)?;

@@ -14,9 +14,9 @@
 //! which is harmless because it cannot store both `a` and `a/`. S3 Express directory buckets are
 //! unordered and could show `a` twice, so they are not supported.
 
-use super::list::{ListResponse, Object};
+use super::list::{ListResponse, Object, marker_token};
 use super::version::{Version, file_locator};
-use crate::objects::TRACE_PREFIX;
+use crate::objects::{INDEX_DIR, TRACE_PREFIX};
 use crate::{ListPage, names};
 use bytes::Bytes;
 use efc_common::node::{Attr, Entry, LOCATOR_BYTES_MAX, Node, Time};
@@ -88,13 +88,19 @@ impl Cursor {
     }
 }
 
+/// Returns the cursor with which [`crate::objects::Objects::keys_below`] starts after `key`.
+pub fn cursor_after(key: &[u8]) -> Bytes {
+    Cursor { token: marker_token(key), ..Cursor::default() }.encode()
+}
+
 /// Builds the node for an object.
 pub(crate) fn file_node(object: Object) -> Node {
     let version = object.version.encode();
     let mtime = Time { secs: object.version.mtime_secs, nanos: 0 };
-    let is_trace =
-        object.key.rsplit(|byte| *byte == b'/').take(1).any(|name| name.starts_with(TRACE_PREFIX.as_bytes()));
-    let attr = Attr { mode: is_trace.then_some(0o600), ..Attr::object(object.version.size, mtime) };
+    let mut names = object.key.rsplit(|byte| *byte == b'/');
+    let is_private = names.next().is_some_and(|name| name.starts_with(TRACE_PREFIX.as_bytes()))
+        || names.next() == Some(INDEX_DIR.as_bytes());
+    let attr = Attr { mode: is_private.then_some(0o600), ..Attr::object(object.version.size, mtime) };
     Node { locator: file_locator(object.key), version, attr }
 }
 

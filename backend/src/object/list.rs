@@ -20,6 +20,11 @@ use std::borrow::Cow;
 /// store's own token never starts with it.
 const MARKER_TAG: char = '\0';
 
+/// Returns the token of the page that starts after `key`.
+pub(crate) fn marker_token(key: &[u8]) -> String {
+    format!("{MARKER_TAG}{}", encode_query(key))
+}
+
 /// Returns the marker in a page token, unless the token is the store's own.
 pub(crate) fn marker_in(token: &str) -> Option<Vec<u8>> {
     Some(percent_decode(token.strip_prefix(MARKER_TAG)?.as_bytes()).collect())
@@ -155,7 +160,7 @@ impl ListParser {
             let last = || self.objects.iter().map(|(key, _)| key).chain(&self.prefixes).map(|key| self.key(key)).max();
             let marker = || last().or_else(|| Some(self.key(self.marker.as_ref().filter(|m| !m.is_empty())?)));
             let token = self.token.clone().filter(|t| !t.is_empty());
-            let token = token.or_else(|| Some(format!("{MARKER_TAG}{}", encode_query(&marker()?))));
+            let token = token.or_else(|| Some(marker_token(&marker()?)));
             out.next = Some(token.ok_or_else(|| corrupt("a truncated list page does not say where to continue"))?);
         }
         for prefix in &self.prefixes {

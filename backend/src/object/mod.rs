@@ -15,7 +15,7 @@
 //!   ([`crate::names`]).
 //! - `attributes` fetches and caches POSIX attributes, and `metadata` defines how they are stored.
 //! - `version` encodes versions and locators. `listed` handles stores whose listings and GETs
-//!   return different ETags.
+//!   return different ETags, and `history` reads the versions that have been replaced.
 //! - `change` is the entry point for writes, which `put`, `multipart`, `copy` and `delete`
 //!   implement. `document` handles their XML, and `probe` detects which preconditions the store
 //!   enforces.
@@ -31,6 +31,7 @@ mod directory;
 mod document;
 mod environment;
 mod error;
+mod history;
 mod list;
 mod listed;
 mod metadata;
@@ -49,6 +50,7 @@ pub(crate) mod xattrs;
 
 pub use copy::by_parts as copy_by_parts;
 pub use credentials::{AssumedRole, WebIdentity};
+pub use directory::cursor_after;
 pub use environment::options_from_env;
 pub(crate) use route::{AFTER_BREAK, is_break};
 
@@ -61,7 +63,7 @@ use credentials::Credentials;
 use directory::Cursor;
 use efc_common::id::SourceId;
 use efc_common::node::{FileKind, Node};
-use efc_common::source::{SourceSpec, StaticKeys};
+use efc_common::source::{OLD_VERSIONS, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use futures::TryStreamExt;
 use http::{Method, header};
@@ -92,6 +94,8 @@ pub struct ObjectBackend {
     rejects_copy_condition: AtomicBool,
     listed: listed::EtagMap,
     attribute_cache: attributes::AttributeCache,
+    /// Set by the option `old_versions`.
+    history: Option<history::VersionIds>,
     /// Whether the store has rejected ListObjectsV2 and accepted the first version.
     lacks_list_v2: AtomicBool,
     /// Whether the store has rejected DeleteObjects as unknown.
@@ -154,6 +158,7 @@ pub fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<ObjectBac
         rejects_copy_condition,
         listed,
         attribute_cache,
+        history: settings::flag(spec, OLD_VERSIONS)?.unwrap_or(false).then(Default::default),
         lacks_list_v2,
         lacks_batch_delete,
     })
@@ -277,12 +282,16 @@ impl Backend for ObjectBackend {
             return Err(Error::new(Kind::IsADirectory, "a directory cannot be read"));
         };
         let expected = Version::decode(&self.listed.version_for_get(locator, version))?;
-        let refusal = match read::read(&self.client, key, &expected, range.clone()).await {
+        let id = self.history.as_ref().and_then(|ids| ids.get(locator, version));
+        let refusal = match read::read(&self.client, (key, id.as_deref()), &expected, range.clone()).await {
             Err(e) if e.is(Kind::Stale) => e,
             answer => return answer,
         };
-        let expected = self.find_get_version(locator, version).await.ok_or(refusal)?;
-        read::read(&self.client, key, &Version::decode(&expected)?, range).await
+        if let Some(expected) = self.find_get_version(locator, version).await {
+            return read::read(&self.client, (key, None), &Version::decode(&expected)?, range).await;
+        }
+        let id = self.find_in_history(locator, version).await?.ok_or(refusal)?;
+        read::read(&self.client, (key, Some(&id)), &expected, range).await
     }
 
     /// Reads the target from the object's content. The stored mode must mark the object as a

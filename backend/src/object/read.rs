@@ -30,10 +30,10 @@ pub(super) fn is_packed(headers: &HeaderMap) -> bool {
     headers.get(header::CONTENT_ENCODING).is_some_and(|v| v.as_bytes().ends_with(b"gzip"))
 }
 
-/// See [`crate::Backend::read`].
+/// See [`crate::Backend::read`]. `id` is the store's id for a version that is not the current one.
 pub(super) async fn read(
     client: &Arc<BucketClient>,
-    key: &[u8],
+    (key, id): (&[u8], Option<&str>),
     version: &Version,
     range: Range<u64>,
 ) -> Result<ByteStream> {
@@ -56,8 +56,9 @@ pub(super) async fn read(
         // Without this header, OSS returns the whole object for a range past the end.
         headers.push((HeaderName::from_static("x-oss-range-behavior"), HeaderValue::from_static("standard")));
     }
+    let query = &Vec::from_iter(id.map(|id| ("versionId", id.as_bytes())));
     let get = |headers| async move {
-        let call = StoreRequest { headers, ..StoreRequest::new(Method::GET, key) };
+        let call = StoreRequest { headers, query, ..StoreRequest::new(Method::GET, key) };
         client.send(&call).await.map_err(|e| match e.kind() {
             Kind::NotFound if e.context("code") != Some("NoSuchBucket") => stale("it was removed").caused_by(e),
             _ => e,

@@ -44,7 +44,7 @@ const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.'
 const PATH: &AsciiSet = &QUERY.remove(b'/');
 
 /// The query parameters that we use and that an OSS V1 signature covers.
-const V1_SUBRESOURCES: [&str; 11] = [
+const V1_SUBRESOURCES: [&str; 14] = [
     "append",
     "bucketInfo",
     "continuation-token",
@@ -55,6 +55,9 @@ const V1_SUBRESOURCES: [&str; 11] = [
     "tagging",
     "uploadId",
     "uploads",
+    "versionId",
+    "versioning",
+    "versions",
     "x-oss-rename",
 ];
 

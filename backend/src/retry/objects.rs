@@ -345,6 +345,10 @@ impl Objects for Retry {
         self.retry(Request::Getattr, Duration::ZERO, || self.inner.head_marked(locator)).await
     }
 
+    async fn keeps_versions(&self) -> Result<bool> {
+        self.retry(Request::Other, Duration::ZERO, || self.inner.keeps_versions()).await
+    }
+
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         self.retry(Request::List, Duration::ZERO, || self.inner.keys_below(dir, from.clone())).await
     }

@@ -1,18 +1,15 @@
 //! `efc backup` and `efc restore`: save the masters' state to a file or a bucket, and load it into
 //! new masters. `docs/FORMATS.md` describes the file.
 
-use crate::context::Context;
+use crate::context::{Context, StoreArgs};
 use crate::output::ago;
 use bytes::Bytes;
 use clap::Args;
 use efc_backend::connect::{Connected, connect_counted};
-use efc_backend::object::options_from_env;
 use efc_backend::objects::{Condition, Metadata};
 use efc_common::id::ContentId;
-use efc_common::source::SourceSpec;
 use efc_common::units::now_us;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::options::MountOptions;
 use efc_proto::control::RestoreRequest;
 use fs_err::os::unix::fs::OpenOptionsExt;
 use fs_err::{self as fs, File, OpenOptions};
@@ -50,16 +47,6 @@ pub(crate) struct RestoreArgs {
     other_authority: bool,
     #[command(flatten)]
     store: StoreArgs,
-}
-
-#[derive(Debug, Args)]
-struct StoreArgs {
-    /// An option of the bucket (see `efc mount --help`); may be repeated
-    #[arg(short = 'O', long = "option", value_name = "KEY=VALUE")]
-    options: Vec<String>,
-    /// Where the bucket's credentials are: env, dir:/path, role[:NAME], oidc or anonymous
-    #[arg(long, value_name = "REF")]
-    secret: Option<String>,
 }
 
 /// Describes a backup. It is the second line of the file, and the JSON output of both commands.
@@ -124,11 +111,7 @@ impl StoreArgs {
         let (prefix, name) = url.rsplit_once('/').filter(|(prefix, _)| prefix.contains("://")).ok_or_else(|| {
             Error::new(Kind::Invalid, "the URL names only a bucket; add an object's name, or a / for `efc backup`")
         })?;
-        let secret = self.secret.iter().map(|secret| format!("secret={secret}"));
-        let mut options = MountOptions::parse(&Vec::from_iter(self.options.iter().cloned().chain(secret)), (0, 0))?;
-        options.source.extend(options_from_env(prefix, &options.source)?);
-        let spec = SourceSpec::parse(prefix, options.source, options.secret)?;
-        Ok((connect_counted(&spec, None).await?, name.as_bytes()))
+        Ok((connect_counted(&self.source(prefix)?, None).await?, name.as_bytes()))
     }
 
     async fn write(&self, to: &str, bytes: Vec<u8>) -> Result<()> {

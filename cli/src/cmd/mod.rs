@@ -11,6 +11,7 @@ mod masters;
 mod ring;
 mod sessions;
 mod share;
+mod snapshot;
 mod status;
 mod token;
 mod volume;
@@ -81,6 +82,13 @@ pub(crate) enum AdminCommand {
         context: Context,
         #[command(subcommand)]
         command: dataset::DatasetCommand,
+    },
+    /// Index a dataset or a source once, and name that version of it
+    Snapshot {
+        #[command(flatten)]
+        context: Context,
+        #[command(subcommand)]
+        command: snapshot::SnapshotCommand,
     },
     /// Manage volumes, which are directories with quotas and rate limits
     Volume {
@@ -159,6 +167,7 @@ impl AdminCommand {
                 AdminCommand::Sessions { context } => sessions::run(&context).await,
                 AdminCommand::Token { context, command } => token::run(&context, command).await,
                 AdminCommand::Dataset { context, command } => dataset::run(&context, command).await,
+                AdminCommand::Snapshot { context, command } => snapshot::run(&context, command).await,
                 AdminCommand::Volume { context, command } => volume::run(&context, command).await,
                 AdminCommand::Warmup { context, args } => warmup::run(&context, args).await,
                 AdminCommand::Cache { context, command } => cache::run(&context, command).await,

@@ -181,7 +181,8 @@ async fn replay(
         for mount in &dataset.mounts {
             let at = mount.path.trim_end_matches('/');
             let Some(part) = part_of(at, &crate::dataset::show(&path.parts)) else { continue };
-            let source = ConnectedSource::open(&cluster, &ring, &dataset, mount).await?;
+            // A trace is in the source, and names its files by their paths.
+            let source = ConnectedSource::open(&cluster, &ring, &dataset, mount, None).await?;
             let (names, peers, root) = (source.catalog.clone(), source.peers.clone(), source.backend.root().await?);
             trees.push(WarmTarget { names, peers, root, at: at.into(), path: part });
         }
@@ -200,7 +201,11 @@ async fn replay(
 /// Describes a warm-up of `paths` for the dashboard. `paths` must not be empty.
 fn job_for(paths: &[DatasetPath]) -> Job {
     let more = if paths.len() > 1 { format!(" and {} more", paths.len() - 1) } else { String::new() };
-    Job { dataset: paths[0].name.clone(), path: crate::dataset::show(&paths[0].parts) + &more, ..Job::default() }
+    Job {
+        dataset: efc_common::snapshot::split(&paths[0].name).0.into(),
+        path: crate::dataset::show(&paths[0].parts) + &more,
+        ..Job::default()
+    }
 }
 
 /// A file whose blocks are being loaded.

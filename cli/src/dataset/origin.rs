@@ -7,6 +7,7 @@
 use super::{CONCURRENT_LISTINGS, show};
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
+use efc_catalog::snapshot::{Index, IndexStore, Manifest, SnapshotBackend};
 use efc_catalog::{Catalog, Walker};
 use efc_client::cluster::ClusterView;
 use efc_client::master::MasterClient;
@@ -15,12 +16,15 @@ use efc_client::ring::RingWatch;
 use efc_common::id::SourceId;
 use efc_common::node::Node;
 use efc_common::policy::Consistency;
+use efc_common::snapshot::split;
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::{Dataset, Mount};
 use efc_proto::convert::cache_policy;
 use std::sync::Arc;
 use std::time::Duration;
+
+const INDEX_CACHE_BYTES: u64 = 32 << 20;
 
 /// One source of a dataset, with connections to its origin and to the workers that cache it.
 pub(crate) struct ConnectedSource {
@@ -40,11 +44,12 @@ pub(crate) struct ConnectedSource {
     pub(super) max_age: Duration,
 }
 
-/// Fetches the definition of the dataset `name` from the masters.
+/// Fetches the definition of the dataset `name` from the masters. It may end in `@SNAPSHOT`.
 ///
 /// # Errors
 /// Returns [`Kind::NotFound`], with a hint on listing datasets, if it does not exist.
 pub(crate) async fn get(master: &MasterClient, name: &str) -> Result<Dataset> {
+    let name = split(name).0;
     match master.get_dataset(name).await {
         Err(e) if e.is(Kind::NotFound) => Err(Error::new(
             Kind::NotFound,
@@ -62,8 +67,20 @@ pub(crate) fn source_of(dataset: &str, mount: &Mount) -> Result<SourceSpec> {
     SourceSpec::from_record(&mount.source_json).map_err(|e| e.with("dataset", dataset).with("mount", &mount.path))
 }
 
+/// Returns the source of a dataset that can have snapshots.
+///
+/// # Errors
+/// Returns [`Kind::Unsupported`] if it has several.
+pub(crate) fn only_source(dataset: &Dataset) -> Result<SourceSpec> {
+    let [only] = &dataset.mounts[..] else {
+        let text = format!("a snapshot is of one source, and dataset `{}` has several", dataset.name);
+        return Err(Error::new(Kind::Unsupported, text));
+    };
+    source_of(&dataset.name, only)
+}
+
 impl ConnectedSource {
-    /// Connects to the origin of `mount`.
+    /// Connects to the origin of `mount`. Its names come from the `snapshot`, if one is given.
     ///
     /// # Errors
     /// Fails if the backend rejects the options or credentials.
@@ -72,15 +89,25 @@ impl ConnectedSource {
         ring: &Arc<RingWatch>,
         dataset: &Dataset,
         mount: &Mount,
+        snapshot: Option<&str>,
     ) -> Result<Arc<ConnectedSource>> {
-        let spec = source_of(&dataset.name, mount)?;
+        let mut spec = source_of(&dataset.name, mount)?;
+        if snapshot.is_some() {
+            spec.path = spec.canonical_path();
+            spec.allow_old_versions();
+        }
         let consistency: Consistency = dataset.consistency.parse()?;
         let cache = cache_policy(dataset);
         let id = spec.id();
         let connected = connect_counted(&spec, None).await?;
-        let (keys, backend) = (connected.keys_to_send().await?, connected.backend);
-        let peers =
-            Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions { cache, ..Default::default() });
+        let (keys, mut backend) = (connected.keys_to_send().await?, connected.backend.clone());
+        let options = PeersOptions { cache, ..Default::default() };
+        let peers = Peers::new(ring.clone(), spec.clone(), keys, cluster.me.clone(), options);
+        if let Some(wanted) = snapshot {
+            let (manifest, location) = Manifest::from_wire(&cluster.master.get_snapshot(&dataset.name, wanted).await?)?;
+            let store = IndexStore::new((&spec, &connected), location, Some(&peers)).await?;
+            backend = SnapshotBackend::new(Index::open(store, spec, manifest, INDEX_CACHE_BYTES).await?, backend);
+        }
         Ok(Arc::new(ConnectedSource {
             path: mount.path.split('/').filter(|p| !p.is_empty()).map(|p| p.as_bytes().to_vec()).collect(),
             id,

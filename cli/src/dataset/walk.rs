@@ -8,10 +8,12 @@ use super::origin::lookup_error;
 use super::{ConnectedSource, DatasetPath, get, show};
 use crate::progress::Progress;
 use bytes::Bytes;
+use efc_catalog::WHOLE_MAX;
 use efc_client::cluster::ClusterView;
 use efc_client::peers::FileRef;
 use efc_client::ring::RingWatch;
 use efc_common::node::{FileKind, Node};
+use efc_common::snapshot::split;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use futures::StreamExt;
@@ -102,7 +104,7 @@ impl DatasetTree {
         let dataset = get(&cluster.master, name).await?;
         let mut origins = Vec::with_capacity(dataset.mounts.len());
         for mount in &dataset.mounts {
-            let opened = ConnectedSource::open(cluster, ring, &dataset, mount).await;
+            let opened = ConnectedSource::open(cluster, ring, &dataset, mount, split(name).1).await;
             origins.push(opened.map_err(|e| e.with("dataset", name).with("mount", &mount.path))?);
         }
         // Sort the deepest mounts first, so that the first match for a path is the visible one.
@@ -128,7 +130,7 @@ impl DatasetTree {
         };
         if self.last.as_ref().is_none_or(|l| l.key.0 != at || l.key.1 != parent) {
             let dir = self.directory(at, parent).await?;
-            let listing = origin.catalog.list_at_workers(&dir, origin.max_age, 0).await;
+            let listing = origin.catalog.list_if_small(&dir, origin.max_age, WHOLE_MAX).await;
             let Some(listing) = listing.map_err(|e| lookup_error(e, parent))? else {
                 let node = origin.backend.lookup(&dir, name).await.map_err(|e| lookup_error(e, below))?;
                 return Ok((origin, node));

@@ -40,6 +40,7 @@ mod rolling;
 mod secrets;
 mod several;
 mod shared;
+mod snapshots;
 mod splice;
 mod traces;
 mod trust;

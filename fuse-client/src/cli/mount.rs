@@ -51,6 +51,9 @@ fn run_role(args: &MountArgs, orchestrator: &'static dyn Orchestrator) -> Result
     if std::env::var_os(upgrade::PREFLIGHT).is_some() {
         return process::preflight(&spec);
     }
+    if spec.options.erofs && args.foreground && control::shared_dir_of(&spec.mountpoint).is_none() {
+        return Err(Error::new(Kind::Invalid, "an EROFS view has no process of its own; remove --foreground"));
+    }
     // A mount outlives its terminal. The processes that this one starts inherit the setting.
     // SAFETY: No handler is installed.
     unsafe { signal(Signal::SIGHUP, SigHandler::SigIgn) }.map_err(std::io::Error::from)?;

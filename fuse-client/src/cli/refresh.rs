@@ -12,11 +12,13 @@ pub fn refresh(args: &RefreshArgs) -> Result<()> {
     let (mountpoint, below) = mount_of(&path)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut answer = None;
-    let request = Request::Refresh { path: below };
+    let request = Request::Refresh { path: below, advances: true };
     runtime.block_on(control::send_request(&mountpoint, &request, |v| answer = Some(v)))?;
     let answer = answer.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process sent no reply"))?;
     if args.output == Output::Json {
         println!("{answer}");
+    } else if let Some(snapshot) = answer["snapshot"].as_str() {
+        println!("{} shows {snapshot}", mountpoint.display());
     } else {
         println!("{}: {} files and directories will be looked up again", path.display(), answer["forgotten"]);
     }

@@ -7,10 +7,12 @@
 mod callers;
 mod downstream;
 pub(crate) mod errno;
+mod image;
 mod keeper;
 mod requests;
 
 pub(crate) use downstream::KernelCache;
+pub(crate) use image::{IMAGE_NAME, ImageFs};
 pub(crate) use keeper::{SourceKeeper, report_resent};
 pub(crate) use requests::statfs_out;
 

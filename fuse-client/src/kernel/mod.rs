@@ -39,6 +39,7 @@ mod splice;
 pub mod types;
 
 pub use adopt::{Predecessor, adopt};
+pub(crate) use block::mount_erofs;
 pub use block::pin_mount_namespace;
 pub use conn::write_notification;
 pub use duplicates::{DuplicateRequestCache, ResendCounters};
@@ -50,7 +51,8 @@ pub use mount::{
     serve, usage,
 };
 pub(crate) use mount::{efc_mounts, location_on_host};
-pub(crate) use mountinfo::{mounted_at, mounts_of};
+pub use mountinfo::image_of_view;
+pub(crate) use mountinfo::{VIEW, mounted_at, mounts_of};
 pub use notify::{Notifier, NotifyOutcome};
 pub use relay::NotifyRelay;
 pub use reply::{DirReply, EncodedPage, ReadData, ReadReply, Reply, ReplyPayload, RoutableReply, XattrReply};

@@ -20,7 +20,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use rustix::fs::{AtFlags, CWD, StatVfs, StatxFlags, statvfs, statx};
 use rustix::thread::{CapabilitySet, capabilities};
 
-use super::mountinfo::{MountInfo, find, mount_infos};
+use super::mountinfo::{MountInfo, VIEW, find, image_of_view, mount_infos};
 use super::session::{Session, SessionConfig};
 use super::{FileSystem, block, fusermount};
 
@@ -69,12 +69,14 @@ pub fn is_efc(fs_type: &str) -> bool {
 /// The subtype of a mount served by a sidecar, an unprivileged container in an application's pod.
 pub const SIDECAR_SUBTYPE: &str = "efc-sidecar";
 
-/// Identifies a FUSE mount in this mount namespace.
+/// Identifies a FUSE mount or an EROFS view in this mount namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
     mountpoint: PathBuf,
     device: (u32, u32),
     by_sidecar: bool,
+    /// For a view, the mount point of the FUSE mount that has its image.
+    image: Option<PathBuf>,
 }
 
 /// The result of an unmount.
@@ -132,10 +134,10 @@ pub fn check(mountpoint: &Path) -> Result<PathBuf> {
     let shown = mountpoint.display();
     while let Some(there) = find(&mountpoint)? {
         let is_dead = || there.mount().is_dead();
-        if !there.fs_type.starts_with("fuse") && is_empty(&mountpoint)? {
+        if !there.is_served() && is_empty(&mountpoint)? {
             break;
         }
-        if !is_efc(&there.fs_type) || !is_dead() {
+        if !is_efc(&there.fs_type) && there.mount().image.is_none() || !is_dead() {
             let text =
                 format!("{shown} is already a mount point ({} from {}); unmount it first", there.fs_type, there.source);
             return Err(Error::new(Kind::Busy, text));
@@ -226,7 +228,7 @@ impl Mount {
     pub fn existing(mountpoint: &Path) -> Result<Mount> {
         let mountpoint = resolve(mountpoint)?;
         match find(&mountpoint)? {
-            Some(there) if there.fs_type.starts_with("fuse") => Ok(there.mount()),
+            Some(there) if there.is_served() => Ok(there.mount()),
             _ => Err(Error::new(Kind::NotFound, format!("no FUSE mount at {}", mountpoint.display()))),
         }
     }
@@ -237,7 +239,7 @@ impl Mount {
     /// # Errors
     /// Fails if the mount point cannot be resolved.
     pub fn with_device(mountpoint: &Path, device: (u32, u32)) -> Result<Mount> {
-        Ok(Mount { mountpoint: resolve(mountpoint)?, device, by_sidecar: false })
+        Ok(Mount { mountpoint: resolve(mountpoint)?, device, by_sidecar: false, image: None })
     }
 
     /// Checks that the mount responds, by requesting its root's attributes from a separate thread.
@@ -254,7 +256,16 @@ impl Mount {
     /// Returns whether the connection has closed, so that the mount can never be served again. A
     /// mount that merely hangs counts as alive.
     pub fn is_dead(&self) -> bool {
-        self.probe(PROBE_TIMEOUT).is_err_and(|e| e.is(Kind::Unavailable))
+        let is_closed = |mount: &Mount| mount.probe(PROBE_TIMEOUT).is_err_and(|e| e.is(Kind::Unavailable));
+        if self.image.is_some() { self.below_view().as_ref().is_none_or(is_closed) } else { is_closed(self) }
+    }
+
+    /// Returns the FUSE mount that serves this view, unless it has gone.
+    pub(crate) fn below_view(&self) -> Option<Mount> {
+        let image = self.image.as_ref()?;
+        // Another mount may have taken the directory since.
+        find(&image.with_file_name(VIEW)).ok()?.filter(|view| view.device == self.device)?;
+        Mount::existing(image).ok()
     }
 
     /// Returns whether a pod's sidecar serves the mount. A sidecar is untrusted and may never
@@ -342,7 +353,7 @@ impl Mount {
     /// # Errors
     /// Fails if the connection's control directory cannot be accessed.
     pub fn abort(&self) -> Result<()> {
-        abort_connection(self.connection())
+        abort_connection(self.below_view().as_ref().unwrap_or(self).connection())
     }
 
     /// Raises the kernel's read-ahead for this mount to the value configured in `session`, if any.
@@ -504,7 +515,13 @@ fn resolve(path: &Path) -> Result<PathBuf> {
 impl MountInfo {
     fn mount(&self) -> Mount {
         let by_sidecar = self.fs_type.strip_prefix("fuse.") == Some(SIDECAR_SUBTYPE);
-        Mount { mountpoint: self.mountpoint.clone(), device: self.device, by_sidecar }
+        let image = image_of_view(&self.fs_type, Path::new(&self.source));
+        Mount { mountpoint: self.mountpoint.clone(), device: self.device, by_sidecar, image }
+    }
+
+    /// Returns whether this is a FUSE mount, or a view of one.
+    fn is_served(&self) -> bool {
+        self.fs_type.starts_with("fuse") || self.mount().image.is_some()
     }
 }
 

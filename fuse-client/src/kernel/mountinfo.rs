@@ -8,6 +8,9 @@ use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+/// The name of the directory beside a shared mount's own, at which its EROFS view is mounted.
+pub(crate) const VIEW: &str = "view";
+
 /// One line of `/proc/PID/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MountInfo {
@@ -19,6 +22,14 @@ pub(crate) struct MountInfo {
     pub(super) source: String,
     /// The file system's options, separated by commas.
     pub(crate) options: String,
+}
+
+/// Returns the mount point of the FUSE mount that serves an EROFS view, given the view's type and
+/// source in the mount table. Returns `None` for any other mount.
+pub fn image_of_view(fs_type: &str, source: &Path) -> Option<PathBuf> {
+    let shared = crate::control::run_dir().join("shared");
+    let key = source.strip_prefix(&shared).ok().filter(|_| fs_type == "erofs")?.iter().next()?;
+    Some(shared.join(key).join("mnt"))
 }
 
 /// Returns the topmost mount at exactly this path.

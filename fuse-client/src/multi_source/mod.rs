@@ -54,13 +54,18 @@ pub(crate) enum Sources {
 impl Sources {
     pub(crate) fn file_system(&self) -> Arc<dyn FileSystem> {
         match self {
-            Sources::One(source) => source.fs.clone(),
+            Sources::One(source) => match &source.image {
+                Some(image) => image.clone(),
+                None => source.fs.clone(),
+            },
             Sources::Several(several) => several.clone(),
         }
     }
 
     pub(crate) fn set_session(&self, session: &Arc<Session>) {
         match self {
+            // The kernel knows none of the nodes behind an image, so it gets no notifications.
+            Sources::One(source) if source.image.is_some() => source.vfs.begin(),
             Sources::One(source) => source.fs.set_session(session),
             Sources::Several(several) => several.set_session(session),
         }
@@ -241,7 +246,7 @@ impl MultiSourceFs {
             let mounted = known.unwrap_or_else(|| ResolvedSource::new(recorded.spec.clone(), None));
             let path = recorded.path.clone().unwrap_or_default();
             async move {
-                let opened = ConnectedSource::new(mounted, true).await?;
+                let opened = ConnectedSource::new(mounted, &self.mount.spec.options, true).await?;
                 Ok::<_, Error>((*space, Arc::new(self.serve(opened, &path, *space, source_count, Some(saved)).await?)))
             }
         });
@@ -341,7 +346,11 @@ impl MultiSourceFs {
         };
         let started = new.into_iter().map(|(submount, space)| async move {
             let served =
-                match tokio::time::timeout(ORIGIN_TIMEOUT, ConnectedSource::new(submount.mounted.clone(), false)).await
+                match tokio::time::timeout(
+                    ORIGIN_TIMEOUT,
+                    ConnectedSource::new(submount.mounted.clone(), &self.mount.spec.options, false),
+                )
+                .await
                 {
                     Ok(Ok(opened)) => self.serve(opened, &submount.path, space, source_count, None).await,
                     Ok(Err(e)) => Err(e),

@@ -93,6 +93,13 @@ pub const OPTIONS: &[MountOption] = &[
     live("readahead", "SIZE", "maximum read-ahead for a sequential stream (default 128MiB; 0 = off)"),
     o("record", "NAME", "store which files and ranges are read, as a trace in the root of the source"),
     o("replay", "NAME", "fetch what this trace has recorded, ahead of the job"),
+    o(
+        "snapshot",
+        "NAME|DIGEST|latest|auto",
+        "show a snapshot (see `efc snapshot`), like dataset://DATASET@NAME. auto is the latest, or else a new one",
+    ),
+    o("index", "URL", "where `efc snapshot create --index` has put the snapshot of a URL"),
+    o("erofs", "", "let the kernel answer for the names and attributes of a snapshot (needs root)"),
     live(
         "read_timeout",
         "DURATION",

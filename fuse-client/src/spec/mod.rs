@@ -68,6 +68,7 @@ impl MountSpec {
             option_texts.push(format!("{name}={}", escaped(&value)));
             options.source.insert(name, value);
         }
+        crate::snapshot::settle_options(source, &mut options)?;
         let parsed_source = match SourceList::parse(source, orchestrator)? {
             Some(list) => SourceArg::List(list),
             None => parse_source(source, &options)?,

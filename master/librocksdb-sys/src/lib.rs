@@ -4,6 +4,9 @@
 
 #![allow(non_camel_case_types, non_upper_case_globals, missing_docs)]
 
+// RocksDB calls this library.
+use zstd_sys as _;
+
 #[repr(C)]
 #[derive(Debug, Copy, Clone)]
 pub struct rocksdb_t {

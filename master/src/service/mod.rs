@@ -9,6 +9,7 @@ mod convert;
 mod leases;
 mod pool;
 mod recovery;
+mod snapshots;
 mod tenants;
 mod volumes;
 
@@ -381,6 +382,24 @@ impl Cluster for MasterService {
             Ok(()) => self.propose_dataset(&author(&r), Command::DeleteDataset { name: r.into_inner().name }).await,
             Err(e) => Err(e),
         })
+    }
+
+    async fn create_snapshot(&self, r: Request<Snapshot>) -> RpcResult<Snapshot> {
+        respond(self.add_snapshot(&author(&r), r.into_inner()).await)
+    }
+
+    async fn list_snapshots(&self, r: Request<Snapshot>) -> RpcResult<ListSnapshotsReply> {
+        respond(self.find_snapshots(r).await)
+    }
+
+    async fn delete_snapshot(&self, r: Request<Snapshot>) -> RpcResult<Snapshot> {
+        let Snapshot { dataset, name, .. } = r.get_ref().clone();
+        respond(
+            self.telemetry
+                .propose(Command::DeleteSnapshot { dataset, name }, &author(&r))
+                .await
+                .map(|_| r.into_inner()),
+        )
     }
 
     async fn set_share(&self, r: Request<Share>) -> RpcResult<Share> {

@@ -6,6 +6,7 @@
 use super::MasterService;
 use efc_common::access::Access;
 use efc_common::id::SessionId;
+use efc_common::snapshot::split;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::OpenSessionRequest;
 use efc_trust::Peer;
@@ -46,7 +47,7 @@ impl MasterService {
     /// Checks that the caller may open or resume the requested session.
     pub(super) fn check_opening(&self, r: &Request<OpenSessionRequest>) -> Result<()> {
         let (caller, wanted) = (caller(r)?, r.get_ref());
-        caller.check_dataset(&wanted.dataset, false)?;
+        caller.check_dataset(split(&wanted.dataset).0, false)?;
         if caller.is_tenant() && wanted.leases {
             return Err(Error::new(
                 Kind::PermissionDenied,
@@ -70,7 +71,9 @@ impl MasterService {
         let is_own = self.node.read(|s| {
             let session = s.sessions().get(&SessionId(session));
             session.is_some_and(|s| {
-                s.lease_ms == 0 && s.incarnation.0 == incarnation && caller.check_dataset(&s.dataset, false).is_ok()
+                s.lease_ms == 0
+                    && s.incarnation.0 == incarnation
+                    && caller.check_dataset(split(&s.dataset).0, false).is_ok()
             })
         });
         match is_own {

@@ -68,6 +68,8 @@ impl State {
             Command::DeleteShare { name } => self.delete_share(name),
             Command::SetReplicas { session, incarnation, set } => self.set_replicas(*session, *incarnation, set),
             Command::EndUpload { set, worker, outcome } => self.end_upload(*set, worker, *outcome),
+            Command::CreateSnapshot(snapshot) => self.create_snapshot(snapshot),
+            Command::DeleteSnapshot { dataset, name } => self.delete_snapshot(dataset, name),
             Command::Rebuilt => self.skip_lost_numbers(),
             Command::StartEpoch => {
                 self.leader_epoch += 1;
@@ -245,7 +247,7 @@ impl State {
     }
 
     fn delete_dataset(&mut self, name: &str) -> CommandOutcome {
-        let users = self.sessions.values().filter(|s| s.dataset == name).count();
+        let users = self.sessions.values().filter(|s| efc_common::snapshot::split(&s.dataset).0 == name).count();
         if users > 0 {
             return CommandOutcome::refused(
                 RefusalKind::Busy,
@@ -255,6 +257,7 @@ impl State {
         match self.datasets.remove(name) {
             Some(d) => {
                 self.secrets.remove(&d.id);
+                self.snapshots.remove(name);
                 self.leave_share(name);
                 CommandOutcome::Dataset(d)
             }

@@ -1,15 +1,15 @@
 //! What a backup holds, and how the state recovers after some of its history is lost.
 //!
-//! A backup holds what nobody can tell new masters again: datasets, shares, volumes, revocations
-//! and spent join tokens. Workers and sessions register by themselves. The datasets' encryption
-//! secrets are left out, because they protect only caches, and deleting a dataset must destroy its
-//! secret.
+//! A backup holds what nobody can tell new masters again: datasets, snapshots, shares, volumes,
+//! revocations and spent join tokens. Workers and sessions register by themselves. The datasets'
+//! encryption secrets are left out, because they protect only caches, and deleting a dataset must
+//! destroy its secret.
 //!
 //! Running mounts and workers may know ids that were handed out after the backup, or that never
 //! reached the survivor of a rebuild. Both kinds of recovery therefore leave a gap in the counters.
 
 use super::command::RefusalKind;
-use super::{CommandOutcome, Dataset, Share, SpentToken, State, VolumeRecord};
+use super::{CommandOutcome, Dataset, Share, SnapshotRecord, SpentToken, State, VolumeRecord};
 use efc_common::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +30,7 @@ pub(crate) enum Item {
     Revocation { role: String, name: String, at_us: u64 },
     SpentToken(SpentToken),
     Share(Share),
+    Snapshot(SnapshotRecord),
 }
 
 /// How far a restore has come.
@@ -67,7 +68,7 @@ pub(crate) fn from_part(part: &str) -> Result<Vec<Item>> {
         Item::Dataset(Dataset { id, .. }) | Item::Volume(VolumeRecord { id, .. }) => (1..ID_MAX).contains(id),
         Item::Revocation { at_us, .. } => *at_us < u64::MAX / 2,
         Item::SpentToken(token) => token.expires < u64::MAX / 2,
-        Item::Share(_) => true,
+        Item::Share(_) | Item::Snapshot(_) => true,
     };
     if items.iter().all(is_valid) { Ok(items) } else { Err(unreadable()) }
 }
@@ -83,6 +84,7 @@ impl State {
         (revocations.into_iter().map(revocation))
             .chain(self.certificates.spent.iter().cloned().map(Item::SpentToken))
             .chain(self.datasets.values().cloned().map(Item::Dataset))
+            .chain(self.snapshots.values().flatten().cloned().map(Item::Snapshot))
             .chain(self.shares().cloned().map(Item::Share))
             .chain(self.volumes.values().map(|volume| Item::Volume(volume.without_reports())))
             .collect()
@@ -126,6 +128,7 @@ impl State {
                 self.volumes.entry(volume.id).or_insert_with(|| volume.clone());
             }
             Item::Share(share) => _ = self.shares.insert(share.name.clone(), share.clone()),
+            Item::Snapshot(snapshot) => _ = self.create_snapshot(snapshot),
             Item::Revocation { role, name, at_us } => self.certificates.restore(role, name, *at_us),
             Item::SpentToken(token) if self.certificates.is_spent(&token.serial) => {}
             Item::SpentToken(token) => self.certificates.spent.push(token.clone()),

@@ -5,7 +5,10 @@
 //! timestamps and random values into the command, so that applying it is deterministic.
 
 use super::backup::{Item, Progress};
-use super::{Dataset, Registration, ReplicaSet, Share, SpentToken, UploadOutcome, VolumeRecord, VolumeUsageReport};
+use super::{
+    Dataset, Registration, ReplicaSet, Share, SnapshotRecord, SpentToken, UploadOutcome, VolumeRecord,
+    VolumeUsageReport,
+};
 use efc_common::amount::{Amount, IoLimits};
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
 use efc_common::lease::DirKey;
@@ -104,6 +107,10 @@ pub(crate) enum Command {
     SetReplicas { session: SessionId, incarnation: Incarnation, set: ReplicaSet },
     /// Records how a worker's upload of an orphaned replica set has ended.
     EndUpload { set: u64, worker: WorkerId, outcome: UploadOutcome },
+    /// Records a snapshot of a dataset.
+    CreateSnapshot(Box<SnapshotRecord>),
+    /// Removes the record of a snapshot that no session uses.
+    DeleteSnapshot { dataset: String, name: String },
 }
 
 /// The result of applying a command.

@@ -20,6 +20,7 @@ pub(crate) mod dataset;
 mod replicas;
 mod ring_log;
 mod share;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 pub(crate) mod volume;
@@ -28,6 +29,7 @@ pub(crate) use certificates::SpentToken;
 pub(crate) use command::{Command, CommandOutcome, SessionChange};
 pub(crate) use replicas::{ReplicaSet, UploadOutcome};
 pub(crate) use share::Share;
+pub(crate) use snapshot::SnapshotRecord;
 pub(crate) use volume::{VolumeRecord, VolumeUsageReport};
 
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
@@ -170,6 +172,9 @@ pub(crate) struct State {
     shares: BTreeMap<String, Share>,
     #[serde(default)]
     share_changes: u64,
+    /// The snapshots of each dataset that has any, by the dataset's name.
+    #[serde(default)]
+    snapshots: BTreeMap<String, Vec<SnapshotRecord>>,
     /// The replica sets of sessions that have ended, by id.
     #[serde(default)]
     orphans: BTreeMap<u64, replicas::Orphan>,

@@ -42,6 +42,10 @@ fn describe(command: &Command, state: &State) -> Option<(EventKind, String, &'st
         }
         Command::CreateDataset(d) => (Change, format!("Created dataset {}.", d.name), "/datasets"),
         Command::DeleteDataset { name } => (Change, format!("Deleted dataset {name}."), "/datasets"),
+        Command::CreateSnapshot(s) => (Change, format!("Created snapshot {}@{}.", s.dataset, s.name), "/datasets"),
+        Command::DeleteSnapshot { dataset, name } => {
+            (Change, format!("Deleted snapshot {dataset}@{name}."), "/datasets")
+        }
         Command::SetShare(share) => (Change, format!("Set share {}.", share.name), "/datasets"),
         Command::DeleteShare { name } => (Change, format!("Deleted share {name}."), "/datasets"),
         Command::EndUpload { worker, outcome: UploadOutcome::Uploaded, .. } => {

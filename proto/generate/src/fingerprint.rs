@@ -1,5 +1,5 @@
 /// The names of the .proto files, without the extension.
-pub(crate) const FILES: [&str; 6] = ["control", "csi", "data", "kubelet", "state", "telemetry"];
+pub(crate) const FILES: [&str; 7] = ["control", "csi", "data", "index", "kubelet", "state", "telemetry"];
 
 /// Hashes the .proto files, so that a test can detect outdated generated code. Uses 64-bit FNV-1a
 /// (<http://www.isthe.com/chongo/tech/comp/fnv/>).

@@ -777,6 +777,33 @@ pub struct CheckReplicasReply {
     #[prost(string, tag = "3")]
     pub cluster: ::prost::alloc::string::String,
 }
+/// A named version of a dataset.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Snapshot {
+    #[prost(string, tag = "1")]
+    pub dataset: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub digest: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub created_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub files: u64,
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// The SourceSpec that has the index. Empty for the dataset's source.
+    #[prost(string, tag = "7")]
+    pub index_json: ::prost::alloc::string::String,
+    /// An efc_catalog::snapshot::Manifest.
+    #[prost(string, tag = "8")]
+    pub manifest_json: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListSnapshotsReply {
+    #[prost(message, repeated, tag = "1")]
+    pub snapshots: ::prost::alloc::vec::Vec<Snapshot>,
+}
 /// A directory of a source with its own quota and rate limits.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Volume {
@@ -958,7 +985,7 @@ pub struct OpenSessionRequest {
     /// Formatted as host:pid:mountpoint.
     #[prost(string, tag = "1")]
     pub client: ::prost::alloc::string::String,
-    /// The dataset name, or the source URL if the mount has no dataset.
+    /// The dataset name, or the source URL if the mount has no dataset. A snapshot adds `@NAME`.
     #[prost(string, tag = "2")]
     pub dataset: ::prost::alloc::string::String,
     /// The session to resume in a new incarnation, or 0 for a new one.
@@ -1621,6 +1648,77 @@ pub mod cluster_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("efc.control.Cluster", "GetSecrets"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// ---- snapshots (leader; a master without a leader also serves reads) ----
+        /// Records a snapshot whose index has been stored. Repeating the call does no harm.
+        pub async fn create_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::Snapshot>,
+        ) -> std::result::Result<tonic::Response<super::Snapshot>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/CreateSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "CreateSnapshot"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the one snapshot that `name` stands for, which may also be a digest or `latest`. Without
+        /// a name, returns all of the dataset, but not their manifests.
+        pub async fn list_snapshots(
+            &mut self,
+            request: impl tonic::IntoRequest<super::Snapshot>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListSnapshotsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/ListSnapshots",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "ListSnapshots"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes the record. Fails with `busy` while a session has the snapshot.
+        pub async fn delete_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::Snapshot>,
+        ) -> std::result::Result<tonic::Response<super::Snapshot>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/DeleteSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "DeleteSnapshot"));
             self.inner.unary(req, path, codec).await
         }
         /// ---- shares (leader; ListDatasets returns them) ----
@@ -2401,6 +2499,26 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::GetSecretsRequest>,
         ) -> std::result::Result<tonic::Response<super::GetSecretsReply>, tonic::Status>;
+        /// ---- snapshots (leader; a master without a leader also serves reads) ----
+        /// Records a snapshot whose index has been stored. Repeating the call does no harm.
+        async fn create_snapshot(
+            &self,
+            request: tonic::Request<super::Snapshot>,
+        ) -> std::result::Result<tonic::Response<super::Snapshot>, tonic::Status>;
+        /// Returns the one snapshot that `name` stands for, which may also be a digest or `latest`. Without
+        /// a name, returns all of the dataset, but not their manifests.
+        async fn list_snapshots(
+            &self,
+            request: tonic::Request<super::Snapshot>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListSnapshotsReply>,
+            tonic::Status,
+        >;
+        /// Removes the record. Fails with `busy` while a session has the snapshot.
+        async fn delete_snapshot(
+            &self,
+            request: tonic::Request<super::Snapshot>,
+        ) -> std::result::Result<tonic::Response<super::Snapshot>, tonic::Status>;
         /// ---- shares (leader; ListDatasets returns them) ----
         /// Creates or replaces a share.
         async fn set_share(
@@ -3220,6 +3338,135 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSecretsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/CreateSnapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateSnapshotSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::Snapshot>
+                    for CreateSnapshotSvc<T> {
+                        type Response = super::Snapshot;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Snapshot>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::create_snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateSnapshotSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/ListSnapshots" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSnapshotsSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::Snapshot>
+                    for ListSnapshotsSvc<T> {
+                        type Response = super::ListSnapshotsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Snapshot>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::list_snapshots(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSnapshotsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/DeleteSnapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteSnapshotSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::Snapshot>
+                    for DeleteSnapshotSvc<T> {
+                        type Response = super::Snapshot;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Snapshot>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::delete_snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteSnapshotSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

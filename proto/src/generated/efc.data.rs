@@ -422,6 +422,23 @@ pub struct List {
     /// One worker serves all subtrees of a source, and gets every `changed` request.
     #[prost(bool, tag = "9")]
     pub subtree: bool,
+    /// If nonzero, the request fails with `too_large` rather than fetch more entries than this.
+    #[prost(uint32, tag = "10")]
+    pub whole_max: u32,
+}
+/// Requests one page from the origin, for building a snapshot. The reply is like that to `List`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Scan {
+    #[prost(uint32, tag = "1")]
+    pub slot: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub dir: ::prost::bytes::Bytes,
+    /// The origin's cursor.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub from: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Lists all keys below a bucket's directory, instead of its entries.
+    #[prost(bool, tag = "4")]
+    pub flat: bool,
 }
 /// One part of a listing. The frame's bulk holds an Entries message.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -452,6 +469,9 @@ pub struct Entries {
     /// The reply to `subtree`.
     #[prost(message, repeated, tag = "3")]
     pub below: ::prost::alloc::vec::Vec<Directory>,
+    /// In the reply to `Scan`, the cursor of the next page.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub next: ::core::option::Option<::prost::bytes::Bytes>,
 }
 /// The whole listing of one directory.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -20,6 +20,8 @@ pub struct DirState {
     entered: Mutex<(u64, u32, Floor)>,
     /// The number of lookups at the origin since the directory last changed.
     pub(super) lookups: AtomicU32,
+    /// The highest limit at which a listing was given up, since the last one that succeeded.
+    pub entries_min: AtomicU32,
     /// The floor of the listing and of the results of lookups.
     names_floor: Mutex<Floor>,
     /// The floor of the attributes of the directory and of its entries.

@@ -23,6 +23,7 @@ use crate::read::source::DataSource;
 use crate::validity::{Floor, Floors, Freshness, Stamp};
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_catalog::{ENTRIES_MAX, PAGE_ENTRIES, WHOLE_MAX};
 use efc_client::peers::ListAhead as Wanted;
 use efc_common::lease::{FileKey, LeaseSpec};
 use efc_common::node::{Entry, FileKind, Node};
@@ -40,6 +41,13 @@ const REFRESHED_MAX: usize = 1024;
 const LOOKUPS_MIN: u32 = 4;
 /// About this many entries of a listing cost the server as much as one lookup with its round trip.
 const ENTRIES_PER_LOOKUP: u32 = 64;
+/// The same two numbers for a snapshot, whose pages hold hundreds of entries and are shared by the
+/// cluster.
+const INDEXED_PER_LOOKUP: (u32, u32) = (2, 4096);
+/// How many entries of a bucket's directory are worth listing from its Nth lookup on. One `stat` in
+/// a huge directory then stays cheap, and a job soon has the listing.
+const BUCKET_ENTRIES: [(u32, u32); 4] =
+    [(0, PAGE_ENTRIES), (4, 16 * PAGE_ENTRIES), (32, WHOLE_MAX), (1024, ENTRIES_MAX)];
 /// After this many new names with less than this time between them, the mount is filling
 /// directories.
 const FILLING: (u32, Duration) = (3, Duration::from_secs(1));
@@ -110,7 +118,7 @@ impl Directories {
     }
 
     /// Returns whether `name` is internal to EFC and must be hidden.
-    fn is_internal(&self, dir: &Inode, name: &[u8]) -> bool {
+    pub(super) fn is_internal(&self, dir: &Inode, name: &[u8]) -> bool {
         dir.id == ROOT_ID && name.starts_with(RESERVED_PREFIX) && self.source.shared_listing()
     }
 
@@ -211,15 +219,42 @@ impl Directories {
     /// Returns a fresh listing with the overlay applied. Concurrent callers share one fetch.
     ///
     /// # Errors
-    /// Returns the error of the worker or origin, or [`Kind::Exhausted`] if the directory is too
+    /// Returns the error of the worker or origin, or [`Kind::TooLarge`] if the directory is too
     /// large to list.
     pub(super) async fn list(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
-        let listing = self.get_or_fetch(dir, freshness).await?;
+        let listing = self.get_or_fetch(dir, freshness, None).await?;
         Ok(self.with_overlay(dir, listing))
     }
 
-    /// Like [`Directories::list`], but without the overlay.
-    pub(super) async fn get_or_fetch(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
+    /// Like [`Directories::list`], for a caller that can do without a listing of over `max`
+    /// entries.
+    pub(super) async fn list_within(
+        &self,
+        dir: &Inode,
+        freshness: Freshness,
+        max: u32,
+    ) -> Result<Option<Arc<Listing>>> {
+        Ok(self.get_within(dir, freshness, max).await?.map(|listing| self.with_overlay(dir, listing)))
+    }
+
+    async fn get_within(&self, dir: &Inode, freshness: Freshness, max: u32) -> Result<Option<Arc<Listing>>> {
+        // A directory that has been listed before is worth that again.
+        let max = if self.cache.get(&dir.locator()).is_some() { ENTRIES_MAX } else { max };
+        match self.get_or_fetch(dir, freshness, Some(max)).await {
+            Err(e) if e.is(Kind::TooLarge) => Ok(None),
+            listing => listing.map(Some),
+        }
+    }
+
+    /// Returns the listing of a bucket's directory without the overlay, unless one name is cheaper.
+    pub(super) async fn get_for_lookup(&self, dir: &Inode, freshness: Freshness) -> Result<Option<Arc<Listing>>> {
+        let lookups = dir.dir.as_ref().map_or(0, |state| state.count_lookup());
+        let worth = BUCKET_ENTRIES.iter().rfind(|(from, _)| lookups >= *from);
+        self.get_within(dir, freshness, worth.map_or(0, |(_, entries)| *entries)).await
+    }
+
+    /// Returns a fresh listing. A `limit` that has failed before is not tried again.
+    async fn get_or_fetch(&self, dir: &Inode, freshness: Freshness, limit: Option<u32>) -> Result<Arc<Listing>> {
         let Some(state) = &dir.dir else {
             return Err(Error::new(Kind::NotADirectory, "not a directory").with("path", dir.path()));
         };
@@ -228,10 +263,16 @@ impl Directories {
         if let Some(l) = cached() {
             return Ok(l);
         }
+        let check_size = || match limit.is_some_and(|limit| state.entries_min.load(Relaxed) >= limit) {
+            true => Err(Error::new(Kind::TooLarge, "directory has too many entries to list")),
+            false => Ok(()),
+        };
+        check_size()?;
         let _only_one = self.ahead.claim(&leased).await;
         if let Some(l) = cached() {
             return Ok(l);
         }
+        check_size()?;
         // A rename of this directory or an ancestor deletes the old keys before it updates the
         // locator. The listing is therefore valid only if no such rename overlapped it.
         loop {
@@ -247,7 +288,7 @@ impl Directories {
                 return Ok(listing);
             }
             let is_walking = may_cache && self.ahead.miss(dir);
-            let listing = self.fetch(dir, state, &locator, freshness).await;
+            let listing = self.fetch((dir, state), &locator, freshness, limit.unwrap_or(ENTRIES_MAX)).await;
             if self.overlay.as_ref().and_then(|o| o.replaced(&locator)).is_none_or(|at| at < begun) {
                 let listing = Arc::new(listing?);
                 if may_cache {
@@ -260,14 +301,24 @@ impl Directories {
     }
 
     /// Fetches a listing that is newer than all known changes to the directory.
-    async fn fetch(&self, dir: &Inode, state: &DirState, locator: &Bytes, freshness: Freshness) -> Result<Listing> {
+    async fn fetch(
+        &self,
+        (dir, state): (&Inode, &DirState),
+        locator: &Bytes,
+        freshness: Freshness,
+        max: u32,
+    ) -> Result<Listing> {
         let known = self.listing(locator);
         let max_age = freshness.max_age.min(self.floor(state, locator).age());
-        match self.source.list(locator, freshness, max_age, known.as_deref()).await {
+        match self.source.list(locator, freshness, max_age, known.as_deref(), max).await {
+            Err(e) if e.is(Kind::TooLarge) => {
+                state.entries_min.fetch_max(max, Relaxed);
+                Err(e)
+            }
             Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => {
                 Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e))
             }
-            listing => listing,
+            listing => listing.inspect(|_| state.entries_min.store(0, Relaxed)),
         }
     }
 
@@ -281,13 +332,11 @@ impl Directories {
         {
             return Ok(found);
         }
-        if self.source.shared_listing() && !freshness.ttl.is_zero() {
-            match self.get_or_fetch(dir, freshness).await {
-                Ok(l) => return self.complete(self.find_in(dir, name, &l)).await,
-                // The directory is too large to list, so look up only this name.
-                Err(e) if e.is(Kind::Exhausted) => {}
-                Err(e) => return Err(e),
-            }
+        if self.source.shared_listing()
+            && !freshness.ttl.is_zero()
+            && let Some(listing) = self.get_for_lookup(dir, freshness).await?
+        {
+            return self.complete(self.find_in(dir, name, &listing)).await;
         }
         if !freshness.ttl.is_zero()
             && self.list_for_lookups(dir, freshness).await
@@ -298,8 +347,9 @@ impl Directories {
         self.find_at_origin(dir, name, freshness).await
     }
 
-    /// Lists an NFS directory in which a program looks up one name after another, and returns
-    /// whether it has. Each attempt is limited to a multiple of the lookups that have led to it.
+    /// Lists a directory of a NAS or a snapshot in which a program looks up one name after another,
+    /// and returns whether it has. Each attempt is limited to a multiple of the lookups that have
+    /// led to it.
     async fn list_for_lookups(&self, dir: &Inode, freshness: Freshness) -> bool {
         let is_nfs = !self.source.shared_listing() && !self.source.path_locators();
         let Some(state) = dir.dir.as_ref().filter(|_| is_nfs && self.cached(dir).is_none()) else { return false };
@@ -307,10 +357,12 @@ impl Directories {
         if self.adopt_guess(dir, &locator).is_some() {
             return true;
         }
-        if !self.ahead.is_enabled || lookups < LOOKUPS_MIN || !lookups.is_power_of_two() {
+        let (least, each) = if self.source.is_index() { INDEXED_PER_LOOKUP } else { (LOOKUPS_MIN, ENTRIES_PER_LOOKUP) };
+        let entries = lookups.saturating_mul(each);
+        if !self.ahead.is_enabled || lookups < least || !lookups.is_power_of_two() || entries / 2 >= ENTRIES_MAX {
             return false;
         }
-        let wanted = Wanted::UpTo(lookups.saturating_mul(ENTRIES_PER_LOOKUP));
+        let wanted = Wanted::UpTo(entries);
         let listed = self.source.list_ahead(&locator, freshness, Duration::ZERO, wanted).await.pop();
         listed.map(|(_, listing)| self.cache.insert(&locator, Some(dir.id), listing)).is_some()
     }

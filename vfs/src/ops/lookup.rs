@@ -10,8 +10,8 @@ use super::meta::Metadata;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
 use bytes::Bytes;
+use efc_common::Result;
 use efc_common::node::{FileKind, Node};
-use efc_common::{Kind, Result};
 use futures::future::{join, join_all};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -32,9 +32,8 @@ impl Metadata {
         let Some(overlay) = self.writes.overlay.as_ref().filter(|_| !guards.is_uncached()) else {
             return directories.find(dir, name, guards.freshness).await;
         };
-        let listing = match directories.get_or_fetch(dir, guards.freshness).await {
-            Err(e) if e.is(Kind::Exhausted) => return directories.find_at_origin(dir, name, guards.freshness).await,
-            listing => listing?,
+        let Some(listing) = directories.get_for_lookup(dir, guards.freshness).await? else {
+            return directories.find_at_origin(dir, name, guards.freshness).await;
         };
         let mut found = directories.find_in(dir, name, &listing);
         let mut ahead = Vec::new();

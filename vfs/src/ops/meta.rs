@@ -228,7 +228,9 @@ impl Metadata {
             Some(node) => self.entry(guards, dir, (name, &node), found.stamp).1,
             None => {
                 let stamp = found.stamp.of(&dir.current().attr);
-                let (asked, ours, kernels) = (stamp.asked, stamp.ttl(), self.name_ttl(stamp));
+                // A successor could not take the absence back when it moves to a newer snapshot.
+                let kernels = if self.source.is_index() { Duration::ZERO } else { self.name_ttl(stamp) };
+                let (asked, ours) = (stamp.asked, stamp.ttl());
                 let names = dir.dir.as_ref().filter(|_| !guards.is_uncached() && !self.is_close_to_open);
                 let entry_ttl = names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, ours, kernels));
                 EntryOut { entry_ttl, ..EntryOut::default() }

@@ -22,6 +22,7 @@ mod directory;
 mod dispatch;
 mod failover;
 mod freshness;
+mod image;
 mod inline;
 mod invalidate;
 mod io;
@@ -49,10 +50,10 @@ mod times;
 mod uploads;
 
 pub use answer::Answer;
+pub use image::Image;
 pub use refresh::Dirty;
 pub(crate) use removed::HIDDEN_PREFIX;
 
-use crate::inodes::listing::Listing;
 use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::read::Reader;
 use crate::read::source::DataSource;
@@ -108,7 +109,7 @@ struct FsCore {
     io: Arc<FileIo>,
     edits: Arc<Edits>,
     recalls: Arc<Recalls>,
-    open_dirs: Mutex<HashMap<u64, Arc<Listing>>>,
+    open_dirs: Mutex<HashMap<u64, readdir::OpenDir>>,
     /// The share of the memory budget for names (see `names.rs`).
     names_bytes: AtomicU64,
 }

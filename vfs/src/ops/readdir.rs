@@ -1,11 +1,18 @@
 //! Builds the replies to OPENDIR, READDIR and READDIRPLUS from a directory's listing.
+//!
+//! A read-only mount *streams* a huge directory, and holds only one of the origin's pages at a
+//! time. Its entries then carry no attributes, which would fill the kernel's memory with inodes.
 
 use super::FsCore;
 use super::freshness::RequestGuards;
 use super::removed::HIDDEN_PREFIX;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
+use crate::validity::Freshness;
 use crate::{DirPage, EntryOut, NodeAttr, OpenOut, attr};
+use bytes::Bytes;
+use efc_catalog::WHOLE_MAX;
+use efc_common::Result;
 use efc_common::node::FileKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,11 +24,81 @@ const DOTS: u64 = 2;
 /// has 32 bits, because 32-bit programs fail with EOVERFLOW at a larger one.
 const UNKNOWN_INO: u64 = u32::MAX as u64;
 
+/// The position before the first entry of a stream. A successor can then tell from an offset how
+/// the directory was being read.
+const STREAM_START: u64 = 1 << 48;
+
+/// The entries that a directory handle can return without a request.
+#[derive(Clone)]
+pub(super) struct OpenDir {
+    pub(super) listing: Arc<Listing>,
+    /// The position before the first entry of `listing`. It is 0 unless the directory is streamed.
+    start: u64,
+    /// The origin's cursor for the next page.
+    next: Option<Bytes>,
+}
+
+impl From<Arc<Listing>> for OpenDir {
+    fn from(listing: Arc<Listing>) -> OpenDir {
+        OpenDir { listing, start: 0, next: None }
+    }
+}
+
+impl OpenDir {
+    fn end(&self) -> u64 {
+        self.start + self.listing.count() as u64
+    }
+
+    /// Returns the position after which a read at `offset` goes on.
+    fn position(&self, offset: u64) -> u64 {
+        if offset > DOTS { offset - DOTS } else { self.start.min(STREAM_START) }
+    }
+
+    /// Returns whether a read at `offset` finds its first entry here, or the end of the directory.
+    pub(super) fn covers(&self, offset: u64) -> bool {
+        self.position(offset) >= self.start && (self.position(offset) < self.end() || self.next.is_none())
+    }
+}
+
 impl FsCore {
-    pub(super) fn open_dir(&self, listing: Arc<Listing>) -> OpenOut {
+    pub(super) fn open_dir(&self, open: OpenDir) -> OpenOut {
         let fh = self.files.next_handle.fetch_add(1, Ordering::Relaxed);
-        self.open_dirs.lock().insert(fh, listing);
+        self.open_dirs.lock().insert(fh, open);
         OpenOut { fh, ..OpenOut::default() }
+    }
+
+    /// Fetches the entries for a read at `offset`. `earlier` is what the handle has had so far.
+    pub(super) async fn read_dir(
+        &self,
+        dir: &Inode,
+        offset: u64,
+        earlier: Option<OpenDir>,
+        freshness: Freshness,
+    ) -> Result<OpenDir> {
+        if self.namespace.follows() || (DOTS + 1..STREAM_START).contains(&offset) {
+            return Ok(self.directories.list(dir, freshness).await?.into());
+        }
+        if offset <= DOTS
+            && let Some(whole) = self.directories.list_within(dir, freshness, WHOLE_MAX).await?
+        {
+            return Ok(whole.into());
+        }
+        let earlier =
+            earlier.filter(|open| offset > DOTS && (STREAM_START..=open.position(offset)).contains(&open.start));
+        let (mut start, mut from) = earlier.map_or((STREAM_START, None), |open| (open.end(), open.next));
+        loop {
+            let stamp = freshness.stamp();
+            let (mut entries, next) = self.source.list_page(&dir.locator(), from).await?;
+            entries.retain(|e| !e.name.starts_with(HIDDEN_PREFIX) && !self.directories.is_internal(dir, &e.name));
+            let open = OpenDir { listing: Arc::new(Listing::new(entries, 0, stamp)), start, next };
+            if open.next.is_none() && open.end() - STREAM_START < WHOLE_MAX.into() {
+                dir.dir.iter().for_each(|shrunk| shrunk.entries_min.store(0, Ordering::Relaxed));
+            }
+            if open.covers(offset) {
+                return Ok(open);
+            }
+            (start, from) = (open.end(), open.next);
+        }
     }
 
     /// Fills one page and commits the journal. Entries include attributes only if the listing is
@@ -29,14 +106,15 @@ impl FsCore {
     pub(super) fn fill_page(
         &self,
         dir: &Arc<Inode>,
-        listing: &Listing,
+        open: &OpenDir,
         offset: u64,
         page: &mut dyn DirPage,
     ) -> RequestGuards {
+        let (listing, is_whole) = (&*open.listing, open.start == 0);
         let stamp = listing.stamp();
         let is_outdated = dir.dir.as_ref().is_some_and(|state| state.outdates(stamp));
         let guards = self.leasing.try_guard_names_since(dir, stamp.grants).filter(|_| !is_outdated);
-        if let Some(state) = self.meta.bucket_dir(dir).filter(|_| offset == 0) {
+        if let Some(state) = self.meta.bucket_dir(dir).filter(|_| offset == 0 && is_whole) {
             state.times.lock().compare(listing);
         }
         dir.dir.iter().for_each(|state| state.was_listed.store(true, Ordering::Relaxed));
@@ -61,7 +139,7 @@ impl FsCore {
             EntryOut { attr: NodeAttr { ino, mode, ..NodeAttr::default() }, ..EntryOut::default() }
         };
         let mut name = Vec::new();
-        for (next, index) in listing.after(offset.saturating_sub(DOTS), self.namespace.follows()) {
+        for (next, index) in listing.after(open.position(offset) - open.start, self.namespace.follows()) {
             let (kind, size, partial) = listing.peek(index, &mut name);
             if name.starts_with(HIDDEN_PREFIX) {
                 continue;
@@ -70,7 +148,7 @@ impl FsCore {
             if !page.fits(&name) {
                 break;
             }
-            let entry = if page.plus() || self.writes.tree.is_some() {
+            let entry = if page.plus() && is_whole || self.writes.tree.is_some() {
                 let e = listing.get(index);
                 match (self.directories.complete_listed(dir, e.clone(), stamp), &guards) {
                     (Some((node, stamp)), Some(guards))
@@ -83,7 +161,7 @@ impl FsCore {
             } else {
                 hint(&name, index, type_hint((kind, size), (!partial).then_some(kind)))
             };
-            page.add(&name, next + DOTS, &entry);
+            page.add(&name, open.start + next + DOTS, &entry);
         }
         self.handover.commit_journal();
         guards.unwrap_or_else(RequestGuards::none)

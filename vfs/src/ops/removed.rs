@@ -22,6 +22,7 @@ use crate::read::source::DataSource;
 use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode, SetTime};
+use efc_catalog::ENTRIES_MAX;
 use efc_common::node::Time;
 use efc_common::user::{Actor, User};
 use efc_common::{Error, Kind, Result};
@@ -276,7 +277,7 @@ impl SillyDirs {
     }
 
     async fn names_in(&self, dir: &Bytes) -> Result<Vec<Bytes>> {
-        let listing = self.source.list(dir, Freshness::NONE, Duration::ZERO, None).await?;
+        let listing = self.source.list(dir, Freshness::NONE, Duration::ZERO, None, ENTRIES_MAX).await?;
         Ok(listing.names().collect())
     }
 
@@ -324,7 +325,7 @@ impl SillyDirs {
             Err(e) if e.is(Kind::NotFound) => return Ok(()),
             found => found?.locator,
         };
-        let listing = self.source.list(&all, Freshness::NONE, Duration::ZERO, None).await?;
+        let listing = self.source.list(&all, Freshness::NONE, Duration::ZERO, None, ENTRIES_MAX).await?;
         let mine = self.files.silly_dirs();
         let others = Vec::from_iter(listing.entries().filter(|e| !mine.contains(&e.node.locator)));
         // Silence counts only while the server takes heartbeats. In its grace period, it may list

@@ -10,8 +10,8 @@ use super::dispatch::log;
 use super::freshness::RequestGuards;
 use super::io::{VERSIONS_MAX, seek_by_size};
 use super::open::Opening;
+use super::readdir::OpenDir;
 use crate::inodes::ROOT_ID;
-use crate::inodes::listing::Listing;
 use crate::pending::Ahead;
 use crate::read::ReadTarget;
 use crate::read::activity::ReadCall;
@@ -27,7 +27,6 @@ use efc_common::node::FileKind;
 use efc_common::user::Actor;
 use efc_common::{Error, Kind};
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -187,13 +186,13 @@ impl Vfs {
                 && let Some(guards) = s.leasing.try_guard_names(&dir)
                 && let Some(listing) = s.directories.snapshot(&dir)
             {
-                return Answer::now(s.open_dir(listing), guards);
+                return Answer::now(s.open_dir(listing.into()), guards);
             }
             s.dispatch("opendir", node, |s, dir| async move {
                 s.source.users().check(&dir, Right::Read).await?;
                 let guards = s.meta.guard_names(&dir).await?;
-                let listing = s.directories.list(&dir, guards.freshness).await?;
-                Ok((s.open_dir(listing), guards))
+                let open = s.read_dir(&dir, 0, None, guards.freshness).await?;
+                Ok((s.open_dir(open), guards))
             })
         })
     }
@@ -203,25 +202,25 @@ impl Vfs {
     pub fn readdir<P: DirPage>(&self, node: u64, fh: u64, offset: u64, mut page: P) -> Answer<P> {
         let s = &self.shared;
         s.with_inode(node, |dir| {
-            let listing = s.open_dirs.lock().get(&fh).cloned();
+            let open = s.open_dirs.lock().get(&fh).cloned();
             // Reading from offset 0 again (rewinddir) must show the changes since the last listing.
-            let current = |l: &Arc<Listing>| {
-                let stamp = l.stamp();
+            let current = |open: &&OpenDir| {
+                let stamp = open.listing.stamp();
                 offset > 0
                     || s.directories.is_current(&dir, stamp.asked)
                         && s.leasing.try_guard_names_since(&dir, stamp.grants).is_some()
             };
-            if let Some(listing) = listing.filter(current) {
-                let guards = s.fill_page(&dir, &listing, offset, &mut page);
+            if let Some(open) = open.as_ref().filter(|open| open.covers(offset)).filter(current) {
+                let guards = s.fill_page(&dir, open, offset, &mut page);
                 return Answer::now(page, guards);
             }
-            // The listing is outdated or was lost with the previous process, so fetch a new one.
+            // The listing is outdated, used up, or was lost with the previous process.
             Answer::later(s, |s| async move {
                 let failed = |e: &Error| log("readdir", &dir, e);
                 let names = s.meta.guard_names(&dir).await.inspect_err(failed)?;
-                let listing = s.directories.list(&dir, names.freshness).await.inspect_err(failed)?;
-                s.open_dirs.lock().insert(fh, listing.clone());
-                let guards = s.fill_page(&dir, &listing, offset, &mut page);
+                let open = s.read_dir(&dir, offset, open, names.freshness).await.inspect_err(failed)?;
+                s.open_dirs.lock().insert(fh, open.clone());
+                let guards = s.fill_page(&dir, &open, offset, &mut page);
                 guards.keep_with(names);
                 Ok(Held::new(page, guards))
             })

@@ -16,7 +16,7 @@ use efc_client::peers::{FileRef, ListAhead, Peers};
 use efc_common::acl::Acls;
 use efc_common::id::SourceId;
 use efc_common::metrics::counter;
-use efc_common::node::Node;
+use efc_common::node::{Entry, Node};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -80,6 +80,11 @@ impl DataSource {
         self.backend.capabilities().shared_listing
     }
 
+    /// Returns whether the names come from the index of a snapshot.
+    pub fn is_index(&self) -> bool {
+        self.backend.capabilities().is_index
+    }
+
     /// Returns whether the origin supports POSIX ACLs.
     pub fn has_acls(&self) -> bool {
         self.backend.capabilities().acl
@@ -141,17 +146,18 @@ impl DataSource {
     /// which is reused if the directory has not changed.
     ///
     /// # Errors
-    /// Returns [`Kind::Exhausted`] if the directory is too large, or the error from the workers or
-    /// the origin.
+    /// Returns [`Kind::TooLarge`] if more than about `max` entries would have to be fetched, or the
+    /// error from the workers or the origin.
     pub async fn list(
         &self,
         dir: &Bytes,
         freshness: Freshness,
         max_age: Duration,
         known: Option<&Listing>,
+        max: u32,
     ) -> Result<Listing> {
         let stamp = freshness.stamp();
-        if let Some(reply) = self.catalog.list_at_workers(dir, max_age, known.map_or(0, |k| k.version)).await? {
+        if let Some(reply) = self.catalog.list_at_workers(dir, max_age, known.map_or(0, |k| k.version), max).await? {
             // Backdate the listing by its age. The reported age includes the time that the worker
             // spent on this request, so it can exceed `max_age`. Capping it is safe, because the
             // listing was at most `max_age` old when the request arrived.
@@ -163,9 +169,19 @@ impl DataSource {
             });
         }
         let stamp = freshness.stamp();
-        let all = self.catalog.list_at_origin(dir).await?;
+        let all = self.catalog.list_at_origin(dir, max).await?;
         report_hidden(&all.hidden);
         Ok(Listing::new(all.entries, 0, stamp))
+    }
+
+    /// Returns the entries of the page of `dir` at the origin's cursor `from`, and the next cursor.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub async fn list_page(&self, dir: &Bytes, from: Option<Bytes>) -> Result<(Vec<Entry>, Option<Bytes>)> {
+        let page = self.backend.list(dir, from).await?;
+        report_hidden(&page.hidden);
+        Ok((page.entries, page.next))
     }
 
     /// Lists `dir` or the directories below it on a guess, and returns each with its locator. The

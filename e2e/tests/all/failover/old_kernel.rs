@@ -77,6 +77,8 @@ fn in_guest() {
     within(TIMEOUT, move || check_log(&path));
     assert!(m.log().expect("log").lines().any(|line| line.contains("resent") && !line.contains("taken=0")));
     m.finish(&["the mount process is gone", "the mount does not answer"]).expect("log");
+    drop(source);
+    crate::snapshots::view::check_view(sized(2000, 200), sized(30, 1), true).expect("an EROFS view on a loop device");
 }
 
 /// fsx checks reads and writes against each other, half of them through shared mappings.

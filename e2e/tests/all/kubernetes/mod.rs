@@ -304,3 +304,38 @@ async fn the_dashboard_distinguishes_the_pods_of_a_shared_mount() -> anyhow::Res
     }
     kubelet.wait_unmounted()
 }
+
+#[test]
+fn a_strmvol_volume_builds_its_snapshot_and_a_view_reuses_it() {
+    let server = OssServer::start().expect("server");
+    server.put("imagenet", b"data/n01/f", "content");
+    tokio::runtime::Runtime::new().expect("runtime").block_on(publish_snapshots(&server)).expect("publish");
+}
+
+async fn publish_snapshots(server: &OssServer) -> anyhow::Result<()> {
+    let ((_cluster, _data, kubelet, _), target) = (rig().await, server.target());
+    let stage_secrets = HashMap::from([("akId".into(), target.key_id), ("akSecret".into(), target.secret)]);
+    let volume = |id: &str, attributes: &[(&str, &str)]| {
+        let attributes = attributes.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+        PersistentVolume { attributes, stage_secrets: stage_secrets.clone(), ..PersistentVolume::new(id, "") }
+    };
+    let (url, region) = (&target.endpoint[..], &target.region[..]);
+    let place = [("bucket", "imagenet"), ("path", "/data"), ("url", url), ("region", region)];
+    let theirs = volume("theirs", &[&place[..], &[("directMode", "false"), ("resourceLimit", "4c8g")]].concat());
+    let options = format!("endpoint={url},region={region}");
+    let view = volume(
+        "view",
+        &[("source", "oss://imagenet/data"), ("options", &options), ("snapshot", "latest"), ("erofs", "true")],
+    );
+    for volume in [&theirs, &view] {
+        kubelet.stage(volume).await?;
+        let at = kubelet.publish(volume, "p", true).await?;
+        server.put("imagenet", b"data/later", "not in the snapshot");
+        assert_eq!(kubelet.publish(volume, "p", true).await?, at);
+        assert_eq!((read(&at.join("n01/f")), efc_e2e::tree::listed(&at)?), ("content".into(), vec!["n01".into()]));
+        assert_eq!(nix::sys::statfs::statfs(&at)?.filesystem_type().0 == 0xE0F5_E1E2, volume.id == "view");
+        kubelet.unpublish(volume, "p").await?;
+        kubelet.unstage(volume).await?;
+    }
+    kubelet.wait_unmounted()
+}

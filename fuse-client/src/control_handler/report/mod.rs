@@ -206,7 +206,7 @@ impl Subject for ControlHandler {
             Action::Logs => log::tail(),
             Action::Bundle => format!("{:#}", self.bundle().await),
             Action::Explain => json!(self.explain(argument).await).to_string(),
-            Action::Refresh => format!("The mount forgot {} cached names.", self.refresh(argument).await?),
+            Action::Refresh => format!("The mount forgot {} cached names.", self.refresh(argument, true).await?),
             Action::Limit => self.limit(argument).await?,
             Action::Upgrade => {
                 self.upgrade(rand::random::<u32>().into(), None, Vec::new()).await?;

@@ -2,7 +2,8 @@
 //! sources.
 //!
 //! The masters do not track files, so the size and cached fraction come from the latest measurement
-//! job. Opening the page starts a new measurement if those numbers are out of date.
+//! job. Opening the page starts a new measurement if those numbers are out of date. Where that has
+//! not seen all files, the latest snapshot supplies the size.
 
 use super::workloads::hit_rate_cell;
 use crate::dashboard::query::{Visit, link};
@@ -30,6 +31,8 @@ const JOBS_SHOWN: usize = 20;
 #[derive(Default)]
 struct DatasetRow<'a> {
     dataset: Option<Dataset>,
+    /// The name, the files and the bytes of the latest snapshot.
+    snapshot: Option<(String, u64, u64)>,
     mounts: u64,
     /// The mount point of one of the mounts that use this dataset or source.
     mountpoint: String,
@@ -58,7 +61,9 @@ impl DatasetRow<'_> {
 fn rows<'a>(telemetry: &Telemetry, visit: &Visit, jobs: &'a [Job]) -> Result<Vec<(String, DatasetRow<'a>)>> {
     let mut rows: BTreeMap<String, DatasetRow<'_>> = BTreeMap::new();
     for (name, dataset) in telemetry.node.read(|s| s.datasets().clone()) {
-        rows.entry(name).or_default().dataset = Some(dataset);
+        let snapshot =
+            telemetry.node.read(|s| s.snapshots_of(&name).last().map(|s| (s.name.clone(), s.files, s.bytes)));
+        rows.insert(name, DatasetRow { dataset: Some(dataset), snapshot, ..DatasetRow::default() });
     }
     for mount in telemetry.mounts() {
         for name in &mount.status.datasets {
@@ -113,7 +118,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
         section.card #datasets {
             (ui::table("Datasets", &columns, rows, "There are no datasets yet.")) (ui::pager(visit, all.len()))
         }
-        (shares(telemetry, id))
+        (shares(telemetry, id)) (snapshots(telemetry, id))
         section.card #jobs {
             h2 { "Warm-ups" }
             (ui::table("Warm-ups", &["Job", "State", "Progress", "#Rate", "#Time left", "Started"], jobs,
@@ -147,6 +152,20 @@ fn shares(telemetry: &Telemetry, id: &str) -> Markup {
     html! { @if !all.is_empty() { section.card #shares { h2 { "Shares" } (ui::table("Shares", &columns, rows, "")) } } }
 }
 
+/// Renders the latest snapshots of the dataset `id`, if it has any.
+fn snapshots(telemetry: &Telemetry, id: &str) -> Markup {
+    let rows = telemetry.node.read(|s| html! {
+        @for one in s.snapshots_of(id).iter().rev().take(JOBS_SHOWN) {
+            tr {
+                th.name scope="row" { (one.name) small { (one.digest) } }
+                (cell(one.bytes, show_bytes)) (cell(one.files, count)) td { (ui::time(one.created_ms.saturating_mul(1000))) }
+            }
+        }
+    });
+    let columns = ["Snapshot", "#Size", "#Files", "Created"];
+    html! { @if !rows.0.is_empty() { section.card #snapshots { h2 { "Snapshots" } (ui::table("Snapshots", &columns, rows, "")) } } }
+}
+
 fn freshness(dataset: Option<&Dataset>) -> String {
     match dataset.map(|d| d.consistency.as_str()) {
         None => "set by each mount".into(),
@@ -165,9 +184,16 @@ fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
                 a href=(link("/datasets", [("id", name)])) { (name) }
                 @for source in sources.take(3) { small { (source.url()) } }
             }
-            @match row.measurement().map(|job| (job, job.progress.clone().unwrap_or_default())) {
-                Some((job, p)) if job.state() == State::Done || p.files > 0 => {
-                    @let bound = if p.all_found && p.failed == 0 { "" } else { "≥ " };
+            @let measured = row.measurement().map(|job| (job, job.progress.clone().unwrap_or_default()));
+            @let is_whole = measured.as_ref().is_some_and(|(_, p)| p.all_found && p.failed == 0);
+            @match (measured, row.snapshot.as_ref().filter(|_| !is_whole)) {
+                (measured, Some((snapshot, files, bytes))) => {
+                    td.number { (show_bytes(*bytes)) } td.number { (count(*files)) }
+                    td.number { @if let Some((_, p)) = measured { "≈ " (percent(Some(p.bytes as f64 / p.bytes_total as f64))) } }
+                    td { "snapshot " (snapshot) }
+                }
+                (Some((job, p)), _) if job.state() == State::Done || p.files > 0 => {
+                    @let bound = if is_whole { "" } else { "≥ " };
                     td.number { (bound) (show_bytes(p.bytes_total)) }
                     td.number { (bound) (count(p.files_total)) }
                     td.number { span.gauge {
@@ -175,8 +201,8 @@ fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
                     } }
                     td { (ui::time(job.updated_us)) }
                 }
-                Some((job, _)) => { td.name colspan="4" { "It could not be measured." (first_error(visit, job)) } }
-                None => { td.muted colspan="4" { "Not measured yet" } }
+                (Some((job, _)), _) => { td.name colspan="4" { "It could not be measured." (first_error(visit, job)) } }
+                (None, _) => { td.muted colspan="4" { "Not measured yet" } }
             }
             (hit_rate_cell(&row.usage)) (cell(row.mounts, count)) td { (freshness(row.dataset.as_ref())) }
         }

@@ -1,0 +1,183 @@
+//! Tests the index against a plain map, and its reader against hostile pages.
+
+use super::manifest::{Manifest, Pack, TopPlace};
+use super::page::{Totals, encode_record, key_in};
+use super::sort::{Sorter, put_pair};
+use super::store::pack_name;
+use super::writer::TreeWriter;
+use super::*;
+use bytes::Bytes;
+use efc_backend::Backend as _;
+use efc_backend::connect::connect_counted;
+use efc_common::Result;
+use efc_common::node::{Attr, FileKind, Node, Time};
+use efc_common::source::{SecretRef, SourceSpec};
+use proptest::prelude::*;
+use std::collections::BTreeMap;
+
+fn source(url: &str) -> SourceSpec {
+    SourceSpec::parse(url, BTreeMap::new(), SecretRef::Env).expect("source")
+}
+
+fn run<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime").block_on(work)
+}
+
+/// A key, a record and what the parent pages say about it.
+type RawEntry = (Vec<u8>, Vec<u8>, Totals);
+
+fn raw(key: Vec<u8>, attr: Attr) -> RawEntry {
+    let totals = Totals::of_entry(&key, attr.kind, attr.size);
+    let node = Node { locator: Bytes::new(), version: attr.size.to_string().into(), attr };
+    let record = encode_record(&source("file:///data"), &key, &node, Bytes::new());
+    (key, record, totals)
+}
+
+/// Returns a top directory with files of these names and sizes. Long names make the tree deep.
+fn flat(files: &BTreeMap<u16, u64>) -> Vec<RawEntry> {
+    let file = |(name, size): (&u16, &u64)| {
+        raw(key_in(b"", long_name(*name).as_bytes()), Attr::object(*size, Time::default()))
+    };
+    [raw(Vec::new(), Attr::prefix(Time::default()))].into_iter().chain(files.iter().map(file)).collect()
+}
+
+fn long_name(number: u16) -> String {
+    format!("{number:01000}")
+}
+
+/// Stores `entries` as they are, with right hashes.
+async fn index_of(dir: &tempfile::TempDir, entries: Vec<RawEntry>) -> Result<Index> {
+    let place = source(&format!("file://{}", dir.path().display()));
+    let store = IndexStore::new((&place, &connect_counted(&place, None).await?), None, None).await?;
+    let (mut writer, mut manifest) = (TreeWriter::new(Default::default())?, Manifest::default());
+    entries.into_iter().try_for_each(|(key, record, totals)| writer.add(key.into(), record.into(), totals))?;
+    let (hash, top) = writer.finish()?;
+    for (id, bytes) in writer.full {
+        manifest.packs.insert(id, Pack::of(&store.write(&pack_name(id), bytes.into()).await?));
+    }
+    (manifest.digest, manifest.top) = (efc_common::id::hex(&hash), TopPlace(top.pack, top.offset, top.length));
+    Index::open(store, source("file:///data"), manifest, 64 << 20).await
+}
+
+fn files(count: std::ops::Range<usize>) -> impl Strategy<Value = BTreeMap<u16, u64>> {
+    prop::collection::btree_map(0..3000u16, prop_oneof![Just(0), 0..20_000u64], count)
+}
+
+async fn check_positions(files: &BTreeMap<u16, u64>) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (index, mut block) = (index_of(&dir, flat(files)).await?, 1);
+    assert_eq!(index.children(b"", b"").await?, 1..files.len() as u64 + 1);
+    let all = index.entries(1..u64::MAX).await?;
+    assert_eq!(all.len(), files.len());
+    for ((rank, (name, size)), entry) in (1..).zip(files).zip(all) {
+        let path = format!("/{}", long_name(*name));
+        assert_eq!((entry.path(), entry.before.entries, entry.before.blocks), (path.clone().into_bytes(), rank, block));
+        assert_eq!(index.get(path.as_bytes()).await?.map(|found| found.node.attr.size), Some(*size));
+        assert!(index.get(format!("{path}x").as_bytes()).await?.is_none());
+        block += size.div_ceil(BLOCK_BYTES);
+        assert!(*size == 0 || index.entry_at(block - 1).await?.before.entries == rank);
+    }
+    Ok(())
+}
+
+async fn check_diff(old: &BTreeMap<u16, u64>, new: &BTreeMap<u16, u64>) -> Result<()> {
+    let (dir, mut found) = (tempfile::tempdir()?, Vec::new());
+    let (a, b) = (index_of(&dir, flat(old)).await?, index_of(&dir, flat(new)).await?);
+    diff(&a, &b, |difference, entry| Ok(found.push((entry.name(), difference)))).await?;
+    let expected = (0..3000).filter_map(|name| {
+        let difference = match (old.get(&name), new.get(&name)) {
+            (a, b) if a == b => return None,
+            (None, _) => Difference::Added,
+            (_, None) => Difference::Removed,
+            _ => Difference::Changed,
+        };
+        Some((Bytes::from(long_name(name)), difference))
+    });
+    assert!(found == Vec::from_iter(expected));
+    assert_eq!(a.manifest().digest == b.manifest().digest, old == new);
+    Ok(())
+}
+
+/// Lists the top directory, and reads the last block's entry.
+async fn read_all(entries: Vec<RawEntry>) -> Result<()> {
+    let (dir, count) = (tempfile::tempdir()?, entries.len());
+    let origin = efc_backend::connect(&source("file:///data"), None).await?;
+    let backend = SnapshotBackend::new(index_of(&dir, entries).await?, origin);
+    let (top, mut from, mut seen) = (backend.root().await?.locator, None, Vec::new());
+    loop {
+        let page = backend.list(&top, from).await?;
+        seen.extend(page.entries.into_iter().map(|entry| entry.name));
+        assert!(seen.len() <= count && seen.is_sorted_by(|a, b| a < b), "a listing repeats itself");
+        from = page.next;
+        if from.is_none() {
+            return backend.index().entry_at(backend.index().totals().blocks.saturating_sub(1)).await.map(drop);
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn every_entry_is_found_by_name_rank_and_block(files in files(0..1500)) {
+        run(check_positions(&files))?;
+    }
+
+    #[test]
+    fn a_diff_names_exactly_the_differences(old in files(0..1500), changes in files(0..6), cut in 0..3000u16) {
+        let mut new = old.clone();
+        new.retain(|name, _| !(cut..cut + cut % 700).contains(name));
+        new.extend(changes);
+        run(check_diff(&old, &new))?;
+    }
+
+    #[test]
+    fn the_sorter_merges_many_runs(mut keys in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..900), 0..900)) {
+        let mut sorter = Sorter::new(100_000)?;
+        for key in &keys {
+            let mut pair = Vec::new();
+            put_pair(&mut pair, key, b"value");
+            sorter.extend(&pair)?;
+        }
+        sorter.finish()?;
+        keys.sort();
+        prop_assert!(std::iter::from_fn(|| sorter.next().expect("read")).map(|(key, _)| key).eq(keys));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(60))]
+
+    #[test]
+    fn a_hostile_index_is_an_error_or_harmless(files in files(400..700), at: usize, other: usize, how: u8, byte: u8) {
+        let mut entries = flat(&files);
+        let (at, other) = (at % entries.len(), other % entries.len());
+        let damage = |bytes: &mut Vec<u8>| bytes.insert(other % (bytes.len() + 1), byte);
+        match how % 6 {
+            0 => entries.swap(at, other),
+            1 => entries.rotate_left(at),
+            2 => damage(&mut entries[at].0),
+            3 => damage(&mut entries[at].1),
+            4 => entries[at].2.blocks = u64::MAX - u64::from(byte),
+            _ => entries[at].2.entries = byte.into(),
+        }
+        prop_assert!(run(read_all(entries)).err().is_none_or(|e| e.is(Kind::Corrupt)));
+    }
+
+    #[test]
+    fn any_bytes_are_an_error_or_a_page(bytes: Vec<u8>) {
+        prop_assert!(inspect_page(&source("s3://b"), &bytes).err().is_none_or(|e| e.is(Kind::Corrupt)));
+        prop_assert!(Manifest::decode(&bytes).is_err());
+    }
+}
+
+#[test]
+fn an_index_cannot_name_a_file_outside_its_source() {
+    let key = key_in(b"", b"name");
+    for locator in ["/etc/shadow", "/data/../etc/shadow"] {
+        let node = Node { locator: locator.into(), version: Bytes::new(), attr: Attr::object(1, Time::default()) };
+        let record = encode_record(&source("file:///data"), &key, &node, Bytes::new());
+        let entries = [flat(&BTreeMap::new()), vec![(key.clone(), record, Totals::of_entry(&key, FileKind::File, 1))]];
+        assert!(run(read_all(entries.concat())).is_err_and(|e| e.to_string().contains("outside the source")));
+    }
+}

@@ -1,0 +1,225 @@
+//! Chooses the snapshot that a mount shows, and keeps it from being deleted meanwhile.
+//!
+//! The kernel caches a snapshot's names for ever. A successor must therefore show the same one,
+//! even if `latest` has moved on.
+
+use crate::cluster::ClusterLink;
+use crate::dirs::default_data_dir;
+use crate::options::MountOptions;
+use crate::remembered::Remembered;
+use crate::source::SourceContext;
+use crate::spec::SourceArg;
+use efc_backend::connect::Connected;
+use efc_catalog::snapshot::{Index, IndexStore, Manifest, SnapshotBackend, SnapshotBuilder};
+use efc_client::lease::SessionIdentity;
+use efc_client::master::MasterClient;
+use efc_client::peers::Peers;
+use efc_common::policy::Consistency;
+use efc_common::snapshot::{AUTO, LATEST, join};
+use efc_common::source::{SecretRef, SourceSpec, dataset_of, snapshot_of};
+use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind, Result};
+use efc_proto::control::Snapshot;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::{Mutex, watch};
+use tracing::{info, warn};
+
+/// The pages of the index may take 1/N of the mount's memory budget.
+const MEMORY_SHARE: u64 = 8;
+/// The name of the snapshot that `snapshot=auto` creates.
+const FIRST: &str = "first";
+
+/// Takes the snapshot from `dataset://NAME@SNAPSHOT`, and checks the options that concern it.
+pub(crate) fn settle_options(source: &str, options: &mut MountOptions) -> Result<()> {
+    let refuse = |text: &str| Err(Error::new(Kind::Invalid, text));
+    let named = snapshot_of(source).map(String::from);
+    if named.is_some() && options.snapshot.is_some() && named != options.snapshot {
+        return refuse("the source and the option `snapshot` name different snapshots");
+    }
+    options.snapshot = named.or(options.snapshot.take());
+    match options.snapshot.as_deref() {
+        None if options.erofs || options.index.is_some() => {
+            refuse("`erofs` and `index` are for snapshots; mount dataset://NAME@SNAPSHOT, or add -o snapshot=NAME")
+        }
+        None => Ok(()),
+        Some("") => refuse("the snapshot has no name; `efc snapshot list` shows all"),
+        Some(_) if options.read_write => refuse("a snapshot is read-only; remove -o rw"),
+        Some(_) if options.record.is_some() || options.replay.is_some() => {
+            refuse("a snapshot has no traces; remove `record` and `replay`, or mount the source itself")
+        }
+        Some(_) if options.erofs && options.sidecar.is_some() => refuse("a sidecar cannot serve -o erofs"),
+        Some(wanted) if options.index.is_some() && dataset_of(source).is_some() && wanted != AUTO => {
+            refuse("the masters know where a dataset's snapshots are; remove -o index")
+        }
+        Some(_) => {
+            (options.consistency, options.ttl_max) = (Some(Consistency::Immutable), None);
+            Ok(())
+        }
+    }
+}
+
+/// Finds the snapshots of one source.
+struct Finder {
+    wanted: String,
+    /// Set if the masters know the snapshots.
+    dataset: Option<String>,
+    source: SourceSpec,
+    origin: Connected,
+    /// From the option `index`.
+    location: Option<SourceSpec>,
+    /// Holds the index of `snapshot=auto` if the source is read-only.
+    private_dir: PathBuf,
+    peers: Peers,
+    master: MasterClient,
+    memory_bytes: u64,
+    reads_acls: bool,
+}
+
+impl Finder {
+    async fn store(&self, location: Option<SourceSpec>) -> Result<Arc<IndexStore>> {
+        let mut location = location.or(self.location.clone());
+        // Credentials that a dataset cannot hold are the mount's own.
+        if let Some(same) =
+            location.as_mut().filter(|l| l.kind == self.source.kind && !self.source.secret.is_recordable())
+        {
+            same.secret = self.source.secret.clone();
+        }
+        IndexStore::new((&self.source, &self.origin), location, Some(&self.peers)).await
+    }
+
+    async fn find(&self) -> Result<Snapshot> {
+        if let Some(dataset) = &self.dataset {
+            return self.master.get_snapshot(dataset, &self.wanted).await;
+        }
+        let wanted = if self.wanted == AUTO { LATEST } else { &self.wanted };
+        self.store(None).await?.find(&self.source, wanted).await?.to_wire(None)
+    }
+
+    async fn find_or_create(&self) -> Result<Snapshot> {
+        match self.find().await {
+            Err(e) if self.wanted == AUTO && (e.is(Kind::NotFound) || e.is(Kind::PermissionDenied)) => {}
+            found => return found,
+        }
+        info!(source = self.source.url(), "the source has no snapshot yet, so this mount creates one");
+        let refusal = match self.create(None).await {
+            // Another mount was faster.
+            Err(e) if e.is(Kind::AlreadyExists) => return self.find().await,
+            Err(e) if e.context("index").is_some() => e,
+            created => return created,
+        };
+        warn!(reason = %refusal, "keeping a private index, which each new mount builds again");
+        fs_err::create_dir_all(&self.private_dir)?;
+        let url = format!("file://{}", self.private_dir.display());
+        let private = SourceSpec::parse(&url, Default::default(), SecretRef::Env)?;
+        self.store(Some(private.clone())).await?.delete("", FIRST).await?;
+        self.create(Some(private)).await
+    }
+
+    async fn create(&self, location: Option<SourceSpec>) -> Result<Snapshot> {
+        let (source, origin, store) = (&self.source, &self.origin, &self.store(location.clone()).await?);
+        let (workers, progress, reads_acls) = (Some(&self.peers), &Default::default(), self.reads_acls);
+        let builder = SnapshotBuilder { source, origin, workers, store, shares_pages: false, reads_acls, progress };
+        builder.build("", FIRST).await?.to_wire(location.as_ref())
+    }
+
+    async fn open(&self, snapshot: &Snapshot) -> Result<Index> {
+        let (manifest, location) = Manifest::from_wire(snapshot)?;
+        info!(name = manifest.name, digest = manifest.digest, files = manifest.files, "showing a snapshot");
+        Index::open(self.store(location).await?, self.source.clone(), manifest, self.memory_bytes / MEMORY_SHARE).await
+    }
+}
+
+/// The snapshot of a running mount.
+pub(crate) struct MountedSnapshot {
+    pub(crate) backend: Arc<SnapshotBackend>,
+    finder: Finder,
+    remembered: Arc<Remembered>,
+    /// The name of the snapshot.
+    name: watch::Sender<String>,
+    is_view: bool,
+    moving: Mutex<()>,
+}
+
+impl MountedSnapshot {
+    /// Opens the snapshot `wanted` of `source`, or the one that a predecessor has shown.
+    pub(crate) async fn open(
+        context: &SourceContext<'_>,
+        wanted: &str,
+        (source, origin): (&SourceSpec, Connected),
+        cluster: &ClusterLink,
+    ) -> Result<Arc<MountedSnapshot>> {
+        let (options, remembered) = (&context.spec.options, context.cluster.remembered.clone());
+        let is_of_dataset = matches!(context.spec.parsed_source, SourceArg::Dataset { .. }) && wanted != AUTO;
+        let finder = Finder {
+            wanted: wanted.into(),
+            dataset: is_of_dataset.then(|| cluster.who.dataset.clone()),
+            source: source.clone(),
+            origin,
+            location: options.index.as_ref().map(|url| IndexStore::location(source, url)).transpose()?,
+            private_dir: options.data_dir.clone().unwrap_or_else(|| default_data_dir(context.mountpoint)),
+            peers: cluster.peers.clone(),
+            master: cluster.master.clone(),
+            memory_bytes: options.memory_bytes,
+            reads_acls: options.acls,
+        };
+        let snapshot = match remembered.snapshot() {
+            Some(snapshot) => snapshot,
+            None => finder.find_or_create().await?,
+        };
+        let backend = SnapshotBackend::new(finder.open(&snapshot).await?, finder.origin.backend.clone());
+        remembered.keep_snapshot(&snapshot)?;
+        let (name, is_view) = (watch::Sender::new(snapshot.name), options.erofs);
+        Ok(Arc::new(MountedSnapshot { backend, finder, remembered, name, is_view, moving: Mutex::default() }))
+    }
+
+    /// Returns the URL of the source with the snapshot's name, and the snapshot's digest.
+    pub(crate) fn describe(&self) -> (String, String) {
+        let index = self.backend.index();
+        (join(&self.finder.source.url(), &index.manifest().name), index.manifest().digest.clone())
+    }
+
+    /// Moves to the latest snapshot, if the mount asks for that. The caller then invalidates all
+    /// names.
+    pub(crate) async fn advance(&self) -> Result<()> {
+        let _alone = self.moving.lock().await;
+        let latest = match self.finder.wanted.as_str() {
+            LATEST | AUTO => self.finder.find().await?,
+            _ => return Ok(()),
+        };
+        if self.remembered.snapshot().as_ref() == Some(&latest) {
+            return Ok(());
+        }
+        if self.is_view {
+            let text = format!("an EROFS view cannot change; mount the snapshot `{}` by its name", latest.name);
+            return Err(Error::new(Kind::Unsupported, text));
+        }
+        let index = self.finder.open(&latest).await?;
+        self.remembered.keep_snapshot(&latest)?;
+        self.backend.replace(index);
+        self.name.send_replace(latest.name);
+        Ok(())
+    }
+
+    /// Keeps a session that names the current snapshot, until `tasks` stop.
+    pub(crate) fn keep_session(&self, cluster: &ClusterLink, tasks: &TaskGroup) {
+        let (who, master, mut name, group) =
+            (cluster.who.clone(), cluster.master.clone(), self.name.subscribe(), tasks.clone());
+        tasks.spawn_graceful(async move {
+            while !group.is_stopped() {
+                let (dataset, session) = (join(&who.dataset, &name.borrow_and_update()), TaskGroup::new());
+                let end = async {
+                    tokio::select! {
+                        Ok(()) = name.changed() => {}
+                        () = group.stopped() => {}
+                    }
+                    session.cancel();
+                };
+                tokio::join!(
+                    SessionIdentity { dataset, ..who.clone() }.keep_session(master.clone(), session.clone()),
+                    end
+                );
+            }
+        });
+    }
+}
