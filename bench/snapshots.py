@@ -75,13 +75,13 @@ class Store:
         self.call("reset")
         return {"requests": sum(counts[op] for op in ("list", "head", "get", "other")), "serial": counts["serial"]}
 
-    def snapshot(self, verb, bucket, *names):
+    def snapshot(self, verb, bucket, *args):
         place = ["--index", f"file://{self.root}/buckets/index"]
-        return ["efc", "snapshot", verb, f"s3://{bucket}", *names, "-O", f"endpoint={self.url}", *place, "-o", "json"]
+        return ["efc", "snapshot", verb, f"s3://{bucket}", *args, "-O", f"endpoint={self.url}", *place, "-o", "json"]
 
-    def create(self, bucket, name):
+    def create(self, bucket, *args):
         self.take_counts()
-        begun, process = time.monotonic(), subprocess.Popen(self.snapshot("create", bucket, name), stdout=subprocess.PIPE)
+        begun, process = time.monotonic(), subprocess.Popen(self.snapshot("create", bucket, *args), stdout=subprocess.PIPE)
         output, (_, status, usage) = process.stdout.read(), os.wait4(process.pid, 0)
         check(status == 0, f"{bucket} can be indexed")
         made = {key: value for key, value in json.loads(output).items() if key in ("files", "index_bytes", "added_bytes")}
@@ -112,6 +112,8 @@ def index(store):
     for shape, each in [("flat", 1_000_000), ("tree", 1000)]:
         bucket = f"generated-1000000-{each}"
         yield shape, store.create(bucket, f"{shape}1")
+        # While the CPUs are the limit, requests follow each other without having waited for each other.
+        yield f"{shape}, at 500 ms", Store(500, store.root).create(bucket, f"{shape}0", "--full")
         store.call("edit")
         yield f"{shape}, 100 changed", store.create(bucket, f"{shape}2")
         lines = subprocess.check_output(store.snapshot("diff", bucket, f"{shape}1", f"{shape}2")).splitlines()

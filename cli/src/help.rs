@@ -46,6 +46,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         "Data",
         &[
             ("dataset", "efc dataset create images s3://bucket/images --secret dir:/etc/efc/s3"),
+            ("snapshot", "efc snapshot create images v1"),
             ("volume", "efc volume create team-a nfs://nas/export/team-a --size 500GiB"),
         ],
     ),

@@ -53,6 +53,11 @@ pub fn split(text: &str) -> (&str, Option<&str>) {
     text.split_once('@').map_or((text, None), |(dataset, snapshot)| (dataset, Some(snapshot)))
 }
 
+/// Returns the name under which a dataset's mount shows the snapshot `name` of the dataset's URL.
+pub fn of_url(name: &str) -> String {
+    format!("{AUTO}:{name}")
+}
+
 /// Returns `SOURCE@SNAPSHOT`, under which the masters list a mount. `source` is a dataset or a URL.
 pub fn join(source: &str, snapshot: &str) -> String {
     format!("{source}@{snapshot}")

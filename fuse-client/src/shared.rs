@@ -322,6 +322,18 @@ impl UsageMonitor {
         Ok(())
     }
 
+    /// Detaches a view that has lost its mount process, because it may hold a loop device.
+    pub(crate) fn detach_dead_view(&self) {
+        let Ok(view) = Mount::existing(&self.location.view()) else { return };
+        // Whoever holds the lock replaces the view.
+        if let Ok(Some(_held)) = self.location.lock("lock", FlockArg::LockExclusiveNonblock)
+            && view.is_dead()
+            && let Err(e) = view.below_view().iter().chain([&view]).try_for_each(|dead| dead.unmount(true).map(drop))
+        {
+            warn!(error = %e, "cannot unmount the view");
+        }
+    }
+
     /// Removes the files and directories of a mount that has stopped.
     pub(crate) fn clean_up(self) {
         let held = self.unmounted.and_then(|(_, held)| held).or_else(|| self.location.try_acquire().ok().flatten());

@@ -15,7 +15,7 @@ use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_client::peers::Peers;
 use efc_common::policy::Consistency;
-use efc_common::snapshot::{AUTO, LATEST, join};
+use efc_common::snapshot::{AUTO, LATEST, join, of_url};
 use efc_common::source::{SecretRef, SourceSpec, dataset_of, snapshot_of};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -93,7 +93,7 @@ impl Finder {
             return self.master.get_snapshot(dataset, &self.wanted).await;
         }
         let wanted = if self.wanted == AUTO { LATEST } else { &self.wanted };
-        self.store(None).await?.find(&self.source, wanted).await?.to_wire(None)
+        self.store(None).await?.find(wanted).await?.to_wire(None)
     }
 
     async fn find_or_create(&self) -> Result<Snapshot> {
@@ -184,7 +184,12 @@ impl MountedSnapshot {
     pub(crate) async fn advance(&self) -> Result<()> {
         let _alone = self.moving.lock().await;
         let latest = match self.finder.wanted.as_str() {
-            LATEST | AUTO => self.finder.find().await?,
+            LATEST => self.finder.find().await?,
+            AUTO => match self.finder.find().await {
+                // This mount's index is private.
+                Err(e) if e.is(Kind::NotFound) => return Ok(()),
+                found => found?,
+            },
             _ => return Ok(()),
         };
         if self.remembered.snapshot().as_ref() == Some(&latest) {
@@ -205,9 +210,13 @@ impl MountedSnapshot {
     pub(crate) fn keep_session(&self, cluster: &ClusterLink, tasks: &TaskGroup) {
         let (who, master, mut name, group) =
             (cluster.who.clone(), cluster.master.clone(), self.name.subscribe(), tasks.clone());
+        // Only `auto` mounts a dataset with a snapshot that belongs to its URL.
+        let is_of_url = self.finder.dataset.is_none() && !who.dataset.contains("://");
         tasks.spawn_graceful(async move {
             while !group.is_stopped() {
-                let (dataset, session) = (join(&who.dataset, &name.borrow_and_update()), TaskGroup::new());
+                let shown = name.borrow_and_update().clone();
+                let dataset = join(&who.dataset, &if is_of_url { of_url(&shown) } else { shown });
+                let session = TaskGroup::new();
                 let end = async {
                     tokio::select! {
                         Ok(()) = name.changed() => {}

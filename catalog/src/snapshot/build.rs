@@ -23,7 +23,7 @@ use efc_proto::index::Place;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// The number of entries that are completed together.
 const BATCH_ENTRIES: usize = 4096;
@@ -37,8 +37,6 @@ pub struct BuildProgress {
     pub found_files: AtomicU64,
     /// Their size.
     pub found_bytes: AtomicU64,
-    /// Whether the listing is complete.
-    pub is_listed: AtomicBool,
     /// The files that are in the index.
     pub files: AtomicU64,
     /// Their size.
@@ -163,7 +161,6 @@ impl SnapshotBuilder<'_> {
         }
         let scanner = Scanner::new(self.source.clone(), self.origin.clone(), self.workers.cloned());
         let (mut sorter, hidden) = scanner.scan(self.progress).await?;
-        self.progress.is_listed.store(true, Relaxed);
         let (mut writer, mut with_attributes, mut top) = (TreeWriter::new(known)?, None, None);
         while top.is_none() {
             let mut batch = self.next_batch(&mut sorter, &mut with_attributes)?;

@@ -5,7 +5,7 @@
 
 use super::damaged;
 use super::manifest::Manifest;
-use super::page::{PAGE_BYTES_MAX, Page};
+use super::page::{PAGE_BYTES_MAX, Page, hash};
 use bytes::Bytes;
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::object::options_from_env;
@@ -14,6 +14,7 @@ use efc_backend::tree::{NewKind, NewNode, RenameMode};
 use efc_client::peers::{FileRef, Peers, ReadFlags, concat};
 use efc_common::block::{SEGMENT_BYTES, split_blocks};
 use efc_common::error::Context as _;
+use efc_common::id::hex;
 use efc_common::node::{Entry, Node, Time};
 use efc_common::snapshot::{check_name, select};
 use efc_common::source::{SecretRef, SourceSpec, kind_of};
@@ -38,10 +39,14 @@ const LEFTOVER_SECS: i64 = 7 * 86_400;
 const CONCURRENT_REQUESTS: usize = 16;
 /// The number of segments kept by a reader that has no workers.
 const SEGMENTS_KEPT: u64 = 16;
+/// The owner of what root creates on an export with `root_squash`.
+const SQUASHED_ROOT: u32 = 65_534;
 
 /// The directory that holds the snapshots of a source.
 pub struct IndexStore {
     location: SourceSpec,
+    /// Starts the names of the URL's manifests. Several sources can share a place outside them.
+    scope: String,
     origin: Connected,
     workers: Option<Peers>,
     dir: OnceCell<Bytes>,
@@ -53,8 +58,15 @@ pub(super) fn pack_name(id: u64) -> String {
     format!("{id:016x}{PACK}")
 }
 
-fn manifest_name(dataset: &str, name: &str) -> String {
-    if dataset.is_empty() { format!("{name}{MANIFEST}") } else { format!("{dataset}@{name}{MANIFEST}") }
+/// Fails if another user can have written `node`. An index says who may read each file, so its
+/// author could open any of them.
+fn check_owner(node: &Node) -> Result<()> {
+    let (owner, mode) = (node.attr.uid.unwrap_or(0), node.attr.mode.unwrap_or(0) & 0o7777);
+    if [0, SQUASHED_ROOT, User::own().uid].contains(&owner) && mode & 0o022 == 0 {
+        return Ok(());
+    }
+    let text = "another user can write the index; if you trust it, run `chown -R root` and `chmod -R go-w` on it";
+    Err(Error::new(Kind::PermissionDenied, text).with("owner", owner).with("mode", format!("{mode:o}")))
 }
 
 fn new_node(kind: NewKind, mode: u32) -> NewNode {
@@ -94,7 +106,9 @@ impl IndexStore {
                 (other, origin, workers)
             }
         };
+        let scope = hex(&hash(source.url().as_bytes())[..8]);
         Ok(Arc::new(IndexStore {
+            scope: if location.url() == source.url() { String::new() } else { format!("~{scope}@") },
             location,
             origin,
             workers,
@@ -106,6 +120,14 @@ impl IndexStore {
     /// Returns the URL of the directory.
     pub fn url(&self) -> String {
         format!("{}/{INDEX_DIR}", self.location.url().trim_end_matches('/'))
+    }
+
+    fn manifest_name(&self, dataset: &str, name: &str) -> String {
+        if dataset.is_empty() {
+            format!("{}{name}{MANIFEST}", self.scope)
+        } else {
+            format!("{dataset}@{name}{MANIFEST}")
+        }
     }
 
     /// Returns the locator of the directory, or [`Kind::NotFound`] unless it `creates` that.
@@ -120,7 +142,8 @@ impl IndexStore {
             {
                 return Err(e);
             }
-            Ok(self.origin.backend.lookup(&top, name).await?.locator)
+            let dir = self.origin.backend.lookup(&top, name).await?;
+            check_owner(&dir).map(|()| dir.locator).map_err(|e| e.with("directory", self.url()))
         };
         self.dir.get_or_try_init(find).await
     }
@@ -176,7 +199,10 @@ impl IndexStore {
     }
 
     pub(super) async fn remove(&self, name: &str) -> Result<()> {
-        let dir = self.dir(false).await?;
+        let dir = match self.dir(false).await {
+            Err(e) if e.is(Kind::NotFound) => return Ok(()),
+            dir => dir?,
+        };
         let removed = match (&self.origin.tree, &self.origin.objects) {
             (Some(tree), _) => tree.remove(dir, name.as_bytes(), false).await,
             (_, Some(objects)) => {
@@ -189,6 +215,10 @@ impl IndexStore {
     }
 
     async fn read_manifest(&self, name: &[u8], file: &Node) -> Result<Manifest> {
+        if self.origin.tree.is_some() {
+            // The owner of the source can swap the directory after it has been checked.
+            check_owner(file).map_err(|e| e.with("file", name.escape_ascii()))?;
+        }
         let bytes = self.read(file, 0..file.attr.size.min(MANIFEST_BYTES_MAX)).await;
         bytes.and_then(|json| Manifest::decode(&json)).map_err(|e| e.with("file", name.escape_ascii()))
     }
@@ -199,32 +229,38 @@ impl IndexStore {
     }
 
     /// Returns the manifest of each snapshot here, whatever its source, or why it cannot be read.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be listed.
-    pub async fn manifests(&self) -> Result<Vec<Result<Manifest>>> {
+    pub(super) async fn manifests(&self) -> Result<Vec<Result<Manifest>>> {
         let mut files = self.files().await?;
         files.retain(|file| file.name.ends_with(MANIFEST.as_bytes()));
         Ok(self.read_manifests(files).await)
     }
 
-    /// Returns the snapshot that was made of the URL `source`. `wanted` is a name, a digest or
-    /// `latest`.
+    /// Returns the manifest of each snapshot of the source's URL, or why it cannot be read.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be listed.
+    pub async fn list(&self) -> Result<Vec<Result<Manifest>>> {
+        let mut files = self.files().await?;
+        let is_own = |rest: &[u8]| rest.ends_with(MANIFEST.as_bytes()) && !rest.contains(&b'@');
+        files.retain(|file| file.name.strip_prefix(self.scope.as_bytes()).is_some_and(is_own));
+        Ok(self.read_manifests(files).await)
+    }
+
+    /// Returns a snapshot of the source's URL. `wanted` is a name, a digest or `latest`.
     ///
     /// # Errors
     /// Returns [`Kind::NotFound`] if there is none, or the error of the store.
-    pub async fn find(&self, source: &SourceSpec, wanted: &str) -> Result<Manifest> {
+    pub async fn find(&self, wanted: &str) -> Result<Manifest> {
         let found = if check_name(wanted).is_ok() {
-            let name = manifest_name("", wanted);
+            let name = self.manifest_name("", wanted);
             match self.find_file(&name).await {
                 Err(e) if e.is(Kind::NotFound) => None,
                 file => Some(self.read_manifest(name.as_bytes(), &file.context(self.url())?).await?),
             }
         } else {
             // The newest one may be the one that cannot be read.
-            let all = self.manifests().await?.into_iter().collect::<Result<Vec<_>>>()?;
-            let ours = all.into_iter().filter(|m| m.dataset.is_empty() && m.source == source.url());
-            select(ours, wanted, |m| (&m.name, &m.digest, m.created_ms))
+            let all = self.list().await?.into_iter().collect::<Result<Vec<_>>>()?;
+            select(all, wanted, |m| (&m.name, &m.digest, m.created_ms))
         };
         let missing = || format!("{} has no snapshot `{wanted}`; `efc snapshot list` shows all", self.url());
         found.ok_or_else(|| Error::new(Kind::NotFound, missing()))
@@ -235,14 +271,14 @@ impl IndexStore {
     /// # Errors
     /// Returns the error of the store.
     pub async fn has(&self, dataset: &str, name: &str) -> Result<bool> {
-        match self.find_file(&manifest_name(dataset, name)).await {
+        match self.find_file(&self.manifest_name(dataset, name)).await {
             Err(e) if e.is(Kind::NotFound) => Ok(false),
             found => found.map(|_| true),
         }
     }
 
     pub(super) async fn publish(&self, manifest: &Manifest) -> Result<()> {
-        self.write(&manifest_name(&manifest.dataset, &manifest.name), manifest.encode()?.into()).await.map(drop)
+        self.write(&self.manifest_name(&manifest.dataset, &manifest.name), manifest.encode()?.into()).await.map(drop)
     }
 
     /// Keeps the packs of `manifest` until the file whose name this returns is removed. They are
@@ -265,7 +301,7 @@ impl IndexStore {
     /// # Errors
     /// Returns the error of the store. If another manifest cannot be read, all packs stay.
     pub async fn delete(&self, dataset: &str, name: &str) -> Result<u64> {
-        let name = manifest_name(dataset, name);
+        let name = self.manifest_name(dataset, name);
         let own = match async { self.read_manifest(name.as_bytes(), &self.find_file(&name).await?).await }.await {
             Err(e) if e.is(Kind::Corrupt) || e.is(Kind::NotFound) => HashSet::new(),
             manifest => manifest?.packs.into_keys().map(pack_name).collect(),

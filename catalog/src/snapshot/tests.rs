@@ -83,7 +83,11 @@ async fn check_positions(files: &BTreeMap<u16, u64>) -> Result<()> {
 async fn check_diff(old: &BTreeMap<u16, u64>, new: &BTreeMap<u16, u64>) -> Result<()> {
     let (dir, mut found) = (tempfile::tempdir()?, Vec::new());
     let (a, b) = (index_of(&dir, flat(old)).await?, index_of(&dir, flat(new)).await?);
-    diff(&a, &b, |difference, entry| Ok(found.push((entry.name(), difference)))).await?;
+    diff(&a, &b, |difference, entry| {
+        found.push((entry.name(), difference));
+        Ok(())
+    })
+    .await?;
     let expected = (0..3000).filter_map(|name| {
         let difference = match (old.get(&name), new.get(&name)) {
             (a, b) if a == b => return None,

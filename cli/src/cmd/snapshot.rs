@@ -12,7 +12,7 @@ use efc_catalog::snapshot::{BuildProgress, Difference, Index, IndexStore, Manife
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_common::node::FileKind;
-use efc_common::snapshot::{LATEST, check_name, join};
+use efc_common::snapshot::{LATEST, check_name, join, of_url, split};
 use efc_common::source::{SourceSpec, dataset_of, kind_of};
 use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
@@ -136,7 +136,11 @@ impl Snapshots {
         let mut source = match cluster.as_ref().filter(|_| !is_url) {
             None => args.store.source(&args.source)?,
             Some(cluster) => {
-                dataset = dataset_of(&args.source).map_or(&args.source[..], |(name, _)| name).into();
+                dataset = args.source.trim_start_matches("dataset://").trim_end_matches('/').into();
+                if dataset.contains(['/', '@']) {
+                    let text = "a snapshot is of a whole dataset; give the dataset and the snapshot as two arguments";
+                    return Err(Error::new(Kind::Invalid, text).with("dataset", dataset));
+                }
                 let found = crate::dataset::get(&cluster.master, &dataset).await?;
                 let earlier = cluster.master.list_snapshots(&dataset).await?.pop().filter(|s| !s.index_json.is_empty());
                 location = earlier.map(|latest| SourceSpec::from_record(&latest.index_json)).transpose()?;
@@ -168,7 +172,7 @@ impl Snapshots {
             return Ok((manifest, self.store(location).await?));
         }
         let store = self.store(self.location.clone()).await?;
-        Ok((store.find(&self.source, wanted).await?, store))
+        Ok((store.find(wanted).await?, store))
     }
 
     async fn list(&self) -> Result<Vec<Found>> {
@@ -177,9 +181,8 @@ impl Snapshots {
                 .await;
         }
         let store = self.store(self.location.clone()).await?;
-        let all = store.manifests().await?.into_iter().filter_map(|one| one.inspect_err(|e| warn(&e.to_string())).ok());
-        let ours = all.filter(|one| one.dataset.is_empty() && one.source == self.source.url());
-        Ok(ours.map(|manifest| (manifest, store.clone())).collect())
+        let all = store.list().await?.into_iter().filter_map(|one| one.inspect_err(|e| warn(&e.to_string())).ok());
+        Ok(all.map(|manifest| (manifest, store.clone())).collect())
     }
 
     async fn create(&self, name: &str, shares_pages: bool, reads_acls: bool) -> Result<Found> {
@@ -203,8 +206,17 @@ impl Snapshots {
         };
         shown.drive(work).await?;
         let manifest = built.ok_or_else(|| Error::new(Kind::Cancelled, "cancelled; no snapshot was created"))?;
-        if let Some(master) = self.registry() {
-            master.create_snapshot(&manifest.to_wire(self.location.as_ref())?).await?;
+        if let Some(master) = self.registry()
+            && let Err(e) = master.create_snapshot(&manifest.to_wire(self.location.as_ref())?).await
+        {
+            // After any other error, the masters may have recorded it.
+            if matches!(e.kind(), Kind::PermissionDenied | Kind::NotFound | Kind::Exhausted) {
+                store.delete(&self.dataset, name).await.err().inspect(|e| warn(&e.to_string()));
+            }
+            return Err(e);
+        }
+        if manifest.files == 0 {
+            warn(&format!("{} has no files; check its path", manifest.source));
         }
         Ok((manifest, store))
     }
@@ -221,7 +233,15 @@ impl Snapshots {
         let local = mounts.into_iter().flatten().filter(|mount| mount.snapshot.as_ref() == Some(&mounted));
         let mut users = Vec::from_iter(local.map(|mount| mount.mountpoint.display().to_string()));
         if let Some(master) = &self.master {
-            users.extend(master.list_sessions().await?.into_iter().filter(|s| s.dataset == mounted).map(|s| s.client));
+            for session in master.list_sessions().await? {
+                let (dataset, shown) = split(&session.dataset);
+                let has_it = shown == Some(&of_url(name)) && {
+                    let mut source = crate::dataset::only_source(&crate::dataset::get(master, dataset).await?)?;
+                    source.path = source.canonical_path();
+                    source.url() == self.source.url()
+                };
+                users.extend((has_it || session.dataset == mounted).then_some(session.client));
+            }
         }
         let busy = |user| Err(Error::new(Kind::Busy, format!("{mounted} is mounted at {user}; unmount it first")));
         users.first().map_or(Ok(()), busy)
@@ -247,15 +267,13 @@ impl Snapshots {
     }
 }
 
-/// Copies the counts of a build to the progress bar, for ever.
+/// Copies the counts of a build to the progress bar, for ever. The totals stay open, because the
+/// time of the listing would spoil an estimate of the rest.
 async fn follow(counts: &BuildProgress, shown: &Progress) {
     loop {
         let found = [(&shown.files_total, &counts.found_files), (&shown.bytes_total, &counts.found_bytes)];
         let all = found.into_iter().chain([(&shown.files, &counts.files), (&shown.bytes, &counts.bytes)]);
         all.for_each(|(to, from)| to.store(from.load(Relaxed), Relaxed));
-        if counts.is_listed.load(Relaxed) {
-            shown.all_found();
-        }
         tokio::time::sleep(SHOW_EVERY).await;
     }
 }
@@ -290,7 +308,8 @@ fn describe(row: &SnapshotRow) -> String {
         ("digest", row.digest.clone()),
         ("source", printable(&row.source)),
         ("created", ago(row.created_ms)),
-        ("files", format!("{} in {} directories, {}{hidden}", row.files, row.directories + 1, show_bytes(row.bytes))),
+        ("files", format!("{} ({}){hidden}", row.files, show_bytes(row.bytes))),
+        ("directories", row.directories.to_string()),
         (
             "index",
             format!(

@@ -229,6 +229,7 @@ impl Supervisor {
 
     fn supervise(mut self, ready: impl FnOnce()) -> Result<()> {
         let done = self.run(ready);
+        self.users.iter().for_each(UsageMonitor::detach_dead_view);
         if let (Some(manager), Err(e)) = (&self.manager, &done) {
             manager.failed(e);
         }

@@ -1673,8 +1673,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "CreateSnapshot"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the one snapshot that `name` stands for, which may also be a digest or `latest`. Without
-        /// a name, returns all of the dataset, but not their manifests.
+        /// Returns the one snapshot that `name` stands for, which may also be a digest or `latest`.
+        /// Without a name, returns all of the dataset, but not their manifests.
         pub async fn list_snapshots(
             &mut self,
             request: impl tonic::IntoRequest<super::Snapshot>,
@@ -2505,8 +2505,8 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::Snapshot>,
         ) -> std::result::Result<tonic::Response<super::Snapshot>, tonic::Status>;
-        /// Returns the one snapshot that `name` stands for, which may also be a digest or `latest`. Without
-        /// a name, returns all of the dataset, but not their manifests.
+        /// Returns the one snapshot that `name` stands for, which may also be a digest or `latest`.
+        /// Without a name, returns all of the dataset, but not their manifests.
         async fn list_snapshots(
             &self,
             request: tonic::Request<super::Snapshot>,

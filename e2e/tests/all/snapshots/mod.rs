@@ -160,10 +160,19 @@ fn a_damaged_index_is_an_error_and_can_be_replaced() -> Result<()> {
     assert_eq!(fs::metadata(mounted.path.join("a.txt"))?.permissions().mode() & 0o77, 0, "the ACL refuses some");
     assert_fails(efc(&["delete", "v1"]), "is mounted");
     mounted.finish(&[])?;
+    let other = |verb: &str| snapshot(&[verb, &format!("{url}/a"), "v1", "--index", &index], &[]);
+    assert_fails(other("delete"), "has no snapshot");
+    other("create").and(other("delete")).context("another source has names of its own")?;
     let dir = elsewhere.path().join(".efc-index");
-    let pack =
-        fs::read_dir(&dir)?.flatten().map(|file| file.path()).find(|file| file.extension() == Some("pack".as_ref()));
-    let (pack, manifest) = (pack.context("pack")?, dir.join("v1.snapshot"));
+    let find = |kind: &str| {
+        fs::read_dir(&dir).ok()?.flatten().map(|f| f.path()).find(|f| f.extension() == Some(kind.as_ref()))
+    };
+    let (pack, manifest) = find("pack").zip(find("snapshot")).context("the index")?;
+    for forged in [&dir, &manifest] {
+        std::os::unix::fs::chown(forged, Some(1234), None)?;
+        assert_fails(mount("latest"), "another user can write the index");
+        std::os::unix::fs::chown(forged, Some(0), None)?;
+    }
     let mut bytes = fs::read(&pack)?;
     fs::write(&pack, &bytes)?;
     mount("v1")?.finish(&[]).context("a copy has other versions, but the same pages")?;
@@ -208,7 +217,11 @@ fn odd_keys_have_the_names_of_a_live_mount() -> Result<()> {
     // The workers repeat a request that fails.
     server.fault(Fault::on("list", Action::Status { status: 503, code: String::new() }).times(2));
     snapshot(&["create", "d", "v1"], &borrowed(&env))?;
+    let (auto, (url, options)) = (Mount::start("dataset://d@auto", &[], &borrowed(&env))?, source.address());
+    let delete = ["delete", &url, "first"].into_iter().chain(options.iter().flat_map(|option| ["-O", option]));
+    let elsewhere = [&borrowed(&env)[..], &[("EFC_RUN_DIR", "/nonexistent")]].concat();
+    assert_fails(snapshot(&Vec::from_iter(delete), &elsewhere), "is mounted");
     let (live, frozen) = (source.mount(&[]), Mount::start("dataset://d@v1", &[], &borrowed(&env))?);
     assert_same(&live.path, &frozen.path);
-    [live, frozen].into_iter().try_for_each(Mount::unmount)
+    [live, frozen, auto].into_iter().try_for_each(Mount::unmount)
 }

@@ -104,3 +104,13 @@ fn a_second_node_walks_a_snapshot_without_the_store() -> Result<()> {
     ensure!(server.stats().list == 0 && server.stats().get == 500, "{:?}", server.stats());
     [first, second].into_iter().try_for_each(|mount| mount.finish(&[]))
 }
+
+#[test]
+fn auto_keeps_a_private_index_of_a_read_only_bucket() -> Result<()> {
+    let (server, endpoint) = serve(0)?;
+    let mount = Mount::start("s3://generated-3000-1000", &[&endpoint, "snapshot=auto"], &server.target().env())?;
+    run(Command::new(program("efc")?).arg("refresh").arg(&mount.path));
+    mount.kill_server();
+    ensure!(read(mount.path.join("d000002/img_000002999.jpg"))?.len() >= 1000);
+    mount.unmount()
+}

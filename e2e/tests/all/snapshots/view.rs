@@ -113,8 +113,19 @@ pub(crate) fn check_view(files: usize, kills: usize, is_on_loop: bool) -> Result
         snapshot(&["create", &url, "v2"], &[])?;
         assert_fails(host.efc(&["refresh"], &view), "cannot change");
     }
+    let is_gone = || Ok(host.shared().is_none() && !host.has_loop_device());
     run(Command::new("umount").arg(&view));
-    wait_for("the end of the mount", TIMEOUT / 2, || Ok(host.shared().is_none() && !host.has_loop_device()))
+    wait_for("the end of the mount", TIMEOUT / 2, is_gone)?;
+    if !is_on_loop {
+        host.mount(&url, "view", "snapshot=v1,erofs")?;
+        host.efc(&["umount", "--force"], &view)?;
+        wait_for("the end of the aborted mount", TIMEOUT / 2, is_gone)?;
+        host.mount(&url, "view", "snapshot=v1,erofs")?;
+        kill(host.stats(&view)?["pid"].as_u64().context("pid")? as u32, Signal::SIGTERM)?;
+        wait_for("the end of the process", TIMEOUT / 2, || Ok(host.stats(&view).is_err()))?;
+        host.efc(&["umount"], &view)?;
+    }
+    wait_for("the end of the stopped mount", TIMEOUT / 2, is_gone)
 }
 
 #[test]
