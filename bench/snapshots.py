@@ -2,7 +2,7 @@
 
 `directory` mounts five million keys without a snapshot. `index` indexes a million keys, and again after
 100 have changed. `copy` runs the job from StrmVol's article. `huge` indexes 100 million keys; it runs only
-if named, and needs 20 GiB in /var/tmp. The run needs root, and uses namespaces of its own.
+if named, and needs 20 GiB in /var/tmp and 6 GiB of memory. The run needs root, and uses namespaces of its own.
 """
 
 import argparse
@@ -59,25 +59,26 @@ def cpu_seconds():
     return [ticks / os.sysconf("SC_CLK_TCK") for ticks in (own, user + nice + system + irq + softirq)]
 
 
+def call(url, name, body=None):
+    """Sends a command to a test server."""
+    return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{url}/-/{name}", body).read()
+
+
 class Store:
     """An S3 server with generated buckets, and those that `root` has when it starts."""
 
     def __init__(self, latency_ms, root):
         command = ["efc-s3ro", root / "buckets", "--latency-ms", str(latency_ms)]
         self.url = subprocess.Popen(command, stdout=subprocess.PIPE, text=True).stdout.readline().strip()
-        self.latency_ms, self.root = latency_ms, root
-
-    def call(self, name):
-        return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{self.url}/-/{name}").read()
+        self.latency_ms, self.root, self.index = latency_ms, root, f"file://{root}/index"
 
     def take_counts(self):
-        counts = json.loads(self.call("stats"))
-        self.call("reset")
+        counts = json.loads(call(self.url, "stats"))
+        call(self.url, "reset")
         return {"requests": sum(counts[op] for op in ("list", "head", "get", "other")), "serial": counts["serial"]}
 
     def snapshot(self, verb, bucket, *args):
-        place = ["--index", f"file://{self.root}/buckets/index"]
-        return ["efc", "snapshot", verb, f"s3://{bucket}", *args, "-O", f"endpoint={self.url}", *place, "-o", "json"]
+        return ["efc", "snapshot", verb, f"s3://{bucket}", *args, "-O", f"endpoint={self.url}", "--index", self.index, "-o", "json"]
 
     def create(self, bucket, *args):
         self.take_counts()
@@ -114,7 +115,7 @@ def index(store):
         yield shape, store.create(bucket, f"{shape}1")
         # While the CPUs are the limit, requests follow each other without having waited for each other.
         yield f"{shape}, at 500 ms", Store(500, store.root).create(bucket, f"{shape}0", "--full")
-        store.call("edit")
+        call(store.url, "edit")
         yield f"{shape}, 100 changed", store.create(bucket, f"{shape}2")
         lines = subprocess.check_output(store.snapshot("diff", bucket, f"{shape}1", f"{shape}2")).splitlines()
         edited = [f"/d{n // each:06}/img_{n:09}.jpg" for n in range(5000, 1_000_000, 10_000)]
@@ -123,14 +124,19 @@ def index(store):
 
 def huge(store):
     bucket, file = "generated-100000000-100000", "d000777/img_077777777.jpg"
+    # The index goes into a bucket too, so that its requests count.
+    command = ["efc-oss-server", "--bucket", "index", "--identity", "benchkey:benchsecret"]
+    url = subprocess.Popen(command, stdout=subprocess.PIPE, text=True).stdout.readline().strip()
+    os.environ.update(OSS_ENDPOINT=url, OSS_REGION="cn-hangzhou", OSS_ACCESS_KEY_ID="benchkey", OSS_ACCESS_KEY_SECRET="benchsecret")
+    store.index = "oss://index"
     yield "create", store.create(bucket, "huge")
-    # The index is now read from a bucket, so that the server counts those requests too.
-    remote = Store(store.latency_ms, store.root)
+    call(url, "reset", b"")
     begun = time.monotonic()
-    remote.mount(bucket, "snapshot=huge,index=s3://index")
+    store.mount(bucket, f"snapshot=huge,index={store.index}")
     check(len((MOUNT / file).read_bytes()) >= 1000, "a file can be read")
-    yield "mount and read", {"seconds": time.monotonic() - begun, "peak_mib": peak_mib()} | remote.take_counts()
-    remote.unmount()
+    seconds, of_index = time.monotonic() - begun, sum(json.loads(call(url, "stats"))["requests"].values())
+    yield "mount and read", {"seconds": seconds, "peak_mib": peak_mib(), "requests": store.take_counts()["requests"] + of_index}
+    store.unmount()
 
 
 def copy(store):
@@ -144,7 +150,7 @@ def copy(store):
             os.link(random.choice(originals), data / f"n{task}/{n}.JPEG")
     store, files, expected = Store(store.latency_ms, store.root), TASKS * IMAGES, shell(COPY, data)
     store.create("images", "copy")
-    frozen = f"snapshot=copy,index=file://{store.root}/buckets/index"
+    frozen = f"snapshot=copy,index={store.index}"
     for kind, options in [("live", ""), ("snapshot", frozen), ("view", f"{frozen},erofs")]:
         store.mount("images", f"cache_memory=6GiB,cache_size=0,{options}")
         for phase in ("cold", "warm"):
@@ -173,7 +179,7 @@ def main():
             unshare = "setpriv --pdeathsig KILL unshare --mount --net --pid --fork --kill-child --mount-proc".split()
             sys.exit(subprocess.call([*unshare, sys.executable, *sys.argv], env=os.environ | {"TMPDIR": root}))
     root, results = Path(os.environ["TMPDIR"]), []
-    shell(f"ip link set lo up && mount -t tmpfs none /run && mount -t tmpfs none {WORK} && mkdir -p {MOUNT} {root}/buckets/index")
+    shell(f"ip link set lo up && mount -t tmpfs none /run && mount -t tmpfs none {WORK} && mkdir -p {MOUNT} {root}/buckets {root}/index")
     os.environ.update(AWS_ACCESS_KEY_ID="benchkey", AWS_SECRET_ACCESS_KEY="benchsecret", AWS_REGION="us-east-1")
     os.environ.pop("EFC_MASTER", None)
     for test in args.tests:
