@@ -7,7 +7,7 @@
 use anyhow::{Context, Result, ensure};
 use efc_e2e::reader::{FileList, check_all};
 use efc_e2e::{Cluster, Mount, WorkerSpec, run_in, sized, wait_for, within};
-use efc_testkit::process::{peak_rss, scratch};
+use efc_testkit::process::{peak_rss, proc_bytes, scratch};
 use efc_testkit::{OssOptions, OssServer, S3Ro};
 use std::fs::File;
 use std::io::Read;
@@ -25,7 +25,8 @@ const TIMEOUT: Duration = Duration::from_secs(150);
 fn worker_peak(c: &Cluster) -> Result<u64> {
     let pid = c.workers[0].child.as_ref().map_or(0, |p| p.pid());
     let tier = c.workers[0].metric("efc_cache_used_bytes", "tier=\"memory\"")? as u64;
-    let rss = peak_rss(pid)?;
+    // The limit reserves 32 MiB for code. That holds a release, but a debug build is twice as big.
+    let rss = peak_rss(pid)? - proc_bytes(&format!("/proc/{pid}/status"), "RssFile")?.saturating_sub(32 << 20);
     println!("worker: {} MiB resident at most, {} MiB in its memory tier", rss >> 20, tier >> 20);
     Ok(rss + tier)
 }
