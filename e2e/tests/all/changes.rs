@@ -40,6 +40,12 @@ fn shell(m: &Mount, script: &str) -> bool {
     within(TIMEOUT, move || sh.status().expect("sh").success())
 }
 
+/// Writes a temporary file and renames it to `name`. `mv` can start too late for that to be local.
+fn save(m: &Mount, name: &str, text: &'static str) {
+    let (temporary, path) = (m.path.join("d/held-new"), m.path.join(name));
+    within(TIMEOUT, move || fs::write(&temporary, text).and_then(|()| fs::rename(&temporary, path))).expect("save");
+}
+
 fn keys_below(s: &OssServer, prefix: &str) -> Vec<String> {
     let keys = s.keys("b").into_iter().map(|key| String::from_utf8(key).expect("UTF-8"));
     keys.filter(|key| key.starts_with(prefix)).collect()
@@ -219,7 +225,7 @@ fn a_late_successor_keeps_its_files_and_spares_what_others_have_written() {
     let m = mount(&s, &["writeback", &cluster.option()]);
     assert!(shell(&m, "ls -l d"));
     s.fault(Fault::on("put", Action::Status { status: 503, code: String::new() }).keys("d/held"));
-    assert!(shell(&m, "cd d; echo older > held-new; mv held-new held-saved"));
+    save(&m, "d/held-saved", "older\n");
     s.fault(Fault::on("head", Action::Status { status: 503, code: String::new() }).keys("d/held"));
     assert!(shell(&m, "rm d/first d/held-removed"));
     for request in ["location", "list"] {
@@ -242,7 +248,8 @@ fn an_object_stays_until_the_file_that_has_replaced_it_is_stored() {
     let s = bucket_with(&["d/held"]);
     let m = mount(&s, &["writeback"]);
     s.fault(Fault::on("put", Action::Status { status: 403, code: "AccessDenied".into() }).keys("d/held"));
-    assert!(shell(&m, "cd d; echo new > held-new; mv held-new held; ! mv held held-backup"));
+    save(&m, "d/held", "new\n");
+    assert!(!shell(&m, "mv d/held d/held-backup"));
     assert_eq!(s.get("b", "d/held").expect("object"), "old");
     s.clear_faults();
     assert!(shell(&m, "sync d"));
