@@ -144,7 +144,10 @@ impl FsCore {
 
     /// Returns the extended attributes that are not ACLs.
     async fn plain_xattrs(&self, inode: &Arc<Inode>) -> Result<Vec<(Bytes, Bytes)>> {
-        if self.namespace.follows() && !inode.is_fresh() && self.source.shared_listing() {
+        // On a strict mount, the caller's guard has refreshed the inode. A second guard could wait
+        // for a recall that waits for the first.
+        let is_outdated = self.leasing.strict.is_none() && self.namespace.follows() && !inode.is_fresh();
+        if is_outdated && self.source.shared_listing() {
             self.meta.getattr(inode).await?;
         }
         let node = inode.current().node();
