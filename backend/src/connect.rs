@@ -3,6 +3,7 @@
 //! This is the only module that decides the order of the layers. From outermost to innermost:
 //!
 //! ```text
+//! Mirrored  reads file data from a dataset's mirror, if that has the version
 //! Retry     retries transient errors from all lower layers and resumes broken streams
 //! Limits    applies rate limits and a timeout to each attempt
 //! Counters  records the requests, errors, latency and bytes of each attempt
@@ -23,7 +24,9 @@ use crate::around::{Around, Decorated};
 use crate::count::Counters;
 use crate::fault::{FaultOptions, Faults};
 use crate::file::File;
+use crate::hub::Hub;
 use crate::limit::{Limits, Rates};
+use crate::mirror::Mirrored;
 use crate::nfs::Nfs;
 use crate::object;
 use crate::objects::DynObjects;
@@ -82,6 +85,15 @@ pub async fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Dyn
 /// # Errors
 /// Fails in the same cases as [`connect`].
 pub async fn connect_counted(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Connected> {
+    let mut origin = connect_direct(spec, keys)?;
+    if let Some(mirror) = &spec.mirror {
+        origin.backend = Mirrored::wrap(origin.backend, mirror);
+    }
+    Ok(origin)
+}
+
+/// Like [`connect_counted`], but ignores the source's mirror.
+pub(crate) fn connect_direct(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Connected> {
     let settings = DecoratorSettings {
         timeout: duration(spec, "timeout", Duration::from_secs(15))?,
         deadline: duration(spec, "retry_timeout", Duration::from_secs(60))?,
@@ -146,10 +158,18 @@ fn protocol_client(spec: &SourceSpec, keys: Option<&StaticKeys>, timeout: Durati
             let nfs = Arc::new(Nfs::new(spec, timeout)?);
             RawOrigin { backend: nfs.clone(), tree: Some(nfs), objects: None, signer: None }
         }
-        SourceKind::Oss | SourceKind::S3 => {
+        SourceKind::Hub => {
+            let hub = Hub::new(spec, keys, timeout)?;
+            RawOrigin { signer: Some(hub.signer.clone()), backend: Arc::new(hub), tree: None, objects: None }
+        }
+        SourceKind::Oss | SourceKind::S3 | SourceKind::Azure | SourceKind::Google => {
             let store = Arc::new(object::connect(spec, keys)?);
-            let signer = Some(store.signer());
-            RawOrigin { backend: store.clone(), tree: None, objects: Some(store), signer }
+            let objects: Option<DynObjects> = match spec.kind {
+                SourceKind::Google => None,
+                SourceKind::Azure => Some(Arc::new(object::Blobs(store.clone()))),
+                _ => Some(store.clone()),
+            };
+            RawOrigin { signer: Some(store.signer()), backend: store, tree: None, objects }
         }
     })
 }

@@ -1,4 +1,4 @@
-//! Access to origins: NFS exports, object stores and local directories.
+//! Access to origins: NFS exports, object stores, the Hugging Face Hub and local directories.
 //!
 //! An origin is the storage that holds the authoritative data, and [`Backend`] is the trait for
 //! reading from it. Workers call it on a cache miss. Mount processes call it for NAS metadata, and
@@ -18,7 +18,9 @@ pub mod connect;
 pub mod count;
 mod fault;
 mod file;
+mod hub;
 pub mod limit;
+pub mod mirror;
 pub mod names;
 mod nfs;
 pub mod object;

@@ -84,6 +84,8 @@ pub struct ObjectLimits {
     pub part_bytes_max: u64,
     /// The maximum number of parts in an upload.
     pub parts_max: u32,
+    /// The size in bytes of the largest object that one request copies.
+    pub copy_bytes_max: u64,
     /// Whether the store supports AppendObject (OSS), and can also copy the resulting objects.
     pub append: bool,
     /// What the store renames itself.

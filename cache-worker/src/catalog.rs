@@ -29,12 +29,6 @@ struct Known {
     is_mixed: bool,
 }
 
-/// Returns whether `inner` is `outer` or lies below it. Both must be in the same store.
-fn contains(outer: &SourceSpec, inner: &SourceSpec) -> bool {
-    let mut names = inner.names();
-    outer.names().all(|name| names.next() == Some(name))
-}
-
 /// Returns the label of a source, which is never 0.
 pub(crate) fn label_of(store: SourceId, spec: &SourceSpec) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = ContentId::of(&[&store.0, spec.path.as_bytes()]).0;
@@ -59,7 +53,7 @@ impl Catalog {
     pub(crate) fn label(&mut self, store: SourceId, source: &SourceSpec, locator: &[u8]) -> u64 {
         // An NFS file handle has no path, so the source's own path has to do.
         let has_file = |k: &&mut Known| match source.kind.is_nas() {
-            true => contains(&k.spec, source),
+            true => k.spec.contains(source),
             false => k.spec.has_locator(locator),
         };
         let known = self.stores.get_mut(&store).into_iter().flatten().filter(|k| !k.is_deleted).filter(has_file);
@@ -99,10 +93,10 @@ impl Catalog {
         for known in self.stores.values_mut() {
             let (deleted, live): (Vec<_>, Vec<_>) = std::mem::take(known).into_iter().partition(|k| k.is_deleted);
             for mut gone in deleted.into_iter().filter(|k| k.is_used) {
-                gone.is_loose &= !live.iter().any(|k| contains(&k.spec, &gone.spec));
+                gone.is_loose &= !live.iter().any(|k| k.spec.contains(&gone.spec));
                 // Over NFS, a source's label also covers the sources inside it.
                 let may_mix = gone.is_mixed || gone.spec.kind.is_nas();
-                let covers = |k: &Known| contains(&k.spec, &gone.spec) || may_mix && contains(&gone.spec, &k.spec);
+                let covers = |k: &Known| k.spec.contains(&gone.spec) || may_mix && gone.spec.contains(&k.spec);
                 if !gone.is_loose && !live.iter().any(covers) {
                     freed.insert(gone.label);
                 } else if waiting < DELETED_MAX {
@@ -124,7 +118,7 @@ impl Catalog {
             return (same.is_deleted, same.is_loose) = (false, false);
         }
         if !is_used {
-            known.iter_mut().filter(|k| k.is_used && contains(&k.spec, &spec)).for_each(|k| k.is_mixed = true);
+            known.iter_mut().filter(|k| k.is_used && k.spec.contains(&spec)).for_each(|k| k.is_mixed = true);
         }
         known.push(Known { spec, label, is_deleted: false, is_loose: false, is_used, is_mixed: false });
     }

@@ -21,6 +21,7 @@ use crate::socket::{Outgoing, WriteHalf};
 use crate::source::AttachedSource;
 use crate::store::InsertOptions;
 use bytes::Bytes;
+use efc_catalog::sync::Transfer;
 use efc_common::limit::ByteBudget;
 use efc_common::metrics::counter;
 use efc_common::task::TaskGroup;
@@ -230,8 +231,12 @@ impl Conn {
         let link = self.peer.ip.map(|_| (self.server.service().shares.clone(), self.dataset.load(Relaxed)));
         let to = Replier::new(self.out.clone(), head.request, self.window.clone(), link);
         let requested = Duration::from_millis(head.deadline_ms as u64);
-        let request_timeout =
-            if requested.is_zero() { REQUEST_TIMEOUT_DEFAULT } else { requested.min(REQUEST_TIMEOUT_MAX) };
+        let request_timeout = match head.message {
+            _ if requested.is_zero() => REQUEST_TIMEOUT_DEFAULT,
+            // A large file takes hours, and each of its requests has a timeout.
+            Message::Transfer(_) => requested,
+            _ => requested.min(REQUEST_TIMEOUT_MAX),
+        };
         let deadline = Instant::now() + request_timeout;
         let mut looked_up = None;
         let allowed = roles(&head.message);
@@ -255,7 +260,8 @@ impl Conn {
             },
             Message::Read(_) | Message::ReadMany(_) | Message::Attach(_) | Message::List(_) | Message::Scan(_) => {}
             Message::Manage(_) | Message::CacheStat(_) | Message::EvictAll(_) | Message::Resize(_) => {}
-            Message::Borrow(_) | Message::Put(_) | Message::Offer(_) | Message::Replicate(_) => {}
+            Message::Borrow(_) | Message::Put(_) | Message::Offer(_) | Message::Replicate(_) | Message::Transfer(_) => {
+            }
             Message::Touched(t) => {
                 if self.shares_memory {
                     self.server.service().touched(&t.touches);
@@ -338,6 +344,7 @@ impl Conn {
                 blocking(move || replicas.change(&cluster, request)).await??;
                 to.message(data::Data { last: true, ..Default::default() }).await
             }
+            Message::Transfer(request) => self.transfer(to, request).await,
             Message::CacheStat(_) => to.message(service.cache_stats().await).await,
             Message::EvictAll(_) => {
                 service.evict_all().await;
@@ -353,6 +360,20 @@ impl Conn {
             }
             m => Err(Error::new(Kind::Invalid, "not a request").with("message", m.name())),
         }
+    }
+
+    async fn transfer(&self, to: &Replier, mut request: data::Transfer) -> Result<()> {
+        let grant =
+            SourceGrant::decide(self.server.datasets(), &self.peer, &request.to.take().unwrap_or_default()).await?;
+        let transfer = Transfer::from_wire(request.clone())?;
+        if grant.is_confined && !grant.spec.has_locator(&transfer.dir) {
+            return Err(Error::new(Kind::PermissionDenied, format!("the copy is not below {}", grant.spec.url())));
+        }
+        let (source, sources) = (self.slot(request.slot, &transfer.file.locator)?.0, &self.server.service().sources);
+        let target = sources.attach(grant.spec, &grant.keys_json, is_own_user(&self.peer)).await?;
+        transfer.run(source.origin().await?, target.origin().await?, &|_| ()).await?;
+        counter!("efc_transfers_total").increment(1);
+        to.message(data::Data { last: true, ..Default::default() }).await
     }
 
     /// Serves a batch of small reads. All fetches start first, so that they run concurrently. Each
@@ -456,7 +477,7 @@ fn roles(request: &Message) -> &'static [Role] {
         Message::Hello(_) | Message::CacheStat(_) => {
             &[Role::Admin, Role::Worker, Role::Client, Role::Tenant, Role::ReadOnly]
         }
-        Message::EvictAll(_) | Message::Resize(_) => &[Role::Admin],
+        Message::EvictAll(_) | Message::Resize(_) | Message::Transfer(_) => &[Role::Admin],
         // They name data by its hash, which no grant confines.
         Message::Borrow(_) | Message::Put(_) => &[Role::Worker],
         Message::Offer(_) | Message::Replicate(_) => WRITERS,

@@ -8,6 +8,8 @@
 //!   then gets exactly that source, and stays inside its directory tree.
 //!
 //! Every other caller must send its own keys and certificates.
+//!
+//! A mirror's bytes are cached as those of its source, so only a dataset can name a mirror.
 
 use crate::datasets::Datasets;
 use crate::source::checked_spec;
@@ -57,7 +59,11 @@ impl SourceGrant {
     /// Returns [`Kind::PermissionDenied`] if the source is not the peer's, or needs something that
     /// the worker does not lend to it.
     pub(crate) async fn decide(datasets: &Datasets, peer: &Peer, request: &Attach) -> Result<SourceGrant> {
-        let asked = checked_spec(&request.spec_json)?;
+        let mut asked = checked_spec(&request.spec_json)?;
+        let mut mirror = asked.mirror.take();
+        if mirror.is_some() {
+            mirror = datasets.source_by_id(request.dataset, &asked).await.and_then(|defined| defined.mirror);
+        }
         let ttl = (request.ttl_ms > 0).then(|| Duration::from_millis(request.ttl_ms));
         let keep = InsertOptions { ttl, pinned: request.pin, dataset: request.dataset, ..Default::default() };
         let has_keys = !request.keys_json.is_empty();
@@ -71,6 +77,7 @@ impl SourceGrant {
         };
         let has_snapshot = asked.option(OLD_VERSIONS) == Some("true");
         let grant = |mut spec: SourceSpec, keep, is_confined| {
+            spec.mirror = spec.mirror.or(mirror.clone());
             if has_snapshot {
                 spec.allow_old_versions();
             }
@@ -101,6 +108,7 @@ impl SourceGrant {
 
 /// Replaces everything in `spec` that refers to this host with what the caller has sent.
 pub(crate) fn self_contained(mut spec: SourceSpec, request: &Attach) -> Result<SourceSpec> {
+    spec.mirror = None;
     if spec.needs_keys() {
         if request.keys_json.is_empty() {
             return Err(refusal("credentials", &spec));

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use efc_backend::DynBackend;
-use efc_backend::connect::connect_counted;
+use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::objects::{DynObjects, mark_of};
 use efc_common::hedge::AnswerTimes;
 use efc_common::id::{ContentId, SourceId};
@@ -38,16 +38,20 @@ pub(crate) struct AttachedSource {
     /// How long recent range requests took to bring their first bytes.
     pub(crate) answer_times: AnswerTimes,
     keys: Option<StaticKeys>,
-    objects: OnceCell<Option<DynObjects>>,
+    origin: OnceCell<Connected>,
     /// The latest checks of `check_author`, by the file and the secret.
     authors: Mutex<HashMap<ContentId, Arc<OnceCell<bool>>>>,
 }
 
 impl AttachedSource {
+    /// Returns the calls that `backend` lacks.
+    pub(crate) async fn origin(&self) -> Result<&Connected> {
+        self.origin.get_or_try_init(|| connect_counted(&self.spec, self.keys.as_ref())).await
+    }
+
     /// Returns the calls that only a bucket has, or `None` for other origins.
     pub(crate) async fn objects(&self) -> Result<Option<&DynObjects>> {
-        let connect = || async { connect_counted(&self.spec, self.keys.as_ref()).await.map(|origin| origin.objects) };
-        Ok(self.objects.get_or_try_init(connect).await?.as_ref())
+        Ok(self.origin().await?.objects.as_ref())
     }
 
     /// Checks that the version `content` of an object was written by whoever knows `secret`. A
@@ -120,8 +124,8 @@ impl Sources {
         if known.len() >= SOURCES_MAX {
             return Err(Error::new(Kind::Exhausted, "the worker serves too many sources").with("most", SOURCES_MAX));
         }
-        let (answer_times, objects, authors) = Default::default();
-        let source = Arc::new(AttachedSource { id, spec, backend, answer_times, keys, objects, authors });
+        let (answer_times, origin, authors) = Default::default();
+        let source = Arc::new(AttachedSource { id, spec, backend, answer_times, keys, origin, authors });
         known.insert(name, source.clone());
         Ok(source)
     }

@@ -37,6 +37,10 @@ pub(crate) struct StoreArgs {
 }
 
 impl StoreArgs {
+    pub(crate) fn new(options: Vec<String>, secret: Option<String>) -> StoreArgs {
+        StoreArgs { options, secret }
+    }
+
     pub(crate) fn parse(&self) -> Result<MountOptions> {
         let secret = self.secret.iter().map(|secret| format!("secret={secret}"));
         MountOptions::parse(&Vec::from_iter(self.options.iter().cloned().chain(secret)), (0, 0))

@@ -15,7 +15,6 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("umount", "efc umount /mnt"),
             ("stats", "efc stats /mnt --watch 2"),
             ("dirty", "efc dirty /mnt"),
-            ("sync", "efc sync"),
             ("refresh", "efc refresh /mnt/images/new"),
             ("set", "efc set /mnt readahead=128MiB"),
             ("upgrade", "efc upgrade /mnt --binary /opt/efc-1.2/efc"),
@@ -47,6 +46,8 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         &[
             ("dataset", "efc dataset create images s3://bucket/images --secret dir:/etc/efc/s3"),
             ("snapshot", "efc snapshot create images v1"),
+            ("sync", "efc sync nfs://nas/export/images s3://bucket/images"),
+            ("gateway", "efc gateway --master m1:7480"),
             ("volume", "efc volume create team-a nfs://nas/export/team-a --size 500GiB"),
         ],
     ),

@@ -14,7 +14,8 @@
 //! table      aligns text in columns
 //! ```
 //!
-//! The other commands are in the crates `efc-fuse`, `efc-worker`, `efc-master` and `efc-k8s`.
+//! The other commands are in the crates `efc-fuse`, `efc-worker`, `efc-master`, `efc-gateway` and
+//! `efc-k8s`.
 //!
 //! A command writes only its result to stdout, and everything else to stderr. With `-o json`, the
 //! result is a single JSON document.
@@ -55,6 +56,8 @@ enum TopLevelCommand {
     Master(Box<efc_master::cli::MasterArgs>),
     /// Run a cache worker
     Worker(Box<efc_worker::cli::WorkerArgs>),
+    /// Serve datasets over S3 and WebHDFS
+    Gateway(Box<efc_gateway::GatewayArgs>),
     /// Run the CSI driver for Kubernetes volumes
     #[command(subcommand)]
     Csi(efc_k8s::CsiCommand),
@@ -91,6 +94,7 @@ impl TopLevelCommand {
             TopLevelCommand::Mount(command) => command.run(&efc_k8s::Fluid),
             TopLevelCommand::Master(args) => efc_master::cli::run(*args),
             TopLevelCommand::Worker(args) => efc_worker::cli::run(*args),
+            TopLevelCommand::Gateway(args) => args.run(&efc_k8s::Fluid),
             TopLevelCommand::Csi(command) => command.run(),
             TopLevelCommand::Inject(args) => args.run(),
             TopLevelCommand::Place(args) => args.run(),

@@ -4,7 +4,7 @@
 //! the sources (directory trees in the backing storage) of those datasets.
 
 use crate::id::SourceId;
-use crate::source::{SourceKind, SourceSpec};
+use crate::source::{COMMIT_CHARS, SourceKind, SourceSpec};
 use crate::{Error, Kind, Result};
 use std::borrow::Cow;
 
@@ -56,14 +56,15 @@ impl SourceSpec {
     /// Returns whether `locator` (a key, path or file handle) can only refer to something inside
     /// this source. Always true for NFS, whose file handles reveal no path.
     pub fn has_locator(&self, locator: &[u8]) -> bool {
-        match (self.kind, locator.strip_prefix(self.path.as_bytes())) {
+        let commit = if self.kind == SourceKind::Hub { COMMIT_CHARS + 1 } else { 0 };
+        match (self.kind, locator.get(commit..).unwrap_or_default().strip_prefix(self.path.as_bytes())) {
             (SourceKind::Nfs, _) => true,
             (_, None) => false,
             (SourceKind::File, Some(rest)) => {
                 (self.path == "/" || matches!(rest, [] | [b'/', ..])) && !rest.split(|b| *b == b'/').any(|s| s == b"..")
             }
             // A key prefix already ends in a slash.
-            (SourceKind::Oss | SourceKind::S3, Some(rest)) => !may_climb(rest),
+            (_, Some(rest)) => !may_climb(rest),
         }
     }
 }
@@ -75,7 +76,7 @@ const ENCODINGS_MAX: usize = 4;
 ///
 /// Some of them decode a path more than once, split it at backslashes, trim spaces, or drop what
 /// follows a `;`, `?`, `#` or NUL.
-fn may_climb(key: &[u8]) -> bool {
+pub fn may_climb(key: &[u8]) -> bool {
     let mut key = Cow::Borrowed(key);
     for _ in 0..=ENCODINGS_MAX {
         match Cow::from(percent_encoding::percent_decode(&key)) {

@@ -7,8 +7,13 @@
 //! A source never contains a secret. Its [`SecretRef`] only says where to find the credentials.
 //! Literal keys are passed separately as [`StaticKeys`].
 
+mod options;
+
+pub use options::{OPTIONS, SourceOption};
+
 use crate::id::SourceId;
 use crate::{Error, Kind, Result};
+use options::ANY;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +31,16 @@ pub enum SourceKind {
     Oss,
     /// S3 and compatible stores.
     S3,
+    /// Azure Blob Storage.
+    Azure,
+    /// Google Cloud Storage.
+    Google,
+    /// A repository on the Hugging Face Hub.
+    Hub,
 }
+
+/// The length of a commit's name in a Hub repository. Each locator starts with it and a slash.
+pub const COMMIT_CHARS: usize = 40;
 
 impl SourceKind {
     /// Returns the URL scheme.
@@ -36,12 +50,25 @@ impl SourceKind {
             SourceKind::Nfs => "nfs",
             SourceKind::Oss => "oss",
             SourceKind::S3 => "s3",
+            SourceKind::Azure => "az",
+            SourceKind::Google => "gs",
+            SourceKind::Hub => "hf",
         }
     }
 
     /// Returns whether this is an object store, which has flat keys and no owners or modes.
     pub fn is_object_store(self) -> bool {
+        self.is_like_s3() || matches!(self, SourceKind::Azure | SourceKind::Google)
+    }
+
+    /// Returns whether the store has S3's calls, such as a listing that starts at any key.
+    pub fn is_like_s3(self) -> bool {
         matches!(self, SourceKind::Oss | SourceKind::S3)
+    }
+
+    /// Returns whether requests can carry credentials.
+    pub fn takes_keys(self) -> bool {
+        self.is_object_store() || self == SourceKind::Hub
     }
 
     /// Returns whether this is a file server, whose file handles reveal no path.
@@ -228,7 +255,7 @@ pub struct SourceSpec {
     pub kind: SourceKind,
     /// `http[s]://host[:port][/path]` for object stores, `host:port` for NFS, and empty for `file`.
     pub endpoint: String,
-    /// The bucket of an object store. Empty for other kinds.
+    /// The bucket of an object store, or a repository such as `org/model`. Empty for other kinds.
     pub bucket: String,
     /// The root of the tree, as a key prefix, an export path or a directory. A key prefix has no
     /// leading slash, and ends in `/` unless it is empty.
@@ -239,101 +266,11 @@ pub struct SourceSpec {
     /// Where the credentials come from.
     #[serde(default)]
     pub secret: SecretRef,
+    /// A bucket with copies of file versions, from which readers take what it has. Only a dataset
+    /// can name one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<Box<SourceSpec>>,
 }
-
-/// The definition of a source option.
-#[derive(Debug, Clone, Copy)]
-pub struct SourceOption {
-    /// Name as written in `-o name=value`.
-    pub name: &'static str,
-    /// The kinds of source that accept the option.
-    pub kinds: &'static [SourceKind],
-    /// One line for `--help`. It is empty for an option that only tests use, which `--help` omits.
-    pub help: &'static str,
-}
-
-const OBJECT: &[SourceKind] = &[SourceKind::Oss, SourceKind::S3];
-const REMOTE: &[SourceKind] = &[SourceKind::Oss, SourceKind::S3, SourceKind::Nfs];
-const ANY: &[SourceKind] = &[SourceKind::Oss, SourceKind::S3, SourceKind::Nfs, SourceKind::File];
-
-/// All source options. Any other option is rejected.
-pub const OPTIONS: &[SourceOption] = &[
-    SourceOption { name: "endpoint", kinds: OBJECT, help: "service address, http[s]://host[:port][/path]" },
-    SourceOption {
-        name: "region",
-        kinds: OBJECT,
-        help: "region to sign for (S3 default us-east-1; OSS: needed by sig=v4)",
-    },
-    SourceOption { name: "sig", kinds: OBJECT, help: "signature: v4 (default), or v1 for OSS" },
-    SourceOption {
-        name: "path_style",
-        kinds: OBJECT,
-        help: "true: http://host/bucket/key instead of http://bucket.host/key (default true for S3 with endpoint=)",
-    },
-    SourceOption {
-        name: "payload_hash",
-        kinds: &[SourceKind::S3],
-        help: "true: also sign the content of uploads, which costs a SHA-256 pass (default: only over http)",
-    },
-    SourceOption {
-        name: "storage_class",
-        kinds: OBJECT,
-        help: "storage class for written objects, as the store names it; an object with a non-default class keeps it",
-    },
-    SourceOption {
-        name: "sse",
-        kinds: OBJECT,
-        help: "server-side encryption for written objects: AES256, aws:kms (OSS: KMS, SM4)",
-    },
-    SourceOption {
-        name: "sse_kms_key",
-        kinds: OBJECT,
-        help: "id of the KMS key for sse; an object that already has a key keeps it",
-    },
-    SourceOption { name: "requester_pays", kinds: OBJECT, help: "true: accept the charges of a Requester Pays bucket" },
-    SourceOption { name: OLD_VERSIONS, kinds: OBJECT, help: "true: read replaced objects from the bucket's history" },
-    SourceOption { name: "ca_file", kinds: OBJECT, help: "PEM file of a private certificate authority" },
-    SourceOption {
-        name: "connections",
-        kinds: REMOTE,
-        help: "connections to one server: NFS default 4, HTTP idle pool default 128",
-    },
-    SourceOption {
-        name: "prefetch",
-        kinds: ANY,
-        help: "fetch listings, small files and mapped files ahead of a job: auto (default), off, or at most SIZE \
-            ahead",
-    },
-    SourceOption {
-        name: "request_rate",
-        kinds: ANY,
-        help: "maximum requests per second for each process (0 = no limit)",
-    },
-    SourceOption {
-        name: "bandwidth",
-        kinds: ANY,
-        help: "maximum bytes per second for each process, for example 1GiB (0 = no limit)",
-    },
-    SourceOption { name: "timeout", kinds: REMOTE, help: "how long a single request may stall (default 15s)" },
-    SourceOption {
-        name: "retry_timeout",
-        kinds: REMOTE,
-        help: "how long a request and its retries may make no progress (default 60s; an NFS mount waits for ever)",
-    },
-    SourceOption {
-        name: "vers",
-        kinds: &[SourceKind::Nfs],
-        help: "NFS version: 3, 4.1, 4.2, or 4 for the newer of those (default: 3 if the export has it, else 4)",
-    },
-    SourceOption { name: "nfs_port", kinds: &[SourceKind::Nfs], help: "port of the NFS service (default 2049)" },
-    SourceOption {
-        name: "mount_port",
-        kinds: &[SourceKind::Nfs],
-        help: "port of the MOUNT service (default: from the portmapper)",
-    },
-    // Injects faults, for example `latency=5ms,error=0.01`.
-    SourceOption { name: "fault", kinds: ANY, help: "" },
-];
 
 /// The option that every reader of a snapshot has. Like [`RATES`], it is each reader's own.
 pub const OLD_VERSIONS: &str = "old_versions";
@@ -353,8 +290,8 @@ impl SecretRef {
 }
 
 impl SourceSpec {
-    /// Parses `oss://bucket/prefix`, `s3://bucket/prefix`, `nfs://host[:port]/export/path` or
-    /// `file:///dir`, and checks the option names.
+    /// Parses `SCHEME://bucket/prefix`, `hf://org/model[@revision]/dir`,
+    /// `nfs://host[:port]/export/path` or `file:///dir`, and checks the option names.
     ///
     /// # Errors
     /// [`Kind::Invalid`], with a message that names the bad URL part or option and explains the
@@ -362,10 +299,13 @@ impl SourceSpec {
     pub fn parse(url: &str, options: BTreeMap<String, String>, secret: SecretRef) -> Result<Self> {
         let invalid = |what: String| Err(Error::new(Kind::Invalid, what));
         let Some((scheme, rest)) = url.split_once("://") else {
-            return invalid(format!("source `{url}` has no scheme; use oss://, s3://, nfs://, file:// or dataset://"));
+            let schemes = "oss://, s3://, az://, gs://, hf://, nfs://, file:// or dataset://";
+            return invalid(format!("source `{url}` has no scheme; use {schemes}"));
         };
         let Some(kind) = kind_of(url) else {
-            return invalid(format!("source scheme `{scheme}` is unknown; use oss, s3, nfs, file or dataset"));
+            return invalid(format!(
+                "source scheme `{scheme}` is unknown; use oss, s3, az, gs, hf, nfs, file or dataset"
+            ));
         };
         for name in options.keys() {
             match OPTIONS.iter().find(|o| o.name == name) {
@@ -379,8 +319,8 @@ impl SourceSpec {
             }
         }
         let (host, path) = rest.split_once('/').map_or((rest, ""), |(h, p)| (h, p));
-        let mut spec =
-            SourceSpec { kind, endpoint: String::new(), bucket: String::new(), path: String::new(), options, secret };
+        let [endpoint, bucket] = Default::default();
+        let mut spec = SourceSpec { kind, endpoint, bucket, path: String::new(), options, secret, mirror: None };
         match kind {
             SourceKind::File => {
                 if !host.is_empty() {
@@ -398,23 +338,51 @@ impl SourceSpec {
                 spec.endpoint = if has_port(host) { host.into() } else { format!("{host}:{port}") };
                 spec.path = format!("/{}", path.trim_end_matches('/'));
             }
-            SourceKind::Oss | SourceKind::S3 => {
-                if host.is_empty() {
-                    return invalid(format!("source `{url}` has no bucket; use {scheme}://bucket/prefix"));
-                }
-                spec.bucket = host.into();
-                let prefix = path.trim_end_matches('/');
-                spec.path = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-                spec.endpoint = spec.object_endpoint()?;
+            SourceKind::Hub => spec.set_repository(rest)?,
+            _ if host.is_empty() => {
+                return invalid(format!("source `{url}` has no bucket; use {scheme}://bucket/prefix"));
             }
+            _ => (spec.bucket, spec.path) = (host.into(), as_prefix(path)),
+        }
+        if kind.takes_keys() {
+            spec.endpoint = spec.object_endpoint()?;
         }
         Ok(spec)
+    }
+
+    /// Takes the repository, its revision and the path from what follows `hf://`.
+    fn set_repository(&mut self, rest: &str) -> Result<()> {
+        let invalid = |what: &str| Err(Error::new(Kind::Invalid, format!("source `hf://{rest}` {what}")));
+        let count = if rest.starts_with("datasets/") || rest.starts_with("spaces/") { 3 } else { 2 };
+        let parts = Vec::from_iter(rest.splitn(count + 1, '/'));
+        let (named, path) = (parts[..count.min(parts.len())].join("/"), parts.get(count).unwrap_or(&""));
+        let (repository, revision) = named.split_once('@').map_or((&*named, None), |(a, b)| (a, Some(b)));
+        let is_name = |name: &str| {
+            name.bytes().any(|b| b != b'.') && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
+        };
+        if repository.split('/').count() != count || !repository.split('/').all(is_name) || revision == Some("") {
+            return invalid("has no repository; use hf://ORG/MODEL[@REVISION] or hf://datasets/ORG/NAME[@REVISION]");
+        }
+        if let Some(revision) = revision.map(|revision| revision.replace("%2F", "/"))
+            && self.options.insert("revision".into(), revision.clone()).is_some_and(|other| other != revision)
+        {
+            return invalid("and the option `revision` name different revisions");
+        }
+        (self.bucket, self.path) = (repository.into(), as_prefix(path));
+        Ok(())
     }
 
     fn object_endpoint(&self) -> Result<String> {
         let region = self.option("region");
         let text = match (self.option("endpoint"), self.kind, region) {
             (Some(e), _, _) => e.trim_end_matches('/').to_string(),
+            (None, SourceKind::Google, _) => "https://storage.googleapis.com".into(),
+            (None, SourceKind::Hub, _) => "https://huggingface.co".into(),
+            (None, SourceKind::Azure, _) => {
+                let missing =
+                    || Error::new(Kind::Invalid, "an az:// source needs `-o account=NAME` or `-o endpoint=URL`");
+                format!("https://{}.blob.core.windows.net", self.option("account").ok_or_else(missing)?)
+            }
             (None, SourceKind::S3, r) => {
                 let region = r.unwrap_or("us-east-1");
                 let china = if region.starts_with("cn-") { ".cn" } else { "" };
@@ -438,7 +406,7 @@ impl SourceSpec {
 
     /// Returns whether requests to the origin are signed.
     pub fn needs_keys(&self) -> bool {
-        self.kind.is_object_store() && self.secret != SecretRef::Anonymous
+        self.kind.takes_keys() && self.secret != SecretRef::Anonymous
     }
 
     /// Returns whether a mount waits for this origin without a limit, like a hard mount in nfs(5).
@@ -463,7 +431,7 @@ impl SourceSpec {
     pub fn from_record(json: &str) -> Result<SourceSpec> {
         let malformed = |e| Error::new(Kind::Invalid, "the source is malformed, or from a newer version").caused_by(e);
         let spec: SourceSpec = serde_json::from_str(json).map_err(malformed)?;
-        if !spec.secret.is_recordable() {
+        if !spec.secret.is_recordable() || spec.mirror.as_ref().is_some_and(|mirror| !mirror.secret.is_recordable()) {
             let text = "a dataset or a volume cannot hold literal keys, files: or process:; use env, dir:/path, role \
                         or oidc, or give each mount its own -o secret=";
             return Err(Error::new(Kind::Invalid, text));
@@ -478,8 +446,9 @@ impl SourceSpec {
     /// [`Kind::Invalid`] if the fields are invalid or contradict each other.
     pub fn check_canonical(&self) -> Result<()> {
         let url = self.url();
-        if SourceSpec::parse(&url, self.options.clone(), self.secret.clone())? == *self {
-            return Ok(());
+        let parsed = SourceSpec::parse(&url, self.options.clone(), self.secret.clone())?;
+        if (SourceSpec { mirror: self.mirror.clone(), ..parsed }) == *self {
+            return self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.check_canonical());
         }
         let text = format!("the source is inconsistent: its kind, endpoint, bucket or path does not match {url}");
         Err(Error::new(Kind::Invalid, text))
@@ -510,7 +479,7 @@ impl SourceSpec {
 
     /// Makes reads find the versions that a snapshot names, if the origin keeps them.
     pub fn allow_old_versions(&mut self) {
-        self.options.extend(self.kind.is_object_store().then(|| (OLD_VERSIONS.into(), "true".into())));
+        self.options.extend(self.kind.is_like_s3().then(|| (OLD_VERSIONS.into(), "true".into())));
     }
 
     /// Returns the id of the origin. All sources in one store have the same id, regardless of their
@@ -522,6 +491,13 @@ impl SourceSpec {
     /// Returns the components of the path, starting at the root of the store.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.path.split('/').filter(|name| !name.is_empty())
+    }
+
+    /// Returns whether `inner` is this source, or lies below it.
+    pub fn contains(&self, inner: &SourceSpec) -> bool {
+        let mut names = inner.names();
+        (self.kind, &self.endpoint, &self.bucket) == (inner.kind, &inner.endpoint, &inner.bucket)
+            && self.names().all(|name| names.next() == Some(name))
     }
 
     /// Returns the canonical path. Quotas and rate limits are looked up by path, so a mount could
@@ -544,7 +520,7 @@ impl SourceSpec {
                 }
                 format!("/{}", names.join("/"))
             }
-            SourceKind::Oss | SourceKind::S3 => self.path.clone(),
+            _ => self.path.clone(),
         }
     }
 
@@ -553,9 +529,14 @@ impl SourceSpec {
         match self.kind {
             SourceKind::File => format!("file://{}", self.path),
             SourceKind::Nfs => format!("nfs://{}{}", self.endpoint, self.path),
-            SourceKind::Oss | SourceKind::S3 => format!("{}://{}/{}", self.kind.scheme(), self.bucket, self.path),
+            _ => format!("{}://{}/{}", self.kind.scheme(), self.bucket, self.path),
         }
     }
+}
+
+fn as_prefix(path: &str) -> String {
+    let path = path.trim_end_matches('/');
+    if path.is_empty() { String::new() } else { format!("{path}/") }
 }
 
 fn has_port(host: &str) -> bool {

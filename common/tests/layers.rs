@@ -11,7 +11,7 @@ const LAYERS: &[&[&str]] = &[
     &["catalog"],
     &["vfs"],
     &["fuse-client", "cache-worker", "master"],
-    &["k8s"],
+    &["k8s", "gateway"],
     &["cli"],
 ];
 

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 const LOOPBACK: &str = "127.0.0.1";
 
 /// Returns the last line of `log` that is a JSON object with the field `key`.
-fn ready_line(log: &Path, key: &str) -> Option<Value> {
+pub(crate) fn ready_line(log: &Path, key: &str) -> Option<Value> {
     let text = std::fs::read_to_string(log).ok()?;
     text.lines().rev().filter_map(|l| serde_json::from_str::<Value>(l).ok()).find(|v| v.get(key).is_some())
 }

@@ -9,6 +9,7 @@ pub mod account;
 mod caller;
 pub mod cgroup;
 mod cluster;
+mod gateway;
 pub mod load;
 pub mod logs;
 mod mount;
@@ -19,6 +20,7 @@ pub mod tree;
 
 pub use caller::Caller;
 pub use cluster::{Cluster, EVENTS_TOKEN, Master, Pki, Worker, WorkerSpec, metric};
+pub use gateway::Gateway;
 pub use mount::Mount;
 pub use source::{Source, s3_with_bucket};
 

@@ -1,6 +1,6 @@
 //! A fixture for tests in which several mounts share one source.
 
-use crate::{Cluster, Mount, WorkerSpec};
+use crate::{Cluster, Gateway, Mount, WorkerSpec};
 use efc_testkit::oss::{OssOptions, OssServer};
 use efc_testkit::{Ganesha, S3Target, scratch};
 use tempfile::TempDir;
@@ -60,6 +60,26 @@ impl Source {
     /// Returns the endpoint and access key, if the source is an object store.
     pub fn target(&self) -> Option<S3Target> {
         self.s3.as_ref().map(OssServer::target)
+    }
+
+    /// Creates a dataset of the source, with further arguments.
+    ///
+    /// # Errors
+    /// Fails with the output of the command.
+    pub fn create_dataset(&self, name: &str, more: &[&str]) -> anyhow::Result<()> {
+        let (url, options) = self.address();
+        let options = options.iter().filter(|option| !option.starts_with("acregmin")).flat_map(|option| ["-O", option]);
+        let args = ["dataset", "create", name, &url].into_iter().chain(options).chain(more.iter().copied());
+        self.cluster.efc(&Vec::from_iter(args)).map(drop)
+    }
+
+    /// Starts a gateway of the cluster, with the keys of the source.
+    ///
+    /// # Errors
+    /// See [`Gateway::start`].
+    pub fn gateway(&self, args: &[&str]) -> anyhow::Result<Gateway> {
+        let (target, masters) = (self.target().unwrap_or_default(), self.cluster.master_addrs());
+        Gateway::start(&[&["--master", &masters], args].concat(), &target.env())
     }
 
     /// Mounts the source as a client of the cluster.

@@ -34,7 +34,8 @@ const RESIZE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The external or embedded cluster that a mount uses.
 pub struct MountCluster {
-    pub(crate) masters: Vec<String>,
+    /// The addresses of the masters.
+    pub masters: Vec<String>,
     /// The certificate that this mount presents, and the authority that it trusts.
     pub trust: Trust,
     /// The same for the mount's own HTTP server. An embedded cluster needs no certificate, but that
@@ -84,6 +85,12 @@ impl MountCluster {
             embedded: Some(embedded),
             remembered,
         })
+    }
+
+    /// Returns the same cluster for another dataset of this process.
+    pub(crate) fn for_another(&self) -> MountCluster {
+        let (masters, trust, http_trust) = (self.masters.clone(), self.trust.clone(), self.http_trust.clone());
+        MountCluster { masters, trust, http_trust, embedded: None, remembered: Arc::default() }
     }
 
     /// Returns the tier sizes of the embedded worker, if there is one.

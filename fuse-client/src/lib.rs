@@ -13,6 +13,8 @@
 //! - [`supervisor`] replaces a mount process that dies, and [`remembered`] lets the successor start
 //!   without the masters.
 //!
+//! [`headless`] starts the same sources for a user that is not the kernel.
+//!
 //! Managing a running mount:
 //!
 //! - [`control`] and [`control_handler`] serve commands such as `efc stats`.
@@ -27,6 +29,7 @@ pub mod control_handler;
 mod dirs;
 pub mod embedded;
 mod fuse;
+pub mod headless;
 pub mod kernel;
 pub mod launch;
 mod live;

@@ -151,7 +151,7 @@ pub(crate) async fn resolve(source: &SourceArg, options: &MountOptions, remember
 /// Writers need leases to see each other's changes and locks. A read-write mount therefore turns a
 /// TTL into `strict`, where the TTL applies only to changes that bypass EFC. Tenants are the
 /// exception, because they cannot hold leases.
-fn default_consistency(offered: Option<Consistency>, read_write: bool, is_tenant: bool) -> Consistency {
+pub(crate) fn default_consistency(offered: Option<Consistency>, read_write: bool, is_tenant: bool) -> Consistency {
     match offered.unwrap_or_default() {
         Consistency::Ttl(ttl) if read_write && !is_tenant => Consistency::Strict(ttl),
         other => other,

@@ -51,6 +51,40 @@ backup:
   # Instead of a Secret: a service account with a cloud role (IRSA or RRSA). Add secret=oidc above.
   serviceAccount: ""
 
+# Runs `efc sync` on a schedule (see docs/SYNC.md). The workers copy the files. For example:
+#   images:
+#     schedule: "0 * * * *"
+#     args: [dataset://images, --mirror, --delete]
+#     envSecret: ""       # a Secret of environment variables, such as AWS_ACCESS_KEY_ID
+#     secrets: []         # Secrets with akId and akSecret, for secret=dir:/etc/efc/keys/NAME
+#     serviceAccount: ""  # for a cloud role
+#     memory: 2Gi
+syncs: {}
+
+# Serves the datasets over S3 and WebHDFS on port 7490 (see docs/GATEWAY.md).
+gateway:
+  replicas: 0
+  # The name of a Secret of type kubernetes.io/tls. Without one, set noTls.
+  tlsSecret: ""
+  noTls: false
+  # The name of a Secret whose entry `keys` has the clients' keys. Without one, set anonymous.
+  keysSecret: ""
+  anonymous: false
+  # Mount options. Add rw to allow writing.
+  options: ""
+  # The credentials for the stores: a Secret of environment variables, such as AWS_ACCESS_KEY_ID, or
+  # a service account with a cloud role.
+  envSecret: ""
+  serviceAccount: ""
+  # A NAS gives the gateway the rights of this user.
+  uid: 65532
+  gid: 65532
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 4Gi}
+  nodeSelector: {}
+  tolerations: []
+
 workers:
   # The cache sizes on each node.
   memory: 1GiB
@@ -132,7 +166,7 @@ sidecars:
     limits: {memory: 1Gi}
 
 monitoring:
-  # Scrapes masters and workers, and adds an alert for masters without a leader. Needs the
+  # Scrapes masters, workers and gateways, and adds an alert for masters without a leader. Needs the
   # Prometheus operator.
   podMonitor: false
 

@@ -8,15 +8,16 @@
 //! The webhook never rejects a pod, so its failures cannot affect unrelated pods. If a required
 //! sidecar is missing, the volume fails to mount and the CSI driver reports why.
 
+use crate::DRIVER;
 use crate::api::Api;
 use crate::node::SIDECAR;
-use crate::{DRIVER, https};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use base64::Engine;
 use clap::Args;
 use efc_common::cli::LogArgs;
 use efc_common::{Error, Kind, Result};
+use efc_trust::https;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -73,7 +74,7 @@ impl InjectArgs {
                 tokio::time::sleep(SHUTDOWN_DELAY).await;
             };
             tokio::select! {
-                () = https::serve(listener, &self.certificate, app) => {}
+                () = https::serve(listener, Some(&self.certificate), app) => {}
                 () = end => {}
             }
             Ok(())

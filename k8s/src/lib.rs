@@ -14,7 +14,6 @@
 //! profile      chooses mount options for training, serving and checkpoints
 //! register     registers the driver with kubelet
 //! inject       is the admission webhook that adds sidecars to pods
-//! https        is the server for that webhook
 //! place        keeps the masters' pods on the nodes that have their state
 //! fluid        runs EFC as a runtime of Fluid, a dataset orchestrator
 //! api          is a client for the Kubernetes API
@@ -34,7 +33,6 @@ mod attributes;
 mod certificate;
 mod controller;
 mod fluid;
-pub mod https;
 mod identity;
 mod inject;
 mod keys;

@@ -163,7 +163,7 @@ impl VolumeSpec {
 
     /// Returns whether the source may need an access key.
     pub(crate) fn takes_key(&self) -> bool {
-        self.dataset().is_some() || kind_of(&self.source).is_some_and(|kind| kind.is_object_store())
+        self.dataset().is_some() || kind_of(&self.source).is_some_and(|kind| kind.takes_keys())
     }
 
     /// Returns whether the mount may write to its source. Even a read-only one stores its trace, or

@@ -91,6 +91,7 @@ messages! {
     19 Offer: "Gives the owner a segment that the client has uploaded.";
     20 Replicate: "Changes the files that a worker holds until the store has them.";
     21 Scan: "Requests one page of a listing from the origin.";
+    22 Transfer: "Copies a file from one origin to another.";
 }
 
 /// A complete frame, including its payload.

@@ -168,9 +168,19 @@ impl Connection {
 /// # Errors
 /// See [`Connection::send`].
 pub fn request(method: &str, url: &str, body: &[u8]) -> Result<HttpResponse> {
+    request_with(method, url, &[], body)
+}
+
+/// Like [`request`], with further headers.
+///
+/// # Errors
+/// See [`Connection::send`].
+pub fn request_with(method: &str, url: &str, headers: &[(&str, &str)], body: &[u8]) -> Result<HttpResponse> {
     let rest = url.strip_prefix("http://").context("only http:// URLs are supported")?;
     let slash = rest.find('/').unwrap_or(rest.len());
     let (authority, target) = (&rest[..slash], &rest[slash..]);
-    let headers = [("host".to_string(), authority.to_string()), ("connection".into(), "close".into())];
+    let usual = [("host", authority), ("connection", "close")];
+    let headers =
+        Vec::from_iter(usual.iter().chain(headers).map(|(name, value)| (name.to_string(), value.to_string())));
     Connection::open(authority)?.send(method, if target.is_empty() { "/" } else { target }, &headers, body)
 }

@@ -1,14 +1,15 @@
 //! Servers and utilities for tests. This crate is never linked into the product.
 //!
 //! It implements two object stores ([`oss`], [`s3ro`]) and launches third-party servers
-//! ([`ganesha`], [`minio`], [`moto`], [`weed`]). Every `start` function blocks until its server is
-//! ready. The server stops when it is dropped, including after a panic. Each one has its own ports,
-//! so any number can run concurrently, in one test process or in several.
+//! ([`emulators`], [`ganesha`], [`minio`], [`moto`], [`weed`]). Every `start` function blocks until
+//! its server is ready. The server stops when it is dropped, including after a panic. Each one has
+//! its own ports, so any number can run concurrently, in one test process or in several.
 //!
 //! `./run setup` installs the third-party servers. If one is missing, the error says to run that
 //! command.
 
 pub mod data;
+pub mod emulators;
 pub mod fuse;
 pub mod ganesha;
 pub mod http;
@@ -27,6 +28,7 @@ pub mod weed;
 pub mod xml;
 
 pub use data::{Manifest, Profile, make_tree};
+pub use emulators::Emulator;
 pub use fuse::FuseGuard;
 pub use ganesha::{Ganesha, GaneshaOptions};
 pub use minio::Minio;

@@ -19,6 +19,7 @@ pub mod authority;
 pub mod blocks;
 pub mod files;
 pub mod http;
+pub mod https;
 pub mod issuance;
 pub mod link;
 mod local;

@@ -6,6 +6,10 @@ use std::time::Duration;
 /// The preferred I/O size reported to applications, in bytes.
 pub const IO_BYTES: u32 = 1 << 20;
 
+/// Starts the names under which a gateway keeps unfinished uploads. They are hidden like those of
+/// removed files, unless a [`DirPage`] asks for them.
+pub const UPLOAD_PREFIX: &str = ".efc-removed-upload";
+
 /// Identifies a request and the process that made it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Caller {
@@ -126,6 +130,11 @@ pub trait DirPage: Send + 'static {
     /// Returns whether entries should carry attributes. Each entry with a node id then counts as a
     /// lookup. Other entries have only an inode number and a file type.
     fn plus(&self) -> bool;
+
+    /// Returns whether to include the names that start with [`UPLOAD_PREFIX`].
+    fn shows_uploads(&self) -> bool {
+        false
+    }
 
     /// Returns whether an entry with this name fits in the page.
     fn fits(&self, name: &[u8]) -> bool;

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 /// How long the server's consent is remembered.
 const CONSENT_TTL: Duration = Duration::from_secs(60);
+const MIRROR_PATIENCE: Duration = Duration::from_secs(3);
 const CONSENTS_MAX: u64 = 4096;
 
 /// The owner, group and mode of a node.
@@ -73,7 +74,13 @@ impl Users {
         if !backend.capabilities().checks_users {
             return Ok(Users::unchecked(backend));
         }
-        let trusts_root = User::own().uid == 0 && trusts_root(origin, config.read_write).await?;
+        let asking = trusts_root(origin, config.read_write);
+        let trusts_root = match origin.spec.mirror.is_some() && backend.capabilities().is_index {
+            _ if User::own().uid != 0 => false,
+            // A mirrored snapshot needs the server only for files that are not public.
+            true => matches!(tokio::time::timeout(MIRROR_PATIENCE, asking).await, Ok(Ok(true))),
+            false => asking.await?,
+        };
         // Options such as `uid` open the files to users whom the server would refuse.
         let acts_for_callers = config.keeps_permissions() || config.read_write && !trusts_root;
         Ok(Users { acts_for_callers, trusts_root, ..Users::unchecked(backend) })

@@ -24,30 +24,30 @@
 //! expensive to compute, so the client omits it until the store rejects an upload for that reason.
 
 use super::body::{RequestBody, total};
-use super::credentials::{Credentials, LoadedKeys};
-use super::error::{self, Label, StoreInfo};
+use super::credentials::{Credentials, LoadedKeys, Signer, bearer};
+use super::error::{self, StoreInfo};
 use super::put::{now, response_date};
 use super::route::{Route, Router};
 use super::settings::{
     check_bucket, defaults, flag, host_name, invalid, path_style, request_timeout, signature, split_endpoint,
 };
 use super::sign::{self, RequestSigner, Target};
+use super::{azure, google};
 use crate::progress::{self, SendMeter};
 use bytes::Bytes;
 use efc_common::source::{SourceKind, SourceSpec};
 use efc_common::{Error, Kind, Result, Retry};
-use http::header::{CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
 use http::uri::PathAndQuery;
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::client::legacy::connect::capture_connection;
-use parking_lot::RwLock;
 use percent_encoding::percent_decode_str;
 use std::borrow::Cow;
 use std::fmt::{self, Display};
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 use tracing::trace;
 
@@ -72,15 +72,16 @@ pub(crate) enum Dialect {
     S3,
     /// The native protocol of Alibaba Cloud OSS.
     Oss,
+    /// Azure's Blob service.
+    Azure,
+    /// The JSON API of Google Cloud Storage.
+    Google,
 }
 
 impl Dialect {
-    /// Returns the argument that matches this dialect.
+    /// Returns `oss` for OSS, and otherwise `s3`.
     pub(crate) fn pick<T>(self, s3: T, oss: T) -> T {
-        match self {
-            Dialect::S3 => s3,
-            Dialect::Oss => oss,
-        }
+        if self == Dialect::Oss { oss } else { s3 }
     }
 }
 
@@ -122,9 +123,9 @@ pub(crate) struct BucketClient {
     router: Router,
     /// The route through the endpoint.
     route: Route,
-    signer: RequestSigner,
-    /// Replacing the credentials does not affect requests that are already in flight.
-    credentials: RwLock<Arc<Credentials>>,
+    /// `None` unless the store signs like S3 or OSS.
+    signer: Option<RequestSigner>,
+    pub(crate) keys: Signer,
     /// The seconds by which the store's clock is ahead of ours, once it has refused our time.
     skew: AtomicI64,
     hash_payload: bool,
@@ -144,28 +145,31 @@ impl BucketClient {
         let dialect = match spec.kind {
             SourceKind::S3 => Dialect::S3,
             SourceKind::Oss => Dialect::Oss,
+            SourceKind::Azure => Dialect::Azure,
+            SourceKind::Google => Dialect::Google,
             other => return Err(invalid(format!("{}:// is not an object store", other.scheme()))),
         };
         check_bucket(&spec.bucket)?;
         let (scheme, service, path) = split_endpoint(&spec.endpoint);
         let (router, mut path) = (Router::new(spec), Vec::from_iter(percent_decode_str(path)));
-        let host = if path_style(spec, scheme, service)? {
+        let host = if dialect == Dialect::Google {
+            router.host(scheme, service)?
+        } else if dialect == Dialect::Azure || path_style(spec, scheme, service)? {
             path.extend(format!("/{}", spec.bucket).bytes());
             router.host(scheme, service)?
         } else {
             router.host(scheme, &format!("{}.{service}", spec.bucket))?
         };
-        let about = StoreInfo {
-            bucket: spec.bucket.clone(),
-            endpoint: spec.endpoint.clone(),
-            credentials: Label::new(credentials.label()),
-        };
-        let signer = RequestSigner::new(signature(spec, dialect, service)?);
+        let keys = Signer::new(credentials);
+        let about =
+            StoreInfo { bucket: spec.bucket.clone(), endpoint: spec.endpoint.clone(), credentials: keys.label() };
+        let signer =
+            spec.kind.is_like_s3().then(|| signature(spec, dialect, service)).transpose()?.map(RequestSigner::new);
         Ok(BucketClient {
             router,
             route: Route { host, path: sign::encode_path(&path) + "/" },
             signer,
-            credentials: RwLock::new(Arc::new(credentials)),
+            keys,
             skew: AtomicI64::new(0),
             hash_payload: flag(spec, "payload_hash")?.unwrap_or(scheme != "https"),
             wants_md5: AtomicBool::new(false),
@@ -183,28 +187,16 @@ impl BucketClient {
         self.dialect == Dialect::S3 && (host.ends_with(".amazonaws.com") || host.ends_with(".amazonaws.com.cn"))
     }
 
-    /// Returns whether the store is Amazon S3 or OSS. These need none of our workarounds for stores
-    /// that imitate S3, such as those for differing ETags or for unpacked content.
+    /// Returns whether the store speaks its own protocol. It then needs none of our workarounds for
+    /// stores that imitate S3, such as those for differing ETags or for unpacked content.
     pub(crate) fn is_original(&self) -> bool {
-        self.dialect == Dialect::Oss || self.is_amazon()
-    }
-
-    /// Signs all future requests with the credentials of `other`.
-    pub(crate) fn replace_credentials(&self, other: &BucketClient) {
-        let credentials = other.credentials();
-        self.about.credentials.replace(credentials.label());
-        *self.credentials.write() = credentials;
-    }
-
-    /// Returns the provider of the keys that requests are signed with.
-    pub(crate) fn credentials(&self) -> Arc<Credentials> {
-        self.credentials.read().clone()
+        self.dialect != Dialect::S3 || self.is_amazon()
     }
 
     /// Sends `call`. A 2xx response is returned with its body unread, and any other status becomes
     /// an error.
     pub(crate) async fn send(&self, call: &StoreRequest<'_>) -> Result<Response<Incoming>> {
-        let credentials = self.credentials();
+        let credentials = self.keys.credentials();
         let held = credentials.get().await?;
         let (has_md5, skew) = (self.wants_md5.load(Relaxed), self.skew.load(Relaxed));
         let mut response = self.exchange(call, held.as_deref()).await?;
@@ -330,10 +322,10 @@ impl BucketClient {
     async fn payload(&self, body: &[Bytes]) -> Result<Cow<'static, str>> {
         let size = total(body);
         match self.dialect {
-            Dialect::Oss => Ok(sign::UNSIGNED.into()),
             Dialect::S3 if size == 0 => Ok(sign::EMPTY_SHA256.into()),
             Dialect::S3 if size > HASH_ALWAYS_BYTES && !self.hash_payload => Ok(sign::UNSIGNED.into()),
             Dialect::S3 => Ok(hashed(body, sign::hash).await?.into()),
+            _ => Ok(sign::UNSIGNED.into()),
         }
     }
 
@@ -379,7 +371,14 @@ impl BucketClient {
         payload: &str,
         md5: Option<&str>,
     ) -> Result<http::Request<RequestBody>> {
-        let mut path = route.path.clone() + &sign::encode_path(call.key);
+        if matches!(self.dialect, Dialect::Azure | Dialect::Google) && str::from_utf8(call.key).is_err() {
+            return Err(invalid("the name of an object must be UTF-8".into()));
+        }
+        let mut path = match self.dialect {
+            Dialect::Google => route.path.clone() + &google::path(&self.about.bucket, call),
+            Dialect::Azure if call.key.is_empty() => route.path.trim_end_matches('/').into(),
+            _ => route.path.clone() + &sign::encode_path(call.key),
+        };
         let mut query: Vec<(String, String)> =
             call.query.iter().map(|(name, value)| ((*name).to_string(), sign::encode_query(value))).collect();
         query.sort();
@@ -392,7 +391,7 @@ impl BucketClient {
             let name = self.dialect.pick("x-amz-request-payer", "x-oss-request-payer");
             headers.insert(HeaderName::from_static(name), HeaderValue::from_static("requester"));
         }
-        if let Some(held) = held {
+        if let Some((held, signer)) = held.zip(self.signer.as_ref()) {
             let target = Target {
                 method: call.method.as_str(),
                 host: route.host.name.as_bytes(),
@@ -403,7 +402,7 @@ impl BucketClient {
                 payload,
             };
             let secs = u64::try_from(now() + self.skew.load(Relaxed)).unwrap_or(0);
-            self.signer.sign(&held.keys, UNIX_EPOCH + Duration::from_secs(secs), &target, &mut headers)?;
+            signer.sign(&held.keys, UNIX_EPOCH + Duration::from_secs(secs), &target, &mut headers)?;
         }
         headers.insert(HOST, route.host.name.clone());
         if let Some(auth) = &route.host.proxy_auth {
@@ -426,6 +425,11 @@ impl BucketClient {
             .body(RequestBody::new(call.body))
             .map_err(too_long)?;
         *request.headers_mut() = headers;
+        match (self.dialect, held.map(|held| &held.keys)) {
+            (Dialect::Azure, keys) => azure::authorize(&mut request, keys)?,
+            (Dialect::Google, Some(keys)) => _ = request.headers_mut().insert(AUTHORIZATION, bearer(keys)?),
+            _ => {}
+        }
         Ok(request)
     }
 }
@@ -486,7 +490,11 @@ mod tests {
             ("s3.storage.corp.example", "us-east-1"),
         ] {
             let c = client("s3://b", &[("endpoint", &format!("http://{endpoint}"))]).expect(endpoint);
-            assert_eq!(c.signer.signature, Signature::S3 { region: region.into() }, "{endpoint}");
+            assert_eq!(
+                c.signer.as_ref().expect("a signer").signature,
+                Signature::S3 { region: region.into() },
+                "{endpoint}"
+            );
         }
     }
 
@@ -542,7 +550,11 @@ mod tests {
             ),
             ("oss://b", &[("endpoint", "http://h"), ("sig", "v1")], Signature::OssV1),
         ] {
-            assert_eq!(client(url, options).expect(url).signer.signature, signature, "{options:?}");
+            assert_eq!(
+                client(url, options).expect(url).signer.as_ref().expect("a signer").signature,
+                signature,
+                "{options:?}"
+            );
         }
     }
 

@@ -16,17 +16,20 @@
 
 mod identity;
 mod load;
+mod token;
 
 pub use identity::{AssumedRole, WebIdentity};
+pub(crate) use token::{BEARER, SAS, bearer, keys_with};
 
 use super::environment;
+use super::error::Label;
 use efc_common::error::Reason;
 use efc_common::source::{SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result, Retry};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use load::Loader;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use reqsign_core::{Env, OsEnv};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -98,6 +101,50 @@ struct RefreshState {
     has_worked: bool,
     /// Whether the last refresh has failed.
     is_failing: bool,
+}
+
+/// A handle to a backend's credentials, which can be replaced while the backend is in use.
+#[derive(Clone)]
+pub struct Signer {
+    credentials: Arc<RwLock<Arc<Credentials>>>,
+    label: Label,
+}
+
+impl Signer {
+    pub(crate) fn new(credentials: Credentials) -> Signer {
+        Signer { label: Label::new(credentials.label()), credentials: Arc::new(RwLock::new(Arc::new(credentials))) }
+    }
+
+    /// Returns the provider of the keys that requests are signed with.
+    pub(crate) fn credentials(&self) -> Arc<Credentials> {
+        self.credentials.read().clone()
+    }
+
+    pub(crate) fn label(&self) -> Label {
+        self.label.clone()
+    }
+
+    /// Switches to the credentials of `other`. Requests in flight keep the old credentials.
+    pub fn replace(&self, other: &Signer) {
+        let credentials = other.credentials();
+        self.label.replace(credentials.label());
+        *self.credentials.write() = credentials;
+    }
+
+    /// Declares that the store has accepted these credentials before. If it rejects them now,
+    /// requests wait for new keys instead of failing.
+    pub fn assume_accepted(&self) {
+        self.credentials().assume_accepted();
+    }
+
+    /// Returns the access keys to send to workers, or `None` if requests are not signed. A worker
+    /// does not load credentials that a caller names.
+    ///
+    /// # Errors
+    /// Fails if the keys cannot be loaded.
+    pub async fn keys_to_send(&self) -> Result<Option<StaticKeys>> {
+        self.credentials().keys_to_send().await
+    }
 }
 
 /// The provider of access keys for one source.

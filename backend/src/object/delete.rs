@@ -129,8 +129,8 @@ impl ObjectBackend {
         ];
         // Only OSS can URL-encode the keys in its response.
         let query: &[(&'static str, &[u8])] = match self.client.dialect {
-            Dialect::S3 => &[("delete", b"")],
             Dialect::Oss => &[("delete", b""), ("encoding-type", b"url")],
+            _ => &[("delete", b"")],
         };
         let call = StoreRequest { query, headers, body: &body, ..StoreRequest::new(Method::POST, b"") };
         let answer = self.client.send(&call).await?;

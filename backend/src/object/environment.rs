@@ -1,4 +1,4 @@
-//! Reads the environment variables and configuration files that standard S3 and OSS tools use.
+//! Reads the environment variables and configuration files that each store's own tools use.
 //!
 //! [`options_from_env`] returns the endpoint and the region. The mount command reads them once and
 //! stores them as mount options, because workers and later mount processes may have a different
@@ -8,16 +8,26 @@
 //! module tries these keys before it asks other providers.
 
 use super::client::Dialect;
+use super::credentials::{BEARER, SAS, keys_with};
 use super::settings::{host_name, region_in, split_endpoint};
+use crate::hub::NO_TOKEN;
 use efc_common::source::{Secret, SourceKind, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;
 use reqsign_aws_v4::SharedConfig;
 use reqsign_core::{Context, Env, FileRead, OsEnv};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-/// Returns the `endpoint` and `region` options that the environment sets for the URL `source`.
-/// Options that are already in `given` are omitted.
+/// A field of Azure's connection string, and the variables that can hold the same.
+type AzureSetting = (&'static str, &'static [&'static str]);
+const AZURE_ENDPOINT: AzureSetting = ("BlobEndpoint", &["AZURE_STORAGE_ENDPOINT"]);
+const AZURE_ACCOUNT: AzureSetting = ("AccountName", &["AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"]);
+const AZURE_KEY: AzureSetting = ("AccountKey", &["AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY"]);
+const AZURE_SAS: AzureSetting = ("SharedAccessSignature", &["AZURE_STORAGE_SAS_TOKEN", "AZURE_STORAGE_SAS_KEY"]);
+
+/// Returns the `endpoint`, `region` and `account` options that the environment sets for the URL
+/// `source`. Options that are already in `given` are omitted.
 ///
 /// # Errors
 /// Returns [`Kind::Invalid`] if a configuration file cannot be parsed.
@@ -26,7 +36,19 @@ pub fn options_from_env(source: &str, given: &BTreeMap<String, String>) -> Resul
 }
 
 fn options(source: &str, given: &BTreeMap<String, String>, env: impl Env) -> Result<BTreeMap<String, String>> {
+    let only = |found: &[(&str, Option<String>)]| {
+        let found = found.iter().filter(|_| !given.contains_key("endpoint") && !given.contains_key("account"));
+        Ok(found.filter_map(|(name, value)| Some((name.to_string(), value.clone()?))).collect())
+    };
     let (dialect, (endpoint, region)) = match source.split_once("://") {
+        Some(("az", _)) => {
+            return only(&[("endpoint", azure(&env, AZURE_ENDPOINT)), ("account", azure(&env, AZURE_ACCOUNT))]);
+        }
+        Some(("gs", _)) => {
+            let with_scheme = |host: String| if host.contains("://") { host } else { format!("http://{host}") };
+            return only(&[("endpoint", variable(&env, "STORAGE_EMULATOR_HOST").map(with_scheme))]);
+        }
+        Some(("hf", _)) => return only(&[("endpoint", variable(&env, "HF_ENDPOINT"))]),
         _ if given.contains_key("endpoint") && given.contains_key("region") => return Ok(BTreeMap::new()),
         Some(("s3", _)) => (Dialect::S3, of_aws(env)?),
         Some(("oss", _)) => (Dialect::Oss, of_oss(&env)),
@@ -77,11 +99,38 @@ pub(super) fn keys(kind: SourceKind, env: &impl Env) -> Option<StaticKeys> {
     const OSS: [&str; 3] = ["OSS_ACCESS_KEY_ID", "OSS_ACCESS_KEY_SECRET", "OSS_SESSION_TOKEN"];
     const ALIBABA: [&str; 3] =
         ["ALIBABA_CLOUD_ACCESS_KEY_ID", "ALIBABA_CLOUD_ACCESS_KEY_SECRET", "ALIBABA_CLOUD_SECURITY_TOKEN"];
-    let sets: &[[&str; 3]] = if kind == SourceKind::Oss { &[OSS, ALIBABA] } else { &[AWS] };
+    let sets: &[[&str; 3]] = match kind {
+        SourceKind::Oss => &[OSS, ALIBABA],
+        SourceKind::Azure => {
+            let key =
+                azure(env, AZURE_ACCOUNT).zip(azure(env, AZURE_KEY)).map(|(account, key)| keys_with(&account, key));
+            return key.or_else(|| Some(keys_with(SAS, azure(env, AZURE_SAS)?)));
+        }
+        SourceKind::Google => return variable(env, "GOOGLE_OAUTH_ACCESS_TOKEN").map(|token| keys_with(BEARER, token)),
+        SourceKind::Hub => return Some(keys_with(BEARER, hub_token(env).unwrap_or(NO_TOKEN.into()))),
+        _ => &[AWS],
+    };
     let found = sets.iter().find_map(|set| complete(set.map(|name| variable(env, name))));
     found.or_else(|| {
         let file = (kind == SourceKind::Oss).then(|| Ossutil::read(env))?;
         complete(["accessKeyID", "accessKeySecret", "stsToken"].map(|field| file.get(field)))
+    })
+}
+
+fn azure(env: &impl Env, (field, variables): AzureSetting) -> Option<String> {
+    variables.iter().find_map(|name| variable(env, name)).or_else(|| {
+        let fields = variable(env, "AZURE_STORAGE_CONNECTION_STRING")?;
+        fields.split(';').find_map(|pair| pair.trim().strip_prefix(field)?.strip_prefix('=')).map(Into::into)
+    })
+}
+
+/// Returns the token in `HF_TOKEN`, or the one that `hf auth login` has stored.
+fn hub_token(env: &impl Env) -> Option<String> {
+    variable(env, "HF_TOKEN").or_else(|| {
+        let home =
+            variable(env, "HF_HOME").map(PathBuf::from).or_else(|| Some(env.home_dir()?.join(".cache/huggingface")));
+        let file = variable(env, "HF_TOKEN_PATH").map(PathBuf::from).or_else(|| Some(home?.join("token")));
+        Some(fs_err::read_to_string(file?).ok()?.trim().to_string()).filter(|token| !token.is_empty())
     })
 }
 

@@ -9,7 +9,9 @@ use efc_common::error::Reason;
 use efc_common::{Error, Kind, Retry};
 use http::{HeaderMap, StatusCode};
 use parking_lot::RwLock;
+use serde_json::Value;
 use std::fmt;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 /// The details about a store that error messages include.
@@ -24,12 +26,12 @@ pub(crate) struct StoreInfo {
 }
 
 /// A description of the credentials, which is updated when they are replaced.
-#[derive(Debug)]
-pub(crate) struct Label(RwLock<String>);
+#[derive(Debug, Clone)]
+pub(crate) struct Label(Arc<RwLock<String>>);
 
 impl Label {
     pub(crate) fn new(text: impl Into<String>) -> Label {
-        Label(RwLock::new(text.into()))
+        Label(Arc::new(RwLock::new(text.into())))
     }
 
     pub(crate) fn replace(&self, text: impl Into<String>) {
@@ -75,6 +77,13 @@ impl Document {
             }
             Ok(())
         });
+        // Google answers in JSON.
+        if let Some(text) =
+            serde_json::from_slice::<Value>(body).ok().as_ref().and_then(|v| v["error"]["message"].as_str())
+        {
+            d.message = text.chars().take(QUOTE_CHARS).collect();
+            d.code = "Refused".into();
+        }
         d
     }
 
@@ -100,7 +109,12 @@ impl Document {
 /// Builds the error for a failed response, and also returns the parsed error document.
 pub(crate) fn refused(about: &StoreInfo, status: StatusCode, headers: &HeaderMap, body: &[u8]) -> (Error, Document) {
     let mut d = Document::parse(body);
-    for name in ["x-amz-request-id", "x-oss-request-id"] {
+    if let Some(code) = headers.get("x-ms-error-code").and_then(|v| v.to_str().ok()) {
+        d.code = super::azure::usual_code(code).chars().take(QUOTE_CHARS).collect();
+    } else if status == StatusCode::UNAUTHORIZED && d.code == "Refused" {
+        d.code = "InvalidToken".into();
+    }
+    for name in ["x-amz-request-id", "x-oss-request-id", "x-ms-request-id"] {
         if let (true, Some(v)) = (d.request_id.is_empty(), headers.get(name).and_then(|v| v.to_str().ok())) {
             d.request_id = v.chars().take(QUOTE_CHARS).collect();
         }

@@ -9,6 +9,8 @@
 //! The decimal reading therefore wins if both are valid, or if it has no type bits (`420`).
 //! Unparsable values stay in [`Metadata::other`], so that a copy preserves them.
 //!
+//! Azure allows no `-` in a name, so our own names have `_` there.
+//!
 //! Stores do not carry an object's storage class and encryption over to a copy or a new version, so
 //! we read them from each HEAD and send them with each change.
 
@@ -60,7 +62,7 @@ pub(crate) fn tag_count(dialect: Dialect) -> &'static str {
 }
 
 fn prefix(dialect: Dialect) -> &'static str {
-    dialect.pick("x-amz-meta-", "x-oss-meta-")
+    if dialect == Dialect::Azure { "x-ms-meta-" } else { dialect.pick("x-amz-meta-", "x-oss-meta-") }
 }
 
 /// Encodes metadata as request headers.
@@ -80,7 +82,8 @@ pub(crate) fn headers(dialect: Dialect, m: &Metadata) -> Result<Vec<(HeaderName,
     }
     let mut out = Vec::with_capacity(own.len() + 1 + m.headers.len());
     for (name, value) in own {
-        let name = HeaderName::from_bytes([prefix(dialect), name].concat().as_bytes());
+        let name = if dialect == Dialect::Azure { name.replacen("efc-", "efc_", 1) } else { name.into() };
+        let name = HeaderName::from_bytes([prefix(dialect), &name].concat().as_bytes());
         out.push((name.map_err(|_| unsendable())?, value_of(&value)?));
     }
     if let Some(content_type) = &m.content_type {
@@ -163,7 +166,8 @@ pub(crate) fn read(dialect: Dialect, headers: &HeaderMap) -> Metadata {
             _ => false,
         };
         if !known {
-            m.other.insert(name.to_string(), value);
+            m.other
+                .insert(if dialect == Dialect::Azure { name.replacen("efc_", "efc-", 1) } else { name.into() }, value);
         }
     }
     m

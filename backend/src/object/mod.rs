@@ -1,9 +1,10 @@
-//! The backend for object stores, with native S3 and OSS clients.
+//! The backend for object stores.
 //!
-//! The two protocols differ only in signatures, a few headers and error codes. This file implements
-//! [`Backend`]. A directory is a key prefix that ends in `/`. It may have a *marker*, an empty
-//! object whose key is that prefix. Calls use a single request where the protocol allows, and never
-//! send a HEAD for information that a listing provides.
+//! S3 and OSS differ only in signatures, a few headers and error codes. `azure` and `google` have
+//! what is different in those stores. This file implements [`Backend`]. A directory is a key prefix
+//! that ends in `/`. It may have a *marker*, an empty object whose key is that prefix. Calls use a
+//! single request where the protocol allows, and never send a HEAD for information that a listing
+//! provides.
 //!
 //! This module does not retry transient errors, because a wrapper around the backend does.
 //! [`Backend::read`] yields bytes of exactly the requested version, or fails.
@@ -21,16 +22,18 @@
 //!   enforces.
 
 mod attributes;
+mod azure;
 mod body;
 mod change;
 mod client;
 pub(crate) mod copy;
-mod credentials;
+pub(crate) mod credentials;
 pub(crate) mod delete;
 mod directory;
 mod document;
 mod environment;
 mod error;
+mod google;
 mod history;
 mod list;
 mod listed;
@@ -48,17 +51,19 @@ mod subtree;
 mod version;
 pub(crate) mod xattrs;
 
+pub(crate) use azure::Blobs;
 pub use copy::by_parts as copy_by_parts;
-pub use credentials::{AssumedRole, WebIdentity};
+pub use credentials::{AssumedRole, Signer, WebIdentity};
 pub use directory::cursor_after;
 pub use environment::options_from_env;
 pub(crate) use route::{AFTER_BREAK, is_break};
+pub use version::etag_of;
 
 use crate::objects::{is_forbidden, with_private_mode};
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, SubtreePage, names};
 use async_trait::async_trait;
 use bytes::Bytes;
-use client::{BucketClient, StoreRequest};
+use client::{BucketClient, Dialect, StoreRequest};
 use credentials::Credentials;
 use directory::Cursor;
 use efc_common::id::SourceId;
@@ -102,40 +107,14 @@ pub struct ObjectBackend {
     lacks_batch_delete: AtomicBool,
 }
 
-/// A handle to a backend's credentials, which can be replaced while the backend is in use.
-#[derive(Clone)]
-pub struct Signer(Arc<BucketClient>);
-
-impl Signer {
-    /// Switches to the credentials of `other`. Requests in flight keep the old credentials.
-    pub fn replace(&self, other: &Signer) {
-        self.0.replace_credentials(&other.0);
-    }
-
-    /// Declares that the store has accepted these credentials before. If it rejects them now,
-    /// requests wait for new keys instead of failing.
-    pub fn assume_accepted(&self) {
-        self.0.credentials().assume_accepted();
-    }
-
-    /// Returns the access keys to send to workers, or `None` if requests are not signed. A worker
-    /// does not load credentials that a caller names.
-    ///
-    /// # Errors
-    /// Fails if the keys cannot be loaded.
-    pub async fn keys_to_send(&self) -> Result<Option<StaticKeys>> {
-        self.0.credentials().keys_to_send().await
-    }
-}
-
 impl ObjectBackend {
     /// Returns a handle to this backend's credentials.
     pub fn signer(&self) -> Signer {
-        Signer(self.client.clone())
+        self.client.keys.clone()
     }
 }
 
-/// Creates the backend for an `oss://` or `s3://` source.
+/// Creates the backend for a source in an object store.
 ///
 /// This does no network I/O and needs no tokio runtime until the first request. `keys` are the
 /// literal keys passed with the source. They were either given directly
@@ -148,8 +127,7 @@ pub fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<ObjectBac
     let credentials = Credentials::new(spec, keys)?;
     let client = Arc::new(BucketClient::new(spec, credentials)?);
     let path = Bytes::copy_from_slice(spec.path.as_bytes());
-    let (conditions, rejects_copy_condition, listed, attribute_cache, lacks_list_v2, lacks_batch_delete) =
-        Default::default();
+    let (conditions, rejects_copy_condition, listed, attribute_cache, lacks_list_v2) = Default::default();
     Ok(ObjectBackend {
         client,
         source: spec.id(),
@@ -160,7 +138,7 @@ pub fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<ObjectBac
         attribute_cache,
         history: settings::flag(spec, OLD_VERSIONS)?.unwrap_or(false).then(Default::default),
         lacks_list_v2,
-        lacks_batch_delete,
+        lacks_batch_delete: AtomicBool::new(!spec.kind.is_like_s3()),
     })
 }
 
@@ -179,10 +157,15 @@ impl Backend for ObjectBackend {
     /// HEAD. If that call is forbidden or unsupported, lists one key instead. A prefix with no keys
     /// counts as an empty directory.
     async fn root(&self) -> Result<Node> {
-        let call = StoreRequest { query: &[("location", b"")], ..StoreRequest::new(Method::GET, b"") };
-        match self.client.send(&call).await {
-            Ok(answer) => {
-                self.client.collect(answer.into_body(), LIST_BYTES_MAX).await?;
+        let check = async {
+            if matches!(self.client.dialect, Dialect::Azure | Dialect::Google) {
+                return self.list_keys(&self.path, false, 1, "").await.map(drop);
+            }
+            let call = StoreRequest { query: &[("location", b"")], ..StoreRequest::new(Method::GET, b"") };
+            self.client.collect(self.client.send(&call).await?.into_body(), LIST_BYTES_MAX).await.map(drop)
+        };
+        match check.await {
+            Ok(()) => {
                 let mut root = directory::directory_node(self.path.to_vec(), 0);
                 // Defer reading the marker until a caller needs the attributes.
                 root.attr.partial = !self.path.is_empty();
@@ -325,6 +308,24 @@ impl ObjectBackend {
     /// Lists up to `max` keys that start with `prefix`, in one request. If `fold` is set, keys are
     /// grouped into common prefixes at the next `/`.
     async fn list_keys(&self, prefix: &[u8], fold: bool, max: usize, token: &str) -> Result<ListResponse> {
+        let mut token = token.to_string();
+        loop {
+            let page = match self.client.dialect {
+                Dialect::S3 | Dialect::Oss => return self.list_like_s3(prefix, fold, max, &token).await,
+                Dialect::Azure => azure::list(&self.client, prefix, fold, max, &token).await?,
+                Dialect::Google => google::list(&self.client, prefix, fold, max, &token).await?,
+            };
+            // These stores send empty pages, which a lookup would take for a missing key.
+            match &page.next {
+                Some(next) if *next != token && page.objects.is_empty() && page.prefixes.is_empty() => {
+                    token.clone_from(next)
+                }
+                _ => return Ok(page),
+            }
+        }
+    }
+
+    async fn list_like_s3(&self, prefix: &[u8], fold: bool, max: usize, token: &str) -> Result<ListResponse> {
         let (max, marker) = (max.to_string(), list::marker_in(token));
         let mut query: Vec<(&'static str, &[u8])> = vec![("encoding-type", b"url"), ("max-keys", max.as_bytes())];
         if !prefix.is_empty() {

@@ -15,7 +15,7 @@ use super::list::Object;
 use super::metadata::{self, DIRECTORY_TYPE};
 use super::read::{ACCEPT_GZIP, is_packed};
 use super::version::{ETAG_BYTES_MAX, ParsedLocator, Version, bare_etag, key_of, parse_locator};
-use super::{ObjectBackend, document, head_version, last_modified, sign};
+use super::{ObjectBackend, document, google, head_version, last_modified, sign};
 use crate::objects::{Body, Condition, Metadata, TAGS_OF};
 use bytes::Bytes;
 use efc_common::node::Node;
@@ -229,6 +229,9 @@ impl ObjectBackend {
 
     /// Returns the headers of the object as it is stored. `read` explains the two requests.
     pub(super) async fn head_raw(&self, key: &[u8]) -> Result<HeaderMap> {
+        if self.client.dialect == Dialect::Google {
+            return google::head(&self.client, key).await;
+        }
         let mut call = StoreRequest::new(Method::HEAD, key);
         if !self.client.is_original() {
             call.headers.push(ACCEPT_GZIP);

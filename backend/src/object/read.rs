@@ -10,8 +10,8 @@
 //! pack other objects on the way. Such a response has the wrong length, and we ask again without.
 
 use super::client::{BucketClient, Dialect, StoreRequest};
-use super::last_modified;
 use super::version::{Version, bare_etag};
+use super::{google, last_modified};
 use crate::ByteStream;
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result, Retry};
@@ -49,14 +49,20 @@ pub(super) async fn read(
     }
     let mut headers =
         vec![(header::RANGE, header_value(format!("bytes={}-{}", range.start, range.end - 1).as_bytes())?)];
-    if !version.etag.is_empty() {
+    let is_google = client.dialect == Dialect::Google;
+    if is_google {
+        headers.push(ACCEPT_GZIP);
+    } else if !version.etag.is_empty() {
         headers.push((header::IF_MATCH, header_value(&[b"\"", &version.etag[..], b"\""].concat())?));
     }
     if client.dialect == Dialect::Oss {
         // Without this header, OSS returns the whole object for a range past the end.
         headers.push((HeaderName::from_static("x-oss-range-behavior"), HeaderValue::from_static("standard")));
     }
-    let query = &Vec::from_iter(id.map(|id| ("versionId", id.as_bytes())));
+    let query = &match is_google {
+        true => vec![google::CONTENT, ("generation", &version.etag[..])],
+        false => Vec::from_iter(id.map(|id| ("versionId", id.as_bytes()))),
+    };
     let get = |headers| async move {
         let call = StoreRequest { headers, query, ..StoreRequest::new(Method::GET, key) };
         client.send(&call).await.map_err(|e| match e.kind() {
@@ -72,6 +78,10 @@ pub(super) async fn read(
             || check(response.status(), response.headers(), version, &range).is_err())
     {
         response = get(headers).await?;
+    }
+    if is_google {
+        let generation = google::generation(client, key, response.headers()).await?;
+        response.headers_mut().insert(header::ETAG, generation);
     }
     check(response.status(), response.headers(), version, &range)?;
     let state = Body { client: Arc::clone(client), body: response.into_body(), left: range.end - range.start };

@@ -55,7 +55,7 @@ impl ObjectBackend {
                 let from = format!("/{}/{}", self.client.about.bucket, encode_path(source));
                 (Method::PUT, "renameObject", "x-amz-rename-source", from)
             }
-            Dialect::Oss => (Method::POST, "x-oss-rename", "x-oss-rename-source", encode_path(source).to_string()),
+            _ => (Method::POST, "x-oss-rename", "x-oss-rename-source", encode_path(source).to_string()),
         };
         headers.push((HeaderName::from_static(name), header_value(&from)?));
         let call = StoreRequest { query: &[(query, b"")], headers, ..StoreRequest::new(method, target) };

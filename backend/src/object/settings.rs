@@ -166,7 +166,7 @@ pub(super) fn signature(spec: &SourceSpec, dialect: Dialect, service: &str) -> R
             Ok(Signature::OssV4 { region: region.to_string() })
         }
         (Dialect::S3, other) => Err(invalid(format!("sig={other} is not supported for s3://: use v4"))),
-        (Dialect::Oss, other) => Err(invalid(format!("sig={other} is unknown: use v4 or v1"))),
+        (_, other) => Err(invalid(format!("sig={other} is unknown: use v4 or v1"))),
     }
 }
 

@@ -70,6 +70,11 @@ impl Version {
     }
 }
 
+/// Returns the store's ETag in the version of an object, without quotes.
+pub fn etag_of(version: &[u8]) -> Option<String> {
+    String::from_utf8(Version::decode(version).ok()?.etag).ok().filter(|etag| !etag.is_empty())
+}
+
 /// Strips the quotes and any `W/` prefix from an ETag.
 pub(crate) fn bare_etag(text: &[u8]) -> &[u8] {
     let text = text.trim_ascii();

@@ -272,7 +272,7 @@ impl Objects for Retry {
         condition: &Condition,
     ) -> Result<Node> {
         let size = copy::size_of(source.1)?;
-        if size > copy::SINGLE_BYTES_MAX {
+        if size > copy::SINGLE_BYTES_MAX && size > self.limits().await?.copy_bytes_max {
             return copy::by_parts(self, source, target, metadata, condition, copy::PART_BYTES).await;
         }
         let extra = copy_extra_timeout(size);

@@ -1,13 +1,13 @@
 //! Runs the shared read suite against object stores.
 //!
 //! The stores are our OSS test server (which verifies V1 and V4 signatures), its S3 mode, MinIO,
-//! SeaweedFS and moto. Our server is also tested with injected faults. Tests specific to object
-//! stores are in `object_wire.rs`.
+//! SeaweedFS, moto and the emulators of Azure and Google. Our server is also tested with injected
+//! faults. Tests specific to object stores are in `object_wire.rs`.
 
 use crate::suite::{self, BackingStore};
 use efc_backend::connect::connect_counted;
-use efc_common::source::{Secret, SecretRef, SourceSpec, StaticKeys};
-use efc_testkit::{Minio, Moto, OssOptions, OssServer, S3Target, Weed};
+use efc_common::source::{SecretRef, SourceSpec};
+use efc_testkit::{Emulator, Minio, Moto, OssOptions, OssServer, Weed};
 
 /// Direct access to our test server's storage, bypassing HTTP.
 struct DirectStore<'a>(&'a OssServer);
@@ -39,16 +39,16 @@ impl BackingStore for DirectStore<'_> {
     }
 }
 
-/// A real S3 server, filled through its own API.
-struct Remote {
-    target: S3Target,
+/// A real server, filled through its own API.
+struct Remote<'a> {
+    put: &'a (dyn Fn(&[u8], &[u8]) -> anyhow::Result<()> + Sync),
     /// Whether the server treats a backslash as a slash, as SeaweedFS does.
     folds_backslashes: bool,
 }
 
-impl BackingStore for Remote {
+impl BackingStore for Remote<'_> {
     fn put(&self, path: &[u8], data: &[u8]) {
-        self.target.put("bucket", path, data).expect("put");
+        (self.put)(path, data).expect("put");
     }
 
     fn overwrite(&self, _path: &[u8], _data: &[u8]) -> bool {
@@ -81,7 +81,7 @@ async fn run(url: &str, options: &[(&str, &str)], store: &dyn BackingStore, faul
         options.insert("fault".into(), "error=0.05,short=0.05,reset=0.05,seed=20".into());
     }
     let spec = SourceSpec::parse(url, options, SecretRef::Keys).expect("a source");
-    let keys = StaticKeys { id: "efckey".into(), secret: Secret::new("efcsecret"), token: Secret::default() };
+    let keys = crate::objects_suite::keys_for(&spec);
     let origin = connect_counted(&spec, Some(&keys)).await.expect("connect");
     suite::run(origin.backend, store).await;
     let stats = origin.counters.stats();
@@ -126,7 +126,13 @@ async fn seaweedfs_passes_the_read_suite() {
     let target = server.target();
     target.create_bucket("bucket").expect("bucket");
     let endpoint = target.endpoint.clone();
-    run("s3://bucket/", &[("endpoint", &endpoint)], &Remote { target, folds_backslashes: true }, false).await;
+    run(
+        "s3://bucket/",
+        &[("endpoint", &endpoint)],
+        &Remote { put: &|key, data| target.put("bucket", key, data), folds_backslashes: true },
+        false,
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,7 +141,13 @@ async fn moto_passes_the_read_suite() {
     let target = server.target();
     target.create_bucket("bucket").expect("bucket");
     let endpoint = target.endpoint.clone();
-    run("s3://bucket/", &[("endpoint", &endpoint)], &Remote { target, folds_backslashes: false }, false).await;
+    run(
+        "s3://bucket/",
+        &[("endpoint", &endpoint)],
+        &Remote { put: &|key, data| target.put("bucket", key, data), folds_backslashes: false },
+        false,
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,5 +155,25 @@ async fn minio_passes_the_read_suite() {
     let server = Minio::start().expect("minio");
     let target = server.target();
     let endpoint = target.endpoint.clone();
-    run("s3://bucket/", &[("endpoint", &endpoint)], &Remote { target, folds_backslashes: false }, false).await;
+    run(
+        "s3://bucket/",
+        &[("endpoint", &endpoint)],
+        &Remote { put: &|key, data| target.put("bucket", key, data), folds_backslashes: false },
+        false,
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn azurite_passes_the_read_suite() {
+    let server = Emulator::azure().expect("azurite");
+    let store = Remote { put: &|key, data| server.put(key, data), folds_backslashes: true };
+    run("az://bucket/", &[("endpoint", &server.endpoint)], &store, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_google_emulator_passes_the_read_suite() {
+    let server = Emulator::google().expect("an emulator");
+    let store = Remote { put: &|key, data| server.put(key, data), folds_backslashes: false };
+    run("gs://bucket/", &[("endpoint", &server.endpoint)], &store, false).await;
 }

@@ -1,8 +1,8 @@
 //! The shared suite for the `Objects` trait, the write interface of object stores.
 //!
 //! It runs against our OSS test server (which verifies V1 and V4 signatures), its S3 mode, MinIO,
-//! SeaweedFS and moto. Our server is also tested with failing calls and lost responses. Each
-//! store's declared limits select the checks that apply.
+//! SeaweedFS, moto and Azurite. Our server is also tested with failing calls and lost responses.
+//! Each store's declared limits select the checks that apply.
 //!
 //! Writes are verified independently, through the server's memory or a separate client. Edge cases
 //! are in `object_change.rs`.
@@ -12,11 +12,12 @@ use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::object::copy_by_parts;
 use efc_backend::objects::{Body, Condition, DynObjects, Metadata, NativeRename, ObjectLimits};
 use efc_common::node::{FileKind, Node, Time};
-use efc_common::source::{Secret, SecretRef, SourceSpec, StaticKeys};
+use efc_common::source::{Secret, SecretRef, SourceKind, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind};
+use efc_testkit::emulators::AZURE_KEY;
 use efc_testkit::http::Connection;
 use efc_testkit::target::object_path;
-use efc_testkit::{BucketQuirk, Minio, Moto, OssOptions, OssServer, S3Target, Weed};
+use efc_testkit::{BucketQuirk, Emulator, Minio, Moto, OssOptions, OssServer, S3Target, Weed};
 use futures::TryStreamExt;
 use std::collections::BTreeMap;
 
@@ -59,6 +60,27 @@ impl View for S3Target {
     }
 }
 
+impl View for Emulator {
+    fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        let answer = self.blob("GET", key, b"").expect("an answer");
+        (answer.status != 404).then(|| answer.ok().expect("a blob").body)
+    }
+
+    fn headers(&self, key: &[u8]) -> BTreeMap<String, String> {
+        self.blob("HEAD", key, b"").and_then(|answer| answer.ok()).expect("a blob").headers.into_iter().collect()
+    }
+
+    fn put(&self, key: &[u8], body: &[u8]) {
+        Emulator::put(self, key, body).expect("put");
+    }
+}
+
+/// Returns the keys that the test server of `spec` accepts.
+pub(crate) fn keys_for(spec: &SourceSpec) -> StaticKeys {
+    let (id, secret) = if spec.kind == SourceKind::Azure { AZURE_KEY } else { ("efckey", "efcsecret") };
+    StaticKeys { id: id.into(), secret: Secret::new(secret), token: Secret::default() }
+}
+
 /// A server's deviations from the protocol that the backend cannot detect.
 #[derive(Clone, Copy, Default)]
 struct Quirks {
@@ -68,6 +90,8 @@ struct Quirks {
     no_control_bytes: bool,
     /// Uploading a part to an aborted upload causes an internal error.
     breaks_on_lost_uploads: bool,
+    /// As in Azure, the store knows no uploads, and new metadata gives an object a new version.
+    has_blocks: bool,
 }
 
 struct ObjectsSuite<'a> {
@@ -244,7 +268,8 @@ impl ObjectsSuite<'_> {
         parts.push(self.objects.part(&locator, &id, 4, whole(&three)).await.expect("part 4"));
         data.extend_from_slice(&three);
         let open = self.objects.open_uploads().await.expect("uploads");
-        assert!(open.iter().any(|u| u.locator == locator && u.id == id && u.begun.secs > 1_000_000_000), "{open:?}");
+        let is_listed = open.iter().any(|u| u.locator == locator && u.id == id && u.begun.secs > 1_000_000_000);
+        assert_eq!(is_listed, !self.quirks.has_blocks, "{open:?}");
         assert_eq!(self.view.get(b"parts/f"), None, "invisible until it is complete");
         let node = self.objects.complete(&locator, &id, &parts, &Condition::Absent).await.expect("complete");
         self.assert_written(&node, &data).await;
@@ -263,7 +288,7 @@ impl ObjectsSuite<'_> {
         }
         let open = self.objects.open_uploads().await.expect("uploads");
         assert!(!open.iter().any(|u| u.id == id), "{open:?}");
-        if !self.quirks.breaks_on_lost_uploads {
+        if !self.quirks.breaks_on_lost_uploads && !self.quirks.has_blocks {
             assert_kind(self.objects.part(&locator, &id, 1, whole(b"x")).await, Kind::NotFound);
         }
         let id = self.objects.begin(&locator, &Metadata::default()).await.expect("begin");
@@ -320,7 +345,7 @@ impl ObjectsSuite<'_> {
         assert_eq!((kept.mode, kept.uid, kept.other.len()), (Some(0o100_600), None, 0));
         // Copying an object onto itself changes its metadata but keeps its content and version.
         let changed = self.objects.copy(from, &source, Some(&other), &Condition::Any).await.expect("copy");
-        assert_eq!(changed.version, node.version);
+        assert_eq!(changed.version == node.version, !self.quirks.has_blocks);
         self.assert_written(&changed, &data).await;
         let (_, kept) = self.objects.head(&source).await.expect("head");
         assert_eq!((kept.mode, kept.uid, kept.other.len()), (Some(0o100_600), None, 0));
@@ -430,8 +455,7 @@ async fn run(url: &str, options: &[(&str, &str)], view: &dyn View, quirks: Quirk
         options.insert("fault".into(), "error=0.1,short=0.05,reset=0.15,seed=21".into());
     }
     let spec = SourceSpec::parse(url, options, SecretRef::Keys).expect("a source");
-    let keys = StaticKeys { id: "efckey".into(), secret: Secret::new("efcsecret"), token: Secret::default() };
-    let origin = connect_counted(&spec, Some(&keys)).await.expect("connect");
+    let origin = connect_counted(&spec, Some(&keys_for(&spec))).await.expect("connect");
     let objects = origin.objects.clone().expect("an object store can be changed");
     let limits = objects.limits().await.expect("limits");
     let rig = ObjectsSuite { origin, objects, limits, view, quirks };
@@ -517,7 +541,8 @@ async fn moto_passes_the_write_suite() {
     let target = server.target();
     target.create_bucket("bucket").expect("bucket");
     let endpoint = target.endpoint.clone();
-    let quirks = Quirks { meta: "x-amz-meta-", no_control_bytes: true, breaks_on_lost_uploads: true };
+    let quirks =
+        Quirks { meta: "x-amz-meta-", no_control_bytes: true, breaks_on_lost_uploads: true, has_blocks: false };
     let limits = run("s3://bucket/", &[("endpoint", &endpoint)], &target, quirks, false).await;
     // moto checks `If-Match` only for PUT, and never checks the version of a copy's source.
     assert!(limits.conditional && !limits.conditional_version && !limits.compose, "{limits:?}");
@@ -538,4 +563,11 @@ async fn minio_passes_the_write_suite() {
     }
     let open = objects.open_uploads().await.expect("uploads");
     assert_eq!(Vec::from_iter(open.iter().map(|upload| &upload.locator)), ["below/f"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn azurite_passes_the_write_suite() {
+    let server = Emulator::azure().expect("azurite");
+    let quirks = Quirks { meta: "x-ms-meta-", no_control_bytes: true, has_blocks: true, ..Quirks::default() };
+    run("az://bucket/", &[("endpoint", &server.endpoint)], &server, quirks, false).await;
 }

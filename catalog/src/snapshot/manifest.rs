@@ -75,6 +75,11 @@ impl Pack {
 }
 
 impl Manifest {
+    /// Returns the files that hold the index.
+    pub fn pack_nodes(&self) -> Vec<Node> {
+        self.packs.values().map(|pack| pack.node()).collect()
+    }
+
     /// Decodes a manifest.
     ///
     /// # Errors

@@ -91,7 +91,7 @@ impl Scanner {
     /// Returns all records, and the number of names that cannot be shown.
     pub(super) async fn scan(self: &Arc<Self>, progress: &BuildProgress) -> Result<(Sorter, u64)> {
         let top = self.origin.backend.root().await?;
-        if self.origin.objects.is_some() {
+        if self.source.kind.is_like_s3() {
             match self
                 .run(
                     &prefix_node(top.locator.clone()),

@@ -50,7 +50,7 @@ pub(crate) struct CreateArgs {
     /// The name of the dataset; may contain a-z, 0-9 and -.
     #[arg(required_unless_present = "from_file")]
     name: Option<String>,
-    /// oss://bucket/prefix, s3://bucket/prefix, nfs://host[:port]/export/path or file:///dir.
+    /// The URL of a source, such as s3://bucket/prefix, hf://org/model or nfs://host/export.
     #[arg(required_unless_present = "from_file", conflicts_with = "from_file")]
     source: Option<String>,
     /// The path at which the source appears in the dataset.
@@ -62,6 +62,12 @@ pub(crate) struct CreateArgs {
     /// Where the credentials are: env, dir:/path, role[:NAME], oidc or anonymous.
     #[arg(long, value_name = "REF", default_value = "env", conflicts_with = "from_file")]
     secret: String,
+    /// A bucket near the readers that serves cache misses. Fill it with `efc sync --mirror`.
+    #[arg(long, value_name = "URL", conflicts_with = "from_file")]
+    mirror: Option<String>,
+    /// An option of the mirror, such as endpoint=URL or secret=REF; may be repeated.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value, requires = "mirror")]
+    mirror_option: Vec<(String, String)>,
     /// How long names and attributes may be cached: ttl=SECONDS or immutable.
     #[arg(long, default_value = DEFAULT_CONSISTENCY, conflicts_with = "from_file")]
     consistency: String,
@@ -135,6 +141,19 @@ pub(crate) struct DatasetMount {
     #[serde(default)]
     options: BTreeMap<String, String>,
     /// Where the credentials are.
+    #[serde(default)]
+    secret: SecretRef,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    mirror: Option<MirrorBucket>,
+}
+
+/// The JSON form of a source's mirror.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MirrorBucket {
+    source: String,
+    #[serde(default)]
+    options: BTreeMap<String, String>,
     #[serde(default)]
     secret: SecretRef,
 }
@@ -247,7 +266,10 @@ fn from_args(args: CreateArgs) -> Result<Dataset> {
         Some(text) => parse_duration(text).context("--ttl")?.as_secs(),
         None => 0,
     };
+    let mut options = BTreeMap::from_iter(args.mirror_option);
+    let secret = options.remove("secret").map_or(Ok(SecretRef::Env), |secret| secret.parse())?;
     let mount = DatasetMount {
+        mirror: args.mirror.map(|source| MirrorBucket { source, options, secret }),
         path: args.path,
         source: args.source.unwrap_or_default(),
         options: args.options.into_iter().collect(),
@@ -296,7 +318,8 @@ impl Dataset {
         let mount = |m: control::Mount| {
             let spec = crate::dataset::source_of(&d.name, &m)?;
             let source = spec.url();
-            Ok(DatasetMount { path: m.path, source, options: spec.options, secret: spec.secret })
+            let mirror = spec.mirror.map(|m| MirrorBucket { source: m.url(), options: m.options, secret: m.secret });
+            Ok(DatasetMount { path: m.path, source, options: spec.options, secret: spec.secret, mirror })
         };
         let mounts = d.mounts.into_iter().map(mount).collect::<Result<_>>()?;
         let cache = d.cache.unwrap_or_default();
@@ -313,7 +336,17 @@ impl Dataset {
 
 impl DatasetMount {
     fn to_wire(&self) -> Result<control::Mount> {
-        let spec = SourceSpec::parse(&self.source, self.options.clone(), self.secret.clone())?;
+        let mut spec = SourceSpec::parse(&self.source, self.options.clone(), self.secret.clone())?;
+        if let Some(MirrorBucket { source, options, secret }) = self.mirror.clone() {
+            let mirror = SourceSpec::parse(&source, options, secret).context("the mirror")?;
+            if !mirror.kind.is_object_store() || spec.contains(&mirror) || mirror.contains(&spec) {
+                return Err(Error::new(
+                    Kind::Invalid,
+                    format!("the mirror {source} must be a bucket outside the source"),
+                ));
+            }
+            spec.mirror = Some(mirror.into());
+        }
         let source_json = serde_json::to_string(&spec)
             .map_err(|e| Error::new(Kind::Invalid, format!("cannot encode source {}", self.source)).caused_by(e))?;
         Ok(control::Mount { path: self.path.clone(), source_json, read_only: true })
@@ -339,8 +372,12 @@ fn list_table(datasets: &[Dataset]) -> String {
 fn show_table(d: &Dataset) -> String {
     let mut t = TextTable::new(&["PATH", "SOURCE", "SECRET", "OPTIONS"]);
     for m in &d.mounts {
-        let options: Vec<String> = m.options.iter().map(|(k, v)| format!("{k}={v}")).collect();
-        t.row([m.path.clone(), m.source.clone(), m.secret.to_string(), options.join(" ")]);
+        let shown =
+            |options: &BTreeMap<_, _>| Vec::from_iter(options.iter().map(|(k, v)| format!("{k}={v}"))).join(" ");
+        t.row([m.path.clone(), m.source.clone(), m.secret.to_string(), shown(&m.options)]);
+        m.mirror
+            .iter()
+            .for_each(|m| t.row(["(mirror)".into(), m.source.clone(), m.secret.to_string(), shown(&m.options)]));
     }
     let head = fields(&[
         ("name", d.name.clone()),

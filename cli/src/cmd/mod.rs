@@ -13,6 +13,7 @@ mod sessions;
 mod share;
 mod snapshot;
 mod status;
+mod sync;
 mod token;
 mod volume;
 mod warmup;
@@ -90,6 +91,13 @@ pub(crate) enum AdminCommand {
         #[command(subcommand)]
         command: snapshot::SnapshotCommand,
     },
+    /// Copy what has changed to another store; alone, wait for this host's uploads
+    Sync {
+        #[command(flatten)]
+        context: Context,
+        #[command(flatten)]
+        args: sync::SyncArgs,
+    },
     /// Manage volumes, which are directories with quotas and rate limits
     Volume {
         #[command(flatten)]
@@ -156,7 +164,11 @@ impl AdminCommand {
     pub(crate) fn run(self) -> Result<()> {
         let filter = std::env::var(LogArgs::VARIABLE).unwrap_or_else(|_| "warn".into());
         log::install(&filter, log::Format::Text, None)?;
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        if !matches!(self, AdminCommand::Sync { .. }) {
+            runtime.worker_threads(2);
+        }
+        let runtime = runtime.enable_all().build()?;
         let done = runtime.block_on(async {
             match self {
                 AdminCommand::Status { context } => status::run(&context).await,
@@ -168,6 +180,7 @@ impl AdminCommand {
                 AdminCommand::Token { context, command } => token::run(&context, command).await,
                 AdminCommand::Dataset { context, command } => dataset::run(&context, command).await,
                 AdminCommand::Snapshot { context, command } => snapshot::run(&context, command).await,
+                AdminCommand::Sync { context, args } => sync::run(&context, args).await,
                 AdminCommand::Volume { context, command } => volume::run(&context, command).await,
                 AdminCommand::Warmup { context, args } => warmup::run(&context, args).await,
                 AdminCommand::Cache { context, command } => cache::run(&context, command).await,

@@ -6,7 +6,7 @@
 
 use super::{CONCURRENT_LISTINGS, show};
 use efc_backend::DynBackend;
-use efc_backend::connect::connect_counted;
+use efc_backend::connect::{Connected, connect_counted};
 use efc_catalog::snapshot::{Index, IndexStore, Manifest, SnapshotBackend};
 use efc_catalog::{Catalog, Walker};
 use efc_client::cluster::ClusterView;
@@ -19,7 +19,7 @@ use efc_common::policy::Consistency;
 use efc_common::snapshot::split;
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
-use efc_proto::control::{Dataset, Mount};
+use efc_proto::control::{Dataset, Mount, Snapshot};
 use efc_proto::convert::cache_policy;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +79,23 @@ pub(crate) fn only_source(dataset: &Dataset) -> Result<SourceSpec> {
     source_of(&dataset.name, only)
 }
 
+/// Returns the tree of a snapshot of `source`, whose index is read through `workers` if possible.
+///
+/// # Errors
+/// Fails if the index cannot be read.
+pub(crate) async fn open_snapshot(
+    snapshot: &Snapshot,
+    (source, origin): (&SourceSpec, &Connected),
+    workers: Option<&Peers>,
+) -> Result<Arc<SnapshotBackend>> {
+    let (manifest, location) = Manifest::from_wire(snapshot)?;
+    let store = IndexStore::new((source, origin), location, workers).await?;
+    Ok(SnapshotBackend::new(
+        Index::open(store, source.clone(), manifest, INDEX_CACHE_BYTES).await?,
+        origin.backend.clone(),
+    ))
+}
+
 impl ConnectedSource {
     /// Connects to the origin of `mount`. Its names come from the `snapshot`, if one is given.
     ///
@@ -104,9 +121,12 @@ impl ConnectedSource {
         let options = PeersOptions { cache, ..Default::default() };
         let peers = Peers::new(ring.clone(), spec.clone(), keys, cluster.me.clone(), options);
         if let Some(wanted) = snapshot {
-            let (manifest, location) = Manifest::from_wire(&cluster.master.get_snapshot(&dataset.name, wanted).await?)?;
-            let store = IndexStore::new((&spec, &connected), location, Some(&peers)).await?;
-            backend = SnapshotBackend::new(Index::open(store, spec, manifest, INDEX_CACHE_BYTES).await?, backend);
+            backend = open_snapshot(
+                &cluster.master.get_snapshot(&dataset.name, wanted).await?,
+                (&spec, &connected),
+                Some(&peers),
+            )
+            .await?;
         }
         Ok(Arc::new(ConnectedSource {
             path: mount.path.split('/').filter(|p| !p.is_empty()).map(|p| p.as_bytes().to_vec()).collect(),

@@ -1,7 +1,7 @@
 //! Sends written data to workers: to its owners after an upload, and to other hosts before one
 //! (decision 0041).
 
-use super::pool::Remote;
+use super::pool::{Remote, SLOT};
 use super::{FileRef, Peers, ReadFlags, no_worker, wire_read};
 use crate::wire::describe_source;
 use bytes::Bytes;
@@ -68,6 +68,14 @@ impl Peers {
     pub async fn describe_source(&self) -> Result<data::Attach> {
         let (spec, keys) = self.inner.pool.source().ok_or_else(|| no_worker(None))?;
         describe_source(&spec, keys.as_ref(), self.inner.options.cache).await
+    }
+
+    /// Lets the owner of `key` copy a file of this source, or else the next worker in the ring.
+    ///
+    /// # Errors
+    /// Returns the error of the last worker that was asked.
+    pub async fn transfer(&self, key: RingKey, request: data::Transfer) -> Result<()> {
+        self.inner.request_owners(key, &data::Transfer { slot: SLOT, ..request }.into(), 0).await.map(drop)
     }
 
     async fn write(&self, remote: &Arc<Remote>, message: Message, bytes: usize) -> Result<()> {

@@ -461,7 +461,7 @@ fn a_thin_runtime_reports_cache_statistics_to_kubernetes() {
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("listen");
     let port = listener.local_addr().expect("address").port();
     let (certificate, app) = (account.certificate(), api(statuses.clone()));
-    runtime.spawn(async move { efc_k8s::https::serve(listener, &certificate, app).await });
+    runtime.spawn(async move { efc_trust::https::serve(listener, Some(&certificate), app).await });
 
     let script = format!("exec {} fluid run", program("efc").expect("efc").display());
     let mut command = account.pod(port, &script);

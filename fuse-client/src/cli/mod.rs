@@ -7,6 +7,8 @@ pub mod refresh;
 pub mod set;
 pub mod stats;
 mod sync;
+
+pub use sync::wait_for_uploads;
 pub mod upgrade;
 
 use crate::control::Request;
@@ -37,12 +39,6 @@ pub enum MountCommand {
             file to the version in the source.\n\nExamples:\n  efc dirty /mnt\n  efc dirty /mnt --discard \
             results/broken.bin")]
     Dirty(DirtyArgs),
-    /// Wait until all mounts on this host have uploaded their closed files
-    #[command(
-        after_help = "This includes mounts that are still uploading after an unmount. The unit efc-sync.service \
-            runs it when the host shuts down. For one mount, use `sync MOUNTPOINT`.\n\nExample: efc sync && poweroff"
-    )]
-    Sync,
     /// Invalidate cached names and attributes below a path
     #[command(after_help = "Examples:\n  efc refresh /mnt\n  efc refresh /mnt/images/new")]
     Refresh(RefreshArgs),
@@ -105,7 +101,6 @@ impl MountCommand {
             MountCommand::Umount(a) => mount::umount(&a.mountpoint, a.lazy, a.force),
             MountCommand::Stats(a) => stats::stats(&a),
             MountCommand::Dirty(a) => dirty::dirty(&a),
-            MountCommand::Sync => sync::sync(),
             MountCommand::Refresh(a) => refresh::refresh(&a),
             MountCommand::Set(a) => set::set(&a),
             MountCommand::Upgrade(a) => upgrade::upgrade(&a),
@@ -130,7 +125,8 @@ impl MountCommand {
 #[derive(Debug, Args)]
 #[command(
     long_about = "Mount SOURCE at MOUNTPOINT, read-only by default or read-write with -o rw.\n\nSOURCE is \
-        s3://bucket/prefix, oss://bucket/prefix, nfs://host[:port]/export/path, file:///dir or, with -o \
+        s3://bucket/prefix, oss://bucket/prefix, az://container/prefix, gs://bucket/prefix, \
+        hf://org/model[@revision], nfs://host[:port]/export/path, file:///dir or, with -o \
         master=, dataset://name.\n\nWithout -o master= the mount starts a master and a cache worker of its own. \
         The command returns 0 only when the mount is ready.",
     after_help = "Examples:\n  efc mount s3://bucket/prefix /mnt -o endpoint=http://10.0.0.5:9000\n  efc mount \
@@ -139,7 +135,7 @@ impl MountCommand {
     after_long_help = mount_options_help()
 )]
 pub struct MountArgs {
-    /// What to mount: s3://BUCKET/PREFIX, oss://BUCKET/PREFIX, nfs://HOST/EXPORT,
+    /// What to mount: s3://BUCKET/PREFIX (or oss, az, gs), hf://ORG/MODEL, nfs://HOST/EXPORT,
     /// file:///DIRECTORY or dataset://NAME
     pub source: String,
     /// An existing directory

@@ -1,4 +1,4 @@
-//! `efc sync`, which waits for the uploads of all mounts. A host runs it before it shuts down.
+//! `efc sync` without arguments, which a host runs before it shuts down.
 
 use crate::control::{self, Request};
 use efc_common::{Kind, Result};
@@ -9,10 +9,12 @@ use std::time::Duration;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Waits until every mount process has uploaded its closed files, even if it is already unmounted.
-pub(super) fn sync() -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+///
+/// # Errors
+/// Returns the error of an upload.
+pub async fn wait_for_uploads() -> Result<()> {
     let sockets = control::sockets(control::SYNC_EXTENSION);
-    runtime.block_on(join_all(sockets.iter().map(|socket| sync_one(socket)))).into_iter().collect()
+    join_all(sockets.iter().map(|socket| sync_one(socket))).await.into_iter().collect()
 }
 
 async fn sync_one(socket: &Path) -> Result<()> {

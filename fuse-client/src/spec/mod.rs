@@ -77,6 +77,11 @@ impl MountSpec {
         Ok(MountSpec { source, parsed_source, mountpoint, option_texts, options, log, http: None, orchestrator })
     }
 
+    /// Returns the parsed options.
+    pub fn options(&self) -> &MountOptions {
+        &self.options
+    }
+
     /// Describes a mount of the same source at another place, with other options.
     pub(crate) fn moved_to(&self, mountpoint: &Path, options: &[String]) -> Result<MountSpec> {
         let moved = MountSpec::new(&self.source, mountpoint, options, self.log.clone(), self.orchestrator)?;

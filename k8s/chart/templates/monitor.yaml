@@ -1,5 +1,5 @@
 {{- if .Values.monitoring.podMonitor }}
-{{- range $role := list "master" "worker" }}
+{{- range $role := list "master" "worker" "gateway" }}
 {{- $part := dict "root" $ "part" $role }}
 {{- $certificate := include "efc.certificate" (dict "root" $ "role" "read-only") }}
 ---
@@ -21,7 +21,7 @@ spec:
       # with the master's own pod and namespace.
       honorLabels: true
       tlsConfig:
-        serverName: {{ $role }}.efc.internal
+        serverName: {{ replace "gateway" "client" $role }}.efc.internal
         ca: {secret: {name: {{ $certificate }}, key: ca.crt}}
         cert: {secret: {name: {{ $certificate }}, key: tls.crt}}
         keySecret: {name: {{ $certificate }}, key: tls.key}

@@ -212,7 +212,7 @@ impl FluidMount {
             }
         };
         let spec = SourceSpec::parse(&self.mount_point, options, SecretRef::Env)?;
-        Ok(if spec.kind.is_object_store() { (SourceSpec { secret: reference, ..spec }, keys) } else { (spec, None) })
+        Ok(if spec.kind.takes_keys() { (SourceSpec { secret: reference, ..spec }, keys) } else { (spec, None) })
     }
 }
 

@@ -701,6 +701,29 @@ pub struct Fail {
     #[prost(string, tag = "4")]
     pub message: ::prost::alloc::string::String,
 }
+/// Copies one file for `efc sync`, past the cache. The reply is one Data frame without a bulk.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Transfer {
+    /// The source.
+    #[prost(uint32, tag = "1")]
+    pub slot: u32,
+    #[prost(message, optional, tag = "2")]
+    pub file: ::core::option::Option<Node>,
+    /// The destination.
+    #[prost(message, optional, tag = "3")]
+    pub to: ::core::option::Option<Attach>,
+    /// The locator of the directory there.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub dir: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub name: ::prost::bytes::Bytes,
+    /// The name that the copy has on a file system until it is complete.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub temporary: ::prost::bytes::Bytes,
+    /// Copies the content without the attributes.
+    #[prost(bool, tag = "7")]
+    pub is_bare: bool,
+}
 /// How a read may use the copies that workers keep beside a block's owner (decision 0040). A worker
 /// that is asked for a copy never reads from the origin. It fails if it cannot get one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -426,7 +426,7 @@ impl Edits {
         &self,
         from: NameInDir,
         to: NameInDir,
-        mode: RenameMode,
+        (mode, expected): (RenameMode, Option<Bytes>),
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
         self.writes.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
@@ -443,6 +443,7 @@ impl Edits {
             Some(guards) => (guards, false),
             None => (self.guard_rename(&from, &to).await?, true),
         };
+        self.check_version(&to, expected).await?;
         let replaced = if mode == RenameMode::Replace { self.quota.freed_usage_at(&to) } else { Amount::ZERO };
         if !request.is_in_doubt() {
             self.check_sticky(&from, &guards).await?;

@@ -2,8 +2,9 @@
 
 use super::change::{Edits, NameInDir};
 use super::freshness::{LeaseContext, RequestGuards};
-use efc_common::Result;
+use bytes::Bytes;
 use efc_common::lease::LeaseSpec;
+use efc_common::{Error, Kind, Result};
 
 impl Edits {
     /// Returns the leases needed to change both a name and the node that it refers to.
@@ -35,6 +36,16 @@ impl Edits {
             Ok(wants)
         };
         self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &needs).await
+    }
+
+    /// Checks that a name has the `expected` version, if there is one. The caller holds its leases.
+    pub(super) async fn check_version(&self, at: &NameInDir, expected: Option<Bytes>) -> Result<()> {
+        let Some(expected) = expected else { return Ok(()) };
+        match self.source.lookup(&at.dir.locator(), &at.name).await {
+            Ok(node) if node.version == expected => Ok(()),
+            Err(e) if !e.is(Kind::NotFound) => Err(e),
+            _ => Err(Error::new(Kind::Conflict, "the file no longer has the expected version")),
+        }
     }
 
     pub(super) async fn guard_rename(&self, from: &NameInDir, to: &NameInDir) -> Result<RequestGuards> {

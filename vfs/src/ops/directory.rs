@@ -17,7 +17,7 @@ use super::list_ahead::ListAhead;
 use super::listing_cache::ListingCache;
 use crate::inodes::listing::Listing;
 use crate::inodes::{DirState, Inode, ROOT_ID};
-use crate::pending::{Overlay, RESERVED_PREFIX};
+use crate::pending::{Overlay, is_reserved};
 use crate::read::prefetch::Surroundings;
 use crate::read::source::DataSource;
 use crate::validity::{Floor, Floors, Freshness, Stamp};
@@ -119,7 +119,7 @@ impl Directories {
 
     /// Returns whether `name` is internal to EFC and must be hidden.
     pub(super) fn is_internal(&self, dir: &Inode, name: &[u8]) -> bool {
-        dir.id == ROOT_ID && name.starts_with(RESERVED_PREFIX) && self.source.shared_listing()
+        dir.id == ROOT_ID && is_reserved(name) && self.source.shared_listing()
     }
 
     /// Applies this mount's own changes to a listing and removes internal names.

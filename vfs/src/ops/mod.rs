@@ -156,6 +156,11 @@ impl Vfs {
         Node { locator: now.locator.clone(), version: now.version.clone(), attr: now.attr.clone() }
     }
 
+    /// Returns what is known about a node now, without checking whether that is still valid.
+    pub fn known(&self, node: u64) -> Option<Node> {
+        Some(self.shared.namespace.get(node)?.current().node())
+    }
+
     /// Returns the way to the workers and the origin, which bypasses this file system's caches.
     pub fn source(&self) -> &Arc<DataSource> {
         &self.shared.source

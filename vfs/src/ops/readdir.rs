@@ -8,6 +8,7 @@ use super::freshness::RequestGuards;
 use super::removed::HIDDEN_PREFIX;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
+use crate::pending::is_upload;
 use crate::validity::Freshness;
 use crate::{DirPage, EntryOut, NodeAttr, OpenOut, attr};
 use bytes::Bytes;
@@ -141,7 +142,7 @@ impl FsCore {
         let mut name = Vec::new();
         for (next, index) in listing.after(open.position(offset) - open.start, self.namespace.follows()) {
             let (kind, size, partial) = listing.peek(index, &mut name);
-            if name.starts_with(HIDDEN_PREFIX) {
+            if name.starts_with(HIDDEN_PREFIX) && !(page.shows_uploads() && is_upload(&name)) {
                 continue;
             }
             // Check for space first, because a lookup must be counted only if the entry is sent.

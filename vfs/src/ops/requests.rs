@@ -149,11 +149,27 @@ impl Vfs {
 
     /// Renames an entry. `from` and `to` are each a directory and a name in it.
     pub fn rename(&self, by: &Caller, from: (u64, &[u8]), to: (u64, &[u8]), mode: RenameMode) -> Answer<()> {
+        self.rename_checked(by, from, to, (mode, None))
+    }
+
+    /// Like [`Vfs::rename`], but fails with [`Kind::Conflict`] unless `to` is a file with this
+    /// version. With leases, no other mount can change it in between.
+    pub fn replace(&self, by: &Caller, from: (u64, &[u8]), to: (u64, &[u8]), version: Bytes) -> Answer<()> {
+        self.rename_checked(by, from, to, (RenameMode::Replace, Some(version)))
+    }
+
+    fn rename_checked(
+        &self,
+        by: &Caller,
+        from: (u64, &[u8]),
+        to: (u64, &[u8]),
+        how: (RenameMode, Option<Bytes>),
+    ) -> Answer<()> {
         let (name, new_parent, new_name) = (Bytes::copy_from_slice(from.1), to.0, Bytes::copy_from_slice(to.1));
         self.shared.change_once(by, "rename", from.0, move |s, dir, request| async move {
             let to = NameInDir { dir: s.inode(new_parent)?, name: new_name };
             s.source.users().check_path(&to.dir).await?;
-            s.edits.rename(NameInDir { dir, name }, to, mode, request).await
+            s.edits.rename(NameInDir { dir, name }, to, how, request).await
         })
     }
 

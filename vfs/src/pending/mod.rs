@@ -101,10 +101,17 @@ use stream::Uploads;
 use tokio::sync::Notify;
 use writeback::WritebackQueue;
 
-/// Names with this prefix in the mount's root are reserved for EFC and hidden from listings.
-pub(crate) const RESERVED_PREFIX: &[u8] = b".efc";
 /// The prefix of a dirty file's version. No store produces versions that start with it.
 const DIRTY_VERSION_PREFIX: &[u8] = b"\xffdraft-";
+
+/// Returns whether a name in the root of a bucket's mount is reserved for EFC, and out of reach.
+pub(crate) fn is_reserved(name: &[u8]) -> bool {
+    name.starts_with(b".efc") && !is_upload(name)
+}
+
+pub(crate) fn is_upload(name: &[u8]) -> bool {
+    name.starts_with(crate::UPLOAD_PREFIX.as_bytes())
+}
 
 /// Returns whether `version` identifies local content that the store does not have yet.
 pub(crate) fn is_dirty_version(version: &Bytes) -> bool {

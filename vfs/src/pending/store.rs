@@ -1,6 +1,5 @@
 //! The object store as one mount uses it.
 
-use super::RESERVED_PREFIX;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::objects::{Condition, DynObjects, Metadata, ObjectLimits};
@@ -69,7 +68,7 @@ impl Store {
 
 /// Returns the key prefix of the journals of this kind that are kept in the directory `home`.
 pub(super) fn journals(home: &[u8], kind: &str) -> Bytes {
-    [home, RESERVED_PREFIX, b"/", kind.as_bytes()].concat().into()
+    [home, b".efc/", kind.as_bytes()].concat().into()
 }
 
 /// Turns the per-key failures of a batch delete into a single result.

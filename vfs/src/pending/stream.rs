@@ -178,6 +178,10 @@ impl ObjectHandle {
         if inner.removed || inner.extents.needs_base() || staged <= PUT_BYTES_MAX || staged > FILE_BYTES_MAX {
             return;
         }
+        // The file gets its real key before it is committed.
+        if super::is_upload(&inner.name) {
+            return;
+        }
         // A stream would make the writer wait for the store, which replicas are there to avoid.
         let may_replicate = || self.core.replicas.get().is_some_and(|replicas| replicas.is_ready());
         if inner.stream.is_none() && staged < self.core.space.free_bytes() && may_replicate() {

@@ -3,7 +3,7 @@
 use super::file::FileState;
 use super::log::DeferredRemovals;
 use super::xattrs::{self, XattrChange};
-use super::{Ahead, ObjectTree, RESERVED_PREFIX, absent_is_none, directory, is_dirty_version, not_supported, split};
+use super::{Ahead, ObjectTree, absent_is_none, directory, is_dirty_version, is_reserved, not_supported, split};
 use super::{ChangeLog, Content, Overlay, Pending, Quirks, Rename, entries, prepared};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use tracing::warn;
 
 impl ObjectTree {
     fn check_not_reserved(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
-        if *dir == self.core.store.root && name.starts_with(RESERVED_PREFIX) {
+        if *dir == self.core.store.root && is_reserved(name) {
             let text = "names that begin with .efc are reserved at the root of a mount";
             return Err(Error::new(Kind::NotPermitted, text));
         }

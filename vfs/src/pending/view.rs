@@ -4,7 +4,7 @@
 //! symbolic links and uncommitted local changes. Metadata requests wait for any directory rename
 //! that affects their key.
 
-use super::{ObjectTree, Overlay, RESERVED_PREFIX, directory, is_dirty_version, meta};
+use super::{ObjectTree, Overlay, directory, is_dirty_version, is_reserved, meta};
 use crate::validity::Stamp;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -35,7 +35,7 @@ impl Backend for ObjectTree {
 
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let absent = || Error::new(Kind::NotFound, "no such name in this directory");
-        if *dir == self.core.store.root && name.starts_with(RESERVED_PREFIX) {
+        if *dir == self.core.store.root && is_reserved(name) {
             return Err(absent());
         }
         let dir = &self.core.rename_gate.resolve(dir).await;

@@ -23,6 +23,7 @@ fn check(store: &Store, key: &Bytes, condition: &Condition) -> Result<()> {
 impl Objects for StoreLink {
     async fn limits(&self) -> Result<ObjectLimits> {
         Ok(ObjectLimits {
+            copy_bytes_max: u64::MAX,
             metadata_bytes_max: 2048,
             part_bytes_min: 5 << 20,
             part_bytes_max: 5 << 30,

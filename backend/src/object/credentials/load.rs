@@ -9,6 +9,7 @@
 //! `ALIBABA_CLOUD_ECS_METADATA_SERVICE_ENDPOINT` and `ALIBABA_CLOUD_STS_ENDPOINT`.
 
 use super::LoadedKeys;
+use super::token::TokenChain;
 use crate::object::environment::FileReader;
 use bytes::Bytes;
 use efc_common::source::{Secret, SecretRef, SourceKind, StaticKeys};
@@ -55,6 +56,7 @@ pub(super) enum Loader {
     /// The default chain is boxed because it contains every other AWS provider.
     AwsEnv(Box<reqsign_aws_v4::DefaultCredentialProvider>, Context),
     OssEnv(reqsign_aliyun_oss::DefaultCredentialProvider, Context),
+    Token(TokenChain),
 }
 
 impl Loader {
@@ -68,6 +70,7 @@ impl Loader {
             (SecretRef::Process(command), _) => {
                 Loader::Program(command.split_whitespace().map(str::to_string).collect())
             }
+            (_, kind) if !kind.is_like_s3() => Loader::Token(TokenChain::new(kind)?),
             (SecretRef::Role(name), SourceKind::Oss) => {
                 let provider = EcsRamRoleCredentialProvider::new();
                 let provider = if name.is_empty() { provider } else { provider.with_role_name(name) };
@@ -109,6 +112,7 @@ impl Loader {
                 let path = path.clone();
                 LoadedKeys::new(blocking(move || StaticKeys::read(&path)).await?, None)
             }
+            Loader::Token(chain) => chain.load().await?,
             Loader::Program(command) => run_program(command).await?,
             Loader::AwsRole(p, ctx) => {
                 aws(p.provide_credential(ctx).await, "this machine has no instance profile (IMDSv2)")?

@@ -84,6 +84,7 @@ fn spec(kind: SourceKind, secret: &str) -> SourceSpec {
         bucket: "b".into(),
         path: String::new(),
         options: Default::default(),
+        mirror: None,
         secret: secret.parse().expect("a secret reference"),
     }
 }

@@ -1,4 +1,4 @@
-//! Tests that two mounts with `consistency=strict` are linearizable.
+//! Tests that two mounts with `consistency=strict`, or a mount and a gateway, are linearizable.
 //!
 //! Both mounts run random operations on a few files and directories (see `work`), and `check`
 //! verifies the recorded history. Meanwhile, the test kills leaders. If the mounts run in separate
@@ -9,10 +9,11 @@
 //! - `EFC_SEED=N` seeds each thread's choice of operations.
 
 mod check;
+mod gateway;
 mod work;
 
 use efc_e2e::net::Lan;
-use efc_e2e::{Cluster, Mount, WorkerSpec, s3_with_bucket, sized};
+use efc_e2e::{Cluster, Gateway, Mount, WorkerSpec, s3_with_bucket, sized};
 use efc_testkit::ganesha::Ganesha;
 use efc_testkit::process::scratch;
 use std::time::{Duration, Instant};
@@ -80,9 +81,16 @@ impl Scene {
     }
 }
 
-fn run(mut scene: Scene, source: &str, options: &[&str], env: &[(&str, &str)], short: u64) {
+fn run(scene: Scene, source: &str, options: &[&str], env: &[(&str, &str)], short: u64) {
     let (a, b) = (scene.mount(0, source, options, env), scene.mount(1, source, options, env));
-    let work = Workload::start([a.path.clone(), b.path.clone()], operations(short), SLOWEST);
+    let work = Workload::start([a.path.clone(), b.path.clone()], None, operations(short), SLOWEST);
+    let _scene = disturb(scene, work, source, short);
+    a.unmount().expect("unmount");
+    b.unmount().expect("unmount");
+}
+
+/// Injects faults until the workload is done, and checks its history.
+fn disturb(mut scene: Scene, work: Workload, source: &str, short: u64) -> Scene {
     let every = Duration::from_secs(sized(20, 6));
     let (mut last, mut kills, mut cuts) = (Instant::now(), 0, 0);
     while !work.is_done() {
@@ -115,8 +123,31 @@ fn run(mut scene: Scene, source: &str, options: &[&str], env: &[(&str, &str)], s
     println!("{}", done.by_kind());
     assert!(done.violations.is_empty(), "not linearizable (seed {}):\n{}", done.seed, done.violations.join("\n"));
     assert!(done.operations >= operations(short) && kills > 0, "{} operations, {kills} kills", done.operations);
-    a.unmount().expect("unmount");
-    b.unmount().expect("unmount");
+    scene
+}
+
+fn run_with_gateway(source: &str, options: &[&str], env: &[(&str, &str)]) {
+    let scene = Scene::new(false);
+    let (mount, masters) = (scene.mount(0, source, options, env), scene.cluster.master_addrs());
+    let args = ["--master", &masters, "-o", "rw", "-o", &options.join(","), &format!("data={source}")];
+    let gateway = Gateway::start(&args, env).expect("a gateway");
+    let paths = [mount.path.clone(), mount.path.clone()];
+    let _scene =
+        disturb(scene, Workload::start(paths, Some(gateway.addr.clone()), operations(2_000), SLOWEST), source, 2_000);
+    mount.unmount().expect("unmount");
+}
+
+#[test]
+fn a_mount_and_a_gateway_of_an_nfs_export_are_linearizable() {
+    let dir = scratch("origin").expect("scratch");
+    let server = Ganesha::start(dir.path()).expect("ganesha");
+    run_with_gateway(&server.url(), &[&format!("mount_port={}", server.mount_port())], &[]);
+}
+
+#[test]
+fn a_mount_and_a_gateway_of_a_bucket_are_linearizable() {
+    let server = s3_with_bucket();
+    run_with_gateway("s3://b", &[&format!("endpoint={}", server.endpoint())], &server.target().env());
 }
 
 #[test]

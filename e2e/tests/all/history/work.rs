@@ -5,6 +5,7 @@
 //! while no operation is running.
 
 use super::check::{Log, LogOp, Model, NameOp, NameSet, Register, RegisterOp, TimedOp, round, torn};
+use super::gateway;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, HashSet};
@@ -22,20 +23,23 @@ use std::time::{Duration, Instant};
 const THREADS: usize = 2;
 /// The number of operations per thread and round.
 const ROUND: usize = 50;
-const REGISTERS: usize = 3;
-const LOGS: usize = 2;
+pub(super) const REGISTERS: usize = 3;
+/// The index of a further register, which is replaced by a new file. Only runs with a gateway use
+/// it.
+pub(super) const SWAPPED: usize = REGISTERS;
+pub(super) const LOGS: usize = 2;
 /// The number of names. The lower half belongs to one directory and the upper half to another.
-const NAMES: u32 = 6;
+pub(super) const NAMES: u32 = 6;
 /// The size of a register. It is larger than a machine word but smaller than a page.
 const VALUE_BYTES: usize = 1000;
-const RECORD_BYTES: usize = 24;
+pub(super) const RECORD_BYTES: usize = 24;
 /// [`Actor::act`] selects an operation by a number below 100. This range selects log operations.
 const LOG_OPERATIONS: Range<u32> = 38..54;
 /// A log with more records than this is truncated between rounds.
 const LOG_RECORDS_MAX: u64 = 2000;
 
 #[derive(Debug, Clone)]
-enum FileOp {
+pub(super) enum FileOp {
     Register(usize, RegisterOp),
     Log(usize, LogOp),
     Names(NameOp),
@@ -64,15 +68,15 @@ pub(crate) struct Workload {
 }
 
 /// Encodes a register's value. The value is repeated so that torn reads can be detected.
-fn value(v: u64) -> Vec<u8> {
+pub(super) fn value(v: u64) -> Vec<u8> {
     v.to_le_bytes().iter().copied().cycle().take(VALUE_BYTES).collect()
 }
 
-fn record(v: u64) -> Vec<u8> {
+pub(super) fn record(v: u64) -> Vec<u8> {
     v.to_le_bytes().iter().copied().cycle().take(RECORD_BYTES).collect()
 }
 
-fn parse_value(bytes: &[u8]) -> Result<RegisterOp, String> {
+pub(super) fn parse_value(bytes: &[u8]) -> Result<RegisterOp, String> {
     if bytes.len() != VALUE_BYTES {
         return Err(format!("read {} bytes instead of {VALUE_BYTES}", bytes.len()));
     }
@@ -84,7 +88,7 @@ fn parse_value(bytes: &[u8]) -> Result<RegisterOp, String> {
     })
 }
 
-fn parse_log(bytes: &[u8]) -> Result<Log, String> {
+pub(super) fn parse_log(bytes: &[u8]) -> Result<Log, String> {
     if !bytes.len().is_multiple_of(RECORD_BYTES) {
         return Err(format!("{} bytes is not a whole number of records", bytes.len()));
     }
@@ -99,7 +103,7 @@ fn parse_log(bytes: &[u8]) -> Result<Log, String> {
     Ok(log)
 }
 
-fn name(root: &Path, n: u32) -> PathBuf {
+pub(super) fn name(root: &Path, n: u32) -> PathBuf {
     root.join(if n < NAMES / 2 { "names0" } else { "names1" }).join(format!("n{n}"))
 }
 
@@ -113,6 +117,8 @@ fn succeeded(result: std::io::Result<()>, tolerated: ErrorKind) -> Result<bool, 
 
 struct Actor {
     root: PathBuf,
+    /// The address of the run's gateway, and whether this actor uses it instead of `root`.
+    gateway: Option<(String, bool)>,
     rng: StdRng,
     next: u64,
     /// Registers that stay open, so that reads go through the kernel's page cache.
@@ -122,7 +128,7 @@ struct Actor {
 }
 
 impl Actor {
-    fn new(root: PathBuf, seed: u64, number: u64) -> std::io::Result<Actor> {
+    fn new(root: PathBuf, gateway: Option<(String, bool)>, seed: u64, number: u64) -> std::io::Result<Actor> {
         let open = |n: &str, i: usize, o: &mut OpenOptions| o.open(root.join(format!("{n}{i}")));
         Ok(Actor {
             readers: (0..REGISTERS).map(|i| open("reg", i, OpenOptions::new().read(true))).collect::<Result<_, _>>()?,
@@ -133,6 +139,7 @@ impl Actor {
             rng: StdRng::seed_from_u64(seed ^ number),
             next: number << 48 | 1,
             root,
+            gateway,
         })
     }
 
@@ -143,11 +150,21 @@ impl Actor {
 
     /// Runs one operation, selected by a random number from `range`.
     fn act(&mut self, range: Range<u32>) -> Result<FileOp, String> {
+        let (choice, unique) = (self.rng.random_range(range), self.unique());
+        let outcome = match &self.gateway {
+            Some((address, true)) => gateway::act(address, choice, unique, &mut self.rng),
+            Some(_) if choice < 38 && choice % 3 == 0 => gateway::act_beside(&self.root, choice, unique),
+            _ => return self.act_on_mount(choice),
+        };
+        outcome.map_err(|e| format!("operation {choice}: {e:#}"))
+    }
+
+    fn act_on_mount(&mut self, choice: u32) -> Result<FileOp, String> {
         let describe = |what: &str, e: Error| format!("{what}: {e}");
         let r = self.rng.random_range(0..REGISTERS);
         let l = self.rng.random_range(0..LOGS);
         let (n, m) = (self.rng.random_range(0..NAMES), self.rng.random_range(0..NAMES));
-        Ok(match self.rng.random_range(range) {
+        Ok(match choice {
             0..12 => {
                 let v = self.unique();
                 self.writers[r].write_all_at(&value(v), 0).map_err(|e| describe("write", e))?;
@@ -251,7 +268,7 @@ struct States {
 impl States {
     fn check(&mut self, rounds: &[Vec<TimedOp<FileOp>>]) -> Vec<String> {
         let mut wrong = Vec::new();
-        for r in 0..REGISTERS {
+        for r in 0..=SWAPPED {
             let of =
                 pick(rounds, |op| if let FileOp::Register(i, o) = op { (*i == r).then(|| o.clone()) } else { None });
             wrong.extend(torn(&of));
@@ -285,12 +302,13 @@ fn step<M: Model>(
 }
 
 impl Workload {
-    pub(crate) fn start(mounts: [PathBuf; 2], operations: u64, slowest: Duration) -> Workload {
+    /// With the address of a `gateway`, that takes the place of the second mount.
+    pub(crate) fn start(mounts: [PathBuf; 2], gateway: Option<String>, operations: u64, slowest: Duration) -> Workload {
         let done = Arc::new(AtomicBool::new(false));
         let enough = Arc::new(AtomicBool::new(false));
         let (ended, may_end) = (done.clone(), enough.clone());
         let main = std::thread::spawn(move || {
-            let outcome = rounds(&mounts, operations, slowest, &may_end);
+            let outcome = rounds(&mounts, gateway, operations, slowest, &may_end);
             ended.store(true, Relaxed);
             outcome
         });
@@ -312,10 +330,16 @@ impl Workload {
     }
 }
 
-fn rounds(mounts: &[PathBuf; 2], operations: u64, limit: Duration, may_end: &AtomicBool) -> WorkloadReport {
+fn rounds(
+    mounts: &[PathBuf; 2],
+    gateway: Option<String>,
+    operations: u64,
+    limit: Duration,
+    may_end: &AtomicBool,
+) -> WorkloadReport {
     let seed = std::env::var("EFC_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or_else(rand::random);
     let a = &mounts[0];
-    for r in 0..REGISTERS {
+    for r in 0..=SWAPPED {
         std::fs::write(a.join(format!("reg{r}")), value(0)).expect("make a register");
     }
     for l in 0..LOGS {
@@ -325,10 +349,11 @@ fn rounds(mounts: &[PathBuf; 2], operations: u64, limit: Duration, may_end: &Ato
     std::fs::create_dir(a.join("names1")).expect("make a directory");
     let base = Instant::now();
     let actors: Vec<Mutex<Actor>> = (0..2 * THREADS)
-        .map(|t| Mutex::new(Actor::new(mounts[t % 2].clone(), seed, t as u64 + 1).expect("open on both mounts")))
+        .map(|t| Actor::new(mounts[t % 2].clone(), gateway.clone().map(|at| (at, t % 2 == 1)), seed, t as u64 + 1))
+        .map(|actor| Mutex::new(actor.expect("open on both mounts")))
         .collect();
     let mut states = States {
-        registers: vec![HashSet::from([Register(0)]); REGISTERS],
+        registers: vec![HashSet::from([Register(0)]); SWAPPED + 1],
         logs: vec![HashSet::from([Log::default()]); LOGS],
         names: HashSet::from([NameSet(0)]),
     };

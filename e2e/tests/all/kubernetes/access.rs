@@ -62,7 +62,7 @@ async fn an_inline_volume_opens_only_the_datasets_of_its_service_account() {
     kubelet.driver_env = account.env(listener.local_addr().expect("address").port());
     kubelet.replace_driver().expect("driver");
     let certificate = account.certificate();
-    let server = tokio::spawn(async move { efc_k8s::https::serve(listener, &certificate, api()).await });
+    let server = tokio::spawn(async move { efc_trust::https::serve(listener, Some(&certificate), api()).await });
     // The first call may still use the connection to the previous driver.
     let _ = kubelet.identity.probe(efc_proto::csi::ProbeRequest {}).await;
 

@@ -79,6 +79,8 @@ fn the_chart_renders_valid_manifests() {
         "sidecars.webhook=true",
         "backup.to=s3://b/backups,backup.secret=key,backup.options=endpoint=http://h:1",
         "workloadIdentity.awsEndpoint=http://h:1,workloadIdentity.oidcProviderArn=acs:ram::1:oidc-provider/p",
+        "syncs.a.schedule=@daily,syncs.a.args={dataset://a,--mirror},syncs.a.secrets={x,y},syncs.a.envSecret=z",
+        "gateway.replicas=2,gateway.tlsSecret=tls,gateway.keysSecret=keys,gateway.options=rw,gateway.envSecret=z",
         claims,
     ]);
     for manifest in usual.iter().chain(&other) {
@@ -115,6 +117,8 @@ fn the_chart_renders_valid_manifests() {
     let secret = "csi.storage.k8s.io/node-publish-secret-name";
     assert!(classes.len() == 3 && classes.iter().all(|c| c["parameters"][secret] == "key"), "{classes:?}");
     let chart = chart();
-    let wrong = helm(&["template", "t", chart.to_str().expect("utf8"), "--set", "workers.memroy=1GiB"]);
-    assert!(!wrong.status.success() && String::from_utf8_lossy(&wrong.stderr).contains("memroy"));
+    for (values, word) in [("workers.memroy=1GiB", "memroy"), ("gateway.replicas=1,gateway.noTls=true", "keysSecret")] {
+        let wrong = helm(&["template", "t", chart.to_str().expect("utf8"), "--set", values]);
+        assert!(!wrong.status.success() && String::from_utf8_lossy(&wrong.stderr).contains(word));
+    }
 }

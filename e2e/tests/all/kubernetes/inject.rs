@@ -63,7 +63,7 @@ async fn the_webhook_adds_a_sidecar_to_pods_that_need_one() {
     let api_port = listener.local_addr().expect("address").port();
     let account = Account::new().expect("account");
     let certificate = account.certificate();
-    let server = tokio::spawn(async move { efc_k8s::https::serve(listener, &certificate, api()).await });
+    let server = tokio::spawn(async move { efc_trust::https::serve(listener, Some(&certificate), api()).await });
 
     let port = Port::lease().expect("port");
     let addr = SocketAddr::from(([127, 0, 0, 1], port.number()));

@@ -33,7 +33,7 @@ fn workers(count: usize) -> Vec<WorkerSpec> {
 }
 
 #[track_caller]
-fn assert_fails<T>(result: Result<T>, words: &str) {
+pub(crate) fn assert_fails<T>(result: Result<T>, words: &str) {
     let text = result.err().map(|e| format!("{e:#}")).unwrap_or_default();
     assert!(text.contains(words), "expected `{words}` in `{text}`");
 }
@@ -44,7 +44,7 @@ fn read(path: impl AsRef<Path>) -> std::io::Result<String> {
 }
 
 /// Fills `top` with a little of everything. `files` of it are in one directory.
-fn fill(top: &Path, files: usize) -> Result<()> {
+pub(crate) fn fill(top: &Path, files: usize) -> Result<()> {
     for dir in ["a/b/c", "a-x", "empty", "many", "private"] {
         fs::create_dir_all(top.join(dir))?;
     }
@@ -64,7 +64,7 @@ fn fill(top: &Path, files: usize) -> Result<()> {
 }
 
 /// Checks the names, contents, types, modes and owners below two directories.
-fn assert_same(want: &Path, got: &Path) {
+pub(crate) fn assert_same(want: &Path, got: &Path) {
     run(Command::new("timeout").args(["300", "diff", "-r", "--no-dereference", "-x", ".efc-index"]).args([want, got]));
     let list = "timeout 300 find . -mindepth 1 -name .efc-index -prune -o -printf '%p %y %m %U %G\\n' | sort";
     let [want, got] =
@@ -74,9 +74,8 @@ fn assert_same(want: &Path, got: &Path) {
 
 /// Creates the dataset `d` of a source, and returns the environment of its commands.
 fn with_dataset(source: &Source) -> Result<Vec<(String, String)>> {
-    let ((url, options), target) = (source.address(), source.target());
-    let options = options.iter().filter(|option| !option.starts_with("acregmin")).flat_map(|option| ["-O", option]);
-    source.cluster.efc(&Vec::from_iter(["dataset", "create", "d", &url].into_iter().chain(options)))?;
+    source.create_dataset("d", &[])?;
+    let target = source.target();
     let keys = target.iter().flat_map(S3Target::env).map(|(name, value)| (name.into(), value.into()));
     Ok(keys.chain([("EFC_MASTER".into(), source.cluster.master_addrs())]).collect())
 }

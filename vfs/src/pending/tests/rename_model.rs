@@ -191,6 +191,7 @@ impl Objects for ModelConnection {
         let (part_bytes_min, part_bytes_max, parts_max) = (1, 1, 1);
         let (append, compose, conditional_version) = (false, false, conditional);
         Ok(ObjectLimits {
+            copy_bytes_max: u64::MAX,
             metadata_bytes_max: 2048,
             part_bytes_min,
             part_bytes_max,

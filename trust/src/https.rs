@@ -1,9 +1,12 @@
-//! The HTTPS server for webhooks, which the Kubernetes API server calls over HTTP/1.1.
+//! The HTTP/1.1 server for clients outside the cluster, such as S3 programs and Kubernetes.
 
 use axum::Router;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
+use hyper::Request;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
@@ -21,37 +24,47 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after a failed `accept`, such as when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Serves `app` until the future is dropped.
+/// Serves `app` until the future is dropped. Each request has the client's `SocketAddr` as an
+/// extension.
 ///
 /// `certificate` is a directory with `tls.crt` and `tls.key`. The files are reread for each
-/// connection, because Kubernetes may replace them at any time.
-pub async fn serve(listener: TcpListener, certificate: &Path, app: Router) {
+/// connection, because Kubernetes may replace them at any time. `None` means plain HTTP.
+pub async fn serve(listener: TcpListener, certificate: Option<&Path>, app: Router) {
     let connections = TaskGroup::new();
     // Close all connections when this future is dropped.
     let _end = connections.token().drop_guard();
     loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let (stream, client) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(e) => {
                 warn!(error = %e, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        let config = match server_config(certificate) {
+        let config = match certificate.map(server_config).transpose() {
             Ok(config) => config,
             Err(e) => {
                 error!(error = %e, "cannot load the TLS certificate; closing the connection");
                 continue;
             }
         };
-        let service = TowerToHyperService::new(app.clone());
+        let app = TowerToHyperService::new(app.clone());
+        let service = service_fn(move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(client);
+            app.call(request)
+        });
         connections.spawn(async move {
+            let mut server = http1::Builder::new();
+            server.timer(TokioTimer::new());
+            // A client that disconnects is not a server error.
+            _ = stream.set_nodelay(true);
+            let Some(config) = config else {
+                return drop(server.serve_connection(TokioIo::new(stream), service).await);
+            };
             let handshake = TlsAcceptor::from(Arc::new(config)).accept(stream);
             let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await else { return };
-            // A client that disconnects is not a server error.
-            let _ =
-                http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).await;
+            _ = server.serve_connection(TokioIo::new(stream), service).await;
         });
     }
 }
@@ -60,7 +73,7 @@ pub async fn serve(listener: TcpListener, certificate: &Path, app: Router) {
 ///
 /// # Errors
 /// Returns [`Kind::Invalid`] with the name of the missing or invalid file.
-pub(crate) fn server_config(dir: &Path) -> Result<ServerConfig> {
+pub fn server_config(dir: &Path) -> Result<ServerConfig> {
     let invalid = |name: &str, e: String| Error::new(Kind::Invalid, format!("{}: {e}", dir.join(name).display()));
     let chain = CertificateDer::pem_file_iter(dir.join("tls.crt")).and_then(Iterator::collect);
     let chain: Vec<_> = chain.map_err(|e| invalid("tls.crt", e.to_string()))?;

@@ -1,0 +1,308 @@
+//! Reads a repository on the Hugging Face Hub (huggingface.co/docs/hub/api).
+//!
+//! [`Backend::root`] resolves the revision, and every locator starts with that commit. A mount thus
+//! stays on its commit, also across a takeover, and nothing that it reads can change.
+
+use crate::object::Signer;
+use crate::object::credentials::{Credentials, bearer};
+use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_common::id::SourceId;
+use efc_common::node::{Attr, Entry, Node, Time, VERSION_BYTES_MAX};
+use efc_common::source::{COMMIT_CHARS, SourceSpec, StaticKeys};
+use efc_common::{Error, Kind, Result, Retry};
+use futures::{StreamExt, stream};
+use http::StatusCode;
+use http::header::{AUTHORIZATION, CONTENT_RANGE, LINK, RANGE};
+use moka::future::Cache;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use reqsign_core::time::Timestamp;
+use reqwest::{Client, Response, Url};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Stands for a token where the user has none. Workers refuse a caller without any keys.
+pub(crate) const NO_TOKEN: &str = "none";
+const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+const DOCUMENT_BYTES_MAX: usize = 64 << 20;
+/// The most entries in one directory, and in all cached listings.
+const ENTRIES_MAX: usize = 200_000;
+/// The Hub limits how often it is asked where a file is. Its answers are valid for an hour.
+const LOCATION_TTL: Duration = Duration::from_secs(600);
+const CACHED_MAX: u64 = 4096;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Revision {
+    sha: String,
+    last_modified: String,
+}
+
+#[derive(Deserialize)]
+struct TreeItem {
+    #[serde(rename = "type")]
+    kind: String,
+    path: String,
+    oid: String,
+    size: u64,
+}
+
+/// The backend for one repository.
+pub(crate) struct Hub {
+    spec: SourceSpec,
+    client: Client,
+    pub(crate) signer: Signer,
+    /// By commit.
+    times: Cache<String, Time>,
+    listings: Cache<Bytes, Arc<Vec<Entry>>>,
+    /// Where the Hub has redirected reads of a file.
+    locations: Cache<Bytes, Url>,
+}
+
+fn is_name(name: &str) -> bool {
+    !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
+}
+
+fn is_commit(text: &str) -> bool {
+    text.len() == COMMIT_CHARS && text.bytes().all(|b| b.is_ascii_hexdigit())
+}
+
+/// Splits a locator, which may come from a peer, into its commit and its path.
+fn split(locator: &[u8]) -> Result<(&str, &str)> {
+    let parts = str::from_utf8(locator).ok().and_then(|text| text.split_once('/'));
+    let parts = parts.filter(|(commit, path)| is_commit(commit) && path.split_terminator('/').all(is_name));
+    parts.ok_or_else(|| Error::new(Kind::Invalid, "not a path in a repository"))
+}
+
+/// Returns the end of a URL for `path`, with a leading slash unless it is empty.
+fn encoded(path: &str) -> String {
+    path.split_terminator('/').map(|name| format!("/{}", utf8_percent_encode(name, SEGMENT))).collect()
+}
+
+impl Hub {
+    pub(crate) fn new(spec: &SourceSpec, keys: Option<&StaticKeys>, timeout: Duration) -> Result<Hub> {
+        let client = Client::builder().user_agent(concat!("efc/", env!("CARGO_PKG_VERSION"))).read_timeout(timeout);
+        let client = client.connect_timeout(timeout).https_only(spec.endpoint.starts_with("https:")).build();
+        let weight = |_: &Bytes, entries: &Arc<Vec<Entry>>| entries.len() as u32 + 1;
+        Ok(Hub {
+            spec: spec.clone(),
+            client: client
+                .map_err(|e| Error::new(Kind::Invalid, "TLS cannot be set up: install ca-certificates").caused_by(e))?,
+            signer: Signer::new(Credentials::new(spec, keys)?),
+            times: Cache::new(CACHED_MAX),
+            listings: Cache::builder().max_capacity(ENTRIES_MAX as u64).weigher(weight).build(),
+            locations: Cache::builder().max_capacity(CACHED_MAX).time_to_live(LOCATION_TTL).build(),
+        })
+    }
+
+    fn api(&self, rest: &str) -> String {
+        let kind = if self.spec.bucket.matches('/').count() == 1 { "models/" } else { "" };
+        format!("{}/api/{kind}{}/{rest}", self.spec.endpoint, self.spec.bucket)
+    }
+
+    fn broken(&self, e: reqwest::Error) -> Error {
+        // A URL on the CDN holds a signature.
+        Error::new(Kind::Unavailable, format!("cannot read from {}", self.spec.endpoint)).caused_by(e.without_url())
+    }
+
+    fn malformed(&self, what: &str) -> Error {
+        Error::new(Kind::Corrupt, format!("{} has sent {what}", self.spec.endpoint)).with_retry(Retry::Later)
+    }
+
+    async fn get(&self, url: &str, range: Option<&Range<u64>>) -> Result<Response> {
+        let mut request = self.client.get(url);
+        let is_hub = url.strip_prefix(&self.spec.endpoint).is_some_and(|path| path.starts_with('/'));
+        if let Some(keys) = self.signer.keys_to_send().await?.filter(|keys| is_hub && keys.secret.expose() != NO_TOKEN)
+        {
+            request = request.header(AUTHORIZATION, bearer(&keys)?);
+        }
+        if let Some(range) = range {
+            request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
+        }
+        let response = request.send().await.map_err(|e| self.broken(e))?;
+        let (SourceSpec { endpoint, bucket, .. }, status) = (&self.spec, response.status().as_u16());
+        let (kind, text) = match status {
+            200 | 206 => return Ok(response),
+            401 | 403 => (
+                Kind::PermissionDenied,
+                format!(
+                    "{endpoint} refuses access to `{bucket}`: check the name, and set HF_TOKEN if it is private or gated"
+                ),
+            ),
+            404 => (Kind::NotFound, format!("{endpoint} has no such repository, revision or path: check `{bucket}`")),
+            408 | 429 | 500.. => (Kind::Unavailable, format!("{endpoint} is overloaded or limits our request rate")),
+            _ => (Kind::Io, format!("{endpoint} returned an unexpected status")),
+        };
+        Err(Error::new(kind, text).with("status", status))
+    }
+
+    /// Returns a JSON document, and the URL of its next page.
+    async fn document<T: DeserializeOwned>(&self, url: &str) -> Result<(T, Option<String>)> {
+        let (mut response, mut body) = (self.get(url, None).await?, Vec::new());
+        let links = response.headers().get(LINK).and_then(|links| links.to_str().ok()).unwrap_or_default();
+        // A mirror passes on links to the Hub itself, so only the cursor counts.
+        let next = links
+            .split('<')
+            .find(|link| link.contains("rel=\"next\""))
+            .and_then(|link| link.split('>').next()?.split_once('?'));
+        let next = next.map(|(_, query)| format!("{}?{query}", url.split('?').next().unwrap_or_default()));
+        while let Some(piece) = response.chunk().await.map_err(|e| self.broken(e))? {
+            body.extend_from_slice(&piece);
+            if body.len() > DOCUMENT_BYTES_MAX {
+                return Err(self.malformed("a document without end"));
+            }
+        }
+        Ok((serde_json::from_slice(&body).map_err(|e| self.malformed("a malformed document").caused_by(e))?, next))
+    }
+
+    /// Returns the commit of a revision, and its time.
+    async fn resolve(&self, revision: &str) -> Result<(String, Time)> {
+        let url = self.api(&format!("revision/{}", utf8_percent_encode(revision, SEGMENT)));
+        let Revision { sha, last_modified } = self.document(&url).await?.0;
+        let time = last_modified.parse::<Timestamp>().ok().filter(|_| is_commit(&sha));
+        let time = Time { secs: time.ok_or_else(|| self.malformed("a malformed commit"))?.as_second(), nanos: 0 };
+        self.times.insert(sha.clone(), time).await;
+        Ok((sha, time))
+    }
+
+    async fn directory(&self, locator: &Bytes) -> Result<Node> {
+        let commit = split(locator)?.0;
+        let time = match self.times.get(commit).await {
+            Some(time) => time,
+            None => self.resolve(commit).await?.1,
+        };
+        Ok(Node { locator: locator.clone(), version: Bytes::new(), attr: Attr::prefix(time) })
+    }
+
+    async fn entries(&self, dir: &Bytes) -> Result<Arc<Vec<Entry>>> {
+        if !dir.ends_with(b"/") {
+            return Err(Error::new(Kind::NotADirectory, "not a directory"));
+        }
+        self.listings.try_get_with_by_ref(dir, self.fetch_entries(dir)).await.map_err(|e| e.share())
+    }
+
+    async fn fetch_entries(&self, dir: &Bytes) -> Result<Arc<Vec<Entry>>> {
+        let ((commit, path), time) = (split(dir)?, self.directory(dir).await?.attr.mtime);
+        let (mut entries, mut url) = (Vec::new(), Some(self.api(&format!("tree/{commit}{}", encoded(path)))));
+        while let Some(page) = url {
+            let (items, next): (Vec<TreeItem>, _) = self.document(&page).await?;
+            url = next.filter(|_| !items.is_empty());
+            crate::progress::report();
+            for item in items {
+                // Some mirrors list the whole tree.
+                let Some(name) = item.path.strip_prefix(path).filter(|name| is_name(name)) else { continue };
+                let node = match item.kind.as_str() {
+                    "directory" => Node {
+                        locator: format!("{commit}/{}/", item.path).into(),
+                        version: Bytes::new(),
+                        attr: Attr::prefix(time),
+                    },
+                    _ if !(1..=VERSION_BYTES_MAX).contains(&item.oid.len()) => {
+                        return Err(self.malformed("a malformed listing"));
+                    }
+                    _ => Node {
+                        locator: format!("{commit}/{}", item.path).into(),
+                        version: item.oid.into(),
+                        attr: Attr::object(item.size, time),
+                    },
+                };
+                entries.push(Entry { name: Bytes::copy_from_slice(name.as_bytes()), node });
+            }
+            if entries.len() >= ENTRIES_MAX {
+                return Err(Error::new(Kind::TooLarge, "the directory has too many entries").with("max", ENTRIES_MAX));
+            }
+        }
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        entries.dedup_by(|a, b| a.name == b.name);
+        Ok(Arc::new(entries))
+    }
+
+    async fn download(&self, locator: &Bytes, range: &Range<u64>) -> Result<Response> {
+        if let Some(known) = self.locations.get(locator).await {
+            match self.get(known.as_str(), Some(range)).await {
+                Ok(response) => return Ok(response),
+                Err(_) => self.locations.invalidate(locator).await,
+            }
+        }
+        let ((commit, path), spec) = (split(locator)?, &self.spec);
+        let url = format!("{}/{}/resolve/{commit}{}", spec.endpoint, spec.bucket, encoded(path));
+        let response = self.get(&url, Some(range)).await?;
+        if response.url().as_str() != url {
+            self.locations.insert(locator.clone(), response.url().clone()).await;
+        }
+        Ok(response)
+    }
+}
+
+#[async_trait]
+impl Backend for Hub {
+    fn source_id(&self) -> SourceId {
+        self.spec.id()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { shared_listing: true, path_locators: true, conditional_read: true, ..Capabilities::default() }
+    }
+
+    async fn root(&self) -> Result<Node> {
+        let (commit, _) = self.resolve(self.spec.option("revision").unwrap_or("main")).await?;
+        tracing::info!(repository = self.spec.bucket, commit, "resolved the revision");
+        let root = self.getattr(&format!("{commit}/{}", self.spec.path).into()).await;
+        root.map_err(|e| e.with("source", self.spec.url()))
+    }
+
+    async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        let entries = self.entries(dir).await?;
+        let found = entries.binary_search_by(|entry| entry.name[..].cmp(name));
+        found
+            .map(|at| entries[at].node.clone())
+            .map_err(|_| Error::new(Kind::NotFound, "no such name in this directory"))
+    }
+
+    async fn getattr(&self, locator: &Bytes) -> Result<Node> {
+        let Some(name) = split(locator)?.1.split_terminator('/').next_back() else {
+            return self.directory(locator).await;
+        };
+        let dir = locator.slice(..locator.len() - name.len() - usize::from(locator.ends_with(b"/")));
+        let node = self.lookup(&dir, name.as_bytes()).await?;
+        if node.locator == locator { Ok(node) } else { Err(Error::new(Kind::NotADirectory, "not a directory")) }
+    }
+
+    async fn list(&self, dir: &Bytes, _: Option<Bytes>) -> Result<ListPage> {
+        Ok(ListPage { entries: self.entries(dir).await?.to_vec(), ..ListPage::default() })
+    }
+
+    async fn read(&self, locator: &Bytes, _: &Bytes, range: Range<u64>) -> Result<ByteStream> {
+        if range.is_empty() {
+            return Ok(stream::empty().boxed());
+        }
+        let response = self.download(locator, &range).await?;
+        let sent = response.headers().get(CONTENT_RANGE).and_then(|sent| sent.to_str().ok()).unwrap_or_default();
+        let is_range = match response.status() {
+            StatusCode::OK => range.start == 0,
+            _ => sent.starts_with(&format!("bytes {}-", range.start)),
+        };
+        if !is_range || response.content_length() != Some(range.end - range.start) {
+            return Err(self.malformed("another range than was requested"));
+        }
+        let broken =
+            |e: reqwest::Error| Error::new(Kind::Unavailable, "a download broke off").caused_by(e.without_url());
+        Ok(response.bytes_stream().map(move |piece| piece.map_err(broken)).boxed())
+    }
+
+    async fn readlink(&self, _: &Bytes) -> Result<Bytes> {
+        Err(Error::new(Kind::Invalid, "a repository has no symbolic links"))
+    }
+
+    async fn xattrs(&self, _: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
+        Ok(Vec::new())
+    }
+
+    async fn statfs(&self) -> Result<FsStats> {
+        Err(Error::new(Kind::Unsupported, "a repository has no capacity"))
+    }
+}

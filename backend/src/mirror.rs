@@ -1,0 +1,165 @@
+//! Reads file data from a *mirror*, which is a bucket near the readers (decision 0045).
+//!
+//! A copy is named after the source, the locator and the version of its file. Finding one thus
+//! proves that it is the right version, and needs no request to the source.
+
+use crate::connect::{Connected, connect_direct};
+use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, Right, SubtreePage};
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_common::acl::Acls;
+use efc_common::id::{ContentId, SourceId};
+use efc_common::metrics::counter;
+use efc_common::node::Node;
+use efc_common::source::SourceSpec;
+use efc_common::{Error, Kind, Result};
+use futures::{StreamExt, TryStreamExt, stream};
+use moka::future::Cache;
+use parking_lot::Mutex;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a read tries the mirror before it goes to the source.
+const PATIENCE: &str = "3s";
+/// How long a mirror that has failed is left alone, and how long an answer of it is believed.
+const PAUSE: Duration = Duration::from_secs(15);
+const COPIES_MAX: u64 = 10_000;
+
+/// Returns the name of the copy of one version of a file, in the top directory of the mirror.
+pub fn name_of(source: SourceId, locator: &[u8], version: &[u8]) -> String {
+    ContentId::of(&[b"mirror", &source.0, locator, version]).to_string()
+}
+
+/// A source with a mirror. Only `read` uses the mirror.
+pub(crate) struct Mirrored {
+    source: DynBackend,
+    mirror: Arc<Mirror>,
+}
+
+struct Mirror {
+    spec: SourceSpec,
+    store: Connected,
+    copies: Cache<String, Option<Node>>,
+    failed_at: Mutex<Option<Instant>>,
+}
+
+impl Mirrored {
+    /// Puts the mirror `spec` in front of `source`. A process that cannot use it reads the source.
+    pub(crate) fn wrap(source: DynBackend, spec: &SourceSpec) -> DynBackend {
+        let mut spec = spec.clone();
+        for name in ["timeout", "retry_timeout"] {
+            spec.options.entry(name.into()).or_insert(PATIENCE.into());
+        }
+        match connect_direct(&spec, None) {
+            Ok(store) => {
+                let copies = Cache::builder().max_capacity(COPIES_MAX).time_to_live(PAUSE).build();
+                Arc::new(Mirrored {
+                    source,
+                    mirror: Arc::new(Mirror { spec, store, copies, failed_at: Mutex::default() }),
+                })
+            }
+            Err(e) => {
+                tracing::warn!(mirror = spec.url(), error = %e, "cannot use the mirror");
+                source
+            }
+        }
+    }
+}
+
+impl Mirror {
+    async fn read(&self, name: &str, range: Range<u64>) -> Result<Option<ByteStream>> {
+        let find = async {
+            match self.store.backend.getattr(&format!("{}{name}", self.spec.path).into()).await {
+                Err(e) if e.is(Kind::NotFound) => Ok(None),
+                found => found.map(Some),
+            }
+        };
+        let copy = self.copies.try_get_with_by_ref(name, find).await.map_err(|e: Arc<Error>| e.share())?;
+        let Some(copy) = copy.filter(|copy| range.end <= copy.attr.size) else { return Ok(None) };
+        self.store.backend.read(&copy.locator, &copy.version, range).await.map(Some)
+    }
+
+    fn failed(&self, e: &Error) {
+        self.copies.invalidate_all();
+        // A copy that has just been deleted says nothing about the others.
+        if !e.is(Kind::Stale) && self.failed_at.lock().replace(Instant::now()).is_none_or(|at| at.elapsed() > PAUSE) {
+            tracing::warn!(mirror = self.spec.url(), error = %e, "the mirror has failed; reading from the source");
+        }
+    }
+}
+
+#[async_trait]
+impl Backend for Mirrored {
+    async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
+        let (mirror, name) = (self.mirror.clone(), name_of(self.source_id(), locator, version));
+        let is_paused = mirror.failed_at.lock().is_some_and(|at| at.elapsed() < PAUSE);
+        let found =
+            if is_paused { Err(()) } else { mirror.read(&name, range.clone()).await.map_err(|e| mirror.failed(&e)) };
+        let outcome = found.as_ref().map_or("failed", |copy| if copy.is_some() { "hit" } else { "miss" });
+        counter!("efc_mirror_reads_total", "outcome" => outcome).increment(1);
+        let Ok(Some(pieces)) = found else { return self.source.read(locator, version, range).await };
+        let rest = Some((mirror, self.source.clone(), locator.clone(), version.clone()));
+        let pieces = stream::try_unfold((pieces, range, rest), |(mut pieces, left, mut rest)| async move {
+            let mut piece = pieces.try_next().await;
+            if let Err(e) = &piece
+                && let Some((mirror, source, locator, version)) = rest.take()
+            {
+                mirror.failed(e);
+                pieces = source.read(&locator, &version, left.clone()).await?;
+                piece = pieces.try_next().await;
+            }
+            Ok(piece?.map(|piece| (piece.clone(), (pieces, left.start + piece.len() as u64..left.end, rest))))
+        });
+        Ok(pieces.boxed())
+    }
+
+    fn source_id(&self) -> SourceId {
+        self.source.source_id()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.source.capabilities()
+    }
+
+    async fn root(&self) -> Result<Node> {
+        self.source.root().await
+    }
+
+    async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        self.source.lookup(dir, name).await
+    }
+
+    async fn getattr(&self, locator: &Bytes) -> Result<Node> {
+        self.source.getattr(locator).await
+    }
+
+    async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
+        self.source.list(dir, from).await
+    }
+
+    async fn list_subtree(&self, dir: &Bytes, from: Option<Bytes>) -> Result<SubtreePage> {
+        self.source.list_subtree(dir, from).await
+    }
+
+    async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
+        self.source.readlink(locator).await
+    }
+
+    async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
+        self.source.xattrs(locator).await
+    }
+
+    async fn acls(&self, locator: &Bytes) -> Result<Acls> {
+        self.source.acls(locator).await
+    }
+
+    async fn allows(&self, locator: &Bytes, right: Right) -> Result<bool> {
+        self.source.allows(locator, right).await
+    }
+
+    async fn statfs(&self) -> Result<FsStats> {
+        self.source.statfs().await
+    }
+}

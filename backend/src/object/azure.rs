@@ -1,0 +1,326 @@
+//! Azure Blob Storage (learn.microsoft.com/rest/api/storageservices/blob-service-rest-api).
+//!
+//! GET, HEAD and DELETE work as in S3. The parts of an upload are *blocks*, which belong to the
+//! blob's name and to no upload. Azure drops unused ones after a week, or when the blob is written.
+//! There is thus nothing to begin, to abort or to list.
+
+use super::body::{RequestBody, total};
+use super::client::{BucketClient, StoreRequest};
+use super::credentials::{BEARER, SAS};
+use super::list::{Element, ListResponse, Object, each_element};
+use super::multipart::{COMPLETE_EXTRA_TIMEOUT, copy_extra_timeout, map_copy_error};
+use super::put::{Headers, RESPONSE_BYTES_MAX, if_match, map_condition_error};
+use super::sign::{encode_path, header_value};
+use super::version::{Version, bare_etag, key_of};
+use super::{LIST_BYTES_MAX, ObjectBackend};
+use crate::objects::{
+    Body, Condition, Metadata, NativeRename, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, new_mark,
+};
+use crate::{Backend, ListPage, progress};
+use async_trait::async_trait;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use efc_common::node::Node;
+use efc_common::source::StaticKeys;
+use efc_common::{Error, Kind, Result, Retry};
+use futures::TryStreamExt;
+use http::header::{self, HeaderName, HeaderValue};
+use http::{HeaderMap, Method, Request};
+use object_store::azure::{AzureAccessKey, AzureAuthorizer, AzureCredential, split_sas};
+use object_store::client::HttpRequestBody;
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The version of the API for unsigned requests. The signer names its own.
+const API_VERSION: &str = "2023-11-03";
+const COPY_SOURCE: &str = "x-ms-copy-source";
+const COPY_POLL: Duration = Duration::from_millis(200);
+
+/// Returns S3's name for an error that callers branch on.
+pub(super) fn usual_code(code: &str) -> &str {
+    match code {
+        "ContainerNotFound" => "NoSuchBucket",
+        "BlobNotFound" | "CannotVerifyCopySource" => "NoSuchKey",
+        "BlobAlreadyExists" => "ObjectAlreadyExists",
+        "BlobArchived" => "InvalidObjectState",
+        "BlobImmutableDueToPolicy" | "SnapshotsPresent" => "FileImmutable",
+        "InvalidAuthenticationInfo" => "InvalidToken",
+        "AuthorizationPermissionMismatch" => "AccessDenied",
+        "InvalidBlockList" => "NoSuchUpload",
+        other => other,
+    }
+}
+
+/// Signs a request that is otherwise complete.
+pub(super) fn authorize(request: &mut Request<RequestBody>, keys: Option<&StaticKeys>) -> Result<()> {
+    // The cause could quote the secret.
+    fn invalid<E>(_: E) -> Error {
+        Error::new(Kind::Invalid, "the Azure account key or SAS token is malformed")
+    }
+    let Some(StaticKeys { id, secret, .. }) = keys else {
+        request.headers_mut().insert("x-ms-version", HeaderValue::from_static(API_VERSION));
+        return Ok(());
+    };
+    let credential = match id.as_str() {
+        BEARER => AzureCredential::BearerToken(secret.expose().into()),
+        SAS => AzureCredential::SASToken(split_sas(secret.expose()).map_err(invalid)?),
+        _ => AzureCredential::AccessKey(AzureAccessKey::try_new(secret.expose()).map_err(invalid)?),
+    };
+    if let Some(source) = request.headers_mut().get_mut(COPY_SOURCE).filter(|_| id == SAS) {
+        let token = secret.expose().trim_start_matches('?');
+        *source = header_value(&format!("{}?{token}", source.to_str().unwrap_or_default()))?;
+    }
+    let mut signed = Request::new(HttpRequestBody::empty());
+    (*signed.method_mut(), *signed.uri_mut()) = (request.method().clone(), request.uri().clone());
+    std::mem::swap(signed.headers_mut(), request.headers_mut());
+    AzureAuthorizer::new(&credential, id).try_authorize(&mut signed).map_err(invalid)?;
+    let (signed, _) = signed.into_parts();
+    (*request.uri_mut(), *request.headers_mut()) = (signed.uri, signed.headers);
+    Ok(())
+}
+
+/// See [`ObjectBackend::list_keys`].
+pub(super) async fn list(
+    client: &BucketClient,
+    prefix: &[u8],
+    fold: bool,
+    max: usize,
+    token: &str,
+) -> Result<ListResponse> {
+    let (max, delimiter) = (max.to_string(), if fold { &b"/"[..] } else { b"" });
+    let mut query = vec![("restype", &b"container"[..]), ("comp", b"list"), ("maxresults", max.as_bytes())];
+    query.extend([("prefix", prefix), ("delimiter", delimiter), ("marker", token.as_bytes())]);
+    query.retain(|(_, value)| !value.is_empty());
+    let answer = client.send(&StoreRequest { query: &query, ..StoreRequest::new(Method::GET, b"") }).await?;
+    parse_list(&String::from_utf8_lossy(&client.collect(answer.into_body(), LIST_BYTES_MAX).await?))
+}
+
+fn parse_list(text: &str) -> Result<ListResponse> {
+    let (mut page, mut fields, mut is_list) = (ListResponse::default(), HashMap::new(), false);
+    let version = |fields: &HashMap<String, String>| {
+        let time = httpdate::parse_http_date(fields.get("Last-Modified")?).ok()?.duration_since(UNIX_EPOCH).ok()?;
+        let (size, etag) = (fields.get("Content-Length")?.parse().ok()?, bare_etag(fields.get("Etag")?.as_bytes()));
+        let version = Version { size, mtime_secs: time.as_secs().try_into().ok()?, etag: etag.into() };
+        Version::decode(&version.encode()).is_ok().then_some(version)
+    };
+    each_element(text, |element| {
+        match element {
+            Element::End([root], _) => is_list = root == "EnumerationResults",
+            Element::End([_, name], token) if name == "NextMarker" && !token.is_empty() => {
+                page.next = Some(token.into())
+            }
+            Element::End([_, _, kind], _) => {
+                let key = Vec::from(fields.remove("Name").unwrap_or_default());
+                match version(&std::mem::take(&mut fields)) {
+                    _ if kind == "BlobPrefix" => page.prefixes.push(key),
+                    Some(version) => page.objects.push(Object { key, version }),
+                    None => page.unusable.push((key, "the server lists no usable size, time or ETag for it")),
+                }
+            }
+            Element::End([_, _, _, .., name], value) => _ = fields.insert(name.clone(), value.to_string()),
+            _ => {}
+        }
+        Ok(())
+    })?;
+    let other = || Error::new(Kind::Corrupt, "the response is no list of blobs: is this an Azure endpoint?");
+    is_list.then_some(page).ok_or_else(|| other().with_retry(Retry::Later))
+}
+
+/// The write interface of a container.
+pub(crate) struct Blobs(pub(crate) Arc<ObjectBackend>);
+
+fn block_id(upload: &UploadId, number: u32) -> String {
+    BASE64_STANDARD.encode(format!("{}{number:08}", upload.0.split(' ').next().unwrap_or_default()))
+}
+
+impl Blobs {
+    fn headers(&self, locator: &Bytes, metadata: &Metadata, condition: &Condition) -> Result<Headers> {
+        let mut headers = self.0.client.metadata_headers(locator, metadata)?;
+        for (name, _) in headers.iter_mut().filter(|(name, _)| !name.as_str().starts_with("x-ms-")) {
+            *name = HeaderName::try_from(format!("x-ms-blob-{name}")).unwrap_or(name.clone());
+        }
+        match condition {
+            Condition::Any => {}
+            Condition::Absent => headers.push(self.0.client.absent_header()),
+            Condition::Version(version) => headers.push(if_match(header::IF_MATCH, &Version::decode(version)?.etag)?),
+        }
+        Ok(headers)
+    }
+
+    async fn send(&self, call: StoreRequest<'_>) -> Result<HeaderMap> {
+        let (head, body) = self.0.client.send(&call).await?.into_parts();
+        self.0.client.collect(body, RESPONSE_BYTES_MAX).await.map(|_| head.headers)
+    }
+
+    /// Waits for a copy to end. Within one account, that is usually the case at once.
+    async fn finish_copy(&self, target: &[u8], mut headers: HeaderMap) -> Result<HeaderMap> {
+        loop {
+            match headers.get("x-ms-copy-status").map(HeaderValue::as_bytes) {
+                Some(b"success") => return Ok(headers),
+                Some(b"pending") => tokio::time::sleep(COPY_POLL).await,
+                _ => {
+                    return Err(Error::new(
+                        Kind::Io,
+                        "the store has given up a copy, or another client has replaced it",
+                    ));
+                }
+            }
+            headers = self.0.head_raw(target).await?;
+        }
+    }
+}
+
+#[async_trait]
+impl Objects for Blobs {
+    async fn limits(&self) -> Result<ObjectLimits> {
+        Ok(ObjectLimits {
+            part_bytes_min: 1 << 20,
+            part_bytes_max: 4000 << 20,
+            parts_max: 50_000,
+            copy_bytes_max: u64::MAX,
+            append: false,
+            rename: NativeRename::Nothing,
+            compose: false,
+            conditional: true,
+            conditional_version: true,
+            metadata_bytes_max: 8 << 10,
+        })
+    }
+
+    fn child(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<Bytes> {
+        // Azure would store these under another name, or could not list them.
+        let is_plain = str::from_utf8(name).is_ok_and(|name| !name.contains(|c: char| c.is_control() || c == '\\'));
+        if !is_plain || name.starts_with(b"%efc-dot") {
+            let text = format!(
+                "Azure cannot store the name `{}`; use UTF-8 without backslashes or control characters",
+                name.escape_ascii()
+            );
+            return Err(Error::new(Kind::Invalid, text));
+        }
+        self.0.child(dir, name, directory)
+    }
+
+    async fn put(&self, locator: &Bytes, body: Body, metadata: &Metadata, condition: &Condition) -> Result<Node> {
+        let mut headers = self.headers(locator, metadata, condition)?;
+        headers.push((HeaderName::from_static("x-ms-blob-type"), HeaderValue::from_static("BlockBlob")));
+        let answer = self.0.client.put_raw(key_of(locator)?, headers, &body).await;
+        self.0.written(locator, &answer.map_err(|e| map_condition_error(e, condition))?, None, total(&body)).await
+    }
+
+    /// Azure takes the metadata at the end, so the id carries it.
+    async fn begin(&self, _: &Bytes, metadata: &Metadata) -> Result<UploadId> {
+        Ok(UploadId(format!("{} {}", new_mark(), serde_json::json!(metadata))))
+    }
+
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
+        let id = block_id(upload, number);
+        let query: &[(_, &[u8])] = &[("comp", b"block"), ("blockid", id.as_bytes())];
+        self.send(StoreRequest { query, body: &body, ..StoreRequest::new(Method::PUT, key_of(locator)?) }).await?;
+        // `complete` needs the sizes, and no ETags.
+        Ok(UploadedPart { number, etag: total(&body).to_string().into() })
+    }
+
+    /// Azure's own call needs a second authorization for the source, so the bytes pass through
+    /// here.
+    async fn part_copy(
+        &self,
+        locator: &Bytes,
+        upload: &UploadId,
+        number: u32,
+        source: (&Bytes, &Bytes),
+        range: Range<u64>,
+    ) -> Result<UploadedPart> {
+        let body = self.0.read(source.0, source.1, range).await?.inspect_ok(|_| progress::report());
+        self.part(locator, upload, number, body.try_collect().await?).await
+    }
+
+    async fn complete(
+        &self,
+        locator: &Bytes,
+        upload: &UploadId,
+        parts: &[UploadedPart],
+        condition: &Condition,
+    ) -> Result<Node> {
+        let foreign = || Error::new(Kind::Invalid, "the upload was not begun at this store");
+        let metadata =
+            upload.0.split_once(' ').and_then(|(_, json)| serde_json::from_str(json).ok()).ok_or_else(foreign)?;
+        let size = parts.iter().map(|part| str::from_utf8(&part.etag).ok()?.parse::<u64>().ok()).sum::<Option<u64>>();
+        let blocks =
+            String::from_iter(parts.iter().map(|part| format!("<Latest>{}</Latest>", block_id(upload, part.number))));
+        let call = StoreRequest {
+            query: &[("comp", b"blocklist")],
+            headers: self.headers(locator, &metadata, condition)?,
+            body: &[format!("<?xml version=\"1.0\" encoding=\"utf-8\"?><BlockList>{blocks}</BlockList>").into()],
+            extra_timeout: COMPLETE_EXTRA_TIMEOUT,
+            ..StoreRequest::new(Method::PUT, key_of(locator)?)
+        };
+        let answer = self.send(call).await.map_err(|e| map_condition_error(e, condition))?;
+        self.0.written(locator, &answer, None, size.ok_or_else(foreign)?).await
+    }
+
+    async fn abort(&self, _: &Bytes, _: &UploadId) -> Result<()> {
+        Ok(())
+    }
+
+    async fn open_uploads(&self) -> Result<Vec<OpenUpload>> {
+        Ok(Vec::new())
+    }
+
+    async fn append(&self, _: &Bytes, _: u64, _: Body, _: &Metadata) -> Result<Node> {
+        Err(Error::new(Kind::Unsupported, "Azure cannot append to block blobs"))
+    }
+
+    async fn copy(
+        &self,
+        (source, version): (&Bytes, &Bytes),
+        target: &Bytes,
+        metadata: Option<&Metadata>,
+        condition: &Condition,
+    ) -> Result<Node> {
+        let (wanted, key, client) = (Version::decode(version)?, key_of(target)?, &self.0.client);
+        let (found, kept) = self.0.head_object(source).await.map_err(map_copy_error)?;
+        if found.version != *version {
+            return Err(map_copy_error(Error::new(Kind::Stale, "its ETag differs")));
+        }
+        let mut metadata =
+            Metadata { content_type: None, headers: Default::default(), ..metadata.unwrap_or(&kept).clone() };
+        let mut call = StoreRequest::new(Method::PUT, key);
+        if source == target {
+            self.0.check(target, condition).await?;
+            call.query = &[("comp", b"metadata")];
+            call.headers = self.headers(target, &metadata, &Condition::Version(version.clone()))?;
+            return self.0.written(target, &self.send(call).await.map_err(map_copy_error)?, None, wanted.size).await;
+        }
+        // A copy without any metadata would get that of its source.
+        metadata.other.entry(crate::objects::MARK.into()).or_insert_with(new_mark);
+        let url = format!("{}/{}/{}", client.about.endpoint, client.about.bucket, encode_path(key_of(source)?));
+        (call.headers, call.extra_timeout) =
+            (self.headers(target, &metadata, condition)?, copy_extra_timeout(wanted.size));
+        call.headers.push((HeaderName::from_static(COPY_SOURCE), header_value(&url)?));
+        call.headers.push(if_match(HeaderName::from_static("x-ms-source-if-match"), &wanted.etag)?);
+        let begun = self.send(call).await.map_err(|e| match e.context("code") {
+            Some("SourceConditionNotMet" | "NoSuchKey") => map_copy_error(e),
+            _ => map_condition_error(e, condition),
+        })?;
+        let done = self.finish_copy(key, begun).await?;
+        self.0.written(target, &done, None, wanted.size).await
+    }
+
+    async fn delete(&self, locators: &[Bytes]) -> Result<Vec<(usize, Error)>> {
+        self.0.delete(locators).await
+    }
+
+    async fn delete_unchanged(&self, nodes: &[Node]) -> Result<Vec<(usize, Error)>> {
+        self.0.delete_unchanged(nodes).await
+    }
+
+    async fn head(&self, locator: &Bytes) -> Result<(Node, Metadata)> {
+        self.0.head_object(locator).await
+    }
+
+    async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
+        self.0.keys_below(dir, from).await
+    }
+}

@@ -1,0 +1,94 @@
+//! Carries modes, owners, times, ACLs and extended attributes from one kind of origin to another.
+
+use bytes::Bytes;
+use efc_backend::connect::Connected;
+use efc_backend::objects::{DynObjects, Metadata};
+use efc_backend::tree::{Change, DynTree, SetTime};
+use efc_common::acl::is_acl;
+use efc_common::node::{Attr, FileKind, Node, Time};
+use efc_common::user::User;
+use efc_common::{Kind, Result};
+
+/// Returns the time of a node. A directory that only its keys imply has none.
+fn time_of(attr: &Attr) -> Option<Time> {
+    Some(attr.mtime).filter(|time| attr.kind != FileKind::Directory || *time != Time::default())
+}
+
+/// Returns whether `there` has all the attributes that `wanted` names. Only root can set owners.
+pub(super) fn agree(wanted: &Attr, there: &Attr) -> bool {
+    let same = |wanted: Option<u32>, there| wanted.is_none() || wanted == there;
+    let has_owner = User::own().uid != 0 || same(wanted.uid, there.uid) && same(wanted.gid, there.gid);
+    let has_rest = same(wanted.mode, there.mode) && time_of(wanted).is_none_or(|time| time == there.mtime);
+    has_owner && (has_rest || wanted.kind == FileKind::Symlink)
+}
+
+/// Returns the ACLs and the `user.` attributes of a node.
+async fn extended(from: &Connected, node: &Node) -> Result<Vec<(Bytes, Bytes)>> {
+    let (can, mut all) = (from.backend.capabilities(), Vec::new());
+    let may_have =
+        matches!(node.attr.kind, FileKind::File | FileKind::Directory) && (can.posix_attr || node.attr.has_xattrs);
+    if may_have && can.xattr {
+        all.extend(
+            from.backend.xattrs(&node.locator).await?.into_iter().filter(|(name, _)| name.starts_with(b"user.")),
+        );
+    }
+    if may_have && can.acl {
+        match from.backend.acls(&node.locator).await {
+            Err(e) if e.is(Kind::Unsupported) => {}
+            acls => all.extend(acls?.xattrs()),
+        }
+    }
+    Ok(all)
+}
+
+/// Gives the node at `locator` the attributes of `node`.
+pub(super) async fn apply(from: &Connected, node: &Node, tree: &DynTree, locator: &Bytes) -> Result<()> {
+    let extended = extended(from, node).await?;
+    let (acls, plain): (Vec<_>, Vec<_>) = extended.iter().partition(|(name, _)| is_acl(name));
+    for (name, value) in plain.into_iter().chain(acls) {
+        match tree.set_xattr(locator, name, value, 0).await {
+            // NFSv3 has none. The loss of an ACL would change who may read the file.
+            Err(e) if e.is(Kind::Unsupported) && !is_acl(name) => {
+                static WARNING: std::sync::Once = std::sync::Once::new();
+                WARNING.call_once(|| tracing::warn!("the destination does not keep extended attributes"));
+            }
+            set => set.map_err(|e| e.with("attribute", name.escape_ascii()))?,
+        }
+    }
+    let attr = &node.attr;
+    let mode = match attr.kind {
+        FileKind::Symlink => None,
+        kind => attr.mode.or(Some(if kind == FileKind::Directory { 0o755 } else { 0o644 })),
+    };
+    let all = Change { mode, uid: attr.uid, gid: attr.gid, mtime: time_of(attr).map(SetTime::At), ..Change::default() };
+    // Without its owner, a set-id program would run as whoever has copied it.
+    let unowned = Change { mode: mode.map(|mode| mode & 0o1777), uid: None, gid: None, ..all };
+    let first = if attr.uid.is_some() && attr.gid.is_some() { all } else { Change { mode: unowned.mode, ..all } };
+    match tree.set_attr(locator, &first).await {
+        Err(e) if e.is(Kind::NotPermitted) || e.is(Kind::PermissionDenied) => {
+            tree.set_attr(locator, &unowned).await.map(drop)
+        }
+        set => set.map(drop),
+    }
+}
+
+/// Returns the metadata for an object that is a copy of `node`.
+pub(super) async fn metadata(from: &Connected, node: &Node, to: &DynObjects) -> Result<Metadata> {
+    let attr = &node.attr;
+    let mut kept = match &from.objects {
+        Some(objects) if attr.kind == FileKind::File => objects.head(&node.locator).await?.1,
+        _ => Metadata::default(),
+    };
+    kept.headers.retain(|name, _| !name.starts_with("x-"));
+    kept.other.retain(|name, _| !name.starts_with("efc-"));
+    let extended = extended(from, node).await?;
+    // Asking for the limit makes each process probe the bucket with writes.
+    kept.set_xattrs(&extended, if extended.is_empty() { usize::MAX } else { to.limits().await?.metadata_bytes_max })?;
+    let kind = match attr.kind {
+        FileKind::Directory => 0o040_000,
+        FileKind::Symlink => 0o120_000,
+        _ => 0o100_000,
+    };
+    let mode = attr.mode.or((attr.kind == FileKind::Symlink).then_some(0o777)).map(|mode| kind | mode);
+    Ok(Metadata { mode, uid: attr.uid, gid: attr.gid, mtime: time_of(attr), atime: None, ctime: None, ..kept })
+}

@@ -1,0 +1,255 @@
+//! Copies one file, and verifies the copy.
+//!
+//! The file moves in chunks, each with an MD5. A store that answers with the same MD5 as its ETag
+//! has those bytes. Every other copy is read back, on a file system before it gets its name.
+
+use super::{TEMPORARY_PREFIX, attributes};
+use bytes::Bytes;
+use efc_backend::connect::Connected;
+use efc_backend::object::etag_of;
+use efc_backend::objects::{Body, Condition, DynObjects, Metadata};
+use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
+use efc_common::id::hex;
+use efc_common::limit::ByteBudget;
+use efc_common::node::{FileKind, Node};
+use efc_common::user::User;
+use efc_common::{Error, Kind, Result};
+use efc_proto::convert::{node_from_wire, node_to_wire, valid_name};
+use efc_proto::data;
+use futures::{StreamExt, TryStreamExt, stream};
+use md5::{Digest, Md5};
+use std::ops::Range;
+use std::sync::LazyLock;
+
+pub(super) const CHUNK_BYTES: u64 = 8 << 20;
+/// S3's limit for the parts of an upload. A larger file gets larger chunks.
+const CHUNKS_MAX: u64 = 10_000;
+const CONCURRENT_CHUNKS: usize = 8;
+/// The memory for the chunks of all transfers in this process.
+static MEMORY: LazyLock<ByteBudget> = LazyLock::new(|| ByteBudget::new(128 << 20));
+
+/// The order to copy one file, link or special file.
+#[derive(Debug, Clone)]
+pub struct Transfer {
+    /// The original, with all its attributes.
+    pub file: Node,
+    /// The locator of the directory at the destination.
+    pub dir: Bytes,
+    name: Bytes,
+    temporary: Bytes,
+    is_bare: bool,
+}
+
+/// Divides a file. An empty one has one empty chunk.
+fn chunks(size: u64) -> impl Iterator<Item = Range<u64>> {
+    let bytes = size.div_ceil(CHUNKS_MAX).max(CHUNK_BYTES);
+    (0..size.div_ceil(bytes).max(1)).map(move |n| n * bytes..size.min((n + 1) * bytes))
+}
+
+/// Reads the chunks of `file`, and gives each to `take` with its number and its offset. Returns
+/// their MD5s and the results.
+async fn each_chunk<T, F>(
+    from: &Connected,
+    file: &Node,
+    take: impl Fn(u32, u64, Body) -> F,
+) -> Result<(Vec<String>, Vec<T>)>
+where
+    F: Future<Output = Result<T>>,
+{
+    let take = &take;
+    let chunk = |(number, range): (u32, Range<u64>)| async move {
+        let _memory = MEMORY.reserve((range.end - range.start).min(MEMORY.total())).await;
+        let body: Body = match range.is_empty() {
+            true => Vec::new(),
+            false => from.backend.read(&file.locator, &file.version, range.clone()).await?.try_collect().await?,
+        };
+        let pieces = body.clone();
+        let sum =
+            tokio::task::spawn_blocking(move || hex(&pieces.iter().fold(Md5::new(), Md5::chain_update).finalize()));
+        let taken = take(number, range.start, body).await?;
+        Ok::<_, Error>((
+            sum.await.map_err(|e| Error::new(Kind::Cancelled, "the process is stopping").caused_by(e))?,
+            taken,
+        ))
+    };
+    stream::iter((1..).zip(chunks(file.attr.size))).map(chunk).buffered(CONCURRENT_CHUNKS).try_collect().await
+}
+
+/// Returns the MD5 of each chunk of a file.
+pub(super) async fn sums_of(from: &Connected, file: &Node) -> Result<Vec<String>> {
+    Ok(each_chunk(from, file, |_, _, _| async { Ok(()) }).await?.0)
+}
+
+fn length(body: &Body) -> u64 {
+    body.iter().map(|piece| piece.len() as u64).sum()
+}
+
+impl Transfer {
+    pub(super) fn new(file: Node, (dir, name): (Bytes, Bytes), is_bare: bool) -> Transfer {
+        Transfer {
+            file,
+            dir,
+            name,
+            is_bare,
+            temporary: format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()).into(),
+        }
+    }
+
+    pub(super) fn to_wire(&self, to: data::Attach) -> data::Transfer {
+        let Transfer { file, dir, name, temporary, is_bare } = self.clone();
+        data::Transfer { slot: 0, file: Some(node_to_wire(&file)), to: Some(to), dir, name, temporary, is_bare }
+    }
+
+    /// Decodes an order from a peer.
+    ///
+    /// # Errors
+    /// Fails if the node or a name is malformed.
+    pub fn from_wire(data::Transfer { file, dir, name, temporary, is_bare, .. }: data::Transfer) -> Result<Transfer> {
+        if !valid_name(&name) || !valid_name(&temporary) {
+            return Err(Error::new(Kind::Invalid, "the name of a copy is malformed"));
+        }
+        Ok(Transfer { file: node_from_wire(file.unwrap_or_default())?, dir, name, temporary, is_bare })
+    }
+
+    /// Makes the copy, which replaces any file of its name. Calls `progress` with further bytes.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if the original changes, [`Kind::Corrupt`] if the copy differs from
+    /// it, or the error of either side.
+    pub async fn run(&self, from: &Connected, to: &Connected, progress: &(dyn Fn(u64) + Sync)) -> Result<()> {
+        match (&to.tree, &to.objects) {
+            (Some(tree), _) => {
+                let outcome = self.to_tree(from, (to, tree), progress).await;
+                if outcome.is_err() {
+                    self.remove_temporary(to).await;
+                }
+                outcome
+            }
+            (_, Some(objects)) => self.to_bucket(from, (to, objects), progress).await,
+            _ => Err(Error::new(Kind::Unsupported, "the destination is read-only")),
+        }
+    }
+
+    pub(super) async fn remove_temporary(&self, to: &Connected) {
+        if let Some(tree) = &to.tree {
+            // The next run removes what this leaves.
+            _ = tree.remove(&self.dir, &self.temporary, false).await;
+        }
+    }
+
+    /// Reads a small object again if its ETag may be an MD5, but is not that of what has arrived.
+    async fn check_original(&self, from: &Connected, sums: &[String]) -> Result<()> {
+        let etag =
+            etag_of(&self.file.version).filter(|etag| from.objects.is_some() && etag.len() == 32 && sums.len() == 1);
+        if etag.is_none_or(|etag| etag.eq_ignore_ascii_case(&sums[0])) || sums_of(from, &self.file).await? == sums {
+            return Ok(());
+        }
+        Err(Error::new(Kind::Corrupt, "two reads of the source have returned different bytes"))
+    }
+
+    async fn check_copy(&self, to: &Connected, copy: &Node, sums: &[String]) -> Result<()> {
+        if copy.attr.size == self.file.attr.size && sums_of(to, copy).await? == sums {
+            return Ok(());
+        }
+        Err(Error::new(Kind::Corrupt, "the destination holds other bytes than were sent"))
+    }
+
+    async fn to_tree(
+        &self,
+        from: &Connected,
+        (to, tree): (&Connected, &DynTree),
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<()> {
+        let kind = match self.file.attr.kind {
+            FileKind::File => NewKind::File,
+            FileKind::Symlink => NewKind::Symlink(from.backend.readlink(&self.file.locator).await?),
+            FileKind::Fifo => NewKind::Fifo,
+            FileKind::Socket => NewKind::Socket,
+            FileKind::CharDevice => NewKind::CharDevice(self.file.attr.rdev),
+            FileKind::BlockDevice => NewKind::BlockDevice(self.file.attr.rdev),
+            FileKind::Directory => return Err(Error::new(Kind::IsADirectory, "not a file")),
+        };
+        let new = NewNode { kind, mode: 0o600, uid: User::own().uid, gid: User::own().gid };
+        let copy = tree.create(&self.dir, &self.temporary, &new).await?;
+        if new.kind == NewKind::File && self.file.attr.size > 0 {
+            let open = &tree.open(&copy.locator, true).await?;
+            let write = |_, offset, body: Body| async move {
+                open.write_durably(&[(offset, body.concat().into())]).await.map(|_| progress(length(&body)))
+            };
+            let sums = each_chunk(from, &self.file, write).await?.0;
+            self.check_original(from, &sums).await?;
+            self.check_copy(to, &open.attr().await?, &sums).await?;
+        }
+        attributes::apply(from, &self.file, tree, &copy.locator).await?;
+        tree.rename((&self.dir, &self.temporary), (&self.dir, &self.name), RenameMode::Replace).await.map(drop)
+    }
+
+    async fn to_bucket(
+        &self,
+        from: &Connected,
+        (to, objects): (&Connected, &DynObjects),
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<()> {
+        let key = &objects.child(&self.dir, &self.name, false)?;
+        let metadata =
+            &if self.is_bare { Metadata::default() } else { attributes::metadata(from, &self.file, objects).await? };
+        let (copy, sums, etags) = match self.file.attr.kind {
+            FileKind::Symlink => {
+                let target = from.backend.readlink(&self.file.locator).await?;
+                return objects.put(key, vec![target], metadata, &Condition::Any).await.map(drop);
+            }
+            FileKind::File if self.file.attr.size <= CHUNK_BYTES => {
+                let put = |_, _, body: Body| async move { objects.put(key, body, metadata, &Condition::Any).await };
+                let (sums, mut copies) = each_chunk(from, &self.file, put).await?;
+                let copy = copies.remove(0);
+                progress(copy.attr.size);
+                let etags = Vec::from_iter(etag_of(&copy.version).map(Vec::from));
+                (copy, sums, etags)
+            }
+            FileKind::File => self.upload(from, (objects, key, metadata), progress).await?,
+            _ => {
+                return Err(Error::new(
+                    Kind::Unsupported,
+                    "a bucket cannot hold this kind of file; leave it out with --exclude",
+                ));
+            }
+        };
+        let is_confirmed = sums.len() == etags.len()
+            && sums.iter().zip(&etags).all(|(sum, etag)| sum.as_bytes().eq_ignore_ascii_case(etag));
+        let check = async {
+            self.check_original(from, &sums).await?;
+            if is_confirmed { Ok(()) } else { self.check_copy(to, &copy, &sums).await }
+        };
+        let checked = check.await;
+        if checked.as_ref().is_err_and(|e| e.is(Kind::Corrupt)) {
+            // The next run would take it for a good copy.
+            objects.delete_unchanged(&[copy]).await?;
+        }
+        checked
+    }
+
+    /// Returns the new object, and the MD5 and the ETag of each part.
+    async fn upload(
+        &self,
+        from: &Connected,
+        (objects, key, metadata): (&DynObjects, &Bytes, &Metadata),
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<(Node, Vec<String>, Vec<Vec<u8>>)> {
+        let id = &objects.begin(key, metadata).await?;
+        let part = |number, _, body: Body| async move {
+            let bytes = length(&body);
+            objects.part(key, id, number, body).await.inspect(|_| progress(bytes))
+        };
+        let upload = async {
+            let (sums, parts) = each_chunk(from, &self.file, part).await?;
+            let copy = objects.complete(key, id, &parts, &Condition::Any).await?;
+            Ok((copy, sums, parts.into_iter().map(|part| part.etag).collect()))
+        };
+        let uploaded = upload.await;
+        if uploaded.is_err() {
+            // The end of the run tries again.
+            _ = objects.abort(key, id).await;
+        }
+        uploaded
+    }
+}

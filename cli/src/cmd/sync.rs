@@ -1,0 +1,346 @@
+//! `efc sync`: copies between any two sources, or fills a dataset's mirror.
+
+use crate::context::{Context, StoreArgs};
+use crate::dataset::{DatasetPath, get, open_snapshot, source_of};
+use crate::output::{span, warn};
+use crate::progress::{Failure, Progress};
+use crate::table::printable;
+use clap::Args;
+use efc_catalog::sync::{Observer, PathFilter, SyncAction, SyncOptions, SyncRun, SyncSide, Versions};
+use efc_client::cluster::ClusterView;
+use efc_client::peers::{Peers, PeersOptions};
+use efc_common::cli::absolute_path;
+use efc_common::snapshot::split;
+use efc_common::source::SourceSpec;
+use efc_common::task::TaskGroup;
+use efc_common::units::{parse_bytes, parse_duration, show_bytes};
+use efc_common::{Error, Kind, Result};
+use efc_proto::control::Dataset;
+use efc_proto::convert::cache_policy;
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::io::Write;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+const HELP: &str = "\
+Examples:
+  efc sync nfs://nas/export/images s3://bucket/images --dry-run
+  efc sync ./out s3://bucket/out --exclude '*.tmp' --delete
+  efc sync s3://a/x s3://b/x --from endpoint=https://s3.example.com --to secret=dir:/etc/efc/b
+  efc sync hf://openai-community/gpt2 oss://bucket/gpt2 --to region=cn-hangzhou
+  efc sync dataset://images --mirror --every 1h --master m1:7480
+
+A file is copied if its size or its time differs. After an interruption, run the command again. With --master, the
+workers copy the files, unless one side is a local directory.
+
+Without arguments, the command waits until all mounts on this host have uploaded their closed files, even after an
+unmount. The unit efc-sync.service does that when the host shuts down. For one mount, use `sync MOUNTPOINT`.";
+/// How long a worker may take for one file.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
+/// The default for each process that copies.
+const CONCURRENCY: usize = 32;
+
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub(crate) struct SyncArgs {
+    /// A directory, the URL of a source, or dataset://NAME[@SNAPSHOT][/PATH]
+    source: Option<String>,
+    /// A directory, the URL of a source, or dataset://NAME[/PATH]
+    destination: Option<String>,
+    /// Fill the mirror of the dataset SOURCE, instead of a destination
+    #[arg(long, requires = "source", conflicts_with_all = ["destination", "checksum"])]
+    mirror: bool,
+    /// An option of the source (see `efc mount --help`), such as endpoint=URL or secret=REF
+    #[arg(long, value_name = "KEY=VALUE", requires = "source")]
+    from: Vec<String>,
+    /// An option of the destination
+    #[arg(long, value_name = "KEY=VALUE", requires = "destination")]
+    to: Vec<String>,
+    /// Show what would be done, and change nothing
+    #[arg(short = 'n', long, requires = "source")]
+    dry_run: bool,
+    /// Delete what the source lacks. Nothing is deleted if a path fails or the source has no files
+    #[arg(long, requires = "source")]
+    delete: bool,
+    /// Compare the content of files of equal size, instead of their times
+    #[arg(long, requires = "source")]
+    checksum: bool,
+    /// Look only at these files, such as '*.jpg' or train/2026; may be repeated
+    #[arg(long, value_name = "GLOB", requires = "source")]
+    include: Vec<String>,
+    /// Neither copy nor delete these paths; may be repeated
+    #[arg(long, value_name = "GLOB", requires = "source")]
+    exclude: Vec<String>,
+    /// The most bytes per second to read from the source in total, such as 100MiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes, requires = "source")]
+    bandwidth: Option<u64>,
+    /// How many files to copy at a time (default: 32 for each worker)
+    #[arg(short = 'j', long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), requires = "source")]
+    concurrency: Option<u16>,
+    /// Keep running, and start again after this pause, such as 1h
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "source")]
+    every: Option<Duration>,
+    /// Name each path that is changed
+    #[arg(short, long, requires = "source")]
+    verbose: bool,
+}
+
+/// The JSON output.
+#[derive(Debug, Serialize)]
+struct SyncReport {
+    dry_run: bool,
+    copied: u64,
+    bytes: u64,
+    updated: u64,
+    deleted: u64,
+    unchanged: u64,
+    failed: u64,
+    elapsed_ms: u64,
+    /// Only with `--dry-run` or `--verbose`.
+    changes: Vec<PathChange>,
+    failures: Vec<Failure>,
+}
+
+#[derive(Debug, Serialize)]
+struct PathChange {
+    action: &'static str,
+    path: String,
+}
+
+struct Tally {
+    progress: Progress,
+    /// By [`SyncAction`].
+    counts: [AtomicU64; 4],
+    is_verbose: bool,
+    /// Collects the changes for JSON. Text is printed at once.
+    changes: Option<Mutex<Vec<PathChange>>>,
+}
+
+fn shown(path: &[u8]) -> String {
+    if path.is_empty() { "/".into() } else { String::from_utf8_lossy(path).into() }
+}
+
+impl Observer for Tally {
+    fn found(&self, bytes: u64) {
+        self.progress.found(bytes);
+    }
+
+    fn all_found(&self) {
+        self.progress.all_found();
+    }
+
+    fn copied(&self, bytes: u64) {
+        self.progress.bytes.fetch_add(bytes, Relaxed);
+    }
+
+    fn acted(&self, action: SyncAction, path: &[u8]) {
+        self.counts[action as usize].fetch_add(1, Relaxed);
+        self.progress.files.fetch_add((action == SyncAction::Copy).into(), Relaxed);
+        let Some(action) = ["copy", "update", "delete"].get(action as usize).filter(|_| self.is_verbose) else {
+            return;
+        };
+        match &self.changes {
+            Some(changes) => changes.lock().push(PathChange { action, path: shown(path) }),
+            // A closed pipe must not end the run.
+            None => _ = writeln!(std::io::stdout(), "{action:<6} {}", printable(&shown(path))),
+        }
+    }
+
+    fn failed(&self, path: &[u8], error: &Error) {
+        self.progress.fail(&shown(path), error);
+    }
+}
+
+/// A source or a destination, as the command line names it.
+struct Located {
+    spec: SourceSpec,
+    dataset: Option<Dataset>,
+    snapshot: Option<String>,
+}
+
+/// What all parts of one run share.
+struct SyncJob<'a> {
+    args: &'a SyncArgs,
+    cluster: Option<ClusterView>,
+    tasks: TaskGroup,
+    tally: Tally,
+}
+
+impl SyncJob<'_> {
+    async fn locate(&self, text: &str, options: &[String]) -> Result<Located> {
+        let Some(path) = DatasetPath::parse(text.as_ref())? else {
+            let url =
+                if text.contains("://") { text.into() } else { format!("file://{}", absolute_path(text)?.display()) };
+            return Ok(Located {
+                spec: StoreArgs::new(options.to_vec(), None).source(&url)?,
+                dataset: None,
+                snapshot: None,
+            });
+        };
+        let invalid = |what: &str| Error::new(Kind::Invalid, format!("`{text}` {what}"));
+        let cluster =
+            self.cluster.as_ref().ok_or_else(|| invalid("needs a cluster; pass --master or set EFC_MASTER"))?;
+        let (dataset, snapshot) = (get(&cluster.master, &path.name).await?, split(&path.name).1.map(String::from));
+        let parts = Vec::from_iter(path.parts.iter().map(|part| String::from_utf8_lossy(part)));
+        let below = |at: &str| {
+            let mut rest = parts.iter();
+            at.split('/')
+                .filter(|name| !name.is_empty())
+                .all(|name| rest.next().is_some_and(|part| part == name))
+                .then(|| Vec::from_iter(rest.cloned()))
+        };
+        let found = dataset
+            .mounts
+            .iter()
+            .filter_map(|mount| Some((mount, below(&mount.path)?)))
+            .min_by_key(|(_, rest)| rest.len());
+        let whole = dataset
+            .mounts
+            .first()
+            .filter(|_| dataset.mounts.len() == 1 && parts.is_empty())
+            .map(|only| (only, Vec::new()));
+        let (mount, rest) =
+            found.or(whole).ok_or_else(|| invalid("is not within one source; `efc dataset show` lists their paths"))?;
+        let mut spec = source_of(&dataset.name, mount)?;
+        if !options.is_empty() || !rest.is_empty() && (snapshot.is_some() || self.args.mirror) {
+            return Err(invalid(
+                "takes no options, and a snapshot or a mirror is copied whole; use --include for a part",
+            ));
+        }
+        if !rest.is_empty() {
+            spec = SourceSpec::parse(
+                &format!("{}/{}", spec.url().trim_end_matches('/'), rest.join("/")),
+                spec.options,
+                spec.secret,
+            )?;
+        }
+        Ok(Located { spec, dataset: Some(dataset), snapshot })
+    }
+
+    async fn connect(&self, Located { spec, dataset, .. }: &Located, has_workers: bool) -> Result<SyncSide> {
+        let mut side = SyncSide::connect(spec.clone()).await?;
+        if let Some(cluster) = self.cluster.as_ref().filter(|_| has_workers) {
+            let cache = dataset.as_ref().map(cache_policy).unwrap_or_default();
+            let options = PeersOptions { cache, deadline: TRANSFER_TIMEOUT, ..Default::default() };
+            let keys = side.origin.keys_to_send().await?;
+            let workers = Peers::new(cluster.watch(&self.tasks), side.spec.clone(), keys, cluster.me.clone(), options);
+            side.workers = Some(workers);
+        }
+        Ok(side)
+    }
+
+    /// Returns the snapshot that `from` names, or else all that its dataset has.
+    async fn snapshots(&self, from: &Located, side: &SyncSide) -> Result<Vec<Versions>> {
+        let (Some(dataset), Some(ClusterView { master, .. })) = (&from.dataset, &self.cluster) else {
+            return Ok(Vec::new());
+        };
+        let all = match &from.snapshot {
+            Some(wanted) => vec![master.get_snapshot(&dataset.name, wanted).await?],
+            None if self.args.mirror && self.args.delete => master.list_snapshots(&dataset.name).await?,
+            None => Vec::new(),
+        };
+        let mut sets = Vec::new();
+        for snapshot in all {
+            let snapshot = master.get_snapshot(&dataset.name, &snapshot.name).await?;
+            let tree = open_snapshot(&snapshot, (&side.spec, &side.origin), None).await?;
+            let packs = if snapshot.index_json.is_empty() { tree.index().manifest().pack_nodes() } else { Vec::new() };
+            sets.push(Versions { tree, packs, is_copied: from.snapshot.is_some() });
+        }
+        Ok(sets)
+    }
+
+    async fn run(&self, source: &str) -> Result<()> {
+        let (args, invalid) = (self.args, |text: &str| Error::new(Kind::Invalid, text));
+        let mut from = self.locate(source, &args.from).await?;
+        let to = match (&args.destination, from.spec.mirror.take()) {
+            (Some(destination), _) => self.locate(destination, &args.to).await?,
+            (None, _) if !args.mirror => return Err(invalid("name a destination, or pass --mirror")),
+            (None, Some(mirror)) => Located { spec: *mirror, dataset: None, snapshot: None },
+            (None, None) => {
+                return Err(invalid("the source has no mirror; give a dataset one with `efc dataset create --mirror`"));
+            }
+        };
+        if to.snapshot.is_some() || args.mirror && args.delete && from.snapshot.is_some() {
+            return Err(invalid("a snapshot cannot be the destination, and --mirror --delete is for a whole dataset"));
+        }
+        if from.snapshot.is_some() {
+            from.spec.allow_old_versions();
+        }
+        // Workers would look for a snapshot's links at the source.
+        let is_remote =
+            !from.spec.kind.is_local() && !to.spec.kind.is_local() && (args.mirror || from.snapshot.is_none());
+        let workers = self.cluster.as_ref().filter(|_| is_remote).map_or(0, |cluster| cluster.ring.members().len());
+        if let Some(bytes) = args.bandwidth.filter(|bytes| *bytes > 0) {
+            from.spec.options.insert("bandwidth".into(), bytes.div_ceil(workers.max(1) as u64).to_string());
+        }
+        let (mut source, destination) =
+            (self.connect(&from, workers > 0).await?, self.connect(&to, !to.spec.kind.is_local()).await?);
+        let (dry_run, delete, checksum) = (args.dry_run, args.delete, args.checksum);
+        let concurrency = args.concurrency.map_or(CONCURRENCY * workers.max(1), usize::from);
+        let options = SyncOptions {
+            dry_run,
+            delete,
+            checksum,
+            filter: PathFilter::new(&args.include, &args.exclude)?,
+            concurrency,
+        };
+        let mut sets = self.snapshots(&from, &source).await?;
+        if from.snapshot.is_none() {
+            sets.insert(0, Versions { tree: source.origin.backend.clone(), packs: Vec::new(), is_copied: true });
+        } else if !args.mirror {
+            (source.origin.backend, source.origin.objects) = (sets[0].tree.clone(), None);
+        }
+        let run = SyncRun::new(&source, &destination, &options, &self.tally)?;
+        if args.mirror { run.fill_mirror(&sets).await } else { run.copy_tree().await }
+    }
+}
+
+async fn once(context: &Context, args: &SyncArgs, source: &str) -> Result<()> {
+    let (is_verbose, changes) = (args.verbose || args.dry_run, context.is_json().then(Mutex::default));
+    let tally = Tally { progress: Progress::new(), counts: Default::default(), is_verbose, changes };
+    let cluster = if context.has_masters() { Some(context.cluster().await?) } else { None };
+    let job = SyncJob { args, cluster, tasks: TaskGroup::new(), tally };
+    let outcome = job.tally.progress.drive(job.run(source)).await;
+    job.tasks.cancel();
+    let (Tally { progress, counts, changes, .. }, cancelled) = (job.tally, outcome?);
+    let ([copied, updated, deleted, unchanged], (failed, failures)) =
+        (counts.map(AtomicU64::into_inner), progress.failures());
+    let bytes = if failed == 0 && !cancelled { &progress.bytes_total } else { &progress.bytes }.load(Relaxed);
+    let (elapsed_ms, changes) = (progress.elapsed().as_millis() as u64, changes.unwrap_or_default().into_inner());
+    let report = SyncReport {
+        dry_run: args.dry_run,
+        copied,
+        bytes,
+        updated,
+        deleted,
+        unchanged,
+        failed,
+        elapsed_ms,
+        changes,
+        failures,
+    };
+    context.print(&report, |_| {
+        let (start, bytes, time) = (if args.dry_run { "dry run: " } else { "" }, show_bytes(bytes), span(elapsed_ms));
+        format!(
+            "{start}{copied} copied ({bytes}), {updated} updated, {deleted} deleted, {unchanged} unchanged, in {time}"
+        )
+    })?;
+    progress.verdict(cancelled, "synchronized")
+}
+
+pub(crate) async fn run(context: &Context, args: SyncArgs) -> Result<()> {
+    let Some(source) = &args.source else { return efc_fuse::cli::wait_for_uploads().await };
+    let Some(pause) = args.every else { return once(context, &args, source).await };
+    loop {
+        match once(context, &args, source).await {
+            Err(e) if e.is(Kind::Invalid) || e.is(Kind::Cancelled) => return Err(e),
+            Err(e) => warn(&e.to_string()),
+            Ok(()) => {}
+        }
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            _ = tokio::signal::ctrl_c() => return Ok(()),
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Tests who may use a gateway, and that no path leaves its dataset.
+
+use super::{python, with_dataset};
+use anyhow::{Context, Result};
+use efc_e2e::net::Lan;
+use efc_e2e::{Cluster, Gateway, Source, WorkerSpec, program, run, s3_with_bucket, sized};
+use efc_testkit::http::{Connection, request_with};
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::process::Command;
+
+#[test]
+fn no_path_leaves_its_dataset() -> Result<()> {
+    let (source, store) = (Source::new("file"), s3_with_bucket());
+    let (top, inside) = (source.dir.path(), source.dir.path().join("inside"));
+    fs::create_dir_all(inside.join("dir"))?;
+    fs::write(top.join("secret"), "hush")?;
+    fs::write(inside.join("dir/plain"), "plain")?;
+    fs::write(inside.join(".efc-removed-1"), "hush")?;
+    let links = [
+        ("up", ".."),
+        ("out", "dir/../../secret"),
+        ("loop", "loop"),
+        ("hidden", ".efc-removed-1"),
+        ("dir/good", "../dir/plain"),
+    ];
+    links.iter().try_for_each(|(name, target)| symlink(target, inside.join(name)))?;
+    symlink(top.join("secret"), inside.join("absolute"))?;
+    store.put("b", "secret", "hush");
+    store.put("b", "inside/../secret", "hush");
+    source.cluster.efc(&["dataset", "create", "files", &format!("file://{}", inside.display())])?;
+    source.cluster.efc(&[
+        "dataset",
+        "create",
+        "keys",
+        "s3://b/inside",
+        "-O",
+        &format!("endpoint={}", store.endpoint()),
+    ])?;
+    let gateway = source.gateway(&["-o", "rw"])?;
+    let escapes = [
+        "../secret",
+        "%2e%2e/secret",
+        "..%2fsecret",
+        "%252e%252e/secret",
+        "..%5csecret",
+        "%25efc-dotdot/secret",
+        "dir/../../secret",
+    ];
+    for (bucket, path) in ["files", "keys"]
+        .into_iter()
+        .flat_map(|bucket| escapes.map(|path| (bucket, path)))
+        .chain([("files", "up/secret")])
+    {
+        let copy = [("x-amz-copy-source", &*format!("{bucket}/{path}"))];
+        let answers = [
+            gateway.send("GET", &format!("/{bucket}/{path}"), b"")?,
+            gateway.send("PUT", &format!("/{bucket}/{path}"), b"x")?,
+            gateway.send("DELETE", &format!("/{bucket}/{path}"), b"")?,
+            request_with("PUT", &format!("http://{}/files/copy", gateway.addr), &copy, b"")?,
+            gateway.send("GET", &format!("/webhdfs/v1/{bucket}/{path}?op=OPEN"), b"")?,
+            gateway.send("PUT", &format!("/webhdfs/v1/files/dir/plain?op=RENAME&destination=/{bucket}/{path}"), b"")?,
+        ];
+        assert!(answers.iter().all(|answer| matches!(answer.status, 400 | 403)), "{bucket}/{path}: {answers:?}");
+    }
+    for link in ["out", "loop", "hidden", "absolute"] {
+        assert_eq!(gateway.send("GET", &format!("/files/{link}"), b"")?.status, 403, "{link}");
+        assert_eq!(gateway.send("POST", &format!("/webhdfs/v1/files/{link}?op=APPEND&data=true"), b"x")?.status, 403);
+    }
+    assert_eq!(gateway.send("GET", "/files/dir/good", b"")?.text(), "plain");
+    let keys = |target| gateway.send("GET", target, b"").map(|answer| answer.text().matches("<Key>").count());
+    assert_eq!([keys("/files")?, keys("/files?prefix=../")?, keys("/keys")?], [2, 0, 0]);
+    gateway.send("DELETE", "/webhdfs/v1/files/up?op=DELETE&recursive=true", b"")?.ok()?;
+    assert!(fs::read(top.join("secret"))? == b"hush" && store.keys("b").len() == 2);
+    Ok(())
+}
+
+#[test]
+fn a_gateway_without_keys_serves_only_its_own_host() -> Result<()> {
+    for (args, cure) in [(&[][..], "--tls"), (&["--no-tls"], "--keys")] {
+        let out =
+            Command::new(program("efc")?).args(["gateway", "--listen=0.0.0.0:0", "a=file:///"]).args(args).output()?;
+        assert!(out.status.code() == Some(2) && String::from_utf8_lossy(&out.stderr).contains(cure), "{out:?}");
+    }
+    let (_source, gateway) = with_dataset("file")?;
+    let status = |headers: &[(&str, &str)]| {
+        let headers = Vec::from_iter(headers.iter().map(|(name, value)| (name.to_string(), value.to_string())));
+        Connection::open(&gateway.addr)?.send("PUT", "/data/a", &headers, b"").map(|answer| answer.status)
+    };
+    let (local, framed) = (("host", "localhost:1"), ("x-amz-content-sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER"));
+    let refused = [
+        status(&[("host", "rebound.example")])?,
+        status(&[local, ("origin", "http://a.example")])?,
+        status(&[local, framed])?,
+    ];
+    assert_eq!((refused, status(&[local])?), ([403; 3], 200));
+    Ok(())
+}
+
+/// With `EFC_E2E_LONG`, Spark joins in.
+#[test]
+fn keys_and_tls_protect_both_protocols() -> Result<()> {
+    let source = Source::new("nfs");
+    ["data", "other"].into_iter().try_for_each(|name| source.create_dataset(name, &[]))?;
+    let dir = efc_testkit::scratch("keys")?;
+    let certificate = "req -x509 -newkey rsa:2048 -nodes -subj /CN=efc -addext subjectAltName=IP:127.0.0.1,DNS:localhost -keyout tls.key -out tls.crt";
+    run(Command::new("openssl").args(certificate.split(' ')).current_dir(dir.path()));
+    let (home, keys) = (dir.path().to_str().context("UTF-8")?, dir.path().join("keys"));
+    fs::write(&keys, "writer:w-secret write=data\nreader:r-secret read=data write=other\n")?;
+    fs::set_permissions(&keys, fs::Permissions::from_mode(0o600))?;
+    let gateway = source.gateway(&["-o", "rw", "--tls", home, "--keys", &format!("{home}/keys")])?;
+    python("clients.py", sized(&["Spark", "Keys"], &["Keys"]), &[("GATEWAY", &gateway.addr), ("SECRETS", home)])
+}
+
+#[test]
+fn a_tenants_gateway_has_the_tenants_rights() -> Result<()> {
+    let (lan, store) = (Lan::new(1)?, s3_with_bucket());
+    let cluster = Cluster::start_at(&lan.host(), 1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }])?;
+    for name in ["mine", "shared", "theirs"] {
+        store.put("b", format!("{name}/a"), name);
+        cluster.efc(&[
+            "dataset",
+            "create",
+            name,
+            &format!("s3://b/{name}"),
+            "-O",
+            &format!("endpoint={}", store.endpoint()),
+        ])?;
+    }
+    let pki = cluster.pki.as_ref().context("certificates")?;
+    pki.issue_tenant("team", &["--write", "mine", "--read", "shared"])?;
+    let gateway = Gateway::start(
+        &["--master", &cluster.master_addrs(), "--pki", &pki.of("team"), "-o", "rw"],
+        &store.target().env(),
+    )?;
+    let statuses = |name| {
+        ["GET", "PUT"].map(|method| gateway.send(method, &format!("/{name}/a"), b"").map_or(0, |answer| answer.status))
+    };
+    assert_eq!(["mine", "shared", "theirs"].map(statuses), [[200, 200], [200, 403], [403, 403]]);
+    assert!(!gateway.send("GET", "/", b"")?.ok()?.text().contains("theirs"));
+    Ok(())
+}

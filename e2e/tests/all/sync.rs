@@ -1,0 +1,179 @@
+//! Tests `efc sync` and mirrors (decision 0045).
+
+use crate::snapshots::{assert_fails, assert_same, fill};
+use anyhow::{Context, Result, ensure};
+use efc_e2e::{Mount, Source, WorkerSpec, program, run_in, s3_with_bucket, wait_for, within};
+use efc_testkit::{Action, Fault, OssServer, S3Target, scratch};
+use serde_json::Value;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(200);
+
+/// Runs `efc sync`, and returns how many paths it has copied, updated and deleted.
+fn sync(args: &[&str]) -> Result<[u64; 3]> {
+    let out = Command::new(program("efc")?)
+        .args(["sync", "-o", "json"])
+        .args(args)
+        .envs(S3Target::default().env())
+        .output()?;
+    ensure!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+    eprint!("{}", String::from_utf8_lossy(&out.stderr));
+    let report: Value = serde_json::from_slice(&out.stdout)?;
+    Ok(["copied", "updated", "deleted"].map(|name| report[name].as_u64().unwrap_or(u64::MAX)))
+}
+
+fn shell(dir: &Path, script: &str) -> String {
+    String::from_utf8_lossy(&run_in(dir, "sh", &["-ec", script]).stdout).into()
+}
+
+fn assert_exact(want: &Path, got: &Path) {
+    assert_same(want, got);
+    // Ganesha cannot set the time of a link.
+    let [want, got] = [want, got].map(|dir| shell(dir, "find . ! -type l -printf '%p %m %T@\\n' | sort"));
+    assert_eq!(want, got);
+}
+
+fn endpoint(store: &OssServer) -> String {
+    format!("endpoint={}", store.endpoint())
+}
+
+#[test]
+fn a_tree_comes_back_from_a_bucket_exactly_although_a_worker_dies() -> Result<()> {
+    let (mut source, store) = (Source::new("nfs"), s3_with_bucket());
+    source.cluster.add_worker(&WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() })?;
+    source.cluster.wait_ring(&["w1", "w2"])?;
+    let (top, back) = (source.dir.path().join("top"), source.dir.path().join("new/back"));
+    fill(&top, 200)?;
+    shell(
+        &top,
+        "for n in 1 2 3 4 5 6; do head -c 9000001 /dev/urandom >parts$n; done; chown -hR 7:8 a link; chmod 6755 a/b/c/deep",
+    );
+    let ((url, options), masters, bucket) = (source.address(), source.cluster.master_addrs(), endpoint(&store));
+    let (from, to) = (format!("{url}/top"), format!("{url}/new/back"));
+    let there = [&from, "s3://b/top", "--from", &options[0], "--to", &bucket, "--master", &masters];
+    store.fault(Fault::on("part", Action::Latency { ms: 3000 }).keys("top/parts").times(12));
+    let first = std::thread::scope(|scope| {
+        let running = scope.spawn(|| sync(&there));
+        wait_for("all uploads", TIMEOUT, || Ok(store.open_uploads("b") == 6 || running.is_finished()))?;
+        source.cluster.workers[0].kill();
+        running.join().ok().context("no panic")?
+    })?;
+    assert_eq!((first[0], store.open_uploads("b")), (218, 0));
+    assert!(store.stats().of("initiate") > 6, "the worker had no upload");
+    source.cluster.workers[0].start()?;
+    let home = ["s3://b/top", &to, "--from", &bucket, "--to", &options[0], "--master", &masters];
+    assert_eq!(sync(&home)?[0], 218);
+    assert_exact(&top, &back);
+    assert!(
+        source
+            .cluster
+            .workers
+            .iter()
+            .all(|worker| worker.metric("efc_transfers_total", "").is_ok_and(|files| files > 20.0))
+    );
+    store.reset_stats();
+    assert_eq!([sync(&there)?, sync(&home)?], [[0; 3]; 2]);
+    // The link is read once in each direction.
+    assert_eq!((store.stats().of("put"), store.stats().of("get")), (0, 2));
+    let mount = Mount::start("s3://b/top", &[&source.cluster.option(), &bucket], &store.target().env())?;
+    assert_same(&top, &mount.path);
+    mount.unmount()
+}
+
+#[test]
+fn only_what_has_changed_is_copied_or_deleted() -> Result<()> {
+    let (dir, store) = (scratch("sync")?, s3_with_bucket());
+    let ([a, b], bucket) = (["a", "b"].map(|name| dir.path().join(name).display().to_string()), endpoint(&store));
+    let both = |more: &[&str]| {
+        let counts = sync(&[&[&a, "s3://b/x", "--to", &bucket], more].concat())?;
+        sync(&[&["s3://b/x", &b, "--from", &bucket], more].concat()).map(|back| (counts, back))
+    };
+    fill(a.as_ref(), 3)?;
+    shell(a.as_ref(), "setfacl -m u:5:r block; setfattr -n user.colour -v red zero");
+    assert_eq!((both(&["--dry-run"])?.0[0], store.keys("b").len(), Path::new(&b).exists()), (15, 0, false));
+    both(&[])?;
+    assert_eq!(shell(a.as_ref(), "getfattr -dm- block zero"), shell(b.as_ref(), "getfattr -dm- block zero"));
+    shell(
+        a.as_ref(),
+        "touch -r a.txt ../time; printf A.TXT >a.txt; touch -r ../time a.txt; chmod 600 large; echo >>zero",
+    );
+    assert_eq!((both(&[])?, both(&["--checksum"])?), (([1, 1, 0], [1, 1, 0]), ([1, 0, 0], [1, 0, 0])));
+    shell(a.as_ref(), "rm -r many a-x; rmdir empty; touch empty");
+    assert_fails(both(&[]), "--delete replaces");
+    let (there, back) = both(&["--delete", "--exclude", "f1"])?;
+    assert_eq!([there[0], there[2], back[0], back[2]], [1, 5, 1, 5]);
+    assert_eq!(both(&["--delete"])?.1[2], 2);
+    assert_exact(a.as_ref(), b.as_ref());
+    assert_fails(sync(&[&a, &format!("{a}/a")]), "overlap");
+    Ok(())
+}
+
+#[test]
+fn an_empty_or_unreadable_source_deletes_nothing() -> Result<()> {
+    let (dir, store) = (scratch("sync")?, s3_with_bucket());
+    let (to, bucket) = (dir.path().display().to_string(), format!("{},retry_timeout=1s", endpoint(&store)));
+    fs::write(dir.path().join("kept"), "")?;
+    let from = |url| sync(&[url, &to, "--delete", "--from", &bucket]);
+    store.put("b", "x/only/dirs/", "");
+    assert_fails(from("s3://b/none"), "nothing was deleted");
+    assert_fails(from("s3://b/x"), "nothing was deleted");
+    assert_fails(from("s3://none"), "does not exist");
+    ["x/a", "x/locked/b"].into_iter().for_each(|key| store.put("b", key, "text"));
+    store.fault(Fault::on("get", Action::Status { status: 403, code: "AccessDenied".into() }).keys("x/locked"));
+    assert_fails(from("s3://b/x"), "/locked/b");
+    assert_eq!(shell(dir.path(), "find . -type f | sort"), "./a\n./kept\n");
+    store.clear_faults();
+    assert_eq!([from("s3://b/x")?[0], fs::exists(dir.path().join("kept"))?.into()], [1, 0]);
+    Ok(())
+}
+
+fn check_mirror(kind: &str) -> Result<()> {
+    let (mut source, mirror, want) = (Source::new(kind), s3_with_bucket(), scratch("want")?);
+    let (masters, keys, target) = (source.cluster.master_addrs(), scratch("keys")?, S3Target::default());
+    [("akId", &target.key_id), ("akSecret", &target.secret)]
+        .iter()
+        .try_for_each(|(name, text)| fs::write(keys.path().join(name), text))?;
+    let secret = format!("secret=dir:{}", keys.path().display());
+    source.create_dataset(
+        "d",
+        &["--mirror", "s3://b/d", "--mirror-option", &endpoint(&mirror), "--mirror-option", &secret],
+    )?;
+    let (env, from) = ([&target.env()[..], &[("EFC_MASTER", &masters)]].concat(), want.path().display().to_string());
+    let upload = || sync(&[&from, "dataset://d", "--master", &masters]);
+    let fill_mirror = |more: &[&str]| sync(&[&["dataset://d", "--mirror", "--master", &masters], more].concat());
+    fill(want.path(), 3)?;
+    upload()?;
+    efc_e2e::run(Command::new(program("efc")?).args(["snapshot", "create", "d", "v1"]).envs(env.clone()));
+    assert!(fill_mirror(&[])?[0] > 11 && fill_mirror(&[])? == [0; 3]);
+    // The mirror has only the old version of this file.
+    fs::write(want.path().join("a.txt"), "new")?;
+    upload()?;
+    let (live, reads) = (Mount::start("dataset://d", &["prefetch=off"], &env)?, |outcome| {
+        source.cluster.metric("efc_mirror_reads_total", outcome)
+    });
+    assert_same(want.path(), &live.path);
+    assert!(reads("hit")? >= 10.0 && reads("miss")? == 1.0, "{} hits, {} misses", reads("hit")?, reads("miss")?);
+    live.unmount()?;
+    assert_eq!(fill_mirror(&["--delete"])?, [1, 0, 0]);
+    fs::write(want.path().join("a.txt"), "a.txt")?;
+    source.cluster.efc(&["cache", "evict", "--all"])?;
+    source.nfs.iter_mut().for_each(|server| server.kill());
+    source.s3.iter_mut().for_each(OssServer::kill);
+    let frozen = Mount::start("dataset://d@v1", &[], &env)?;
+    let (want, got) = (want.path().to_path_buf(), frozen.path.clone());
+    within(TIMEOUT, move || efc_e2e::run(Command::new("diff").args(["-r", "-x", "private"]).args([want, got])));
+    frozen.unmount()
+}
+
+#[test]
+fn a_mirror_serves_exact_versions_and_outlives_its_bucket() -> Result<()> {
+    check_mirror("s3")
+}
+
+#[test]
+fn a_mirror_serves_exact_versions_and_outlives_its_nas() -> Result<()> {
+    check_mirror("nfs")
+}

@@ -1,0 +1,221 @@
+//! Opens a dataset at its first request, and closes it when it is idle.
+//!
+//! An open dataset has a session, which keeps it from being deleted. A *bucket* is the name under
+//! which clients find it: `DATASET`, or `DATASET.SNAPSHOT`, because S3 allows no `@`.
+
+use crate::files::path::Names;
+use crate::files::{ClientId, FileTree, Status, not_found};
+use crate::keys::Keys;
+use efc_client::master::MasterClient;
+use efc_common::cli::LogArgs;
+use efc_common::{Error, Kind, Result};
+use efc_fuse::cluster::MountCluster;
+use efc_fuse::headless::HeadlessSource;
+use efc_fuse::spec::{MountSpec, Orchestrator};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::OnceCell;
+
+const IDLE: Duration = Duration::from_secs(60);
+/// Further clients are counted together.
+const CLIENTS_MAX: usize = 1000;
+/// No process has such an id (see PID_MAX_LIMIT in proc(5)).
+const FIRST_CLIENT: u32 = 1 << 23;
+
+/// An open dataset.
+pub(crate) struct ServedBucket {
+    pub(crate) name: String,
+    pub(crate) sources: Vec<HeadlessSource>,
+    pub(crate) trees: Vec<Arc<FileTree>>,
+}
+
+impl ServedBucket {
+    /// Returns the source that has `path`, and the path within it.
+    pub(crate) fn tree<'a>(&self, path: &'a Names) -> Result<(&Arc<FileTree>, &'a Names)> {
+        self.trees.iter().find_map(|tree| Some((tree, path.strip_prefix(&tree.at[..])?))).ok_or_else(not_found)
+    }
+
+    /// Returns the next names on the way to the sources below `path`.
+    fn leads_to(&self, path: &Names) -> Vec<String> {
+        let next = self.trees.iter().filter_map(|tree| Some(format!("{}/", tree.at.strip_prefix(path)?.first()?)));
+        std::collections::BTreeSet::from_iter(next).into_iter().collect()
+    }
+
+    /// See [`FileTree::status`].
+    pub(crate) async fn status(&self, path: &Names) -> Result<Status> {
+        match self.tree(path) {
+            Ok((tree, path)) => tree.status(path).await,
+            Err(e) if self.leads_to(path).is_empty() => Err(e),
+            Err(_) => Ok(Status::of_virtual_dir()),
+        }
+    }
+
+    /// See [`FileTree::list`].
+    pub(crate) async fn list(&self, path: &Names) -> Result<Vec<String>> {
+        match self.tree(path) {
+            Ok((tree, path)) => tree.list(path).await,
+            Err(e) => Some(self.leads_to(path)).filter(|names| !names.is_empty()).ok_or(e),
+        }
+    }
+
+    fn is_in_use(self: &Arc<Self>) -> bool {
+        // A response that is being sent has only a file, which holds its tree.
+        Arc::strong_count(self) > 1 || self.trees.iter().any(|tree| Arc::strong_count(tree) > 1)
+    }
+
+    async fn close(&self) {
+        for source in &self.sources {
+            if let Err(e) = source.stop().await {
+                tracing::error!(bucket = self.name, error = %e, "cannot flush a dataset");
+            }
+        }
+    }
+}
+
+/// Who has sent a request.
+#[derive(Debug, Clone)]
+pub(crate) struct Requester {
+    /// The id of a key that the client has proven to hold.
+    pub(crate) key: Option<String>,
+    pub(crate) address: IpAddr,
+}
+
+/// How the sources of a gateway are opened.
+pub(crate) struct BucketSettings {
+    /// Mount options.
+    pub(crate) options: Vec<String>,
+    pub(crate) log: LogArgs,
+    pub(crate) orchestrator: &'static dyn Orchestrator,
+    /// Stands for the mount point in sessions and in the dashboard.
+    pub(crate) label: String,
+}
+
+impl BucketSettings {
+    pub(crate) fn spec(&self, url: &str, may_write: bool) -> Result<MountSpec> {
+        let options = Vec::from_iter(self.options.iter().cloned().chain((!may_write).then(|| "ro".into())));
+        MountSpec::new(url, Path::new(&self.label), &options, self.log.clone(), self.orchestrator)
+    }
+}
+
+type BucketSlot = Arc<OnceCell<Arc<ServedBucket>>>;
+
+/// What the protocols share.
+pub(crate) struct Gateway {
+    pub(crate) settings: BucketSettings,
+    pub(crate) keys: Keys,
+    /// The URL of each bucket. If there are none, every dataset is a bucket.
+    pub(crate) named: BTreeMap<String, String>,
+    pub(crate) cluster: MountCluster,
+    pub(crate) master: MasterClient,
+    /// Each with the time of its last request.
+    pub(crate) open: Mutex<HashMap<String, (BucketSlot, Instant)>>,
+    pub(crate) clients: Mutex<HashMap<String, u32>>,
+}
+
+fn dataset_in(bucket: &str) -> &str {
+    bucket.split('.').next().unwrap_or_default()
+}
+
+fn no_bucket(name: &str) -> Error {
+    Error::new(Kind::NotFound, format!("there is no dataset or snapshot `{name}`")).with("bucket", name)
+}
+
+impl Gateway {
+    /// Returns the names of the buckets that `who` may read, without those of snapshots.
+    pub(crate) async fn buckets(&self, who: &Requester) -> Result<Vec<String>> {
+        let mut names = Vec::from_iter(self.named.keys().cloned());
+        if names.is_empty() {
+            names = match self.cluster.trust.own().filter(|own| own.is_tenant()) {
+                Some(own) => own.datasets.iter().map(|permission| permission.dataset.clone()).collect(),
+                None => self.master.list_datasets().await?.into_iter().map(|dataset| dataset.name).collect(),
+            };
+        }
+        names.retain(|name| self.keys.allow(who.key.as_deref(), dataset_in(name), false));
+        names.sort();
+        Ok(names)
+    }
+
+    /// Opens a bucket for a client. The error for a missing one has the context `bucket`.
+    pub(crate) async fn bucket(
+        &self,
+        who: &Requester,
+        name: &str,
+        writes: bool,
+    ) -> Result<(Arc<ServedBucket>, ClientId)> {
+        if !self.keys.allow(who.key.as_deref(), dataset_in(name), writes) {
+            let verb = if writes { "write" } else { "read" };
+            return Err(Error::new(Kind::PermissionDenied, format!("this key may not {verb} `{name}`")));
+        }
+        let bucket = self.open(name).await?;
+        if writes && bucket.trees.iter().any(|tree| tree.is_read_only()) {
+            let text =
+                format!("`{name}` is read-only: writing needs a gateway with -o rw, and a source that takes writes");
+            return Err(Error::new(Kind::PermissionDenied, text));
+        }
+        let (mut clients, mut label) =
+            (self.clients.lock(), format!("{}@{}", who.key.as_deref().unwrap_or("anonymous"), who.address));
+        if clients.len() >= CLIENTS_MAX && !clients.contains_key(&label) {
+            label = "other clients".into();
+        }
+        let next = FIRST_CLIENT + clients.len() as u32;
+        Ok((bucket, ClientId(*clients.entry(label).or_insert(next))))
+    }
+
+    pub(crate) async fn open(&self, name: &str) -> Result<Arc<ServedBucket>> {
+        let is_name = name.len() < 200
+            && name.split('.').all(|part| !part.is_empty())
+            && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
+        let url = match self.named.get(name) {
+            Some(url) => url.clone(),
+            None if self.named.is_empty() && is_name => format!("dataset://{}", name.replacen('.', "@", 1)),
+            None => return Err(no_bucket(name)),
+        };
+        let slot = {
+            let mut open = self.open.lock();
+            let (slot, used) = open.entry(name.into()).or_insert_with(|| (Arc::default(), Instant::now()));
+            *used = Instant::now();
+            slot.clone()
+        };
+        let url = &url;
+        let start = |may_write| async move {
+            HeadlessSource::start_all(&self.settings.spec(url, may_write)?, &self.cluster).await
+        };
+        let open = || async {
+            let may_write = efc_common::source::snapshot_of(url).is_none();
+            let sources = match start(may_write).await {
+                // The source or the gateway's certificate may allow only reading.
+                Err(e) if may_write && matches!(e.kind(), Kind::Unsupported | Kind::PermissionDenied) => {
+                    start(false).await
+                }
+                started => started,
+            };
+            let sources = sources.map_err(|e| if e.is(Kind::NotFound) { no_bucket(name).caused_by(e) } else { e })?;
+            let trees =
+                sources.iter().map(|source| FileTree::new(&source.path, source.vfs().clone(), source.kind)).collect();
+            tracing::info!(bucket = name, "opened a dataset");
+            Ok(Arc::new(ServedBucket { name: name.into(), sources, trees }))
+        };
+        slot.get_or_try_init(open).await.cloned()
+    }
+
+    pub(crate) fn all_open(&self) -> Vec<Arc<ServedBucket>> {
+        self.open.lock().values().filter_map(|(slot, _)| slot.get().cloned()).collect()
+    }
+
+    /// Closes the buckets that no request uses, unless one came within [`IDLE`] and this gateway
+    /// `goes_on`. Returns whether none is left.
+    pub(crate) async fn close_unused(&self, goes_on: bool) -> bool {
+        let is_unused = |_: &String, (slot, used): &mut (BucketSlot, Instant)| {
+            let is_in_use = Arc::strong_count(slot) > 1 || slot.get().is_some_and(ServedBucket::is_in_use);
+            !is_in_use && (!goes_on || slot.get().is_none() || used.elapsed() > IDLE)
+        };
+        let unused =
+            Vec::from_iter(self.open.lock().extract_if(is_unused).filter_map(|(_, (slot, _))| slot.get().cloned()));
+        futures::future::join_all(unused.iter().map(|bucket| bucket.close())).await;
+        self.open.lock().is_empty()
+    }
+}

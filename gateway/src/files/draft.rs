@@ -1,0 +1,195 @@
+//! Writes files, which appear whole or not at all.
+//!
+//! A *draft* is a hidden file that is renamed when it is complete. It lies in the deepest existing
+//! directory of its path, so that it has the volume, the group and the ACL of its place. In a
+//! bucket it is renamed before it is uploaded, which saves the copy.
+
+use super::change::{new_node, split};
+use super::path::Names;
+use super::read::{Attributes, OpenHandle, XATTR};
+use super::{ClientId, FileTree, IfMissing, Pinned, Status, new_id, not_found, while_stale};
+use bytes::{Bytes, BytesMut};
+use efc_backend::tree::{Change, NewKind, RenameMode, SetTime};
+use efc_common::node::Time;
+use efc_common::{Error, Kind, Result};
+use efc_vfs::{IO_BYTES, UPLOAD_PREFIX, WriteAt};
+use futures::{Stream, TryStreamExt};
+use std::sync::Arc;
+
+/// What a write may replace.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Expected {
+    Anything,
+    Nothing,
+    /// A file, which must have this ETag if there is one.
+    File(Option<String>),
+}
+
+/// A file that is being written. Dropping it removes it.
+pub(crate) struct Draft {
+    file: Arc<OpenHandle>,
+    dir: Pinned,
+    /// `None` once it has its real name.
+    name: Option<String>,
+    size: u64,
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        let Some(name) = self.name.take() else { return };
+        let (file, dir) = (self.file.clone(), self.dir.clone());
+        // A close before the removal would upload the draft. A later listing removes what stays.
+        tokio::spawn(async move { file.tree.remove_in(&dir, &name).await });
+    }
+}
+
+/// Returns the next bytes of `body`, which fill one write unless it ends.
+async fn next_write(body: &mut (impl Stream<Item = Result<Bytes>> + Unpin), is_done: &mut bool) -> Result<Bytes> {
+    let mut data = BytesMut::new();
+    while data.len() < IO_BYTES as usize && !*is_done {
+        match body.try_next().await? {
+            Some(piece) => data.extend_from_slice(&piece),
+            None => *is_done = true,
+        }
+    }
+    Ok(data.freeze())
+}
+
+impl OpenHandle {
+    /// Writes at `offset`, or at the end.
+    async fn write(&self, offset: Option<u64>, data: Bytes) -> Result<()> {
+        let at = WriteAt { offset: offset.unwrap_or(0), from_cache: false, appends: offset.is_none(), is_sync: false };
+        if data.is_empty() {
+            Ok(())
+        } else {
+            self.tree.vfs.write(&self.by.call(), self.node.id, self.fh, at, data).await
+        }
+    }
+
+    async fn sync(&self) -> Result<()> {
+        self.tree.vfs.fsync(self.node.id, self.fh, false).await
+    }
+}
+
+impl FileTree {
+    /// Begins a file for `path`. Without a `mode`, it gets that of the file which it replaces.
+    pub(crate) async fn draft(self: &Arc<Self>, path: &Names, mode: Option<u32>, by: ClientId) -> Result<Draft> {
+        let (parent, last) = split(path)?;
+        while_stale(|| async {
+            let _kept = self.removals.read().await;
+            let (dir, name) =
+                (self.walk_to_dir(parent, IfMissing::Stop).await?, format!("{UPLOAD_PREFIX}{}", new_id()));
+            let old = match self.walk_to_dir(parent, IfMissing::Fail).await {
+                Ok(parent) => self.child(&parent, last).await?.filter(|old| old.is(libc::S_IFREG)),
+                Err(_) => None,
+            };
+            let new = new_node(NewKind::File, mode.or(old.map(|old| old.attr.mode & 0o777)).unwrap_or(0o644));
+            let _alone = self.dirs.of(dir.id).write_owned().await;
+            let made = self.vfs.create(&by.call(), dir.id, name.as_bytes(), new, libc::O_RDWR | libc::O_EXCL).await?;
+            let file = Arc::new(OpenHandle { tree: self.clone(), node: self.pin(made.entry), fh: made.open.fh, by });
+            Ok(Draft { file, dir, name: Some(name), size: 0 })
+        })
+        .await
+    }
+
+    /// Adds `body` to the end of a file, once all of it has arrived.
+    pub(crate) async fn append(
+        self: &Arc<Self>,
+        path: &Names,
+        mut body: impl Stream<Item = Result<Bytes>> + Unpin,
+        by: ClientId,
+    ) -> Result<()> {
+        let mut is_done = false;
+        let (first, mut spool) = (next_write(&mut body, &mut is_done).await?, None);
+        if !is_done {
+            spool.insert(self.draft(path, Some(0o600), by).await?).write(body).await?;
+        }
+        let _alone = self.files.of(path.into()).write_owned().await;
+        let open = || async {
+            OpenHandle::open(self, self.walk(path, IfMissing::Fail).await?, libc::O_WRONLY | libc::O_APPEND, by).await
+        };
+        let file = while_stale(open).await?;
+        file.write(None, first).await?;
+        if let Some(spool) = spool {
+            for start in (0..spool.size).step_by(IO_BYTES as usize) {
+                file.write(None, spool.file.read(&(start..spool.size)).await?.concat().into()).await?;
+            }
+        }
+        file.sync().await
+    }
+}
+
+impl Draft {
+    /// Adds all of `body`.
+    pub(crate) async fn write(&mut self, mut body: impl Stream<Item = Result<Bytes>> + Unpin) -> Result<()> {
+        let mut is_done = false;
+        while !is_done {
+            let data = next_write(&mut body, &mut is_done).await?;
+            let offset = self.size;
+            self.size += data.len() as u64;
+            self.file.write(Some(offset), data).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores `attributes` if the source can, and sets the time. Call this after the last write.
+    pub(crate) async fn describe(&self, attributes: &Attributes, mtime: Option<Time>) -> Result<()> {
+        let OpenHandle { tree, node, fh, by } = &*self.file;
+        if !attributes.is_empty() {
+            let json = serde_json::json!(attributes).to_string();
+            match tree.vfs.set_xattr(&by.call(), node.id, XATTR, Some((json.as_bytes(), 0))).await {
+                Err(e) if e.is(Kind::Unsupported) => {}
+                set => set?,
+            }
+        }
+        let Some(mtime) = mtime else { return Ok(()) };
+        tree.vfs
+            .setattr(&by.call(), node.id, Change { mtime: Some(SetTime::At(mtime)), ..Change::default() }, Some(*fh))
+            .await
+            .map(drop)
+    }
+
+    /// Gives the file its name, and waits until the origin has it. Creates missing directories if
+    /// `creates_dirs` is set. Fails with [`Kind::Conflict`] if it would replace something
+    /// unexpected.
+    pub(crate) async fn publish(mut self, path: &Names, expected: &Expected, creates_dirs: bool) -> Result<Status> {
+        let file = self.file.clone();
+        if !file.tree.kind.is_object_store() {
+            file.sync().await?;
+        }
+        let _alone = file.tree.files.of(path.into()).write_owned().await;
+        let creates_dirs = creates_dirs && !matches!(expected, Expected::File(_));
+        while_stale(|| {
+            self.rename(path, expected, if creates_dirs { IfMissing::Create(0o755) } else { IfMissing::Fail })
+        })
+        .await?;
+        self.name = None;
+        if file.tree.kind.is_object_store() {
+            file.sync().await?;
+        }
+        file.tree.status_of(&file.node).await
+    }
+
+    async fn rename(&self, path: &Names, expected: &Expected, if_missing: IfMissing) -> Result<()> {
+        let (OpenHandle { tree, by, .. }, (parent, name)) = (&*self.file, split(path)?);
+        let unexpected = || Error::new(Kind::Conflict, "the file exists, or has another version than expected");
+        let _kept = tree.removals.read().await;
+        let dir = tree.walk_to_dir(parent, if_missing).await?;
+        let _alone = tree.lock_dirs(&self.dir, &dir).await;
+        let old = tree.child(&dir, name).await?;
+        let (from, to) =
+            ((self.dir.id, self.name.as_deref().unwrap_or_default().as_bytes()), (dir.id, name.as_bytes()));
+        let renamed = match (&old, expected) {
+            (Some(old), _) if old.is(libc::S_IFDIR) => Err(Error::new(Kind::IsADirectory, "a directory has this name")),
+            (Some(_), Expected::Nothing) => Err(unexpected()),
+            (None, Expected::File(_)) => Err(not_found()),
+            (None, Expected::Nothing) => tree.vfs.rename(&by.call(), from, to, RenameMode::NoReplace).await,
+            (Some(old), Expected::File(Some(etag))) => match tree.status_of(old).await? {
+                status if status.etag == *etag => tree.vfs.replace(&by.call(), from, to, status.version).await,
+                _ => Err(unexpected()),
+            },
+            _ => tree.vfs.rename(&by.call(), from, to, RenameMode::Replace).await,
+        };
+        renamed.map_err(|e| if e.is(Kind::AlreadyExists) { unexpected() } else { e })
+    }
+}

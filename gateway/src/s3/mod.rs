@@ -1,0 +1,267 @@
+//! The S3 protocol. The crate `s3s` parses requests and checks their signatures.
+//!
+//! A key is a path. A directory is a prefix, and an empty one is also the key `DIR/`. As in S3, a
+//! prefix goes away with its last key.
+
+mod checksums;
+mod headers;
+mod list;
+mod multipart;
+mod objects;
+
+use crate::buckets::{Gateway, Requester, ServedBucket};
+use crate::files::ClientId;
+use async_trait::async_trait;
+use efc_common::{Error, Kind};
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{Method, Request, Response, StatusCode};
+use s3s::access::{S3Access, S3AccessContext};
+use s3s::auth::{S3Auth, SecretKey};
+use s3s::dto::*;
+use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::validation::NameValidation;
+use s3s::{Body, S3, S3Error, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+/// The starts of the headers that ask for a protection which the gateway cannot give, or for an
+/// append, which would replace the file if the header were ignored.
+const REFUSED: [&str; 3] = ["x-amz-server-side-encryption", "x-amz-object-lock-", "x-amz-write-offset-bytes"];
+
+type Reply<T> = S3Result<S3Response<T>>;
+
+#[derive(Clone)]
+struct S3Door {
+    gateway: Arc<Gateway>,
+    cursors: list::Cursors,
+}
+
+pub(crate) fn service(gateway: Arc<Gateway>) -> S3Service {
+    let door = S3Door { gateway, cursors: list::new_cursors() };
+    let mut service = S3ServiceBuilder::new(door.clone());
+    service.set_auth(door.clone());
+    service.set_access(door.clone());
+    service.set_validation(door);
+    service.build()
+}
+
+pub(crate) async fn answer(service: &S3Service, request: Request<axum::body::Body>) -> Response<Body> {
+    let failed =
+        || Response::builder().status(StatusCode::INTERNAL_SERVER_ERROR).body(Body::empty()).unwrap_or_default();
+    let is_form = request
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_some_and(|kind| kind.as_bytes().to_ascii_lowercase().starts_with(b"multipart/form-data"));
+    if is_form && request.method() == Method::POST {
+        // The library would hold the whole file in memory.
+        return s3_error!(NotImplemented, "use PUT instead of a form").to_http_response().unwrap_or_else(|_| failed());
+    }
+    service.call(request.map(Body::http_body_unsync)).await.unwrap_or_else(|_| failed())
+}
+
+/// Translates an error of the file system.
+fn refusal(e: Error) -> S3Error {
+    use S3ErrorCode as Code;
+    let own = |name: &'static str| Code::Custom(name.into());
+    let (code, status) = match e.kind() {
+        Kind::NotFound if e.context("bucket").is_some() => (Code::NoSuchBucket, None),
+        Kind::NotFound => (Code::NoSuchKey, None),
+        Kind::NotADirectory | Kind::IsADirectory => (own("PathConflict"), Some(StatusCode::CONFLICT)),
+        Kind::PermissionDenied | Kind::NotPermitted => (Code::AccessDenied, None),
+        Kind::Invalid => (Code::InvalidArgument, None),
+        Kind::NameTooLong => (Code::KeyTooLongError, None),
+        Kind::Conflict => (Code::PreconditionFailed, None),
+        Kind::TooLarge => (Code::EntityTooLarge, None),
+        Kind::ValueTooLarge | Kind::OutOfRange => (Code::MetadataTooLarge, None),
+        Kind::NoQuota => (own("QuotaExceeded"), Some(StatusCode::FORBIDDEN)),
+        Kind::NoSpace => (own("InsufficientStorage"), Some(StatusCode::INSUFFICIENT_STORAGE)),
+        Kind::Unsupported => (Code::NotImplemented, None),
+        Kind::Stale | Kind::Busy | Kind::Exhausted | Kind::Unavailable | Kind::Timeout | Kind::Fenced => {
+            (Code::ServiceUnavailable, None)
+        }
+        _ => (Code::InternalError, None),
+    };
+    let mut error = S3Error::with_message(code, e.to_string());
+    status.into_iter().for_each(|status| error.set_status_code(status));
+    error
+}
+
+/// Lets `?` pass on the errors of the file system.
+trait OrRefuse<T> {
+    fn s3(self) -> S3Result<T>;
+}
+
+impl<T> OrRefuse<T> for efc_common::Result<T> {
+    fn s3(self) -> S3Result<T> {
+        self.map_err(refusal)
+    }
+}
+
+fn requester<T>(request: &S3Request<T>) -> Requester {
+    let address = request.extensions.get::<SocketAddr>().map_or(Ipv4Addr::UNSPECIFIED.into(), SocketAddr::ip);
+    Requester { key: request.credentials.as_ref().map(|key| key.access_key.clone()), address }
+}
+
+impl S3Door {
+    async fn open(&self, who: Requester, bucket: &str, writes: bool) -> S3Result<(Arc<ServedBucket>, ClientId)> {
+        self.gateway.bucket(&who, bucket, writes).await.s3()
+    }
+}
+
+impl NameValidation for S3Door {
+    fn validate_bucket_name(&self, name: &str) -> bool {
+        !name.is_empty()
+    }
+}
+
+#[async_trait]
+impl S3Auth for S3Door {
+    async fn get_secret_key(&self, id: &str) -> S3Result<SecretKey> {
+        self.gateway
+            .keys
+            .secret_of(id)
+            .map(Into::into)
+            .ok_or_else(|| s3_error!(InvalidAccessKeyId, "the key id is unknown"))
+    }
+}
+
+#[async_trait]
+impl S3Access for S3Door {
+    async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
+        let (headers, is_signed) = (request.headers(), request.credentials().is_some());
+        let query: Vec<(String, String)> =
+            serde_urlencoded::from_str(request.uri().query().unwrap_or_default()).unwrap_or_default();
+        let parameter = |name: &str| query.iter().find(|(given, _)| given == name).map(|(_, value)| value.as_str());
+        let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        // The library removes the framing of such a body only as it checks a signature in a header.
+        let is_framed = text("x-amz-content-sha256").starts_with("STREAMING-");
+        let signed = parameter("X-Amz-SignedHeaders")
+            .or_else(|| text(AUTHORIZATION.as_str()).split("SignedHeaders=").nth(1)?.split(',').next());
+        if !is_signed && self.gateway.keys.are_required() || is_framed && (!is_signed || signed.is_none()) {
+            return Err(s3_error!(AccessDenied, "the request needs a signature"));
+        }
+        for name in headers.keys().map(|name| name.as_str()).filter(|name| name.starts_with("x-amz-")) {
+            // The holder of a presigned URL could otherwise turn an upload into a copy of any file.
+            if name != "x-amz-content-sha256"
+                && signed.is_some_and(|signed| !signed.split(';').any(|one| one.trim() == name))
+            {
+                return Err(s3_error!(AccessDenied, "the header {name} is not signed"));
+            }
+            if REFUSED.iter().any(|start| name.starts_with(start)) {
+                return Err(s3_error!(NotImplemented, "the header {name} is not supported"));
+            }
+        }
+        if parameter("versionId").is_some_and(|id| id != "null")
+            || parameter("partNumber").is_some_and(|n| n != "1") && request.method() != Method::PUT
+        {
+            return Err(s3_error!(InvalidArgument, "a file has neither versions nor parts"));
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl S3 for S3Door {
+    async fn list_buckets(&self, request: S3Request<ListBucketsInput>) -> Reply<ListBucketsOutput> {
+        let bucket = |name| Bucket { name: Some(name), creation_date: Some(Timestamp::default()), bucket_region: None };
+        let buckets = self.gateway.buckets(&requester(&request)).await.s3()?.into_iter().map(bucket).collect();
+        Ok(S3Response::new(ListBucketsOutput { buckets: Some(buckets), ..Default::default() }))
+    }
+
+    async fn head_bucket(&self, request: S3Request<HeadBucketInput>) -> Reply<HeadBucketOutput> {
+        self.open(requester(&request), &request.input.bucket, false).await.map(|_| S3Response::new(Default::default()))
+    }
+
+    async fn get_bucket_location(&self, request: S3Request<GetBucketLocationInput>) -> Reply<GetBucketLocationOutput> {
+        self.open(requester(&request), &request.input.bucket, false).await.map(|_| S3Response::new(Default::default()))
+    }
+
+    async fn get_bucket_versioning(
+        &self,
+        request: S3Request<GetBucketVersioningInput>,
+    ) -> Reply<GetBucketVersioningOutput> {
+        self.open(requester(&request), &request.input.bucket, false).await.map(|_| S3Response::new(Default::default()))
+    }
+
+    /// Many clients create their bucket before they write, in case it is missing.
+    async fn create_bucket(&self, request: S3Request<CreateBucketInput>) -> Reply<CreateBucketOutput> {
+        match self.open(requester(&request), &request.input.bucket, false).await {
+            Err(e) if *e.code() == S3ErrorCode::NoSuchBucket => {
+                Err(s3_error!(AccessDenied, "a bucket is a dataset; use `efc dataset create`"))
+            }
+            opened => opened.map(|_| S3Response::new(Default::default())),
+        }
+    }
+
+    async fn list_objects(&self, request: S3Request<ListObjectsInput>) -> Reply<ListObjectsOutput> {
+        list::first_version(self, request).await
+    }
+
+    async fn list_objects_v2(&self, request: S3Request<ListObjectsV2Input>) -> Reply<ListObjectsV2Output> {
+        list::second_version(self, request).await
+    }
+
+    async fn get_object(&self, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
+        objects::get(self, request).await
+    }
+
+    async fn head_object(&self, request: S3Request<HeadObjectInput>) -> Reply<HeadObjectOutput> {
+        objects::head(self, request).await
+    }
+
+    async fn put_object(&self, request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
+        objects::put(self, request).await
+    }
+
+    async fn copy_object(&self, request: S3Request<CopyObjectInput>) -> Reply<CopyObjectOutput> {
+        objects::copy(self, request).await
+    }
+
+    async fn delete_object(&self, request: S3Request<DeleteObjectInput>) -> Reply<DeleteObjectOutput> {
+        objects::delete(self, request).await
+    }
+
+    async fn delete_objects(&self, request: S3Request<DeleteObjectsInput>) -> Reply<DeleteObjectsOutput> {
+        objects::delete_many(self, request).await
+    }
+
+    async fn create_multipart_upload(
+        &self,
+        request: S3Request<CreateMultipartUploadInput>,
+    ) -> Reply<CreateMultipartUploadOutput> {
+        multipart::begin(self, request).await
+    }
+
+    async fn upload_part(&self, request: S3Request<UploadPartInput>) -> Reply<UploadPartOutput> {
+        multipart::upload(self, request).await
+    }
+
+    async fn upload_part_copy(&self, request: S3Request<UploadPartCopyInput>) -> Reply<UploadPartCopyOutput> {
+        multipart::copy(self, request).await
+    }
+
+    async fn list_parts(&self, request: S3Request<ListPartsInput>) -> Reply<ListPartsOutput> {
+        multipart::list_parts(self, request).await
+    }
+
+    async fn list_multipart_uploads(
+        &self,
+        request: S3Request<ListMultipartUploadsInput>,
+    ) -> Reply<ListMultipartUploadsOutput> {
+        multipart::list(self, request).await
+    }
+
+    async fn complete_multipart_upload(
+        &self,
+        request: S3Request<CompleteMultipartUploadInput>,
+    ) -> Reply<CompleteMultipartUploadOutput> {
+        multipart::complete(self, request).await
+    }
+
+    async fn abort_multipart_upload(
+        &self,
+        request: S3Request<AbortMultipartUploadInput>,
+    ) -> Reply<AbortMultipartUploadOutput> {
+        multipart::abort(self, request).await
+    }
+}

@@ -1,0 +1,298 @@
+//! Reads, writes, copies and deletes objects.
+
+use super::checksums::Checksums;
+use super::headers::{self, ReadConditions, etag, timestamp};
+use super::{OrRefuse, Reply, S3Door, refusal, requester};
+use crate::buckets::{Requester, ServedBucket};
+use crate::files::path::{Names, parse};
+use crate::files::{ClientId, Content, Draft, FileTree, Status};
+use crate::serve::pieces;
+use efc_common::{Error, Kind};
+use futures::{StreamExt, TryStreamExt, stream};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use s3s::dto::*;
+use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
+use std::collections::BTreeSet;
+use std::ops;
+use std::sync::Arc;
+
+/// The MD5 of no bytes, which is the ETag of a directory.
+pub(super) const EMPTY_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
+const DELETIONS_MAX: usize = 1000;
+const CONCURRENT_DELETIONS: usize = 16;
+
+/// Returns whether an error means that a key does not exist.
+pub(super) fn is_absent(e: &Error) -> bool {
+    matches!(e.kind(), Kind::NotFound | Kind::NotADirectory | Kind::IsADirectory | Kind::NameTooLong)
+}
+
+/// Returns the source and the path for writing a key.
+pub(super) fn place<'a>(bucket: &'a ServedBucket, key: &str) -> S3Result<(&'a Arc<FileTree>, Vec<String>)> {
+    let path = parse(key).s3()?;
+    let (tree, path) =
+        bucket.tree(&path).map_err(|_| s3_error!(AccessDenied, "no source of the dataset has this path"))?;
+    Ok((tree, path.into()))
+}
+
+/// Reads the part of an object that `pick` chooses, if the conditions hold.
+pub(super) async fn open(
+    (bucket, by): (&ServedBucket, ClientId),
+    key: &str,
+    conditions: ReadConditions<'_>,
+    pick: impl Fn(u64) -> ops::Range<u64> + Sync,
+) -> S3Result<(Content, HeaderMap)> {
+    let path = parse(key).s3()?;
+    let read = async {
+        if key.ends_with('/') {
+            let mut status =
+                Some(bucket.status(&path).await?).filter(|status| status.is_dir).ok_or_else(crate::files::not_found)?;
+            (status.attr.size, status.etag) = (0, EMPTY_ETAG.into());
+            let attributes = [("content-type".into(), "application/x-directory".into())].into();
+            return Ok((Content { status, attributes, bytes: stream::empty().boxed() }, true));
+        }
+        let (tree, path) = bucket.tree(&path)?;
+        let pick = |status: &Status| if conditions.check(status).is_ok() { pick(status.attr.size) } else { 0..0 };
+        Ok((tree.read(path, by, &pick).await?, tree.keeps_attributes()))
+    };
+    let (content, keeps) =
+        read.await.map_err(|e: Error| if is_absent(&e) { s3_error!(NoSuchKey, "no such key") } else { refusal(e) })?;
+    conditions.check(&content.status)?;
+    let stored = headers::stored(content.attributes.clone(), &content.status, keeps);
+    Ok((content, stored))
+}
+
+/// Returns the bytes of a response, and its Content-Range.
+fn extent(range: Option<Range>, size: u64) -> S3Result<(ops::Range<u64>, Option<String>)> {
+    let Some(range) = range else { return Ok((0..size, None)) };
+    let range = range
+        .check(size)
+        .ok()
+        .filter(|range| !range.is_empty())
+        .ok_or_else(|| s3_error!(InvalidRange, "the object has {size} bytes"))?;
+    Ok((range.clone(), Some(format!("bytes {}-{}/{size}", range.start, range.end - 1))))
+}
+
+pub(super) async fn get(door: &S3Door, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
+    let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, false).await?, &request.input);
+    let GetObjectInput { if_match, if_none_match, if_modified_since, if_unmodified_since, range, .. } = input;
+    let conditions = ReadConditions { if_match, if_none_match, if_modified_since, if_unmodified_since };
+    let (content, mut headers) =
+        open((&bucket, by), &input.key, conditions, |size| extent(*range, size).unwrap_or_default().0).await?;
+    let (range, content_range) = extent(*range, content.status.attr.size)?;
+    let query: Vec<(String, String)> =
+        serde_urlencoded::from_str(request.uri.query().unwrap_or_default()).unwrap_or_default();
+    let wanted = |(name, value): (String, String)| {
+        Some((HeaderName::try_from(name.strip_prefix("response-")?).ok()?, HeaderValue::try_from(value).ok()?))
+    };
+    let wanted = headers::to_store(&query.into_iter().filter_map(wanted).collect());
+    headers.extend(
+        headers::stored(wanted.clone(), &content.status, true)
+            .into_iter()
+            .filter(|(name, _)| name.as_ref().is_some_and(|name| wanted.contains_key(name.as_str()))),
+    );
+    let bytes = content.bytes.inspect_err(|e| tracing::warn!(error = %e, "breaking off a response"));
+    let output = GetObjectOutput {
+        body: Some(Body::http_body_unsync(axum::body::Body::from_stream(bytes)).into()),
+        accept_ranges: Some("bytes".into()),
+        content_length: Some((range.end - range.start) as i64),
+        content_range,
+        e_tag: etag(&content.status),
+        last_modified: Some(timestamp(content.status.attr.mtime)),
+        ..Default::default()
+    };
+    Ok(S3Response::with_headers(output, headers))
+}
+
+pub(super) async fn head(door: &S3Door, request: S3Request<HeadObjectInput>) -> Reply<HeadObjectOutput> {
+    let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, false).await?, &request.input);
+    let HeadObjectInput { if_match, if_none_match, if_modified_since, if_unmodified_since, range, .. } = input;
+    let conditions = ReadConditions { if_match, if_none_match, if_modified_since, if_unmodified_since };
+    let (Content { status, .. }, headers) = open((&bucket, by), &input.key, conditions, |_| 0..0).await?;
+    let (range, content_range) = extent(*range, status.attr.size)?;
+    let code = content_range.is_some().then_some(StatusCode::PARTIAL_CONTENT);
+    let output = HeadObjectOutput {
+        accept_ranges: Some("bytes".into()),
+        content_length: Some((range.end - range.start) as i64),
+        content_range,
+        e_tag: etag(&status),
+        last_modified: Some(timestamp(status.attr.mtime)),
+        ..Default::default()
+    };
+    Ok(S3Response { status: code, ..S3Response::with_headers(output, headers) })
+}
+
+/// Writes a request's body into a draft. Returns the result of [`Checksums::verify`].
+pub(super) async fn receive<T>(
+    draft: &mut Draft,
+    body: Option<StreamingBlob>,
+    request: &S3Request<T>,
+    needs_md5: bool,
+) -> S3Result<(HeaderMap, String)> {
+    let (mut sums, mut bytes) = (Checksums::new(&request.headers, needs_md5), 0);
+    let body = pieces(body.unwrap_or_else(|| Body::empty().into())).inspect_ok(|piece| {
+        sums.update(piece);
+        bytes += piece.len();
+    });
+    draft.write(body).await.s3()?;
+    if request.headers.get(http::header::CONTENT_LENGTH).is_some_and(|length| *length != HeaderValue::from(bytes)) {
+        return Err(s3_error!(IncompleteBody, "the body has {bytes} bytes, unlike its header"));
+    }
+    sums.verify(request.trailing_headers.as_ref())
+}
+
+pub(super) async fn put(door: &S3Door, mut request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
+    let ((bucket, by), body) =
+        (door.open(requester(&request), &request.input.bucket, true).await?, request.input.body.take());
+    let (input, attributes) = (&request.input, headers::to_store(&request.headers));
+    let ((tree, path), expected) =
+        (place(&bucket, &input.key)?, headers::expected(&input.if_match, &input.if_none_match)?);
+    if input.key.ends_with('/') {
+        if pieces(body.unwrap_or_else(|| Body::empty().into()))
+            .try_any(|piece| async move { !piece.is_empty() })
+            .await
+            .s3()?
+        {
+            return Err(s3_error!(InvalidArgument, "a key that ends in a slash is a directory, and has no content"));
+        }
+        tree.make_dirs(&path, 0o755).await.s3()?;
+        return Ok(S3Response::new(PutObjectOutput {
+            e_tag: Some(ETag::Strong(EMPTY_ETAG.into())),
+            ..Default::default()
+        }));
+    }
+    let mut draft = tree.draft(&path, None, by).await.s3()?;
+    let confirmed = receive(&mut draft, body, &request, false).await?.0;
+    draft.describe(&attributes, headers::mtime(&attributes)).await.s3()?;
+    let status = draft.publish(&path, &expected, true).await.s3()?;
+    Ok(S3Response::with_headers(PutObjectOutput { e_tag: etag(&status), ..Default::default() }, confirmed))
+}
+
+/// Opens the source of a copy. `pick` works as in [`open`].
+pub(super) async fn open_original(
+    door: &S3Door,
+    who: Requester,
+    source: &CopySource,
+    conditions: ReadConditions<'_>,
+    pick: impl Fn(u64) -> ops::Range<u64> + Sync,
+) -> S3Result<Content> {
+    let CopySource::Bucket { bucket, key, version_id: None } = source else {
+        return Err(s3_error!(NotImplemented, "the source of a copy must be BUCKET/KEY"));
+    };
+    let (bucket, by) = door.open(who, bucket, false).await?;
+    match open((&bucket, by), key, conditions, pick).await {
+        Err(e) if *e.code() == S3ErrorCode::NotModified => {
+            Err(s3_error!(PreconditionFailed, "the source has not changed"))
+        }
+        opened => Ok(opened?.0),
+    }
+}
+
+pub(super) async fn copy(door: &S3Door, request: S3Request<CopyObjectInput>) -> Reply<CopyObjectOutput> {
+    let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, true).await?, &request.input);
+    let conditions = ReadConditions {
+        if_match: &input.copy_source_if_match,
+        if_none_match: &input.copy_source_if_none_match,
+        if_modified_since: &input.copy_source_if_modified_since,
+        if_unmodified_since: &input.copy_source_if_unmodified_since,
+    };
+    let condition =
+        |name| request.headers.get(name).map(|value| ETagCondition::parse_http_header(value.as_bytes())).transpose();
+    let [if_match, if_none_match] = ["if-match", "if-none-match"]
+        .map(|name| condition(name).map_err(|_| s3_error!(InvalidArgument, "{name} is malformed")));
+    let ((tree, path), expected) = (place(&bucket, &input.key)?, headers::expected(&if_match?, &if_none_match?)?);
+    let original = open_original(door, requester(&request), &input.copy_source, conditions, |size| 0..size).await?;
+    let replaces =
+        input.metadata_directive.as_ref().is_some_and(|directive| directive.as_str() == MetadataDirective::REPLACE);
+    let attributes = if replaces { headers::to_store(&request.headers) } else { original.attributes };
+    let copy = async {
+        if input.key.ends_with('/') && original.status.attr.size == 0 {
+            return tree.make_dirs(&path, 0o755).await.map(|()| original.status);
+        } else if input.key.ends_with('/') {
+            return Err(Error::new(Kind::Invalid, "a key that ends in a slash is a directory, and has no content"));
+        }
+        let mut draft = tree.draft(&path, None, by).await?;
+        draft.write(original.bytes).await?;
+        draft.describe(&attributes, headers::mtime(&attributes)).await?;
+        draft.publish(&path, &expected, true).await
+    };
+    let status = copy.await.s3()?;
+    let result = CopyObjectResult {
+        e_tag: etag(&status),
+        last_modified: Some(timestamp(status.attr.mtime)),
+        ..Default::default()
+    };
+    Ok(S3Response::new(CopyObjectOutput { copy_object_result: Some(result), ..Default::default() }))
+}
+
+/// Removes the file of a key. Returns the directory that may have to go too.
+async fn remove(bucket: &ServedBucket, key: &str) -> efc_common::Result<Option<Vec<String>>> {
+    let mut path = parse(key)?;
+    if key.ends_with('/') {
+        return Ok(Some(path));
+    }
+    match async { bucket.tree(&path).map(|(tree, path)| tree.remove_file(path))?.await }.await {
+        Err(e) if is_absent(&e) => Ok(None),
+        removed => removed.map(|()| path.pop().map(|_| path)),
+    }
+}
+
+/// Removes a directory and those above it, as long as they are empty.
+async fn prune(bucket: &ServedBucket, dir: &Names) {
+    let Ok((tree, mut path)) = bucket.tree(dir) else { return };
+    while let Some((_, parent)) = path.split_last()
+        && tree.remove_dir(path).await.is_ok()
+    {
+        path = parent;
+    }
+}
+
+pub(super) async fn delete(door: &S3Door, request: S3Request<DeleteObjectInput>) -> Reply<DeleteObjectOutput> {
+    let ((bucket, _), input) = (door.open(requester(&request), &request.input.bucket, true).await?, &request.input);
+    if input.if_match.is_some() || input.if_match_size.is_some() || input.if_match_last_modified_time.is_some() {
+        return Err(s3_error!(NotImplemented, "a deletion takes no condition"));
+    }
+    if let Some(dir) = remove(&bucket, &input.key).await.s3()? {
+        prune(&bucket, &dir).await;
+    }
+    Ok(S3Response::new(Default::default()))
+}
+
+pub(super) async fn delete_many(door: &S3Door, request: S3Request<DeleteObjectsInput>) -> Reply<DeleteObjectsOutput> {
+    let ((bucket, _), Delete { objects, quiet }) =
+        (door.open(requester(&request), &request.input.bucket, true).await?, request.input.delete);
+    if objects.len() > DELETIONS_MAX {
+        return Err(s3_error!(MalformedXML, "a request may delete at most {DELETIONS_MAX} keys"));
+    }
+    let bucket = &bucket;
+    let one = |object: ObjectIdentifier| async move {
+        let is_plain = object.e_tag.is_none()
+            && object.size.is_none()
+            && object.last_modified_time.is_none()
+            && object.version_id.is_none_or(|id| id == "null");
+        let outcome = if is_plain {
+            remove(bucket, &object.key).await
+        } else {
+            Err(Error::new(Kind::Unsupported, "a deletion takes no condition"))
+        };
+        (Some(object.key), outcome.s3())
+    };
+    let (mut deleted, mut errors, mut dirs) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for (key, outcome) in stream::iter(objects).map(one).buffered(CONCURRENT_DELETIONS).collect::<Vec<_>>().await {
+        match outcome {
+            Ok(dir) => {
+                dirs.extend(dir);
+                deleted.extend((quiet != Some(true)).then(|| DeletedObject { key, ..Default::default() }));
+            }
+            Err(e) => errors.push(s3s::dto::Error {
+                key,
+                code: Some(e.code().as_str().into()),
+                message: e.message().map(Into::into),
+                version_id: None,
+            }),
+        }
+    }
+    for dir in dirs.iter().rev() {
+        prune(bucket, dir).await;
+    }
+    Ok(S3Response::new(DeleteObjectsOutput { deleted: Some(deleted), errors: Some(errors), ..Default::default() }))
+}
