@@ -61,7 +61,7 @@ impl Subject for Gateway {
         let trees = buckets.iter().find(is_live).into_iter().flat_map(|bucket| &bucket.sources).filter_map(|source| {
             let (vfs, at) = (source.vfs(), source.path.trim_end_matches('/').to_string());
             let (names, peers) = (vfs.source().catalog().clone(), vfs.source().peers().clone());
-            Some(WarmTarget { names, peers, root: vfs.root(), path: part_of(&at, &job.path)?.into(), at })
+            Some(WarmTarget { names, peers, root: vfs.root(), path: part_of(&at, &job.path)?, at })
         });
         let trees = trees.collect();
         run_job(master, &job, async { Ok(trees) }).await;

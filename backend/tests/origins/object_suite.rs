@@ -39,9 +39,11 @@ impl BackingStore for DirectStore<'_> {
     }
 }
 
+type PutFn<'a> = dyn Fn(&[u8], &[u8]) -> anyhow::Result<()> + Sync + 'a;
+
 /// A real server, filled through its own API.
 struct Remote<'a> {
-    put: &'a (dyn Fn(&[u8], &[u8]) -> anyhow::Result<()> + Sync),
+    put: &'a PutFn<'a>,
     /// Whether the server treats a backslash as a slash, as SeaweedFS does.
     folds_backslashes: bool,
 }

@@ -5,9 +5,9 @@ use super::{SyncAction, SyncRun, SyncSide, TEMPORARY_PREFIX, attributes};
 use crate::Catalog;
 use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, INDEX_DIR, marker_of};
-use efc_backend::tree::{NewKind, NewNode};
+use efc_backend::tree::{Change, NewKind, NewNode};
 use efc_common::error::Context as _;
-use efc_common::node::{Attr, Entry, FileKind, Node, Time};
+use efc_common::node::{Entry, FileKind, Node, Time};
 use efc_common::source::SourceSpec;
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
@@ -39,8 +39,8 @@ pub(super) struct Extra {
 #[derive(Default)]
 struct Later {
     extra: Vec<Extra>,
-    /// Whether some of those are in the way of a file or a directory of the source.
-    is_blocked: bool,
+    /// The paths of those that are in the way of a file or a directory of the source.
+    blocked: Vec<Vec<u8>>,
     /// The path, the original and the locator of each directory of a file system that needs its
     /// attributes. Every change in a directory sets its time, and its mode may forbid changes.
     dirs: Vec<(Vec<u8>, Node, Bytes)>,
@@ -48,8 +48,8 @@ struct Later {
 
 /// Returns whether EFC itself uses the path, in a tree that is in a bucket or is to go there.
 fn is_internal(path: &[u8], name: &[u8], has_bucket: bool) -> bool {
-    let is_own = [TEMPORARY_PREFIX, ".efc-removed-", INDEX_DIR].iter().any(|start| name.starts_with(start.as_bytes()));
-    is_own || has_bucket && path.starts_with(b"/.efc")
+    let is_own = [TEMPORARY_PREFIX, ".efc-removed-"].iter().any(|start| name.starts_with(start.as_bytes()));
+    is_own || name == INDEX_DIR.as_bytes() || has_bucket && (path == b"/.efc" || path.starts_with(b"/.efc-"))
 }
 
 fn new_directory(mode: u32) -> NewNode {
@@ -79,13 +79,17 @@ impl SyncRun<'_> {
     /// # Errors
     /// Fails if either top directory cannot be opened, or if an empty source forbids deleting.
     pub async fn copy_tree(&self) -> Result<()> {
-        let mut later = self.compare_all().await?;
+        let (mut later, top) = self.compare_all().await?;
         self.observer.all_found();
         let may_delete = self.may_delete();
         if matches!(may_delete, Ok(true)) {
-            self.delete_all(std::mem::take(&mut later.extra)).await;
-            if later.is_blocked && !self.options.dry_run {
-                later = self.compare_all().await?;
+            self.delete_all(std::mem::take(&mut later.extra), self.from.identity(&top)).await?;
+            if !later.blocked.is_empty() && !self.options.dry_run {
+                later = self.compare_all().await?.0;
+                for path in &later.blocked {
+                    let text = "the destination has a directory here, which holds files that are not to be deleted";
+                    self.note::<()>(path, Err(Error::new(Kind::NotEmpty, text)));
+                }
             }
         }
         if let Some(tree) = &self.to.origin.tree {
@@ -97,7 +101,8 @@ impl SyncRun<'_> {
         may_delete.map(drop)
     }
 
-    async fn compare_all(&self) -> Result<Later> {
+    /// Also returns the top of the source.
+    async fn compare_all(&self) -> Result<(Later, Node)> {
         let (from, to) = (self.from, self.to);
         let top = async { from.complete(from.origin.backend.root().await?).await };
         let top = top.await.context(format!("cannot open {}", from.spec.url()))?;
@@ -112,16 +117,14 @@ impl SyncRun<'_> {
             }
         };
         let there = open.await.context(format!("cannot open {}", to.spec.url()))?;
-        // One file server can have many names.
-        let identity = |attr: &Attr| (attr.fileid, attr.ctime, attr.mtime);
-        let tops = [Some(&top), there.as_ref()].map(|top| top.map(|top| identity(&top.attr)).filter(|id| id.0 != 0));
+        let destination = there.as_ref().and_then(|there| to.identity(there));
         let (later, mut running) = (Mutex::new(Later::default()), FuturesUnordered::new());
-        let mut todo = vec![Pair { path: Vec::new(), from: top, at: Default::default(), to: there }];
+        let mut todo = vec![Pair { path: Vec::new(), from: top.clone(), at: Default::default(), to: there }];
         loop {
             while running.len() < CONCURRENT_DIRS
                 && let Some(pair) = todo.pop()
             {
-                if !pair.path.is_empty() && tops[1] == Some(identity(&pair.from.attr)) {
+                if !pair.path.is_empty() && destination.is_some() && destination == from.identity(&pair.from) {
                     return Err(Error::new(Kind::Invalid, "the destination lies inside the source"));
                 }
                 let (path, later) = (pair.path.clone(), &later);
@@ -131,11 +134,7 @@ impl SyncRun<'_> {
             todo.extend(below.into_iter().flatten());
         }
         drop(running);
-        let later = later.into_inner();
-        if later.extra.iter().any(|extra| tops[0] == Some(identity(&extra.entry.node.attr))) {
-            return Err(Error::new(Kind::Invalid, "the source lies inside the destination"));
-        }
-        Ok(later)
+        Ok((later.into_inner(), top))
     }
 
     /// Creates or updates a directory as far as is possible now. Returns its locator, and whether
@@ -149,6 +148,15 @@ impl SyncRun<'_> {
             }
             if !is_right {
                 self.observer.acted(SyncAction::Update, path);
+            }
+            // Only root can change what is in a read-only directory.
+            let mode =
+                to.as_ref().and_then(|to| to.attr.mode).filter(|mode| mode & 0o700 != 0o700 && User::own().uid != 0);
+            if let (Some(tree), Some(mode), Some(locator), false) =
+                (&self.to.origin.tree, mode, &locator, self.options.dry_run)
+            {
+                let writable = Change { mode: Some(mode | 0o700), ..Change::default() };
+                return Ok((locator.clone(), tree.set_attr(locator, &writable).await.is_err() && is_right));
             }
             return Ok((locator.unwrap_or_default(), is_right));
         };
@@ -250,14 +258,14 @@ impl SyncRun<'_> {
     }
 
     fn in_the_way(&self, extra: Extra, later: &Mutex<Later>) {
-        if !self.options.delete {
-            let text =
-                "one side has a directory here, and the other has not; --delete replaces what the destination has";
+        if !self.options.delete || !self.admits(&extra.path, &extra.entry) {
+            let text = "one side has a directory here, and the other has not; --delete replaces it, unless a filter protects it";
             self.note::<()>(&extra.path, Err(Error::new(Kind::AlreadyExists, text)));
             return;
         }
         let mut later = later.lock();
-        later.is_blocked = true;
+        self.files.fetch_add(u64::from(extra.entry.node.attr.kind == FileKind::Directory), Relaxed);
+        later.blocked.push(extra.path.clone());
         later.extra.push(extra);
     }
 

@@ -1,38 +1,70 @@
 //! Deletes what only the destination has.
 
 use super::compare::Extra;
-use super::{SyncAction, SyncRun};
+use super::{SyncAction, SyncRun, TEMPORARY_PREFIX};
 use efc_common::node::{Entry, FileKind};
-use efc_common::{Kind, Result};
-use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt, stream};
+use efc_common::{Error, Kind, Result};
+use futures::{StreamExt, stream};
+use std::collections::HashSet;
+
+/// Adds the directories above `path` to `all`.
+fn add_parents(all: &mut HashSet<Vec<u8>>, path: &[u8]) {
+    all.extend((0..path.len()).filter(|at| path[*at] == b'/').map(|at| path[..at].to_vec()));
+}
 
 impl SyncRun<'_> {
-    /// Returns whether all of them are gone. What the filter leaves out stays, with its directory.
-    pub(super) fn delete_all(&self, all: Vec<Extra>) -> BoxFuture<'_, bool> {
-        let (dirs, files): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|extra| extra.entry.node.attr.kind == FileKind::Directory);
-        let delete = move |extra: Extra| async move { self.note(&extra.path, self.delete(&extra).await) == Some(true) };
-        let files = stream::iter(files).map(delete).buffer_unordered(self.options.concurrency.max(1));
-        files.chain(stream::iter(dirs).then(delete)).fold(true, |all, gone| async move { all && gone }).boxed()
-    }
-
-    async fn delete(&self, Extra { path, dir, entry: Entry { name, node } }: &Extra) -> Result<bool> {
-        let is_dir = node.attr.kind == FileKind::Directory;
-        if is_dir {
-            let below = self.list_destination(&node.locator).await?.into_iter().map(|(name, child)| Extra {
-                path: [&path[..], b"/", &name].concat(),
-                dir: node.locator.clone(),
-                entry: Entry { name, node: child },
-            });
-            let (admitted, spared): (Vec<_>, Vec<_>) = below.partition(|extra| self.admits(&extra.path, &extra.entry));
-            if !self.delete_all(admitted).await || !spared.is_empty() {
-                return Ok(false);
+    /// Deletes these and all below them. What the filter leaves out stays, with its directory.
+    ///
+    /// # Errors
+    /// Deletes nothing if one of the directories has the identity of the `source`.
+    pub(super) async fn delete_all(&self, mut todo: Vec<Extra>, source: Option<String>) -> Result<()> {
+        let (mut files, mut dirs, mut kept) = (Vec::new(), Vec::new(), HashSet::new());
+        while let Some(extra) = todo.pop() {
+            let Extra { path, entry: entry @ Entry { name, node }, .. } = &extra;
+            // The copies in a mirror have no path that a filter could match.
+            let is_admitted = self.admits(path, entry) || !path.starts_with(b"/");
+            if node.attr.kind != FileKind::Directory && (is_admitted || name.starts_with(TEMPORARY_PREFIX.as_bytes())) {
+                files.push(extra);
+            } else if !is_admitted {
+                add_parents(&mut kept, path);
+            } else if source.is_some() && source == self.to.identity(node) {
+                let text = format!(
+                    "the source may lie inside the destination, at {}; nothing was deleted",
+                    path.escape_ascii()
+                );
+                return Err(Error::new(Kind::Invalid, text));
+            } else {
+                let below = self.note(path, self.list_destination(&node.locator).await);
+                if below.is_none() || !self.options.filter.admits(path, false) {
+                    add_parents(&mut kept, &[path, &b"/"[..]].concat());
+                }
+                todo.extend(below.into_iter().flatten().map(|(name, child)| Extra {
+                    path: [&path[..], b"/", &name].concat(),
+                    dir: node.locator.clone(),
+                    entry: Entry { name, node: child },
+                }));
+                dirs.push(extra);
             }
         }
+        let delete = |extra: Extra| async move {
+            self.note(&extra.path, self.delete(&extra).await).is_none().then_some(extra.path)
+        };
+        let mut outcomes = stream::iter(files).map(delete).buffer_unordered(self.options.concurrency.max(1));
+        while let Some(failed) = outcomes.next().await {
+            failed.inspect(|path| add_parents(&mut kept, path));
+        }
+        for dir in dirs.into_iter().rev() {
+            if !kept.contains(&dir.path) {
+                delete(dir).await.inspect(|path| add_parents(&mut kept, path));
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete(&self, Extra { path, dir, entry: Entry { name, node } }: &Extra) -> Result<()> {
         let remove = async {
             let removed = match (&self.to.origin.tree, &self.to.origin.objects) {
-                (Some(tree), _) => tree.remove(dir, name, is_dir).await,
+                (Some(tree), _) => tree.remove(dir, name, node.attr.kind == FileKind::Directory).await,
                 (_, Some(objects)) => {
                     objects.delete_unchanged(std::slice::from_ref(node)).await?.pop().map_or(Ok(()), |(_, e)| Err(e))
                 }
@@ -40,6 +72,6 @@ impl SyncRun<'_> {
             };
             removed.or_else(|e| if e.is(Kind::NotFound) { Ok(()) } else { Err(e) })
         };
-        self.act(SyncAction::Delete, path, remove).await.map(|()| true)
+        self.act(SyncAction::Delete, path, remove).await
     }
 }

@@ -83,7 +83,7 @@ impl SyncRun<'_> {
                 dir: dir.clone(),
                 entry: Entry { name: name.clone(), node: node.clone() },
             };
-            self.delete_all(old.map(extra).collect()).await;
+            self.delete_all(old.map(extra).collect(), None).await?;
         }
         Ok(())
     }

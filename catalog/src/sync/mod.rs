@@ -22,7 +22,7 @@ use bytes::Bytes;
 use efc_backend::connect::{Connected, connect_counted};
 use efc_client::peers::Peers;
 use efc_common::id::ContentId;
-use efc_common::node::Node;
+use efc_common::node::{Node, Time};
 use efc_common::ring::RingKey;
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
@@ -105,13 +105,21 @@ pub struct SyncRun<'a> {
 }
 
 impl SyncSide {
-    /// Connects to `spec` itself, and never to its mirror.
+    /// Connects to `spec`.
     ///
     /// # Errors
     /// Fails if an option or a credential is invalid.
     pub async fn connect(mut spec: SourceSpec) -> Result<SyncSide> {
-        (spec.path, spec.mirror) = (spec.canonical_path(), None);
+        spec.path = spec.canonical_path();
         Ok(SyncSide { origin: connect_counted(&spec, None).await?, spec, workers: None })
+    }
+
+    /// Returns what tells a directory from others, although one store can have many addresses.
+    fn identity(&self, Node { attr, locator, .. }: &Node) -> Option<String> {
+        match self.spec.kind.is_object_store() {
+            true => Some(format!("{} {locator:?}", self.spec.bucket)),
+            false => (attr.fileid != 0).then(|| format!("{} {:?} {:?}", attr.fileid, attr.ctime, attr.mtime)),
+        }
     }
 
     /// Returns a node with the attributes that a bucket's listing lacks.
@@ -182,6 +190,11 @@ impl<'a> SyncRun<'a> {
         self.observer.found(size);
         let attempt = || Transfer::new(file.clone(), (dir.clone(), name.clone()), is_bare);
         let work = async {
+            let Time { secs, nanos } = file.attr.mtime;
+            if nanos == 0 && Time::now().secs.abs_diff(secs) <= 1 && !is_bare {
+                // No later run would notice a change within the same second.
+                tokio::time::sleep(Duration::from_secs(2)).await;
+            }
             if let Some(objects) = self.to.origin.objects.as_ref().filter(|_| size > transfer::CHUNK_BYTES) {
                 self.uploaded.lock().insert(objects.child(dir, name, false)?);
             }

@@ -253,8 +253,13 @@ impl SyncJob<'_> {
     async fn run(&self, source: &str) -> Result<()> {
         let (args, invalid) = (self.args, |text: &str| Error::new(Kind::Invalid, text));
         let mut from = self.locate(source, &args.from).await?;
-        let to = match (&args.destination, from.spec.mirror.take()) {
-            (Some(destination), _) => self.locate(destination, &args.to).await?,
+        // A snapshot names exact versions, so its mirror can stand in for a source that is down.
+        let mirror = if from.snapshot.is_some() && !args.mirror { None } else { from.spec.mirror.take() };
+        let to = match (&args.destination, mirror) {
+            (Some(destination), _) => {
+                let to = self.locate(destination, &args.to).await?;
+                Located { spec: SourceSpec { mirror: None, ..to.spec }, ..to }
+            }
             (None, _) if !args.mirror => return Err(invalid("name a destination, or pass --mirror")),
             (None, Some(mirror)) => Located { spec: *mirror, dataset: None, snapshot: None },
             (None, None) => {

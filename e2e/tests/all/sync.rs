@@ -130,6 +130,32 @@ fn an_empty_or_unreadable_source_deletes_nothing() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn deletion_spares_the_source_and_what_filters_protect() -> Result<()> {
+    let (dir, store) = (scratch("sync")?, s3_with_bucket());
+    let [s, d] = ["s", "d"].map(|name| dir.path().join(name).display().to_string());
+    shell(dir.path(), "mkdir -p s/notes d/x d/empty; touch s/x s/1.jpg d/notes d/x/a.log d/x/.efc-sync-1");
+    assert_fails(sync(&[&s, &d, "--delete", "--include", "*.jpg"]), "a filter protects it");
+    shell(dir.path(), "rm d/notes");
+    sync(&[&s, &d, "--delete", "--include", "*.jpg"])?;
+    shell(dir.path(), "test -d d/empty");
+    assert_fails(sync(&[&s, &d, "--delete", "--exclude", "*.log"]), "not to be deleted");
+    shell(dir.path(), &format!("test -f d/x/a.log; mkdir -p d/{}", "a/".repeat(500)));
+    sync(&[&s, &d, "--delete"])?;
+    assert_exact(s.as_ref(), d.as_ref());
+    store.put("b", "top/a/sub/f", "text");
+    let (one, other) = (endpoint(&store), endpoint(&store).replace("127.0.0.1", "localhost"));
+    assert_fails(sync(&["s3://b/top/a/sub", "s3://b/top", "--from", &one, "--to", &other, "--delete"]), "lie inside");
+    assert_eq!(sync(&["s3://b/top/a/sub", &d, "--from", &one])?[0], 1);
+    // A bucket's times have whole seconds.
+    for text in ["AAAA", "BBBB"] {
+        store.put("b", "top/a/sub/f", text);
+        sync(&["s3://b/top/a/sub", &d, "--from", &one])?;
+        assert_eq!(fs::read_to_string(format!("{d}/f"))?, text);
+    }
+    Ok(())
+}
+
 fn check_mirror(kind: &str) -> Result<()> {
     let (mut source, mirror, want) = (Source::new(kind), s3_with_bucket(), scratch("want")?);
     let (masters, keys, target) = (source.cluster.master_addrs(), scratch("keys")?, S3Target::default());
@@ -162,6 +188,9 @@ fn check_mirror(kind: &str) -> Result<()> {
     source.cluster.efc(&["cache", "evict", "--all"])?;
     source.nfs.iter_mut().for_each(|server| server.kill());
     source.s3.iter_mut().for_each(OssServer::kill);
+    let copy = scratch("copy")?;
+    sync(&["dataset://d@v1", &copy.path().display().to_string(), "--exclude", "private", "--master", &masters])?;
+    efc_e2e::run(Command::new("diff").args(["-r", "-x", "private"]).args([want.path(), copy.path()]));
     let frozen = Mount::start("dataset://d@v1", &[], &env)?;
     let (want, got) = (want.path().to_path_buf(), frozen.path.clone());
     within(TIMEOUT, move || efc_e2e::run(Command::new("diff").args(["-r", "-x", "private"]).args([want, got])));

@@ -1,12 +1,12 @@
 //! Creates directories, and removes, renames and changes what exists.
 
-use super::path::Names;
+use super::path::{Names, is_public, join};
 use super::{ClientId, FileTree, IfMissing, Pinned, not_found, while_stale};
 use efc_backend::tree::{Change, NewKind, NewNode, RenameMode};
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
-use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use efc_vfs::UPLOAD_PREFIX;
+use futures::{StreamExt, stream};
 use tokio::sync::OwnedRwLockWriteGuard;
 
 pub(super) fn new_node(kind: NewKind, mode: u32) -> NewNode {
@@ -90,20 +90,32 @@ impl FileTree {
         self.vfs.remove(&ClientId::default().call(), parent.id, name.as_bytes(), true).await
     }
 
-    /// Removes a file or a whole tree, without following a symbolic link.
-    pub(crate) fn remove_all<'a>(&'a self, path: &'a Names) -> BoxFuture<'a, Result<()>> {
-        async move {
-            match self.remove_file(path).await {
-                Err(e) if e.is(Kind::IsADirectory) && !path.is_empty() => {}
-                removed => return removed,
-            }
-            let below = |name: String| async move {
-                unless_gone(self.remove_all(&super::path::join(path, &[name.trim_end_matches('/')])).await)
-            };
-            stream::iter(self.list(path).await?).then(below).try_collect::<()>().await?;
-            unless_gone(self.remove_dir(path).await)
+    /// Removes a file or a whole tree with its uploads, without following a symbolic link.
+    pub(crate) async fn remove_all(&self, top: &Names) -> Result<()> {
+        match self.remove_file(top).await {
+            Err(e) if e.is(Kind::IsADirectory) && !top.is_empty() => {}
+            removed => return removed,
         }
-        .boxed()
+        // Each directory comes after its parent.
+        let (mut dirs, mut next) = (vec![top.to_vec()], 0);
+        while let Some(path) = dirs.get(next).cloned() {
+            let clear = async {
+                for (name, is_dir) in self.entries(&path).await?.0 {
+                    if is_dir && is_public(&name) {
+                        dirs.push(join(&path, &[&name]));
+                    } else if is_public(&name) || name.starts_with(UPLOAD_PREFIX) {
+                        unless_gone(self.remove_file(&join(&path, &[&name])).await)?;
+                    }
+                }
+                Ok(())
+            };
+            unless_gone(clear.await)?;
+            next += 1;
+        }
+        for path in dirs.iter().rev() {
+            unless_gone(self.remove_dir(path).await)?;
+        }
+        Ok(())
     }
 
     /// Renames a file or a directory. The directory of `to` must exist.

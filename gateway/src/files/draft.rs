@@ -16,6 +16,10 @@ use efc_vfs::{IO_BYTES, UPLOAD_PREFIX, WriteAt};
 use futures::{Stream, TryStreamExt};
 use std::sync::Arc;
 
+/// A draft has these rights until it is complete, because only root could write it otherwise.
+const OWNER_RIGHTS: u32 = 0o600;
+const SET_ID: u32 = libc::S_ISUID | libc::S_ISGID;
+
 /// What a write may replace.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Expected {
@@ -32,6 +36,7 @@ pub(crate) struct Draft {
     /// `None` once it has its real name.
     name: Option<String>,
     size: u64,
+    mode: u32,
 }
 
 impl Drop for Draft {
@@ -66,6 +71,10 @@ impl OpenHandle {
         }
     }
 
+    async fn change(&self, change: Change) -> Result<()> {
+        self.tree.vfs.setattr(&self.by.call(), self.node.id, change, Some(self.fh)).await.map(drop)
+    }
+
     async fn sync(&self) -> Result<()> {
         self.tree.vfs.fsync(self.node.id, self.fh, false).await
     }
@@ -83,11 +92,12 @@ impl FileTree {
                 Ok(parent) => self.child(&parent, last).await?.filter(|old| old.is(libc::S_IFREG)),
                 Err(_) => None,
             };
-            let new = new_node(NewKind::File, mode.or(old.map(|old| old.attr.mode & 0o777)).unwrap_or(0o644));
+            let mode = mode.or(old.map(|old| old.attr.mode & 0o777)).unwrap_or(0o644);
+            let new = new_node(NewKind::File, mode | OWNER_RIGHTS);
             let _alone = self.dirs.of(dir.id).write_owned().await;
             let made = self.vfs.create(&by.call(), dir.id, name.as_bytes(), new, libc::O_RDWR | libc::O_EXCL).await?;
             let file = Arc::new(OpenHandle { tree: self.clone(), node: self.pin(made.entry), fh: made.open.fh, by });
-            Ok(Draft { file, dir, name: Some(name), size: 0 })
+            Ok(Draft { file, dir, name: Some(name), size: 0, mode })
         })
         .await
     }
@@ -109,6 +119,10 @@ impl FileTree {
             OpenHandle::open(self, self.walk(path, IfMissing::Fail).await?, libc::O_WRONLY | libc::O_APPEND, by).await
         };
         let file = while_stale(open).await?;
+        if file.node.attr.mode & SET_ID != 0 {
+            // The origin would keep these bits for a gateway that runs as root.
+            file.change(Change { mode: Some(file.node.attr.mode & 0o1777), ..Change::default() }).await?;
+        }
         file.write(None, first).await?;
         if let Some(spool) = spool {
             for start in (0..spool.size).step_by(IO_BYTES as usize) {
@@ -134,7 +148,7 @@ impl Draft {
 
     /// Stores `attributes` if the source can, and sets the time. Call this after the last write.
     pub(crate) async fn describe(&self, attributes: &Attributes, mtime: Option<Time>) -> Result<()> {
-        let OpenHandle { tree, node, fh, by } = &*self.file;
+        let OpenHandle { tree, node, by, .. } = &*self.file;
         if !attributes.is_empty() {
             let json = serde_json::json!(attributes).to_string();
             match tree.vfs.set_xattr(&by.call(), node.id, XATTR, Some((json.as_bytes(), 0))).await {
@@ -143,10 +157,7 @@ impl Draft {
             }
         }
         let Some(mtime) = mtime else { return Ok(()) };
-        tree.vfs
-            .setattr(&by.call(), node.id, Change { mtime: Some(SetTime::At(mtime)), ..Change::default() }, Some(*fh))
-            .await
-            .map(drop)
+        self.file.change(Change { mtime: Some(SetTime::At(mtime)), ..Change::default() }).await
     }
 
     /// Gives the file its name, and waits until the origin has it. Creates missing directories if
@@ -156,6 +167,9 @@ impl Draft {
         let file = self.file.clone();
         if !file.tree.kind.is_object_store() {
             file.sync().await?;
+        }
+        if self.mode & OWNER_RIGHTS != OWNER_RIGHTS {
+            file.change(Change { mode: Some(self.mode), ..Change::default() }).await?;
         }
         let _alone = file.tree.files.of(path.into()).write_owned().await;
         let creates_dirs = creates_dirs && !matches!(expected, Expected::File(_));

@@ -295,15 +295,20 @@ impl FileTree {
         names
     }
 
+    /// Returns a directory's names that are UTF-8, each with whether it is a directory.
+    async fn entries(&self, path: &Names) -> Result<(Vec<(String, bool)>, Pinned)> {
+        while_stale(|| async {
+            let dir = self.walk_to_dir(path, IfMissing::Fail).await?;
+            let text = |(name, is_dir)| Some((String::from_utf8(name).ok()?, is_dir));
+            Ok((self.all_names(&dir, usize::MAX).await?.into_iter().filter_map(text).collect(), dir))
+        })
+        .await
+    }
+
     /// Returns the names in a directory in the order of S3 keys. Those of directories end in `/`.
     pub(crate) async fn list(&self, path: &Names) -> Result<Vec<String>> {
-        let read = || async {
-            let dir = self.walk_to_dir(path, IfMissing::Fail).await?;
-            Ok((self.all_names(&dir, usize::MAX).await?, dir))
-        };
-        let ((all, dir), mut names) = (while_stale(read).await?, Vec::new());
+        let ((all, dir), mut names) = (self.entries(path).await?, Vec::new());
         for (name, is_dir) in all {
-            let Ok(name) = String::from_utf8(name) else { continue };
             let begun = name.strip_prefix(UPLOAD_PREFIX).and_then(begun_at);
             if begun.is_some_and(|at| Time::now().secs - at.secs > DRAFT_SECS_MAX) && !self.is_read_only() {
                 // Another gateway may have been faster.

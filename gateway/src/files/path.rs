@@ -19,8 +19,11 @@ pub(crate) fn is_public(name: &str) -> bool {
 /// Splits a decoded path, which has no leading slash. It may be empty, or end in one slash.
 ///
 /// # Errors
-/// Returns [`Kind::Invalid`] if a file system has no such path.
+/// Returns [`Kind::Invalid`] or [`Kind::NameTooLong`] if a file system has no such path.
 pub(crate) fn parse(path: &str) -> Result<Vec<String>> {
+    if path.len() >= libc::PATH_MAX as usize {
+        return Err(Error::new(Kind::NameTooLong, "the path is too long"));
+    }
     let check = |name: &str| match is_public(name) {
         true => Ok(name.to_string()),
         false => Err(Error::new(

@@ -60,6 +60,11 @@ struct KeyPage {
     next: Option<String>,
 }
 
+/// Returns whether a file system denies access to one path. A store's refusal may concern all.
+fn is_hidden(e: &efc_common::Error) -> bool {
+    e.is(Kind::PermissionDenied) && !matches!(e.context("status"), Some("401" | "403"))
+}
+
 /// Lists the directory `prefix`. An empty one has the empty name, which makes it a key.
 async fn level(bucket: &ServedBucket, prefix: &str) -> Result<OpenDirectory> {
     let names = match async { bucket.list(&parse(prefix)?).await }.await {
@@ -105,7 +110,11 @@ impl KeyQuery {
             let last = found.last().map_or(&self.after, |(last, _)| last);
             if is_dir && end.is_none() {
                 if key > *last || last.starts_with(&key) {
-                    levels.push(level(bucket, &key).await?);
+                    match level(bucket, &key).await {
+                        // A directory such as `lost+found` must not hide the rest.
+                        Err(e) if is_hidden(&e) => {}
+                        below => levels.push(below?),
+                    }
                 }
             } else if item > last.as_str() {
                 if found.len() >= self.max.min(KEYS_MAX) as usize {
@@ -121,9 +130,7 @@ impl KeyQuery {
     /// Returns `None` for what is neither a file nor an empty directory, or has just gone.
     async fn describe(&self, bucket: &ServedBucket, key: String) -> Result<Option<Object>> {
         let mut status = match bucket.status(&parse(&key)?).await {
-            Err(e) if is_absent(&e) || e.is(Kind::PermissionDenied) && e.context("status").is_none() => {
-                return Ok(None);
-            }
+            Err(e) if is_absent(&e) || is_hidden(&e) => return Ok(None),
             Ok(status) if status.is_dir != key.ends_with('/') => return Ok(None),
             status => status?,
         };

@@ -24,9 +24,13 @@ use s3s::{Body, S3, S3Error, S3ErrorCode, S3Request, S3Response, S3Result, s3_er
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-/// The starts of the headers that ask for a protection which the gateway cannot give, or for an
-/// append, which would replace the file if the header were ignored.
-const REFUSED: [&str; 3] = ["x-amz-server-side-encryption", "x-amz-object-lock-", "x-amz-write-offset-bytes"];
+/// The starts of the headers that ask for a protection which the gateway cannot give, or for a
+/// partial write, which would replace the file if the header were ignored.
+const REFUSED: [&str; 4] =
+    ["x-amz-server-side-encryption", "x-amz-object-lock-", "x-amz-write-offset-bytes", "content-range"];
+/// The starts of all parameters of a plain write. The library takes any call that it does not know,
+/// such as RenameObject, for such a write.
+const PLAIN: [&str; 7] = ["x-id", "x-amz-", "awsaccesskeyid", "signature", "expires", "content-", "versionid"];
 
 type Reply<T> = S3Result<S3Response<T>>;
 
@@ -140,9 +144,20 @@ impl S3Access for S3Door {
         if !is_signed && self.gateway.keys.are_required() || is_framed && (!is_signed || signed.is_none()) {
             return Err(s3_error!(AccessDenied, "the request needs a signature"));
         }
-        for name in headers.keys().map(|name| name.as_str()).filter(|name| name.starts_with("x-amz-")) {
+        if text(AUTHORIZATION.as_str()).starts_with("AWS ") {
+            // The library would accept a replay of such a request for ever.
+            return Err(s3_error!(InvalidRequest, "use Signature Version 4"));
+        }
+        let is_plain = |name: &str| PLAIN.iter().any(|start| name.to_ascii_lowercase().starts_with(start));
+        if matches!(request.s3_op().name(), "PutObject" | "CopyObject" | "DeleteObject")
+            && let Some((name, _)) = query.iter().find(|(name, _)| !is_plain(name))
+        {
+            return Err(s3_error!(NotImplemented, "the parameter {name} is not supported"));
+        }
+        for name in headers.keys().map(|name| name.as_str()) {
             // The holder of a presigned URL could otherwise turn an upload into a copy of any file.
-            if name != "x-amz-content-sha256"
+            if name.starts_with("x-amz-")
+                && name != "x-amz-content-sha256"
                 && signed.is_some_and(|signed| !signed.split(';').any(|one| one.trim() == name))
             {
                 return Err(s3_error!(AccessDenied, "the header {name} is not signed"));

@@ -114,6 +114,16 @@ class Boto3(unittest.TestCase):
         confirmed = self.s3.put_object(Bucket="data", Key="sums", Body=b"good", ChecksumAlgorithm="SHA256")["ChecksumSHA256"]
         self.assertEqual(base64.b64decode(confirmed), hashlib.sha256(b"good").digest())
 
+    def test_an_unknown_call_changes_nothing(self):
+        self.put("precious", b"text")
+        calls = [("PUT", "?renameObject", {}), ("PUT", "?partNumber=2", {}), ("PUT", "", {"Content-Range": "bytes 4-4/5"}), ("DELETE", "?annotation", {})]
+        for method, query, headers in calls:
+            answer = requests.request(method, f"http://{GATEWAY}/data/precious{query}", data=b"x", headers=headers)
+            self.assertEqual((answer.ok, self.get("precious")), (False, b"text"), query)
+        old = boto3.client("s3", "us-east-1", endpoint_url=f"http://{GATEWAY}", aws_access_key_id="any", aws_secret_access_key="efc", config=botocore.config.Config(signature_version="s3"))
+        url = old.generate_presigned_url("put_object", {"Bucket": "data", "Key": "precious"})
+        self.assertEqual((code(old.get_object, Key="precious"), requests.put(url, b"new").ok, self.get("precious")), ("InvalidRequest", True, b"new"))
+
     def test_copies_and_metadata(self):
         etag = self.put("original", b"text", ContentType="text/plain", Metadata={"mtime": "1000000000.5", "colour": "red"})
         self.assertEqual((MOUNT / "original").stat().st_mtime, 1000000000.5)
@@ -160,6 +170,19 @@ class WebHdfs(unittest.TestCase):
         self.assertRaisesRegex(RuntimeError, "not empty", hdfs.rm, "/data/hdfs")
         hdfs.rm("/data/hdfs", recursive=True)
         self.assertFalse(hdfs.exists("/data/hdfs") or (MOUNT / "hdfs").exists())
+
+    def test_modes_and_deep_trees(self):
+        def call(method, path, query, body=None):
+            requests.request(method, f"http://{GATEWAY}/webhdfs/v1/data/deep{path}?op={query}", data=body).raise_for_status()
+
+        call("PUT", "/f", "CREATE&permission=444", b"text")
+        modes = [(MOUNT / "deep/f").stat().st_mode & 0o7777]
+        (MOUNT / "deep/f").chmod(0o4755)
+        call("POST", "/f", "APPEND", b"more")
+        self.assertEqual(modes + [(MOUNT / "deep/f").stat().st_mode & 0o7777], [0o444, 0o755])
+        call("PUT", "/a" * (210 if KIND == "nfs" else 3), "MKDIRS")
+        call("DELETE", "", "DELETE&recursive=true")
+        self.assertFalse((MOUNT / "deep").exists())
 
 
 class Programs(unittest.TestCase):
