@@ -31,7 +31,9 @@ def commands(tool, directory, prefix, nfs):
 
 
 def start_servers(latency_ms):
-    shell(f"ip link set lo up && mount -t tmpfs none /run && mount -t tmpfs none {WORK} && mkdir -p {WORK}/nas {WORK}/store/bench")
+    # Ganesha resolves no address on a host that has only 127.0.0.1.
+    shell("ip link set lo up && ip address add 10.0.0.1/32 dev lo")
+    shell(f"mount -t tmpfs none /run && mount -t tmpfs none {WORK} && mkdir -p {WORK}/nas {WORK}/store/bench")
     os.environ.update(AWS_ACCESS_KEY_ID="benchkey", AWS_SECRET_ACCESS_KEY="benchsecret", AWS_REGION="us-east-1")
     os.environ.update(MINIO_ROOT_USER="benchkey", MINIO_ROOT_PASSWORD="benchsecret", MINIO_BROWSER="off", MINIO_UPDATE="off")
     os.environ.pop("EFC_MASTER", None)

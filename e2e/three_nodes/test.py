@@ -277,6 +277,21 @@ class Test:
         self.check_masters()
         check_load()
 
+    def add_a_gateway_and_a_scheduled_copy(self):
+        kubectl("create", "secret", "generic", "clients", "--from-literal=keys=client:word write=data")
+        kubectl("create", "secret", "generic", "store", "--from-literal=AWS_ACCESS_KEY_ID=second", "--from-literal=AWS_SECRET_ACCESS_KEY=second-secret")
+        values = {
+            "gateway": {"replicas": 1, "noTls": True, "keysSecret": "clients", "envSecret": "store", "options": "rw"},
+            "syncs": {"copy": {"schedule": "0 0 29 2 *", "args": ["dataset://data/sent", "s3://backups/copy", "--to", ENDPOINT], "envSecret": "store"}},
+        }
+        run("helm", "upgrade", "efc", K8S / "chart", "-n", "efc", "--reset-then-reuse-values", "-f", "-", stdin=json.dumps(values))
+        wait_for("the gateway", TIMEOUT, lambda: any(map(is_ready, pods("gateway"))))
+        url = f"http://{pods('gateway')[0]['status']['podIP']}:7490/webhdfs/v1/data/sent/file?op=CREATE&data=true"
+        run("curl", "--fail-with-body", "--noproxy", "*", "-u", "client:word", "-XPUT", "-d", "text", url)
+        kubectl("create", "job", "copy", "--from=cronjob/efc-sync-copy")
+        kubectl("wait", "--for=condition=Complete", "job/copy", "--timeout=100s")
+        assert run("mc", "cat", "store/backups/copy/file") == "text"
+
 
 def main():
     begun, test = time.monotonic(), Test()
@@ -294,6 +309,7 @@ def main():
         test.upgrade_while_a_node_is_down,
         test.rebuild_from_the_last_disk,
         test.restore_the_scheduled_backup,
+        test.add_a_gateway_and_a_scheduled_copy,
     ]:
         try:
             step()

@@ -33,7 +33,7 @@ pub(crate) enum DatasetCommand {
             \"s3://bucket\", \"options\": {\"endpoint\": \"https://s3.example.com\"}, \"secret\": \"env\"}, \
             {\"path\": \"/nas\", \"source\": \"nfs://nas/export\"}], \"consistency\": \"ttl=60\", \"cache\": \
             {\"ttl_seconds\": 0, \"pin\": false}}")]
-    Create(CreateArgs),
+    Create(Box<CreateArgs>),
     /// List all datasets.
     #[command(after_help = "Example: efc dataset list -o json")]
     List,
@@ -183,7 +183,7 @@ fn key_value(text: &str) -> std::result::Result<(String, String), String> {
 pub(crate) async fn run(context: &Context, command: DatasetCommand) -> Result<()> {
     match command {
         DatasetCommand::Create(a) => {
-            let (wanted, master) = (from_args(a)?.to_wire()?, context.master()?);
+            let (wanted, master) = (from_args(*a)?.to_wire()?, context.master()?);
             let doubts = try_join_all(wanted.mounts.iter().map(check_source)).await?;
             let created = master.create_dataset(wanted).await?;
             doubts.iter().flatten().for_each(|doubt| warn(doubt));

@@ -65,7 +65,7 @@ spec:
             - {{ $gateway.tlsSecret | empty | ternary "--no-tls" "--tls=/etc/efc/tls" }}
             - {{ $gateway.keysSecret | empty | ternary "--anonymous" "--keys=/etc/efc/keys/keys" }}
             - --log-level={{ .Values.logLevel }}
-            - {{ list "-odata_dir=/data" $gateway.options | compact | join "," | quote }}
+            - {{ list "-ostaging=/data" $gateway.options | compact | join "," | quote }}
           {{- with $gateway.envSecret }}
           envFrom: [{secretRef: {name: {{ quote . }}}}]
           {{- end }}
