@@ -133,16 +133,21 @@ async fn with_drained_body<F: Future<Output = Response>>(
         return answer(request).await;
     }
     let (head, body) = request.into_parts();
-    let (may_hold_back, body) =
-        (head.headers.contains_key(EXPECT), Arc::new(Mutex::new(body.into_data_stream().fuse())));
-    let shared =
-        move |body: Arc<Mutex<Fuse<BodyDataStream>>>| stream::poll_fn(move |cx| body.lock().poll_next_unpin(cx));
+    // A client that has sent `Expect` sends its body only after the first read.
+    let body = Arc::new(Mutex::new((body.into_data_stream().fuse(), !head.headers.contains_key(EXPECT))));
+    let shared = |body: Arc<Mutex<(Fuse<BodyDataStream>, bool)>>| {
+        stream::poll_fn(move |cx| {
+            let (pieces, is_coming) = &mut *body.lock();
+            *is_coming = true;
+            pieces.poll_next_unpin(cx)
+        })
+    };
     let mut response = answer(Request::from_parts(head, Body::from_stream(shared(body.clone())))).await;
-    if !body.lock().is_done() {
+    let is_coming = body.lock().1;
+    if is_coming {
         tokio::spawn(timeout(DISCARD_TIMEOUT, shared(body).count()));
-        if may_hold_back && !response.status().is_success() {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        }
+    } else {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }
