@@ -54,6 +54,7 @@ JUICEFS = "juicefs mount -d sqlite3://{work}/jfs.db {mount} --no-usage-report --
 JUICEFS += " --cache-dir {cache} --log {cache}/log --bucket {url}/jfs"
 RCLONE = "rclone mount :s3,provider=Minio,env_auth,endpoint=\\'{url}\\':bkt {mount} --daemon --read-only"
 RCLONE += " --vfs-cache-mode full --cache-dir {cache} --use-server-modtime"
+S3FS = "s3fs bkt {mount} -o url={url},use_path_request_style,compat_dir,use_cache={cache}"
 LOCAL = "mount --bind {work}/local {mount}"
 # The commands that mount each tool for reading and for writing. None skips those jobs.
 TOOLS = {
@@ -63,6 +64,7 @@ TOOLS = {
     "efc-replay": (EFC + ",replay={job}", None),
     "juicefs": (JUICEFS, JUICEFS),
     "rclone": (RCLONE, None),
+    "s3fs": (S3FS, S3FS),
 }
 STORE, NEAR, FAR = (f"http://127.0.0.1:{port}" for port in (9000, 9001, 9002))
 COUNTERS_PORT = 9003
@@ -115,6 +117,7 @@ class Bench:
         self.work, self.data, self.mount, self.rtt_ms = work, work / "data", work / "mnt", rtt_ms
         os.environ.update(M=str(self.mount), D=str(self.data), PYTHONDONTWRITEBYTECODE="1")
         os.environ.update(AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=SECRET, AWS_REGION="us-east-1")
+        os.environ.update(AWSACCESSKEYID=KEY, AWSSECRETACCESSKEY=SECRET)
         os.environ.update(MINIO_ROOT_USER=KEY, MINIO_ROOT_PASSWORD=SECRET, MINIO_BROWSER="off", MINIO_UPDATE="off")
         shell("ip link set lo up && ip address add 10.0.0.1/32 dev lo")
         shell(f"mount -t tmpfs none /run && mount -t tmpfs none /dev/shm && mkdir -p {work}/mnt {work}/local")
@@ -202,7 +205,7 @@ def names_of(table):
 
 def main():
     parser = argparse.ArgumentParser(prog="./run bench jobs", description=__doc__)
-    parser.add_argument("--tools", type=names_of(TOOLS), default=list(TOOLS), help=f"some of {','.join(TOOLS)}")
+    parser.add_argument("--tools", type=names_of(TOOLS), default=list(TOOLS)[:-1], help=f"some of {','.join(TOOLS)} (default: all but s3fs, which is too slow at 100 ms)")
     parser.add_argument("--jobs", type=names_of(JOBS), default=list(JOBS), help=f"some of {','.join(JOBS)}")
     parser.add_argument("--rtt-ms", type=int, default=100, help="the store's latency (default 100)")
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp/efc-jobs"), help="keeps 4 GiB for the next run")
@@ -211,7 +214,7 @@ def main():
     if os.getpid() != 1:
         unshare = "unshare --mount --net --pid --fork --kill-child --mount-proc".split()
         os.execvp("unshare", [*unshare, sys.executable, *sys.argv])
-    bench, results = Bench(args.dir.resolve(), args.rtt_ms), []
+    load, bench, results = os.getloadavg()[0], Bench(args.dir.resolve(), args.rtt_ms), []
     bench.fill(LOCAL, INPUTS)
     print(f"{'job':8}{'tool':14}{'0 ms':>7}{f'{args.rtt_ms} ms':>7}{'trips':>7}{'MiB':>6}  requests")
     for tool in args.tools:
@@ -223,7 +226,10 @@ def main():
                 print(f"{job:8}{tool:14}{r['near_s']:7.1f}{r['far_s']:7.1f}{r['trips']:7}{r['mib']:6}  {requests}", flush=True)
                 results.append(r)
     if args.json:
-        args.json.write_text(json.dumps({"rtt_ms": args.rtt_ms, "results": results}, indent=1) + "\n")
+        programs = sorted({tool.split("-")[0] for tool in args.tools})
+        versions = [subprocess.getoutput(f"{program} --version").splitlines()[0] for program in programs]
+        run = {"cores": os.cpu_count(), "start_load": load, "versions": versions, "rtt_ms": args.rtt_ms, "results": results}
+        args.json.write_text(json.dumps(run, indent=1) + "\n")
 
 
 if __name__ == "__main__":

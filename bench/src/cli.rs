@@ -8,7 +8,8 @@
 mod work_dir;
 
 use crate::data::{BenchData, DataPlan};
-use crate::floors::floors;
+use crate::floors::Bound::{AtLeast, AtMost};
+use crate::floors::{Floor, enforce, floors};
 use crate::run::{Measurement, Phase, RunSettings, Test, load, mount_env, run};
 use crate::tool::{Efc, Kind, Tool};
 use crate::training::{Samples, Shape, checkpoint};
@@ -357,7 +358,7 @@ fn warm_vs_tmpfs(args: &WarmVsTmpfsArgs, bench: &Bench) -> Result<Value> {
     println!("  efc   {:>10.0} files/s, {:.3} of tmpfs (floor 0.9)", warm.mount_files_per_s, warm.ratio);
     println!("  FUSE requests per file after the first pass: {:.4} {:?}", warm.fuse_per_file, warm.fuse_requests);
     let result = json!({ "machine": machine(start_load), "data": bench.data.plan, "warm_vs_tmpfs": warm,
-                         "efc": args.common.efc });
+                         "efc": args.common.efc, "floors": [Floor::new("rate against tmpfs", warm.ratio, AtLeast(0.9))] });
     Ok(result)
 }
 
@@ -401,7 +402,14 @@ fn measure_writes(args: &WritesArgs) -> Result<()> {
     println!("  efc   {:>6.2?} s", w.large_efc_s);
     println!("  boto3 {:>6.2?} s; ratio of its best time to EFC's {:.2} (floor 0.8)", w.large_client_s, w.large_ratio);
     let settings = json!({ "latency_ms": args.latency_ms, "efc": args.efc });
-    save(&args.json, &json!({ "machine": machine(start_load), "settings": settings, "writes": w }))
+    let mut floors = vec![
+        Floor::new("rate of creates with writeback against without", w.create_ratio, AtLeast(10.0)),
+        Floor::new("microseconds for a create", writes::median_round(&w.create_writeback).median_us, AtMost(200.0)),
+        Floor::new("rate of a large file against boto3", w.large_ratio, AtLeast(0.8)),
+    ];
+    let against_s3fs = w.unpack_ratio.iter().filter(|(peer, _)| *peer == "s3fs");
+    floors.extend(against_s3fs.map(|(_, ratio)| Floor::new("rate of tar against s3fs", *ratio, AtLeast(20.0))));
+    save(&args.json, &json!({ "machine": machine(start_load), "settings": settings, "writes": w, "floors": floors }))
 }
 
 fn measure_names(args: &NamesArgs) -> Result<()> {
@@ -416,7 +424,8 @@ fn measure_names(args: &NamesArgs) -> Result<()> {
         n.grown_bytes >> 20,
         n.bytes_per_name
     );
-    save(&args.json, &json!({ "machine": machine(start_load), "efc_options": args.efc_options, "names": n }))
+    let (machine, floors) = (machine(start_load), [Floor::new("bytes per name", n.bytes_per_name, AtMost(300.0))]);
+    save(&args.json, &json!({ "machine": machine, "efc_options": args.efc_options, "names": n, "floors": floors }))
 }
 
 fn measure_dashboard(args: &DashboardArgs) -> Result<()> {
@@ -429,9 +438,14 @@ fn measure_dashboard(args: &DashboardArgs) -> Result<()> {
     }
     let (history, memory) = (cost.history_bytes >> 20, cost.extra_memory_bytes >> 20);
     println!("history {history} MiB, extra memory at the peak {memory} MiB (goals: 300 ms a page, 64 MiB)");
+    let worst = |ms: &[u128]| ms.iter().max().map_or(f64::NAN, |ms| *ms as f64);
+    let pages =
+        cost.pages.iter().map(|page| Floor::new(format!("ms for {}", page.path), worst(&page.ms), AtMost(300.0)));
+    let floors = Vec::from_iter(pages.chain([Floor::new("extra MiB", memory as f64, AtMost(64.0))]));
+    let (machine, mounts, datasets) = (machine(start_load), args.mounts, args.datasets);
     save(
         &args.json,
-        &json!({ "machine": machine(start_load), "mounts": args.mounts, "datasets": args.datasets, "dashboard": cost }),
+        &json!({ "machine": machine, "mounts": mounts, "datasets": datasets, "dashboard": cost, "floors": floors }),
     )
 }
 
@@ -496,9 +510,13 @@ fn train(args: &TrainingArgs, shape: Shape, tools: &[Tool], dir: &Path) -> Resul
     Ok(runs)
 }
 
+/// Writes the result if there is a `file`, and then fails if the result has missed a floor.
 fn save(file: &Option<PathBuf>, result: &Value) -> Result<()> {
-    let Some(path) = file else { return Ok(()) };
-    fs::write(path, serde_json::to_string_pretty(result)? + "\n").with_context(|| format!("write {}", path.display()))
+    if let Some(path) = file {
+        let text = serde_json::to_string_pretty(result)? + "\n";
+        fs::write(path, text).with_context(|| format!("write {}", path.display()))?;
+    }
+    enforce(result)
 }
 
 /// Describes the machine and its load for the JSON result.

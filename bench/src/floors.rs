@@ -8,6 +8,7 @@ use crate::run::Phase::{self, Cold, Warm};
 use crate::run::Test::{self, Find, Rand4k, Seq, Shuffled, Small};
 use Bound::{AtLeast, AtMost};
 use serde::Serialize;
+use serde_json::Value;
 use std::fmt;
 
 /// The lowest ratio of EFC's rate to that of the named peer.
@@ -56,17 +57,36 @@ pub struct Floor {
     pub reached: bool,
 }
 
+impl Floor {
+    /// Compares a result with its bound.
+    pub fn new(what: impl Into<String>, measured: f64, bound: Bound) -> Floor {
+        let reached = match bound {
+            AtLeast(limit) => measured >= limit,
+            AtMost(limit) => measured <= limit,
+        };
+        Floor { what: what.into(), measured, bound, reached }
+    }
+}
+
+/// Checks the `floors` of a result, or of each result in an array.
+///
+/// # Errors
+/// Names every floor that was missed.
+pub fn enforce(result: &Value) -> anyhow::Result<()> {
+    let runs = result.as_array().map_or(std::slice::from_ref(result), Vec::as_slice);
+    let floors = runs.iter().filter_map(|run| run["floors"].as_array()).flatten();
+    let missed = Vec::from_iter(floors.filter(|f| f["reached"] != true).filter_map(|f| f["what"].as_str()));
+    anyhow::ensure!(missed.is_empty(), "EFC has missed these floors: {}", missed.join("; "));
+    Ok(())
+}
+
 /// Evaluates the floors that apply to a run whose store had a latency of `latency_ms`.
 pub fn floors(rows: &[Row], ratios: &[Ratio], latency_ms: f64) -> Vec<Floor> {
     let mut floors = Vec::new();
     for row in rows.iter().filter(|row| row.tool == "efc") {
         let mut check = |what: &str, measured: f64, bound: Bound| {
-            let reached = match bound {
-                AtLeast(limit) => measured >= limit,
-                AtMost(limit) => measured <= limit,
-            };
             let what = format!("{:?} {:?}", row.test, row.phase).to_lowercase() + ": " + what;
-            floors.push(Floor { what, measured, bound, reached });
+            floors.push(Floor::new(what, measured, bound));
         };
         for (peer, test, phase, least) in RATIOS.into_iter().filter(|r| (r.1, r.2) == (row.test, row.phase)) {
             if let Some(ratio) = ratios.iter().find(|r| (r.peer.as_str(), r.test, r.phase) == (peer, test, phase)) {
@@ -91,4 +111,19 @@ pub fn floors(rows: &[Row], ratios: &[Ratio], latency_ms: f64) -> Vec<Floor> {
         }
     }
     floors
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_missed_floor_fails_the_run() {
+        let run = |measured| json!({ "floors": [Floor::new("rate", measured, AtLeast(2.0))] });
+        assert!(enforce(&run(2.0)).is_ok());
+        for result in [run(1.9), run(f64::NAN), json!([run(3.0), run(1.0)])] {
+            assert!(enforce(&result).is_err_and(|e| e.to_string().ends_with("rate")));
+        }
+    }
 }
