@@ -64,7 +64,7 @@ def make_images():
     for version in ["old", "new"]:
         with open("efc", "a") as program:
             program.write(version)
-        run("env", "EFC_IMAGE_COMPRESSION=0", sys.executable, K8S / "image/build.py", "efc", version, f"{version}-image.tar")
+        run("env", "EFC_IMAGE_COMPRESSION=0", sys.executable, K8S / "image/build.py", version, f"{version}-image.tar", "efc")
 
 
 def secret(name, key, namespace="default"):

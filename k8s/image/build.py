@@ -1,9 +1,10 @@
 """Writes EFC's container images as a tar file in the OCI layout, without Docker or a registry.
 
-usage: build.py PROGRAM VERSION OUTPUT.tar [SBOM.json]
+usage: build.py VERSION OUTPUT.tar PROGRAM...
 
 An image contains the program, Debian's C library and CA certificates, and busybox for debugging.
-The same program and Debian packages always produce the same bytes. SBOM.json is the program's
+There is one PROGRAM for each architecture, and the first one is for this machine. The same programs
+and Debian packages always produce the same bytes. If PROGRAM.cdx.json exists, it is the program's
 CycloneDX bill of materials. This script adds the Debian packages to it and stores it in the image.
 
 The output holds two images with the same files. VERSION runs as an unprivileged user by default.
@@ -26,7 +27,10 @@ import tempfile
 
 PACKAGES = ["libc6", "ca-certificates", "busybox-static"]
 # The program does not need these paths at run time.
-LEFT_OUT = ["usr/share/doc", "usr/share/man", "usr/share/lintian", "usr/share/locale", "usr/lib/x86_64-linux-gnu/gconv", "usr/sbin", "etc/ld.so.conf.d"]
+LEFT_OUT = ["usr/share/doc", "usr/share/man", "usr/share/lintian", "usr/share/locale", "usr/lib/*/gconv", "usr/sbin", "etc/ld.so.conf.d"]
+# The architecture and the dynamic loader for each ELF machine number.
+MACHINES = {62: ("amd64", "lib64/ld-linux-x86-64.so.2"), 183: ("arm64", "lib/ld-linux-aarch64.so.1")}
+DEBS = pathlib.Path(__file__).resolve().parents[2] / "package/debs.sh"
 # The image's default user. Containers that need root, for example to mount, override it.
 USER = 65532
 EPOCH = int(os.environ.get("SOURCE_DATE_EPOCH", "0"))
@@ -34,33 +38,20 @@ EPOCH = int(os.environ.get("SOURCE_DATE_EPOCH", "0"))
 COMPRESSION = int(os.environ.get("EFC_IMAGE_COMPRESSION", "9"))
 
 
-def unpack(root):
+def unpack(root, architecture):
     """Unpacks the Debian packages into `root`, and returns their names and versions."""
-    with tempfile.TemporaryDirectory() as here:
-        download = ["apt-get", "-q", "download", "-o", "APT::Sandbox::User=root", *PACKAGES]
-        if subprocess.run(download, cwd=here, capture_output=True).returncode != 0:
-            # The package lists are missing or out of date.
-            subprocess.run(["apt-get", "-q", "update"], check=True, stdout=subprocess.DEVNULL)
-            subprocess.run(download, cwd=here, check=True, stdout=subprocess.DEVNULL)
-        found = []
-        for deb in sorted(pathlib.Path(here).glob("*.deb")):
-            files = subprocess.run(["dpkg-deb", "--fsys-tarfile", deb], check=True, capture_output=True).stdout
-            subprocess.run(["tar", "-C", root, "-x"], input=files, check=True)
-            shown = subprocess.run(["dpkg-deb", "--show", "--showformat=${Package} ${Version}", deb], check=True, capture_output=True, text=True)
-            found.append(shown.stdout.split())
-    for name in LEFT_OUT:
-        subprocess.run(["rm", "-rf", root / name], check=True)
-    return found
+    found = subprocess.run([DEBS, architecture, root, *PACKAGES], check=True, stdout=subprocess.PIPE, text=True).stdout
+    subprocess.run(["rm", "-rf", *(path for name in LEFT_OUT for path in root.glob(name))], check=True)
+    return [line.split() for line in found.splitlines()]
 
 
-def complete(root):
+def complete(root, loader, tools):
     """Does the necessary setup that the packages' install scripts would normally do."""
     certificates = sorted((root / "usr/share/ca-certificates").rglob("*.crt"))
     bundle = root / "etc/ssl/certs/ca-certificates.crt"
     bundle.parent.mkdir(parents=True, exist_ok=True)
     bundle.write_bytes(b"".join(c.read_bytes() for c in certificates))
     subprocess.run(["rm", "-rf", root / "usr/share/ca-certificates"], check=True)
-    tools = subprocess.run([root / "bin/busybox", "--list"], check=True, capture_output=True, text=True).stdout.split()
     for tool in tools:
         if not (root / "bin" / tool).exists():
             (root / "bin" / tool).symlink_to("busybox")
@@ -73,8 +64,8 @@ def complete(root):
     (root / "tmp").mkdir(exist_ok=True)
     # Replace the loader's symlink with a regular file. `efc supervisor --host-dir` mounts over this
     # path, and a symlink would disappear when the image is removed.
-    loader = root / "lib64/ld-linux-x86-64.so.2"
-    content = (root / "lib/x86_64-linux-gnu/ld-linux-x86-64.so.2").read_bytes()
+    loader = root / loader
+    content = next(root.glob(f"lib/*-linux-gnu/{loader.name}")).read_bytes()
     loader.unlink()
     loader.write_bytes(content)
     loader.chmod(0o755)
@@ -123,11 +114,11 @@ def with_packages(sbom, packages):
     return json.dumps(document, indent=1) + "\n"
 
 
-def image(layout, layers, plain, tag, user, environment):
-    """Adds an image that runs as `user`, and returns its index entry."""
+def image(layout, architecture, layers, plain, tag, user, environment):
+    """Adds the image for one architecture that runs as `user`, and returns its descriptor."""
+    platform = {"architecture": architecture, "os": "linux"}
     config = {
-        "architecture": "amd64",
-        "os": "linux",
+        **platform,
         "config": {"Entrypoint": ["/usr/bin/efc"], "User": f"{user}:{user}", "Env": ["PATH=/usr/bin:/bin", *environment], "WorkingDir": "/"},
         "rootfs": {"type": "layers", "diff_ids": plain},
     }
@@ -138,26 +129,28 @@ def image(layout, layers, plain, tag, user, environment):
         "layers": layers,
         "annotations": {"org.opencontainers.image.title": "efc", "org.opencontainers.image.version": tag},
     }
-    entry = layout.blob("manifest.v1+json", json.dumps(manifest).encode())
-    # containerd reads the full name from its own annotation. Other tools read the tag from the
-    # standard annotation.
-    entry["annotations"] = {"org.opencontainers.image.ref.name": tag, "io.containerd.image.name": f"efc.io/efc:{tag}"}
-    return entry
+    return {**layout.blob("manifest.v1+json", json.dumps(manifest).encode()), "platform": platform}
 
 
-def main(program, version, output, sbom=None):
-    layout, layers, plain = Layout(), [], []
+def index_of(manifests):
+    return json.dumps({"schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": manifests}).encode()
+
+
+def add_layers(layout, program, tools):
+    """Returns the program's architecture, its layers and their plain digests. Fills `tools` if empty."""
+    content, sbom = pathlib.Path(program).read_bytes(), pathlib.Path(f"{program}.cdx.json")
+    (architecture, loader), layers, plain = MACHINES[content[18]], [], []
     with tempfile.TemporaryDirectory() as temporary:
         base, ours = pathlib.Path(temporary, "base"), pathlib.Path(temporary, "ours")
-        base.mkdir()
-        packages = unpack(base)
-        complete(base)
+        packages = unpack(base, architecture)
+        tools[:] = tools or subprocess.check_output([base / "bin/busybox", "--list"], text=True).split()
+        complete(base, loader, tools)
         (ours / "usr/bin").mkdir(parents=True)
-        (ours / "usr/bin/efc").write_bytes(pathlib.Path(program).read_bytes())
+        (ours / "usr/bin/efc").write_bytes(content)
         (ours / "usr/bin/efc").chmod(0o755)
         # Fluid's EFCRuntime runs /entrypoint.sh.
         (ours / "entrypoint.sh").symlink_to("usr/bin/efc")
-        if sbom:
+        if sbom.exists():
             (ours / "usr/share").mkdir()
             (ours / "usr/share/efc.cdx.json").write_text(with_packages(sbom, packages))
         # The base layer comes first, so that nodes can reuse it across EFC versions.
@@ -165,9 +158,18 @@ def main(program, version, output, sbom=None):
             content = layer(root)
             plain.append("sha256:" + hashlib.sha256(content).hexdigest())
             layers.append(layout.blob("layer.v1.tar+gzip", gzip.compress(content, COMPRESSION, mtime=0)))
-    manifests = [image(layout, layers, plain, *which) for which in [(version, USER, []), (f"{version}-root", 0, ["EFC_INSECURE=true"])]]
-    index = {"schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": manifests}
-    layout.files["index.json"] = json.dumps(index).encode()
+    return architecture, layers, plain
+
+
+def main(version, output, *programs):
+    layout, tools, entries = Layout(), [], []
+    platforms = [add_layers(layout, program, tools) for program in programs]
+    for tag, user, environment in [(version, USER, []), (f"{version}-root", 0, ["EFC_INSECURE=true"])]:
+        entry = layout.blob("index.v1+json", index_of([image(layout, *one, tag, user, environment) for one in platforms]))
+        # containerd reads the full name from its own annotation. Other tools read the tag from the
+        # standard annotation.
+        entries.append({**entry, "annotations": {"org.opencontainers.image.ref.name": tag, "io.containerd.image.name": f"efc.io/efc:{tag}"}})
+    layout.files["index.json"] = index_of(entries)
     layout.write(output)
     print(f"{output}: {os.path.getsize(output) / 1e6:.0f} MB, images efc.io/efc:{version} and {version}-root")
 

@@ -9,6 +9,7 @@ const LIBRARIES: [&str; 6] = ["rocksdb", "snappy", "lz4", "bz2", "z", "stdc++"];
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
+    println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
     let mut directories: Vec<PathBuf> = Vec::new();
     for library in LIBRARIES {
         let file = format!("lib{library}.a");
@@ -24,9 +25,15 @@ fn main() {
     }
 }
 
-/// Asks the C++ compiler for the path of a library.
+/// Looks for a library in `ROCKSDB_LIB_DIR`, and then asks the C++ compiler. A build for another
+/// architecture sets that variable, and names the target's compiler as its linker.
 fn find(file: &str) -> Option<PathBuf> {
-    let out = Command::new("g++").arg(format!("-print-file-name={file}")).output().ok()?;
+    let given = std::env::var_os("ROCKSDB_LIB_DIR").map(|directory| Path::new(&directory).join(file));
+    if let Some(path) = given.filter(|path| path.exists()) {
+        return Some(path);
+    }
+    let compiler = std::env::var_os("RUSTC_LINKER").unwrap_or("g++".into());
+    let out = Command::new(compiler).arg(format!("-print-file-name={file}")).output().ok()?;
     let path = String::from_utf8(out.stdout).ok()?;
     Path::new(path.trim()).canonicalize().ok()
 }

@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hasher};
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, LazyLock};
 
 use efc_common::id::SegmentKey;
 
@@ -16,12 +16,14 @@ use super::policy::{Candidate, CopyTerms, Partitions};
 use super::segment::SlabEntry;
 use super::whole::WholeFile;
 
-/// The file system's allocation unit.
-const PAGE_BYTES: u64 = 4096;
+/// The allocation unit of a tmpfs, which is at least that of a disk. Some arm64 kernels have pages
+/// of 64 KiB, so that small files would otherwise take many times their quota.
+// SAFETY: sysconf has no preconditions.
+static PAGE_BYTES: LazyLock<u64> = LazyLock::new(|| unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.max(4096) as u64);
 
 /// Returns the space that an entry of `len` bytes occupies.
 pub(super) fn cost(len: u32) -> u64 {
-    (len as u64).next_multiple_of(PAGE_BYTES)
+    (len as u64).next_multiple_of(*PAGE_BYTES)
 }
 
 /// A cheap hasher. Keys already contain a hash, so folding their bytes is enough.
