@@ -26,18 +26,18 @@ const BLOCKING_THREADS: usize = 64;
 const EXAMPLES: &str = "\
 Examples:
   Run a worker for the mounts on one machine:
-    efc worker --memory 4GiB --unix /run/efc/worker.sock
+    efc worker --cache-memory 4GiB --unix /run/efc/worker.sock
 
   Run a worker in a cluster:
     efc worker --master m1:7480,m2:7480,m3:7480 --listen 0.0.0.0:7100 --advertise $HOSTNAME \\
-               --memory 16GiB --disk /ssd/efc:500GiB --http 0.0.0.0:7101 --pki /etc/efc/pki
+               --cache-memory 16GiB --cache-dir /ssd/efc --cache-size 500GiB --http 0.0.0.0:7101 --pki /etc/efc/pki
 
 On SIGTERM, the worker leaves the cluster. It hands its data over to the other workers, the
 hottest first, for up to --drain-timeout.
 
 On SIGUSR2, the worker exits within a second but stays in the cluster, so that you can start a
 new version with the same --id. The new process reuses the disk cache. It also reuses the memory
-cache if --memory names a directory.";
+cache if --cache-memory names a directory.";
 
 /// Arguments of `efc worker`.
 #[derive(Debug, Args)]
@@ -65,11 +65,15 @@ pub struct WorkerArgs {
     http: Option<String>,
     /// Size of the memory tier (0 disables it); add a tmpfs directory to keep its data across
     /// restarts
-    #[arg(long, value_name = "SIZE[:DIR]", default_value = "1GiB")]
+    #[arg(long = "cache-memory", alias = "memory", value_name = "SIZE[:DIR]", default_value = "1GiB")]
     memory: String,
-    /// Dedicated directory and size limit of a disk tier; may be repeated
-    #[arg(long, value_name = "PATH:SIZE")]
+    /// Dedicated directory of a disk tier, with its quota if that is not --cache-size; may be
+    /// repeated
+    #[arg(long = "cache-dir", alias = "disk", value_name = "DIR[:SIZE]")]
     disk: Vec<String>,
+    /// Quota of each --cache-dir
+    #[arg(long, value_name = "SIZE", default_value = "10GiB", requires = "disk")]
+    cache_size: String,
     /// Encrypt the disk tiers with secrets stored by the masters
     #[arg(long, requires = "master")]
     encrypt: bool,
@@ -201,14 +205,16 @@ fn invalid(text: String) -> Error {
 
 fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
     let mut memory = match args.memory.split_once(':') {
-        Some((size, dir)) => (parse_bytes(size).context("--memory")?, Some(PathBuf::from(dir))),
-        None => (parse_bytes(&args.memory).context("--memory")?, None),
+        Some((size, dir)) => (parse_bytes(size).context("--cache-memory")?, Some(PathBuf::from(dir))),
+        None => (parse_bytes(&args.memory).context("--cache-memory")?, None),
     };
     let mut disks = Vec::new();
     for text in &args.disk {
-        let (path, size) =
-            text.rsplit_once(':').ok_or_else(|| invalid(format!("--disk {text}: expected PATH:SIZE")))?;
-        disks.push(DiskTier { path: path.into(), quota_bytes: parse_bytes(size).context("--disk")? });
+        let (path, size) = text.rsplit_once(':').unwrap_or((text, &args.cache_size));
+        disks.push(DiskTier {
+            path: path.into(),
+            quota_bytes: parse_bytes(size).context(format!("the quota of {path}"))?,
+        });
     }
     let mut inflight = parse_bytes(&args.inflight).context("--inflight")?;
     let mut listings = parse_bytes(&args.listings).context("--listings")?;
@@ -226,7 +232,7 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
         let idle_buffers = inflight;
         let rest = available - inflight - idle_buffers - listings;
         if memory.0 == 0 && disks.is_empty() {
-            return Err(invalid("no tier is configured; set --memory or --disk".into()));
+            return Err(invalid("no tier is configured; set --cache-memory or --cache-dir".into()));
         }
         memory.0 = memory.0.min(rest);
     }

@@ -156,7 +156,7 @@ impl Replicas {
         let mut held = self.held.lock();
         let has_room = !cluster.is_empty() && held.sets.len() < SETS_MAX && self.make_room(held.bytes);
         let Some(top) = self.dir.as_ref().filter(|_| has_room) else {
-            return Err(Error::new(Kind::NoSpace, "this worker has no disk for replicas; start it with --disk"));
+            return Err(Error::new(Kind::NoSpace, "this worker has no disk for replicas; start it with --cache-dir"));
         };
         let dir = top.join(format!("{cluster}-{session}-{id}"));
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;

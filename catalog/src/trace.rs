@@ -258,4 +258,18 @@ mod tests {
     fn a_name_cannot_leave_the_root() {
         assert!(["", "../x", "a/b", "a b"].iter().all(|name| name.parse::<TraceName>().is_err()));
     }
+
+    #[test]
+    fn fuzz_traces() {
+        let then = efc_samples::sample("trace.txt", || example().encode().into());
+        assert_eq!(Trace::decode(&then), Some(example()));
+        efc_samples::fuzz(&[then], |bytes| {
+            let body = String::from_utf8_lossy(bytes);
+            let body = body.split("end ").next().unwrap_or_default();
+            for trace in [bytes, (body.to_string() + &last_line(body)).as_bytes()].into_iter().filter_map(Trace::decode)
+            {
+                assert!(Trace::decode(&trace.encode()).is_some());
+            }
+        });
+    }
 }

@@ -112,7 +112,7 @@ impl Loaded {
                 Kind::NoSpace,
                 format!(
                     "the data does not fit in the cache: {lost} was evicted again before the warm-up ended; warm up \
-                     less, or give the workers more --memory or --disk (`efc cache stat` shows their space)"
+                     less, or give the workers more --cache-memory or --cache-dir (`efc cache stat` shows their space)"
                 ),
             ),
         };

@@ -26,9 +26,9 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         "Cluster",
         &[
             ("master", "efc master --node-id 1 --data-dir /var/lib/efc/master"),
-            ("worker", "efc worker --master m1:7480 --listen 0.0.0.0:7100 --memory 16GiB --pki /etc/efc/pki"),
+            ("worker", "efc worker --master m1:7480 --listen 0.0.0.0:7100 --cache-memory 16GiB --pki /etc/efc/pki"),
             ("csi", "efc csi node --node-id n1 --endpoint /var/lib/kubelet/plugins/csi.efc.io/csi.sock"),
-            ("inject", "efc inject --certificate /etc/efc/tls --container /etc/efc/sidecar.json"),
+            ("inject", "efc inject --tls /etc/efc/tls --container /etc/efc/sidecar.json"),
             ("place", "efc place --namespace efc --name efc-master --replicas 3"),
             ("fluid", "efc fluid report-summary"),
             ("status", "efc status --master m1:7480"),

@@ -2,16 +2,17 @@
 //! cluster.
 //!
 //! ```text
-//! cmd/       commands that talk to a cluster
-//! context    options and connections shared by those commands
-//! dataset    parses dataset:// paths and walks the files under them
-//! glibc      functions that older C libraries lack
-//! help       builds `efc --help`
-//! pki        creates certificates
-//! mounts     finds the EFC mount that serves a local path
-//! progress   tracks and displays the progress of long commands
-//! output     prints results as text or JSON
-//! table      aligns text in columns
+//! cmd/         commands that talk to a cluster
+//! context      options and connections shared by those commands
+//! dataset      parses dataset:// paths and walks the files under them
+//! environment  warns of misspelt variables
+//! glibc        functions that older C libraries lack
+//! help         builds `efc --help`
+//! pki          creates certificates
+//! mounts       finds the EFC mount that serves a local path
+//! progress     tracks and displays the progress of long commands
+//! output       prints results as text or JSON
+//! table        aligns text in columns
 //! ```
 //!
 //! The other commands are in the crates `efc-fuse`, `efc-worker`, `efc-master`, `efc-gateway` and
@@ -25,12 +26,15 @@
 mod cmd;
 mod context;
 mod dataset;
+mod environment;
 mod glibc;
 mod help;
 mod mounts;
 mod output;
 mod pki;
 mod progress;
+#[cfg(test)]
+mod reference;
 mod table;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -166,6 +170,8 @@ fn remove_rw(args: &mut [OsString]) {
 
 fn main() -> ExitCode {
     keep_memory_out_of_core_dumps();
+    // SAFETY: no other thread has started yet.
+    unsafe { environment::check() };
     let args = expand_link_name(std::env::args_os().collect());
     let cli = match command().try_get_matches_from(args).and_then(|m| Cli::from_arg_matches(&m)) {
         Ok(cli) => cli,

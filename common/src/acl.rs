@@ -188,7 +188,6 @@ fn malformed() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     #[test]
     fn chmod_changes_the_mask_and_not_the_group() {
@@ -209,10 +208,15 @@ mod tests {
         assert!(Acl::new(base[1..].into()).is_err());
     }
 
-    proptest! {
-        #[test]
-        fn decoding_arbitrary_values_never_panics(rest in proptest::collection::vec(0u8..40, 0..60)) {
-            let _ = Acl::decode(&[&VERSION.to_le_bytes()[..], &rest].concat());
+    #[test]
+    fn fuzz_acls_and_packed_nodes() {
+        let mut seed = VERSION.to_le_bytes().to_vec();
+        for (tag, id) in [(1, !0), (2, 5), (4, !0), (16, !0), (32, !0)] {
+            seed.extend([tag, 0, 6, 0].into_iter().chain(u32::to_le_bytes(id)));
         }
+        assert!(Acl::decode(&seed).is_ok());
+        efc_samples::fuzz(&[seed], |bytes| {
+            _ = (Acl::decode(bytes), crate::packed::unpack(&mut &*bytes, b"x", &[b"y"]))
+        });
     }
 }

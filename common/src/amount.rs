@@ -85,15 +85,16 @@ impl IoLimits {
     pub fn set(&mut self, name: &str, value: &str) -> Result<()> {
         let field = match name {
             "bandwidth" => &mut self.bandwidth,
-            "request_rate" => &mut self.request_rate,
+            "request_rate" | "requestRate" => &mut self.request_rate,
             "readahead" => &mut self.readahead,
             _ => {
-                let text = format!("`{name}` is unknown; use one of bandwidth, request_rate and readahead");
-                return Err(Error::new(Kind::Invalid, text));
+                let known = ["bandwidth", "requestRate", "readahead"];
+                let cure = crate::spelling::did_you_mean(name, known, &format!("use one of {}", known.join(", ")));
+                return Err(Error::new(Kind::Invalid, format!("`{name}` is unknown; {cure}")));
             }
         };
         let number = match name {
-            "request_rate" => {
+            "request_rate" | "requestRate" => {
                 value.parse().map_err(|e| Error::new(Kind::Invalid, "expected a number, such as 1000").caused_by(e))
             }
             _ => parse_bytes(value),

@@ -78,7 +78,7 @@ pub struct LogArgs {
 
 impl LogArgs {
     /// The environment variable that sets the log filter if the command line does not.
-    pub const VARIABLE: &str = "EFC_LOG";
+    pub const VARIABLE: &str = "EFC_LOG_LEVEL";
 
     /// Starts logging.
     ///

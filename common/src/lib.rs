@@ -31,6 +31,7 @@ pub mod policy;
 pub mod ring;
 pub mod snapshot;
 pub mod source;
+pub mod spelling;
 pub mod task;
 pub mod units;
 pub mod usage;

@@ -355,11 +355,6 @@ mod tests {
             prop_assert_eq!(unpack(&mut from, &base, &[start, end]), Entry { name: name.clone().into(), node });
             prop_assert!(from.is_empty());
         }
-
-        #[test]
-        fn garbage_is_read_without_panic(bytes in vec(any::<u8>(), 0..200)) {
-            unpack(&mut &bytes[..], b"x", &[b"y"]);
-        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod options;
 pub use options::{OPTIONS, SourceOption};
 
 use crate::id::SourceId;
+use crate::spelling::did_you_mean;
 use crate::{Error, Kind, Result};
 use options::ANY;
 use serde::{Deserialize, Serialize};
@@ -310,7 +311,9 @@ impl SourceSpec {
         for name in options.keys() {
             match OPTIONS.iter().find(|o| o.name == name) {
                 None => {
-                    return invalid(format!("option `{name}` is unknown; `efc mount --help` lists all options"));
+                    let known = OPTIONS.iter().filter(|o| !o.help.is_empty()).map(|o| o.name);
+                    let cure = did_you_mean(name, known, "`efc mount --help` lists all options");
+                    return invalid(format!("option `{name}` is unknown; {cure}"));
                 }
                 Some(o) if !o.kinds.contains(&kind) => {
                     return invalid(format!("option `{name}` does not apply to {scheme}:// sources"));

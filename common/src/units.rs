@@ -5,8 +5,9 @@ use std::time::Duration;
 
 /// Parses a size such as `4096` or `1.5GiB` into bytes.
 ///
-/// The unit is optional and case-insensitive. `K`, `M`, `G`, `T`, `KiB`, `MiB`, `GiB` and `TiB` are
-/// powers of 1024. `KB`, `MB`, `GB` and `TB` are powers of 1000, and `B` means bytes.
+/// The unit is optional and case-insensitive. `KiB`, `MiB`, `GiB` and `TiB` are powers of 1024, and
+/// so are their short forms, such as `G` and Kubernetes' `Gi`. `KB`, `MB`, `GB` and `TB` are powers
+/// of 1000, and `B` means bytes.
 ///
 /// # Errors
 /// [`Kind::Invalid`] if `text` is not a size.
@@ -18,10 +19,10 @@ pub fn parse_bytes(text: &str) -> Result<u64> {
     let value: f64 = number.parse().map_err(|_| bad())?;
     let scale: u64 = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 1,
-        "k" | "kib" => 1 << 10,
-        "m" | "mib" => 1 << 20,
-        "g" | "gib" => 1 << 30,
-        "t" | "tib" => 1 << 40,
+        "k" | "ki" | "kib" => 1 << 10,
+        "m" | "mi" | "mib" => 1 << 20,
+        "g" | "gi" | "gib" => 1 << 30,
+        "t" | "ti" | "tib" => 1 << 40,
         "kb" => 1_000,
         "mb" => 1_000_000,
         "gb" => 1_000_000_000,

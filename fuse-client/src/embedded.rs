@@ -93,8 +93,8 @@ impl TierSizes {
 
     fn args(&self) -> Vec<String> {
         let (memory, quota) = self.get();
-        let disk = self.disk.iter().flat_map(|(dir, _)| ["--disk".into(), format!("{}:{quota}", dir.display())]);
-        ["--memory".into(), memory.to_string()].into_iter().chain(disk).collect()
+        let disk = self.disk.iter().flat_map(|(dir, _)| ["--cache-dir".into(), format!("{}:{quota}", dir.display())]);
+        ["--cache-memory".into(), memory.to_string()].into_iter().chain(disk).collect()
     }
 }
 

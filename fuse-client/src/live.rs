@@ -119,7 +119,7 @@ impl LiveOptions {
             let Some(sizes) = &targets.sizes else {
                 return Err(not_applicable(
                     "cache_memory` and `cache_size",
-                    "only apply to the embedded worker; size a cluster's workers with efc worker --memory and --disk",
+                    "only apply to the embedded worker; size a cluster's workers with the flags of `efc worker`",
                 ));
             };
             if disk && !sizes.has_disk() {

@@ -17,6 +17,7 @@ use efc_common::cli::absolute_path;
 use efc_common::error::Context as _;
 use efc_common::policy::Consistency;
 use efc_common::source::{self, SecretRef, StaticKeys};
+use efc_common::spelling::{closest, did_you_mean};
 use efc_common::units::{parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
 use efc_trust::TrustArgs;
@@ -31,6 +32,12 @@ use std::time::Duration;
 const IGNORED_OPTIONS: &str = "defaults auto noauto nofail _netdev user nouser users owner group exec nosuid nodev \
     atime noatime relatime strictatime nodiratime lazytime";
 
+/// Returns the names of the mount and source options that `--help` lists.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    let all = OPTIONS.iter().map(|o| (o.name, o.help)).chain(source::OPTIONS.iter().map(|o| (o.name, o.help)));
+    all.filter(|(_, help)| !help.is_empty()).map(|(name, _)| name)
+}
+
 /// Returns the names of all mount and source options that can be changed on a running mount.
 pub fn all_live() -> Vec<&'static str> {
     OPTIONS.iter().filter(|o| o.live).map(|o| o.name).chain(source::RATES).collect()
@@ -44,6 +51,9 @@ pub fn check_live(texts: &[String]) -> Result<()> {
     let all = all_live();
     for (name, value) in split(texts) {
         if !all.contains(&name.as_str()) {
+            if closest(&name, names()).is_some_and(|meant| meant != name) {
+                return Err(unknown(&name));
+            }
             let option = value.map_or(name.clone(), |v| format!("{name}={v}"));
             let text = format!(
                 "option `{name}` needs a new mount process, which briefly pauses the mount; run efc upgrade \
@@ -342,12 +352,7 @@ impl MountOptions {
             return Ok(());
         }
         let Some(known) = OPTIONS.iter().find(|o| o.name == name) else {
-            let cure = match name {
-                "suid" | "dev" => "EFC mounts are always nosuid and nodev",
-                address if address.contains(':') => "write `;` between the addresses of several masters",
-                _ => "`efc mount --help` lists all options",
-            };
-            return Err(Error::new(Kind::Invalid, format!("option `{name}` is unknown; {cure}")));
+            return Err(unknown(name));
         };
         // An empty path, often from an unset shell variable, would mean the working directory.
         let value = value.filter(|v| !(v.is_empty() && PATHS.contains(&name)));
@@ -405,7 +410,7 @@ impl MountOptions {
             "file_mode" => self.ownership.file_mode = Some(octal()?),
             "dir_mode" => self.ownership.dir_mode = Some(octal()?),
             "umask" => self.ownership.umask = octal()?,
-            "master" => self.masters = v.split([';', ' ']).filter(|s| !s.is_empty()).map(Into::into).collect(),
+            "master" => self.masters = v.split([';', ',', ' ']).filter(|s| !s.is_empty()).map(Into::into).collect(),
             "pki" => self.trust = TrustArgs { pki: Some(v.into()), insecure: false },
             "subpath" => self.subpath = Some(v.into()),
             "sidecar" => self.sidecar = Some(v.into()),
@@ -473,6 +478,15 @@ impl MountOptions {
         }
         Ok(())
     }
+}
+
+fn unknown(name: &str) -> Error {
+    let cure = match name {
+        "suid" | "dev" => "EFC mounts are always nosuid and nodev".into(),
+        address if address.contains(':') => "write `;` between the addresses of several masters".into(),
+        _ => did_you_mean(name, names(), "`efc mount --help` lists all options"),
+    };
+    Error::new(Kind::Invalid, format!("option `{name}` is unknown; {cure}"))
 }
 
 fn invalid(name: &str, what: &str) -> Error {

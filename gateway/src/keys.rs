@@ -107,4 +107,15 @@ mod tests {
             assert_eq!(parse(&format!("{good}{bad}")).err(), Some(5), "{bad}");
         }
     }
+
+    #[test]
+    fn fuzz_gateway_keys_and_paths() {
+        efc_samples::fuzz(&["# spark\nk1:s/+1 read=a,b write=*\n", "a/..b/%2e%252e\\.efc/"], |bytes| {
+            let text = String::from_utf8_lossy(bytes);
+            _ = (parse(&text), crate::files::begun_at(&text));
+            for name in crate::files::path::parse(&text).unwrap_or_default() {
+                assert!(!["", ".", ".."].contains(&&*name) && !name.contains(['/', '\0']) && !name.starts_with(".efc"));
+            }
+        });
+    }
 }

@@ -81,7 +81,7 @@ pub struct GatewayArgs {
     anonymous: bool,
     /// Mount options for each dataset, such as rw, memory=SIZE or staging=DIR (see `efc mount
     /// --help`)
-    #[arg(short = 'o', value_name = "OPTION[=VALUE],...")]
+    #[arg(short = 'o', long = "option", value_name = "OPTION[=VALUE],...")]
     options: Vec<String>,
     /// Serve /metrics on this address
     #[arg(long, value_name = "ADDR")]

@@ -58,7 +58,7 @@ backup:
 #     envSecret: ""       # a Secret of environment variables, such as AWS_ACCESS_KEY_ID
 #     secrets: []         # Secrets with akId and akSecret, for secret=dir:/etc/efc/keys/NAME
 #     serviceAccount: ""  # for a cloud role
-#     memory: 2Gi
+#     memoryLimit: 2Gi
 syncs: {}
 
 # Serves the datasets over S3 and WebHDFS on port 7490 (see docs/GATEWAY.md).
@@ -86,9 +86,9 @@ gateway:
   tolerations: []
 
 workers:
-  # The cache sizes on each node.
-  memory: 1GiB
-  disk: 10GiB
+  # The sizes of the memory tier and of the disk tier on each node.
+  cacheMemory: 1GiB
+  cacheSize: 10GiB
   # Encrypts the disk cache. Changing this setting empties the cache.
   encrypt: false
   # The most that each worker sends to other hosts per second, for example 2GiB. Set it a little

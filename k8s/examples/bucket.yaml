@@ -35,7 +35,7 @@ spec:
   securityContext: {fsGroup: 65532}
   containers:
     - name: reader
-      image: efc.io/efc:0.1.0
+      image: efc.io/efc:1.0.0
       command: [sh, -c, ls -l /images && sleep 3600]
       volumeMounts: [{name: images, mountPath: /images}]
   volumes: [{name: images, persistentVolumeClaim: {claimName: images}}]

@@ -14,7 +14,7 @@ metadata: {name: writer, namespace: default}
 spec:
   containers:
     - name: writer
-      image: efc.io/efc:0.1.0
+      image: efc.io/efc:1.0.0
       command: [sh, -c, df -h /checkpoints && date >/checkpoints/started && sleep 3600]
       volumeMounts: [{name: checkpoints, mountPath: /checkpoints}]
   volumes: [{name: checkpoints, persistentVolumeClaim: {claimName: checkpoints}}]

@@ -27,7 +27,7 @@ spec:
   serviceAccountName: trainer
   containers:
     - name: reader
-      image: efc.io/efc:0.1.0
+      image: efc.io/efc:1.0.0
       command: [sh, -c, ls -l /data && sleep 3600]
       volumeMounts: [{name: data, mountPath: /data}]
   volumes:

@@ -36,7 +36,7 @@ spec:
         # The sidecar starts first, so that the volume is ready for all other containers. It exits
         # last, after it has flushed all writes.
         - name: efc-sidecar
-          image: efc.io/efc:0.1.0
+          image: efc.io/efc:1.0.0
           args: [sidecar]
           restartPolicy: Always
           startupProbe:
@@ -56,7 +56,7 @@ spec:
           volumeMounts: [{name: efc-sidecar, mountPath: /run/efc}]
       containers:
         - name: writer
-          image: efc.io/efc:0.1.0
+          image: efc.io/efc:1.0.0
           command: [sh, -c, date > /data/result]
           volumeMounts: [{name: data, mountPath: /data}]
       volumes:

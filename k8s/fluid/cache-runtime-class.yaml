@@ -7,7 +7,7 @@
 apiVersion: data.fluid.io/v1alpha1
 kind: CacheRuntimeClass
 metadata:
-  name: efc-0.1.0
+  name: efc-1.0.0
 fileSystemType: fuse.efc-cache
 topology:
   master:
@@ -22,7 +22,7 @@ topology:
       spec:
         containers:
           - name: master
-            image: efc.io/efc:0.1.0
+            image: efc.io/efc:1.0.0
             args: [fluid, run]
             env: [{name: EFC_PKI, value: /etc/efc/pki}, {name: EFC_INSECURE, value: "true"}]
             # Fluid gives up on a dataset if a master is not ready, so this probe only checks that
@@ -49,7 +49,7 @@ topology:
         terminationGracePeriodSeconds: 45
         containers:
           - name: worker
-            image: efc.io/efc:0.1.0
+            image: efc.io/efc:1.0.0
             args: [fluid, run]
             env: [{name: EFC_PKI, value: /etc/efc/pki}, {name: EFC_INSECURE, value: "true"}]
             readinessProbe:
@@ -70,7 +70,7 @@ topology:
         terminationGracePeriodSeconds: 150
         containers:
           - name: client
-            image: efc.io/efc:0.1.0
+            image: efc.io/efc:1.0.0
             args: [fluid, run]
             env: [{name: EFC_PKI, value: /etc/efc/pki}, {name: EFC_INSECURE, value: "true"}]
             securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0}
@@ -82,7 +82,7 @@ topology:
           # Clears dead mounts. Fluid uses the mountpoint as a volume, and a container cannot start
           # if one of its volumes is unresponsive.
           - name: clear-mounts
-            image: efc.io/efc:0.1.0
+            image: efc.io/efc:1.0.0
             args: [fluid, clear-mounts, /runtime-mnt]
             securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0}
             volumeMounts:

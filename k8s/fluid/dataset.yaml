@@ -29,7 +29,7 @@ apiVersion: data.fluid.io/v1alpha1
 kind: CacheRuntime
 metadata: {name: photos}
 spec:
-  runtimeClassName: efc-0.1.0
+  runtimeClassName: efc-1.0.0
   master: {replicas: 3}
   worker:
     replicas: 2
@@ -51,7 +51,7 @@ metadata: {name: photos-reader}
 spec:
   containers:
     - name: reader
-      image: efc.io/efc:0.1.0
+      image: efc.io/efc:1.0.0
       command: [sh, -c, ls -l /photos/train && sleep 3600]
       volumeMounts: [{name: photos, mountPath: /photos}]
   volumes: [{name: photos, persistentVolumeClaim: {claimName: photos}}]

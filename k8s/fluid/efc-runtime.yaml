@@ -15,9 +15,9 @@ metadata: {name: models}
 spec:
   replicas: 1
   # On the host network, only one master could run on each node.
-  master: {networkMode: ContainerNetwork, version: {image: efc.io/efc, imageTag: 0.1.0-root}}
-  worker: {version: {image: efc.io/efc, imageTag: 0.1.0-root}}
-  fuse: {version: {image: efc.io/efc, imageTag: 0.1.0-root}}
+  master: {networkMode: ContainerNetwork, version: {image: efc.io/efc, imageTag: 1.0.0-root}}
+  worker: {version: {image: efc.io/efc, imageTag: 1.0.0-root}}
+  fuse: {version: {image: efc.io/efc, imageTag: 1.0.0-root}}
   tieredstore:
     levels: [{mediumtype: MEM, path: /dev/shm, quota: 8Gi}]
 ---
@@ -27,7 +27,7 @@ metadata: {name: models-reader}
 spec:
   containers:
     - name: reader
-      image: efc.io/efc:0.1.0
+      image: efc.io/efc:1.0.0
       command: [sh, -c, ls -l /models && sleep 3600]
       volumeMounts: [{name: models, mountPath: /models}]
   volumes: [{name: models, persistentVolumeClaim: {claimName: models}}]

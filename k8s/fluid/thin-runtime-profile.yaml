@@ -8,7 +8,7 @@ spec:
   fileSystemType: fuse.efc-thin
   fuse:
     image: efc.io/efc
-    imageTag: 0.1.0
+    imageTag: 1.0.0
     imagePullPolicy: IfNotPresent
     args: [fluid, run]
     options:

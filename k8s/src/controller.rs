@@ -7,8 +7,8 @@
 //! times out, and a retry finds it done.
 
 use crate::alibaba::translated;
-use crate::attributes::{KUBERNETES_PREFIXES, unknown};
-use crate::identity::{CloudRole, PROVIDER, ROLE};
+use crate::attributes::{PARAMETERS, mount_options_in};
+use crate::identity::CloudRole;
 use crate::profile::{Profile, ProfileInputs};
 use crate::volume::{key_in, mount_of, mount_options, with_key};
 use crate::{ControllerArgs, InFlight, required, status};
@@ -40,9 +40,6 @@ use tracing::info;
 
 /// Shorter than the timeouts of the callers, csi-provisioner (15 s) and csi-resizer (10 s).
 const CALL_TIMEOUT: Duration = Duration::from_secs(9);
-/// The valid `parameters` of a StorageClass.
-const PARAMETERS: [&str; 9] =
-    ["source", "options", "profile", "pathPattern", "onDelete", "mode", "files", ROLE, PROVIDER];
 const PATTERN: &str = "${pv.name}";
 /// The default mode of a volume's directory. It is open to everyone, because the pods that will use
 /// it are not known yet.
@@ -100,10 +97,7 @@ impl ClassParameters {
                 files: 0,
             });
         }
-        let is_ours = |name: &&String| !KUBERNETES_PREFIXES.iter().any(|p| name.starts_with(p));
-        if let Some(name) = parameters.keys().filter(is_ours).find(|name| !PARAMETERS.contains(&name.as_str())) {
-            return Err(unknown("parameters of the StorageClass", name, &PARAMETERS));
-        }
+        let options = mount_options_in("parameters of the StorageClass", parameters, PARAMETERS)?;
         let value = |name: &str| parameters.get(name).map(String::as_str).filter(|v| !v.is_empty());
         let source = value("source").ok_or_else(|| {
             invalid("the StorageClass has no parameter `source`: set it to a URL such as nfs://server/export".into())
@@ -115,7 +109,7 @@ impl ClassParameters {
         let files = value("files").unwrap_or("0");
         Ok(ClassParameters {
             source: source.into(),
-            options: value("options").into_iter().map(Into::into).collect(),
+            options,
             profile: value("profile").map(str::parse).transpose()?,
             role: CloudRole::of(value),
             path: Some(path_of(value("pathPattern").unwrap_or(PATTERN), name, parameters)?),
@@ -427,7 +421,10 @@ mod tests {
         let oss = class(&[("bucket", "b"), ("url", "u"), ("volumeAs", "sharepath")]).expect("a class");
         assert_eq!((oss.source.as_str(), oss.path), ("oss://b/", None));
         let rrsa = class(&[("bucket", "b"), ("url", "u"), ("authType", "rrsa"), ("roleName", "r")]).expect("a class");
-        assert_eq!(Vec::from_iter(rrsa.role.expect("a role").attributes()), [(ROLE.into(), "r".into())]);
+        assert_eq!(
+            Vec::from_iter(rrsa.role.expect("a role").attributes()),
+            [(crate::identity::ROLE.into(), "r".into())]
+        );
     }
 
     #[test]

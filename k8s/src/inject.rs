@@ -35,13 +35,13 @@ const SHUTDOWN_DELAY: Duration = Duration::from_secs(5);
 
 /// Arguments of `efc inject`.
 #[derive(Debug, Args)]
-#[command(after_help = "Example: efc inject --certificate /etc/efc/tls --container /etc/efc/sidecar.json")]
+#[command(after_help = "Example: efc inject --tls /etc/efc/tls --container /etc/efc/sidecar.json")]
 pub struct InjectArgs {
     /// Address that the API server calls
     #[arg(long, value_name = "ADDR:PORT", default_value = "0.0.0.0:8443")]
     listen: SocketAddr,
     /// Directory with the certificate, tls.crt and tls.key
-    #[arg(long, value_name = "DIR")]
+    #[arg(long = "tls", alias = "certificate", value_name = "DIR")]
     certificate: PathBuf,
     /// File with the container to add, as JSON
     #[arg(long, value_name = "FILE")]
@@ -205,5 +205,14 @@ mod tests {
         for text in ["", "..", "../secrets/key", "a/b", "a?b", "A"] {
             assert!(!is_name(text), "{text}");
         }
+    }
+
+    #[test]
+    fn fuzz_pods() {
+        let pod =
+            r#"{"spec":{"initContainers":[{"name":"a"}],"volumes":[{"name":"v","csi":{"driver":"csi.efc.io"}}]}}"#;
+        efc_samples::fuzz(&[pod], |bytes| {
+            _ = serde_json::from_slice(bytes).map(|pod| patch(&pod, &json!({"name": "c"})))
+        });
     }
 }

@@ -4,7 +4,7 @@
 //! controller   creates a directory for each claim (dynamic provisioning)
 //! node         serves kubelet's calls to publish, unpublish and measure volumes
 //! volume       turns a volume's attributes, secrets and access mode into mount options
-//! attributes   has what the parsers of attributes share
+//! attributes   names the attributes of volumes and the parameters of classes
 //! pod          reads what kubelet says about a volume's pod
 //! keys         keeps the access keys that mounts read, and renews them
 //! identity     exchanges a pod's token for the keys of a cloud role
@@ -29,7 +29,7 @@
 mod access;
 mod alibaba;
 pub mod api;
-mod attributes;
+pub mod attributes;
 mod certificate;
 mod controller;
 mod fluid;

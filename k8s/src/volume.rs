@@ -1,8 +1,8 @@
 //! Turns the attributes of a PersistentVolume or an inline volume into a source and mount options.
 
 use crate::alibaba::{Translated, translated};
-use crate::attributes::{KUBERNETES_PREFIXES, unknown};
-use crate::identity::{CloudRole, PROVIDER, ROLE};
+use crate::attributes::{ATTRIBUTES, flag, mount_options_in};
+use crate::identity::CloudRole;
 use efc_common::snapshot::AUTO;
 use efc_common::source::{SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of, snapshot_of};
 use efc_common::{Error, Kind, Result};
@@ -12,11 +12,6 @@ use efc_proto::csi::volume_capability::access_mode::Mode;
 use efc_proto::csi::volume_capability::{AccessType, MountVolume};
 use std::collections::HashMap;
 
-/// The valid `volumeAttributes`. `profile` is only a note that explains the volume's options.
-const ATTRIBUTES: [&str; 12] = [
-    "source", "options", "subpath", "sidecar", "profile", "record", "replay", "snapshot", "index", "erofs", ROLE,
-    PROVIDER,
-];
 /// The options that decide whether a mount is writable. The last one wins.
 const ACCESS_OPTIONS: [&str; 3] = ["ro", "rw", "writable"];
 /// The options that are forbidden in inline volumes. They name files on the node or the masters,
@@ -65,28 +60,13 @@ pub(crate) fn mount_of(capability: &VolumeCapability) -> Result<&MountVolume> {
     }
 }
 
-fn flag(attributes: &HashMap<String, String>, name: &str) -> Result<bool> {
-    match attributes.get(name).map(String::as_str) {
-        Some("true") => Ok(true),
-        None | Some("false") => Ok(false),
-        Some(other) => Err(Error::new(Kind::Invalid, format!("{name}: `{other}` is neither \"true\" nor \"false\""))),
-    }
-}
-
 /// Parses attributes that are in EFC's own format rather than Alibaba's.
 fn parse_native(attributes: &HashMap<String, String>) -> Result<Translated> {
-    let is_ours = |name: &&String| !KUBERNETES_PREFIXES.iter().any(|p| name.starts_with(p));
-    if let Some(name) = attributes.keys().filter(is_ours).find(|name| !ATTRIBUTES.contains(&name.as_str())) {
-        return Err(unknown("volumeAttributes", name, &ATTRIBUTES));
-    }
+    let options = mount_options_in("volumeAttributes", attributes, ATTRIBUTES)?;
     let source = attributes.get("source").filter(|s| !s.is_empty()).ok_or_else(|| {
         let text = "volumeAttributes has no `source`: set it to a URL such as s3://bucket/path or nfs://server/export";
         Error::new(Kind::Invalid, text)
     })?;
-    let option = |name| Some(format!("{name}={}", options::escaped(attributes.get(name)?)));
-    let named = ["record", "replay", "snapshot", "index"].into_iter().filter_map(option);
-    let view = flag(attributes, "erofs")?.then(|| "erofs".into());
-    let options = attributes.get("options").cloned().into_iter().chain(named).chain(view).collect();
     let role = CloudRole::of(|name| attributes.get(name).map(String::as_str).filter(|v| !v.is_empty()));
     Ok(Translated { source: source.clone(), options, key: None, role })
 }
@@ -305,5 +285,31 @@ mod tests {
         assert_eq!(key(&[("akId", "a\n"), ("akSecret", " s")]).as_deref(), Some("a:s\n"));
         let temporary = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "s"), ("AWS_SESSION_TOKEN", "t")];
         assert_eq!(key(&temporary).as_deref(), Some("a:s:t\n"));
+    }
+
+    /// The author of a pod chooses the attributes of an inline volume, and with them its source and
+    /// its mount options.
+    #[test]
+    fn fuzz_volumes_and_options() {
+        let seeds = [
+            "source s3://b/p\noptions rw,consistency=ttl=5,memory=1.5GiB,secret=role:r,endpoint=http://h:1\nrecord a\\,b",
+            "source dataset://d@v1/a\nsubpath a/b\nwriteback true\nreadTimeout 5s\nroleArn arn:a",
+            "bucket b\nurl oss-cn-a.aliyuncs.com\notherOpts -o uid=1,ro -oumask=022\nresourceLimit 4c8g",
+            "server h:/e\noptions soft,timeo=5,nconnect=2\nvers 4.1",
+            "source hf://datasets/o/m@refs%2Fpr/d",
+        ];
+        let capability = used(Mode::MultiNodeMultiWriter, &[], "5");
+        efc_samples::fuzz(&seeds, |bytes| {
+            let text = String::from_utf8_lossy(bytes);
+            let attributes = texts(&Vec::from_iter(text.lines().filter_map(|line| line.split_once(' '))));
+            let inline = VolumeSpec::new(&attributes, &capability).ok().filter(|spec| spec.check_inline().is_ok());
+            let Some(VolumeSpec { source, options, .. }) = inline else { return };
+            // The options are spelt out again on their way to the mount.
+            let options = options::with_absolute_paths(&options).expect("options");
+            let Ok(parsed) = options::MountOptions::parse(&[options.join(",")], (0, 0)) else { return };
+            assert!(parsed.masters.is_empty() && parsed.staging.is_none() && parsed.index.is_none() && !parsed.erofs);
+            assert!(parsed.secret.is_recordable() && !matches!(parsed.secret, SecretRef::Dir(_)));
+            _ = SourceSpec::parse(&source, parsed.source, parsed.secret);
+        });
     }
 }

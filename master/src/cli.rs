@@ -73,12 +73,18 @@ pub struct MasterArgs {
     /// Expire a session with leases after this long without a renewal; must match on all masters
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     lease: Duration,
-    /// Milliseconds between the leader's heartbeats; should exceed the time of an fsync
-    #[arg(long, value_name = "MS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(10..=60_000))]
-    heartbeat_ms: u64,
-    /// Milliseconds without a leader before an election starts (plus up to a third)
-    #[arg(long, value_name = "MS", default_value_t = 1500, value_parser = clap::value_parser!(u64).range(30..=600_000))]
-    election_ms: u64,
+    /// Time between the leader's heartbeats; should exceed the time of an fsync
+    #[arg(long, value_name = "TIME", default_value = "300ms", value_parser = parse_raft_time)]
+    heartbeat: Duration,
+    /// Time without a leader before an election starts (plus up to a third)
+    #[arg(long, value_name = "TIME", default_value = "1500ms", value_parser = parse_raft_time)]
+    election: Duration,
+    /// The old spelling of --heartbeat
+    #[arg(long, hide = true, value_parser = parse_raft_millis, conflicts_with = "heartbeat")]
+    heartbeat_ms: Option<Duration>,
+    /// The old spelling of --election
+    #[arg(long, hide = true, value_parser = parse_raft_millis, conflicts_with = "election")]
+    election_ms: Option<Duration>,
     /// Log entries between snapshots (older entries are discarded)
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     snapshot_logs: u64,
@@ -111,6 +117,15 @@ fn parse_duration(text: &str) -> std::result::Result<Duration, String> {
     }
 }
 
+fn parse_raft_time(text: &str) -> std::result::Result<Duration, String> {
+    let time = units::parse_duration(text).map_err(|e| e.to_string())?;
+    (10..=600_000).contains(&time.as_millis()).then_some(time).ok_or_else(|| "must be from 10ms to 10m".into())
+}
+
+fn parse_raft_millis(text: &str) -> std::result::Result<Duration, String> {
+    parse_raft_time(&format!("{text}ms"))
+}
+
 impl MasterArgs {
     fn config(&self) -> Result<Config> {
         let mut peers = BTreeMap::new();
@@ -129,8 +144,8 @@ impl MasterArgs {
             peers,
             prices: self.prices,
             join: self.join.clone(),
-            heartbeat: Duration::from_millis(self.heartbeat_ms),
-            election: Duration::from_millis(self.election_ms),
+            heartbeat: self.heartbeat_ms.unwrap_or(self.heartbeat),
+            election: self.election_ms.unwrap_or(self.election),
             snapshot_logs: self.snapshot_logs,
             worker_expire: self.worker_expire,
             session_expire: self.session_expire,

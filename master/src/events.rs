@@ -168,4 +168,12 @@ mod tests {
             prop_assert!(read(event.as_bytes()).is_ok());
         }
     }
+
+    #[test]
+    fn fuzz_events() {
+        let s3 = r#"{"Records":[{"s3":{"bucket":{"name":"b"},"object":{"key":"a+b%2Fc"}}}]}"#;
+        let sns = serde_json::json!({"Type": "Notification", "Message": s3}).to_string();
+        let confirmation = r#"{"Type":"SubscriptionConfirmation","SubscribeURL":"u"}"#;
+        efc_samples::fuzz(&[s3, &sns, confirmation], |bytes| _ = read(bytes));
+    }
 }

@@ -390,11 +390,6 @@ mod tests {
             let n = cut.index(raw.len());
             prop_assert_eq!(decode(&raw[..n]).is_ok(), n == 0);
         }
-
-        #[test]
-        fn garbage_never_panics(raw in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode(&raw);
-        }
     }
 
     #[test]

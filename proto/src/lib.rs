@@ -44,6 +44,8 @@ pub mod convert;
 pub mod frame;
 pub mod lease;
 pub mod lock;
+#[cfg(test)]
+mod samples;
 pub mod shared;
 pub mod status;
 pub mod usage;

@@ -9,6 +9,7 @@
 //! command.
 
 pub mod data;
+mod docs;
 pub mod emulators;
 pub mod fuse;
 pub mod ganesha;
@@ -28,6 +29,7 @@ pub mod weed;
 pub mod xml;
 
 pub use data::{Manifest, Profile, make_tree};
+pub use docs::assert_documented;
 pub use emulators::Emulator;
 pub use fuse::FuseGuard;
 pub use ganesha::{Ganesha, GaneshaOptions};

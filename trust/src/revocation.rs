@@ -80,4 +80,14 @@ mod tests {
         trust.revoke([("client", "", now_us())]);
         assert!(trust.is_revoked(&peer));
     }
+
+    #[test]
+    fn fuzz_certificates() {
+        let issued = Authority::new().and_then(|a| a.issue(&Subject::new(Role::Worker, "w1"), Duration::from_secs(60)));
+        let seed = CertificateDer::from_pem_slice(issued.expect("a certificate").certificate.as_bytes()).expect("PEM");
+        efc_samples::fuzz(&[seed], |bytes| {
+            _ = Peer::from_certificates(None, Some(&[CertificateDer::from(bytes)]));
+            _ = crate::authority::Certificate::from_token(&String::from_utf8_lossy(bytes));
+        });
+    }
 }

@@ -583,14 +583,6 @@ mod tests {
                 prop_assert_eq!(parse(&longer[..cut]).expect("parse a truncated journal").inodes.len(), ns.all().len() - 1);
             }
         }
-
-        #[test]
-        fn garbage_is_refused_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            let _ = parse(&bytes);
-            let frame = [&(bytes.len() as u32).to_le_bytes(), &bytes[..], &(!(bytes.len() as u32)).to_le_bytes()].concat();
-            let _ = parse(&[&MAGIC[..], &FORMAT.to_le_bytes(), &bytes].concat());
-            let _ = parse(&[&MAGIC[..], &FORMAT.to_le_bytes(), &frame].concat());
-        }
     }
 
     /// Parses a journal that consists of a snapshot followed by `records`.
@@ -713,5 +705,53 @@ mod tests {
         journal.log.lock().file = healthy;
         journal.commit().expect("commit");
         assert_eq!(parse(&contents(&kept)).expect("parse").inodes, ns.checkpoint().inodes);
+    }
+
+    /// Returns a journal in which version 1.0 wrote every kind of record.
+    fn sample() -> Vec<u8> {
+        efc_samples::sample("journal.bin", || {
+            let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+            let add = |name: &'static str| ns.intern(&ns.root(), &name.into(), &file(name, "1"), stamp()).0;
+            let [a, b, c] = ["a", "b", "c"].map(add);
+            journal.seen(a.id);
+            ns.mark_stale(&b);
+            ns.forget(c.id, 1);
+            journal.moved(ns.checkpoint().inodes.iter().find(|inode| inode.id == b.id).expect("b"));
+            journal.locks(&state::Locks::default());
+            for number in [1, 2] {
+                journal.opened(&state::Handle { fh: number, node: a.id, ..Default::default() });
+                journal.silly_renamed(&state::SillyRenamed { node: number, ..Default::default() });
+                journal.dirty_file(&state::DirtyFile { number, ..Default::default() });
+                journal.deferred(&state::Deferred { number, ..Default::default() });
+            }
+            journal.wrote(1, &(5..9), Time { secs: 3, nanos: 4 });
+            [Journal::closed, Journal::unused, Journal::mark_clean, Journal::sent]
+                .iter()
+                .for_each(|end| end(&journal, 2));
+            journal.commit().expect("commit");
+            contents(&kept)
+        })
+    }
+
+    #[test]
+    fn the_journal_of_version_1_0_is_replayed() {
+        let then = parse(&sample()).expect("parse");
+        let inodes = Vec::from_iter(then.inodes.iter().map(|inode| (&inode.name[..], inode.lookups, inode.stale)));
+        assert_eq!(inodes[1..], [(&b"a"[..], 2, false), (b"b", 1, true)]);
+        let ([handle], [renamed], [dirty], [deferred]) =
+            (&then.handles[..], &then.silly_renamed[..], &then.dirty_files[..], &then.deferred[..])
+        else {
+            panic!("one of each must remain: {then:?}");
+        };
+        assert_eq!([handle.fh, renamed.node, dirty.number, deferred.number], [1; 4]);
+        assert_eq!((dirty.size, &dirty.extents[..]), (9, &[5, 9][..]));
+        assert_eq!(Namespace::restore(&then, InodeMode::Versions).expect("restore").len(), 3);
+    }
+
+    #[test]
+    fn fuzz_journal() {
+        efc_samples::fuzz(&[sample()], |bytes| {
+            _ = parse(bytes).and_then(|c| Namespace::restore(&c, InodeMode::Versions))
+        });
     }
 }

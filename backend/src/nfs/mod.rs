@@ -15,6 +15,8 @@
 
 #[cfg(test)]
 mod fake;
+#[cfg(test)]
+mod fuzz;
 mod open;
 mod outgoing;
 mod protocol;

@@ -300,7 +300,7 @@ fn credential(host: &[u8], User { uid, gid, groups }: &User) -> opaque_auth<'sta
 
 /// Checks the RPC header of a reply (RFC 5531 section 9) and returns a reader positioned at the
 /// results.
-fn accepted(frame: Bytes, program: Program) -> Result<Reader> {
+pub(super) fn accepted(frame: Bytes, program: Program) -> Result<Reader> {
     let mut r = Reader(frame);
     // Skip the xid and the message type, which the reader task has already checked.
     r.u32()?;

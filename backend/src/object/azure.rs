@@ -97,7 +97,7 @@ pub(super) async fn list(
     parse_list(&String::from_utf8_lossy(&client.collect(answer.into_body(), LIST_BYTES_MAX).await?))
 }
 
-fn parse_list(text: &str) -> Result<ListResponse> {
+pub(super) fn parse_list(text: &str) -> Result<ListResponse> {
     let (mut page, mut fields, mut is_list) = (ListResponse::default(), HashMap::new(), false);
     let version = |fields: &HashMap<String, String>| {
         let time = httpdate::parse_http_date(fields.get("Last-Modified")?).ok()?.duration_since(UNIX_EPOCH).ok()?;

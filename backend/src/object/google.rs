@@ -21,7 +21,7 @@ pub(super) const CONTENT: (&str, &[u8]) = ("alt", b"media");
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
-struct ObjectsPage {
+pub(super) struct ObjectsPage {
     items: Vec<Resource>,
     prefixes: Vec<String>,
     next_page_token: Option<String>,
@@ -90,6 +90,10 @@ pub(super) async fn list(
         }
         _ => e,
     })?;
+    listing(page)
+}
+
+pub(super) fn listing(page: ObjectsPage) -> Result<ListResponse> {
     let object = |item: Resource| Ok(Object { version: item.version().ok_or_else(malformed)?, key: item.name.into() });
     Ok(ListResponse {
         objects: page.items.into_iter().map(object).collect::<Result<_>>()?,

@@ -38,7 +38,7 @@ type Markers = [Vec<u8>; 2];
 
 /// Searches a page of ListObjectVersions for the id of one version of `key`. Also returns the next
 /// page, if that can have more versions of the key.
-fn search(text: &str, key: &[u8], wanted: &Version) -> Result<(Option<String>, Option<Markers>)> {
+pub(super) fn search(text: &str, key: &[u8], wanted: &Version) -> Result<(Option<String>, Option<Markers>)> {
     let (mut top, mut fields, mut versions) = (HashMap::new(), HashMap::new(), Vec::new());
     each_element(text, |element| {
         match element {

@@ -302,10 +302,5 @@ mod tests {
             let sent: HeaderMap = headers(dialect, &m).expect("headers").into_iter().collect();
             prop_assert_eq!(read(dialect, &sent), m);
         }
-
-        #[test]
-        fn garbage_never_panics(text in "[-.0-9a-z]{0,30}") {
-            let _ = (mode_of(&text), time_of(&text));
-        }
     }
 }

@@ -33,6 +33,8 @@ mod directory;
 mod document;
 mod environment;
 mod error;
+#[cfg(test)]
+mod fuzz;
 mod google;
 mod history;
 mod list;

@@ -290,4 +290,17 @@ mod tests {
         let (_index, found) = Index::open(&path).expect("reset");
         assert!(found.reset);
     }
+
+    #[test]
+    fn fuzz_cache_records() {
+        efc_samples::fuzz(&[[STATE_LIVE, 0, 0, 0, 9]], |bytes| {
+            let mut raw = [0; RECORD_BYTES];
+            raw.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+            let sum = crc32c(&raw[..CRC_AT]);
+            raw[CRC_AT..].copy_from_slice(&sum.to_le_bytes());
+            if let Some(Ok(record)) = decode(&raw, 0) {
+                assert_eq!(decode(&encode(&record, 0), 0), Some(Ok(record)));
+            }
+        });
+    }
 }

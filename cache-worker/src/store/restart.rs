@@ -306,3 +306,36 @@ fn invalid_configurations_fail_with_a_helpful_message() {
     drop(first);
     assert!(open(TierKind::Disk.config(dir.path(), 8 << 20)).is_ok());
 }
+
+/// Returns the keys of a few short segments, which keep a sample small.
+fn short_keys() -> impl Iterator<Item = u64> {
+    (0..).filter(|n| len_of(*n) < 5000).take(3)
+}
+
+/// Returns a tar archive of the disk tier in which version 1.0 stored [`short_keys`].
+fn sample_tier(place: TierKind) -> Vec<u8> {
+    efc_samples::sample(&format!("cache-{place:?}.tar.gz").to_lowercase(), || {
+        let dir = place.dir();
+        let store = open(place.config(dir.path(), 64 << 20)).expect("open");
+        short_keys().for_each(|n| _ = insert(&store, n));
+        drop(store);
+        Command::new("tar").args(["-cz", "."]).current_dir(&dir).output().expect("tar").stdout
+    })
+}
+
+fn unpacked(archive: &[u8], place: TierKind) -> tempfile::TempDir {
+    let dir = place.dir();
+    let mut tar = Command::new("tar").arg("-xz").current_dir(&dir).stdin(Stdio::piped()).spawn().expect("tar");
+    std::io::Write::write_all(&mut tar.stdin.take().expect("a pipe"), archive).expect("write");
+    assert!(tar.wait().expect("wait").success());
+    dir
+}
+
+#[test]
+fn the_disk_cache_of_version_1_0_is_served() {
+    for place in [TierKind::Disk, TierKind::Encrypted] {
+        let dir = unpacked(&sample_tier(place), place);
+        let store = open(place.config(dir.path(), 64 << 20)).expect("open");
+        assert_eq!(served(&store, 0..100), Vec::from_iter(short_keys()), "{place:?}");
+    }
+}

@@ -265,7 +265,7 @@ fn invalid_arguments_produce_a_clear_error() {
     let cases: &[(&[&str], &str)] = &[
         (&["--memory", "lots"], "lots"),
         (&["--memory", "0"], "no tier"),
-        (&["--disk", "/nowhere"], "PATH:SIZE"),
+        (&["--cache-dir", "/nowhere", "--cache-size", "lots"], "the quota of /nowhere"),
         (&["--policy", "fifo"], "scan, arc or lru"),
         (&["--memory-limit", "1MiB"], "--memory-limit"),
         (&["--listen", "256.0.0.1:1"], "256.0.0.1:1"),

@@ -27,7 +27,7 @@ pub use build::{BuildProgress, SnapshotBuilder};
 pub use diff::{Difference, diff};
 pub use index::Index;
 pub use manifest::Manifest;
-pub use page::{BLOCK_BYTES, IndexEntry, Totals, inspect_page};
+pub use page::{BLOCK_BYTES, IndexEntry, Totals};
 pub use store::IndexStore;
 
 use efc_common::{Error, Kind};

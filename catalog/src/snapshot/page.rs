@@ -231,10 +231,8 @@ fn is_valid_key(key: &Bytes) -> bool {
 
 /// Reads every item of an uncompressed page as if its hash were right, and returns their number. A
 /// fuzzer could not find such bytes otherwise.
-///
-/// # Errors
-/// Returns [`efc_common::Kind::Corrupt`] if the page is invalid.
-pub fn inspect_page(source: &SourceSpec, bytes: &[u8]) -> Result<usize> {
+#[cfg(test)]
+pub(super) fn inspect_page(source: &SourceSpec, bytes: &[u8]) -> Result<usize> {
     let stored = StoredPage::decode(bytes).map_err(|e| damaged("a page is malformed").caused_by(e))?;
     let page = Page::validate(stored)?;
     let entries = (0..page.keys.len()).filter(|_| page.height == 0);

@@ -1,7 +1,7 @@
 //! Tests the index against a plain map, and its reader against hostile pages.
 
 use super::manifest::{Manifest, Pack, TopPlace};
-use super::page::{Totals, encode_record, key_in};
+use super::page::{Totals, encode_record, inspect_page, key_in};
 use super::sort::{Sorter, put_pair};
 use super::store::pack_name;
 use super::writer::TreeWriter;
@@ -167,12 +167,6 @@ proptest! {
         }
         prop_assert!(run(read_all(entries)).err().is_none_or(|e| e.is(Kind::Corrupt)));
     }
-
-    #[test]
-    fn any_bytes_are_an_error_or_a_page(bytes: Vec<u8>) {
-        prop_assert!(inspect_page(&source("s3://b"), &bytes).err().is_none_or(|e| e.is(Kind::Corrupt)));
-        prop_assert!(Manifest::decode(&bytes).is_err());
-    }
 }
 
 #[test]
@@ -184,4 +178,55 @@ fn an_index_cannot_name_a_file_outside_its_source() {
         let entries = [flat(&BTreeMap::new()), vec![(key.clone(), record, Totals::of_entry(&key, FileKind::File, 1))]];
         assert!(run(read_all(entries.concat())).is_err_and(|e| e.to_string().contains("outside the source")));
     }
+}
+
+fn sample_files() -> BTreeMap<u16, u64> {
+    (0..600).map(|name| (name, u64::from(name) * 7)).collect()
+}
+
+/// Returns the manifest and the only pack that version 1.0 wrote for [`sample_files`].
+fn sample_index() -> (Vec<u8>, Vec<u8>) {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let mut manifest = run(index_of(&dir, flat(&sample_files()))).expect("index").manifest().clone();
+    (manifest.format, manifest.name, manifest.source) = (1, "v1".into(), "file:///data".into());
+    let pack = dir.path().join(".efc-index").join(pack_name(manifest.top.0));
+    let json = efc_samples::sample("index.snapshot", || manifest.encode().expect("encode").into());
+    (json, efc_samples::sample("index.pack", || std::fs::read(pack).expect("read")))
+}
+
+#[test]
+fn the_index_of_version_1_0_is_read_and_keeps_its_digest() -> Result<()> {
+    let ((json, pack), dir) = (sample_index(), tempfile::tempdir()?);
+    let mut manifest = Manifest::decode(&json)?;
+    run(async {
+        let now = index_of(&dir, flat(&sample_files())).await?;
+        assert_eq!(now.manifest().digest, manifest.digest);
+        let place = source(&format!("file://{}", dir.path().display()));
+        let store = IndexStore::new((&place, &connect_counted(&place, None).await?), None, None).await?;
+        // The manifest names the pack's file and version, which were different then.
+        manifest.packs.insert(manifest.top.0, Pack::of(&store.write(&pack_name(manifest.top.0), pack.into()).await?));
+        let then = Index::open(store, source("file:///data"), manifest, 64 << 20).await?;
+        let found = then.entries(1..u64::MAX).await?.into_iter().map(|entry| (entry.name(), entry.node.attr.size));
+        assert!(found.eq(sample_files().into_iter().map(|(name, size)| (long_name(name).into(), size))));
+        Ok(())
+    })
+}
+
+#[test]
+fn fuzz_index() {
+    use efc_proto::index::{PageContent, StoredPage};
+    use prost::Message as _;
+    let entries =
+        [raw(Vec::new(), Attr::prefix(Time::default())), raw(key_in(b"", b"f"), Attr::object(1, Time::default()))];
+    let (keys, values) = entries.into_iter().map(|(key, record, _)| (Bytes::from(key), Bytes::from(record))).unzip();
+    let leaf =
+        StoredPage { content: PageContent { height: 0, keys, values }.encode_to_vec().into(), places: Vec::new() };
+    let sources = ["file:///data", "s3://bucket", "s3://bucket/prefix", "nfs://host/export"].map(source);
+    assert_eq!(inspect_page(&sources[0], &leaf.encode_to_vec()).expect("a page"), 2);
+    efc_samples::fuzz(&[leaf.encode_to_vec(), sample_index().0], |bytes| {
+        for source in &sources {
+            assert!(inspect_page(source, bytes).err().is_none_or(|e| e.is(Kind::Corrupt)));
+        }
+        _ = Manifest::decode(bytes).map(|manifest| (manifest.index_bytes(), manifest.pack_nodes()));
+    });
 }

@@ -227,4 +227,12 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn fuzz_backups() {
+        let header = r#"{"cluster":"c","created_ms":1,"datasets":2,"volumes":3,"authorities":["a"]}"#;
+        efc_samples::fuzz(&[header.to_string() + "\n[]\n"], |body| {
+            _ = (decode(body), decode(&[format!("{MAGIC} {FORMAT} {}\n", checksum(body)).as_bytes(), body].concat()));
+        });
+    }
 }

@@ -57,7 +57,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, default_value = "/", conflicts_with = "from_file")]
     path: String,
     /// A source option (see `efc mount --help`); may be repeated.
-    #[arg(short = 'O', value_name = "KEY=VALUE", value_parser = key_value, conflicts_with = "from_file")]
+    #[arg(short = 'O', long = "option", value_name = "KEY=VALUE", value_parser = key_value, conflicts_with = "from_file")]
     options: Vec<(String, String)>,
     /// Where the credentials are: env, dir:/path, role[:NAME], oidc or anonymous.
     #[arg(long, value_name = "REF", default_value = "env", conflicts_with = "from_file")]

@@ -66,7 +66,7 @@ pub(crate) struct CreateArgs {
     #[command(flatten)]
     settings: LimitArgs,
     /// A source option (see `efc mount --help`); may be repeated
-    #[arg(short = 'O', value_name = "KEY=VALUE")]
+    #[arg(short = 'O', long = "option", value_name = "KEY=VALUE")]
     options: Vec<String>,
     #[command(flatten)]
     secret: SecretArgs,

@@ -1,11 +1,11 @@
 //! Runs two conformance suites on real mounts: fsx, and the complete Rust port of pjdfstest.
 //!
 //! The files in `conformance/` list the expected pjdfstest failures and their reasons. The actual
-//! failures must match exactly, so a listed test that passes is an error too. The table in
-//! `docs/SEMANTICS.md` is checked against the same results.
+//! failures must match exactly, so a listed test that passes is an error too. The results must
+//! also match `docs/reference/conformance.md`, as must a probe of each kind of source.
 
 use efc_e2e::{Mount, s3_with_bucket, sized, tool, within};
-use efc_testkit::{Ganesha, scratch};
+use efc_testkit::{Emulator, Ganesha, OssServer, assert_documented, scratch};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -88,12 +88,9 @@ fn suite(origin: &str, list: &str) {
     expected.sort();
     println!("{origin}: {passed} passed, {} failed:\n{}", failed.len(), failed.join("\n"));
     assert_eq!(failed, expected, "{origin}: the failures differ from the expected list");
-    let docs = include_str!("../../../docs/SEMANTICS.md");
-    let mut rows = vec![format!("| `{origin}` | {passed} | {} |", failed.len())];
-    rows.extend(reasons.iter().map(|(reason, names)| format!("| `{origin}` | {reason} | {} |", names.len())));
-    for row in rows {
-        assert!(docs.lines().any(|l| l == row), "docs/SEMANTICS.md lacks the row {row}");
-    }
+    let why = reasons.iter().map(|(reason, names)| format!("- {}, because {reason}.\n", names.len()));
+    let verdict = format!("Passed: {passed}. Failed: {}.", failed.len());
+    assert_documented("conformance", origin, &format!("{verdict}\n\n{}", String::from_iter(why)));
     r.mount.finish(&[]).expect("log");
 }
 
@@ -116,6 +113,65 @@ fn fsx(origin: &str, seed: u32) {
         assert!(out.status.success(), "seed {seed}: {}", String::from_utf8_lossy(&text));
     }
     r.mount.finish(&[]).expect("log");
+}
+
+/// Mounts a source of this kind that has the file `first`. Returns its servers too.
+fn mount_of(kind: &str) -> anyhow::Result<(Mount, Box<dyn std::any::Any>)> {
+    let start = |url: &str, access, endpoint: &str, env: &[(&str, &str)]| {
+        Mount::start(url, &[access, "cache_memory=64MiB", &format!("endpoint={endpoint}")], env)
+    };
+    let (mount, servers): (_, Box<dyn std::any::Any>) = match kind {
+        "gs" => {
+            let store = Emulator::google()?;
+            store.put(b"first", b"text")?;
+            return Ok((start("gs://bucket", "ro,secret=anonymous", &store.endpoint, &[])?, Box::new(store)));
+        }
+        "hf" => {
+            let (servers, hub) = crate::stores::serve_hub(Box::leak(Box::default()))?;
+            return Ok((start("hf://org/model", "ro", &hub, &[("HF_TOKEN", "hf_test")])?, Box::new(servers)));
+        }
+        "az" => {
+            let (store, sas) = (Emulator::azure()?, efc_testkit::emulators::azure_sas());
+            (start("az://bucket", "rw", &store.endpoint, &[("AZURE_STORAGE_SAS_TOKEN", &sas)])?, Box::new(store))
+        }
+        "oss" => {
+            let store = OssServer::start()?;
+            store.create_bucket("b");
+            let target = store.target();
+            let keys = [("OSS_ACCESS_KEY_ID", &*target.key_id), ("OSS_ACCESS_KEY_SECRET", &*target.secret)];
+            (start("oss://b", "rw,sig=v1,path_style=true", &store.endpoint(), &keys)?, Box::new(store))
+        }
+        _ => {
+            let ConformanceFixture { mount, _server, _dir } = rig(kind);
+            (mount, Box::new((_server, _dir)))
+        }
+    };
+    let first = mount.path.join("first");
+    within(TIMEOUT, move || std::fs::write(first, "text"))?;
+    Ok((mount, servers))
+}
+
+#[test]
+fn the_table_of_operations_is_true_for_every_kind_of_source() -> anyhow::Result<()> {
+    const KINDS: [&str; 8] = ["file", "nfs", "nfs4", "s3", "oss", "az", "gs", "hf"];
+    let mut rows = vec!["| Operation |".to_string(), "|---|".into()];
+    for kind in KINDS {
+        let (mount, _servers) = mount_of(kind).map_err(|e| e.context(kind))?;
+        let mut probe = Command::new(efc_testkit::venv::program("python")?);
+        probe.args(["-c", include_str!("conformance/operations.py")]).arg(&mount.path);
+        let out = within(TIMEOUT, move || probe.output())?;
+        assert!(out.status.success(), "{kind}: {}", String::from_utf8_lossy(&out.stderr));
+        rows[0] += &format!(" `{kind}` |");
+        rows[1] += "---|";
+        for (row, line) in (2..).zip(String::from_utf8(out.stdout)?.lines()) {
+            let (operation, outcome) = line.split_once('\t').expect("two fields");
+            rows.resize(rows.len().max(row + 1), format!("| {operation} |"));
+            rows[row] += &format!(" {outcome} |");
+        }
+        mount.unmount()?;
+    }
+    assert_documented("conformance", "operations", &rows.join("\n"));
+    Ok(())
 }
 
 #[test]

@@ -84,14 +84,19 @@ fn google_is_read_with_a_token_of_the_metadata_service() -> Result<()> {
     mount.finish(&[])
 }
 
-static COMMIT: AtomicU64 = AtomicU64::new(1);
-static DOWNLOADS: AtomicU64 = AtomicU64::new(0);
+/// The state of a [`private_hub`].
+#[derive(Default)]
+pub(crate) struct HubState {
+    /// How often the branch has moved.
+    commits: AtomicU64,
+    downloads: AtomicU64,
+}
 
 /// A private repository whose branch can move, which the real Hub does not offer. Each file holds
 /// the name of its commit.
-fn private_hub(cdn: String) -> Router {
-    let revision = |Segments(name): Segments<String>| async move {
-        let sha = if name == "refs/pr/1" { format!("{:040}", COMMIT.load(Relaxed)) } else { name };
+fn private_hub(cdn: String, state: &'static HubState) -> Router {
+    let revision = move |Segments(name): Segments<String>| async move {
+        let sha = if name == "refs/pr/1" { format!("{:040}", 1 + state.commits.load(Relaxed)) } else { name };
         json!({"sha": sha, "lastModified": "2026-01-02T03:04:05.000Z"}).to_string()
     };
     let tree = |Segments(commit): Segments<String>, request: Request| async move {
@@ -116,23 +121,30 @@ fn private_hub(cdn: String) -> Router {
     routes.route("/org/model/resolve/{commit}/{file}", get(file)).layer(axum::middleware::from_fn(check))
 }
 
-#[test]
-fn a_mount_of_the_hub_stays_on_its_commit_and_keeps_its_token_from_the_cdn() -> Result<()> {
-    let download = |Segments(commit): Segments<String>, headers: HeaderMap| async move {
+/// Serves [`private_hub`] and its CDN until the runtimes are dropped. Returns its URL too.
+pub(crate) fn serve_hub(state: &'static HubState) -> Result<([tokio::runtime::Runtime; 2], String)> {
+    let download = move |Segments(commit): Segments<String>, headers: HeaderMap| async move {
         assert!(!headers.contains_key(AUTHORIZATION) && headers[RANGE] == "bytes=0-39");
-        DOWNLOADS.fetch_add(1, Relaxed);
+        state.downloads.fetch_add(1, Relaxed);
         (StatusCode::PARTIAL_CONTENT, [(CONTENT_RANGE, "bytes 0-39/40")], commit)
     };
-    let (_cdn, cdn) = serve(Router::new().route("/{commit}", get(download)))?;
-    let ((_hub, hub), cluster) = (serve(private_hub(cdn))?, cluster()?);
+    let (cdn, url) = serve(Router::new().route("/{commit}", get(download)))?;
+    let (hub, url) = serve(private_hub(url, state))?;
+    Ok(([cdn, hub], url))
+}
+
+#[test]
+fn a_mount_of_the_hub_stays_on_its_commit_and_keeps_its_token_from_the_cdn() -> Result<()> {
+    let state: &HubState = Box::leak(Box::default());
+    let ((_hub, hub), cluster) = (serve_hub(state)?, cluster()?);
     let options = [&*cluster.option(), "prefetch=off", "workers_only"];
     let mount =
         |token| Mount::start("hf://org/model@refs%2Fpr%2F1", &options, &[("HF_ENDPOINT", &hub), ("HF_TOKEN", token)]);
     crate::snapshots::assert_fails(mount("wrong"), "set HF_TOKEN");
     let (one, other, commit) = (mount("hf_test")?, mount("hf_test")?, |n| format!("{n:040}"));
     assert_eq!([read(one.path.join("first"))?, read(other.path.join("first"))?], [commit(1), commit(1)]);
-    assert_eq!(DOWNLOADS.load(Relaxed), 1);
-    COMMIT.store(2, Relaxed);
+    assert_eq!(state.downloads.load(Relaxed), 1);
+    state.commits.store(1, Relaxed);
     one.kill_server();
     let later = mount("hf_test")?;
     assert_eq!([read(one.path.join("second"))?, read(later.path.join("second"))?], [commit(1), commit(2)]);

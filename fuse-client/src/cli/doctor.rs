@@ -119,7 +119,7 @@ fn findings(probe: &Result<KernelFeatures>) -> Vec<Finding> {
         ),
         finding(
             k.expire_only,
-            "a name that others have changed is looked up again at its next use (EXPIRE_ONLY)",
+            "the kernel can cache names, except on strict read-write mounts (EXPIRE_ONLY)",
             "no EXPIRE_ONLY (Linux 6.2): each use of a name costs a request on strict mounts, and one a second on others",
         ),
         finding(
@@ -243,12 +243,11 @@ fn print(r: &DoctorReport) {
     }
     if let Some(o) = &r.origin {
         println!("origin {}", o.source);
-        println!(
-            "  listing {:.1} ms, one stream {}/s ({} read)",
-            o.latency_ms,
-            show_bytes(o.bandwidth as u64),
-            show_bytes(o.sampled_bytes)
-        );
+        let stream = match o.sampled_bytes {
+            0 => "no file to measure a stream with".into(),
+            bytes => format!("one stream {}/s ({} read)", show_bytes(o.bandwidth as u64), show_bytes(bytes)),
+        };
+        println!("  listing {:.1} ms, {stream}", o.latency_ms);
         println!("  {}", o.advice);
     }
 }

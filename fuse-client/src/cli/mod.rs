@@ -141,7 +141,7 @@ pub struct MountArgs {
     /// An existing directory
     pub mountpoint: PathBuf,
     /// Mount options, comma separated; may be repeated
-    #[arg(short = 'o', value_name = "OPTIONS")]
+    #[arg(short = 'o', long = "option", value_name = "OPTIONS")]
     pub options: Vec<String>,
     /// Stay in the foreground; SIGTERM or SIGINT unmounts
     #[arg(short, long)]
@@ -197,7 +197,7 @@ pub struct SupervisorArgs {
 #[derive(Debug, Args)]
 pub struct SidecarArgs {
     /// Directory that this container shares with the volumes
-    #[arg(long, value_name = "DIR", env = "EFC_RUN_DIR", default_value = "/run/efc")]
+    #[arg(long = "run-dir", alias = "dir", value_name = "DIR", env = "EFC_RUN_DIR", default_value = "/run/efc")]
     dir: PathBuf,
     /// Only check whether all volumes are being served
     #[arg(long)]
@@ -300,7 +300,7 @@ pub struct DoctorArgs {
     /// A source whose latency and bandwidth should be measured
     pub source: Option<String>,
     /// Options of the source, as for `efc mount`
-    #[arg(short = 'o', value_name = "OPTIONS")]
+    #[arg(short = 'o', long = "option", value_name = "OPTIONS")]
     pub options: Vec<String>,
     /// Output format
     #[arg(long = "output", value_enum, default_value = "table")]

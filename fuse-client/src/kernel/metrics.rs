@@ -114,8 +114,8 @@ impl Metrics {
 
     fn failed(&self, op: FuseOp, errno: Errno) {
         // These are not failures. A missing name is a normal lookup result, and ENOSYS only makes
-        // the kernel stop sending an operation.
-        if errno == Errno::ENOSYS || (op == FuseOp::Lookup && errno == Errno::ENOENT) {
+        // the kernel stop sending an operation. Python asks whether each file is a terminal.
+        if errno == Errno::ENOSYS || errno == Errno::ENOTTY || (op == FuseOp::Lookup && errno == Errno::ENOENT) {
             return;
         }
         let mut errors = self.errors.lock();

@@ -143,8 +143,7 @@ fn cache_too_small(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
     let evicted = misses.iter().filter(|(_, miss)| *miss == Miss::Evicted).count();
     let percent = 100 * evicted / misses.len();
     let text = format!("The data does not fit in the cache: {percent}% of the latest misses had been fetched before.");
-    let cure =
-        "Add workers, or give them more `--memory` or `--disk`. If they have free space, check the dataset's `--ttl`.";
+    let cure = "Add workers, or give them more `--cache-memory` or `--cache-dir`. If they have free space, check the dataset's `--ttl`.";
     (evicted >= EVIDENCE_MIN && percent >= 20).then_some(("cache-too-small", text, cure))
 }
 
@@ -168,7 +167,7 @@ fn slow_hits(fetches: &[FetchTrace]) -> Option<Finding> {
         true => (
             "slow-disk",
             format!("The cache disks are slow: a hit takes {shown}."),
-            "Give the workers faster disks or more `--memory`.",
+            "Give the workers faster disks or more `--cache-memory`.",
         ),
         false => (
             "slow-ring",

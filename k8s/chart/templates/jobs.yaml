@@ -65,7 +65,7 @@ spec:
                 capabilities: {drop: [ALL]}
               resources:
                 requests: {cpu: 10m, memory: 64Mi}
-                limits: {memory: {{ .memory }}}
+                limits: {memory: {{ .memoryLimit | default .memory | replace "iB" "i" }}}
               volumeMounts:
                 - {name: admin, mountPath: /etc/efc/admin}
                 {{- range $i, $secret := .secrets }}

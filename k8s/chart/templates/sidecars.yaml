@@ -160,7 +160,7 @@ spec:
           {{- include "efc.image" . | nindent 10 }}
           args:
             - inject
-            - --certificate=/etc/efc/tls
+            - --tls=/etc/efc/tls
             - --container=/etc/efc/container/sidecar.json
             - --log-level={{ .Values.logLevel }}
           ports: [{name: https, containerPort: 8443}]

@@ -9,6 +9,7 @@
 
 use efc_catalog::warm::part_of;
 use efc_common::source::{self, Secret, SecretRef, SourceSpec, StaticKeys};
+use efc_common::spelling::did_you_mean;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::options::PodLabels;
 use efc_fuse::spec::{Orchestrator, ResolvedSource, Submount};
@@ -225,10 +226,9 @@ fn unknown(name: &str) -> Error {
         )
     } else {
         let all: Vec<&str> = source::OPTIONS.iter().filter(|o| !o.help.is_empty()).map(|o| o.name).collect();
-        format!(
-            "option `{name}` is unknown; valid options are access-key, secret-key, session-token, {}",
-            all.join(", ")
-        )
+        let all = [&["access-key", "secret-key", "session-token"], &all[..]].concat();
+        let cure = did_you_mean(name, &all, &format!("valid options are {}", all.join(", ")));
+        format!("option `{name}` is unknown; {cure}")
     };
     Error::new(Kind::Invalid, text)
 }
@@ -319,5 +319,14 @@ mod tests {
     fn invalid_or_missing_config_is_rejected() {
         assert!(RuntimeConfig::parse("{\"mounts\":3}").is_err_and(|e| e.is(Kind::Corrupt)));
         assert!(RuntimeConfig::read(Path::new("/none")).is_err_and(|e| e.is(Kind::NotFound)));
+    }
+
+    #[test]
+    fn fuzz_fluid() {
+        efc_samples::fuzz(&[include_str!("golden/config.json"), include_str!("golden/runtime.json")], |bytes| {
+            let mounts =
+                RuntimeConfig::parse(&String::from_utf8_lossy(bytes)).into_iter().flat_map(|config| config.mounts);
+            mounts.for_each(|mount| _ = (mount.source(), mount.part_of("/a/b")));
+        });
     }
 }

@@ -228,7 +228,7 @@ fn worker(raw_options: &str) -> Result<()> {
     let tier = match option(raw_options, "tmpfs") {
         // Fluid asks for tmpfs, but files in the host's tmpfs would remain after the worker moves
         // away. Use the worker's own memory instead.
-        Some(_) => vec![format!("--memory={bytes}")],
+        Some(_) => vec![format!("--cache-memory={bytes}")],
         // Fluid gives all workers on a host the same directory, so each uses its own subdirectory.
         None => disk(&Path::new(&needed("cache_media")?).join(TIER).join(&name), bytes)?,
     };
@@ -257,7 +257,7 @@ fn disk(dir: &Path, bytes: u64) -> Result<Vec<String>> {
         };
         error.with("cache_media", dir.display())
     })?;
-    Ok(vec!["--memory=0".into(), format!("--disk={}:{bytes}", dir.display())])
+    Ok(vec!["--cache-memory=0".into(), format!("--cache-dir={}:{bytes}", dir.display())])
 }
 
 /// Returns the address of a reachable master, if any worker knows one. Queries several workers
@@ -371,7 +371,7 @@ mod tests {
         let cache_dir = dir.path().join("tier_dadi/demo-worker-0");
         assert_eq!(
             disk(&cache_dir, capacity("15").expect("size")).expect("disk")[1],
-            format!("--disk={}:16106127360", cache_dir.display())
+            format!("--cache-dir={}:16106127360", cache_dir.display())
         );
         assert!(cache_dir.is_dir());
     }

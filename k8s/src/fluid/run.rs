@@ -221,16 +221,16 @@ fn worker(
             let bytes = fs_size(dir)?.filter(|fs_size| *fs_size > 0).map_or(quota, |fs_size| quota.min(fs_size));
             // A worker has only one memory tier, so further MEM levels are treated as disks.
             if level.medium_type == "MEM" && !std::mem::replace(&mut has_memory, true) {
-                args.push(format!("--memory={bytes}:{}", dir.display()));
+                args.push(format!("--cache-memory={bytes}:{}", dir.display()));
             } else {
                 // Other workers on this node may have been given the same directory.
                 let own = dir.join(&pod.namespace).join(&pod.name);
-                args.push(format!("--disk={}:{bytes}", own.display()));
+                args.push(format!("--cache-dir={}:{bytes}", own.display()));
             }
         }
     }
     if !has_memory && !component.options.contains_key("memory") {
-        args.push("--memory=0".into());
+        args.push("--cache-memory=0".into());
     }
     args.extend(flags(&component.options));
     Ok(args)
@@ -318,7 +318,7 @@ mod tests {
             args("worker", "demo-worker-0", "").join(" "),
             format!(
                 "worker --listen=0.0.0.0:7100 --http=0.0.0.0:7101 --id=demo-worker-0 --advertise=demo-worker-0.svc-demo-worker \
-                 --master={} --memory=4294967296:/dev/shm --disk=/a/ns/demo-worker-0:1073741824 --disk=/b/ns/demo-worker-0:50000000000 --allow-local-sources",
+                 --master={} --cache-memory=4294967296:/dev/shm --cache-dir=/a/ns/demo-worker-0:1073741824 --cache-dir=/b/ns/demo-worker-0:50000000000 --allow-local-sources",
                 masters.join(",")
             )
         );
@@ -360,8 +360,8 @@ mod tests {
         assert_eq!(
             run(cache, "worker", "photos-worker-0"),
             "worker --listen=0.0.0.0:7100 --http=0.0.0.0:7101 --id=photos-worker-0 --advertise=photos-worker-0.svc-photos-worker \
-             --master=photos-master-0.svc-photos-master:7480 --memory=209715200:/dev/shm \
-             --disk=/etc/fluid/mount/tiered-store/level-1-index-0-hostpath/default/photos-worker-0:1073741824"
+             --master=photos-master-0.svc-photos-master:7480 --cache-memory=209715200:/dev/shm \
+             --cache-dir=/etc/fluid/mount/tiered-store/level-1-index-0-hostpath/default/photos-worker-0:1073741824"
         );
         assert_eq!(
             run(cache, "client", "photos-client-x"),

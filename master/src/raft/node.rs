@@ -386,5 +386,5 @@ fn raft_config(tuning: &Tuning) -> Result<Config> {
     };
     config
         .validate()
-        .map_err(|e| Error::new(Kind::Invalid, "--election-ms must be above 3 times --heartbeat-ms").caused_by(e))
+        .map_err(|e| Error::new(Kind::Invalid, "--election must be above 3 times --heartbeat").caused_by(e))
 }

@@ -19,6 +19,8 @@ mod command;
 pub(crate) mod dataset;
 mod replicas;
 mod ring_log;
+#[cfg(test)]
+mod samples;
 mod share;
 mod snapshot;
 #[cfg(test)]

@@ -59,7 +59,7 @@ pub(super) async fn set(
     call(rpc, AclProcedure::Setacl, &w).await.map(drop)
 }
 
-fn decode(r: &mut Reader) -> Result<Option<Acl>> {
+pub(in crate::nfs) fn decode(r: &mut Reader) -> Result<Option<Acl>> {
     let (_total, count) = (r.u32()?, r.u32()? as usize);
     if count > RULES_MAX {
         return Err(garbled("an ACL is too long"));

@@ -45,7 +45,7 @@ pub(super) fn after_change(r: &mut Reader) -> Result<Option<Stat>> {
     attributes(r)
 }
 
-pub(super) fn decode_read(mut r: Reader, requested: u32) -> Result<ReadReply> {
+pub(in crate::nfs) fn decode_read(mut r: Reader, requested: u32) -> Result<ReadReply> {
     let (attributes, count, eof) = (attributes(&mut r)?, r.u32()?, r.bool()?);
     let data = r.opaque(requested as usize)?;
     if data.len() != count as usize {
@@ -54,7 +54,7 @@ pub(super) fn decode_read(mut r: Reader, requested: u32) -> Result<ReadReply> {
     Ok(ReadReply { attributes, data, eof })
 }
 
-pub(super) fn decode_list(mut r: Reader, from: DirCursor) -> Result<ReaddirReply> {
+pub(in crate::nfs) fn decode_list(mut r: Reader, from: DirCursor) -> Result<ReaddirReply> {
     attributes(&mut r)?;
     ReaddirReply::decode(&mut r, from, |r| {
         // Accept any length, so that an overlong name is hidden instead of failing the listing.
@@ -63,7 +63,7 @@ pub(super) fn decode_list(mut r: Reader, from: DirCursor) -> Result<ReaddirReply
     })
 }
 
-pub(super) fn decode_create(mut r: Reader) -> Result<CreateReply> {
+pub(in crate::nfs) fn decode_create(mut r: Reader) -> Result<CreateReply> {
     let handle = r.bool()?.then(|| handle(&mut r)).transpose()?;
     Ok(CreateReply { handle, attributes: attributes(&mut r)?, parent_attributes: after_change(&mut r)? })
 }
@@ -137,7 +137,6 @@ fn wire_time(t: Time) -> nfstime3 {
 mod tests {
     use super::*;
     use crate::nfs::xdr::words;
-    use proptest::prelude::*;
 
     #[test]
     fn read_data_is_a_slice_of_the_frame() {
@@ -158,14 +157,5 @@ mod tests {
     fn out_of_range_times_are_clamped() {
         let at = |secs| wire_time(Time { secs, nanos: 5 });
         assert_eq!((at(-1).seconds, at(7).seconds, at(7).nseconds, at(1 << 33).seconds), (0, 7, 5, u32::MAX));
-    }
-
-    proptest! {
-        #[test]
-        fn decoding_arbitrary_replies_never_panics(list in proptest::collection::vec(prop_oneof![0u32..3, any::<u32>()], 0..80)) {
-            let _ = decode_list(words(&list), DirCursor::default());
-            let _ = decode_read(words(&list), 64);
-            let _ = decode_create(words(&list));
-        }
     }
 }

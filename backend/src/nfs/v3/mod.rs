@@ -1,6 +1,6 @@
 //! NFS version 3 (RFC 1813), on the codecs of `nfs3_types`.
 
-mod acl;
+pub(super) mod acl;
 pub(super) mod codec;
 pub(super) mod mount;
 

@@ -108,7 +108,7 @@ async fn exports(service: &RpcClient) -> Result<Vec<String>> {
     decode_exports(&mut r)
 }
 
-fn decode_exports(r: &mut Reader) -> Result<Vec<String>> {
+pub(in crate::nfs) fn decode_exports(r: &mut Reader) -> Result<Vec<String>> {
     let mut found = Vec::new();
     while r.bool()? {
         found.push(String::from_utf8_lossy(&r.opaque(MNTPATHLEN)?).into_owned());

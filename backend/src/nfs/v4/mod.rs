@@ -348,3 +348,10 @@ impl Protocol for Nfs4 {
         Ok((stat(&mut results), verifier))
     }
 }
+
+/// Runs each decoder of this module on a copy of a reply.
+#[cfg(test)]
+pub(super) fn decode_as_everything(reply: impl Fn() -> Reader) {
+    _ = (acl::decode(&mut reply()), attributes::Values::decode(&mut reply()), skip_opened(&mut reply()));
+    _ = compound::Results::new(reply()).and_then(|mut results| compound::locator(results.of(Op::Getfh)?));
+}

@@ -6,3 +6,4 @@ mod harness;
 mod leases;
 mod members;
 mod recovery;
+mod sample;

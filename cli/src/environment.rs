@@ -1,0 +1,56 @@
+//! Checks EFC's environment variables. A misspelt one would otherwise be ignored in silence, and a
+//! mount without `EFC_MASTER` starts a cluster of its own.
+
+use efc_common::cli::LogArgs;
+use efc_common::spelling::closest;
+use std::env;
+
+/// The variables that users set.
+pub(crate) const VARIABLES: [&str; 10] = [
+    "EFC_AUTHORITY",
+    "EFC_EVENTS_TOKEN",
+    efc_common::hedge::AFTER_VARIABLE,
+    "EFC_INSECURE",
+    LogArgs::VARIABLE,
+    "EFC_MASTER",
+    "EFC_NODE_ID",
+    "EFC_PKI",
+    "EFC_RUN_DIR",
+    "EFC_TOKEN",
+];
+
+/// Returns the variable that `name` is a misspelling of.
+fn meant_by(name: &str) -> Option<&'static str> {
+    let known = VARIABLES.iter().filter_map(|variable| variable.strip_prefix("EFC_"));
+    closest(name.strip_prefix("EFC_").filter(|_| !VARIABLES.contains(&name))?, known)
+}
+
+/// Warns of misspelt variables, and copies the old `EFC_LOG` to its new name.
+///
+/// # Safety
+/// The process must have only one thread.
+pub(crate) unsafe fn check() {
+    for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        if let Some(meant) = meant_by(&name).filter(|meant| env::var_os(format!("EFC_{meant}")).is_none()) {
+            eprintln!("efc: warning: the variable {name} has no effect; did you mean EFC_{meant}?");
+        }
+    }
+    if let (None, Some(filter)) = (env::var_os(LogArgs::VARIABLE), env::var_os("EFC_LOG")) {
+        // SAFETY: the caller guarantees that no other thread reads the environment.
+        unsafe { env::set_var(LogArgs::VARIABLE, filter) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_near_misses_are_reported() {
+        assert_eq!(["EFC_MASTERS", "EFC_LOGLEVEL"].map(meant_by), [Some("MASTER"), Some("LOG_LEVEL")]);
+        // Kubernetes sets the second one for a Service called efc-master.
+        for name in ["EFC_MASTER", "EFC_MASTER_PORT", "EFC_LOG", "EFC_BIN", "EFC_SERVER", "MASTER"] {
+            assert_eq!(meant_by(name), None, "{name}");
+        }
+    }
+}
