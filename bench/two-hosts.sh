@@ -30,7 +30,7 @@ issue() {
   done
 }
 
-# Rotates the authority in a loop, following the procedure in docs/SECURITY.md.
+# Rotates the authority in a loop, following the procedure in docs/guides/security.md.
 replace() {
   cd "$dir"
   while sleep 1; do

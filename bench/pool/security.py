@@ -13,7 +13,7 @@ def crc32c(data, crc=0xFFFFFFFF):
 
 
 def ask(host, certificate, store, prefix, secret, requests):
-    """Sends frames (docs/FORMATS.md) straight to a worker: with `certificate`, or else as `nobody` over the
+    """Sends frames (docs/reference/formats.md) straight to a worker: with `certificate`, or else as `nobody` over the
     host's loopback. It holds no valid keys for the store. Returns the last reply."""
     def varint(n): return bytes([n]) if n < 128 else bytes([n & 127 | 128]) + varint(n >> 7)
 

@@ -1,9 +1,9 @@
 //! Holds the files that mounts on other hosts have closed but not yet uploaded (decision 0041).
 //!
 //! Each replica set has a directory below `replicas` in the first disk tier (see
-//! `docs/FORMATS.md`). A file there counts only once its record exists, which is written after its
-//! data is durable. Replicas are never evicted. They take up to a quarter of that tier from the
-//! cache.
+//! `docs/reference/formats.md`). A file there counts only once its record exists, which is written
+//! after its data is durable. Replicas are never evicted. They take up to a quarter of that tier
+//! from the cache.
 //!
 //! All functions of this file block. [`orphans`] uploads the sets of dead mounts.
 

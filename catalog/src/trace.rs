@@ -1,8 +1,8 @@
 //! Records what a job has read, so that a later run can fetch exactly that first (decision 0033).
 //!
 //! A trace is a file at the root of its source, where every node finds it. It names paths and not
-//! versions, so an outdated trace only fetches some of today's data. `docs/FORMATS.md` has the
-//! format.
+//! versions, so an outdated trace only fetches some of today's data. `docs/reference/formats.md`
+//! has the format.
 
 use crate::{Walker, target::WarmTarget};
 use bytes::Bytes;

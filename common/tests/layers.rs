@@ -1,4 +1,5 @@
-//! Checks that the crates depend on each other in one direction, as `docs/ARCHITECTURE.md` shows.
+//! Checks that the crates depend on each other in one direction, as `docs/design/architecture.md`
+//! shows.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -200,7 +200,7 @@ impl Pki {
         ["admin", "master", "worker", "client", "read-only"].iter().try_for_each(|role| self.issue(role, role))
     }
 
-    /// Replaces the authority and all certificates as described in docs/SECURITY.md. Calls
+    /// Replaces the authority and all certificates as described in docs/guides/security.md. Calls
     /// `between` after each of the three steps.
     ///
     /// # Errors

@@ -20,7 +20,7 @@ logLevel: info
 # Selects who issues the certificates with which masters, workers and mounts authenticate:
 #   helm          Helm issues them during installation. They are valid for ten years.
 #   cert-manager  cert-manager issues and renews them.
-#   manual        You create the Secrets beforehand (see docs/SECURITY.md).
+#   manual        You create the Secrets beforehand (see docs/guides/security.md).
 # Do not use `helm` with tools that render the chart without cluster access, such as Argo CD. Every
 # render would create new certificates.
 certificates: helm
@@ -51,7 +51,7 @@ backup:
   # Instead of a Secret: a service account with a cloud role (IRSA or RRSA). Add secret=oidc above.
   serviceAccount: ""
 
-# Runs `efc sync` on a schedule (see docs/SYNC.md). The workers copy the files. For example:
+# Runs `efc sync` on a schedule (see docs/guides/sync.md). The workers copy the files. For example:
 #   images:
 #     schedule: "0 * * * *"
 #     args: [dataset://images, --mirror, --delete]
@@ -61,7 +61,7 @@ backup:
 #     memoryLimit: 2Gi
 syncs: {}
 
-# Serves the datasets over S3 and WebHDFS on port 7490 (see docs/GATEWAY.md).
+# Serves the datasets over S3 and WebHDFS on port 7490 (see docs/guides/gateway.md).
 gateway:
   replicas: 0
   # The name of a Secret of type kubernetes.io/tls. Without one, set noTls.

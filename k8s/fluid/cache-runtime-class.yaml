@@ -3,7 +3,7 @@
 # determine how much memory the workers use.
 #
 # The certificates come from the Secrets efc-pki-ROLE in the dataset's namespace (see
-# docs/SECURITY.md). Without these Secrets, connections are not encrypted.
+# docs/guides/fluid.md). Without these Secrets, connections are not encrypted.
 apiVersion: data.fluid.io/v1alpha1
 kind: CacheRuntimeClass
 metadata:

@@ -1,5 +1,5 @@
 //! Translates volumes that were written for Alibaba Cloud's OSS, NAS and StrmVol drivers. Users can
-//! then migrate by changing only the driver name in their YAML (see `docs/KUBERNETES.md`).
+//! then migrate by changing only the driver name in their YAML (see `docs/guides/alibaba.md`).
 //!
 //! Attribute names are case-insensitive, as in those drivers. Attributes that only tune those
 //! drivers are ignored. Attributes that affect which files are visible, or to whom, are translated

@@ -10,7 +10,7 @@ use std::str::FromStr;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 /// The memory that a mount needs for each file known to the kernel (see `memory=` in
-/// `docs/OPERATIONS.md`).
+/// `docs/guides/sizing.md`).
 const NAME_BYTES: u64 = 300;
 /// The lower bounds for `memory=` and `staging_size=`, which equal their defaults.
 const MEMORY_MIN: u64 = GIB;

@@ -17,7 +17,7 @@
 //! granule (16 KiB), and `Listing` has `bulk_sum`.
 //!
 //! The decoder checks every length before allocating, and verifies the checksum before decoding the
-//! message. `docs/FORMATS.md` also describes this format.
+//! message. `docs/reference/formats.md` also describes this format.
 
 use crate::data;
 use bytes::{Bytes, BytesMut};

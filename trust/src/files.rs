@@ -296,7 +296,11 @@ impl Trust {
             loaded.warned = Some(Instant::now());
             let days = left.as_secs() / DAY_SECS;
             let state = if left.is_zero() { "has expired" } else { "expires soon" };
-            tracing::warn!(dir = %dir.display(), days, "the certificate {state}: renew it, see docs/SECURITY.md");
+            tracing::warn!(
+                dir = %dir.display(),
+                days,
+                "the certificate {state}: renew it, see docs/guides/security.md"
+            );
         }
         Some(loaded.configs.clone())
     }

@@ -3,7 +3,7 @@
 //! A tier stores each segment (256 KiB of a file) in a numbered slot. Each granule (16 KiB of a
 //! segment) is encrypted separately, so that a small read does not decrypt the whole segment.
 //! Encryption does not change a segment's length or offset. The salt and authentication tags of
-//! each slot are stored in a separate `tags` file (see `docs/FORMATS.md`).
+//! each slot are stored in a separate `tags` file (see `docs/reference/formats.md`).
 //!
 //! Each dataset has a secret, which comes from the masters and is never written to the worker's
 //! disks. A stolen disk is therefore unreadable, and so is the cached data of a deleted dataset.

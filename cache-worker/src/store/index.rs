@@ -1,7 +1,7 @@
 //! The index file, which lets a tier recover its segments after a restart.
 //!
 //! A tier's data file (its slab) is divided into slots of one segment each. The index has one
-//! fixed-size record per slot. See `docs/FORMATS.md` for the layout.
+//! fixed-size record per slot. See `docs/reference/formats.md` for the layout.
 //!
 //! A record must be written after its data, and cleared before its slot is freed or reused. A
 //! killed process therefore never leaves a record without data. It may leave data without a record,

@@ -6,7 +6,7 @@
 //!
 //! A [`SnapshotBuilder`] lists the source (`scan`), sorts the result on disk (`sort`) and cuts it
 //! into pages (`writer`). A [`SnapshotBackend`] then shows the index like any other origin.
-//! `docs/FORMATS.md` describes the bytes.
+//! `docs/reference/formats.md` describes the bytes.
 
 mod backend;
 mod build;

@@ -1,5 +1,5 @@
 //! `efc backup` and `efc restore`: save the masters' state to a file or a bucket, and load it into
-//! new masters. `docs/FORMATS.md` describes the file.
+//! new masters. `docs/reference/formats.md` describes the file.
 
 use crate::context::{Context, StoreArgs};
 use crate::output::ago;

@@ -1,4 +1,5 @@
-//! Tests the freshness guarantees of docs/SEMANTICS.md while another program changes the bucket.
+//! Tests the freshness guarantees of docs/reference/semantics.md while another program changes the
+//! bucket.
 
 use efc_e2e::{Cluster, Mount, Source, WorkerSpec, s3_with_bucket, within};
 use efc_testkit::assert_in_time;

@@ -284,7 +284,7 @@ impl Systemd {
 fn systemd_keeps_a_mount_whose_processes_are_killed() {
     let cluster =
         Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }]).expect("cluster");
-    // This is the unit from docs/OPERATIONS.md.
+    // This is the unit from docs/guides/mounts.md.
     let unit = format!(
         "[Service]\nType=notify\nRestart=on-failure\nKillMode=mixed\nFileDescriptorStoreMax=4096\nEnvironment=FDSTORE=4096\nEnvironment=EFC_RUN_DIR=%t\nExecStart={} mount --foreground file://@/source @/mnt -o rw,{} --log-file=@/log\n",
         program("efc").expect("program").display(),

@@ -552,7 +552,7 @@ fn an_ordinary_user_of_the_host_needs_a_certificate_to_use_the_cache() -> Result
     })
 }
 
-/// Follows the procedure in docs/SECURITY.md.
+/// Follows the procedure in docs/guides/security.md.
 #[test]
 fn the_authority_can_be_replaced_without_downtime() -> Result<()> {
     let (_lan, mut cluster) = cluster()?;

@@ -177,7 +177,7 @@ fn synced_files_survive_a_killed_mount() {
     for i in 0..50u8 {
         assert_eq!(s.get("b", format!("f{i}")).expect("synced"), vec![i; 5000]);
     }
-    assert!(s.get("b", "late").is_none(), "an unsynced file should be lost (see docs/SEMANTICS.md)");
+    assert!(s.get("b", "late").is_none(), "an unsynced file should be lost (see docs/reference/semantics.md)");
 }
 
 /// A file that one mount has closed is readable on another, even if its upload is still pending.

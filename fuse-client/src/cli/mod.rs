@@ -81,7 +81,7 @@ pub enum MountCommand {
     Supervisor(SupervisorArgs),
     /// Serve this pod's volumes from an unprivileged container
     #[command(after_help = "If a volume has the attribute sidecar: \"true\", the CSI driver mounts it and this \
-            command serves it. They communicate through the pod's emptyDir `efc-sidecar`. docs/KUBERNETES.md \
+            command serves it. They communicate through the pod's emptyDir `efc-sidecar`. docs/guides/kubernetes.md \
             has an example.\n\nExamples:\n  efc sidecar\n  efc sidecar --check     exit code 0 when all volumes \
             are served, for a startup probe")]
     Sidecar(SidecarArgs),

@@ -1,4 +1,4 @@
-//! The web dashboard (see `docs/DASHBOARD.md`).
+//! The web dashboard (see `docs/guides/dashboard.md`).
 //!
 //! `web` authenticates the visitor, `pages` renders the pages, and `actions` handles the forms that
 //! change something. `efc top` and `efc why` request the same pages as JSON.

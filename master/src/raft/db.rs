@@ -1,5 +1,5 @@
-//! The master's RocksDB database. `docs/FORMATS.md` describes the byte layout. The column families
-//! are:
+//! The master's RocksDB database. `docs/reference/formats.md` describes the byte layout. The column
+//! families are:
 //!
 //! - `log`: Raft entries, keyed by big-endian index.
 //! - `meta`: the identity, the vote, and the last committed and purged log ids.

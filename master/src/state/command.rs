@@ -1,8 +1,8 @@
 //! The commands that change the replicated state, and their outcomes.
 //!
 //! Commands are stored in the Raft log. Variants and fields may therefore only be added, never
-//! renamed or removed, and new fields need a default (`docs/FORMATS.md`). The leader puts any
-//! timestamps and random values into the command, so that applying it is deterministic.
+//! renamed or removed, and new fields need a default (`docs/reference/formats.md`). The leader puts
+//! any timestamps and random values into the command, so that applying it is deterministic.
 
 use super::backup::{Item, Progress};
 use super::{

@@ -115,7 +115,7 @@ pub struct Event {
 pub struct Diagnosis {
     #[prost(string, tag = "1")]
     pub dataset: ::prost::alloc::string::String,
-    /// One of the causes listed in docs/DASHBOARD.md.
+    /// One of the causes listed in docs/guides/dashboard.md.
     #[prost(string, tag = "2")]
     pub cause: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]

@@ -5,7 +5,7 @@
 //! each other, another program changes the origin, an operator refreshes paths, leases are
 //! recalled, sessions are lost, leaders change and mount processes die.
 //!
-//! The test checks the promises of `docs/SEMANTICS.md`:
+//! The test checks the promises of `docs/reference/semantics.md`:
 //!
 //! - No answer is older than the mount's consistency, its own changes and its refreshes allow.
 //! - Every change succeeds once, and reaches the origin.

@@ -1,5 +1,6 @@
-//! Tests the failover promises in docs/SEMANTICS.md. It checks each kind of state, such as open
-//! files, locks and cached pages, against each way in which a mount's processes can be lost.
+//! Tests the failover promises in docs/reference/semantics.md. It checks each kind of state, such
+//! as open files, locks and cached pages, against each way in which a mount's processes can be
+//! lost.
 
 use super::live::{kill_and_await_successor, signal_and_await_successor};
 use super::read::embedded;

@@ -65,7 +65,8 @@ pub(super) fn act(address: &str, choice: u32, unique: u64, rng: &mut impl Rng) -
 pub(super) fn act_beside(root: &Path, choice: u32, unique: u64) -> Result<FileOp> {
     let (register, new) = (root.join(format!("reg{SWAPPED}")), root.join(format!("new{unique}")));
     if choice >= 12 {
-        // An open that coincides with the replacement can end in ESTALE (see SEMANTICS.md).
+        // An open that coincides with the replacement can end in ESTALE (see
+        // docs/reference/semantics.md).
         let reads = std::iter::repeat_with(|| std::fs::read(&register)).take(STALE_MAX);
         let mut others = reads.filter(|read| !read.as_ref().is_err_and(|e| e.kind() == StaleNetworkFileHandle));
         let bytes = others.next().context("the file stays stale")??;
