@@ -9,6 +9,7 @@ import hashlib
 import json
 import os
 import pathlib
+import re
 import shutil
 import signal
 import subprocess
@@ -18,7 +19,8 @@ import time
 from cluster import HERE, NODES, STATE, STORE, STORE_ROOT, Cluster, apply, get, is_ready, isolate, run, wait_for
 
 PROGRAM = pathlib.Path(sys.argv[1]).resolve()
-K8S = HERE.parent.parent / "k8s"
+ROOT = HERE.parent.parent
+K8S = ROOT / "k8s"
 MASTERS = [f"efc-master-{i}" for i in range(3)]
 ENDPOINT = f"endpoint={STORE}"
 # What users are promised.
@@ -157,6 +159,15 @@ class Test:
         """
         run("kubectl", "run", "script", "--image=efc.io/efc:old-root", "--restart=Never", "--command", "--", "bash", "-c", 'time bash -ec "$0"', script)
         wait_for("the script", TIMEOUT, lambda: "user 0 counted 3" in run("kubectl", "logs", "script"))
+
+    def follow_the_recipe_for_two_volumes(self):
+        page = (ROOT / "docs/guides/recipes/volumes.md").read_text()
+        script = "".join(re.findall(r"^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL))
+        keys = ["AWS_ACCESS_KEY_ID=first", "AWS_SECRET_ACCESS_KEY=first-secret"]
+        run("mc", "mb", "store/recipe")
+        run("env", "-C", ROOT, *keys, "BUCKET=recipe", f"ENDPOINT={STORE}", "IMAGE=efc.io/efc:old", "bash", "-exc", script, timeout=TIMEOUT)
+        assert run("mc", "cat", "store/recipe/shared/latest") == "two\n"
+        wait_for("the end of the mounts", TIMEOUT, lambda: not mount_processes())
 
     def start_applications_with_a_secret_a_dataset_and_a_role(self):
         efc("dataset", "create", "data", "s3://data", "-O", ENDPOINT)
@@ -299,6 +310,7 @@ def main():
         test.start_kubernetes,
         test.install_the_chart,
         test.run_a_script_like_fluids_in_the_image_for_root,
+        test.follow_the_recipe_for_two_volumes,
         test.start_applications_with_a_secret_a_dataset_and_a_role,
         test.change_the_secret,
         test.delete_two_masters,
