@@ -8,6 +8,7 @@ EFC = os.path.abspath(os.environ["EFC_BIN"])
 TOOLS = os.path.dirname(EFC)
 KiB, MiB, HUB = 1 << 10, 1 << 20, "10.9.0.254"
 SCENARIOS, gaps = {}, []
+ISOLATE = "setpriv --pdeathsig KILL unshare --mount --net --pid --fork --kill-child --mount-proc".split()
 
 
 def sh(command): subprocess.run(command, shell=True, check=True, stdout=subprocess.DEVNULL)
@@ -15,6 +16,13 @@ def thread(work, *args): threading.Thread(target=work, args=args, daemon=True).s
 def each(work, items): return list(ThreadPoolExecutor(len(items)).map(work, items))
 def quantile(values, q): return sorted(values)[int(q * (len(values) - 1))]
 def scenario(function): return SCENARIOS.setdefault(function.__name__, function)
+
+
+def start_hub():
+    """Prepares the namespaces that ISOLATE has made: the bridge between the hosts, and the stores' keys."""
+    sh("mount -t tmpfs none /run; mount -t sysfs none /sys; ip link set lo up")
+    sh(f"ip link add hub type bridge; ip addr add {HUB}/24 dev hub; ip link set hub up")
+    os.environ.update(AWS_ACCESS_KEY_ID="efckey", AWS_SECRET_ACCESS_KEY="efcsecret", NO_PROXY="*", no_proxy="*")
 
 
 def timed(work, *args):
@@ -152,7 +160,7 @@ class Host:
         """Mounts the dataset afresh, which also drops its page cache."""
         at, masters = f"/run/{store.name}", os.environ["EFC_MASTER"].replace(",", ";")
         return self.run(f"mkdir -p {at}; mountpoint -q {at} && {EFC} umount {at}; {EFC} mount dataset://{store.name} {at} "
-                        f"--log-file {self.dir}/mount.log -o 'master={masters},pki={self.dir}/client,staging={self.dir}/staging,{options}'", check=check)
+                        f"--log-file {self.dir}/mount-{store.name}.log -o 'master={masters},pki={self.dir}/client,staging={self.dir}/staging,{options}'", check=check)
 
     def read(self, store, files, pause=0):
         """Reads whole files past the page cache's old contents, and returns the seconds for each."""
@@ -181,11 +189,13 @@ def admin(command): return subprocess.check_output(f"{EFC} {command} --pki admin
 def small(count, size=100 * KiB): return {f"d{i // 1000}/f{i:05}": size for i in range(count)}
 
 
-def start_masters(masters):
+def start_masters(masters, only=None):
+    """Starts the masters of a group, or `only` some of them."""
+    only = only or masters
     peers = ",".join(f"{i}={m.ip}:7480" for i, m in enumerate(masters, 1))
-    for i, m in enumerate(masters, 1):
-        m.start("master", f"--node-id {i} --data-dir state --listen 0.0.0.0:7480 --peers {peers} --authority ../authority")
-    assert all(m.master.stdout.readline() for m in masters), "a master did not start"
+    for m in only:
+        m.start("master", f"--node-id {masters.index(m) + 1} --data-dir state --listen 0.0.0.0:7480 --peers {peers} --authority ../authority")
+    assert all(m.master.stdout.readline() for m in only), "a master did not start"
 
 
 def cluster(workers="--memory 256MiB", count=5, masters=1):

@@ -1,0 +1,194 @@
+"""The faults. Each method injects one, heals it and returns. EXCUSES lists the errors that they may cause."""
+
+import contextlib, os, signal, time
+
+from hosts import EFC, MiB, sh, start_masters
+from world import NAS, READ_ONLY, WRITABLE
+
+# Which failures docs/SEMANTICS.md allows: (fault, host, dataset, operation, error). The last four
+# are patterns, in which TARGET is the host that the fault hit. All other faults may only cause a
+# pause, because each outage is shorter than `retry_timeout` and `read_timeout`.
+CHANGES = "create|overwrite|patch|append|rename|delete|publish|increment|gateway put|gateway delete"
+EXCUSES = [
+    # "If a NAS has not confirmed a change when the lease ends, the call fails."
+    ("cut_host|cut_from_masters", "TARGET", "nfs", CHANGES, "EIO|HTTP 50[03]"),
+    ("stall_gateway", "TARGET", "nfs", "gateway (put|delete)", "HTTP 50[03]"),
+    # "If a process has lost a lock, its reads, writes, truncations and fsync fail with EIO."
+    ("cut_host|cut_from_masters", "TARGET", "nfs|s3", "increment", "EIO"),
+    # "If someone else has changed the object, the flush fails with ESTALE": the next lock holder.
+    ("cut_host|cut_from_masters", "TARGET", "s3", "increment", "ESTALE"),
+    # An open file outlives its replacement only while its mount can reach the masters.
+    ("cut_host|cut_from_masters", "TARGET", "nfs|s3", "follow", "ESTALE"),
+    # "If another strict mount needs the lease of a waiting change, that change can fail with EIO."
+    ("kill_nas|stall_nas", ".*", "nfs", CHANGES, "EIO|HTTP 50[03]"),
+    ("fill_nas", ".*", "nfs", CHANGES, "ENOSPC|HTTP 507"),
+    ("fill_staging", "TARGET", "s3", CHANGES, "ENOSPC|HTTP 507"),
+    ("kill_gateway", "TARGET", ".*", "gateway .*", "disconnected"),
+]
+
+
+def stall(pid, seconds):
+    """Suspends a process. A supervisor may have replaced it before the end."""
+    os.kill(pid, signal.SIGSTOP)
+    time.sleep(seconds)
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGCONT)
+
+
+def end(process, how=signal.SIGKILL, seconds=0):
+    """Ends a process, and lets some time pass without it."""
+    process.send_signal(how)
+    process.wait(60)
+    time.sleep(seconds)
+
+
+def fill(directory, seconds):
+    """Keeps a file system full, also when others free some of it."""
+    deadline = time.monotonic() + seconds
+    with open(f"{directory}/filler", "wb", 0) as filler:
+        while time.monotonic() < deadline:
+            space = os.statvfs(directory)
+            with contextlib.suppress(OSError):  # Nothing is free, or somebody was faster.
+                free = min(space.f_bavail * space.f_frsize, 32 * MiB)
+                os.posix_fallocate(filler.fileno(), filler.seek(0, os.SEEK_END), free)
+            time.sleep(0.02)
+    os.unlink(f"{directory}/filler")
+
+
+class Fault:
+    """One fault. All its choices are drawn at once, so that timing cannot change those of later ones."""
+
+    def __init__(self, kind, world, rng):
+        self.kind, self.world = kind, world
+        self.seconds = rng.choice((2, 6, 12, 20))  # Around the election, the lease and the ring's expiry.
+        self.mortal, self.master = rng.choice(world.hosts[1:]), rng.choice(world.masters[1:])
+        self.host, self.dataset = rng.choice(world.hosts), rng.choice(WRITABLE * 2 + READ_ONLY)
+        self.target, self.replaces = "", "nothing"
+        self.start, self.healed = time.monotonic(), float("inf")
+
+    def aim(self, host, replaces="nothing"):
+        """Records the host that is hit, and a pattern for its processes that may get a new pid."""
+        self.target, self.replaces = host.name, f"{host.name} ({replaces})"
+        return host
+
+    def pid(self, role):
+        """Returns a process of the chosen mount on the target."""
+        return self.world.processes()[f"{self.target} {role} {self.dataset}"]
+
+    def restart_master(self, host, how, seconds):
+        """Ends a master and starts it again."""
+        end(self.aim(host, "master").master, how, seconds)
+        start_masters(self.world.masters, [host])
+
+    def unplug(self, host):
+        """Drops all packets of a host."""
+        sh(f"ip link set {self.aim(host).name} nomaster")
+        time.sleep(self.seconds)
+        sh(f"ip link set {host.name} master hub")
+
+    def block(self, match):
+        """Drops some of the packets that arrive at a host."""
+        self.aim(self.host).cut(match)
+        time.sleep(self.seconds)
+        self.host.run("nft delete table ip cut")
+
+    def do_kill_mount(self):
+        self.aim(self.mortal, f"mount {self.dataset}")
+        os.kill(self.pid("mount"), signal.SIGKILL)
+
+    def do_kill_supervisor(self):
+        self.aim(self.mortal, f"supervisor {self.dataset}")
+        os.kill(self.pid("supervisor"), signal.SIGKILL)
+
+    def do_stall_mount(self):
+        self.aim(self.host)
+        self.seconds = 2  # Too short for a takeover.
+        stall(self.pid("mount"), self.seconds)
+
+    def do_hang_mount(self):
+        self.aim(self.mortal, f"mount {self.dataset}")
+        self.seconds = 8
+        stall(self.pid("mount"), self.seconds)
+
+    def do_upgrade_mounts(self):
+        for name in WRITABLE + READ_ONLY:
+            self.aim(self.mortal, "mount .*|supervisor .*").run(f"{EFC} upgrade /run/{name}")
+
+    def do_kill_worker(self):
+        end(self.aim(self.mortal, "worker").worker, seconds=self.seconds)
+        self.mortal.start_worker()
+
+    def do_stall_worker(self):
+        stall(self.aim(self.host).worker.pid, self.seconds)
+
+    def do_upgrade_cluster(self):
+        for host in self.world.masters[1:]:
+            self.restart_master(host, signal.SIGTERM, 0)
+            time.sleep(3)
+        for host, how in zip(self.world.hosts[1:], (signal.SIGUSR2, signal.SIGTERM)):
+            end(host.worker, how)
+            host.start_worker()
+        self.target, self.replaces = "", "m[12] master|n[12] worker"
+
+    def do_kill_master(self):
+        self.restart_master(self.master, signal.SIGKILL, self.seconds)
+
+    def do_kill_leader(self):
+        while (leader := self.world.leader()) is self.world.masters[0]:
+            stall(leader.master.pid, 6)  # This one must live, so let another take over first.
+            time.sleep(3)
+        self.restart_master(leader, signal.SIGKILL, self.seconds)
+
+    def do_stall_leader(self):
+        stall(self.aim(self.world.leader()).master.pid, self.seconds)
+
+    def do_kill_gateway(self):
+        host = self.aim(self.world.gateways[1], "gateway")
+        end(host.gateway, seconds=2)
+        self.world.start_gateway(host)
+
+    def do_stall_gateway(self):
+        stall(self.aim(self.world.gateways[self.host is not self.world.hosts[0]]).gateway.pid, self.seconds)
+
+    def do_cut_host(self):
+        self.unplug(self.host)
+
+    def do_cut_leader(self):
+        self.unplug(self.world.leader())
+
+    def do_cut_from_masters(self):
+        self.block("tcp sport 7480")
+
+    def do_cut_from_workers(self):
+        self.block("tcp sport 7100")
+
+    def do_kill_nas(self):
+        end(self.world.nas.process, seconds=self.seconds)
+        self.world.nas.start()
+
+    def do_stall_nas(self):
+        stall(self.world.nas.process.pid, self.seconds)
+
+    def do_kill_bucket(self):
+        end(self.world.bucket.process, seconds=self.seconds)
+        self.world.bucket.start()
+
+    def do_stall_bucket(self):
+        stall(self.world.bucket.process.pid, self.seconds)
+
+    def do_fill_cache(self):
+        host = self.aim(self.mortal, "worker")
+        fill(f"/proc/{host.pid}/root{host.dir}/disk", self.seconds)
+        end(host.worker, signal.SIGUSR2)  # A disk that has filled up stays out of use until a restart.
+        host.start_worker()
+
+    def do_fill_staging(self):
+        fill(f"/proc/{self.aim(self.host).pid}/root{self.host.dir}/staging", 20)  # Only large files go there.
+
+    def do_fill_nas(self):
+        for host in self.world.hosts:
+            host.run("rm -rf staging/unsent/*")  # The operator's duty after the previous time.
+        fill(NAS, self.seconds)
+
+
+KINDS = [name[3:] for name in vars(Fault) if name.startswith("do_")]
