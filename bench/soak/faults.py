@@ -5,14 +5,14 @@ import contextlib, os, signal, time
 from hosts import EFC, MiB, sh, start_masters
 from world import NAS, READ_ONLY, WRITABLE
 
-# Which failures docs/SEMANTICS.md allows: (fault, host, dataset, operation, error). The last four
+# Which failures docs/reference/semantics.md allows: (fault, host, dataset, operation, error). The last four
 # are patterns, in which TARGET is the host that the fault hit. All other faults may only cause a
 # pause, because each outage is shorter than `retry_timeout` and `read_timeout`.
 CHANGES = "create|overwrite|patch|append|rename|delete|publish|increment|gateway put|gateway delete"
 EXCUSES = [
-    # "If a NAS has not confirmed a change when the lease ends, the call fails."
-    ("cut_host|cut_from_masters", "TARGET", "nfs", CHANGES, "EIO|HTTP 50[03]"),
-    ("stall_gateway", "TARGET", "nfs", "gateway (put|delete)", "HTTP 50[03]"),
+    # "If the origin has not confirmed a change when the lease ends, the call fails."
+    ("cut_host|cut_from_masters", "TARGET", "nfs|s3", CHANGES, "EIO|HTTP 50[03]"),
+    ("stall_gateway", "TARGET", "nfs|s3", "gateway (put|delete)", "HTTP 50[03]"),
     # "If a process has lost a lock, its reads, writes, truncations and fsync fail with EIO."
     ("cut_host|cut_from_masters", "TARGET", "nfs|s3", "increment", "EIO"),
     # "If someone else has changed the object, the flush fails with ESTALE": the next lock holder.

@@ -1,7 +1,7 @@
 //! Defines all metrics and installs the Prometheus recorder.
 //!
-//! [`TABLE`] lists every metric that any EFC process exports. `docs/OPERATIONS.md` contains the
-//! same table, and a test checks that the two match.
+//! [`TABLE`] lists every metric that any EFC process exports. `docs/reference/metrics.md` is
+//! generated from it.
 
 pub use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 pub use metrics_exporter_prometheus::PrometheusHandle;

@@ -128,7 +128,10 @@ fn mount_of(kind: &str) -> anyhow::Result<(Mount, Box<dyn std::any::Any>)> {
         }
         "hf" => {
             let (servers, hub) = crate::stores::serve_hub(Box::leak(Box::default()))?;
-            return Ok((start("hf://org/model", "ro", &hub, &[("HF_TOKEN", "hf_test")])?, Box::new(servers)));
+            return Ok((
+                start("hf://org/model@refs%2Fpr%2F1", "ro", &hub, &[("HF_TOKEN", "hf_test")])?,
+                Box::new(servers),
+            ));
         }
         "az" => {
             let (store, sas) = (Emulator::azure()?, efc_testkit::emulators::azure_sas());
