@@ -1,6 +1,6 @@
 """Measures the memory and CPU time of a worker and a mount, for docs/guides/sizing.md.
 
-Run it as root, with release builds of `efc` and `efc-s3ro` in PATH. It prints JSON.
+`./run bench sizing` runs it. It needs root, and prints JSON.
 """
 
 import json

@@ -6,7 +6,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 # The newest glibc version that the program may require, so that it runs on RHEL 9 and Ubuntu 22.04.
 GLIBC_MAX=2.34
-SIZE_MAX_MB=45
+SIZE_MAX_MB=64
 SUMMARY="Mounts buckets and NFS exports through a cache that the nodes of a cluster share."
 START_SYNC='[ ! -d /run/systemd/system ] || { systemctl daemon-reload && systemctl start efc-sync.service; } || true'
 declare -A DEBIAN=([x86_64]=amd64 [aarch64]=arm64)

@@ -6,7 +6,7 @@ use std::io::{Read, Seek, Write};
 /// The environment variable that makes [`assert_documented`] write the page.
 const UPDATE: &str = "EFC_UPDATE_DOCS";
 
-/// Checks that the page `docs/reference/PAGE.md` has `text` between the lines
+/// Checks that a `page` in `docs/reference` has `text` between the lines
 /// `<!-- generated: PART -->` and `<!-- end -->`. If `EFC_UPDATE_DOCS` is set, writes it there.
 ///
 /// # Panics
