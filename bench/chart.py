@@ -1,6 +1,6 @@
-"""Draws the README's chart from a result of `./run bench jobs --json FILE`.
+"""Draws a chart from a result of `./run bench jobs --json FILE`.
 
-usage: python3 bench/chart.py FILE > docs/jobs.svg
+usage: python3 bench/chart.py FILE > jobs.svg
 """
 
 import json
