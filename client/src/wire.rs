@@ -475,15 +475,18 @@ impl ConnectionState {
 
     /// Returns `true` if the socket accepted all of `head`, and `false` if some of it was queued.
     fn write_or_queue(&self, out: &mut BytesMut, mut head: BytesMut) -> io::Result<bool> {
-        if out.is_empty() {
-            match self.half.try_write(&head) {
-                Ok(n) => head.advance(n),
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
-                Err(e) => return Err(e),
-            }
+        if !out.is_empty() {
+            out.extend_from_slice(&head);
+            return Ok(false);
         }
-        out.extend_from_slice(&head);
-        Ok(head.is_empty())
+        match self.half.try_write(&head) {
+            Ok(n) if n == head.len() => return Ok(true),
+            Ok(n) => head.advance(n),
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
+            Err(e) => return Err(e),
+        }
+        *out = head;
+        Ok(false)
     }
 
     async fn flush_loop(&self) {
@@ -495,13 +498,14 @@ impl ConnectionState {
         }
     }
 
+    /// Sends the queue and frees its buffer, which could otherwise keep megabytes for each worker.
     async fn flush_once(&self) -> io::Result<()> {
         loop {
             match &self.half {
                 WriteHalf::Tcp(w) => w.writable().await?,
                 WriteHalf::Unix(w) => w.writable().await?,
                 WriteHalf::Tls(w) => {
-                    let bytes = self.out.lock().split();
+                    let bytes = std::mem::take(&mut *self.out.lock());
                     let mut w = w.lock().await;
                     w.write_all(&bytes).await?;
                     return w.flush().await;
@@ -514,6 +518,7 @@ impl ConnectionState {
                 Err(e) => return Err(e),
             }
             if out.is_empty() {
+                *out = BytesMut::new();
                 return Ok(());
             }
         }

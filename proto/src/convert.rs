@@ -13,6 +13,12 @@ pub(crate) fn corrupt<T>(what: &'static str) -> Result<T> {
     Err(Error::new(Kind::Corrupt, what))
 }
 
+/// Copies a field that may be kept for long. A decoded field shares the stream's read buffer, so a
+/// key of 50 bytes would keep 8 KiB alive.
+pub(crate) fn detached(field: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(field)
+}
+
 pub(crate) fn required<T>(part: Option<T>, what: &'static str) -> Result<T> {
     part.ok_or_else(|| Error::new(Kind::Corrupt, what))
 }

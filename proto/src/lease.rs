@@ -9,7 +9,7 @@
 //! `_in` decode, and helpers that end in `_out` encode.
 
 use crate::control;
-use crate::convert::{corrupt, required, valid_name};
+use crate::convert::{corrupt, detached, required, valid_name};
 use crate::lock;
 use bytes::Bytes;
 use control::lease_client_message::Kind as ClientMessageKind;
@@ -136,9 +136,9 @@ fn scope_out(s: &Scope) -> Option<control::LeaseScope> {
 fn scope_in(s: Option<control::LeaseScope>) -> Result<Scope> {
     let s = required(s, "lease has no scope")?;
     let kind = s.kind();
-    let dir = DirKey::from_bytes(s.dir)?;
+    let dir = DirKey::from_bytes(detached(&s.dir))?;
     match kind {
-        control::LeaseScopeKind::LeaseScopeFile => Ok(Scope::File(dir, FileKey::new(s.file)?)),
+        control::LeaseScopeKind::LeaseScopeFile => Ok(Scope::File(dir, FileKey::new(detached(&s.file))?)),
         _ if !s.file.is_empty() => corrupt("directory lease must not name a file"),
         control::LeaseScopeKind::LeaseScopeDir => Ok(Scope::Dir(dir)),
         control::LeaseScopeKind::LeaseScopeSubtree => Ok(Scope::Subtree(dir)),
@@ -176,7 +176,7 @@ fn files_in(files: Vec<Bytes>, scope: &Scope) -> Result<Vec<FileKey>> {
     if !files.is_empty() && !matches!(scope, Scope::Dir(_)) {
         return corrupt("only a directory lease can have exceptions");
     }
-    files.into_iter().map(FileKey::new).collect()
+    files.into_iter().map(|file| FileKey::new(detached(&file))).collect()
 }
 
 fn claim_out(c: &Claim) -> control::LeaseClaim {
@@ -322,9 +322,11 @@ pub fn hint_from_wire(h: control::BucketHint) -> Result<Hint> {
         let (false, Ok(source)) = (is_long, <[u8; 16]>::try_from(&r.source[..])) else {
             return corrupt("hint has an invalid directory rename");
         };
-        Ok(Renamed { source: SourceId(source), by: r.by, from: r.from, to: r.to, dir: r.dir, name: r.name })
+        let [from, to, dir, name] = [r.from, r.to, r.dir, r.name].map(|field| detached(&field));
+        Ok(Renamed { source: SourceId(source), by: r.by, from, to, dir, name })
     });
-    Ok(Hint { bucket: h.bucket, keys: h.keys, renamed: renamed.transpose()? })
+    let keys = h.keys.iter().map(|key| detached(key)).collect();
+    Ok(Hint { bucket: h.bucket, keys, renamed: renamed.transpose()? })
 }
 
 /// Encodes a message from the leader.
@@ -528,12 +530,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_round_trip(up in up(), down in down()) {
-            let bytes = up_to_wire(&up).encode_to_vec();
-            prop_assert_eq!(up_from_wire(control::LeaseClientMessage::decode(&bytes[..]).expect("decode")).expect("valid"), up);
-            let bytes = down_to_wire(&down).encode_to_vec();
-            let back = control::LeaseServerMessage::decode(&bytes[..]).expect("decode");
-            prop_assert_eq!(down_from_wire(back).expect("valid"), down);
+        fn messages_round_trip_and_do_not_keep_the_read_buffer(up in up(), down in down()) {
+            let buffers = [up_to_wire(&up).encode_to_vec(), down_to_wire(&down).encode_to_vec()].map(Bytes::from);
+            let got_up = up_from_wire(Message::decode(buffers[0].clone()).expect("decode")).expect("valid");
+            let got_down = down_from_wire(Message::decode(buffers[1].clone()).expect("decode")).expect("valid");
+            prop_assert!(buffers.iter().all(Bytes::is_unique));
+            prop_assert_eq!((got_up, got_down), (up, down));
         }
 
         #[test]

@@ -4,7 +4,7 @@
 //! Functions that end in `_out` encode. Functions that end in `_in` decode and validate.
 
 use crate::control;
-use crate::convert::{corrupt, required};
+use crate::convert::{corrupt, detached, required};
 use control::lease_server_message::Kind as ServerMessageKind;
 use efc_common::Result;
 use efc_common::lock::{LOCKS_MAX, Lock, LockFile, LockNotice, LockOwner, LockRequest, LockState, Verdict, WaitMode};
@@ -60,7 +60,7 @@ pub fn state_in(s: control::LockState) -> Result<LockState> {
         return corrupt("too many locks for one owner");
     }
     Ok(LockState {
-        file: LockFile::from_bytes(s.file)?,
+        file: LockFile::from_bytes(detached(&s.file))?,
         owner: LockOwner(s.owner),
         pid: s.pid,
         version: s.version,
@@ -97,7 +97,11 @@ pub(crate) fn notice_out(notice: &LockNotice) -> ServerMessageKind {
 }
 
 pub(crate) fn ack_in(h: control::LockAck) -> Result<LockNotice> {
-    Ok(LockNotice::Acknowledged { file: LockFile::from_bytes(h.file)?, owner: LockOwner(h.owner), version: h.version })
+    Ok(LockNotice::Acknowledged {
+        file: LockFile::from_bytes(detached(&h.file))?,
+        owner: LockOwner(h.owner),
+        version: h.version,
+    })
 }
 
 pub(crate) fn verdict_in(s: control::LockResolved) -> Result<LockNotice> {
@@ -111,7 +115,12 @@ pub(crate) fn verdict_in(s: control::LockResolved) -> Result<LockNotice> {
         Ok(control::LockVerdict::TooMany) => Verdict::TooMany,
         Err(_) => return corrupt("unknown lock verdict"),
     };
-    Ok(LockNotice::Resolved { file: LockFile::from_bytes(s.file)?, owner: LockOwner(s.owner), id: s.id, verdict })
+    Ok(LockNotice::Resolved {
+        file: LockFile::from_bytes(detached(&s.file))?,
+        owner: LockOwner(s.owner),
+        id: s.id,
+        verdict,
+    })
 }
 
 #[cfg(test)]
