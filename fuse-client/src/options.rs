@@ -17,7 +17,7 @@ use efc_common::cli::absolute_path;
 use efc_common::error::Context as _;
 use efc_common::policy::Consistency;
 use efc_common::source::{self, SecretRef, StaticKeys};
-use efc_common::spelling::{closest, did_you_mean};
+use efc_common::spelling::did_you_mean;
 use efc_common::units::{parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
 use efc_trust::TrustArgs;
@@ -46,12 +46,14 @@ pub fn all_live() -> Vec<&'static str> {
 /// Checks that every option in the `-o` arguments is live. Values are not checked.
 ///
 /// # Errors
-/// Returns [`Kind::Unsupported`] for an option that requires a new mount process.
+/// Returns [`Kind::Unsupported`] for an option that requires a new mount process, and
+/// [`Kind::Invalid`] for one that no mount accepts.
 pub fn check_live(texts: &[String]) -> Result<()> {
     let all = all_live();
     for (name, value) in split(texts) {
         if !all.contains(&name.as_str()) {
-            if closest(&name, names()).is_some_and(|meant| meant != name) {
+            let ours = nfs::translate(vec![(name.clone(), value.clone())])?.options;
+            if ours.iter().any(|(name, _)| !is_known(name)) {
                 return Err(unknown(&name));
             }
             let option = value.map_or(name.clone(), |v| format!("{name}={v}"));
@@ -348,11 +350,8 @@ impl MountOptions {
             self.source.insert(name.into(), value);
             return Ok(());
         }
-        if IGNORED_OPTIONS.split(' ').any(|ignored| ignored == name) || name.starts_with("x-") {
-            return Ok(());
-        }
         let Some(known) = OPTIONS.iter().find(|o| o.name == name) else {
-            return Err(unknown(name));
+            return if is_known(name) { Ok(()) } else { Err(unknown(name)) };
         };
         // An empty path, often from an unset shell variable, would mean the working directory.
         let value = value.filter(|v| !(v.is_empty() && PATHS.contains(&name)));
@@ -480,6 +479,12 @@ impl MountOptions {
     }
 }
 
+/// Returns whether `name` is a mount option, a source option or an ignored one.
+fn is_known(name: &str) -> bool {
+    let ours = OPTIONS.iter().map(|o| o.name).chain(source::OPTIONS.iter().map(|o| o.name));
+    ours.chain(IGNORED_OPTIONS.split(' ')).any(|known| known == name) || name.starts_with("x-")
+}
+
 fn unknown(name: &str) -> Error {
     let cure = match name {
         "suid" | "dev" => "EFC mounts are always nosuid and nodev".into(),
@@ -496,6 +501,18 @@ fn invalid(name: &str, what: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_option_that_is_not_live_is_told_from_a_misspelt_one() {
+        let refusal = |option: &str| check_live(&[option.into()]).err().map(|e| e.kind());
+        assert_eq!(refusal("memory=1GiB"), None);
+        for valid in ["writeback", "timeo=600", "rsize=1", "nfsvers=4", "noatime"] {
+            assert_eq!(refusal(valid), Some(Kind::Unsupported), "{valid}");
+        }
+        for invalid in ["memroy=1GiB", "nothing_like_it", "sec=krb5"] {
+            assert_eq!(refusal(invalid), Some(Kind::Invalid), "{invalid}");
+        }
+    }
 
     fn parse(text: &str) -> Result<MountOptions> {
         MountOptions::parse(&[text.to_string()], (1000, 1000))
