@@ -42,6 +42,14 @@ struct Revision {
     last_modified: String,
 }
 
+impl Revision {
+    /// Returns the commit and its time, if both are well formed.
+    fn commit(self) -> Option<(String, Time)> {
+        let secs = self.last_modified.parse::<Timestamp>().ok()?.as_second();
+        is_commit(&self.sha).then_some((self.sha, Time { secs, nanos: 0 }))
+    }
+}
+
 #[derive(Deserialize)]
 struct TreeItem {
     #[serde(rename = "type")]
@@ -81,6 +89,31 @@ fn split(locator: &[u8]) -> Result<(&str, &str)> {
 /// Returns the end of a URL for `path`, with a leading slash unless it is empty.
 fn encoded(path: &str) -> String {
     path.split_terminator('/').map(|name| format!("/{}", utf8_percent_encode(name, SEGMENT))).collect()
+}
+
+/// Returns the URL of the page after `url`, given the `Link` header. A mirror passes on links to the
+/// Hub itself, so only the cursor counts.
+fn next_page(url: &str, links: &str) -> Option<String> {
+    let link = links.split('<').find(|link| link.contains("rel=\"next\""))?;
+    let (_, query) = link.split('>').next()?.split_once('?')?;
+    Some(format!("{}?{query}", url.split('?').next()?))
+}
+
+/// Returns the entries of the directory `path`, or `None` if one of them is malformed.
+fn entries_of(items: Vec<TreeItem>, (commit, path): (&str, &str), time: Time) -> Option<Vec<Entry>> {
+    let mut entries = Vec::new();
+    for item in items {
+        // Some mirrors list the whole tree.
+        let Some(name) = item.path.strip_prefix(path).filter(|name| is_name(name)) else { continue };
+        let (slash, version, attr) = match item.kind.as_str() {
+            "directory" => ("/", Bytes::new(), Attr::prefix(time)),
+            _ if !(1..=VERSION_BYTES_MAX).contains(&item.oid.len()) => return None,
+            _ => ("", item.oid.into(), Attr::object(item.size, time)),
+        };
+        let node = Node { locator: format!("{commit}/{}{slash}", item.path).into(), version, attr };
+        entries.push(Entry { name: Bytes::copy_from_slice(name.as_bytes()), node });
+    }
+    Some(entries)
 }
 
 impl Hub {
@@ -143,13 +176,7 @@ impl Hub {
     /// Returns a JSON document, and the URL of its next page.
     async fn document<T: DeserializeOwned>(&self, url: &str) -> Result<(T, Option<String>)> {
         let (mut response, mut body) = (self.get(url, None).await?, Vec::new());
-        let links = response.headers().get(LINK).and_then(|links| links.to_str().ok()).unwrap_or_default();
-        // A mirror passes on links to the Hub itself, so only the cursor counts.
-        let next = links
-            .split('<')
-            .find(|link| link.contains("rel=\"next\""))
-            .and_then(|link| link.split('>').next()?.split_once('?'));
-        let next = next.map(|(_, query)| format!("{}?{query}", url.split('?').next().unwrap_or_default()));
+        let next = response.headers().get(LINK).and_then(|links| next_page(url, links.to_str().ok()?));
         while let Some(piece) = response.chunk().await.map_err(|e| self.broken(e))? {
             body.extend_from_slice(&piece);
             if body.len() > DOCUMENT_BYTES_MAX {
@@ -162,9 +189,8 @@ impl Hub {
     /// Returns the commit of a revision, and its time.
     async fn resolve(&self, revision: &str) -> Result<(String, Time)> {
         let url = self.api(&format!("revision/{}", utf8_percent_encode(revision, SEGMENT)));
-        let Revision { sha, last_modified } = self.document(&url).await?.0;
-        let time = last_modified.parse::<Timestamp>().ok().filter(|_| is_commit(&sha));
-        let time = Time { secs: time.ok_or_else(|| self.malformed("a malformed commit"))?.as_second(), nanos: 0 };
+        let revision: Revision = self.document(&url).await?.0;
+        let (sha, time) = revision.commit().ok_or_else(|| self.malformed("a malformed commit"))?;
         self.times.insert(sha.clone(), time).await;
         Ok((sha, time))
     }
@@ -192,26 +218,8 @@ impl Hub {
             let (items, next): (Vec<TreeItem>, _) = self.document(&page).await?;
             url = next.filter(|_| !items.is_empty());
             crate::progress::report();
-            for item in items {
-                // Some mirrors list the whole tree.
-                let Some(name) = item.path.strip_prefix(path).filter(|name| is_name(name)) else { continue };
-                let node = match item.kind.as_str() {
-                    "directory" => Node {
-                        locator: format!("{commit}/{}/", item.path).into(),
-                        version: Bytes::new(),
-                        attr: Attr::prefix(time),
-                    },
-                    _ if !(1..=VERSION_BYTES_MAX).contains(&item.oid.len()) => {
-                        return Err(self.malformed("a malformed listing"));
-                    }
-                    _ => Node {
-                        locator: format!("{commit}/{}", item.path).into(),
-                        version: item.oid.into(),
-                        attr: Attr::object(item.size, time),
-                    },
-                };
-                entries.push(Entry { name: Bytes::copy_from_slice(name.as_bytes()), node });
-            }
+            entries
+                .extend(entries_of(items, (commit, path), time).ok_or_else(|| self.malformed("a malformed listing"))?);
             if entries.len() >= ENTRIES_MAX {
                 return Err(Error::new(Kind::TooLarge, "the directory has too many entries").with("max", ENTRIES_MAX));
             }
@@ -304,5 +312,29 @@ impl Backend for Hub {
 
     async fn statfs(&self) -> Result<FsStats> {
         Err(Error::new(Kind::Unsupported, "a repository has no capacity"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_hub() {
+        let commit = "a".repeat(COMMIT_CHARS);
+        let seeds = [
+            &format!(r#"{{"sha":"{commit}","lastModified":"2026-01-01T00:00:01.000Z"}}"#),
+            r#"[{"type":"file","path":"d/a","oid":"1","size":2},{"type":"directory","path":"d/.e","oid":"","size":0}]"#,
+            r#"<http://elsewhere/tree?cursor=a>; rel="next""#,
+        ];
+        efc_samples::fuzz(&seeds, |bytes| {
+            _ = serde_json::from_slice(bytes).map(Revision::commit);
+            let next = next_page("http://hub/tree?cursor=0", &String::from_utf8_lossy(bytes));
+            assert!(next.is_none_or(|url| url.starts_with("http://hub/tree?")));
+            let items = serde_json::from_slice(bytes).unwrap_or_default();
+            for entry in entries_of(items, (&commit, "d/"), Time::default()).unwrap_or_default() {
+                assert!(split(&entry.node.locator).is_ok_and(|(_, path)| path.starts_with("d/")));
+            }
+        });
     }
 }

@@ -18,7 +18,7 @@ use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION};
 use http::request::Parts;
-use http::{Method, StatusCode};
+use http::{HeaderValue, Method, StatusCode, Uri};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use std::collections::HashMap;
@@ -117,12 +117,16 @@ async fn token(gateway: &Gateway, body: Body) -> Result<Response> {
         .into_response())
 }
 
-fn requester(gateway: &Gateway, head: &Parts) -> Result<Requester> {
-    let presented = head.headers.get(AUTHORIZATION).and_then(|value| match value.to_str().ok()?.split_once(' ')? {
+/// Returns the `KEY_ID:SECRET` in an `Authorization` header.
+fn presented_key(header: &HeaderValue) -> Option<String> {
+    match header.to_str().ok()?.split_once(' ')? {
         ("Basic", encoded) => String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok(),
         (_, token) => Some(token.into()),
-    });
-    let key = presented.and_then(|key| {
+    }
+}
+
+fn requester(gateway: &Gateway, head: &Parts) -> Result<Requester> {
+    let key = head.headers.get(AUTHORIZATION).and_then(presented_key).and_then(|key| {
         key.split_once(':').filter(|(id, secret)| gateway.keys.is_valid(id, secret)).map(|(id, _)| id.to_string())
     });
     if key.is_none() && gateway.keys.are_required() {
@@ -137,17 +141,21 @@ fn requester(gateway: &Gateway, head: &Parts) -> Result<Requester> {
     })
 }
 
+/// Returns the names in a request's path, and its parameters by their names in lower case.
+fn parse_uri(uri: &Uri) -> Result<(Vec<String>, HashMap<String, String>)> {
+    let parameters: Vec<(String, String)> =
+        serde_urlencoded::from_str(uri.query().unwrap_or_default()).unwrap_or_default();
+    let parameters = HashMap::from_iter(parameters.into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value)));
+    let path = uri.path().strip_prefix("/webhdfs/v1").ok_or_else(|| invalid("a path must start with /webhdfs/v1"))?;
+    let path = percent_decode_str(path).decode_utf8().map_err(|_| invalid("a path must be UTF-8"))?;
+    Ok((parse(path.trim_start_matches('/'))?, parameters))
+}
+
 async fn dispatch(gateway: &Gateway, request: Request, is_tls: bool) -> Result<Response> {
     let (head, body) = request.into_parts();
     let who = requester(gateway, &head)?;
-    let parameters: Vec<(String, String)> =
-        serde_urlencoded::from_str(head.uri.query().unwrap_or_default()).unwrap_or_default();
-    let parameters = HashMap::from_iter(parameters.into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value)));
+    let (path, parameters) = parse_uri(&head.uri)?;
     let operation = parameters.get("op").map(|op| op.to_ascii_uppercase()).unwrap_or_default();
-    let path =
-        head.uri.path().strip_prefix("/webhdfs/v1").ok_or_else(|| invalid("a path must start with /webhdfs/v1"))?;
-    let path = percent_decode_str(path).decode_utf8().map_err(|_| invalid("a path must be UTF-8"))?;
-    let path = parse(path.trim_start_matches('/'))?;
     let top = |name: &str| file_status(name, &Status::of_virtual_dir());
     let (name, path) = match (operation.as_str(), path.split_first()) {
         ("GETHOMEDIRECTORY", _) => return Ok(Json(json!({ "Path": "/" })).into_response()),
@@ -355,5 +363,19 @@ impl HdfsCall {
             },
             (method, _) => Err(Error::new(Kind::Unsupported, format!("{method} with op={operation} is not supported"))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_webhdfs() {
+        efc_samples::fuzz(&["/webhdfs/v1/b/%2e%2ea/c%2Fd?OP=OPEN&offset=1&user.name=%FF", "Basic azE6cw=="], |bytes| {
+            _ = HeaderValue::from_bytes(bytes).as_ref().map(presented_key);
+            let (path, _) = Uri::try_from(bytes).ok().and_then(|uri| parse_uri(&uri).ok()).unwrap_or_default();
+            assert!(path.iter().all(|name| !["", ".", ".."].contains(&&**name) && !name.contains(['/', '\0'])));
+        });
     }
 }

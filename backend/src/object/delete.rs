@@ -179,7 +179,7 @@ struct Deleted {
 
 /// The parser state for a `DeleteResult` response.
 #[derive(Default)]
-struct DeleteResultParser {
+pub(super) struct DeleteResultParser {
     encoded: bool,
     fields: [String; 3],
     deleted: Vec<String>,
@@ -187,7 +187,7 @@ struct DeleteResultParser {
 }
 
 impl DeleteResultParser {
-    fn end(&mut self, path: &[String], value: String) {
+    pub(super) fn end(&mut self, path: &[String], value: String) {
         let names: Vec<&str> = path.iter().skip(1).map(String::as_str).collect();
         match names.as_slice() {
             ["EncodingType"] => self.encoded = value == "url",

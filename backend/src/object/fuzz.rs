@@ -1,6 +1,8 @@
 //! Fuzzes the parsers of what an object store answers.
 
 use super::client::Dialect;
+use super::delete::DeleteResultParser;
+use super::multipart::UploadsPage;
 use super::version::{Version, key_of, parse_locator};
 use super::{azure, directory, error, google, head_version, history, list, metadata, read, subtree};
 use crate::names;
@@ -19,6 +21,11 @@ const AZURE: &str = "<EnumerationResults><Blobs><Blob><Name>d/a</Name><Propertie
     <BlobPrefix><Name>d/e/</Name></BlobPrefix></Blobs><NextMarker>m</NextMarker></EnumerationResults>";
 const GOOGLE: &str = r#"{"items":[{"name":"d/a","size":"1","generation":"7","updated":"2026-01-01T00:00:01Z"}],
     "prefixes":["d/e/"],"nextPageToken":"t"}"#;
+const UPLOADS: &str = "<ListMultipartUploadsResult><EncodingType>url</EncodingType><IsTruncated>true</IsTruncated>\
+    <NextKeyMarker>d%2Fa</NextKeyMarker><NextUploadIdMarker>1</NextUploadIdMarker><Upload><Key>d/a</Key>\
+    <UploadId>1</UploadId><Initiated>2026-01-01T00:00:01Z</Initiated></Upload></ListMultipartUploadsResult>";
+const DELETED: &str = "<DeleteResult><Deleted><Key>a</Key></Deleted>\
+    <Error><Key>b</Key><Code>AccessDenied</Code><Message>m</Message></Error></DeleteResult>";
 const ERROR: &str = "<Error><Code>NoSuchKey</Code><Message>m</Message><Region>r</Region></Error>";
 const HEADERS: &str = "content-length:12\netag:\"a\"\nlast-modified:Thu, 01 Jan 2026 00:00:01 GMT\n\
     content-range:bytes 0-9/12\nx-amz-meta-mode:33188\nx-amz-meta-uid:1\nx-amz-meta-mtime:-1.5\n\
@@ -26,7 +33,7 @@ const HEADERS: &str = "content-length:12\netag:\"a\"\nlast-modified:Thu, 01 Jan 
 
 #[test]
 fn fuzz_bucket_documents() {
-    fuzz(&[S3, VERSIONS, AZURE, GOOGLE, ERROR], |bytes| {
+    fuzz(&[S3, VERSIONS, AZURE, GOOGLE, UPLOADS, DELETED, ERROR], |bytes| {
         let text = String::from_utf8_lossy(bytes);
         let listings = || {
             let of_google = serde_json::from_slice(bytes).ok().and_then(|page| google::listing(page).ok());
@@ -38,7 +45,15 @@ fn fuzz_bucket_documents() {
         }
         listings().for_each(|listing| _ = subtree::page(b"d/", listing, true));
         _ = history::search(&text, b"d/a", &Version { size: 12, mtime_secs: 1_767_225_601, etag: b"a".into() });
-        _ = error::Document::parse(bytes);
+        let (mut uploads, mut deleted) = (UploadsPage::default(), DeleteResultParser::default());
+        _ = list::each_element(&text, |element| {
+            if let list::Element::End(path, value) = element {
+                uploads.end(path, value.into());
+                deleted.end(path, value.into());
+            }
+            Ok(())
+        });
+        _ = (uploads.finish(), error::Document::parse(bytes));
     });
 }
 

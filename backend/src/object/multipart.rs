@@ -270,7 +270,7 @@ impl ObjectBackend {
 
 /// The parser state and result for one page of ListMultipartUploads.
 #[derive(Default)]
-struct UploadsPage {
+pub(super) struct UploadsPage {
     encoded: bool,
     truncated: bool,
     key_marker: String,
@@ -282,7 +282,7 @@ struct UploadsPage {
 }
 
 impl UploadsPage {
-    fn end(&mut self, path: &[String], value: String) {
+    pub(super) fn end(&mut self, path: &[String], value: String) {
         let names: Vec<&str> = path.iter().skip(1).map(String::as_str).collect();
         match names.as_slice() {
             ["EncodingType"] => self.encoded = value == "url",
@@ -297,7 +297,7 @@ impl UploadsPage {
         }
     }
 
-    fn finish(mut self) -> Result<UploadsPage> {
+    pub(super) fn finish(mut self) -> Result<UploadsPage> {
         for [key, id, begun] in std::mem::take(&mut self.raw) {
             let key = document::key(&key, self.encoded);
             // An upload with no start time counts as old, so that it gets cleaned up.

@@ -37,10 +37,22 @@ struct LedgerEntry {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct LedgerRecord {
+pub(super) struct LedgerRecord {
     uploads: Vec<LedgerEntry>,
     /// A random value, so that every write produces a new object version.
     beat: u64,
+}
+
+impl LedgerRecord {
+    /// Parses a ledger in the directory `root`.
+    pub(super) fn parse(text: &[u8], root: &[u8]) -> Result<LedgerRecord> {
+        let record: LedgerRecord = serde_json::from_slice(text)
+            .map_err(|e| Error::new(Kind::Corrupt, "cannot parse an upload ledger").caused_by(e))?;
+        if !record.uploads.iter().all(|u| u.key.starts_with(root)) {
+            return Err(Error::new(Kind::Corrupt, "a ledger names keys outside the mount"));
+        }
+        Ok(record)
+    }
 }
 
 #[derive(Default)]
@@ -212,11 +224,7 @@ impl Ledger {
             JournalStatus::Alive => return Ok(false),
             JournalStatus::Dead { version, written, text } => (version, written, text),
         };
-        let mut record: LedgerRecord = serde_json::from_slice(&text)
-            .map_err(|e| Error::new(Kind::Corrupt, "cannot parse an upload ledger").caused_by(e))?;
-        if !record.uploads.iter().all(|u| u.key.starts_with(&self.store.root)) {
-            return Err(Error::new(Kind::Corrupt, "a ledger names keys outside the mount"));
-        }
+        let mut record = LedgerRecord::parse(&text, &self.store.root)?;
         record.beat = rand::random();
         match self.store.put_journal(locator, &record, &Condition::Version(version)).await {
             // Another mount claimed the ledger first, or its owner is alive.

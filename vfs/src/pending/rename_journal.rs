@@ -71,6 +71,21 @@ struct RenameRecord {
     beat: u64,
 }
 
+impl RenameRecord {
+    /// Parses a journal in the directory `home`.
+    fn parse(text: &[u8], home: &[u8]) -> Result<RenameRecord> {
+        let corrupt = |why: &str| Error::new(Kind::Corrupt, format!("the rename journal {why}; remove it"));
+        let record: RenameRecord =
+            serde_json::from_slice(text).map_err(|e| corrupt("cannot be parsed").caused_by(e))?;
+        let is_valid =
+            |dir: &[u8], other: &[u8]| dir.starts_with(home) && dir.ends_with(b"/") && !dir.starts_with(other);
+        if !is_valid(&record.source, &record.target) || !is_valid(&record.target, &record.source) {
+            return Err(corrupt("names directories that it cannot rename"));
+        }
+        Ok(record)
+    }
+}
+
 /// Identifies one version of an object, as a listing shows it. The time tells apart two writes of
 /// the same bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -396,17 +411,7 @@ impl Renames {
             JournalStatus::Alive => return Ok(false),
             JournalStatus::Dead { version, text, .. } => (version, text),
         };
-        let corrupt = |why: &str| {
-            Error::new(Kind::Corrupt, format!("the rename journal {why}; remove it"))
-                .with("key", locator.escape_ascii().to_string())
-        };
-        let record: RenameRecord =
-            serde_json::from_slice(&text).map_err(|e| corrupt("cannot be parsed").caused_by(e))?;
-        let is_valid =
-            |dir: &[u8], other: &[u8]| dir.starts_with(home) && dir.ends_with(b"/") && !dir.starts_with(other);
-        if !is_valid(&record.source, &record.target) || !is_valid(&record.target, &record.source) {
-            return Err(corrupt("names directories that it cannot rename"));
-        }
+        let record = RenameRecord::parse(&text, home).map_err(|e| e.with("key", locator.escape_ascii().to_string()))?;
         let phase = record.phase;
         let journal = match RenameJournal::claim(self, locator.clone(), record, Condition::Version(version)).await {
             Err(e) if e.is(Kind::Conflict) => return Ok(false),
@@ -478,5 +483,26 @@ impl ObjectTree {
     /// Returns the store's error, or [`Kind::Corrupt`] for an invalid journal.
     pub(super) async fn recover_renames(&self, dead_after: Duration) -> Result<usize> {
         self.core.renames.recover_renames(&self.core.store.root, Some(dead_after)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pending::ledger::LedgerRecord;
+
+    #[test]
+    fn fuzz_bucket_journals() {
+        let rename = r#"{"source":[104,47,97,47],"target":[104,47,98,47],"phase":"copy","id":1,"beat":2}"#;
+        let ledger = r#"{"uploads":[{"key":[104,47,97],"upload":"1"},{"key":[104,47,98],"upload":null}],"beat":2}"#;
+        assert!(RenameRecord::parse(rename.as_bytes(), b"h/").is_ok());
+        assert!(LedgerRecord::parse(ledger.as_bytes(), b"h/").is_ok());
+        efc_samples::fuzz(&[rename, ledger], |bytes| {
+            _ = LedgerRecord::parse(bytes, b"h/");
+            if let Ok(RenameRecord { source, target, .. }) = RenameRecord::parse(bytes, b"h/") {
+                let copy = moved_key(&[&source[..], b"f"].concat().into(), &source, &target);
+                assert!(copy.starts_with(b"h/") && !copy.starts_with(&source));
+            }
+        });
     }
 }
