@@ -17,6 +17,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from namespaces import isolate
+
 PYTHON = f"{sys.executable} -c"
 EPOCH = f"""{PYTHON} 'import os, random, sys, zlib
 from concurrent.futures import ThreadPoolExecutor
@@ -211,9 +213,7 @@ def main():
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp/efc-jobs"), help="keeps 4 GiB for the next run")
     parser.add_argument("--json", type=Path, help="also write the results to this file")
     args = parser.parse_args()
-    if os.getpid() != 1:
-        unshare = "unshare --mount --net --pid --fork --kill-child --mount-proc".split()
-        os.execvp("unshare", [*unshare, sys.executable, *sys.argv])
+    isolate()
     load, bench, results = os.getloadavg()[0], Bench(args.dir.resolve(), args.rtt_ms), []
     bench.fill(LOCAL, INPUTS)
     print(f"{'job':8}{'tool':14}{'0 ms':>7}{f'{args.rtt_ms} ms':>7}{'trips':>7}{'MiB':>6}  requests")

@@ -12,6 +12,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from namespaces import isolate
+
 # Processes use TLS on every address except the loopback's own.
 ADDRESS = "10.231.0.2"
 # The number and size of the files in each directory.
@@ -53,9 +55,9 @@ def measure(place, endpoint, phases):
     servers = [start("efc", "master", "--node-id=1", f"--data-dir={place}", f"--listen={master}", "--pki=master")[0]]
     worker = ["efc", "worker", f"--master={master}", f"--listen={ADDRESS}:7100", "--pki=worker"]
     if place == "remote":
-        worker = ["unshare", "--uts", "sh", "-c", 'hostname remote && exec "$@"', "sh", *worker, "--memory=1GiB"]
+        worker = ["unshare", "--uts", "sh", "-c", 'hostname remote && exec "$@"', "sh", *worker, "--cache-memory=1GiB"]
     else:
-        worker += [f"--unix={os.getcwd()}/{place}.sock", f"--memory=1GiB:{os.getcwd()}/{place}-tier"]
+        worker += [f"--unix={os.getcwd()}/{place}.sock", f"--cache-memory=1GiB:{os.getcwd()}/{place}-tier"]
     servers.append(start(*worker)[0])
     options = f"master={master},pki=client,endpoint={endpoint},secret=anonymous"
     run("efc", "mount", "s3://data", "mnt", "-o", options, f"--log-file={os.getcwd()}/mount.log")
@@ -105,9 +107,5 @@ def main():
 
 
 if __name__ == "__main__":
-    if os.getpid() == 1:
-        main()
-    else:
-        # The namespaces take all processes, mounts and files with them, however the run ends.
-        isolate = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        os.execvp("unshare", [*isolate, sys.executable, "-B", os.path.abspath(__file__)])
+    isolate()
+    main()

@@ -12,10 +12,11 @@ import random
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.request
 from pathlib import Path
+
+from namespaces import isolate
 
 WORK = Path("/dev/shm")
 MOUNT = WORK / "mnt"
@@ -174,10 +175,7 @@ def main():
     args = parser.parse_args()
     if unknown := set(args.tests) - set(TESTS):
         parser.error(f"unknown test {', '.join(unknown)}; choose from {', '.join(TESTS)}")
-    if os.getpid() != 1:
-        with tempfile.TemporaryDirectory(dir="/var/tmp") as root:
-            unshare = "setpriv --pdeathsig KILL unshare --mount --net --pid --fork --kill-child --mount-proc".split()
-            sys.exit(subprocess.call([*unshare, sys.executable, *sys.argv], env=os.environ | {"TMPDIR": root}))
+    isolate()
     root, results = Path(os.environ["TMPDIR"]), []
     shell(f"ip link set lo up && mount -t tmpfs none /run && mount -t tmpfs none {WORK} && mkdir -p {MOUNT} {root}/buckets {root}/index")
     os.environ.update(AWS_ACCESS_KEY_ID="benchkey", AWS_SECRET_ACCESS_KEY="benchsecret", AWS_REGION="us-east-1")

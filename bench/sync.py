@@ -8,9 +8,9 @@ import argparse
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 
+from namespaces import isolate
 from snapshots import WORK, shell, timed
 
 TREES = {"small": (5000, 32 << 10), "large": (8, 128 << 20)}
@@ -49,9 +49,7 @@ def main():
     parser.add_argument("--latency-ms", type=int, default=20, help="the store's latency (default 20)")
     parser.add_argument("--json", type=Path, help="also write the results to this file")
     args = parser.parse_args()
-    if os.getpid() != 1:
-        unshare = "setpriv --pdeathsig KILL unshare --mount --net --pid --fork --kill-child --mount-proc".split()
-        sys.exit(subprocess.call([*unshare, sys.executable, "-B", *sys.argv]))
+    isolate()
     nfs, results = start_servers(args.latency_ms), []
     for tree, (files, size) in TREES.items():
         for n in range(files):
