@@ -40,7 +40,7 @@ def panel(x, y, title, seconds):
         (name, colour), top, width = TOOLS[tool], y + 18 * line, BAR_MAX * seconds[tool] / max(seconds.values())
         yield text(x, top, name)
         yield f'<rect x="{x + 95}" y="{top - 11}" width="{max(width, 1):.1f}" height="13" fill="{colour}"/>'
-        yield text(x + 100 + width, top, f"{seconds[tool]:.2f}", bold * (seconds[tool] == min(seconds.values())))
+        yield text(x + 100 + width, top, f"{seconds[tool]:.1f}", bold * (seconds[tool] == min(seconds.values())))
 
 
 def main(path):

@@ -56,7 +56,7 @@ JUICEFS = "juicefs mount -d sqlite3://{work}/jfs.db {mount} --no-usage-report --
 JUICEFS += " --cache-dir {cache} --log {cache}/log --bucket {url}/jfs"
 RCLONE = "rclone mount :s3,provider=Minio,env_auth,endpoint=\\'{url}\\':bkt {mount} --daemon --read-only"
 RCLONE += " --vfs-cache-mode full --cache-dir {cache} --use-server-modtime"
-S3FS = "s3fs bkt {mount} -o url={url},use_path_request_style,compat_dir,use_cache={cache}"
+S3FS = "s3fs bkt {mount} -o url={url},use_path_request_style,use_cache={cache}"
 LOCAL = "mount --bind {work}/local {mount}"
 # The commands that mount each tool for reading and for writing. None skips those jobs.
 TOOLS = {
@@ -68,6 +68,8 @@ TOOLS = {
     "rclone": (RCLONE, None),
     "s3fs": (S3FS, S3FS),
 }
+# Python does not find the package through s3fs 1.90.
+SKIPPED = {("s3fs", "import")}
 STORE, NEAR, FAR = (f"http://127.0.0.1:{port}" for port in (9000, 9001, 9002))
 COUNTERS_PORT = 9003
 KEY, SECRET = "benchkey", "benchsecret"
@@ -161,7 +163,10 @@ class Bench:
         shutil.rmtree(CACHE, ignore_errors=True)
         CACHE.mkdir()
         command = command.format(mount=self.mount, cache=CACHE, work=self.work, url=url, job=job)
-        subprocess.run(command, shell=True, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        # A daemon would keep a pipe open.
+        with open(self.work / "mount.log", "w") as log:
+            if subprocess.call(command, shell=True, stdout=log, stderr=log):
+                sys.exit(f"`{command}` failed; see {log.name}")
 
     def detach(self):
         shell("efc umount $M || umount $M || umount -l $M")
@@ -215,21 +220,21 @@ def main():
     args = parser.parse_args()
     isolate()
     load, bench, results = os.getloadavg()[0], Bench(args.dir.resolve(), args.rtt_ms), []
+    programs = sorted({tool.split("-")[0] for tool in args.tools})
+    versions = [subprocess.getoutput(f"{program} --version").splitlines()[0] for program in programs]
+    run = {"cores": os.cpu_count(), "start_load": load, "versions": versions, "rtt_ms": args.rtt_ms, "results": results}
     bench.fill(LOCAL, INPUTS)
     print(f"{'job':8}{'tool':14}{'0 ms':>7}{f'{args.rtt_ms} ms':>7}{'trips':>7}{'MiB':>6}  requests")
     for tool in args.tools:
         bench.fill(TOOLS[tool][0], INPUTS)
         for job in args.jobs:
-            if command := TOOLS[tool][job in WRITING]:
+            if (command := TOOLS[tool][job in WRITING]) and (tool, job) not in SKIPPED:
                 r = {"job": job, "tool": tool} | bench.measure(command, job)
                 requests = " ".join(f"{name}={count}" for name, count in r["requests"].items())
                 print(f"{job:8}{tool:14}{r['near_s']:7.1f}{r['far_s']:7.1f}{r['trips']:7}{r['mib']:6}  {requests}", flush=True)
                 results.append(r)
-    if args.json:
-        programs = sorted({tool.split("-")[0] for tool in args.tools})
-        versions = [subprocess.getoutput(f"{program} --version").splitlines()[0] for program in programs]
-        run = {"cores": os.cpu_count(), "start_load": load, "versions": versions, "rtt_ms": args.rtt_ms, "results": results}
-        args.json.write_text(json.dumps(run, indent=1) + "\n")
+                if args.json:
+                    args.json.write_text(json.dumps(run, indent=1) + "\n")
 
 
 if __name__ == "__main__":
