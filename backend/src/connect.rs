@@ -87,13 +87,13 @@ pub async fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Dyn
 pub async fn connect_counted(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Connected> {
     let mut origin = connect_direct(spec, keys)?;
     if let Some(mirror) = &spec.mirror {
-        origin.backend = Mirrored::wrap(origin.backend, mirror);
+        origin.backend = Mirrored::wrap(origin.backend, mirror, |spec| Ok(connect_direct(spec, None)?.backend));
     }
     Ok(origin)
 }
 
 /// Like [`connect_counted`], but ignores the source's mirror.
-pub(crate) fn connect_direct(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Connected> {
+fn connect_direct(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Connected> {
     let settings = DecoratorSettings {
         timeout: duration(spec, "timeout", Duration::from_secs(15))?,
         deadline: duration(spec, "retry_timeout", Duration::from_secs(60))?,

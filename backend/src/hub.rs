@@ -4,7 +4,7 @@
 //! stays on its commit, also across a takeover, and nothing that it reads can change.
 
 use crate::object::Signer;
-use crate::object::credentials::{Credentials, bearer};
+use crate::object::credentials::{Credentials, NO_TOKEN, bearer};
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -25,8 +25,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Stands for a token where the user has none. Workers refuse a caller without any keys.
-pub(crate) const NO_TOKEN: &str = "none";
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 const DOCUMENT_BYTES_MAX: usize = 64 << 20;
 /// The most entries in one directory, and in all cached listings.

@@ -37,7 +37,7 @@ use efc_common::Result;
 use efc_common::acl::Acls;
 use efc_common::id::SourceId;
 use efc_common::node::{Entry, Node};
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -195,3 +195,13 @@ pub trait Backend: Send + Sync + 'static {
 
 /// A backend shared by many readers.
 pub type DynBackend = Arc<dyn Backend>;
+
+/// Returns the pages of the directory `dir`. Each is requested only when the stream is polled.
+pub fn pages<'a>(backend: &'a DynBackend, dir: &'a Bytes) -> BoxStream<'a, Result<ListPage>> {
+    Box::pin(stream::try_unfold(Some(None), move |from| async move {
+        let Some(from) = from else { return Ok(None) };
+        let page = backend.list(dir, from).await?;
+        let next = page.next.clone().map(Some);
+        Ok(Some((page, next)))
+    }))
+}

@@ -3,7 +3,6 @@
 //! A copy is named after the source, the locator and the version of its file. Finding one thus
 //! proves that it is the right version, and needs no request to the source.
 
-use crate::connect::{Connected, connect_direct};
 use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, Right, SubtreePage};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -40,19 +39,23 @@ pub(crate) struct Mirrored {
 
 struct Mirror {
     spec: SourceSpec,
-    store: Connected,
+    store: DynBackend,
     copies: Cache<String, Option<Node>>,
     failed_at: Mutex<Option<Instant>>,
 }
 
 impl Mirrored {
     /// Puts the mirror `spec` in front of `source`. A process that cannot use it reads the source.
-    pub(crate) fn wrap(source: DynBackend, spec: &SourceSpec) -> DynBackend {
+    pub(crate) fn wrap(
+        source: DynBackend,
+        spec: &SourceSpec,
+        connect: fn(&SourceSpec) -> Result<DynBackend>,
+    ) -> DynBackend {
         let mut spec = spec.clone();
         for name in ["timeout", "retry_timeout"] {
             spec.options.entry(name.into()).or_insert(PATIENCE.into());
         }
-        match connect_direct(&spec, None) {
+        match connect(&spec) {
             Ok(store) => {
                 let copies = Cache::builder().max_capacity(COPIES_MAX).time_to_live(PAUSE).build();
                 Arc::new(Mirrored {
@@ -71,14 +74,14 @@ impl Mirrored {
 impl Mirror {
     async fn read(&self, name: &str, range: Range<u64>) -> Result<Option<ByteStream>> {
         let find = async {
-            match self.store.backend.getattr(&format!("{}{name}", self.spec.path).into()).await {
+            match self.store.getattr(&format!("{}{name}", self.spec.path).into()).await {
                 Err(e) if e.is(Kind::NotFound) => Ok(None),
                 found => found.map(Some),
             }
         };
         let copy = self.copies.try_get_with_by_ref(name, find).await.map_err(|e: Arc<Error>| e.share())?;
         let Some(copy) = copy.filter(|copy| range.end <= copy.attr.size) else { return Ok(None) };
-        self.store.backend.read(&copy.locator, &copy.version, range).await.map(Some)
+        self.store.read(&copy.locator, &copy.version, range).await.map(Some)
     }
 
     fn failed(&self, e: &Error) {

@@ -11,7 +11,6 @@
 //! Errors are final unless they are marked [`efc_common::Retry::Later`].
 //! [`efc_common::Kind::Conflict`] means that a condition failed and nothing was changed.
 
-use crate::object::xattrs::XATTR_KEY;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::error::Reason;
@@ -22,6 +21,9 @@ use rustix::fs::FileType;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+
+/// The metadata key for extended attributes.
+pub(crate) const XATTR_KEY: &str = "xattr";
 
 /// The metadata key for a write mark, a random id of the change that created an object.
 ///

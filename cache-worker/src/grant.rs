@@ -12,15 +12,13 @@
 //! A mirror's bytes are cached as those of its source, so only a dataset can name a mirror.
 
 use crate::datasets::Datasets;
-use crate::source::checked_spec;
+use crate::source::{CA_FILE, checked_spec, refusal, self_contained};
 use crate::store::InsertOptions;
-use efc_common::source::{OLD_VERSIONS, PEM_START, SecretRef, SourceSpec};
-use efc_common::{Error, Kind, Result};
+use efc_common::Result;
+use efc_common::source::{OLD_VERSIONS, SecretRef, SourceSpec};
 use efc_proto::data::Attach;
 use efc_trust::{Peer, Role};
 use std::time::Duration;
-
-const CA_FILE: &str = "ca_file";
 
 /// What a caller gets for an `Attach` request.
 pub(crate) struct SourceGrant {
@@ -43,21 +41,12 @@ fn is_self_loaded(secret: &SecretRef) -> bool {
     matches!(secret, SecretRef::Dir(_) | SecretRef::Process(_) | SecretRef::Role(_) | SecretRef::Oidc)
 }
 
-fn refusal(what: &str, spec: &SourceSpec) -> Error {
-    let text = format!(
-        "a worker does not use its own {what} for {} at a caller's request; upgrade the mount, which then sends its \
-         own, or define a dataset with them",
-        spec.url()
-    );
-    Error::new(Kind::PermissionDenied, text)
-}
-
 impl SourceGrant {
     /// Decides what `peer` gets for `request`.
     ///
     /// # Errors
-    /// Returns [`Kind::PermissionDenied`] if the source is not the peer's, or needs something that
-    /// the worker does not lend to it.
+    /// Returns [`efc_common::Kind::PermissionDenied`] if the source is not the peer's, or needs
+    /// something that the worker does not lend to it.
     pub(crate) async fn decide(datasets: &Datasets, peer: &Peer, request: &Attach) -> Result<SourceGrant> {
         let mut asked = checked_spec(&request.spec_json)?;
         let mut mirror = asked.mirror.take();
@@ -104,22 +93,4 @@ impl SourceGrant {
         }
         grant(self_contained(asked, request)?, keep, false)
     }
-}
-
-/// Replaces everything in `spec` that refers to this host with what the caller has sent.
-pub(crate) fn self_contained(mut spec: SourceSpec, request: &Attach) -> Result<SourceSpec> {
-    spec.mirror = None;
-    if spec.needs_keys() {
-        if request.keys_json.is_empty() {
-            return Err(refusal("credentials", &spec));
-        }
-        spec.secret = SecretRef::Keys;
-    }
-    if spec.option(CA_FILE).is_some() {
-        if !request.ca_pem.starts_with(PEM_START) {
-            return Err(refusal("CA files", &spec));
-        }
-        spec.options.insert(CA_FILE.into(), request.ca_pem.clone());
-    }
-    Ok(spec)
 }

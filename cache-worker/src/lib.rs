@@ -206,7 +206,7 @@ impl Worker {
         let tiers = config.store.clone();
         let open =
             move || Store::open(tiers.clone()).map(|store| (Replicas::open(tiers.disks.first(), store.clone()), store));
-        let (replicas, store) = service::blocking(open).await??;
+        let (replicas, store) = store::blocking(open).await??;
         let (listeners, tasks) = (TaskGroup::new(), TaskGroup::new());
         let budget = ByteBudget::new(config.inflight_bytes);
         let deadline = config.fetch_timeout;
@@ -335,7 +335,7 @@ impl Worker {
     async fn close(self) {
         self.listeners.cancel();
         let store = self.store.clone();
-        if let Err(e) = service::blocking(move || store.flush()).await {
+        if let Err(e) = store::blocking(move || store.flush()).await {
             tracing::warn!(error = %e, "flushing the disk tiers failed");
         }
         if !self.tasks.shutdown(STOP_TIMEOUT).await {
@@ -381,7 +381,7 @@ async fn refresh_gauges(server: Arc<Server>) {
         let before = std::mem::replace(&mut sent, service.shares.sent.get());
         gauge!("efc_cache_sent_bytes_per_second").set((sent - before) as f64 / GAUGES_EVERY.as_secs_f64());
         // It fails only while the runtime stops.
-        let _ = service::blocking(move || store.drop_cooled()).await;
+        let _ = store::blocking(move || store.drop_cooled()).await;
         gauge!("efc_budget_used_bytes", "budget" => "inflight").set(service.budget.used() as f64);
         gauge!("efc_budget_total_bytes", "budget" => "inflight").set(service.budget.total() as f64);
         counter!("efc_budget_waits_total", "budget" => "inflight").absolute(service.budget.waits());

@@ -6,8 +6,7 @@
 //! data comes from the origin. A copy only ever comes from another worker.
 
 use crate::flight::Flight;
-use crate::service::blocking;
-use crate::store::{Segment, Store};
+use crate::store::{Segment, Store, blocking};
 use bytes::Bytes;
 use efc_client::peers::{Exchange, Lent, Loan};
 use efc_client::placement;
@@ -25,8 +24,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How many of the workers that rank below this one may have owned its data.
-const FORMER_OWNERS: usize = 2;
 /// How long a reader waits for each segment from a former owner.
 const BORROW_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for a copy, whose lender may be waiting for it too.
@@ -105,14 +102,7 @@ impl Neighbours {
 
     /// Returns the workers that may have owned `key` before this one, the likeliest first.
     fn former_owners(&self, key: RingKey) -> Vec<Member> {
-        let (ring, draining) = (self.ring.current(), self.ring.draining());
-        let owners = ring.owners(key, 1 + FORMER_OWNERS);
-        // Readers come to any other owner only if the first one has failed them.
-        let Some((me, others)) = owners.split_first().filter(|(first, _)| first.id == self.id) else {
-            return Vec::new();
-        };
-        let above = draining.owners(key, FORMER_OWNERS).into_iter().filter(|member| member.score(key) > me.score(key));
-        above.chain(others.iter().copied()).cloned().collect()
+        placement::former_owners(&self.ring.current(), &self.ring.draining(), key, &self.id)
     }
 
     /// Returns as many of the first segments of `flight` as former owners have.

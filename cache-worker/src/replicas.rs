@@ -9,8 +9,7 @@
 
 mod orphans;
 
-use crate::grant::self_contained;
-use crate::source::checked_spec;
+use crate::source::{checked_spec, self_contained};
 use crate::store::{DiskTier, Store};
 use bytes::Bytes;
 use efc_common::block::{BLOCK_BYTES, segment_range, segments};

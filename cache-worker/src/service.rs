@@ -430,11 +430,6 @@ impl Service {
     }
 }
 
-/// Runs `work` on a blocking thread. Use this for store operations that may wait for file I/O.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-    spawn_blocking(work).await.map_err(|e| Error::new(Kind::Io, "cache task failed").caused_by(e))
-}
-
 /// Waits until `flight` has enough of `segments` to fill a frame, which saves messages. A local
 /// client's read-ahead can take all of them in one frame. The caller must check for errors itself.
 async fn wait_for_frame(flight: &Flight, segments: Range<u32>, is_local_read_ahead: bool) {

@@ -5,8 +5,7 @@
 //! round robin (Shreedhar and Varghese, 1995).
 
 use crate::catalog::label_of;
-use crate::service::blocking;
-use crate::store::{ShareTerms, Store};
+use crate::store::{ShareTerms, Store, blocking};
 use efc_client::ring::RingWatch;
 use efc_common::limit::RateLimit;
 use efc_common::metrics::{Total, counter};

@@ -12,14 +12,17 @@ use efc_backend::objects::{DynObjects, mark_of};
 use efc_common::hedge::AnswerTimes;
 use efc_common::id::{ContentId, SourceId};
 use efc_common::node::Node;
-use efc_common::source::{SourceSpec, StaticKeys};
+use efc_common::source::{PEM_START, SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
+use efc_proto::data::Attach;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
+/// The source option that names the certificates of a store's authority.
+pub(crate) const CA_FILE: &str = "ca_file";
 /// The maximum number of backends per worker. Each mount with temporary keys needs its own.
 const SOURCES_MAX: usize = 4096;
 /// Unused backends are dropped once there are this many. Every renewed key leaves one behind.
@@ -152,11 +155,38 @@ pub(crate) fn checked_spec(json: &str) -> Result<SourceSpec> {
     Ok(spec)
 }
 
+/// Replaces everything in `spec` that refers to this host with what the caller has sent.
+pub(crate) fn self_contained(mut spec: SourceSpec, request: &Attach) -> Result<SourceSpec> {
+    spec.mirror = None;
+    if spec.needs_keys() {
+        if request.keys_json.is_empty() {
+            return Err(refusal("credentials", &spec));
+        }
+        spec.secret = SecretRef::Keys;
+    }
+    if spec.option(CA_FILE).is_some() {
+        if !request.ca_pem.starts_with(PEM_START) {
+            return Err(refusal("CA files", &spec));
+        }
+        spec.options.insert(CA_FILE.into(), request.ca_pem.clone());
+    }
+    Ok(spec)
+}
+
+/// Returns the error for a caller that wants the worker to use its own credentials or CA files.
+pub(crate) fn refusal(what: &str, spec: &SourceSpec) -> Error {
+    let text = format!(
+        "a worker does not use its own {what} for {} at a caller's request; upgrade the mount, which then sends its \
+         own, or define a dataset with them",
+        spec.url()
+    );
+    Error::new(Kind::PermissionDenied, text)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use efc_backend::objects::{Condition, MARK, Metadata};
-    use efc_common::source::SecretRef;
     use efc_testkit::{OssOptions, OssServer};
 
     #[test]

@@ -4,10 +4,11 @@
 //! client lists a NAS itself.
 
 use bytes::Bytes;
-use efc_backend::{DynBackend, ListPage};
+use efc_backend::{DynBackend, ListPage, pages};
 use efc_client::peers::{ListAhead, Peers, SharedListing};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
+use futures::TryStreamExt;
 use std::time::Duration;
 use tracing::info;
 
@@ -70,19 +71,15 @@ impl Catalog {
     /// # Errors
     /// Returns [`Kind::TooLarge`] if it has more than about `max` entries, or the origin's error.
     pub async fn list_at_origin(&self, dir: &Bytes, max: u32) -> Result<ListPage> {
-        let mut all = ListPage::default();
-        loop {
-            let page = self.backend.list(dir, all.next).await?;
+        let (mut all, mut pages) = (ListPage::default(), pages(&self.backend, dir));
+        while let Some(page) = pages.try_next().await? {
             all.entries.extend(page.entries);
             all.hidden.extend(page.hidden);
-            all.next = page.next;
-            if all.next.is_none() {
-                return Ok(all);
-            }
-            if all.entries.len() >= max.min(ENTRIES_MAX) as usize {
+            if page.next.is_some() && all.entries.len() >= max.min(ENTRIES_MAX) as usize {
                 return Err(Error::new(Kind::TooLarge, "directory has too many entries to list").with("max", max));
             }
         }
+        Ok(all)
     }
 
     /// Returns listings that nobody needs yet, which are at most `max_age` old. Only workers list

@@ -22,6 +22,12 @@ impl Backoff {
         pause
     }
 
+    /// Returns the pause that follows `earlier` others.
+    pub fn after(mut self, earlier: u32) -> Duration {
+        (0..earlier.min(u64::BITS)).for_each(|_| _ = self.pause());
+        self.next
+    }
+
     /// Returns the next pause, shortened at random by up to half. Callers that failed together then
     /// do not retry together.
     pub fn jittered(&mut self) -> Duration {
@@ -36,6 +42,7 @@ mod tests {
     #[test]
     fn pauses_double_up_to_the_maximum() {
         let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
+        assert_eq!([0, 2, u32::MAX].map(|earlier| backoff.clone().after(earlier).as_secs()), [1, 4, 5]);
         assert_eq!([(); 5].map(|()| backoff.pause().as_secs()), [1, 2, 4, 5, 5]);
         assert!((2.5..=5.0).contains(&backoff.jittered().as_secs_f64()));
     }

@@ -28,6 +28,9 @@ pub enum FileKind {
     BlockDevice,
 }
 
+/// Starts the names of files that were removed while open. They never appear in listings.
+pub const HIDDEN_PREFIX: &[u8] = b".efc-removed-";
+
 /// A timestamp relative to the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Time {

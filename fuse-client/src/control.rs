@@ -7,7 +7,7 @@
 //! A request is one line of JSON with a bounded length, and the reply is usually one line too. A
 //! command that reports progress sends several lines, the last of which contains `done` or `error`.
 
-use crate::dirs::system_or_own;
+use crate::dirs::run_dir;
 use crate::kernel::Mount;
 use efc_common::id::{ContentId, hex};
 use efc_common::task::TaskGroup;
@@ -137,11 +137,6 @@ pub trait Handler: Send + Sync + 'static {
     ///
     /// The connection closes when this returns. If the client disconnects first, `out` is closed.
     fn handle(&self, request: Request, out: mpsc::Sender<serde_json::Value>) -> futures::future::BoxFuture<'_, ()>;
-}
-
-/// Returns the directory of the control sockets. Tests override it with `EFC_RUN_DIR`.
-pub fn run_dir() -> PathBuf {
-    std::env::var_os("EFC_RUN_DIR").map_or_else(|| system_or_own("/run/efc", "run"), PathBuf::from)
 }
 
 /// Returns the directory of the shared mount whose private mount point is `mountpoint`, if it is

@@ -21,6 +21,11 @@ pub(crate) fn system_or_own(system: &str, name: &str) -> PathBuf {
     }
 }
 
+/// Returns the directory of the control sockets. Tests override it with `EFC_RUN_DIR`.
+pub fn run_dir() -> PathBuf {
+    std::env::var_os("EFC_RUN_DIR").map_or_else(|| system_or_own("/run/efc", "run"), PathBuf::from)
+}
+
 /// Returns the default data directory for a mount point: `/var/lib/efc/NAME-HASH` for root.
 pub(crate) fn default_data_dir(mountpoint: &Path) -> PathBuf {
     let hash = ContentId::of(&[b"mountpoint", mountpoint.as_os_str().as_bytes()]);

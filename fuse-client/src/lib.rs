@@ -26,7 +26,7 @@ pub mod cli;
 pub mod cluster;
 pub mod control;
 pub mod control_handler;
-mod dirs;
+pub mod dirs;
 pub mod embedded;
 mod fuse;
 pub mod headless;

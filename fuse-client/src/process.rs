@@ -297,7 +297,7 @@ impl MountStartup<'_> {
                 };
                 // The supervisor unmounts a shared mount itself, and must not block while it does.
                 let is_awaited = options.writeback && SharedMountDir::from_mountpoint(&spec.mountpoint).is_none();
-                let mount = MountConfig { block_scratch: is_awaited.then(control::run_dir), ..spec.mount_config() };
+                let mount = MountConfig { block_scratch: is_awaited.then(crate::dirs::run_dir), ..spec.mount_config() };
                 serve(sources.file_system(), &mount, &config, keep)?
             }
         };

@@ -15,7 +15,6 @@
 //! bind mount is removed.
 
 use crate::control::{self, Request};
-use crate::fuse::IMAGE_NAME;
 use crate::kernel::{Mount, VIEW, mount_erofs, mounted_at};
 use crate::options::MountOptions;
 use efc_common::id::{ContentId, hex};
@@ -32,6 +31,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
+/// The name of the one file in a mount with `erofs`.
+pub(crate) const IMAGE_NAME: &str = "image";
 /// How long a shared mount stays after its last bind mount is removed, in case a new user arrives.
 const LINGER: Duration = Duration::from_secs(1);
 /// How long a shared mount may take to respond.
@@ -52,7 +53,7 @@ impl SharedMountDir {
     pub fn for_source(source: &str, options: &[String]) -> SharedMountDir {
         let parts: Vec<&[u8]> =
             [source].into_iter().chain(options.iter().map(String::as_str)).map(str::as_bytes).collect();
-        SharedMountDir { dir: control::run_dir().join("shared").join(hex(&ContentId::of(&parts).0[..8])) }
+        SharedMountDir { dir: crate::dirs::run_dir().join("shared").join(hex(&ContentId::of(&parts).0[..8])) }
     }
 
     /// Returns the directory that contains `mountpoint`, if that is the private mount point of a

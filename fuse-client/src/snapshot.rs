@@ -5,22 +5,19 @@
 
 use crate::cluster::ClusterLink;
 use crate::dirs::default_data_dir;
-use crate::options::MountOptions;
 use crate::remembered::Remembered;
-use crate::source::SourceContext;
-use crate::spec::SourceArg;
+use crate::spec::{MountSpec, SourceArg};
 use efc_backend::connect::Connected;
 use efc_catalog::snapshot::{Index, IndexStore, Manifest, SnapshotBackend, SnapshotBuilder};
 use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_client::peers::Peers;
-use efc_common::policy::Consistency;
 use efc_common::snapshot::{AUTO, LATEST, join, of_url};
-use efc_common::source::{SecretRef, SourceSpec, dataset_of, snapshot_of};
+use efc_common::source::{SecretRef, SourceSpec};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::Snapshot;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 use tracing::{info, warn};
@@ -29,35 +26,6 @@ use tracing::{info, warn};
 const MEMORY_SHARE: u64 = 8;
 /// The name of the snapshot that `snapshot=auto` creates.
 const FIRST: &str = "first";
-
-/// Takes the snapshot from `dataset://NAME@SNAPSHOT`, and checks the options that concern it.
-pub(crate) fn settle_options(source: &str, options: &mut MountOptions) -> Result<()> {
-    let refuse = |text: &str| Err(Error::new(Kind::Invalid, text));
-    let named = snapshot_of(source).map(String::from);
-    if named.is_some() && options.snapshot.is_some() && named != options.snapshot {
-        return refuse("the source and the option `snapshot` name different snapshots");
-    }
-    options.snapshot = named.or(options.snapshot.take());
-    match options.snapshot.as_deref() {
-        None if options.erofs || options.index.is_some() => {
-            refuse("`erofs` and `index` are for snapshots; mount dataset://NAME@SNAPSHOT, or add -o snapshot=NAME")
-        }
-        None => Ok(()),
-        Some("") => refuse("the snapshot has no name; `efc snapshot list` shows all"),
-        Some(_) if options.read_write => refuse("a snapshot is read-only; remove -o rw"),
-        Some(_) if options.record.is_some() || options.replay.is_some() => {
-            refuse("a snapshot has no traces; remove `record` and `replay`, or mount the source itself")
-        }
-        Some(_) if options.erofs && options.sidecar.is_some() => refuse("a sidecar cannot serve -o erofs"),
-        Some(wanted) if options.index.is_some() && dataset_of(source).is_some() && wanted != AUTO => {
-            refuse("the masters know where a dataset's snapshots are; remove -o index")
-        }
-        Some(_) => {
-            (options.consistency, options.ttl_max) = (Some(Consistency::Immutable), None);
-            Ok(())
-        }
-    }
-}
 
 /// Finds the snapshots of one source.
 struct Finder {
@@ -144,20 +112,21 @@ pub(crate) struct MountedSnapshot {
 impl MountedSnapshot {
     /// Opens the snapshot `wanted` of `source`, or the one that a predecessor has shown.
     pub(crate) async fn open(
-        context: &SourceContext<'_>,
+        (spec, mountpoint): (&MountSpec, &Path),
+        remembered: Arc<Remembered>,
         wanted: &str,
         (source, origin): (&SourceSpec, Connected),
         cluster: &ClusterLink,
     ) -> Result<Arc<MountedSnapshot>> {
-        let (options, remembered) = (&context.spec.options, context.cluster.remembered.clone());
-        let is_of_dataset = matches!(context.spec.parsed_source, SourceArg::Dataset { .. }) && wanted != AUTO;
+        let options = &spec.options;
+        let is_of_dataset = matches!(spec.parsed_source, SourceArg::Dataset { .. }) && wanted != AUTO;
         let finder = Finder {
             wanted: wanted.into(),
             dataset: is_of_dataset.then(|| cluster.who.dataset.clone()),
             source: source.clone(),
             origin,
             location: options.index.as_ref().map(|url| IndexStore::location(source, url)).transpose()?,
-            private_dir: options.data_dir.clone().unwrap_or_else(|| default_data_dir(context.mountpoint)),
+            private_dir: options.data_dir.clone().unwrap_or_else(|| default_data_dir(mountpoint)),
             peers: cluster.peers.clone(),
             master: cluster.master.clone(),
             memory_bytes: options.memory_bytes,

@@ -63,7 +63,7 @@ impl ConnectedSource {
     }
 
     pub(crate) fn is_local(&self) -> bool {
-        self.mounted.spec.kind == SourceKind::File
+        self.mounted.spec.kind.is_local()
     }
 }
 
@@ -164,7 +164,8 @@ impl Source {
             ClusterLink::new(context.cluster, options, &mounted, at, config.location_bytes(), resumes, &tasks).await?;
         let snapshot = match &options.snapshot {
             Some(wanted) => {
-                Some(MountedSnapshot::open(&context, wanted, (&mounted.spec, connected.clone()), &cluster).await?)
+                let (remembered, origin) = (context.cluster.remembered.clone(), (&mounted.spec, connected.clone()));
+                Some(MountedSnapshot::open((context.spec, at), remembered, wanted, origin, &cluster).await?)
             }
             None => None,
         };

@@ -13,6 +13,7 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+mod body;
 mod buckets;
 mod files;
 mod keys;

@@ -8,7 +8,6 @@ use axum::body::{Body, BodyDataStream, HttpBody};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use bytes::Bytes;
 use efc_client::agent::Agent;
 use efc_client::master::MasterClient;
 use efc_common::cli::{LogArgs, ServiceArgs, raise_descriptor_limit};
@@ -20,8 +19,8 @@ use efc_fuse::cluster::MountCluster;
 use efc_fuse::options::escaped;
 use efc_fuse::spec::Orchestrator;
 use efc_trust::{TrustArgs, https};
-use futures::stream::{self, BoxStream, Fuse};
-use futures::{Stream, StreamExt};
+use futures::StreamExt;
+use futures::stream::{self, Fuse};
 use http::StatusCode;
 use http::header::{CONNECTION, EXPECT, HOST, HeaderValue, ORIGIN};
 use parking_lot::Mutex;
@@ -46,8 +45,6 @@ dataset at webhdfs://HOST:PORT/DATASET.
 
 The keys file has a line for each client, and may change at any time. `*` stands for all datasets:
   KEY_ID:SECRET read=images,text write=results";
-/// How long a client may pause in the middle of a request's body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the requests in flight get after a signal. Kubernetes allows 30 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(25);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -102,25 +99,6 @@ fn named_source(text: &str) -> std::result::Result<(String, String), String> {
     found
         .map(|(name, url)| (name.into(), url.into()))
         .ok_or("write NAME=URL with a name of a-z, 0-9 and -, such as home=nfs://nas/home".into())
-}
-
-/// Returns the pieces of a request's body. A client that stalls would hold its staging space for
-/// ever.
-pub(crate) fn pieces<E>(
-    body: impl Stream<Item = std::result::Result<Bytes, E>> + Send + Unpin + 'static,
-) -> BoxStream<'static, Result<Bytes>>
-where
-    E: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    let next = stream::try_unfold(body, |mut body| async move {
-        let broken =
-            |e| Error::new(Kind::Invalid, "the body is incomplete, or does not match its signature").caused_by(e);
-        let piece = timeout(BODY_TIMEOUT, body.next())
-            .await
-            .map_err(|_| Error::new(Kind::Timeout, "the client sends nothing"))?;
-        Ok(piece.transpose().map_err(broken)?.map(|piece| (piece, body)))
-    });
-    next.boxed()
 }
 
 /// Awaits `answer`, and then discards the rest of the request's body. Closing the connection

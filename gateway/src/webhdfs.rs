@@ -3,10 +3,10 @@
 //! The first name of a path is a bucket. A client proves its key with Basic authentication, or with
 //! the bearer token `KEY_ID:SECRET`. Hadoop's OAuth2 client gets that token from [`TOKEN_PATH`].
 
+use crate::body::pieces;
 use crate::buckets::{Gateway, Requester, ServedBucket};
 use crate::files::path::{Names, join, parse};
 use crate::files::{ClientId, Expected, Status};
-use crate::serve::pieces;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::Request;

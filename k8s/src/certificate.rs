@@ -4,7 +4,7 @@
 //! pod, so the driver keeps an up-to-date copy in EFC's run directory on the host.
 
 use efc_common::Result;
-use efc_fuse::control::run_dir;
+use efc_fuse::dirs::run_dir;
 use efc_trust::authority::CertificateWatcher;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -23,7 +23,7 @@ use efc_backend::object::{AssumedRole, options_from_env};
 use efc_common::error::Context;
 use efc_common::id::{ContentId, hex};
 use efc_common::{Error, Kind, Result};
-use efc_fuse::control::run_dir;
+use efc_fuse::dirs::run_dir;
 use efc_fuse::options::{MountOptions, all_but, split};
 use efc_fuse::resolve::resolve_single;
 use fs_err as fs;

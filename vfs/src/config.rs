@@ -13,7 +13,7 @@ use efc_client::ring::RingWatch;
 use efc_common::Result;
 use efc_common::node::Node;
 use efc_common::policy::Consistency;
-use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
+use efc_common::source::{SourceSpec, StaticKeys};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -109,7 +109,7 @@ impl Config {
 
     /// Returns whether a file system of `origin` holds changes that the origin lacks.
     pub fn holds_changes(&self, origin: &Origin) -> bool {
-        self.read_write && origin.spec.kind != SourceKind::File
+        self.read_write && !origin.spec.kind.is_local()
     }
 
     /// Returns [`MemoryShares::locations`], which does not depend on the origin.

@@ -6,11 +6,10 @@
 //! refusal is never cached.
 
 use crate::inodes::{Content, Inode};
-use crate::ops::HIDDEN_PREFIX;
 use crate::{Config, Origin};
 use efc_backend::tree::{NewKind, NewNode};
 use efc_backend::{DynBackend, Right};
-use efc_common::node::{Attr, FileKind};
+use efc_common::node::{Attr, FileKind, HIDDEN_PREFIX};
 use efc_common::user::{Actor, User};
 use efc_common::{Error, Kind, Result};
 use moka::sync::Cache;

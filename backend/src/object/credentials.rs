@@ -19,7 +19,7 @@ mod load;
 mod token;
 
 pub use identity::{AssumedRole, WebIdentity};
-pub(crate) use token::{BEARER, SAS, bearer, keys_with};
+pub(crate) use token::{BEARER, NO_TOKEN, SAS, bearer, keys_with};
 
 use super::environment;
 use super::error::Label;

@@ -8,9 +8,8 @@
 //! module tries these keys before it asks other providers.
 
 use super::client::Dialect;
-use super::credentials::{BEARER, SAS, keys_with};
+use super::credentials::{BEARER, NO_TOKEN, SAS, keys_with};
 use super::settings::{host_name, region_in, split_endpoint};
-use crate::hub::NO_TOKEN;
 use efc_common::source::{Secret, SourceKind, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;

@@ -3,7 +3,7 @@
 //! The key `xattr` holds a percent-encoded JSON object, which maps each name to its value in
 //! base64. s3fs and ossfs use the same format.
 
-use crate::objects::Metadata;
+use crate::objects::{Metadata, XATTR_KEY};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -11,8 +11,6 @@ use efc_common::{Error, Kind, Result};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use std::collections::BTreeMap;
 
-/// The key of the user metadata.
-pub(crate) const XATTR_KEY: &str = "xattr";
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 /// The room that the mode, the owner, the times and EFC's own keys may need.
 const RESERVED_BYTES: usize = 256;

@@ -5,9 +5,8 @@
 //! another worker has uploaded already is recognized by its write mark, or else by its content.
 
 use super::Replicas;
-use crate::grant::self_contained;
-use crate::service::blocking;
-use crate::source::checked_spec;
+use crate::source::{checked_spec, self_contained};
+use crate::store::blocking;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;

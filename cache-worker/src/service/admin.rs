@@ -1,8 +1,8 @@
 //! Serves the requests of administrators.
 
-use super::{Service, blocking, file_version};
+use super::{Service, file_version};
 use crate::source::AttachedSource;
-use crate::store::Tier;
+use crate::store::{Tier, blocking};
 use efc_common::Result;
 use efc_proto::data;
 use std::collections::HashMap;

@@ -2,11 +2,11 @@
 //! a mount's offer of what it has uploaded.
 
 use super::frame::push_range;
-use super::{Service, blocking, wire_tier};
+use super::{Service, wire_tier};
 use crate::flight::{FetchedSegment, FileVersion};
 use crate::reply::Replier;
 use crate::socket::PayloadPart;
-use crate::store::{InsertOptions, Inserted};
+use crate::store::{InsertOptions, Inserted, blocking};
 use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES, segment_of, segment_range};
 use efc_common::checksum;
 use efc_common::id::{ContentId, SegmentKey};

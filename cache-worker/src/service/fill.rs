@@ -1,10 +1,10 @@
 //! Loads ranges into the cache for a warm-up. A range counts as loaded only if it is then cached.
 
-use super::{ReadPlan, Service, blocking, file_version};
+use super::{ReadPlan, Service, file_version};
 use crate::flight::{FileVersion, Flight, SegmentSource};
 use crate::reply::Replier;
 use crate::source::AttachedSource;
-use crate::store::InsertOptions;
+use crate::store::{InsertOptions, blocking};
 use efc_common::block::{BLOCK_BYTES, segments};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;

@@ -68,6 +68,11 @@ use writer::Writer;
 /// still being read.
 pub const QUOTA_BYTES_MIN: u64 = 4 << 20;
 
+/// Runs `work` on a blocking thread. Use this for store operations that may wait for file I/O.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(|e| Error::new(Kind::Io, "cache task failed").caused_by(e))
+}
+
 /// The configuration of the memory tier.
 #[derive(Debug, Clone)]
 pub struct MemoryTier {

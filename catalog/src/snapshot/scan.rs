@@ -17,7 +17,7 @@ use efc_backend::objects::{INDEX_DIR, marker_of, with_private_mode};
 use efc_backend::{ListPage, names};
 use efc_client::peers::Peers;
 use efc_common::error::Context as _;
-use efc_common::node::{Attr, FileKind, Node, Time};
+use efc_common::node::{Attr, FileKind, HIDDEN_PREFIX, Node, Time};
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use futures::future::try_join_all;
@@ -189,7 +189,7 @@ impl Scanner {
         in_bucket
             || path
                 .split(|byte| *byte == b'/')
-                .any(|name| name.starts_with(b".efc-removed-") || name == INDEX_DIR.as_bytes())
+                .any(|name| name.starts_with(HIDDEN_PREFIX) || name == INDEX_DIR.as_bytes())
     }
 
     /// Records the node at `path`, and returns whether the index can hold it.

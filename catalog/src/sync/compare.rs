@@ -7,7 +7,7 @@ use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, INDEX_DIR, marker_of};
 use efc_backend::tree::{Change, NewKind, NewNode};
 use efc_common::error::Context as _;
-use efc_common::node::{Entry, FileKind, Node, Time};
+use efc_common::node::{Entry, FileKind, HIDDEN_PREFIX, Node, Time};
 use efc_common::source::SourceSpec;
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
@@ -48,7 +48,7 @@ struct Later {
 
 /// Returns whether EFC itself uses the path, in a tree that is in a bucket or is to go there.
 fn is_internal(path: &[u8], name: &[u8], has_bucket: bool) -> bool {
-    let is_own = [TEMPORARY_PREFIX, ".efc-removed-"].iter().any(|start| name.starts_with(start.as_bytes()));
+    let is_own = name.starts_with(TEMPORARY_PREFIX.as_bytes()) || name.starts_with(HIDDEN_PREFIX);
     is_own || name == INDEX_DIR.as_bytes() || has_bucket && (path == b"/.efc" || path.starts_with(b"/.efc-"))
 }
 

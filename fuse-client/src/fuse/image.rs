@@ -8,14 +8,13 @@ use crate::kernel::{
     AttrOut, Caller, DirReply, EntryOut, Errno, FileSystem, NodeAttr, OpenOut, ROOT_NODE, ReadAt, ReadData, ReadReply,
     Reply, StatfsOut,
 };
+use crate::shared::IMAGE_NAME;
 use bytes::Bytes;
 use efc_backend::FsStats;
 use efc_vfs::{IO_BYTES, Image};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The name of the file.
-pub(crate) const IMAGE_NAME: &str = "image";
 const IMAGE_NODE: u64 = ROOT_NODE + 1;
 const TTL: Duration = Duration::from_secs(365 * 86_400);
 

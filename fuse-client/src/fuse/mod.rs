@@ -12,7 +12,7 @@ mod keeper;
 mod requests;
 
 pub(crate) use downstream::KernelCache;
-pub(crate) use image::{IMAGE_NAME, ImageFs};
+pub(crate) use image::ImageFs;
 pub(crate) use keeper::{SourceKeeper, report_resent};
 pub(crate) use requests::statfs_out;
 

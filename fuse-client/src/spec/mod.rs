@@ -12,10 +12,13 @@ use crate::kernel::MountConfig;
 use crate::options::{MountOptions, all_but, escaped, split, with_absolute_paths};
 use crate::shared::SharedMountDir;
 use efc_backend::object::options_from_env;
-use efc_common::Result;
 use efc_common::cli::{LogArgs, absolute_path};
 use efc_common::error::Context as _;
 use efc_common::log::Format;
+use efc_common::policy::Consistency;
+use efc_common::snapshot::AUTO;
+use efc_common::source::{dataset_of, snapshot_of};
+use efc_common::{Error, Kind, Result};
 use efc_trust::TrustArgs;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -68,7 +71,7 @@ impl MountSpec {
             option_texts.push(format!("{name}={}", escaped(&value)));
             options.source.insert(name, value);
         }
-        crate::snapshot::settle_options(source, &mut options)?;
+        settle_snapshot(source, &mut options)?;
         let parsed_source = match SourceList::parse(source, orchestrator)? {
             Some(list) => SourceArg::List(list),
             None => parse_source(source, &options)?,
@@ -141,5 +144,34 @@ pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
             Ok(parent.join(name))
         }
         _ => Ok(path),
+    }
+}
+
+/// Takes the snapshot from `dataset://NAME@SNAPSHOT`, and checks the options that concern it.
+fn settle_snapshot(source: &str, options: &mut MountOptions) -> Result<()> {
+    let refuse = |text: &str| Err(Error::new(Kind::Invalid, text));
+    let named = snapshot_of(source).map(String::from);
+    if named.is_some() && options.snapshot.is_some() && named != options.snapshot {
+        return refuse("the source and the option `snapshot` name different snapshots");
+    }
+    options.snapshot = named.or(options.snapshot.take());
+    match options.snapshot.as_deref() {
+        None if options.erofs || options.index.is_some() => {
+            refuse("`erofs` and `index` are for snapshots; mount dataset://NAME@SNAPSHOT, or add -o snapshot=NAME")
+        }
+        None => Ok(()),
+        Some("") => refuse("the snapshot has no name; `efc snapshot list` shows all"),
+        Some(_) if options.read_write => refuse("a snapshot is read-only; remove -o rw"),
+        Some(_) if options.record.is_some() || options.replay.is_some() => {
+            refuse("a snapshot has no traces; remove `record` and `replay`, or mount the source itself")
+        }
+        Some(_) if options.erofs && options.sidecar.is_some() => refuse("a sidecar cannot serve -o erofs"),
+        Some(wanted) if options.index.is_some() && dataset_of(source).is_some() && wanted != AUTO => {
+            refuse("the masters know where a dataset's snapshots are; remove -o index")
+        }
+        Some(_) => {
+            (options.consistency, options.ttl_max) = (Some(Consistency::Immutable), None);
+            Ok(())
+        }
     }
 }

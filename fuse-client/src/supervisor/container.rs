@@ -17,8 +17,8 @@
 use super::node::NodeSupervisor;
 use super::sidecar::{self, VOLUME};
 use super::signal::{block, signals};
-use crate::control::run_dir;
 use crate::dirs::default_data_dir;
+use crate::dirs::run_dir;
 use crate::kernel::{self, Mount};
 use crate::options::{MountOptions, all_but, escaped};
 use crate::shared::SharedMountDir;

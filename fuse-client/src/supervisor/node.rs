@@ -22,7 +22,8 @@ use super::manager::{
 use super::signal::block;
 use super::spawn::{Spawned, describe_exit, spawn, start_orphan_reaper};
 use super::{EARLY_EXITS_MAX, PAUSE, RestartBackoff, StartupReport, TICK_MS, watch};
-use crate::control::{run_dir, socket_path};
+use crate::control::socket_path;
+use crate::dirs::run_dir;
 use crate::options::split;
 use crate::program;
 use crate::spec::MountSpec;

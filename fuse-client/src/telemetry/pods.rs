@@ -4,7 +4,7 @@
 //! CSI driver writes a [`PodNote`] file for each volume that it publishes. A thread is matched to a
 //! note by the pod UID in its cgroup path.
 
-use crate::control::run_dir;
+use crate::dirs::run_dir;
 use crate::options::PodLabels;
 use efc_common::id::{ContentId, hex};
 use serde::{Deserialize, Serialize};

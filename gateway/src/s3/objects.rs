@@ -3,10 +3,10 @@
 use super::checksums::Checksums;
 use super::headers::{self, ReadConditions, etag, timestamp};
 use super::{OrRefuse, Reply, S3Door, refusal, requester};
+use crate::body::pieces;
 use crate::buckets::{Requester, ServedBucket};
 use crate::files::path::{Names, parse};
 use crate::files::{ClientId, Content, Draft, FileTree, Status};
-use crate::serve::pieces;
 use efc_common::{Error, Kind};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};

@@ -10,7 +10,7 @@ use efc_catalog::{Catalog, Walker};
 use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
-use efc_fuse::control::run_dir;
+use efc_fuse::dirs::run_dir;
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

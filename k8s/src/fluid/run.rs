@@ -10,7 +10,7 @@ use super::{address, count, masters};
 use clap::Parser;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::control::run_dir;
+use efc_fuse::dirs::run_dir;
 use efc_fuse::kernel::{Mount, usage};
 use efc_fuse::supervisor::container;
 use efc_worker::ConfiguredSources;

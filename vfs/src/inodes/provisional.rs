@@ -4,7 +4,6 @@
 //! server replies. Replies that were made before can still arrive, so the inode remembers both.
 
 use super::{CHANGED, Inode, Namespace, OWN_NUMBER, SHOWS_FILEID};
-use crate::pending::is_dirty_version;
 use bytes::Bytes;
 use efc_common::node::{Node, Time};
 
@@ -47,7 +46,9 @@ impl Inode {
 impl Namespace {
     /// Records that the server has `node`, after a deferred change to `inode`. If `is_clean`, it
     /// has all of them, so its version stands for the content that the inode has shown.
-    pub fn stored(&self, inode: &Inode, node: &Node, is_clean: bool) {
+    ///
+    /// `is_placeholder` tells whether a version stands for local content.
+    pub fn stored(&self, inode: &Inode, node: &Node, is_clean: bool, is_placeholder: impl Fn(&Bytes) -> bool) {
         let _changing = self.changing();
         let mut state = inode.state.write();
         let (now, active) = (state.content(), state.active());
@@ -57,7 +58,7 @@ impl Namespace {
             *active.born_as.lock() = Some(std::mem::replace(&mut new.locator, node.locator.clone()));
             new.attr.fileid = node.attr.fileid;
         }
-        if is_clean && changes.running == 0 && is_dirty_version(&now.version) {
+        if is_clean && changes.running == 0 && is_placeholder(&now.version) {
             *active.shown_ctime.lock() = Some((node.attr.ctime, now.attr.ctime));
             new = node.clone();
         }

@@ -5,7 +5,7 @@ use super::change::Edits;
 use super::failover::TrackedRequest;
 use super::freshness::RequestGuards;
 use super::invalidate::Outdated;
-use super::replaced::gone;
+use super::replaced::{gone, is_other_file};
 use super::{FsCore, Vfs};
 use crate::inodes::Inode;
 use crate::{AttrOut, Caller};
@@ -216,7 +216,7 @@ impl Edits {
         if let Some(reservation) = reservation {
             reservation.commit(&node);
         }
-        let is_other = self.meta.is_other_file(inode, &node);
+        let is_other = is_other_file(inode, &node);
         if is_other && self.files.is_open(inode.id) {
             // The kernel's pages belong to the old file, so the inode must not take this version.
             return gone();

@@ -262,7 +262,7 @@ impl LogOwner for Weak<FsCore> {
 
     fn stored(&self, inode: u64, node: &Node, is_clean: bool) {
         if let Some((s, inode)) = self.upgrade().and_then(|s| s.namespace.get(inode).map(|inode| (s, inode))) {
-            s.namespace.stored(&inode, node, is_clean);
+            s.namespace.stored(&inode, node, is_clean, |version| s.writes.changes.is_placeholder(version));
         }
     }
 

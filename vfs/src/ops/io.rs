@@ -18,7 +18,7 @@ use super::pages::KernelView;
 use super::quota::Quota;
 use super::recovery::Recovery;
 use super::removed::remove_silly_renamed;
-use super::replaced::gone;
+use super::replaced::{gone, is_other_file};
 use super::uploads::WritePath;
 use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite};
 use crate::pending::Content;
@@ -119,14 +119,13 @@ impl FileIo {
         if how.appends() {
             file.expect_appends().await;
         }
-        let is_other =
-            |node: Node| self.meta.is_other_file(inode, &node) || node.attr.nlink == 0 && !inode.is_nameless();
+        let is_other = |node: Node| is_other_file(inode, &node) || node.attr.nlink == 0 && !inode.is_nameless();
         if inode.is_stale() || write && file.staged_node().is_some_and(is_other) {
             return gone();
         }
         // A local directory opens whatever the path holds now, which must match the cached pages.
         let is_by_path = !self.writes.quirks.identifies_by_key && self.source.path_locators();
-        if is_by_path && !write && inode.was_read() && self.meta.is_other_file(inode, &file.attr().await?) {
+        if is_by_path && !write && inode.was_read() && is_other_file(inode, &file.attr().await?) {
             return gone();
         }
         if inode.pages_stale.load(Ordering::Acquire) && !self.files.is_open(inode.id) {

@@ -14,7 +14,6 @@ use super::pages::KernelView;
 use super::uploads::WritePath;
 use crate::inodes::change::Update;
 use crate::inodes::{Inode, Namespace, ROOT_ID};
-use crate::pending::is_dirty_version;
 use crate::read::source::DataSource;
 use crate::validity::{Freshness, Stamp};
 use crate::{AttrOut, EntryOut, IO_BYTES, NodeAttr, Ownership, attr};
@@ -111,7 +110,8 @@ impl Metadata {
         if moved {
             self.kernel.mark_pages_stale(&inode);
         }
-        if let Some(log) = self.writes.changes.as_write_behind().filter(|_| is_dirty_version(&node.version)) {
+        let changes = &self.writes.changes;
+        if let Some(log) = changes.as_write_behind().filter(|_| changes.is_placeholder(&node.version)) {
             log.follow(&inode);
         }
         if let Some(leasing) = self.leasing.strict.as_ref().filter(|_| cacheable) {

@@ -52,7 +52,6 @@ mod uploads;
 pub use answer::Answer;
 pub use image::Image;
 pub use refresh::Dirty;
-pub(crate) use removed::HIDDEN_PREFIX;
 
 use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::read::Reader;

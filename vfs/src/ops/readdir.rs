@@ -5,7 +5,6 @@
 
 use super::FsCore;
 use super::freshness::RequestGuards;
-use super::removed::HIDDEN_PREFIX;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
 use crate::pending::is_upload;
@@ -14,7 +13,7 @@ use crate::{DirPage, EntryOut, NodeAttr, OpenOut, attr};
 use bytes::Bytes;
 use efc_catalog::WHOLE_MAX;
 use efc_common::Result;
-use efc_common::node::FileKind;
+use efc_common::node::{FileKind, HIDDEN_PREFIX};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

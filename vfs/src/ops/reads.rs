@@ -11,7 +11,7 @@ use super::meta::Metadata;
 use super::open::OpenFiles;
 use super::pages::KernelView;
 use super::quota::Quota;
-use super::replaced::gone;
+use super::replaced::{gone, is_other_file};
 use super::uploads::WritePath;
 use crate::ReadAt;
 use crate::inodes::Inode;
@@ -128,7 +128,7 @@ impl Reads {
     async fn read_open<R: ReadTarget>(&self, inode: &Inode, file: &dyn OpenFile, range: Range<u64>) -> Result<R::Data> {
         let data = self.meta.source.users().reader(&inode.current().attr, Some(inode)).run(file.read(range)).await?;
         // An open object loads or preserves whatever its key holds at that time.
-        let is_other = file.staged_node().is_some_and(|node| self.meta.is_other_file(inode, &node));
+        let is_other = file.staged_node().is_some_and(|node| is_other_file(inode, &node));
         if is_other && !self.files.has_writer(inode.id) { gone() } else { Ok(R::copied(vec![data])) }
     }
 

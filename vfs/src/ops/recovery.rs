@@ -3,11 +3,10 @@
 
 use super::failover::{Handover, TrackedRequest};
 use super::freshness::Leasing;
-use super::meta::Metadata;
 use super::open::{OpenFiles, SillyRenamed};
 use super::pages::KernelView;
 use super::removed::remove_silly_renamed;
-use super::replaced::LostFile;
+use super::replaced::{LostFile, is_other_file};
 use super::uploads::WritePath;
 use crate::inodes::change::Update;
 use crate::inodes::{Inode, Namespace, is_provisional};
@@ -71,7 +70,6 @@ pub(super) struct Recovery {
     pub(super) leasing: Arc<Leasing>,
     pub(super) handover: Arc<Handover>,
     pub(super) kernel: Arc<KernelView>,
-    pub(super) meta: Arc<Metadata>,
 }
 
 impl Recovery {
@@ -253,7 +251,7 @@ impl Recovery {
             let file = match handles.iter().find_map(|h| self.writes.changes.resume(h.dirty_file)) {
                 Some(file) => {
                     // The predecessor may have preserved another file that had taken the key.
-                    let own = file.staged_node().filter(|node| write || !self.meta.is_other_file(&inode, node));
+                    let own = file.staged_node().filter(|node| write || !is_other_file(&inode, node));
                     own.inspect(|node| self.catch_up(&inode, node));
                     Ok(file)
                 }
@@ -322,7 +320,7 @@ impl Recovery {
         let file = tree.open(&inode.locator(), write).await?;
         let node = file.attr().await?;
         let is_other = match self.writes.quirks.identifies_by_key {
-            true => self.meta.is_other_file(inode, &node),
+            true => is_other_file(inode, &node),
             false => inode.attr().fileid != 0 && !inode.has_same_fileid(&node),
         };
         if is_other {

@@ -23,7 +23,7 @@ use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode, SetTime};
 use efc_catalog::ENTRIES_MAX;
-use efc_common::node::Time;
+use efc_common::node::{HIDDEN_PREFIX, Time};
 use efc_common::user::{Actor, User};
 use efc_common::{Error, Kind, Result};
 use std::collections::HashMap;
@@ -35,8 +35,6 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-/// The prefix of hidden names, which never appear in listings.
-pub(crate) const HIDDEN_PREFIX: &[u8] = b".efc-removed-";
 /// The parent of the silly-rename directories of all mounts.
 const SILLY_ROOT: &[u8] = b".efc-removed-open";
 /// How often a mount touches its silly-rename directories and marks its open leases as in use.

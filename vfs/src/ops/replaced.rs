@@ -21,24 +21,24 @@ use efc_common::{Error, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 
-impl Metadata {
-    /// Returns whether `node` is another file than the one that `inode` last stood for. A file id
-    /// of zero is unknown.
-    pub(super) fn is_other_file(&self, inode: &Inode, node: &Node) -> bool {
-        let now = inode.current();
-        let (ours, theirs) = (now.attr.fileid, node.attr.fileid);
-        // Another program that stores the same content again drops the id, which changes nothing.
-        let is_stored_again = now.version == node.version && theirs == implied_id(&node.version);
-        ours != 0 && theirs != 0 && ours != theirs && !is_stored_again
-    }
+/// Returns whether `node` is another file than the one that `inode` last stood for. A file id
+/// of zero is unknown.
+pub(super) fn is_other_file(inode: &Inode, node: &Node) -> bool {
+    let now = inode.current();
+    let (ours, theirs) = (now.attr.fileid, node.attr.fileid);
+    // Another program that stores the same content again drops the id, which changes nothing.
+    let is_stored_again = now.version == node.version && theirs == implied_id(&node.version);
+    ours != 0 && theirs != 0 && ours != theirs && !is_stored_again
+}
 
+impl Metadata {
     /// Separates an open inode from its key if the key now holds another file, `node`. Returns
     /// whether it did so.
     ///
     /// An inode whose content nobody has seen becomes the new file instead. Its readers opened it
     /// through an outdated listing, and must not fail for that.
     pub(super) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
-        let is_replaced = self.writes.quirks.identifies_by_key && self.is_other_file(inode, node);
+        let is_replaced = self.writes.quirks.identifies_by_key && is_other_file(inode, node);
         let Some(file) = self.files.any(inode.id).filter(|_| is_replaced) else { return false };
         if !inode.was_read() && self.files.direct(inode).is_none() && file.is_clean() {
             self.invalidate_path(inode);
@@ -59,7 +59,7 @@ impl Metadata {
         let known = || self.namespace.child(dir, name);
         match self.writes.quirks.identifies_by_key {
             true => {
-                let is_replaced = |known: Arc<Inode>| self.files.is_open(known.id) && self.is_other_file(&known, node);
+                let is_replaced = |known: Arc<Inode>| self.files.is_open(known.id) && is_other_file(&known, node);
                 state.outdates(stamp) && known().is_some_and(is_replaced)
             }
             false => {

@@ -97,7 +97,8 @@ impl Vfs {
         changes.start(&cluster.peers, state.is_some(), tasks).await;
         let traces = Traces::start(config, &origin, &cluster.peers, state.is_some(), tasks);
         let users = Users::of(config, &origin, backend.clone()).await?;
-        let source = Arc::new(DataSource::new(backend, cluster.peers.clone(), config.workers_only).with_users(users));
+        let source = DataSource::new(backend, cluster.peers.clone(), config.workers_only);
+        let source = Arc::new(source.of_mount(users, changes.clone()));
         let (readahead_bytes, is_hard) = (config.readahead_bytes, origin.spec.is_hard());
         let read = ReadConfig { readahead_bytes, deadline: config.read_timeout, is_hard };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
@@ -223,7 +224,7 @@ impl FsCore {
         let silly = part!(SillyDirs { state: Default::default() }
             uses namespace, source, files, ttl, writes, handover);
         let recovery = part!(Recovery { left: Default::default() }
-            uses namespace, source, files, runtime, writes, leasing, handover, kernel, meta);
+            uses namespace, source, files, runtime, writes, leasing, handover, kernel);
         let reads = part!(Reads { reader, prefetcher, traces } uses files, writes, quota, kernel, meta);
         let (is_sync, defers_names) = (config.is_sync, config.writeback && leasing.strict.is_some());
         let deferrals = part!(Deferrals { is_sync, defers_names, creators: Mutex::default() }

@@ -12,9 +12,11 @@ use super::xattrs::XattrChange;
 use super::{absent_is_none, directory, not_supported, split};
 use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, NativeRename, is_forbidden, marker_of};
+use efc_backend::pages;
 use efc_backend::tree::{Change, NewKind, NewNode};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
+use futures::TryStreamExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -209,16 +211,12 @@ impl Entries {
         if !self.names.dirty_files_in(dir, None).is_empty() {
             return Ok(false);
         }
-        let mut from = None;
+        let mut pages = pages(&self.store.backend, dir);
         loop {
             let asked = Instant::now();
-            let Some(page) = absent_is_none(self.store.backend.list(dir, from).await)? else { return Ok(true) };
+            let Some(page) = absent_is_none(pages.try_next().await)?.flatten() else { return Ok(true) };
             if page.entries.iter().any(|e| self.find(dir, &e.name, asked) != Some(None)) || !page.hidden.is_empty() {
                 return Ok(false);
-            }
-            from = page.next;
-            if from.is_none() {
-                return Ok(true);
             }
         }
     }

@@ -114,7 +114,7 @@ pub(crate) fn is_upload(name: &[u8]) -> bool {
 }
 
 /// Returns whether `version` identifies local content that the store does not have yet.
-pub(crate) fn is_dirty_version(version: &Bytes) -> bool {
+fn is_dirty_version(version: &Bytes) -> bool {
     version.starts_with(DIRTY_VERSION_PREFIX)
 }
 

@@ -6,7 +6,6 @@
 
 use super::activity::{FetchTrace, Miss};
 use super::source::DataSource;
-use crate::pending::is_dirty_version;
 use efc_backend::ByteStream;
 use efc_client::peers::{Chunk, FileRef, Payload, ReadFlags, ReadStream, Tier};
 use efc_common::block::BLOCK_BYTES;
@@ -53,7 +52,9 @@ impl<'a> Fetch<'a> {
         while !self.remaining.is_empty() {
             match &mut self.step {
                 // The file was written after the caller chose its version.
-                FetchPhase::Start if is_dirty_version(&self.file.version) && !self.source.shared_listing() => {
+                FetchPhase::Start
+                    if self.source.is_placeholder(&self.file.version) && !self.source.shared_listing() =>
+                {
                     self.step = FetchPhase::Origin(None);
                 }
                 FetchPhase::Start => {

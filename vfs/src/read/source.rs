@@ -7,6 +7,7 @@ use super::activity::Activity;
 use super::capacity::Capacity;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
+use crate::pending::ChangeLog;
 use crate::users::Users;
 use crate::validity::Freshness;
 use bytes::Bytes;
@@ -38,6 +39,7 @@ pub struct DataSource {
     degraded: AtomicBool,
     capacity: Capacity,
     users: Users,
+    changes: Option<Arc<dyn ChangeLog>>,
 }
 
 impl DataSource {
@@ -48,6 +50,7 @@ impl DataSource {
             capacity: Capacity::of(backend.clone()),
             users: Users::unchecked(backend.clone()),
             catalog: Catalog::shared(backend.clone(), &peers, workers_only),
+            changes: None,
             backend,
             peers,
             workers_only,
@@ -56,8 +59,13 @@ impl DataSource {
         }
     }
 
-    pub(crate) fn with_users(self, users: Users) -> Self {
-        DataSource { users, ..self }
+    pub(crate) fn of_mount(self, users: Users, changes: Arc<dyn ChangeLog>) -> Self {
+        DataSource { users, changes: Some(changes), ..self }
+    }
+
+    /// Returns whether `version` stands for local content, which no worker can read.
+    pub(super) fn is_placeholder(&self, version: &Bytes) -> bool {
+        self.changes.as_ref().is_some_and(|changes| changes.is_placeholder(version))
     }
 
     /// Returns what the origin allows its users.

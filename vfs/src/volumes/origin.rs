@@ -6,10 +6,10 @@
 //! the volume.
 
 use bytes::Bytes;
-use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
 use efc_backend::objects::{Condition, DynObjects, Metadata, marker_of};
 use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
+use efc_backend::{DynBackend, pages};
 use efc_catalog::{Catalog, Walker};
 use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
@@ -220,9 +220,8 @@ impl VolumeOrigin {
 
     fn remove_below<'a>(&'a self, tree: &'a DynTree, dir: Bytes) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let mut from = None;
-            loop {
-                let page = self.backend.list(&dir, from).await?;
+            let mut listing = pages(&self.backend, &dir);
+            while let Some(page) = listing.try_next().await? {
                 let removals = page.entries.into_iter().map(|entry| {
                     let dir = &dir;
                     async move {
@@ -235,15 +234,12 @@ impl VolumeOrigin {
                 });
                 let removed: Vec<_> =
                     stream::iter(removals).buffer_unordered(CONCURRENT_REMOVALS).try_collect().await?;
-                from = page.next;
-                if from.is_none() {
-                    return Ok(());
-                }
-                if removed.iter().any(Option::is_some) {
+                if page.next.is_some() && removed.iter().any(Option::is_some) {
                     // Restart the listing, because a cursor can skip names after a removal.
-                    from = None;
+                    listing = pages(&self.backend, &dir);
                 }
             }
+            Ok(())
         })
     }
 

@@ -16,6 +16,7 @@ use crate::pending::absent_is_none;
 use crate::pending::commit::copy_name;
 use bytes::Bytes;
 use efc_backend::tree::{NewKind, NewNode, RenameMode};
+use efc_common::backoff::Backoff;
 use efc_common::metrics::counter;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
@@ -31,8 +32,8 @@ use tracing::warn;
 /// How long the changes to an open file may collect.
 const BATCH_AGE_MAX: Duration = Duration::from_millis(750);
 const TICK: Duration = Duration::from_millis(250);
-/// The pause before a failed step is tried again. It doubles up to the second value.
-const RETRY_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
+/// The pauses before a failed step is tried again.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 
 /// The operations of a step that go to the server together.
 struct Turn {
@@ -348,8 +349,7 @@ impl LogCore {
         let abandoned = {
             let mut state = self.state.lock();
             let failures = state.queue.steps.get(&number).map_or(0, |step| step.failures);
-            let pause = RETRY_PAUSES.1.min(RETRY_PAUSES.0 * 2u32.pow(failures.min(8)));
-            state.queue.fail(number, e.share(), Instant::now() + pause);
+            state.queue.fail(number, e.share(), Instant::now() + RETRY_PAUSES.after(failures));
             if let Some((node, now)) = state.nodes.get_mut(&turn.id).zip(now) {
                 node.base = Some(now.version);
             }

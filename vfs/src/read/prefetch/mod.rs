@@ -225,7 +225,8 @@ impl Prefetcher {
     }
 
     fn is_stable(&self, node: &Node) -> bool {
-        is_stable(node, !self.reader.source.shared_listing())
+        let source = &self.reader.source;
+        is_stable(node, !source.shared_listing()) && !source.is_placeholder(&node.version)
     }
 
     fn load_next_shards(&self, thread: u32, inode: &Inode, end: u64, bytes: u64, is_miss: bool) {
@@ -285,9 +286,7 @@ fn is_small(size: u64) -> bool {
 /// are timestamps, a file can change unnoticed until the server's clock has ticked.
 fn is_stable(node: &Node, has_timed_versions: bool) -> bool {
     let is_recent = || Time::now().secs.abs_diff(node.attr.ctime.secs) <= CLOCK_TICK.as_secs();
-    node.attr.kind == FileKind::File
-        && !crate::pending::is_dirty_version(&node.version)
-        && !(has_timed_versions && is_recent())
+    node.attr.kind == FileKind::File && !(has_timed_versions && is_recent())
 }
 
 #[cfg(test)]
