@@ -23,7 +23,8 @@ EXCUSES = [
     ("kill_nas|stall_nas", ".*", "nfs", CHANGES, "EIO|HTTP 50[03]"),
     ("fill_nas", ".*", "nfs", CHANGES, "ENOSPC|HTTP 507"),
     ("fill_staging", "TARGET", "s3", CHANGES, "ENOSPC|HTTP 507"),
-    ("kill_gateway", "TARGET", ".*", "gateway .*", "disconnected"),
+    # The loads cannot connect to a gateway that is dead, or on a host without a network.
+    ("kill_gateway|cut_host", "TARGET", ".*", "gateway .*", "disconnected"),
 ]
 
 
