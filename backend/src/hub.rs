@@ -89,8 +89,8 @@ fn encoded(path: &str) -> String {
     path.split_terminator('/').map(|name| format!("/{}", utf8_percent_encode(name, SEGMENT))).collect()
 }
 
-/// Returns the URL of the page after `url`, given the `Link` header. A mirror passes on links to the
-/// Hub itself, so only the cursor counts.
+/// Returns the URL of the page after `url`, given the `Link` header. A mirror passes on links to
+/// the Hub itself, so only the cursor counts.
 fn next_page(url: &str, links: &str) -> Option<String> {
     let link = links.split('<').find(|link| link.contains("rel=\"next\""))?;
     let (_, query) = link.split('>').next()?.split_once('?')?;

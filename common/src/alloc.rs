@@ -27,20 +27,25 @@ pub fn tune(mmap_bytes: Option<i32>, trim_bytes: i32) {
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The process is idle if it uses less CPU time than this between two checks.
 const IDLE_CPU_TIME: Duration = Duration::from_millis(50);
+/// How many checks a busy process lets pass between two trims.
+const BUSY_CHECKS: u32 = 12;
 
-/// Returns free memory to the system (`malloc_trim(3)`) each time the process becomes idle. Runs
-/// until the future is dropped.
+/// Returns free memory to the system (`malloc_trim(3)`) each time the process becomes idle, and
+/// once a minute while it is busy. Runs until the future is dropped.
 ///
-/// Trimming blocks allocations for a few milliseconds, which is harmless in an idle process.
-pub async fn trim_when_idle() {
-    let (mut before, mut is_trimmed) = (cpu_time(), false);
+/// Without that, every burst would leave its peak resident. Trimming blocks allocations for a few
+/// milliseconds.
+pub async fn keep_trimmed() {
+    let (mut before, mut is_trimmed, mut untrimmed) = (cpu_time(), false, 0);
     loop {
         tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
         let now = cpu_time();
         let is_idle = now.saturating_sub(before) < IDLE_CPU_TIME;
-        if is_idle && !is_trimmed {
+        untrimmed += u32::from(!is_idle);
+        if is_idle && !is_trimmed || untrimmed == BUSY_CHECKS {
             // SAFETY: the allocator only touches its free memory, and takes its own locks.
             unsafe { libc::malloc_trim(0) };
+            untrimmed = 0;
         }
         (before, is_trimmed) = (now, is_idle);
     }

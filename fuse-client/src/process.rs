@@ -320,7 +320,7 @@ impl MountProcess {
         let begun = Instant::now();
         supervisor.iter().for_each(|link| link.expose());
         let (tasks, source_watcher) = (TaskGroup::new(), TaskGroup::new());
-        tasks.spawn(efc_common::alloc::trim_when_idle());
+        tasks.spawn(efc_common::alloc::keep_trimmed());
         tasks.spawn(crate::kernel::close_idle_pipes());
         let known = Arc::new(Remembered::inherit(supervisor.clone(), &spec.options.masters));
         let Resolved { tree, consistency, read_write } = resolve(&spec.parsed_source, &spec.options, &known).await?;

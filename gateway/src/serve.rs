@@ -253,7 +253,7 @@ impl GatewayArgs {
             tasks.spawn(async move { drop(efc_trust::http::serve(app, listener, &trust, Vec::new(), &group).await) });
         }
         let agent = Agent::start(gateway.master.clone(), gateway.reporter(), gateway.clone(), &tasks);
-        tasks.spawn(efc_common::alloc::trim_when_idle());
+        tasks.spawn(efc_common::alloc::keep_trimmed());
         ready.send(&addresses)?;
         tracing::info!(%address, "serving S3 and WebHDFS");
         let life = async {
