@@ -280,6 +280,7 @@ impl SyncRun<'_> {
         let _turn = self.turns.acquire().await;
         self.files.fetch_add(1, Relaxed);
         let (node, source) = (self.from.complete(node).await?, &self.from.origin);
+        self.sample(path, &node);
         let mut same = None;
         if let Some(mut to) = to.filter(|to| to.attr.size == node.attr.size) {
             if let Some(objects) = &self.to.origin.objects {

@@ -98,6 +98,7 @@ pub struct SyncRun<'a> {
     turns: Semaphore,
     /// The files that the source has, whether or not they are copied.
     files: AtomicU64,
+    samples: Mutex<Vec<delete::Sample>>,
     has_failed: AtomicBool,
     has_warned: AtomicBool,
     /// The large objects that were written. An earlier attempt may have left parts of them.
@@ -147,9 +148,9 @@ impl<'a> SyncRun<'a> {
                 format!("{} and {} overlap; choose a destination beside the source", from.spec.url(), to.spec.url());
             return Err(Error::new(Kind::Invalid, text));
         }
-        let (turns, (files, has_failed, has_warned, uploaded)) =
+        let (turns, (files, samples, has_failed, has_warned, uploaded)) =
             (Semaphore::new(options.concurrency.max(1)), Default::default());
-        Ok(SyncRun { from, to, options, observer, turns, files, has_failed, has_warned, uploaded })
+        Ok(SyncRun { from, to, options, observer, turns, files, samples, has_failed, has_warned, uploaded })
     }
 
     fn note<T>(&self, path: &[u8], outcome: Result<T>) -> Option<T> {

@@ -156,6 +156,24 @@ fn deletion_spares_the_source_and_what_filters_protect() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn deletion_spares_a_source_that_the_destination_holds_under_another_address() -> Result<()> {
+    for kind in ["s3", "nfs"] {
+        let source = Source::new(kind);
+        let (mount, (url, options)) = (source.mount(&["rw"]), source.address());
+        shell(&mount.path, "mkdir -p top/new/raw; echo a >top/new/a; echo b >top/new/b; echo only >top/new/raw/x");
+        let (from, to) = (mount.path.join("top/new").display().to_string(), format!("{url}/top"));
+        let args = [&from, &to, "--to", &options.join(","), "--delete", "--exclude", "/raw"];
+        assert_fails(sync(&args), "at /new; nothing was deleted");
+    }
+    // An earlier checkpoint has the names and sizes of the final one, but not its times.
+    let dir = scratch("sync")?;
+    shell(dir.path(), "mkdir -p s d/step-1; touch s/a s/b; touch -d '1 hour ago' d/step-1/a d/step-1/b");
+    let [s, d] = ["s", "d"].map(|name| dir.path().join(name).display().to_string());
+    assert_eq!(sync(&[&s, &d, "--delete"])?[2], 3);
+    Ok(())
+}
+
 fn check_mirror(kind: &str) -> Result<()> {
     let (mut source, mirror, want) = (Source::new(kind), s3_with_bucket(), scratch("want")?);
     let (masters, keys, target) = (source.cluster.master_addrs(), scratch("keys")?, S3Target::default());
