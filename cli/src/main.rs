@@ -150,20 +150,29 @@ fn expand_link_name(mut args: Vec<OsString>) -> Vec<OsString> {
                 let ours = [format!("nfs://{export}"), "-o".into(), name];
                 args.splice(2..3, ours.map(Into::into));
             }
-            None => remove_rw(&mut args),
+            // mount(8) adds `rw` unless it has `ro`, but EFC mounts are read-only by default.
+            None => remove_option(&mut args, "rw"),
         }
+        // mount(8) moves `ro` to the front, where a `writable` from /etc/fstab would override it.
+        if option_lists(&mut args).any(|list| list.to_string_lossy().split(',').any(|o| o == "ro")) {
+            remove_option(&mut args, "writable");
+        }
+        // To mount(8), `-f` means a dry run.
+        args.iter_mut().filter(|arg| *arg == "-f").for_each(|arg| *arg = "--fake".into());
     }
     args
 }
 
-/// Removes the `rw` option, which mount(8) adds whenever the user did not specify `ro`. EFC mounts
-/// are read-only by default. To get a read-write mount through mount(8), users specify `writable`.
-fn remove_rw(args: &mut [OsString]) {
-    for i in 1..args.len() {
-        if args[i - 1] == "-o"
-            && let Some(text) = args[i].to_str()
-        {
-            args[i] = text.split(',').filter(|o| *o != "rw").collect::<Vec<_>>().join(",").into();
+/// Returns the values of `-o`.
+fn option_lists(args: &mut [OsString]) -> impl Iterator<Item = &mut OsString> {
+    let mut is_list = false;
+    args.iter_mut().filter(move |arg| std::mem::replace(&mut is_list, *arg == "-o"))
+}
+
+fn remove_option(args: &mut [OsString], name: &str) {
+    for list in option_lists(args) {
+        if let Some(text) = list.to_str() {
+            *list = text.split(',').filter(|o| *o != name).collect::<Vec<_>>().join(",").into();
         }
     }
 }
@@ -282,5 +291,9 @@ mod tests {
         // mount(8) adds `rw` even if the user did not.
         let mounted = called(&["mount.efc", "src", "/mnt", "-o", "rw,uid=3,rw"]);
         assert_eq!(mounted[1..], ["mount", "src", "/mnt", "-o", "uid=3"]);
+        assert_eq!(called(&["mount.efc", "src", "/mnt", "-o", "rw,writable"])[5], "writable");
+        for source in ["s3://bucket", "server:/export"] {
+            assert_eq!(called(&["mount.efc", source, "/mnt", "-o", "ro,writable"]).pop(), Some("ro".into()));
+        }
     }
 }

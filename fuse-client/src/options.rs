@@ -426,7 +426,10 @@ impl MountOptions {
             "subtype" => self.subtype = v.into(),
             "data_dir" => self.data_dir = Some(v.into()),
             "cache_memory" => self.cache_memory_bytes = parse_bytes(v)?,
-            "cache_dir" => self.cache_dir = Some(v.into()),
+            "cache_dir" => match v.rsplit_once(':').map(|(dir, size)| (dir, parse_bytes(size))) {
+                Some((dir, Ok(bytes))) => (self.cache_dir, self.cache_size_bytes) = (Some(dir.into()), bytes),
+                _ => self.cache_dir = Some(v.into()),
+            },
             "cache_size" => self.cache_size_bytes = parse_bytes(v)?,
             "memory" => self.memory_bytes = parse_bytes(v)?,
             "staging" => self.staging = Some(v.into()),
@@ -488,6 +491,7 @@ fn is_known(name: &str) -> bool {
 fn unknown(name: &str) -> Error {
     let cure = match name {
         "suid" | "dev" => "EFC mounts are always nosuid and nodev".into(),
+        "remount" => "use `efc set` or `efc upgrade`, or unmount and mount again".into(),
         address if address.contains(':') => "write `;` between the addresses of several masters".into(),
         _ => did_you_mean(name, names(), "`efc mount --help` lists all options"),
     };
@@ -528,6 +532,8 @@ mod tests {
         assert_eq!(m.masters, ["a:1", "b:2"]);
         assert_eq!(m.source["endpoint"], "http://h:1");
         assert!(!m.allow_other);
+        let m = parse("cache_dir=/a:b:1GiB").expect("valid");
+        assert_eq!((m.cache_dir, m.cache_size_bytes), (Some("/a:b".into()), 1 << 30));
         assert_eq!(parse("data_dir=/x\\,y").expect("an escaped comma should parse").data_dir, Some("/x,y".into()));
     }
 

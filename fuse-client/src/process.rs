@@ -198,7 +198,7 @@ impl MountStartup<'_> {
         let writes_through = matches!(&tree, Either::Left(only) if only.is_local());
         if options.writeback && (!options.read_write || writes_through) {
             let text = "writeback is for read-write mounts of object stores and NFS exports: remove the option, or \
-                add -o rw (local directories are written through)";
+                add -o rw, or `writable` with mount(8) (local directories are written through)";
             return Err(Error::new(Kind::Invalid, text));
         }
         Ok(tree)

@@ -178,6 +178,11 @@ fn the_system_mount_and_umount_commands_work() {
     let owner = run("stat", &["-c", "%u", &format!("{at}/hello")]);
     run("umount", &[&at]);
     assert_eq!((output.as_str(), owner.trim()), ("there", "5"));
+    run("mount", &["--fake", "-t", "efc", &source, &at, "-o", &options]);
+    assert!(!run("cat", &["/proc/mounts"]).contains(&at));
+    run("mount", &["-r", "-t", "efc", &source, &at, "-o", &format!("writable,{options}2")]);
+    let refusal = run("sh", &["-c", &format!("touch {at}/new 2>&1; umount {at}")]);
+    assert!(refusal.contains("Read-only"), "{refusal}");
 
     // This line was written for the kernel's NFS client, and only its type has changed.
     let (server, fstab) = (efc_testkit::Ganesha::start(&src).expect("ganesha"), format!("{at}.fstab"));

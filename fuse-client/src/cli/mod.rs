@@ -170,6 +170,9 @@ pub struct MountArgs {
     /// Ignored, for mount(8)
     #[arg(short = 's', hide = true)]
     pub sloppy: bool,
+    /// Check the options without mounting, for mount(8)
+    #[arg(long, hide = true)]
+    pub fake: bool,
     /// File-system type, for mount(8)
     #[arg(short = 't', hide = true)]
     pub fstype: Option<String>,

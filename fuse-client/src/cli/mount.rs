@@ -47,6 +47,9 @@ pub(super) fn mount(args: &MountArgs, orchestrator: &'static dyn Orchestrator) -
 /// Runs the part of `efc mount` for which this process was started.
 fn run_role(args: &MountArgs, orchestrator: &'static dyn Orchestrator) -> Result<()> {
     let mut spec = MountSpec::new(&args.source, &args.mountpoint, &args.options, args.log.clone(), orchestrator)?;
+    if args.fake {
+        return Ok(());
+    }
     spec.http.clone_from(&args.http);
     if std::env::var_os(upgrade::PREFLIGHT).is_some() {
         return process::preflight(&spec);

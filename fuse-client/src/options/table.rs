@@ -65,7 +65,7 @@ pub const OPTIONS: &[MountOption] = &[
     o("insecure", "", "talk to a cluster that has no certificates, without encryption"),
     o("data_dir", "DIR", "state of the embedded cluster (default /var/lib/efc/NAME-HASH, derived from the mountpoint)"),
     live("cache_memory", "SIZE", "memory tier of the embedded worker (default 1GiB, at most 10% of memory)"),
-    o("cache_dir", "DIR", "disk tier of the embedded worker (default: none)"),
+    o("cache_dir", "DIR[:SIZE]", "disk tier of the embedded worker (default: none)"),
     live("cache_size", "SIZE", "quota of cache_dir (default 10GiB)"),
     live("memory", "SIZE", "memory budget of the mount process (default 1GiB, at most 10% of memory)"),
     o(
