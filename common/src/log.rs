@@ -3,13 +3,14 @@
 //! Each error is logged once, where it is handled. ERROR means that an operator needs to act. WARN
 //! means that the process recovered from a problem or is running degraded.
 
+use crate::spelling::did_you_mean;
 use crate::{Error, Kind, Result};
 use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Metadata};
-use tracing_subscriber::filter::{ParseError, Targets};
+use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::{Context, Filter, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -25,6 +26,8 @@ pub enum Format {
     /// One JSON object per line.
     Json,
 }
+
+const LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
 
 /// The handle for changing the filter of the installed logger.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
@@ -57,6 +60,11 @@ pub fn tail() -> String {
 }
 
 fn filter(level: &str) -> Result<Targets> {
+    // The parser would take any other word for a module, and log nothing else.
+    if let Some(word) = level.split(',').find(|part| !part.contains('=') && part.parse::<LevelFilter>().is_err()) {
+        let cure = did_you_mean(word, LEVELS, &format!("use one of {}, or MODULE=LEVEL", LEVELS.join(", ")));
+        return Err(Error::new(Kind::Invalid, format!("log level `{word}` is unknown; {cure}")));
+    }
     level.parse().map_err(|e: ParseError| {
         let text = format!("log level `{level}` is not a filter; use a value such as info or info,efc_vfs=debug");
         Error::new(Kind::Invalid, text).caused_by(e)
@@ -158,6 +166,14 @@ mod tests {
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn a_misspelt_level_is_refused() {
+        for (level, cure) in [("debgu", "`debug`?"), ("warning,h2=off", "warn, info"), ("info,efc_vfs", "MODULE=")] {
+            assert!(check_level(level).is_err_and(|e| e.to_string().contains(cure)), "{level}");
+        }
+        assert!(["WARN", "off", "info,efc_vfs=debug"].into_iter().all(|level| check_level(level).is_ok()));
     }
 
     #[test]

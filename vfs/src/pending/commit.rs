@@ -45,7 +45,8 @@ impl ObjectHandle {
             stored
         };
         let stored = self.core.unless_uploaded(&self.state, Box::pin(upload)).await;
-        *self.state.failed.lock() = stored.as_ref().err().map(ToString::to_string);
+        let had_failed =
+            std::mem::replace(&mut *self.state.failed.lock(), stored.as_ref().err().map(ToString::to_string)).is_some();
         match stored {
             Ok(None) => {
                 self.core.uploads.abort(inner).await;
@@ -63,7 +64,13 @@ impl ObjectHandle {
             }
             Err(e) if e.is(Kind::Conflict) && !inner.data_dirty => Err(self.discard_on_conflict(inner, e).await),
             Err(e) if e.is(Kind::Conflict) => Err(self.save_conflict_copy(inner, e).await),
-            Err(e) => Err(e),
+            Err(e) => {
+                // The caller gets only an errno, and a shell ignores even that from `close`.
+                if !had_failed && !self.core.writeback.writes_back {
+                    tracing::info!(key = %inner.locator.escape_ascii(), error = %e, "an upload failed");
+                }
+                Err(e)
+            }
         }
     }
 
