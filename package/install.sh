@@ -2,6 +2,7 @@
 # Installs EFC from this directory: the program, its symlinks, manual pages, shell completions and
 # systemd units.
 set -eu
+umask 022
 
 prefix=/usr/local
 usage() {
@@ -28,12 +29,20 @@ while [ $# -gt 0 ]; do
 done
 
 here=$(cd "$(dirname "$0")" && pwd)
-is_root=
-[ "$(id -u)" = 0 ] && is_root=1
 units=/etc/systemd/system
+helper=/usr/sbin/mount.efc
+case $prefix in /*) ;; *) prefix=$PWD/$prefix ;; esac
+prefix=${prefix%/}
+
+# The helper and the units are the host's, so they belong to only one installation.
+owns_host=
+if [ "$(id -u)" = 0 ] && { [ ! -e $helper ] || [ "$(readlink -f $helper)" = "$(readlink -f "$prefix/bin/efc")" ]; }; then
+  owns_host=1
+fi
 
 if [ "$remove" ]; then
-  if [ "$is_root" ] && [ -e $units/efc-sync.service ]; then
+  [ -e "$prefix/bin/efc" ] || { echo "install.sh: EFC is not installed in $prefix; check --prefix" >&2; exit 1; }
+  if [ "$owns_host" ] && [ -e $units/efc-sync.service ]; then
     systemctl disable --now efc-sync.service || true
     rm -f $units/efc-sync.service
   fi
@@ -41,7 +50,7 @@ if [ "$remove" ]; then
   rm -f "$prefix"/share/man/man1/efc.1 "$prefix"/share/man/man1/efc-*.1
   rm -f "$prefix/share/bash-completion/completions/efc" "$prefix/share/zsh/site-functions/_efc" \
     "$prefix/share/fish/vendor_completions.d/efc.fish"
-  [ "$is_root" ] && rm -f /usr/sbin/mount.efc $units/efc-master.service $units/efc-worker.service
+  [ "$owns_host" ] && rm -f $helper $units/efc-master.service $units/efc-worker.service
   echo "EFC was removed. Its settings in /etc/default and its state in /var/lib/efc were kept."
   exit 0
 fi
@@ -52,9 +61,9 @@ cp "$here/bin/efc" "$prefix/bin/.efc.new"
 chmod 755 "$prefix/bin/.efc.new"
 mv -f "$prefix/bin/.efc.new" "$prefix/bin/efc"
 for name in efc-fuse efc-master efc-worker; do ln -sf efc "$prefix/bin/$name"; done
-cp -R "$here/share/." "$prefix/share/"
-if [ "$is_root" ]; then
-  ln -sf "$prefix/bin/efc" /usr/sbin/mount.efc
+cp -R --no-preserve=mode "$here/share/." "$prefix/share/"
+if [ "$owns_host" ]; then
+  ln -sf "$prefix/bin/efc" $helper
   if [ -d /run/systemd/system ]; then
     for name in efc-master efc-worker; do
       sed "s|/usr/bin/efc|$prefix/bin/efc|" "$here/systemd/$name.service" >"$units/$name.service"
@@ -64,6 +73,8 @@ if [ "$is_root" ]; then
     systemctl daemon-reload
     systemctl enable --now efc-sync.service
   fi
+elif [ "$(id -u)" = 0 ]; then
+  echo "mount(8) and systemd still use $(readlink -f $helper). To change that, remove it and install again."
 fi
 "$prefix/bin/efc" --version
 echo "Installed in $prefix. Try: efc doctor"
