@@ -190,10 +190,12 @@ fn a_hot_block_is_served_by_several_workers() -> Result<()> {
     let p = PoolFixture::start(&hosts(3), &[])?;
     p.server.put("data", "hot", content(Path::new("hot"), 100_000));
     let start = |n| mount_on(&format!("reader{n}"), &p.cluster, &p.server, "consistency=immutable", &[]);
-    let (mounts, file) = ((0..10).map(start).collect::<Result<Vec<_>>>()?, Arc::new(vec![("hot".into(), 100_000)]));
+    // The count of readers halves periodically. Ten reach all workers only if it does not do so
+    // during the reads, whereas 13 reach them after one halving at any point.
+    let (mounts, file) = ((0..13).map(start).collect::<Result<Vec<_>>>()?, Arc::new(vec![("hot".into(), 100_000)]));
     mounts.iter().try_for_each(|mount| read(mount, &file))?;
     let sent = p.cluster.workers.iter().map(|w| w.metric(SENT, "")).collect::<Result<Vec<_>>>()?;
-    ensure!(sent.iter().all(|bytes| (1.0..=650_000.0).contains(bytes)), "{sent:?}");
+    ensure!(sent.iter().all(|bytes| (1.0..=950_000.0).contains(bytes)), "{sent:?}");
     assert_eq!(p.server.stats().range_gets, 1);
     mounts.into_iter().try_for_each(|mount| mount.finish(&[]))?;
     p.finish()
