@@ -101,6 +101,7 @@ impl Reader {
     /// which read-ahead should run.
     pub fn new(source: Arc<DataSource>, budget: ByteBudget, tasks: TaskGroup, config: ReadConfig) -> Self {
         let parts = Arc::new(Parts::new(budget.clone()));
+        tasks.spawn(Parts::expire(Arc::downgrade(&parts)));
         let (guessed, config) = (Mutex::default(), Mutex::new(config));
         Reader { source, parts, guessed, budget, tasks, runtime: Handle::current(), config }
     }

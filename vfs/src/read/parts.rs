@@ -2,7 +2,8 @@
 //!
 //! Each part is loaded once, shared by all reads that need it, and charged to the read budget. A
 //! part is removed as soon as all its bytes have been served, because the kernel's page cache has
-//! them by then. Unread parts are evicted, oldest first, when the budget runs out.
+//! them by then. Unread parts are evicted, oldest first, when the budget runs out. They also expire
+//! once their file is idle, because cached names can use the memory that reads leave free.
 
 use super::activity::FetchTrace;
 use efc_client::peers::Payload;
@@ -10,11 +11,15 @@ use efc_common::id::ContentId;
 use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
+
+/// A file's parts expire if none of them has been used during a whole interval of this length.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Identifies a part by the file version and the part's index in the file.
 pub type PartKey = (ContentId, u32);
@@ -118,6 +123,9 @@ impl ReadAheadPart {
 struct PartTable {
     map: HashMap<PartKey, Arc<ReadAheadPart>>,
     order: VecDeque<PartKey>,
+    /// The files whose parts have not been used in this interval. Parts expire by file, because a
+    /// slow stream takes a long time to reach the end of its window.
+    idle: HashSet<ContentId>,
 }
 
 /// All read-ahead parts of one source.
@@ -137,7 +145,8 @@ impl Parts {
 
     /// Returns the part with this key, which may still be loading.
     pub fn get(&self, key: &PartKey) -> Option<Arc<ReadAheadPart>> {
-        self.table.lock().map.get(key).cloned()
+        let mut table = self.table.lock();
+        table.map.get(key).cloned().inspect(|_| _ = table.idle.remove(&key.0))
     }
 
     /// Inserts a new part. The caller must load it and then call `complete` or `fail`.
@@ -169,7 +178,20 @@ impl Parts {
         });
         table.map.insert(key, part.clone());
         table.order.push_back(key);
+        table.idle.remove(&key.0);
         Some(part)
+    }
+
+    /// Removes the loaded parts of idle files, until the table is dropped.
+    pub async fn expire(parts: Weak<Parts>) {
+        loop {
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
+            let Some(parts) = parts.upgrade() else { return };
+            let PartTable { map, order, idle } = &mut *parts.table.lock();
+            map.retain(|(content, _), part| !(idle.contains(content) && part.is_loaded()));
+            order.retain(|key| map.contains_key(key));
+            *idle = map.keys().map(|(content, _)| *content).collect();
+        }
     }
 
     /// Reserves `len` bytes of the budget for a read that does not use parts.
@@ -216,7 +238,7 @@ impl Parts {
         }
         // Eviction skips the keys of removed parts. Purge them here if too many accumulate.
         if table.order.len() > 64 + 2 * table.map.len() {
-            let PartTable { map, order } = &mut *table;
+            let PartTable { map, order, .. } = &mut *table;
             order.retain(|k| map.contains_key(k));
         }
     }
@@ -304,6 +326,26 @@ mod tests {
         drop(a);
         assert!(parts.try_insert(key(2), PART_BYTES).is_some());
         assert!(parts.get(&key(0)).is_none() && parts.get(&key(1)).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_loaded_parts_of_idle_files_expire() {
+        let budget = ByteBudget::new(4 << 20);
+        let parts = Arc::new(Parts::new(budget.clone()));
+        let [abandoned, loading] = [0, 1].map(|index| (ContentId::of(&[b"y"]), index));
+        for key in [key(0), key(1), abandoned] {
+            parts.try_insert(key, PART_BYTES).expect("room").complete(vec![buffer(vec![0; PART_BYTES as usize])]);
+        }
+        parts.try_insert(loading, PART_BYTES).expect("room");
+        tokio::spawn(Parts::expire(Arc::downgrade(&parts)));
+        for _ in 0..10 {
+            tokio::time::sleep(EXPIRY_INTERVAL / 3).await;
+            assert!(parts.get(&key(0)).is_some());
+        }
+        assert!(parts.get(&key(1)).is_some(), "a slow stream must keep its whole window");
+        assert!(parts.get(&abandoned).is_none() && parts.get(&loading).is_some());
+        tokio::time::sleep(EXPIRY_INTERVAL * 3).await;
+        assert_eq!(budget.used(), PART_BYTES);
     }
 
     #[tokio::test]
