@@ -40,6 +40,7 @@ mod table;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use efc_common::Result;
 use efc_common::cli::keep_memory_out_of_core_dumps;
+use efc_fuse::options;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -146,7 +147,7 @@ fn expand_link_name(mut args: Vec<OsString>) -> Vec<OsString> {
             // The line is for the kernel's NFS client, so its `rw` is meant. mount(8) finds
             // a mount by its source, so the mount table keeps that spelling.
             Some(export) => {
-                let name = format!("fsname={}", efc_fuse::options::escaped(export));
+                let name = format!("fsname={}", options::escaped(export));
                 let ours = [format!("nfs://{export}"), "-o".into(), name];
                 args.splice(2..3, ours.map(Into::into));
             }
@@ -154,7 +155,8 @@ fn expand_link_name(mut args: Vec<OsString>) -> Vec<OsString> {
             None => remove_option(&mut args, "rw"),
         }
         // mount(8) moves `ro` to the front, where a `writable` from /etc/fstab would override it.
-        if option_lists(&mut args).any(|list| list.to_string_lossy().split(',').any(|o| o == "ro")) {
+        let lists = Vec::from_iter(option_lists(&mut args).map(|list| list.to_string_lossy().into_owned()));
+        if options::split(&lists).iter().any(|(name, _)| name == "ro") {
             remove_option(&mut args, "writable");
         }
         // To mount(8), `-f` means a dry run.
@@ -172,7 +174,7 @@ fn option_lists(args: &mut [OsString]) -> impl Iterator<Item = &mut OsString> {
 fn remove_option(args: &mut [OsString], name: &str) {
     for list in option_lists(args) {
         if let Some(text) = list.to_str() {
-            *list = text.split(',').filter(|o| *o != name).collect::<Vec<_>>().join(",").into();
+            *list = options::all_but(&[text.into()], name).join(",").into();
         }
     }
 }

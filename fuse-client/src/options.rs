@@ -426,9 +426,9 @@ impl MountOptions {
             "subtype" => self.subtype = v.into(),
             "data_dir" => self.data_dir = Some(v.into()),
             "cache_memory" => self.cache_memory_bytes = parse_bytes(v)?,
-            "cache_dir" => match v.rsplit_once(':').map(|(dir, size)| (dir, parse_bytes(size))) {
-                Some((dir, Ok(bytes))) => (self.cache_dir, self.cache_size_bytes) = (Some(dir.into()), bytes),
-                _ => self.cache_dir = Some(v.into()),
+            "cache_dir" => match v.rsplit_once(':') {
+                Some((dir, size)) => (self.cache_dir, self.cache_size_bytes) = (Some(dir.into()), parse_bytes(size)?),
+                None => self.cache_dir = Some(v.into()),
             },
             "cache_size" => self.cache_size_bytes = parse_bytes(v)?,
             "memory" => self.memory_bytes = parse_bytes(v)?,
@@ -534,6 +534,7 @@ mod tests {
         assert!(!m.allow_other);
         let m = parse("cache_dir=/a:b:1GiB").expect("valid");
         assert_eq!((m.cache_dir, m.cache_size_bytes), (Some("/a:b".into()), 1 << 30));
+        assert!(parse("cache_dir=/a:1GiBB").is_err(), "a misspelt size must not become part of the name");
         assert_eq!(parse("data_dir=/x\\,y").expect("an escaped comma should parse").data_dir, Some("/x,y".into()));
     }
 
