@@ -39,7 +39,7 @@ mod table;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use efc_common::Result;
-use efc_common::cli::keep_memory_out_of_core_dumps;
+use efc_common::cli::{keep_memory_out_of_core_dumps, print_line};
 use efc_fuse::options;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -109,8 +109,7 @@ impl TopLevelCommand {
             TopLevelCommand::Completion { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut command(), "efc", &mut script);
-                std::io::Write::write_all(&mut std::io::stdout(), &script)
-                    .map_err(|e| efc_common::Error::from(e).with("path", "stdout"))
+                print_line(String::from_utf8_lossy(&script).trim_end())
             }
             TopLevelCommand::Man { directory } => Ok(clap_mangen::generate_to(command(), directory)?),
         }

@@ -1,29 +1,21 @@
 //! Writes a command's result to stdout, either as human-readable text or as one JSON document.
 
 use crate::table::TextTable;
-use efc_common::cli::Output;
+use efc_common::cli::{Output, print_line};
 use efc_common::{Error, Kind, Result};
 use serde::Serialize;
-use std::io::Write;
 
 /// Prints `value` as JSON, or as the text that `to_text` returns.
 ///
 /// # Errors
 /// Fails if stdout cannot be written. A closed pipe is not an error.
 pub(crate) fn print<T: Serialize>(output: Output, value: &T, to_text: impl FnOnce(&T) -> String) -> Result<()> {
-    let mut text = match output {
+    let text = match output {
         Output::Table => to_text(value),
         Output::Json => serde_json::to_string_pretty(value)
             .map_err(|e| Error::new(Kind::Io, "the result cannot be encoded as JSON").caused_by(e))?,
     };
-    if !text.is_empty() && !text.ends_with('\n') {
-        text.push('\n');
-    }
-    let mut out = std::io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => Err(Error::from(e).with("output", "stdout")),
-        _ => Ok(()),
-    }
+    if text.is_empty() { Ok(()) } else { print_line(text.strip_suffix('\n').unwrap_or(&text)) }
 }
 
 /// Prints a warning to stderr.

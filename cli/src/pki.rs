@@ -3,6 +3,7 @@
 use crate::context::Context;
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
+use efc_common::cli::print_line;
 use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result};
 use efc_trust::Role;
@@ -156,20 +157,20 @@ impl PkiCommand {
                     }
                     _ => e,
                 })?;
-                println!(
+                print_line(format!(
                     "Created an authority in {}, valid for ten years. Next, issue certificates:",
                     directory.display()
-                );
-                println!("  efc pki issue master m1 --authority {0} --to m1", directory.display());
+                ))?;
+                print_line(format!("  efc pki issue master m1 --authority {0} --to m1", directory.display()))?;
             }
             PkiCommand::Issue { role, holder, datasets, authority, to, validity } => {
                 let subject = Subject { datasets: datasets.permissions(), ..Subject::new(role, holder.name()) };
                 Authority::load(&authority)?.issue(&subject, validity)?.write(&to)?;
                 let name = holder.label();
-                println!(
+                print_line(format!(
                     "{} now contains a certificate for {name} with the role {role}. Pass it with --pki.",
                     to.display()
-                );
+                ))?;
             }
             PkiCommand::Revoke { holder, roles, context } => {
                 let roles = if roles.is_empty() { Role::ALL.into() } else { roles };

@@ -61,6 +61,17 @@ pub enum Output {
     Json,
 }
 
+/// Prints `text` and a newline to stdout.
+///
+/// # Errors
+/// Fails if stdout cannot be written. A closed pipe is not an error, because `head` causes one.
+pub fn print_line(text: impl std::fmt::Display) -> Result<()> {
+    match writeln!(std::io::stdout(), "{text}") {
+        Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => Err(Error::from(e).with("output", "stdout")),
+        _ => Ok(()),
+    }
+}
+
 /// Logging options.
 #[derive(Debug, Clone)]
 #[cfg_attr(feature = "clap", derive(clap::Args))]

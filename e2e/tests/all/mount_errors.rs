@@ -107,6 +107,21 @@ fn a_mountpoint_can_be_reused_immediately_after_unmount() {
 }
 
 #[test]
+fn commands_end_quietly_if_nobody_reads_their_output() {
+    let (_dir, src, mnt) = source_and_mountpoint("closed-pipe");
+    let _left = UnmountGuard(&mnt);
+    assert!(mount(&format!("file://{}", src.display()), &mnt, "", ("", "")).status.success());
+    for command in ["stats .", "stats . --watch 1", "logs .", "history .", "dirty .", "refresh .", "completion bash"] {
+        let (_, closed) = std::io::pipe().expect("create a pipe");
+        let args = command.split(' ').map(|arg| if arg == "." { mnt.as_os_str() } else { arg.as_ref() });
+        let mut c = Command::new("timeout");
+        let out = c.arg("60").arg(program("efc").expect("built")).args(args).stdout(closed).output().expect("run efc");
+        assert!(out.status.success() && out.stderr.is_empty(), "{command}: {out:?}");
+    }
+    assert!(umount(&mnt).status.success());
+}
+
+#[test]
 fn a_busy_mountpoint_is_refused_and_left_as_it_was() {
     let (_dir, src, mnt) = source_and_mountpoint("busy");
     let _left = UnmountGuard(&mnt);

@@ -2,7 +2,7 @@
 
 use super::DirtyArgs;
 use crate::control::{self, Request};
-use efc_common::cli::{Output, absolute_path};
+use efc_common::cli::{Output, absolute_path, print_line};
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::Dirty;
@@ -23,19 +23,19 @@ pub fn dirty(args: &DirtyArgs) -> Result<()> {
     runtime.block_on(control::send_request(&mountpoint, &request, |v| answer = Some(v)))?;
     let answer = answer.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process sent no reply"))?;
     if args.output == Output::Json {
-        println!("{answer}");
+        print_line(answer)?;
         return Ok(());
     }
     let files: Vec<Dirty> = serde_json::from_value(answer["files"].clone())
         .map_err(|e| Error::new(Kind::Corrupt, "the mount process sent an invalid reply").caused_by(e))?;
     for f in &files {
-        println!(
+        print_line(format!(
             "{:>10}  {}{}",
             show_bytes(f.bytes),
             f.path,
             f.error.as_ref().map_or(String::new(), |e| format!(": {e}"))
-        );
+        ))?;
     }
-    println!("{} files have changes that are not uploaded yet", files.len());
+    print_line(format!("{} files have changes that are not uploaded yet", files.len()))?;
     Ok(())
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::object::options_from_env;
 use efc_client::master::{MasterClient, NO_LEADER_CURE};
-use efc_common::cli::Output;
+use efc_common::cli::{Output, print_line};
 use efc_common::node::{FileKind, Node};
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
@@ -73,9 +73,9 @@ pub fn doctor(args: &DoctorArgs) -> Result<()> {
     if args.output == Output::Json {
         let text =
             serde_json::to_string_pretty(&report).map_err(|e| Error::new(Kind::Io, "write json").caused_by(e))?;
-        println!("{text}");
+        print_line(text)?;
     } else {
-        print(&report);
+        print(&report)?;
     }
     match report.kernel_error {
         Some(e) if needs_root => {
@@ -228,26 +228,27 @@ async fn read_sample(backend: &DynBackend, file: &Node) -> Result<(u64, f64)> {
     Ok((bytes, bytes as f64 / t.elapsed().as_secs_f64()))
 }
 
-fn print(r: &DoctorReport) {
+fn print(r: &DoctorReport) -> Result<()> {
     match &r.kernel {
-        Some(k) => println!(
+        Some(k) => print_line(format!(
             "FUSE protocol {}.{}, largest request {} pages",
             k.abi.0,
             k.abi.1,
             k.max_pages_limit.unwrap_or(256)
-        ),
-        None => println!("FUSE: cannot be probed"),
+        ))?,
+        None => print_line("FUSE: cannot be probed")?,
     }
     for f in &r.findings {
-        println!("  {} {}", if f.ok { "yes" } else { "no " }, f.text);
+        print_line(format!("  {} {}", if f.ok { "yes" } else { "no " }, f.text))?;
     }
     if let Some(o) = &r.origin {
-        println!("origin {}", o.source);
+        print_line(format!("origin {}", o.source))?;
         let stream = match o.sampled_bytes {
             0 => "no file to measure a stream with".into(),
             bytes => format!("one stream {}/s ({} read)", show_bytes(o.bandwidth as u64), show_bytes(bytes)),
         };
-        println!("  listing {:.1} ms, {stream}", o.latency_ms);
-        println!("  {}", o.advice);
+        print_line(format!("  listing {:.1} ms, {stream}", o.latency_ms))?;
+        print_line(format!("  {}", o.advice))?;
     }
+    Ok(())
 }

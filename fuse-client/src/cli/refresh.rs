@@ -2,7 +2,7 @@
 
 use super::RefreshArgs;
 use crate::control::{self, Request};
-use efc_common::cli::{Output, absolute_path};
+use efc_common::cli::{Output, absolute_path, print_line};
 use efc_common::{Error, Kind, Result};
 use std::path::{Path, PathBuf};
 
@@ -16,11 +16,15 @@ pub fn refresh(args: &RefreshArgs) -> Result<()> {
     runtime.block_on(control::send_request(&mountpoint, &request, |v| answer = Some(v)))?;
     let answer = answer.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process sent no reply"))?;
     if args.output == Output::Json {
-        println!("{answer}");
+        print_line(answer)?;
     } else if let Some(snapshot) = answer["snapshot"].as_str() {
-        println!("{} shows {snapshot}", mountpoint.display());
+        print_line(format!("{} shows {snapshot}", mountpoint.display()))?;
     } else {
-        println!("{}: {} files and directories will be looked up again", path.display(), answer["forgotten"]);
+        print_line(format!(
+            "{}: {} files and directories will be looked up again",
+            path.display(),
+            answer["forgotten"]
+        ))?;
     }
     Ok(())
 }

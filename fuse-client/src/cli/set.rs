@@ -5,7 +5,7 @@ use crate::control::{self, Request};
 use crate::options::{self, MountOptions};
 use crate::spec::absolute;
 use efc_common::Result;
-use efc_common::cli::Output;
+use efc_common::cli::{Output, print_line};
 
 /// Validates the options and sends them to the mount process.
 pub fn set(args: &SetArgs) -> Result<()> {
@@ -19,9 +19,9 @@ pub fn set(args: &SetArgs) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(control::send_request(&mountpoint, &Request::Set { options }, |_| {}))?;
     if args.output == Output::Json {
-        println!("{}", serde_json::json!({ "mountpoint": mountpoint, "set": args.options }));
+        print_line(serde_json::json!({ "mountpoint": mountpoint, "set": args.options }))?;
     } else {
-        println!("{}: {}", mountpoint.display(), args.options.join(" "));
+        print_line(format!("{}: {}", mountpoint.display(), args.options.join(" ")))?;
     }
     Ok(())
 }

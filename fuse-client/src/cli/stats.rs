@@ -3,7 +3,7 @@
 use super::StatsArgs;
 use crate::control::{self, Request};
 use crate::stats::Stats;
-use efc_common::cli::Output;
+use efc_common::cli::{Output, print_line};
 use efc_common::{Error, Kind, Result};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
@@ -20,17 +20,13 @@ pub fn stats(args: &StatsArgs) -> Result<()> {
         } else {
             stats.table()
         };
-        match args.watch {
-            None => {
-                println!("{}", text.trim_end());
-                return Ok(());
-            }
-            Some(seconds) => {
-                // Clear the screen and move the cursor to the top left.
-                print!("\x1b[2J\x1b[H{text}");
-                std::thread::sleep(Duration::from_secs(seconds.max(1)));
-            }
+        let Some(seconds) = args.watch else { return print_line(text.trim_end()) };
+        // Clear the screen and move the cursor to the top left.
+        match write!(std::io::stdout(), "\x1b[2J\x1b[H{text}") {
+            Err(e) if e.kind() == ErrorKind::BrokenPipe => return Ok(()),
+            written => written?,
         }
+        std::thread::sleep(Duration::from_secs(seconds.max(1)));
     }
 }
 
@@ -38,8 +34,5 @@ pub fn stats(args: &StatsArgs) -> Result<()> {
 pub fn print(mountpoint: &Path, request: &Request) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let text: String = runtime.block_on(control::query(&crate::spec::absolute(mountpoint)?, request))?;
-    match writeln!(std::io::stdout(), "{}", text.trim_end()) {
-        Err(e) if e.kind() != ErrorKind::BrokenPipe => Err(Error::from(e).with("path", "stdout")),
-        _ => Ok(()),
-    }
+    print_line(text.trim_end())
 }

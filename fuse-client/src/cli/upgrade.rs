@@ -6,7 +6,7 @@ use crate::options::with_absolute_paths;
 use crate::spec::absolute;
 use crate::supervisor::channel::Event;
 use crate::supervisor::replace::{events, replace_program};
-use efc_common::cli::{Output, absolute_path};
+use efc_common::cli::{Output, absolute_path, print_line};
 use efc_common::{Error, Kind, Result};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -16,15 +16,15 @@ pub fn upgrade(args: &UpgradeArgs) -> Result<()> {
     let program = args.binary.as_ref().map(absolute_path).transpose()?;
     let event = replace_program(&mountpoint, program, &with_absolute_paths(&args.options)?)?;
     if args.output == Output::Json {
-        println!("{}", json(&event)?);
+        print_line(json(&event)?)?;
     } else {
-        println!(
+        print_line(format!(
             "{}: served by {} (process {}) after a pause of {} ms",
             mountpoint.display(),
             event.text,
             event.pid,
             event.pause_ms
-        );
+        ))?;
     }
     Ok(())
 }
@@ -35,16 +35,16 @@ pub fn history(args: &HistoryArgs) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let all = events(&runtime, &mountpoint)?;
     if args.output == Output::Json {
-        println!("{}", serde_json::json!({ "mountpoint": mountpoint, "events": all }));
+        print_line(serde_json::json!({ "mountpoint": mountpoint, "events": all }))?;
         return Ok(());
     }
     if all.is_empty() {
-        println!("{}: the mount process has never been replaced", mountpoint.display());
+        print_line(format!("{}: the mount process has never been replaced", mountpoint.display()))?;
     }
     for e in all {
         let pid = if e.pid == 0 { String::new() } else { format!(", new process {}", e.pid) };
         let at = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(e.at));
-        println!("{at}  {:<14} pause {} ms{pid}  {}", e.what, e.pause_ms, e.text);
+        print_line(format!("{at}  {:<14} pause {} ms{pid}  {}", e.what, e.pause_ms, e.text))?;
     }
     Ok(())
 }
