@@ -12,6 +12,7 @@
 use super::event::{GrantCount, OpId, RecallId};
 use efc_common::lease::{DirKey, FileKey, GrantNumber, LeaseSpec, Mode, Moment, RequestId, Scope};
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 /// A lease that the mount currently holds.
 #[derive(Debug, Clone, Copy)]
@@ -74,11 +75,17 @@ pub(super) struct Lease {
     pub(super) floor: GrantNumber,
     pub(super) recall: Option<Recall>,
     pub(super) running: Running,
+    /// When a file's lease was last granted or used. A directory has [`DirLeases::used`] instead.
+    pub(super) used: Moment,
 }
 
 impl Lease {
     fn is_idle(&self) -> bool {
-        self.held.is_none() && self.recall.is_none() && self.running.is_none()
+        self.held.is_none() && !self.is_busy()
+    }
+
+    fn is_busy(&self) -> bool {
+        self.recall.is_some() || !self.running.is_none()
     }
 
     /// Returns whether a recall blocks new guards in `mode`.
@@ -193,7 +200,7 @@ impl DirLeases {
     }
 
     /// Increments the guard counts if `entered` is true, and decrements them otherwise.
-    pub(super) fn count(&mut self, want: &LeaseSpec, cover: Cover, entered: bool) {
+    pub(super) fn count(&mut self, now: Moment, want: &LeaseSpec, cover: Cover, entered: bool) {
         let mode = want.mode;
         let change = |r: &mut Running| {
             let n = r.of(mode);
@@ -202,6 +209,7 @@ impl DirLeases {
         let Scope::File(_, file) = &want.scope else { return change(&mut self.lease.running) };
         let lease = self.files.entry(file.clone()).or_default();
         change(&mut lease.running);
+        lease.used = now;
         if lease.is_idle() {
             self.files.remove(file);
         }
@@ -243,8 +251,14 @@ impl DirLeases {
 
     /// Returns whether there are any guards, recalls, pending requests or waiting operations.
     pub(super) fn is_busy(&self) -> bool {
-        let busy = |l: &Lease| l.recall.is_some() || !l.running.is_none();
-        !self.waiters.is_empty() || !self.pending.is_empty() || busy(&self.lease) || self.files.values().any(busy)
+        let waits = !self.waiters.is_empty() || !self.pending.is_empty();
+        waits || self.lease.is_busy() || self.files.values().any(Lease::is_busy)
+    }
+
+    /// Returns the files whose own leases have been unused for `idle`, with their grant numbers.
+    pub(super) fn unused_files(&self, now: Moment, idle: Duration) -> Vec<(FileKey, GrantNumber)> {
+        let unused = self.files.iter().filter(|(_, lease)| !lease.is_busy() && lease.used + idle <= now);
+        unused.filter_map(|(file, lease)| Some((file.clone(), lease.held?.number))).collect()
     }
 
     /// Removes obsolete state. Returns true if the whole entry can be removed.

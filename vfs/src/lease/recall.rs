@@ -89,6 +89,7 @@ impl LeaseTable {
         self.grants.0 += 1;
         let losing = dir_leases.accept(&scope, HeldLease { mode, number, since: self.grants }, exceptions);
         dir_leases.used = now;
+        dir_leases.lease_mut(&scope).used = now;
         if had.is_none() {
             self.leases += 1;
         }

@@ -229,20 +229,23 @@ impl LeaseTable {
 
     /// Starts releasing the leases of the least recently used directory. Returns false and requeues
     /// the directory if it is busy or has been used since it was queued.
+    ///
+    /// Its unused files are released even then. Otherwise, a directory that several mounts keep
+    /// changing would collect a lease for every name that it has ever had.
     fn try_release_oldest(&mut self, now: Moment, out: &mut Vec<Effect>) -> bool {
         let Some((at, key)) = self.by_use.pop_first() else { return true };
         let Some(dir_leases) = self.dirs.get_mut(&key) else { return false };
         dir_leases.lru_time = None;
-        if dir_leases.used > at {
-            let used = dir_leases.used;
-            self.add_to_lru(used, &key);
-            return false;
+        let requeue_at = if dir_leases.used > at { Some(dir_leases.used) } else { dir_leases.is_busy().then_some(now) };
+        let Some(requeue_at) = requeue_at else {
+            self.release_directory(now, &key, out);
+            return true;
+        };
+        let unused = dir_leases.unused_files(now, self.config.idle);
+        self.add_to_lru(requeue_at, &key);
+        for (file, number) in unused {
+            self.begin_release(now, &Scope::File(key.key.clone(), file), number, false, out);
         }
-        if dir_leases.is_busy() {
-            self.add_to_lru(now, &key);
-            return false;
-        }
-        self.release_directory(now, &key, out);
-        true
+        false
     }
 }

@@ -291,7 +291,7 @@ impl LeaseTable {
         }
         let dir_leases = self.dirs.get_mut(&DirLeasesKey::of(&need.scope))?;
         let (cover, since) = dir_leases.cover(need)?;
-        dir_leases.count(need, cover, true);
+        dir_leases.count(now, need, cover, true);
         dir_leases.used = now;
         self.running += 1;
         Some(LeaseUse { want: need.clone(), cover, since, generation: self.generation })
@@ -319,7 +319,7 @@ impl LeaseTable {
         self.running = self.running.saturating_sub(1);
         let key = DirLeasesKey::of(&guard.want.scope);
         let Some(dir_leases) = self.dirs.get_mut(&key) else { return false };
-        dir_leases.count(&guard.want, guard.cover, false);
+        dir_leases.count(now, &guard.want, guard.cover, false);
         if dir_leases.lease.recall.is_some() {
             self.advance(now, &key.scope(), out);
         }
@@ -392,7 +392,7 @@ impl LeaseTable {
         let covers: Option<Vec<(Cover, GrantCount)>> = needs.iter().map(|n| dir_leases.cover(n)).collect();
         dir_leases.used = now;
         let guards = needs.iter().zip(covers?).map(|(need, (cover, since))| {
-            dir_leases.count(need, cover, true);
+            dir_leases.count(now, need, cover, true);
             LeaseUse { want: need.clone(), cover, since, generation: self.generation }
         });
         let guards: Vec<LeaseUse> = guards.collect();

@@ -331,6 +331,31 @@ fn idle_and_least_recently_used_leases_are_released() {
 }
 
 #[test]
+fn an_unused_file_is_released_although_its_directory_is_in_use() {
+    let mut s = TableFixture::new();
+    let [gone, open] = ["gone", "open"].map(|name| LeaseSpec::read_file(dir("a/"), file(name)));
+    for (n, want) in [(1, &gone), (2, &open)] {
+        let (op, _) = s.want(vec![want.clone()]);
+        s.grant(n, want.scope.clone(), Mode::Shared, n, &[]);
+        s.on(Event::Done { op });
+    }
+    let mut out = Vec::new();
+    for i in 0..60 {
+        assert_eq!(out.len(), usize::from(i >= 12), "only the unused lease should go, after a minute: {out:?}");
+        let (op, effects) = s.want(vec![open.clone()]);
+        assert_eq!(admitted(&effects), [(op.0, true)]);
+        s.on(Event::Done { op });
+        let sent = s.now;
+        s.on(Event::Renewed { incarnation: Incarnation(1), term: 1, sent });
+        out.extend(s.advance_ms(5000));
+    }
+    let [Effect::Invalidate { recall, .. }] = out[..] else { panic!("{out:?}") };
+    let out = s.on(Event::Invalidated { recall, target: InvalidationTarget::Scope(gone.scope.clone()) });
+    assert_eq!(out, [Effect::Send(LeaseRequest::Release { scope: gone.scope, number: number(1), keep_shared: false })]);
+    assert_eq!(s.table.counts().leases, 1);
+}
+
+#[test]
 fn two_directories_are_taken_in_order_and_the_first_is_kept_for_a_while() {
     let mut s = TableFixture::holding("a/", Mode::Exclusive);
     let (_, out) = s.want(vec![LeaseSpec::change(dir("b/")), LeaseSpec::change(dir("a/"))]);
