@@ -128,6 +128,8 @@ impl FileTree {
             let _both = self.lock_dirs(&source, &target).await;
             let moved = self.child(&source, from_name).await?.ok_or_else(not_found)?;
             match self.child(&target, to_name).await? {
+                // Another mount may have changed the name between the two lookups.
+                _ if to == from => return Ok(()),
                 Some(same) if same.id == moved.id => return Ok(()),
                 Some(old) if mode == RenameMode::NoReplace || old.is(libc::S_IFDIR) || moved.is(libc::S_IFDIR) => {
                     return Err(Error::new(Kind::AlreadyExists, "the destination exists"));
