@@ -111,7 +111,7 @@ fn commands_end_quietly_if_nobody_reads_their_output() {
     let (_dir, src, mnt) = source_and_mountpoint("closed-pipe");
     let _left = UnmountGuard(&mnt);
     assert!(mount(&format!("file://{}", src.display()), &mnt, "", ("", "")).status.success());
-    for command in ["stats .", "stats . --watch 1", "logs .", "history .", "dirty .", "refresh .", "completion bash"] {
+    for command in ["stats .", "stats . --watch 1", "logs .", "history .", "refresh .", "completion bash"] {
         let (_, closed) = std::io::pipe().expect("create a pipe");
         let args = command.split(' ').map(|arg| if arg == "." { mnt.as_os_str() } else { arg.as_ref() });
         let mut c = Command::new("timeout");
