@@ -163,6 +163,7 @@ async fn serve(args: MasterArgs) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let exposition = metrics::install()?;
+    tokio::spawn(efc_common::alloc::keep_trimmed());
     let master = Master::start(config, Arc::new(move || exposition.render())).await?;
     tracing::info!(node = args.node_id, grpc = master.grpc_addr(), http = master.http_addr(), "listening");
 
