@@ -127,9 +127,11 @@ impl FileTree {
                 (self.walk_to_dir(from_dir, IfMissing::Fail).await?, self.walk_to_dir(to_dir, IfMissing::Fail).await?);
             let _both = self.lock_dirs(&source, &target).await;
             let moved = self.child(&source, from_name).await?.ok_or_else(not_found)?;
+            // A second lookup of the same name could find a file that another mount has put there.
+            if to == from {
+                return Ok(());
+            }
             match self.child(&target, to_name).await? {
-                // Another mount may have changed the name between the two lookups.
-                _ if to == from => return Ok(()),
                 Some(same) if same.id == moved.id => return Ok(()),
                 Some(old) if mode == RenameMode::NoReplace || old.is(libc::S_IFDIR) || moved.is(libc::S_IFDIR) => {
                     return Err(Error::new(Kind::AlreadyExists, "the destination exists"));
