@@ -136,10 +136,9 @@ fn percent(part: u64, whole: u64) -> String {
 }
 
 fn print(reply: &impl Serialize) -> Result<()> {
-    use std::io::Write;
     let text = serde_json::to_string(reply)
         .map_err(|e| Error::new(Kind::Invalid, "cannot encode the reply as JSON").caused_by(e))?;
-    Ok(writeln!(std::io::stdout(), "{text}")?)
+    efc_common::cli::print_line(text)
 }
 
 #[cfg(test)]
