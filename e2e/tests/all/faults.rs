@@ -50,6 +50,7 @@ const LOST_STATE: &[&str] = &[
     "the session with the masters was lost",
     "cannot open a session with the masters; retrying",
     "the cluster has no worker: reads go to the origin until one registers",
+    "no cache worker is available",
 ];
 /// Warnings that are expected when the origin fails. After a worker fails to read from the origin,
 /// the mount tries the origin itself.

@@ -117,7 +117,9 @@ fn a_backup_is_restored_into_new_masters_while_mounts_continue() -> Result<()> {
     );
 
     load.finish();
-    let expected = [OUTAGE, &["belong to another cluster now", "the cluster has no worker"]].concat();
+    // The new masters have no worker until it registers again.
+    let fresh = ["belong to another cluster now", "the cluster has no worker", "no cache worker is available"];
+    let expected = [OUTAGE, &fresh].concat();
     mounts.into_iter().try_for_each(|mount| mount.finish(&expected))?;
     cluster.check_logs(&expected)
 }
