@@ -31,6 +31,11 @@ pub(crate) fn error_from_status(status: &Status) -> Error {
         (Kind::Cancelled | Kind::Io | Kind::Stale | Kind::NotFound, false) => {
             Error::new(Kind::Unavailable, e.to_string())
         }
+        (Kind::Unsupported, false) => {
+            let text = "the server does not know this call; give a master's gRPC port, not its HTTP port, or \
+                        upgrade the masters";
+            Error::new(Kind::Unsupported, text).caused_by(e)
+        }
         _ => e,
     }
 }

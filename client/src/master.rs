@@ -385,13 +385,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn call_to_unreachable_masters_fails_within_the_timeout() {
-        let gone = std::net::TcpListener::bind("127.0.0.1:0").expect("bind").local_addr().expect("addr");
-        let c = MasterClient::new(vec![gone.to_string()], &Trust::default())
+        let gone = "127.0.0.1:1";
+        let c = MasterClient::new(vec![gone.into()], &Trust::default())
             .expect("new")
             .with_deadline(Duration::from_millis(300));
         let began = tokio::time::Instant::now();
         let e = c.list_workers().await.expect_err("no master is listening");
-        assert!(e.is(Kind::Unavailable) && e.to_string().contains(&gone.to_string()), "{e}");
+        assert!(e.is(Kind::Unavailable) && e.to_string().contains(gone), "{e}");
         assert!(began.elapsed() < Duration::from_millis(400));
     }
 }

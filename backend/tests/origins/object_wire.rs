@@ -312,15 +312,12 @@ async fn mount_errors_explain_the_cause() {
         let e = root("bucket", ("efckey", "wrong")).await;
         assert_error(&e, Kind::PermissionDenied, Retry::Never, "access key secret from the given keys is wrong");
     }
-    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its address");
-    for (endpoint, text) in
-        [(format!("http://{free}"), "cannot reach"), ("http://nowhere.invalid".into(), "cannot reach")]
-    {
-        let options = BTreeMap::from([("endpoint".into(), endpoint.clone())]);
+    for endpoint in ["http://127.0.0.1:1", "http://nowhere.invalid"] {
+        let options = BTreeMap::from([("endpoint".into(), endpoint.into())]);
         let spec = SourceSpec::parse("s3://bucket", options, SecretRef::Anonymous).expect("a source");
         let e = object::connect(&spec, None).expect("connect").root().await.expect_err("unreachable endpoint");
-        assert_error(&e, Kind::Unavailable, Retry::Later, text);
-        assert!(e.to_string().contains(&endpoint), "{e}");
+        assert_error(&e, Kind::Unavailable, Retry::Later, "cannot reach");
+        assert!(e.to_string().contains(endpoint), "{e}");
     }
 }
 

@@ -191,7 +191,10 @@ impl MasterClient {
         r.set_timeout(deadline);
         match timeout(deadline, rpc(self.client(addr)?, r)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
-            Ok(Err(status)) => Err(error_from_status(&status)),
+            Ok(Err(status)) => Err(match error_from_status(&status) {
+                e if e.is(Kind::Unsupported) => e.with("master", addr),
+                e => e,
+            }),
             Err(_) => Err(Error::new(Kind::Timeout, "the master did not answer in time")),
         }
     }

@@ -115,11 +115,18 @@ fn datasets_are_created_listed_shown_and_deleted() -> Result<()> {
 
 #[test]
 fn errors_name_the_missing_master_or_worker() -> Result<()> {
-    let gone = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-    refused(efc(&["status", "--master", &gone]), 5, &gone);
+    // The kernel never gives this port to another test's server.
+    let gone = "127.0.0.1:1";
+    refused(efc(&["status", "--master", gone]), 5, gone);
     refused(efc(&["status"]), 2, "EFC_MASTER");
     refused(efc(&["status", "--master", "nonsense"]), 2, "host:port");
     let c = Cluster::start(1, &[])?;
+    let http = &c.masters[0].http;
+    refused(
+        efc(&["status", "--master", http]),
+        7,
+        &format!("not its HTTP port, or upgrade the masters (master={http}"),
+    );
     let dir = scratch("admin")?;
     let source = format!("file://{}", dir.path().display());
     c.efc(&["dataset", "create", "x", &source])?;
