@@ -1,6 +1,7 @@
 """conda.py PREFIX PACKAGE=VERSION... installs packages from conda-forge into the directory PREFIX."""
 
 import asyncio
+import os
 import sys
 
 import rattler
@@ -12,3 +13,5 @@ async def install(prefix, *packages):
 
 
 asyncio.run(install(*sys.argv[1:]))
+# Rattler's threads can crash the interpreter while it shuts down, after the work is done.
+os._exit(0)
