@@ -17,6 +17,7 @@ use efc_common::checksum::crc32c;
 use efc_common::metrics::gauge;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::{Replica, ReplicaData, Replicate, replicate::Step};
+use efc_proto::owner::owner_of;
 use efc_trust::blocks::{self, XtsCipher};
 use fs_err::os::unix::fs::{FileExt, OpenOptionsExt};
 use parking_lot::Mutex;
@@ -51,6 +52,8 @@ struct HeldFile {
 struct HeldSet {
     cluster: String,
     session: u64,
+    /// The name of the key that has opened the set.
+    owner: String,
     dir: PathBuf,
     opened: Instant,
     files: BTreeMap<FileId, HeldFile>,
@@ -92,7 +95,7 @@ fn unknown_set() -> Error {
 /// Returns the id and the content of the set in `dir`, and deletes what has no record.
 fn recover(dir: PathBuf) -> Result<Option<(u64, HeldSet)>> {
     let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let [cluster, session, id] = Vec::from_iter(name.split('-'))[..] else { return Ok(None) };
+    let [cluster, session, id, ref owner @ ..] = Vec::from_iter(name.split('-'))[..] else { return Ok(None) };
     let (Ok(session), Ok(id), mut files) = (session.parse(), id.parse(), BTreeMap::new()) else { return Ok(None) };
     for entry in fs_err::read_dir(&dir)? {
         let found = entry?.path();
@@ -105,7 +108,10 @@ fn recover(dir: PathBuf) -> Result<Option<(u64, HeldSet)>> {
             remove(&found)?;
         }
     }
-    Ok(Some((id, HeldSet { cluster: cluster.into(), session, dir, opened: Instant::now(), files })))
+    Ok(Some((
+        id,
+        HeldSet { cluster: cluster.into(), session, owner: owner.concat(), dir, opened: Instant::now(), files },
+    )))
 }
 
 impl Replicas {
@@ -138,11 +144,15 @@ impl Replicas {
     /// Takes one step for a mount of `cluster`.
     ///
     /// # Errors
-    /// Returns [`Kind::NoSpace`] if there is no room, [`Kind::NotFound`] for an unknown set, or the
-    /// disk's error.
+    /// Returns [`Kind::NoSpace`] if there is no room, [`Kind::NotFound`] for an unknown set,
+    /// [`Kind::PermissionDenied`] for that of another mount, or the disk's error.
     pub(crate) fn change(&self, cluster: &str, request: Replicate) -> Result<()> {
+        let owner = owner_of(&request.key)?;
+        if self.held.lock().sets.get(&request.set).is_some_and(|set| set.owner != owner) {
+            return Err(Error::new(Kind::PermissionDenied, "the replica set belongs to another mount"));
+        }
         match request.step {
-            Some(Step::Open(_)) => self.create(cluster, request.session, request.set),
+            Some(Step::Open(_)) => self.create(cluster, request.session, request.set, owner),
             Some(Step::Write(data)) => self.write(request.set, &data),
             Some(Step::Seal(replica)) => self.seal(request.set, &replica),
             Some(Step::Release(number)) => self.release(request.set, number, None),
@@ -151,16 +161,16 @@ impl Replicas {
         }
     }
 
-    fn create(&self, cluster: &str, session: u64, id: u64) -> Result<()> {
+    fn create(&self, cluster: &str, session: u64, id: u64, owner: String) -> Result<()> {
         let mut held = self.held.lock();
         let has_room = !cluster.is_empty() && held.sets.len() < SETS_MAX && self.make_room(held.bytes);
         let Some(top) = self.dir.as_ref().filter(|_| has_room) else {
             return Err(Error::new(Kind::NoSpace, "this worker has no disk for replicas; start it with --cache-dir"));
         };
-        let dir = top.join(format!("{cluster}-{session}-{id}"));
+        let dir = top.join(format!("{cluster}-{session}-{id}-{owner}"));
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         let (cluster, opened) = (cluster.into(), Instant::now());
-        held.sets.entry(id).or_insert(HeldSet { cluster, session, dir, opened, files: BTreeMap::new() });
+        held.sets.entry(id).or_insert(HeldSet { cluster, session, owner, dir, opened, files: BTreeMap::new() });
         drop(held);
         top.ancestors().take(2).try_for_each(sync)
     }

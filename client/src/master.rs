@@ -19,8 +19,9 @@ pub use recovery::NO_LEADER_CURE;
 pub use telemetry::ORDER_POLL;
 
 use crate::channel::endpoint;
+use bytes::Bytes;
 use efc_common::hint::Hint;
-use efc_common::id::{Incarnation, SessionId};
+use efc_common::id::{ContentId, Incarnation, SessionId};
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::cluster_client::ClusterClient;
 use efc_proto::control::{
@@ -53,6 +54,8 @@ const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(40);
 pub struct MasterClient {
     shared: Arc<MasterClientState>,
     deadline: Duration,
+    /// See [`efc_proto::owner`].
+    owner_key: u128,
 }
 
 struct MasterClientState {
@@ -83,7 +86,7 @@ impl MasterClient {
             endpoint(a)?;
         }
         let shared = MasterClientState { seeds, trust: trust.clone(), known: Mutex::default() };
-        Ok(MasterClient { shared: Arc::new(shared), deadline: CALL_TIMEOUT })
+        Ok(MasterClient { shared: Arc::new(shared), deadline: CALL_TIMEOUT, owner_key: rand::random() })
     }
 
     /// Returns this client's certificate and trusted authority.
@@ -93,7 +96,17 @@ impl MasterClient {
 
     /// Returns a clone with a different timeout per call, including retries. The default is 10 s.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
-        MasterClient { shared: self.shared.clone(), deadline }
+        MasterClient { deadline, ..self.clone() }
+    }
+
+    /// Returns a client that owns the sessions of `owner_key`. By default, the key is random.
+    pub fn with_owner_key(self, owner_key: u128) -> Self {
+        MasterClient { owner_key, ..self }
+    }
+
+    /// Returns the key that owns this client's replica sets. It is of no use at the masters.
+    pub fn key_for_workers(&self) -> Bytes {
+        Bytes::copy_from_slice(&ContentId::of(&[b"workers", &self.owner_key.to_le_bytes()]).0)
     }
 
     /// Returns the status of the group from the leader, or from any master if no leader is

@@ -93,6 +93,11 @@ impl MountCluster {
         MountCluster { masters, trust, http_trust, embedded: None, remembered: Arc::default() }
     }
 
+    /// Returns a new client for the masters, which speaks for this mount.
+    pub(crate) fn master(&self) -> Result<MasterClient> {
+        Ok(MasterClient::new(self.masters.clone(), &self.trust)?.with_owner_key(self.remembered.owner_key()))
+    }
+
     /// Returns the tier sizes of the embedded worker, if there is one.
     pub fn sizes(&self) -> Option<Arc<TierSizes>> {
         self.embedded.as_ref().map(|e| e.sizes.clone())
@@ -156,7 +161,7 @@ impl ClusterLink {
         tasks: &TaskGroup,
     ) -> Result<ClusterLink> {
         let masters = &cluster.masters;
-        let master = MasterClient::new(masters.clone(), &cluster.trust)?.with_deadline(CLUSTER_TIMEOUT);
+        let master = cluster.master()?.with_deadline(CLUSTER_TIMEOUT);
         let (first, cluster_id) = match cluster.remembered.ring().filter(|_| resumes) {
             Some(known) => known,
             None => {

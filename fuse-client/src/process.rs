@@ -377,8 +377,7 @@ impl MountProcess {
         };
         process.check(spec).await?;
         if is_attached {
-            let master = MasterClient::new(process.cluster.masters.clone(), &process.cluster.trust)?;
-            process.control_handler.start_reporting(master, &process.tasks);
+            process.control_handler.start_reporting(process.cluster.master()?, &process.tasks);
         }
         Ok(process)
     }

@@ -2,7 +2,7 @@
 //!
 //! A mount needs the definition of its dataset, its snapshot and the ring of workers. The
 //! supervisor holds the latest copy of each. A successor starts from that copy and catches up with
-//! the masters in the background.
+//! the masters in the background. It also needs the key that owns the mount's sessions.
 
 use crate::supervisor::SupervisorLink;
 use efc_client::ring::RingWatch;
@@ -25,6 +25,8 @@ struct Answers {
     ring: Option<(String, u64, Vec<Member>)>,
     /// The encoded [`Snapshot`] that the mount shows. It stays with any masters, and without them.
     snapshot: Option<Vec<u8>>,
+    /// The mount's key, which also stays with any masters. See [`efc_proto::owner`].
+    owner_key: Option<u128>,
 }
 
 /// The masters' latest answers to this mount. The default value knows and keeps nothing.
@@ -40,9 +42,22 @@ impl Remembered {
         let kept = supervisor.as_ref().and_then(|link| link.masters_answers());
         let mut answers = kept.and_then(|json| serde_json::from_slice::<Answers>(&json).ok()).unwrap_or_default();
         if answers.masters != masters {
-            answers = Answers { masters: masters.to_vec(), snapshot: answers.snapshot, ..Answers::default() };
+            answers = Answers { masters: masters.to_vec(), dataset: None, ring: None, ..answers };
         }
         Remembered { supervisor, answers: Mutex::new(answers) }
+    }
+
+    /// Returns the mount's owner key. The supervisor has it before any master does.
+    pub(crate) fn owner_key(&self) -> u128 {
+        let mut answers = self.answers.lock();
+        if let Some(key) = answers.owner_key {
+            return key;
+        }
+        let key = *answers.owner_key.insert(rand::random());
+        if let Err(e) = self.save(&answers) {
+            tracing::warn!(error = %e, "cannot save the owner key; after a crash, this mount loses its locks");
+        }
+        key
     }
 
     pub(crate) fn dataset(&self) -> Option<Dataset> {

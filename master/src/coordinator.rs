@@ -319,6 +319,7 @@ mod tests {
                 resume: SessionId(0),
                 incarnation: Incarnation(0),
                 lease_ms,
+                owner: String::new(),
             });
         }
         // Without any heartbeat, the grace period starts at the first check.

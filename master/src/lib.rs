@@ -25,7 +25,7 @@ mod http;
 pub mod lease;
 mod lock;
 mod raft;
-mod roles;
+mod rules;
 mod service;
 mod state;
 mod status;
@@ -41,8 +41,8 @@ use formation::Formation;
 use futures::StreamExt;
 use lease::LeaseServer;
 use raft::{RaftNode, RaftService, Tuning};
-use roles::Guarded;
-pub use roles::MAY_CALL;
+use rules::Guarded;
+pub use rules::{RULES, Rule};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -251,9 +251,9 @@ impl Master {
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE))
             .max_concurrent_streams(Some(STREAMS_MAX))
-            .add_service(Guarded::new(RaftService::service(node.clone()), trust))
-            .add_service(Guarded::new(leases, trust))
-            .add_service(Guarded::new(cluster, trust));
+            .add_service(Guarded::new(RaftService::service(node.clone()), &dashboard.telemetry))
+            .add_service(Guarded::new(leases, &dashboard.telemetry))
+            .add_service(Guarded::new(cluster, &dashboard.telemetry));
         let mut accepted = trust.listen(listener, false, tasks);
         let incoming = futures::stream::poll_fn(move |cx| accepted.poll_recv(cx)).map(Ok::<_, std::io::Error>);
         let stop = self.stopped();

@@ -77,7 +77,7 @@ impl MasterClient {
     /// Returns the replica set of `session`, and whether workers have uploaded the set `id`.
     ///
     /// # Errors
-    /// Fails if no leader replies.
+    /// Returns [`efc_common::Kind::NotFound`] unless `session` is 0 or an open one of this client.
     pub async fn get_replicas(&self, session: u64, id: u64) -> Result<ReplicaSet> {
         let asked = ReplicaSet { session, id, ..ReplicaSet::default() };
         self.call(Route::Leader, &asked, |mut c, r| async move { c.get_replicas(r).await }).await

@@ -9,10 +9,12 @@ use efc_proto::control::cluster_client::ClusterClient;
 use efc_proto::control::leases_client::LeasesClient;
 use efc_proto::control::{LeaseClientMessage, LeaseServerMessage, StatusReply};
 use efc_proto::lease::MESSAGE_BYTES_MAX;
+use efc_proto::owner::KEY_HEADER;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -88,7 +90,7 @@ impl MasterClient {
         let addr = self.target();
         let stream = futures::stream::poll_fn(move |cx| outgoing.poll_recv(cx));
         let mut client = LeasesClient::new(self.channel(&addr)?).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        match client.talk(stream).await {
+        match client.talk(self.request(stream)).await {
             Ok(reply) => {
                 self.shared.known.lock().leader = Some(addr);
                 Ok(reply.into_inner())
@@ -181,13 +183,22 @@ impl MasterClient {
         }
     }
 
+    /// Wraps `message` in a request that carries the owner key.
+    pub fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        let mut key = AsciiMetadataValue::try_from(format!("{:032x}", self.owner_key)).expect("digits are ASCII");
+        key.set_sensitive(true);
+        request.metadata_mut().insert(KEY_HEADER, key);
+        request
+    }
+
     async fn attempt<Q, A, F, Fu>(&self, addr: &str, deadline: Duration, request: &Q, rpc: &F) -> Result<A>
     where
         Q: Clone,
         F: Fn(ClusterClient<Channel>, Request<Q>) -> Fu,
         Fu: Future<Output = std::result::Result<Response<A>, Status>>,
     {
-        let mut r = Request::new(request.clone());
+        let mut r = self.request(request.clone());
         r.set_timeout(deadline);
         match timeout(deadline, rpc(self.client(addr)?, r)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),

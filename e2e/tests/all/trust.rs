@@ -151,7 +151,7 @@ async fn each_rpc_accepts_only_its_permitted_roles() -> Result<()> {
     for role in [Role::ReadOnly, Role::Tenant, Role::Client, Role::Worker, Role::Master, Role::Admin] {
         let trust = trust(pki, role.name())?;
         let channel = trust.channel(&master, Role::Master);
-        for (rpc, roles) in efc_master::MAY_CALL {
+        for efc_master::Rule { call: rpc, roles, .. } in efc_master::RULES {
             ensure!(is_refused(channel.clone(), rpc).await? != roles.contains(&role), "{rpc} as {role}");
         }
 

@@ -2,15 +2,15 @@
 //!
 //! The handlers validate requests, delegate them and encode the replies. `state` decides which
 //! changes are allowed, `coordinator` expires workers and sessions, and `raft` determines the
-//! leader. `roles` has already checked the caller's role before a handler runs.
+//! leader. `rules` has already checked the caller's role, and what it owns, before a handler runs.
 
+mod callers;
 mod certificates;
 mod convert;
 mod leases;
 mod pool;
 mod recovery;
 mod snapshots;
-mod tenants;
 mod volumes;
 
 pub(crate) use leases::LeaseService;
@@ -23,6 +23,7 @@ use crate::raft::RaftNode;
 use crate::state::{Command, CommandOutcome, State};
 use crate::status::status_reply;
 use crate::telemetry::Telemetry;
+use callers::{author, caller, owner};
 use convert::{check_text, dataset, dataset_wire, registration, worker_id, worker_info};
 use efc_common::id::{Incarnation, SessionId, WorkerId};
 use efc_common::limit::RateLimit;
@@ -35,12 +36,10 @@ use efc_proto::telemetry::{
     Ack, HistoryChanges, HistoryCursor, Job, Order, OrderResult, PageReply, PageRequest, ReportReply, ReportRequest,
     Reporter,
 };
-use efc_trust::Role;
 use efc_trust::at_rest::Secret;
 use efc_trust::authority::Authority;
 use std::collections::HashSet;
 use std::sync::Arc;
-use tenants::{author, caller};
 use tonic::{Request, Response, Status};
 
 /// Implements the `Cluster` gRPC service.
@@ -118,17 +117,10 @@ impl MasterService {
         }
     }
 
-    /// Checks that the caller may speak for the worker `id`.
-    fn check_worker<T>(&self, r: &Request<T>, id: &str) -> Result<()> {
-        let caller = caller(r)?;
-        caller.check_worker(id).inspect_err(|e| self.node.trust().refused(caller.ip, e))
-    }
-
     async fn register(&self, r: Request<RegisterWorkerRequest>) -> Result<RegisterWorkerReply> {
         self.node.require_leader()?;
         let info = r.get_ref().worker.clone();
         let info = info.ok_or_else(|| Error::new(Kind::Invalid, "the registration does not describe a worker"))?;
-        self.check_worker(&r, &info.id)?;
         let cluster = self.node.read(|s| s.cluster().to_string());
         if cluster.is_empty() {
             return Err(Error::new(Kind::Unavailable, "the cluster is being created; try again"));
@@ -165,15 +157,7 @@ impl MasterService {
         r: Request<WorkerRef>,
         command: fn(WorkerId, Incarnation) -> Command,
     ) -> Result<RingReply> {
-        self.check_worker(&r, &r.get_ref().id)?;
         let (caller, r) = (caller(&r)?, r.into_inner());
-        // A change without an incarnation outlasts restarts. Workers always name theirs.
-        if r.incarnation == 0 && !caller.is_one_of(&[Role::Admin]) {
-            let e = Error::new(Kind::PermissionDenied, "only an administrator may drain or forget a worker");
-            let e = e.with("peer", &caller);
-            self.node.trust().refused(caller.ip, &e);
-            return Err(e);
-        }
         self.node.require_leader()?;
         self.propose_worker(&caller.to_string(), command(worker_id(r.id)?, Incarnation(r.incarnation))).await?;
         Ok(self.ring())
@@ -208,12 +192,9 @@ impl MasterService {
         }
     }
 
-    async fn find_dataset(&self, r: Request<DatasetRef>) -> Result<Dataset> {
-        let (caller, DatasetRef { name, id }) = (caller(&r)?, r.into_inner());
-        caller.check_dataset(&name, false)?;
+    async fn find_dataset(&self, DatasetRef { name, id }: DatasetRef) -> Result<Dataset> {
         let fresh = self.prepare_read().await?;
-        // A tenant's permission covers only the name.
-        let find = |s: &State| match id == 0 || caller.is_tenant() {
+        let find = |s: &State| match id == 0 {
             true => s.datasets().get(&name).map(dataset_wire),
             false => s.datasets().values().find(|d| d.id == id).map(dataset_wire),
         };
@@ -254,7 +235,7 @@ impl MasterService {
         }))
     }
 
-    async fn open(&self, r: OpenSessionRequest) -> Result<OpenSessionReply> {
+    async fn open(&self, owner: String, r: OpenSessionRequest) -> Result<OpenSessionReply> {
         self.node.require_leader()?;
         check_text("client", &r.client)?;
         check_text("dataset", &r.dataset)?;
@@ -269,6 +250,7 @@ impl MasterService {
             resume: SessionId(r.resume),
             incarnation: Incarnation(r.incarnation),
             lease_ms: welcome.map_or(0, |w| w.lease.as_millis() as u64),
+            owner,
         };
         let CommandOutcome::Session { session, incarnation } = self.telemetry.propose(command, "").await? else {
             return Err(unexpected());
@@ -328,7 +310,7 @@ impl Cluster for MasterService {
     }
 
     async fn heartbeat(&self, r: Request<HeartbeatRequest>) -> RpcResult<HeartbeatReply> {
-        respond(self.check_worker(&r, &r.get_ref().id).and_then(|()| self.beat(r.into_inner())))
+        respond(self.beat(r.into_inner()))
     }
 
     async fn drain_worker(&self, r: Request<WorkerRef>) -> RpcResult<RingReply> {
@@ -370,7 +352,7 @@ impl Cluster for MasterService {
     }
 
     async fn get_dataset(&self, r: Request<DatasetRef>) -> RpcResult<Dataset> {
-        respond(self.find_dataset(r).await)
+        respond(self.find_dataset(r.into_inner()).await)
     }
 
     async fn list_datasets(&self, _: Request<ListDatasetsRequest>) -> RpcResult<ListDatasetsReply> {
@@ -420,7 +402,6 @@ impl Cluster for MasterService {
     }
 
     async fn check_replicas(&self, r: Request<CheckReplicasRequest>) -> RpcResult<CheckReplicasReply> {
-        self.check_worker(&r, &r.get_ref().worker).map_err(|e| to_status(&e))?;
         respond(self.judge_replicas(r.into_inner()).await)
     }
 
@@ -452,21 +433,14 @@ impl Cluster for MasterService {
     }
 
     async fn open_session(&self, r: Request<OpenSessionRequest>) -> RpcResult<OpenSessionReply> {
-        respond(match self.check_opening(&r) {
-            Ok(()) => self.open(r.into_inner()).await,
-            Err(e) => Err(e),
-        })
+        respond(self.open(owner(&r), r.into_inner()).await)
     }
 
     async fn keep_session(&self, r: Request<SessionRef>) -> RpcResult<KeepSessionReply> {
-        respond(
-            self.check_session(&r, r.get_ref().session, r.get_ref().incarnation)
-                .and_then(|()| self.keep(r.into_inner())),
-        )
+        respond(self.keep(r.into_inner()))
     }
 
     async fn close_session(&self, r: Request<SessionRef>) -> RpcResult<CloseSessionReply> {
-        self.check_session(&r, r.get_ref().session, r.get_ref().incarnation).map_err(|e| to_status(&e))?;
         let r = r.into_inner();
         let command = Command::CloseSession { session: SessionId(r.session), incarnation: Incarnation(r.incarnation) };
         respond(match self.node.require_leader() {
@@ -504,14 +478,14 @@ impl Cluster for MasterService {
             self.node
                 .require_leader()
                 .and(caller(&r))
-                .and_then(|peer| self.telemetry.take_report(&peer, r.into_inner())),
+                .and_then(|peer| self.telemetry.take_report(&peer, &owner(&r), r.into_inner())),
         )
     }
 
     async fn next_order(&self, r: Request<Reporter>) -> RpcResult<Order> {
         let peer = caller(&r).map_err(|e| to_status(&e))?;
         respond(tokio::select! {
-            order = self.telemetry.next_order(&peer, r.get_ref()) => order,
+            order = self.telemetry.next_order(&peer, owner(&r), r.get_ref()) => order,
             () = self.stop.stopped() => Err(Error::new(Kind::Unavailable, "this master is stopping")),
         })
     }
@@ -523,9 +497,9 @@ impl Cluster for MasterService {
 
     async fn update_job(&self, r: Request<Job>) -> RpcResult<Job> {
         respond(
-            self.node
-                .require_leader()
-                .and_then(|()| self.telemetry.update_job(Job { author: author(&r), ..r.into_inner() })),
+            self.node.require_leader().and_then(|()| {
+                self.telemetry.update_job(Job { author: author(&r), owner: owner(&r), ..r.into_inner() })
+            }),
         )
     }
 

@@ -2,7 +2,6 @@
 
 use super::MasterService;
 use super::convert::check_text;
-use super::tenants::caller;
 use crate::state::{Command, SnapshotRecord};
 use efc_common::snapshot::{check_name, select};
 use efc_common::source::SourceSpec;
@@ -35,7 +34,6 @@ impl MasterService {
 
     pub(super) async fn find_snapshots(&self, r: Request<Snapshot>) -> Result<ListSnapshotsReply> {
         let Snapshot { dataset, name, .. } = r.get_ref();
-        caller(&r)?.check_dataset(dataset, false)?;
         let is_fresh = self.prepare_read().await?;
         let snapshots = self.node.read(|s| match (s.snapshots_of(dataset), name.as_str()) {
             (all, "") => Vec::from_iter(all.iter().map(|one| Snapshot { manifest_json: String::new(), ..wire(one) })),

@@ -38,13 +38,14 @@ impl State {
                 }
                 CommandOutcome::Done
             }
-            Command::OpenSession { client, dataset, resume, incarnation, lease_ms } => {
+            Command::OpenSession { client, dataset, resume, incarnation, lease_ms, owner } => {
                 let opened = SessionRecord {
                     id: *resume,
                     incarnation: *incarnation,
                     client: client.clone(),
                     dataset: dataset.clone(),
                     lease_ms: *lease_ms,
+                    owner: owner.clone(),
                     replicas: None,
                 };
                 self.open_session(opened)

@@ -60,6 +60,9 @@ pub(crate) enum Command {
         /// The leader's lease period, or 0 for a session without leases.
         #[serde(default)]
         lease_ms: u64,
+        /// The name of the caller's owner key.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        owner: String,
     },
     /// Ends a session because its client has unmounted.
     CloseSession { session: SessionId, incarnation: Incarnation },

@@ -131,6 +131,9 @@ pub(crate) struct SessionRecord {
     /// How long the session's leases last without a renewal. 0 if the session does not use leases.
     #[serde(default)]
     pub(crate) lease_ms: u64,
+    /// The name of the key that may use the session. See [`efc_proto::owner`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) owner: String,
     /// Who holds the session's unflushed files, if anybody does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) replicas: Option<ReplicaSet>,

@@ -5,7 +5,7 @@
 //! of its workers at a time uploads it, and nobody gets a lease below its prefix meanwhile.
 
 use super::command::RefusalKind;
-use super::{CommandOutcome, State};
+use super::{CommandOutcome, SessionRecord, State};
 use efc_common::id::{Incarnation, SessionId, WorkerId};
 use efc_common::lease::DirKey;
 use serde::{Deserialize, Serialize};
@@ -84,6 +84,12 @@ impl State {
 
     pub(super) fn set_replicas(&mut self, id: SessionId, incarnation: Incarnation, set: &ReplicaSet) -> CommandOutcome {
         let is_full = self.orphans.len() >= ORPHANS_MAX;
+        // Whoever ends a session with the id of another's set would decide what becomes of it.
+        let is_used_by =
+            |other: &SessionRecord| other.id != id && other.replicas.as_ref().is_some_and(|s| s.id == set.id);
+        if !set.workers.is_empty() && (self.orphans.contains_key(&set.id) || self.sessions.values().any(is_used_by)) {
+            return CommandOutcome::refused(RefusalKind::AlreadyExists, "another mount has a replica set with this id");
+        }
         match self.sessions.get_mut(&id) {
             None => CommandOutcome::refused(RefusalKind::NotFound, format!("session {id} is not open")),
             Some(s) if s.incarnation != incarnation => {
@@ -147,10 +153,10 @@ mod tests {
             let id = id.clone();
             Command::RegisterWorker(Registration { id, addr, unix, host, zone, capacity_bytes: 1, metrics_addr })
         };
-        let (client, dataset, resume, incarnation) = Default::default();
+        let (client, dataset, resume, incarnation, owner) = Default::default();
         let (session, set) =
             (SessionId(1), ReplicaSet { id: 7, prefix: vec![0; 16], workers: vec![a.clone(), b.clone()] });
-        s.apply(&Command::OpenSession { client, dataset, resume, incarnation, lease_ms: 1 });
+        s.apply(&Command::OpenSession { client, dataset, resume, incarnation, lease_ms: 1, owner });
         s.apply(&Command::SetReplicas { session, incarnation: Incarnation(1), set });
         let mut after = |command: Command| {
             s.apply(&command);

@@ -83,7 +83,8 @@ fn command() -> impl Strategy<Value = Command> {
             dataset: format!("d{n}"),
             resume: SessionId(s),
             incarnation,
-            lease_ms
+            lease_ms,
+            owner: String::new()
         }),
         Just(Command::StartEpoch),
         (0u64..5, inc.clone())
@@ -256,6 +257,7 @@ fn open(resume: u64, incarnation: u64) -> Command {
         resume: SessionId(resume),
         incarnation: Incarnation(incarnation),
         lease_ms: 0,
+        owner: String::new(),
     }
 }
 

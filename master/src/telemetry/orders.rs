@@ -47,12 +47,16 @@ impl Orders {
     }
 }
 
+fn series_of(job: &Job) -> Series {
+    if job.files_max > 0 { Series::Surveys } else { Series::Jobs }
+}
+
 impl Telemetry {
     /// Waits for the next order for a mount or worker. Returns an empty order if the poll times
-    /// out.
-    pub(crate) async fn next_order(&self, peer: &Peer, reporter: &Reporter) -> Result<Order> {
+    /// out. The job in an order then belongs to `owner`.
+    pub(crate) async fn next_order(&self, peer: &Peer, owner: String, reporter: &Reporter) -> Result<Order> {
         let (poll, order) = oneshot::channel();
-        self.orders.lock().polls.insert(address(peer, reporter)?, poll);
+        self.orders.lock().polls.insert(address(peer, &owner, reporter)?, poll);
         // Check the leadership periodically. A watch would wake thousands of open polls for each
         // log entry.
         let deposed = async {
@@ -61,7 +65,10 @@ impl Telemetry {
             }
         };
         tokio::select! {
-            Ok(order) = order => Ok(order),
+            Ok(order) = order => {
+                let given = order.job.clone().map(|job| self.update_job(Job { owner, ..job }));
+                given.transpose().map(|_| order)
+            }
             () = sleep(ORDER_POLL) => Ok(Order::default()),
             () = deposed => Err(self.node.not_leader()),
         }
@@ -137,20 +144,25 @@ impl Telemetry {
             return Err(Error::new(Kind::Invalid, "the description of the job is too long"));
         }
         block_in_place(|| {
-            let series = if update.files_max > 0 { Series::Surveys } else { Series::Jobs };
             let _alone = self.updating_job.lock();
-            let missing = || Error::new(Kind::NotFound, format!("there is no job {}", update.id));
             let mut job = match update.id {
                 0 => Job { id: self.unique_time(), state: State::Running.into(), ..update.clone() },
-                id => self.history.get(series, id)?.ok_or_else(missing)?,
+                _ => self.stored_job(&update)?,
             };
             if job.state() == State::Running {
                 let updated_us = now_us().max(job.updated_us.saturating_add(1));
-                job = Job { state: update.state, progress: update.progress.or(job.progress), updated_us, ..job };
-                self.history.put(series, job.id, job.updated_us, &job)?;
+                let owner = if job.owner.is_empty() { update.owner } else { job.owner };
+                job = Job { state: update.state, progress: update.progress.or(job.progress), updated_us, owner, ..job };
+                self.history.put(series_of(&job), job.id, job.updated_us, &job)?;
             }
             Ok(job)
         })
+    }
+
+    /// Returns the record of the job that `update` is about. Blocks on disk I/O.
+    pub(crate) fn stored_job(&self, update: &Job) -> Result<Job> {
+        let missing = || Error::new(Kind::NotFound, format!("there is no job {}", update.id));
+        self.history.get(series_of(update), update.id)?.ok_or_else(missing)
     }
 
     /// Returns all jobs, newest first. Blocks on disk I/O.

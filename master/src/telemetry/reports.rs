@@ -95,16 +95,13 @@ pub(super) fn worker_address(worker: &str) -> String {
     format!("worker/{worker}")
 }
 
-/// Returns the id of a reporter. The id of a tenant (a client restricted to named datasets)
-/// includes the identity from its certificate. A tenant therefore cannot impersonate other mounts
-/// or receive the dashboard's commands for them.
-pub(super) fn address(peer: &Peer, reporter: &Reporter) -> Result<String> {
+/// Returns the id of a reporter. That of a mount includes its `owner`, so nobody can impersonate it
+/// or receive the dashboard's commands for it.
+pub(super) fn address(peer: &Peer, owner: &str, reporter: &Reporter) -> Result<String> {
     let Reporter { node, mountpoint, pod, worker } = reporter;
     if worker.is_empty() && peer.is_one_of(&[Role::Client, Role::Tenant]) {
-        let tenant = if peer.is_tenant() { format!("{} {:?}", peer.name, peer.datasets) } else { String::new() };
-        return Ok(hex(&ContentId::of(&[node, mountpoint, pod, &tenant].map(String::as_bytes)).0));
+        return Ok(hex(&ContentId::of(&[node, mountpoint, pod, owner].map(str::as_bytes)).0));
     }
-    peer.check_worker(worker)?;
     let refused = || Error::new(Kind::PermissionDenied, "a worker cannot report as a mount, nor a mount as a worker");
     (!worker.is_empty() && peer.is_one_of(&[Role::Worker])).then(|| worker_address(worker)).ok_or_else(refused)
 }
@@ -133,11 +130,11 @@ impl Telemetry {
     /// # Errors
     /// [`Kind::PermissionDenied`] if the caller may not report as this reporter or for these
     /// datasets. [`Kind::Exhausted`] or [`Kind::Invalid`] if the report would use too much memory.
-    pub(crate) fn take_report(&self, peer: &Peer, mut report: ReportRequest) -> Result<ReportReply> {
+    pub(crate) fn take_report(&self, peer: &Peer, owner: &str, mut report: ReportRequest) -> Result<ReportReply> {
         let (usage, events) = (report.usage.take().unwrap_or_default(), std::mem::take(&mut report.events));
         check_size(&report, &usage)?;
         let (reporter, status) = (report.reporter.unwrap_or_default(), report.mount.unwrap_or_default());
-        let id = address(peer, &reporter)?;
+        let id = address(peer, owner, &reporter)?;
         let named = status.datasets.iter().chain(status.diagnoses.iter().map(|d| &d.dataset)).map(String::as_str);
         named.chain(usage.rows().map(|(w, _)| w.dataset)).try_for_each(|dataset| peer.check_dataset(dataset, false))?;
 

@@ -320,6 +320,9 @@ pub struct Replicate {
     pub session: u64,
     #[prost(fixed64, tag = "2")]
     pub set: u64,
+    /// The mount's secret. A set belongs to the key that has opened it.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub key: ::prost::bytes::Bytes,
     #[prost(oneof = "replicate::Step", tags = "3, 4, 5, 6, 7")]
     pub step: ::core::option::Option<replicate::Step>,
 }

@@ -326,6 +326,9 @@ pub struct Job {
     pub author: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "9")]
     pub progress: ::core::option::Option<JobProgress>,
+    /// The process that runs the job. Set by the master.
+    #[prost(string, tag = "10")]
+    pub owner: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {

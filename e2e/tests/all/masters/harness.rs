@@ -139,6 +139,7 @@ pub(crate) fn client(addrs: &[&str]) -> MasterClient {
     MasterClient::new(addrs.iter().map(|a| a.to_string()).collect(), &Trust::default())
         .expect("client")
         .with_deadline(TIMEOUT)
+        .with_owner_key(1)
 }
 
 /// A running group of masters with a static peer list. `nodes[0]` has the node id 1.

@@ -307,7 +307,8 @@ async fn open_stream(
 ) {
     let mut client = LeasesClient::connect(format!("http://{addr}")).await.expect("connect");
     let (up, mut queue) = mpsc::channel(16);
-    let call = async move { client.talk(futures::stream::poll_fn(move |cx| queue.poll_recv(cx))).await };
+    let request = super::harness::client(&[addr]).request(futures::stream::poll_fn(move |cx| queue.poll_recv(cx)));
+    let call = async move { client.talk(request).await };
     (up, tokio::spawn(call))
 }
 

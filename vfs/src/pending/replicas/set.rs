@@ -126,8 +126,7 @@ impl Sets {
         let (id, count, mut workers, mut refusal) = (rand::random(), self.how.count, Vec::new(), None);
         for worker in self.how.peers.replica_hosts(id, count + SPARE_WORKERS) {
             if workers.len() < count {
-                let request = Replicate { session: session.0, set: id, step: Some(Step::Open(true)) };
-                match self.how.peers.replicate(&worker, request).await {
+                match self.how.peers.replicate(&worker, self.request(Some(session), id, Step::Open(true))).await {
                     Ok(()) => workers.push(worker),
                     Err(e) => refusal = Some(e),
                 }
@@ -146,6 +145,15 @@ impl Sets {
         Ok(set)
     }
 
+    fn request(&self, session: Option<SessionId>, set: u64, step: Step) -> Replicate {
+        Replicate {
+            session: session.map_or(0, |id| id.0),
+            set,
+            step: Some(step),
+            key: self.how.master.key_for_workers(),
+        }
+    }
+
     /// Tells the masters who holds `set`. That of an ended session is theirs to look after.
     async fn record(&self, set: &OpenSet, workers: Vec<WorkerId>) -> Result<()> {
         let (session, incarnation) = (self.how.session)().ok_or_else(no_session)?;
@@ -161,7 +169,11 @@ impl Sets {
     /// Asks the masters for the workers of a predecessor's set, and returns its id.
     async fn learn(&self, set: &OpenSet) -> Result<u64> {
         let session = self.how.predecessor.ok_or_else(no_session)?;
-        let known = self.how.master.get_replicas(session.0, 0).await?;
+        let known = match self.how.master.get_replicas(session.0, 0).await {
+            // The session has ended, so its set is the masters' to look after.
+            Err(e) if e.is(Kind::NotFound) => ReplicaSet::default(),
+            known => known?,
+        };
         *set.workers.lock() = known.workers.into_iter().map(WorkerId).collect();
         Ok(known.id)
     }
@@ -177,7 +189,7 @@ impl Sets {
     /// Sends `step` to every worker of `set`, and returns those that failed.
     async fn send_each(&self, set: &OpenSet, step: Step) -> Vec<(WorkerId, Error)> {
         let Ok(id) = set.id.get_or_try_init(|| self.learn(set)).await else { return Vec::new() };
-        let request = &Replicate { session: set.session.map_or(0, |id| id.0), set: *id, step: Some(step) };
+        let request = &self.request(set.session, *id, step);
         let send = |worker: WorkerId| async move {
             let e = self.how.peers.replicate(&worker, request.clone()).await.err()?;
             if !e.is(Kind::NoSpace) && !set.has_failed.swap(true, Relaxed) {
