@@ -171,6 +171,12 @@ pub trait Backend: Send + Sync + 'static {
     /// so bytes of two versions are never mixed.
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream>;
 
+    /// Returns the directory above `dir`, even outside the source. At the top of an export, that is
+    /// `dir` itself or an error. Only NFS has this call, because its locators reveal no path.
+    async fn parent(&self, _dir: &Bytes) -> Result<Node> {
+        Err(efc_common::Error::new(efc_common::Kind::Unsupported, "only NFS finds the parent of a directory"))
+    }
+
     /// Returns the target of a symbolic link.
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes>;
 

@@ -146,6 +146,10 @@ impl Backend for Mirrored {
         self.source.list_subtree(dir, from).await
     }
 
+    async fn parent(&self, dir: &Bytes) -> Result<Node> {
+        self.source.parent(dir).await
+    }
+
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
         self.source.readlink(locator).await
     }

@@ -293,6 +293,10 @@ impl Backend for Retry {
         Ok(resumed.boxed())
     }
 
+    async fn parent(&self, dir: &Bytes) -> Result<Node> {
+        self.policy.retry(Request::Lookup, || self.inner.parent(dir)).await
+    }
+
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
         self.policy.retry(Request::Other, || self.inner.readlink(locator)).await
     }

@@ -12,6 +12,8 @@
 //!   counted in the metrics. Lengths from the peer are checked before anything is allocated.
 //! - Closing a connection cancels its requests, but not the origin fetches that they started.
 
+mod rules;
+
 use crate::flight::FileVersion;
 use crate::grant::{SourceGrant, is_own_user};
 use crate::reply::Replier;
@@ -26,12 +28,13 @@ use efc_common::limit::ByteBudget;
 use efc_common::metrics::counter;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use efc_proto::data::{self, manage::Action};
-use efc_proto::frame::{self, Head, ITEMS_MAX, Message, PROTOCOL_VERSION};
+use efc_proto::data;
+use efc_proto::frame::{self, Head, Message, PROTOCOL_VERSION};
 use efc_proto::status::to_fail;
-use efc_trust::{Peer, Role};
+use efc_trust::Peer;
 use futures::StreamExt;
 use parking_lot::Mutex;
+use rules::{WRITERS, rule};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -54,8 +57,6 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for requests that do not specify one.
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// The roles that may send file data, which takes a worker's space.
-const WRITERS: &[Role] = &[Role::Client];
 
 /// An attached source, with the terms of its [`SourceGrant`].
 struct GrantedSource {
@@ -239,7 +240,10 @@ impl Conn {
         };
         let deadline = Instant::now() + request_timeout;
         let mut looked_up = None;
-        let allowed = roles(&head.message);
+        let Some((allowed, _)) = rule(&head.message) else {
+            let text = "peer sent a reply instead of a request";
+            return Err(Error::new(Kind::Invalid, text).with("message", head.message.name()));
+        };
         if !self.peer.is_one_of(allowed) {
             to.fail(&self.server.trust().refused_role(&self.peer, head.message.name()), 0).await;
             return Ok(());
@@ -256,23 +260,17 @@ impl Conn {
                     }
                     return Ok(());
                 }
+                // The task looks for a file handle that is not known yet.
+                Err(e) if e.is(Kind::PermissionDenied) => {}
                 other => looked_up = Some(other),
             },
-            Message::Read(_) | Message::ReadMany(_) | Message::Attach(_) | Message::List(_) | Message::Scan(_) => {}
-            Message::Manage(_) | Message::CacheStat(_) | Message::EvictAll(_) | Message::Resize(_) => {}
-            Message::Borrow(_) | Message::Put(_) | Message::Offer(_) | Message::Replicate(_) | Message::Transfer(_) => {
-            }
             Message::Touched(t) => {
                 if self.shares_memory {
                     self.server.service().touched(&t.touches);
                 }
                 return Ok(());
             }
-            m => {
-                return Err(
-                    Error::new(Kind::Invalid, "peer sent a reply instead of a request").with("message", m.name())
-                );
-            }
+            _ => {}
         }
         let Ok(turn) = self.request_permits.clone().acquire_owned().await else { return Ok(()) };
         let busy = self.server.begin_request();
@@ -294,6 +292,7 @@ impl Conn {
     }
 
     async fn handle(self: &Arc<Self>, to: &Replier, message: Message, deadline: Instant) -> Result<()> {
+        self.check_ownership(&message).await?;
         let service = self.server.service();
         match message {
             Message::Attach(a) => {
@@ -305,10 +304,10 @@ impl Conn {
                 self.assign_slot(a.slot, GrantedSource { source, keep: grant.keep, is_confined: grant.is_confined })?;
                 to.message(data::Attached { source_id }).await
             }
-            Message::Read(read) => service.fill(to, self.slot(read.slot, &read.locator)?, &read).await,
-            Message::ReadMany(m) if [&m.items, &m.prefetch, &m.locate].iter().any(|reads| reads.len() > ITEMS_MAX) => {
-                Err(Error::new(Kind::Invalid, "a batch has too many reads").with("max", ITEMS_MAX))
+            Message::Read(read) if read.fill_only => {
+                service.fill(to, self.slot(read.slot, &read.locator)?, &read).await
             }
+            Message::Read(read) => service.serve_read(to, self.plan_read(&read, 0)?).await,
             Message::ReadMany(m) if !m.prefetch.is_empty() => self.prefetch(to, m.prefetch).await,
             Message::ReadMany(m) if !m.locate.is_empty() => self.locate(to, &m.locate).await,
             Message::ReadMany(m) => self.serve_batch(to, m.items, deadline).await,
@@ -317,26 +316,12 @@ impl Conn {
                 let page = service.listings.scan(&self.slot(scan.slot, &scan.dir)?.0, scan).await?;
                 page.send(to, page.head()).await
             }
-            Message::Manage(m) => {
-                let (source, keep) = self.slot(m.slot, &m.locator)?;
-                // The cache is shared, so a tenant may only pin what its dataset pins anyway.
-                if self.peer.is_tenant()
-                    && !matches!((m.action(), keep.pinned), (Action::Stat, _) | (Action::Pin, true))
-                {
-                    return Err(self.server.trust().refused_role(&self.peer, "pinning, unpinning or evicting"));
-                }
-                to.message(service.manage(source, m).await?).await
-            }
+            Message::Manage(m) => to.message(service.manage(self.slot(m.slot, &m.locator)?.0, m).await?).await,
             Message::Borrow(request) => service.lend(to, request).await,
             Message::Put(put) => service.take_over(to, put).await,
             Message::Offer(mut offer) => {
                 let read = offer.segment.take().unwrap_or_default();
-                let file = self.file(&read)?;
-                // The worker's own user could write to its tiers anyway.
-                if !is_own_user(&self.peer) {
-                    file.source.check_author(&read.locator, file.content, &offer.secret).await?;
-                }
-                service.take_upload(file, read.offset, offer).await?;
+                service.take_upload(self.file(&read)?, read.offset, offer, is_own_user(&self.peer)).await?;
                 to.message(data::Data { last: true, ..Default::default() }).await
             }
             Message::Replicate(request) => {
@@ -351,10 +336,6 @@ impl Conn {
                 to.message(service.cache_stats().await).await
             }
             Message::Resize(r) => {
-                if !is_own_user(&self.peer) {
-                    let text = "a worker's tiers can only be resized through its unix socket";
-                    return Err(Error::new(Kind::PermissionDenied, text));
-                }
                 service.resize(r).await?;
                 to.message(service.cache_stats().await).await
             }
@@ -445,19 +426,6 @@ impl Conn {
         read.by_location && read.knows_appended && self.shares_memory
     }
 
-    /// Returns the source attached under `slot`, after checking that the peer may access `locator`.
-    fn slot(&self, slot: u32, locator: &[u8]) -> Result<(Arc<AttachedSource>, InsertOptions)> {
-        let slots = self.slots.lock();
-        let Some(GrantedSource { source, keep, is_confined }) = slots.get(&slot) else {
-            return Err(Error::new(Kind::Invalid, "no source is attached under this slot").with("slot", slot));
-        };
-        if *is_confined && !source.spec.has_locator(locator) {
-            let text = format!("`{}` is not below {}", locator.escape_ascii(), source.spec.url());
-            return Err(Error::new(Kind::PermissionDenied, text));
-        }
-        Ok((source.clone(), *keep))
-    }
-
     fn assign_slot(&self, slot: u32, attached: GrantedSource) -> Result<()> {
         let mut slots = self.slots.lock();
         if slots.len() >= SLOTS_MAX && !slots.contains_key(&slot) {
@@ -467,21 +435,6 @@ impl Conn {
         }
         slots.insert(slot, attached);
         Ok(())
-    }
-}
-
-/// Returns the roles that may send `request`. Mounts and admin commands read through workers, and
-/// workers may also send requests to each other.
-fn roles(request: &Message) -> &'static [Role] {
-    match request {
-        Message::Hello(_) | Message::CacheStat(_) => {
-            &[Role::Admin, Role::Worker, Role::Client, Role::Tenant, Role::ReadOnly]
-        }
-        Message::EvictAll(_) | Message::Resize(_) | Message::Transfer(_) => &[Role::Admin],
-        // They name data by its hash, which no grant confines.
-        Message::Borrow(_) | Message::Put(_) => &[Role::Worker],
-        Message::Offer(_) | Message::Replicate(_) => WRITERS,
-        _ => &[Role::Admin, Role::Worker, Role::Client, Role::Tenant],
     }
 }
 

@@ -23,6 +23,7 @@ mod fetch;
 mod fetched;
 mod flight;
 mod grant;
+mod handles;
 mod http;
 mod listener;
 mod listing;
@@ -388,6 +389,7 @@ async fn refresh_gauges(server: Arc<Server>) {
         gauge!("efc_budget_used_bytes", "budget" => "listings").set(service.listings.bytes() as f64);
         gauge!("efc_budget_total_bytes", "budget" => "listings").set(service.listings.budget_bytes() as f64);
         service.prefetches.expire();
+        service.arrivals.expire();
         // This updates the tier gauges as a side effect.
         service.cache_stats().await;
         tokio::time::sleep(GAUGES_EVERY).await;

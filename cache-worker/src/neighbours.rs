@@ -209,7 +209,19 @@ impl Neighbours {
         let request =
             blocking(move || store.peek(&key).and_then(|segment: Segment| store.export(&segment))).await.ok()??;
         let bytes = request.data.len();
-        self.exchange.tell(member, request.into(), PUT_TIMEOUT).await.ok().map(|()| count_moved("handed_over", bytes))
+        self.give(member, request).await.ok().map(|()| count_moved("handed_over", bytes))
+    }
+
+    /// Returns the first reachable owner of `key`, unless that is this worker.
+    pub(crate) fn other_owner(&self, key: SegmentKey) -> Option<Member> {
+        let ring = self.ring.current();
+        let mut owners = placement::owners(&ring, ring_key(key)).into_iter();
+        owners.find(|m| m.id == self.id || self.exchange.is_reachable(m)).filter(|m| m.id != self.id).cloned()
+    }
+
+    /// Has `member` store a segment.
+    pub(crate) async fn give(&self, member: &Member, segment: data::Put) -> Result<()> {
+        self.exchange.tell(member, segment.into(), PUT_TIMEOUT).await
     }
 }
 

@@ -15,6 +15,7 @@ mod copies;
 mod exchange;
 mod fill;
 mod frame;
+mod offers;
 mod prefetch;
 
 pub(crate) use prefetch::Prefetches;
@@ -22,6 +23,7 @@ pub(crate) use prefetch::Prefetches;
 use crate::WorkerConfig;
 use crate::fetch::Fetcher;
 use crate::flight::{FetchedSegment, FileVersion, Flight, SegmentSource};
+use crate::handles::Handles;
 use crate::listing::Listings;
 use crate::replicas::Replicas;
 use crate::reply::Replier;
@@ -101,6 +103,8 @@ pub(crate) struct Service {
     pub(crate) preloaded: Mutex<Usage>,
     pub(crate) shares: Arc<Shares>,
     pub(crate) replicas: Arc<Replicas>,
+    pub(crate) arrivals: offers::Arrivals,
+    pub(crate) handles: Handles,
     demand: Demand,
     lenders: Mutex<Lenders>,
     tier_reads: Arc<Semaphore>,
@@ -167,6 +171,8 @@ impl Service {
             prefetches: Prefetches::new(config.fetch_concurrency, config.inflight_bytes),
             shares: Arc::new(Shares::new(config.bandwidth)),
             replicas,
+            arrivals: Default::default(),
+            handles: Handles::default(),
             demand: Demand::new(config.capacity()),
             lenders: Mutex::default(),
             preloaded: Mutex::default(),

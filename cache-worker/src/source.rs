@@ -57,8 +57,8 @@ impl AttachedSource {
         Ok(self.origin().await?.objects.as_ref())
     }
 
-    /// Checks that the version `content` of an object was written by whoever knows `secret`. A
-    /// client could otherwise put its own bytes in the place of any object.
+    /// Checks that the version `content` of an object was written by whoever knows `secret`. MD5
+    /// has collisions, so the ETag alone would not keep out whoever has supplied the content.
     ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`] if it was not, or the store's error.

@@ -154,7 +154,7 @@ impl Trace {
         let file = match source.names.lookup(&source.root.locator, name.file().as_bytes()).await {
             Err(e) if e.is(Kind::NotFound) => return Ok(None),
             Ok(node) if node.attr.kind != FileKind::File || node.attr.size > TEXT_BYTES_MAX => return Err(damaged()),
-            found => FileRef::new(source.peers.source(), found?),
+            found => source.peers.file(found?, &source.root.locator, name.file().as_bytes()),
         };
         let mut text = Vec::new();
         for block in split_blocks(0..file.size) {
@@ -185,7 +185,7 @@ impl Trace {
             if let Some((index, node)) = self.paths.get_index_of(&path[..]).zip(node.ok())
                 && node.attr.kind == FileKind::File
             {
-                files[index] = Some(FileRef::new(source.peers.source(), node));
+                files[index] = Some(source.peers.file(node, &source.root.locator, &path));
             }
         }
         files

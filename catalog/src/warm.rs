@@ -248,7 +248,7 @@ impl Walk {
             match node {
                 Ok(node) if node.attr.kind == FileKind::File => {
                     self.found(node.attr.size);
-                    let file = FileRef::new(tree.peers.source(), node);
+                    let file = tree.peers.file(node, &tree.root.locator, &[tree.path.as_bytes(), &below].concat());
                     // The receiver lives until this sender is dropped.
                     let _ = queue.send(Queued { path, peers: tree.peers.clone(), file }).await;
                 }

@@ -50,7 +50,7 @@ use efc_common::metrics::counter;
 use efc_common::node::{Entry, Node};
 use efc_common::policy::CachePolicy;
 use efc_common::ring::{Member, RingKey};
-use efc_common::source::{SourceSpec, StaticKeys};
+use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
@@ -82,6 +82,8 @@ pub struct FileRef {
     pub size: u64,
     /// For whom the origin is read. The caller must know that this user may read the file.
     pub reader: Actor,
+    /// Where the file is, if the workers need to know. See [`Peers::file`].
+    pub place: Option<data::Place>,
 }
 
 impl FileRef {
@@ -94,6 +96,7 @@ impl FileRef {
             version: node.version,
             size: node.attr.size,
             reader: Actor::default(),
+            place: None,
         }
     }
 }
@@ -196,6 +199,7 @@ pub struct Peers {
 struct PeersState {
     ring: Arc<RingWatch>,
     source: SourceId,
+    needs_places: bool,
     options: PeersOptions,
     pool: Pool,
     hedges: HedgeBudget,
@@ -236,6 +240,17 @@ impl Peers {
     /// Returns the id of the source that this client reads.
     pub fn source(&self) -> SourceId {
         self.inner.source
+    }
+
+    /// Returns whether the workers demand the place of each file, as they do from a tenant on NFS.
+    pub fn needs_places(&self) -> bool {
+        self.inner.needs_places
+    }
+
+    /// Refers to `node`, which has the `path` below the directory with the locator `dir`.
+    pub fn file(&self, node: Node, dir: &Bytes, path: &[u8]) -> FileRef {
+        let place = self.needs_places().then(|| data::Place { dir: dir.clone(), path: Bytes::copy_from_slice(path) });
+        FileRef { place, ..FileRef::new(self.source(), node) }
     }
 
     /// Changes the credentials and rate limits that workers use for the origin. `source` may only
@@ -402,6 +417,8 @@ impl PeersState {
         let tasks = TaskGroup::new();
         Arc::new(PeersState {
             source: source.as_ref().map_or(SourceId([0; 16]), |(spec, _)| spec.id()),
+            needs_places: source.as_ref().is_some_and(|(spec, _)| spec.kind == SourceKind::Nfs)
+                && me.trust.own().is_some_and(|own| own.is_tenant()),
             pool: Pool::new(ring.clone(), source, me, options.clone(), tasks.clone()),
             hedges: HedgeBudget::default(),
             offers: Semaphore::new(write::BYTES_IN_FLIGHT),
@@ -464,6 +481,7 @@ fn wire_read(file: &FileRef, range: &Range<u64>, flags: ReadFlags) -> data::Read
         needs_memory: false,
         user: efc_proto::convert::actor_to_wire(&file.reader),
         via: data::Via::Owner.into(),
+        place: file.place.clone(),
     }
 }
 

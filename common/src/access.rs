@@ -54,7 +54,7 @@ impl Access {
 
 impl SourceSpec {
     /// Returns whether `locator` (a key, path or file handle) can only refer to something inside
-    /// this source. Always true for NFS, whose file handles reveal no path.
+    /// this source. Always true for NFS, whose file handles reveal no path. Workers ask the server.
     pub fn has_locator(&self, locator: &[u8]) -> bool {
         let commit = if self.kind == SourceKind::Hub { COMMIT_CHARS + 1 } else { 0 };
         match (self.kind, locator.get(commit..).unwrap_or_default().strip_prefix(self.path.as_bytes())) {

@@ -5,6 +5,7 @@
 //! who made a request can be costly, and most requests never reach the server. It is therefore put
 //! off until somebody asks.
 
+use crate::node::Attr;
 use std::sync::{Arc, LazyLock};
 
 /// The most supplementary groups that AUTH_SYS can carry (RFC 5531 appendix A).
@@ -47,6 +48,11 @@ impl Actor {
     /// Returns the actor that `find` will name, or this process if it returns `None`.
     pub fn lazy(find: impl FnOnce() -> Option<User> + Send + 'static) -> Actor {
         Actor(Some(Arc::new(LazyLock::new(Box::new(find)))))
+    }
+
+    /// Returns the owner of a file, whom a server admits even if it maps this process to nobody.
+    pub fn owning(attr: &Attr) -> Actor {
+        attr.uid.zip(attr.gid).map(|(uid, gid)| User { uid, gid, groups: Vec::new() }).into()
     }
 
     /// Returns the actor of the running task.

@@ -50,6 +50,8 @@ macro_rules! messages {
         pub enum Message { $(#[doc = $doc] $name(data::$name)),* }
 
         impl Message {
+            /// The names of all message types.
+            pub const NAMES: &[&str] = &[$(stringify!($name)),*];
             fn kind(&self) -> u8 { match self { $(Message::$name(_) => $code),* } }
             /// Returns the name of the message type, for logs and metrics.
             pub fn name(&self) -> &'static str { match self { $(Message::$name(_) => stringify!($name)),* } }
@@ -88,7 +90,7 @@ messages! {
     16 Resize: "Changes the sizes of the cache tiers.";
     17 Borrow: "Requests cached segments from their former owner.";
     18 Put: "Hands a segment over to its next owner.";
-    19 Offer: "Gives the owner a segment that the client has uploaded.";
+    19 Offer: "Gives the pool a segment that the client has uploaded.";
     20 Replicate: "Changes the files that a worker holds until the store has them.";
     21 Scan: "Requests one page of a listing from the origin.";
     22 Transfer: "Copies a file from one origin to another.";
@@ -363,6 +365,7 @@ mod tests {
                 knows_appended: fill_only,
                 needs_memory: fill_only,
                 via: fill_only.into(),
+                place: None,
             },
         )
     }

@@ -44,6 +44,10 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
         self.policy.clone().around_stream(range.clone(), || self.inner.read(locator, version, range.clone())).await
     }
 
+    async fn parent(&self, dir: &Bytes) -> Result<Node> {
+        self.policy.around(Request::Lookup, || self.inner.parent(dir)).await
+    }
+
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
         self.policy.around(Request::Other, || self.inner.readlink(locator)).await
     }

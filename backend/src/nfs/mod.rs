@@ -301,6 +301,10 @@ impl Backend for Nfs {
         Ok(cuts.buffered(READ_AHEAD).map_ok(|parts| stream::iter(parts.into_iter().map(Ok))).try_flatten().boxed())
     }
 
+    async fn parent(&self, dir: &Bytes) -> Result<Node> {
+        self.shared.resolve(dir, b"..").await
+    }
+
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
         self.shared.of(locator).readlink(locator).await
     }

@@ -1,16 +1,13 @@
-//! Serves the requests that move segments: those of other workers (see [`crate::neighbours`]), and
-//! a mount's offer of what it has uploaded.
+//! Serves the requests with which other workers move segments. See [`crate::neighbours`].
 
 use super::frame::push_range;
 use super::{Service, wire_tier};
-use crate::flight::{FetchedSegment, FileVersion};
+use crate::flight::FetchedSegment;
 use crate::reply::Replier;
 use crate::socket::PayloadPart;
-use crate::store::{InsertOptions, Inserted, blocking};
-use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES, segment_of, segment_range};
-use efc_common::checksum;
+use crate::store::blocking;
+use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES};
 use efc_common::id::{ContentId, SegmentKey};
-use efc_common::metrics::counter;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
 use std::sync::Arc;
@@ -95,25 +92,5 @@ impl Service {
         self.fetcher.catalog.lock().mark_used(put.label);
         blocking(move || store.import(key, put)).await??;
         to.message(data::Data { last: true, ..Default::default() }).await
-    }
-
-    /// Stores the segment at `offset` of a file that a mount has uploaded, like one that was read.
-    ///
-    /// # Errors
-    /// Returns [`Kind::Corrupt`] if it is damaged, and [`Kind::NoSpace`] if it is not stored.
-    pub(crate) async fn take_upload(&self, file: FileVersion, offset: u64, offer: data::Offer) -> Result<()> {
-        let (index, bytes) = (segment_of(offset), offer.data.len() as u64);
-        if segment_range(file.size, index) != (offset..offset.saturating_add(bytes)) {
-            return Err(Error::new(Kind::Invalid, "an offer must be one whole segment of the file"));
-        }
-        checksum::verify(&offer.data, &offer.sums)?;
-        let (store, keep) = (self.store.clone(), InsertOptions { label: self.fetcher.label(&file), ..file.keep });
-        // A version that nobody reads would stay pinned for good.
-        let insert = move || (!keep.pinned).then(|| store.insert(file.key(index), &[offer.data], &offer.sums, keep));
-        let Some(Inserted::Stored(_)) = blocking(insert).await? else {
-            return Err(Error::new(Kind::NoSpace, "not cached"));
-        };
-        counter!("efc_cache_moved_bytes_total", "how" => "uploaded").increment(bytes);
-        Ok(())
     }
 }

@@ -45,6 +45,7 @@ fn read_request(file: &FileRef, range: Range<u64>) -> data::Read {
         knows_appended: true,
         needs_memory: false,
         via: 0,
+        place: None,
     }
 }
 

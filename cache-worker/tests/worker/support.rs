@@ -238,6 +238,7 @@ pub(crate) fn file_ref(name: &str, version: &str, size: u64) -> FileRef {
         version,
         size,
         reader: Default::default(),
+        place: None,
     }
 }
 

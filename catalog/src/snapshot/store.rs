@@ -11,7 +11,7 @@ use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::object::options_from_env;
 use efc_backend::objects::{Condition, INDEX_DIR, Metadata};
 use efc_backend::tree::{NewKind, NewNode, RenameMode};
-use efc_client::peers::{FileRef, Peers, ReadFlags, concat};
+use efc_client::peers::{Peers, ReadFlags, concat};
 use efc_common::block::{SEGMENT_BYTES, split_blocks};
 use efc_common::error::Context as _;
 use efc_common::id::hex;
@@ -350,7 +350,8 @@ impl IndexStore {
     /// Reads from a pack as its manifest describes it.
     async fn read_known(&self, id: u64, pack: Node, range: Range<u64>) -> Result<Bytes> {
         if let Some(workers) = &self.workers {
-            let (file, mut chunks) = (FileRef::new(workers.source(), pack), Vec::new());
+            let dir = if workers.needs_places() { self.dir(false).await? } else { &Bytes::new() };
+            let (file, mut chunks) = (workers.file(pack, dir, pack_name(id).as_bytes()), Vec::new());
             for piece in split_blocks(range) {
                 chunks.extend(workers.read(&file, piece, ReadFlags::default())?.collect().await?);
             }

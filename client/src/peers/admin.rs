@@ -43,6 +43,7 @@ impl Peers {
             locator: file.locator.clone(),
             version: file.version.clone(),
             size: file.size,
+            place: file.place.clone(),
         };
         let managed = |m: Message| if let Message::Managed(m) = m { Ok(m) } else { Err(unexpected(&Some(m))) };
         self.request_all(&message.into()).await.into_iter().map(|(id, answer)| (id, answer.and_then(managed))).collect()

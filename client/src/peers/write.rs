@@ -1,4 +1,4 @@
-//! Sends written data to workers: to its owners after an upload, and to other hosts before one
+//! Sends written data to workers: to the cache after an upload, and to other hosts before one
 //! (decision 0041).
 
 use super::pool::{Remote, SLOT};
@@ -12,8 +12,10 @@ use efc_common::ring::RingKey;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
 use efc_proto::frame::Message;
+use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message as _;
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -24,20 +26,46 @@ pub(super) const BYTES_IN_FLIGHT: usize = 3 << 19;
 /// What a small message counts as.
 const MESSAGE_BYTES_MIN: usize = 48 << 10;
 const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
+const PART_TIMEOUT: Duration = Duration::from_secs(5);
+/// The worker on this host trusts this user, so it takes several segments at once.
+const LOCAL_SEGMENTS: usize = 8;
 
 impl Peers {
-    /// Gives its owner the segment `index` of a file version that this client has uploaded
-    /// under the write mark of `secret`.
+    /// Gives the pool the `segments` of a file version, which must be in order. `read` supplies
+    /// their data. This client has uploaded the version under the write mark of `secret`, in
+    /// `parts` or at once.
     ///
     /// # Errors
-    /// Returns [`Kind::NoSpace`] if the worker does not want it, and [`Kind::Timeout`] if the
-    /// worker or the network is slow.
-    pub async fn offer(&self, file: &FileRef, secret: &[u8], index: u32, data: Bytes) -> Result<()> {
-        let range = segment_range(file.size, index);
-        let owner = self.inner.owners(RingKey::block(file.content, range.start)).into_iter().next();
-        let (segment, sums) = (Some(wire_read(file, &range, ReadFlags::default())), granule_sums(&data));
-        let (bytes, offer) = (data.len(), data::Offer { segment, data, sums, secret: Bytes::copy_from_slice(secret) });
-        self.write(&owner.ok_or_else(|| no_worker(None))?, offer.into(), bytes).await
+    /// - [`Kind::NoSpace`] if a worker does not want one.
+    /// - [`Kind::Timeout`] if a worker or the network is slow.
+    /// - [`Kind::Unsupported`] if the object's ETag does not prove the data.
+    pub async fn offer<F: Future<Output = Result<Bytes>>>(
+        &self,
+        file: &FileRef,
+        (secret, parts): (&[u8], &[data::Part]),
+        segments: Vec<u32>,
+        read: impl Fn(Range<u64>) -> F,
+    ) -> Result<()> {
+        let first_owner = || self.inner.owners(RingKey::block(file.content, 0)).into_iter().next();
+        let worker = &self.inner.host_worker().or_else(first_owner).ok_or_else(|| no_worker(None))?;
+        let ends = parts.iter().scan(0, |end, part| {
+            *end += part.bytes;
+            Some(*end)
+        });
+        let (ends, read) = (&Vec::from_iter(ends), &read);
+        let offer = |index| async move {
+            let range = segment_range(file.size, index);
+            let data = read(range.clone()).await?;
+            let (segment, sums) = (Some(wire_read(file, &range, ReadFlags::default())), granule_sums(&data));
+            let (bytes, secret) = (data.len(), Bytes::copy_from_slice(secret));
+            let parts = if index == 0 { parts.to_vec() } else { Vec::new() };
+            // The worker passes a whole part on before it answers its last segment.
+            let ends_part = range.end == file.size || ends.binary_search(&range.end).is_ok();
+            let limit = if ends_part && index > 0 { PART_TIMEOUT } else { OFFER_TIMEOUT };
+            self.write(worker, data::Offer { segment, data, sums, secret, parts }.into(), bytes, limit).await
+        };
+        let at_once = if worker.is_beside() { LOCAL_SEGMENTS } else { 1 };
+        stream::iter(segments).map(Ok).try_for_each_concurrent(at_once, offer).await
     }
 
     /// Returns up to `count` reachable workers for the replica set `set`. Each is on a host of its
@@ -58,7 +86,7 @@ impl Peers {
         let left = || Error::new(Kind::Unavailable, "the worker has left the ring");
         let remote = self.inner.pool.remote(&ring, ring.member(&worker.0).ok_or_else(left)?);
         let bytes = request.encoded_len();
-        self.write(&remote, request.into(), bytes).await
+        self.write(&remote, request.into(), bytes, self.inner.options.deadline).await
     }
 
     /// Returns the source with this client's current keys.
@@ -78,14 +106,11 @@ impl Peers {
         self.inner.request_owners(key, &data::Transfer { slot: SLOT, ..request }.into(), 0).await.map(drop)
     }
 
-    async fn write(&self, remote: &Arc<Remote>, message: Message, bytes: usize) -> Result<()> {
+    async fn write(&self, remote: &Arc<Remote>, message: Message, bytes: usize, limit: Duration) -> Result<()> {
         if !remote.connection(false).await?.0.takes_writes() {
             return Err(Error::new(Kind::Unsupported, "the worker is too old, or takes no data from a tenant"));
         }
-        let (in_flight, limit) = match message {
-            Message::Offer(_) => (&self.inner.offers, OFFER_TIMEOUT),
-            _ => (&self.inner.replicas, self.inner.options.deadline),
-        };
+        let in_flight = if matches!(message, Message::Offer(_)) { &self.inner.offers } else { &self.inner.replicas };
         // The semaphore is never closed.
         let _permit = in_flight.acquire_many(bytes.clamp(MESSAGE_BYTES_MIN, BYTES_IN_FLIGHT) as u32).await;
         let slow = |_| Error::new(Kind::Timeout, "the worker is slow to take data");

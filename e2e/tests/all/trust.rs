@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use efc_client::master::MasterClient;
 use efc_client::wire::{Connection, Endpoint, Identity};
 use efc_common::Kind;
-use efc_common::id::{Incarnation, RingEpoch, SessionId};
+use efc_common::id::{Incarnation, SessionId};
 use efc_common::policy::CachePolicy;
 use efc_common::source::SourceSpec;
 use efc_e2e::net::Lan;
@@ -25,16 +25,11 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt;
-use tonic::Code;
-use tonic::client::Grpc;
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::Channel;
-use tonic_prost::ProstCodec;
 
-const LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const LIMIT: Duration = Duration::from_secs(5);
 
 /// Starts a cluster with certificates on a private network of this host.
-fn cluster() -> Result<(Lan, Cluster)> {
+pub(crate) fn cluster() -> Result<(Lan, Cluster)> {
     let lan = Lan::new(0)?;
     let args = vec!["--allow-local-sources".to_string()];
     let worker = WorkerSpec { memory: "64MiB".into(), remote: true, args, ..WorkerSpec::default() };
@@ -42,7 +37,7 @@ fn cluster() -> Result<(Lan, Cluster)> {
     Ok((lan, cluster))
 }
 
-fn trust(pki: &Pki, name: &str) -> Result<Trust> {
+pub(crate) fn trust(pki: &Pki, name: &str) -> Result<Trust> {
     Ok(Trust::load(Path::new(&pki.of(name)))?)
 }
 
@@ -101,81 +96,6 @@ async fn a_client_learns_why_its_certificate_was_rejected() -> Result<()> {
     let (client, begun) = (MasterClient::new(masters, &trust(pki, "old")?)?.with_deadline(LIMIT), Instant::now());
     ensure!(client.status().await.is_err_and(|e| e.is(Kind::PermissionDenied)), "the refusal was not reported");
     ensure!(begun.elapsed() > LIMIT / 2, "the client gave up after one master refused");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn each_role_has_only_its_own_permissions() -> Result<()> {
-    let (_lan, cluster) = cluster()?;
-    let pki = cluster.pki.as_ref().context("certificates")?;
-    let masters: Vec<String> = cluster.masters.iter().map(|m| m.addr.clone()).collect();
-    let refused = |r: efc_common::Result<()>| r.is_err_and(|e| e.is(Kind::PermissionDenied));
-    for role in ["admin", "master", "worker", "client", "read-only"] {
-        let master = MasterClient::new(masters.clone(), &trust(pki, role)?)?;
-        master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
-        ensure!(refused(master.delete_dataset("x").await.map(drop)) == (role != "admin"), "delete_dataset as {role}");
-        ensure!(refused(master.list_workers().await.map(drop)) == (role == "master"), "list_workers as {role}");
-        for changed in [master.drain_worker("x", Incarnation(0)).await, master.leave_worker("x", Incarnation(0)).await]
-        {
-            ensure!(refused(changed.map(drop)) == (role != "admin"), "drain or forget a worker as {role}");
-        }
-        // Mounts send hints when they rename directories.
-        let may_hint = ["admin", "master", "client"].contains(&role);
-        ensure!(refused(master.hint(&[]).await.map(drop)) != may_hint, "hint as {role}");
-        let opened = master.open_session("test", "x", None, false).await.map(drop);
-        ensure!(refused(opened) == (role != "client"), "open_session as {role}");
-    }
-    Ok(())
-}
-
-/// Calls a master RPC with an empty message. Returns whether the caller's role was rejected.
-async fn is_refused(channel: Channel, rpc: &str) -> Result<bool> {
-    let mut grpc = Grpc::new(channel);
-    grpc.ready().await?;
-    let path = PathAndQuery::try_from(format!("/efc.control.{rpc}"))?;
-    let called = grpc.unary(tonic::Request::new(()), path, ProstCodec::<(), ()>::default());
-    // An accepted session stream stays open without sending anything.
-    let Ok(response) = tokio::time::timeout(Duration::from_secs(1), called).await else { return Ok(false) };
-    Ok(response
-        .is_err_and(|status| status.code() == Code::PermissionDenied && status.message().contains("the role of")))
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn each_rpc_accepts_only_its_permitted_roles() -> Result<()> {
-    let (_lan, cluster) = cluster()?;
-    let pki = cluster.pki.as_ref().context("certificates")?;
-    let master = tonic::transport::Endpoint::from_shared(format!("http://{}", cluster.masters[0].addr))?;
-    let worker = Endpoint::Tcp(cluster.workers[0].addr.clone());
-    pki.issue_tenant("tenant", &["--read", "x"])?;
-    // The admin goes last, because its calls may change the cluster's state.
-    for role in [Role::ReadOnly, Role::Tenant, Role::Client, Role::Worker, Role::Master, Role::Admin] {
-        let trust = trust(pki, role.name())?;
-        let channel = trust.channel(&master, Role::Master);
-        for efc_master::Rule { call: rpc, roles, .. } in efc_master::RULES {
-            ensure!(is_refused(channel.clone(), rpc).await? != roles.contains(&role), "{rpc} as {role}");
-        }
-
-        let me = Identity { trust, ..Identity::default() };
-        let conn = Connection::open(&worker, &me, LIMIT).await?;
-        let reads = [Role::Admin, Role::Worker, Role::Client, Role::Tenant].contains(&role);
-        let requests: [(Message, bool); 8] = [
-            (data::CacheStat {}.into(), role != Role::Master),
-            (data::Read::default().into(), reads),
-            (data::List::default().into(), reads),
-            (data::Manage::default().into(), reads),
-            // Resize is only accepted on the worker's Unix socket.
-            (data::Resize::default().into(), false),
-            (data::EvictAll {}.into(), role == Role::Admin),
-            (data::Borrow::default().into(), role == Role::Worker),
-            (data::Put::default().into(), role == Role::Worker),
-        ];
-        for (request, may) in requests {
-            let name = request.name();
-            let response = conn.request(request, LIMIT, 0).await?.next().await?;
-            let refused = matches!(&response.message, Message::Fail(f) if from_fail(f).is(Kind::PermissionDenied));
-            ensure!(refused != may, "{name} as {role}: {:?}", response.message);
-        }
-    }
     Ok(())
 }
 
@@ -357,19 +277,19 @@ async fn a_tenant_gets_its_own_datasets_only() -> Result<()> {
     Ok(())
 }
 
-fn is_denied<T>(outcome: efc_common::Result<T>) -> bool {
+pub(crate) fn is_denied<T>(outcome: efc_common::Result<T>) -> bool {
     outcome.is_err_and(|e| e.is(Kind::PermissionDenied))
 }
 
 /// Sends one request to a worker, and returns its first reply.
-async fn ask(worker: &Connection, request: impl Into<Message>) -> efc_common::Result<Message> {
+pub(crate) async fn ask(worker: &Connection, request: impl Into<Message>) -> efc_common::Result<Message> {
     match worker.request(request.into(), LIMIT, 1 << 20).await?.next().await?.message {
         Message::Fail(f) => Err(from_fail(&f)),
         reply => Ok(reply),
     }
 }
 
-async fn open_worker(cluster: &Cluster, trust: &Trust) -> efc_common::Result<Arc<Connection>> {
+pub(crate) async fn open_worker(cluster: &Cluster, trust: &Trust) -> efc_common::Result<Arc<Connection>> {
     let me = Identity { trust: trust.clone(), ..Identity::default() };
     Connection::open(&Endpoint::Tcp(cluster.workers[0].addr.clone()), &me, LIMIT).await
 }
@@ -424,7 +344,7 @@ async fn ask_without_keys(cluster: &Cluster, endpoint: &str, secret: &str) -> Re
         }
         let manage = |action: Action| {
             let data::Read { locator, version, size, .. } = read.clone();
-            ask(&worker, data::Manage { action: action.into(), slot: 0, locator, version, size })
+            ask(&worker, data::Manage { action: action.into(), slot: 0, locator, version, size, place: None })
         };
         let stat = manage(Action::Stat).await?;
         ensure!(matches!(&stat, Message::Managed(m) if (m.bytes, m.pinned_bytes) == (4, 0)), "{role}: {stat:?}");

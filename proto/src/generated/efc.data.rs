@@ -94,6 +94,19 @@ pub struct Read {
     pub user: ::core::option::Option<User>,
     #[prost(enumeration = "Via", tag = "13")]
     pub via: i32,
+    #[prost(message, optional, tag = "14")]
+    pub place: ::core::option::Option<Place>,
+}
+/// Says where a file is. A tenant adds it to each NFS file handle, because a handle does not show
+/// which dataset it belongs to.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Place {
+    /// The locator of a directory in the source.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub dir: ::prost::bytes::Bytes,
+    /// The file's path below that directory.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub path: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct User {
@@ -296,9 +309,10 @@ pub struct Put {
     #[prost(fixed64, tag = "8")]
     pub label: u64,
 }
-/// Gives the owner one segment of a file version that the client has just uploaded. The reply is an
-/// empty Data frame.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+/// Gives the pool one segment of a file version that the client has just uploaded. All segments of
+/// a file go to one worker, which passes them on to their owners. Over TCP, they must arrive in
+/// order, because the worker first checks them against the ETag. The reply is an empty Data frame.
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Offer {
     /// Names the file, and the segment by its `offset`.
     #[prost(message, optional, tag = "1")]
@@ -311,6 +325,16 @@ pub struct Offer {
     /// Its hash is the object's write mark, so only the writer knows it.
     #[prost(bytes = "bytes", tag = "4")]
     pub secret: ::prost::bytes::Bytes,
+    /// With the first segment, the parts of a multipart upload.
+    #[prost(message, repeated, tag = "5")]
+    pub parts: ::prost::alloc::vec::Vec<Part>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Part {
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub etag: ::prost::bytes::Bytes,
 }
 /// Changes a replica set, the files that a worker holds for a mount until the store has them
 /// (decision 0041). The reply is an empty Data frame.
@@ -558,6 +582,8 @@ pub struct Manage {
     pub version: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "5")]
     pub size: u64,
+    #[prost(message, optional, tag = "6")]
+    pub place: ::core::option::Option<Place>,
 }
 /// Nested message and enum types in `Manage`.
 pub mod manage {

@@ -23,6 +23,7 @@ use efc_backend::objects::{Condition, Metadata, UploadedPart};
 use efc_common::events::{self, EventKind};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
+use efc_proto::data::Part;
 use futures::future::OptionFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
@@ -321,7 +322,7 @@ impl Core {
             }
         }
         let id = upload.upload.id.clone();
-        let given = upload.metadata.clone();
+        let (given, layout) = (upload.metadata.clone(), upload.layout);
         inner.stream = Some(upload);
         if let Some(e) = failed {
             return Err(e);
@@ -339,6 +340,9 @@ impl Core {
         done.extend(sent?);
         done.sort_by_key(|part| part.number);
         let node = self.store.objects.complete(&inner.locator, &id, &done, condition).await?;
+        let parts = layout.parts(inner.extents.size()).zip(done);
+        inner.parts =
+            parts.map(|((_, range), part)| Part { bytes: range.end - range.start, etag: part.etag.into() }).collect();
         Ok((node, given))
     }
 

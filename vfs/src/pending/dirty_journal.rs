@@ -231,6 +231,7 @@ impl FileInner {
             stream: None,
             attempts: record.attempts.clone(),
             secrets: rand::random(),
+            parts: Vec::new(),
             is_log: false,
             removed: record.removed,
             presumed_removed: record.name_released,

@@ -70,6 +70,8 @@ pub(super) struct FileInner {
     pub(super) attempts: Vec<String>,
     /// The secrets behind the marks of the latest attempt and of the next one.
     pub(super) secrets: [[u8; 16]; 2],
+    /// The parts of the latest upload, until the workers have been offered them.
+    pub(super) parts: Vec<efc_proto::data::Part>,
     /// Whether the file was opened with `O_APPEND`. The journal omits this hint.
     pub(super) is_log: bool,
     pub(super) removed: bool,
@@ -142,6 +144,7 @@ impl FileState {
             stream: None,
             attempts: Vec::new(),
             secrets: rand::random(),
+            parts: Vec::new(),
             is_log: false,
             removed: false,
             presumed_removed: false,

@@ -11,8 +11,8 @@ use super::staging::{StagedData, StagingSpace};
 use efc_client::peers::{FileRef, Peers};
 use efc_common::block::{segment_range, segments};
 use efc_common::node::Node;
-use efc_common::{Error, Kind, Result};
-use futures::{StreamExt, TryStreamExt, stream};
+use efc_common::{Error, Kind};
+use efc_proto::data::Part;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +21,10 @@ use tokio::time::{Instant, timeout};
 
 /// How long a commit waits. A reader that starts after it then stays behind the offers.
 const HEAD_START: Duration = Duration::from_secs(2);
-/// How long a slow worker or network keeps the mount from offering anything.
-const SLOW_PAUSE: Duration = Duration::from_secs(30);
+/// How long the mount offers nothing after a slow answer, or an ETag that proves nothing.
+const PAUSE: Duration = Duration::from_secs(30);
 /// Each of these files may hold 1 MiB of memory. Further ones are not offered.
 const CONCURRENT_FILES: usize = 32;
-const CONCURRENT_SEGMENTS: usize = 8;
 
 /// The way from one mount to the workers.
 pub(super) struct Offers {
@@ -42,7 +41,7 @@ impl Offers {
     /// Sends the segments that lie within the `staged` extents.
     async fn send(
         &self,
-        (file, secret): (FileRef, [u8; 16]),
+        (file, secret, parts): (FileRef, [u8; 16], Vec<Part>),
         staged: Vec<(u64, u64)>,
         data: StagedData,
         space: &StagingSpace,
@@ -52,19 +51,18 @@ impl Offers {
             let is_whole = move |index: &u32| (start..end).contains(&segment_range(size, *index).start);
             segments(start..end).filter(is_whole).filter(move |index| segment_range(size, *index).end <= end)
         };
-        let offer = |index| async move {
+        let read = |range| async move {
             // The data no longer counts against the quota, so it must give way to new writes.
             if space.free_bytes() < data.disk_bytes() {
                 return Err(Error::new(Kind::NoSpace, "new writes need the staging space"));
             }
-            self.peers.offer(file, &secret, index, data.read(segment_range(size, index)).await?).await
+            data.read(range).await
         };
-        let indexes = stream::iter(Vec::from_iter(staged.into_iter().flat_map(inside))).map(Ok);
-        let sent: Result<()> = indexes.try_for_each_concurrent(CONCURRENT_SEGMENTS, offer).await;
-        if let Err(e) = sent {
+        let indexes = Vec::from_iter(staged.into_iter().flat_map(inside));
+        if let Err(e) = self.peers.offer(file, (&secret, &parts), indexes, read).await {
             tracing::debug!(key = %file.locator.escape_ascii(), error = %e, "an upload did not go into the cache");
-            if e.is(Kind::Timeout) {
-                *self.paused_until.lock() = Instant::now() + SLOW_PAUSE;
+            if e.is(Kind::Timeout) || e.is(Kind::Unsupported) {
+                *self.paused_until.lock() = Instant::now() + PAUSE;
             }
         }
     }
@@ -73,7 +71,8 @@ impl Offers {
 impl Core {
     /// Prepares to offer the content of a file that has been stored as `node`. The caller must
     /// clear the staged data before it changes the file, and only then await the result.
-    pub(super) fn offer(&self, inner: &FileInner, node: &Node) -> Option<impl Future<Output = ()> + use<>> {
+    pub(super) fn offer(&self, inner: &mut FileInner, node: &Node) -> Option<impl Future<Output = ()> + use<>> {
+        let parts = std::mem::take(&mut inner.parts);
         let offers = self.offers.get().filter(|offers| *offers.paused_until.lock() <= Instant::now())?.clone();
         let permit = offers.files.clone().try_acquire_owned().ok()?;
         let data = inner.staging.share().filter(|_| node.attr.size == inner.extents.size())?;
@@ -83,7 +82,7 @@ impl Core {
         Some(async move {
             let (running, ended) = oneshot::channel::<()>();
             tasks.spawn(async move {
-                offers.send((file, secret), staged, data, &space).await;
+                offers.send((file, secret, parts), staged, data, &space).await;
                 drop((running, permit));
             });
             if is_large {

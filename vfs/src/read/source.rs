@@ -19,6 +19,7 @@ use efc_common::id::SourceId;
 use efc_common::metrics::counter;
 use efc_common::node::{Entry, Node};
 use efc_common::{Error, Kind, Result};
+use efc_proto::data::Place;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -104,16 +105,24 @@ impl DataSource {
         can.xattr && (can.system_xattr || name.starts_with(b"user."))
     }
 
-    /// Refers to a file that nobody has asked for yet.
-    pub(super) fn guess(&self, node: Node) -> FileRef {
-        FileRef { reader: self.users.reader(&node.attr, None), ..FileRef::new(self.id(), node) }
+    /// Refers to a file in the directory with the locator `dir` that nobody has asked for yet.
+    pub(super) fn guess(&self, dir: &Bytes, Entry { name, node }: Entry) -> FileRef {
+        FileRef { reader: self.users.reader(&node.attr, None), ..self.peers.file(node, dir, &name) }
     }
 
     /// Returns the file version to which `inode` currently refers.
     pub fn file(&self, inode: &Inode) -> FileRef {
-        let now = inode.current();
+        let dentry = self.peers.needs_places().then(|| inode.dentry()).flatten();
+        let (place, now) = (dentry.map(|at| Place { dir: at.parent.locator(), path: at.name }), inode.current());
         let (content, reader) = (now.id(self.backend.source_id()), self.users.reader(&now.attr, Some(inode)));
-        FileRef { content, locator: now.locator.clone(), version: now.version.clone(), size: now.attr.size, reader }
+        FileRef {
+            content,
+            locator: now.locator.clone(),
+            version: now.version.clone(),
+            size: now.attr.size,
+            reader,
+            place,
+        }
     }
 
     /// Decides whether a read goes to the origin after the workers failed with `e`.

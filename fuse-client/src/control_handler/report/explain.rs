@@ -6,7 +6,6 @@ use crate::source::Source;
 use crate::telemetry::diagnose::{FormerRing, describe, diagnose};
 use crate::telemetry::threads::openers;
 use efc_catalog::warm::WarmTarget;
-use efc_client::peers::FileRef;
 use efc_common::node::FileKind;
 use efc_common::{Error, Kind, Result, log};
 use efc_proto::data::manage::Action;
@@ -98,7 +97,8 @@ async fn locate(tree: &WarmTarget, why: &mut Explanation) -> Result<()> {
         return Ok(());
     }
     why.size = Some(node.attr.size);
-    for (worker, reply) in tree.peers.manage_each(&FileRef::new(tree.peers.source(), node), Action::Stat).await {
+    let file = tree.peers.file(node, &tree.root.locator, tree.path.as_bytes());
+    for (worker, reply) in tree.peers.manage_each(&file, Action::Stat).await {
         let error = reply.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let has = reply.unwrap_or_default();
         if has.bytes > 0 || !error.is_empty() {

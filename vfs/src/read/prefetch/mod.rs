@@ -136,9 +136,10 @@ impl Prefetcher {
         let (reader, mut memory) = (self.reader.clone(), self.memory_ahead());
         let room = if is_far { memory / inode.size().max(1) } else { 0 };
         let Some(next) = self.follower.lock().read(dentry.parent.id, index, room as usize) else { return };
-        let nodes = (next.start..next.end.min(listing.count())).map(|index| listing.get(index).node);
-        let small = nodes.filter(|node| is_small(node.attr.size) && self.is_stable(node));
-        let far = small.map(|node| reader.source.guess(node)).filter(|file| reader.source.peers().is_far(file));
+        let (dir, entries) =
+            (dentry.parent.locator(), (next.start..next.end.min(listing.count())).map(|index| listing.get(index)));
+        let small = entries.filter(|entry| is_small(entry.node.attr.size) && self.is_stable(&entry.node));
+        let far = small.map(|entry| reader.source.guess(&dir, entry)).filter(|file| reader.source.peers().is_far(file));
         let fits = |file: &FileRef| memory.checked_sub(file.size).map(|left| memory = left).is_some();
         let files = Vec::from_iter(far.take_while(fits));
         reader.guessed.lock().extend(files.iter().map(|file| file.content));
@@ -154,11 +155,11 @@ impl Prefetcher {
     fn locate_neighbours(&self, inode: &Inode, dentry: &Dentry) {
         let Some((listing, index)) = self.place(inode, dentry) else { return };
         let Some(group) = self.locator.lock().requested(dentry.parent.id, index) else { return };
-        let source = self.reader.source.clone();
+        let (source, dir) = (self.reader.source.clone(), dentry.parent.locator());
         self.reader.tasks.spawn(async move {
-            let nodes = (group.start..group.end.min(listing.count())).map(|index| listing.get(index).node);
-            let small = nodes.filter(|n| n.attr.kind == FileKind::File && is_small(n.attr.size));
-            if let Err(e) = source.peers().locate(small.map(|node| FileRef::new(source.id(), node))).await {
+            let entries = (group.start..group.end.min(listing.count())).map(|index| listing.get(index));
+            let small = entries.filter(|e| e.node.attr.kind == FileKind::File && is_small(e.node.attr.size));
+            if let Err(e) = source.peers().locate(small.map(|e| source.peers().file(e.node, &dir, &e.name))).await {
                 tracing::debug!(error = %e, "a worker did not locate files");
             }
         });
@@ -215,7 +216,7 @@ impl Prefetcher {
         if ahead_bytes.saturating_add(size) > self.ahead_max {
             return None;
         }
-        let file = self.reader.source.guess(entry.node.clone());
+        let file = self.reader.source.guess(dir, entry.clone());
         if pattern == Pattern::Ordered {
             self.reader.guessed.lock().insert(file.content);
         }
@@ -244,7 +245,7 @@ impl Prefetcher {
         let loads = predictor.shards(scope).read((index, end, bytes), memory, size_of);
         drop(predictor);
         for (index, range) in loads {
-            self.reader.load(&self.reader.source.guess(listing.get(index).node), range, thread);
+            self.reader.load(&self.reader.source.guess(&dentry.parent.locator(), listing.get(index)), range, thread);
         }
     }
 
