@@ -17,8 +17,10 @@ use crate::inodes::{Inode, ROOT_ID};
 use bytes::Bytes;
 use efc_client::master::MasterClient;
 use efc_common::Result;
+use efc_common::access::may_climb;
 use efc_common::hint::{Hint, Renamed};
 use efc_common::lease::LeaseSpec;
+use efc_common::user::Actor;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -91,9 +93,15 @@ impl Edits {
 
 impl Recalls {
     /// Applies a directory rename that another mount has announced.
+    ///
+    /// The sender needs no rights at the origin, so it must not lead this mount's files and keys
+    /// outside the mount.
     pub(super) fn apply_remote_rename(&self, renamed: &Renamed) {
         let Some(leasing) = &self.leasing.strict else { return };
         if renamed.source != self.source.id() || renamed.by == leasing.others.me {
+            return;
+        }
+        if !self.stays_inside(renamed) {
             return;
         }
         self.writes.changes.renamed_elsewhere(&renamed.from, &renamed.to);
@@ -103,14 +111,35 @@ impl Recalls {
         namespace.moved_away(&moved, renamed.to.clone());
         if let Some(above) = self.path_of(&renamed.dir) {
             let path = above.join(OsStr::from_bytes(&renamed.name));
-            let (namespace, renamed) = (namespace.clone(), renamed.clone());
-            let rename = move || {
-                if let (Some(old), Some(parent)) = (moved.dentry(), namespace.dir_at(&renamed.dir)) {
-                    namespace.renamed((&old.parent, &old.name), (&parent, &renamed.name), renamed.to);
+            let (namespace, renamed, owner) =
+                (namespace.clone(), renamed.clone(), Actor::owning(&moved.current().attr));
+            let (source, downstream) = (self.source.clone(), self.kernel.downstream.clone());
+            tokio::spawn(async move {
+                // A file handle does not show that its directory has this name now.
+                let found = || owner.run(source.lookup(&renamed.dir, &renamed.name));
+                if !source.path_locators() && !found().await.is_ok_and(|node| node.locator == renamed.to) {
+                    return;
                 }
-            };
-            self.kernel.downstream.follow_rename(path, Box::new(rename));
+                let rename = move || {
+                    if let (Some(old), Some(parent)) = (moved.dentry(), namespace.dir_at(&renamed.dir)) {
+                        namespace.renamed((&old.parent, &old.name), (&parent, &renamed.name), renamed.to);
+                    }
+                };
+                downstream.follow_rename(path, Box::new(rename));
+            });
         }
+    }
+
+    fn stays_inside(&self, Renamed { from, to, dir, name, .. }: &Renamed) -> bool {
+        if !self.source.path_locators() {
+            return to == from;
+        }
+        let root = self.namespace.root().locator();
+        let [root, path, dir, name] = [&root, to, dir, name].map(|bytes| Path::new(OsStr::from_bytes(bytes)));
+        path.parent() == Some(dir)
+            && path.file_name() == Some(name.as_os_str())
+            && dir.starts_with(root)
+            && !may_climb(to)
     }
 
     /// Returns the path of the directory at `locator`, relative to the mount point.
