@@ -31,6 +31,7 @@ mod node;
 mod oddities;
 mod others;
 mod outside;
+mod ownership;
 mod permissions;
 mod pool;
 mod prefetch;
