@@ -69,6 +69,17 @@ pub enum Locking {
     Flock,
 }
 
+/// What decides whether a file keeps its set-id bits when a caller changes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    /// The caller has `CAP_FSETID`.
+    Privileged,
+    /// The caller is in the file's group.
+    Member,
+    /// Neither is known to be true.
+    Stranger,
+}
+
 /// The cache and the callers that a file system serves.
 ///
 /// The default methods describe a user that caches nothing, and `()` is such a user.
@@ -113,6 +124,11 @@ pub trait Downstream: Send + Sync + 'static {
     /// Returns whether two calling threads belong to one process, or `None` if that is unknown.
     fn is_same_process(&self, _one: u32, _other: u32) -> Option<bool> {
         None
+    }
+
+    /// Returns how `thread` stands to a file of the group `_gid`.
+    fn standing(&self, _thread: u32, _gid: u32) -> Standing {
+        Standing::Stranger
     }
 
     /// Returns whether the process of `thread` has mapped the file with the inode number `_ino`.

@@ -35,7 +35,7 @@ pub mod volumes;
 
 pub use attr::Ownership;
 pub use config::{Cluster, Config, MemoryShares, Origin};
-pub use downstream::{Abilities, Downstream, Locking, Notification};
+pub use downstream::{Abilities, Downstream, Locking, Notification, Standing};
 pub use keeper::{Failover, InheritedSource, Keeper, SourceItem};
 pub use lock::Descriptor;
 pub use ops::{Answer, Dirty, Image, Vfs};

@@ -53,6 +53,58 @@ fn with_root_squash_each_user_reads_only_what_the_server_allows() {
     }
 }
 
+/// Ways to change the file `$f`, by their names.
+const EDITS: [(&str, &str); 8] = [
+    ("write", "echo y | dd of=$f conv=notrunc status=none"),
+    ("update", "echo y 1<>$f"),
+    ("append", "echo y >>$f"),
+    ("direct", "dd if=/dev/zero of=$f bs=4k count=1 conv=notrunc oflag=direct status=none"),
+    ("empty", ": >$f"),
+    ("truncate", "truncate -s 1 $f"),
+    ("allocate", "fallocate -l 8192 $f"),
+    ("copy", "/usr/bin/python3 -Sc \"import os; os.copy_file_range(os.open('plain', 0), os.open('$f', 1), 1)\""),
+];
+
+/// Lets a stranger, a member of the group and root change set-id files through `door`. Returns the
+/// modes that `view` shows afterwards.
+fn modes_after_edits(door: &Path, view: &Path, edits: &[(&str, &str)]) -> String {
+    let names = Vec::from_iter(edits.iter().map(|(name, _)| *name)).join(",");
+    let prepare = format!(
+        "bash -ec 'echo x | tee plain >/dev/null {{0,1000,1001}}-{{chown,{names}}}-{{6777,6666}}; \
+        chgrp 3000 *; chmod 6777 *6777; chmod 6666 *6666; sync .'"
+    );
+    assert_eq!(run_as(ROOT, view, &prepare), "");
+    for (user, (name, edit)) in
+        [ALICE, BOB, ROOT].into_iter().flat_map(|user| edits.iter().map(move |edit| (user, edit)))
+    {
+        assert_eq!(run_as(user, door, &format!("for f in {}-{name}-*; do {edit}; done", user.0)), "", "{name}");
+    }
+    assert_eq!(run_as(ROOT, door, "chown 5 0-chown-*; sync ."), "");
+    run_as(ROOT, view, "stat -c '%n %a' *")
+}
+
+#[test]
+fn a_change_clears_set_id_bits_as_on_a_local_file_system() {
+    // With `file_mode`, the kernel never sees the bits.
+    let hidden = "rw,file_mode=666,gid=3000";
+    for (kind, options) in [("file", "rw"), ("file", hidden), ("s3", "rw,writeback"), ("s3", hidden), ("nfs", hidden)] {
+        let (source, local) = (Source::new(kind), efc_testkit::scratch("local").expect("scratch"));
+        [source.dir.path(), local.path()].iter().for_each(|dir| assert_eq!(run_as(ROOT, dir, "chmod 755 ."), ""));
+        // NFSv3 cannot allocate.
+        let edits = Vec::from_iter(EDITS.into_iter().filter(|(name, _)| kind != "nfs" || *name != "allocate"));
+        let (door, view) = (source.mount(&[options]), source.mount(&["rw"]));
+        let want = modes_after_edits(local.path(), local.path(), &edits);
+        let got = modes_after_edits(&door.path, &view.path, &edits);
+        let wrong = Vec::from_iter(got.lines().zip(want.lines()).filter(|(got, want)| got != want));
+        assert!(got == want, "{kind} {options}: {wrong:?}");
+        if options != hidden {
+            let own = "chmod 4777 plain; setpriv --reuid=1000 sh -c 'echo y >>plain'; stat -c %a plain";
+            assert_eq!(run_as(ROOT, &door.path, own), "777", "the kernel must not keep the former mode");
+        }
+        [door, view].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
+    }
+}
+
 #[test]
 fn with_root_squash_users_own_what_they_make() {
     for (only_v4, option) in [(false, "rw"), (true, "rw"), (false, "writeback")] {

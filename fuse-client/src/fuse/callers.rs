@@ -7,7 +7,9 @@
 //! A thread that is not visible in the mount's pid namespace has id 0 and cannot be inspected.
 
 use efc_common::user::{GROUPS_MAX, User};
-use efc_vfs::{Caller, Descriptor, Locking};
+use efc_vfs::{Caller, Descriptor, Locking, Standing};
+use rustix::thread::CapabilitySet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// How many times to check whether a thread has blocked after sending its request.
@@ -49,6 +51,23 @@ pub(super) fn has_mapped(thread: u32, ino: u64) -> bool {
     String::from_utf8_lossy(&maps).lines().any(|line| line.split_ascii_whitespace().nth(4) == Some(&ino))
 }
 
+/// Returns how a thread stands to a file of the group `gid`. Capabilities in another user namespace
+/// do not count.
+pub(super) fn standing(thread: u32, gid: u32) -> Standing {
+    let has_capability = status_field(thread, "CapEff:")
+        .and_then(|set| u64::from_str_radix(&set, 16).ok())
+        .is_some_and(|set| set & CapabilitySet::FSETID.bits() != 0);
+    if has_capability && namespace(&thread.to_string()) == namespace("self") {
+        return Standing::Privileged;
+    }
+    let is_member = user_of(thread, None).is_some_and(|user| user.gid == gid || user.groups.contains(&gid));
+    if is_member { Standing::Member } else { Standing::Stranger }
+}
+
+fn namespace(process: &str) -> Option<PathBuf> {
+    fs_err::read_link(format!("/proc/{process}/ns/user")).ok()
+}
+
 /// Returns the user who has made a request about a node of `group`, or `None` if the mount must act
 /// as itself. It prefers that to a user with unknown groups, unless the server `limits_root`.
 pub(super) fn user(by: &Caller, group: Option<u32>, limits_root: bool) -> Option<User> {
@@ -75,7 +94,6 @@ fn user_of(thread: u32, stated: Option<(u32, u32)>) -> Option<User> {
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(numbers);
     // The fourth id is the one for file systems.
     let user = User { uid: *field("Uid:")?.get(3)?, gid: *field("Gid:")?.get(3)?, groups: field("Groups:")? };
-    let namespace = |of: &str| fs_err::read_link(format!("/proc/{of}/ns/user")).ok();
     if stated == Some((user.uid, user.gid))
         || namespace(&thread.to_string()).is_none_or(|theirs| Some(theirs) == namespace("self"))
         || !has_idmapped_mount(&read("mountinfo")?, &fs_err::read_to_string("/proc/self/mountinfo").ok()?)
@@ -105,8 +123,12 @@ fn has_idmapped_mount(theirs: &str, ours: &str) -> bool {
 }
 
 fn process_of(thread: u32) -> Option<u32> {
+    status_field(thread, "Tgid:")?.parse().ok()
+}
+
+fn status_field(thread: u32, name: &str) -> Option<String> {
     let status = fs_err::read_to_string(format!("/proc/{thread}/status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("Tgid:"))?.trim().parse().ok()
+    Some(status.lines().find_map(|line| line.strip_prefix(name))?.trim().into())
 }
 
 #[cfg(test)]

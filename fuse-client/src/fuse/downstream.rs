@@ -4,7 +4,7 @@ use super::callers;
 use crate::kernel::{NodeSpace, Session, drop_thread_fds};
 use async_trait::async_trait;
 use efc_common::{Error, Kind, Result};
-use efc_vfs::{Abilities, Downstream, Locking, Notification};
+use efc_vfs::{Abilities, Downstream, Locking, Notification, Standing};
 use fs_err::File;
 use fs_err::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -78,6 +78,10 @@ impl Downstream for KernelCache {
 
     fn is_same_process(&self, one: u32, other: u32) -> Option<bool> {
         callers::is_same_process(one, other)
+    }
+
+    fn standing(&self, thread: u32, gid: u32) -> Standing {
+        callers::standing(thread, gid)
     }
 
     fn is_mapped(&self, thread: u32, node: u64) -> bool {

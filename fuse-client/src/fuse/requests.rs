@@ -163,12 +163,12 @@ impl FileSystem for FuseFs {
             libc::FALLOC_FL_PUNCH_HOLE if keep_size => Allocate::PunchHole,
             _ => return reply.error(Errno::EOPNOTSUPP),
         };
-        self.change((ctx, node), reply, |vfs| vfs.allocate(node, fh, offset..offset + length, how));
+        self.change((ctx, node), reply, |vfs| vfs.allocate(ctx, node, fh, offset..offset + length, how));
     }
 
     fn copy_file_range(
         &self,
-        _: &Caller,
+        ctx: &Caller,
         from: (u64, u64, u64),
         to: (u64, u64, u64),
         length: u64,
@@ -177,7 +177,7 @@ impl FileSystem for FuseFs {
         if self.vfs.is_read_only() {
             return reply.error(Errno::EROFS);
         }
-        send_as(self.vfs.copy(to.0, (from.1, from.2), (to.1, to.2), length), reply, |copied| Ok(WriteOut(copied)));
+        send_as(self.vfs.copy(ctx, to.0, (from.1, from.2), (to.1, to.2), length), reply, |copied| Ok(WriteOut(copied)));
     }
 
     fn opendir(&self, ctx: &Caller, node: u64, _flags: i32, reply: Reply<OpenOut>) {

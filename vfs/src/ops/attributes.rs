@@ -6,6 +6,7 @@ use super::failover::TrackedRequest;
 use super::freshness::RequestGuards;
 use super::invalidate::Outdated;
 use super::replaced::{gone, is_other_file};
+use super::set_id::{Editor, SET_ID};
 use super::{FsCore, Vfs};
 use crate::inodes::Inode;
 use crate::{AttrOut, Caller};
@@ -87,9 +88,10 @@ impl Vfs {
         }
         let (name, to) =
             (Bytes::copy_from_slice(name), to.map(|(value, flags)| (Bytes::copy_from_slice(value), flags)));
+        let thread = by.pid;
         self.shared.change_once(by, "setxattr", node, move |s, inode, request| async move {
             if let Some(change) = s.as_mode(&inode, &name, to.as_ref().map(|(value, _)| value)).await? {
-                return Ok(((), s.edits.set_attr(&inode, change, None, request).await?.1));
+                return Ok(((), s.edits.set_attr((&inode, thread), change, None, request).await?.1));
             }
             if s.has_lost_locator(&inode) {
                 return gone();
@@ -179,7 +181,7 @@ impl Edits {
     /// Handles SETATTR.
     pub(super) async fn set_attr(
         &self,
-        inode: &Arc<Inode>,
+        (inode, thread): (&Arc<Inode>, u32),
         change: Change,
         fh: Option<u64>,
         request: TrackedRequest,
@@ -196,6 +198,14 @@ impl Edits {
         active.waiting_resizes.fetch_sub(waits, SeqCst);
         let guards = guards?;
         fh.map_or(Ok(()), |fh| self.locks.check_locks(fh))?;
+        let editor = match change {
+            Change { size: Some(_), .. } => Some(Editor::OfContent(thread)),
+            Change { mode: None, uid, gid, .. } => uid.or(gid).map(|_| Editor::OfOwner(thread)),
+            _ => None,
+        };
+        if let Some(editor) = editor {
+            self.io.clear_set_id(inode, editor, &guards).await?;
+        }
         let _content_lock = if change.size.is_some() { self.io.lock_content(inode).await } else { None };
         let reservation = match change.size {
             Some(size) => Some(self.quota.reserve_growth(inode, inode.size(), size).await?),
@@ -223,19 +233,25 @@ impl Edits {
         }
         inode.pages_stale.fetch_or(is_other, SeqCst);
         guard.finish(node, guards.freshness.ttl);
+        if let Some(editor @ Editor::OfContent(_)) = editor {
+            // The kernel's own change of the mode may have brought a bit back.
+            self.io.clear_set_id(inode, editor, &guards).await?;
+        }
         if let Some(state) = self.meta.bucket_dir(inode).filter(|_| change.mtime.is_some()) {
             state.times.lock().reset();
         }
         Ok((self.meta.attr_out(inode, &guards), guards))
     }
 
-    /// Drops the mode from a change if it only clears set-id bits for a writer who is not the
-    /// owner. An NFS server would refuse that, and clears them by itself.
+    /// Adjusts a change whose mode only clears set-id bits, as the kernel's does before a write.
     fn without_setid_removal(&self, inode: &Inode, change: Change) -> Change {
-        let (attr, setid) = (&inode.current().attr, libc::S_ISUID | libc::S_ISGID);
-        let only_clears = change.mode.zip(attr.mode).is_some_and(|(new, old)| new != old && new | old & setid == old);
-        let is_stranger = || Actor::current().user().is_some_and(|user| user.uid != 0 && Some(user.uid) != attr.uid);
-        Change { mode: change.mode.filter(|_| !(only_clears && is_stranger())), ..change }
+        let attr = &inode.current().attr;
+        let shown = self.meta.ownership.permissions(attr);
+        let Some(new) = change.mode.filter(|new| *new != shown && new | shown & SET_ID == shown) else { return change };
+        // An NFS server refuses this to a writer who is not the owner, and clears the bits itself.
+        let is_stranger = Actor::current().user().is_some_and(|user| user.uid != 0 && Some(user.uid) != attr.uid);
+        // The bits that options such as `fs_group` add must not reach the origin.
+        Change { mode: (!is_stranger).then(|| attr.mode.unwrap_or(shown) & !(shown ^ new)), ..change }
     }
 }
 

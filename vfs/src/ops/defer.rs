@@ -10,6 +10,7 @@ use super::directory::Directories;
 use super::invalidate::Outdated;
 use super::meta::Metadata;
 use super::open::{Handle, OpenFiles};
+use super::set_id::SET_ID;
 use super::uploads::WritePath;
 use crate::Notification;
 use crate::inodes::{Inode, Namespace};
@@ -27,8 +28,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The server clears these bits on some changes, so a file that has them is changed at once.
-const SETID: u32 = libc::S_ISUID | libc::S_ISGID;
 /// Only the server knows how large a file may be, so it gets a write after a larger hole at once.
 const HOLE_BYTES_MAX: u64 = 1 << 30;
 /// The most users whose files are created in the background.
@@ -107,7 +106,7 @@ impl Deferrals {
         must_send: bool,
     ) -> Result<Node> {
         let inode = &handle.inode;
-        let is_plain = |attr: &Attr| attr.mode.unwrap_or(0) & SETID == 0 && offset <= attr.size + HOLE_BYTES_MAX;
+        let is_plain = |attr: &Attr| attr.mode.unwrap_or(0) & SET_ID == 0 && offset <= attr.size + HOLE_BYTES_MAX;
         if let Some(log) = self.log().filter(|_| !must_send && is_plain(&inode.current().attr)) {
             let known = match now.or_else(|| inode.is_fresh().then(|| inode.current().node())) {
                 Some(node) => node,
@@ -134,7 +133,7 @@ impl Deferrals {
             && is_exact(change.atime)
             && is_exact(change.mtime)
             && matches!(inode.kind, FileKind::File | FileKind::Directory)
-            && (change.mode.unwrap_or(0) | now.attr.mode.unwrap_or(0)) & SETID == 0;
+            && (change.mode.unwrap_or(0) | now.attr.mode.unwrap_or(0)) & SET_ID == 0;
         let is_allowed = || self.owns(inode) && (keeps_owner || self.source.users().is_privileged());
         if !(is_plain && inode.is_fresh() && is_allowed()) {
             return Ok(None);
@@ -153,7 +152,7 @@ impl Deferrals {
         let is_expected = || self.source.users().is_privileged() || self.creators.lock().contains(&(new.uid, new.gid));
         if may_defer
             && self.defers_names
-            && new.mode & SETID == 0
+            && new.mode & SET_ID == 0
             && is_expected()
             && let Some(log) = self.log_for(at, None).await?
             && let Some(node) =

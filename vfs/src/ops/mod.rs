@@ -45,6 +45,7 @@ mod removed;
 mod renamed;
 mod replaced;
 mod requests;
+mod set_id;
 mod start;
 mod times;
 mod uploads;

@@ -106,9 +106,10 @@ impl Vfs {
 
     /// Changes attributes. `fh` is the handle if the call was made on an open file.
     pub fn setattr(&self, by: &Caller, node: u64, change: Change, fh: Option<u64>) -> Answer<AttrOut> {
+        let thread = by.pid;
         self.shared.change_once(by, "setattr", node, move |s, inode, request| async move {
             let actor = fh.and_then(|fh| s.files.get(fh).ok()).map_or_else(Actor::current, |h| h.actor.clone());
-            actor.run(s.edits.set_attr(&inode, change, fh, request)).await
+            actor.run(s.edits.set_attr((&inode, thread), change, fh, request)).await
         })
     }
 
@@ -271,8 +272,8 @@ impl Vfs {
 
     /// Opens a file with the `flags` of `open(2)`. [`Kind::Stale`] asks for a new lookup.
     ///
-    /// A read-only file system only checks the user here, which matters if it
-    /// [limits root](crate::users::Users::limits_root).
+    /// A read-only file system only checks the user here, which matters if the origin
+    /// [may refuse](crate::users::Users::limits_root) this process.
     pub fn open(&self, by: &Caller, node: u64, flags: i32) -> Answer<OpenOut> {
         if self.is_read_only() {
             let (s, opened) = (&self.shared, OpenOut { keeps_pages: true, skips_flush: true, ..OpenOut::default() });
@@ -317,16 +318,21 @@ impl Vfs {
 
     /// Writes all of `data`.
     pub fn write(&self, by: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes) -> Answer<()> {
-        self.shared.change_once(by, "write", node, move |s, inode, request| async move {
+        // The path was checked at the open, and the kernel writes mapped pages back as root.
+        let (thread, request) = (by.pid, self.shared.handover.track(by));
+        self.shared.dispatch("write", node, move |s, inode| async move {
             if let Some(volume) = s.quota.volume_with_io_limits(&inode) {
                 volume.throttle(data.len() as u64).await;
             }
             let (handle, range) = (s.files.get(fh)?, at.offset..at.offset + data.len() as u64);
             let write = async |guards: &RequestGuards| {
                 s.locks.check_locks(fh)?;
-                guards
-                    .while_valid(handle.actor.clone().run(s.io.write(&handle, at, data, guards.freshness, &request)))
-                    .await
+                let writing = pin!(handle.actor.clone().run(s.io.write(&handle, at, data, guards.freshness, &request)));
+                match at.from_cache {
+                    // As on a local disk, a write through a mapping leaves the mode alone.
+                    true => guards.while_valid(writing).await,
+                    false => s.io.edit_content((&inode, thread), guards, writing).await,
+                }
             };
             let guards = if at.from_cache {
                 let guards = s.io.guard_page_writeback(&inode).await?;
@@ -339,19 +345,22 @@ impl Vfs {
     }
 
     /// Reserves or frees space.
-    pub fn allocate(&self, node: u64, fh: u64, range: Range<u64>, how: Allocate) -> Answer<()> {
+    pub fn allocate(&self, by: &Caller, node: u64, fh: u64, range: Range<u64>, how: Allocate) -> Answer<()> {
+        let thread = by.pid;
         self.shared.dispatch("fallocate", node, move |s, _| async move {
             let handle = s.files.get(fh)?;
             let guards = s.meta.guard_change(&handle.inode).await?;
             s.locks.check_locks(fh)?;
-            guards.while_valid(s.io.allocate(&handle, range, how, guards.freshness)).await?;
+            s.io.edit_content((&handle.inode, thread), &guards, s.io.allocate(&handle, range, how, guards.freshness))
+                .await?;
             Ok(((), guards))
         })
     }
 
     /// Copies up to `length` bytes into `node`, and returns their number. `from` and `to` are each
     /// a handle and an offset.
-    pub fn copy(&self, node: u64, from: (u64, u64), to: (u64, u64), length: u64) -> Answer<u32> {
+    pub fn copy(&self, by: &Caller, node: u64, from: (u64, u64), to: (u64, u64), length: u64) -> Answer<u32> {
+        let thread = by.pid;
         self.shared.dispatch("copy_file_range", node, move |s, _| async move {
             let (source, target) = (s.files.get(from.0)?, s.files.get(to.0)?);
             // Taking the lease makes other mounts flush their changes to the source file.
@@ -359,7 +368,7 @@ impl Vfs {
             let guards = s.meta.guard_change(&target.inode).await?;
             s.locks.check_locks(from.0).and(s.locks.check_locks(to.0))?;
             let copying = s.io.copy((&*source, from.1), (&*target, to.1), length, guards.freshness);
-            Ok((guards.while_valid(copying).await?, guards))
+            Ok((s.io.edit_content((&target.inode, thread), &guards, copying).await?, guards))
         })
     }
 
