@@ -17,7 +17,7 @@
 mod change;
 mod open;
 
-use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage};
+use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, Right};
 use async_trait::async_trait;
 use bytes::{BufMut, Bytes, BytesMut};
 use efc_common::id::SourceId;
@@ -25,7 +25,9 @@ use efc_common::node::{Attr, Entry, FileKind, LOCATOR_BYTES_MAX, Node, Time};
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags, SeekFrom, Statx, StatxFlags, StatxTimestamp};
+use rustix::fs::{
+    Access, AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags, SeekFrom, Statx, StatxFlags, StatxTimestamp,
+};
 use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::ops::Range;
@@ -229,6 +231,18 @@ impl Root {
         }
     }
 
+    fn allows(&self, locator: &[u8], right: Right) -> Result<bool> {
+        let wanted = match right {
+            Right::Read => Access::READ_OK,
+            Right::Write => Access::WRITE_OK,
+            Right::Search => Access::EXEC_OK,
+        };
+        let checked = self.open(locator, OFlags::PATH).and_then(|fd| {
+            rustix::fs::access(format!("/proc/self/fd/{}", fd.as_raw_fd()), wanted).map_err(|e| error(e, locator))
+        });
+        checked.map(|()| true).or_else(|e| if e.is(Kind::PermissionDenied) { Ok(false) } else { Err(e) })
+    }
+
     fn xattrs(&self, locator: &[u8]) -> Result<Vec<(Bytes, Bytes)>> {
         let fd = self.open(locator, OFlags::PATH)?;
         // The f*xattr calls reject O_PATH descriptors, and a normal open has side effects on
@@ -318,6 +332,11 @@ impl Backend for File {
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
         let locator = locator.clone();
         self.run(move |root| root.readlink(&locator)).await
+    }
+
+    async fn allows(&self, locator: &Bytes, right: Right) -> Result<bool> {
+        let locator = locator.clone();
+        self.run(move |root| root.allows(&locator, right)).await
     }
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {

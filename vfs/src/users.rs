@@ -4,6 +4,9 @@
 //! server maps users. A read that the mode grants to everybody needs no further check. For anything
 //! else we ask the server, once for each user and each combination of owner, group and mode. A
 //! refusal is never cached.
+//!
+//! Options such as `fs_group` hide the real modes and ACLs from the kernel. Its checks then prove
+//! nothing, so we treat every user like root, and ask about each node and each directory above it.
 
 use crate::inodes::{Content, Inode};
 use crate::{Config, Origin};
@@ -45,14 +48,16 @@ fn upwards(dir: Option<Arc<Inode>>) -> impl Iterator<Item = Arc<Content>> {
 }
 
 fn refusal() -> Error {
-    Error::new(Kind::PermissionDenied, "the NFS server refuses this user")
+    Error::new(Kind::PermissionDenied, "the source refuses this user")
 }
 
 /// What one source allows its users.
 pub struct Users {
     backend: DynBackend,
     acts_for_callers: bool,
+    /// Whether the origin refuses this process nothing.
     trusts_root: bool,
+    keeps_permissions: bool,
     consents: Cache<(User, Class, FileKind, u64, Right), ()>,
     /// For each class of files, the last user who was allowed to read one.
     readers: Cache<Class, Actor>,
@@ -62,7 +67,15 @@ impl Users {
     /// Returns the rules of an origin that does not check users.
     pub(crate) fn unchecked(backend: DynBackend) -> Users {
         let consents = Cache::builder().max_capacity(CONSENTS_MAX).time_to_live(CONSENT_TTL).build();
-        Users { backend, acts_for_callers: false, trusts_root: true, consents, readers: Cache::new(CONSENTS_MAX) }
+        let (readers, keeps_permissions) = (Cache::new(CONSENTS_MAX), true);
+        Users {
+            backend,
+            acts_for_callers: false,
+            trusts_root: true,
+            keeps_permissions,
+            consents,
+            readers,
+        }
     }
 
     /// Finds out how `origin` treats this process. `backend` reads it.
@@ -70,8 +83,17 @@ impl Users {
     /// # Errors
     /// Fails if the origin does not respond.
     pub(crate) async fn of(config: &Config, origin: &Origin, backend: DynBackend) -> Result<Users> {
+        let keeps_permissions = config.keeps_permissions();
+        let users = Users { keeps_permissions, ..Users::unchecked(backend.clone()) };
+        if origin.spec.kind.is_local() && User::own().uid != 0 {
+            // An index does not show the directories above its top. A mirror needs no source.
+            if matches!(backend.allows(&origin.root.locator, Right::Search).await, Ok(false)) {
+                return Err(refusal().with("source", origin.spec.url()));
+            }
+            return Ok(Users { trusts_root: keeps_permissions, ..users });
+        }
         if !backend.capabilities().checks_users {
-            return Ok(Users::unchecked(backend));
+            return Ok(users);
         }
         let asking = trusts_root(origin, config.read_write);
         let trusts_root = match origin.spec.mirror.is_some() && backend.capabilities().is_index {
@@ -81,8 +103,8 @@ impl Users {
             false => asking.await?,
         };
         // Options such as `uid` open the files to users whom the server would refuse.
-        let acts_for_callers = config.keeps_permissions() || config.read_write && !trusts_root;
-        Ok(Users { acts_for_callers, trusts_root, ..Users::unchecked(backend) })
+        let acts_for_callers = keeps_permissions || config.read_write && !trusts_root;
+        Ok(Users { acts_for_callers, trusts_root, ..users })
     }
 
     /// Returns whether calls should run as the [`Actor`] who has caused them.
@@ -90,9 +112,38 @@ impl Users {
         self.acts_for_callers
     }
 
-    /// Returns whether the server may refuse this process something. Every open then needs a check.
+    /// Returns whether the origin may refuse this process something. Every open then needs a check.
+    pub fn may_refuse(&self) -> bool {
+        !self.trusts_root
+    }
+
+    /// Returns whether a call may fail unless it runs as its user.
     pub fn limits_root(&self) -> bool {
-        self.acts_for_callers && !self.trusts_root
+        self.acts_for_callers && self.may_refuse()
+    }
+
+    /// See [`Config::keeps_permissions`].
+    pub fn keeps_permissions(&self) -> bool {
+        self.keeps_permissions
+    }
+
+    /// Returns whether the kernel would show the names in `dir` to a user whom the origin refuses.
+    pub(crate) fn guards_names(&self, dir: &Arc<Inode>) -> bool {
+        !self.keeps_permissions && self.is_closed(Some(dir.clone()))
+    }
+
+    /// Returns whether the origin may keep a user from entering `dir`.
+    fn is_closed(&self, dir: Option<Arc<Inode>>) -> bool {
+        self.may_refuse() && upwards(dir).any(|dir| !is_public(&dir.attr, Right::Search))
+    }
+
+    fn asks(&self) -> bool {
+        self.acts_for_callers || self.may_refuse()
+    }
+
+    /// Returns whether the kernel has applied the origin's modes and ACLs to the current actor.
+    fn is_checked_by_kernel(&self) -> bool {
+        self.keeps_permissions && Actor::current().ids().uid != 0
     }
 
     /// Returns whether the server lets the current actor do everything.
@@ -107,9 +158,7 @@ impl Users {
 
     /// Returns whether [`Users::check`] has anything to check.
     pub(crate) fn needs_check(&self, inode: &Inode, right: Right) -> bool {
-        let ancestors = || upwards(inode.dentry().map(|d| d.parent));
-        let is_hidden = || self.limits_root() && ancestors().any(|dir| !is_public(&dir.attr, Right::Search));
-        self.acts_for_callers && (!is_public(&inode.current().attr, right) || is_hidden())
+        self.asks() && (!is_public(&inode.current().attr, right) || self.is_closed(inode.dentry().map(|d| d.parent)))
     }
 
     /// Checks that the current actor may open `inode` for a right. Its reads then run as that user.
@@ -131,12 +180,12 @@ impl Users {
     }
 
     /// Checks that the current actor may reach `inode` by one of its names. The kernel has cached
-    /// the path, and lets root pass without asking.
+    /// the path, and lets the actor pass without asking.
     ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`], or the origin's error.
     pub(crate) async fn check_path(&self, inode: &Inode) -> Result<()> {
-        if !self.limits_root() || Actor::current().ids().uid != 0 {
+        if !self.may_refuse() || self.is_checked_by_kernel() {
             return Ok(());
         }
         let mut outcome = Ok(());
@@ -157,13 +206,17 @@ impl Users {
     /// # Errors
     /// Returns the origin's error.
     pub(crate) async fn allows(&self, node: &Content, right: Right) -> Result<bool> {
-        if !self.acts_for_callers || is_public(&node.attr, right) || self.is_privileged() {
+        if !self.asks() || is_public(&node.attr, right) || self.is_privileged() {
             return Ok(true);
         }
+        self.ask(node, right, self.is_checked_by_kernel()).await
+    }
+
+    /// A consent may hold for the node's whole class only if the ACL of each node `is_checked`.
+    async fn ask(&self, node: &Content, right: Right, is_checked: bool) -> Result<bool> {
         let actor = Actor::current();
-        // The kernel has checked the node's ACL for everybody but root.
         let (user, attr) = (actor.ids(), &node.attr);
-        let key = (user.clone(), class(attr), attr.kind, if user.uid == 0 { attr.fileid } else { 0 }, right);
+        let key = (user.clone(), class(attr), attr.kind, if is_checked { 0 } else { attr.fileid }, right);
         let is_known = self.consents.contains_key(&key);
         let is_allowed = is_known || self.backend.allows(&node.locator, right).await?;
         if is_allowed && !is_known {

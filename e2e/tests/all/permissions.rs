@@ -2,6 +2,8 @@
 
 use efc_e2e::{Mount, Source, within};
 use efc_testkit::{Ganesha, GaneshaOptions};
+use serde_json::{Value, json};
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -51,6 +53,54 @@ fn with_root_squash_each_user_reads_only_what_the_server_allows() {
             m.finish(&[]).expect("unmount");
         }
     }
+}
+
+#[test]
+fn options_that_open_the_modes_do_not_open_the_cache() {
+    let source = squashing(false);
+    assert_eq!(run_as(ALICE, source.dir.path(), "ln -s private home/link"), "");
+    let read = "tail -qn1 home/link tmp/private home/open/f | xargs; ls -l home >/dev/null";
+    let plain = source.mount(&["ro"]);
+    assert_eq!(run_as(ALICE, &plain.path, read), "100000 100000 open");
+    for options in
+        ["rw,fs_group=3000", "rw,fs_group=3000,consistency=ttl=60", "rw,no_default_permissions", "ro,fs_group=3000"]
+    {
+        let m = source.mount(&[options]);
+        if options.starts_with("rw") {
+            assert_eq!(run_as((1000, "3000,"), &m.path, read), "100000 100000 open");
+        }
+        for script in
+            ["cat tmp/private", "cat home/open/f", "ls home/open", "stat home/private", "readlink -v home/link"]
+        {
+            let said = run_as(BOB, &m.path, script);
+            assert!(said.ends_with(DENIED), "{options}: {script}: {said:.80}");
+        }
+        // A read-only mount with such options calls the server as itself, and logs the refusals.
+        m.finish(if options.starts_with("ro") { &["operation failed"] } else { &[] }).expect("unmount");
+    }
+    plain.finish(&[]).expect("unmount");
+}
+
+#[test]
+fn root_squash_holds_for_a_source_that_is_added_later() {
+    let (source, dir) = (squashing(false), efc_testkit::scratch("list").expect("scratch"));
+    let (nfs, list) = (source.nfs.as_ref().expect("a server"), dir.path().join("list.json"));
+    let local = json!({ "name": "local", "mountPoint": format!("file://{}", dir.path().display()) });
+    let nas =
+        json!({ "name": "nas", "mountPoint": nfs.url(), "options": { "mount_port": nfs.mount_port().to_string() } });
+    let publish = |mounts: &[&Value]| {
+        fs::write(dir.path().join("new"), json!({ "mounts": mounts }).to_string()).expect("write");
+        fs::rename(dir.path().join("new"), &list).expect("rename");
+    };
+    publish(&[&local]);
+    let m =
+        Mount::start(&format!("fluid://{}", list.display()), &[&source.cluster.option(), "ro"], &[]).expect("mount");
+    assert_eq!(run_as(ROOT, &m.path, "cat local/list.json >/dev/null"), "");
+    publish(&[&local, &nas]);
+    let is_read = || Ok(run_as(ALICE, &m.path, "tail -n1 nas/tmp/private") == "100000");
+    efc_e2e::wait_for("the new source", TIMEOUT, is_read).expect("added");
+    assert!(run_as(ROOT, &m.path, "tail -n1 nas/tmp/private").ends_with(DENIED));
+    m.finish(&[]).expect("unmount");
 }
 
 /// Ways to change the file `$f`, by their names.

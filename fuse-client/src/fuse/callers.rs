@@ -7,6 +7,7 @@
 //! A thread that is not visible in the mount's pid namespace has id 0 and cannot be inspected.
 
 use efc_common::user::{GROUPS_MAX, User};
+use efc_vfs::users::Users;
 use efc_vfs::{Caller, Descriptor, Locking, Standing};
 use rustix::thread::CapabilitySet;
 use std::path::PathBuf;
@@ -69,13 +70,14 @@ fn namespace(process: &str) -> Option<PathBuf> {
 }
 
 /// Returns the user who has made a request about a node of `group`, or `None` if the mount must act
-/// as itself. It prefers that to a user with unknown groups, unless the server `limits_root`.
-pub(super) fn user(by: &Caller, group: Option<u32>, limits_root: bool) -> Option<User> {
+/// as itself. It prefers that to a user with unknown groups, unless the server limits root.
+pub(super) fn user(by: &Caller, group: Option<u32>, users: &Users) -> Option<User> {
     let seen = (by.pid != 0).then(|| user_of(by.pid, by.ids)).flatten();
     let Some(mut user) = seen.filter(|user| by.ids.is_none_or(|ids| ids == (user.uid, user.gid))) else {
-        // The kernel has allowed the request, so the user has that group or does not need it.
-        let (uid, gid) = by.ids.filter(|_| limits_root)?;
-        return Some(User { uid, gid, groups: group.filter(|_| uid != 0).into_iter().collect() });
+        let (uid, gid) = by.ids.filter(|_| users.limits_root())?;
+        // If the kernel has checked the server's own mode, the user has that group or needs none.
+        let groups = Vec::from_iter(group.filter(|_| uid != 0 && users.keeps_permissions()));
+        return Some(User { uid, gid, groups });
     };
     if let Some(at) = user.groups.iter().position(|gid| Some(*gid) == group).filter(|at| *at >= GROUPS_MAX) {
         user.groups.swap(0, at);

@@ -99,8 +99,8 @@ impl FileSystem for FuseFs {
     }
 
     fn open(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>) {
-        // Without OPEN, the kernel keeps a file's pages between opens.
-        if self.is_alone && !self.needs_opens() {
+        // ENOSYS cannot be taken back, and a mount of several sources may get one that needs opens.
+        if self.is_alone && self.vfs.is_read_only() && !self.vfs.source().users().may_refuse() {
             return reply.error(Errno::ENOSYS);
         }
         send(self.by(ctx, node, self.vfs.open(ctx, node, flags)), reply);
@@ -231,11 +231,6 @@ impl FileSystem for FuseFs {
 }
 
 impl FuseFs {
-    /// Returns whether the kernel must tell this source about every open.
-    pub(crate) fn needs_opens(&self) -> bool {
-        !self.vfs.is_read_only() || self.vfs.source().users().limits_root()
-    }
-
     fn send_xattr<T: Send + 'static>(&self, answer: Answer<T>, reply: XattrReply, value: fn(T) -> Option<Bytes>) {
         if self.is_alone && !self.vfs.has_xattrs() {
             return reply.error(Errno::ENOSYS);

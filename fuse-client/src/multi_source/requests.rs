@@ -158,9 +158,6 @@ impl FileSystem for MultiSourceFs {
     }
 
     fn open(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>) {
-        if !self.sources().iter().any(|(_, source)| source.fs.needs_opens()) {
-            return reply.error(Errno::ENOSYS);
-        }
         let routed = match flags & libc::O_ACCMODE {
             libc::O_RDONLY => self.route(node, Errno::EISDIR, reply),
             _ => self.route_write(node, reply),

@@ -107,6 +107,8 @@ impl Image {
     async fn read_file(&self, by: &Caller, path: &[u8], range: Range<u64>) -> Result<Vec<Bytes>> {
         let at = ReadAt { offset: range.start, size: (range.end - range.start) as u32, for_cache: true };
         let file = self.look_up(path).await?;
+        // The workers may hold a file that the origin refuses to this process.
+        self.vfs.open(by, file.node, libc::O_RDONLY).held().await?;
         let buffers = self.vfs.read(by, file.node, 0, at, Buffers).held().await?.value;
         if buffers.iter().map(Bytes::len).sum::<usize>() == at.size as usize {
             return Ok(buffers);

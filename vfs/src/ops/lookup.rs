@@ -13,6 +13,7 @@ use bytes::Bytes;
 use efc_common::Result;
 use efc_common::node::{FileKind, Node};
 use futures::future::{join, join_all};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -23,6 +24,14 @@ const ENTRIES_AHEAD: usize = 64;
 const AHEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Metadata {
+    /// Returns whether a lookup needs the origin's consent, even if the name is cached.
+    ///
+    /// A known directory needs none. A refusal would make the kernel detach it from the users who
+    /// work or have mounts there. What it holds is still guarded.
+    pub(super) fn is_guarded(&self, dir: &Arc<Inode>, name: &Bytes) -> bool {
+        self.source.users().guards_names(dir) && self.namespace.child(dir, name).is_none_or(|known| known.dir.is_none())
+    }
+
     /// Looks up a name for the kernel, under `guards`. Adds the guards for whatever else it caches.
     pub(super) async fn look_up(&self, dir: &Inode, name: &Bytes, guards: &RequestGuards) -> Result<LookupResult> {
         let directories = &self.directories;

@@ -133,7 +133,8 @@ impl Metadata {
             state.cache_present(&inode, stamp.asked, of_name.ttl());
         }
         let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), of_name);
-        if !holds || self.is_close_to_open && inode.dir.is_none() {
+        let differs_by_user = self.source.users().acts_for_callers() && self.is_guarded(dir, name);
+        if !holds || differs_by_user || self.is_close_to_open && inode.dir.is_none() {
             entry.entry_ttl = Duration::ZERO;
         }
         if dir.dir.as_ref().is_some_and(|state| state.outdates(stamp)) {

@@ -27,6 +27,7 @@ use efc_common::node::FileKind;
 use efc_common::user::Actor;
 use efc_common::{Error, Kind};
 use std::ops::Range;
+use std::pin::pin;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -43,7 +44,10 @@ impl Vfs {
             Err(e) => return Answer::failed(e),
         };
         let name = Bytes::copy_from_slice(name);
-        if let Some(guards) = s.leasing.try_guard_lookup(&dir, &name).filter(|_| !s.meta.is_close_to_open) {
+        let is_guarded = s.meta.is_guarded(&dir, &name);
+        if let Some(guards) =
+            s.leasing.try_guard_lookup(&dir, &name).filter(|_| !s.meta.is_close_to_open && !is_guarded)
+        {
             if let Some((entry, own)) = s.meta.lookup_cached(&dir, &name) {
                 own.into_iter().for_each(|own| guards.keep_with(own));
                 s.handover.commit_journal();
@@ -57,7 +61,10 @@ impl Vfs {
                 return Answer::now(entry, guards);
             }
         }
-        s.dispatch("lookup", parent, |s, dir| async move {
+        s.dispatch("lookup", parent, move |s, dir| async move {
+            if is_guarded {
+                s.source.users().check(&dir, Right::Search).await?;
+            }
             let guards = s.meta.guard_lookup(&dir, &name).await?;
             let mut found = s.meta.look_up(&dir, &name, &guards).await?;
             if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.stamp.grants) {
@@ -273,7 +280,7 @@ impl Vfs {
     /// Opens a file with the `flags` of `open(2)`. [`Kind::Stale`] asks for a new lookup.
     ///
     /// A read-only file system only checks the user here, which matters if the origin
-    /// [may refuse](crate::users::Users::limits_root) this process.
+    /// [may refuse](crate::users::Users::may_refuse) this process.
     pub fn open(&self, by: &Caller, node: u64, flags: i32) -> Answer<OpenOut> {
         if self.is_read_only() {
             let (s, opened) = (&self.shared, OpenOut { keeps_pages: true, skips_flush: true, ..OpenOut::default() });
