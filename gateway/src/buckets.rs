@@ -139,6 +139,14 @@ impl Gateway {
         Ok(names)
     }
 
+    pub(crate) fn check_key(&self, key: Option<&str>, bucket: &str, writes: bool) -> Result<()> {
+        if self.keys.allow(key, dataset_in(bucket), writes) {
+            return Ok(());
+        }
+        let verb = if writes { "write" } else { "read" };
+        Err(Error::new(Kind::PermissionDenied, format!("this key may not {verb} `{bucket}`")))
+    }
+
     /// Opens a bucket for a client. The error for a missing one has the context `bucket`.
     pub(crate) async fn bucket(
         &self,
@@ -146,10 +154,7 @@ impl Gateway {
         name: &str,
         writes: bool,
     ) -> Result<(Arc<ServedBucket>, ClientId)> {
-        if !self.keys.allow(who.key.as_deref(), dataset_in(name), writes) {
-            let verb = if writes { "write" } else { "read" };
-            return Err(Error::new(Kind::PermissionDenied, format!("this key may not {verb} `{name}`")));
-        }
+        self.check_key(who.key.as_deref(), name, writes)?;
         let bucket = self.open(name).await?;
         if writes && bucket.trees.iter().any(|tree| tree.is_read_only()) {
             let text =

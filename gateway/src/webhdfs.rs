@@ -3,7 +3,7 @@
 //! The first name of a path is a bucket. A client proves its key with Basic authentication, or with
 //! the bearer token `KEY_ID:SECRET`. Hadoop's OAuth2 client gets that token from [`TOKEN_PATH`].
 
-use crate::body::pieces;
+use crate::body::{BodyReader, pieces};
 use crate::buckets::{Gateway, Requester, ServedBucket};
 use crate::files::path::{Names, join, parse};
 use crate::files::{ClientId, Expected, Status};
@@ -107,7 +107,7 @@ pub(crate) async fn answer(gateway: &Gateway, request: Request, is_tls: bool) ->
 
 /// Implements the grant for client credentials (RFC 6749, section 4.4).
 async fn token(gateway: &Gateway, body: Body) -> Result<Response> {
-    let form = axum::body::to_bytes(body, TOKEN_REQUEST_BYTES_MAX).await.unwrap_or_default();
+    let form = BodyReader::new(pieces(body.into_data_stream())).take(TOKEN_REQUEST_BYTES_MAX).await?;
     let form: HashMap<String, String> = serde_urlencoded::from_bytes(&form).unwrap_or_default();
     let key =
         form.get("client_id").zip(form.get("client_secret")).filter(|(id, secret)| gateway.keys.is_valid(id, secret));

@@ -21,6 +21,8 @@ use tracing::{error, warn};
 
 /// How long a client may take to complete the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit for the first line and the headers of a request. It has room for two encoded paths.
+const HEAD_BYTES_MAX: usize = 32 << 10;
 /// The delay after a failed `accept`, such as when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -56,7 +58,7 @@ pub async fn serve(listener: TcpListener, certificate: Option<&Path>, app: Route
         });
         connections.spawn(async move {
             let mut server = http1::Builder::new();
-            server.timer(TokioTimer::new());
+            server.timer(TokioTimer::new()).max_header_size(HEAD_BYTES_MAX);
             // A client that disconnects is not a server error.
             _ = stream.set_nodelay(true);
             let Some(config) = config else {

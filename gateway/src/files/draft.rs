@@ -8,17 +8,17 @@ use super::change::{new_node, split};
 use super::path::Names;
 use super::read::{Attributes, OpenHandle, XATTR};
 use super::{ClientId, FileTree, IfMissing, Pinned, Status, new_id, not_found, while_stale};
-use bytes::{Bytes, BytesMut};
+use crate::body::BodyReader;
+use bytes::Bytes;
 use efc_backend::tree::{Change, NewKind, RenameMode, SetTime};
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::{IO_BYTES, UPLOAD_PREFIX, WriteAt};
-use futures::{Stream, TryStreamExt};
+use futures::Stream;
 use std::sync::Arc;
 
 /// A draft has these rights until it is complete, because only root could write it otherwise.
 const OWNER_RIGHTS: u32 = 0o600;
-const SET_ID: u32 = libc::S_ISUID | libc::S_ISGID;
 
 /// What a write may replace.
 #[derive(Debug, Clone, PartialEq)]
@@ -46,18 +46,6 @@ impl Drop for Draft {
         // A close before the removal would upload the draft. A later listing removes what stays.
         tokio::spawn(async move { file.tree.remove_in(&dir, &name).await });
     }
-}
-
-/// Returns the next bytes of `body`, which fill one write unless it ends.
-async fn next_write(body: &mut (impl Stream<Item = Result<Bytes>> + Unpin), is_done: &mut bool) -> Result<Bytes> {
-    let mut data = BytesMut::new();
-    while data.len() < IO_BYTES as usize && !*is_done {
-        match body.try_next().await? {
-            Some(piece) => data.extend_from_slice(&piece),
-            None => *is_done = true,
-        }
-    }
-    Ok(data.freeze())
 }
 
 impl OpenHandle {
@@ -106,23 +94,19 @@ impl FileTree {
     pub(crate) async fn append(
         self: &Arc<Self>,
         path: &Names,
-        mut body: impl Stream<Item = Result<Bytes>> + Unpin,
+        body: impl Stream<Item = Result<Bytes>> + Send,
         by: ClientId,
     ) -> Result<()> {
-        let mut is_done = false;
-        let (first, mut spool) = (next_write(&mut body, &mut is_done).await?, None);
-        if !is_done {
-            spool.insert(self.draft(path, Some(0o600), by).await?).write(body).await?;
+        let mut body = BodyReader::new(body);
+        let (first, mut spool) = (body.take(IO_BYTES as usize).await?, None);
+        if first.len() == IO_BYTES as usize {
+            spool.insert(self.draft(path, Some(0o600), by).await?).write_rest(body).await?;
         }
         let _alone = self.files.of(path.into()).write_owned().await;
         let open = || async {
             OpenHandle::open(self, self.walk(path, IfMissing::Fail).await?, libc::O_WRONLY | libc::O_APPEND, by).await
         };
         let file = while_stale(open).await?;
-        if file.node.attr.mode & SET_ID != 0 {
-            // The origin would keep these bits for a gateway that runs as root.
-            file.change(Change { mode: Some(file.node.attr.mode & 0o1777), ..Change::default() }).await?;
-        }
         file.write(None, first).await?;
         if let Some(spool) = spool {
             for start in (0..spool.size).step_by(IO_BYTES as usize) {
@@ -135,10 +119,14 @@ impl FileTree {
 
 impl Draft {
     /// Adds all of `body`.
-    pub(crate) async fn write(&mut self, mut body: impl Stream<Item = Result<Bytes>> + Unpin) -> Result<()> {
-        let mut is_done = false;
-        while !is_done {
-            let data = next_write(&mut body, &mut is_done).await?;
+    pub(crate) async fn write(&mut self, body: impl Stream<Item = Result<Bytes>> + Send) -> Result<()> {
+        self.write_rest(BodyReader::new(body)).await
+    }
+
+    async fn write_rest(&mut self, mut body: BodyReader<'_>) -> Result<()> {
+        while let data = body.take(IO_BYTES as usize).await?
+            && !data.is_empty()
+        {
             let offset = self.size;
             self.size += data.len() as u64;
             self.file.write(Some(offset), data).await?;

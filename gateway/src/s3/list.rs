@@ -39,7 +39,11 @@ pub(super) struct OpenDirectory {
 pub(super) type Cursors = Cache<[String; 4], Vec<OpenDirectory>>;
 
 pub(super) fn new_cursors() -> Cursors {
-    let weight = |_: &_, levels: &Vec<OpenDirectory>| levels.iter().map(|level| level.names.len() as u32 + 100).sum();
+    let weight = |query: &[String; 4], levels: &Vec<OpenDirectory>| {
+        // The client chooses the length of the query.
+        let names = levels.iter().map(|level| level.names.len() + 100);
+        names.chain(query.iter().map(String::len)).sum::<usize>() as u32
+    };
     Cache::builder().max_capacity(CURSOR_NAMES_MAX).weigher(weight).time_to_live(CURSOR_TTL).build()
 }
 

@@ -5,6 +5,7 @@
 
 mod checksums;
 mod headers;
+mod limits;
 mod list;
 mod multipart;
 mod objects;
@@ -13,7 +14,7 @@ use crate::buckets::{Gateway, Requester, ServedBucket};
 use crate::files::ClientId;
 use async_trait::async_trait;
 use efc_common::{Error, Kind};
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::header::AUTHORIZATION;
 use http::{Method, Request, Response, StatusCode};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
@@ -31,6 +32,17 @@ const REFUSED: [&str; 4] =
 /// The starts of all parameters of a plain write. The library takes any call that it does not know,
 /// such as RenameObject, for such a write.
 const PLAIN: [&str; 7] = ["x-id", "x-amz-", "awsaccesskeyid", "signature", "expires", "content-", "versionid"];
+
+/// The operations that need a key which may write, and that use PUT or POST.
+const WRITES: [&str; 7] = [
+    "PutObject",
+    "CopyObject",
+    "DeleteObjects",
+    "CreateMultipartUpload",
+    "UploadPart",
+    "UploadPartCopy",
+    "CompleteMultipartUpload",
+];
 
 type Reply<T> = S3Result<S3Response<T>>;
 
@@ -52,15 +64,15 @@ pub(crate) fn service(gateway: Arc<Gateway>) -> S3Service {
 pub(crate) async fn answer(service: &S3Service, request: Request<axum::body::Body>) -> Response<Body> {
     let failed =
         || Response::builder().status(StatusCode::INTERNAL_SERVER_ERROR).body(Body::empty()).unwrap_or_default();
-    let is_form = request
-        .headers()
-        .get(CONTENT_TYPE)
-        .is_some_and(|kind| kind.as_bytes().to_ascii_lowercase().starts_with(b"multipart/form-data"));
-    if is_form && request.method() == Method::POST {
-        // The library would hold the whole file in memory.
-        return s3_error!(NotImplemented, "use PUT instead of a form").to_http_response().unwrap_or_else(|_| failed());
+    let refuse = |e: S3Error| e.to_http_response().unwrap_or_else(|_| failed());
+    let ((head, body), admission) = (request.into_parts(), Arc::default());
+    if let Err(e) = limits::check(&head) {
+        return refuse(e);
     }
-    service.call(request.map(Body::http_body_unsync)).await.unwrap_or_else(|_| failed())
+    let body = Body::http_body_unsync(limits::bounded(&head, body, &admission));
+    let response = service.call(Request::from_parts(head, body)).await.unwrap_or_else(|_| failed());
+    let excess = admission.lock().excess.take();
+    excess.map_or(response, |limit| refuse(s3_error!(MaxMessageLengthExceeded, "{limit}")))
 }
 
 /// Translates an error of the file system.
@@ -138,7 +150,7 @@ impl S3Access for S3Door {
         let parameter = |name: &str| query.iter().find(|(given, _)| given == name).map(|(_, value)| value.as_str());
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         // The library removes the framing of such a body only as it checks a signature in a header.
-        let is_framed = text("x-amz-content-sha256").starts_with("STREAMING-");
+        let is_framed = limits::is_framed(headers);
         let signed = parameter("X-Amz-SignedHeaders")
             .or_else(|| text(AUTHORIZATION.as_str()).split("SignedHeaders=").nth(1)?.split(',').next());
         if !is_signed && self.gateway.keys.are_required() || is_framed && (!is_signed || signed.is_none()) {
@@ -148,8 +160,17 @@ impl S3Access for S3Door {
             // The library would accept a replay of such a request for ever.
             return Err(s3_error!(InvalidRequest, "use Signature Version 4"));
         }
+        // The library reads and parses a document before it calls the operation.
+        let operation = request.s3_op().name();
+        if WRITES.contains(&operation) {
+            let (key, bucket) =
+                (request.credentials().map(|key| &*key.access_key), request.s3_path().get_bucket_name());
+            self.gateway.check_key(key, bucket.unwrap_or_default(), true).s3()?;
+        } else if [Method::PUT, Method::POST].contains(request.method()) && operation != "CreateBucket" {
+            return Err(s3_error!(NotImplemented, "{operation} is not supported"));
+        }
         let is_plain = |name: &str| PLAIN.iter().any(|start| name.to_ascii_lowercase().starts_with(start));
-        if matches!(request.s3_op().name(), "PutObject" | "CopyObject" | "DeleteObject")
+        if matches!(operation, "PutObject" | "CopyObject" | "DeleteObject")
             && let Some((name, _)) = query.iter().find(|(name, _)| !is_plain(name))
         {
             return Err(s3_error!(NotImplemented, "the parameter {name} is not supported"));

@@ -60,6 +60,12 @@ fn s3fs_pyarrow_duckdb_and_rclone_work() -> Result<()> {
 }
 
 #[test]
+fn no_size_in_a_request_decides_how_much_memory_a_gateway_takes() -> Result<()> {
+    let (_source, gateway) = with_dataset("file")?;
+    python("sizes.py", &[], &[("GATEWAY", &gateway.addr), ("PID", &gateway.child.pid().to_string())])
+}
+
+#[test]
 fn a_mount_and_a_gateway_share_the_cache_and_the_dashboard() -> Result<()> {
     let (source, gateway) = with_dataset("s3")?;
     let (store, content) = (source.s3.as_ref().context("a store")?, |seed| vec![seed; 9 << 20]);

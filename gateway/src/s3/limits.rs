@@ -1,0 +1,226 @@
+//! Keeps the sizes in a request from deciding how much memory `s3s` takes.
+//!
+//! The library holds a whole chunk of an `aws-chunked` body, and a whole XML document. Unsigned
+//! chunks are therefore cut into small ones. Signed chunks and documents cannot be cut. They have a
+//! limit, and only a few requests at a time may hold a large one.
+
+use crate::body::{BodyReader, pieces};
+use axum::body::{Body, HttpBody};
+use bytes::Bytes;
+use efc_common::{Error, Kind, Result};
+use futures::stream;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::request::Parts;
+use http::{HeaderMap, Method};
+use parking_lot::Mutex;
+use s3s::{S3Result, s3_error};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
+
+/// The library gets a body in pieces of this size. A larger document needs a turn.
+const PIECE_BYTES: usize = 64 << 10;
+/// A larger signed chunk needs a turn. Every upload holds this much anyway.
+const SMALL_CHUNK_BYTES: usize = efc_vfs::IO_BYTES as usize;
+const SIGNED_CHUNK_BYTES_MAX: usize = 16 << 20;
+const CHUNK_LINE_BYTES_MAX: usize = 1024;
+/// The longest valid documents name 10,000 parts or 1,000 keys.
+const DOCUMENT_BYTES_MAX: usize = 4 << 20;
+/// An empty element takes thirty times more memory than text.
+const DOCUMENT_TAGS_MAX: usize = 120_000;
+/// The library copies a header as often as the signature names it.
+const SIGNED_HEADERS_MAX: usize = 100;
+
+/// A slow client must not keep the others waiting for ever.
+const TURN_TIMEOUT: Duration = Duration::from_secs(60);
+
+static TURNS: Semaphore = Semaphore::const_new(3);
+
+/// What must outlast the body of a request.
+#[derive(Default)]
+pub(super) struct Admission {
+    /// With the time by which the client must have sent what it is for.
+    turn: Option<(SemaphorePermit<'static>, Instant)>,
+    /// The limit that the body has exceeded. The library would report an internal error.
+    pub(super) excess: Option<String>,
+}
+
+/// Looks at every value, because the library skips those that are not UTF-8.
+fn has_value(headers: &HeaderMap, name: &str, start: &[u8]) -> bool {
+    headers.get_all(name).iter().any(|value| value.as_bytes().to_ascii_lowercase().starts_with(start))
+}
+
+/// Returns whether the body is `aws-chunked`.
+pub(super) fn is_framed(headers: &HeaderMap) -> bool {
+    has_value(headers, "x-amz-content-sha256", b"streaming-")
+}
+
+/// Refuses what would cost the library much memory even before it checks the signature.
+pub(super) fn check(head: &Parts) -> S3Result<()> {
+    if head.method == Method::POST && has_value(&head.headers, CONTENT_TYPE.as_str(), b"multipart/form-data") {
+        return Err(s3_error!(NotImplemented, "use PUT instead of a form"));
+    }
+    let query: Vec<(String, String)> =
+        serde_urlencoded::from_str(head.uri.query().unwrap_or_default()).unwrap_or_default();
+    let in_query = query.iter().filter(|(name, _)| name == "X-Amz-SignedHeaders").map(|(_, names)| names.as_bytes());
+    let lists = in_query.chain(head.headers.get_all(AUTHORIZATION).iter().map(|value| value.as_bytes()));
+    if lists.flatten().filter(|byte| **byte == b';').count() >= SIGNED_HEADERS_MAX {
+        return Err(s3_error!(InvalidRequest, "a signature may name at most {SIGNED_HEADERS_MAX} headers"));
+    }
+    Ok(())
+}
+
+/// Returns `body` within the limits. Nothing is read until the library asks for it.
+pub(super) fn bounded(head: &Parts, body: Body, admission: &Arc<Mutex<Admission>>) -> Body {
+    let has_key = head.uri.path().splitn(3, '/').nth(2).is_some_and(|key| !key.is_empty());
+    let room = match head.method {
+        Method::PUT if has_key => None,
+        Method::POST => Some(DOCUMENT_BYTES_MAX),
+        _ => Some(PIECE_BYTES),
+    };
+    let is_framed = is_framed(&head.headers);
+    if body.is_end_stream() || room.is_none() && !is_framed {
+        return body;
+    }
+    let (reader, admission) = (BodyReader::new(pieces(body.into_data_stream())), admission.clone());
+    let place = if is_framed { Frame::Between } else { Frame::None };
+    let body = BoundedBody { reader, admission, place, room, bytes: 0, tags: 0 };
+    Body::from_stream(stream::try_unfold(body, |mut body| async move {
+        let piece = body.next().await?;
+        Ok::<_, Error>((!piece.is_empty()).then_some((piece, body)))
+    }))
+}
+
+/// Where a body has been read to.
+#[derive(Clone, Copy)]
+enum Frame {
+    /// No chunk follows. The library limits the trailer after the last one.
+    None,
+    Between,
+    /// In a chunk, of which this many bytes are left.
+    Signed(usize),
+    Unsigned(usize),
+}
+
+/// Parses the line that starts a chunk, and returns its size and the rest of the line.
+fn parse_line(line: &[u8]) -> Option<(usize, &str)> {
+    let line = str::from_utf8(line).ok().filter(|line| line.ends_with("\r\n"))?;
+    let (size, rest) = line.split_at(line.find([';', '\r'])?);
+    Some((usize::from_str_radix(size, 16).ok()?, rest))
+}
+
+struct BoundedBody {
+    reader: BodyReader<'static>,
+    admission: Arc<Mutex<Admission>>,
+    place: Frame,
+    /// The limit in bytes, if the body is a document.
+    room: Option<usize>,
+    bytes: usize,
+    tags: usize,
+}
+
+impl BoundedBody {
+    /// Returns the next piece, which is empty at the end.
+    async fn next(&mut self) -> Result<Bytes> {
+        // The library has passed on the previous chunk, unless it collects a document.
+        self.admission.lock().turn.take_if(|_| self.room.is_none() && matches!(self.place, Frame::Between));
+        let deadline = self.admission.lock().turn.as_ref().map(|(_, deadline)| *deadline);
+        let too_slow = |_| Error::new(Kind::Timeout, "a large chunk or document arrives too slowly");
+        let piece = match deadline {
+            Some(deadline) => timeout_at(deadline, self.next_of_frame()).await.map_err(too_slow)??,
+            None => self.next_of_frame().await?,
+        };
+        let Some(room) = self.room else { return Ok(piece) };
+        self.bytes += piece.len();
+        self.tags += piece.iter().filter(|byte| **byte == b'<').count();
+        if self.bytes > room || self.tags > DOCUMENT_TAGS_MAX {
+            return Err(self.exceeds(format!("this body may have {room} bytes and {DOCUMENT_TAGS_MAX} tags")));
+        }
+        if self.bytes > PIECE_BYTES {
+            self.wait_for_turn().await;
+        }
+        Ok(piece)
+    }
+
+    async fn next_of_frame(&mut self) -> Result<Bytes> {
+        let malformed = || Error::new(Kind::Invalid, "a chunk of the body is malformed");
+        loop {
+            let (left, is_signed) = match self.place {
+                Frame::None => return self.reader.take(PIECE_BYTES).await,
+                Frame::Signed(left) => (left, true),
+                Frame::Unsigned(left) => (left, false),
+                Frame::Between => {
+                    let line = self.reader.line(CHUNK_LINE_BYTES_MAX).await?;
+                    let (size, rest) = parse_line(&line).ok_or_else(malformed)?;
+                    if size > 0 && rest == "\r\n" {
+                        self.place = Frame::Unsigned(size);
+                        continue;
+                    }
+                    self.begin_signed(size).await?;
+                    // The library must not find another size in the line than we did.
+                    return Ok(format!("{size:x}{rest}").into());
+                }
+            };
+            let size = left.min(PIECE_BYTES);
+            let data = self.reader.take(size).await?;
+            if data.len() < size || size == left && self.reader.take(2).await? != "\r\n" {
+                return Err(malformed());
+            }
+            self.place = match left - size {
+                0 => Frame::Between,
+                left if is_signed => Frame::Signed(left),
+                left => Frame::Unsigned(left),
+            };
+            let start = if is_signed { String::new() } else { format!("{size:x}\r\n") };
+            let end = if is_signed && size < left { "" } else { "\r\n" };
+            return Ok([start.as_bytes(), &data[..], end.as_bytes()].concat().into());
+        }
+    }
+
+    /// Admits a chunk that keeps its size, because it is signed or the last one.
+    async fn begin_signed(&mut self, size: usize) -> Result<()> {
+        if size > SIGNED_CHUNK_BYTES_MAX {
+            return Err(self.exceeds(format!("a signed chunk may have {SIGNED_CHUNK_BYTES_MAX} bytes")));
+        }
+        if size > SMALL_CHUNK_BYTES && self.room.is_none() {
+            self.wait_for_turn().await;
+        }
+        self.place = if size == 0 { Frame::None } else { Frame::Signed(size) };
+        Ok(())
+    }
+
+    async fn wait_for_turn(&mut self) {
+        if self.admission.lock().turn.is_none() {
+            let turn = TURNS.acquire().await.ok();
+            self.admission.lock().turn = turn.map(|turn| (turn, Instant::now() + TURN_TIMEOUT));
+        }
+    }
+
+    fn exceeds(&self, limit: String) -> Error {
+        self.admission.lock().excess = Some(limit.clone());
+        Error::new(Kind::TooLarge, limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::{FutureExt, TryStreamExt};
+
+    #[tokio::test]
+    async fn fuzz_chunked_bodies() {
+        let runtime = tokio::runtime::Handle::current();
+        efc_samples::fuzz(
+            &["3\r\nabc\r\n02;chunk-signature=0\r\nde\r\n0\r\nx-amz-checksum-crc32:0\r\n\r\n"],
+            |bytes| {
+                let request = http::Request::put("/b/k").header("x-amz-content-sha256", "STREAMING-").body(());
+                let (head, _entered) = (request.expect("a request").into_parts().0, runtime.enter());
+                let body = bounded(&head, Body::from(bytes.to_vec()), &Arc::default()).into_data_stream();
+                if let Some(Ok(pieces)) = body.try_collect::<Vec<_>>().now_or_never() {
+                    assert!(pieces.iter().all(|piece| piece.len() <= PIECE_BYTES + 16));
+                }
+            },
+        );
+    }
+}
