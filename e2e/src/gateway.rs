@@ -23,8 +23,20 @@ impl Gateway {
     /// # Errors
     /// Fails with its log if it does not become ready.
     pub fn start(args: &[&str], env: &[(&str, &str)]) -> Result<Gateway> {
-        let (dir, mut command) = (scratch("gateway")?, Command::new(program("efc")?));
+        Gateway::start_as(0, args, env)
+    }
+
+    /// Like [`Gateway::start`], as the user and the group `id`.
+    ///
+    /// # Errors
+    /// See [`Gateway::start`].
+    pub fn start_as(id: u32, args: &[&str], env: &[(&str, &str)]) -> Result<Gateway> {
+        let (dir, mut command) = (scratch("gateway")?, Command::new("setpriv"));
         let home = dir.path().display();
+        std::os::unix::fs::chown(dir.path(), Some(id), Some(id))?;
+        // The kernel forgets the signal for the parent's death when the ids change.
+        command.args([&format!("--reuid={id}"), &format!("--regid={id}"), "--clear-groups", "--pdeathsig=keep"]);
+        command.arg(program("efc")?);
         command.args(["gateway", "--listen=127.0.0.1:0", "-o", &format!("staging={home}/staging")]).args(args);
         command.envs([crate::NO_HEDGES]).envs(env.iter().copied());
         let mut child = Guarded::spawn("gateway", command, dir.path())?;

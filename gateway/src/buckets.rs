@@ -8,6 +8,7 @@ use crate::files::{ClientId, FileTree, Status, not_found};
 use crate::keys::Keys;
 use efc_client::master::MasterClient;
 use efc_common::cli::LogArgs;
+use efc_common::snapshot::AUTO;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::cluster::MountCluster;
 use efc_fuse::headless::HeadlessSource;
@@ -173,6 +174,8 @@ impl Gateway {
     pub(crate) async fn open(&self, name: &str) -> Result<Arc<ServedBucket>> {
         let is_name = name.len() < 200
             && name.split('.').all(|part| !part.is_empty())
+            // That name would index the source, and store the index there.
+            && name.split_once('.').is_none_or(|(_, snapshot)| snapshot != AUTO)
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
         let url = match self.named.get(name) {
             Some(url) => url.clone(),

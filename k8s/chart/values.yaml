@@ -76,7 +76,7 @@ gateway:
   # a service account with a cloud role.
   envSecret: ""
   serviceAccount: ""
-  # A NAS gives the gateway the rights of this user.
+  # The gateway has the rights of this user.
   uid: 65532
   gid: 65532
   resources:

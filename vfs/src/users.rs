@@ -57,6 +57,7 @@ pub struct Users {
     acts_for_callers: bool,
     /// Whether the origin refuses this process nothing.
     trusts_root: bool,
+    checks_permissions: bool,
     keeps_permissions: bool,
     consents: Cache<(User, Class, FileKind, u64, Right), ()>,
     /// For each class of files, the last user who was allowed to read one.
@@ -67,11 +68,12 @@ impl Users {
     /// Returns the rules of an origin that does not check users.
     pub(crate) fn unchecked(backend: DynBackend) -> Users {
         let consents = Cache::builder().max_capacity(CONSENTS_MAX).time_to_live(CONSENT_TTL).build();
-        let (readers, keeps_permissions) = (Cache::new(CONSENTS_MAX), true);
+        let (readers, checks_permissions, keeps_permissions) = (Cache::new(CONSENTS_MAX), true, true);
         Users {
             backend,
             acts_for_callers: false,
             trusts_root: true,
+            checks_permissions,
             keeps_permissions,
             consents,
             readers,
@@ -83,8 +85,8 @@ impl Users {
     /// # Errors
     /// Fails if the origin does not respond.
     pub(crate) async fn of(config: &Config, origin: &Origin, backend: DynBackend) -> Result<Users> {
-        let keeps_permissions = config.keeps_permissions();
-        let users = Users { keeps_permissions, ..Users::unchecked(backend.clone()) };
+        let (checks_permissions, keeps_permissions) = (config.checks_permissions, config.keeps_permissions());
+        let users = Users { checks_permissions, keeps_permissions, ..Users::unchecked(backend.clone()) };
         if origin.spec.kind.is_local() && User::own().uid != 0 {
             // An index does not show the directories above its top. A mirror needs no source.
             if matches!(backend.allows(&origin.root.locator, Right::Search).await, Ok(false)) {
@@ -125,6 +127,18 @@ impl Users {
     /// See [`Config::keeps_permissions`].
     pub fn keeps_permissions(&self) -> bool {
         self.keeps_permissions
+    }
+
+    /// Returns whether no mode or ACL restricts this process, unless the origin says so.
+    pub(crate) fn ignores_modes(&self) -> bool {
+        !self.checks_permissions || User::own().uid == 0
+    }
+
+    /// Returns whether the files are those of a server that checks each call. A snapshot's files
+    /// may have other permissions there by now.
+    pub(crate) fn has_server(&self) -> bool {
+        let can = self.backend.capabilities();
+        can.checks_users && !can.is_index
     }
 
     /// Returns whether the kernel would show the names in `dir` to a user whom the origin refuses.
@@ -210,6 +224,15 @@ impl Users {
             return Ok(true);
         }
         self.ask(node, right, self.is_checked_by_kernel()).await
+    }
+
+    /// Returns whether the server gives the current actor a right that the node's mode denies. It
+    /// may map the actor to another user.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub(crate) async fn overrules(&self, node: &Content, right: Right) -> Result<bool> {
+        Ok(self.has_server() && self.ask(node, right, false).await?)
     }
 
     /// A consent may hold for the node's whole class only if the ACL of each node `is_checked`.

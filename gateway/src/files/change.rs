@@ -2,6 +2,7 @@
 
 use super::path::{Names, is_public, join};
 use super::{ClientId, FileTree, IfMissing, Pinned, not_found, while_stale};
+use efc_backend::Right;
 use efc_backend::tree::{Change, NewKind, NewNode, RenameMode};
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
@@ -36,6 +37,7 @@ impl FileTree {
         if let Some(made) = self.child(dir, name).await? {
             return Ok(made);
         }
+        self.vfs.permit(dir.id, Right::Write).await?;
         match self
             .vfs
             .make(&ClientId::default().call(), dir.id, name.as_bytes(), new_node(NewKind::Directory, mode))
@@ -61,6 +63,7 @@ impl FileTree {
         if node.is(libc::S_IFDIR) {
             return Err(Error::new(Kind::IsADirectory, "the path is a directory"));
         }
+        self.vfs.permit_removal(dir.id, node.id).await?;
         self.vfs
             .remove(&ClientId::default().call(), dir.id, name.as_bytes(), false)
             .await
@@ -80,7 +83,10 @@ impl FileTree {
             let parent = self.walk_to_dir(parent, IfMissing::Fail).await?;
             let dir = self.child(&parent, name).await?.filter(|dir| dir.is(libc::S_IFDIR)).ok_or_else(not_found)?;
             let is_empty = self.all_names(&dir, 1).await?.is_empty();
-            if is_empty { Ok((parent, dir)) } else { Err(Error::new(Kind::NotEmpty, "the directory is not empty")) }
+            if !is_empty {
+                return Err(Error::new(Kind::NotEmpty, "the directory is not empty"));
+            }
+            self.vfs.permit_removal(parent.id, dir.id).await.map(|()| (parent, dir))
         };
         // Most directories are not empty, and that must not stop other requests.
         while_stale(find).await?;
@@ -139,7 +145,12 @@ impl FileTree {
                 _ if to.starts_with(from) => {
                     return Err(Error::new(Kind::Invalid, "a directory cannot be moved below itself"));
                 }
-                _ => {}
+                Some(old) => self.vfs.permit_removal(target.id, old.id).await?,
+                None => self.vfs.permit(target.id, Right::Write).await?,
+            }
+            self.vfs.permit_removal(source.id, moved.id).await?;
+            if moved.is(libc::S_IFDIR) && source.id != target.id {
+                self.vfs.permit(moved.id, Right::Write).await?;
             }
             self.vfs
                 .rename(
@@ -159,6 +170,7 @@ impl FileTree {
         let parent = path.split_last().map_or(path, |(_, parent)| parent);
         while_stale(|| async {
             let node = self.walk(path, IfMissing::Fail).await?;
+            self.vfs.permit_owner(node.id).await?;
             self.vfs.setattr(&ClientId::default().call(), node.id, change, None).await?;
             self.vfs.fsyncdir(self.walk(parent, IfMissing::Fail).await?.id).await
         })

@@ -7,9 +7,10 @@
 use super::change::{new_node, split};
 use super::path::Names;
 use super::read::{Attributes, OpenHandle, XATTR};
-use super::{ClientId, FileTree, IfMissing, Pinned, Status, new_id, not_found, while_stale};
+use super::{ClientId, DIR_MODE, FileTree, IfMissing, Pinned, Status, new_id, not_found, while_stale};
 use crate::body::BodyReader;
 use bytes::Bytes;
+use efc_backend::Right;
 use efc_backend::tree::{Change, NewKind, RenameMode, SetTime};
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
@@ -81,6 +82,7 @@ impl FileTree {
                 Err(_) => None,
             };
             let mode = mode.or(old.map(|old| old.attr.mode & 0o777)).unwrap_or(0o644);
+            self.vfs.permit(dir.id, Right::Write).await?;
             let new = new_node(NewKind::File, mode | OWNER_RIGHTS);
             let _alone = self.dirs.of(dir.id).write_owned().await;
             let made = self.vfs.create(&by.call(), dir.id, name.as_bytes(), new, libc::O_RDWR | libc::O_EXCL).await?;
@@ -162,7 +164,7 @@ impl Draft {
         let _alone = file.tree.files.of(path.into()).write_owned().await;
         let creates_dirs = creates_dirs && !matches!(expected, Expected::File(_));
         while_stale(|| {
-            self.rename(path, expected, if creates_dirs { IfMissing::Create(0o755) } else { IfMissing::Fail })
+            self.rename(path, expected, if creates_dirs { IfMissing::Create(DIR_MODE) } else { IfMissing::Fail })
         })
         .await?;
         self.name = None;
@@ -179,6 +181,10 @@ impl Draft {
         let dir = tree.walk_to_dir(parent, if_missing).await?;
         let _alone = tree.lock_dirs(&self.dir, &dir).await;
         let old = tree.child(&dir, name).await?;
+        match &old {
+            Some(old) => tree.vfs.permit_removal(dir.id, old.id).await?,
+            None => tree.vfs.permit(dir.id, Right::Write).await?,
+        }
         let (from, to) =
             ((self.dir.id, self.name.as_deref().unwrap_or_default().as_bytes()), (dir.id, name.as_bytes()));
         let renamed = match (&old, expected) {

@@ -1,7 +1,8 @@
 //! The files of one source, by their paths.
 //!
 //! [`Vfs`] relies on its user for what a kernel does. It must keep the nodes that it works with,
-//! change one directory at a time, and look a path up again after [`Kind::Stale`].
+//! check permissions with [`Vfs::permit`], change one directory at a time, and look a path up again
+//! after [`Kind::Stale`].
 //!
 //! The lock order is `files`, `removals` and then `dirs`, by ascending node id.
 
@@ -14,6 +15,7 @@ pub(crate) use draft::{Draft, Expected};
 pub(crate) use read::{Attributes, Content};
 
 use bytes::Bytes;
+use efc_backend::Right;
 use efc_backend::object::etag_of;
 use efc_common::id::ContentId;
 use efc_common::node::Time;
@@ -29,6 +31,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::RwLock;
 
+/// The mode of the directories that a new file needs.
+const DIR_MODE: u32 = 0o755;
 /// The most symbolic links in one path, as in Linux.
 const LINKS_MAX: u32 = 40;
 /// How often a request starts again because its file has changed.
@@ -209,6 +213,7 @@ impl FileTree {
     }
 
     async fn child(&self, dir: &Pinned, name: &str) -> Result<Option<Pinned>> {
+        self.vfs.permit(dir.id, Right::Search).await?;
         let entry = self.vfs.lookup(dir.id, name.as_bytes()).await?;
         Ok((entry.node != 0).then(|| self.pin(entry)))
     }
@@ -279,6 +284,7 @@ impl FileTree {
 
     /// Returns up to `max` names, which include those of uploads.
     async fn all_names(&self, dir: &Pinned, max: usize) -> Result<Vec<(Vec<u8>, bool)>> {
+        self.vfs.permit(dir.id, Right::Read).await?;
         let handle = self.vfs.opendir(dir.id).await?.fh;
         let read = async {
             let mut page = NamesPage { max, ..NamesPage::default() };

@@ -3,6 +3,7 @@
 use super::path::Names;
 use super::{ClientId, FileTree, IfMissing, Pinned, Status, while_stale};
 use bytes::Bytes;
+use efc_backend::Right;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::{Buffers, IO_BYTES, ReadAt};
@@ -42,6 +43,8 @@ impl OpenHandle {
                 super::not_found()
             });
         }
+        let right = if flags & libc::O_ACCMODE == libc::O_RDONLY { Right::Read } else { Right::Write };
+        tree.vfs.permit(node.id, right).await?;
         Ok(OpenHandle { fh: tree.vfs.open(&by.call(), node.id, flags).await?.fh, tree: tree.clone(), node, by })
     }
 

@@ -35,6 +35,7 @@ mod names;
 mod open;
 mod open_leases;
 mod pages;
+mod permit;
 mod quota;
 mod readdir;
 mod reads;

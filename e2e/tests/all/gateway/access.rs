@@ -1,13 +1,21 @@
 //! Tests who may use a gateway, and that no path leaves its dataset.
 
-use super::{python, with_dataset};
+use super::{TIMEOUT, python, with_dataset};
 use anyhow::{Context, Result};
 use efc_e2e::net::Lan;
-use efc_e2e::{Cluster, Gateway, Source, WorkerSpec, program, run, s3_with_bucket, sized};
+use efc_e2e::{Cluster, Gateway, Source, WorkerSpec, program, run, s3_with_bucket, sized, within};
 use efc_testkit::http::{Connection, request_with};
+use efc_testkit::process::run_to_end;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
 use std::process::Command;
+
+fn shell(dir: &Path, script: &str) -> String {
+    let mut command = Command::new("sh");
+    command.args(["-ec", &format!("umask 022; {script}")]).current_dir(dir);
+    within(TIMEOUT, move || run_to_end("sh", command, TIMEOUT)).expect("the script").trim().into()
+}
 
 #[test]
 fn no_path_leaves_its_dataset() -> Result<()> {
@@ -138,5 +146,94 @@ fn a_tenants_gateway_has_the_tenants_rights() -> Result<()> {
     };
     assert_eq!(["mine", "shared", "theirs"].map(statuses), [[200, 200], [200, 403], [403, 403]]);
     assert!(!gateway.send("GET", "/", b"")?.ok()?.text().contains("theirs"));
+    Ok(())
+}
+
+/// Returns the statuses of requests that are each a method and a target.
+fn statuses(gateway: &Gateway, requests: &[String]) -> Vec<u16> {
+    let send = |request: &String| request.split_once(' ').map(|(method, target)| gateway.send(method, target, b""));
+    requests.iter().filter_map(send).map(|answer| answer.map_or(0, |answer| answer.status)).collect()
+}
+
+/// Checks that a gateway of user 1000 reads only what she may in a `bucket`.
+fn check_reads(gateway: &Gateway, bucket: &str, refused: &[&str]) -> Result<()> {
+    let read = |path| {
+        statuses(gateway, &[format!("GET /{bucket}/{path}"), format!("GET /webhdfs/v1/{bucket}/{path}?op=OPEN")])
+    };
+    assert_eq!(["public", "hers"].map(read), [[200; 2]; 2], "{bucket}");
+    refused.iter().for_each(|path| assert_eq!(read(path), [403; 2], "{bucket}/{path}"));
+    let looks =
+        ["closed?op=LISTSTATUS", "closed/f?op=GETFILESTATUS"].map(|what| format!("GET /webhdfs/v1/{bucket}/{what}"));
+    assert_eq!(statuses(gateway, &looks), [403; 2], "{bucket}");
+    let keys = gateway.send("GET", &format!("/{bucket}"), b"")?.ok()?.text();
+    assert!(keys.contains("public") && !keys.contains("closed/f"), "{keys}");
+    let copy = [("x-amz-copy-source", &*format!("{bucket}/private"))];
+    assert_eq!(request_with("PUT", &format!("http://{}/data/tmp/copy", gateway.addr), &copy, b"")?.status, 403);
+    Ok(())
+}
+
+#[test]
+fn a_gateway_has_only_the_rights_of_its_user() -> Result<()> {
+    let (lan, own) = (Lan::new(1)?, efc_testkit::scratch("own")?);
+    for kind in ["file", "nfs", "s3"] {
+        // Only a certificate lets an ordinary user read from the workers.
+        let args = vec!["--allow-local-sources".into()];
+        let worker = WorkerSpec { memory: "64MiB".into(), remote: true, args, ..WorkerSpec::default() };
+        let source = Source { cluster: Cluster::start_at(&lan.host(), 1, &[worker])?, ..Source::new(kind) };
+        let (issued, pki) = (source.cluster.pki.as_ref().context("certificates")?, own.path().join(kind));
+        shell(own.path(), &format!("cp -rL {} {kind}; chown -R 1000 .", issued.of("client")));
+        shell(source.dir.path(), "chmod 755 .");
+        source.create_dataset("data", &[])?;
+        let mount = source.mount(&["rw"]);
+        let prepare = "mkdir -m 700 closed; mkdir -m 1777 tmp; mkdir open; ln -s closed/f link; \
+            for f in public private hers denied closed/f open/f tmp/f; do echo x >$f; done; \
+            chmod 600 private hers; chown 1000 hers; cat private closed/f";
+        shell(&mount.path, prepare);
+        let mut refused = vec!["private", "closed/f", "link"];
+        // Ganesha keeps no ACLs.
+        if kind != "nfs" {
+            shell(&mount.path, "setfacl -m u:1000:- denied");
+            refused.push("denied");
+        }
+        mount.unmount()?;
+        let (target, masters) = (source.target().unwrap_or_default(), source.cluster.master_addrs());
+        let start = |options| {
+            let args = ["--master", &masters, "--pki", &pki.display().to_string(), "-o", options];
+            Gateway::start_as(1000, &args, &target.env())
+        };
+        let gateway = start("rw")?;
+        check_reads(&gateway, "data", &refused)?;
+        check_reads(&start("ro")?, "data", &refused)?;
+        let create = ["snapshot", "create", "data", "v1", "--master", &masters, "--pki", &issued.of("admin")];
+        run(Command::new(program("efc")?).args(create).envs(target.env()));
+        check_reads(&gateway, "data.v1", &refused)?;
+        // The option opens a bucket, whose modes only EFC enforces.
+        if kind != "s3" {
+            let claims = ["data/private", "data.v1/private", "data.v1/closed/f"].map(|path| format!("GET /{path}"));
+            assert_eq!(statuses(&start("uid=1000")?, &claims), [403; 3], "{kind}");
+        }
+        let changes = [
+            "PUT /data/open/new",
+            "PUT /data/open/below/new",
+            "DELETE /data/open/f",
+            "PUT /data/tmp/f",
+            "DELETE /data/tmp/f",
+            "PUT /webhdfs/v1/data/open/dir?op=MKDIRS",
+            "POST /webhdfs/v1/data/tmp/f?op=APPEND&data=true",
+            "PUT /webhdfs/v1/data/private?op=SETPERMISSION&permission=644",
+            "PUT /webhdfs/v1/data/open/f?op=RENAME&destination=/data/tmp/taken",
+        ];
+        assert_eq!(statuses(&gateway, &changes.map(Into::into)), [403; 9], "{kind}");
+        assert_eq!(statuses(&gateway, &["PUT /data/tmp/a/b".into(), "DELETE /data/tmp/a/b".into()]), [200, 204]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_reader_cannot_make_a_gateway_build_an_index() -> Result<()> {
+    let (source, gateway) = with_dataset("file")?;
+    let reads = ["GET /data.auto".into(), "GET /webhdfs/v1/data.auto?op=LISTSTATUS".into()];
+    assert_eq!([statuses(&gateway, &reads), statuses(&source.gateway(&[])?, &reads)], [[404; 2]; 2]);
+    assert_eq!(fs::read_dir(source.dir.path())?.count(), 0);
     Ok(())
 }
