@@ -1,9 +1,10 @@
 //! Creates directories, and removes, renames and changes what exists.
 
 use super::path::{Names, is_public, join};
-use super::{ClientId, FileTree, IfMissing, Pinned, not_found, while_stale};
+use super::{ClientId, DIR_MODE, FileTree, IfMissing, Pinned, not_found, while_stale};
 use efc_backend::Right;
 use efc_backend::tree::{Change, NewKind, NewNode, RenameMode};
+use efc_common::acl;
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::UPLOAD_PREFIX;
@@ -78,12 +79,34 @@ impl FileTree {
 
     /// Removes a directory that holds nothing, not even an upload.
     pub(crate) async fn remove_dir(&self, path: &Names) -> Result<()> {
+        self.remove_empty(path, false).await
+    }
+
+    /// Like [`FileTree::remove_dir`], but only if the next upload would create it again as it is.
+    pub(crate) async fn remove_implied_dir(&self, path: &Names) -> Result<()> {
+        self.remove_empty(path, true).await
+    }
+
+    /// Returns whether `dir` has the owner, the mode and the attributes of a new directory.
+    async fn is_implied(&self, parent: &Pinned, dir: &Pinned) -> Result<bool> {
+        let attr_of = |node: &Pinned| self.vfs.known(node.id).map(|node| node.attr).ok_or_else(not_found);
+        // The system labels every file by itself.
+        let has_xattrs = self.vfs.xattr_names(dir.id).await?.iter().any(|name| !name.starts_with(b"security."));
+        let (new, attr) = (new_node(NewKind::Directory, DIR_MODE), attr_of(dir)?);
+        let (gid, mode) = new.group_and_mode(&attr_of(parent)?);
+        let is_alike = [(attr.uid, new.uid), (attr.gid, gid), (attr.mode, mode)]
+            .into_iter()
+            .all(|(stored, new)| stored.is_none_or(|stored| stored == new));
+        Ok(is_alike && !has_xattrs && self.vfs.xattr(parent.id, acl::DEFAULT).await?.is_none())
+    }
+
+    async fn remove_empty(&self, path: &Names, must_be_implied: bool) -> Result<()> {
         let (parent, name) = split(path)?;
         let find = || async {
             let parent = self.walk_to_dir(parent, IfMissing::Fail).await?;
             let dir = self.child(&parent, name).await?.filter(|dir| dir.is(libc::S_IFDIR)).ok_or_else(not_found)?;
             let is_empty = self.all_names(&dir, 1).await?.is_empty();
-            if !is_empty {
+            if !is_empty || must_be_implied && !self.is_implied(&parent, &dir).await? {
                 return Err(Error::new(Kind::NotEmpty, "the directory is not empty"));
             }
             self.vfs.permit_removal(parent.id, dir.id).await.map(|()| (parent, dir))

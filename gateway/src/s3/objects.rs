@@ -224,25 +224,27 @@ pub(super) async fn copy(door: &S3Door, request: S3Request<CopyObjectInput>) -> 
     Ok(S3Response::new(CopyObjectOutput { copy_object_result: Some(result), ..Default::default() }))
 }
 
-/// Removes the file of a key. Returns the directory that may have to go too.
-async fn remove(bucket: &ServedBucket, key: &str) -> efc_common::Result<Option<Vec<String>>> {
+/// Removes the file of a key. Returns the directory that may have to go too, and whether the key
+/// names it.
+async fn remove(bucket: &ServedBucket, key: &str) -> efc_common::Result<Option<(Vec<String>, bool)>> {
     let mut path = parse(key)?;
     if key.ends_with('/') {
-        return Ok(Some(path));
+        return Ok(Some((path, true)));
     }
     match async { bucket.tree(&path).map(|(tree, path)| tree.remove_file(path))?.await }.await {
         Err(e) if is_absent(&e) => Ok(None),
-        removed => removed.map(|()| path.pop().map(|_| path)),
+        removed => removed.map(|()| path.pop().map(|_| (path, false))),
     }
 }
 
-/// Removes a directory and those above it, as long as they are empty.
-async fn prune(bucket: &ServedBucket, dir: &Names) {
+/// Removes a directory and those above it, as long as they are empty. One that the client has not
+/// named stays if its owner, mode or attributes would be lost.
+async fn prune(bucket: &ServedBucket, dir: &Names, mut is_named: bool) {
     let Ok((tree, mut path)) = bucket.tree(dir) else { return };
     while let Some((_, parent)) = path.split_last()
-        && tree.remove_dir(path).await.is_ok()
+        && if is_named { tree.remove_dir(path).await } else { tree.remove_implied_dir(path).await }.is_ok()
     {
-        path = parent;
+        (path, is_named) = (parent, false);
     }
 }
 
@@ -251,8 +253,8 @@ pub(super) async fn delete(door: &S3Door, request: S3Request<DeleteObjectInput>)
     if input.if_match.is_some() || input.if_match_size.is_some() || input.if_match_last_modified_time.is_some() {
         return Err(s3_error!(NotImplemented, "a deletion takes no condition"));
     }
-    if let Some(dir) = remove(&bucket, &input.key).await.s3()? {
-        prune(&bucket, &dir).await;
+    if let Some((dir, is_named)) = remove(&bucket, &input.key).await.s3()? {
+        prune(&bucket, &dir, is_named).await;
     }
     Ok(S3Response::new(Default::default()))
 }
@@ -291,8 +293,8 @@ pub(super) async fn delete_many(door: &S3Door, request: S3Request<DeleteObjectsI
             }),
         }
     }
-    for dir in dirs.iter().rev() {
-        prune(bucket, dir).await;
+    for (dir, is_named) in dirs.iter().rev() {
+        prune(bucket, dir, *is_named).await;
     }
     Ok(S3Response::new(DeleteObjectsOutput { deleted: Some(deleted), errors: Some(errors), ..Default::default() }))
 }

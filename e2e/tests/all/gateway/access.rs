@@ -237,3 +237,23 @@ fn a_reader_cannot_make_a_gateway_build_an_index() -> Result<()> {
     assert_eq!(fs::read_dir(source.dir.path())?.count(), 0);
     Ok(())
 }
+
+#[test]
+fn a_directory_goes_with_its_last_key_only_if_nothing_is_lost() -> Result<()> {
+    for kind in ["file", "s3"] {
+        let (source, gateway) = with_dataset(kind)?;
+        let mount = source.mount(&["rw"]);
+        let prepare = "mkdir acl group mode owner plain; setfacl -m u:1000:- acl; chgrp 1000 group; chmod 700 mode; \
+            chown 1000 owner; mkdir mode/plain; touch acl/f group/f mode/plain/f owner/f plain/f";
+        shell(&mount.path, prepare);
+        let deletions = ["acl", "mode/plain", "plain"].map(|dir| format!("DELETE /data/{dir}/f"));
+        assert_eq!(statuses(&gateway, &deletions), [204; 3]);
+        let many = "<Delete><Object><Key>group/f</Key></Object><Object><Key>owner/f</Key></Object></Delete>";
+        gateway.send("POST", "/data?delete", many.as_bytes())?.ok()?;
+        assert_eq!(shell(&mount.path, "find * | xargs"), "acl group mode owner", "{kind}");
+        gateway.send("DELETE", "/data/mode/", b"")?.ok()?;
+        assert_eq!(shell(&mount.path, "find * | xargs"), "acl group owner", "{kind}");
+        mount.unmount()?;
+    }
+    Ok(())
+}
