@@ -120,6 +120,9 @@ controller:
   # down. With 2, the replica on another node takes over within seconds. Use 0 if you do not need
   # dynamic provisioning.
   replicas: 1
+  # The Secrets in the release's namespace that your own StorageClasses name. The controller can
+  # read only these and `claims.secret`.
+  secrets: []
   # The images of the standard Kubernetes CSI sidecars.
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
   resizer: registry.k8s.io/sig-storage/csi-resizer:v2.1.0

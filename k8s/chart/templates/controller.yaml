@@ -163,10 +163,19 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, list, watch, create, update, patch, delete]
-  # StorageClasses may refer to Secrets in this namespace that hold bucket credentials.
+  {{- /* An empty list of names would allow every Secret, including the authority's key. */}}
+  {{- with append (.Values.controller.secrets | default list) .Values.claims.secret | compact | uniq }}
+  {{- range . }}
+  {{- if hasPrefix (include "efc.name" (dict "root" $ "part" "pki")) . }}
+  {{- fail (printf "the controller must not read the certificates in %s: name a Secret with a bucket's key" .) }}
+  {{- end }}
+  {{- end }}
+  # The provisioner reads the bucket keys that StorageClasses name.
   - apiGroups: [""]
     resources: [secrets]
+    resourceNames: {{ toJson . }}
     verbs: [get]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -122,3 +122,38 @@ fn the_chart_renders_valid_manifests() {
         assert!(!wrong.status.success() && String::from_utf8_lossy(&wrong.stderr).contains(word));
     }
 }
+
+/// What the chart's accounts may do. Think twice before adding to this: creating a pod, a token or
+/// a certificate, or running a command in a pod, all lead to the Secrets of the namespace.
+const HARMLESS: &str = "persistentvolumes persistentvolumeclaims persistentvolumeclaims/status events leases";
+const READ_ONLY: &str = "nodes storageclasses csinodes volumeattributesclasses";
+/// These are granted only by name.
+const NAMED: &str = "secrets pods configmaps";
+
+#[test]
+fn no_account_of_the_chart_can_read_the_authoritys_key() {
+    let own_keys = "claims.source=s3://b,claims.secret=key,controller.secrets={other},sidecars.webhook=true";
+    for (values, expected) in [("sidecars.webhook=true", &[][..]), (own_keys, &["other", "key"])] {
+        let (all, mut readable) = (rendered(&[values]), Vec::new());
+        for rule in all.iter().flat_map(|manifest| list(manifest, "rules")) {
+            let (verbs, names) = (list(rule, "verbs"), list(rule, "resourceNames"));
+            let only = |allowed: &[&str]| verbs.iter().all(|verb| allowed.contains(&text(verb)));
+            for resource in list(rule, "resources").iter().map(text) {
+                let is_in = |resources: &str| resources.split(' ').any(|known| known == resource);
+                let is_named = is_in(NAMED) && !names.is_empty() && only(&["get", "patch", "delete"]);
+                assert!(is_in(HARMLESS) || is_in(READ_ONLY) && only(&["get", "list", "watch"]) || is_named, "{rule}");
+                readable.extend(names.iter().map(text).filter(|_| resource == "secrets"));
+            }
+        }
+        assert_eq!(readable, expected);
+        for role in all.iter().filter_map(|manifest| manifest.get("roleRef")) {
+            let is_own = all.iter().any(|m| m["kind"] == role["kind"] && m["metadata"]["name"] == role["name"]);
+            assert!(is_own || role["name"] == "system:auth-delegator", "{role}");
+        }
+        // No pod has the authority either, so an account that may change a pod does not get it.
+        assert!(all.iter().any(|m| m["kind"] == "Secret" && m["metadata"]["name"] == "t-efc-pki"));
+        assert!(all.iter().all(|manifest| !manifest["spec"].to_string().contains("\"t-efc-pki\"")));
+    }
+    let wrong = helm(&["template", "t", chart().to_str().expect("utf8"), "--set", "claims.secret=t-efc-pki"]);
+    assert!(String::from_utf8_lossy(&wrong.stderr).contains("must not read the certificates"));
+}
