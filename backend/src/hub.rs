@@ -4,7 +4,9 @@
 //! stays on its commit, also across a takeover, and nothing that it reads can change.
 
 use crate::object::Signer;
+use crate::object::body::RequestBody;
 use crate::object::credentials::{Credentials, NO_TOKEN, bearer};
+use crate::outgoing::{Host, Pools, refusal_in};
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -12,13 +14,15 @@ use efc_common::id::SourceId;
 use efc_common::node::{Attr, Entry, Node, Time, VERSION_BYTES_MAX};
 use efc_common::source::{COMMIT_CHARS, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result, Retry};
-use futures::{StreamExt, stream};
-use http::StatusCode;
-use http::header::{AUTHORIZATION, CONTENT_RANGE, LINK, RANGE};
+use futures::{StreamExt, TryStreamExt, stream};
+use http::header::{AUTHORIZATION, CONTENT_RANGE, HOST, LINK, LOCATION, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
+use http::{HeaderValue, Request, Response, StatusCode};
+use http_body_util::BodyExt;
+use hyper::body::{Body, Incoming};
 use moka::future::Cache;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqsign_core::time::Timestamp;
-use reqwest::{Client, Response, Url};
+use reqwest::Url;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::ops::Range;
@@ -32,6 +36,7 @@ const ENTRIES_MAX: usize = 200_000;
 /// The Hub limits how often it is asked where a file is. Its answers are valid for an hour.
 const LOCATION_TTL: Duration = Duration::from_secs(600);
 const CACHED_MAX: u64 = 4096;
+const REDIRECTS_MAX: usize = 10;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -60,7 +65,10 @@ struct TreeItem {
 /// The backend for one repository.
 pub(crate) struct Hub {
     spec: SourceSpec,
-    client: Client,
+    pools: Pools,
+    /// The pool of the endpoint, which alone gets the token.
+    home: Arc<Host>,
+    timeout: Duration,
     pub(crate) signer: Signer,
     /// By commit.
     times: Cache<String, Time>,
@@ -114,15 +122,24 @@ fn entries_of(items: Vec<TreeItem>, (commit, path): (&str, &str), time: Time) ->
     Some(entries)
 }
 
+fn parse(url: &str) -> Result<Url> {
+    url.parse().map_err(|e| Error::new(Kind::Invalid, format!("`{url}` is not a valid address")).caused_by(e))
+}
+
+/// Returns `host[:port]`.
+fn authority(url: &Url) -> &str {
+    url.authority().rsplit('@').next().unwrap_or_default()
+}
+
 impl Hub {
     pub(crate) fn new(spec: &SourceSpec, keys: Option<&StaticKeys>, timeout: Duration) -> Result<Hub> {
-        let client = Client::builder().user_agent(concat!("efc/", env!("CARGO_PKG_VERSION"))).read_timeout(timeout);
-        let client = client.connect_timeout(timeout).https_only(spec.endpoint.starts_with("https:")).build();
+        let (pools, endpoint) = (Pools::new(spec), parse(&spec.endpoint)?);
         let weight = |_: &Bytes, entries: &Arc<Vec<Entry>>| entries.len() as u32 + 1;
         Ok(Hub {
             spec: spec.clone(),
-            client: client
-                .map_err(|e| Error::new(Kind::Invalid, "TLS cannot be set up: install ca-certificates").caused_by(e))?,
+            home: pools.host(endpoint.scheme(), authority(&endpoint))?,
+            pools,
+            timeout,
             signer: Signer::new(Credentials::new(spec, keys)?),
             times: Cache::new(CACHED_MAX),
             listings: Cache::builder().max_capacity(ENTRIES_MAX as u64).weigher(weight).build(),
@@ -135,26 +152,54 @@ impl Hub {
         format!("{}/api/{kind}{}/{rest}", self.spec.endpoint, self.spec.bucket)
     }
 
-    fn broken(&self, e: reqwest::Error) -> Error {
-        // A URL on the CDN holds a signature.
-        Error::new(Kind::Unavailable, format!("cannot read from {}", self.spec.endpoint)).caused_by(e.without_url())
+    fn broken(&self, e: impl std::error::Error + Send + Sync + 'static) -> Error {
+        let text = format!("cannot read from {}", self.spec.endpoint);
+        refusal_in(&e).unwrap_or_else(|| Error::new(Kind::Unavailable, text).caused_by(e))
     }
 
     fn malformed(&self, what: &str) -> Error {
         Error::new(Kind::Corrupt, format!("{} has sent {what}", self.spec.endpoint)).with_retry(Retry::Later)
     }
 
-    async fn get(&self, url: &str, range: Option<&Range<u64>>) -> Result<Response> {
-        let mut request = self.client.get(url);
-        let is_hub = url.strip_prefix(&self.spec.endpoint).is_some_and(|path| path.starts_with('/'));
-        if let Some(keys) = self.signer.keys_to_send().await?.filter(|keys| is_hub && keys.secret.expose() != NO_TOKEN)
-        {
+    /// Sends one GET. No error may quote `url`, because a URL on the CDN holds a signature.
+    async fn send(&self, url: &Url, range: Option<&Range<u64>>) -> Result<Response<Incoming>> {
+        let host = self.pools.redirected(&self.home, url.scheme(), authority(url))?;
+        let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let mut request = Request::get(format!("{}://{}{}{query}", url.scheme(), authority(url), url.path()))
+            .header(HOST, &host.name)
+            .header(USER_AGENT, HeaderValue::from_static(concat!("efc/", env!("CARGO_PKG_VERSION"))));
+        let keys = self.signer.keys_to_send().await?;
+        if let Some(keys) = keys.filter(|keys| host.base == self.home.base && keys.secret.expose() != NO_TOKEN) {
             request = request.header(AUTHORIZATION, bearer(&keys)?);
+        }
+        if let Some(auth) = &host.proxy_auth {
+            request = request.header(PROXY_AUTHORIZATION, auth);
         }
         if let Some(range) = range {
             request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
         }
-        let response = request.send().await.map_err(|e| self.broken(e))?;
+        let request = request.body(RequestBody::new(&[])).map_err(|_| self.malformed("a malformed address"))?;
+        let response = tokio::time::timeout(self.timeout, host.engine().request(request)).await;
+        response.map_err(|e| self.broken(e))?.map_err(|e| self.broken(e))
+    }
+
+    /// Follows redirects from `url`. Returns a successful response, and the URL that gave it.
+    async fn get(&self, mut url: Url, range: Option<&Range<u64>>) -> Result<(Response<Incoming>, Url)> {
+        for _ in 0..=REDIRECTS_MAX {
+            let response = self.send(&url, range).await?;
+            let Some(location) = response.headers().get(LOCATION).filter(|_| response.status().is_redirection()) else {
+                return Ok((self.successful(response)?, url));
+            };
+            let next = str::from_utf8(location.as_bytes()).ok().and_then(|location| url.join(location).ok());
+            let next = next.filter(|next| matches!(next.scheme(), "http" | "https"));
+            url = next.ok_or_else(|| self.malformed("a malformed redirect"))?;
+            // The connection can only be used again once the body has been read.
+            _ = tokio::time::timeout(self.timeout, response.into_body().frame()).await;
+        }
+        Err(self.malformed("redirects without end"))
+    }
+
+    fn successful(&self, response: Response<Incoming>) -> Result<Response<Incoming>> {
         let (SourceSpec { endpoint, bucket, .. }, status) = (&self.spec, response.status().as_u16());
         let (kind, text) = match status {
             200 | 206 => return Ok(response),
@@ -173,9 +218,10 @@ impl Hub {
 
     /// Returns a JSON document, and the URL of its next page.
     async fn document<T: DeserializeOwned>(&self, url: &str) -> Result<(T, Option<String>)> {
-        let (mut response, mut body) = (self.get(url, None).await?, Vec::new());
+        let (response, mut body) = (self.get(parse(url)?, None).await?.0, Vec::new());
         let next = response.headers().get(LINK).and_then(|links| next_page(url, links.to_str().ok()?));
-        while let Some(piece) = response.chunk().await.map_err(|e| self.broken(e))? {
+        let mut pieces = response.into_body().into_data_stream();
+        while let Some(piece) = pieces.try_next().await.map_err(|e| self.broken(e))? {
             body.extend_from_slice(&piece);
             if body.len() > DOCUMENT_BYTES_MAX {
                 return Err(self.malformed("a document without end"));
@@ -227,18 +273,18 @@ impl Hub {
         Ok(Arc::new(entries))
     }
 
-    async fn download(&self, locator: &Bytes, range: &Range<u64>) -> Result<Response> {
+    async fn download(&self, locator: &Bytes, range: &Range<u64>) -> Result<Response<Incoming>> {
         if let Some(known) = self.locations.get(locator).await {
-            match self.get(known.as_str(), Some(range)).await {
-                Ok(response) => return Ok(response),
+            match self.get(known, Some(range)).await {
+                Ok((response, _)) => return Ok(response),
                 Err(_) => self.locations.invalidate(locator).await,
             }
         }
         let ((commit, path), spec) = (split(locator)?, &self.spec);
-        let url = format!("{}/{}/resolve/{commit}{}", spec.endpoint, spec.bucket, encoded(path));
-        let response = self.get(&url, Some(range)).await?;
-        if response.url().as_str() != url {
-            self.locations.insert(locator.clone(), response.url().clone()).await;
+        let url = parse(&format!("{}/{}/resolve/{commit}{}", spec.endpoint, spec.bucket, encoded(path)))?;
+        let (response, location) = self.get(url.clone(), Some(range)).await?;
+        if location != url {
+            self.locations.insert(locator.clone(), location).await;
         }
         Ok(response)
     }
@@ -292,12 +338,11 @@ impl Backend for Hub {
             StatusCode::OK => range.start == 0,
             _ => sent.starts_with(&format!("bytes {}-", range.start)),
         };
-        if !is_range || response.content_length() != Some(range.end - range.start) {
+        if !is_range || response.body().size_hint().exact() != Some(range.end - range.start) {
             return Err(self.malformed("another range than was requested"));
         }
-        let broken =
-            |e: reqwest::Error| Error::new(Kind::Unavailable, "a download broke off").caused_by(e.without_url());
-        Ok(response.bytes_stream().map(move |piece| piece.map_err(broken)).boxed())
+        let broken = |e| Error::new(Kind::Unavailable, "a download broke off").caused_by(e);
+        Ok(response.into_body().into_data_stream().map_err(broken).boxed())
     }
 
     async fn readlink(&self, _: &Bytes) -> Result<Bytes> {

@@ -25,6 +25,7 @@ pub mod names;
 mod nfs;
 pub mod object;
 pub mod objects;
+pub mod outgoing;
 mod progress;
 mod retry;
 pub mod tree;

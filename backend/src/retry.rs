@@ -19,7 +19,7 @@ pub(crate) mod tree;
 
 use crate::around::{Around, Call, Request};
 use crate::count::Counters;
-use crate::object::{AFTER_BREAK, is_break};
+use crate::outgoing::{AFTER_BREAK, is_break};
 use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, Right, SubtreePage, progress};
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -1,5 +1,6 @@
 //! A minimal client for the Kubernetes API, which authenticates as the pod's service account.
 
+use efc_backend::outgoing::own_client;
 use efc_common::{Error, Kind, Result};
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Certificate, Client, Method, StatusCode};
@@ -35,7 +36,7 @@ impl Api {
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let authority = Certificate::from_pem(&read("ca.crt")?);
         let client =
-            |authority| Client::builder().no_proxy().timeout(REQUEST_TIMEOUT).tls_certs_only([authority]).build();
+            |authority| own_client(|client| client.no_proxy().timeout(REQUEST_TIMEOUT).tls_certs_only([authority]));
         let http = authority
             .and_then(client)
             .map_err(|e| Error::new(Kind::Invalid, format!("{ACCOUNT}/ca.crt holds no certificate")).caused_by(e))?;

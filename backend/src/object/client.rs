@@ -27,12 +27,13 @@ use super::body::{RequestBody, total};
 use super::credentials::{Credentials, LoadedKeys, Signer, bearer};
 use super::error::{self, StoreInfo};
 use super::put::{now, response_date};
-use super::route::{Route, Router};
+use super::route::Route;
 use super::settings::{
     check_bucket, defaults, flag, host_name, invalid, path_style, request_timeout, signature, split_endpoint,
 };
 use super::sign::{self, RequestSigner, Target};
 use super::{azure, google};
+use crate::outgoing::Pools;
 use crate::progress::{self, SendMeter};
 use bytes::Bytes;
 use efc_common::source::{SourceKind, SourceSpec};
@@ -120,7 +121,7 @@ impl Display for StoreRequest<'_> {
 
 /// The connection pool, credentials and request settings for one bucket.
 pub(crate) struct BucketClient {
-    router: Router,
+    pools: Pools,
     /// The route through the endpoint.
     route: Route,
     /// `None` unless the store signs like S3 or OSS.
@@ -151,14 +152,14 @@ impl BucketClient {
         };
         check_bucket(&spec.bucket)?;
         let (scheme, service, path) = split_endpoint(&spec.endpoint);
-        let (router, mut path) = (Router::new(spec), Vec::from_iter(percent_decode_str(path)));
+        let (pools, mut path) = (Pools::new(spec), Vec::from_iter(percent_decode_str(path)));
         let host = if dialect == Dialect::Google {
-            router.host(scheme, service)?
+            pools.host(scheme, service)?
         } else if dialect == Dialect::Azure || path_style(spec, scheme, service)? {
             path.extend(format!("/{}", spec.bucket).bytes());
-            router.host(scheme, service)?
+            pools.host(scheme, service)?
         } else {
-            router.host(scheme, &format!("{}.{service}", spec.bucket))?
+            pools.host(scheme, &format!("{}.{service}", spec.bucket))?
         };
         let keys = Signer::new(credentials);
         let about =
@@ -166,7 +167,7 @@ impl BucketClient {
         let signer =
             spec.kind.is_like_s3().then(|| signature(spec, dialect, service)).transpose()?.map(RequestSigner::new);
         Ok(BucketClient {
-            router,
+            pools,
             route: Route { host, path: sign::encode_path(&path) + "/" },
             signer,
             keys,
@@ -256,7 +257,14 @@ impl BucketClient {
         for _ in 0..=REDIRECTS_MAX {
             let request = self.request(&route, call, held, &payload, md5.as_deref())?;
             let answer = self.transmit(&route, call, request).await?;
-            match self.router.redirect(&route, call.key, &answer)? {
+            match route.redirect(&self.pools, call.key, &answer)? {
+                // Unlike a signature, a token would let the other host act in our name.
+                Some(next) if held.is_some() && self.signer.is_none() && next.host.base != self.route.host.base => {
+                    let (endpoint, other) = (&self.about.endpoint, &next.host.base);
+                    return Err(invalid(format!(
+                        "{endpoint} redirects to {other}, which must not get its credentials: check endpoint="
+                    )));
+                }
                 Some(next) => route = Cow::Owned(next),
                 None => return Ok(answer),
             }

@@ -116,6 +116,12 @@ pub(super) fn keys(kind: SourceKind, env: &impl Env) -> Option<StaticKeys> {
     })
 }
 
+/// Returns the keys in this process's environment, if a server learns no secret from requests that
+/// use them. That holds for lasting keys of S3 and OSS, which only sign. A token is sent as it is.
+pub fn signing_keys_from_env(kind: SourceKind) -> Option<StaticKeys> {
+    keys(kind, &OsEnv).filter(|keys| kind.is_like_s3() && keys.token.expose().is_empty())
+}
+
 fn azure(env: &impl Env, (field, variables): AzureSetting) -> Option<String> {
     variables.iter().find_map(|name| variable(env, name)).or_else(|| {
         let fields = variable(env, "AZURE_STORAGE_CONNECTION_STRING")?;

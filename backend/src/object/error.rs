@@ -292,6 +292,9 @@ pub(crate) fn unreachable(
     cause: impl std::error::Error + Send + Sync + 'static,
     connecting: bool,
 ) -> Error {
+    if let Some(refusal) = crate::outgoing::refusal_in(&cause) {
+        return refusal;
+    }
     let endpoint = &about.endpoint;
     let mistake = match tls_error(&cause) {
         Some(rustls::Error::InvalidCertificate(_)) => Some(format!(

@@ -9,7 +9,7 @@
 //! This module does not retry transient errors, because a wrapper around the backend does.
 //! [`Backend::read`] yields bytes of exactly the requested version, or fails.
 //!
-//! - `client` sends signed requests, using `sign`, `body`, `route`, `proxy` and `credentials`.
+//! - `client` sends signed requests, using `sign`, `body`, `route` and `credentials`.
 //!   `error` translates failures.
 //! - `environment` reads the endpoint, region and keys from the user's environment.
 //! - `list` parses XML listings, and `directory` converts them to pages with POSIX names
@@ -23,7 +23,7 @@
 
 mod attributes;
 mod azure;
-mod body;
+pub(crate) mod body;
 mod change;
 mod client;
 pub(crate) mod copy;
@@ -42,12 +42,11 @@ mod listed;
 mod metadata;
 pub(crate) mod multipart;
 mod probe;
-mod proxy;
 mod put;
 mod read;
 mod rename;
 mod route;
-mod settings;
+pub(crate) mod settings;
 mod sign;
 mod subtree;
 mod version;
@@ -57,8 +56,7 @@ pub(crate) use azure::Blobs;
 pub use copy::by_parts as copy_by_parts;
 pub use credentials::{AssumedRole, Signer, WebIdentity};
 pub use directory::cursor_after;
-pub use environment::options_from_env;
-pub(crate) use route::{AFTER_BREAK, is_break};
+pub use environment::{options_from_env, signing_keys_from_env};
 pub use version::etag_of;
 
 use crate::objects::{is_forbidden, with_private_mode};

@@ -15,10 +15,10 @@
 
 use super::client::{Dialect, StoreRequest};
 use super::put::{Headers, if_match, map_condition_error};
-use super::route::{AFTER_BREAK, is_break};
 use super::version::Version;
 use super::{ObjectBackend, document};
 use crate::objects::{Condition, Metadata, NativeRename, ObjectLimits, UploadId};
+use crate::outgoing::{AFTER_BREAK, is_break};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result, Retry};
 use futures::future::{join_all, try_join_all};

@@ -1,17 +1,11 @@
 //! Turns the options of a source into the settings of its HTTP client.
 
 use super::client::Dialect;
-use super::proxy::{self, StoreConnector};
 use super::sign::Signature;
-use efc_common::source::{PEM_START, SourceKind, SourceSpec};
+use efc_common::source::{SourceKind, SourceSpec};
 use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result};
-use http::{HeaderName, HeaderValue, Uri};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::connect::HttpConnector;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use std::sync::Arc;
+use http::{HeaderName, HeaderValue};
 use std::time::Duration;
 
 /// The text before and after the region in the host names of other vendors' S3 endpoints.
@@ -27,12 +21,12 @@ const VENDORS: [(&str, &str); 9] = [
     ("", ".linodeobjects.com"),
 ];
 
-pub(super) fn invalid(message: String) -> Error {
+pub(crate) fn invalid(message: String) -> Error {
     Error::new(Kind::Invalid, message)
 }
 
 /// Returns the `timeout` option.
-pub(super) fn request_timeout(spec: &SourceSpec) -> Result<Duration> {
+pub(crate) fn request_timeout(spec: &SourceSpec) -> Result<Duration> {
     spec.option("timeout").map_or(Ok(Duration::from_secs(15)), parse_duration)
 }
 
@@ -81,7 +75,7 @@ pub(super) fn check_bucket(bucket: &str) -> Result<()> {
 
 /// Strips the scheme's default port, as HTTP clients do for the Host header that the signature
 /// covers.
-pub(super) fn without_default_port(host: &str, scheme: &str) -> String {
+pub(crate) fn without_default_port(host: &str, scheme: &str) -> String {
     let port = if scheme == "https" { ":443" } else { ":80" };
     host.strip_suffix(port).unwrap_or(host).to_string()
 }
@@ -168,44 +162,4 @@ pub(super) fn signature(spec: &SourceSpec, dialect: Dialect, service: &str) -> R
         (Dialect::S3, other) => Err(invalid(format!("sig={other} is not supported for s3://: use v4"))),
         (_, other) => Err(invalid(format!("sig={other} is unknown: use v4 or v1"))),
     }
-}
-
-/// Returns the connector for `store`, and the header that authenticates each request to a proxy.
-pub(super) fn connector(
-    spec: &SourceSpec,
-    store: &Uri,
-    timeout: Duration,
-) -> Result<(HttpsConnector<StoreConnector>, Option<HeaderValue>)> {
-    let mut http = HttpConnector::new();
-    http.set_nodelay(true);
-    http.set_keepalive(Some(Duration::from_secs(60)));
-    http.set_connect_timeout(Some(timeout));
-    http.enforce_http(false);
-    let mut extra = Vec::new();
-    if let Some(value) = spec.option("ca_file") {
-        let (path, certificates): (_, std::result::Result<Vec<_>, _>) = match value.starts_with(PEM_START) {
-            true => ("(sent by a mount)", CertificateDer::pem_slice_iter(value.as_bytes()).collect()),
-            false => (value, CertificateDer::pem_file_iter(value).and_then(Iterator::collect)),
-        };
-        extra = certificates.map_err(|e| invalid(format!("ca_file={path} cannot be read as PEM: {e}")))?;
-        if extra.is_empty() {
-            return Err(invalid(format!("ca_file={path} contains no certificate")));
-        }
-    }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .map_err(|e| invalid("TLS cannot be set up".into()).caused_by(e))?;
-    let config = if store.scheme_str() == Some("https") {
-        let verifier = rustls_platform_verifier::Verifier::new_with_extra_roots(extra, provider).map_err(|e| {
-            invalid("no certificate authorities on this machine: install ca-certificates, or set ca_file=".into())
-                .caused_by(e)
-        })?;
-        config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
-    } else {
-        // Plain http never uses this configuration.
-        config.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth()
-    };
-    let (way, auth) = StoreConnector::to(store, http, &proxy::from_env())?;
-    Ok((HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().wrap_connector(way), auth))
 }

@@ -170,3 +170,34 @@ fn the_real_hub_can_be_mounted() -> Result<()> {
     }
     Ok(())
 }
+
+/// The test's server is the proxy too, so no request leaves this host.
+#[test]
+fn a_redirect_leads_neither_to_the_hosts_services_nor_away_with_a_token() -> Result<()> {
+    static REACHED: AtomicU64 = AtomicU64::new(0);
+    // The endpoint's path names the host to which it redirects.
+    let redirect = async |request: Request| {
+        let path = request.uri().path().strip_prefix("/to/").and_then(|path| path.split_once('/'));
+        let Some((host, rest)) = path else {
+            REACHED.fetch_add(1, Relaxed);
+            return StatusCode::FORBIDDEN.into_response();
+        };
+        let host = host.replace("%3A", ":").replace("%5B", "[").replace("%5D", "]");
+        Redirect::temporary(&format!("http://{host}/{rest}")).into_response()
+    };
+    let (_server, url) = serve(Router::new().fallback(redirect))?;
+    let env = [("http_proxy", &*url), ("HTTP_PROXY", &url), ("no_proxy", ""), ("NO_PROXY", "")];
+    let env = [&env[..], &[("GOOGLE_OAUTH_ACCESS_TOKEN", "t"), ("AZURE_STORAGE_SAS_TOKEN", "sig=t")]].concat();
+    let hosts = ["169.254.169.254", "%5B::ffff:a9fe:a9fe%5D", "metadata.google.internal", &url["http://".len()..]];
+    let guarded = hosts.iter().flat_map(|host| ["hf://a/b", "s3://b"].map(|source| (source, *host, "anonymous")));
+    let mut followed = Vec::new();
+    for (source, host, secret) in guarded.chain([("gs://b", "192.0.2.2", "env"), ("az://b", "192.0.2.2", "env")]) {
+        let options = format!("endpoint=http://192.0.2.1/to/{host},secret={secret},retry_timeout=5s");
+        let refusal = format!("{:#}", Mount::start(source, &[&options], &env).err().expect("no store"));
+        if REACHED.swap(0, Relaxed) > 0 || !refusal.contains("check endpoint=") {
+            followed.push(format!("{source} to {host}: {refusal}"));
+        }
+    }
+    assert!(followed.is_empty(), "{followed:#?}");
+    Ok(())
+}

@@ -40,7 +40,7 @@ impl WebIdentity {
     /// # Errors
     /// Fails if the service refuses the token or does not answer. The error never quotes the token.
     pub async fn assume(&self) -> Result<AssumedRole> {
-        let context = context(OsEnv)?.with_file_read(Token(self.token.clone()));
+        let context = context(OsEnv).with_file_read(Token(self.token.clone()));
         let (role, session, none) = (self.role.clone(), self.session.clone(), "the token service returned no keys");
         let held = match &self.provider {
             Some(provider) => {

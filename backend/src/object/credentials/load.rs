@@ -11,6 +11,7 @@
 use super::LoadedKeys;
 use super::token::TokenChain;
 use crate::object::environment::FileReader;
+use crate::outgoing::IdentityClient;
 use bytes::Bytes;
 use efc_common::source::{Secret, SecretRef, SourceKind, StaticKeys};
 use efc_common::{Error, Kind, Result, Retry};
@@ -23,8 +24,8 @@ use serde::Deserialize;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::sync::Arc;
+use std::time::SystemTime;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The maximum number of bytes read from a secret file or a program's output.
@@ -32,8 +33,6 @@ const SECRET_BYTES_MAX: u64 = 64 << 10;
 /// The maximum number of stderr characters quoted in an error. Stdout contains the secret and is
 /// never quoted.
 const QUOTE_CHARS: usize = 300;
-/// The timeout for one request to a metadata service or STS.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(8);
 /// The accepted file names for the id, secret and token in a secret directory. Fluid and the
 /// Alibaba Cloud CSI driver use the first set.
 const FILE_SETS: [[&str; 3]; 2] =
@@ -74,22 +73,22 @@ impl Loader {
             (SecretRef::Role(name), SourceKind::Oss) => {
                 let provider = EcsRamRoleCredentialProvider::new();
                 let provider = if name.is_empty() { provider } else { provider.with_role_name(name) };
-                Loader::EcsRole(provider, context(env)?)
+                Loader::EcsRole(provider, context(env))
             }
-            (SecretRef::Role(_), _) => Loader::AwsRole(IMDSv2CredentialProvider::new(), context(env)?),
+            (SecretRef::Role(_), _) => Loader::AwsRole(IMDSv2CredentialProvider::new(), context(env)),
             (SecretRef::Oidc, SourceKind::Oss) => {
-                Loader::RamOidc(AssumeRoleWithOidcCredentialProvider::new(), context(env)?)
+                Loader::RamOidc(AssumeRoleWithOidcCredentialProvider::new(), context(env))
             }
-            (SecretRef::Oidc, _) => Loader::AwsOidc(AssumeRoleWithWebIdentityCredentialProvider::new(), context(env)?),
+            (SecretRef::Oidc, _) => Loader::AwsOidc(AssumeRoleWithWebIdentityCredentialProvider::new(), context(env)),
             // The caller has already checked the environment variables that hold access keys. Skip
             // them here, because reqsign would accept empty values.
             (SecretRef::Env, SourceKind::Oss) => {
                 let provider = reqsign_aliyun_oss::DefaultCredentialProvider::builder().no_env().build();
-                Loader::OssEnv(provider, context(env)?)
+                Loader::OssEnv(provider, context(env))
             }
             (SecretRef::Env, _) => {
                 let provider = reqsign_aws_v4::DefaultCredentialProvider::builder().no_env().build();
-                Loader::AwsEnv(Box::new(provider), context(env)?)
+                Loader::AwsEnv(Box::new(provider), context(env))
             }
             (other, _) => return Err(Error::new(Kind::Invalid, format!("credentials `{other}` cannot be fetched"))),
         })
@@ -153,33 +152,17 @@ async fn blocking<T: Send + 'static>(read: impl FnOnce() -> Result<T> + Send + '
 }
 
 /// Builds the context through which reqsign accesses files, commands, the environment and HTTP.
-pub(super) fn context(env: impl Env + Clone) -> Result<Context> {
-    let send = Sender {
-        // Metadata services are local and use plain http, so they must bypass any proxy.
-        plain: ReqwestHttpSend::new(client(|builder| builder.no_proxy().tls_certs_only([]))?),
-        https: OnceLock::new(),
-        aws_sts: env.var("AWS_ENDPOINT_URL_STS").filter(|u| !u.is_empty()),
-    };
+pub(super) fn context(env: impl Env + Clone) -> Context {
+    let aws_sts = env.var("AWS_ENDPOINT_URL_STS").filter(|u| !u.is_empty());
     let context = Context::new().with_file_read(FileReader).with_command_execute(Commands);
-    Ok(context.with_env(env).with_http_send(send))
-}
-
-fn client(how: impl FnOnce(reqwest::ClientBuilder) -> reqwest::ClientBuilder) -> Result<reqwest::Client> {
-    let builder = reqwest::Client::builder().connect_timeout(HTTP_TIMEOUT / 4).timeout(HTTP_TIMEOUT);
-    how(builder).build().map_err(|e| {
-        Error::new(Kind::Invalid, "TLS cannot be set up: are certificate authorities installed (ca-certificates)?")
-            .caused_by(e)
-    })
+    context.with_env(env).with_http_send(Sender { client: IdentityClient::default(), aws_sts })
 }
 
 /// The HTTP client for reqsign. It also applies `AWS_ENDPOINT_URL_STS`, which reqsign's provider
 /// ignores.
 #[derive(Debug)]
 struct Sender {
-    plain: ReqwestHttpSend,
-    /// The https client, which is created on first use. It verifies certificates and uses the
-    /// environment's proxies.
-    https: OnceLock<ReqwestHttpSend>,
+    client: IdentityClient,
     aws_sts: Option<String>,
 }
 
@@ -202,18 +185,8 @@ impl Sender {
             let url = format!("{}/", url.trim_end_matches('/')).parse();
             *request.uri_mut() = url.map_err(|e| invalid("AWS_ENDPOINT_URL_STS is not a valid URL").with_source(e))?;
         }
-        if request.uri().scheme_str() == Some("http") {
-            return self.plain.http_send(request).await;
-        }
-        if self.https.get().is_none() {
-            let https = client(|builder| builder).map_err(|e| invalid(e.message()).with_source(e))?;
-            // A concurrent request may have set it first. Either client works.
-            let _ = self.https.set(ReqwestHttpSend::new(https));
-        }
-        match &self.https.get() {
-            Some(https) => https.http_send(request).await,
-            None => Err(invalid("no client")),
-        }
+        let client = self.client.to(request.uri()).map_err(|e| invalid(e.message()).with_source(e))?;
+        ReqwestHttpSend::new(client.clone()).http_send(request).await
     }
 }
 

@@ -4,12 +4,13 @@
 //! [`StaticKeys`], whose id tells its kind: [`BEARER`], [`SAS`], or the account of an Azure key.
 
 use super::LoadedKeys;
+use crate::outgoing::token_builders;
 use efc_common::source::{Secret, SourceKind, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use http::HeaderValue;
 use object_store::RetryConfig;
-use object_store::azure::{AzureCredential, AzureCredentialProvider, MicrosoftAzureBuilder};
-use object_store::gcp::{GcpCredentialProvider, GoogleCloudStorageBuilder};
+use object_store::azure::{AzureCredential, AzureCredentialProvider};
+use object_store::gcp::GcpCredentialProvider;
 use std::time::{Duration, SystemTime};
 
 /// The id of an OAuth access token, or of a token of the Hub.
@@ -43,13 +44,14 @@ impl TokenChain {
     pub(super) fn new(kind: SourceKind) -> Result<TokenChain> {
         // The stores that are built here send no request, so their names do not matter.
         let retry = RetryConfig { max_retries: 1, ..RetryConfig::default() };
+        let (azure, google) = token_builders();
         let chain = match kind {
             SourceKind::Azure => {
-                let store = MicrosoftAzureBuilder::from_env().with_account("efc").with_container_name("efc");
+                let store = azure.with_account("efc").with_container_name("efc");
                 store.with_retry(retry).build().map(|store| TokenChain::Azure(store.credentials().clone()))
             }
             SourceKind::Google => {
-                let store = GoogleCloudStorageBuilder::from_env().with_bucket_name("efc");
+                let store = google.with_bucket_name("efc");
                 store.with_retry(retry).build().map(|store| TokenChain::Google(store.credentials().clone()))
             }
             _ => return Err(Error::new(Kind::Invalid, "the Hub has no roles; set HF_TOKEN, or use secret=dir:/path")),

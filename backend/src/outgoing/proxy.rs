@@ -4,35 +4,35 @@
 //! For an http store, requests go to the proxy with an absolute URL. For an https store, the proxy
 //! only tunnels bytes (CONNECT). Loopback addresses always bypass the proxy.
 
+use super::guard::{BoxError, Guard};
 use crate::progress::SendMeter;
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Uri};
 use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper_util::client::legacy::connect::dns::{GaiResolver, Name};
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
+use std::convert::Infallible;
+use std::future::{Ready, ready};
 use std::io::IoSlice;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::net::TcpStream;
 use tower_service::Service;
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-/// Opens connections to one store.
+/// Opens connections to one store, after the guard has checked its address.
 #[derive(Clone)]
-pub(super) enum StoreConnector {
-    /// Connects directly to the store.
-    Direct(HttpConnector),
-    /// Connects to a proxy that forwards HTTP requests.
-    Proxy(HttpConnector, Uri),
-    /// Connects through a proxy's CONNECT tunnel.
-    Tunnel(Tunnel<HttpConnector>),
+pub(crate) struct StoreConnector {
+    guard: Arc<Guard>,
+    timeout: Duration,
+    proxy: Option<Intercept>,
 }
 
 /// Reads the proxy settings from the environment.
@@ -50,13 +50,14 @@ impl StoreConnector {
     /// Returns [`Kind::Invalid`] if the proxy does not use plain HTTP.
     pub(super) fn to(
         store: &Uri,
-        http: HttpConnector,
+        guard: Arc<Guard>,
+        timeout: Duration,
         proxies: &Matcher,
     ) -> Result<(StoreConnector, Option<HeaderValue>)> {
         let host = store.host().unwrap_or_default().trim_matches(['[', ']']);
         let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let Some(proxy) = proxies.intercept(store).filter(|_| !is_loopback) else {
-            return Ok((StoreConnector::Direct(http), None));
+            return Ok((StoreConnector { guard, timeout, proxy: None }, None));
         };
         if proxy.uri().scheme_str() != Some("http") {
             let text = format!(
@@ -67,38 +68,58 @@ impl StoreConnector {
             return Err(Error::new(Kind::Invalid, text));
         }
         tracing::debug!(proxy = %proxy.uri(), %store, "the store is reached through a proxy");
-        let auth = proxy.basic_auth().cloned();
-        if store.scheme_str() == Some("http") {
-            return Ok((StoreConnector::Proxy(http, proxy.uri().clone()), auth));
-        }
-        Ok((StoreConnector::Tunnel(tunnel(http, &proxy)), None))
+        let auth = proxy.basic_auth().filter(|_| store.scheme_str() == Some("http")).cloned();
+        Ok((StoreConnector { guard, timeout, proxy: Some(proxy) }, auth))
+    }
+
+    async fn connect(self, store: Uri) -> std::result::Result<StoreConnection, BoxError> {
+        let host = store.host().unwrap_or_default();
+        let (io, is_proxied) = match &self.proxy {
+            None => {
+                let allowed = Resolved(self.guard.resolve(host).await?);
+                (self.tcp(allowed).call(store).await?, false)
+            }
+            Some(proxy) => {
+                self.guard.check_proxied(host).await?;
+                let mut tcp = self.tcp(GaiResolver::new());
+                if store.scheme_str() == Some("http") {
+                    (tcp.call(proxy.uri().clone()).await?, true)
+                } else {
+                    let tunnel = Tunnel::new(proxy.uri().clone(), tcp);
+                    let mut tunnel = proxy.basic_auth().cloned().into_iter().fold(tunnel, Tunnel::with_auth);
+                    (tunnel.call(store).await?, false)
+                }
+            }
+        };
+        Ok(StoreConnection { meter: SendMeter::new(io.inner()), io, is_proxied })
+    }
+
+    fn tcp<R>(&self, resolver: R) -> HttpConnector<R> {
+        #[cfg_attr(not(test), expect(clippy::disallowed_methods, reason = "`connect` has asked the guard"))]
+        let mut tcp = HttpConnector::new_with_resolver(resolver);
+        tcp.set_nodelay(true);
+        tcp.set_keepalive(Some(Duration::from_secs(60)));
+        tcp.set_connect_timeout(Some(self.timeout));
+        tcp.enforce_http(false);
+        tcp
     }
 }
 
-fn tunnel(http: HttpConnector, proxy: &Intercept) -> Tunnel<HttpConnector> {
-    let tunnel = Tunnel::new(proxy.uri().clone(), http);
-    match proxy.basic_auth() {
-        Some(auth) => tunnel.with_auth(auth.clone()),
-        None => tunnel,
+/// A resolver that returns addresses which are already known.
+#[derive(Clone)]
+struct Resolved(Vec<SocketAddr>);
+
+impl Service<Name> for Resolved {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = Infallible;
+    type Future = Ready<std::result::Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
     }
-}
 
-/// The addresses at which clouds hand out the credentials of a machine or a container.
-const METADATA_SERVICES: [IpAddr; 6] = [
-    IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254)),
-    IpAddr::V4(Ipv4Addr::new(169, 254, 170, 2)),
-    IpAddr::V4(Ipv4Addr::new(169, 254, 170, 23)),
-    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
-    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
-    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
-];
-
-/// Stops a caller from reading a worker's credentials as if they were an object. The check uses the
-/// connected address, because the caller also chooses the host name.
-fn refuse_metadata_service(io: TokioIo<TcpStream>) -> std::result::Result<TokioIo<TcpStream>, BoxError> {
-    match io.inner().peer_addr()?.ip().to_canonical() {
-        ip if METADATA_SERVICES.contains(&ip) => Err(format!("{ip} is a metadata service; check endpoint=").into()),
-        _ => Ok(io),
+    fn call(&mut self, _: Name) -> Self::Future {
+        ready(Ok(self.0.clone().into_iter()))
     }
 }
 
@@ -107,32 +128,18 @@ impl Service<Uri> for StoreConnector {
     type Error = BoxError;
     type Future = BoxFuture<'static, std::result::Result<StoreConnection, BoxError>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<std::result::Result<(), BoxError>> {
-        match self {
-            StoreConnector::Direct(http) | StoreConnector::Proxy(http, _) => http.poll_ready(cx).map_err(Into::into),
-            StoreConnector::Tunnel(tunnel) => tunnel.poll_ready(cx).map_err(Into::into),
-        }
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, store: Uri) -> Self::Future {
-        let connection = |is_proxied| {
-            move |io: TokioIo<TcpStream>| StoreConnection { meter: SendMeter::new(io.inner()), io, is_proxied }
-        };
-        match self {
-            StoreConnector::Direct(http) => {
-                http.call(store).map(move |c| refuse_metadata_service(c?).map(connection(false))).boxed()
-            }
-            StoreConnector::Proxy(http, proxy) => {
-                http.call(proxy.clone()).map(move |c| Ok(c.map(connection(true))?)).boxed()
-            }
-            StoreConnector::Tunnel(tunnel) => tunnel.call(store).map(move |c| Ok(c.map(connection(false))?)).boxed(),
-        }
+        self.clone().connect(store).boxed()
     }
 }
 
 /// A connection that tells hyper whether it leads to a forwarding proxy, which needs absolute URLs.
 /// It also passes a weak reference to its meter to each request.
-pub(super) struct StoreConnection {
+pub(crate) struct StoreConnection {
     meter: Arc<SendMeter>,
     io: TokioIo<TcpStream>,
     is_proxied: bool,
@@ -186,7 +193,7 @@ mod tests {
 
     fn connector_for(store: &str) -> Result<(StoreConnector, Option<HeaderValue>)> {
         let proxies = Matcher::builder().http("http://me:secret@proxy:3128").https("proxy:3129").no("10.0.0.0/8,.near");
-        StoreConnector::to(&store.parse().expect("a store"), HttpConnector::new(), &proxies.build())
+        StoreConnector::to(&store.parse().expect("a store"), Arc::default(), Duration::ZERO, &proxies.build())
     }
 
     #[test]
@@ -194,12 +201,13 @@ mod tests {
         for near in
             ["http://10.1.2.3:9000", "https://s3.near", "http://localhost:9000", "http://127.0.0.1", "http://[::1]:1"]
         {
-            assert!(matches!(connector_for(near), Ok((StoreConnector::Direct(_), None))), "{near}");
+            assert!(matches!(connector_for(near), Ok((StoreConnector { proxy: None, .. }, None))), "{near}");
         }
-        assert!(matches!(connector_for("http://s3.far"), Ok((StoreConnector::Proxy(..), Some(_)))));
-        assert!(matches!(connector_for("https://s3.far"), Ok((StoreConnector::Tunnel(_), None))));
+        assert!(matches!(connector_for("http://s3.far"), Ok((StoreConnector { proxy: Some(_), .. }, Some(_)))));
+        assert!(matches!(connector_for("https://s3.far"), Ok((StoreConnector { proxy: Some(_), .. }, None))));
         let socks = Matcher::builder().all("socks5://proxy:1080").build();
-        let refused = StoreConnector::to(&"http://s3.far".parse().expect("a store"), HttpConnector::new(), &socks);
+        let refused =
+            StoreConnector::to(&"http://s3.far".parse().expect("a store"), Arc::default(), Duration::ZERO, &socks);
         assert!(refused.is_err_and(|e| e.is(Kind::Invalid) && e.message().contains("socks5://proxy:1080")));
     }
 }

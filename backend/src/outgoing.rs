@@ -1,0 +1,20 @@
+//! Creates every HTTP client of EFC. `clippy.toml` forbids creating one anywhere else.
+//!
+//! There are two kinds, which differ in who chooses the address:
+//!
+//! - A source names its endpoint, and that server names further addresses in redirects. Neither is
+//!   trusted. `Pools` opens these connections, and `Guard` checks each address first. They carry
+//!   only the keys of the source.
+//! - This process's own environment names the services that prove its identity: a metadata service,
+//!   a token service or the Kubernetes API. [`own_client`] talks to those. It must never get an
+//!   address from a source, a volume or a peer.
+
+mod guard;
+mod own;
+mod pool;
+mod proxy;
+
+pub(crate) use guard::refusal_in;
+pub use own::own_client;
+pub(crate) use own::{IdentityClient, token_builders};
+pub(crate) use pool::{AFTER_BREAK, Host, Pools, is_break};
