@@ -118,6 +118,7 @@ impl Publication<'_> {
         let mut volume = VolumeSpec::new(&self.request.volume_context, self.capability)?;
         if self.pod.has_inline_volume() {
             volume.check_inline()?;
+            volume.withhold_node_identity();
             // A pod that mounts a dataset read-only needs only permission to read it. The mount
             // itself must then be read-only too, so that nothing can write on the pod's behalf.
             if self.request.readonly && volume.dataset().is_some() {
@@ -160,7 +161,8 @@ impl Publication<'_> {
             if let Err(e) = unpublish(target) {
                 warn!(target = %target.display(), error = %e, "cannot clean up a volume that failed to mount");
             }
-            if credential.is_some() || e.reason() != Some(Reason::NoCredentials) {
+            let is_refused = self.pod.has_inline_volume() && volume.takes_key() && e.is(Kind::PermissionDenied);
+            if credential.is_some() || !(is_refused || e.reason() == Some(Reason::NoCredentials)) {
                 return Err(e);
             }
             let text = "the volume has no access key: name a Secret that has one in its nodePublishSecretRef, or a \

@@ -3,6 +3,7 @@
 use crate::alibaba::{Translated, translated};
 use crate::attributes::{ATTRIBUTES, flag, mount_options_in};
 use crate::identity::CloudRole;
+use efc_backend::object::signing_keys_from_env;
 use efc_common::snapshot::AUTO;
 use efc_common::source::{SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of, snapshot_of};
 use efc_common::{Error, Kind, Result};
@@ -112,8 +113,8 @@ impl VolumeSpec {
     /// Checks the restrictions on an inline volume, which is declared in the pod itself.
     ///
     /// Anyone who can create pods can declare an inline volume, but the mount runs as root on the
-    /// node. The volume must therefore not name the node's files or programs. Nor may it name
-    /// masters, because they decide what is mounted.
+    /// node. The volume must therefore not name the node's files, programs or roles. Nor may it
+    /// name masters, because they decide what is mounted.
     ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`] with the name of the forbidden source or option.
@@ -126,14 +127,30 @@ impl VolumeSpec {
             return refused("a source on the node (file://, fluid://) or of an unknown kind");
         }
         for (name, value) in options::split(&self.options) {
-            let secret = value.as_deref().unwrap_or_default();
-            let is_privileged = PRIVILEGED_OPTIONS.contains(&name.as_str())
-                || name == "secret" && ["dir:", "files:", "process:"].iter().any(|kind| secret.starts_with(kind));
-            if is_privileged {
+            let is_own_secret = || match value.as_deref().unwrap_or_default().parse() {
+                Ok(SecretRef::Anonymous | SecretRef::Env) => true,
+                // A sidecar has the identity of its pod.
+                Ok(SecretRef::Role(_) | SecretRef::Oidc) => self.by_sidecar,
+                _ => false,
+            };
+            if PRIVILEGED_OPTIONS.contains(&name.as_str()) || name == "secret" && !is_own_secret() {
                 return refused(&format!("option `{name}`"));
             }
         }
         Ok(())
+    }
+
+    /// Keeps the node's identity from the mount of an inline volume, whose author chooses the
+    /// server. The mount then has the key that the driver gives it, or none.
+    ///
+    /// An administrator has chosen the servers of a dataset, and a sidecar runs inside the pod.
+    pub(crate) fn withhold_node_identity(&mut self) {
+        let Some(kind) = kind_of(&self.source).filter(|kind| kind.takes_keys() && !self.by_sidecar) else { return };
+        if !options::split(&self.options).contains(&("secret".into(), Some(SecretRef::Anonymous.to_string()))) {
+            let lent = || signing_keys_from_env(kind).map(|keys| format!("{}:{}\n", keys.id, keys.secret.expose()));
+            self.key = self.key.take().or_else(lent);
+        }
+        self.options.push(format!("secret={}", SecretRef::Anonymous));
     }
 
     /// Returns the name of the dataset, if the source is a dataset or a part of one.
@@ -186,8 +203,9 @@ pub(crate) fn key_in(secrets: &HashMap<String, String>) -> Result<Option<String>
 
 /// Configures `spec` to use the access key from a Secret, if there is one.
 pub(crate) fn with_key(spec: SourceSpec, key: Option<&str>) -> (SourceSpec, Option<StaticKeys>) {
-    match key.and_then(StaticKeys::parse) {
-        Some(keys) => (SourceSpec { secret: SecretRef::Keys, ..spec }, Some(keys)),
+    match key {
+        // A malformed key must fail, and not fall back to the identity of this process.
+        Some(key) => (SourceSpec { secret: SecretRef::Keys, ..spec }, StaticKeys::parse(key)),
         None => (spec, None),
     }
 }
@@ -269,13 +287,15 @@ mod tests {
             ("s3://b", "passwd_file=/run/efc/keys/k"),
             ("s3://b", "secret=process:/bin/sh"),
             ("s3://b", "secret=dir:/etc"),
+            ("s3://b", "secret=role:reader"),
+            ("oss://b", "secret=oidc"),
             ("dataset://d", "rw,master=elsewhere:7480"),
             ("s3://b", "sidecar=/tmp/s"),
             ("dataset://d", "pki=/etc/efc/pki"),
         ] {
             assert!(check(source, options).is_err_and(|e| e.is(Kind::PermissionDenied)), "{source} {options}");
         }
-        check("s3://b", "secret=role:reader,readahead=8MiB").expect("options that do not refer to the node");
+        check("s3://b", "secret=anonymous,readahead=8MiB").expect("options that do not refer to the node");
     }
 
     #[test]
@@ -287,12 +307,19 @@ mod tests {
         assert_eq!(key(&temporary).as_deref(), Some("a:s:t\n"));
     }
 
+    #[test]
+    fn a_malformed_key_does_not_select_the_identity_of_the_driver() {
+        let spec = SourceSpec::parse("gs://b", Default::default(), SecretRef::Env).expect("a source");
+        let (spec, keys) = with_key(spec, Some("::secret\n"));
+        assert_eq!((spec.secret, keys), (SecretRef::Keys, None));
+    }
+
     /// The author of a pod chooses the attributes of an inline volume, and with them its source and
     /// its mount options.
     #[test]
     fn fuzz_volumes_and_options() {
         let seeds = [
-            "source s3://b/p\noptions rw,consistency=ttl=5,memory=1.5GiB,secret=role:r,endpoint=http://h:1\nrecord a\\,b",
+            "source s3://b/p\noptions rw,consistency=ttl=5,memory=1.5GiB,secret=env,endpoint=http://h:1\nrecord a\\,b",
             "source dataset://d@v1/a\nsubpath a/b\nwriteback true\nreadTimeout 5s\nroleArn arn:a",
             "bucket b\nurl oss-cn-a.aliyuncs.com\notherOpts -o uid=1,ro -oumask=022\nresourceLimit 4c8g",
             "server h:/e\noptions soft,timeo=5,nconnect=2\nvers 4.1",
@@ -303,13 +330,16 @@ mod tests {
             let text = String::from_utf8_lossy(bytes);
             let attributes = texts(&Vec::from_iter(text.lines().filter_map(|line| line.split_once(' '))));
             let inline = VolumeSpec::new(&attributes, &capability).ok().filter(|spec| spec.check_inline().is_ok());
-            let Some(VolumeSpec { source, options, .. }) = inline else { return };
+            let Some(mut inline) = inline else { return };
+            inline.withhold_node_identity();
+            let VolumeSpec { source, options, by_sidecar, .. } = inline;
             // The options are spelt out again on their way to the mount.
             let options = options::with_absolute_paths(&options).expect("options");
-            let Ok(parsed) = options::MountOptions::parse(&[options.join(",")], (0, 0)) else { return };
+            let Ok(parsed) = options::MountOptions::parse(&options, (0, 0)) else { return };
             assert!(parsed.masters.is_empty() && parsed.staging.is_none() && parsed.index.is_none() && !parsed.erofs);
             assert!(parsed.secret.is_recordable() && !matches!(parsed.secret, SecretRef::Dir(_)));
-            _ = SourceSpec::parse(&source, parsed.source, parsed.secret);
+            let spec = SourceSpec::parse(&source, parsed.source, parsed.secret);
+            assert!(by_sidecar || !spec.is_ok_and(|spec| spec.needs_keys()));
         });
     }
 }

@@ -7,6 +7,7 @@ mod controller;
 mod credentials;
 mod identity;
 mod inject;
+mod isolation;
 mod kubelet;
 mod restarts;
 mod sidecar;

@@ -1,0 +1,62 @@
+//! Tests that a pod does not get the rights of its node, nor a user of the node those of a pod.
+
+use super::kubelet::PersistentVolume;
+use super::rig;
+use axum::Router;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::routing::get;
+use serde_json::json;
+use std::sync::{Arc, Mutex};
+use tonic::Code;
+
+const TOKEN: &str = "token-of-the-node";
+
+/// Serves a metadata service, and a store that refuses everything. Returns the address and the
+/// requests that the store has seen.
+async fn serve_metadata_and_store() -> (String, Arc<Mutex<String>>) {
+    let token = json!({"access_token": TOKEN, "expires_in": 3600, "expires_on": "4000000000"}).to_string();
+    let seen = Arc::new(Mutex::new(String::new()));
+    let log = seen.clone();
+    let store = async move |request: Request| {
+        *log.lock().expect("lock") += &format!("{} {:?}\n", request.uri(), request.headers());
+        StatusCode::FORBIDDEN
+    };
+    let app = Router::new().route("/computeMetadata/{*rest}", get(token.clone())).route("/msi", get(token));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
+    let address = listener.local_addr().expect("address").to_string();
+    tokio::spawn(axum::serve(listener, app.fallback(store)).into_future());
+    (address, seen)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_inline_volume_never_sends_a_token_of_its_node() {
+    let ((_cluster, _data, mut kubelet, _), (address, seen)) = (rig().await, serve_metadata_and_store().await);
+    let keys = "AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN OSS_ACCESS_KEY_ID OSS_ACCESS_KEY_SECRET \
+        OSS_SESSION_TOKEN HF_TOKEN";
+    kubelet.driver_env = Vec::from_iter(keys.split_whitespace().map(|name| (name, TOKEN.into())));
+    kubelet.driver_env.push(("GCE_METADATA_HOST", address.clone()));
+    kubelet.driver_env.push(("IDENTITY_ENDPOINT", format!("http://{address}/msi")));
+    kubelet.replace_driver().expect("driver");
+    // The first call may still use the connection to the previous driver.
+    let _ = kubelet.identity.probe(efc_proto::csi::ProbeRequest {}).await;
+
+    let mut leaks = Vec::new();
+    for (source, more) in [("gs://b", ""), ("az://b", ""), ("hf://a/b", ""), ("s3://b", ""), ("oss://b", "sig=v1")] {
+        let mut volume = PersistentVolume::new("v", source);
+        // A PersistentVolume comes from an administrator, who may lend the node's identity.
+        for (is_inline, secret) in [(false, ""), (true, ""), (true, "secret=env"), (true, "secret=role")] {
+            volume.attributes.insert("options".into(), format!("ro,endpoint=http://{address},{more},{secret}"));
+            volume.attributes.insert("csi.storage.k8s.io/ephemeral".into(), is_inline.to_string());
+            let refusal = kubelet.publish(&volume, "p", true).await.expect_err("the store refuses");
+            let requests = std::mem::take(&mut *seen.lock().expect("lock"));
+            if requests.contains(TOKEN) == is_inline {
+                leaks.push(format!("{source}, inline: {is_inline}, {secret}: {requests}"));
+            } else if leaks.is_empty() && is_inline {
+                let cure = if secret == "secret=role" { "use a PersistentVolume" } else { "name a Secret" };
+                assert!(refusal.code() == Code::PermissionDenied && refusal.message().contains(cure), "{refusal}");
+            }
+        }
+    }
+    assert!(leaks.is_empty(), "{leaks:#?}");
+}
