@@ -7,7 +7,7 @@
 //! A request is one line of JSON with a bounded length, and the reply is usually one line too. A
 //! command that reports progress sends several lines, the last of which contains `done` or `error`.
 
-use crate::dirs::run_dir;
+use crate::dirs::{run_dir, shared_mounts};
 use crate::kernel::Mount;
 use efc_common::id::{ContentId, hex};
 use efc_common::task::TaskGroup;
@@ -143,7 +143,7 @@ pub trait Handler: Send + Sync + 'static {
 /// one (see [`crate::shared`]).
 pub(crate) fn shared_dir_of(mountpoint: &Path) -> Option<&Path> {
     let dir = mountpoint.parent()?;
-    (mountpoint.file_name()? == "mnt" && dir.parent()? == run_dir().join("shared")).then_some(dir)
+    (mountpoint.file_name()? == "mnt" && dir.parent()? == shared_mounts()).then_some(dir)
 }
 
 /// Returns the control socket of `mountpoint`, which must be absolute and free of symbolic links.

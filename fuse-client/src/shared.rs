@@ -13,8 +13,12 @@
 //! KEY is a hash of the source and its options, so different options get different mounts. The
 //! supervisor (the process that keeps a mount alive) unmounts a shared mount shortly after its last
 //! bind mount is removed.
+//!
+//! Only root may enter `shared`. A mount there shows the whole source with its user's keys, and is
+//! writable even if the bind mounts are not.
 
 use crate::control::{self, Request};
+use crate::dirs::{create_private, shared_mounts};
 use crate::kernel::{Mount, VIEW, mount_erofs, mounted_at};
 use crate::options::MountOptions;
 use efc_common::id::{ContentId, hex};
@@ -53,7 +57,7 @@ impl SharedMountDir {
     pub fn for_source(source: &str, options: &[String]) -> SharedMountDir {
         let parts: Vec<&[u8]> =
             [source].into_iter().chain(options.iter().map(String::as_str)).map(str::as_bytes).collect();
-        SharedMountDir { dir: crate::dirs::run_dir().join("shared").join(hex(&ContentId::of(&parts).0[..8])) }
+        SharedMountDir { dir: shared_mounts().join(hex(&ContentId::of(&parts).0[..8])) }
     }
 
     /// Returns the directory that contains `mountpoint`, if that is the private mount point of a
@@ -123,6 +127,7 @@ impl SharedMountDir {
     fn lock(&self, name: &str, how: FlockArg) -> Result<Option<Flock<File>>> {
         let path = self.dir.join(name);
         let with = |e: std::io::Error| Error::from(e).with("path", path.display());
+        create_private(&shared_mounts())?;
         loop {
             fs_err::create_dir_all(&self.dir)?;
             let file = match fs_err::File::create(&path) {

@@ -23,7 +23,7 @@ use efc_backend::object::{AssumedRole, options_from_env};
 use efc_common::error::Context;
 use efc_common::id::{ContentId, hex};
 use efc_common::{Error, Kind, Result};
-use efc_fuse::dirs::run_dir;
+use efc_fuse::dirs::{create_private, run_dir};
 use efc_fuse::options::{MountOptions, all_but, split};
 use efc_fuse::resolve::resolve_single;
 use fs_err as fs;
@@ -216,6 +216,7 @@ fn read(path: &Path) -> Option<String> {
 /// Replaces a file atomically, because a mount may be reading it.
 fn write(path: &Path, text: &str) -> Result<()> {
     let replace = || {
+        create_private(&top())?;
         path.parent().map(fs::create_dir_all).transpose()?;
         let mut fresh = tempfile::NamedTempFile::new_in(top())?;
         fresh.write_all(text.as_bytes())?;

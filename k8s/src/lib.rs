@@ -178,6 +178,7 @@ fn socket_of(endpoint: &str) -> PathBuf {
 }
 
 async fn serve_node(args: NodeArgs) -> Result<()> {
+    efc_fuse::dirs::close_to_other_users()?;
     let endpoint = socket_of(&args.endpoint);
     let registration = args.registration.clone();
     let secret = args.trust.pki.as_deref().map(certificate::copy).transpose()?;

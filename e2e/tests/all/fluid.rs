@@ -562,6 +562,8 @@ fn applications_survive_restarts_of_the_client_container() {
     // The session must show the target path, because a runtime's clients find each other by it.
     let sessions = cluster.efc(&["sessions"]).expect("sessions").to_string();
     assert!(sessions.contains(&format!(":{}/data", target.display())), "{sessions}");
+    let above = fs::metadata(node.at("runtime-mnt")).expect("the dataset's directory");
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&above) & 0o777, 0o700, "other users can reach the mount");
     // Bind the mount into a pod, as kubelet does.
     let pod = node.at("pod");
     assert!(Command::new("mount").arg("--bind").args([&target, &pod]).status().expect("mount").success());

@@ -27,7 +27,7 @@ pub(crate) struct MountInfo {
 /// Returns the mount point of the FUSE mount that serves an EROFS view, given the view's type and
 /// source in the mount table. Returns `None` for any other mount.
 pub fn image_of_view(fs_type: &str, source: &Path) -> Option<PathBuf> {
-    let shared = crate::dirs::run_dir().join("shared");
+    let shared = crate::dirs::shared_mounts();
     let key = source.strip_prefix(&shared).ok().filter(|_| fs_type == "erofs")?.iter().next()?;
     Some(shared.join(key).join("mnt"))
 }

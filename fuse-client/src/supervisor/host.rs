@@ -60,7 +60,9 @@ impl Host {
         let dir = absolute_path(dir)?;
         let cgroups = Cgroups::of_container()?;
         let with = |e: std::io::Error| Error::from(e).with("host-dir", dir.display());
-        [PROGRAMS, LOGS].iter().try_for_each(|name| fs::create_dir_all(dir.join(name))).map_err(with)?;
+        fs::create_dir_all(dir.join(PROGRAMS)).map_err(with)?;
+        // The logs name the files of every pod.
+        crate::dirs::create_private(&dir.join(LOGS)).map_err(with)?;
         let name = concat!("efc-", env!("CARGO_PKG_VERSION"));
         let program = install(Path::new(program::RUNNING), &dir.join(PROGRAMS), name).map_err(with)?;
         let runs = Command::new(&program).arg("--version").stdout(Stdio::null()).status();

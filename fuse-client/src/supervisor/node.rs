@@ -23,7 +23,7 @@ use super::signal::block;
 use super::spawn::{Spawned, describe_exit, spawn, start_orphan_reaper};
 use super::{EARLY_EXITS_MAX, PAUSE, RestartBackoff, StartupReport, TICK_MS, watch};
 use crate::control::socket_path;
-use crate::dirs::run_dir;
+use crate::dirs::{close_to_other_users, run_dir};
 use crate::options::split;
 use crate::program;
 use crate::spec::MountSpec;
@@ -123,6 +123,7 @@ impl NodeSupervisor {
 /// Returns [`Kind::Busy`] if another service listens at `socket`, [`Kind::Unsupported`] if mounts
 /// cannot outlive the container, or the error of a failed system call.
 pub fn listen(socket: &Path, host_dir: Option<&Path>) -> Result<()> {
+    close_to_other_users()?;
     let host = host_dir.map(Host::new).transpose()?.map(Arc::new);
     let socket = absolute_path(socket)?;
     let with = |e: std::io::Error| Error::from(e).with("listen", socket.display());
@@ -139,7 +140,6 @@ pub fn listen(socket: &Path, host_dir: Option<&Path>) -> Result<()> {
     // Adopt and reap the orphaned processes of mounts, as a container's init process would.
     nix::sys::prctl::set_child_subreaper(true).map_err(std::io::Error::from)?;
     std::env::set_current_dir("/")?;
-    fs_err::create_dir_all(run_dir())?;
     crate::kernel::pin_mount_namespace();
     efc_common::cli::raise_descriptor_limit()?;
     remove_stale_sockets()?;

@@ -4,7 +4,7 @@
 //! CSI driver writes a [`PodNote`] file for each volume that it publishes. A thread is matched to a
 //! note by the pod UID in its cgroup path.
 
-use crate::dirs::run_dir;
+use crate::dirs::{create_private, run_dir};
 use crate::options::PodLabels;
 use efc_common::id::{ContentId, hex};
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ impl PodNote {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn write(&self, target: &Path) -> std::io::Result<()> {
-        fs_err::create_dir_all(notes_dir())?;
+        create_private(&notes_dir())?;
         fs_err::write(note_path(target), serde_json::to_vec(self)?)
     }
 

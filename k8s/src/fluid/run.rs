@@ -10,7 +10,7 @@ use super::{address, count, masters};
 use clap::Parser;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::dirs::run_dir;
+use efc_fuse::dirs::{create_private, run_dir};
 use efc_fuse::kernel::{Mount, usage};
 use efc_fuse::supervisor::container;
 use efc_worker::ConfiguredSources;
@@ -101,6 +101,9 @@ pub(super) fn run(path: &Path, config: &RuntimeConfig) -> Result<()> {
         _ => {
             // In a ThinRuntime, nothing else creates the mountpoint.
             create_mountpoint(target(&pod, config))?;
+            if pod.serves_whole_node() {
+                close_dataset_dir(target(&pod, config))?;
+            }
             // Use the node supervisor if there is one, so that the mount outlives this container.
             let service = run_dir().join("supervisor.sock");
             let is_kept = || container::is_kept(&source(path), target(&pod, config));
@@ -147,6 +150,15 @@ pub(super) fn create_mountpoint(path: &Path) -> Result<()> {
         return Ok(());
     }
     fs_err::create_dir_all(path).map_err(|e| Error::from(e).with("path", path.display()))
+}
+
+/// Keeps the node's other users from the mount at `target`. Pods get it as a bind mount.
+///
+/// Fluid mounts at `ROOT/KIND/NAMESPACE/NAME/KIND-fuse`. With any other name, the directory above
+/// may not be the dataset's own.
+fn close_dataset_dir(target: &Path) -> Result<()> {
+    let dir = target.parent().filter(|_| target.to_string_lossy().ends_with("-fuse"));
+    Ok(dir.map_or(Ok(()), create_private)?)
 }
 
 /// Runs another `efc` command in this process.

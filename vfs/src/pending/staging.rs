@@ -21,6 +21,7 @@ use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state;
 use efc_trust::at_rest::Secret;
+use fs_err::os::unix::fs::OpenOptionsExt;
 use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::collections::VecDeque;
@@ -171,7 +172,8 @@ impl StagingSpace {
         let create = || {
             fs_err::create_dir_all(&self.dir)?;
             let path = self.dir.join(format!("dirty-{:016x}", rand::random::<u64>()));
-            let file = fs_err::File::options().read(true).write(true).create_new(true).open(&path)?.into_file();
+            let file =
+                fs_err::File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?.into_file();
             fs_err::remove_file(&path)?;
             Ok::<_, std::io::Error>(file)
         };

@@ -1,12 +1,18 @@
 //! Tests that a pod does not get the rights of its node, nor a user of the node those of a pod.
 
 use super::kubelet::PersistentVolume;
-use super::rig;
+use super::{read, rig};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::routing::get;
 use serde_json::json;
+use std::collections::HashMap;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use tonic::Code;
 
@@ -59,4 +65,28 @@ async fn an_inline_volume_never_sends_a_token_of_its_node() {
         }
     }
     assert!(leaks.is_empty(), "{leaks:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_of_a_node_reaches_nothing_of_its_volumes() {
+    let (_cluster, data, kubelet, source) = rig().await;
+    let (node, chmod) = (kubelet.dir.path(), |dir: &Path, mode| {
+        fs::create_dir_all(dir).and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(mode))).expect("dir")
+    });
+    // Kubelet closes its own directory. An earlier version of EFC has left `shared` open.
+    [("", 0o755), ("pods", 0o750), ("run/shared", 0o755)].iter().for_each(|(dir, mode)| chmod(&node.join(dir), *mode));
+    chmod(data.path(), 0o777);
+    fs::write(data.path().join("f"), "content").expect("write");
+    let mut volume = PersistentVolume::new("v", &source);
+    volume.stage_secrets = HashMap::from([("akId".into(), "id".into()), ("akSecret".into(), "secret".into())]);
+    kubelet.stage(&volume).await.expect("stage");
+    assert_eq!(read(&kubelet.publish(&volume, "p", false).await.expect("publish").join("f")), "content");
+
+    let mut find = Command::new("timeout");
+    find.args(["60", "find"]).args(["run", "pods", "csi.sock", "supervisor.sock"]).current_dir(node);
+    find.args("-writable -o -readable ! -type s".split(' ')).uid(65534).gid(65534);
+    assert_eq!(String::from_utf8_lossy(&find.output().expect("find").stdout), "run\n");
+    assert_eq!(fs::metadata(node.join("run/shared")).expect("shared").permissions().mode() & 0o777, 0o700);
+    kubelet.unpublish(&volume, "p").await.expect("unpublish");
+    kubelet.wait_unmounted().expect("no mounts");
 }
