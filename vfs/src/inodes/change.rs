@@ -10,7 +10,7 @@
 //! the mount ignore earlier requests too (see [`super::DirState::refresh`]).
 
 use super::state::InodeState;
-use super::{CHANGED, Children, Dentry, Inode, InodeMode, LOST, Namespace};
+use super::{CHANGED, Children, Content, Dentry, Inode, InodeMode, LOST, Namespace, ONE_VERSION};
 use crate::validity::{Floor, Stamp};
 use bytes::{BufMut, Bytes, BytesMut};
 use efc_common::node::{Attr, FileKind, Node};
@@ -86,7 +86,7 @@ impl ChangeGuard {
             changes.overlapped = false;
         }
         let before = state.content();
-        match outcome {
+        match outcome.filter(|(node, _)| self.inode.can_follow(&before, node)) {
             Some((mut node, ttl)) => {
                 if !alone && node.attr.ctime < before.attr.ctime {
                     node = before.node();
@@ -167,13 +167,21 @@ impl Inode {
         cached.is_fresh() && (running > 0 || cached.outranks(stamp)) || stamp.is_fresh() && cached.follows(stamp)
     }
 
-    /// Applies a reply from the origin, unless it is outdated.
+    /// Returns whether `node` can be a later state of this inode, whose content is `now`.
+    ///
+    /// The kernel expects that neither the kind nor the target of a link ever changes. A link in a
+    /// bucket has no identity but its key, so only its version tells it from the next one.
+    pub fn can_follow(&self, now: &Content, node: &Node) -> bool {
+        self.kind == node.attr.kind && (!self.has(ONE_VERSION) || now.version == node.version)
+    }
+
+    /// Applies a reply from the origin, unless it is outdated or about something else.
     pub(super) fn update(&self, node: &Node, stamp: Stamp) -> Update {
         let mut state = self.state.write();
-        if self.outdates(&state, stamp) {
+        let now = state.content();
+        if self.outdates(&state, stamp) || !self.can_follow(&now, node) {
             return Update::Ignored;
         }
-        let now = state.content();
         let stamp = if state.changes().0 > 0 { stamp.expired() } else { stamp };
         let moved = now.version != node.version;
         let same = !moved && now.attr == node.attr && now.locator == node.locator;

@@ -67,8 +67,8 @@ pub enum InodeMode {
         /// own. Otherwise, a file has a single locator that is never reused.
         paths: bool,
     },
-    /// Like `Follow`, for the objects of a bucket. An inode follows whatever its key holds, unless
-    /// the file system takes its name away (see `ops/replaced.rs`).
+    /// Like `Follow`, for the objects of a bucket. An inode follows whatever file its key holds,
+    /// unless the file system takes its name away (see `ops/replaced.rs`).
     Objects,
 }
 
@@ -121,6 +121,8 @@ const CHANGED: u8 = 16;
 /// See [`Inode::number`].
 const SHOWS_FILEID: u8 = 32;
 const OWN_NUMBER: u8 = 64;
+/// See [`Inode::can_follow`].
+const ONE_VERSION: u8 = 128;
 
 impl Inode {
     fn new(id: u64, name: Option<Dentry>, node: Node, stamp: Stamp, lookups: u64) -> Self {
@@ -326,6 +328,8 @@ impl Namespace {
     fn insert(&self, inode: Arc<Inode>) {
         if self.shows_fileids() {
             inode.set(SHOWS_FILEID);
+        } else if self.mode == InodeMode::Objects && inode.kind == FileKind::Symlink {
+            inode.set(ONE_VERSION);
         }
         let (shard, number) = self.shard(inode.id);
         shard.write().insert(number, inode);
@@ -392,7 +396,7 @@ impl Namespace {
     pub fn is_same_file(&self, inode: &Inode, node: &Node) -> bool {
         let now = inode.current();
         let has_id = self.mode == InodeMode::Objects || now.attr.fileid == node.attr.fileid;
-        inode.kind == node.attr.kind && now.locator == node.locator && has_id || inode.was_born_as(&node.locator)
+        inode.can_follow(&now, node) && now.locator == node.locator && has_id || inode.was_born_as(&node.locator)
     }
 
     /// Returns the inode for `name` in `dir`, which the origin describes as `node`. An existing
@@ -468,14 +472,20 @@ impl Namespace {
         (inode, false)
     }
 
-    /// Returns the inode of a name if the name cache is still valid for it. Increments the lookup
-    /// count, like [`Namespace::intern`].
-    pub fn find_known(&self, dir: &Inode, name: &[u8], ttl: Duration) -> Option<Arc<Inode>> {
+    /// Returns the inode of a name if the name cache is still valid for it and it is `wanted`.
+    /// Increments the lookup count, like [`Namespace::intern`].
+    pub fn find_known(
+        &self,
+        dir: &Inode,
+        name: &[u8],
+        ttl: Duration,
+        wanted: impl Fn(&Inode) -> bool,
+    ) -> Option<Arc<Inode>> {
         let state = dir.dir.as_ref()?;
         let _changing = self.changing();
         let children = state.children.lock();
         let inode = self.get(children.get(name)?)?;
-        if inode.has(STALE) || !state.is_known(&inode, ttl) || !inode.try_add_lookup() {
+        if inode.has(STALE) || !state.is_known(&inode, ttl) || !wanted(&inode) || !inode.try_add_lookup() {
             return None;
         }
         if let Some(journal) = &self.journal {

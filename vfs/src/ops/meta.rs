@@ -9,6 +9,7 @@ use super::failover::Handover;
 use super::freshness::{LeaseContext, LeaseTarget, Leasing, Needs, RequestGuards};
 use super::invalidate::Outdated;
 use super::io::VERSIONS_MAX;
+use super::links::Links;
 use super::open::OpenFiles;
 use super::pages::KernelView;
 use super::uploads::WritePath;
@@ -50,6 +51,7 @@ pub(super) struct Metadata {
     /// Whether only the names of directories are cached, so that every open asks the origin.
     pub(super) is_close_to_open: bool,
     pub(super) acls: AclCache,
+    pub(super) links: Links,
     pub(super) namespace: Arc<Namespace>,
     pub(super) source: Arc<DataSource>,
     pub(super) files: Arc<OpenFiles>,
@@ -179,8 +181,8 @@ impl Metadata {
         if !self.remembers_names() {
             return None;
         }
-        let ttl = self.ttl;
-        if let Some(inode) = self.namespace.find_known(dir, name, ttl) {
+        let is_ready = |inode: &Inode| inode.kind != FileKind::Symlink || !self.lacks_target(&inode.current().node());
+        if let Some(inode) = self.namespace.find_known(dir, name, self.ttl, is_ready) {
             let guards = self.leasing.guard_if_held(&inode);
             return Some((self.entry_out(&inode, guards.is_some(), inode.current().stamp), guards));
         }

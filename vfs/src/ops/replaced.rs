@@ -28,7 +28,7 @@ pub(super) fn is_other_file(inode: &Inode, node: &Node) -> bool {
     let (ours, theirs) = (now.attr.fileid, node.attr.fileid);
     // Another program that stores the same content again drops the id, which changes nothing.
     let is_stored_again = now.version == node.version && theirs == implied_id(&node.version);
-    ours != 0 && theirs != 0 && ours != theirs && !is_stored_again
+    !inode.can_follow(&now, node) || ours != 0 && theirs != 0 && ours != theirs && !is_stored_again
 }
 
 impl Metadata {
@@ -40,7 +40,7 @@ impl Metadata {
     pub(super) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
         let is_replaced = self.writes.quirks.identifies_by_key && is_other_file(inode, node);
         let Some(file) = self.files.any(inode.id).filter(|_| is_replaced) else { return false };
-        if !inode.was_read() && self.files.direct(inode).is_none() && file.is_clean() {
+        if !inode.was_read() && inode.kind == node.attr.kind && self.files.direct(inode).is_none() && file.is_clean() {
             self.invalidate_path(inode);
             return false;
         }
@@ -59,8 +59,12 @@ impl Metadata {
         let known = || self.namespace.child(dir, name);
         match self.writes.quirks.identifies_by_key {
             true => {
-                let is_replaced = |known: Arc<Inode>| self.files.is_open(known.id) && is_other_file(&known, node);
-                state.outdates(stamp) && known().is_some_and(is_replaced)
+                let Some(known) = known() else { return false };
+                if known.can_follow(&known.current(), node) {
+                    return state.outdates(stamp) && self.files.is_open(known.id) && is_other_file(&known, node);
+                }
+                let ours = self.writes.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.asked));
+                ours.is_some() || known.is_outdated(stamp)
             }
             false => {
                 !state.names_floor().admits(stamp.asked)

@@ -55,6 +55,7 @@ impl Vfs {
             }
             if let Some(found) = s.directories.find_cached(&dir, &name)
                 && s.leasing.is_newest(&dir, &name, found.stamp.grants)
+                && !found.node.as_ref().is_some_and(|node| s.meta.lacks_target(node))
             {
                 let entry = s.meta.lookup_reply(&guards, &dir, &name, found);
                 s.handover.commit_journal();
@@ -71,7 +72,8 @@ impl Vfs {
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
             for _ in 0..VERSIONS_MAX {
-                if !found.node.as_ref().is_some_and(|node| s.meta.contradicts(&dir, (&name, node), found.stamp)) {
+                let Some(node) = &found.node else { break };
+                if !s.meta.is_former_link(node).await && !s.meta.contradicts(&dir, (&name, node), found.stamp) {
                     break;
                 }
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
@@ -120,14 +122,14 @@ impl Vfs {
         })
     }
 
-    /// Returns the target of a symbolic link.
+    /// Returns the target of a symbolic link, which never changes. [`Kind::Stale`] asks for a new
+    /// lookup.
     pub fn readlink(&self, node: u64) -> Answer<Bytes> {
         if self.shared.inode(node).is_ok_and(|inode| inode.kind != FileKind::Symlink) {
             return Answer::failed(Error::new(Kind::Invalid, "not a symbolic link"));
         }
         self.shared.dispatch("readlink", node, |s, inode| async move {
-            let guards = s.meta.guard_inode(&inode, Mode::Shared).await?;
-            Ok((s.source.readlink(&inode.locator()).await?, guards))
+            Ok((s.meta.readlink(&inode).await?, RequestGuards::none()))
         })
     }
 

@@ -7,6 +7,7 @@ use super::directory::Directories;
 use super::failover::{Handover, Journaling, check_inherited_removals, session_from};
 use super::freshness::{LeaseContext, Leasing};
 use super::io::FileIo;
+use super::links::Links;
 use super::locks::Locks;
 use super::meta::Metadata;
 use super::open::OpenFiles;
@@ -219,7 +220,7 @@ impl FsCore {
         let locks = part!(Locks {} uses source, files, writes, leasing, kernel);
         let is_close_to_open = matches!(config.consistency, Consistency::CloseToOpen(_));
         let acls = AclCache::new(config.uses_acls && config.keeps_permissions() && source.has_acls());
-        let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls }
+        let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links: Links::new() }
             uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
         let silly = part!(SillyDirs { state: Default::default() }
             uses namespace, source, files, ttl, writes, handover);

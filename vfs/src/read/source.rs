@@ -20,6 +20,7 @@ use efc_common::metrics::counter;
 use efc_common::node::{Entry, Node};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Place;
+use futures::TryStreamExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -251,12 +252,26 @@ impl DataSource {
         self.backend.getattr(locator).await
     }
 
-    /// Returns the target of a symbolic link.
+    /// Returns the target of the symbolic link `link`, and never that of a link in its place.
     ///
     /// # Errors
-    /// Returns the origin's error.
-    pub async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        self.backend.readlink(locator).await
+    /// Returns [`Kind::Stale`] if the link is gone, or the origin's error.
+    pub async fn readlink(&self, link: &Node) -> Result<Bytes> {
+        let (Node { locator, version, attr }, backend) = (link, &self.backend);
+        let gone = || Error::new(Kind::Stale, "the symbolic link was removed or replaced since it was looked up");
+        let read = async {
+            if self.shared_listing() {
+                let content = backend.read(locator, version, 0..attr.size.min(libc::PATH_MAX as u64)).await?;
+                return Ok(Bytes::from(content.try_collect::<Vec<_>>().await?.concat()));
+            }
+            let target = backend.readlink(locator).await?;
+            let is_other = self.path_locators() && backend.getattr(locator).await?.attr.fileid != attr.fileid;
+            if is_other { Err(gone()) } else { Ok(target) }
+        };
+        read.await.map_err(|e| match e.kind() {
+            Kind::NotFound | Kind::NotADirectory | Kind::Invalid => gone().caused_by(e),
+            _ => e,
+        })
     }
 
     /// Returns all extended attributes as names and values.
