@@ -391,17 +391,13 @@ fn read_chunk(fd: &OwnedFd, locator: &[u8], version: &[u8], range: Range<u64>) -
 /// Fails unless `fd` is a regular file that has `version`.
 fn check_version(fd: &OwnedFd, version: &[u8], locator: &[u8]) -> Result<()> {
     let stat = stat(fd).map_err(|e| error(e, locator))?;
-    match FileType::from_raw_mode(stat.stx_mode.into()) {
-        FileType::RegularFile => {}
-        FileType::Directory => {
-            return Err(Error::new(Kind::IsADirectory, format!("`{}` is a directory", show(locator))));
-        }
-        _ => return Err(Error::new(Kind::Invalid, format!("`{}` is not a regular file", show(locator)))),
-    }
     if version_of(&stat) != version {
         return Err(Error::new(Kind::Stale, "the file changed").with("path", show(locator)));
     }
-    Ok(())
+    match FileType::from_raw_mode(stat.stx_mode.into()) {
+        FileType::RegularFile => Ok(()),
+        _ => Err(Error::new(Kind::Invalid, format!("`{}` is not a regular file", show(locator)))),
+    }
 }
 
 /// Returns the attributes of `fd`, which may be an `O_PATH` descriptor.
@@ -581,7 +577,7 @@ mod tests {
         assert_eq!(node.attr.kind, FileKind::Fifo);
         assert_eq!(b.xattrs(&node.locator).await.expect("xattrs"), []);
         assert!(b.read(&node.locator, &node.version, 0..1).await.is_err());
-        assert!(b.read(&root.locator, &node.version, 0..1).await.is_err_and(|e| e.is(Kind::IsADirectory)));
+        assert!(b.read(&root.locator, &node.version, 0..1).await.is_err_and(|e| e.is(Kind::Stale)));
     }
 
     #[tokio::test]

@@ -20,6 +20,7 @@ mod fluid;
 mod gateway;
 mod history;
 mod jobs;
+mod kinds;
 mod kubernetes;
 mod lease_sim;
 mod leases;

@@ -15,6 +15,7 @@ use super::failover::{Handover, TrackedRequest};
 use super::freshness::{LeaseContext, Leasing, RequestGuards};
 use super::invalidate::Outdated;
 use super::io::FileIo;
+use super::kinds::check_kind;
 use super::locks::Locks;
 use super::meta::Metadata;
 use super::open::{OpenFiles, Opening};
@@ -98,8 +99,12 @@ impl Edits {
         self.ensure_root(&at.dir).await?;
         let guards = self.guard_new_name(&at).await?;
         let found = self.look_first(&at, &guards, &request).await?;
-        if found.as_ref().is_some_and(|found| found.node.is_some()) {
-            return Err(already_exists());
+        let is_taken = match &found {
+            Some(found) => found.node.is_some(),
+            None => !request.is_in_doubt() && self.object_exists(&at, &guards).await?,
+        };
+        if is_taken {
+            return Err(self.refuse(&at, already_exists()));
         }
         // A new directory is known to be empty for as long as this mount holds its lease.
         let mut own = match self.writes.tree()?.child(&at.dir.locator(), &at.name) {
@@ -126,6 +131,11 @@ impl Edits {
         }
         let stamp = own.as_ref().unwrap_or(&guards).freshness.stamp();
         let (inode, entry) = self.add_entry(&guards, &at, &node, stamp);
+        if inode.kind == FileKind::Symlink && self.source.path_locators() && !self.writes.quirks.has_exact_versions {
+            // A link that is made within the same tick of the clock can get the same file id. After
+            // a change, a recall waits for the next tick.
+            inode.begin_change().finish(node.clone(), guards.freshness.ttl);
+        }
         let is_leased = own.is_some() || inode.dir.is_none() || self.leasing.strict.is_none();
         self.meta.acls.insert(&node, is_leased.then_some(inode.id), acls, stamp);
         if let Some(own) = own {
@@ -173,7 +183,7 @@ impl Edits {
     /// An object store cannot report EEXIST or ENOENT here. It sees a new file only on close, and
     /// does not say whether a deleted object existed. A lookup fills that gap, but is reliable only
     /// while a lease keeps other mounts from changing the name.
-    fn needs_lookup_first(&self) -> bool {
+    pub(super) fn needs_lookup_first(&self) -> bool {
         self.leasing.strict.is_some() && self.writes.quirks.ignores_name_conflicts
     }
 
@@ -199,7 +209,7 @@ impl Edits {
         self.directories.find(&at.dir, &at.name, guards.freshness).await.map(Some)
     }
 
-    /// Returns whether an object store already has the file that is about to be created. Other
+    /// Returns whether an object store already has the name that is about to be created. Other
     /// origins detect the conflict themselves.
     ///
     /// Without leases, this bypasses the cache, which may be as old as the `ttl`. Another client's
@@ -342,6 +352,7 @@ impl Edits {
         if found.as_ref().is_some_and(|found| found.node.is_none()) {
             return Err(Error::new(Kind::NotFound, "the name no longer exists"));
         }
+        check_kind(found.as_ref().and_then(|found| found.node.as_ref()), directory)?;
         if !request.is_in_doubt() {
             self.check_sticky(&at, &guards).await?;
         }
@@ -448,6 +459,7 @@ impl Edits {
         if !request.is_in_doubt() {
             self.check_sticky(&from, &guards).await?;
             self.check_sticky(&to, &guards).await?;
+            self.check_rename_kinds((&from, &to), mode, (&guards, has_parents)).await?;
         }
         let (from_dir, to_dir) = (from.dir.locator(), to.dir.locator());
         let target = self.namespace.child(&to.dir, &to.name);
@@ -576,6 +588,6 @@ fn matches_new_file(node: &Node, new: &NewNode) -> bool {
     attr.kind == FileKind::File && attr.size == 0 && attr.uid == Some(new.uid) && mode == Some(new.mode & 0o777)
 }
 
-fn already_exists() -> Error {
+pub(super) fn already_exists() -> Error {
     Error::new(Kind::AlreadyExists, "the name already exists")
 }

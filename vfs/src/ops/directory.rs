@@ -133,7 +133,9 @@ impl Directories {
         let changes: BTreeMap<Bytes, Option<Node>> = changes.into_iter().collect();
         let kept = |e: &Entry| !changes.contains_key(&e.name) && !self.is_internal(dir, &e.name);
         let mut entries: Vec<Entry> = listing.entries().filter(kept).collect();
-        entries.extend(changes.into_iter().filter_map(|(name, node)| Some(Entry { name, node: node? })));
+        entries.extend(changes.into_iter().filter_map(|(name, ours)| {
+            Some(Entry { node: self.owner_of_name(ours?, listing.find(&name).map(|e| e.node), asked), name })
+        }));
         Arc::new(Listing::new(entries, listing.version, listing.stamp()))
     }
 
@@ -141,16 +143,20 @@ impl Directories {
     pub(super) fn find_in(&self, dir: &Inode, name: &[u8], listing: &Listing) -> LookupResult {
         let (stamp, listed) = (listing.stamp(), listing.find(name).map(|e| e.node));
         let node = match self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.asked)) {
-            // If a file and a directory share a name, the directory keeps it and the file appears
-            // under another name.
-            Some(Some(ours)) if ours.attr.kind != FileKind::Directory => match listed {
-                Some(listed) if listed.attr.kind == FileKind::Directory => Some(listed),
-                _ => Some(ours),
-            },
-            Some(ours) => ours,
+            Some(ours) => ours.map(|ours| self.owner_of_name(ours, listed, stamp.asked)),
             None => listed,
         };
         LookupResult { node: node.filter(|_| !self.is_internal(dir, name)), stamp }
+    }
+
+    /// Chooses between this mount's entry and the one in a listing that was requested at `asked`.
+    ///
+    /// If a file and a directory share a name, the directory keeps it and the file appears under
+    /// another name. That is no longer so once the directory has been removed or renamed.
+    fn owner_of_name(&self, ours: Node, listed: Option<Node>, asked: Instant) -> Node {
+        let is_dir = |node: &Node| node.attr.kind == FileKind::Directory;
+        let is_gone = |dir: &Node| self.overlay.as_ref().is_some_and(|o| o.has_removed(&dir.locator, asked));
+        listed.filter(|listed| is_dir(listed) && !is_dir(&ours) && !is_gone(listed)).unwrap_or(ours)
     }
 
     /// Looks up a name without I/O. Returns `None` if there is no valid listing or attributes are

@@ -28,7 +28,7 @@ use crate::{Notification, OpenOut, WriteAt};
 use bytes::Bytes;
 use efc_backend::Right;
 use efc_backend::tree::{Allocate, OpenFile};
-use efc_common::node::Node;
+use efc_common::node::{FileKind, Node};
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::attempt;
@@ -94,6 +94,9 @@ impl FileIo {
         self.open_inode(inode, how).await.map_err(|e| match e.kind() {
             Kind::NotFound if self.writes.quirks.identifies_by_key => {
                 Error::new(Kind::Stale, "the file was removed since it was looked up").caused_by(e)
+            }
+            Kind::IsADirectory | Kind::Invalid if inode.kind == FileKind::File && self.source.path_locators() => {
+                Error::new(Kind::Stale, "the name no longer belongs to a regular file").caused_by(e)
             }
             _ => e,
         })

@@ -26,6 +26,7 @@ mod image;
 mod inline;
 mod invalidate;
 mod io;
+mod kinds;
 mod links;
 mod list_ahead;
 mod listing_cache;

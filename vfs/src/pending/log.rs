@@ -351,6 +351,10 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     /// invalid.
     fn replaced(&self, dir: &Bytes) -> Option<Instant>;
 
+    /// Returns whether a listing that was requested at `requested_at` may show the directory `dir`
+    /// although it has been removed or renamed.
+    fn has_removed(&self, dir: &Bytes, requested_at: Instant) -> bool;
+
     /// Returns `node` with the attributes that listings omit: mode, owner, times and whether it is
     /// a symbolic link. `stamp` is the listing's, and comes back shortened if the attributes expire
     /// first. Returns `None` if this would need a request to the origin.

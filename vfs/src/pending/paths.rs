@@ -58,10 +58,10 @@ impl Core {
         Ok(state.node())
     }
 
-    /// Frees the object key `locator` for a new file. The file table may still hold an old file
-    /// whose object another client has deleted. Fails if the old file is dirty or its object still
-    /// exists.
-    async fn detach_removed(self: &Arc<Self>, locator: &Bytes) -> Result<()> {
+    /// Frees the object key `locator` for a new file or link. The file table may still hold an old
+    /// file whose object another client has deleted. Fails if the old file is dirty or its object
+    /// still exists.
+    pub(super) async fn detach_removed(self: &Arc<Self>, locator: &Bytes) -> Result<()> {
         if self.file(locator).is_none() {
             return Ok(());
         }

@@ -247,6 +247,9 @@ impl Entries {
             let place = split(&removal.locator);
             self.metadata_cache.invalidate(&removal.locator);
             self.names.confirm_removed(&place.0, &place.1);
+            if removal.locator.ends_with(b"/") {
+                self.names.invalidate_listings(&removal.locator);
+            }
             if let Some(journal) = self.removals.space.journal() {
                 journal.remove(removal.number);
             }

@@ -113,7 +113,12 @@ impl Tree for ObjectTree {
             NewKind::Directory => {
                 self.core.entries.create_directory(dir, name, entries::metadata(new, libc::S_IFDIR, inherited()?)).await
             }
-            NewKind::Symlink(target) => self.core.entries.create_link(dir, name, target, new).await,
+            NewKind::Symlink(target) => {
+                match self.core.detach_removed(&self.core.store.objects.child(dir, name, false)?).await {
+                    Ok(()) => self.core.entries.create_link(dir, name, target, new).await,
+                    Err(e) => Err(e),
+                }
+            }
             NewKind::Fifo => Err(not_supported("FIFOs")),
             NewKind::Socket => Err(not_supported("sockets")),
             NewKind::CharDevice(_) | NewKind::BlockDevice(_) => Err(not_supported("device nodes")),

@@ -119,6 +119,11 @@ impl Overlay for ObjectTree {
         self.core.entries.names.floor(dir)
     }
 
+    fn has_removed(&self, dir: &Bytes, requested_at: Instant) -> bool {
+        // The queue comes first, because a removal that ends moves from there to the floors.
+        self.core.entries.removals.find(dir).is_some() || self.replaced(dir).is_some_and(|at| at >= requested_at)
+    }
+
     fn complete_now(&self, node: &Node, stamp: Stamp) -> Option<(Node, Stamp)> {
         if is_dirty_version(&node.version) {
             return Some((node.clone(), stamp));
