@@ -6,15 +6,17 @@
 use crate::chance::moment;
 use crate::kernel::Place;
 use bytes::Bytes;
+use efc_common::node::FileKind;
 use efc_vfs::Config;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The state of a file.
+/// The state of a file, of an empty directory, or of a symbolic link whose target is `data`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Contents {
     /// Identifies the file through renames and changes in place.
     pub(crate) file: u64,
+    pub(crate) kind: FileKind,
     pub(crate) data: Bytes,
     pub(crate) mode: u32,
 }
@@ -63,7 +65,8 @@ pub(crate) struct Allowed {
     pub(crate) may_be_replaced: bool,
     /// Whether one of the later states comes from a writer that recalls no lease of this mount.
     pub(crate) is_unannounced: bool,
-    /// Later states of the paths to which those files have moved. A cached name leads to them.
+    /// What else a cached name leads to: former links and directories, and later states of the
+    /// paths to which those files have moved.
     moved: Vec<Contents>,
 }
 
@@ -138,6 +141,8 @@ impl History {
             reached.extend(step.state.iter().filter(|state| was_here(state)).map(|_| step.at));
             moved.extend(step.state.clone().filter(|_| reached.contains(&step.at)));
         }
+        let former = since(true).iter().filter(|step| step.at == at).filter_map(|step| step.state.clone());
+        moved.extend(former.filter(|contents| contents.kind != FileKind::File));
         let is_strict = |mount: usize| self.mounts[mount].config.consistency.is_strict();
         let is_announced = |by: usize| by == mount || is_strict(by) && is_strict(mount);
         let is_unannounced = here[1..].iter().any(|step| !step.by.is_some_and(is_announced));

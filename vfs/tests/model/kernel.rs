@@ -1,7 +1,8 @@
 //! A model of how Linux uses a FUSE file system.
 //!
-//! It caches names and attributes for as long as the answers allow, locks directories, repeats a
-//! system call once after ESTALE, and resends requests to the successor of a dead process.
+//! It caches names and attributes for as long as the answers allow, and the target of a link until
+//! it is invalidated. It locks directories, repeats a system call once after ESTALE, and resends
+//! requests to the successor of a dead process.
 
 use crate::chance::{event, moment, pause};
 use crate::process::ModelProcess;
@@ -30,9 +31,19 @@ pub(crate) struct KnownNode {
     lookups: AtomicU64,
     /// The attributes, when they expire, and the tick of their last update or invalidation.
     attr: Mutex<(NodeAttr, Instant, u64)>,
+    /// The target of a symbolic link, once it has been read.
+    target: Mutex<Option<Bytes>>,
     /// Changes to a directory exclude its lookups, but not the revalidation of cached names.
     lock: RwLock<()>,
     forgets: mpsc::UnboundedSender<(u64, u64)>,
+}
+
+impl KnownNode {
+    /// Fails unless the node is of this type.
+    fn require(&self, type_bits: u32) -> Result<()> {
+        let is_right = self.attr.lock().0.mode & libc::S_IFMT == type_bits;
+        is_right.then_some(()).ok_or_else(|| Error::new(Kind::Invalid, "the name is of another kind"))
+    }
 }
 
 impl Drop for KnownNode {
@@ -86,8 +97,15 @@ async fn system_call<T>(call: impl AsyncFn(bool) -> Result<T>) -> Result<T> {
 impl Kernel {
     pub(crate) fn new(mount: usize, expires_names: bool) -> Arc<Kernel> {
         let (forgets, mut forgotten) = mpsc::unbounded_channel();
-        let attr = Mutex::new((NodeAttr::default(), Instant::now(), 0));
-        let root = Arc::new(KnownNode { id: Vfs::ROOT, lookups: 0.into(), attr, lock: RwLock::new(()), forgets });
+        let attr = Mutex::new((NodeAttr { mode: libc::S_IFDIR, ..NodeAttr::default() }, Instant::now(), 0));
+        let root = Arc::new(KnownNode {
+            id: Vfs::ROOT,
+            lookups: 0.into(),
+            attr,
+            target: None.into(),
+            lock: RwLock::new(()),
+            forgets,
+        });
         let nodes = Mutex::new(BTreeMap::from([(root.id, Arc::downgrade(&root))]));
         let (process, names, handles, ticks) = Default::default();
         let kernel = Arc::new(Kernel { mount, expires_names, process, root, nodes, names, handles, ticks });
@@ -146,6 +164,7 @@ impl Kernel {
     /// Caches attributes, unless the node has been updated or invalidated since the tick `sent`.
     fn cache_attr(&self, node: &KnownNode, AttrOut { attr, ttl }: AttrOut, sent: u64) {
         let mut cached = node.attr.lock();
+        assert_eq!(cached.0.mode & libc::S_IFMT, attr.mode & libc::S_IFMT, "node {} changes its kind", node.id);
         if cached.2 < sent {
             *cached = (attr, Instant::now() + ttl, self.tick());
         }
@@ -161,7 +180,7 @@ impl Kernel {
         let id = Some(entry.node).filter(|id| *id != 0)?;
         let node = self.known(id).unwrap_or_else(|| {
             let (attr, forgets) = (Mutex::new((entry.attr, Instant::now(), 0)), self.root.forgets.clone());
-            Arc::new(KnownNode { id, lookups: 0.into(), attr, lock: RwLock::new(()), forgets })
+            Arc::new(KnownNode { id, lookups: 0.into(), attr, target: None.into(), lock: RwLock::new(()), forgets })
         });
         self.nodes.lock().insert(id, Arc::downgrade(&node));
         node.lookups.fetch_add(1, Relaxed);
@@ -284,6 +303,7 @@ impl Kernel {
         let begun = moment();
         system_call(async |force| {
             let node = self.file(at, force).await?;
+            node.require(libc::S_IFREG)?;
             // The kernel needs the mode to check permissions.
             self.attr(&node).await?;
             if self.serving().await.vfs.is_read_only() {
@@ -311,6 +331,35 @@ impl Kernel {
                 Descriptor { node, fh: Some(made.open.fh) }
             })
             .await
+        })
+        .await
+    }
+
+    /// Makes a directory or a symbolic link.
+    pub(crate) async fn make(self: &Arc<Self>, (dir, name): Place, kind: NewKind, mode: u32) -> Result<()> {
+        let new = NewNode { kind, mode, uid: 0, gid: 0 };
+        system_call(async |force| {
+            let dir = self.dir(dir, force).await?;
+            let (_alone, parent) = (dir.lock.write().await, dir.clone());
+            if self.lookup((&dir, name), force, true).await?.is_some() {
+                return Err(Error::new(Kind::AlreadyExists, "EEXIST"));
+            }
+            let cache = move |k: &Kernel, entry, sent| drop(k.cache_name(&parent, name.into(), &entry, sent));
+            self.request(|vfs, by| vfs.make(by, dir.id, name.as_bytes(), new.clone()), cache).await
+        })
+        .await
+    }
+
+    pub(crate) async fn readlink(self: &Arc<Self>, at: Place) -> Result<Bytes> {
+        system_call(async |force| {
+            let node = self.file(at, force).await?;
+            node.require(libc::S_IFLNK)?;
+            let (cached, link) = (node.target.lock().clone(), node.clone());
+            let cache = move |_: &Kernel, target: Bytes, _| link.target.lock().insert(target).clone();
+            match cached {
+                Some(target) => Ok(target),
+                None => self.request(|vfs, _| vfs.readlink(node.id), cache).await,
+            }
         })
         .await
     }
@@ -359,16 +408,17 @@ impl Kernel {
         system_call(async |force| self.set_attr(&self.file(at, force).await?, change, None).await).await
     }
 
-    pub(crate) async fn unlink(self: &Arc<Self>, (dir, name): Place) -> Result<()> {
+    pub(crate) async fn remove(self: &Arc<Self>, (dir, name): Place, is_dir: bool) -> Result<()> {
         system_call(async |force| {
             let dir = self.dir(dir, force).await?;
             let (_alone, id) = (dir.lock.write().await, dir.id);
             let node = self.lookup((&dir, name), force, true).await?.ok_or_else(absent)?;
+            assert_eq!(node.require(libc::S_IFDIR).is_ok(), is_dir, "m{} mistakes the kind of {name}", self.mount);
             let unlinked = move |k: &Kernel, (), _| {
                 k.expire_attr(&node);
                 k.names.lock().remove(&(id, name.into()));
             };
-            self.request(|vfs, by| vfs.remove(by, id, name.as_bytes(), false), unlinked).await
+            self.request(|vfs, by| vfs.remove(by, id, name.as_bytes(), is_dir), unlinked).await
         })
         .await
     }
@@ -412,7 +462,11 @@ impl Notifier {
         let kernel = &self.kernel;
         match what {
             _ if self.process.is_stopped() => {}
-            Notification::InvalidateInode { node, .. } => kernel.known(node).iter().for_each(|n| kernel.expire_attr(n)),
+            Notification::InvalidateInode { node, offset, .. } => {
+                let Some(node) = kernel.known(node) else { return };
+                kernel.expire_attr(&node);
+                node.target.lock().take_if(|_| offset >= 0);
+            }
             Notification::ExpireEntry { parent, name } => {
                 let Some(dir) = kernel.known(parent).filter(|_| kernel.expires_names) else { return };
                 let _alone = dir.lock.write().await;

@@ -10,10 +10,11 @@
 //! - No answer is older than the mount's consistency, its own changes and its refreshes allow.
 //! - Every change succeeds once, and reaches the origin.
 //! - An open file never turns into another file.
+//! - A name may become a symbolic link or an empty directory, but a node never changes its kind.
 //! - Every call ends.
 //!
-//! It leaves out workers, the page cache, locks, quotas, links, conflicting writers and changes to
-//! directories themselves.
+//! It leaves out workers, the page cache, locks, quotas, hard links, conflicting writers and
+//! renames of directories.
 //!
 //! A failure prints its seed. `EFC_SIM_SEED=n` replays that seed and prints its events, and
 //! `EFC_SIM_LOG=debug` adds the log. `EFC_SIM_SEEDS=n` sets the number of seeds.
@@ -36,7 +37,9 @@ const SEEDS: u64 = 200;
 /// The test that runs a single seed if `EFC_SIM_SEED` is set.
 const MAIN_TEST: &str = "mounts_keep_their_promises_whatever_happens";
 /// Events that the seeds must contain, so that the checks cannot pass for lack of trouble.
-const TROUBLE: [&str; 10] = [
+const TROUBLE: [&str; 12] = [
+    "kind: Symlink",
+    "kind: Directory",
     "holds back",
     "outside:",
     "refreshed",

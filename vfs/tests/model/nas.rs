@@ -4,7 +4,7 @@ use crate::store::{Store, StoreLink, StoredFile, key_in, missing, part_of};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::objects::Metadata;
-use efc_backend::tree::{Allocate, Change, DynTree, NewNode, OpenFile, RenameMode, Tree};
+use efc_backend::tree::{Allocate, Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use std::ops::Range;
@@ -28,19 +28,25 @@ impl Tree for StoreLink {
     }
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
-        let (metadata, is_in_doubt) = (Metadata { mode: Some(new.mode), ..Metadata::default() }, self.is_in_doubt);
-        let create = move |s: &mut Store, key: &Bytes| match s.node(key) {
+        let (end, type_bits, data) = match &new.kind {
+            NewKind::Directory => ("/", 0, Bytes::new()),
+            NewKind::Symlink(target) => ("", libc::S_IFLNK, target.clone()),
+            _ => ("", 0, Bytes::new()),
+        };
+        let metadata = Metadata { mode: Some(type_bits | new.mode), ..Metadata::default() };
+        let is_in_doubt = self.is_in_doubt;
+        let create = move |s: &mut Store, key: &Bytes| match s.node(key).or_else(|_| s.node(&key_in(key, b"/"))) {
             Ok(node) if is_in_doubt => Ok(node),
             Ok(_) => Err(Error::new(Kind::AlreadyExists, "the name exists")),
-            Err(_) => s.put(key, Bytes::new(), metadata),
+            Err(_) => s.put(&key_in(key, end.as_bytes()), data, metadata),
         };
         self.request(("create", &key_in(dir, name)), create).await
     }
 
-    async fn remove(&self, dir: &Bytes, name: &[u8], _: bool) -> Result<()> {
-        let is_in_doubt = self.is_in_doubt;
+    async fn remove(&self, dir: &Bytes, name: &[u8], is_dir: bool) -> Result<()> {
+        let (key, is_in_doubt) = (key_in(&key_in(dir, name), if is_dir { b"/" } else { b"" }), self.is_in_doubt);
         let remove = move |s: &mut Store, key: &Bytes| (s.keys.remove(key).is_some() || is_in_doubt).then_some(());
-        self.request(("remove", &key_in(dir, name)), move |s, key| remove(s, key).ok_or_else(missing)).await
+        self.request(("remove", &key), move |s, key| remove(s, key).ok_or_else(missing)).await
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), _: RenameMode) -> Result<Node> {

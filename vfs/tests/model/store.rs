@@ -6,7 +6,7 @@ use bytes::Bytes;
 use efc_backend::objects::Metadata;
 use efc_backend::{Backend, ByteStream, Capabilities, FsStats, ListPage};
 use efc_common::id::SourceId;
-use efc_common::node::{Attr, Entry, Node, Time};
+use efc_common::node::{Attr, Entry, FileKind, Node, Time};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use futures::StreamExt;
@@ -87,7 +87,9 @@ impl Store {
 
     pub(crate) fn nas_node(&self, number: usize) -> Node {
         let StoredFile { data, metadata, changed } = &self.files[number];
+        let is_link = metadata.mode.is_some_and(|mode| mode & libc::S_IFMT == libc::S_IFLNK);
         let attr = Attr {
+            kind: if is_link { FileKind::Symlink } else { FileKind::File },
             mode: metadata.mode.map(|mode| mode & 0o7777),
             fileid: number as u64,
             nlink: self.keys.values().filter(|other| **other == number).count() as u32,
@@ -211,8 +213,8 @@ impl Backend for StoreLink {
         Ok(futures::stream::iter([Ok(self.request(("read", locator), read).await?)]).boxed())
     }
 
-    async fn readlink(&self, _: &Bytes) -> Result<Bytes> {
-        unreachable!()
+    async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
+        self.request(("readlink", locator), |s, locator| Ok(s.file(&s.key(locator)?)?.data.clone())).await
     }
 
     async fn xattrs(&self, _: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {

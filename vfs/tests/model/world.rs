@@ -7,11 +7,12 @@ use crate::history::{Contents, History, Observer};
 use crate::kernel::{Kernel, Notifier, Place};
 use crate::masters::{LEASE, Leader, LeaderLink};
 use crate::process::{ModelKeeper, ModelProcess};
-use crate::store::{Store, StoreLink, TOP};
+use crate::store::{Store, StoreLink, TOP, key_in};
 use bytes::Bytes;
 use efc_backend::Backend;
 use efc_backend::objects::Metadata;
 use efc_client::lease::SessionIdentity;
+use efc_common::node::FileKind::{self, Directory, File, Symlink};
 use efc_common::policy::Consistency;
 use efc_common::source::{SecretRef, SourceSpec};
 use efc_common::task::TaskGroup;
@@ -27,6 +28,8 @@ use tokio::time::{sleep, timeout};
 
 /// Few paths make for many races.
 const PLACES: [Place; 5] = [("d", "a"), ("d", "b"), ("", "a"), ("d", "c"), ("d", "e")];
+/// Links have few targets, so that the same object comes back.
+const TARGETS: [&str; 4] = ["blue", "gray", "green", "yellow"];
 const APPS_PER_MOUNT: usize = 3;
 const CALLS_PER_APP: usize = 20;
 /// A run that takes this long on the paused clock has hung.
@@ -45,6 +48,8 @@ struct World {
     mounts: Vec<ModelMount>,
     /// The paths that this run uses. Whoever changes one holds its lock.
     places: BTreeMap<Place, tokio::sync::Mutex<()>>,
+    /// The kinds that a new entry may have.
+    kinds: &'static [FileKind],
     history: RefCell<History>,
     /// Makes each file and each write unique.
     counter: Cell<u64>,
@@ -53,6 +58,19 @@ struct World {
 
 fn key_of((dir, name): Place) -> Bytes {
     format!("{TOP}{dir}{}{name}", if dir.is_empty() { "" } else { "/" }).into()
+}
+
+/// Returns the keys of a path as a file or link, and as a directory.
+fn keys_of(at: Place) -> [Bytes; 2] {
+    [key_of(at), key_in(&key_of(at), b"/")]
+}
+
+fn type_bits(kind: FileKind) -> u32 {
+    match kind {
+        Directory => libc::S_IFDIR,
+        Symlink => libc::S_IFLNK,
+        _ => libc::S_IFREG,
+    }
 }
 
 fn any_mode() -> u32 {
@@ -105,6 +123,7 @@ impl World {
             leader: Leader::start(),
             mounts: (0..rand::random_range(2..=3)).map(mount).collect(),
             places: PLACES[..rand::random_range(2..=PLACES.len())].iter().map(|at| (*at, Default::default())).collect(),
+            kinds: one_of(&[&[File][..], &[File], &[File, Symlink, Symlink], &[File, Symlink, Directory]]),
             history: RefCell::default(),
             counter: Cell::new(0),
             is_over: Cell::new(false),
@@ -134,6 +153,16 @@ impl World {
     /// Returns bytes that no other write has, of a random length.
     fn new_data(&self) -> Bytes {
         format!("{}{};", self.next_number(), "-".repeat(rand::random_range(0..8))).into()
+    }
+
+    /// Returns a new entry of any kind. If it is a file, it has `data`.
+    fn new_entry(&self, data: Bytes) -> Contents {
+        let (file, kind) = (self.next_number(), one_of(self.kinds));
+        match kind {
+            Directory => Contents { file, kind, data: Bytes::new(), mode: 0o755 },
+            Symlink => Contents { file, kind, data: one_of(&TARGETS).into(), mode: 0o777 },
+            _ => Contents { file, kind, data, mode: any_mode() },
+        }
     }
 
     async fn start_process(&self, mount: &ModelMount, keeper: ModelKeeper) {
@@ -230,25 +259,25 @@ impl World {
 
     /// Changes the origin as a program would that knows nothing of EFC.
     fn change_outside(&self, at: Place) {
-        let (mut store, key, old) = (self.store.lock(), key_of(at), self.history.borrow().latest(at));
-        let new = match (old, rand::random_range(0..5)) {
+        let (mut store, keys, old) = (self.store.lock(), keys_of(at), self.history.borrow().latest(at));
+        let new = match (old.filter(|old| old.kind == File), rand::random_range(0..5)) {
             (Some(old), 0..2) => Some(Contents { mode: any_mode(), ..old }),
             (Some(old), 2) if store.is_nas => Some(Contents { data: self.new_data(), ..old }),
             (_, 3) => None,
-            _ => Some(Contents { file: self.next_number(), data: self.new_data(), mode: any_mode() }),
+            _ => Some(self.new_entry(self.new_data())),
         };
         event!("outside: {at:?} becomes {new:?}");
         let mut history = self.history.borrow_mut();
-        match &new {
-            None => drop(store.keys.remove(&key)),
-            Some(new) => {
-                if history.latest(at).is_none_or(|old| old.file != new.file) {
-                    store.put(&key, Bytes::new(), Metadata::default()).expect("a file");
-                }
-                let number = store.keys[&key];
-                store
-                    .change(number, |f| (f.data, f.metadata.mode) = (new.data.clone(), Some(libc::S_IFREG | new.mode)));
+        if history.latest(at).map(|old| old.file) != new.as_ref().map(|new| new.file) {
+            store.keys.retain(|key, _| !keys.contains(key));
+        }
+        if let Some(new) = &new {
+            let (key, mode) = (&keys[usize::from(new.kind == Directory)], type_bits(new.kind) | new.mode);
+            if !store.keys.contains_key(key) {
+                store.put(key, Bytes::new(), Metadata::default()).expect("an entry");
             }
+            let number = store.keys[key];
+            store.change(number, |f| (f.data, f.metadata.mode) = (new.data.clone(), Some(mode)));
         }
         history.begin(at, new, None);
         history.finish(at, true);
@@ -271,8 +300,12 @@ impl World {
     /// Returns whether the origin has the latest state of a path.
     fn is_stored(&self, at: Place) -> bool {
         let (store, latest) = (self.store.lock(), self.history.borrow().latest(at));
-        let stored = store.file(&key_of(at)).ok().map(|f| (f.data.clone(), f.metadata.mode.unwrap_or(0o644) & 0o7777));
-        stored == latest.map(|contents| (contents.data, contents.mode))
+        let stored = keys_of(at).into_iter().zip([libc::S_IFREG, libc::S_IFDIR]).filter_map(|(key, bits)| {
+            let file = store.file(&key).ok()?;
+            let mode = file.metadata.mode.unwrap_or(0o644);
+            Some((file.data.clone(), if mode & libc::S_IFMT == 0 { bits | mode } else { mode }))
+        });
+        stored.eq(latest.map(|contents| (contents.data, type_bits(contents.kind) | contents.mode)))
     }
 
     /// Unmounts, and checks that the origin has all changes and nothing else.

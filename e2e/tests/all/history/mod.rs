@@ -10,6 +10,7 @@
 
 mod check;
 mod gateway;
+mod kinds;
 mod work;
 
 use efc_e2e::net::Lan;

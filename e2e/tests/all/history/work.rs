@@ -1,11 +1,12 @@
 //! The workload of the linearizability test.
 //!
 //! Threads on both mounts run random operations on registers (overwritten files), logs (append-only
-//! files) and names in two directories. They work in rounds, and each round's history is checked
-//! while no operation is running.
+//! files), names in two directories, and a name that changes its kind. They work in rounds, and
+//! each round's history is checked while no operation is running.
 
 use super::check::{Log, LogOp, Model, NameOp, NameSet, Register, RegisterOp, TimedOp, round, torn};
 use super::gateway;
+use super::kinds::{self, KindOp, Occupant};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, HashSet};
@@ -35,6 +36,8 @@ const VALUE_BYTES: usize = 1000;
 pub(super) const RECORD_BYTES: usize = 24;
 /// [`Actor::act`] selects an operation by a number below 100. This range selects log operations.
 const LOG_OPERATIONS: Range<u32> = 38..54;
+/// This range selects operations on the name that changes its kind. A gateway has none of them.
+const KIND_OPERATIONS: Range<u32> = 100..101;
 /// A log with more records than this is truncated between rounds.
 const LOG_RECORDS_MAX: u64 = 2000;
 
@@ -43,6 +46,7 @@ pub(super) enum FileOp {
     Register(usize, RegisterOp),
     Log(usize, LogOp),
     Names(NameOp),
+    Kinds(KindOp),
 }
 
 /// The result of a workload run.
@@ -152,6 +156,7 @@ impl Actor {
     fn act(&mut self, range: Range<u32>) -> Result<FileOp, String> {
         let (choice, unique) = (self.rng.random_range(range), self.unique());
         let outcome = match &self.gateway {
+            _ if KIND_OPERATIONS.contains(&choice) => kinds::act(&self.root, unique, &mut self.rng).map(FileOp::Kinds),
             Some((address, true)) => gateway::act(address, choice, unique, &mut self.rng),
             Some(_) if choice < 38 && choice % 3 == 0 => gateway::act_beside(&self.root, choice, unique),
             _ => return self.act_on_mount(choice),
@@ -255,6 +260,7 @@ fn kind(op: &FileOp) -> &'static str {
         FileOp::Names(NameOp::Rename(..)) => "rename",
         FileOp::Names(NameOp::Stat(..)) => "stat",
         FileOp::Names(NameOp::List(..)) => "list",
+        FileOp::Kinds(_) => "kinds",
     }
 }
 
@@ -263,6 +269,7 @@ struct States {
     registers: Vec<HashSet<Register>>,
     logs: Vec<HashSet<Log>>,
     names: HashSet<NameSet>,
+    occupant: HashSet<Occupant>,
 }
 
 impl States {
@@ -280,6 +287,8 @@ impl States {
         }
         let of = pick(rounds, |op| if let FileOp::Names(o) = op { Some(o.clone()) } else { None });
         step(&mut self.names, &of, "names", &mut wrong);
+        let of = pick(rounds, |op| if let FileOp::Kinds(o) = op { Some(o.clone()) } else { None });
+        step(&mut self.occupant, &of, "kinds", &mut wrong);
         wrong
     }
 }
@@ -345,8 +354,9 @@ fn rounds(
     for l in 0..LOGS {
         std::fs::write(a.join(format!("log{l}")), b"").expect("make a log");
     }
-    std::fs::create_dir(a.join("names0")).expect("make a directory");
-    std::fs::create_dir(a.join("names1")).expect("make a directory");
+    for dir in ["names0", "names1", kinds::DIR] {
+        std::fs::create_dir(a.join(dir)).expect("make a directory");
+    }
     let base = Instant::now();
     let actors: Vec<Mutex<Actor>> = (0..2 * THREADS)
         .map(|t| Actor::new(mounts[t % 2].clone(), gateway.clone().map(|at| (at, t % 2 == 1)), seed, t as u64 + 1))
@@ -356,6 +366,7 @@ fn rounds(
         registers: vec![HashSet::from([Register(0)]); SWAPPED + 1],
         logs: vec![HashSet::from([Log::default()]); LOGS],
         names: HashSet::from([NameSet(0)]),
+        occupant: HashSet::from([Occupant::Nothing]),
     };
     let mut out =
         WorkloadReport { operations: 0, violations: Vec::new(), slowest: Duration::ZERO, seed, kinds: BTreeMap::new() };
@@ -363,8 +374,12 @@ fn rounds(
     while (out.operations < operations || !may_end.load(Relaxed)) && out.violations.is_empty() {
         let start = Barrier::new(actors.len());
         number += 1;
-        // Every fourth round uses only the logs, to provoke concurrent appends.
-        let range = if number % 4 == 0 { LOG_OPERATIONS } else { 0..100 };
+        // Some rounds use only the logs or only one name, to provoke races.
+        let range = match number % 4 {
+            0 => LOG_OPERATIONS,
+            2 if gateway.is_none() => KIND_OPERATIONS,
+            _ => 0..100,
+        };
         let lanes: Vec<(Vec<TimedOp<FileOp>>, Option<String>)> = std::thread::scope(|s| {
             let threads: Vec<_> = actors
                 .iter()

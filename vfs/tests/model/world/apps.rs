@@ -1,10 +1,12 @@
 //! The applications, which check every answer against the history.
 
-use super::{CALLS_PER_APP, ModelMount, World, any_mode};
+use super::{CALLS_PER_APP, ModelMount, World, any_mode, type_bits};
 use crate::chance::{event, moment, one_of, pause};
 use crate::history::{Allowed, Contents};
 use crate::kernel::{Descriptor, Place};
 use bytes::Bytes;
+use efc_backend::tree::NewKind;
+use efc_common::node::FileKind::{Directory, File, Symlink};
 use efc_common::{Error, Kind, Result};
 use std::fmt::Debug;
 use std::time::Duration;
@@ -20,6 +22,7 @@ impl World {
             pause(&[0, 10, pace]).await;
             let at = self.any_place();
             match rand::random_range(0..if mount.config.read_write { 10 } else { 7 }) {
+                0 | 5 if self.kinds.contains(&Symlink) => self.readlink(mount, at).await,
                 0..3 => self.stat(mount, at).await,
                 3..5 => self.list(mount, at.0).await,
                 5..7 => self.read_twice(mount, at).await,
@@ -36,12 +39,16 @@ impl World {
         outcome: &Result<T>,
         is_allowed: impl Fn(&T, &Allowed) -> bool,
     ) {
+        let wanted = if call == "readlink" { Symlink } else { File };
         let (history, call) = (self.history.borrow(), format!("m{} {call} {at:?}", mount.number));
         let allowed = history.allowed(at, mount.number, begun);
         event!("{call} since {}: {outcome:?}", begun.as_millis());
         let is_fine = match outcome {
             Ok(seen) => is_allowed(seen, &allowed),
             Err(e) if e.is(Kind::NotFound) => allowed.may_be_absent || allowed.may_be_replaced,
+            Err(e) if e.is(Kind::Invalid) => {
+                allowed.any(|c| c.kind != wanted) || wanted != File && allowed.may_be_replaced
+            }
             Err(e) => e.is(Kind::Stale) && allowed.states.len() > 1,
         };
         let is_unknown = history.unknown.contains(&at);
@@ -52,10 +59,19 @@ impl World {
         let begun = moment();
         let seen = mount.kernel.stat(at).await.and_then(|attr| match attr.nlink {
             0 => Err(Error::new(Kind::NotFound, "the file has just been removed")),
-            _ => Ok((attr.size, attr.mode & 0o7777)),
+            _ => Ok((attr.size, attr.mode)),
         });
         self.check((mount, "stat", at), begun, &seen, |(size, mode), allowed| {
-            allowed.any(|c| c.data.len() as u64 == *size) && allowed.any(|c| c.mode == *mode)
+            let has_size = mode & libc::S_IFMT == libc::S_IFDIR || allowed.any(|c| c.data.len() as u64 == *size);
+            has_size && allowed.any(|c| type_bits(c.kind) | c.mode == *mode)
+        });
+    }
+
+    async fn readlink(&self, mount: &ModelMount, at: Place) {
+        let begun = moment();
+        let target = mount.kernel.readlink(at).await;
+        self.check((mount, "readlink", at), begun, &target, |target, allowed| {
+            allowed.any(|c| c.kind == Symlink && c.data == target)
         });
     }
 
@@ -72,7 +88,9 @@ impl World {
 
     async fn read(&self, (mount, at): (&ModelMount, Place), file: &Descriptor, begun: Duration) -> Option<Bytes> {
         let data = mount.kernel.read(file).await;
-        self.check((mount, "read", at), begun, &data, |data, allowed| allowed.any(|c| c.data == data));
+        self.check((mount, "read", at), begun, &data, |data, allowed| {
+            allowed.any(|c| c.kind == File && c.data == data)
+        });
         data.ok()
     }
 
@@ -120,9 +138,11 @@ impl World {
             return;
         }
         let (begun, kernel, old) = (moment(), &mount.kernel, self.history.borrow().latest(at));
+        let is_dir = |at: &Place| self.history.borrow().latest(*at).is_some_and(|c| c.kind == Directory);
+        let other = other.filter(|to| !is_dir(&at) && !is_dir(to));
         let done = match (old, other, rand::random_range(0..5)) {
             (Some(old), Some(to), _) => self.step(mount, &[(at, None), (to, Some(old))], kernel.rename(at, to)).await,
-            (Some(_), _, 0) => self.step(mount, &[(at, None)], kernel.unlink(at)).await,
+            (Some(old), _, choice) if choice == 0 || old.kind != File => self.remove(mount, at, &old).await,
             (Some(old), _, 1) => {
                 let mode = any_mode();
                 self.step(mount, &[(at, Some(Contents { mode, ..old }))], kernel.chmod(at, mode)).await
@@ -189,14 +209,27 @@ impl World {
         Ok(value)
     }
 
-    /// Creates or opens a file, works on it for a while, and closes it.
+    /// Removes an entry. Where names change their kinds, another entry may follow at once.
+    async fn remove(&self, mount: &ModelMount, at: Place, old: &Contents) -> Result<()> {
+        self.step(mount, &[(at, None)], mount.kernel.remove(at, old.kind == Directory)).await?;
+        // A mount that loses its session gives up a deferred removal, and the name is taken again.
+        let may_give_up = mount.config.writeback && self.history.borrow().mounts[mount.number].cut_off_until > moment();
+        if self.kinds.len() > 1 && !may_give_up && rand::random() { self.save(mount, at, None).await } else { Ok(()) }
+    }
+
+    /// Creates an entry or opens a file. It works on a file for a while, and closes it.
     async fn save(&self, mount: &ModelMount, at: Place, old: Option<Contents>) -> Result<()> {
         let kernel = &mount.kernel;
         let file = match old {
             Some(_) => kernel.open(at, libc::O_RDWR).await?,
             None => {
-                let new = Contents { file: self.next_number(), data: Bytes::new(), mode: any_mode() };
-                self.step(mount, &[(at, Some(new.clone()))], kernel.create(at, new.mode)).await?
+                let new = self.new_entry(Bytes::new());
+                let states = [(at, Some(new.clone()))];
+                if new.kind != File {
+                    let kind = if new.kind == Symlink { NewKind::Symlink(new.data) } else { NewKind::Directory };
+                    return self.step(mount, &states, kernel.make(at, kind, new.mode)).await;
+                }
+                self.step(mount, &states, kernel.create(at, new.mode)).await?
             }
         };
         let worked = self.work_on(mount, at, &file).await;
