@@ -26,7 +26,7 @@ mod nfs;
 pub mod object;
 pub mod objects;
 pub mod outgoing;
-mod progress;
+pub mod progress;
 mod retry;
 pub mod tree;
 

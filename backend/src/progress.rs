@@ -2,8 +2,8 @@
 //!
 //! A transfer on a slow line can take any time, and starting it again cannot make it faster. Only a
 //! protocol client sees whether bytes move, but the layers above it have time limits too. All
-//! layers of a call run in one task, so the client [`report`]s progress through a task-local value,
-//! and each layer [`watch`]es that value.
+//! layers of a call run in one task, so the client reports progress through a task-local value,
+//! and each layer watches that value.
 
 use parking_lot::Mutex;
 use std::os::fd::{AsRawFd, RawFd};
@@ -38,6 +38,24 @@ pub(crate) async fn watch<T>(end: &mut Instant, patience: Duration, call: impl F
             return answer;
         }
     }
+}
+
+/// Runs `call`, or returns `None` if it has made no progress for `patience` and `gives_up` says so.
+pub async fn unless_stalled<T>(
+    patience: Duration,
+    gives_up: impl Fn() -> bool,
+    call: impl Future<Output = T>,
+) -> Option<T> {
+    let mut call = pin!(call);
+    let rounds = async {
+        loop {
+            let answer = watch(&mut (Instant::now() + patience), patience, &mut call).await;
+            if answer.is_some() || gives_up() {
+                return answer;
+            }
+        }
+    };
+    MOVED.scope(Arc::default(), rounds).await
 }
 
 /// Runs `call`, or returns `None` once `delivered` has not changed for `patience`.

@@ -15,6 +15,7 @@ pub mod logs;
 mod mount;
 pub mod net;
 pub mod reader;
+pub mod relay;
 mod source;
 pub mod tree;
 

@@ -37,7 +37,7 @@ const SEEDS: u64 = 200;
 /// The test that runs a single seed if `EFC_SIM_SEED` is set.
 const MAIN_TEST: &str = "mounts_keep_their_promises_whatever_happens";
 /// Events that the seeds must contain, so that the checks cannot pass for lack of trouble.
-const TROUBLE: [&str; 12] = [
+const TROUBLE: [&str; 13] = [
     "kind: Symlink",
     "kind: Directory",
     "holds back",
@@ -45,6 +45,7 @@ const TROUBLE: [&str; 12] = [
     "refreshed",
     "Recall",
     "fences",
+    "in the middle of a write",
     "elects",
     "takes over",
     "resends",

@@ -114,7 +114,11 @@ impl OpenFile for NasFile {
             all[offset as usize..end].copy_from_slice(&data);
             file.data = all.into();
         };
-        self.request("write", |s, number| s.change(number, write)).await
+        let written = self.request("write", |s, number| s.change(number, write)).await;
+        while self.link.store.lock().stalled.contains(&self.link.mount) {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+        written
     }
 
     async fn sync(&self, _: bool) -> Result<Node> {

@@ -36,6 +36,8 @@ pub(crate) struct Store {
     pub(crate) keys: BTreeMap<Bytes, usize>,
     /// All files that have ever existed.
     pub(crate) files: Vec<StoredFile>,
+    /// The mounts whose writes to a NAS take effect, but get no reply for now.
+    pub(crate) stalled: Vec<usize>,
 }
 
 pub(crate) fn missing() -> Error {

@@ -1,6 +1,7 @@
 //! Sets up a run, and plays its applications, its operator and its mishaps.
 
 mod apps;
+mod lost_session;
 
 use crate::chance::{event, finish_blocking_tasks, moment, one_of, pause};
 use crate::history::{Contents, History, Observer};
@@ -21,6 +22,7 @@ use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -40,6 +42,8 @@ struct ModelMount {
     config: Config,
     kernel: Arc<Kernel>,
     is_cut: Arc<AtomicBool>,
+    /// Held during a mishap, so that they do not overlap.
+    mishap: tokio::sync::Mutex<()>,
 }
 
 struct World {
@@ -116,7 +120,8 @@ impl World {
             let config = any_config(number == 0 || rand::random_bool(0.6), rand::random_bool(strict_share));
             let (Config { consistency, read_write, writeback, .. }, expires_names) = (&config, rand::random_bool(0.8));
             event!("m{number}: {consistency:?}, rw {read_write}, writeback {writeback}, new kernel {expires_names}");
-            ModelMount { number, config, kernel: Kernel::new(number, expires_names), is_cut: Arc::default() }
+            let (is_cut, mishap) = Default::default();
+            ModelMount { number, config, kernel: Kernel::new(number, expires_names), is_cut, mishap }
         };
         let world = World {
             store: Arc::new(Mutex::new(store)),
@@ -210,8 +215,8 @@ impl World {
         event!("a successor takes over m{}", mount.number);
     }
 
-    async fn cut_off(&self, mount: &ModelMount) {
-        let time = Duration::from_millis(rand::random_range(0..one_of(&[3_000, 15_000, 15_000])));
+    async fn cut_off(&self, mount: &ModelMount, millis: Range<u64>) {
+        let time = Duration::from_millis(rand::random_range(millis));
         event!("m{} loses the masters for {time:?}", mount.number);
         self.history.borrow_mut().mounts[mount.number].cut_off_until = moment() + time + LEASE;
         mount.is_cut.store(true, Relaxed);
@@ -224,12 +229,13 @@ impl World {
         let kinds = one_of(&[10, 10, 6, 4]);
         loop {
             pause(&[500, 3_000, 10_000]).await;
+            let _only_one = mount.mishap.lock().await;
             match rand::random_range(0..kinds) {
                 _ if self.is_over.get() => return,
                 0..2 => mount.kernel.shrink(),
                 2..4 => self.refresh(mount, self.any_place()).await,
                 4..8 => self.take_over(mount).await,
-                8 => self.cut_off(mount).await,
+                8 => self.cut_off(mount, 0..one_of(&[3_000, 15_000, 15_000])).await,
                 _ => {
                     event!("the group elects a new leader");
                     self.leader.lock().replace();

@@ -3,6 +3,7 @@
 //! Both mounts run random operations on a few files and directories (see `work`), and `check`
 //! verifies the recorded history. Meanwhile, the test kills leaders. If the mounts run in separate
 //! network namespaces, it also replaces all certificates and disconnects mounts from the masters.
+//! `lost_session` does that in the middle of a write.
 //!
 //! - `EFC_E2E_LONG=1` runs a million operations and kills a leader every 20 s.
 //! - `EFC_E2E_OPERATIONS=N` sets the number of operations.
@@ -11,6 +12,7 @@
 mod check;
 mod gateway;
 mod kinds;
+mod lost_session;
 mod work;
 
 use efc_e2e::net::Lan;

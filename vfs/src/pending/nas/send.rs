@@ -10,12 +10,13 @@
 use super::LogCore;
 use super::op::{Effect, Operation, Place};
 use super::records::{Failure, Records};
-use super::state::LogState;
+use super::state::{ContentStamp, LogState};
 use crate::inodes::is_provisional;
 use crate::pending::absent_is_none;
 use crate::pending::commit::copy_name;
 use bytes::Bytes;
-use efc_backend::tree::{NewKind, NewNode, RenameMode};
+use efc_backend::progress::unless_stalled;
+use efc_backend::tree::{Change, NewKind, NewNode, RenameMode, SetTime};
 use efc_common::backoff::Backoff;
 use efc_common::metrics::counter;
 use efc_common::node::{FileKind, Node};
@@ -32,6 +33,12 @@ use tracing::warn;
 /// How long the changes to an open file may collect.
 const BATCH_AGE_MAX: Duration = Duration::from_millis(750);
 const TICK: Duration = Duration::from_millis(250);
+/// How long a call may make no progress once its lease has ended. The masters wait that long before
+/// they grant the lease to another mount.
+const STALL_MAX: Duration = Duration::from_secs(2);
+/// A piece of a large write that has arrived is at least this long. Shorter runs of bytes, such as
+/// headers, are often the same in another client's data.
+const TRACE_BYTES: usize = 32 << 10;
 /// The pauses before a failed step is tried again.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 
@@ -45,8 +52,9 @@ struct Turn {
     replaces: Option<Bytes>,
     is_in_doubt: bool,
     is_unleased: bool,
-    /// The version that the file has unless somebody else has changed it.
-    expected: Option<Bytes>,
+    was_interrupted: bool,
+    /// The content that the file had before the first attempt, if others may have changed it since.
+    expected: Option<ContentStamp>,
 }
 
 impl LogState {
@@ -65,8 +73,14 @@ impl LogState {
             replaces: replaces.map(|locator| self.resolve(locator)),
             is_in_doubt: step.is_in_doubt || node.is_unleased,
             is_unleased: node.is_unleased,
-            expected: node.base.clone().filter(|_| node.is_unleased && !is_provisional(&node.locator)),
+            was_interrupted: node.was_interrupted,
+            expected: node.base.filter(|_| node.is_unleased && !is_provisional(&node.locator)),
         })
+    }
+
+    /// Records that an attempt to change the node `id` has ended without a known outcome.
+    fn interrupted(&mut self, id: u64) {
+        self.nodes.get_mut(&id).into_iter().for_each(|node| node.was_interrupted = true);
     }
 
     /// Restores a record that is not an operation.
@@ -183,23 +197,20 @@ impl LogCore {
         let mut next = self.state.lock().next_turn(number);
         while let Some(turn) = next {
             let Some(first) = turn.operations.first() else { break };
-            // A call can wait for hours, and must not then run without its checks.
-            let unleased = async {
-                while turn.is_unleased || self.state.lock().nodes.get(&turn.id).is_none_or(|node| !node.is_unleased) {
-                    tokio::time::sleep(TICK).await;
-                }
-            };
             let send = async {
-                let is_changed = self.is_changed(&turn, first).await?;
+                let is_changed = self.is_changed_by_others(&turn, first).await?;
                 Ok::<_, Error>((self.send(&turn, first, is_changed).await?, is_changed))
             };
-            let sent = tokio::select! {
-                biased;
-                sent = first.actor.clone().run(send) => Some(sent),
-                () = unleased => None,
-            };
-            next = match sent {
-                None => self.state.lock().next_turn(number),
+            // A call can wait for hours, and must not then run without its checks. One that moves
+            // may finish, because what it has sent cannot be called back.
+            let lacks_checks =
+                || !turn.is_unleased && self.state.lock().nodes.get(&turn.id).is_some_and(|node| node.is_unleased);
+            next = match unless_stalled(STALL_MAX, lacks_checks, Box::pin(first.actor.clone().run(send))).await {
+                None => {
+                    let mut state = self.state.lock();
+                    state.interrupted(turn.id);
+                    state.next_turn(number)
+                }
                 Some(Ok((outcome, is_changed))) => self.sent(number, &turn, outcome, is_changed),
                 Some(Err(e)) if is_dispensable(first, &e) => self.skip(number, &turn, &e),
                 Some(Err(e)) => return self.refused(number, &turn, e).await,
@@ -207,12 +218,48 @@ impl LogCore {
         }
     }
 
-    /// Returns whether a file has changed since its lease has ended.
-    async fn is_changed(&self, turn: &Turn, first: &Operation) -> Result<bool> {
-        match turn.expected.as_ref().filter(|_| !matches!(first.effect, Effect::Remove(_))) {
-            Some(expected) => Ok(self.backend.getattr(&turn.locator).await?.version != expected),
-            None => Ok(false),
+    /// Returns whether another client has written to a file since its lease has ended.
+    ///
+    /// A server does not say who has changed a file. If an interrupted attempt of ours has left its
+    /// traces there, that explains the change, and the file must not stay half written.
+    async fn is_changed_by_others(&self, turn: &Turn, first: &Operation) -> Result<bool> {
+        let Some(expected) = turn.expected.filter(|_| !matches!(first.effect, Effect::Remove(_))) else {
+            return Ok(false);
+        };
+        let now = ContentStamp::of(&self.backend.getattr(&turn.locator).await?);
+        if now == expected || !turn.was_interrupted {
+            return Ok(now != expected);
         }
+        match first.effect {
+            Effect::SetAttr(Change { mtime: Some(SetTime::At(time)), .. }) => {
+                Ok((now.mtime.secs, now.size) != (time.secs, expected.size))
+            }
+            Effect::Write(_) if self.has_partly_arrived(turn).await? => Ok(false),
+            Effect::Write(_) => {
+                // A server sets the time before it stores the bytes.
+                tokio::time::sleep(STALL_MAX).await;
+                Ok(!self.has_partly_arrived(turn).await?)
+            }
+            _ => Ok(true),
+        }
+    }
+
+    /// Returns whether the server has any of the data of `turn`.
+    async fn has_partly_arrived(&self, turn: &Turn) -> Result<bool> {
+        let file = self.tree.open(&turn.locator, true).await?;
+        for window in turn.operations.iter().filter_map(Operation::window) {
+            for (offset, data) in self.records.read(window, &(0..u64::MAX))? {
+                let there = match file.read(offset..offset + data.len() as u64).await {
+                    // The user may only write. A file that stays half written is the greater harm.
+                    Err(e) if e.is(Kind::PermissionDenied) => return Ok(true),
+                    there => there?,
+                };
+                if there.chunks(TRACE_BYTES).zip(data.chunks(TRACE_BYTES)).any(|(theirs, ours)| theirs == ours) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// Runs one turn at the server, and returns the node afterwards unless it was removed.
@@ -269,8 +316,8 @@ impl LogCore {
         Ok(made)
     }
 
-    /// Sends written data. If the file `is_changed`, an earlier attempt may have done that, so the
-    /// data is refused only if it would overwrite other bytes.
+    /// Sends written data. If the file `is_changed` by another client, the data is refused if it
+    /// would overwrite other bytes.
     async fn write_windows(&self, turn: &Turn, is_changed: bool) -> Result<Node> {
         let (file, mut writes) = (self.tree.open(&turn.locator, true).await?, Vec::new());
         for window in turn.operations.iter().filter_map(Operation::window) {
@@ -319,8 +366,9 @@ impl LogCore {
             }
         }
         let node = state.nodes.get_mut(&turn.id)?;
+        node.was_interrupted = false;
         if !keeps_base {
-            node.base = outcome.as_ref().map(|node| node.version.clone());
+            node.base = outcome.as_ref().map(ContentStamp::of);
         }
         let (inode, was_displaced) = (node.inode, node.lost.is_some() || state.refusal.is_some());
         let next = state.next_turn(number);
@@ -351,7 +399,9 @@ impl LogCore {
             let failures = state.queue.steps.get(&number).map_or(0, |step| step.failures);
             state.queue.fail(number, e.share(), Instant::now() + RETRY_PAUSES.after(failures));
             if let Some((node, now)) = state.nodes.get_mut(&turn.id).zip(now) {
-                node.base = Some(now.version);
+                node.base = Some(ContentStamp::of(&now));
+            } else {
+                state.interrupted(turn.id);
             }
             if !is_final && failures == 0 {
                 warn!(path = self.path(&state, turn.id), error = %e, "the server refuses a change, which will be \

@@ -11,7 +11,7 @@ use crate::pending::is_dirty_version;
 use crate::pending::order::SMALL_BYTES_MAX;
 use bytes::Bytes;
 use efc_common::Error;
-use efc_common::node::Node;
+use efc_common::node::{Node, Time};
 use foldhash::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,6 +23,19 @@ const RECENT_MAX: usize = 8192;
 /// For how long a program may still take a name that another client has got for its own.
 const TAKEN_FOR: Duration = Duration::from_secs(60);
 
+/// Changes when a file is written. Unlike a version, it survives a new name, link or mode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ContentStamp {
+    pub(super) mtime: Time,
+    pub(super) size: u64,
+}
+
+impl ContentStamp {
+    pub(super) fn of(node: &Node) -> ContentStamp {
+        ContentStamp { mtime: node.attr.mtime, size: node.attr.size }
+    }
+}
+
 /// A node that is open or has operations.
 pub(super) struct Tracked {
     /// The locator at the server, or a provisional one until the file has been created there.
@@ -31,8 +44,10 @@ pub(super) struct Tracked {
     pub(super) birth: Option<(Bytes, u64)>,
     /// The node after all of its operations, as long as it has any.
     pub(super) view: Option<Node>,
-    /// The server's version before those operations, if it is known.
-    pub(super) base: Option<Bytes>,
+    /// The server's content before those operations, if it is known.
+    pub(super) base: Option<ContentStamp>,
+    /// Whether an attempt to send the first of them has broken off, and may have changed `base`.
+    pub(super) was_interrupted: bool,
     /// Whether other mounts may have changed the file since `base`, because its lease has ended.
     pub(super) is_unleased: bool,
     pub(super) batch: Vec<Operation>,
@@ -157,6 +172,7 @@ impl LogState {
             birth,
             view,
             base,
+            was_interrupted: false,
             is_unleased,
             batch,
             batch_since,
@@ -202,7 +218,7 @@ impl LogState {
         }
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if node.view.replace(Node { locator: node.locator.clone(), ..operation.node.clone() }).is_none() {
-            node.base = before.map(|node| node.version.clone()).filter(|version| !is_dirty_version(version));
+            node.base = before.filter(|node| !is_dirty_version(&node.version)).map(ContentStamp::of);
         }
         if node.batch.is_empty() {
             node.batch_since = Instant::now();
@@ -287,7 +303,7 @@ impl LogState {
             return false;
         }
         let view = node.view.take();
-        node.is_unleased = false;
+        (node.is_unleased, node.was_interrupted) = (false, false);
         let provisional = node.birth.as_ref().map(|(provisional, number)| {
             records.remove(*number);
             provisional.clone()

@@ -184,13 +184,13 @@ impl World {
         !self.store.lock().is_nas && mount.kernel.handles.lock().values().any(is_outdated)
     }
 
-    fn confirm_stored(&self, at: Place) {
+    pub(super) fn confirm_stored(&self, at: Place) {
         assert!(self.is_stored(at), "the origin lacks the change to {at:?} at {:?}", moment());
         self.history.borrow_mut().finish(at, true);
     }
 
     /// Runs a system call that gives paths new states.
-    async fn step<T>(
+    pub(super) async fn step<T>(
         &self,
         mount: &ModelMount,
         states: &[(Place, Option<Contents>)],
@@ -256,6 +256,6 @@ impl World {
             }
             pause(&[0, 0, 100, 1_000]).await;
         }
-        Ok(())
+        self.maybe_lose_session(mount, at, file).await
     }
 }
