@@ -191,6 +191,12 @@ pub trait Tree: Send + Sync + 'static {
     /// Removes an extended attribute.
     async fn remove_xattr(&self, locator: &Bytes, name: &[u8]) -> Result<()>;
 
+    /// Makes the names in the directory `dir` durable, or all changes if it is `None`. Origins that
+    /// do so before they reply to a change have nothing to do.
+    async fn sync(&self, _dir: Option<&[u8]>) -> Result<()> {
+        Ok(())
+    }
+
     /// Opens a regular file for reading, and also for writing if `write` is set. The file stays
     /// usable after a rename. For removal, see [`Tree::keeps_removed`].
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>>;

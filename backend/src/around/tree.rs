@@ -53,6 +53,10 @@ impl<P: Around> Tree for Decorated<dyn Tree, P> {
         self.policy.around(Request::Setattr, || self.inner.remove_xattr(locator, name)).await
     }
 
+    async fn sync(&self, dir: Option<&[u8]>) -> Result<()> {
+        self.policy.around(Request::Sync, || self.inner.sync(dir)).await
+    }
+
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {
         let inner = self.policy.around(Request::Other, || self.inner.open(locator, write)).await?;
         Ok(Arc::new(Decorated::new(inner, self.policy.clone())))

@@ -91,6 +91,19 @@ impl Tree for File {
         .await
     }
 
+    async fn sync(&self, dir: Option<&[u8]>) -> Result<()> {
+        let dir = dir.map(<[u8]>::to_vec);
+        self.run(move |root| {
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY;
+            match dir.and_then(|dir| Some((root.open(&dir, flags).ok()?, dir))) {
+                Some((fd, dir)) => rustix::fs::fsync(fd).map_err(|e| error(e, &dir)),
+                // This also reaches a directory that another client has moved.
+                None => rustix::fs::syncfs(root.open(&root.path, flags)?).map_err(|e| error(e, &root.path)),
+            }
+        })
+        .await
+    }
+
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {
         let at = locator.clone();
         let fd = self.run(move |root| root.open_file(&at, write)).await?;

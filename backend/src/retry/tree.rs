@@ -234,6 +234,10 @@ impl Tree for RetryTree {
         self.retry_verified(Request::Setattr, || self.inner.remove_xattr(locator, name), verify).await
     }
 
+    async fn sync(&self, dir: Option<&[u8]>) -> Result<()> {
+        self.repeated.sync(dir).await
+    }
+
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {
         self.repeated.open(locator, write).await
     }

@@ -35,6 +35,7 @@ mod outside;
 mod ownership;
 mod permissions;
 mod pool;
+mod power_cut;
 mod prefetch;
 mod programs;
 mod replicas;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use efc_backend::FsStats;
 use efc_backend::tree::{Allocate, NewKind, NewNode, RenameMode};
 use efc_client::peers::Payload;
-use efc_vfs::{Answer, IO_BYTES, ReadTarget};
+use efc_vfs::{Answer, IO_BYTES, ReadTarget, Vfs};
 use std::sync::Arc;
 use tracing::info;
 
@@ -147,8 +147,8 @@ impl FileSystem for FuseFs {
         send(self.vfs.fsync(node, fh, datasync), reply);
     }
 
-    fn fsyncdir(&self, _ctx: &Caller, node: u64, _fh: u64, _datasync: bool, reply: Reply<()>) {
-        send(self.vfs.fsyncdir(node), reply);
+    fn fsyncdir(&self, _ctx: &Caller, node: u64, fh: u64, _datasync: bool, reply: Reply<()>) {
+        send(if fh == 0 { Vfs::sync_all(vec![self.vfs.clone()]) } else { self.vfs.fsyncdir(node) }, reply);
     }
 
     fn release(&self, _ctx: &Caller, _node: u64, fh: u64, _flags: i32, reply: Reply<()>) {

@@ -140,8 +140,8 @@ pub trait FileSystem: Send + Sync + 'static {
         reply.ok(());
     }
 
-    /// Flushes a directory to stable storage. SYNCFS arrives as a flush of the root. The kernel
-    /// treats ENOSYS as success.
+    /// Flushes a directory to stable storage. SYNCFS arrives as a flush of the root with the handle
+    /// 0. The kernel treats ENOSYS as success.
     fn fsyncdir(&self, ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {
         reply.error(Errno::ENOSYS);
     }

@@ -42,7 +42,7 @@ pub const OPTIONS: &[MountOption] = &[
         "NFS: fail after retrans + 1 times timeo (180s) instead of waiting for the server; most other options of \
          nfs(5) work too",
     ),
-    o("sync", "", "NFS: make every write durable before it returns"),
+    o("sync", "", "NFS and local directories: make every write durable before it returns"),
     o("async", "", "NFS: collect writes until close or fsync, or for a second (default)"),
     o("acl", "", "enforce the origin's POSIX ACLs (default, unless owners or modes are overridden)"),
     o("noacl", "", "ignore ACLs, which saves a request to an NFS server for each file of another user"),

@@ -198,6 +198,7 @@ impl Draft {
             },
             _ => tree.vfs.rename(&by.call(), from, to, RenameMode::Replace).await,
         };
-        renamed.map_err(|e| if e.is(Kind::AlreadyExists) { unexpected() } else { e })
+        renamed.map_err(|e| if e.is(Kind::AlreadyExists) { unexpected() } else { e })?;
+        if tree.kind.is_local() { tree.vfs.fsyncdir(dir.id).await } else { Ok(()) }
     }
 }

@@ -116,7 +116,13 @@ impl Deferrals {
                 return Ok(node);
             }
         }
-        handle.file.write(offset, data).await
+        let node = handle.file.write(offset, data).await?;
+        // The kernel leaves this to us for a file that bypasses its page cache.
+        let flags = handle.opening.flags;
+        if !self.writes.quirks.is_remote && (self.is_sync || flags & libc::O_DSYNC != 0) {
+            return handle.file.sync(flags & libc::O_SYNC != libc::O_SYNC).await;
+        }
+        Ok(node)
     }
 
     /// Tries to defer a change of attributes, and returns the changed node.

@@ -253,7 +253,7 @@ impl Vfs {
         })
     }
 
-    /// Waits until the origin has the closed files below a directory.
+    /// Makes a directory's names durable, and waits until the origin has the closed files below it.
     pub fn fsyncdir(&self, node: u64) -> Answer<()> {
         self.shared.dispatch("fsyncdir", node, |s, dir| async move {
             s.writes.sync(Ahead::Below(&dir.locator())).await?;

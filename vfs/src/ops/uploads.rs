@@ -59,10 +59,13 @@ impl WritePath {
         self.changes.flush_ahead(ahead, own.map(|(dir, name)| (dir.locator(), name))).await
     }
 
-    /// Waits until the origin has all removals, and the closed files that `files` selects.
+    /// Waits until all removals are durable, and the names and closed files that `files` selects.
     pub(super) async fn sync(&self, files: Ahead<'_>) -> Result<()> {
         self.changes.flush_removals().await?;
         self.changes.flush_ahead(files, None).await?;
+        if let Some(tree) = &self.tree {
+            tree.sync(if let Ahead::Below(dir) = files { Some(dir) } else { None }).await?;
+        }
         self.changes.take_refusal()
     }
 
