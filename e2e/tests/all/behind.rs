@@ -156,10 +156,12 @@ fn a_name_that_another_client_has_taken_is_reported_and_both_files_stay() {
         assert!(!here.join("f").exists());
         fs::write(there.join("f"), "theirs").expect("write");
         fs::write(here.join("f"), "ours").expect("the mount takes the name for free");
+        fs::write(here.join("done"), "").expect("a marker");
         let refusal = File::open(&here).and_then(|dir| dir.sync_all()).expect_err("a conflict");
         assert_eq!(refusal.raw_os_error(), Some(libc::ESTALE));
     });
     assert_eq!(sh(&m.path, "! mv d/f d/published && cat d/f d/f.efc-conflict-*"), "theirsours");
+    sh(source.dir.path(), "test ! -e d/done; test -e d/done.efc-unordered-*");
     sh(&m.path, "echo ours >d/t; ! test -e d/u");
     sh(&other.path, "printf theirs >d/u");
     assert_eq!(sh(&m.path, "mv -n d/t d/u || true; ! touch d/$(printf %0256d 0) && sync d && cat d/u"), "theirs");

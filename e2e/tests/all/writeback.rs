@@ -418,3 +418,53 @@ fn a_recall_keeps_the_order() {
     a.unmount().expect("unmount");
     b.unmount().expect("unmount");
 }
+
+fn succeeds(dir: &Path, script: &str) -> bool {
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", script]).current_dir(dir);
+    within(TIMEOUT, move || shell.status().expect("sh").success())
+}
+
+fn has_key(server: &OssServer, prefix: &str) -> bool {
+    server.keys("b").iter().any(|key| key.starts_with(prefix.as_bytes()))
+}
+
+#[test]
+fn a_closed_file_that_loses_its_name_is_reported_and_not_announced() {
+    let s = s3_with_bucket();
+    let m = mount(&s, &[]);
+    assert!(succeeds(&m.path, "mkdir synced moved left other"));
+    for dir in ["synced", "moved", "left"] {
+        s.fault(put_fault(&format!("{dir}/result"), refused()));
+        assert!(succeeds(&m.path, &format!("echo ours >{dir}/result; : >{dir}/done")));
+        s.put("b", format!("{dir}/result"), "theirs");
+        s.clear_faults();
+        wait_for("the marker", TIMEOUT, || Ok(has_key(&s, &format!("{dir}/done")))).expect("background upload");
+        assert!(s.get("b", format!("{dir}/done")).is_none() && has_key(&s, &format!("{dir}/result.efc-conflict-")));
+    }
+    m.kill_server();
+    m.wait_until_stable().expect("a successor");
+    assert!(succeeds(&m.path, ": >other/done; sync other") && s.get("b", "other/done").is_some());
+    assert!(!succeeds(&m.path, "sync synced"));
+    assert!(succeeds(&m.path, ": >synced/done; sync synced") && s.get("b", "synced/done").is_some());
+    assert!(!succeeds(&m.path, "mv moved published") && !has_key(&s, "published"));
+    let unmounted = m.unmount().expect_err("nobody has been told");
+    assert!(unmounted.to_string().contains("left/result"), "{unmounted}");
+}
+
+/// A recall commits the file, so its conflict is found before the writer asks.
+#[test]
+fn an_open_file_that_loses_its_name_in_a_recall_fails_its_fsync() {
+    let source = efc_e2e::Source::new("s3");
+    let (m, other) = (source.mount(&["rw"]), source.mount(&["rw"]));
+    let (here, there) = (m.path.join("f"), other.path.join("f"));
+    let _source = within(TIMEOUT, move || {
+        let mut file = File::create(here).expect("create");
+        file.write_all(b"ours").expect("write");
+        source.s3.as_ref().expect("a store").put("b", "f", "theirs");
+        assert_eq!(fs::read(there).expect("read"), b"theirs");
+        assert_eq!(file.sync_all().expect_err("a conflict").raw_os_error(), Some(libc::ESTALE));
+        source
+    });
+    [m, other].into_iter().for_each(|m| m.unmount().expect("unmount"));
+}

@@ -245,7 +245,7 @@ impl FileIo {
         let change = handle.inode.begin_change();
         change.finish(handle.file.secure(data_only).await?, guards.freshness.ttl);
         if self.writes.changes.as_write_behind().is_some() {
-            self.writes.changes.take_refusal()?;
+            self.writes.changes.take_refusal(crate::pending::Ahead::All)?;
         }
         Ok(((), guards))
     }

@@ -66,7 +66,7 @@ impl WritePath {
         if let Some(tree) = &self.tree {
             tree.sync(if let Ahead::Below(dir) = files { Some(dir) } else { None }).await?;
         }
-        self.changes.take_refusal()
+        self.changes.take_refusal(files)
     }
 
     /// Returns whether the origin deletes an open file when its last name is removed.

@@ -37,6 +37,9 @@ impl ObjectHandle {
         if !inner.is_dirty() {
             return Ok(());
         }
+        if self.core.conflicts.is_announced_by(inner) {
+            return Err(self.set_aside(inner, "unordered", "a file that was closed earlier has lost its name").await);
+        }
         let earlier = Vec::from_iter(inner.attempts.iter().cloned().chain(self.core.mark_of_replica(inner)));
         let upload = async {
             let stored = self.core.store(inner).await;
@@ -64,7 +67,7 @@ impl ObjectHandle {
                 Ok(())
             }
             Err(e) if e.is(Kind::Conflict) && !inner.data_dirty => Err(self.discard_on_conflict(inner, e).await),
-            Err(e) if e.is(Kind::Conflict) => Err(self.save_conflict_copy(inner, e).await),
+            Err(e) if e.is(Kind::Conflict) => Err(self.save_conflict_copy(inner).await),
             Err(e) => {
                 // The caller gets only an errno, and a shell ignores even that from `close`.
                 if !had_failed && !self.core.writeback.writes_back {
@@ -107,18 +110,25 @@ impl ObjectHandle {
 
     /// Resolves a conflict by saving the local content under a new name. Returns the error to
     /// report.
-    async fn save_conflict_copy(&self, inner: &mut FileInner, e: Error) -> Error {
+    async fn save_conflict_copy(&self, inner: &mut FileInner) -> Error {
+        // This comes first, because the files behind this one go on as soon as it is clean.
+        if self.core.writeback.order.ticket(&self.state).is_some() {
+            self.core.conflicts.insert(inner);
+        }
+        let text = "Two writers changed the same file. Both versions were kept, and the log names them.";
+        events::record(EventKind::Conflict, text);
+        self.set_aside(inner, "conflict", "another writer changed the file").await
+    }
+
+    /// Like [`ObjectHandle::save_copy`], and returns an error that says `why`. The caller may be a
+    /// recall or another file, so the file's own `fsync` or `close` gets that error too.
+    async fn set_aside(&self, inner: &mut FileInner, reason: &str, why: &str) -> Error {
         let key = inner.locator.clone();
-        match self.save_copy(inner, "conflict").await {
+        match self.save_copy(inner, reason).await {
             Ok(name) => {
-                let text =
-                    format!("another writer changed the file; the local content was saved as {}", name.escape_ascii());
-                events::record(
-                    EventKind::Conflict,
-                    "Two writers changed the same file. Both versions were kept, and the log names them.",
-                );
+                let text = format!("{why}; the local content was saved as {}", name.escape_ascii());
                 tracing::warn!(key = %key.escape_ascii(), "{text}");
-                Error::new(Kind::Conflict, text).caused_by(e)
+                self.state.deferred_error.lock().insert(Error::new(Kind::Conflict, text)).share()
             }
             Err(other) => {
                 tracing::warn!(error = %other, "cannot save the conflict copy of a file");

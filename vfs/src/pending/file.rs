@@ -104,8 +104,7 @@ pub(super) struct FileState {
     pub(super) closes: AtomicUsize,
     /// The error of the last commit, if it failed.
     pub(super) failed: Mutex<Option<String>>,
-    /// A conflict that occurred when this file was committed to free staging space for another
-    /// file. The next `fsync` or `close` reports the conflict.
+    /// The conflict that has cost the file its name, until its `fsync` or `close` reports it.
     pub(super) deferred_error: Mutex<Option<Error>>,
     /// The staging space that this file uses, in bytes.
     pub(super) staged: Arc<AtomicU64>,

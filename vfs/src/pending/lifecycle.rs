@@ -2,7 +2,7 @@
 
 use super::dirty_journal::{self, DirtyJournal};
 use super::file::FileState;
-use super::log::WriteThrough;
+use super::log::{DeferredRemovals, WriteThrough};
 use super::nas::NasLog;
 use super::offers::Offers;
 use super::staging::{StagedLocation, StagingSpace};
@@ -93,7 +93,13 @@ impl ObjectTree {
         let core = &self.core;
         core.space.set_journal(journal.clone());
         // Journaled handles still refer to the predecessor's file numbers, so do not reuse them.
-        let last = before.handles.iter().map(|h| h.dirty_file).max().unwrap_or(0);
+        let last = before
+            .handles
+            .iter()
+            .map(|h| h.dirty_file)
+            .chain(before.deferred.iter().map(|d| d.number))
+            .max()
+            .unwrap_or(0);
         core.next_number.fetch_max(last.saturating_add(1), Relaxed);
         let records = &before.dirty_files;
         if !records.is_empty() {
@@ -144,6 +150,7 @@ impl Lifecycle for ObjectTree {
         let space = &self.core.space;
         Checkpoint {
             dirty_files: space.journal().map(|journal| journal.checkpoint()).unwrap_or_default(),
+            deferred: self.core.conflicts.checkpoint(),
             owner: self.core.store.owner,
             staging_secret: Bytes::copy_from_slice(space.secret().bytes()),
             ..state
@@ -157,6 +164,7 @@ impl Lifecycle for ObjectTree {
         (before, staged): (&Checkpoint, HashMap<u64, OwnedFd>),
     ) -> Result<()> {
         keeper.keep(SourceItem::Staging, "", Some(self.core.space.fd()))?;
+        self.core.conflicts.preserve(journal, &before.deferred);
         let keeper = keeper.clone();
         let keep_file = move |number, file: Option<BorrowedFd<'_>>| match file {
             Some(_) => keeper.keep(SourceItem::Staged(number), "", file),
@@ -242,7 +250,7 @@ impl Lifecycle for ObjectTree {
             tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
         }
         self.core.tidy_replicas(Duration::ZERO).await;
-        self.core.entries.removals.take_refusal()
+        self.take_refusal(Ahead::All)
     }
 
     async fn report_before_exit(&self, peers: &Peers) {

@@ -326,8 +326,9 @@ pub(crate) trait DeferredRemovals: Send + Sync + 'static {
     /// Gives up those removals, because their leases are ending.
     fn abandon_removals(&self) {}
 
-    /// Fails once if the origin has refused one of those removals.
-    fn take_refusal(&self) -> Result<()> {
+    /// Fails once if the origin has refused one of those removals, or if one of the closed `files`
+    /// has lost its name or its changes.
+    fn take_refusal(&self, _files: Ahead<'_>) -> Result<()> {
         Ok(())
     }
 }

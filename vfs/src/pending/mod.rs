@@ -14,6 +14,7 @@
 //! - `staging` stores those bytes, and `pressure` frees staging space when it runs out.
 //! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background,
 //!   and `order` keeps later changes from overtaking it. `removals` deletes in the background.
+//! - `conflicts` remembers the closed files that have lost their names to other writers.
 //! - `replicas` lets workers stand in for the store until then, and `offers` fills their caches.
 //! - `stream` uploads large files while they are written, and `ledger` records open uploads.
 //! - `append` uploads only the end of a file that has grown.
@@ -35,6 +36,7 @@
 
 mod append;
 mod commit;
+mod conflicts;
 mod copies;
 mod dirty_journal;
 mod entries;
@@ -130,6 +132,7 @@ struct Core {
     rename_gate: RenameGate,
     space: Arc<StagingSpace>,
     writeback: WritebackQueue,
+    conflicts: conflicts::Conflicts,
     offers: OnceLock<Arc<offers::Offers>>,
     replicas: OnceLock<replicas::Replicator>,
     /// The number of files with a pending server-side copy.
@@ -177,6 +180,7 @@ impl ObjectTree {
             rename_gate: RenameGate::default(),
             space,
             writeback: WritebackQueue::new(tasks.clone(), writes_back),
+            conflicts: Default::default(),
             offers: OnceLock::new(),
             replicas: OnceLock::new(),
             copies: AtomicUsize::new(0),

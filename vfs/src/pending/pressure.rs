@@ -21,12 +21,6 @@ const PAUSE: Duration = Duration::from_millis(100);
 const SPACE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl ObjectHandle {
-    /// Returns and clears any conflict that occurred when this file was committed to free space for
-    /// another file.
-    pub(super) fn take_deferred_error(&self) -> Result<()> {
-        self.state.deferred_error.lock().take().map_or(Ok(()), Err)
-    }
-
     /// Stages `data` in `range`, or zeros if `data` is `None`. Frees or waits for space if
     /// necessary.
     pub(super) async fn stage_or_wait(
@@ -89,13 +83,9 @@ impl Core {
             }
             tracing::info!(key = %inner.locator.escape_ascii(), "committing an open file to free staging space \
                 for other writers");
-            // Only a conflict is saved for the file's own writer. Any other failure leaves the file
-            // as it was, so a later commit can retry.
-            if let Err(e) = self.open_again(&state).commit(&mut inner).await
-                && e.is(Kind::Conflict)
-            {
-                *state.deferred_error.lock() = Some(e);
-            }
+            // The file's own writer learns of a conflict. Any other failure leaves the file as it
+            // was, so a later commit can retry.
+            let _ = self.open_again(&state).commit(&mut inner).await;
             return true;
         }
         false

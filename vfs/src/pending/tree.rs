@@ -1,5 +1,6 @@
 //! Implements [`Tree`] and [`ChangeLog`] for [`ObjectTree`].
 
+use super::conflicts::is_below;
 use super::file::FileState;
 use super::log::DeferredRemovals;
 use super::xattrs::{self, XattrChange};
@@ -304,13 +305,19 @@ impl ChangeLog for ObjectTree {
         if !self.core.writeback.writes_back {
             return Ok(());
         }
-        let own = own.and_then(|(dir, name)| self.core.file(&self.core.store.objects.child(&dir, name, false).ok()?));
+        let key = own.and_then(|(dir, name)| self.core.store.objects.child(&dir, name, false).ok());
+        let own = key.as_ref().and_then(|key| self.core.file(key));
         // Removing a file that the store never had changes nothing there.
         let is_local = |file: &Arc<FileState>| file.inner.try_lock().is_ok_and(|inner| super::paths::is_local(&inner));
         if ahead == Ahead::Large && own.as_ref().is_some_and(is_local) {
             return Ok(());
         }
-        self.core.commit_ahead(None, ahead, own.as_deref()).await
+        self.core.commit_ahead(None, ahead, own.as_deref()).await?;
+        // A rename would publish the other writer's content.
+        let Some(moved) = key.filter(|_| ahead == Ahead::All) else { return Ok(()) };
+        let told = self.core.conflicts.take(|_, lost| matches!(lost.strip_prefix(&moved[..]), Some([] | [b'/', ..])));
+        // After ESTALE, the kernel would repeat the rename without telling the program.
+        told.map_err(|e| Error::new(Kind::Io, "the rename would move another writer's file").caused_by(e))
     }
 }
 
@@ -330,7 +337,8 @@ impl DeferredRemovals for ObjectTree {
         self.core.entries.abandon_removals();
     }
 
-    fn take_refusal(&self) -> Result<()> {
-        self.core.entries.removals.take_refusal()
+    fn take_refusal(&self, files: Ahead<'_>) -> Result<()> {
+        let dir = if let Ahead::Below(dir) = files { dir } else { &[][..] };
+        self.core.conflicts.take(|_, key| is_below(key, dir)).and(self.core.entries.removals.take_refusal())
     }
 }

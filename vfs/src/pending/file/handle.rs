@@ -120,6 +120,11 @@ impl ObjectHandle {
         Ok(self.state.publish(&self.core, &inner))
     }
 
+    /// Returns `outcome` for an application, unless it has yet to learn of a conflict.
+    fn or_conflict<T>(&self, outcome: Result<T>) -> Result<T> {
+        self.state.deferred_error.lock().take().map_or(outcome, Err)
+    }
+
     /// Changes attributes.
     ///
     /// `by_path` means that the caller has no descriptor, so no `close` will follow. The change is
@@ -272,27 +277,29 @@ impl OpenFile for ObjectHandle {
     }
 
     async fn sync(&self, _data_only: bool) -> Result<Node> {
-        self.take_deferred_error()?;
         self.store().await
     }
 
-    async fn secure(&self, data_only: bool) -> Result<Node> {
-        if self.core.replicas.get().is_none() {
-            return self.sync(data_only).await;
-        }
-        Ok(self.close().await?.unwrap_or_else(|| self.state.node()))
+    async fn secure(&self, _data_only: bool) -> Result<Node> {
+        let secured = match self.core.replicas.get() {
+            None => self.or_conflict(self.store().await),
+            Some(_) => self.close().await.map(|node| node.unwrap_or_else(|| self.state.node())),
+        };
+        // Shells ignore an error of `close`, so only `fsync` spares a later `sync` the report.
+        secured.inspect_err(|e| {
+            let _ = self.core.conflicts.take(|number, _| number == self.state.number && e.is(Kind::Conflict));
+        })
     }
 
     async fn close(&self) -> Result<Option<Node>> {
-        self.take_deferred_error()?;
         if let Some(replicas) = self.core.replicas.get().filter(|_| self.state.is_dirty()) {
-            return self.outlive_host(replicas).await;
+            return self.or_conflict(self.outlive_host(replicas).await);
         }
         let is_done = !self.state.is_dirty() || self.core.commit_later(&self.state);
         if is_done && !self.state.snapshot.lock().presumed_removed {
-            return Ok(None);
+            return self.or_conflict(Ok(None));
         }
-        self.store().await.map(Some)
+        self.or_conflict(self.store().await.map(Some))
     }
 
     async fn expect_appends(&self) {

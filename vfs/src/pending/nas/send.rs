@@ -162,7 +162,7 @@ fn is_dispensable(operation: &Operation, e: &Error) -> bool {
 }
 
 /// Returns whether `e` means that another client has removed or changed the file.
-fn is_overtaken(e: &Error) -> bool {
+pub(super) fn is_overtaken(e: &Error) -> bool {
     matches!(e.kind(), Kind::Stale | Kind::NotFound | Kind::Conflict)
 }
 
@@ -297,21 +297,27 @@ impl LogCore {
         }
     }
 
-    /// Creates a file. If another client has taken its name, it becomes a conflict file.
+    /// Creates a file. If another client has taken its name, it becomes a conflict file. The marker
+    /// of such a file gets another name too.
     async fn create(&self, turn: &Turn, at: &Place, new: &NewNode) -> Result<Node> {
         let doubtful = self.tree.in_doubt().filter(|_| turn.is_in_doubt);
-        match doubtful.as_ref().unwrap_or(&self.tree).create(&at.dir, &at.name, new).await {
-            Err(e) if e.is(Kind::AlreadyExists) => {}
-            made => return made,
-        }
-        let name = copy_name(&at.name, "conflict", libc::NAME_MAX as usize);
+        let is_held_back = self.announces_overtaken(turn.id);
+        let (reason, e) = if is_held_back {
+            ("unordered", Error::new(Kind::Io, "another client has overtaken a file that was closed earlier"))
+        } else {
+            match doubtful.as_ref().unwrap_or(&self.tree).create(&at.dir, &at.name, new).await {
+                Err(e) if e.is(Kind::AlreadyExists) => {}
+                made => return made,
+            }
+            ("conflict", Error::new(Kind::Conflict, "another client has taken the name of a new file"))
+        };
+        let name = copy_name(&at.name, reason, libc::NAME_MAX as usize);
         let made = self.tree.create(&at.dir, &name, new).await?;
-        let e = Error::new(Kind::Conflict, "another client has taken the name of a new file");
         let (mut state, e) = (self.state.lock(), e.with("saved_as", name.escape_ascii()));
         warn!(path = self.path(&state, turn.id), error = %e, "a new file is stored under another name");
         counter!("efc_nfs_delayed_errors_total", "outcome" => "conflict").increment(1);
         state.doubt_names();
-        state.taken.push((at.clone(), Instant::now()));
+        state.taken.extend((!is_held_back).then(|| (at.clone(), Instant::now())));
         self.report(&mut state, turn.id, &e);
         Ok(made)
     }

@@ -7,6 +7,7 @@
 use super::op::{Effect, Operation, Place};
 use super::queue::{OrderKeys, Step, StepQueue};
 use super::records::{Failure, Records};
+use crate::pending::conflicts::MARKER_SECS;
 use crate::pending::is_dirty_version;
 use crate::pending::order::SMALL_BYTES_MAX;
 use bytes::Bytes;
@@ -133,6 +134,9 @@ pub(super) struct LogState {
     pub(super) refusal: Option<Arc<Failure>>,
     /// The names that other clients had taken when new files were to get them, and since when.
     pub(super) taken: Vec<(Place, Instant)>,
+    /// The paths of closed files that other clients have overtaken, and when, until somebody has
+    /// been told.
+    pub(super) overtaken: Vec<(String, Time)>,
     /// Keeps the inherited failures until their files have been reopened.
     pub(super) inherited_pins: Vec<Arc<()>>,
 }
@@ -337,6 +341,9 @@ impl LogState {
     /// Forgets the nodes that are neither open nor changed.
     pub(super) fn sweep(&mut self) {
         self.taken.retain(|(_, since)| since.elapsed() < TAKEN_FOR);
+        if self.queue.steps.is_empty() {
+            self.overtaken.retain(|(_, at)| Time::now().secs <= at.secs + MARKER_SECS);
+        }
         for (id, node) in self.nodes.extract_if(.., |_, node| node.view.is_none() && !node.is_open()) {
             for locator in [node.locator].into_iter().chain(node.birth.map(|(provisional, _)| provisional)) {
                 if self.ids.get(&locator) == Some(&id) {

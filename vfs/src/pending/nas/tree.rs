@@ -225,8 +225,10 @@ impl DeferredRemovals for NasLog {
         self.shared.state.lock().lose_leases(|_, _| true);
     }
 
-    fn take_refusal(&self) -> Result<()> {
-        self.shared.state.lock().refusal.take().map_or(Ok(()), |failure| Err(failure.error.share()))
+    fn take_refusal(&self, _files: Ahead<'_>) -> Result<()> {
+        let mut state = self.shared.state.lock();
+        state.overtaken.clear();
+        state.refusal.take().map_or(Ok(()), |failure| Err(failure.error.share()))
     }
 }
 
@@ -283,6 +285,6 @@ impl Lifecycle for NasLog {
             outcome = if self.shared.writes_back { Err(e) } else { Ok(()) };
         }
         drop(self.shared.unsent.saving.write().await);
-        outcome.and(self.take_refusal())
+        outcome.and(self.take_refusal(Ahead::All))
     }
 }

@@ -3,11 +3,13 @@
 //! Each file's data goes to a sparse file below `unsent` in the staging directory, at its own
 //! offsets. A text file next to it has the path, the error and the written ranges.
 
-use super::LogCore;
 use super::op::Operation;
 use super::records::{Failure, Records};
+use super::send::is_overtaken;
 use super::state::LogState;
+use super::{LogCore, STEPS_MAX};
 use crate::Config;
+use crate::pending::conflicts::MARKER_SECS;
 use bytes::Bytes;
 use efc_common::metrics::counter;
 use efc_common::node::Time;
@@ -87,15 +89,34 @@ impl LogCore {
 
     /// Arranges for somebody to get the error `e` about the node `id`.
     pub(super) fn report(&self, state: &mut LogState, id: u64, e: &Error) {
-        let (e, number) = (e.share().with("path", self.path(state, id)), state.next_number());
+        let (path, number) = (self.path(state, id), state.next_number());
+        let e = e.share().with("path", &path);
         let Some(node) = state.nodes.get_mut(&id) else { return };
         let (wire, what) = (node.view.as_ref().map(convert::node_to_wire), deferred::What::Failure(e.to_string()));
         self.records.put(|| Deferred { number, user: None, node: wire, what: Some(what) });
         let failure = Arc::new(Failure { error: e, number, records: self.records.clone() });
         node.lost = node.is_open().then(|| failure.clone());
         if self.writes_back && (node.is_closed || !node.is_open()) {
+            if is_overtaken(&failure.error) && state.overtaken.len() < STEPS_MAX {
+                state.overtaken.push((path, Time::now()));
+            }
             state.refusal.get_or_insert(failure);
         }
+    }
+
+    /// Returns whether the new file `id` may be a marker for one that another client has overtaken.
+    pub(super) fn announces_overtaken(&self, id: u64) -> bool {
+        let state = self.state.lock();
+        let closed = state.nodes.get(&id).filter(|node| node.is_closed && !state.overtaken.is_empty());
+        let Some(marker) = closed.and_then(|node| node.view.as_ref()).filter(|view| view.attr.size == 0) else {
+            return false;
+        };
+        let path = self.path(&state, id);
+        let dir = path.trim_end_matches(|c| c != '/');
+        state
+            .overtaken
+            .iter()
+            .any(|(lost, at)| lost.starts_with(dir) && marker.attr.ctime.secs <= at.secs + MARKER_SECS)
     }
 
     /// Makes the file system fetch again what `operations` were expected to change.

@@ -1,0 +1,87 @@
+//! Keeps the conflicts of closed files until a program has been told.
+//!
+//! With write-back, `close` has succeeded long before a commit finds that another writer has taken
+//! the name. The next `sync` above the file reports that, and so does an unmount. Until then, the
+//! program must not announce the other writer's content as its own, by a marker or by a rename.
+
+use super::file::FileInner;
+use super::meta;
+use crate::journal::Journal;
+use bytes::Bytes;
+use efc_common::node::{Attr, Node};
+use efc_common::{Error, Kind, Result};
+use efc_proto::convert;
+use efc_proto::state::{Deferred, deferred};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+/// Further conflicts share one entry without a key, which concerns every directory.
+const CONFLICTS_MAX: usize = 1024;
+/// For how long after a conflict a new empty file may be its marker. Some programs never sync.
+pub(super) const MARKER_SECS: i64 = 60;
+const TEXT: &str = "another writer has taken the name of a closed file; our content is in a conflict file beside it";
+
+/// The conflicts that no program knows of.
+#[derive(Default)]
+pub(super) struct Conflicts {
+    /// By file number, the key that the file has lost. The node's mtime says when.
+    all: Mutex<BTreeMap<u64, Node>>,
+    /// It is not set without failover.
+    journal: OnceLock<Arc<Journal>>,
+}
+
+fn record(number: u64, node: &Node) -> Deferred {
+    let what = Some(deferred::What::Failure(TEXT.into()));
+    Deferred { number, user: None, node: Some(convert::node_to_wire(node)), what }
+}
+
+/// Returns whether a conflict at `key` concerns the directory `dir`.
+pub(super) fn is_below(key: &[u8], dir: &[u8]) -> bool {
+    key.is_empty() || key.starts_with(dir)
+}
+
+impl Conflicts {
+    /// Starts to use `journal`, and restores the predecessor's conflicts, which it already has.
+    pub(super) fn preserve(&self, journal: &Arc<Journal>, before: &[Deferred]) {
+        self.journal.get_or_init(|| journal.clone());
+        let restore = |record: &Deferred| Some((record.number, convert::node_from_wire(record.node.clone()?).ok()?));
+        self.all.lock().extend(before.iter().filter_map(restore));
+    }
+
+    pub(super) fn checkpoint(&self) -> Vec<Deferred> {
+        self.all.lock().iter().map(|(number, node)| record(*number, node)).collect()
+    }
+
+    /// Records that a file has lost its name. The commit of its conflict file commits the journal.
+    pub(super) fn insert(&self, inner: &FileInner) {
+        let _changing = self.journal.get().map(|journal| journal.changing());
+        let mut all = self.all.lock();
+        let (number, locator) =
+            if all.len() < CONFLICTS_MAX { (inner.number, inner.locator.clone()) } else { Default::default() };
+        let node = Node { locator, version: Bytes::new(), attr: Attr::object(0, meta::now()) };
+        self.journal.get().inspect(|journal| journal.deferred(&record(number, &node)));
+        all.insert(number, node);
+    }
+
+    /// Fails once for the conflicts that `wanted` selects by file number and key.
+    pub(super) fn take(&self, wanted: impl Fn(u64, &[u8]) -> bool) -> Result<()> {
+        let _changing = self.journal.get().map(|journal| journal.changing());
+        let mut all = self.all.lock();
+        let taken = Vec::from_iter(all.extract_if(.., |number, node| wanted(*number, &node.locator)));
+        self.journal.get().inspect(|journal| taken.iter().for_each(|(number, _)| journal.sent(*number)));
+        let Some((_, last)) = taken.last() else { return Ok(()) };
+        Err(Error::new(Kind::Conflict, TEXT).with("key", last.locator.escape_ascii()).with("files", taken.len()))
+    }
+
+    /// Returns whether a file may be a marker for one that has lost its name.
+    pub(super) fn is_announced_by(&self, inner: &FileInner) -> bool {
+        let Some(made) = inner.changed.filter(|_| inner.base.is_none() && inner.extents.size() == 0) else {
+            return false;
+        };
+        let precedes = |lost: &Node| made.secs <= lost.attr.mtime.secs + MARKER_SECS;
+        let all = self.all.lock();
+        all.iter()
+            .any(|(number, lost)| *number != inner.number && precedes(lost) && is_below(&lost.locator, &inner.dir))
+    }
+}
