@@ -2,6 +2,7 @@
 //! it.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Bound;
 
 /// The parameters of a LIST request.
@@ -60,6 +61,25 @@ pub fn page<'a, T>(objects: &'a BTreeMap<Vec<u8>, T>, query: &Query) -> KeyPage<
             None => page.contents.push((key, object)),
         }
         last = name;
+    }
+    page
+}
+
+/// Like [`page`], for [`crate::BucketQuirk::Unordered`]. [`Query::after`] is a decimal position.
+pub fn unordered_page<'a, T>(objects: &'a BTreeMap<Vec<u8>, T>, query: &Query) -> KeyPage<'a, T> {
+    let all = page(objects, &Query { after: Vec::new(), limit: usize::MAX, ..query.clone() });
+    let keys = all.contents.into_iter().map(|entry| (entry.0.to_vec(), Some(entry)));
+    let mut entries = Vec::from_iter(keys.chain(all.prefixes.into_iter().map(|prefix| (prefix, None))));
+    entries.sort_by_cached_key(|(name, _)| BuildHasherDefault::<DefaultHasher>::default().hash_one(name));
+    let position = String::from_utf8_lossy(&query.after).parse::<usize>().ok();
+    let (start, end) = position.map_or((0, 0), |start| (start, start + query.limit.min(7)));
+    let next = (end < entries.len()).then(|| end.to_string().into_bytes());
+    let mut page = KeyPage { contents: Vec::new(), prefixes: Vec::new(), next };
+    for (name, entry) in entries.into_iter().take(end).skip(start) {
+        match entry {
+            Some(entry) => page.contents.push(entry),
+            None => page.prefixes.push(name),
+        }
     }
     page
 }

@@ -127,7 +127,7 @@ impl ObjectBackend {
             Ok((_, metadata)) => Ok(metadata.signals_attributes()),
             Err(e) if e.is(Kind::NotFound) => Ok(false),
             // Some policies make the store refuse missing keys too, so only a listing can tell.
-            Err(e) if e.is(Kind::PermissionDenied) => match self.list_keys(marker, false, 1, "").await {
+            Err(e) if e.is(Kind::PermissionDenied) => match self.list_from_key(marker).await {
                 Err(e) if e.is(Kind::PermissionDenied) => Ok(false),
                 listing => Ok(has_marker(marker, &listing?)),
             },

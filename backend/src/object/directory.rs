@@ -10,9 +10,8 @@
 //! time. They are carried in the page's `next` token and returned with the page that decides their
 //! names. This needs no extra requests and no state between calls.
 //!
-//! Two stores do not list in byte order. SeaweedFS sorts by path component (`d/` before `d-x`),
-//! which is harmless because it cannot store both `a` and `a/`. S3 Express directory buckets are
-//! unordered and could show `a` twice, so they are not supported.
+//! SeaweedFS sorts by path component (`d/` before `d-x`), which is harmless because it cannot store
+//! both `a` and `a/`. A store without any order gives us one sorted page (see `order`).
 
 use super::list::{ListResponse, Object, marker_token};
 use super::version::{Version, file_locator};

@@ -155,12 +155,17 @@ impl ListParser {
 
     fn finish(mut self) -> Result<ListResponse> {
         let mut out = ListResponse::default();
-        if self.truncated {
-            // NextMarker is optional and is not always encoded, so the page's last key comes first.
-            let last = || self.objects.iter().map(|(key, _)| key).chain(&self.prefixes).map(|key| self.key(key)).max();
-            let marker = || last().or_else(|| Some(self.key(self.marker.as_ref().filter(|m| !m.is_empty())?)));
-            let token = self.token.clone().filter(|t| !t.is_empty());
-            let token = token.or_else(|| Some(marker_token(&marker()?)));
+        if let Some(token) = self.token.take().filter(|token| self.truncated && !token.is_empty()) {
+            out.next = Some(token);
+        } else if self.truncated {
+            // NextMarker is optional and is not always encoded, so it must name one of the entries.
+            let keys = Vec::from_iter(self.objects.iter().map(|(key, _)| self.key(key)));
+            let prefixes = Vec::from_iter(self.prefixes.iter().map(|prefix| self.key(prefix)));
+            let last = keys.last().max(prefixes.last()).cloned();
+            let told = self.marker.as_ref().filter(|m| !m.is_empty()).map(|marker| self.key(marker));
+            let is_listed = |told: &Vec<u8>| keys.contains(told) || prefixes.contains(told);
+            let marker = told.clone().filter(is_listed).or(last).or(told);
+            let token = marker.map(|marker| marker_token(&marker));
             out.next = Some(token.ok_or_else(|| corrupt("a truncated list page does not say where to continue"))?);
         }
         for prefix in &self.prefixes {

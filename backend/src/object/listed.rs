@@ -8,7 +8,7 @@ use super::client::StoreRequest;
 use super::list::Object;
 use super::read::ACCEPT_GZIP;
 use super::version::{ParsedLocator, Version, bare_etag, parse_locator};
-use super::{LOOKUP_KEYS, ObjectBackend, last_modified};
+use super::{ObjectBackend, last_modified};
 use bytes::Bytes;
 use efc_common::Result;
 use http::Method;
@@ -102,7 +102,7 @@ impl ObjectBackend {
 
     /// Returns the object `key` as a listing shows it.
     pub(super) async fn listed_object(&self, key: &[u8]) -> Result<Option<Object>> {
-        Ok(self.list_keys(key, true, LOOKUP_KEYS, "").await?.objects.into_iter().find(|o| o.key == key))
+        Ok(self.list_from_key(key).await?.objects.into_iter().find(|o| o.key == key))
     }
 
     fn record_etag_mismatch(&self) {

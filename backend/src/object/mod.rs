@@ -14,6 +14,7 @@
 //! - `environment` reads the endpoint, region and keys from the user's environment.
 //! - `list` parses XML listings, and `directory` converts them to pages with POSIX names
 //!   ([`crate::names`]).
+//! - `order` hides the differences in how stores order and cut their listings.
 //! - `attributes` fetches and caches POSIX attributes, and `metadata` defines how they are stored.
 //! - `version` encodes versions and locators. `listed` handles stores whose listings and GETs
 //!   return different ETags, and `history` reads the versions that have been replaced.
@@ -41,6 +42,7 @@ mod list;
 mod listed;
 mod metadata;
 pub(crate) mod multipart;
+mod order;
 mod probe;
 mod put;
 mod read;
@@ -80,9 +82,6 @@ use version::{ETAG_BYTES_MAX, ParsedLocator, Version, bare_etag, parse_locator};
 
 /// The number of keys per page, which is the maximum that stores return.
 const PAGE_KEYS: usize = 1000;
-/// The number of keys listed for a lookup. This usually covers the object, a directory of the same
-/// name and the keys that sort between them.
-const LOOKUP_KEYS: usize = 16;
 /// The maximum length of a symbolic link's target (PATH_MAX).
 const LINK_BYTES_MAX: u64 = 4096;
 /// The maximum size of a list response. It allows for 1,000 fully percent-encoded keys of 1,024
@@ -187,7 +186,7 @@ impl Backend for ObjectBackend {
         let segment = names::decode(name).ok_or_else(absent)?;
         let key = [prefix, &segment.bytes].concat();
         let below = [&key[..], b"/"].concat();
-        let listing = self.list_keys(&key, true, LOOKUP_KEYS, "").await?;
+        let listing = self.list_from_key(&key).await?;
         let mut is_directory = listing.prefixes.contains(&below);
         if !is_directory && listing.next.is_some() {
             // `key-x` sorts before `key/`, so the directory may be beyond this page.
@@ -216,9 +215,12 @@ impl Backend for ObjectBackend {
                         other => return other,
                     }
                 }
-                let listing = self.list_keys(prefix, false, 1, "").await?;
-                let empty = listing.objects.is_empty() && listing.unusable.is_empty();
-                if empty && !prefix.is_empty() && *prefix != self.path {
+                let listing = if is_refused {
+                    self.list_from_key(prefix).await?
+                } else {
+                    self.list_keys(prefix, false, 1, "").await?
+                };
+                if listing.len() == 0 && !prefix.is_empty() && *prefix != self.path {
                     return Err(Error::new(Kind::NotFound, "no key has this prefix any more"));
                 }
                 let node = directory::directory_node(prefix.to_vec(), marker_mtime(prefix, &listing));
@@ -238,8 +240,8 @@ impl Backend for ObjectBackend {
         let ParsedLocator::Directory(prefix) = parse_locator(dir) else { return Err(not_a_directory()) };
         let cursor = from.as_deref().map_or(Ok(Cursor::default()), Cursor::decode)?;
         let listing = self.list_keys(prefix, true, PAGE_KEYS, &cursor.token).await?;
-        let nothing = listing.objects.is_empty() && listing.prefixes.is_empty() && listing.unusable.is_empty();
-        if from.is_none() && nothing && listing.next.is_none() && !prefix.is_empty() && *prefix != self.path {
+        if from.is_none() && listing.len() == 0 && listing.next.is_none() && !prefix.is_empty() && *prefix != self.path
+        {
             return Err(Error::new(Kind::NotFound, "no key has this prefix any more"));
         }
         if listing.next.as_ref().is_some_and(|next| *next == cursor.token) {
@@ -305,26 +307,6 @@ impl Backend for ObjectBackend {
 }
 
 impl ObjectBackend {
-    /// Lists up to `max` keys that start with `prefix`, in one request. If `fold` is set, keys are
-    /// grouped into common prefixes at the next `/`.
-    async fn list_keys(&self, prefix: &[u8], fold: bool, max: usize, token: &str) -> Result<ListResponse> {
-        let mut token = token.to_string();
-        loop {
-            let page = match self.client.dialect {
-                Dialect::S3 | Dialect::Oss => return self.list_like_s3(prefix, fold, max, &token).await,
-                Dialect::Azure => azure::list(&self.client, prefix, fold, max, &token).await?,
-                Dialect::Google => google::list(&self.client, prefix, fold, max, &token).await?,
-            };
-            // These stores send empty pages, which a lookup would take for a missing key.
-            match &page.next {
-                Some(next) if *next != token && page.objects.is_empty() && page.prefixes.is_empty() => {
-                    token.clone_from(next)
-                }
-                _ => return Ok(page),
-            }
-        }
-    }
-
     async fn list_like_s3(&self, prefix: &[u8], fold: bool, max: usize, token: &str) -> Result<ListResponse> {
         let (max, marker) = (max.to_string(), list::marker_in(token));
         let mut query: Vec<(&'static str, &[u8])> = vec![("encoding-type", b"url"), ("max-keys", max.as_bytes())];

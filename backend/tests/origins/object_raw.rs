@@ -212,9 +212,7 @@ async fn listings_are_bounded_and_must_advance() {
     assert!(e.is(Kind::Corrupt) && e.message().contains("more than"), "{e}");
     let xml = "<ListBucketResult><IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken></ListBucketResult>";
     let server = Canned::start(false, move |_| response("200 OK", &format!("Content-Length: {}\r\n", xml.len()), xml));
-    let backend = server.backend("http", &[]);
-    let page = backend.list(&Bytes::new(), None).await.expect("the first page");
-    let e = backend.list(&Bytes::new(), page.next).await.expect_err("repeated continuation token");
+    let e = server.backend("http", &[]).list(&Bytes::new(), None).await.expect_err("repeated continuation token");
     assert!(e.is(Kind::Corrupt) && e.message().contains("advance"), "{e}");
     let server = Canned::start(false, |_| response("200 OK", "Content-Length: 15\r\n", "<html>hi</html>"));
     let e = server.backend("http", &[]).list(&Bytes::new(), None).await.expect_err("HTML instead of a listing");

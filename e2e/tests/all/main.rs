@@ -50,6 +50,7 @@ mod stores;
 mod sync;
 mod traces;
 mod trust;
+mod unordered;
 mod users;
 mod volumes;
 mod write;

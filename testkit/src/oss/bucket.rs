@@ -5,7 +5,7 @@ use super::object::{check_delete, check_md5, parse_xml};
 use super::request::{HandlerResult, Req};
 use super::store::{BucketQuirk, Buckets};
 use super::{Dialect, Reply, bucket, bucket_mut};
-use crate::listing::{Query, page};
+use crate::listing::{Query, page, unordered_page};
 use crate::sign::{hex, iso_date};
 use crate::xml::Xml;
 use serde::Deserialize;
@@ -183,7 +183,8 @@ pub(super) fn list(req: &Req, state: &Buckets) -> HandlerResult {
         None => bytes("marker"),
     };
     let query = Query { prefix: bytes("prefix"), delimiter: bytes("delimiter"), after, limit: limit_of(req)? };
-    let found = page(&b.objects, &query);
+    let is_unordered = b.quirks.contains(&BucketQuirk::Unordered);
+    let found = if is_unordered { unordered_page(&b.objects, &query) } else { page(&b.objects, &query) };
     let mut x = Xml::new("ListBucketResult", namespace(req.dialect));
     x.text("Name", req.bucket_name()).key("Prefix", &query.prefix, url).value("MaxKeys", query.limit);
     x.key("Delimiter", &query.delimiter, url).value("IsTruncated", found.next.is_some());

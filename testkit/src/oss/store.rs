@@ -203,6 +203,9 @@ pub enum BucketQuirk {
     AppendedNotCopied,
     /// The bucket renames objects and directories, as with a hierarchical namespace on OSS.
     Hierarchical,
+    /// Listings are in the order of a hash, in short pages of which the first is empty. A
+    /// continuation token is a position.
+    Unordered,
 }
 
 /// A bucket.

@@ -333,17 +333,24 @@ impl<'a> RenameJournal<'a> {
             copied.get(&node.locator) == Some(&Stamp::of(node)) && copies.contains(&self.copy_of(&node.locator))
         };
         let (mut left, mut markers, mut from) = (0, Vec::new(), None);
+        let (mut seen, mut has_shifted) = (HashSet::new(), false);
         loop {
             let page = self.renames.store.objects.keys_below(&self.source, from).await?;
-            let (mut moved, kept): (Vec<_>, Vec<_>) = page.entries.into_iter().map(|e| e.node).partition(is_moved);
+            let nodes = page.entries.into_iter().map(|e| e.node).filter(|node| seen.insert(node.locator.clone()));
+            let (mut moved, kept): (Vec<_>, Vec<_>) = nodes.partition(is_moved);
             from = page.next;
             markers.extend(moved.extract_if(.., |node| marked_directory(node).is_some()));
-            if from.is_none() {
+            // Some stores continue at a position instead of a key, so a deletion makes their next
+            // page skip keys. The listing then starts again.
+            has_shifted |= from.is_some() && !moved.is_empty();
+            let is_last =
+                from.is_none() && (!std::mem::take(&mut has_shifted) || copied.keys().all(|key| seen.contains(key)));
+            if is_last {
                 markers.sort_by_key(|node| std::cmp::Reverse(node.locator.len()));
                 moved.append(&mut markers);
             }
             left += kept.len() + self.delete(&moved).await?;
-            if from.is_none() {
+            if is_last {
                 return Ok(left);
             }
         }
