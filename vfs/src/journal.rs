@@ -50,9 +50,9 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
 const MAGIC: &[u8; 4] = b"EFCN";
-/// The format version of the journal and its records. A program with a different format cannot take
-/// the mount over.
-pub const FORMAT: u32 = 5;
+/// The format version of the journal, its records and the staging files. A program with a different
+/// format cannot take the mount over.
+pub const FORMAT: u32 = 6;
 const HEAD_BYTES: u64 = 8;
 const SNAPSHOT: u8 = 1;
 const NODE: u8 = 2;

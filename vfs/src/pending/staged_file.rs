@@ -2,6 +2,8 @@
 //!
 //! The file is unlinked, but its blocks remain on the disk after it is closed. It is therefore
 //! encrypted with a secret that only the processes of this mount know.
+//!
+//! Bytes that were never written read as garbage. Only the file's `extents` know where they are.
 
 use bytes::Bytes;
 use efc_trust::at_rest::Secret;
@@ -15,6 +17,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
+/// How many zeros are written at a time.
+const ZEROS_BYTES: u64 = 1 << 20;
 
 /// A sparse file that is encrypted in fixed-size blocks. All methods do blocking I/O.
 pub(super) struct StagedFile {
@@ -50,7 +54,7 @@ impl StagedFile {
         self.file.write_all_at(&sealed, first * BLOCK)
     }
 
-    /// Reads and decrypts `range`. Unwritten bytes read as zeros.
+    /// Reads and decrypts `range`.
     pub(super) fn read(&self, range: Range<u64>) -> Result<Bytes> {
         let first = range.start / BLOCK;
         let from = (range.start - first * BLOCK) as usize;
@@ -60,19 +64,9 @@ impl StagedFile {
         Ok(Bytes::from(data).slice(from..from + (range.end - range.start) as usize))
     }
 
+    /// Writes encrypted zeros. A hole would not decrypt to them.
     pub(super) fn zero(&self, range: Range<u64>) -> Result<()> {
-        // Whole blocks become holes.
-        let inner = range.start.next_multiple_of(BLOCK)..range.end / BLOCK * BLOCK;
-        if inner.is_empty() {
-            return self.write(&vec![0; (range.end - range.start) as usize], range.start);
-        }
-        for edge in [range.start..inner.start, inner.end..range.end] {
-            if !edge.is_empty() {
-                self.write(&vec![0; (edge.end - edge.start) as usize], edge.start)?;
-            }
-        }
-        let _alone = self.changing.write();
-        zero_file(&self.file, inner)
+        write_zeros(range, |zeros, at| self.write(zeros, at))
     }
 
     /// Truncates the file to release its space.
@@ -113,14 +107,14 @@ pub(super) fn zero_file(file: &File, range: Range<u64>) -> Result<()> {
     if fallocate(file, punch, range.start, range.end - range.start).is_ok() {
         return Ok(());
     }
-    let zeros = vec![0; 1 << 20];
-    let mut at = range.start;
-    while at < range.end {
-        let n = (range.end - at).min(zeros.len() as u64);
-        file.write_all_at(&zeros[..n as usize], at)?;
-        at += n;
-    }
-    Ok(())
+    write_zeros(range, |zeros, at| file.write_all_at(zeros, at))
+}
+
+fn write_zeros(Range { start, end }: Range<u64>, write: impl Fn(&[u8], u64) -> Result<()>) -> Result<()> {
+    let zeros = vec![0; (end - start).min(ZEROS_BYTES) as usize];
+    (start..end)
+        .step_by(ZEROS_BYTES as usize)
+        .try_for_each(|at| write(&zeros[..(end - at).min(ZEROS_BYTES) as usize], at))
 }
 
 #[cfg(test)]
@@ -137,14 +131,15 @@ mod tests {
             let raw = file.try_clone().expect("clone");
             let secret = Secret::random();
             let staged = StagedFile::new(file, &secret, 7);
-            let mut model = vec![0u8; 20_000];
+            let (mut model, mut is_written) = (vec![0u8; 20_000], vec![false; 20_000]);
             for (n, (offset, len, zero)) in changes.into_iter().enumerate() {
                 let range = offset as usize..offset as usize + len;
+                is_written[range.clone()].fill(true);
                 if zero {
                     staged.zero(offset..offset + len as u64).expect("zero");
                     model[range].fill(0);
                 } else {
-                    let data: Vec<u8> = (0..len).map(|i| (i * 7 + n) as u8 | 1).collect();
+                    let data: Vec<u8> = (0..len).map(|i| (i / 40 % 3 * (i + n)) as u8).collect();
                     staged.write(&data, offset).expect("write");
                     model[range].copy_from_slice(&data);
                 }
@@ -153,10 +148,12 @@ mod tests {
             }
             // The next mount process reopens the file with the same secret.
             let next = StagedFile::new(raw.try_clone().expect("clone"), &secret, 7);
-            prop_assert_eq!(&next.read(0..20_000).expect("read")[..], &model[..]);
+            let read = next.read(0..20_000).expect("read");
             let on_disk = read_whole(&raw, 0..20_000).expect("read the encrypted bytes");
-            let shown = model.windows(16).step_by(16).zip(on_disk.windows(16).step_by(16));
-            prop_assert!(shown.into_iter().all(|(a, b)| a != b || a == [0; 16]));
+            for at in (0..20_000).filter(|at| is_written[*at]) {
+                let block = at / BLOCK_BYTES * BLOCK_BYTES..(at / BLOCK_BYTES + 1) * BLOCK_BYTES;
+                prop_assert!(read[at] == model[at] && on_disk[block.clone()] != model[block], "at {}", at);
+            }
         }
     }
 }

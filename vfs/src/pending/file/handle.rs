@@ -355,7 +355,11 @@ impl OpenFile for ObjectHandle {
             inner.resize(zeros.start);
             inner.resize(size);
         } else if zeros.start < zeros.end {
-            self.stage_or_wait(&mut inner, zeros, None).await?;
+            for piece in inner.extents.pieces(zeros) {
+                let (ContentRange::Staged(range) | ContentRange::Base(range)) = piece else { continue };
+                self.stage_or_wait(&mut inner, range, None).await?;
+                inner.touch();
+            }
         }
         if new_size != size {
             inner.resize(new_size);
