@@ -23,7 +23,7 @@ pub(super) fn agree(wanted: &Attr, there: &Attr) -> bool {
 }
 
 /// Returns the ACLs and the `user.` attributes of a node.
-async fn extended(from: &Connected, node: &Node) -> Result<Vec<(Bytes, Bytes)>> {
+pub(super) async fn extended(from: &Connected, node: &Node) -> Result<Vec<(Bytes, Bytes)>> {
     let (can, mut all) = (from.backend.capabilities(), Vec::new());
     let may_have =
         matches!(node.attr.kind, FileKind::File | FileKind::Directory) && (can.posix_attr || node.attr.has_xattrs);
@@ -41,9 +41,15 @@ async fn extended(from: &Connected, node: &Node) -> Result<Vec<(Bytes, Bytes)>> 
     Ok(all)
 }
 
-/// Gives the node at `locator` the attributes of `node`.
-pub(super) async fn apply(from: &Connected, node: &Node, tree: &DynTree, locator: &Bytes) -> Result<()> {
-    let extended = extended(from, node).await?;
+/// Gives the node at `locator` the attributes that `node` has, and the `kept_acls`.
+pub(super) async fn apply(
+    from: &Connected,
+    node: &Node,
+    kept_acls: &[(Bytes, Bytes)],
+    tree: &DynTree,
+    locator: &Bytes,
+) -> Result<()> {
+    let extended = [&extended(from, node).await?, kept_acls].concat();
     let (acls, plain): (Vec<_>, Vec<_>) = extended.iter().partition(|(name, _)| is_acl(name));
     for (name, value) in plain.into_iter().chain(acls) {
         match tree.set_xattr(locator, name, value, 0).await {
@@ -56,13 +62,14 @@ pub(super) async fn apply(from: &Connected, node: &Node, tree: &DynTree, locator
         }
     }
     let attr = &node.attr;
-    let mode = match attr.kind {
-        FileKind::Symlink => None,
-        kind => attr.mode.or(Some(if kind == FileKind::Directory { 0o755 } else { 0o644 })),
-    };
+    let mode = attr.mode.filter(|_| attr.kind != FileKind::Symlink);
     let all = Change { mode, uid: attr.uid, gid: attr.gid, mtime: time_of(attr).map(SetTime::At), ..Change::default() };
+    if all == Change::default() {
+        return Ok(());
+    }
     // Without its owner, a set-id program would run as whoever has copied it.
-    let unowned = Change { mode: mode.map(|mode| mode & 0o1777), uid: None, gid: None, ..all };
+    let harmless = if attr.kind == FileKind::Directory { 0o7777 } else { 0o1777 };
+    let unowned = Change { mode: mode.map(|mode| mode & harmless), uid: None, gid: None, ..all };
     let first = if attr.uid.is_some() && attr.gid.is_some() { all } else { Change { mode: unowned.mode, ..all } };
     match tree.set_attr(locator, &first).await {
         Err(e) if e.is(Kind::NotPermitted) || e.is(Kind::PermissionDenied) => {
@@ -72,8 +79,13 @@ pub(super) async fn apply(from: &Connected, node: &Node, tree: &DynTree, locator
     }
 }
 
-/// Returns the metadata for an object that is a copy of `node`.
-pub(super) async fn metadata(from: &Connected, node: &Node, to: &DynObjects) -> Result<Metadata> {
+/// Returns the metadata for an object that is a copy of `node`, and has the `kept_acls`.
+pub(super) async fn metadata(
+    from: &Connected,
+    node: &Node,
+    kept_acls: &[(Bytes, Bytes)],
+    to: &DynObjects,
+) -> Result<Metadata> {
     let attr = &node.attr;
     let mut kept = match &from.objects {
         Some(objects) if attr.kind == FileKind::File => objects.head(&node.locator).await?.1,
@@ -81,7 +93,7 @@ pub(super) async fn metadata(from: &Connected, node: &Node, to: &DynObjects) -> 
     };
     kept.headers.retain(|name, _| !name.starts_with("x-"));
     kept.other.retain(|name, _| !name.starts_with("efc-"));
-    let extended = extended(from, node).await?;
+    let extended = [&extended(from, node).await?, kept_acls].concat();
     // Asking for the limit makes each process probe the bucket with writes.
     kept.set_xattrs(&extended, if extended.is_empty() { usize::MAX } else { to.limits().await?.metadata_bytes_max })?;
     let kind = match attr.kind {

@@ -1,20 +1,21 @@
 //! Walks the source and the destination together, one directory at a time.
 
+use super::rights::fill_in;
+use super::side::new_directory;
 use super::transfer::sums_of;
-use super::{SyncAction, SyncRun, SyncSide, TEMPORARY_PREFIX, attributes};
+use super::{SyncAction, SyncRun, TEMPORARY_PREFIX, Transfer, attributes};
 use crate::Catalog;
 use bytes::Bytes;
-use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, INDEX_DIR, marker_of};
-use efc_backend::tree::{Change, NewKind, NewNode};
+use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, DynObjects, INDEX_DIR, marker_of};
+use efc_backend::tree::{Change, DynTree};
 use efc_common::error::Context as _;
 use efc_common::node::{Entry, FileKind, HIDDEN_PREFIX, Node, Time};
-use efc_common::source::SourceSpec;
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::Relaxed;
 
 const CONCURRENT_DIRS: usize = 16;
@@ -26,6 +27,8 @@ struct Pair {
     /// Its place at the destination, and what is there.
     at: (Bytes, Bytes),
     to: Option<Node>,
+    /// Whether this run creates it.
+    is_new: bool,
 }
 
 /// A name that only the destination has.
@@ -41,36 +44,15 @@ struct Later {
     extra: Vec<Extra>,
     /// The paths of those that are in the way of a file or a directory of the source.
     blocked: Vec<Vec<u8>>,
-    /// The path, the original and the locator of each directory of a file system that needs its
-    /// attributes. Every change in a directory sets its time, and its mode may forbid changes.
-    dirs: Vec<(Vec<u8>, Node, Bytes)>,
+    /// The original and the locator of each directory of a file system that needs its attributes,
+    /// by path. Every change in a directory sets its time, and its mode may forbid changes.
+    dirs: BTreeMap<Vec<u8>, (Node, Bytes)>,
 }
 
 /// Returns whether EFC itself uses the path, in a tree that is in a bucket or is to go there.
 fn is_internal(path: &[u8], name: &[u8], has_bucket: bool) -> bool {
     let is_own = name.starts_with(TEMPORARY_PREFIX.as_bytes()) || name.starts_with(HIDDEN_PREFIX);
     is_own || name == INDEX_DIR.as_bytes() || has_bucket && (path == b"/.efc" || path.starts_with(b"/.efc-"))
-}
-
-fn new_directory(mode: u32) -> NewNode {
-    NewNode { kind: NewKind::Directory, mode, uid: User::own().uid, gid: User::own().gid }
-}
-
-/// Creates the top directory of a file system's tree, and any missing ones above it.
-async fn create_top(spec: &SourceSpec, mode: u32) -> Result<Node> {
-    let (above, name) = spec
-        .path
-        .rsplit_once('/')
-        .filter(|(_, name)| !name.is_empty())
-        .ok_or_else(|| Error::new(Kind::NotFound, "no such export"))?;
-    let parent =
-        SyncSide::connect(SourceSpec { path: format!("/{}", above.trim_start_matches('/')), ..spec.clone() }).await?;
-    let dir = match parent.origin.backend.root().await {
-        Err(e) if e.is(Kind::NotFound) => Box::pin(create_top(&parent.spec, 0o755)).await?,
-        found => found?,
-    };
-    let tree = parent.origin.tree.ok_or_else(|| Error::new(Kind::Unsupported, "it is read-only"))?;
-    tree.create(&dir.locator, name.as_bytes(), &new_directory(mode)).await
 }
 
 impl SyncRun<'_> {
@@ -85,7 +67,9 @@ impl SyncRun<'_> {
         if matches!(may_delete, Ok(true)) {
             self.delete_all(std::mem::take(&mut later.extra), self.from.identity(&top)).await?;
             if !later.blocked.is_empty() && !self.options.dry_run {
-                later = self.compare_all().await?.0;
+                // The second walk takes the directories that the first has created for old ones.
+                let mut first = std::mem::replace(&mut later, self.compare_all().await?.0);
+                later.dirs.append(&mut first.dirs);
                 for path in &later.blocked {
                     let text = "the destination has a directory here, which holds files that are not to be deleted";
                     self.note::<()>(path, Err(Error::new(Kind::NotEmpty, text)));
@@ -93,8 +77,8 @@ impl SyncRun<'_> {
             }
         }
         if let Some(tree) = &self.to.origin.tree {
-            for (path, from, locator) in later.dirs.iter().rev() {
-                self.note(path, attributes::apply(&self.from.origin, from, tree, locator).await);
+            for (path, (from, locator)) in later.dirs.iter().rev() {
+                self.note(path, attributes::apply(&self.from.origin, from, &[], tree, locator).await);
             }
         }
         self.finish().await;
@@ -104,22 +88,19 @@ impl SyncRun<'_> {
     /// Also returns the top of the source.
     async fn compare_all(&self) -> Result<(Later, Node)> {
         let (from, to) = (self.from, self.to);
-        let top = async { from.complete(from.origin.backend.root().await?).await };
-        let top = top.await.context(format!("cannot open {}", from.spec.url()))?;
-        let open = async {
-            match to.origin.backend.root().await {
-                Err(e) if e.is(Kind::NotFound) && to.origin.tree.is_some() && self.options.dry_run => Ok(None),
-                Err(e) if e.is(Kind::NotFound) && to.origin.tree.is_some() => {
-                    create_top(&to.spec, 0o700).await?;
-                    to.origin.backend.root().await.map(Some)
-                }
-                found => found.map(Some),
-            }
+        let top = async { self.original(from.top().await?).await };
+        let top = top.await.context(format!("cannot open {}", from.place().url()))?;
+        let found = to.top().await;
+        let is_new = found.as_ref().is_err_and(|e| e.is(Kind::NotFound)) && to.origin.tree.is_some();
+        let there = match is_new {
+            true if self.options.dry_run => Ok(None),
+            true => to.create_top(self.first_mode(&top.attr)).await.map(Some),
+            false => found.map(Some),
         };
-        let there = open.await.context(format!("cannot open {}", to.spec.url()))?;
+        let there = there.context(format!("cannot open {}", to.place().url()))?;
         let destination = there.as_ref().and_then(|there| to.identity(there));
         let (later, mut running) = (Mutex::new(Later::default()), FuturesUnordered::new());
-        let mut todo = vec![Pair { path: Vec::new(), from: top.clone(), at: Default::default(), to: there }];
+        let mut todo = vec![Pair { path: Vec::new(), from: top.clone(), at: Default::default(), to: there, is_new }];
         loop {
             while running.len() < CONCURRENT_DIRS
                 && let Some(pair) = todo.pop()
@@ -138,50 +119,78 @@ impl SyncRun<'_> {
     }
 
     /// Creates or updates a directory as far as is possible now. Returns its locator, and whether
-    /// it has all its attributes.
-    async fn prepare_dir(&self, Pair { path, from, at, to }: &Pair) -> Result<(Bytes, bool)> {
-        let mut locator = to.as_ref().map(|to| to.locator.clone());
-        let Some(objects) = &self.to.origin.objects else {
-            let is_right = to.as_ref().is_some_and(|to| attributes::agree(&from.attr, &to.attr));
-            if let Some(tree) = self.to.origin.tree.as_ref().filter(|_| to.is_none() && !self.options.dry_run) {
-                locator = Some(tree.create(&at.0, &at.1, &new_directory(0o700)).await?.locator);
+    /// it has all its attributes. Leaves those that it may get in `pair`.
+    async fn prepare_dir(&self, pair: &mut Pair) -> Result<(Bytes, bool)> {
+        pair.from = self.original(pair.from.clone()).await?;
+        if pair.from.attr.mode.is_none() {
+            pair.from.attr.mtime = Time::default();
+        }
+        match (&self.to.origin.tree, &self.to.origin.objects) {
+            (Some(tree), _) => self.prepare_in_tree(tree, pair).await,
+            (_, Some(objects)) => Ok((self.prepare_in_bucket(objects, pair).await?, true)),
+            _ => Err(Error::new(Kind::Unsupported, "the destination is read-only")),
+        }
+    }
+
+    async fn prepare_in_tree(&self, tree: &DynTree, pair: &mut Pair) -> Result<(Bytes, bool)> {
+        let Pair { path, from: Node { attr: from, .. }, at, to, is_new } = pair;
+        if let Some(to) = to.as_ref().filter(|_| !*is_new) {
+            self.limit_directory(from, &to.attr, path.is_empty());
+        }
+        let mut is_right = to.as_ref().is_some_and(|to| attributes::agree(from, &to.attr));
+        let dir = match to.clone() {
+            None if !self.options.dry_run => {
+                Some(tree.create(&at.0, &at.1, &new_directory(self.first_mode(from))).await?)
             }
-            if !is_right {
-                self.observer.acted(SyncAction::Update, path);
-            }
-            // Only root can change what is in a read-only directory.
-            let mode =
-                to.as_ref().and_then(|to| to.attr.mode).filter(|mode| mode & 0o700 != 0o700 && User::own().uid != 0);
-            if let (Some(tree), Some(mode), Some(locator), false) =
-                (&self.to.origin.tree, mode, &locator, self.options.dry_run)
-            {
-                let writable = Change { mode: Some(mode | 0o700), ..Change::default() };
-                return Ok((locator.clone(), tree.set_attr(locator, &writable).await.is_err() && is_right));
-            }
-            return Ok((locator.unwrap_or_default(), is_right));
+            found => found,
         };
-        let locator = locator.map_or_else(|| objects.child(&at.0, &at.1, true), Ok)?;
+        if !is_right {
+            self.observer.acted(SyncAction::Update, path);
+        }
+        let Some(Node { locator, attr, .. }) = dir else { return Ok((Bytes::new(), is_right)) };
+        let is_root = User::own().uid == 0;
+        if *is_new && is_root && self.from.has_claimed_rights() && from.uid.or(from.gid).is_some() {
+            // The run after an interruption could not set the owner. The end of this one retries.
+            _ = tree.set_attr(&locator, &Change { uid: from.uid, gid: from.gid, ..Change::default() }).await;
+        }
+        // Only root can change what is in a read-only directory.
+        if let Some(mode) = attr.mode.filter(|mode| mode & 0o700 != 0o700 && !is_root && !self.options.dry_run)
+            && tree.set_attr(&locator, &Change { mode: Some(mode | 0o700), ..Change::default() }).await.is_ok()
+        {
+            from.mode.get_or_insert(mode);
+            is_right = false;
+        }
+        Ok((locator, is_right))
+    }
+
+    async fn prepare_in_bucket(&self, objects: &DynObjects, pair: &mut Pair) -> Result<Bytes> {
+        let Pair { path, from, at, to, .. } = pair;
+        let locator = to.as_ref().map_or_else(|| objects.child(&at.0, &at.1, true), |to| Ok(to.locator.clone()))?;
         let (marker, has_attributes) = (marker_of(&locator), !locator.is_empty());
-        let is_right = to.is_some()
-            && match objects.head(&marker).await {
-                Err(e) if e.is(Kind::NotFound) => false,
-                found => found.map(|(node, there)| {
-                    there.signals_attributes()
-                        && (!has_attributes || attributes::agree(&from.attr, &there.apply(node).attr))
-                })?,
+        let mut there = None;
+        if to.is_some() {
+            there = match objects.head(&marker).await {
+                Err(e) if e.is(Kind::NotFound) => None,
+                found => found.map(|(node, metadata)| metadata.signals_attributes().then(|| metadata.apply(node)))?,
             };
+        }
+        if let Some(there) = &there {
+            self.limit_directory(&mut from.attr, &there.attr, path.is_empty());
+            if !has_attributes || attributes::agree(&from.attr, &there.attr) {
+                return Ok(locator);
+            }
+            fill_in(&mut from.attr, &there.attr);
+        }
         let write = async {
+            let kept_acls = if let Some(there) = &there { self.acls_to_keep(there).await? } else { Vec::new() };
             let mut metadata = match has_attributes {
-                true => attributes::metadata(&self.from.origin, from, objects).await?,
+                true => attributes::metadata(&self.from.origin, from, &kept_acls, objects).await?,
                 false => Default::default(),
             };
             metadata.other.insert(ATTRIBUTES_FLAG.into(), "1".into());
             objects.put(&marker, Vec::new(), &metadata, &Condition::Any).await.map(drop)
         };
-        if !is_right {
-            self.act(SyncAction::Update, path, write).await?;
-        }
-        Ok((locator, true))
+        self.act(SyncAction::Update, path, write).await.map(|()| locator)
     }
 
     /// Returns whether the run looks at `path`, on either side.
@@ -198,11 +207,7 @@ impl SyncRun<'_> {
 
     /// Copies the files of one directory, and returns its subdirectories.
     async fn compare_dir(&self, mut pair: Pair, later: &Mutex<Later>) -> Result<Vec<Pair>> {
-        pair.from = self.from.complete(pair.from).await?;
-        if pair.from.attr.mode.is_none() {
-            pair.from.attr.mtime = Time::default();
-        }
-        let (dir, is_right) = &self.prepare_dir(&pair).await?;
+        let (dir, is_right) = &self.prepare_dir(&mut pair).await?;
         let mut there = if pair.to.is_some() { self.list_destination(dir).await? } else { HashMap::new() };
         let (mut below, mut cursor, mut is_changed) = (Vec::new(), None, !is_right);
         let path_of = |name: &[u8]| [&pair.path[..], b"/", name].concat();
@@ -220,8 +225,9 @@ impl SyncRun<'_> {
                         self.in_the_way(Extra { path, dir: dir.clone(), entry: Entry { node, ..entry } }, later);
                     }
                     to if is_dir => {
-                        is_changed |= to.is_none();
-                        below.push(Pair { path, from: entry.node, at: (dir.clone(), entry.name), to });
+                        let is_new = to.is_none();
+                        is_changed |= is_new;
+                        below.push(Pair { path, from: entry.node, at: (dir.clone(), entry.name), to, is_new });
                     }
                     to => files.push((path, entry, to)),
                 }
@@ -252,7 +258,7 @@ impl SyncRun<'_> {
             }
         }
         if is_changed && self.to.origin.tree.is_some() && !self.options.dry_run {
-            later.lock().dirs.push((pair.path, pair.from, dir.clone()));
+            later.lock().dirs.insert(pair.path, (pair.from, dir.clone()));
         }
         Ok(below)
     }
@@ -279,29 +285,39 @@ impl SyncRun<'_> {
         // The semaphore is never closed.
         let _turn = self.turns.acquire().await;
         self.files.fetch_add(1, Relaxed);
-        let (node, source) = (self.from.complete(node).await?, &self.from.origin);
+        let mut node = self.original(node).await?;
         self.sample(path, &node);
-        let mut same = None;
-        if let Some(mut to) = to.filter(|to| to.attr.size == node.attr.size) {
+        if let Some(mut to) = to.clone().filter(|to| to.attr.size == node.attr.size) {
             if let Some(objects) = &self.to.origin.objects {
                 to = objects.head(&to.locator).await.map(|(to, metadata)| metadata.apply(to))?;
             }
-            same = self.has_same_content(&node, &to).await?.then_some(to);
-        }
-        let Some(to) = same else { return self.copy(path, node, (dir, &name), false).await.map(|()| SyncAction::Copy) };
-        if attributes::agree(&node.attr, &to.attr) {
-            self.observer.acted(SyncAction::Keep, path);
-            return Ok(SyncAction::Keep);
-        }
-        let update = async {
-            if let Some(objects) = &self.to.origin.objects {
-                let metadata = attributes::metadata(source, &node, objects).await?;
-                objects.copy((&to.locator, &to.version), &to.locator, Some(&metadata), &Condition::Any).await?;
+            if self.has_same_content(&node, &to).await? {
+                if attributes::agree(&node.attr, &to.attr) {
+                    self.observer.acted(SyncAction::Keep, path);
+                    return Ok(SyncAction::Keep);
+                }
+                if let Some(attr) = self.change_in_place(&node.attr, &to.attr) {
+                    let update = self.update(Node { attr, ..node }, &to);
+                    return self.act(SyncAction::Update, path, update).await.map(|()| SyncAction::Update);
+                }
             }
-            let Some(tree) = &self.to.origin.tree else { return Ok(()) };
-            attributes::apply(source, &node, tree, &to.locator).await
-        };
-        self.act(SyncAction::Update, path, update).await.map(|()| SyncAction::Update)
+        }
+        let kept_acls = self.inherit(&mut node.attr, to).await?;
+        let mut order = Transfer::new(node, (dir.clone(), name), false);
+        order.kept_acls = kept_acls;
+        self.copy(path, order).await.map(|()| SyncAction::Copy)
+    }
+
+    /// Gives `to` the attributes of `node`.
+    async fn update(&self, mut node: Node, to: &Node) -> Result<()> {
+        if let Some(objects) = &self.to.origin.objects {
+            fill_in(&mut node.attr, &to.attr);
+            let kept_acls = self.acls_to_keep(to).await?;
+            let metadata = attributes::metadata(&self.from.origin, &node, &kept_acls, objects).await?;
+            objects.copy((&to.locator, &to.version), &to.locator, Some(&metadata), &Condition::Any).await?;
+        }
+        let Some(tree) = &self.to.origin.tree else { return Ok(()) };
+        attributes::apply(&self.from.origin, &node, &[], tree, &to.locator).await
     }
 
     async fn has_same_content(&self, from: &Node, to: &Node) -> Result<bool> {

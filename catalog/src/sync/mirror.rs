@@ -1,7 +1,7 @@
 //! Fills a mirror with the versions of files. [`efc_backend::mirror`] reads them.
 
 use super::compare::Extra;
-use super::{SyncAction, SyncRun};
+use super::{SyncAction, SyncRun, Transfer};
 use crate::{Catalog, Walker};
 use bytes::Bytes;
 use efc_backend::DynBackend;
@@ -65,7 +65,9 @@ impl SyncRun<'_> {
                 self.files.fetch_add(1, Relaxed);
                 match there.get(&name).is_some_and(|copy| copy.attr.size == node.attr.size) {
                     true => self.observer.acted(SyncAction::Keep, &path),
-                    false => _ = self.note(&path, self.copy(&path, node, (dir, &name), true).await),
+                    false => {
+                        _ = self.note(&path, self.copy(&path, Transfer::new(node, (dir.clone(), name), true)).await)
+                    }
                 }
             };
             files.chain(packs).for_each_concurrent(self.options.concurrency.max(1), visit).await;

@@ -3,28 +3,30 @@
 //! A run keeps no state. It compares both sides, and each file appears whole or not at all. The
 //! next run therefore continues where this one was interrupted.
 //!
+//! - `side` finds the top of each tree.
 //! - `compare` walks both trees, and `delete` removes what the source lacks.
 //! - `mirror` finds the versions that a mirror lacks.
-//! - `transfer` copies and verifies one file, here or on a worker. `attributes` sets the rest.
+//! - `transfer` copies and verifies one file, here or on a worker. `attributes` sets the rest,
+//!   as far as `rights` allows.
 
 mod attributes;
 mod compare;
 mod delete;
 mod filter;
 mod mirror;
+mod rights;
+mod side;
 mod transfer;
 
 pub use filter::PathFilter;
 pub use mirror::Versions;
+pub use side::SyncSide;
 pub use transfer::Transfer;
 
 use bytes::Bytes;
-use efc_backend::connect::{Connected, connect_counted};
-use efc_client::peers::Peers;
 use efc_common::id::ContentId;
-use efc_common::node::{Node, Time};
+use efc_common::node::Time;
 use efc_common::ring::RingKey;
-use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -79,16 +81,6 @@ pub struct SyncOptions {
     pub concurrency: usize,
 }
 
-/// The source or the destination.
-pub struct SyncSide {
-    /// Where the tree is.
-    pub spec: SourceSpec,
-    /// The connection to it.
-    pub origin: Connected,
-    /// The workers, if they share the copying.
-    pub workers: Option<Peers>,
-}
-
 /// One run.
 pub struct SyncRun<'a> {
     from: &'a SyncSide,
@@ -105,30 +97,6 @@ pub struct SyncRun<'a> {
     uploaded: Mutex<HashSet<Bytes>>,
 }
 
-impl SyncSide {
-    /// Connects to `spec`.
-    ///
-    /// # Errors
-    /// Fails if an option or a credential is invalid.
-    pub async fn connect(mut spec: SourceSpec) -> Result<SyncSide> {
-        spec.path = spec.canonical_path();
-        Ok(SyncSide { origin: connect_counted(&spec, None).await?, spec, workers: None })
-    }
-
-    /// Returns what tells a directory from others, although one store can have many addresses.
-    fn identity(&self, Node { attr, locator, .. }: &Node) -> Option<String> {
-        match self.spec.kind.is_object_store() {
-            true => Some(format!("{} {locator:?}", self.spec.bucket)),
-            false => (attr.fileid != 0).then(|| format!("{} {:?} {:?}", attr.fileid, attr.ctime, attr.mtime)),
-        }
-    }
-
-    /// Returns a node with the attributes that a bucket's listing lacks.
-    async fn complete(&self, node: Node) -> Result<Node> {
-        if node.attr.partial { self.origin.backend.getattr(&node.locator).await } else { Ok(node) }
-    }
-}
-
 impl<'a> SyncRun<'a> {
     /// Prepares a run.
     ///
@@ -143,9 +111,10 @@ impl<'a> SyncRun<'a> {
         if to.origin.tree.is_none() && to.origin.objects.is_none() {
             return Err(Error::new(Kind::Unsupported, format!("{}:// cannot be written to", to.spec.kind.scheme())));
         }
-        if from.spec.contains(&to.spec) || to.spec.contains(&from.spec) {
+        let (source, destination) = (from.place(), to.place());
+        if source.contains(&destination) || destination.contains(&source) {
             let text =
-                format!("{} and {} overlap; choose a destination beside the source", from.spec.url(), to.spec.url());
+                format!("{} and {} overlap; choose a destination beside the source", source.url(), destination.url());
             return Err(Error::new(Kind::Invalid, text));
         }
         let (turns, (files, samples, has_failed, has_warned, uploaded)) =
@@ -175,7 +144,7 @@ impl<'a> SyncRun<'a> {
         if self.options.delete && self.files.load(Relaxed) == 0 && !self.has_failed.load(Relaxed) {
             let text = format!(
                 "{} has no files, so nothing was deleted; check the source and the filters",
-                self.from.spec.url()
+                self.from.place().url()
             );
             return Err(Error::new(Kind::NotFound, text));
         }
@@ -186,10 +155,10 @@ impl<'a> SyncRun<'a> {
     }
 
     /// Copies a file on a worker. If that fails, this process tries it, and its error counts.
-    async fn copy(&self, path: &[u8], file: Node, (dir, name): (&Bytes, &Bytes), is_bare: bool) -> Result<()> {
+    async fn copy(&self, path: &[u8], order: Transfer) -> Result<()> {
+        let Transfer { file, dir, name, is_bare, kept_acls, .. } = &order;
         let size = file.attr.size;
         self.observer.found(size);
-        let attempt = || Transfer::new(file.clone(), (dir.clone(), name.clone()), is_bare);
         let work = async {
             let Time { secs, nanos } = file.attr.mtime;
             if nanos == 0 && Time::now().secs.abs_diff(secs) <= 1 && !is_bare {
@@ -199,8 +168,9 @@ impl<'a> SyncRun<'a> {
             if let Some(objects) = self.to.origin.objects.as_ref().filter(|_| size > transfer::CHUNK_BYTES) {
                 self.uploaded.lock().insert(objects.child(dir, name, false)?);
             }
-            if let Some((workers, destination)) = self.from.workers.as_ref().zip(self.to.workers.as_ref()) {
-                let (remote, key) = (attempt(), RingKey::block(ContentId::of(&[dir, name]), 0));
+            let workers = self.from.workers.as_ref().zip(self.to.workers.as_ref());
+            if let Some((workers, destination)) = workers.filter(|_| kept_acls.is_empty()) {
+                let (remote, key) = (order.another_attempt(), RingKey::block(ContentId::of(&[dir, name]), 0));
                 let Err(e) = workers.transfer(key, remote.to_wire(destination.describe_source().await?)).await else {
                     self.observer.copied(size);
                     return Ok(());
@@ -210,7 +180,7 @@ impl<'a> SyncRun<'a> {
                 }
                 remote.remove_temporary(&self.to.origin).await;
             }
-            attempt().run(&self.from.origin, &self.to.origin, &|bytes| self.observer.copied(bytes)).await
+            order.run(&self.from.origin, &self.to.origin, &|bytes| self.observer.copied(bytes)).await
         };
         self.act(SyncAction::Copy, path, work).await
     }

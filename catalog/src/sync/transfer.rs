@@ -35,9 +35,11 @@ pub struct Transfer {
     pub file: Node,
     /// The locator of the directory at the destination.
     pub dir: Bytes,
-    name: Bytes,
+    pub(super) name: Bytes,
     temporary: Bytes,
-    is_bare: bool,
+    pub(super) is_bare: bool,
+    /// The ACLs of the file that the copy replaces. An order for a worker has none.
+    pub(super) kept_acls: Vec<(Bytes, Bytes)>,
 }
 
 /// Divides a file. An empty one has one empty chunk.
@@ -84,19 +86,22 @@ fn length(body: &Body) -> u64 {
     body.iter().map(|piece| piece.len() as u64).sum()
 }
 
+fn temporary_name() -> Bytes {
+    format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()).into()
+}
+
 impl Transfer {
     pub(super) fn new(file: Node, (dir, name): (Bytes, Bytes), is_bare: bool) -> Transfer {
-        Transfer {
-            file,
-            dir,
-            name,
-            is_bare,
-            temporary: format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()).into(),
-        }
+        Transfer { file, dir, name, is_bare, temporary: temporary_name(), kept_acls: Vec::new() }
+    }
+
+    /// Returns the same order with its own temporary name.
+    pub(super) fn another_attempt(&self) -> Transfer {
+        Transfer { temporary: temporary_name(), ..self.clone() }
     }
 
     pub(super) fn to_wire(&self, to: data::Attach) -> data::Transfer {
-        let Transfer { file, dir, name, temporary, is_bare } = self.clone();
+        let Transfer { file, dir, name, temporary, is_bare, .. } = self.clone();
         data::Transfer { slot: 0, file: Some(node_to_wire(&file)), to: Some(to), dir, name, temporary, is_bare }
     }
 
@@ -108,7 +113,7 @@ impl Transfer {
         if !valid_name(&name) || !valid_name(&temporary) {
             return Err(Error::new(Kind::Invalid, "the name of a copy is malformed"));
         }
-        Ok(Transfer { file: node_from_wire(file.unwrap_or_default())?, dir, name, temporary, is_bare })
+        Ok(Transfer { temporary, ..Transfer::new(node_from_wire(file.unwrap_or_default())?, (dir, name), is_bare) })
     }
 
     /// Makes the copy, which replaces any file of its name. Calls `progress` with further bytes.
@@ -180,7 +185,9 @@ impl Transfer {
             self.check_original(from, &sums).await?;
             self.check_copy(to, &open.attr().await?, &sums).await?;
         }
-        attributes::apply(from, &self.file, tree, &copy.locator).await?;
+        let mut file = self.file.clone();
+        file.attr.mode.get_or_insert(0o644);
+        attributes::apply(from, &file, &self.kept_acls, tree, &copy.locator).await?;
         tree.rename((&self.dir, &self.temporary), (&self.dir, &self.name), RenameMode::Replace).await.map(drop)
     }
 
@@ -191,8 +198,11 @@ impl Transfer {
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<()> {
         let key = &objects.child(&self.dir, &self.name, false)?;
-        let metadata =
-            &if self.is_bare { Metadata::default() } else { attributes::metadata(from, &self.file, objects).await? };
+        let metadata = &if self.is_bare {
+            Metadata::default()
+        } else {
+            attributes::metadata(from, &self.file, &self.kept_acls, objects).await?
+        };
         let (copy, sums, etags) = match self.file.attr.kind {
             FileKind::Symlink => {
                 let target = from.backend.readlink(&self.file.locator).await?;

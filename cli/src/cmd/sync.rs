@@ -155,6 +155,8 @@ impl Observer for Tally {
 /// A source or a destination, as the command line names it.
 struct Located {
     spec: SourceSpec,
+    /// The path within `spec`.
+    below: Vec<String>,
     dataset: Option<Dataset>,
     snapshot: Option<String>,
 }
@@ -174,6 +176,7 @@ impl SyncJob<'_> {
                 if text.contains("://") { text.into() } else { format!("file://{}", absolute_path(text)?.display()) };
             return Ok(Located {
                 spec: StoreArgs::new(options.to_vec(), None).source(&url)?,
+                below: Vec::new(),
                 dataset: None,
                 snapshot: None,
             });
@@ -182,7 +185,7 @@ impl SyncJob<'_> {
         let cluster =
             self.cluster.as_ref().ok_or_else(|| invalid("needs a cluster; pass --master or set EFC_MASTER"))?;
         let (dataset, snapshot) = (get(&cluster.master, &path.name).await?, split(&path.name).1.map(String::from));
-        let parts = Vec::from_iter(path.parts.iter().map(|part| String::from_utf8_lossy(part)));
+        let parts = Vec::from_iter(path.parts.iter().map(|part| String::from_utf8_lossy(part).into_owned()));
         let below = |at: &str| {
             let mut rest = parts.iter();
             at.split('/')
@@ -202,24 +205,17 @@ impl SyncJob<'_> {
             .map(|only| (only, Vec::new()));
         let (mount, rest) =
             found.or(whole).ok_or_else(|| invalid("is not within one source; `efc dataset show` lists their paths"))?;
-        let mut spec = source_of(&dataset.name, mount)?;
+        let spec = source_of(&dataset.name, mount)?;
         if !options.is_empty() || !rest.is_empty() && (snapshot.is_some() || self.args.mirror) {
             return Err(invalid(
                 "takes no options, and a snapshot or a mirror is copied whole; use --include for a part",
             ));
         }
-        if !rest.is_empty() {
-            spec = SourceSpec::parse(
-                &format!("{}/{}", spec.url().trim_end_matches('/'), rest.join("/")),
-                spec.options,
-                spec.secret,
-            )?;
-        }
-        Ok(Located { spec, dataset: Some(dataset), snapshot })
+        Ok(Located { spec, below: rest, dataset: Some(dataset), snapshot })
     }
 
-    async fn connect(&self, Located { spec, dataset, .. }: &Located, has_workers: bool) -> Result<SyncSide> {
-        let mut side = SyncSide::connect(spec.clone()).await?;
+    async fn connect(&self, Located { spec, below, dataset, .. }: &Located, has_workers: bool) -> Result<SyncSide> {
+        let mut side = SyncSide::connect(spec.clone(), below.clone()).await?;
         if let Some(cluster) = self.cluster.as_ref().filter(|_| has_workers) {
             let cache = dataset.as_ref().map(cache_policy).unwrap_or_default();
             let options = PeersOptions { cache, deadline: TRANSFER_TIMEOUT, ..Default::default() };
@@ -261,7 +257,7 @@ impl SyncJob<'_> {
                 Located { spec: SourceSpec { mirror: None, ..to.spec }, ..to }
             }
             (None, _) if !args.mirror => return Err(invalid("name a destination, or pass --mirror")),
-            (None, Some(mirror)) => Located { spec: *mirror, dataset: None, snapshot: None },
+            (None, Some(mirror)) => Located { spec: *mirror, below: Vec::new(), dataset: None, snapshot: None },
             (None, None) => {
                 return Err(invalid("the source has no mirror; give a dataset one with `efc dataset create --mirror`"));
             }

@@ -49,7 +49,7 @@ fn a_tree_comes_back_from_a_bucket_exactly_although_a_worker_dies() -> Result<()
     fill(&top, 200)?;
     shell(
         &top,
-        "for n in 1 2 3 4 5 6; do head -c 9000001 /dev/urandom >parts$n; done; chown -hR 7:8 a link; chmod 6755 a/b/c/deep",
+        "for n in 1 2 3 4 5 6; do head -c 9000001 /dev/urandom >parts$n; done; chown -hR 7:8 a link; chmod 1751 a/b/c/deep",
     );
     let ((url, options), masters, bucket) = (source.address(), source.cluster.master_addrs(), endpoint(&store));
     let (from, to) = (format!("{url}/top"), format!("{url}/new/back"));
@@ -171,6 +171,95 @@ fn deletion_spares_a_source_that_the_destination_holds_under_another_address() -
     shell(dir.path(), "mkdir -p s d/step-1; touch s/a s/b; touch -d '1 hour ago' d/step-1/a d/step-1/b");
     let [s, d] = ["s", "d"].map(|name| dir.path().join(name).display().to_string());
     assert_eq!(sync(&[&s, &d, "--delete"])?[2], 3);
+    Ok(())
+}
+
+#[test]
+fn a_bucket_without_modes_changes_no_rights() -> Result<()> {
+    let (dir, store) = (scratch("sync")?, s3_with_bucket());
+    let (out, bucket) = (dir.path().join("out").display().to_string(), endpoint(&store));
+    ["x/f", "x/same", "x/private/f", "x/new/f"].into_iter().for_each(|key| store.put("b", key, "text"));
+    let rights = "cd out; stat -c '%n %a %u:%g' . private f same; getfacl -n f private";
+    let script =
+        "mkdir -m 1777 out; mkdir -m 2700 out/private; echo old >out/f; printf text >out/same; touch -d @1 out/same
+        chmod 600 out/f out/same; setfacl -m u:5:r out/f out/private; chown 7:8 out/*";
+    let before = shell(dir.path(), &format!("{script}; {rights}"));
+    assert_eq!(sync(&["s3://b/x", &out, "--from", &bucket, "--checksum"])?, [3, 2, 0]);
+    assert_eq!(shell(dir.path(), rights), before);
+    assert_eq!(shell(out.as_ref(), "cat f; stat -c ' %a' new new/f"), "text 755\n 644\n");
+    // A bucket can be the destination too.
+    sync(&[&out, "s3://b/y", "--to", &bucket])?;
+    store.put("b", "x/f", "other text");
+    sync(&["s3://b/x", "s3://b/y", "--from", &bucket, "--to", &bucket])?;
+    sync(&["s3://b/y", &format!("{out}2"), "--from", &bucket])?;
+    assert_eq!(
+        shell(dir.path(), &rights.replace("out", "out2")),
+        before.replace("private 27", "private 7").replace("# flags: -s-\n", "")
+    );
+    Ok(())
+}
+
+#[test]
+fn a_writer_of_a_bucket_gains_no_rights_at_the_destination() -> Result<()> {
+    let (dir, store) = (scratch("sync")?, s3_with_bucket());
+    let ([forged, out], bucket) =
+        (["in", "out"].map(|name| dir.path().join(name).display().to_string()), endpoint(&store));
+    shell(
+        dir.path(),
+        "mkdir -p in/private in/shared in/new out/private out/shared; cd in; echo >tool; echo >group; echo forged >key
+        cp key acl; chown 7:8 . private new group; chmod 777 . private; chmod 2775 new group; chmod 4755 tool; chmod 750 shared
+        setfacl -m u:7:rwx,d:u:7:rwx private; chmod 600 acl; setfacl -m u:7:r acl; touch -d @1 key; touch -d @2 acl
+        cd ../out; echo secret | tee key >acl; touch -d @1 key acl; chmod 600 key; chmod 640 acl; chmod 700 private; chmod 3775 shared; chmod 711 .",
+    );
+    sync(&[&forged, "s3://b/x", "--to", &bucket])?;
+    let down = || sync(&["s3://b/x", &out, "--from", &bucket]);
+    down()?;
+    let seen =
+        shell(out.as_ref(), "stat -c '%n %a %u' . private shared new tool group; getfacl -s private; cat key acl");
+    assert_eq!(seen, ". 711 0\nprivate 700 0\nshared 3750 0\nnew 775 7\ntool 755 0\ngroup 775 7\nforged\nforged\n");
+    assert_eq!(down()?, [0; 3]);
+    // A mount of the bucket is no way around, but a disk's own programs keep their bits.
+    let mount = Mount::start("s3://b/x", &[&bucket], &store.target().env())?;
+    for (from, mode) in [(&mount.path.display().to_string(), "755\n"), (&forged, "4755\n")] {
+        sync(&[from, &out, "--include", "tool"])?;
+        let is_nosuid = shell(from.as_ref(), "findmnt -no OPTIONS -T .").contains("nosuid");
+        assert_eq!(shell(out.as_ref(), "stat -c %a tool"), if is_nosuid { "755\n" } else { mode });
+    }
+    mount.unmount()
+}
+
+#[test]
+fn no_link_leads_out_of_a_dataset() -> Result<()> {
+    for kind in ["file", "nfs"] {
+        let (source, local) = (Source::new(kind), scratch("sync")?);
+        let ((url, options), masters, top) = (source.address(), source.cluster.master_addrs(), source.dir.path());
+        let script =
+            "mkdir -p d/real private/sub; echo secret | tee private/key >private/sub/key; chmod 600 private/key
+            ln -s ../private d/results; ln -s $PWD/private d/real/deep; ln private/key d/real/key";
+        shell(top, script);
+        shell(
+            local.path(),
+            &format!("mkdir -p in/deep; echo 1 >in/deep/f; cp -p {}/private/key in; chmod 666 in/key", top.display()),
+        );
+        let url = format!("{url}/d");
+        let create = ["dataset", "create", "d", &url].into_iter().chain(options.iter().take(1).flat_map(|o| ["-O", o]));
+        source.cluster.efc(&Vec::from_iter(create))?;
+        let [from, to] = ["in", "out"].map(|name| local.path().join(name).display().to_string());
+        let outside = || shell(top, "find private -printf '%p %m\\n' | sort");
+        let before = outside();
+        for path in ["results", "results/sub", "results/new/er", "real/deep"] {
+            let path = format!("dataset://d/{path}");
+            assert_fails(sync(&[&path, &to, "--master", &masters]), "symbolic link");
+            assert_fails(sync(&[&from, &path, "--delete", "--master", &masters]), "symbolic link");
+        }
+        for path in ["dataset://d/real", "dataset://d/new/er"] {
+            sync(&[&from, path, "--delete", "--master", &masters])?;
+            sync(&[path, &to, "--delete", "--master", &masters])?;
+            assert_same(from.as_ref(), to.as_ref());
+        }
+        assert_eq!(outside(), before);
+        assert_fails(sync(&["dataset://d/new", "dataset://d/new/er", "--master", &masters]), "overlap");
+    }
     Ok(())
 }
 

@@ -1,0 +1,127 @@
+//! Decides which owners, modes and ACLs a copy may have.
+//!
+//! On a file system, the kernel decides who may set them. In a bucket, they are metadata that every
+//! writer can choose, and root may be the one who copies it. They therefore apply only to what the
+//! run creates, and never include set-id bits. What exists at the destination can only lose rights.
+
+use super::{SyncRun, SyncSide, attributes};
+use bytes::Bytes;
+use efc_common::Result;
+use efc_common::acl::is_acl;
+use efc_common::node::{Attr, FileKind, Node};
+use efc_common::source::SourceSpec;
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use std::sync::Once;
+
+const SET_ID: u32 = 0o6000;
+const STICKY: u32 = 0o1000;
+
+/// Returns whether the set-id programs of a source are what their owners have made them.
+pub(super) fn has_true_programs(spec: &SourceSpec) -> bool {
+    // A mount of a bucket is `nosuid`, and a writer of a mirror decides what its files hold.
+    let is_nosuid = || statvfs(&spec.path).is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::NOSUID));
+    spec.mirror.is_none() && (spec.kind.is_nas() || spec.kind.is_local() && !is_nosuid())
+}
+
+/// Gives `attr` the owner and the mode of `there`, as far as it has none.
+pub(super) fn fill_in(attr: &mut Attr, there: &Attr) {
+    (attr.mode, attr.uid, attr.gid) = (attr.mode.or(there.mode), attr.uid.or(there.uid), attr.gid.or(there.gid));
+}
+
+impl SyncSide {
+    /// Returns whether the owners and modes of this side are only claims of its writers.
+    pub(super) fn has_claimed_rights(&self) -> bool {
+        self.spec.kind.takes_keys()
+    }
+}
+
+impl SyncRun<'_> {
+    /// Returns a node of the source, with the attributes that a new copy of it gets.
+    pub(super) async fn original(&self, node: Node) -> Result<Node> {
+        let mut node = self.from.complete(node).await?;
+        let keeps_set_id = match node.attr.kind {
+            FileKind::Directory => !self.from.has_claimed_rights(),
+            _ => self.from.has_true_programs,
+        };
+        if let Some(mode) = node.attr.mode.as_mut().filter(|mode| **mode & SET_ID != 0 && !keeps_set_id) {
+            static WARNING: Once = Once::new();
+            WARNING
+                .call_once(|| tracing::warn!("set-id bits are not copied from a bucket, a mirror or a nosuid mount"));
+            *mode &= !SET_ID;
+        }
+        Ok(node)
+    }
+
+    /// Returns the mode that a directory has while it is filled.
+    ///
+    /// The run after an interruption could not widen it for a bucket, so it must be right at once.
+    /// An ACL has to wait for the end, and a mode without its ACL could admit too many.
+    pub(super) fn first_mode(&self, from: &Attr) -> u32 {
+        match from.mode {
+            None => 0o755,
+            Some(mode) if self.from.has_claimed_rights() && !from.has_xattrs => mode | 0o700,
+            Some(_) => 0o700,
+        }
+    }
+
+    /// Returns the part of `from` that may be applied to what is `there`. `None` changes nothing.
+    fn narrowed(&self, from: &Attr, there: &Attr) -> Attr {
+        let Some(old) = there.mode.filter(|_| self.from.has_claimed_rights()) else { return from.clone() };
+        let kept = if there.kind == FileKind::Directory { SET_ID | STICKY } else { 0 };
+        let mode = from.mode.map(|mode| old & (mode | kept)).filter(|mode| *mode != old);
+        Attr { mode, uid: None, gid: None, has_xattrs: false, ..from.clone() }
+    }
+
+    /// Limits `from` to what it may change in a directory that existed before the run.
+    pub(super) fn limit_directory(&self, from: &mut Attr, there: &Attr, is_top: bool) {
+        let mut allowed = self.narrowed(from, there);
+        if is_top && self.from.has_claimed_rights() && there.mode.is_some() {
+            allowed.mode = None;
+        }
+        if !reaches(&allowed, there, from) {
+            static WARNING: Once = Once::new();
+            let text = "some existing directories keep an owner or a mode that differs from the bucket's";
+            WARNING.call_once(|| tracing::warn!("{text}; change them yourself if you trust its writers"));
+        }
+        *from = allowed;
+    }
+
+    /// Returns the attributes to set on a file that seems to have the right content. Returns `None`
+    /// if only a new copy may have them.
+    ///
+    /// A size and a time are easy to forge, so the file may well hold a secret. It may also have
+    /// another name outside the destination.
+    pub(super) fn change_in_place(&self, from: &Attr, there: &Attr) -> Option<Attr> {
+        let allowed = self.narrowed(from, there);
+        (there.nlink <= 1 && allowed.has_xattrs == from.has_xattrs && reaches(&allowed, there, from)).then_some(allowed)
+    }
+
+    /// Gives `from` the rights of the file that it replaces, if it has none. Returns the ACLs.
+    pub(super) async fn inherit(&self, from: &mut Attr, former: Option<Node>) -> Result<Vec<(Bytes, Bytes)>> {
+        let Some(former) = former.filter(|former| from.mode.is_none() && former.attr.kind == FileKind::File) else {
+            return Ok(Vec::new());
+        };
+        let former = self.to.complete(former).await?;
+        // A listing shows a bucket's links as files.
+        if former.attr.kind == FileKind::File {
+            fill_in(from, &Attr { mode: former.attr.mode.map(|mode| mode & !SET_ID), ..former.attr.clone() });
+        }
+        self.acls_to_keep(&former).await
+    }
+
+    /// Returns the ACLs of the destination's node that its new version must keep.
+    pub(super) async fn acls_to_keep(&self, there: &Node) -> Result<Vec<(Bytes, Bytes)>> {
+        if !self.from.has_claimed_rights() {
+            return Ok(Vec::new());
+        }
+        let all = attributes::extended(&self.to.origin, there).await?;
+        Ok(Vec::from_iter(all.into_iter().filter(|(name, _)| is_acl(name))))
+    }
+}
+
+/// Returns whether applying `allowed` to `there` gives it all that is `wanted`.
+fn reaches(allowed: &Attr, there: &Attr, wanted: &Attr) -> bool {
+    let mut result = allowed.clone();
+    fill_in(&mut result, there);
+    attributes::agree(wanted, &result)
+}
