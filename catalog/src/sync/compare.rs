@@ -1,5 +1,6 @@
 //! Walks the source and the destination together, one directory at a time.
 
+use super::mirror::OWNER_FILE;
 use super::rights::fill_in;
 use super::side::new_directory;
 use super::transfer::sums_of;
@@ -52,7 +53,8 @@ struct Later {
 /// Returns whether EFC itself uses the path, in a tree that is in a bucket or is to go there.
 fn is_internal(path: &[u8], name: &[u8], has_bucket: bool) -> bool {
     let is_own = name.starts_with(TEMPORARY_PREFIX.as_bytes()) || name.starts_with(HIDDEN_PREFIX);
-    is_own || name == INDEX_DIR.as_bytes() || has_bucket && (path == b"/.efc" || path.starts_with(b"/.efc-"))
+    let is_reserved = name == INDEX_DIR.as_bytes() || name == OWNER_FILE;
+    is_own || is_reserved || has_bucket && (path == b"/.efc" || path.starts_with(b"/.efc-"))
 }
 
 impl SyncRun<'_> {
@@ -202,6 +204,10 @@ impl SyncRun<'_> {
 
     pub(super) async fn list_destination(&self, dir: &Bytes) -> Result<HashMap<Bytes, Node>> {
         let page = Catalog::at_origin(self.to.origin.backend.clone()).list_at_origin(dir, u32::MAX).await?;
+        if self.options.delete && page.entries.iter().any(|entry| entry.name == OWNER_FILE) {
+            let text = "this is the mirror of a dataset, which --delete would destroy; leave it out with --exclude";
+            return Err(Error::new(Kind::NotPermitted, text));
+        }
         Ok(page.entries.into_iter().map(|entry| (entry.name, entry.node)).collect())
     }
 

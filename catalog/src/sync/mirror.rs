@@ -1,4 +1,7 @@
 //! Fills a mirror with the versions of files. [`efc_backend::mirror`] reads them.
+//!
+//! A run deletes the copies that its dataset does not need, so a mirror must have one owner. One
+//! bucket can have many addresses and serve many clusters. The mirror itself therefore names it.
 
 use super::compare::Extra;
 use super::{SyncAction, SyncRun, Transfer};
@@ -6,16 +9,20 @@ use crate::{Catalog, Walker};
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::mirror::name_of;
+use efc_backend::objects::{Condition, Metadata};
 use efc_common::error::Context as _;
 use efc_common::node::{Entry, FileKind, Node};
-use efc_common::{Error, Result};
-use futures::{StreamExt, stream};
+use efc_common::{Error, Kind, Result};
+use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 const CONCURRENT_LISTINGS: usize = 16;
+/// Marks a directory as a mirror, and names its owner. If it is empty, anybody may claim it.
+pub(super) const OWNER_FILE: &[u8] = b".efc-mirror";
+const OWNER_BYTES_MAX: u64 = 8192;
 
 /// A set of file versions that belongs in a mirror.
 pub struct Versions {
@@ -28,11 +35,48 @@ pub struct Versions {
 }
 
 impl SyncRun<'_> {
+    /// Makes `owner` the owner of the mirror `dir`, which holds `there`, unless it has another.
+    async fn claim(&self, owner: &str, dir: &Bytes, there: &HashMap<Bytes, Node>) -> Result<()> {
+        let refusal = |text: &str| Error::new(Kind::Invalid, format!("the mirror {} {text}", self.to.spec.url()));
+        let objects = self.to.origin.objects.as_ref().ok_or_else(|| refusal("is not a bucket"))?;
+        let (key, found) = (objects.child(dir, OWNER_FILE, false)?, there.get(OWNER_FILE));
+        if found.is_none() && there.keys().any(|name| !name.starts_with(b".efc")) {
+            return Err(refusal("holds other data; give the dataset an empty prefix"));
+        }
+        let marker = match found.filter(|marker| marker.attr.size > 0) {
+            Some(marker) => marker.clone(),
+            None if self.options.dry_run => return Ok(()),
+            None => {
+                let condition = found.map_or(Condition::Absent, |empty| Condition::Version(empty.version.clone()));
+                let put = objects.put(&key, vec![owner.to_owned().into()], &Metadata::default(), &condition).await;
+                // Another run may have been faster, and some stores ignore conditions.
+                match objects.head(&key).await {
+                    Ok((marker, _)) if marker.attr.size > 0 => marker,
+                    _ => put?,
+                }
+            }
+        };
+        let read =
+            self.to.origin.backend.read(&marker.locator, &marker.version, 0..marker.attr.size.min(OWNER_BYTES_MAX));
+        let named = read.await?.try_collect::<Vec<_>>().await?.concat();
+        if named == owner.as_bytes() {
+            return Ok(());
+        }
+        Err(refusal(&format!(
+            "belongs to {}; give this dataset a prefix of its own. If that one is gone, replace {} there with an \
+             empty object",
+            named.escape_ascii(),
+            OWNER_FILE.escape_ascii()
+        )))
+    }
+
     /// Copies the versions that the destination lacks. Failures of single paths go to the observer.
+    /// `dataset` describes the dataset, and differs from that of any other.
     ///
     /// # Errors
-    /// Fails if either side cannot be opened, or if an empty source forbids deleting.
-    pub async fn fill_mirror(&self, sets: &[Versions]) -> Result<()> {
+    /// Fails if either side cannot be opened, if the mirror is in use for anything else, or if an
+    /// empty source forbids deleting.
+    pub async fn fill_mirror(&self, dataset: &str, sets: &[Versions]) -> Result<()> {
         let open = async {
             let (dir, mut there, mut cursor) = (self.to.origin.backend.root().await?.locator, HashMap::new(), None);
             loop {
@@ -46,6 +90,7 @@ impl SyncRun<'_> {
         };
         let (dir, there) = &open.await.context(format!("cannot list the mirror {}", self.to.spec.url()))?;
         let (source, wanted) = (self.from.spec.id(), &Mutex::new(HashSet::new()));
+        self.claim(&format!("{} ({source}) of {dataset}", self.from.spec.url()), dir, there).await?;
         for Versions { tree, packs, is_copied } in sets {
             let top = tree.root().await.context(format!("cannot open {}", self.from.spec.url()))?;
             let catalog = &Catalog::at_origin(tree.clone());
@@ -57,6 +102,11 @@ impl SyncRun<'_> {
                 else {
                     return;
                 };
+                if *is_copied && path.rsplit(|byte| *byte == b'/').next() == Some(OWNER_FILE) {
+                    let text = "the source holds a mirror under another address; choose a prefix outside";
+                    self.note::<()>(&path, Err(Error::new(Kind::Invalid, text)));
+                    return;
+                }
                 let name = Bytes::from(name_of(source, &node.locator, &node.version));
                 let is_admitted = !path.starts_with(b"/") || self.options.filter.admits(&path, false);
                 if !wanted.lock().insert(name.clone()) || !is_copied || !is_admitted {

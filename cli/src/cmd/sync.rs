@@ -246,6 +246,22 @@ impl SyncJob<'_> {
         Ok(sets)
     }
 
+    /// Describes the dataset of `from`, as the owner of `mirror`.
+    ///
+    /// Fails if any dataset shows the mirror, because its users could read and change the copies.
+    async fn mirror_owner(&self, from: &Located, mirror: &SourceSpec) -> Result<String> {
+        let (Some(own), Some(cluster)) = (&from.dataset, &self.cluster) else {
+            return Err(Error::new(Kind::Invalid, "only a dataset has a mirror"));
+        };
+        for Dataset { name, mounts, .. } in cluster.master.list_datasets().await? {
+            if mounts.iter().flat_map(|mount| source_of(&name, mount)).any(|source| source.contains(mirror)) {
+                let text = format!("the mirror {} lies inside dataset `{name}`; choose a prefix outside", mirror.url());
+                return Err(Error::new(Kind::Invalid, text));
+            }
+        }
+        Ok(format!("dataset {} in cluster {}", own.name, cluster.me.cluster))
+    }
+
     async fn run(&self, source: &str) -> Result<()> {
         let (args, invalid) = (self.args, |text: &str| Error::new(Kind::Invalid, text));
         let mut from = self.locate(source, &args.from).await?;
@@ -293,7 +309,11 @@ impl SyncJob<'_> {
             (source.origin.backend, source.origin.objects) = (sets[0].tree.clone(), None);
         }
         let run = SyncRun::new(&source, &destination, &options, &self.tally)?;
-        if args.mirror { run.fill_mirror(&sets).await } else { run.copy_tree().await }
+        if args.mirror {
+            run.fill_mirror(&self.mirror_owner(&from, &to.spec).await?, &sets).await
+        } else {
+            run.copy_tree().await
+        }
     }
 }
 

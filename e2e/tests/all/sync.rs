@@ -263,6 +263,57 @@ fn no_link_leads_out_of_a_dataset() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn only_its_own_dataset_deletes_in_a_mirror() -> Result<()> {
+    let (source, local) = (Source::new("file"), scratch("sync")?);
+    let (store, masters) = (s3_with_bucket(), source.cluster.master_addrs());
+    let (one, other) = (endpoint(&store), endpoint(&store).replace("127.0.0.1", "localhost"));
+    let create = |name, url, mirror, address: &str| {
+        source.cluster.efc(&[
+            "dataset",
+            "create",
+            name,
+            url,
+            "-O",
+            &one,
+            "--mirror",
+            mirror,
+            "--mirror-option",
+            address,
+        ])
+    };
+    let fill_mirror = |name| sync(&[&format!("dataset://{name}"), "--mirror", "--delete", "--master", &masters]);
+    ["a/f", "b/f", &format!("b/{}", "0".repeat(32))].into_iter().for_each(|key| store.put("b", key, "text"));
+    create("a", "s3://b/a", "s3://b/near/a", &one)?;
+    assert_eq!(fill_mirror("a")?, [1, 0, 0]);
+    let before = store.keys("b");
+    for (name, url, mirror, address, words) in [
+        ("b", "s3://b/b", "s3://b/near/a", &one, "of dataset a"),
+        ("alias", "s3://b/b", "s3://b/near/a/", &other, "of dataset a"),
+        ("twin", "s3://b/a", "s3://b/near/a", &one, "of dataset a"),
+        ("inside", "s3://b/a", "s3://b/b/new", &one, "inside dataset"),
+        ("onto", "s3://b/a", "s3://b/b", &other, "holds other data"),
+    ] {
+        create(name, url, mirror, address)?;
+        assert_fails(fill_mirror(name), words);
+    }
+    assert_eq!(store.keys("b"), before);
+    fs::write(local.path().join("f"), "")?;
+    for url in ["s3://b/near", "s3://b/near/a"] {
+        assert_fails(
+            sync(&[&local.path().display().to_string(), url, "--to", &other, "--delete"]),
+            "mirror of a dataset",
+        );
+    }
+    assert_eq!(fill_mirror("a")?, [0; 3]);
+    store.put("b", "near/a/.efc-mirror", "");
+    assert_eq!(fill_mirror("twin")?, [0; 3]);
+    assert_fails(fill_mirror("a"), "of dataset twin");
+    create("around", "s3://b/a", "s3://b/a/near", &other)?;
+    assert_fails(fill_mirror("around"), "holds a mirror");
+    Ok(())
+}
+
 fn check_mirror(kind: &str) -> Result<()> {
     let (mut source, mirror, want) = (Source::new(kind), s3_with_bucket(), scratch("want")?);
     let (masters, keys, target) = (source.cluster.master_addrs(), scratch("keys")?, S3Target::default());
