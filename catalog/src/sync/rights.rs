@@ -4,17 +4,18 @@
 //! writer can choose, and root may be the one who copies it. They therefore apply only to what the
 //! run creates, and never include set-id bits. What exists at the destination can only lose rights.
 
-use super::{SyncRun, SyncSide, attributes};
+use super::{SyncRun, attributes};
 use bytes::Bytes;
 use efc_common::Result;
 use efc_common::acl::is_acl;
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::source::SourceSpec;
-use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use std::sync::Once;
 
 const SET_ID: u32 = 0o6000;
 const STICKY: u32 = 0o1000;
+const FUSE_SUPER_MAGIC: FsWord = 0x6573_5546;
 
 /// Returns whether the set-id programs of a source are what their owners have made them.
 pub(super) fn has_true_programs(spec: &SourceSpec) -> bool {
@@ -23,16 +24,15 @@ pub(super) fn has_true_programs(spec: &SourceSpec) -> bool {
     spec.mirror.is_none() && (spec.kind.is_nas() || spec.kind.is_local() && !is_nosuid())
 }
 
+/// Returns whether the owners and modes of a source may be only claims of its writers.
+pub(super) fn has_claimed_rights(spec: &SourceSpec) -> bool {
+    // A FUSE mount does not say whether a bucket is behind it.
+    spec.kind.takes_keys() || spec.kind.is_local() && statfs(&spec.path).is_ok_and(|fs| fs.f_type == FUSE_SUPER_MAGIC)
+}
+
 /// Gives `attr` the owner and the mode of `there`, as far as it has none.
 pub(super) fn fill_in(attr: &mut Attr, there: &Attr) {
     (attr.mode, attr.uid, attr.gid) = (attr.mode.or(there.mode), attr.uid.or(there.uid), attr.gid.or(there.gid));
-}
-
-impl SyncSide {
-    /// Returns whether the owners and modes of this side are only claims of its writers.
-    pub(super) fn has_claimed_rights(&self) -> bool {
-        self.spec.kind.takes_keys()
-    }
 }
 
 impl SyncRun<'_> {
@@ -40,7 +40,7 @@ impl SyncRun<'_> {
     pub(super) async fn original(&self, node: Node) -> Result<Node> {
         let mut node = self.from.complete(node).await?;
         let keeps_set_id = match node.attr.kind {
-            FileKind::Directory => !self.from.has_claimed_rights(),
+            FileKind::Directory => !self.from.has_claimed_rights,
             _ => self.from.has_true_programs,
         };
         if let Some(mode) = node.attr.mode.as_mut().filter(|mode| **mode & SET_ID != 0 && !keeps_set_id) {
@@ -59,23 +59,25 @@ impl SyncRun<'_> {
     pub(super) fn first_mode(&self, from: &Attr) -> u32 {
         match from.mode {
             None => 0o755,
-            Some(mode) if self.from.has_claimed_rights() && !from.has_xattrs => mode | 0o700,
+            Some(mode) if self.from.has_claimed_rights && !from.has_xattrs => mode | 0o700,
             Some(_) => 0o700,
         }
     }
 
     /// Returns the part of `from` that may be applied to what is `there`. `None` changes nothing.
     fn narrowed(&self, from: &Attr, there: &Attr) -> Attr {
-        let Some(old) = there.mode.filter(|_| self.from.has_claimed_rights()) else { return from.clone() };
+        let Some(old) = there.mode.filter(|_| self.from.has_claimed_rights) else { return from.clone() };
         let kept = if there.kind == FileKind::Directory { SET_ID | STICKY } else { 0 };
-        let mode = from.mode.map(|mode| old & (mode | kept)).filter(|mode| *mode != old);
+        // Linux ignores an ACL whose mask is empty, so whom it has denied would count as others.
+        let closed = |mode: u32| if mode & 0o070 == 0 && old & 0o070 != 0 { mode & !0o007 } else { mode };
+        let mode = from.mode.map(|mode| closed(old & (mode | kept))).filter(|mode| *mode != old);
         Attr { mode, uid: None, gid: None, has_xattrs: false, ..from.clone() }
     }
 
     /// Limits `from` to what it may change in a directory that existed before the run.
     pub(super) fn limit_directory(&self, from: &mut Attr, there: &Attr, is_top: bool) {
         let mut allowed = self.narrowed(from, there);
-        if is_top && self.from.has_claimed_rights() && there.mode.is_some() {
+        if is_top && self.from.has_claimed_rights && there.mode.is_some() {
             allowed.mode = None;
         }
         if !reaches(&allowed, there, from) {
@@ -111,7 +113,7 @@ impl SyncRun<'_> {
 
     /// Returns the ACLs of the destination's node that its new version must keep.
     pub(super) async fn acls_to_keep(&self, there: &Node) -> Result<Vec<(Bytes, Bytes)>> {
-        if !self.from.has_claimed_rights() {
+        if !self.from.has_claimed_rights {
             return Ok(Vec::new());
         }
         let all = attributes::extended(&self.to.origin, there).await?;

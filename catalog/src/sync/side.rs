@@ -4,7 +4,7 @@
 //! within it. Such a path is therefore looked up name by name, and never becomes part of a URL that
 //! a kernel or a NAS would resolve.
 
-use super::rights::has_true_programs;
+use super::rights::{has_claimed_rights, has_true_programs};
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::tree::{NewKind, NewNode};
 use efc_client::peers::Peers;
@@ -27,6 +27,7 @@ pub struct SyncSide {
     /// The names that lead from the top of `spec` to the tree.
     below: Vec<String>,
     pub(super) has_true_programs: bool,
+    pub(super) has_claimed_rights: bool,
 }
 
 pub(super) fn new_directory(mode: u32) -> NewNode {
@@ -45,7 +46,14 @@ impl SyncSide {
             spec.path.extend(below.drain(..).map(|name| name + "/"));
         }
         let (origin, has_true_programs) = (connect_counted(&spec, None).await?, has_true_programs(&spec));
-        Ok(SyncSide { spec, origin, workers: None, below, has_true_programs })
+        Ok(SyncSide {
+            has_claimed_rights: has_claimed_rights(&spec),
+            spec,
+            origin,
+            workers: None,
+            below,
+            has_true_programs,
+        })
     }
 
     /// Returns where the tree is, for messages and comparisons.

@@ -211,6 +211,7 @@ fn a_writer_of_a_bucket_gains_no_rights_at_the_destination() -> Result<()> {
         setfacl -m u:7:rwx,d:u:7:rwx private; chmod 600 acl; setfacl -m u:7:r acl; touch -d @1 key; touch -d @2 acl
         cd ../out; echo secret | tee key >acl; touch -d @1 key acl; chmod 600 key; chmod 640 acl; chmod 700 private; chmod 3775 shared; chmod 711 .",
     );
+    shell(dir.path(), "mkdir -m 705 in/masked; mkdir -m 755 out/masked; setfacl -m u:7:- out/masked");
     sync(&[&forged, "s3://b/x", "--to", &bucket])?;
     let down = || sync(&["s3://b/x", &out, "--from", &bucket]);
     down()?;
@@ -220,6 +221,8 @@ fn a_writer_of_a_bucket_gains_no_rights_at_the_destination() -> Result<()> {
     assert_eq!(down()?, [0; 3]);
     // A mount of the bucket is no way around, but a disk's own programs keep their bits.
     let mount = Mount::start("s3://b/x", &[&bucket], &store.target().env())?;
+    sync(&[&mount.path.display().to_string(), &out])?;
+    assert_eq!(shell(out.as_ref(), "stat -c '%a %u' . private masked"), "711 0\n700 0\n700 0\n");
     for (from, mode) in [(&mount.path.display().to_string(), "755\n"), (&forged, "4755\n")] {
         sync(&[from, &out, "--include", "tool"])?;
         let is_nosuid = shell(from.as_ref(), "findmnt -no OPTIONS -T .").contains("nosuid");
