@@ -434,6 +434,7 @@ fn a_closed_file_that_loses_its_name_is_reported_and_not_announced() {
     let s = s3_with_bucket();
     let m = mount(&s, &[]);
     assert!(succeeds(&m.path, "mkdir synced moved left other"));
+    assert!(succeeds(&m.path, ": >other/tmp; sync other"));
     for dir in ["synced", "moved", "left"] {
         s.fault(put_fault(&format!("{dir}/result"), refused()));
         assert!(succeeds(&m.path, &format!("echo ours >{dir}/result; : >{dir}/done")));
@@ -441,6 +442,7 @@ fn a_closed_file_that_loses_its_name_is_reported_and_not_announced() {
         s.clear_faults();
         wait_for("the marker", TIMEOUT, || Ok(has_key(&s, &format!("{dir}/done")))).expect("background upload");
         assert!(s.get("b", format!("{dir}/done")).is_none() && has_key(&s, &format!("{dir}/result.efc-conflict-")));
+        assert!(!succeeds(&m.path, &format!("mv other/tmp {dir}/done || ln -s result {dir}/done")));
     }
     m.kill_server();
     m.wait_until_stable().expect("a successor");

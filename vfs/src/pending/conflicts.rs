@@ -79,9 +79,22 @@ impl Conflicts {
         let Some(made) = inner.changed.filter(|_| inner.base.is_none() && inner.extents.size() == 0) else {
             return false;
         };
-        let precedes = |lost: &Node| made.secs <= lost.attr.mtime.secs + MARKER_SECS;
-        let all = self.all.lock();
-        all.iter()
-            .any(|(number, lost)| *number != inner.number && precedes(lost) && is_below(&lost.locator, &inner.dir))
+        self.precedes((&inner.dir, made.secs), Some(inner.number))
+    }
+
+    /// Fails if a name that appears in `dir` now may announce a file that has lost its own.
+    pub(super) fn check_announcement(&self, dir: &[u8]) -> Result<()> {
+        let cure = "the new name could announce another writer's file; `sync` on the directory reports that once";
+        let refused = || Error::new(Kind::Io, cure).with("directory", dir.escape_ascii());
+        (!self.precedes((dir, meta::now().secs), None)).then_some(()).ok_or_else(refused)
+    }
+
+    /// Returns whether a marker in `dir` from the time `secs` may be that of a file except `own`.
+    fn precedes(&self, (dir, secs): (&[u8], i64), own: Option<u64>) -> bool {
+        let is_recent = |lost: &Node| secs <= lost.attr.mtime.secs + MARKER_SECS;
+        self.all
+            .lock()
+            .iter()
+            .any(|(number, lost)| Some(*number) != own && is_recent(lost) && is_below(&lost.locator, dir))
     }
 }
