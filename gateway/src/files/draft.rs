@@ -12,6 +12,7 @@ use crate::body::BodyReader;
 use bytes::Bytes;
 use efc_backend::Right;
 use efc_backend::tree::{Change, NewKind, RenameMode, SetTime};
+use efc_common::acl;
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::{IO_BYTES, UPLOAD_PREFIX, WriteAt};
@@ -38,6 +39,8 @@ pub(crate) struct Draft {
     name: Option<String>,
     size: u64,
     mode: u32,
+    /// The ACL of the file that it replaces. Without that, the same mode would admit other users.
+    acl: Option<Bytes>,
 }
 
 impl Drop for Draft {
@@ -70,7 +73,7 @@ impl OpenHandle {
 }
 
 impl FileTree {
-    /// Begins a file for `path`. Without a `mode`, it gets that of the file which it replaces.
+    /// Begins a file for `path`. Without a `mode`, it gets the rights of the one it replaces.
     pub(crate) async fn draft(self: &Arc<Self>, path: &Names, mode: Option<u32>, by: ClientId) -> Result<Draft> {
         let (parent, last) = split(path)?;
         while_stale(|| async {
@@ -81,13 +84,17 @@ impl FileTree {
                 Ok(parent) => self.child(&parent, last).await?.filter(|old| old.is(libc::S_IFREG)),
                 Err(_) => None,
             };
+            let acl = match old.as_ref().filter(|_| mode.is_none() && self.vfs.has_acls()) {
+                Some(old) => self.vfs.xattr(old.id, acl::ACCESS).await?,
+                None => None,
+            };
             let mode = mode.or(old.map(|old| old.attr.mode & 0o777)).unwrap_or(0o644);
             self.vfs.permit(dir.id, Right::Write).await?;
-            let new = new_node(NewKind::File, mode | OWNER_RIGHTS);
+            let new = new_node(NewKind::File, if acl.is_some() { OWNER_RIGHTS } else { mode | OWNER_RIGHTS });
             let _alone = self.dirs.of(dir.id).write_owned().await;
             let made = self.vfs.create(&by.call(), dir.id, name.as_bytes(), new, libc::O_RDWR | libc::O_EXCL).await?;
             let file = Arc::new(OpenHandle { tree: self.clone(), node: self.pin(made.entry), fh: made.open.fh, by });
-            Ok(Draft { file, dir, name: Some(name), size: 0, mode })
+            Ok(Draft { file, dir, name: Some(name), size: 0, mode, acl })
         })
         .await
     }
@@ -158,7 +165,9 @@ impl Draft {
         if !file.tree.kind.is_object_store() {
             file.sync().await?;
         }
-        if self.mode & OWNER_RIGHTS != OWNER_RIGHTS {
+        if let Some(acl) = &self.acl {
+            file.tree.vfs.set_xattr(&file.by.call(), file.node.id, acl::ACCESS, Some((acl, 0))).await?;
+        } else if self.mode & OWNER_RIGHTS != OWNER_RIGHTS {
             file.change(Change { mode: Some(self.mode), ..Change::default() }).await?;
         }
         let _alone = file.tree.files.of(path.into()).write_owned().await;

@@ -46,8 +46,9 @@ struct PartUpload {
     by: ClientId,
 }
 
+/// Each user has a directory of its own, because nobody else may enter it.
 fn all_uploads() -> Vec<String> {
-    vec![format!("{UPLOAD_PREFIX}s")]
+    vec![format!("{UPLOAD_PREFIX}s-{}", efc_common::user::User::own().uid)]
 }
 
 fn no_upload() -> S3Error {

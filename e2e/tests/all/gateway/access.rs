@@ -224,6 +224,12 @@ fn a_gateway_has_only_the_rights_of_its_user() -> Result<()> {
             "PUT /webhdfs/v1/data/open/f?op=RENAME&destination=/data/tmp/taken",
         ];
         assert_eq!(statuses(&gateway, &changes.map(Into::into)), [403; 9], "{kind}");
+        if kind == "s3" {
+            let begin = ["POST /data/tmp/big?uploads".into()];
+            let of_root =
+                Gateway::start(&["--master", &masters, "--pki", &issued.of("client"), "-o", "rw"], &target.env())?;
+            assert_eq!([statuses(&of_root, &begin), statuses(&gateway, &begin)], [[200]; 2], "two users");
+        }
         assert_eq!(statuses(&gateway, &["PUT /data/tmp/a/b".into(), "DELETE /data/tmp/a/b".into()]), [200, 204]);
     }
     Ok(())
@@ -253,6 +259,19 @@ fn a_directory_goes_with_its_last_key_only_if_nothing_is_lost() -> Result<()> {
         assert_eq!(shell(&mount.path, "find * | xargs"), "acl group mode owner", "{kind}");
         gateway.send("DELETE", "/data/mode/", b"")?.ok()?;
         assert_eq!(shell(&mount.path, "find * | xargs"), "acl group owner", "{kind}");
+        mount.unmount()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_replaced_file_keeps_its_acl() -> Result<()> {
+    for kind in ["file", "s3"] {
+        let (source, gateway) = with_dataset(kind)?;
+        let mount = source.mount(&["rw"]);
+        let before = shell(&mount.path, "echo old >f; chmod 600 f; setfacl -m u:1000:rw f; getfacl -n f");
+        gateway.send("PUT", "/data/f", b"new")?.ok()?;
+        assert_eq!(shell(&mount.path, "cat f; getfacl -n f"), format!("new{before}"), "{kind}");
         mount.unmount()?;
     }
     Ok(())
