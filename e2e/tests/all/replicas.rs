@@ -143,7 +143,7 @@ fn replicas_end_with_the_upload_and_the_store_stands_in_for_them() -> Result<()>
     f.server.fault(Fault::on("put", Action::Latency { ms: 500 }));
     ensure!(write(&mount, "too-large", 5 << 20)?, "the workers have no room");
     assert_eq!(f.replica_bytes()?, 0.0);
-    mount.finish(&["is not at the store yet"])?;
+    mount.finish(&["is not at the store yet", "origin request failed, retrying"])?;
 
     let mount = f.mount("n1", "job", REPLICATED)?;
     ensure!(write(&mount, "too-few", 10)?, "its own host and one without a disk do not count");
