@@ -2,7 +2,7 @@
 //! storage).
 //!
 //! Object stores and other mounts send hints. A hint only makes a mount revalidate its cache
-//! sooner, so a wrong or lost hint costs time but never correctness.
+//! sooner or ask the origin about a rename, so a wrong hint costs time but never correctness.
 
 use crate::id::SourceId;
 use bytes::Bytes;

@@ -308,6 +308,23 @@ fn a_long_directory_rename_blocks_only_its_own_trees_and_keeps_its_session() {
     });
 }
 
+#[test]
+fn no_file_takes_the_name_that_a_directory_is_moving_to() {
+    with_a_shared_directory(|s, here, there| {
+        fs::create_dir(here.join("saving")).expect("mkdir");
+        fs::write(there.join("log"), "log").expect("write");
+        let rivals = std::sync::Mutex::new(Vec::new());
+        beside_a_rename(s, here, ["saving", "best"], ("put", 3), || {
+            let (file, link) = (there.join("best"), there.join("best"));
+            let write = std::thread::spawn(move || fs::write(file, "file"));
+            let link = std::thread::spawn(move || std::os::unix::fs::symlink("log", link));
+            rivals.lock().expect("lock").extend([write, link]);
+        });
+        assert!(rivals.into_inner().expect("lock").into_iter().all(|rival| rival.join().expect("thread").is_err()));
+        assert_eq!(s.get("b", "d/best"), None);
+    });
+}
+
 /// Saving the open file takes longer than the leader would wait for a silent mount.
 #[test]
 fn a_slow_copy_of_a_removed_open_file_keeps_its_session() {
@@ -351,6 +368,9 @@ fn follow_a_renamed_directory(source: &str, options: &[&str], env: &[(&str, &str
             [("a/b", "a/new", "a/new"), ("a", "z", "z/new"), ("z/new", "c/b", "c/b")].into_iter().enumerate()
         {
             fs::rename(t.join(from), t.join(to)).expect("rename");
+            if n == 1 {
+                fs::create_dir(t.join(from)).expect("another directory of the former name");
+            }
             // This path leads to the working directory, whatever its name is.
             fs::write(format!("{cwd}/{n}"), "made").expect("a new file in a renamed directory");
             assert_eq!(fs::read(t.join(now).join(n.to_string())).expect("read"), b"made");

@@ -46,6 +46,11 @@ impl DirTimes {
         self.shown = Some((listing.digest(), listing.stamp()));
     }
 
+    /// Returns the last modification time that came from the store.
+    pub fn stored(&self) -> Option<Time> {
+        self.stored
+    }
+
     /// Returns when the names were last compared, or `None` if their changes need not be noticed.
     pub fn compared(&self) -> Option<Stamp> {
         self.shown.map(|(_, stamp)| stamp)

@@ -17,12 +17,13 @@ use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity};
 use efc_client::master::MasterClient;
 use efc_common::hint::{Hint, Renamed};
 use efc_common::id::{Incarnation, SessionId};
-use efc_common::lease::{LeaseRequest, LeaseSpec, Moment, RequestId, Scope};
+use efc_common::lease::{LeaseNotice, LeaseRequest, LeaseSpec, Moment, RequestId, Scope};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -32,6 +33,8 @@ const TICK: Duration = Duration::from_millis(100);
 const HINT_QUEUE_LEN: usize = 1024;
 /// How long hints are collected into one batch.
 const HINT_BATCH_DELAY: Duration = Duration::from_millis(100);
+/// How long a rename may hold up the grants behind it.
+const RENAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent flushes and invalidations.
 const CONCURRENT_RECALLS: usize = 64;
 
@@ -60,8 +63,9 @@ pub trait LeasedCache: Send + Sync + 'static {
     async fn apply_hints(&self, hints: Vec<Hint>) {
         drop(hints);
     }
-    /// Applies a directory rename by another mount. This runs before later messages are handled.
-    fn renamed(&self, renamed: &Renamed) {
+    /// Applies a directory rename by another mount. Later grants wait for it, so it must need no
+    /// lease.
+    async fn renamed(&self, renamed: &Renamed) {
         let _ = renamed;
     }
     /// Invalidates everything, because the session has ended. This is called a second time if
@@ -115,6 +119,10 @@ struct LeaseDriver {
     keep: Option<Box<dyn Fn(SessionId, Incarnation) + Send + Sync>>,
     cache: Arc<dyn LeasedCache>,
     hints: mpsc::Sender<Hint>,
+    /// The renames of other mounts, and the grants that have arrived behind them.
+    ordered: mpsc::Sender<LinkEvent>,
+    /// How many of those have not been handled completely.
+    ordered_count: AtomicUsize,
     tasks: TaskGroup,
     /// Needed to spawn tasks when a guard is dropped on a FUSE request thread.
     runtime: tokio::runtime::Handle,
@@ -172,7 +180,7 @@ impl Leases {
         let link = Arc::new(link);
         let table = LeaseTable::new(config);
         let inner = DriverState { table, waiters: HashMap::new(), ops: 0, session: None, closed: false };
-        let (hints, hinted) = mpsc::channel(HINT_QUEUE_LEN);
+        let ((hints, hinted), (ordered, in_order)) = (mpsc::channel(HINT_QUEUE_LEN), mpsc::channel(HINT_QUEUE_LEN));
         let shared = Arc::new(LeaseDriver {
             base: Instant::now(),
             inner: Mutex::new(inner),
@@ -182,12 +190,15 @@ impl Leases {
             keep,
             cache,
             hints,
+            ordered,
+            ordered_count: AtomicUsize::new(0),
             tasks: tasks.clone(),
             runtime: tokio::runtime::Handle::current(),
             recall_slots: Semaphore::new(CONCURRENT_RECALLS),
             idle: Notify::new(),
         });
         tasks.spawn(listen(shared.clone(), news));
+        tasks.spawn(follow_renames(shared.clone(), in_order));
         tasks.spawn(process_hints(shared.cache.clone(), hinted));
         Leases { shared }
     }
@@ -431,10 +442,25 @@ impl LeaseDriver {
         }
     }
 
-    fn on_message(self: &Arc<Self>, news: LinkEvent) {
-        if let LinkEvent::Hint(Hint { renamed: Some(renamed), .. }) = &news {
-            return self.cache.renamed(renamed);
+    /// Handles a message, unless it has to wait for a rename. A grant could let an operation use a
+    /// directory's former locator. Renewals and recalls never wait.
+    fn receive(self: &Arc<Self>, news: LinkEvent) {
+        let is_ordered = match &news {
+            LinkEvent::Hint(hint) => hint.renamed.is_some(),
+            LinkEvent::Lease { notice: LeaseNotice::Grant { .. }, .. } => self.ordered_count.load(SeqCst) > 0,
+            _ => false,
+        };
+        if !is_ordered {
+            return self.on_message(news);
         }
+        // If the queue is full, the message is lost, and the table asks for a grant again.
+        if let Ok(place) = self.ordered.try_reserve() {
+            self.ordered_count.fetch_add(1, SeqCst);
+            place.send(news);
+        }
+    }
+
+    fn on_message(self: &Arc<Self>, news: LinkEvent) {
         let mut inner = self.inner.lock();
         let event = match news {
             LinkEvent::Opened { session, incarnation, welcome, sent, resumed } => {
@@ -482,6 +508,20 @@ async fn process_hints(cache: Arc<dyn LeasedCache>, mut hinted: mpsc::Receiver<H
     }
 }
 
+/// Applies renames, and handles the grants behind each one afterwards.
+async fn follow_renames(shared: Arc<LeaseDriver>, mut in_order: mpsc::Receiver<LinkEvent>) {
+    while let Some(news) = in_order.recv().await {
+        match &news {
+            LinkEvent::Hint(Hint { renamed: Some(renamed), .. }) => {
+                // After a timeout, the directory appears to be removed.
+                let _ = tokio::time::timeout(RENAME_TIMEOUT, shared.cache.renamed(renamed)).await;
+            }
+            _ => shared.on_message(news),
+        }
+        shared.ordered_count.fetch_sub(1, SeqCst);
+    }
+}
+
 /// Feeds messages from the masters and timer ticks to the table until the link closes.
 async fn listen(shared: Arc<LeaseDriver>, mut news: mpsc::Receiver<LinkEvent>) {
     let mut ticks = tokio::time::interval(TICK);
@@ -492,7 +532,7 @@ async fn listen(shared: Arc<LeaseDriver>, mut news: mpsc::Receiver<LinkEvent>) {
             // arrived.
             biased;
             message = news.recv() => match message {
-                Some(message) => shared.on_message(message),
+                Some(message) => shared.receive(message),
                 None => return,
             },
             _ = ticks.tick() => {

@@ -78,11 +78,6 @@ impl Edits {
         self.meta.entry(guards, &at.dir, (&at.name, node), stamp)
     }
 
-    /// Acquires the guards for adding a name.
-    async fn guard_new_name(&self, at: &NameInDir) -> Result<RequestGuards> {
-        self.meta.acquire(&[], &|b| Ok(vec![self.leasing.names_lease(b, &at.dir)?])).await
-    }
-
     /// Updates what is cached about a directory after the origin has answered a change of names.
     fn dir_changed<T>(&self, dir: &Arc<Inode>, outcome: &Result<T>, guards: &RequestGuards) {
         self.deferrals.dir_changed(dir, Outcome::of(outcome, false), guards.freshness.ttl);
@@ -97,7 +92,7 @@ impl Edits {
     ) -> Result<(EntryOut, RequestGuards)> {
         self.writes.upload_ahead(Ahead::Large, None).await?;
         self.ensure_root(&at.dir).await?;
-        let guards = self.guard_new_name(&at).await?;
+        let guards = self.guard_new_name(&at, &new).await?;
         let found = self.look_first(&at, &guards, &request).await?;
         let is_taken = match &found {
             Some(found) => found.node.is_some(),

@@ -101,9 +101,9 @@ impl LeasedCache for RecallHandler {
         }
     }
 
-    fn renamed(&self, renamed: &Renamed) {
+    async fn renamed(&self, renamed: &Renamed) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.recalls.apply_remote_rename(renamed);
+            shared.recalls.apply_remote_rename(renamed).await;
         }
     }
 

@@ -7,6 +7,9 @@
 //! order, so another mount learns the new location before it is granted any of those leases. To a
 //! mount that misses the message, the directory appears to be removed.
 //!
+//! Any client can send such a message, also one without rights at the origin. A mount therefore
+//! follows a rename only after the origin has confirmed it.
+//!
 //! An object store renames by copying, which can take minutes. Other mounts must be able to use the
 //! parent directories meanwhile, so the rename takes their leases only at its end.
 
@@ -19,7 +22,7 @@ use efc_client::master::MasterClient;
 use efc_common::Result;
 use efc_common::access::may_climb;
 use efc_common::hint::{Hint, Renamed};
-use efc_common::lease::LeaseSpec;
+use efc_common::lease::{FileKey, LeaseSpec};
 use efc_common::user::Actor;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -51,7 +54,8 @@ impl Edits {
     }
 
     /// Acquires the guards for moving a directory of a bucket, and returns `None` for any other
-    /// rename. They cover both trees, so that no other mount sees either of them half done.
+    /// rename. They cover both trees, so that no other mount sees either of them half done, and the
+    /// new name, so that no file takes it meanwhile.
     pub(super) async fn guard_subtrees(&self, from: &NameInDir, to: &NameInDir) -> Result<Option<RequestGuards>> {
         let is_directory = self.namespace.child(&from.dir, &from.name).is_some_and(|moved| moved.dir.is_some());
         if !is_directory || self.leasing.strict.is_none() || !self.writes.quirks.identifies_by_key {
@@ -60,7 +64,9 @@ impl Edits {
         let tree = self.writes.tree()?;
         let needs = |b: &LeaseContext| {
             let locators = [from, to].into_iter().filter_map(|at| tree.child(&at.dir.locator(), &at.name));
-            locators.map(|locator| Ok(LeaseSpec::subtree(b.key_of(&locator)?))).collect()
+            let trees = locators.map(|locator| Ok(LeaseSpec::subtree(b.key_of(&locator)?)));
+            let name = LeaseSpec::change_file(b.dir(&self.namespace, &to.dir)?, FileKey::new(to.name.clone())?);
+            trees.chain([Ok(name)]).collect()
         };
         self.meta.acquire(&[], &needs).await.map(Some)
     }
@@ -92,42 +98,40 @@ impl Edits {
 }
 
 impl Recalls {
-    /// Applies a directory rename that another mount has announced.
-    ///
-    /// The sender needs no rights at the origin, so it must not lead this mount's files and keys
-    /// outside the mount.
-    pub(super) fn apply_remote_rename(&self, renamed: &Renamed) {
+    /// Applies a directory rename that another mount has announced, if the origin confirms it.
+    pub(super) async fn apply_remote_rename(&self, renamed: &Renamed) {
         let Some(leasing) = &self.leasing.strict else { return };
-        if renamed.source != self.source.id() || renamed.by == leasing.others.me {
+        if renamed.source != self.source.id() || renamed.by == leasing.others.me || !self.stays_inside(renamed) {
             return;
         }
-        if !self.stays_inside(renamed) {
-            return;
-        }
-        self.writes.changes.renamed_elsewhere(&renamed.from, &renamed.to);
-        let namespace = &self.namespace;
-        let moved = leasing.dir_at(namespace, &renamed.from).filter(|dir| dir.id != ROOT_ID);
+        let moved = leasing.dir_at(&self.namespace, &renamed.from).filter(|dir| dir.id != ROOT_ID);
+        let is_true = match (&self.writes.overlay, &moved) {
+            (Some(overlay), _) => overlay.follow_rename((&renamed.from, &renamed.to), moved.as_deref()).await,
+            (None, Some(moved)) => self.has_new_name(moved, renamed).await,
+            (None, None) => Ok(false),
+        };
         let Some(moved) = moved else { return };
-        namespace.moved_away(&moved, renamed.to.clone());
+        if !matches!(is_true, Ok(true)) {
+            return debug!(path = moved.path(), ?is_true, "the origin does not confirm an announced rename");
+        }
+        self.namespace.moved_away(&moved, renamed.to.clone());
         if let Some(above) = self.path_of(&renamed.dir) {
             let path = above.join(OsStr::from_bytes(&renamed.name));
-            let (namespace, renamed, owner) =
-                (namespace.clone(), renamed.clone(), Actor::owning(&moved.current().attr));
-            let (source, downstream) = (self.source.clone(), self.kernel.downstream.clone());
-            tokio::spawn(async move {
-                // A file handle does not show that its directory has this name now.
-                let found = || owner.run(source.lookup(&renamed.dir, &renamed.name));
-                if !source.path_locators() && !found().await.is_ok_and(|node| node.locator == renamed.to) {
-                    return;
+            let (namespace, renamed) = (self.namespace.clone(), renamed.clone());
+            let rename = move || {
+                if let (Some(old), Some(parent)) = (moved.dentry(), namespace.dir_at(&renamed.dir)) {
+                    namespace.renamed((&old.parent, &old.name), (&parent, &renamed.name), renamed.to);
                 }
-                let rename = move || {
-                    if let (Some(old), Some(parent)) = (moved.dentry(), namespace.dir_at(&renamed.dir)) {
-                        namespace.renamed((&old.parent, &old.name), (&parent, &renamed.name), renamed.to);
-                    }
-                };
-                downstream.follow_rename(path, Box::new(rename));
-            });
+            };
+            self.kernel.downstream.follow_rename(path, Box::new(rename));
         }
+    }
+
+    /// Returns whether a file system has the directory `moved` under its announced name.
+    async fn has_new_name(&self, moved: &Inode, renamed: &Renamed) -> Result<bool> {
+        let known = moved.attr();
+        let found = Actor::owning(&known).run(self.source.lookup(&renamed.dir, &renamed.name)).await?;
+        Ok(found.locator == renamed.to && found.attr.fileid == known.fileid)
     }
 
     fn stays_inside(&self, Renamed { from, to, dir, name, .. }: &Renamed) -> bool {

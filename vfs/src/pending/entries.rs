@@ -44,6 +44,14 @@ impl Entries {
         self.names.find(dir, name, requested_at).or(is_removed.then_some(None))
     }
 
+    /// Invalidates what is known about the trees that a rename has changed.
+    pub(super) fn invalidate_trees(&self, dirs: [&Bytes; 2]) {
+        for dir in dirs {
+            self.metadata_cache.invalidate_below(dir);
+            self.names.invalidate_subtree(dir);
+        }
+    }
+
     /// Fetches an object's current node and metadata, and caches the metadata.
     pub(super) async fn head(&self, locator: &Bytes) -> Result<(Node, Metadata)> {
         let asked = Instant::now();

@@ -175,9 +175,6 @@ pub(crate) trait ChangeLog: Lifecycle + DeferredRemovals {
     async fn detach_file(&self, _dir: &Bytes, _name: &[u8]) -> Result<bool> {
         Ok(false)
     }
-
-    /// Redirects open files under the directory `from` to `to`, after another mount has renamed it.
-    fn renamed_elsewhere(&self, _from: &Bytes, _to: &Bytes) {}
 }
 
 /// A change that [`WriteBehind`] acknowledges before the origin has it.
@@ -347,6 +344,11 @@ pub(crate) trait Overlay: Send + Sync + 'static {
 
     /// Waits while a rename of `dir` or one of its ancestors has left its entries incomplete.
     async fn wait_for_renames(&self, dir: &Bytes);
+
+    /// Takes another mount's word that it has renamed a directory from one locator to another. If
+    /// this mount knows the directory as `moved`, asks the origin whether that is true. If so,
+    /// redirects the open files below it and returns true.
+    async fn follow_rename(&self, locators: (&Bytes, &Bytes), moved: Option<&Inode>) -> Result<bool>;
 
     /// Returns the time at which `dir` was replaced, if any. Older listings of it are entirely
     /// invalid.

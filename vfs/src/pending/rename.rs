@@ -162,10 +162,7 @@ impl Core {
         if !moving.await? {
             return Ok(false);
         }
-        for dir in [source, target] {
-            self.entries.metadata_cache.invalidate_below(dir);
-            self.entries.names.invalidate_subtree(dir);
-        }
+        self.entries.invalidate_trees([source, target]);
         for (file, mut inner) in files.iter().zip(locked) {
             self.follow(&file.state, &mut inner, source, target);
         }
@@ -187,12 +184,8 @@ impl Core {
         self.rekey(&was, file, inner);
     }
 
-    /// Updates caches and open files after another mount renamed a directory.
-    pub(super) fn renamed_elsewhere(self: &Arc<Self>, source: &Bytes, target: &Bytes) {
-        for dir in [source, target] {
-            self.entries.metadata_cache.invalidate_below(dir);
-            self.entries.names.invalidate_subtree(dir);
-        }
+    /// Updates the open files after another mount has renamed a directory.
+    pub(super) fn follow_other_mount(self: &Arc<Self>, source: &Bytes, target: &Bytes) {
         for file in self.files_below(source) {
             if let Ok(mut inner) = file.state.inner.try_lock() {
                 self.follow(&file.state, &mut inner, source, target);

@@ -22,8 +22,8 @@ use super::journal::{DEAD_AFTER, Expiry, JournalStatus};
 use super::store::{Store, check_deleted, journals};
 use super::{ObjectTree, absent_is_none};
 use bytes::Bytes;
-use efc_backend::objects::Condition;
-use efc_common::node::Node;
+use efc_backend::objects::{Condition, Metadata, NativeRename};
+use efc_common::node::{Node, Time};
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -45,6 +45,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const SILENCE_MAX: Duration = DEAD_AFTER.saturating_sub(Duration::from_secs(5));
 /// The number of keys that are examined and then deleted together.
 const BATCH: usize = 1000;
+/// The number of keys in which to look for the mark of a rename. A write removes that mark.
+const WITNESSES: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -61,7 +63,7 @@ struct RenameRecord {
     source: Vec<u8>,
     target: Vec<u8>,
     phase: Phase,
-    /// The random number with which the marks of the copies begin.
+    /// The number with which the marks of the copies begin: a random half, and the [`route`].
     #[serde(default)]
     id: u64,
     /// Whether the target existed as an empty directory, which a rollback must keep.
@@ -119,6 +121,11 @@ fn common_directory(a: &Bytes, b: &Bytes) -> Bytes {
     a.slice(..a[..shared].iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1))
 }
 
+/// Returns a hash of a rename's two directories, by which its copies show where they came from.
+fn route(source: &[u8], target: &[u8]) -> u32 {
+    xxhash_rust::xxh3::xxh3_64(&[source, b"\0", target].concat()) as u32
+}
+
 /// The journal as this mount last wrote it.
 struct StoredJournal {
     record: RenameRecord,
@@ -157,8 +164,9 @@ impl<'a> RenameJournal<'a> {
         (source, target): (&Bytes, &Bytes),
         replaces: bool,
     ) -> Result<RenameJournal<'a>> {
+        let id = u64::from(rand::random::<u32>()) << 32 | u64::from(route(source, target));
         let (source, target) = (source.to_vec(), target.to_vec());
-        let record = RenameRecord { source, target, phase: Phase::Copy, id: rand::random(), replaces, beat: 0 };
+        let record = RenameRecord { source, target, phase: Phase::Copy, id, replaces, beat: 0 };
         RenameJournal::claim(renames, renames.store.new_journal(home, KIND), record, Condition::Absent).await
     }
 
@@ -408,6 +416,35 @@ impl Renames {
                 .caused_by(e),
             false => e,
         })
+    }
+
+    /// Returns whether the store shows that a directory has moved from `source` to `target`. Its
+    /// marker last had the time `known`.
+    ///
+    /// Only a client that may write can have marked the copies. Marks last, however, so they could
+    /// be those of an earlier directory of that name. The known one must therefore be gone too.
+    pub(super) async fn has_happened(&self, (source, target): (&Bytes, &Bytes), known: Option<Time>) -> Result<bool> {
+        let (objects, backend) = (&self.store.objects, &self.store.backend);
+        let is_gone = async {
+            if absent_is_none(backend.getattr(source).await)?.is_none() {
+                return Ok(true);
+            }
+            // A marker gets a ctime when its time is changed, so this is a new directory.
+            let is_new = |marker: Metadata| marker.ctime.is_none() && marker.mtime.is_some_and(|t| Some(t) != known);
+            Ok::<_, Error>(absent_is_none(objects.head(source).await)?.is_some_and(|(_, marker)| is_new(marker)))
+        };
+        let has_arrived = async {
+            let (page, route) = (objects.keys_below(target, None).await?, format!("{:08x}-", route(source, target)));
+            for entry in page.entries.iter().take(WITNESSES) {
+                let mark = absent_is_none(objects.head_marked(&entry.node.locator).await)?.and_then(|found| found.2);
+                if mark.is_some_and(|mark| mark.get(8..17) == Some(&route)) {
+                    return Ok(true);
+                }
+            }
+            // A store that moves directories by itself leaves no marks.
+            Ok(!page.entries.is_empty() && self.store.limits().await?.rename == NativeRename::ToFreeNames)
+        };
+        futures::try_join!(is_gone, has_arrived).map(|(is_gone, has_arrived)| is_gone && has_arrived)
     }
 
     /// Completes or rolls back the rename in an abandoned journal. Returns false if its owner

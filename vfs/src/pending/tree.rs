@@ -304,10 +304,6 @@ impl ChangeLog for ObjectTree {
         self.core.detach_file(&self.core.store.objects.child(dir, name, false)?).await.map(|()| true)
     }
 
-    fn renamed_elsewhere(&self, from: &Bytes, to: &Bytes) {
-        self.core.renamed_elsewhere(from, to);
-    }
-
     async fn flush_ahead(&self, ahead: Ahead<'_>, own: Option<(Bytes, &[u8])>) -> Result<()> {
         if !self.core.writeback.writes_back {
             return Ok(());

@@ -5,6 +5,7 @@
 //! that affects their key.
 
 use super::{ObjectTree, Overlay, directory, is_dirty_version, is_reserved, meta};
+use crate::inodes::Inode;
 use crate::validity::Stamp;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -113,6 +114,17 @@ impl Overlay for ObjectTree {
 
     async fn wait_for_renames(&self, dir: &Bytes) {
         self.core.rename_gate.resolve(dir).await;
+    }
+
+    async fn follow_rename(&self, (from, to): (&Bytes, &Bytes), moved: Option<&Inode>) -> Result<bool> {
+        self.core.entries.invalidate_trees([from, to]);
+        let Some(state) = moved.and_then(|moved| moved.dir.as_ref()) else { return Ok(false) };
+        let known = state.times.lock().stored();
+        let is_true = self.core.renames.has_happened((from, to), known).await?;
+        if is_true {
+            self.core.follow_other_mount(from, to);
+        }
+        Ok(is_true)
     }
 
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {

@@ -8,12 +8,13 @@ use efc_common::Kind;
 use efc_common::hint::{Hint, Renamed};
 use efc_common::id::{Incarnation, SessionId};
 use efc_common::source::SourceSpec;
-use efc_e2e::{Source, within};
+use efc_e2e::{Source, run_in, within};
 use efc_proto::control::lease_client_message::Kind as Lease;
 use efc_proto::control::*;
 use efc_proto::status::from_status;
 use efc_proto::telemetry::{Job, ReportRequest, Reporter, job::State};
 use efc_trust::Role::{self, Admin, Client, Master, ReadOnly, Tenant, Worker};
+use std::fs;
 use std::io::Write;
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
@@ -148,25 +149,53 @@ async fn a_session_cannot_take_the_replica_set_of_another() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_false_rename_sends_no_file_out_of_its_mount() -> Result<()> {
-    let source = Source::new("s3");
-    let (store, (_, options)) = (source.s3.as_ref().context("a bucket")?, source.address());
-    let options = format!("rw,{},{}", options.join(","), source.cluster.option());
-    ["team/out/", "team/later/"].iter().for_each(|dir| store.put("b", dir, ""));
-    let mount = efc_e2e::Mount::start("s3://b/team", &[&options], &store.target().env())?;
-    let path = mount.path.join("out/result");
-    let mut file = within(10 * LIMIT, move || std::fs::File::create(path))?;
+/// Announces the rename of `out` to each of `targets`, all below the locator `top`, while a mount
+/// writes `out/result`. `out` has been renamed to `earlier` once before.
+fn announce_false_renames(source: &Source, (top, end): (&str, &str), targets: &[&str]) -> Result<()> {
+    let mount = source.mount(&["rw"]);
+    let root = mount.path.clone();
+    let mut file = within(10 * LIMIT, move || {
+        ["out", "public", "later"].iter().try_for_each(|dir| fs::create_dir(root.join(dir)))?;
+        fs::write(root.join("out/old"), "old")?;
+        fs::rename(root.join("out"), root.join("earlier"))?;
+        fs::create_dir(root.join("out"))?;
+        fs::File::create(root.join("out/result"))
+    })?;
     file.write_all(b"private")?;
-    let id = SourceSpec::parse("s3://b", [("endpoint".into(), store.endpoint())].into(), Default::default())?.id();
-    let (from, to, dir, name) = ("team/out/".into(), "loot/".into(), "".into(), "loot".into());
-    let hint = Hint { renamed: Some(Renamed { source: id, by: 1, from, to, dir, name }), ..Hint::default() };
+    let (url, options) = source.address();
+    let options = options.iter().flat_map(|o| o.split(',')).filter_map(|o| o.split_once('='));
+    let id = SourceSpec::parse(&url, options.map(|(k, v)| (k.into(), v.into())).collect(), Default::default())?.id();
+    let locator = |name: &str| format!("{top}{name}{end}").into();
+    let hints = Vec::from_iter(targets.iter().map(|name| {
+        let dir = if end.is_empty() { top.trim_end_matches('/') } else { top }.to_string().into();
+        let (from, to, name) = (locator("out"), locator(name), name.to_string().into());
+        Hint { renamed: Some(Renamed { source: id, by: 1, from, to, dir, name }), ..Hint::default() }
+    }));
     let send =
-        async { MasterClient::new(vec![source.cluster.master_addrs()], &Default::default())?.hint(&[hint]).await };
+        async { MasterClient::new(vec![source.cluster.master_addrs()], &Default::default())?.hint(&hints).await };
     assert_eq!(tokio::runtime::Runtime::new()?.block_on(send)?, 1);
-    // The mount handles messages in order, so the hint has arrived once a later lease has.
-    let later = mount.path.join("later/f");
-    within(10 * LIMIT, move || std::fs::write(later, "").and_then(|()| file.sync_all()))?;
-    assert_eq!((store.get("b", "loot/result"), store.get("b", "team/out/result")), (None, Some("private".into())));
-    mount.finish(&[])
+    // Grants wait for the renames ahead of them, so these have ended once a later lease is there.
+    let root = mount.path.clone();
+    within(10 * LIMIT, move || {
+        fs::create_dir(root.join("later/new"))?;
+        fs::write(root.join("later/new/f"), "")?;
+        fs::write(root.join("out/next"), "private").and_then(|()| file.sync_all())
+    })?;
+    mount.finish(&[])?;
+    let fresh = source.mount(&[]);
+    let root = fresh.path.clone();
+    let found = within(10 * LIMIT, move || run_in(&root, "sh", &["-c", "grep -rl private | sort"]).stdout);
+    assert_eq!(String::from_utf8(found)?, "out/next\nout/result\n");
+    fresh.finish(&[])
+}
+
+#[test]
+fn a_false_rename_moves_no_file_of_a_bucket() -> Result<()> {
+    announce_false_renames(&Source::new("s3"), ("", "/"), &["earlier", "public", "missing"])
+}
+
+#[test]
+fn a_false_rename_moves_no_file_of_a_directory() -> Result<()> {
+    let source = Source::new("file");
+    announce_false_renames(&source, (&format!("{}/", source.dir.path().display()), ""), &["earlier", "public"])
 }

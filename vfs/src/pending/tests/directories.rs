@@ -105,7 +105,7 @@ async fn an_open_file_follows_a_directory_that_another_mount_renames() {
     log.sync(false).await.expect("sync");
     rig.tree.forget(&d, None).await;
     let to = other.rename((&rig.root, b"d"), (&rig.root, b"e"), RenameMode::Replace).await.expect("rename").locator;
-    rig.tree.renamed_elsewhere(&d, &to);
+    rig.tree.core.follow_other_mount(&d, &to);
     log.write(8, Bytes::from_static(b"after")).await.expect("write");
     log.close().await.expect("close");
     assert_eq!(rig.stored("e/log").expect("file at the new path"), "before, after");
