@@ -32,7 +32,7 @@ compile() {
     cargo build --locked --release -p efc -q
   else
     local libraries=$CARGO_TARGET_DIR/libraries-$machine linker=${target^^} more=()
-    package/debs.sh "${DEBIAN[$machine]}" "$libraries" librocksdb-dev libsnappy-dev liblz4-dev libbz2-dev zlib1g-dev >/dev/null
+    package/debs.sh "${DEBIAN[$machine]}" "$libraries" librocksdb-dev libsnappy-dev liblz4-dev libbz2-dev zlib1g-dev libzstd-dev >/dev/null
     # Without rustup's build of the standard library for the target, cargo builds it from source.
     [ ! "${RUST_SOURCE:-}" ] || more=(RUSTC_BOOTSTRAP=1 CARGO_UNSTABLE_BUILD_STD=std "__CARGO_TESTS_ONLY_SRC_ROOT=$RUST_SOURCE")
     env "CARGO_TARGET_${linker//-/_}_LINKER=$machine-linux-gnu-gcc" "ROCKSDB_LIB_DIR=$libraries/usr/lib/$machine-linux-gnu" \

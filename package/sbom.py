@@ -10,7 +10,7 @@ import subprocess
 import sys
 
 # Debian packages whose static libraries the program contains (master/librocksdb-sys/build.rs).
-LINKED = ["librocksdb-dev", "libsnappy-dev", "liblz4-dev", "libbz2-dev", "zlib1g-dev", "libstdc++-12-dev"]
+LINKED = ["librocksdb-dev", "libsnappy-dev", "liblz4-dev", "libbz2-dev", "zlib1g-dev", "libzstd-dev", "libstdc++-12-dev"]
 
 
 def crates(metadata):

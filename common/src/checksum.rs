@@ -4,20 +4,10 @@
 //! fetched from the origin. The checksum is cached and sent along with the data, and the reader
 //! verifies it. The exception is data that never leaves the memory of its host (decision 0021).
 
-#[cfg(target_arch = "x86_64")]
-mod avx2;
-
 use crate::block::GRANULE_BYTES;
 use crate::{Error, Kind, Result};
-
-/// Returns the CRC-32C of `bytes`.
-pub fn crc32c(bytes: &[u8]) -> u32 {
-    #[cfg(target_arch = "x86_64")]
-    if let Some(sum) = avx2::crc32c(bytes) {
-        return sum;
-    }
-    crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
-}
+use efc_crc::Crc32c;
+pub use efc_crc::crc32c;
 
 /// Returns one CRC-32C per granule of `bytes`. The last granule may be short.
 pub fn granule_sums(bytes: &[u8]) -> Vec<u32> {
@@ -25,21 +15,11 @@ pub fn granule_sums(bytes: &[u8]) -> Vec<u32> {
 }
 
 /// Computes granule checksums incrementally, for data that arrives in pieces.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct GranuleHasher {
-    digest: crc_fast::Digest,
+    digest: Crc32c,
     in_granule: usize,
     sums: Vec<u32>,
-}
-
-impl Default for GranuleHasher {
-    fn default() -> Self {
-        GranuleHasher {
-            digest: crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi),
-            in_granule: 0,
-            sums: Vec::new(),
-        }
-    }
 }
 
 impl GranuleHasher {
@@ -62,7 +42,7 @@ impl GranuleHasher {
     }
 
     fn end_granule(&mut self) {
-        self.sums.push(self.digest.finalize_reset() as u32);
+        self.sums.push(self.digest.finish());
         self.in_granule = 0;
     }
 

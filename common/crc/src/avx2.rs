@@ -6,10 +6,10 @@
 //! granule and added. See Gopal et al., "Fast CRC Computation for Generic Polynomials Using
 //! PCLMULQDQ Instruction" (Intel, 2009).
 
-use crate::block::GRANULE_BYTES;
 use std::arch::x86_64::*;
 
-const GRANULE: usize = GRANULE_BYTES as usize;
+/// The size of the pieces in which file data is checksummed.
+const GRANULE: usize = 16 << 10;
 /// The number of vector accumulators, and also of scalar streams.
 const LANES: usize = 4;
 /// The bytes that each lane consumes in one step.
