@@ -25,6 +25,7 @@ pub mod lock;
 pub mod log;
 pub mod metrics;
 pub mod node;
+pub mod order;
 pub mod packed;
 pub mod parent;
 pub mod policy;

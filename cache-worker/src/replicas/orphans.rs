@@ -14,6 +14,7 @@ use efc_backend::objects::{Condition, DynObjects, Metadata};
 use efc_client::master::MasterClient;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
 use efc_common::checksum::crc32c;
+use efc_common::order::Class;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, Retry};
 use efc_proto::control::check_replicas_request::{Outcome, Set};
@@ -35,8 +36,6 @@ const OPENING: Duration = Duration::from_secs(60);
 /// How often an upload confirms that it is still this worker's turn, and how long that may take.
 const CONFIRM_EVERY: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Files up to this size may overtake each other, as they do in the mount.
-const SMALL_BYTES_MAX: u64 = 1 << 20;
 const CONCURRENT_FILES: usize = 32;
 const CONCURRENT_PARTS: usize = 4;
 const PART_BLOCKS_MIN: usize = 2;
@@ -151,8 +150,8 @@ impl Executor {
         let objects =
             origin.objects.ok_or_else(|| Error::new(Kind::Invalid, "the source of a replica is not a bucket"))?;
         let upload = &Upload { replicas: self.replicas.clone(), set: id, dir, objects, backend: origin.backend };
-        let is_small = |file: &Replica| (1..=SMALL_BYTES_MAX).contains(&file.size);
-        for run in Vec::from_iter(files.chunk_by(|a, b| is_small(a) && is_small(b))) {
+        let may_overtake = |a: &Replica, b: &Replica| !Class::of_file(b.size).waits_for(Class::of_file(a.size));
+        for run in Vec::from_iter(files.chunk_by(may_overtake)) {
             let each = Vec::from_iter(run.iter().map(|file| upload.file(Arc::new(file.clone()))));
             stream::iter(each).buffer_unordered(CONCURRENT_FILES).try_collect::<()>().await?;
         }

@@ -5,10 +5,11 @@
 //! program must not announce the other writer's content as its own, by a marker or by a rename.
 
 use super::file::FileInner;
-use super::meta;
+use super::{false_announcement, meta};
 use crate::journal::Journal;
 use bytes::Bytes;
 use efc_common::node::{Attr, Node};
+use efc_common::order::may_announce;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert;
 use efc_proto::state::{Deferred, deferred};
@@ -18,8 +19,6 @@ use std::sync::{Arc, OnceLock};
 
 /// Further conflicts share one entry without a key, which concerns every directory.
 const CONFLICTS_MAX: usize = 1024;
-/// For how long after a conflict a new empty file may be its marker. Some programs never sync.
-pub(super) const MARKER_SECS: i64 = 60;
 const TEXT: &str = "another writer has taken the name of a closed file; our content is in a conflict file beside it";
 
 /// The conflicts that no program knows of.
@@ -84,17 +83,12 @@ impl Conflicts {
 
     /// Fails if a name that appears in `dir` now may announce a file that has lost its own.
     pub(super) fn check_announcement(&self, dir: &[u8]) -> Result<()> {
-        let cure = "the new name could announce another writer's file; `sync` on the directory reports that once";
-        let refused = || Error::new(Kind::Io, cure).with("directory", dir.escape_ascii());
-        (!self.precedes((dir, meta::now().secs), None)).then_some(()).ok_or_else(refused)
+        if self.precedes((dir, meta::now().secs), None) { Err(false_announcement(dir)) } else { Ok(()) }
     }
 
     /// Returns whether a marker in `dir` from the time `secs` may be that of a file except `own`.
     fn precedes(&self, (dir, secs): (&[u8], i64), own: Option<u64>) -> bool {
-        let is_recent = |lost: &Node| secs <= lost.attr.mtime.secs + MARKER_SECS;
-        self.all
-            .lock()
-            .iter()
-            .any(|(number, lost)| Some(*number) != own && is_recent(lost) && is_below(&lost.locator, dir))
+        let is_announced = |lost: &Node| may_announce((dir, secs), (&lost.locator, lost.attr.mtime.secs));
+        self.all.lock().iter().any(|(number, lost)| Some(*number) != own && is_announced(lost))
     }
 }

@@ -253,3 +253,9 @@ fn absent_is_none<T>(result: Result<T>) -> Result<Option<T>> {
 fn not_supported(what: &str) -> Error {
     Error::new(Kind::NotPermitted, format!("object stores have no {what}"))
 }
+
+/// The refusal of a rename or a link in `dir` that [`efc_common::order::may_announce`] a lost file.
+fn false_announcement(dir: &[u8]) -> Error {
+    let cure = "the new name could announce another writer's file; `sync` on the directory reports that once";
+    Error::new(Kind::Io, cure).with("directory", dir.escape_ascii())
+}

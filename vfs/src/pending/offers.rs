@@ -6,11 +6,11 @@
 
 use super::Core;
 use super::file::FileInner;
-use super::order::SMALL_BYTES_MAX;
 use super::staging::{StagedData, StagingSpace};
 use efc_client::peers::{FileRef, Peers};
 use efc_common::block::{segment_range, segments};
 use efc_common::node::Node;
+use efc_common::order::Class;
 use efc_common::{Error, Kind};
 use efc_proto::data::Part;
 use parking_lot::Mutex;
@@ -78,7 +78,7 @@ impl Core {
         let data = inner.staging.share().filter(|_| node.attr.size == inner.extents.size())?;
         let (file, staged) = (FileRef::new(offers.peers.source(), node.clone()), inner.extents.extents().collect());
         let (space, tasks, secret) = (self.space.clone(), self.writeback.tasks.clone(), inner.secrets[0]);
-        let is_large = file.size > SMALL_BYTES_MAX;
+        let is_large = Class::of_file(file.size) == Class::Large;
         Some(async move {
             let (running, ended) = oneshot::channel::<()>();
             tasks.spawn(async move {

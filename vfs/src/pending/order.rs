@@ -1,10 +1,4 @@
-//! Keeps write-back from reordering changes in ways that mislead a reader after a host has died.
-//!
-//! Programs announce finished work with a marker file or a rename. Two rules protect them, and
-//! still let small files upload concurrently:
-//!
-//! 1. Nothing reaches the store before a file above 1 MiB that was closed ahead of it.
-//! 2. An empty file or a rename waits for everything that was closed ahead of it.
+//! Keeps the commits of closed files in the order of [`efc_common::order`].
 //!
 //! A closed file holds a *ticket* until it is clean. Files wait only for lower tickets, and never
 //! while they are locked, so they cannot deadlock. A background commit waits for its turn. A system
@@ -13,6 +7,7 @@
 use super::Core;
 use super::file::{FileState, ObjectHandle};
 use super::writeback::CONCURRENT_COMMITS;
+use efc_common::order::Class;
 use efc_common::{Kind, Result};
 use futures::future::{join_all, select};
 use parking_lot::Mutex;
@@ -20,9 +15,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::pin::pin;
 use std::sync::Arc;
 use tokio::sync::watch;
-
-/// Everything that follows a larger file waits for it.
-pub(super) const SMALL_BYTES_MAX: u64 = 1 << 20;
 
 /// The closed files that a change waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +29,7 @@ pub(crate) enum Ahead<'a> {
 
 impl Ahead<'_> {
     fn of_file(size: u64) -> Ahead<'static> {
-        if size == 0 { Ahead::All } else { Ahead::Large }
+        if Class::of_file(size).waits_for(Class::Small) { Ahead::All } else { Ahead::Large }
     }
 }
 
@@ -71,10 +63,10 @@ impl Queue {
         self.next = self.next.max(ticket + 1);
         self.tickets.insert(file.number, ticket);
         self.places.insert(ticket, Place { file: file.clone(), size, is_changed, vacated: watch::Sender::new(()) });
-        if size > SMALL_BYTES_MAX {
-            self.large.insert(ticket);
-        } else if size == 0 {
-            self.empty.insert(ticket);
+        match Class::of_file(size) {
+            Class::Large => self.large.extend([ticket]),
+            Class::Marker => self.empty.extend([ticket]),
+            _ => {}
         }
     }
 

@@ -11,10 +11,11 @@
 //! full, callers commit their files themselves.
 
 use super::file::{FileState, ObjectHandle};
-use super::order::{CloseOrder, SMALL_BYTES_MAX};
+use super::order::CloseOrder;
 use super::{Core, ObjectTree};
 use efc_backend::tree::OpenFile;
 use efc_common::backoff::Backoff;
+use efc_common::order::Class;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use futures::future::ready;
@@ -107,7 +108,7 @@ impl Core {
     pub(super) fn requeue(self: &Arc<Self>, mut files: Vec<Arc<FileState>>) {
         files.sort_by_cached_key(|file| {
             let attr = file.node().attr;
-            (attr.size <= SMALL_BYTES_MAX, attr.size == 0, attr.ctime.secs, attr.ctime.nanos)
+            (Class::of_file(attr.size), attr.ctime.secs, attr.ctime.nanos)
         });
         for file in &files {
             self.commit_later(file);

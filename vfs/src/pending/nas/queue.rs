@@ -5,12 +5,13 @@
 //! Steps wait only for earlier ones, so they cannot deadlock.
 //!
 //! Keys express both what the server requires and, with `writeback`, the order that protects
-//! markers and renames (see `pending/order.rs`). That order holds for each user, so that one
-//! user's exhausted quota does not stop the others.
+//! markers and renames (see [`efc_common::order`]). That order holds for each user, so that
+//! one user's exhausted quota does not stop the others.
 
 use super::op::{Effect, Operation, Place};
 use efc_common::Error;
 use efc_common::node::FileKind;
+use efc_common::order::Class;
 use efc_common::user::Actor;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher;
@@ -59,26 +60,18 @@ impl Key {
     pub(super) fn for_name(at: &Place) -> [Key; 2] {
         [Key::name(at), Key::dir(&at.dir)]
     }
-}
 
-/// The keys that order the changes of one user.
-pub(super) struct OrderKeys {
-    /// Each step holds it.
-    pub(super) any: Key,
-    /// The last step of a closed file above 1 MiB holds it.
-    pub(super) large: Key,
-    pub(super) removal: Key,
-}
-
-impl OrderKeys {
-    pub(super) fn of(actor: &Actor) -> OrderKeys {
-        let [any, large, removal] = [5u8, 6, 7].map(|kind| Key::of((kind, actor.ids().uid)));
-        OrderKeys { any, large, removal }
+    /// The steps of one user that are of this class hold it.
+    pub(super) fn class(actor: &Actor, class: Class) -> Key {
+        Key::of((5u8, actor.ids().uid, class))
     }
 
-    /// Returns the keys of the current actor.
-    pub(super) fn own() -> OrderKeys {
-        OrderKeys::of(&Actor::current())
+    /// Returns what a change of this class needs, for the order of `writeback`.
+    pub(super) fn ahead_of(actor: &Actor, class: Class) -> impl Iterator<Item = Key> {
+        Class::ALL
+            .into_iter()
+            .filter(move |earlier| class.waits_for(*earlier))
+            .map(|earlier| Key::class(actor, earlier))
     }
 }
 
@@ -120,18 +113,15 @@ impl Step {
                 holds.push(Key::dir(&first.node.locator));
                 needs.push(Key::inside(&first.node.locator));
             }
-            let OrderKeys { any, large, removal } = OrderKeys::of(&last.actor);
-            holds.push(any);
-            match first.effect {
-                _ if !is_ordered => {}
-                Effect::Remove(_) => {
-                    holds.push(removal);
-                    needs.push(large);
-                }
-                Effect::Rename { .. } => needs.push(any),
-                Effect::Create { .. } if last.node.attr.size == 0 => needs.push(any),
-                _ => needs.extend([large, removal]),
-            }
+            // A file counts as large only once it is closed.
+            let class = match first.effect {
+                Effect::Remove(_) => Class::Removal,
+                Effect::Rename { .. } => Class::Marker,
+                Effect::Create { .. } if last.node.attr.size == 0 => Class::Marker,
+                _ => Class::Small,
+            };
+            holds.push(Key::class(&last.actor, class));
+            needs.extend(Key::ahead_of(&last.actor, class).filter(|_| is_ordered));
         }
         let operations = operations.into();
         Step { id, operations, holds, needs, progress: StepState::Waiting, failures: 0, is_in_doubt: false }
@@ -272,7 +262,7 @@ mod tests {
         let rename = step(2, 5, Effect::Rename { from: at("2"), to: at("9"), replaces: None });
         assert_eq!(rounds([create(1, 5), rename, create(9, 5)]), [[0], [1], [2]]);
         let mut large = create(1, 2 << 20);
-        large.holds.push(OrderKeys::own().large);
+        large.holds.push(Key::class(&Actor::default(), Class::Large));
         let remove = |id| step(id, 5, Effect::Remove(at(&id.to_string())));
         assert_eq!(rounds([large, remove(2), remove(3), create(4, 5)]), [vec![0], vec![1, 2], vec![3]]);
     }

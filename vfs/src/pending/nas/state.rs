@@ -5,14 +5,14 @@
 //! with earlier ones. *Releasing* the batch makes it a step of the queue, which no longer changes.
 
 use super::op::{Effect, Operation, Place};
-use super::queue::{OrderKeys, Step, StepQueue};
+use super::queue::{Key, Step, StepQueue};
 use super::records::{Failure, Records};
-use crate::pending::conflicts::MARKER_SECS;
 use crate::pending::is_dirty_version;
-use crate::pending::order::SMALL_BYTES_MAX;
 use bytes::Bytes;
 use efc_common::Error;
 use efc_common::node::{Node, Time};
+use efc_common::order::{Class, MARKER_SECS};
+use efc_common::user::Actor;
 use foldhash::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -257,14 +257,19 @@ impl LogState {
     pub(super) fn close(&mut self, id: u64) {
         self.release(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let is_large = node.view.as_ref().is_some_and(|view| view.attr.size > SMALL_BYTES_MAX);
+        let is_large = node.view.as_ref().is_some_and(|view| Class::of_file(view.attr.size) == Class::Large);
         if !std::mem::replace(&mut node.is_closed, true)
             && is_large
             && self.is_ordered
             && let Some(last) = self.queue.steps.values_mut().rfind(|step| step.id == id)
         {
-            last.holds.extend(last.operations.back().map(|operation| OrderKeys::of(&operation.actor).large));
+            last.holds.extend(last.operations.back().map(|operation| Key::class(&operation.actor, Class::Large)));
         }
+    }
+
+    /// Returns what a change of the current actor needs for the order of `writeback`.
+    pub(super) fn ahead_of(&self, class: Class) -> Vec<Key> {
+        Key::ahead_of(&Actor::current(), class).filter(|_| self.is_ordered).collect()
     }
 
     /// Returns what the name `at` refers to, if an operation changes that.

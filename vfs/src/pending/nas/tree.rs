@@ -4,7 +4,7 @@
 //! changes that it must not overtake.
 
 use super::op::{Operation, Place};
-use super::queue::{Key, OrderKeys, Step};
+use super::queue::{Key, Step};
 use super::state::LogState;
 use super::view::LoggedFile;
 use super::{NasLog, bytes_max};
@@ -15,8 +15,9 @@ use crate::pending::{Ahead, ChangeLog, Content, Lifecycle, Pending, Quirks, Rena
 use crate::{Keeper, MemoryShares, SourceItem};
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_backend::tree::{Change, DynTree, NewNode, OpenFile, RenameMode, Tree};
+use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree};
 use efc_common::node::Node;
+use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::Checkpoint;
 use std::collections::{BTreeMap, HashMap};
@@ -27,11 +28,11 @@ use tokio::time::Instant;
 use tracing::warn;
 
 impl NasLog {
-    /// Waits for what a change to these names must not overtake, and for the holders of `order`.
-    async fn wait_for_names(&self, names: &[(&Bytes, &[u8])], order: &[Key]) -> Result<()> {
+    /// Waits for what a change of this class to these names must not overtake.
+    async fn wait_for_names(&self, names: &[(&Bytes, &[u8])], class: Class) -> Result<()> {
         let select = |state: &mut LogState| {
             state.release_all(|node| node.is_closed);
-            let mut needs = if state.is_ordered { order.to_vec() } else { Vec::new() };
+            let mut needs = state.ahead_of(class);
             for at in names.iter().map(|(dir, name)| Place::new(dir, name)) {
                 state.find(&at).flatten().and_then(|node| state.id_of(&node.locator)).inspect(|id| state.release(*id));
                 needs.extend(Key::for_name(&at));
@@ -81,26 +82,25 @@ impl Tree for NasLog {
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
         // A file is empty at first, so it could pass for a marker.
-        let is_file = new.kind == efc_backend::tree::NewKind::File;
-        let OrderKeys { any, large, removal } = OrderKeys::own();
-        self.wait_for_names(&[(dir, name)], &[if is_file { any } else { large }, removal]).await?;
+        let class = if new.kind == NewKind::File { Class::Marker } else { Class::Small };
+        self.wait_for_names(&[(dir, name)], class).await?;
         self.tree.create(dir, name, new).await
     }
 
     async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let file = self.shared.flushed(file).await?;
-        self.wait_for_names(&[(dir, name)], &[OrderKeys::own().any]).await?;
+        self.wait_for_names(&[(dir, name)], Class::Marker).await?;
         self.tree.link(&file, dir, name).await
     }
 
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
-        self.wait_for_names(&[(dir, name)], &[OrderKeys::own().large]).await?;
+        self.wait_for_names(&[(dir, name)], Class::Removal).await?;
         self.check_not_taken((dir, name))?;
         self.tree.remove(dir, name, directory).await
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
-        self.wait_for_names(&[from, to], &[OrderKeys::own().any]).await?;
+        self.wait_for_names(&[from, to], Class::Marker).await?;
         self.check_not_taken(from)?;
         let node = self.tree.rename(from, to, mode).await?;
         // An open file can have got new writes meanwhile.
@@ -194,7 +194,7 @@ impl ChangeLog for NasLog {
         }
         let select = |state: &mut LogState| {
             state.release_all(|node| node.batch.first().is_some_and(Operation::creates));
-            Vec::from_iter(state.is_ordered.then(|| OrderKeys::own().any))
+            state.ahead_of(Class::Marker)
         };
         self.shared.wait(select).await
     }

@@ -9,10 +9,10 @@ use super::send::is_overtaken;
 use super::state::LogState;
 use super::{LogCore, STEPS_MAX};
 use crate::Config;
-use crate::pending::conflicts::MARKER_SECS;
 use bytes::Bytes;
 use efc_common::metrics::counter;
 use efc_common::node::Time;
+use efc_common::order::may_announce;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert;
 use efc_proto::state::{Deferred, deferred};
@@ -112,11 +112,8 @@ impl LogCore {
             return false;
         };
         let path = self.path(&state, id);
-        let dir = path.trim_end_matches(|c| c != '/');
-        state
-            .overtaken
-            .iter()
-            .any(|(lost, at)| lost.starts_with(dir) && marker.attr.ctime.secs <= at.secs + MARKER_SECS)
+        let marker = (path.trim_end_matches(|c| c != '/').as_bytes(), marker.attr.ctime.secs);
+        state.overtaken.iter().any(|(lost, at)| may_announce(marker, (lost.as_bytes(), at.secs)))
     }
 
     /// Makes the file system fetch again what `operations` were expected to change.

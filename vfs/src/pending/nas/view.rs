@@ -5,7 +5,7 @@
 //! outcomes that have arrived since.
 
 use super::op::{Effect, Operation, Place};
-use super::queue::OrderKeys;
+use super::queue::Key;
 use super::state::LogState;
 use super::{LogCore, NasLog};
 use crate::inodes::is_provisional;
@@ -17,6 +17,8 @@ use efc_backend::{Backend, ByteStream, Capabilities, FsStats, ListPage, Right};
 use efc_common::acl::Acls;
 use efc_common::id::SourceId;
 use efc_common::node::{Entry, Node};
+use efc_common::order::Class;
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -358,8 +360,7 @@ impl LogCore {
         let select = |state: &mut LogState| {
             let node = state.id_of(locator).and_then(|id| state.nodes.get_mut(&id));
             node.into_iter().for_each(|node| node.direct_changes += 1);
-            let OrderKeys { large, removal, .. } = OrderKeys::own();
-            vec![large, removal]
+            Key::ahead_of(&Actor::current(), Class::Small).collect()
         };
         self.wait(select).await
     }
