@@ -26,7 +26,7 @@ pub enum Class {
     Large,
     /// Any other file with content, a directory or a change of attributes.
     Small,
-    /// An empty file, a rename or a hard link.
+    /// An empty file, a rename or a link.
     Marker,
     /// The removal of a name.
     Removal,

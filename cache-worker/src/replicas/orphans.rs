@@ -3,6 +3,9 @@
 //! The masters give each orphan to one worker at a time. It uploads the files in the order of their
 //! closes, each under the condition that the mount would have used. A file that the mount or
 //! another worker has uploaded already is recognized by its write mark, or else by its content.
+//!
+//! A file that has lost its name stays in the set until the end, so that a later attempt also knows
+//! which markers to hold back.
 
 use super::Replicas;
 use crate::source::{checked_spec, self_contained};
@@ -14,7 +17,7 @@ use efc_backend::objects::{Condition, DynObjects, Metadata};
 use efc_client::master::MasterClient;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
 use efc_common::checksum::crc32c;
-use efc_common::order::Class;
+use efc_common::order::{Class, may_announce};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, Retry};
 use efc_proto::control::check_replicas_request::{Outcome, Set};
@@ -149,7 +152,8 @@ impl Executor {
         let origin = connect_counted(&spec, crate::source::parse_keys(&source.keys_json)?.as_ref()).await?;
         let objects =
             origin.objects.ok_or_else(|| Error::new(Kind::Invalid, "the source of a replica is not a bucket"))?;
-        let upload = &Upload { replicas: self.replicas.clone(), set: id, dir, objects, backend: origin.backend };
+        let (replicas, backend, lost) = (self.replicas.clone(), origin.backend, Mutex::default());
+        let upload = &Upload { replicas, set: id, dir, objects, backend, lost };
         let may_overtake = |a: &Replica, b: &Replica| !Class::of_file(b.size).waits_for(Class::of_file(a.size));
         for run in Vec::from_iter(files.chunk_by(may_overtake)) {
             let each = Vec::from_iter(run.iter().map(|file| upload.file(Arc::new(file.clone()))));
@@ -167,17 +171,29 @@ struct Upload {
     dir: PathBuf,
     objects: DynObjects,
     backend: DynBackend,
+    /// The keys that other writers have taken from the files so far.
+    lost: Mutex<Vec<Bytes>>,
 }
 
 impl Upload {
     async fn file(&self, file: Arc<Replica>) -> Result<()> {
         let condition = file.version.clone().map_or(Condition::Absent, Condition::Version);
-        match self.store(&file, &file.locator, &condition).await {
+        let dir = &file.locator[..file.locator.iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1)];
+        let is_marker = Class::of_file(file.size) == Class::Marker && file.version.is_none();
+        // The mount has died before it could know of any conflict.
+        let is_held_back = is_marker && self.lost.lock().iter().any(|lost| may_announce((dir, 0), (lost, 0)));
+        let stored = match is_held_back {
+            true => Err(Error::new(Kind::Conflict, "a file that was closed earlier has lost its name")),
+            false => self.store(&file, &file.locator, &condition).await,
+        };
+        match stored {
             Err(e) if matches!(e.kind(), Kind::Conflict | Kind::Stale | Kind::NotFound) => {
                 if !self.is_stored(&file).await? {
                     self.store(&file, &file.conflict_locator, &Condition::Any).await?;
                     let key = file.conflict_locator.escape_ascii();
-                    tracing::warn!(%key, "another writer changed a dead mount's file, which got another name");
+                    tracing::warn!(%key, error = %e, "another writer changed a dead mount's file, which got another name");
+                    self.lost.lock().push(file.locator.clone());
+                    return Ok(());
                 }
             }
             stored => stored.map_err(|e| e.with("key", file.locator.escape_ascii()))?,

@@ -169,6 +169,26 @@ fn a_name_that_another_client_has_taken_is_reported_and_both_files_stay() {
     other.finish(&[]).expect("unmount");
 }
 
+#[test]
+fn no_rename_or_link_announces_a_file_that_has_lost_its_name() {
+    let source = Source::new("nfs");
+    let (m, other) = (source.mount(&["rw", "writeback"]), source.mount(&["rw", "consistency=ttl=0"]));
+    sh(&m.path, PRIME);
+    sh(&m.path, "echo 1 >d/a; echo 1 >d/b; sync d; ! test -e d/f; ! test -e d/early");
+    sh(&other.path, "printf theirs >d/f");
+    let here = m.path.join("d");
+    within(TIMEOUT, move || {
+        fs::write(here.join("f"), "ours").expect("the mount takes the name for free");
+        // This is deferred unless the conflict is known already.
+        drop(fs::rename(here.join("a"), here.join("early")));
+    });
+    sh(&m.path, "if mv d/b d/renamed || ln d/b d/linked || ln -s f d/latest || sync d; then exit 1; fi");
+    sh(source.dir.path(), "cd d; test -e a -a -e b -a ! -e early -a ! -e renamed -a ! -e linked -a ! -e latest");
+    sh(&m.path, "mv d/b d/renamed; sync d");
+    m.finish(&["stored under another name", "operation failed", "giving up a change"]).expect("unmount");
+    other.finish(&[]).expect("unmount");
+}
+
 /// An export of 8 MiB, of which `filler` takes six.
 struct SmallExport(Source, PathBuf);
 

@@ -160,7 +160,8 @@ fn a_worker_recognizes_what_the_mount_has_stored_at_a_later_attempt() -> Result<
     let mut mount = f.mount("writer", "job", REPLICATED)?;
     f.block("job");
     let root = mount.path.clone();
-    within(TIMEOUT, move || ["out-same", "out-other"].iter().try_for_each(|name| fs::write(root.join(name), "ours")))?;
+    let files = [("out-same", "ours"), ("out-other", "ours"), ("out-done", "")];
+    within(TIMEOUT, move || files.iter().try_for_each(|(name, text)| fs::write(root.join(name), text)))?;
     mount.kill();
     // Neither object has a mark that the workers know.
     f.server.put("data", "job/out-same", "ours");
@@ -169,7 +170,9 @@ fn a_worker_recognizes_what_the_mount_has_stored_at_a_later_attempt() -> Result<
     let holds_nothing = |worker: &efc_e2e::Worker| worker.metric("efc_cache_replica_bytes", "").is_ok_and(|n| n == 0.0);
     wait_for("the upload", TIMEOUT, || Ok(f.cluster.workers.iter().any(holds_nothing)))?;
     let keys = Vec::from_iter(f.server.keys("data").into_iter().filter(|key| key.starts_with(b"job/out-")));
-    ensure!(keys.len() == 3 && keys.iter().any(|key| key.starts_with(b"job/out-other.efc-conflict-")), "{keys:?}");
+    let has = |prefix: &str| keys.iter().any(|key| key.starts_with(prefix.as_bytes()));
+    ensure!(keys.len() == 4 && has("job/out-other.efc-conflict-"), "{keys:?}");
+    ensure!(has("job/out-done.efc-conflict-"), "the marker must not announce the other writer's file: {keys:?}");
     Ok(())
 }
 

@@ -287,6 +287,7 @@ impl LogOwner for Weak<FsCore> {
 
     fn dir_path(&self, dir: &Bytes) -> Option<String> {
         let s = self.upgrade()?;
-        Some(s.leasing.strict.as_ref()?.dir_at(&s.namespace, dir)?.path())
+        let leased = s.leasing.strict.as_ref().and_then(|leasing| leasing.dir_at(&s.namespace, dir));
+        Some(leased.or_else(|| s.namespace.dir_at(dir))?.path())
     }
 }

@@ -354,7 +354,7 @@ impl WriteBehind for NasLog {
         {
             return Ok(None);
         }
-        if matches!(change, Deferral::Remove(_) | Deferral::Rename { .. }) && !log.state.lock().taken.is_empty() {
+        if matches!(change, Deferral::Remove(_) | Deferral::Rename { .. }) && log.state.lock().has_conflicts() {
             return Ok(None);
         }
         // A writer must learn that the server refuses its data, or it would go on for hours.

@@ -292,6 +292,7 @@ impl LogCore {
                         return Err(changed_by_others());
                     }
                 }
+                self.check_announcement(to, attr.ctime).map_err(|e| changed_by_others().caused_by(e))?;
                 tree.rename((&from.dir, &from.name), (&to.dir, &to.name), RenameMode::Replace).await.map(Some)
             }
         }
@@ -301,7 +302,7 @@ impl LogCore {
     /// of such a file gets another name too.
     async fn create(&self, turn: &Turn, at: &Place, new: &NewNode) -> Result<Node> {
         let doubtful = self.tree.in_doubt().filter(|_| turn.is_in_doubt);
-        let is_held_back = self.announces_overtaken(turn.id);
+        let is_held_back = self.is_false_marker(turn.id, at);
         let (reason, e) = if is_held_back {
             ("unordered", Error::new(Kind::Io, "another client has overtaken a file that was closed earlier"))
         } else {

@@ -267,6 +267,11 @@ impl LogState {
         }
     }
 
+    /// Returns whether a program may have to learn of a conflict when it changes a name.
+    pub(super) fn has_conflicts(&self) -> bool {
+        !self.taken.is_empty() || !self.overtaken.is_empty()
+    }
+
     /// Returns what a change of the current actor needs for the order of `writeback`.
     pub(super) fn ahead_of(&self, class: Class) -> Vec<Key> {
         Key::ahead_of(&Actor::current(), class).filter(|_| self.is_ordered).collect()

@@ -16,7 +16,7 @@ use crate::{Keeper, MemoryShares, SourceItem};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree};
-use efc_common::node::Node;
+use efc_common::node::{Node, Time};
 use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::Checkpoint;
@@ -82,14 +82,19 @@ impl Tree for NasLog {
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
         // A file is empty at first, so it could pass for a marker.
-        let class = if new.kind == NewKind::File { Class::Marker } else { Class::Small };
+        let is_link = matches!(new.kind, NewKind::Symlink(_));
+        let class = if is_link || new.kind == NewKind::File { Class::Marker } else { Class::Small };
         self.wait_for_names(&[(dir, name)], class).await?;
+        if is_link {
+            self.shared.check_announcement(&Place::new(dir, name), Time::now())?;
+        }
         self.tree.create(dir, name, new).await
     }
 
     async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let file = self.shared.flushed(file).await?;
         self.wait_for_names(&[(dir, name)], Class::Marker).await?;
+        self.shared.check_announcement(&Place::new(dir, name), Time::now())?;
         self.tree.link(&file, dir, name).await
     }
 
@@ -102,6 +107,7 @@ impl Tree for NasLog {
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
         self.wait_for_names(&[from, to], Class::Marker).await?;
         self.check_not_taken(from)?;
+        self.shared.check_announcement(&Place::new(to.0, to.1), Time::now())?;
         let node = self.tree.rename(from, to, mode).await?;
         // An open file can have got new writes meanwhile.
         Ok(self.shared.state.lock().view(&node.locator).cloned().unwrap_or(node))

@@ -3,15 +3,16 @@
 //! Each file's data goes to a sparse file below `unsent` in the staging directory, at its own
 //! offsets. A text file next to it has the path, the error and the written ranges.
 
-use super::op::Operation;
+use super::op::{Operation, Place};
 use super::records::{Failure, Records};
 use super::send::is_overtaken;
 use super::state::LogState;
 use super::{LogCore, STEPS_MAX};
 use crate::Config;
+use crate::pending::false_announcement;
 use bytes::Bytes;
 use efc_common::metrics::counter;
-use efc_common::node::Time;
+use efc_common::node::{HIDDEN_PREFIX, Time};
 use efc_common::order::may_announce;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert;
@@ -104,16 +105,26 @@ impl LogCore {
         }
     }
 
-    /// Returns whether the new file `id` may be a marker for one that another client has overtaken.
-    pub(super) fn announces_overtaken(&self, id: u64) -> bool {
+    /// Returns whether the new file `id`, at `at`, may be a marker for one that another client has
+    /// overtaken.
+    pub(super) fn is_false_marker(&self, id: u64, at: &Place) -> bool {
+        let view = self.state.lock().nodes.get(&id).filter(|node| node.is_closed).and_then(|node| node.view.clone());
+        view.is_some_and(|view| view.attr.size == 0 && self.check_announcement(at, view.attr.ctime).is_err())
+    }
+
+    /// Fails if a name that a program has `made` may announce a file that another client has
+    /// overtaken.
+    pub(super) fn check_announcement(&self, at: &Place, made: Time) -> Result<()> {
         let state = self.state.lock();
-        let closed = state.nodes.get(&id).filter(|node| node.is_closed && !state.overtaken.is_empty());
-        let Some(marker) = closed.and_then(|node| node.view.as_ref()).filter(|view| view.attr.size == 0) else {
-            return false;
-        };
-        let path = self.path(&state, id);
-        let marker = (path.trim_end_matches(|c| c != '/').as_bytes(), marker.attr.ctime.secs);
-        state.overtaken.iter().any(|(lost, at)| may_announce(marker, (lost.as_bytes(), at.secs)))
+        if state.overtaken.is_empty() || at.name.starts_with(HIDDEN_PREFIX) {
+            return Ok(());
+        }
+        let path = self.owner.get().and_then(|owner| owner.dir_path(&at.dir)).unwrap_or_default();
+        let dir = format!("{}/", path.trim_end_matches('/')).into_bytes();
+        match state.overtaken.iter().any(|(lost, at)| may_announce((&dir, made.secs), (lost.as_bytes(), at.secs))) {
+            true => Err(false_announcement(&dir)),
+            false => Ok(()),
+        }
     }
 
     /// Makes the file system fetch again what `operations` were expected to change.
