@@ -16,6 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tracing::{error, warn};
 
@@ -23,6 +24,8 @@ use tracing::{error, warn};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit for the first line and the headers of a request. It has room for two encoded paths.
 const HEAD_BYTES_MAX: usize = 32 << 10;
+/// Each connection has buffers. Further clients wait in the kernel's queue.
+const CONNECTIONS_MAX: usize = 8192;
 /// The delay after a failed `accept`, such as when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -35,7 +38,8 @@ pub async fn serve(listener: TcpListener, certificate: Option<&Path>, app: Route
     let connections = TaskGroup::new();
     // Close all connections when this future is dropped.
     let _end = connections.token().drop_guard();
-    loop {
+    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    while let Ok(place) = places.clone().acquire_owned().await {
         let (stream, client) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(e) => {
@@ -57,6 +61,7 @@ pub async fn serve(listener: TcpListener, certificate: Option<&Path>, app: Route
             app.call(request)
         });
         connections.spawn(async move {
+            let _place = place;
             let mut server = http1::Builder::new();
             server.timer(TokioTimer::new()).max_header_size(HEAD_BYTES_MAX);
             // A client that disconnects is not a server error.
