@@ -28,6 +28,9 @@ pub enum FileKind {
     BlockDevice,
 }
 
+/// The set-user-id and set-group-id bits of a mode.
+pub const SET_ID: u32 = 0o6000;
+
 /// Starts the names of files that were removed while open. They never appear in listings.
 pub const HIDDEN_PREFIX: &[u8] = b".efc-removed-";
 

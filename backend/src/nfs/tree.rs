@@ -23,15 +23,13 @@ use crate::tree::{Change, NewKind, NewNode, OpenFile, RenameMode, Tree};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::acl::{self, Acl};
-use efc_common::node::{FileKind, Node};
+use efc_common::node::{FileKind, Node, SET_ID};
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result, Retry};
 use std::sync::Arc;
 
 /// Nobody asks for the directories that background work has changed, so their number needs a limit.
 const CHANGED_DIRS_MAX: usize = 1024;
-/// The bits that a change of owner clears.
-const SETID: u32 = 0o6000;
 
 #[async_trait]
 impl Tree for Nfs {
@@ -178,7 +176,7 @@ impl NfsState {
     /// calls.
     async fn set(&self, object: &[u8], change: &Change) -> Result<Option<Stat>> {
         let owned = change.uid.is_some() || change.gid.is_some();
-        if owned && change.mode.is_some_and(|m| m & SETID != 0) {
+        if owned && change.mode.is_some_and(|m| m & SET_ID != 0) {
             let first = Change { mode: None, atime: None, mtime: None, ..*change };
             self.of(object).setattr(object, &first).await?;
             let second = Change { mode: change.mode, atime: change.atime, mtime: change.mtime, ..Change::default() };

@@ -8,12 +8,11 @@ use super::{SyncRun, attributes};
 use bytes::Bytes;
 use efc_common::Result;
 use efc_common::acl::is_acl;
-use efc_common::node::{Attr, FileKind, Node};
+use efc_common::node::{Attr, FileKind, Node, SET_ID};
 use efc_common::source::SourceSpec;
 use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use std::sync::Once;
 
-const SET_ID: u32 = 0o6000;
 const STICKY: u32 = 0o1000;
 const FUSE_SUPER_MAGIC: FsWord = 0x6573_5546;
 
@@ -77,7 +76,9 @@ impl SyncRun<'_> {
     /// Limits `from` to what it may change in a directory that existed before the run.
     pub(super) fn limit_directory(&self, from: &mut Attr, there: &Attr, is_top: bool) {
         let mut allowed = self.narrowed(from, there);
-        if is_top && self.from.has_claimed_rights && there.mode.is_some() {
+        // A mount shows this mode for a directory that has none.
+        let is_default = self.from.spec.kind.is_local() && from.mode == Some(0o755);
+        if (is_top || is_default) && self.from.has_claimed_rights && there.mode.is_some() {
             allowed.mode = None;
         }
         if !reaches(&allowed, there, from) {

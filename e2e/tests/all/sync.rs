@@ -187,6 +187,12 @@ fn a_bucket_without_modes_changes_no_rights() -> Result<()> {
     assert_eq!(sync(&["s3://b/x", &out, "--from", &bucket, "--checksum"])?, [3, 2, 0]);
     assert_eq!(shell(dir.path(), rights), before);
     assert_eq!(shell(out.as_ref(), "cat f; stat -c ' %a' new new/f"), "text 755\n 644\n");
+    // A mount of the bucket shows default modes.
+    let mount = Mount::start("s3://b/x", &[&bucket], &store.target().env())?;
+    shell(dir.path(), "mkdir -p third; mkdir -m 1777 third/new");
+    sync(&[&mount.path.display().to_string(), &dir.path().join("third").display().to_string()])?;
+    assert_eq!(shell(dir.path(), "stat -c %a third/new"), "1777\n");
+    mount.unmount()?;
     // A bucket can be the destination too.
     sync(&[&out, "s3://b/y", "--to", &bucket])?;
     store.put("b", "x/f", "other text");

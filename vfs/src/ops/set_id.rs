@@ -9,12 +9,10 @@ use super::io::FileIo;
 use crate::Standing;
 use crate::inodes::Inode;
 use efc_backend::tree::Change;
-use efc_common::node::FileKind;
+use efc_common::node::{FileKind, SET_ID};
 use efc_common::user::Actor;
 use efc_common::{Kind, Result};
 use std::sync::Arc;
-
-pub(super) const SET_ID: u32 = libc::S_ISUID | libc::S_ISGID;
 
 /// Who changes a file, and what of it.
 #[derive(Clone, Copy)]
