@@ -9,6 +9,7 @@ use super::replaced::{gone, is_other_file};
 use super::set_id::Editor;
 use super::{FsCore, Vfs};
 use crate::inodes::Inode;
+use crate::pending::Proposal;
 use crate::{AttrOut, Caller};
 use bytes::Bytes;
 use efc_backend::Right;
@@ -215,8 +216,8 @@ impl Edits {
         let tree = request.begin(&self.handover, None)?;
         let guard = inode.begin_change();
         let may_defer = !guards.is_uncached() && !request.is_in_doubt();
-        let deferred =
-            if may_defer { guards.while_valid(self.deferrals.set_attr(inode, &change)).await? } else { None };
+        let proposal = Proposal::SetAttr { inode, change: &change, has_writer: self.files.has_writer(inode.id) };
+        let deferred = if may_defer { guards.while_valid(self.deferrals.offer(proposal, true)).await? } else { None };
         let node = match (deferred, self.files.direct(inode)) {
             (Some(node), _) => node,
             (_, Some(file)) if needs_open_file(&change) || inode.is_nameless() => {

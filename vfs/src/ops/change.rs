@@ -362,14 +362,15 @@ impl Edits {
         }
         let tree = request.begin(&self.handover, None)?;
         self.directories.will_change(&at.dir, None);
-        let may_defer = !request.is_in_doubt() && known.as_ref().is_some_and(|known| known.dir.is_some() == directory);
-        let is_deferred = guards.while_valid(self.deferrals.remove(&at, may_defer)).await?;
+        let found = found.and_then(|found| found.node);
+        let offer = self.deferrals.remove((&at, directory), found.as_ref(), !request.is_in_doubt());
+        let is_deferred = guards.while_valid(offer).await?;
         let removed = match open {
             _ if is_deferred => Ok(()),
             Some(inode) if !tree.keeps_removed() && inode.attr().nlink < 2 => {
                 self.source.users().housekeeper().run(self.silly.silly_rename(&tree, &guards, &at, inode)).await
             }
-            _ => guards.while_valid(self.remove_entry(&tree, &at, directory, found.and_then(|f| f.node))).await,
+            _ => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,
         };
         let removed = match removed {
             Err(e) if directory && e.is(Kind::NotEmpty) && self.writes.needs_silly_rename() => {
@@ -381,12 +382,8 @@ impl Edits {
             other => other,
         };
         self.deferrals.dir_changed(&at.dir, Outcome::of(&removed, is_deferred), guards.freshness.ttl);
-        if is_deferred && directory {
-            let now = at.dir.current();
-            at.dir.set_attr(
-                Attr { nlink: now.attr.nlink - u32::from(now.attr.nlink > 2), ..now.attr.clone() },
-                now.stamp,
-            );
+        if let Some(now) = Some(at.dir.current()).filter(|now| is_deferred && directory && now.attr.nlink > 2) {
+            at.dir.set_attr(Attr { nlink: now.attr.nlink - 1, ..now.attr.clone() }, now.stamp);
         }
         match removed {
             // The previous mount process already moved the open file to a hidden name (a silly
@@ -414,17 +411,6 @@ impl Edits {
         if inode.dir.is_none() && inode.attr().nlink > 1 {
             drop(inode.begin_change());
         }
-    }
-
-    /// Removes an entry at the origin. The log may defer that if a lookup has `found` the entry.
-    async fn remove_entry(&self, tree: &DynTree, at: &NameInDir, directory: bool, found: Option<Node>) -> Result<()> {
-        let dir = at.dir.locator();
-        if let Some(node) = found.filter(|node| (node.attr.kind == FileKind::Directory) == directory)
-            && self.writes.changes.remove_later(&dir, &at.name, &node).await?
-        {
-            return Ok(());
-        }
-        tree.remove(&dir, &at.name, directory).await
     }
 
     /// Handles RENAME.

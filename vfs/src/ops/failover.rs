@@ -136,7 +136,7 @@ pub(super) async fn check_inherited_removals(
 ) {
     let master = master.with_deadline(SESSION_CHECK_TIMEOUT);
     if !changes.pending().is_empty() && master.keep_session(session, incarnation).await.is_err() {
-        changes.abandon_removals();
+        changes.lose_leases();
     }
 }
 

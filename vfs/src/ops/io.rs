@@ -244,9 +244,6 @@ impl FileIo {
         self.locks.check_locks(handle.fh)?;
         let change = handle.inode.begin_change();
         change.finish(handle.file.secure(data_only).await?, guards.freshness.ttl);
-        if self.writes.changes.as_write_behind().is_some() {
-            self.writes.changes.take_refusal(crate::pending::Ahead::All)?;
-        }
         Ok(((), guards))
     }
 
@@ -302,7 +299,7 @@ impl FileIo {
         // Deferred writes would fail once the hidden name is gone.
         if let Ok(handle) = self.files.get(fh)
             && self.files.hidden_names(handle.inode.id) > 0
-            && let Err(e) = self.deferrals.flush_doomed(&handle.inode).await
+            && let Err(e) = self.deferrals.flush(Some(&handle.inode), true).await
         {
             log("release", &handle.inode, &e);
         }

@@ -43,8 +43,8 @@ impl Locks {
 
     async fn requester(&self, inode: &Inode, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
         // Other mounts know a new file only by the identity that the server gives it.
-        if let Some(log) = self.writes.changes.as_write_behind().filter(|_| is_provisional(&inode.locator())) {
-            log.flush_node(&inode.locator()).await?;
+        if is_provisional(&inode.locator()) {
+            self.writes.changes.flush_node(&inode.locator(), false).await?;
         }
         Ok(Requester {
             file: self.lock_file(inode)?,

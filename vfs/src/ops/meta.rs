@@ -112,9 +112,8 @@ impl Metadata {
         if moved {
             self.kernel.mark_pages_stale(&inode);
         }
-        let changes = &self.writes.changes;
-        if let Some(log) = changes.as_write_behind().filter(|_| changes.is_placeholder(&node.version)) {
-            log.follow(&inode);
+        if self.writes.changes.is_placeholder(&node.version) {
+            self.writes.changes.follow(&inode);
         }
         if let Some(leasing) = self.leasing.strict.as_ref().filter(|_| cacheable) {
             inode.set_name_verified(true);

@@ -120,8 +120,7 @@ impl Reads {
 
     /// Returns whether a NAS may lack the file's latest version.
     fn is_behind(&self, inode: &Inode) -> bool {
-        let changes = &self.writes.changes;
-        changes.as_write_behind().is_some() && changes.is_placeholder(&inode.current().version)
+        !self.writes.quirks.identifies_by_key && self.writes.changes.is_placeholder(&inode.current().version)
     }
 
     /// Reads without the caches.

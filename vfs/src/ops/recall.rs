@@ -151,7 +151,7 @@ impl Recalls {
         let begun = Instant::now();
         let mut changed = false;
         if !matches!(tokio::time::timeout(FLUSH_TIMEOUT, self.writes.changes.flush_removals()).await, Ok(Ok(()))) {
-            self.writes.changes.abandon_removals();
+            self.writes.changes.lose_leases();
         }
         for (inode, file) in self.files.writers() {
             if !self.is_in(leasing, &inode, scope) {
@@ -285,7 +285,7 @@ impl Recalls {
     }
 
     async fn invalidate_everything(&self) {
-        self.writes.changes.abandon_removals();
+        self.writes.changes.lose_leases();
         let mut invalidations = Invalidations::default();
         for inode in self.namespace.all() {
             self.forget_names(&inode, &mut invalidations);

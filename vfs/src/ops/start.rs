@@ -118,7 +118,7 @@ impl Vfs {
                 Base { namespace, source, writes, volumes, leases, failover, downstream, reader, ahead_max, traces };
             FsCore::new(base, config, shares, tasks.clone())
         });
-        shared.writes.changes.as_write_behind().inspect(|log| log.begin(Box::new(Arc::downgrade(&shared))));
+        shared.writes.changes.begin(Box::new(Arc::downgrade(&shared)));
         if let Some(((master, _), leasing)) =
             cluster.masters.zip(shared.leasing.any()).filter(|_| config.write_replicas > 0)
         {
@@ -227,8 +227,7 @@ impl FsCore {
         let recovery = part!(Recovery { left: Default::default() }
             uses namespace, source, files, runtime, writes, leasing, handover, kernel);
         let reads = part!(Reads { reader, prefetcher, traces } uses files, writes, quota, kernel, meta);
-        let (is_sync, defers_names) = (config.is_sync, config.writeback && leasing.strict.is_some());
-        let deferrals = part!(Deferrals { is_sync, defers_names, creators: Mutex::default() }
+        let deferrals = part!(Deferrals { is_sync: config.is_sync }
             uses namespace, source, files, directories, writes, meta);
         let io = part!(FileIo {}
             uses namespace, source, files, writes, quota, leasing, handover, kernel, locks, meta, recovery, deferrals);

@@ -2,7 +2,7 @@
 
 use super::dirty_journal::{self, DirtyJournal};
 use super::file::FileState;
-use super::log::{DeferredRemovals, WriteThrough};
+use super::log::WriteThrough;
 use super::nas::NasLog;
 use super::offers::Offers;
 use super::staging::{StagedLocation, StagingSpace};
@@ -33,7 +33,7 @@ use tracing::warn;
 pub(super) const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long shutdown keeps retrying while no dirty file reaches the origin.
 pub(super) const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
-pub(super) const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
+const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long an unmount waits for the upload ledger to be deleted.
 const LEDGER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long shutdown may take to report the last changes to the workers.
@@ -79,6 +79,27 @@ pub(crate) fn open(
     let (stores, root) = ((objects, origin.backend.clone()), origin.root.locator.clone());
     let tree = ObjectTree::new(stores, root, space, config.consistency.ttl(), tasks, config.writeback, owner);
     Ok((Arc::new(tree.clone()), Arc::new(tree)))
+}
+
+/// Repeats the last `flush` of a process until it succeeds. Gives up once the number of changes
+/// that are `left` has not fallen for `patience`.
+pub(super) async fn flush_patiently<F: Future<Output = Result<()>>>(
+    patience: Duration,
+    flush: impl Fn() -> F,
+    left: impl Fn() -> usize,
+) -> Result<()> {
+    let (mut fewest, mut since) = (usize::MAX, Instant::now());
+    while let Err(e) = flush().await {
+        if left() < fewest {
+            (fewest, since) = (left(), Instant::now());
+        }
+        if since.elapsed() >= patience {
+            return Err(e);
+        }
+        warn!(error = %e, "cannot flush all changes to the origin; retrying before the mount process exits");
+        tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
+    }
+    Ok(())
 }
 
 impl ObjectTree {
@@ -235,19 +256,11 @@ impl Lifecycle for ObjectTree {
     }
 
     async fn flush_before_exit(&self) -> Result<()> {
-        let (mut left, mut since) = (usize::MAX, Instant::now());
-        while let Err(e) = self.flush_all().await {
-            let now = self.pending().len();
-            if now < left {
-                (left, since) = (now, Instant::now());
-            } else if since.elapsed() > FINAL_FLUSH_TIMEOUT {
-                if self.core.writeback.writes_back {
-                    self.abandon_dirty_files().await;
-                }
-                return Err(e);
+        if let Err(e) = flush_patiently(FINAL_FLUSH_TIMEOUT, || self.flush_all(), || self.pending().len()).await {
+            if self.core.writeback.writes_back {
+                self.abandon_dirty_files().await;
             }
-            warn!(error = %e, "cannot flush all dirty files to the origin; retrying before the mount process exits");
-            tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
+            return Err(e);
         }
         self.core.tidy_replicas(Duration::ZERO).await;
         self.take_refusal(Ahead::All)
@@ -279,4 +292,18 @@ async fn report_changes(tree: &ObjectTree, peers: &Peers, quiet: Duration) {
     changed
         .for_each_concurrent(REPORT_CONCURRENCY, |(dir, below)| async move { peers.changed(&dir, below).await })
         .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_flush_gives_up_two_minutes_after_its_last_progress() {
+        let begun = Instant::now();
+        let refused = || async { Err(Error::new(Kind::PermissionDenied, "refused")) };
+        let left = || 3 - (begun.elapsed().as_secs() / 100).min(2) as usize;
+        assert!(flush_patiently(FINAL_FLUSH_TIMEOUT, refused, left).await.is_err());
+        assert_eq!(begun.elapsed().as_secs(), 200 + 120);
+    }
 }

@@ -3,9 +3,10 @@
 //! A [`ChangeLog`] decides when a change reaches the origin. The default methods suit a log that
 //! holds nothing back, such as [`WriteThrough`].
 
-use super::{Ahead, Place};
+use super::Ahead;
 use crate::inodes::Inode;
 use crate::journal::Journal;
+use crate::users::Users;
 use crate::validity::Stamp;
 use crate::{Keeper, MemoryShares};
 use async_trait::async_trait;
@@ -95,7 +96,7 @@ pub(crate) enum Replaces {
 
 /// Takes the changes to one source, and owns those that the origin lacks.
 #[async_trait]
-pub(crate) trait ChangeLog: Lifecycle + DeferredRemovals {
+pub(crate) trait ChangeLog: Lifecycle {
     /// Returns the tree that takes the changes, or `None` if the source is read-only.
     fn tree(&self) -> Option<DynTree>;
 
@@ -110,10 +111,21 @@ pub(crate) trait ChangeLog: Lifecycle + DeferredRemovals {
         None
     }
 
-    /// Returns the way to defer single changes, if the log has one.
-    fn as_write_behind(&self) -> Option<&dyn WriteBehind> {
-        None
+    /// Offers the log a change to acknowledge before the origin has it. The caller holds its
+    /// leases, and the change is not in doubt. Returns the changed or new node, or `None` if the
+    /// caller must send the change through the tree.
+    ///
+    /// # Errors
+    /// Fails if the origin refuses earlier changes to the node.
+    async fn offer(&self, _change: Proposal<'_>, _users: &Users) -> Result<Option<Node>> {
+        Ok(None)
     }
+
+    /// Learns how the origin has `made` a file in `dir` that the tree was asked for as `new`.
+    fn note_created(&self, _dir: &Inode, _new: &NewNode, _made: &Node) {}
+
+    /// Has [`LogOwner::stored`] called for an inode that was made from a node with changes.
+    fn follow(&self, _inode: &Inode) {}
 
     /// Returns where the changes to one of the tree's open files are.
     fn content(&self, _file: &dyn OpenFile) -> Content {
@@ -175,60 +187,78 @@ pub(crate) trait ChangeLog: Lifecycle + DeferredRemovals {
     async fn detach_file(&self, _dir: &Bytes, _name: &[u8]) -> Result<bool> {
         Ok(false)
     }
+
+    /// Waits for the offered changes to a node, and to its names if it is a directory. If the node
+    /// `is_doomed` to lose a name, changes that the origin refuses are given up.
+    async fn flush_node(&self, _locator: &Bytes, _is_doomed: bool) -> Result<()> {
+        Ok(())
+    }
+
+    /// Waits until the origin has the removals that [`ChangeLog::flush`] leaves out, or refuses
+    /// them.
+    async fn flush_removals(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Learns that the leases of the offered changes are ending. The log gives up those changes
+    /// that could then destroy another mount's, or checks them before it sends them.
+    fn lose_leases(&self) {}
+
+    /// Fails once if the origin has refused an offered change, or if one of the closed `files` has
+    /// lost its name or its changes.
+    fn take_refusal(&self, _files: Ahead<'_>) -> Result<()> {
+        Ok(())
+    }
 }
 
-/// A change that [`WriteBehind`] acknowledges before the origin has it.
-pub(crate) enum Deferral<'a> {
-    /// Creates a regular file under a name that is known to be free.
+/// A name that is about to change, and what the mount knows about it under its lease.
+pub(crate) struct KnownName<'a> {
+    pub dir: &'a Inode,
+    pub name: &'a Bytes,
+    /// What has the name, if the kernel knows it.
+    pub holder: Option<Arc<Inode>>,
+    /// Whether the holder is open.
+    pub is_open: bool,
+    /// Whether nothing has the name.
+    pub is_free: bool,
+}
+
+/// A change for [`ChangeLog::offer`].
+pub(crate) enum Proposal<'a> {
+    /// Creates a regular file that inherits no ACL.
     Create {
-        at: Place,
+        at: KnownName<'a>,
         new: &'a NewNode,
     },
+    /// `now` is the file before the write, if the caller has just fetched it.
     Write {
+        inode: &'a Inode,
+        file: &'a dyn OpenFile,
+        now: Option<Node>,
         offset: u64,
-        data: Bytes,
+        data: &'a Bytes,
     },
-    /// Must not change the size.
-    SetAttr(Change),
-    /// Removes a file, or a directory that is known to be empty.
-    Remove(Place),
-    /// Renames a file. `replaces` is the locator of the file at `to`.
+    SetAttr {
+        inode: &'a Inode,
+        change: &'a Change,
+        has_writer: bool,
+    },
+    /// `is_empty` says that a directory is known to be empty. `found` is the result of a lookup
+    /// that was just made.
+    Remove {
+        at: KnownName<'a>,
+        is_dir: bool,
+        is_empty: bool,
+        found: Option<&'a Node>,
+    },
     Rename {
-        from: Place,
-        to: Place,
-        replaces: Option<Bytes>,
+        from: KnownName<'a>,
+        to: KnownName<'a>,
+        mode: RenameMode,
     },
 }
 
-/// Takes changes that reach the origin later.
-#[async_trait]
-pub(crate) trait WriteBehind: Send + Sync {
-    /// Starts to send changes. Call this once, before anything waits for them.
-    fn begin(&self, owner: Box<dyn LogOwner>);
-
-    /// Takes a change to `inode`, which the origin describes as `known`. For a create, both are the
-    /// directory. The caller holds the leases. Returns the changed or new node, or `None` if the
-    /// caller must use the tree.
-    ///
-    /// # Errors
-    /// Fails if the origin refuses earlier changes to the node.
-    async fn defer(&self, inode: &Inode, known: Node, change: Deferral<'_>) -> Result<Option<Node>>;
-
-    /// Returns whether no change is waiting because the origin has refused it.
-    fn is_healthy(&self) -> bool;
-
-    /// Waits until the origin has all changes to a node, and to its names if it is a directory.
-    async fn flush_node(&self, locator: &Bytes) -> Result<()>;
-
-    /// Like [`WriteBehind::flush_node`], for a node that is about to lose its name. Changes that
-    /// the origin refuses are given up.
-    async fn flush_doomed(&self, locator: &Bytes) -> Result<()>;
-
-    /// Has [`LogOwner::stored`] called for an inode that was made from a node with changes.
-    fn follow(&self, inode: &Inode);
-}
-
-/// The file system, as a [`WriteBehind`] sees it. Inodes are named by their ids, and may be gone.
+/// The file system, as a [`ChangeLog`] sees it. Inodes are named by their ids, and may be gone.
 pub(crate) trait LogOwner: Send + Sync {
     /// Returns whether the leases under which changes were taken still hold.
     fn has_leases(&self) -> bool;
@@ -271,6 +301,9 @@ pub(crate) trait Lifecycle: Send + Sync + 'static {
     /// Recovers what dead mounts left at the origin, and starts the background work.
     async fn start(&self, _peers: &Peers, _has_predecessor: bool, _tasks: &TaskGroup) {}
 
+    /// Starts to send offered changes. Call this once, before anything waits for them.
+    fn begin(&self, _owner: Box<dyn LogOwner>) {}
+
     /// Lets workers stand in for the origin on `close` and `fsync`. Call this before `resume`.
     fn replicate(&self, _how: super::Replication) {}
 
@@ -304,30 +337,6 @@ pub(crate) trait Lifecycle: Send + Sync + 'static {
 
     /// Tells the workers about the last changes.
     async fn report_before_exit(&self, _peers: &Peers) {}
-}
-
-/// Removes names in the background. By default, no removal is deferred.
-#[async_trait]
-pub(crate) trait DeferredRemovals: Send + Sync + 'static {
-    /// Tries to remove `node` in the background. A lookup under the lease of `dir` must just have
-    /// found it at `name`. Returns false if the caller must remove it through the tree.
-    async fn remove_later(&self, _dir: &Bytes, _name: &Bytes, _node: &Node) -> Result<bool> {
-        Ok(false)
-    }
-
-    /// Waits until the origin has the removals from `remove_later`, or refuses them.
-    async fn flush_removals(&self) -> Result<()> {
-        Ok(())
-    }
-
-    /// Gives up those removals, because their leases are ending.
-    fn abandon_removals(&self) {}
-
-    /// Fails once if the origin has refused one of those removals, or if one of the closed `files`
-    /// has lost its name or its changes.
-    fn take_refusal(&self, _files: Ahead<'_>) -> Result<()> {
-        Ok(())
-    }
 }
 
 /// Corrects and completes what the origin says about names and attributes.
@@ -383,8 +392,6 @@ pub(crate) trait Overlay: Send + Sync + 'static {
 pub(super) struct WriteThrough(pub(super) Option<DynTree>);
 
 impl Lifecycle for WriteThrough {}
-
-impl DeferredRemovals for WriteThrough {}
 
 #[async_trait]
 impl ChangeLog for WriteThrough {

@@ -74,10 +74,9 @@ mod xattrs;
 
 pub(crate) use lifecycle::open;
 pub(crate) use log::{
-    ChangeLog, Content, Deferral, Lifecycle, LogOwner, Overlay, Pending, Quirks, Rename, Replaces, WriteBehind,
+    ChangeLog, Content, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
 };
 pub(crate) use meta::implied_id;
-pub(crate) use nas::Place;
 pub(crate) use order::Ahead;
 pub(crate) use replicas::Replication;
 

@@ -2,10 +2,10 @@
 
 use super::conflicts::is_below;
 use super::file::FileState;
-use super::log::DeferredRemovals;
 use super::xattrs::{self, XattrChange};
 use super::{Ahead, ObjectTree, absent_is_none, directory, is_dirty_version, is_reserved, not_supported, split};
-use super::{ChangeLog, Content, Overlay, Pending, Quirks, Rename, entries, prepared};
+use super::{ChangeLog, Content, Overlay, Pending, Proposal, Quirks, Rename, entries, prepared};
+use crate::users::Users;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::Backend as _;
@@ -322,21 +322,21 @@ impl ChangeLog for ObjectTree {
         // After ESTALE, the kernel would repeat the rename without telling the program.
         told.map_err(|e| Error::new(Kind::Io, "the rename would move another writer's file").caused_by(e))
     }
-}
 
-#[async_trait]
-impl DeferredRemovals for ObjectTree {
-    async fn remove_later(&self, dir: &Bytes, name: &Bytes, node: &Node) -> Result<bool> {
-        self.core.flush_copies(dir, name).await?;
-        let ([dir], _guard) = self.core.rename_gate.enter([dir.clone()]).await;
-        self.core.remove_later(&dir, name, node).await
+    /// Takes only removals, because the tree itself stages files.
+    async fn offer(&self, change: Proposal<'_>, _users: &Users) -> Result<Option<Node>> {
+        let Proposal::Remove { at, found: Some(node), .. } = change else { return Ok(None) };
+        let dir = at.dir.locator();
+        self.core.flush_copies(&dir, at.name).await?;
+        let ([dir], _guard) = self.core.rename_gate.enter([dir]).await;
+        Ok(self.core.remove_later(&dir, at.name, node).await?.then(|| node.clone()))
     }
 
     async fn flush_removals(&self) -> Result<()> {
         self.core.entries.finish_removals().await
     }
 
-    fn abandon_removals(&self) {
+    fn lose_leases(&self) {
         self.core.entries.abandon_removals();
     }
 

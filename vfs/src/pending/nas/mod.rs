@@ -1,10 +1,10 @@
 //! The log of a NAS, which sends changes behind the application's back (decision 0036).
 //!
 //! An exclusive lease keeps other mounts from looking, so a change need not wait for the server.
-//! The file system decides which changes may be deferred, and passes them to [`WriteBehind`]. All
-//! others go through the log's tree, which first waits for the deferred changes that they depend
-//! on.
+//! The file system offers each change to the log. Those that it does not take go through its tree,
+//! which first waits for the deferred changes that they depend on.
 //!
+//! - `rules` decides which changes are deferred.
 //! - `op` describes a change, and `records` keeps it for a successor.
 //! - `state` collects the changes of each node, and `queue` puts them in order.
 //! - `send` takes them to the server, and `unsent` saves those that it refuses.
@@ -18,20 +18,18 @@
 mod op;
 mod queue;
 mod records;
+mod rules;
 mod send;
 mod state;
 mod tree;
 mod unsent;
 mod view;
 
-pub(crate) use op::Place;
-
-use super::log::{Deferral, LogOwner, WriteBehind};
+use super::log::LogOwner;
 use super::slots::{SLOT_BYTES, Slots};
 use super::{DIRTY_VERSION_PREFIX, meta};
-use crate::inodes::{Inode, PROVISIONAL_PREFIX};
+use crate::inodes::PROVISIONAL_PREFIX;
 use crate::{Config, Origin};
-use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::tree::{Change, DynTree, SetTime};
@@ -44,6 +42,7 @@ use op::{Effect, Operation, Window};
 use parking_lot::Mutex;
 use queue::Key;
 use records::Records;
+use rules::{Deferral, Rules};
 use state::LogState;
 use std::collections::HashSet;
 use std::fs::File;
@@ -76,6 +75,7 @@ struct LogCore {
     state: Mutex<LogState>,
     records: Arc<Records>,
     unsent: Unsent,
+    rules: Rules,
     /// Signalled when a step ends or fails.
     progress: watch::Sender<()>,
     /// Nothing is sent before it is set.
@@ -116,6 +116,7 @@ impl NasLog {
             state: Mutex::new(send::restore(inherited, &records, config.writeback)?),
             records,
             unsent: Unsent::new(config),
+            rules: Rules::new(config),
             progress: watch::Sender::new(()),
             owner: OnceLock::new(),
             tasks: tasks.clone(),
@@ -281,7 +282,7 @@ impl LogCore {
     }
 
     /// Adds a change to the log, which must have room, and returns the changed node.
-    fn add(self: &Arc<Self>, actor: Actor, inode: &Inode, known: Node, change: Deferral<'_>) -> Result<Node> {
+    fn add(self: &Arc<Self>, actor: Actor, inode: u64, known: Node, change: Deferral<'_>) -> Result<Node> {
         let (state, is_new) = (&mut *self.state.lock(), matches!(change, Deferral::Create { .. }));
         let before = state.view(&known.locator).cloned();
         let before = before.unwrap_or_else(|| state.identify(known));
@@ -302,7 +303,7 @@ impl LogCore {
             self.forget_last(state, id);
         }
         let tracked = state.track(&node.locator).1;
-        tracked.inode = if is_new { 0 } else { inode.id };
+        tracked.inode = if is_new { 0 } else { inode };
         tracked.is_closed &= !is_new && !matches!(change, Deferral::Write { .. });
         let operation = |effect| Operation { number, actor, node: node.clone(), effect };
         match change {
@@ -337,65 +338,33 @@ impl LogCore {
         state.release(id);
         self.start_steps(state);
     }
-}
 
-#[async_trait]
-impl WriteBehind for NasLog {
-    fn begin(&self, owner: Box<dyn LogOwner>) {
-        if self.shared.owner.set(owner).is_ok() {
-            self.shared.tasks.spawn(self.shared.clone().keep_sending());
-        }
-    }
-
-    async fn defer(&self, inode: &Inode, known: Node, change: Deferral<'_>) -> Result<Option<Node>> {
-        let log = &self.shared;
+    /// Takes a change to the node `inode`, which the server describes as `known`. For a create,
+    /// both are the directory. Returns `None` if the caller must use the tree after all.
+    async fn defer(self: &Arc<Self>, inode: u64, known: Node, change: Deferral<'_>) -> Result<Option<Node>> {
         // Nothing would wait for the attributes of a file that has been closed.
-        if !log.writes_back && matches!(change, Deferral::SetAttr(_)) && !log.state.lock().awaits_close(&known.locator)
+        if !self.writes_back
+            && matches!(change, Deferral::SetAttr(_))
+            && !self.state.lock().awaits_close(&known.locator)
         {
             return Ok(None);
         }
-        if matches!(change, Deferral::Remove(_) | Deferral::Rename { .. }) && log.state.lock().has_conflicts() {
+        if matches!(change, Deferral::Remove(_) | Deferral::Rename { .. }) && self.state.lock().has_conflicts() {
             return Ok(None);
         }
         // A writer must learn that the server refuses its data, or it would go on for hours.
-        if log.has_failed(&known.locator) {
-            log.flush_node(&known.locator).await?;
+        if self.has_failed(&known.locator) {
+            self.flush_node(&known.locator).await?;
         }
         // Another file's failure is no reason to refuse this change.
-        if log.make_room().await.is_err() {
+        if self.make_room().await.is_err() {
             return Ok(None);
         }
-        log.add(Actor::kept(), inode, known, change).map(Some)
+        self.add(Actor::kept(), inode, known, change).map(Some)
     }
 
+    /// Returns whether no change is waiting because the server has refused it.
     fn is_healthy(&self) -> bool {
-        self.shared.state.lock().queue.refused == 0
-    }
-
-    async fn flush_node(&self, locator: &Bytes) -> Result<()> {
-        self.shared.flush_node(locator).await
-    }
-
-    async fn flush_doomed(&self, locator: &Bytes) -> Result<()> {
-        let flushed = self.shared.flush_node(locator).await;
-        let failed = {
-            let state = self.shared.state.lock();
-            let is_last_name = state.view(locator).is_some_and(|view| view.attr.nlink <= 1);
-            state.id_of(locator).filter(|id| is_last_name && state.failure(*id).is_some())
-        };
-        match (flushed, failed) {
-            (Err(e), Some(id)) => self.shared.give_up(id, e).await,
-            (flushed, _) => flushed,
-        }
-    }
-
-    fn follow(&self, inode: &Inode) {
-        let (mut state, now) = (self.shared.state.lock(), inode.current());
-        let id = state.id_of(&now.locator);
-        id.and_then(|id| state.nodes.get_mut(&id)).into_iter().for_each(|node| node.inode = inode.id);
-        let stored = state.view(&now.locator).or_else(|| state.outcomes.since(0, &now.locator));
-        if let Some((owner, stored)) = self.shared.owner.get().zip(stored.filter(|node| node.locator != now.locator)) {
-            owner.stored(inode.id, stored, false);
-        }
+        self.state.lock().queue.refused == 0
     }
 }

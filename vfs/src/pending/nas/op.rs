@@ -16,13 +16,13 @@ const PAGE_BYTES: u64 = 4096;
 
 /// A name in the directory with the locator `dir`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Place {
+pub(super) struct Place {
     pub(super) dir: Bytes,
     pub(super) name: Bytes,
 }
 
 impl Place {
-    pub(crate) fn new(dir: &Bytes, name: &[u8]) -> Place {
+    pub(super) fn new(dir: &Bytes, name: &[u8]) -> Place {
         Place { dir: dir.clone(), name: Bytes::copy_from_slice(name) }
     }
 
@@ -37,7 +37,7 @@ impl Place {
 
 /// Written data within one aligned MiB of a file.
 #[derive(Debug, Clone)]
-pub(crate) struct Window {
+pub(super) struct Window {
     /// The offset in the file.
     pub(super) start: u64,
     /// The memory that has the data.
@@ -55,7 +55,7 @@ impl Window {
 
 /// What an operation does.
 #[derive(Debug, Clone)]
-pub(crate) enum Effect {
+pub(super) enum Effect {
     /// Creates a regular file, for which the caller has asked for the group `gid`.
     Create {
         at: Place,

@@ -8,10 +8,11 @@ use super::queue::{Key, Step};
 use super::state::LogState;
 use super::view::LoggedFile;
 use super::{NasLog, bytes_max};
+use crate::inodes::Inode;
 use crate::journal::Journal;
-use crate::pending::lifecycle::{FINAL_FLUSH_RETRY_DELAY, FINAL_FLUSH_TIMEOUT, RESUME_TIMEOUT};
-use crate::pending::log::{DeferredRemovals, WriteBehind};
-use crate::pending::{Ahead, ChangeLog, Content, Lifecycle, Pending, Quirks, Rename};
+use crate::pending::lifecycle::{FINAL_FLUSH_TIMEOUT, RESUME_TIMEOUT, flush_patiently};
+use crate::pending::{Ahead, ChangeLog, Content, Lifecycle, LogOwner, Pending, Proposal, Quirks, Rename};
+use crate::users::Users;
 use crate::{Keeper, MemoryShares, SourceItem};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -24,7 +25,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::time::Instant;
+use std::time::Duration;
 use tracing::warn;
 
 impl NasLog {
@@ -148,8 +149,38 @@ impl ChangeLog for NasLog {
         Quirks { is_remote: true, ..Quirks::default() }
     }
 
-    fn as_write_behind(&self) -> Option<&dyn WriteBehind> {
-        Some(self)
+    async fn offer(&self, change: Proposal<'_>, users: &Users) -> Result<Option<Node>> {
+        match self.shared.rules.admit(change, users, self.shared.is_healthy()).await? {
+            Some((inode, known, change)) => self.shared.defer(inode, known, change).await,
+            None => Ok(None),
+        }
+    }
+
+    fn note_created(&self, dir: &Inode, new: &NewNode, made: &Node) {
+        self.shared.rules.note_created(dir, new, made);
+    }
+
+    fn follow(&self, inode: &Inode) {
+        let (mut state, now) = (self.shared.state.lock(), inode.current());
+        let id = state.id_of(&now.locator);
+        id.and_then(|id| state.nodes.get_mut(&id)).into_iter().for_each(|node| node.inode = inode.id);
+        let stored = state.view(&now.locator).or_else(|| state.outcomes.since(0, &now.locator));
+        if let Some((owner, stored)) = self.shared.owner.get().zip(stored.filter(|node| node.locator != now.locator)) {
+            owner.stored(inode.id, stored, false);
+        }
+    }
+
+    async fn flush_node(&self, locator: &Bytes, is_doomed: bool) -> Result<()> {
+        let flushed = self.shared.flush_node(locator).await;
+        let failed = {
+            let state = self.shared.state.lock();
+            let is_last_name = is_doomed && state.view(locator).is_some_and(|view| view.attr.nlink <= 1);
+            state.id_of(locator).filter(|id| is_last_name && state.failure(*id).is_some())
+        };
+        match (flushed, failed) {
+            (Err(e), Some(id)) => self.shared.give_up(id, e).await,
+            (flushed, _) => flushed,
+        }
     }
 
     async fn rename_then(&self, rename: Rename<'_>, then: &(dyn for<'n> Fn(&'n Node) + Send + Sync)) -> Result<Node> {
@@ -187,7 +218,7 @@ impl ChangeLog for NasLog {
                 outcome = Err(e);
             }
         }
-        if !self.is_healthy() {
+        if !self.shared.is_healthy() {
             self.shared.state.lock().lose_leases(|state, id| failed.contains(&id) || state.failure(id).is_some());
         }
         outcome
@@ -223,11 +254,8 @@ impl ChangeLog for NasLog {
         self.shared.state.lock().refusal.take_if(|_| !was_refused);
         Ok(())
     }
-}
 
-#[async_trait]
-impl DeferredRemovals for NasLog {
-    fn abandon_removals(&self) {
+    fn lose_leases(&self) {
         self.shared.state.lock().lose_leases(|_, _| true);
     }
 
@@ -255,6 +283,12 @@ impl Lifecycle for NasLog {
         keeper.keep(SourceItem::Staging, "", Some(records.slots.file.as_fd()))
     }
 
+    fn begin(&self, owner: Box<dyn LogOwner>) {
+        if self.shared.owner.set(owner).is_ok() {
+            self.shared.tasks.spawn(self.shared.clone().keep_sending());
+        }
+    }
+
     async fn finish_resume(&self, _all: bool) {
         self.shared.state.lock().inherited_pins.clear();
         match tokio::time::timeout(RESUME_TIMEOUT, self.flush_all()).await {
@@ -271,17 +305,11 @@ impl Lifecycle for NasLog {
     }
 
     async fn flush_before_exit(&self) -> Result<()> {
-        let (mut left, mut since, mut outcome) = (usize::MAX, Instant::now(), Ok(()));
-        while let Err(e) = self.flush_all().await {
-            let ids = self.changed_ids();
-            if ids.len() < left {
-                (left, since) = (ids.len(), Instant::now());
-            }
-            if self.shared.writes_back && since.elapsed() < FINAL_FLUSH_TIMEOUT {
-                warn!(error = %e, "cannot send all changes to the server; retrying before the mount process exits");
-                tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
-                continue;
-            }
+        // Without write-back, `close` has reported the errors.
+        let mut patience = if self.shared.writes_back { FINAL_FLUSH_TIMEOUT } else { Duration::ZERO };
+        let mut outcome = Ok(());
+        while let Err(e) = flush_patiently(patience, || self.flush_all(), || self.changed_ids().len()).await {
+            patience = Duration::ZERO;
             // The last ones go first, so that none of them is sent without those ahead of it.
             let queued = Vec::from_iter(self.shared.state.lock().queue.steps.values().rev().map(|step| step.id));
             for id in queued.into_iter().filter(|id| self.changed_ids().contains(id)) {

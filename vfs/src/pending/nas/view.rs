@@ -9,7 +9,7 @@ use super::queue::Key;
 use super::state::LogState;
 use super::{LogCore, NasLog};
 use crate::inodes::is_provisional;
-use crate::pending::is_dirty_version;
+use crate::pending::{Ahead, ChangeLog, is_dirty_version};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use efc_backend::tree::{Allocate, Change, OpenFile, SetTime};
@@ -306,6 +306,11 @@ impl OpenFile for LoggedFile {
             Some(node) => Ok(node),
             None => self.attr().await,
         }
+    }
+
+    async fn secure(&self, data_only: bool) -> Result<Node> {
+        let node = self.sync(data_only).await?;
+        self.log.take_refusal(Ahead::All).map(|()| node)
     }
 
     async fn close(&self) -> Result<Option<Node>> {
