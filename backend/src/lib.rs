@@ -140,6 +140,9 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the features that the origin supports.
     fn capabilities(&self) -> Capabilities;
 
+    /// Limits the memory for the attributes that the backend caches, which may discard them.
+    fn limit_cache(&self, _bytes: u64) {}
+
     /// Returns the directory at the source's path.
     ///
     /// Fails if the directory is missing or access is denied. A mount calls this to check its

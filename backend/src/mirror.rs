@@ -122,6 +122,10 @@ impl Backend for Mirrored {
         self.source.source_id()
     }
 
+    fn limit_cache(&self, bytes: u64) {
+        self.source.limit_cache(bytes);
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.source.capabilities()
     }

@@ -242,6 +242,10 @@ impl Backend for Retry {
         self.inner.source_id()
     }
 
+    fn limit_cache(&self, bytes: u64) {
+        self.inner.limit_cache(bytes);
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities()
     }

@@ -16,6 +16,10 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
         self.inner.source_id()
     }
 
+    fn limit_cache(&self, bytes: u64) {
+        self.inner.limit_cache(bytes);
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities()
     }

@@ -18,34 +18,50 @@ use crate::ListPage;
 use crate::objects::{Metadata, marker_of};
 use bytes::Bytes;
 use efc_common::id::ContentId;
-use efc_common::node::Node;
+use efc_common::node::{FileKind, Node};
 use efc_common::{Kind, Result};
 use moka::sync::Cache;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum number of objects with cached attributes. A full cache takes about 32 MiB.
-const CACHED_OBJECTS_MAX: u64 = 100_000;
+/// The size of the cache unless its user sets one.
+const DEFAULT_BYTES: u64 = 32 << 20;
+/// The memory that an entry takes.
+const ENTRY_BYTES: u64 = 320;
 /// How long lookups in a directory reuse the result of checking its marker.
 const MARKER_TTL: Duration = Duration::from_secs(1);
-/// The maximum number of directories with a cached marker result.
-const DIRS_MAX: u64 = 10_000;
 
 /// The cached results of HEAD requests for attributes.
 pub(super) struct AttributeCache {
     /// Attributes, keyed by the object's locator and its modification time at the store. An object
     /// is cached only once that second has passed, so any later change gives it a new key.
     objects: Cache<ContentId, Arc<Metadata>>,
-    /// Whether a directory's objects have attributes, for directories with recent lookups.
-    dirs: Cache<Bytes, bool>,
+    /// What the markers say, for directories with recent lookups.
+    dirs: Cache<Bytes, Marker>,
+}
+
+/// What a directory's marker says about the objects in it.
+#[derive(Clone, Copy)]
+enum Marker {
+    HasAttributes,
+    /// Those that were stored before this time of the store have none. A writer flags the marker
+    /// before it stores an object, but it may have done both since.
+    PlainBefore(i64),
+}
+
+impl AttributeCache {
+    pub(super) fn new(bytes: u64) -> AttributeCache {
+        let dirs = bytes / ENTRY_BYTES / 16;
+        AttributeCache {
+            objects: Cache::new(15 * dirs),
+            dirs: Cache::builder().max_capacity(dirs).time_to_live(MARKER_TTL).build(),
+        }
+    }
 }
 
 impl Default for AttributeCache {
     fn default() -> Self {
-        AttributeCache {
-            objects: Cache::new(CACHED_OBJECTS_MAX),
-            dirs: Cache::builder().max_capacity(DIRS_MAX).time_to_live(MARKER_TTL).build(),
-        }
+        AttributeCache::new(DEFAULT_BYTES)
     }
 }
 
@@ -58,16 +74,21 @@ fn key(node: &Node) -> ContentId {
 impl ObjectBackend {
     /// Fetches a node and its attributes with HEAD.
     pub(super) async fn node_with_attributes(&self, locator: &Bytes) -> Result<Node> {
-        let fetched = self.fetch_attributes(locator).await;
+        let (asked, fetched) = (self.client.store_time(), self.fetch_attributes(locator).await);
         // A lookup in a directory often follows its `stat`, and needs the same marker.
         match fetched.as_ref().map_err(|e| e.kind()) {
             _ if !locator.ends_with(b"/") => {}
-            Ok((_, metadata)) => self.attribute_cache.dirs.insert(locator.clone(), metadata.signals_attributes()),
-            Err(Kind::NotFound) => self.attribute_cache.dirs.insert(locator.clone(), false),
+            Ok((_, metadata)) => self.note_marker(locator, metadata.signals_attributes(), asked),
+            Err(Kind::NotFound) => self.note_marker(locator, false, asked),
             Err(_) => {}
         }
         let (node, metadata) = fetched?;
         Ok(metadata.apply(node?))
+    }
+
+    fn note_marker(&self, dir: &Bytes, has_attributes: bool, asked: i64) {
+        let marker = if has_attributes { Marker::HasAttributes } else { Marker::PlainBefore(asked) };
+        self.attribute_cache.read().dirs.insert(dir.clone(), marker);
     }
 
     async fn fetch_attributes(&self, locator: &Bytes) -> Result<(Result<Node>, Arc<Metadata>)> {
@@ -83,7 +104,7 @@ impl ObjectBackend {
         if let (Ok(node), Some(at)) = (&node, response_date(&headers))
             && at > node.attr.mtime.secs + 1
         {
-            self.attribute_cache.objects.insert(key(node), metadata.clone());
+            self.attribute_cache.read().objects.insert(key(node), metadata.clone());
         }
         Ok((node, metadata))
     }
@@ -96,7 +117,7 @@ impl ObjectBackend {
     }
 
     fn complete_node(&self, node: &mut Node) {
-        match self.attribute_cache.objects.get(&key(node)) {
+        match self.attribute_cache.read().objects.get(&key(node)) {
             Some(metadata) => *node = metadata.apply(node.clone()),
             None => node.attr.partial = true,
         }
@@ -116,7 +137,8 @@ impl ObjectBackend {
         }
         let Some(marker) = listing.objects.first().filter(|o| o.key == dir) else { return Ok(false) };
         let node = directory_node(dir.to_vec(), marker.version.mtime_secs);
-        match self.attribute_cache.objects.get(&key(&node)) {
+        let known = self.attribute_cache.read().objects.get(&key(&node));
+        match known {
             Some(known) => Ok(known.signals_attributes()),
             None => self.marker_signals_attributes(&node.locator).await,
         }
@@ -138,11 +160,17 @@ impl ObjectBackend {
     /// Like [`Self::complete`], but for one node found by a lookup in `dir`. Leaves the node
     /// unchanged if the directory has no attributes.
     pub(super) async fn complete_found(&self, dir: &Bytes, mut node: Node) -> Result<Node> {
-        let has_attributes = match self.attribute_cache.dirs.get(dir) {
-            Some(has_attributes) => has_attributes,
-            None => {
+        let known = self.attribute_cache.read().dirs.get(dir);
+        let has_attributes = match known {
+            Some(Marker::HasAttributes) => true,
+            // A listing has no time for a directory.
+            Some(Marker::PlainBefore(at)) if node.attr.kind != FileKind::Directory && node.attr.mtime.secs < at => {
+                false
+            }
+            _ => {
+                let asked = self.client.store_time();
                 let has_attributes = self.marker_signals_attributes(&marker_of(dir)).await?;
-                self.attribute_cache.dirs.insert(dir.clone(), has_attributes);
+                self.note_marker(dir, has_attributes, asked);
                 has_attributes
             }
         };

@@ -129,6 +129,8 @@ pub(crate) struct BucketClient {
     pub(crate) keys: Signer,
     /// The seconds by which the store's clock is ahead of ours, once it has refused our time.
     skew: AtomicI64,
+    /// The `Date` of the latest response.
+    store_time: AtomicI64,
     hash_payload: bool,
     /// Whether the store has rejected an upload for lacking a Content-MD5.
     wants_md5: AtomicBool,
@@ -172,6 +174,7 @@ impl BucketClient {
             signer,
             keys,
             skew: AtomicI64::new(0),
+            store_time: AtomicI64::new(0),
             hash_payload: flag(spec, "payload_hash")?.unwrap_or(scheme != "https"),
             wants_md5: AtomicBool::new(false),
             timeout: request_timeout(spec)?,
@@ -194,6 +197,11 @@ impl BucketClient {
         self.dialect != Dialect::S3 || self.is_amazon()
     }
 
+    /// Returns a time that the store's clock has reached, in seconds.
+    pub(crate) fn store_time(&self) -> i64 {
+        self.store_time.load(Relaxed)
+    }
+
     /// Sends `call`. A 2xx response is returned with its body unread, and any other status becomes
     /// an error.
     pub(crate) async fn send(&self, call: &StoreRequest<'_>) -> Result<Response<Incoming>> {
@@ -211,6 +219,7 @@ impl BucketClient {
                 response = self.exchange(call, Some(held)).await?;
             }
         }
+        self.store_time.store(response_date(response.headers()).unwrap_or(0), Relaxed);
         if response.status().is_success() {
             held.iter().for_each(|held| credentials.accepted(held));
             return Ok(response);

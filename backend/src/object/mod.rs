@@ -97,7 +97,7 @@ pub struct ObjectBackend {
     /// Whether the store has rejected `If-None-Match` on a copy as unknown.
     rejects_copy_condition: AtomicBool,
     listed: listed::EtagMap,
-    attribute_cache: attributes::AttributeCache,
+    attribute_cache: parking_lot::RwLock<attributes::AttributeCache>,
     /// Set by the option `old_versions`.
     history: Option<history::VersionIds>,
     /// Whether the store has rejected ListObjectsV2 and accepted the first version.
@@ -145,6 +145,10 @@ pub fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<ObjectBac
 impl Backend for ObjectBackend {
     fn source_id(&self) -> SourceId {
         self.source
+    }
+
+    fn limit_cache(&self, bytes: u64) {
+        *self.attribute_cache.write() = attributes::AttributeCache::new(bytes);
     }
 
     fn capabilities(&self) -> Capabilities {

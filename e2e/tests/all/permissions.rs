@@ -4,6 +4,7 @@ use efc_e2e::{Mount, Source, within};
 use efc_testkit::{Ganesha, GaneshaOptions};
 use serde_json::{Value, json};
 use std::fs;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -263,4 +264,24 @@ fn a_bucket_keeps_extended_attributes_and_others_pay_nothing() {
         assert_eq!(requests(), before);
         m.finish(&[]).expect("unmount");
     }
+}
+
+#[test]
+fn the_first_private_files_of_a_folder_are_private_at_once() {
+    let source = Source::new("s3");
+    (0..8).for_each(|n| source.s3.as_ref().expect("a store").put("b", format!("{n}/public"), "text"));
+    let (writer, reader) = (source.mount(&["rw"]), source.mount(&["consistency=cto"]));
+    let (here, there) = (writer.path.clone(), reader.path.clone());
+    within(TIMEOUT, move || {
+        for name in (0..8).map(|n| n.to_string()) {
+            let mode = |file: &str| fs::metadata(there.join(&name).join(file)).expect("stat").mode() & 0o777;
+            assert_eq!(mode("public"), 0o644);
+            let key =
+                fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(here.join(&name).join("key"));
+            drop(key.expect("create"));
+            fs::DirBuilder::new().mode(0o700).create(here.join(&name).join("home")).expect("mkdir");
+            assert_eq!((mode("key"), mode("home")), (0o600, 0o700));
+        }
+    });
+    [writer, reader].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
 }
