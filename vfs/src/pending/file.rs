@@ -100,6 +100,8 @@ pub(super) struct FileState {
     opens: AtomicUsize,
     /// Whether a background task will commit this file.
     pub(super) queued: AtomicBool,
+    /// Whether a refresh has asked for the object to be examined before the file's next use.
+    pub(super) is_suspect: AtomicBool,
     /// How many times a background commit has been requested.
     pub(super) closes: AtomicUsize,
     /// The error of the last commit, if it failed.
@@ -176,6 +178,7 @@ impl FileState {
         };
         core.copies.fetch_add(usize::from(shown.source.is_some()), Relaxed);
         Arc::new(FileState {
+            is_suspect: AtomicBool::new(false),
             number: inner.number,
             staged: inner.staging.used().clone(),
             inner: tokio::sync::Mutex::new(inner),

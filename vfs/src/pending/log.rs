@@ -380,7 +380,7 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     fn forget_attributes(&self, node: &Node);
 
     /// Invalidates the cached attributes of all nodes whose locators start with `prefix`. This
-    /// includes the attributes that are being fetched.
+    /// includes the attributes that are being fetched, and those of open files.
     fn forget_attributes_below(&self, prefix: &Bytes);
 
     /// Invalidates cached state for the files in `dir`, or only for the file `name`, because other

@@ -18,12 +18,17 @@ use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 
 #[async_trait]
 impl Backend for ObjectTree {
     fn source_id(&self) -> SourceId {
         self.core.store.backend.source_id()
+    }
+
+    fn limit_cache(&self, bytes: u64) {
+        self.core.store.backend.limit_cache(bytes);
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -169,6 +174,11 @@ impl Overlay for ObjectTree {
 
     fn forget_attributes_below(&self, prefix: &Bytes) {
         self.core.entries.metadata_cache.invalidate_below(prefix);
+        let files = self.core.files.lock();
+        files
+            .iter()
+            .filter(|(key, _)| key.starts_with(prefix))
+            .for_each(|(_, file)| file.is_suspect.store(true, Relaxed));
     }
 
     async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {

@@ -7,6 +7,7 @@ use crate::pending::xattrs::XattrChange;
 use crate::pending::{Core, absent_is_none};
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_backend::objects::Metadata;
 use efc_backend::tree::{Allocate, Change, OpenFile};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
@@ -44,6 +45,7 @@ impl ObjectHandle {
     /// had to be fetched.
     pub(in crate::pending) async fn ensure_loaded(&self) -> Result<bool> {
         let mut inner = self.state.inner.lock().await;
+        self.follow_refresh(&mut inner).await?;
         if inner.loaded { Ok(false) } else { self.load(&mut inner).await.map(|()| true) }
     }
 
@@ -79,19 +81,35 @@ impl ObjectHandle {
 
     /// Resets the file to the store's current object, which discards any local changes.
     pub(in crate::pending) async fn load(&self, inner: &mut FileInner) -> Result<()> {
-        let (node, metadata) = self.core.entries.head(&inner.locator).await?;
+        self.core.entries.head(&inner.locator).await.map(|(node, metadata)| self.adopt(inner, &node, metadata))
+    }
+
+    fn adopt(&self, inner: &mut FileInner, node: &Node, metadata: Metadata) {
         let same = inner.base.as_ref().is_some_and(|b| b.version == node.version);
         if !same || inner.metadata != metadata {
             inner.changed = None;
         }
-        inner.reset_to(&node, metadata);
+        inner.reset_to(node, metadata);
         self.state.publish(&self.core, inner);
+    }
+
+    /// Takes over what others have changed in a clean file before a refresh. The file stays as it
+    /// is if another one has its key now.
+    async fn follow_refresh(&self, inner: &mut FileInner) -> Result<()> {
+        if self.state.is_suspect.swap(false, Relaxed) && inner.loaded && !inner.is_dirty() && !inner.removed {
+            let found = absent_is_none(self.core.entries.head(&inner.locator).await);
+            let found = found.inspect_err(|_| self.state.is_suspect.store(true, Relaxed))?;
+            if let Some((node, metadata)) = found.filter(|(_, now)| meta::is_same_file(&inner.metadata, now)) {
+                self.adopt(inner, &node, metadata);
+            }
+        }
         Ok(())
     }
 
     /// Locks the file, and loads its metadata if necessary.
     pub(in crate::pending) async fn lock_loaded(&self) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
         let mut inner = self.state.inner.lock().await;
+        self.follow_refresh(&mut inner).await?;
         if !inner.loaded {
             if inner.removed {
                 return Err(Error::new(Kind::Stale, "the file is removed"));

@@ -216,3 +216,21 @@ async fn an_append_after_another_writer_is_a_conflict() {
     assert_eq!(rig.stored("log").expect("object"), "one six");
     assert_eq!(ours.read(0..10).await.expect("read the conflict file"), "one two");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refresh_reaches_an_open_file_but_never_turns_it_into_another() {
+    let rig = rig(true).await;
+    let (other, chmod) = (rig.tree(rig.space()).await, |mode| Change { mode: Some(mode), ..Change::default() });
+    let file = rig.tree.create(&rig.root, b"f", &new(NewKind::File)).await.expect("create").locator;
+    let open = rig.tree.open(&file, true).await.expect("open");
+    open.sync(false).await.expect("sync");
+    other.set_attr(&file, &chmod(0o600)).await.expect("chmod");
+    rig.tree.forget_attributes_below(&file);
+    rig.tree.set_attr(&file, &chmod(0o644)).await.expect("chmod to the former mode");
+    assert_eq!(other.getattr(&file).await.expect("stat").attr.mode, Some(0o644));
+    rig.server.put("b", &file, "theirs");
+    rig.tree.forget_attributes_below(&file);
+    open.write(0, Bytes::from_static(b"ours")).await.expect("write");
+    assert!(open.sync(false).await.is_err_and(|e| e.is(Kind::Conflict)));
+    assert_eq!(rig.stored("f").expect("their file"), "theirs");
+}

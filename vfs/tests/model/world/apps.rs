@@ -174,8 +174,8 @@ impl World {
         }
     }
 
-    /// Returns whether the mount may have an object open that was changed without notice. A known
-    /// gap keeps a refresh from reaching it, so a change is then a conflict.
+    /// Returns whether the mount may have an object open that was changed without notice. If another
+    /// file has taken its key, even a change after a refresh is a conflict.
     fn has_outdated_object(&self, mount: &ModelMount, at: Place) -> bool {
         let since = |at, opened| self.history.borrow().allowed(at, mount.number, opened);
         let is_outdated = |&(place, opened): &(Place, Duration)| {
