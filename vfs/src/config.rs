@@ -21,6 +21,8 @@ use std::time::Duration;
 const LISTING_SHARE: u64 = 4;
 /// Inodes and dentries get at least 1/N of the budget.
 const NAMES_SHARE: u64 = 8;
+/// Objects' metadata and ACLs get 1/N of the budget.
+const ATTRIBUTE_SHARE: u64 = 16;
 /// The locations of data in a local worker's memory get 1/N of the budget.
 const LOCATION_SHARE: u64 = 32;
 /// Writes that the origin lacks get 1/N of the budget.
@@ -182,6 +184,8 @@ pub struct MemoryShares {
     /// For the inodes and dentries that the kernel knows. They may also use memory that listings
     /// and reads leave unused.
     pub names: u64,
+    /// For objects' metadata and for ACLs. Half of it is for the cache of the origin's client.
+    pub attributes: u64,
     /// For the locations of data in a local worker's memory. This part is fixed at mount time.
     pub locations: u64,
     /// For the staged data of dirty files.
@@ -195,7 +199,9 @@ impl MemoryShares {
     pub(crate) fn of(memory: u64, stages: bool) -> MemoryShares {
         let (listings, names, locations) = (memory / LISTING_SHARE, memory / NAMES_SHARE, memory / LOCATION_SHARE);
         let staged = if stages { memory / STAGING_SHARE } else { 0 };
-        MemoryShares { listings, names, locations, staged, read: memory - listings - names - locations - staged }
+        let attributes = memory / ATTRIBUTE_SHARE;
+        let read = memory - listings - names - attributes - locations - staged;
+        MemoryShares { listings, names, attributes, locations, staged, read }
     }
 }
 
@@ -207,7 +213,7 @@ mod tests {
     fn shares_add_up_to_the_budget() {
         for (memory, stages) in [(32 << 20, true), ((1 << 30) + 7, false), (1 << 40, true)] {
             let s = MemoryShares::of(memory, stages);
-            assert_eq!(s.listings + s.names + s.locations + s.staged + s.read, memory);
+            assert_eq!(s.listings + s.names + s.attributes + s.locations + s.staged + s.read, memory);
             assert_eq!(s.staged > 0, stages);
         }
     }

@@ -16,6 +16,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod attr;
+mod attribute_cache;
 mod config;
 mod downstream;
 mod erofs;

@@ -8,83 +8,62 @@
 //! attributes.
 
 use super::freshness::RequestGuards;
+use super::lookup::{entries_ahead, with_others};
 use super::meta::Metadata;
+use crate::attribute_cache::{AttributeCache, Fact};
 use crate::inodes::Inode;
-use crate::validity::{Floor, Stamp};
+use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_backend::tree::{NewKind, NewNode};
 use efc_common::Result;
 use efc_common::acl::Acls;
-use efc_common::node::{FileKind, Node, Time};
-use futures::future::{join, join_all};
-use moka::sync::Cache;
-use parking_lot::Mutex;
+use efc_common::node::{Entry, FileKind, Node, Time};
 use std::sync::Arc;
-use std::time::Duration;
-
-/// The memory limit of the cache.
-const CACHE_BYTES_MAX: u64 = 16 << 20;
-/// The number of entries whose lists are fetched together while a program follows a listing.
-const ENTRIES_AHEAD: usize = 64;
-/// How long a request waits for the lists of other nodes.
-const AHEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct CachedAcls {
     acls: Acls,
     /// The file id, the ctime and the version of the node that had them.
     of: (u64, Time, Bytes),
-    /// The inode for which they were fetched, its mode, and when.
-    owner: Option<(u64, Option<u32>, Stamp)>,
+    /// The inode for which they were fetched, and its mode.
+    owner: Option<(u64, Option<u32>)>,
+}
+
+impl Fact for CachedAcls {
+    fn heap_bytes(&self) -> usize {
+        [&self.acls.access, &self.acls.default].into_iter().flatten().map(|acl| size_of_val(acl.rules())).sum()
+    }
 }
 
 fn identity(node: &Node) -> (u64, Time, Bytes) {
     (node.attr.fileid, node.attr.ctime, Bytes::copy_from_slice(&node.version))
 }
 
-/// The ACLs of one source, by locator.
+/// The ACLs' part of the [`AttributeCache`].
 pub(super) struct AclCache {
     /// Whether the source has ACLs and the mount enforces them.
     pub(super) is_on: bool,
-    cache: Cache<Bytes, Arc<CachedAcls>>,
-    floor: Mutex<Floor>,
+    pub(super) cache: Arc<AttributeCache>,
 }
 
 impl AclCache {
-    pub(super) fn new(is_on: bool) -> AclCache {
-        let weigh = |locator: &Bytes, cached: &Arc<CachedAcls>| {
-            let lists = [&cached.acls.access, &cached.acls.default].into_iter().flatten();
-            (locator.len() + 400 + lists.map(|acl| size_of_val(acl.rules())).sum::<usize>()) as u32
-        };
-        let cache = Cache::builder().weigher(weigh).max_capacity(CACHE_BYTES_MAX).build();
-        AclCache { is_on, cache, floor: Mutex::default() }
-    }
-
     /// Forgets the lists of `inode`, also those that are being fetched.
     pub(super) fn invalidate(&self, inode: &Inode) {
         if self.is_on {
-            let mut floor = self.floor.lock();
-            floor.raise();
-            self.cache.invalidate(&inode.locator());
+            self.cache.invalidate::<CachedAcls>(&inode.locator());
         }
     }
 
     fn get(&self, node: &Node, inode: Option<u64>) -> Option<Acls> {
-        let cached = self.cache.get(&node.locator)?;
-        let is_own = cached.owner.is_some_and(|(owner, mode, stamp)| {
-            (Some(owner), mode) == (inode, node.attr.mode) && stamp.of(&node.attr).is_fresh()
-        });
-        (is_own || cached.of == identity(node)).then(|| cached.acls.clone())
+        let (cached, stamp) = self.cache.get::<CachedAcls>(&node.locator)?;
+        let is_own = inode.is_some_and(|id| cached.owner == Some((id, node.attr.mode)));
+        (is_own && stamp.of(&node.attr).is_fresh() || cached.of == identity(node)).then(|| cached.acls.clone())
     }
 
     /// Caches the lists that `node` had when they were requested at `stamp`.
     pub(super) fn insert(&self, node: &Node, inode: Option<u64>, acls: Acls, stamp: Stamp) {
-        let floor = self.floor.lock();
-        let owner = inode.filter(|_| floor.admits(stamp.asked)).map(|inode| (inode, node.attr.mode, stamp));
         if self.is_on {
-            self.cache.insert(
-                Bytes::copy_from_slice(&node.locator),
-                Arc::new(CachedAcls { acls, of: identity(node), owner }),
-            );
+            let owner = inode.map(|inode| (inode, node.attr.mode));
+            self.cache.insert(&node.locator, CachedAcls { acls, of: identity(node), owner }, stamp);
         }
     }
 }
@@ -116,24 +95,21 @@ impl Metadata {
             self.acls.insert(&node, inode, acls.clone(), stamp);
             Ok(with_mode(acls, &node))
         };
-        let others = join_all(self.nodes_ahead(inode).into_iter().map(|node| fetch(node, None)));
-        join(fetch(inode.current().node(), Some(inode.id)), tokio::time::timeout(AHEAD_TIMEOUT, others)).await.0
+        let others = self.nodes_ahead(inode).into_iter().map(|entry| fetch(entry.node, None));
+        with_others(fetch(inode.current().node(), Some(inode.id)), others).await
     }
 
     /// Returns the neighbours of `inode` whose lists are missing, if a program seems to be going
     /// through the listing. Files in a local directory are not worth it.
-    fn nodes_ahead(&self, inode: &Inode) -> Vec<Node> {
+    fn nodes_ahead(&self, inode: &Inode) -> Vec<Entry> {
         let Some(d) = inode.dentry().filter(|_| !self.source.path_locators() || self.source.shared_listing()) else {
             return Vec::new();
         };
         let Some(cached) = self.directories.cache.get(&d.parent.locator()) else { return Vec::new() };
-        let is_missing = |node: &Node| node.attr.kind != FileKind::Symlink && self.acls.get(node, None).is_none();
-        let (mut before, after) = cached.listing.around(&d.name);
-        if before.next().is_some_and(|entry| is_missing(&entry.node)) {
-            return Vec::new();
-        }
-        let nodes = after.take(ENTRIES_AHEAD).map(|entry| entry.node);
-        nodes.filter(|node| self.may_have_xattrs(node) && !node.attr.partial && is_missing(node)).collect()
+        let is_missing = |e: &Entry| e.node.attr.kind != FileKind::Symlink && self.acls.get(&e.node, None).is_none();
+        let mut ahead = entries_ahead(&cached.listing, &d.name, |_| true, is_missing);
+        ahead.retain(|e| self.may_have_xattrs(&e.node) && !e.node.attr.partial);
+        ahead
     }
 
     /// Applies the default ACL of `dir` to the mode of `new`, or else the `umask`. Returns the

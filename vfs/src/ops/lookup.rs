@@ -11,7 +11,7 @@ use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
 use bytes::Bytes;
 use efc_common::Result;
-use efc_common::node::{FileKind, Node};
+use efc_common::node::{Entry, FileKind, Node};
 use futures::future::{join, join_all};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,6 +22,27 @@ const ENTRIES_AHEAD: usize = 64;
 /// How long a lookup waits for the attributes of other files. Its guards must outlast those
 /// requests, so that a recall invalidates what they have cached.
 const AHEAD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the entries after `name` that are missing something, if a program seems to be going
+/// through the listing. It then has not skipped the entry before. Only those that it `counts`
+/// matter.
+pub(super) fn entries_ahead(
+    listing: &Listing,
+    name: &[u8],
+    counts: impl Fn(&Entry) -> bool,
+    is_missing: impl Fn(&Entry) -> bool,
+) -> Vec<Entry> {
+    let (before, after) = listing.around(name);
+    if before.take(ENTRIES_AHEAD).find(&counts).is_some_and(|previous| is_missing(&previous)) {
+        return Vec::new();
+    }
+    after.take(ENTRIES_AHEAD).filter(|entry| counts(entry) && is_missing(entry)).collect()
+}
+
+/// Runs a request's `own` fetch together with those for the entries ahead.
+pub(super) async fn with_others<T>(own: impl Future<Output = T>, others: impl Iterator<Item: Future>) -> T {
+    join(own, tokio::time::timeout(AHEAD_TIMEOUT, join_all(others))).await.0
+}
 
 impl Metadata {
     /// Returns whether a lookup needs the origin's consent, even if the name is cached.
@@ -57,8 +78,7 @@ impl Metadata {
             Some(_) => ahead = self.files_ahead(dir, name, &listing, guards),
             None => {}
         }
-        let others = join_all(ahead.into_iter().map(|node| overlay.complete(node)));
-        join(directories.complete(found), tokio::time::timeout(AHEAD_TIMEOUT, others)).await.0
+        with_others(directories.complete(found), ahead.into_iter().map(|node| overlay.complete(node))).await
     }
 
     /// Returns the files after `name` whose attributes are missing, if a program seems to be going
@@ -69,19 +89,12 @@ impl Metadata {
         }
         let Some(overlay) = &self.writes.overlay else { return Vec::new() };
         let (locator, stamp) = (dir.locator(), listing.stamp());
-        let is_missing = |name: &[u8], node: &Node| {
-            overlay.find_overlay(&locator, name, stamp.asked).is_none() && overlay.complete_now(node, stamp).is_none()
+        let is_missing = |e: &Entry| {
+            overlay.find_overlay(&locator, &e.name, stamp.asked).is_none()
+                && overlay.complete_now(&e.node, stamp).is_none()
         };
-        let (before, after) = listing.around(name);
-        let previous = before.take(ENTRIES_AHEAD).find(|e| e.node.attr.kind != FileKind::Directory);
-        if previous.is_some_and(|e| is_missing(&e.name, &e.node)) {
-            return Vec::new();
-        }
-        let files = after.take(ENTRIES_AHEAD).filter(|e| e.node.attr.kind != FileKind::Directory);
-        files
-            .filter(|e| is_missing(&e.name, &e.node))
-            .filter(|e| self.leasing.guard_entry(guards, dir, (&e.name, &e.node), guards.freshness.since))
-            .map(|e| e.node)
-            .collect()
+        let files = entries_ahead(listing, name, |e| e.node.attr.kind != FileKind::Directory, is_missing);
+        let is_leased = |e: &Entry| self.leasing.guard_entry(guards, dir, (&e.name, &e.node), guards.freshness.since);
+        files.into_iter().filter(is_leased).map(|e| e.node).collect()
     }
 }

@@ -20,6 +20,7 @@ use super::removed::SillyDirs;
 use super::renamed::RenameChannel;
 use super::uploads::WritePath;
 use super::{FsCore, Vfs, names};
+use crate::attribute_cache::AttributeCache;
 use crate::inodes::{InodeMode, Namespace};
 use crate::lease::Leases;
 use crate::lock::InheritedLocks;
@@ -67,7 +68,10 @@ impl Vfs {
         let masters =
             || cluster.masters.as_ref().ok_or_else(|| Error::new(Kind::Invalid, "the cluster has no masters"));
         let lessor = config.takes_leases(&origin).then(masters).transpose()?.cloned();
-        let (changes, backend) = pending::open(config, &origin, saved.staging.as_ref().zip(state.as_ref()), tasks)?;
+        let attributes = AttributeCache::new(shares.attributes / 2, config.consistency.ttl());
+        origin.backend.limit_cache(shares.attributes / 2);
+        let before = saved.staging.as_ref().zip(state.as_ref());
+        let (changes, backend) = pending::open(config, &origin, &attributes, before, tasks)?;
         let mode = match config.read_write {
             true if changes.quirks().identifies_by_key => InodeMode::Objects,
             true => InodeMode::Follow { paths: origin.backend.capabilities().path_locators },
@@ -114,8 +118,19 @@ impl Vfs {
                 let leases = Leases::start(master.clone(), who, Default::default(), holder, tasks, succession);
                 LeaseContext::new(leases, &source, config, &origin, RenameChannel::new(master))
             });
-            let base =
-                Base { namespace, source, writes, volumes, leases, failover, downstream, reader, ahead_max, traces };
+            let base = Base {
+                namespace,
+                source,
+                writes,
+                volumes,
+                leases,
+                failover,
+                downstream,
+                reader,
+                ahead_max,
+                traces,
+                attributes,
+            };
             FsCore::new(base, config, shares, tasks.clone())
         });
         shared.writes.changes.begin(Box::new(Arc::downgrade(&shared)));
@@ -154,6 +169,8 @@ impl Vfs {
         let shares = shared.writes.changes.resize(memory_bytes, staging_bytes);
         self.reader().budget().resize(shares.read);
         shared.directories.cache.resize(shares.listings);
+        shared.meta.acls.cache.resize(shares.attributes / 2);
+        shared.source.limit_cache(shares.attributes / 2);
         shared.names_bytes.store(shares.names, Relaxed);
     }
 
@@ -191,6 +208,7 @@ struct Base {
     /// The limit for prefetched data that is unread, in bytes.
     ahead_max: u64,
     traces: Arc<Traces>,
+    attributes: Arc<AttributeCache>,
 }
 
 /// Builds a part from the fields that it owns, and from clones of the parts that it `uses`.
@@ -202,8 +220,19 @@ macro_rules! part {
 
 impl FsCore {
     fn new(base: Base, config: &Config, shares: MemoryShares, tasks: TaskGroup) -> FsCore {
-        let Base { namespace, source, writes, volumes, mut leases, failover, downstream, reader, ahead_max, traces } =
-            base;
+        let Base {
+            namespace,
+            source,
+            writes,
+            volumes,
+            mut leases,
+            failover,
+            downstream,
+            reader,
+            ahead_max,
+            traces,
+            attributes,
+        } = base;
         let (ttl, runtime) = (config.consistency.ttl(), tokio::runtime::Handle::current());
         let (namespace, writes) = (Arc::new(namespace), Arc::new(writes));
         let files = Arc::new(OpenFiles::new(failover.as_ref().map(|f| f.journal.clone())));
@@ -219,7 +248,8 @@ impl FsCore {
         let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);
         let locks = part!(Locks {} uses source, files, writes, leasing, kernel);
         let is_close_to_open = matches!(config.consistency, Consistency::CloseToOpen(_));
-        let acls = AclCache::new(config.uses_acls && config.keeps_permissions() && source.has_acls());
+        let acls =
+            AclCache { is_on: config.uses_acls && config.keeps_permissions() && source.has_acls(), cache: attributes };
         let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links: Links::new() }
             uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
         let silly = part!(SillyDirs { state: Default::default() }

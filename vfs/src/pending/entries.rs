@@ -10,6 +10,7 @@ use super::staging::StagingSpace;
 use super::store::{Store, check_deleted};
 use super::xattrs::XattrChange;
 use super::{absent_is_none, directory, not_supported, split};
+use crate::attribute_cache::AttributeCache;
 use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, NativeRename, is_forbidden, marker_of};
 use efc_backend::pages;
@@ -31,10 +32,14 @@ pub(super) struct Entries {
 }
 
 impl Entries {
-    /// Creates an empty record, in which names and metadata stay for `ttl`.
-    pub(super) fn new(store: Arc<Store>, ttl: Duration, space: Arc<StagingSpace>) -> Entries {
-        let removals = Removals::new(space);
-        Entries { store, names: ChangedNames::new(ttl), removals, metadata_cache: MetadataCache::new(ttl) }
+    /// Creates an empty record, in which names stay for `ttl`.
+    pub(super) fn new(
+        store: Arc<Store>,
+        (cache, ttl): (Arc<AttributeCache>, Duration),
+        space: Arc<StagingSpace>,
+    ) -> Entries {
+        let (removals, metadata_cache) = (Removals::new(space), MetadataCache(cache));
+        Entries { store, names: ChangedNames::new(ttl), removals, metadata_cache }
     }
 
     /// Like [`ChangedNames::find`], but a pending removal overrides every listing.

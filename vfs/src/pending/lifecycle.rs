@@ -7,6 +7,7 @@ use super::nas::NasLog;
 use super::offers::Offers;
 use super::staging::{StagedLocation, StagingSpace};
 use super::{Ahead, ChangeLog, Lifecycle, ObjectTree, Replication};
+use crate::attribute_cache::AttributeCache;
 use crate::journal::Journal;
 use crate::{Config, Keeper, MemoryShares, Origin, SourceItem};
 use async_trait::async_trait;
@@ -51,6 +52,7 @@ const REPORT_CONCURRENCY: usize = 16;
 pub(crate) fn open(
     config: &Config,
     origin: &Origin,
+    attributes: &Arc<AttributeCache>,
     before: Option<(&File, &Checkpoint)>,
     tasks: &TaskGroup,
 ) -> Result<(Arc<dyn ChangeLog>, DynBackend)> {
@@ -77,7 +79,8 @@ pub(crate) fn open(
     };
     let owner = before.map_or_else(rand::random, |(_, state)| state.owner);
     let (stores, root) = ((objects, origin.backend.clone()), origin.root.locator.clone());
-    let tree = ObjectTree::new(stores, root, space, config.consistency.ttl(), tasks, config.writeback, owner);
+    let cache = (attributes.clone(), config.consistency.ttl());
+    let tree = ObjectTree::new(stores, root, space, cache, tasks, config.writeback, owner);
     Ok((Arc::new(tree.clone()), Arc::new(tree)))
 }
 

@@ -4,22 +4,16 @@
 //! stored in an empty *marker* object, whose absence is cached too. Other clients can change
 //! metadata without changing the version, so entries expire after the mount's `ttl`.
 
-use crate::validity::{Floors, Stamp};
+use crate::attribute_cache::{AttributeCache, Fact};
+use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_backend::objects::Metadata;
 use efc_backend::tree::{Change, SetTime};
 use efc_common::node::{FileKind, Node, Time};
-use moka::sync::Cache;
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
 use tokio::time::Instant;
 
-/// The memory limit of the cache.
-const CACHE_BYTES_MAX: u64 = 32 << 20;
-/// The number of invalidations that are remembered individually.
-const FLOORS_MAX: usize = 256;
 /// The metadata key of a file's id. Changes in place and renames keep the id, so an object with
 /// another id is another file.
 const FILE_ID: &str = "efc-file";
@@ -36,29 +30,20 @@ pub(super) struct CachedMetadata {
     version: Bytes,
 }
 
-/// A bounded cache keyed by locator.
-pub(super) struct MetadataCache {
-    cache: Cache<Bytes, Arc<CachedMetadata>>,
-    /// An invalidation also removes the entries, so only new ones are checked against these.
-    invalidated: Mutex<Floors>,
-    ttl: Duration,
+impl Fact for CachedMetadata {
+    fn heap_bytes(&self) -> usize {
+        let texts = self.metadata.other.iter().chain(&self.metadata.headers);
+        self.version.len() + texts.map(|(name, value)| name.len() + value.len() + 64).sum::<usize>()
+    }
 }
 
-impl MetadataCache {
-    pub(super) fn new(ttl: Duration) -> MetadataCache {
-        let weigh = |locator: &Bytes, known: &Arc<CachedMetadata>| {
-            let m = &known.metadata;
-            let texts: usize = m.other.iter().chain(&m.headers).map(|(k, v)| k.len() + v.len() + 64).sum();
-            u32::try_from(locator.len() + known.version.len() + texts + 400).unwrap_or(u32::MAX)
-        };
-        let ttl = ttl.max(Duration::from_secs(1));
-        let builder = Cache::builder().weigher(weigh).max_capacity(CACHE_BYTES_MAX).time_to_live(ttl);
-        let invalidated = Mutex::new(Floors::new(ttl, FLOORS_MAX));
-        MetadataCache { cache: builder.support_invalidation_closures().build(), invalidated, ttl }
-    }
+/// The objects' part of the [`AttributeCache`].
+pub(super) struct MetadataCache(pub(super) Arc<AttributeCache>);
 
+impl MetadataCache {
     pub(super) fn get(&self, locator: &Bytes, version: &Bytes) -> Option<Arc<CachedMetadata>> {
-        self.cache.get(locator).filter(|known| known.version == version && known.stamp.is_fresh())
+        let (known, stamp) = self.0.get::<CachedMetadata>(locator)?;
+        (known.version == version && stamp.is_fresh()).then_some(known)
     }
 
     /// Returns the entry for a directory.
@@ -74,32 +59,17 @@ impl MetadataCache {
     /// Caches the reply to a request that was sent at `asked`, unless the entry has been replaced
     /// or invalidated since.
     pub(super) fn insert_fetched(&self, node: &Node, metadata: &Metadata, exists: bool, asked: Instant) {
-        let (key, version) = (node.locator.clone(), node.version.clone());
-        let (invalidated, stamp) = (self.invalidated.lock(), Stamp::at(asked, self.ttl));
-        let is_newest = || self.cache.get(&key).is_none_or(|known| !known.stamp.outranks(stamp));
-        if invalidated.of(&node.locator).admits(asked) && is_newest() {
-            self.cache.insert(key, Arc::new(CachedMetadata { metadata: metadata.clone(), exists, stamp, version }));
-        }
+        let (stamp, metadata, version) = (Stamp::at(asked, self.0.ttl), metadata.clone(), node.version.clone());
+        self.0.insert(&node.locator, CachedMetadata { metadata, exists, stamp, version }, stamp);
     }
 
-    /// Invalidates one locator.
     pub(super) fn invalidate(&self, locator: &Bytes) {
-        let mut invalidated = self.invalidated.lock();
-        invalidated.raise(locator, false);
-        self.cache.invalidate(locator);
+        self.0.invalidate::<CachedMetadata>(locator);
     }
 
     /// Invalidates all locators that start with `prefix`.
     pub(super) fn invalidate_below(&self, prefix: &Bytes) {
-        let (mut invalidated, prefix) = (self.invalidated.lock(), prefix.clone());
-        invalidated.raise(&prefix, true);
-        let of = move |key: &Bytes, _: &Arc<CachedMetadata>| key.starts_with(&prefix);
-        if let Err(e) = self.cache.invalidate_entries_if(of) {
-            // This should not happen, because the cache is built with invalidation closures
-            // enabled.
-            tracing::error!(error = %e, "selective invalidation failed; clearing the metadata cache");
-            self.cache.invalidate_all();
-        }
+        self.0.invalidate_below(prefix);
     }
 }
 
@@ -180,27 +150,4 @@ pub(super) fn change(m: &mut Metadata, kind: u32, change: &Change) -> bool {
         m.ctime = Some(now());
     }
     changed
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::inodes::tests::file;
-
-    #[test]
-    fn a_reply_in_flight_undoes_neither_an_invalidation_nor_a_change() {
-        let cache = MetadataCache::new(Duration::from_secs(60));
-        let mode = |mode| Metadata { mode: Some(mode), ..Metadata::default() };
-        let (refreshed, changed, other) = (file("d/f", "1"), file("e/changed", "1"), file("e/other", "1"));
-        let asked = Instant::now();
-        let arrive = |node: &Node| {
-            cache.insert_fetched(node, &mode(0o644), true, asked);
-            cache.get(&node.locator, &node.version).and_then(|known| known.metadata.mode)
-        };
-        cache.invalidate_below(&"d/".into());
-        cache.insert_fetched(&changed, &mode(0o600), true, asked + Duration::from_millis(1));
-        assert_eq!([&refreshed, &changed, &other].map(arrive), [None, Some(0o600), Some(0o644)]);
-        (0..FLOORS_MAX).for_each(|n| cache.invalidate_below(&format!("x{n}/").into()));
-        assert_eq!(arrive(&refreshed), None, "an invalidation counts after it has left the list");
-    }
 }

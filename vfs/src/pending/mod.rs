@@ -80,6 +80,7 @@ pub(crate) use meta::implied_id;
 pub(crate) use order::Ahead;
 pub(crate) use replicas::Replication;
 
+use crate::attribute_cache::AttributeCache;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::objects::DynObjects;
@@ -154,21 +155,21 @@ struct ObjectTree {
 impl ObjectTree {
     /// Creates a tree for the directory `root`, which writes and reads through `interfaces`.
     ///
-    /// Names and metadata are cached for `ttl`. Background commits run in `tasks`, and
+    /// `cache` holds metadata, and has the TTL of names. Background commits run in `tasks`, and
     /// `writes_back` enables them for every closed file. `owner` identifies the mount across
     /// takeovers.
     fn new(
         interfaces: (DynObjects, DynBackend),
         root: Bytes,
         space: Arc<StagingSpace>,
-        ttl: Duration,
+        cache: (Arc<AttributeCache>, Duration),
         tasks: &TaskGroup,
         writes_back: bool,
         owner: u64,
     ) -> ObjectTree {
         let store = Arc::new(Store::new(interfaces, root, owner));
         let (entries, uploads) =
-            (Arc::new(Entries::new(store.clone(), ttl, space.clone())), Arc::new(Uploads::new(store.clone())));
+            (Arc::new(Entries::new(store.clone(), cache, space.clone())), Arc::new(Uploads::new(store.clone())));
         let core = Core {
             renames: Renames { store: store.clone(), entries: entries.clone(), abandoned: Notify::new() },
             prepared: Arc::new(PreparedCopies::new(store.clone(), uploads.clone(), tasks.clone())),

@@ -154,7 +154,7 @@ async fn tree(server: &OssServer, s3: bool, region: &str, space: Arc<StagingSpac
         (origin.objects.expect("objects"), origin.backend),
         root,
         space,
-        TTL,
+        (AttributeCache::new(1 << 20, TTL), TTL),
         &TaskGroup::new(),
         false,
         rand::random(),

@@ -80,6 +80,11 @@ impl DataSource {
         &self.catalog
     }
 
+    /// See [`efc_backend::Backend::limit_cache`].
+    pub(crate) fn limit_cache(&self, bytes: u64) {
+        self.backend.limit_cache(bytes);
+    }
+
     /// Returns the client for the workers.
     pub fn peers(&self) -> &Peers {
         &self.peers

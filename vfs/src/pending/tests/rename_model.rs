@@ -361,9 +361,9 @@ impl RenameRun {
         let rng = StdRng::from_rng(&mut self.rng);
         let state = Mutex::new(ConnectionState { rng, requests: 0, is_dead: false, frozen_until: Instant::now() });
         let link = Arc::new(ModelConnection { bucket: self.bucket.clone(), mishap: (at, mishap, delay), state });
-        let (space, tasks) = (self.space.clone(), TaskGroup::new());
+        let (space, tasks, cache) = (self.space.clone(), TaskGroup::new(), (AttributeCache::new(1 << 20, TTL), TTL));
         (
-            ObjectTree::new((link.clone(), link.clone()), Bytes::new(), space, TTL, &tasks, false, self.rng.random()),
+            ObjectTree::new((link.clone(), link.clone()), Bytes::new(), space, cache, &tasks, false, self.rng.random()),
             link,
         )
     }
