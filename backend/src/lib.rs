@@ -29,6 +29,7 @@ pub mod outgoing;
 pub mod progress;
 mod retry;
 pub mod tree;
+pub mod upload;
 
 pub use connect::connect;
 

@@ -11,11 +11,11 @@ use super::client::{Dialect, StoreRequest};
 use super::multipart::{copy_extra_timeout, map_copy_error};
 use super::version::{Version, key_of};
 use super::{document, metadata};
-use crate::objects::{Condition, Metadata, Objects, UploadId, UploadedPart};
+use crate::objects::{Condition, Metadata, Objects};
+use crate::upload::{Parts, Upload};
 use bytes::Bytes;
 use efc_common::node::Node;
 use efc_common::{Kind, Result};
-use futures::{StreamExt, TryStreamExt, stream};
 use http::Method;
 use http::header::{HeaderName, HeaderValue};
 use reqsign_core::time::Timestamp;
@@ -26,8 +26,6 @@ use std::sync::atomic::Ordering::Relaxed;
 pub(crate) const SINGLE_BYTES_MAX: u64 = 1 << 30;
 /// The default size of a copied part.
 pub(crate) const PART_BYTES: u64 = 512 << 20;
-/// The maximum number of parts in an upload.
-const PARTS_MAX: u64 = 10_000;
 /// The number of parts that are copied concurrently.
 const CONCURRENT_PARTS: usize = 4;
 /// The errors with which stores refuse a conditional copy.
@@ -102,8 +100,7 @@ fn http_date(secs: i64) -> Option<HeaderValue> {
     HeaderValue::from_str(&httpdate::fmt_http_date(time)).ok()
 }
 
-/// Copies an object in parts of `part_bytes`. Parts are enlarged if necessary to stay within
-/// [`PARTS_MAX`].
+/// Copies an object in parts of `part_bytes`. See [`Parts::new`].
 ///
 /// # Errors
 /// Fails in the same cases as [`Objects::copy`], and then aborts the upload.
@@ -127,33 +124,8 @@ pub async fn by_parts(
             &found
         }
     };
-    let upload = objects.begin(target, m).await?;
-    let made = copy_parts(objects, source, target, &upload, size, part_bytes.max(size.div_ceil(PARTS_MAX))).await;
-    let done = match made {
-        Ok(parts) => objects.complete(target, &upload, &parts, condition).await,
-        Err(e) => Err(e),
-    };
-    if let Err(e) = &done {
-        // If this fails, the cleanup of abandoned uploads aborts the upload later.
-        if let Err(left) = objects.abort(target, &upload).await {
-            tracing::debug!(error = %left, after = %e, "failed to abort a multipart upload");
-        }
-    }
-    done
-}
-
-async fn copy_parts(
-    objects: &dyn Objects,
-    source: (&Bytes, &Bytes),
-    target: &Bytes,
-    upload: &UploadId,
-    size: u64,
-    part_bytes: u64,
-) -> Result<Vec<UploadedPart>> {
-    let numbered = (1u32..).zip((0..size).step_by(usize::try_from(part_bytes).unwrap_or(usize::MAX)));
-    let copies = numbered.map(|(number, start)| {
-        let range = start..size.min(start.saturating_add(part_bytes));
-        objects.part_copy(target, upload, number, source, range)
-    });
-    stream::iter(copies).buffered(CONCURRENT_PARTS).try_collect().await
+    let parts = Parts::new(size, part_bytes);
+    let upload = Upload { objects, locator: target, metadata: m, condition, parts, concurrency: CONCURRENT_PARTS };
+    let copy = |id, number, range| async move { objects.part_copy(target, &id, number, source, range).await };
+    Ok(upload.run(copy).await?.0)
 }

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
 use efc_backend::objects::{Condition, DynObjects, Metadata};
+use efc_backend::upload::{PART_BYTES_MIN, Parts, Upload};
 use efc_client::master::MasterClient;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
 use efc_common::checksum::crc32c;
@@ -41,7 +42,6 @@ const CONFIRM_EVERY: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const CONCURRENT_FILES: usize = 32;
 const CONCURRENT_PARTS: usize = 4;
-const PART_BLOCKS_MIN: usize = 2;
 
 /// Looks after the sets of one worker.
 struct Executor {
@@ -153,7 +153,8 @@ impl Executor {
         let objects =
             origin.objects.ok_or_else(|| Error::new(Kind::Invalid, "the source of a replica is not a bucket"))?;
         let (replicas, backend, lost) = (self.replicas.clone(), origin.backend, Mutex::default());
-        let upload = &Upload { replicas, set: id, dir, objects, backend, lost };
+        let upload = &SetUpload { replicas, set: id, dir, objects, backend, lost };
+        upload.abort_former(&files).await;
         let may_overtake = |a: &Replica, b: &Replica| !Class::of_file(b.size).waits_for(Class::of_file(a.size));
         for run in Vec::from_iter(files.chunk_by(may_overtake)) {
             let each = Vec::from_iter(run.iter().map(|file| upload.file(Arc::new(file.clone()))));
@@ -165,7 +166,7 @@ impl Executor {
 }
 
 /// The upload of one set.
-struct Upload {
+struct SetUpload {
     replicas: Arc<Replicas>,
     set: u64,
     dir: PathBuf,
@@ -175,7 +176,24 @@ struct Upload {
     lost: Mutex<Vec<Bytes>>,
 }
 
-impl Upload {
+impl SetUpload {
+    /// Aborts the uploads of `files` that a dead worker has left. Nothing else records them.
+    async fn abort_former(&self, files: &[Replica]) {
+        let in_parts = files.iter().filter(|file| file.size > PART_BYTES_MIN);
+        let keys: HashSet<&Bytes> = in_parts.flat_map(|file| [&file.locator, &file.conflict_locator]).collect();
+        let abort = async {
+            for left in if keys.is_empty() { Vec::new() } else { self.objects.open_uploads().await? } {
+                if keys.contains(&left.locator) {
+                    self.objects.abort(&left.locator, &left.id).await?;
+                }
+            }
+            Ok::<_, Error>(())
+        };
+        if let Err(e) = abort.await {
+            tracing::info!(error = %e, "cannot abort the uploads that another worker may have left");
+        }
+    }
+
     async fn file(&self, file: Arc<Replica>) -> Result<()> {
         let condition = file.version.clone().map_or(Condition::Absent, Condition::Version);
         let dir = &file.locator[..file.locator.iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1)];
@@ -223,7 +241,8 @@ impl Upload {
         Ok(true)
     }
 
-    async fn read(&self, file: &Arc<Replica>, blocks: Range<usize>) -> Result<Vec<Bytes>> {
+    async fn read(&self, file: &Arc<Replica>, range: Range<u64>) -> Result<Vec<Bytes>> {
+        let blocks = (range.start / u64::from(BLOCK_BYTES)) as usize..range.end.div_ceil(BLOCK_BYTES.into()) as usize;
         let (replicas, dir, file) = (self.replicas.clone(), self.dir.clone(), file.clone());
         let unreadable = |e| Error::new(Kind::Corrupt, "cannot read a replica").with_retry(Retry::Never).caused_by(e);
         let read = move || blocks.map(|block| replicas.read_block(&dir, &file, block)).collect::<Result<_>>();
@@ -238,27 +257,13 @@ impl Upload {
         }
         let malformed = |e| Error::new(Kind::Invalid, "a replica has malformed metadata").caused_by(e);
         let metadata: Metadata = serde_json::from_str(&file.metadata_json).map_err(malformed)?;
-        let blocks = file.size.div_ceil(BLOCK_BYTES.into()) as usize;
-        if blocks <= PART_BLOCKS_MIN {
-            return self.objects.put(locator, self.read(file, 0..blocks).await?, &metadata, condition).await.map(drop);
+        let (objects, metadata) = (&*self.objects, &metadata);
+        if file.size <= PART_BYTES_MIN {
+            return objects.put(locator, self.read(file, 0..file.size).await?, metadata, condition).await.map(drop);
         }
-        let each = blocks.div_ceil(self.objects.limits().await?.parts_max as usize).max(PART_BLOCKS_MIN);
-        let id = &self.objects.begin(locator, &metadata).await?;
-        let part = |at: usize| async move {
-            let body = self.read(file, at * each..blocks.min((at + 1) * each)).await?;
-            self.objects.part(locator, id, at as u32 + 1, body).await
-        };
-        let sent = async {
-            let parts: Vec<_> =
-                stream::iter(0..blocks.div_ceil(each)).map(part).buffered(CONCURRENT_PARTS).try_collect().await?;
-            self.objects.complete(locator, id, &parts, condition).await.map(drop)
-        };
-        let outcome = sent.await;
-        if outcome.is_err()
-            && let Err(e) = self.objects.abort(locator, id).await
-        {
-            tracing::debug!(error = %e, "cannot abort an upload");
-        }
-        outcome
+        let send =
+            |id, number, range| async move { objects.part(locator, &id, number, self.read(file, range).await?).await };
+        let (parts, concurrency) = (Parts::new(file.size, PART_BYTES_MIN), CONCURRENT_PARTS);
+        Upload { objects, locator, metadata, condition, parts, concurrency }.run(send).await.map(drop)
     }
 }

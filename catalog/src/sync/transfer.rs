@@ -9,6 +9,7 @@ use efc_backend::connect::Connected;
 use efc_backend::object::etag_of;
 use efc_backend::objects::{Body, Condition, DynObjects, Metadata};
 use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
+use efc_backend::upload::{PART_BYTES_MIN, Parts, Upload};
 use efc_common::id::hex;
 use efc_common::limit::ByteBudget;
 use efc_common::node::{FileKind, Node};
@@ -18,12 +19,12 @@ use efc_proto::convert::{node_from_wire, node_to_wire, valid_name};
 use efc_proto::data;
 use futures::{StreamExt, TryStreamExt, stream};
 use md5::{Digest, Md5};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::LazyLock;
 
-pub(super) const CHUNK_BYTES: u64 = 8 << 20;
-/// S3's limit for the parts of an upload. A larger file gets larger chunks.
-const CHUNKS_MAX: u64 = 10_000;
+pub(super) const CHUNK_BYTES: u64 = PART_BYTES_MIN;
 const CONCURRENT_CHUNKS: usize = 8;
 /// The memory for the chunks of all transfers in this process.
 static MEMORY: LazyLock<ByteBudget> = LazyLock::new(|| ByteBudget::new(128 << 20));
@@ -42,44 +43,40 @@ pub struct Transfer {
     pub(super) kept_acls: Vec<(Bytes, Bytes)>,
 }
 
-/// Divides a file. An empty one has one empty chunk.
-fn chunks(size: u64) -> impl Iterator<Item = Range<u64>> {
-    let bytes = size.div_ceil(CHUNKS_MAX).max(CHUNK_BYTES);
-    (0..size.div_ceil(bytes).max(1)).map(move |n| n * bytes..size.min((n + 1) * bytes))
-}
-
-/// Reads the chunks of `file`, and gives each to `take` with its number and its offset. Returns
-/// their MD5s and the results.
-async fn each_chunk<T, F>(
+/// Reads one chunk of `file` and gives it to `take`. Returns its MD5 and the result.
+async fn with_chunk<T, F: Future<Output = Result<T>>>(
     from: &Connected,
     file: &Node,
-    take: impl Fn(u32, u64, Body) -> F,
-) -> Result<(Vec<String>, Vec<T>)>
+    range: Range<u64>,
+    take: impl FnOnce(Body) -> F,
+) -> Result<(String, T)> {
+    let _memory = MEMORY.reserve((range.end - range.start).min(MEMORY.total())).await;
+    let body: Body = match range.is_empty() {
+        true => Vec::new(),
+        false => from.backend.read(&file.locator, &file.version, range).await?.try_collect().await?,
+    };
+    let pieces = body.clone();
+    let sum = tokio::task::spawn_blocking(move || hex(&pieces.iter().fold(Md5::new(), Md5::chain_update).finalize()));
+    let taken = take(body).await?;
+    Ok((sum.await.map_err(|e| Error::new(Kind::Cancelled, "the process is stopping").caused_by(e))?, taken))
+}
+
+/// Reads the chunks of `file`, and gives each to `take` with its offset. Returns their MD5s and the
+/// results. An empty file has one empty chunk.
+async fn each_chunk<T, F>(from: &Connected, file: &Node, take: impl Fn(u64, Body) -> F) -> Result<(Vec<String>, Vec<T>)>
 where
     F: Future<Output = Result<T>>,
 {
-    let take = &take;
-    let chunk = |(number, range): (u32, Range<u64>)| async move {
-        let _memory = MEMORY.reserve((range.end - range.start).min(MEMORY.total())).await;
-        let body: Body = match range.is_empty() {
-            true => Vec::new(),
-            false => from.backend.read(&file.locator, &file.version, range.clone()).await?.try_collect().await?,
-        };
-        let pieces = body.clone();
-        let sum =
-            tokio::task::spawn_blocking(move || hex(&pieces.iter().fold(Md5::new(), Md5::chain_update).finalize()));
-        let taken = take(number, range.start, body).await?;
-        Ok::<_, Error>((
-            sum.await.map_err(|e| Error::new(Kind::Cancelled, "the process is stopping").caused_by(e))?,
-            taken,
-        ))
-    };
-    stream::iter((1..).zip(chunks(file.attr.size))).map(chunk).buffered(CONCURRENT_CHUNKS).try_collect().await
+    let (take, size) = (&take, file.attr.size);
+    let ranges = Parts::new(size, CHUNK_BYTES).iter().map(|(_, range)| range).chain((size == 0).then_some(0..0));
+    let chunk =
+        |range: Range<u64>| async move { with_chunk(from, file, range.clone(), |body| take(range.start, body)).await };
+    stream::iter(Vec::from_iter(ranges)).map(chunk).buffered(CONCURRENT_CHUNKS).try_collect().await
 }
 
 /// Returns the MD5 of each chunk of a file.
 pub(super) async fn sums_of(from: &Connected, file: &Node) -> Result<Vec<String>> {
-    Ok(each_chunk(from, file, |_, _, _| async { Ok(()) }).await?.0)
+    Ok(each_chunk(from, file, |_, _| async { Ok(()) }).await?.0)
 }
 
 fn length(body: &Body) -> u64 {
@@ -178,7 +175,7 @@ impl Transfer {
         let copy = tree.create(&self.dir, &self.temporary, &new).await?;
         if new.kind == NewKind::File && self.file.attr.size > 0 {
             let open = &tree.open(&copy.locator, true).await?;
-            let write = |_, offset, body: Body| async move {
+            let write = |offset, body: Body| async move {
                 open.write_durably(&[(offset, body.concat().into())]).await.map(|_| progress(length(&body)))
             };
             let sums = each_chunk(from, &self.file, write).await?.0;
@@ -209,7 +206,7 @@ impl Transfer {
                 return objects.put(key, vec![target], metadata, &Condition::Any).await.map(drop);
             }
             FileKind::File if self.file.attr.size <= CHUNK_BYTES => {
-                let put = |_, _, body: Body| async move { objects.put(key, body, metadata, &Condition::Any).await };
+                let put = |_, body: Body| async move { objects.put(key, body, metadata, &Condition::Any).await };
                 let (sums, mut copies) = each_chunk(from, &self.file, put).await?;
                 let copy = copies.remove(0);
                 progress(copy.attr.size);
@@ -245,21 +242,17 @@ impl Transfer {
         (objects, key, metadata): (&DynObjects, &Bytes, &Metadata),
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(Node, Vec<String>, Vec<Vec<u8>>)> {
-        let id = &objects.begin(key, metadata).await?;
-        let part = |number, _, body: Body| async move {
-            let bytes = length(&body);
-            objects.part(key, id, number, body).await.inspect(|_| progress(bytes))
+        let (parts, sums) = (Parts::new(self.file.attr.size, CHUNK_BYTES), &Mutex::new(BTreeMap::new()));
+        let send = |id, number, range: Range<u64>| async move {
+            let bytes = range.end - range.start;
+            let (sum, part) = with_chunk(from, &self.file, range, |body| objects.part(key, &id, number, body)).await?;
+            sums.lock().insert(number, sum);
+            progress(bytes);
+            Ok(part)
         };
-        let upload = async {
-            let (sums, parts) = each_chunk(from, &self.file, part).await?;
-            let copy = objects.complete(key, id, &parts, &Condition::Any).await?;
-            Ok((copy, sums, parts.into_iter().map(|part| part.etag).collect()))
-        };
-        let uploaded = upload.await;
-        if uploaded.is_err() {
-            // The end of the run tries again.
-            _ = objects.abort(key, id).await;
-        }
-        uploaded
+        let (objects, condition, concurrency) = (&**objects, &Condition::Any, CONCURRENT_CHUNKS);
+        let (copy, sent) = Upload { objects, locator: key, metadata, condition, parts, concurrency }.run(send).await?;
+        let sums = std::mem::take(&mut *sums.lock()).into_values().collect();
+        Ok((copy, sums, sent.into_iter().map(|part| part.etag).collect()))
     }
 }

@@ -177,6 +177,26 @@ fn a_worker_recognizes_what_the_mount_has_stored_at_a_later_attempt() -> Result<
 }
 
 #[test]
+fn a_worker_that_dies_during_an_upload_leaves_no_parts() -> Result<()> {
+    let mut f = ReplicaFixture::start(&["256MiB", "256MiB"])?;
+    let mut mount = f.mount("writer", "job", REPLICATED)?;
+    f.block("job");
+    let path = mount.path.join("out-shard");
+    within(TIMEOUT, move || fs::write(path, content("job", "out-shard", 20 << 20)))?;
+    mount.kill();
+    f.server.clear_faults();
+    f.server.fault(Fault::on("complete", Action::Status { status: 503, code: String::new() }));
+    wait_for("the parts", TIMEOUT, || Ok(f.server.open_parts("data") >= 3))?;
+    f.cluster.workers.iter_mut().for_each(efc_e2e::Worker::kill);
+    f.server.clear_faults();
+    ensure!(f.server.open_uploads("data") > 0, "the worker must die in the middle of its upload");
+    f.cluster.workers.iter_mut().try_for_each(|worker| worker.start())?;
+    wait_for("the upload", TIMEOUT, || Ok(f.server.get("data", "job/out-shard").is_some()))?;
+    assert_eq!((f.server.open_uploads("data"), f.server.open_parts("data")), (0, 0));
+    Ok(())
+}
+
+#[test]
 fn a_writer_that_comes_back_leaves_what_the_workers_have_uploaded() -> Result<()> {
     let f = ReplicaFixture::start(&["64MiB", "64MiB"])?;
     let mount = f.mount("writer", "job", &format!("{REPLICATED},no_failover"))?;

@@ -15,6 +15,7 @@ use super::file::{FILE_BYTES_MAX, FileInner};
 use super::ledger::{Ledger, Upload};
 use super::store::Store;
 use efc_backend::objects::{Metadata, UploadedPart};
+use efc_backend::upload::{PART_BYTES_MIN, PARTS_MAX, Parts};
 use efc_common::{Error, Kind, Result};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,11 +25,8 @@ use tokio::task::JoinHandle;
 
 /// Files up to this size are uploaded with a single PUT.
 pub(super) const PUT_BYTES_MAX: u64 = 16 << 20;
-/// The maximum number of parts in an upload.
-pub(super) const PARTS_MAX: u64 = 10_000;
 /// Each part costs a request, so a file that would need more parts gets longer ones.
 const PARTS_WANTED: u64 = 1000;
-const PART_BYTES_MIN: u64 = 8 << 20;
 /// The largest base that is copied as one part.
 const COPIED_PART_BYTES_MAX: u64 = 1 << 30;
 /// The number of bytes in flight that one permit of [`Uploads`] allows.
@@ -68,8 +66,7 @@ impl PartLayout {
 
     /// Returns the number and range of each part of a file of `size` bytes.
     pub(super) fn parts(self, size: u64) -> impl Iterator<Item = (u32, Range<u64>)> {
-        let ranges = (1u32..).map(move |n| (n, self.range(n)));
-        ranges.take_while(move |(_, r)| r.start < size).map(move |(n, r)| (n, r.start..r.end.min(size)))
+        Parts::new(size, self.part_bytes).iter()
     }
 }
 
