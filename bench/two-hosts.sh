@@ -68,7 +68,7 @@ esac
 
 inside() { exec nsenter --net="/run/netns/$name" "$efc" "$@"; }
 inside master --node-id 1 --data-dir "$dir/m" --listen 10.231.0.2:7480 "$master" >"$dir/master.log" 2>&1 &
-inside worker --master 10.231.0.2:7480 --listen 10.231.0.2:7100 --memory 2GiB --allow-local-sources "$worker" >"$dir/worker.log" 2>&1 &
+inside worker --master 10.231.0.2:7480 --listen 10.231.0.2:7100 --cache-memory 2GiB --allow-local-sources "$worker" >"$dir/worker.log" 2>&1 &
 until grep -q '"data"' "$dir/worker.log"; do
   [ "$(jobs -rp | wc -l)" = 2 ] || { cat "$dir"/*.log >&2; exit 1; }
   sleep 0.1

@@ -198,7 +198,7 @@ def start_masters(masters, only=None):
     assert all(m.master.stdout.readline() for m in only), "a master did not start"
 
 
-def cluster(workers="--memory 256MiB", count=5, masters=1):
+def cluster(workers="--cache-memory 256MiB", count=5, masters=1):
     """Starts the masters on hosts of their own, and `count` hosts with a worker each. Returns the latter."""
     sh(f"{EFC} pki init authority && {EFC} pki issue admin admin --authority authority --to admin")
     cluster.masters = [Host(f"m{i}") for i in range(masters)]

@@ -46,7 +46,7 @@ def reread():
 
 @scenario
 def ring():
-    hosts, data = cluster("--memory 128MiB --disk disk:256MiB"), Store("data", small(1000))
+    hosts, data = cluster("--cache-memory 128MiB --cache-dir disk:256MiB"), Store("data", small(1000))
     extra = Host("n5")
     hosts[0].mount(data)
 
@@ -83,8 +83,8 @@ def rolling(tiers, how):
         data.fetched(lambda: each(lambda f: f(0), [restart, job])), 0, 0.1)
 
 
-SCENARIOS["upgrade"] = lambda: rolling("--memory 128MiB --disk disk:256MiB", signal.SIGUSR2)
-SCENARIOS["restart"] = lambda: rolling("--memory 128MiB", signal.SIGTERM)
+SCENARIOS["upgrade"] = lambda: rolling("--cache-memory 128MiB --cache-dir disk:256MiB", signal.SIGUSR2)
+SCENARIOS["restart"] = lambda: rolling("--cache-memory 128MiB", signal.SIGTERM)
 
 
 def gray(what, fault):
@@ -162,8 +162,8 @@ def neighbour(tiers):
     row("its p99 during the scan, ms", quantile(busy, 0.99) * 1e3, "")
 
 
-SCENARIOS["scan"] = lambda: neighbour("--memory 256MiB")
-SCENARIOS["scandisk"] = lambda: neighbour("--memory 64MiB --disk disk:256MiB")
+SCENARIOS["scan"] = lambda: neighbour("--cache-memory 256MiB")
+SCENARIOS["scandisk"] = lambda: neighbour("--cache-memory 64MiB --cache-dir disk:256MiB")
 
 
 @scenario
@@ -184,7 +184,7 @@ def fullpool():
 
 @scenario
 def overflow():
-    hosts, data = cluster("--memory 26MiB"), Store("data", small(2000))
+    hosts, data = cluster("--cache-memory 26MiB"), Store("data", small(2000))
     each(lambda h: h.mount(data), hosts)
     for number in (1, 2, 3, 4):
         share = data.fetched(lambda: epoch(hosts, data, number))
@@ -216,7 +216,7 @@ def writeback():
 
 @scenario
 def replicas():
-    (writer, reader, *_), out = cluster("--memory 64MiB --disk disk:512MiB", count=4), Store("out")
+    (writer, reader, *_), out = cluster("--cache-memory 64MiB --cache-dir disk:512MiB", count=4), Store("out")
     writer.mount(out, "rw,writeback,write_replicas=2")
     reader.mount(out, "rw")
     writer.run(f"nft add table ip slow; nft add chain ip slow out '{{type filter hook output priority 0;}}'; "
@@ -231,7 +231,7 @@ def replicas():
 
 @scenario
 def reserve():
-    hosts, kept, scan = cluster("--memory 64MiB", count=2), Store("kept", small(320, 256 * KiB)), Store("scan", small(96, 4 * MiB))
+    hosts, kept, scan = cluster("--cache-memory 64MiB", count=2), Store("kept", small(320, 256 * KiB)), Store("scan", small(96, 4 * MiB))
     admin("share set kept --reserve 88MiB")
     each(lambda h: h.mount(kept) and h.mount(scan), hosts)
     epoch(hosts, kept)

@@ -65,7 +65,7 @@ def security():
     ask(host, "team", out, "a/", "env", [(9, {1: 2, 2: 1, 3: b"a/f", 4: version[2][:version[1][0]], 5: 7})])
     allowed("a read-only tenant pins data", not re.search(r"memory.* 0 B$", admin("cache stat"), re.M))
     gone, rogue = Host("gone"), Host("rogue")
-    gone.start_worker("--memory 64MiB")
+    gone.start_worker("--cache-memory 64MiB")
     gone.stop_worker(signal.SIGTERM)
     admin("workers forget gone")
     allowed("a forgotten worker renews its certificate", gone.run(f"{EFC} token renew worker", check=False))

@@ -54,7 +54,7 @@ class World:
     def __init__(self, seed):
         start_hub()
         self.start_stores()
-        self.hosts = cluster("--memory 16MiB", count=3, masters=3)
+        self.hosts = cluster("--cache-memory 16MiB", count=3, masters=3)
         self.masters, self.gateways = cluster.masters, self.hosts[:2]
         self.nfs_version, other = ("3", "4.2") if seed % 2 else ("4.2", "3")
         for name, version in (("nfs", self.nfs_version), ("nfs-ro", other)):
@@ -85,7 +85,7 @@ class World:
         """Gives a host its two small disks, its mounts, and perhaps a gateway."""
         host.run("mkdir disk staging; mount -t tmpfs -o size=48m none disk; mount -t tmpfs -o size=128m none staging")
         host.stop_worker(9)
-        host.start_worker("--memory 16MiB --disk disk/cache:32MiB")
+        host.start_worker("--cache-memory 16MiB --cache-dir disk/cache:32MiB")
         for name in WRITABLE + READ_ONLY:
             host.mount(SimpleNamespace(name=name), f"{'rw' if name in WRITABLE else 'ro'},memory=64MiB")
         if host in self.gateways:

@@ -65,11 +65,11 @@ pub struct WorkerArgs {
     http: Option<String>,
     /// Size of the memory tier (0 disables it); add a tmpfs directory to keep its data across
     /// restarts
-    #[arg(long = "cache-memory", alias = "memory", value_name = "SIZE[:DIR]", default_value = "1GiB")]
+    #[arg(long = "cache-memory", value_name = "SIZE[:DIR]", default_value = "1GiB")]
     memory: String,
     /// Dedicated directory of a disk tier, with its quota if that is not --cache-size; may be
     /// repeated
-    #[arg(long = "cache-dir", alias = "disk", value_name = "DIR[:SIZE]")]
+    #[arg(long = "cache-dir", value_name = "DIR[:SIZE]")]
     disk: Vec<String>,
     /// Quota of each --cache-dir
     #[arg(long, value_name = "SIZE", default_value = "10GiB", requires = "disk")]

@@ -154,7 +154,7 @@ impl Datasets {
             // empty list must not pass for the old cluster's.
             Ok::<_, Error>((master.status().await?, datasets))
         };
-        // Older masters refuse the request, and heartbeats already report an outage.
+        // Heartbeats already report an outage.
         let Ok(Ok((status, datasets))) = timeout(LIST_TIMEOUT, list).await else { return false };
         // Without a leader, the list may be out of date.
         if status.leader_node == 0 {

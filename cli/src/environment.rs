@@ -25,19 +25,12 @@ fn meant_by(name: &str) -> Option<&'static str> {
     closest(name.strip_prefix("EFC_").filter(|_| !VARIABLES.contains(&name))?, known)
 }
 
-/// Warns of misspelt variables, and copies the old `EFC_LOG` to its new name.
-///
-/// # Safety
-/// The process must have only one thread.
-pub(crate) unsafe fn check() {
+/// Warns of misspelt variables.
+pub(crate) fn check() {
     for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
         if let Some(meant) = meant_by(&name).filter(|meant| env::var_os(format!("EFC_{meant}")).is_none()) {
             eprintln!("efc: warning: the variable {name} has no effect; did you mean EFC_{meant}?");
         }
-    }
-    if let (None, Some(filter)) = (env::var_os(LogArgs::VARIABLE), env::var_os("EFC_LOG")) {
-        // SAFETY: the caller guarantees that no other thread reads the environment.
-        unsafe { env::set_var(LogArgs::VARIABLE, filter) };
     }
 }
 
@@ -49,7 +42,7 @@ mod tests {
     fn only_near_misses_are_reported() {
         assert_eq!(["EFC_MASTERS", "EFC_LOGLEVEL"].map(meant_by), [Some("MASTER"), Some("LOG_LEVEL")]);
         // Kubernetes sets the second one for a Service called efc-master.
-        for name in ["EFC_MASTER", "EFC_MASTER_PORT", "EFC_LOG", "EFC_BIN", "EFC_SERVER", "MASTER"] {
+        for name in ["EFC_MASTER", "EFC_MASTER_PORT", "EFC_BIN", "EFC_SERVER", "MASTER"] {
             assert_eq!(meant_by(name), None, "{name}");
         }
     }

@@ -180,8 +180,7 @@ fn remove_option(args: &mut [OsString], name: &str) {
 
 fn main() -> ExitCode {
     keep_memory_out_of_core_dumps();
-    // SAFETY: no other thread has started yet.
-    unsafe { environment::check() };
+    environment::check();
     let args = expand_link_name(std::env::args_os().collect());
     let cli = match command().try_get_matches_from(args).and_then(|m| Cli::from_arg_matches(&m)) {
         Ok(cli) => cli,
@@ -285,7 +284,10 @@ mod tests {
     #[test]
     fn link_names_expand_to_commands() {
         let called = |args: &[&str]| expand_link_name(args.iter().map(Into::into).collect());
-        assert_eq!(called(&["/usr/bin/efc-worker", "--memory", "1GiB"])[1..], ["worker", "--memory", "1GiB"]);
+        assert_eq!(
+            called(&["/usr/bin/efc-worker", "--cache-memory", "1GiB"])[1..],
+            ["worker", "--cache-memory", "1GiB"]
+        );
         assert_eq!(called(&["efc-master", "--help"]), ["efc", "master", "--help"]);
         assert_eq!(called(&["efc-master", "--version"]), ["efc", "--version"]);
         assert_eq!(called(&["efc-fuse", "mount", "a", "b"])[1..], ["mount", "a", "b"]);

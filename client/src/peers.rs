@@ -402,8 +402,7 @@ impl Peers {
             let message = &message;
             async move {
                 remote.check_circuit()?;
-                // Older workers reply with the whole listing.
-                self.inner.request_one(&remote, message, LISTING_BYTES_MAX).await
+                self.inner.request_one(&remote, message, 0).await
             }
         });
         for failed in join_all(requests).await.into_iter().filter_map(Result::err) {
@@ -488,11 +487,6 @@ fn wire_read(file: &FileRef, range: &Range<u64>, flags: ReadFlags) -> data::Read
 /// Returns whether `via` asks another worker than an owner.
 fn is_copy(via: data::Via) -> bool {
     matches!(via, data::Via::Copy | data::Via::CopyIfRepeated)
-}
-
-/// Returns `read` with another route. An older worker must not fetch a copy from the origin.
-fn routed(read: data::Read, via: data::Via) -> data::Read {
-    data::Read { via: via.into(), cached_only: read.cached_only || is_copy(via), ..read }
 }
 
 /// Returns the maximum payload of the replies to a read of `range`. Workers widen the range to

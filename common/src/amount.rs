@@ -85,7 +85,7 @@ impl IoLimits {
     pub fn set(&mut self, name: &str, value: &str) -> Result<()> {
         let field = match name {
             "bandwidth" => &mut self.bandwidth,
-            "request_rate" | "requestRate" => &mut self.request_rate,
+            "requestRate" => &mut self.request_rate,
             "readahead" => &mut self.readahead,
             _ => {
                 let known = ["bandwidth", "requestRate", "readahead"];
@@ -94,7 +94,7 @@ impl IoLimits {
             }
         };
         let number = match name {
-            "request_rate" | "requestRate" => {
+            "requestRate" => {
                 value.parse().map_err(|e| Error::new(Kind::Invalid, "expected a number, such as 1000").caused_by(e))
             }
             _ => parse_bytes(value),
@@ -118,9 +118,9 @@ mod tests {
     fn io_limits_are_set_by_name() {
         let mut limits = IoLimits { readahead: 7, ..IoLimits::default() };
         limits.set("bandwidth", "2MiB").expect("set bandwidth");
-        limits.set("request_rate", "100").expect("set request_rate");
+        limits.set("requestRate", "100").expect("set requestRate");
         assert_eq!(limits, IoLimits { bandwidth: 2 << 20, request_rate: 100, readahead: 7 });
-        for (name, value) in [("iops", "1"), ("readahead", "far"), ("bandwidth", "5"), ("request_rate", "1k")] {
+        for (name, value) in [("iops", "1"), ("readahead", "far"), ("bandwidth", "5"), ("requestRate", "1k")] {
             let e = limits.set(name, value).expect_err("an invalid limit should be rejected");
             assert!(e.is(Kind::Invalid) && e.to_string().contains(name), "{e}");
         }

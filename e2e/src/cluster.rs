@@ -356,9 +356,9 @@ impl Cluster {
         if !spec.remote {
             args.push(format!("--unix={}", unix.display()));
         }
-        args.extend(["--memory".into(), spec.memory.clone()]);
+        args.extend(["--cache-memory".into(), spec.memory.clone()]);
         if !spec.disk.is_empty() {
-            args.extend(["--disk".into(), format!("{}:{}", home.join("disk").display(), spec.disk)]);
+            args.extend(["--cache-dir".into(), format!("{}:{}", home.join("disk").display(), spec.disk)]);
         }
         args.extend(self.certificate("worker"));
         args.extend(spec.args.iter().cloned());

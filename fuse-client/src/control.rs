@@ -30,8 +30,7 @@ pub(crate) const SYNC_EXTENSION: &str = "sync";
 const LINE_BYTES_MAX: u64 = 4 << 20;
 /// How long a client waits for each reply line.
 ///
-/// A mount that waits for uploads sends a line every minute. Older versions are silent for up to
-/// 150 s.
+/// A mount that waits for uploads sends a line every minute.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a client may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -275,10 +275,7 @@ impl MountStartup<'_> {
         let (session, mount) = match (inherited, new_mount) {
             (Some(inherited), _) => {
                 let record = InitRecord::from_bytes(inherited.init.as_bytes())?;
-                let mount = match record.device {
-                    Some(device) => Mount::with_device(&spec.mountpoint, device)?,
-                    None => Mount::existing(&spec.mountpoint)?,
-                };
+                let mount = Mount::with_device(&spec.mountpoint, record.device.unwrap_or(UNKNOWN_DEVICE))?;
                 let from = Predecessor { connection: inherited.connection, record, request_log: inherited.request_log };
                 let session = adopt(sources.file_system(), from, &config, keep_log)?;
                 let nodes: u64 = sources.all().iter().map(|(_, source)| source.vfs.inode_count()).sum();

@@ -45,7 +45,7 @@ pub struct WorkerStats {
     pub origin_requests: u64,
     /// Bytes fetched from origins, including those that nobody has read yet.
     pub origin_bytes: u64,
-    /// The worker's prefetches. Older versions do not report them.
+    /// The worker's prefetches, if it could be queried.
     pub prefetch: Option<PrefetchStats>,
     /// The error, if the worker could not be queried.
     pub error: Option<String>,

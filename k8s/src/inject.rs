@@ -41,7 +41,7 @@ pub struct InjectArgs {
     #[arg(long, value_name = "ADDR:PORT", default_value = "0.0.0.0:8443")]
     listen: SocketAddr,
     /// Directory with the certificate, tls.crt and tls.key
-    #[arg(long = "tls", alias = "certificate", value_name = "DIR")]
+    #[arg(long = "tls", value_name = "DIR")]
     certificate: PathBuf,
     /// File with the container to add, as JSON
     #[arg(long, value_name = "FILE")]

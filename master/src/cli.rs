@@ -79,12 +79,6 @@ pub struct MasterArgs {
     /// Time without a leader before an election starts (plus up to a third)
     #[arg(long, value_name = "TIME", default_value = "1500ms", value_parser = parse_raft_time)]
     election: Duration,
-    /// The old spelling of --heartbeat
-    #[arg(long, hide = true, value_parser = parse_raft_millis, conflicts_with = "heartbeat")]
-    heartbeat_ms: Option<Duration>,
-    /// The old spelling of --election
-    #[arg(long, hide = true, value_parser = parse_raft_millis, conflicts_with = "election")]
-    election_ms: Option<Duration>,
     /// Log entries between snapshots (older entries are discarded)
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     snapshot_logs: u64,
@@ -122,10 +116,6 @@ fn parse_raft_time(text: &str) -> std::result::Result<Duration, String> {
     (10..=600_000).contains(&time.as_millis()).then_some(time).ok_or_else(|| "must be from 10ms to 10m".into())
 }
 
-fn parse_raft_millis(text: &str) -> std::result::Result<Duration, String> {
-    parse_raft_time(&format!("{text}ms"))
-}
-
 impl MasterArgs {
     fn config(&self) -> Result<Config> {
         let mut peers = BTreeMap::new();
@@ -144,8 +134,8 @@ impl MasterArgs {
             peers,
             prices: self.prices,
             join: self.join.clone(),
-            heartbeat: self.heartbeat_ms.unwrap_or(self.heartbeat),
-            election: self.election_ms.unwrap_or(self.election),
+            heartbeat: self.heartbeat,
+            election: self.election,
             snapshot_logs: self.snapshot_logs,
             worker_expire: self.worker_expire,
             session_expire: self.session_expire,

@@ -114,7 +114,7 @@ async fn serves_over_tcp_and_unix_and_exits_cleanly() {
     let data = pattern(1, (6 * MIB + 999) as usize);
     let file = files.put("f", &data).await;
     let sock = dir.path().join("w.sock");
-    let args = ["--memory", "64MiB", "--allow-local-sources", "--unix", sock.to_str().expect("utf-8")];
+    let args = ["--cache-memory", "64MiB", "--allow-local-sources", "--unix", sock.to_str().expect("utf-8")];
     let mut w = WorkerProcess::start(dir.path(), "w", &args);
     for unix in [false, true] {
         let peers = files.peers(vec![w.member("w", unix)]);
@@ -143,7 +143,7 @@ async fn reads_succeed_when_an_owner_is_killed() {
     let files = OriginDir::new(dir.path());
     let data = pattern(2, (40 * MIB) as usize);
     let file = files.put("f", &data).await;
-    let args = ["--memory", "64MiB", "--allow-local-sources"];
+    let args = ["--cache-memory", "64MiB", "--allow-local-sources"];
     let mut a = WorkerProcess::start(dir.path(), "a", &args);
     let b = WorkerProcess::start(dir.path(), "b", &args);
     let peers = files.peers(vec![a.member("a", false), b.member("b", false)]);
@@ -183,7 +183,7 @@ async fn a_restart_keeps_the_disk_tier() {
     let data = pattern(3, (48 * MIB) as usize);
     let file = files.put("f", &data).await;
     let disk = format!("{}:128MiB", dir.path().join("cache").display());
-    let args = ["--memory", "64MiB", "--disk", &disk, "--allow-local-sources"];
+    let args = ["--cache-memory", "64MiB", "--cache-dir", &disk, "--allow-local-sources"];
     let mut w = WorkerProcess::start(dir.path(), "w", &args);
     let (got, _) = read(&files.peers(vec![w.member("w", false)]), &file, 0..file.size).await.expect("cold");
     assert!(got == data);
@@ -242,7 +242,7 @@ async fn read_from_a_stalled_origin_times_out() {
     let data = pattern(5, 300_000);
     let file = files.put("f", &data).await;
     files.spec.options.insert("fault".into(), "latency=30s".into());
-    let w = WorkerProcess::start(dir.path(), "w", &["--memory", "64MiB", "--allow-local-sources"]);
+    let w = WorkerProcess::start(dir.path(), "w", &["--cache-memory", "64MiB", "--allow-local-sources"]);
     let ring = RingWatch::fixed(Ring::new(RingEpoch(1), vec![w.member("w", false)]));
     let short = PeersOptions { deadline: Duration::from_millis(700), ..options() };
     let peers = Peers::new(ring, files.spec.clone(), None, me(), short);
@@ -263,8 +263,8 @@ async fn read_from_a_stalled_origin_times_out() {
 #[test]
 fn invalid_arguments_produce_a_clear_error() {
     let cases: &[(&[&str], &str)] = &[
-        (&["--memory", "lots"], "lots"),
-        (&["--memory", "0"], "no tier"),
+        (&["--cache-memory", "lots"], "lots"),
+        (&["--cache-memory", "0"], "no tier"),
         (&["--cache-dir", "/nowhere", "--cache-size", "lots"], "the quota of /nowhere"),
         (&["--policy", "fifo"], "scan, arc or lru"),
         (&["--memory-limit", "1MiB"], "--memory-limit"),

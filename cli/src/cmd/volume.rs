@@ -120,7 +120,7 @@ impl LimitArgs {
     /// Returns the `current` I/O limits, overridden by the options that were given.
     fn io_limits(&self, mut current: IoLimits) -> Result<IoLimits> {
         let given =
-            [("bandwidth", &self.bandwidth), ("request_rate", &self.request_rate), ("readahead", &self.readahead)];
+            [("bandwidth", &self.bandwidth), ("requestRate", &self.request_rate), ("readahead", &self.readahead)];
         for (name, value) in given {
             value.as_ref().map_or(Ok(()), |value| current.set(name, value))?;
         }

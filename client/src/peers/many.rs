@@ -7,8 +7,7 @@
 use super::pool::Remote;
 use super::read::verify;
 use super::{
-    Chunk, FileRef, Peers, PeersState, ReadFlags, ReadStream, check_range, next_owner_may_help, reply_bytes, routed,
-    wire_read,
+    Chunk, FileRef, Peers, PeersState, ReadFlags, ReadStream, check_range, next_owner_may_help, reply_bytes, wire_read,
 };
 use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
@@ -61,7 +60,7 @@ impl ManyStream {
                 None => alone.push((at, item)),
                 Some(remote) => {
                     let of = &mut groups.entry(Arc::as_ptr(&remote) as usize).or_insert((remote, Vec::new())).1;
-                    let read = routed(wire_read(&item.file, &item.range, flags), via);
+                    let read = data::Read { via: via.into(), ..wire_read(&item.file, &item.range, flags) };
                     let meta = read.encoded_len() + 8;
                     match of.last_mut() {
                         Some(g) if g.items.len() < ITEMS_MAX && g.meta + meta <= META_BYTES_MAX as usize => {

@@ -21,7 +21,7 @@ use std::sync::Arc;
 pub struct PrefetchItem {
     /// The file.
     pub file: FileRef,
-    /// The start of the block, in bytes. Older workers only accept files of up to 1 MiB.
+    /// The start of the block, in bytes.
     pub offset: u64,
     /// Whether the file is only worth fetching if the worker has free memory for it.
     pub needs_memory: bool,

@@ -12,7 +12,7 @@ use super::pool::Remote;
 use super::request::Hop;
 use super::{
     Chunk, FileRef, PeersState, ReadFlags, Tier, count_error, is_copy, next_owner_may_help, no_worker, reply_bytes,
-    routed, wire_read,
+    wire_read,
 };
 use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
@@ -192,7 +192,7 @@ impl ReadStream {
     }
 
     async fn request(&self, (remote, via): Hop, mut fresh: bool) -> Result<ReadAttempt> {
-        let read = routed(wire_read(&self.file, &self.left, self.flags), via);
+        let read = data::Read { via: via.into(), ..wire_read(&self.file, &self.left, self.flags) };
         let message = data::Read { by_location: self.evicted.is_none(), ..read }.into();
         let bulk_max = reply_bytes(&self.file, &self.left);
         let (conn, replies) = self.peers.send(&remote, &message, self.deadline, bulk_max, &mut fresh).await?;

@@ -239,7 +239,7 @@ fn the_newer_of_two_workers_with_the_same_id_stays_in_the_ring() -> Result<()> {
     let c = Cluster::start(1, &[worker()])?;
     let mut command = Command::new(program("efc")?);
     command.args(["worker", "--id", "w1", "--master", &c.master_addrs()]);
-    command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--memory", "16MiB"]);
+    command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--cache-memory", "16MiB"]);
     let mut twin = Guarded::spawn("twin", command, c.dir())?;
     let first = c.workers[0].child.as_ref().context("w1 does not run")?.log_path().to_path_buf();
     twin.wait_until("the first to give way", TIMEOUT, || {

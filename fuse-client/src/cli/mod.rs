@@ -200,7 +200,7 @@ pub struct SupervisorArgs {
 #[derive(Debug, Args)]
 pub struct SidecarArgs {
     /// Directory that this container shares with the volumes
-    #[arg(long = "run-dir", alias = "dir", value_name = "DIR", env = "EFC_RUN_DIR", default_value = "/run/efc")]
+    #[arg(long = "run-dir", value_name = "DIR", env = "EFC_RUN_DIR", default_value = "/run/efc")]
     dir: PathBuf,
     /// Only check whether all volumes are being served
     #[arg(long)]

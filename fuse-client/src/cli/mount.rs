@@ -172,8 +172,7 @@ impl Server {
             std::future::pending().await
         };
         tokio::select! {
-            // Ignore errors. A process with nothing to flush may have exited already, and older
-            // versions do not support this request.
+            // Ignore errors. A process with nothing to flush may have exited already.
             _ = control::send_request(&mountpoint, &Request::End, note) => {}
             () = explain => {}
         }

@@ -49,7 +49,7 @@ pub struct InitRecord {
     /// The maximum number of background requests in flight.
     pub max_background: u16,
     /// The mount's device number `(major, minor)`, by which the next process identifies the mount.
-    /// Records saved by earlier versions do not have it.
+    /// It is `None` until the mount exists.
     #[serde(default)]
     pub device: Option<(u32, u32)>,
 }

@@ -214,8 +214,7 @@ pub enum Message {
         code: u8,
         /// The error message, if the process failed.
         text: Option<String>,
-        /// Older versions send none.
-        #[serde(default)]
+        /// What programs need to know about the error.
         gist: Gist,
     },
 }

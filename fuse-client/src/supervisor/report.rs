@@ -19,8 +19,7 @@ pub(crate) enum StartupReport {
         code: u8,
         /// The error message.
         message: String,
-        /// Older versions send none.
-        #[serde(default)]
+        /// What programs need to know about the error.
         gist: Gist,
     },
 }

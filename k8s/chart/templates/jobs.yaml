@@ -5,11 +5,11 @@
 {{- $args := list (print (trimSuffix "/" .to) "/") }}
 {{- with .options }}{{ $args = append $args (print "--option=" .) }}{{ end }}
 {{- with .secret }}{{ $args = append $args (print "--secret=dir:/etc/efc/keys/" .) }}{{ end }}
-{{- $jobs = append $jobs (merge (dict "part" "backup" "command" "backup" "args" $args "secrets" (compact (list .secret)) "deadline" 600 "memory" "512Mi") .) }}
+{{- $jobs = append $jobs (merge (dict "part" "backup" "command" "backup" "args" $args "secrets" (compact (list .secret)) "deadline" 600 "defaultLimit" "512Mi") .) }}
 {{- end }}
 {{- end }}
 {{- range $name, $sync := .Values.syncs }}
-{{- $jobs = append $jobs (merge (dict "part" (print "sync-" $name) "command" "sync") $sync (dict "memory" "2Gi")) }}
+{{- $jobs = append $jobs (merge (dict "part" (print "sync-" $name) "command" "sync") $sync (dict "defaultLimit" "2Gi")) }}
 {{- end }}
 {{- range $job := $jobs }}
 {{- $part := dict "root" $ "part" .part }}
@@ -65,7 +65,7 @@ spec:
                 capabilities: {drop: [ALL]}
               resources:
                 requests: {cpu: 10m, memory: 64Mi}
-                limits: {memory: {{ .memoryLimit | default .memory | replace "iB" "i" }}}
+                limits: {memory: {{ .memoryLimit | default .defaultLimit | replace "iB" "i" }}}
               volumeMounts:
                 - {name: admin, mountPath: /etc/efc/admin}
                 {{- range $i, $secret := .secrets }}

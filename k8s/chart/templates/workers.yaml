@@ -49,8 +49,8 @@ spec:
             - --http=0.0.0.0:7101
             - --pki=/etc/efc/pki
             - --unix=/run/efc/worker.sock
-            - --cache-memory={{ .Values.workers.memory | default .Values.workers.cacheMemory }}:/memory
-            - --cache-dir=/disk:{{ .Values.workers.disk | default .Values.workers.cacheSize }}
+            - --cache-memory={{ .Values.workers.cacheMemory }}:/memory
+            - --cache-dir=/disk:{{ .Values.workers.cacheSize }}
             {{- with .Values.workers.bandwidth }}
             - --bandwidth={{ . }}
             {{- end }}

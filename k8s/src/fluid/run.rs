@@ -241,7 +241,7 @@ fn worker(
             }
         }
     }
-    if !has_memory && !component.options.contains_key("memory") {
+    if !has_memory && !component.options.contains_key("cache-memory") {
         args.push("--cache-memory=0".into());
     }
     args.extend(flags(&component.options));

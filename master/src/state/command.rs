@@ -31,12 +31,8 @@ pub(crate) enum Command {
     /// Marks a worker as gone after a clean shutdown.
     LeaveWorker { id: WorkerId, incarnation: Incarnation },
     /// Removes the record of a worker that is gone, at an administrator's request. Also revokes the
-    /// worker's certificates as of `at_us`, unless that is 0, as in entries from older versions.
-    ForgetWorker {
-        id: WorkerId,
-        #[serde(default)]
-        at_us: u64,
-    },
+    /// worker's certificates as of `at_us`, unless that is 0.
+    ForgetWorker { id: WorkerId, at_us: u64 },
     /// Marks a worker as gone because its heartbeats have stopped.
     ExpireWorker { id: WorkerId, incarnation: Incarnation },
     /// Creates a dataset. The given `id` is ignored.
@@ -49,13 +45,11 @@ pub(crate) enum Command {
     /// session.
     ///
     /// When resuming, `incarnation` must be the session's current incarnation. Resuming changes
-    /// that number, so a delayed duplicate of the command is refused. Log entries that predate this
-    /// field have 0, which skips the check.
+    /// that number, so a delayed duplicate of the command is refused.
     OpenSession {
         client: String,
         dataset: String,
         resume: SessionId,
-        #[serde(default)]
         incarnation: Incarnation,
         /// The leader's lease period, or 0 for a session without leases.
         #[serde(default)]

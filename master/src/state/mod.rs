@@ -101,7 +101,7 @@ pub(crate) struct DatasetMount {
     /// An `efc_common::source::SourceSpec` as JSON, validated when the dataset was created. It is
     /// stored as text so that masters need not understand the options of newer clients.
     pub(crate) source_json: String,
-    /// Has no effect. The field remains because older masters cannot decode a dataset without it.
+    /// Has no effect. The format of 1.0 has it, and fields are never removed.
     pub(crate) read_only: bool,
 }
 

@@ -13,7 +13,7 @@ const CHANGES_MAX: usize = 256;
 /// The latest changes to the ring.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RingLog {
-    /// The log has every change after this epoch. `None` in the state of an older version.
+    /// The log has every change after this epoch. `None` until the first change.
     complete_after: Option<RingEpoch>,
     changes: VecDeque<(RingEpoch, WorkerId)>,
 }

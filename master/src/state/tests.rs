@@ -270,9 +270,6 @@ fn a_duplicate_resume_starts_no_new_incarnation() {
     assert!(matches!(s.apply(&open(1, 1)), CommandOutcome::Refused { why: RefusalKind::Stale, .. }));
     s.apply(&Command::ExpireSession { session: SessionId(1), incarnation: Incarnation(2), leader_epoch: 0 });
     assert!(matches!(s.apply(&open(1, 2)), CommandOutcome::Refused { why: RefusalKind::NotFound, .. }));
-    // A log entry that predates the `incarnation` field still decodes.
-    let old = r#"{"OpenSession":{"client":"c","dataset":"d1","resume":0}}"#;
-    assert_eq!(decode::<Command>(&[&[FORMAT], old.as_bytes()].concat()).expect("decode"), open(0, 0));
 }
 
 #[test]

@@ -662,7 +662,7 @@ pub struct CacheStats {
     pub corrupt: u64,
     #[prost(uint64, tag = "9")]
     pub evictions: u64,
-    /// Bytes received from origins, whether or not anyone has read them. Older workers omit it.
+    /// Bytes received from origins, whether or not anyone has read them.
     #[prost(uint64, optional, tag = "10")]
     pub origin_bytes: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "11")]

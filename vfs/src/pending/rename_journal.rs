@@ -33,7 +33,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify, oneshot};
 use tokio::time::Instant;
-use tracing::{info, warn};
+use tracing::info;
 
 /// The name prefix of rename journals.
 const KIND: &str = "rename-";
@@ -53,9 +53,6 @@ const WITNESSES: usize = 8;
 enum Phase {
     Copy,
     Delete,
-    /// The journal comes from a release that did not mark its copies.
-    #[serde(other)]
-    Unknown,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -64,10 +61,8 @@ struct RenameRecord {
     target: Vec<u8>,
     phase: Phase,
     /// The number with which the marks of the copies begin: a random half, and the [`route`].
-    #[serde(default)]
     id: u64,
     /// Whether the target existed as an empty directory, which a rollback must keep.
-    #[serde(default)]
     replaces: bool,
     /// A random value, so that every write produces a new object version.
     beat: u64,
@@ -476,10 +471,6 @@ impl Renames {
                 journal.keep_alive(undo).await
             }
             Phase::Delete => journal.keep_alive(journal.roll_forward()).await,
-            Phase::Unknown => {
-                warn!(%source, %target, "an earlier release left a rename half done; both directories are kept");
-                Ok(())
-            }
         };
         journal.invalidate();
         recovered?;
@@ -537,7 +528,8 @@ mod tests {
 
     #[test]
     fn fuzz_bucket_journals() {
-        let rename = r#"{"source":[104,47,97,47],"target":[104,47,98,47],"phase":"copy","id":1,"beat":2}"#;
+        let rename =
+            r#"{"source":[104,47,97,47],"target":[104,47,98,47],"phase":"copy","id":1,"replaces":false,"beat":2}"#;
         let ledger = r#"{"uploads":[{"key":[104,47,97],"upload":"1"},{"key":[104,47,98],"upload":null}],"beat":2}"#;
         assert!(RenameRecord::parse(rename.as_bytes(), b"h/").is_ok());
         assert!(LedgerRecord::parse(ledger.as_bytes(), b"h/").is_ok());

@@ -68,7 +68,7 @@ async fn the_webhook_adds_a_sidecar_to_pods_that_need_one() {
     let port = Port::lease().expect("port");
     let addr = SocketAddr::from(([127, 0, 0, 1], port.number()));
     let script = format!(
-        "exec {} inject --listen {addr} --certificate {} --container {}",
+        "exec {} inject --listen {addr} --tls {} --container {}",
         program("efc").expect("program").display(),
         at("tls").display(),
         at("sidecar.json").display()

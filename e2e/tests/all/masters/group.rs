@@ -309,7 +309,7 @@ async fn bad_flags_are_refused_in_one_sentence() {
         (vec!["--listen", "0.0.0.0:0", "--insecure"], "--advertise"),
         (vec!["--listen", "0.0.0.0:0"], "--pki"),
         (vec!["--listen", "nonsense"], "--listen"),
-        (vec!["--election-ms", "100", "--heartbeat-ms", "100"], "--election must be above"),
+        (vec!["--election", "100ms", "--heartbeat", "100ms"], "--election must be above"),
         (vec!["--worker-expire", "soon"], "is not a duration"),
         (vec!["--peers", "1=h:1", "--join", "h:2"], "cannot be used with"),
         (vec!["--ready-fd", "77"], "--ready-fd 77 is not open"),

@@ -46,10 +46,10 @@ impl Proc {
         let dir = root.join(format!("m{id}"));
         let log = root.join(format!("m{id}.log"));
         let mut args: Vec<String> = [
-            "--heartbeat-ms",
-            "60",
-            "--election-ms",
-            "1200",
+            "--heartbeat",
+            "60ms",
+            "--election",
+            "1200ms",
             "--parent-death",
             "--ready-fd",
             "1",
