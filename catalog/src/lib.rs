@@ -2,14 +2,12 @@
 //!
 //! A [`Catalog`] lists directories, either at the origin or through the workers. [`Walker`] visits
 //! a whole tree, and [`warm`] uses it to fill the cache. A [`trace`] limits that to what a job has
-//! read. A [`snapshot`] records all names once, and then answers without the origin. [`sync`]
-//! compares two trees, and copies what differs.
+//! read. A [`snapshot`] records all names once, and then answers without the origin.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod catalog;
 pub mod snapshot;
-pub mod sync;
 mod target;
 pub mod trace;
 mod walk;

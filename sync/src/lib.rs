@@ -9,6 +9,8 @@
 //! - `transfer` copies and verifies one file, here or on a worker. `attributes` sets the rest,
 //!   as far as `rights` allows.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod attributes;
 mod compare;
 mod delete;

@@ -15,7 +15,7 @@ fn time_of(attr: &Attr) -> Option<Time> {
 }
 
 /// Returns whether `there` has all the attributes that `wanted` names. Only root can set owners.
-pub(super) fn agree(wanted: &Attr, there: &Attr) -> bool {
+pub(crate) fn agree(wanted: &Attr, there: &Attr) -> bool {
     let same = |wanted: Option<u32>, there| wanted.is_none() || wanted == there;
     let has_owner = User::own().uid != 0 || same(wanted.uid, there.uid) && same(wanted.gid, there.gid);
     let has_rest = same(wanted.mode, there.mode) && time_of(wanted).is_none_or(|time| time == there.mtime);
@@ -23,7 +23,7 @@ pub(super) fn agree(wanted: &Attr, there: &Attr) -> bool {
 }
 
 /// Returns the ACLs and the `user.` attributes of a node.
-pub(super) async fn extended(from: &Connected, node: &Node) -> Result<Vec<(Bytes, Bytes)>> {
+pub(crate) async fn extended(from: &Connected, node: &Node) -> Result<Vec<(Bytes, Bytes)>> {
     let (can, mut all) = (from.backend.capabilities(), Vec::new());
     let may_have =
         matches!(node.attr.kind, FileKind::File | FileKind::Directory) && (can.posix_attr || node.attr.has_xattrs);
@@ -42,7 +42,7 @@ pub(super) async fn extended(from: &Connected, node: &Node) -> Result<Vec<(Bytes
 }
 
 /// Gives the node at `locator` the attributes that `node` has, and the `kept_acls`.
-pub(super) async fn apply(
+pub(crate) async fn apply(
     from: &Connected,
     node: &Node,
     kept_acls: &[(Bytes, Bytes)],
@@ -80,7 +80,7 @@ pub(super) async fn apply(
 }
 
 /// Returns the metadata for an object that is a copy of `node`, and has the `kept_acls`.
-pub(super) async fn metadata(
+pub(crate) async fn metadata(
     from: &Connected,
     node: &Node,
     kept_acls: &[(Bytes, Bytes)],

@@ -3,8 +3,8 @@
 //! The source may lie inside the destination under another address, such as a mount of the same
 //! bucket. No identity holds across all such routes, so the source is also recognised by its files.
 
-use super::compare::Extra;
-use super::{SyncAction, SyncRun, TEMPORARY_PREFIX};
+use crate::compare::Extra;
+use crate::{SyncAction, SyncRun, TEMPORARY_PREFIX};
 use efc_common::node::{Entry, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
@@ -18,7 +18,7 @@ const TIME_DIFFERENCE_MAX_SECS: u64 = 60;
 
 /// A file by which the source is recognised.
 #[derive(Clone)]
-pub(super) struct Sample {
+pub(crate) struct Sample {
     path: Vec<u8>,
     size: u64,
     mtime_secs: i64,
@@ -40,7 +40,7 @@ fn add_parents(all: &mut HashSet<Vec<u8>>, path: &[u8]) {
 
 impl SyncRun<'_> {
     /// Remembers a file of the source, unless there are enough.
-    pub(super) fn sample(&self, path: &[u8], Node { attr, .. }: &Node) {
+    pub(crate) fn sample(&self, path: &[u8], Node { attr, .. }: &Node) {
         let mut samples = self.samples.lock();
         if attr.kind == FileKind::File && samples.len() < SAMPLES_MAX {
             samples.push(Sample { path: path.into(), size: attr.size, mtime_secs: attr.mtime.secs });
@@ -68,7 +68,7 @@ impl SyncRun<'_> {
     ///
     /// # Errors
     /// Deletes nothing if one of the directories has the identity of the `source`, or its files.
-    pub(super) async fn delete_all(&self, mut todo: Vec<Extra>, source: Option<String>) -> Result<()> {
+    pub(crate) async fn delete_all(&self, mut todo: Vec<Extra>, source: Option<String>) -> Result<()> {
         let (mut files, mut dirs, mut kept) = (Vec::new(), Vec::new(), HashSet::new());
         while let Some(extra) = todo.pop() {
             let Extra { path, entry: entry @ Entry { name, node }, .. } = &extra;

@@ -3,13 +3,13 @@
 //! A run deletes the copies that its dataset does not need, so a mirror must have one owner. One
 //! bucket can have many addresses and serve many clusters. The mirror itself therefore names it.
 
-use super::compare::Extra;
-use super::{SyncAction, SyncRun, Transfer};
-use crate::{Catalog, Walker};
+use crate::compare::Extra;
+use crate::{SyncAction, SyncRun, Transfer};
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::mirror::name_of;
 use efc_backend::objects::{Condition, Metadata};
+use efc_catalog::{Catalog, Walker};
 use efc_common::error::Context as _;
 use efc_common::node::{Entry, FileKind, Node};
 use efc_common::{Error, Kind, Result};
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 const CONCURRENT_LISTINGS: usize = 16;
 /// Marks a directory as a mirror, and names its owner. If it is empty, anybody may claim it.
-pub(super) const OWNER_FILE: &[u8] = b".efc-mirror";
+pub(crate) const OWNER_FILE: &[u8] = b".efc-mirror";
 const OWNER_BYTES_MAX: u64 = 8192;
 
 /// A set of file versions that belongs in a mirror.

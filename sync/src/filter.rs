@@ -36,7 +36,7 @@ impl PathFilter {
     }
 
     /// `path` has the form `/a/b`. A directory may hold included files, so only `exclude` stops it.
-    pub(super) fn admits(&self, path: &[u8], is_dir: bool) -> bool {
+    pub(crate) fn admits(&self, path: &[u8], is_dir: bool) -> bool {
         let path = OsStr::from_bytes(path.strip_prefix(b"/").unwrap_or(path));
         !self.exclude.is_match(path) && (is_dir || self.include.is_empty() || self.include.is_match(path))
     }

@@ -1,14 +1,14 @@
 //! Walks the source and the destination together, one directory at a time.
 
-use super::mirror::OWNER_FILE;
-use super::rights::fill_in;
-use super::side::new_directory;
-use super::transfer::sums_of;
-use super::{SyncAction, SyncRun, TEMPORARY_PREFIX, Transfer, attributes};
-use crate::Catalog;
+use crate::mirror::OWNER_FILE;
+use crate::rights::fill_in;
+use crate::side::new_directory;
+use crate::transfer::sums_of;
+use crate::{SyncAction, SyncRun, TEMPORARY_PREFIX, Transfer, attributes};
 use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, DynObjects, INDEX_DIR, marker_of};
 use efc_backend::tree::{Change, DynTree};
+use efc_catalog::Catalog;
 use efc_common::error::Context as _;
 use efc_common::node::{Entry, FileKind, HIDDEN_PREFIX, Node, Time};
 use efc_common::user::User;
@@ -33,10 +33,10 @@ struct Pair {
 }
 
 /// A name that only the destination has.
-pub(super) struct Extra {
-    pub(super) path: Vec<u8>,
-    pub(super) dir: Bytes,
-    pub(super) entry: Entry,
+pub(crate) struct Extra {
+    pub(crate) path: Vec<u8>,
+    pub(crate) dir: Bytes,
+    pub(crate) entry: Entry,
 }
 
 /// What has to wait for the end of the walk.
@@ -196,13 +196,13 @@ impl SyncRun<'_> {
     }
 
     /// Returns whether the run looks at `path`, on either side.
-    pub(super) fn admits(&self, path: &[u8], entry: &Entry) -> bool {
+    pub(crate) fn admits(&self, path: &[u8], entry: &Entry) -> bool {
         let has_bucket = self.from.spec.kind.is_object_store() || self.to.spec.kind.is_object_store();
         !is_internal(path, &entry.name, has_bucket)
             && self.options.filter.admits(path, entry.node.attr.kind == FileKind::Directory)
     }
 
-    pub(super) async fn list_destination(&self, dir: &Bytes) -> Result<HashMap<Bytes, Node>> {
+    pub(crate) async fn list_destination(&self, dir: &Bytes) -> Result<HashMap<Bytes, Node>> {
         let page = Catalog::at_origin(self.to.origin.backend.clone()).list_at_origin(dir, u32::MAX).await?;
         if self.options.delete && page.entries.iter().any(|entry| entry.name == OWNER_FILE) {
             let text = "this is the mirror of a dataset, which --delete would destroy; leave it out with --exclude";

@@ -4,7 +4,7 @@
 //! writer can choose, and root may be the one who copies it. They therefore apply only to what the
 //! run creates, and never include set-id bits. What exists at the destination can only lose rights.
 
-use super::{SyncRun, attributes};
+use crate::{SyncRun, attributes};
 use bytes::Bytes;
 use efc_common::Result;
 use efc_common::acl::is_acl;
@@ -17,26 +17,26 @@ const STICKY: u32 = 0o1000;
 const FUSE_SUPER_MAGIC: FsWord = 0x6573_5546;
 
 /// Returns whether the set-id programs of a source are what their owners have made them.
-pub(super) fn has_true_programs(spec: &SourceSpec) -> bool {
+pub(crate) fn has_true_programs(spec: &SourceSpec) -> bool {
     // A mount of a bucket is `nosuid`, and a writer of a mirror decides what its files hold.
     let is_nosuid = || statvfs(&spec.path).is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::NOSUID));
     spec.mirror.is_none() && (spec.kind.is_nas() || spec.kind.is_local() && !is_nosuid())
 }
 
 /// Returns whether the owners and modes of a source may be only claims of its writers.
-pub(super) fn has_claimed_rights(spec: &SourceSpec) -> bool {
+pub(crate) fn has_claimed_rights(spec: &SourceSpec) -> bool {
     // A FUSE mount does not say whether a bucket is behind it.
     spec.kind.takes_keys() || spec.kind.is_local() && statfs(&spec.path).is_ok_and(|fs| fs.f_type == FUSE_SUPER_MAGIC)
 }
 
 /// Gives `attr` the owner and the mode of `there`, as far as it has none.
-pub(super) fn fill_in(attr: &mut Attr, there: &Attr) {
+pub(crate) fn fill_in(attr: &mut Attr, there: &Attr) {
     (attr.mode, attr.uid, attr.gid) = (attr.mode.or(there.mode), attr.uid.or(there.uid), attr.gid.or(there.gid));
 }
 
 impl SyncRun<'_> {
     /// Returns a node of the source, with the attributes that a new copy of it gets.
-    pub(super) async fn original(&self, node: Node) -> Result<Node> {
+    pub(crate) async fn original(&self, node: Node) -> Result<Node> {
         let mut node = self.from.complete(node).await?;
         let keeps_set_id = match node.attr.kind {
             FileKind::Directory => !self.from.has_claimed_rights,
@@ -55,7 +55,7 @@ impl SyncRun<'_> {
     ///
     /// The run after an interruption could not widen it for a bucket, so it must be right at once.
     /// An ACL has to wait for the end, and a mode without its ACL could admit too many.
-    pub(super) fn first_mode(&self, from: &Attr) -> u32 {
+    pub(crate) fn first_mode(&self, from: &Attr) -> u32 {
         match from.mode {
             None => 0o755,
             Some(mode) if self.from.has_claimed_rights && !from.has_xattrs => mode | 0o700,
@@ -74,7 +74,7 @@ impl SyncRun<'_> {
     }
 
     /// Limits `from` to what it may change in a directory that existed before the run.
-    pub(super) fn limit_directory(&self, from: &mut Attr, there: &Attr, is_top: bool) {
+    pub(crate) fn limit_directory(&self, from: &mut Attr, there: &Attr, is_top: bool) {
         let mut allowed = self.narrowed(from, there);
         // A mount shows this mode for a directory that has none.
         let is_default = self.from.spec.kind.is_local() && from.mode == Some(0o755);
@@ -94,13 +94,13 @@ impl SyncRun<'_> {
     ///
     /// A size and a time are easy to forge, so the file may well hold a secret. It may also have
     /// another name outside the destination.
-    pub(super) fn change_in_place(&self, from: &Attr, there: &Attr) -> Option<Attr> {
+    pub(crate) fn change_in_place(&self, from: &Attr, there: &Attr) -> Option<Attr> {
         let allowed = self.narrowed(from, there);
         (there.nlink <= 1 && allowed.has_xattrs == from.has_xattrs && reaches(&allowed, there, from)).then_some(allowed)
     }
 
     /// Gives `from` the rights of the file that it replaces, if it has none. Returns the ACLs.
-    pub(super) async fn inherit(&self, from: &mut Attr, former: Option<Node>) -> Result<Vec<(Bytes, Bytes)>> {
+    pub(crate) async fn inherit(&self, from: &mut Attr, former: Option<Node>) -> Result<Vec<(Bytes, Bytes)>> {
         let Some(former) = former.filter(|former| from.mode.is_none() && former.attr.kind == FileKind::File) else {
             return Ok(Vec::new());
         };
@@ -113,7 +113,7 @@ impl SyncRun<'_> {
     }
 
     /// Returns the ACLs of the destination's node that its new version must keep.
-    pub(super) async fn acls_to_keep(&self, there: &Node) -> Result<Vec<(Bytes, Bytes)>> {
+    pub(crate) async fn acls_to_keep(&self, there: &Node) -> Result<Vec<(Bytes, Bytes)>> {
         if !self.from.has_claimed_rights {
             return Ok(Vec::new());
         }

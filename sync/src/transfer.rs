@@ -3,7 +3,7 @@
 //! The file moves in chunks, each with an MD5. A store that answers with the same MD5 as its ETag
 //! has those bytes. Every other copy is read back, on a file system before it gets its name.
 
-use super::{TEMPORARY_PREFIX, attributes};
+use crate::{TEMPORARY_PREFIX, attributes};
 use bytes::Bytes;
 use efc_backend::connect::Connected;
 use efc_backend::object::etag_of;
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::LazyLock;
 
-pub(super) const CHUNK_BYTES: u64 = PART_BYTES_MIN;
+pub(crate) const CHUNK_BYTES: u64 = PART_BYTES_MIN;
 const CONCURRENT_CHUNKS: usize = 8;
 /// The memory for the chunks of all transfers in this process.
 static MEMORY: LazyLock<ByteBudget> = LazyLock::new(|| ByteBudget::new(128 << 20));
@@ -36,11 +36,11 @@ pub struct Transfer {
     pub file: Node,
     /// The locator of the directory at the destination.
     pub dir: Bytes,
-    pub(super) name: Bytes,
+    pub(crate) name: Bytes,
     temporary: Bytes,
-    pub(super) is_bare: bool,
+    pub(crate) is_bare: bool,
     /// The ACLs of the file that the copy replaces. An order for a worker has none.
-    pub(super) kept_acls: Vec<(Bytes, Bytes)>,
+    pub(crate) kept_acls: Vec<(Bytes, Bytes)>,
 }
 
 /// Reads one chunk of `file` and gives it to `take`. Returns its MD5 and the result.
@@ -75,7 +75,7 @@ where
 }
 
 /// Returns the MD5 of each chunk of a file.
-pub(super) async fn sums_of(from: &Connected, file: &Node) -> Result<Vec<String>> {
+pub(crate) async fn sums_of(from: &Connected, file: &Node) -> Result<Vec<String>> {
     Ok(each_chunk(from, file, |_, _| async { Ok(()) }).await?.0)
 }
 
@@ -88,16 +88,16 @@ fn temporary_name() -> Bytes {
 }
 
 impl Transfer {
-    pub(super) fn new(file: Node, (dir, name): (Bytes, Bytes), is_bare: bool) -> Transfer {
+    pub(crate) fn new(file: Node, (dir, name): (Bytes, Bytes), is_bare: bool) -> Transfer {
         Transfer { file, dir, name, is_bare, temporary: temporary_name(), kept_acls: Vec::new() }
     }
 
     /// Returns the same order with its own temporary name.
-    pub(super) fn another_attempt(&self) -> Transfer {
+    pub(crate) fn another_attempt(&self) -> Transfer {
         Transfer { temporary: temporary_name(), ..self.clone() }
     }
 
-    pub(super) fn to_wire(&self, to: data::Attach) -> data::Transfer {
+    pub(crate) fn to_wire(&self, to: data::Attach) -> data::Transfer {
         let Transfer { file, dir, name, temporary, is_bare, .. } = self.clone();
         data::Transfer { slot: 0, file: Some(node_to_wire(&file)), to: Some(to), dir, name, temporary, is_bare }
     }
@@ -132,7 +132,7 @@ impl Transfer {
         }
     }
 
-    pub(super) async fn remove_temporary(&self, to: &Connected) {
+    pub(crate) async fn remove_temporary(&self, to: &Connected) {
         if let Some(tree) = &to.tree {
             // The next run removes what this leaves.
             _ = tree.remove(&self.dir, &self.temporary, false).await;

@@ -4,7 +4,7 @@
 //! within it. Such a path is therefore looked up name by name, and never becomes part of a URL that
 //! a kernel or a NAS would resolve.
 
-use super::rights::{has_claimed_rights, has_true_programs};
+use crate::rights::{has_claimed_rights, has_true_programs};
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::tree::{NewKind, NewNode};
 use efc_client::peers::Peers;
@@ -26,11 +26,11 @@ pub struct SyncSide {
     pub workers: Option<Peers>,
     /// The names that lead from the top of `spec` to the tree.
     below: Vec<String>,
-    pub(super) has_true_programs: bool,
-    pub(super) has_claimed_rights: bool,
+    pub(crate) has_true_programs: bool,
+    pub(crate) has_claimed_rights: bool,
 }
 
-pub(super) fn new_directory(mode: u32) -> NewNode {
+pub(crate) fn new_directory(mode: u32) -> NewNode {
     NewNode { kind: NewKind::Directory, mode, uid: User::own().uid, gid: User::own().gid }
 }
 
@@ -57,13 +57,13 @@ impl SyncSide {
     }
 
     /// Returns where the tree is, for messages and comparisons.
-    pub(super) fn place(&self) -> SourceSpec {
+    pub(crate) fn place(&self) -> SourceSpec {
         let join = |path: String, name| format!("{}/{name}", path.trim_end_matches('/'));
         SourceSpec { path: self.below.iter().fold(self.spec.path.clone(), join), ..self.spec.clone() }
     }
 
     /// Returns what tells a directory from others, although one store can have many addresses.
-    pub(super) fn identity(&self, Node { attr, locator, .. }: &Node) -> Option<String> {
+    pub(crate) fn identity(&self, Node { attr, locator, .. }: &Node) -> Option<String> {
         match self.spec.kind.is_object_store() {
             true => Some(format!("{} {locator:?}", self.spec.bucket)),
             false => (attr.fileid != 0).then(|| format!("{} {:?} {:?}", attr.fileid, attr.ctime, attr.mtime)),
@@ -71,12 +71,12 @@ impl SyncSide {
     }
 
     /// Returns a node with the attributes that a bucket's listing lacks.
-    pub(super) async fn complete(&self, node: Node) -> Result<Node> {
+    pub(crate) async fn complete(&self, node: Node) -> Result<Node> {
         if node.attr.partial { self.origin.backend.getattr(&node.locator).await } else { Ok(node) }
     }
 
     /// Returns the top directory of the tree.
-    pub(super) async fn top(&self) -> Result<Node> {
+    pub(crate) async fn top(&self) -> Result<Node> {
         let mut dir = self.origin.backend.root().await?;
         for name in &self.below {
             dir = self.enter(&dir, name).await?;
@@ -95,7 +95,7 @@ impl SyncSide {
     }
 
     /// Creates the top directory of a file system's tree, and any missing ones above it.
-    pub(super) async fn create_top(&self, mode: u32) -> Result<Node> {
+    pub(crate) async fn create_top(&self, mode: u32) -> Result<Node> {
         let (mut spec, mut below) = (self.spec.clone(), self.below.clone());
         let name = match below.pop() {
             Some(name) => name,
