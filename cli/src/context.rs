@@ -7,7 +7,7 @@ use efc_client::master::MasterClient;
 use efc_common::cli::Output;
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::options::MountOptions;
+use efc_source::options::MountOptions;
 use efc_trust::{Trust, TrustArgs};
 use serde::Serialize;
 use std::path::Path;

@@ -14,7 +14,7 @@
 mod origin;
 mod walk;
 
-pub(crate) use origin::{ConnectedSource, get, only_source, open_snapshot, source_of};
+pub(crate) use origin::{DatasetSource, get, only_source, open_snapshot, source_of};
 pub(crate) use walk::{DatasetFile, DatasetTree, each_file};
 
 use efc_common::{Error, Kind, Result};

@@ -40,7 +40,7 @@ mod table;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use efc_common::Result;
 use efc_common::cli::{keep_memory_out_of_core_dumps, print_line};
-use efc_fuse::options;
+use efc_source::options;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -4,8 +4,8 @@ use crate::command;
 use clap::Command;
 use efc_common::spelling::camel_case;
 use efc_common::{metrics, source};
-use efc_fuse::options;
 use efc_k8s::attributes::{ATTRIBUTES, PARAMETERS, Setting};
+use efc_source::options;
 use efc_testkit::assert_documented;
 
 /// Returns every command that `--help` shows, with its full name.

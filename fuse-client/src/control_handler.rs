@@ -10,7 +10,6 @@ pub(crate) use report::Telemetry;
 
 use crate::control::{self, Handler, Request};
 use crate::multi_source::Sources;
-use crate::program;
 use crate::source::Source;
 use crate::stats::{PrefetchStats, Stats, WorkerStats};
 use crate::supervisor::channel::Upgrade;
@@ -24,6 +23,7 @@ use efc_common::error::Context as _;
 use efc_common::metrics::{PrometheusHandle, counter, gauge};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
+use efc_source::program;
 use efc_trust::Trust;
 use efc_vfs::{Dirty, Vfs};
 use futures::future::BoxFuture;

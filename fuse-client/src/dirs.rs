@@ -1,30 +1,12 @@
-//! Chooses default directories that the mounting user can write to, and closes those of a node
-//! to its other users.
+//! Finds the directories of a node's mounts, and closes them to its other users.
 
-use efc_common::id::{ContentId, hex};
-use rustix::fs::{Access, Mode, access};
-use rustix::io::Errno;
+use efc_source::dirs::system_or_own;
+use rustix::fs::Mode;
 use rustix::process::umask;
 use std::fs::Permissions;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-
-/// Returns `system` if this process may use it. Otherwise returns a directory of the user, which is
-/// `name` below `$XDG_STATE_HOME/efc`.
-///
-/// The user id does not decide this, because root in a user namespace is an ordinary user. Only
-/// those who may write to `/var` may create `system`, because everyone can write to `/var/tmp`.
-pub(crate) fn system_or_own(system: &str, name: &str) -> PathBuf {
-    let from_env = |variable| std::env::var_os(variable).map(PathBuf::from).filter(|dir| dir.is_absolute());
-    let decisive = if Path::new(system).exists() { system } else { "/var" };
-    let own = from_env("XDG_STATE_HOME").or_else(|| Some(from_env("HOME")?.join(".local/state")));
-    match own {
-        Some(own) if access(decisive, Access::WRITE_OK) == Err(Errno::ACCESS) => own.join("efc").join(name),
-        _ => system.into(),
-    }
-}
 
 /// Returns the directory of the control sockets. Tests override it with `EFC_RUN_DIR`.
 pub fn run_dir() -> PathBuf {
@@ -60,11 +42,4 @@ pub fn close_to_other_users() -> io::Result<()> {
     let others_write = Mode::WGRP | Mode::WOTH;
     umask(umask(others_write) | others_write);
     create_private(&shared_mounts())
-}
-
-/// Returns the default data directory for a mount point: `/var/lib/efc/NAME-HASH` for root.
-pub(crate) fn default_data_dir(mountpoint: &Path) -> PathBuf {
-    let hash = ContentId::of(&[b"mountpoint", mountpoint.as_os_str().as_bytes()]);
-    let name = mountpoint.file_name().map_or("root".into(), |n| n.to_string_lossy().into_owned());
-    system_or_own("/var/lib/efc", "data").join(format!("{name}-{}", hex(&hash.0[..4])))
 }

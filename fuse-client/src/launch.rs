@@ -4,13 +4,15 @@
 //! daemon, with a pipe as its stdout. Both send a report when the mount is ready or has failed, so
 //! the caller only succeeds if the mount works.
 
-use crate::dirs::default_data_dir;
-use crate::options::all_but;
-use crate::spec::MountSpec;
+use crate::kernel;
+use crate::shared::SharedMountDir;
 use crate::supervisor::node::NodeSupervisor;
 use crate::supervisor::{self, StartupReport};
-use crate::{kernel, program};
 use efc_common::{Error, Kind, Result};
+use efc_source::dirs::default_data_dir;
+use efc_source::options::all_but;
+use efc_source::program;
+use efc_source::spec::MountSpec;
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
@@ -25,7 +27,7 @@ pub fn mount(spec: &MountSpec, node: Option<&NodeSupervisor>) -> Result<()> {
     if spec.options.subpath.is_none() && !spec.options.erofs {
         return start(spec, node);
     }
-    spec.shared_dir().bind(&spec.options, &spec.mountpoint, |mountpoint| {
+    SharedMountDir::of(spec).bind(&spec.options, &spec.mountpoint, |mountpoint| {
         start(&spec.moved_to(mountpoint, &all_but(&spec.option_texts, "subpath"))?, node)
     })
 }

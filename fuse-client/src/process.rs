@@ -11,20 +11,15 @@
 //! The process may run as a *sidecar*, in an unprivileged container of an application's pod. A
 //! supervisor on the host then creates the mount and passes the connection in.
 
-use crate::cluster::MountCluster;
 use crate::control::{self, SocketFile};
 use crate::control_handler::{ControlHandler, Telemetry};
-use crate::embedded;
 use crate::kernel::{
     DuplicateRequestCache, Ended, InitRecord, Mount, MountConfig, NodeSpace, Predecessor, Session, SessionConfig,
     adopt, serve,
 };
-use crate::multi_source::{self, MultiSourceFs, Sources};
-use crate::remembered::Remembered;
-use crate::resolve::{MountLayout, Resolved, resolve};
+use crate::multi_source::{MultiSourceFs, Sources};
 use crate::shared::SharedMountDir;
-use crate::source::{ConnectedSource, Source, SourceContext};
-use crate::spec::{MountSpec, SourceArg, Submount};
+use crate::source::{MountContext, Source};
 use crate::supervisor::channel::Item;
 use crate::supervisor::{InheritedState, MountFile, SupervisorLink, SupervisorRequest};
 use crate::upgrade::{MountContract, Preflight};
@@ -34,6 +29,11 @@ use efc_common::error::Context as _;
 use efc_common::policy::Consistency;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, log, metrics};
+use efc_source::cluster::MountCluster;
+use efc_source::remembered::Remembered;
+use efc_source::resolve::{MountLayout, Resolved, resolve};
+use efc_source::spec::{MountSpec, SourceArg, Submount};
+use efc_source::{ConnectedSource, Custodian};
 use futures::future::{Either, join_all, try_join_all};
 use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
@@ -94,7 +94,7 @@ pub fn run(spec: &MountSpec, supervisor: Option<Arc<SupervisorLink>>, ready: imp
         // A predecessor without the `master` option started its own (embedded) master and worker.
         // This process uses an external cluster, so let those two exit.
         if let Some(supervisor) = supervisor.filter(|_| has_masters) {
-            embedded::release(&supervisor);
+            supervisor.release_cluster();
         }
         process.serve(stop).await
     });
@@ -113,7 +113,7 @@ pub fn preflight(spec: &MountSpec) -> Result<()> {
     let source = runtime.block_on(async {
         if !options.masters.is_empty() {
             let trust = options.trust.load()?;
-            crate::cluster::check_may_mount(&trust)?;
+            efc_source::cluster::check_may_mount(&trust)?;
             let master = MasterClient::new(options.masters.clone(), &trust)?.with_deadline(PREFLIGHT_MASTERS_TIMEOUT);
             if master.status().await.context("an upgrade needs the masters")?.leader_node == 0 {
                 return Err(Error::new(Kind::Unavailable, "the masters have no leader"));
@@ -195,7 +195,7 @@ impl MountStartup<'_> {
             MountLayout::One(mounted) => Either::Left(ConnectedSource::new(*mounted, options, resumes).await?),
             MountLayout::Several(entries) => Either::Right(entries),
         };
-        let writes_through = matches!(&tree, Either::Left(only) if only.is_local());
+        let writes_through = matches!(&tree, Either::Left(only) if only.mounted.spec.kind.is_local());
         if options.writeback && (!options.read_write || writes_through) {
             let text = "writeback is for read-write mounts of object stores and NFS exports: remove the option, or \
                 add -o rw, or `writable` with mount(8) (local directories are written through)";
@@ -217,34 +217,20 @@ impl MountStartup<'_> {
             supervisor.keep(Item::Duplicates, "", Some(duplicates.fd()))?;
             Ok::<_, Error>(Arc::new(duplicates))
         });
-        let duplicates = duplicates.transpose()?;
+        let (duplicates, supervisor) = (duplicates.transpose()?, supervisor.cloned());
+        let mount = MountContext { spec: spec.clone(), consistency, cluster: cluster.clone(), supervisor, duplicates };
         Ok(match tree {
             Either::Right(entries) => {
-                let mount = multi_source::MountContext {
-                    spec: spec.clone(),
-                    consistency,
-                    cluster: cluster.clone(),
-                    supervisor: supervisor.cloned(),
-                    duplicates,
-                };
                 let inherited =
                     inherited.as_mut().and_then(|l| Some((l.sources.take()?, std::mem::take(&mut l.by_source))));
                 let is_watched = matches!(spec.parsed_source, SourceArg::List(_));
                 Sources::Several(MultiSourceFs::start(mount, entries, is_watched, inherited).await?)
             }
             Either::Left(opened) => {
-                let setting = SourceContext {
-                    spec,
-                    consistency,
-                    cluster,
-                    supervisor: supervisor.cloned(),
-                    duplicates,
-                    mountpoint: &spec.mountpoint,
-                    space: NodeSpace::default(),
-                    source_count: 1,
-                };
                 let inherited = inherited.as_mut().and_then(|l| l.by_source.remove(&0));
-                Sources::One(Arc::new(Source::start(setting, opened, inherited).await?))
+                Sources::One(Arc::new(
+                    mount.start(opened, (&spec.mountpoint, NodeSpace::default()), 1, inherited).await?,
+                ))
             }
         })
     }
@@ -294,7 +280,8 @@ impl MountStartup<'_> {
                 };
                 // The supervisor unmounts a shared mount itself, and must not block while it does.
                 let is_awaited = options.writeback && SharedMountDir::from_mountpoint(&spec.mountpoint).is_none();
-                let mount = MountConfig { block_scratch: is_awaited.then(crate::dirs::run_dir), ..spec.mount_config() };
+                let mount =
+                    MountConfig { block_scratch: is_awaited.then(crate::dirs::run_dir), ..MountConfig::of(spec) };
                 serve(sources.file_system(), &mount, &config, keep)?
             }
         };
@@ -319,7 +306,8 @@ impl MountProcess {
         let (tasks, source_watcher) = (TaskGroup::new(), TaskGroup::new());
         tasks.spawn(efc_common::alloc::keep_trimmed());
         tasks.spawn(crate::kernel::close_idle_pipes());
-        let known = Arc::new(Remembered::inherit(supervisor.clone(), &spec.options.masters));
+        let custodian = supervisor.clone().map(|link| link as Arc<dyn Custodian>);
+        let known = Arc::new(Remembered::inherit(custodian.clone(), &spec.options.masters));
         let Resolved { tree, consistency, read_write } = resolve(&spec.parsed_source, &spec.options, &known).await?;
         if spec.options.read_write && !read_write {
             (spec.options.read_write, spec.options.writeback) = (false, false);
@@ -332,7 +320,7 @@ impl MountProcess {
         let is_sidecar = supervisor.as_ref().is_some_and(|h| h.is_sidecar());
         // A master and worker that a sidecar starts exit with its container. No successor could
         // adopt them, so they are not registered with the supervisor.
-        let orphaned = (supervisor.clone().filter(|_| !is_sidecar), inherited.as_mut().and_then(|l| l.cluster.take()));
+        let orphaned = (custodian.filter(|_| !is_sidecar), inherited.as_mut().and_then(|l| l.cluster.take()));
         let cluster =
             Arc::new(MountCluster::start(options, &spec.mountpoint, &spec.log.log_level, orphaned, known).await?);
         let sources = startup.start_sources(tree, &cluster, &mut inherited).await?;

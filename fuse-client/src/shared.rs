@@ -20,9 +20,11 @@
 use crate::control::{self, Request};
 use crate::dirs::{create_private, shared_mounts};
 use crate::kernel::{Mount, VIEW, mount_erofs, mounted_at};
-use crate::options::MountOptions;
 use efc_common::id::{ContentId, hex};
 use efc_common::{Error, Kind, Result};
+use efc_source::options::MountOptions;
+use efc_source::options::all_but;
+use efc_source::spec::MountSpec;
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -58,6 +60,12 @@ impl SharedMountDir {
         let parts: Vec<&[u8]> =
             [source].into_iter().chain(options.iter().map(String::as_str)).map(str::as_bytes).collect();
         SharedMountDir { dir: shared_mounts().join(hex(&ContentId::of(&parts).0[..8])) }
+    }
+
+    /// Returns the directory of the shared mount for `spec`. All `subpath=` mounts with the same
+    /// source and options are bind mounts of that one mount.
+    pub fn of(spec: &MountSpec) -> SharedMountDir {
+        SharedMountDir::for_source(&spec.source, &all_but(&spec.option_texts, "subpath"))
     }
 
     /// Returns the directory that contains `mountpoint`, if that is the private mount point of a
@@ -384,5 +392,17 @@ impl UsageMonitor {
             self.unmounted = Some((Instant::now(), Some(held)));
         }
         Ok(())
+    }
+}
+
+/// Returns the path at which users see `mountpoint`.
+///
+/// A shared mount lives at an internal path, and users reach it through bind mounts. If the
+/// `known_as` option is set, its value replaces that internal path at the start of `mountpoint`.
+pub(crate) fn visible_path(mountpoint: &Path, options: &MountOptions) -> PathBuf {
+    let kept = mountpoint.ancestors().find(|dir| SharedMountDir::from_mountpoint(dir).is_some());
+    match kept.and_then(|kept| mountpoint.strip_prefix(kept).ok()).zip(options.known_as.as_ref()) {
+        Some((below, top)) => top.components().chain(below.components()).collect(),
+        None => mountpoint.into(),
     }
 }

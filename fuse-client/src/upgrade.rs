@@ -7,8 +7,8 @@
 //! contract differs, the upgrade is refused and the old process keeps serving.
 
 use crate::kernel::INIT_RECORD_FORMAT;
-use crate::options::MountOptions;
 use efc_common::{Error, Kind, Result};
+use efc_source::options::MountOptions;
 use efc_vfs::journal;
 use serde::{Deserialize, Serialize};
 use std::path::Path;

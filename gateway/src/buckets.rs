@@ -10,9 +10,9 @@ use efc_client::master::MasterClient;
 use efc_common::cli::LogArgs;
 use efc_common::snapshot::AUTO;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::cluster::MountCluster;
-use efc_fuse::headless::HeadlessSource;
-use efc_fuse::spec::{MountSpec, Orchestrator};
+use efc_source::RunningSource;
+use efc_source::cluster::MountCluster;
+use efc_source::spec::{MountSpec, Orchestrator};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -30,7 +30,8 @@ const FIRST_CLIENT: u32 = 1 << 23;
 /// An open dataset.
 pub(crate) struct ServedBucket {
     pub(crate) name: String,
-    pub(crate) sources: Vec<HeadlessSource>,
+    /// Each with its path in the dataset.
+    pub(crate) sources: Vec<(String, RunningSource)>,
     pub(crate) trees: Vec<Arc<FileTree>>,
 }
 
@@ -69,8 +70,8 @@ impl ServedBucket {
     }
 
     async fn close(&self) {
-        for source in &self.sources {
-            if let Err(e) = source.stop().await {
+        for (_, source) in &self.sources {
+            if let Err(e) = source.shut_down().await {
                 tracing::error!(bucket = self.name, error = %e, "cannot flush a dataset");
             }
         }
@@ -190,7 +191,7 @@ impl Gateway {
         };
         let url = &url;
         let start = |may_write| async move {
-            HeadlessSource::start_all(&self.settings.spec(url, may_write)?, &self.cluster).await
+            RunningSource::start_all(&self.settings.spec(url, may_write)?, &self.cluster).await
         };
         let open = || async {
             let may_write = efc_common::source::snapshot_of(url).is_none();
@@ -203,7 +204,7 @@ impl Gateway {
             };
             let sources = sources.map_err(|e| if e.is(Kind::NotFound) { no_bucket(name).caused_by(e) } else { e })?;
             let trees =
-                sources.iter().map(|source| FileTree::new(&source.path, source.vfs().clone(), source.kind)).collect();
+                sources.iter().map(|(path, source)| FileTree::new(path, source.vfs.clone(), source.kind)).collect();
             tracing::info!(bucket = name, "opened a dataset");
             Ok(Arc::new(ServedBucket { name: name.into(), sources, trees }))
         };

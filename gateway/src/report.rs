@@ -25,9 +25,10 @@ impl Subject for Gateway {
         let (Reporter { node, mountpoint, .. }, buckets) = (self.reporter(), self.all_open());
         let clients =
             HashMap::<u32, String>::from_iter(self.clients.lock().iter().map(|(label, id)| (*id, label.clone())));
-        let (sources, mut sums) = (buckets.iter().flat_map(|bucket| &bucket.sources), UsageSums::default());
+        let (sources, mut sums) =
+            (buckets.iter().flat_map(|bucket| &bucket.sources).map(|(_, source)| source), UsageSums::default());
         for source in sources.clone() {
-            for (id, counted) in source.vfs().source().activity.take_threads() {
+            for (id, counted) in source.vfs.source().activity.take_threads() {
                 let (dataset, pod) = (source.dataset(), clients.get(&id).map_or("", String::as_str));
                 sums.add(
                     Workload { dataset, node: &node, mountpoint: &mountpoint, namespace: "gateway", pod, pv: "" },
@@ -38,8 +39,8 @@ impl Subject for Gateway {
         let status = MountStatus {
             source: "gateway for S3 and WebHDFS".into(),
             version: env!("CARGO_PKG_VERSION").into(),
-            leases: sources.clone().filter_map(|source| source.vfs().leases()).map(|counts| counts.leases as u64).sum(),
-            dirty_files: sources.clone().map(|source| source.vfs().dirty_count() as u64).sum(),
+            leases: sources.clone().filter_map(|source| source.vfs.leases()).map(|counts| counts.leases as u64).sum(),
+            dirty_files: sources.clone().map(|source| source.vfs.dirty_count() as u64).sum(),
             datasets: BTreeSet::from_iter(sources.map(|source| source.dataset().to_string())).into_iter().collect(),
             ..MountStatus::default()
         };
@@ -56,13 +57,14 @@ impl Subject for Gateway {
     async fn run(&self, job: Job, master: &MasterClient) {
         let buckets = self.all_open();
         let is_live = |bucket: &&std::sync::Arc<crate::buckets::ServedBucket>| {
-            !bucket.name.contains('.') && bucket.sources.iter().any(|source| source.dataset() == job.dataset)
+            !bucket.name.contains('.') && bucket.sources.iter().any(|(_, source)| source.dataset() == job.dataset)
         };
-        let trees = buckets.iter().find(is_live).into_iter().flat_map(|bucket| &bucket.sources).filter_map(|source| {
-            let (vfs, at) = (source.vfs(), source.path.trim_end_matches('/').to_string());
-            let (names, peers) = (vfs.source().catalog().clone(), vfs.source().peers().clone());
-            Some(WarmTarget { names, peers, root: vfs.root(), path: part_of(&at, &job.path)?, at })
-        });
+        let trees =
+            buckets.iter().find(is_live).into_iter().flat_map(|bucket| &bucket.sources).filter_map(|(path, source)| {
+                let (vfs, at) = (&source.vfs, path.trim_end_matches('/').to_string());
+                let (names, peers) = (vfs.source().catalog().clone(), vfs.source().peers().clone());
+                Some(WarmTarget { names, peers, root: vfs.root(), path: part_of(&at, &job.path)?, at })
+            });
         let trees = trees.collect();
         run_job(master, &job, async { Ok(trees) }).await;
     }

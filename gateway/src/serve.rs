@@ -15,9 +15,9 @@ use efc_common::error::Context as _;
 use efc_common::metrics::{self, counter};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::cluster::MountCluster;
-use efc_fuse::options::escaped;
-use efc_fuse::spec::Orchestrator;
+use efc_source::cluster::MountCluster;
+use efc_source::options::escaped;
+use efc_source::spec::Orchestrator;
 use efc_trust::{TrustArgs, https};
 use futures::StreamExt;
 use futures::stream::{self, Fuse};
@@ -184,7 +184,7 @@ impl GatewayArgs {
             self.buckets.first().map_or("dataset://any", |(_, url)| url.split('@').next().unwrap_or(url)),
             true,
         )?;
-        let options = spec.options();
+        let options = &spec.options;
         if options.writeback || options.erofs || options.subpath.is_some() {
             return Err(Error::new(Kind::Invalid, "a gateway takes none of the options writeback, erofs and subpath"));
         }

@@ -9,7 +9,7 @@
 use crate::attributes::unknown;
 use crate::identity::{CloudRole, PROVIDER, ROLE};
 use efc_common::{Error, Kind, Result};
-use efc_fuse::options;
+use efc_source::options;
 use std::collections::{BTreeMap, HashMap};
 use tracing::info;
 

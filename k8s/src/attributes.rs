@@ -5,7 +5,7 @@
 use crate::identity::{PROVIDER, ROLE};
 use efc_common::spelling::{camel_case, did_you_mean};
 use efc_common::{Error, Kind, Result};
-use efc_fuse::options;
+use efc_source::options;
 use std::collections::HashMap;
 
 /// The name of an attribute or a parameter, and its help as Markdown.

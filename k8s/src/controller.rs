@@ -19,8 +19,6 @@ use efc_common::source::kind_of;
 use efc_common::source::{SecretRef, SourceSpec};
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::options::MountOptions;
-use efc_fuse::resolve::resolve_single;
 use efc_proto::control::{Volume as Record, WorkerState};
 use efc_proto::convert::{amount, amount_wire, io_limits_from_wire, io_limits_to_wire};
 use efc_proto::csi::controller_server::Controller;
@@ -32,6 +30,8 @@ use efc_proto::csi::{
     ControllerServiceCapability, CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse,
     ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse, Volume, VolumeCapability,
 };
+use efc_source::options::MountOptions;
+use efc_source::resolve::resolve_single;
 use efc_vfs::volumes::origin::{VolumeOrigin, no_archive};
 use std::collections::HashMap;
 use std::time::Duration;

@@ -16,8 +16,7 @@ use efc_common::error::Reason;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::kernel::{Mount, detach_all, usage};
 use efc_fuse::launch;
-use efc_fuse::options::{self, PodLabels};
-use efc_fuse::spec::MountSpec;
+use efc_fuse::shared::SharedMountDir;
 use efc_fuse::supervisor::node::NodeSupervisor;
 use efc_fuse::supervisor::sidecar::VOLUME;
 use efc_fuse::telemetry::pods::PodNote;
@@ -31,6 +30,8 @@ use efc_proto::csi::{
     NodeServiceCapability, NodeStageVolumeRequest, NodeStageVolumeResponse, NodeUnpublishVolumeRequest,
     NodeUnpublishVolumeResponse, NodeUnstageVolumeRequest, NodeUnstageVolumeResponse, VolumeCapability, VolumeUsage,
 };
+use efc_source::options::{self, PodLabels};
+use efc_source::spec::MountSpec;
 use nix::mount::MsFlags;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
@@ -180,7 +181,7 @@ impl Publication<'_> {
         }
         let log = LogArgs { log_file: None, ..node.log.clone() };
         let spec = MountSpec::new(&volume.source, target, &volume.options, log, &Fluid)?;
-        let mountpoint = spec.shared_dir().mountpoint();
+        let mountpoint = SharedMountDir::of(&spec).mountpoint();
         if self.capability.access_mode.unwrap_or_default().mode() == Mode::SingleNodeSingleWriter
             && let Ok(shared) = Mount::existing(&mountpoint)
             && shared.mountpoints()?.iter().any(|(place, _)| volume_of(place) == volume_of(target))

@@ -7,10 +7,10 @@ use efc_backend::object::signing_keys_from_env;
 use efc_common::snapshot::AUTO;
 use efc_common::source::{SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of, snapshot_of};
 use efc_common::{Error, Kind, Result};
-use efc_fuse::options;
 use efc_proto::csi::VolumeCapability;
 use efc_proto::csi::volume_capability::access_mode::Mode;
 use efc_proto::csi::volume_capability::{AccessType, MountVolume};
+use efc_source::options;
 use std::collections::HashMap;
 
 /// The options that decide whether a mount is writable. The last one wins.

@@ -12,10 +12,10 @@ use efc_common::error::Context as _;
 use efc_common::source::SourceSpec;
 use efc_common::units::{parse_bytes, show_bytes};
 use efc_common::{Error, Kind, Result};
-use efc_fuse::options::MountOptions;
-use efc_fuse::resolve::resolve_single;
 use efc_proto::control::{UseVolumesRequest, Volume as Wire, VolumeUse};
 use efc_proto::convert::{amount, amount_wire, io_limits_from_wire, io_limits_to_wire};
+use efc_source::options::MountOptions;
+use efc_source::resolve::resolve_single;
 use efc_vfs::volumes::origin::VolumeOrigin;
 use serde::Serialize;
 

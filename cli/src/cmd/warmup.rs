@@ -8,7 +8,7 @@
 //! process that serves the mount.
 
 use crate::context::Context;
-use crate::dataset::{ConnectedSource, DatasetFile, DatasetPath, each_file};
+use crate::dataset::{DatasetFile, DatasetPath, DatasetSource, each_file};
 use crate::mounts::{self, WarmupUpdate};
 use crate::progress::{Failure, Progress};
 use clap::Args;
@@ -182,7 +182,7 @@ async fn replay(
             let at = mount.path.trim_end_matches('/');
             let Some(part) = part_of(at, &crate::dataset::show(&path.parts)) else { continue };
             // A trace is in the source, and names its files by their paths.
-            let source = ConnectedSource::open(&cluster, &ring, &dataset, mount, None).await?;
+            let source = DatasetSource::open(&cluster, &ring, &dataset, mount, None).await?;
             let (names, peers, root) = (source.catalog.clone(), source.peers.clone(), source.backend.root().await?);
             trees.push(WarmTarget { names, peers, root, at: at.into(), path: part });
         }

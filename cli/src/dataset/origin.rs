@@ -6,8 +6,8 @@
 
 use super::{CONCURRENT_LISTINGS, show};
 use efc_backend::DynBackend;
-use efc_backend::connect::{Connected, connect_counted};
-use efc_catalog::snapshot::{Index, IndexStore, Manifest, SnapshotBackend};
+use efc_backend::connect::Connected;
+use efc_catalog::snapshot::SnapshotBackend;
 use efc_catalog::{Catalog, Walker};
 use efc_client::cluster::ClusterView;
 use efc_client::master::MasterClient;
@@ -21,13 +21,16 @@ use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::{Dataset, Mount, Snapshot};
 use efc_proto::convert::cache_policy;
+use efc_source::ConnectedSource;
+use efc_source::snapshot::open_index;
+use efc_source::spec::ResolvedSource;
 use std::sync::Arc;
 use std::time::Duration;
 
 const INDEX_CACHE_BYTES: u64 = 32 << 20;
 
 /// One source of a dataset, with connections to its origin and to the workers that cache it.
-pub(crate) struct ConnectedSource {
+pub(crate) struct DatasetSource {
     /// The path at which the source appears in the dataset.
     pub(crate) path: Vec<Vec<u8>>,
     /// The id under which the workers cache this source.
@@ -88,15 +91,11 @@ pub(crate) async fn open_snapshot(
     (source, origin): (&SourceSpec, &Connected),
     workers: Option<&Peers>,
 ) -> Result<Arc<SnapshotBackend>> {
-    let (manifest, location) = Manifest::from_wire(snapshot)?;
-    let store = IndexStore::new((source, origin), location, workers).await?;
-    Ok(SnapshotBackend::new(
-        Index::open(store, source.clone(), manifest, INDEX_CACHE_BYTES).await?,
-        origin.backend.clone(),
-    ))
+    let index = open_index((snapshot, None), (source, origin), workers, INDEX_CACHE_BYTES).await?;
+    Ok(SnapshotBackend::new(index, origin.backend.clone()))
 }
 
-impl ConnectedSource {
+impl DatasetSource {
     /// Connects to the origin of `mount`. Its names come from the `snapshot`, if one is given.
     ///
     /// # Errors
@@ -107,7 +106,7 @@ impl ConnectedSource {
         dataset: &Dataset,
         mount: &Mount,
         snapshot: Option<&str>,
-    ) -> Result<Arc<ConnectedSource>> {
+    ) -> Result<Arc<DatasetSource>> {
         let mut spec = source_of(&dataset.name, mount)?;
         if snapshot.is_some() {
             spec.path = spec.canonical_path();
@@ -115,20 +114,15 @@ impl ConnectedSource {
         }
         let consistency: Consistency = dataset.consistency.parse()?;
         let cache = cache_policy(dataset);
-        let id = spec.id();
-        let connected = connect_counted(&spec, None).await?;
-        let (keys, mut backend) = (connected.keys_to_send().await?, connected.backend.clone());
-        let options = PeersOptions { cache, ..Default::default() };
-        let peers = Peers::new(ring.clone(), spec.clone(), keys, cluster.me.clone(), options);
+        let (id, session) = (spec.id(), dataset.name.clone());
+        let source = ConnectedSource::for_command(ResolvedSource { spec, keys: None, cache, session }).await?;
+        let peers = source.peers(ring.clone(), cluster.me.clone(), PeersOptions::default());
+        let mut backend = source.origin.backend.clone();
         if let Some(wanted) = snapshot {
-            backend = open_snapshot(
-                &cluster.master.get_snapshot(&dataset.name, wanted).await?,
-                (&spec, &connected),
-                Some(&peers),
-            )
-            .await?;
+            let snapshot = cluster.master.get_snapshot(&dataset.name, wanted).await?;
+            backend = open_snapshot(&snapshot, (&source.mounted.spec, &source.origin), Some(&peers)).await?;
         }
-        Ok(Arc::new(ConnectedSource {
+        Ok(Arc::new(DatasetSource {
             path: mount.path.split('/').filter(|p| !p.is_empty()).map(|p| p.as_bytes().to_vec()).collect(),
             id,
             catalog: Catalog::shared(backend.clone(), &peers, false),

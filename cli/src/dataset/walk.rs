@@ -5,7 +5,7 @@
 //! finds a file or directory.
 
 use super::origin::lookup_error;
-use super::{ConnectedSource, DatasetPath, get, show};
+use super::{DatasetPath, DatasetSource, get, show};
 use crate::progress::Progress;
 use bytes::Bytes;
 use efc_catalog::WHOLE_MAX;
@@ -33,7 +33,7 @@ pub(crate) struct DatasetFile {
     /// The `dataset://name/path` to show in messages.
     pub(crate) path: String,
     /// The source that contains the file.
-    pub(crate) origin: Arc<ConnectedSource>,
+    pub(crate) origin: Arc<DatasetSource>,
     /// The file's locator, version and size.
     pub(crate) file: FileRef,
 }
@@ -47,7 +47,7 @@ struct WalkOutput<'a> {
 /// A dataset with all its mounts connected.
 pub(crate) struct DatasetTree {
     name: String,
-    origins: Vec<Arc<ConnectedSource>>,
+    origins: Vec<Arc<DatasetSource>>,
     /// The locators of resolved directories, keyed by mount index and path within the mount.
     locators: HashMap<(usize, Vec<Vec<u8>>), Bytes>,
     /// The most recent listing. Consecutive paths in one directory are resolved from it without
@@ -104,7 +104,7 @@ impl DatasetTree {
         let dataset = get(&cluster.master, name).await?;
         let mut origins = Vec::with_capacity(dataset.mounts.len());
         for mount in &dataset.mounts {
-            let opened = ConnectedSource::open(cluster, ring, &dataset, mount, split(name).1).await;
+            let opened = DatasetSource::open(cluster, ring, &dataset, mount, split(name).1).await;
             origins.push(opened.map_err(|e| e.with("dataset", name).with("mount", &mount.path))?);
         }
         // Sort the deepest mounts first, so that the first match for a path is the visible one.
@@ -116,7 +116,7 @@ impl DatasetTree {
     ///
     /// # Errors
     /// Returns [`Kind::NotFound`] if the path does not exist.
-    pub(crate) async fn resolve(&mut self, parts: &[Vec<u8>]) -> Result<(Arc<ConnectedSource>, Node)> {
+    pub(crate) async fn resolve(&mut self, parts: &[Vec<u8>]) -> Result<(Arc<DatasetSource>, Node)> {
         let Some(at) = self.origins.iter().position(|o| parts.starts_with(&o.path)) else {
             let mounts: Vec<String> = self.origins.iter().map(|o| show(&o.path)).collect();
             let what =
@@ -158,7 +158,7 @@ impl DatasetTree {
     /// Sends all files at or under `path` to `out`. Stops early if the receiver is dropped.
     async fn walk(&mut self, path: &DatasetPath, out: &WalkOutput<'_>) {
         // Mounts under the path are visible even if the path itself does not exist.
-        let below: Vec<Arc<ConnectedSource>> = self
+        let below: Vec<Arc<DatasetSource>> = self
             .origins
             .iter()
             .filter(|o| o.path.len() > path.parts.len() && o.path.starts_with(&path.parts))
@@ -178,7 +178,7 @@ impl DatasetTree {
     }
 
     /// Sends the files at or under `top`, whose path is `parts`, unless a deeper mount hides them.
-    async fn visit(&self, origin: &Arc<ConnectedSource>, parts: &[Vec<u8>], top: Node, out: &WalkOutput<'_>) {
+    async fn visit(&self, origin: &Arc<DatasetSource>, parts: &[Vec<u8>], top: Node, out: &WalkOutput<'_>) {
         let deeper = self.origins.iter().filter_map(|o| o.path.strip_prefix(parts));
         let hidden = Vec::from_iter(deeper.map(|below| [b"/".to_vec(), below.join(&b'/')].concat()));
         let mut names = origin.walker().walk_except(top, |path| hidden.iter().any(|mount| mount == path));

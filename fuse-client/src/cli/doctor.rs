@@ -5,8 +5,6 @@
 
 use super::DoctorArgs;
 use crate::kernel::KernelFeatures;
-use crate::options::MountOptions;
-use crate::spec::{SourceArg, parse_source};
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::object::options_from_env;
@@ -15,6 +13,8 @@ use efc_common::cli::{Output, print_line};
 use efc_common::node::{FileKind, Node};
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
+use efc_source::options::MountOptions;
+use efc_source::spec::{SourceArg, parse_source};
 use futures::StreamExt;
 use serde::Serialize;
 use std::time::{Duration, Instant};

@@ -12,12 +12,12 @@ pub use sync::wait_for_uploads;
 pub mod upgrade;
 
 use crate::control::Request;
-use crate::options;
-use crate::spec::Orchestrator;
 use crate::supervisor::{node, sidecar};
 use clap::{Args, Subcommand};
 use efc_common::cli::{LogArgs, Output};
 use efc_common::{Result, source};
+use efc_source::options;
+use efc_source::spec::Orchestrator;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 

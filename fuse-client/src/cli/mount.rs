@@ -6,12 +6,12 @@
 use super::MountArgs;
 use crate::control::{self, Request};
 use crate::kernel::{self, Mount};
-use crate::spec::{MountSpec, Orchestrator, absolute, masters_from_env};
 use crate::supervisor::node::NodeSupervisor;
 use crate::supervisor::{self, StartupReport, SupervisorLink};
 use crate::{launch, process, upgrade};
 use efc_common::error::Context as _;
 use efc_common::{Error, Kind, Result};
+use efc_source::spec::{MountSpec, Orchestrator, absolute, masters_from_env};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigHandler, Signal, signal};

@@ -2,10 +2,10 @@
 
 use super::SetArgs;
 use crate::control::{self, Request};
-use crate::options::{self, MountOptions};
-use crate::spec::absolute;
 use efc_common::Result;
 use efc_common::cli::{Output, print_line};
+use efc_source::options::{self, MountOptions};
+use efc_source::spec::absolute;
 
 /// Validates the options and sends them to the mount process.
 pub fn set(args: &SetArgs) -> Result<()> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Prints the statistics of a mount, repeatedly if `--watch` is given.
 pub fn stats(args: &StatsArgs) -> Result<()> {
-    let mountpoint = crate::spec::absolute(&args.mountpoint)?;
+    let mountpoint = efc_source::spec::absolute(&args.mountpoint)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     loop {
         let stats: Stats = runtime.block_on(control::query(&mountpoint, &Request::Stats))?;
@@ -33,6 +33,6 @@ pub fn stats(args: &StatsArgs) -> Result<()> {
 /// Sends `request` to a mount and prints the text of the reply.
 pub fn print(mountpoint: &Path, request: &Request) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let text: String = runtime.block_on(control::query(&crate::spec::absolute(mountpoint)?, request))?;
+    let text: String = runtime.block_on(control::query(&efc_source::spec::absolute(mountpoint)?, request))?;
     print_line(text.trim_end())
 }

@@ -2,12 +2,12 @@
 //! past replacements.
 
 use super::{HistoryArgs, UpgradeArgs};
-use crate::options::with_absolute_paths;
-use crate::spec::absolute;
 use crate::supervisor::channel::Event;
 use crate::supervisor::replace::{events, replace_program};
 use efc_common::cli::{Output, absolute_path, print_line};
 use efc_common::{Error, Kind, Result};
+use efc_source::options::with_absolute_paths;
+use efc_source::spec::absolute;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Runs `efc upgrade`.

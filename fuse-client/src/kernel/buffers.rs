@@ -11,6 +11,7 @@
 //! allocator recognizes the buffers by their size and the thread's name. Otherwise it behaves like
 //! the system allocator.
 
+use efc_source::options::THREADS_MAX;
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::fs::File;
@@ -31,8 +32,6 @@ pub(super) const REQUEST_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 const PAGE_BYTES_MIN: usize = 4096;
 /// The prefix of the names of `fuser`'s threads.
 pub(super) const THREAD_NAME: &[u8] = b"fuser-";
-/// The maximum number of request threads.
-pub const THREADS_MAX: usize = 256;
 /// How long the threads may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -7,6 +7,8 @@
 //!
 //! Dropping a [`Mount`] does not unmount it, because another process may have taken it over.
 
+use efc_source::options::is_efc;
+use efc_source::spec::MountSpec;
 use fs_err as fs;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -54,16 +56,28 @@ pub struct MountConfig {
 }
 
 impl MountConfig {
+    /// Returns what the kernel needs to know about a mount.
+    pub(crate) fn of(spec: &MountSpec) -> MountConfig {
+        let options = &spec.options;
+        MountConfig {
+            mountpoint: spec.mountpoint.clone(),
+            source: options.fsname.clone().unwrap_or_else(|| spec.source.clone()),
+            subtype: options.subtype.clone(),
+            read_only: !options.read_write,
+            allow_other: options.allow_other,
+            default_permissions: options.default_permissions,
+            no_exec: options.no_exec,
+            block_scratch: None,
+        }
+    }
+}
+
+impl MountConfig {
     /// Returns the options that control access, each with a leading comma.
     pub(super) fn access_options(&self) -> String {
         let options = [(self.allow_other, ",allow_other"), (self.default_permissions, ",default_permissions")];
         options.into_iter().filter_map(|(is_set, option)| is_set.then_some(option)).collect()
     }
-}
-
-/// Returns whether `fs_type`, as shown by `mount`, is the type of an EFC mount.
-pub fn is_efc(fs_type: &str) -> bool {
-    matches!(fs_type.split_once('.'), Some(("fuse" | "fuseblk", subtype)) if subtype.contains("efc"))
 }
 
 /// The subtype of a mount served by a sidecar, an unprivileged container in an application's pod.

@@ -11,19 +11,16 @@
 
 mod requests;
 
-use crate::cluster::MountCluster;
-use crate::kernel::{
-    DuplicateRequestCache, Errno, FileSystem, NodeAttr, NodeSpace, RoutableReply, Session, drop_thread_fds,
-};
-use crate::resolve::check_submounts;
-use crate::source::{ConnectedSource, Source, SourceContext};
-use crate::spec::{MountSpec, ResolvedSource, SourceList, Submount};
+use crate::kernel::{Errno, FileSystem, NodeAttr, NodeSpace, RoutableReply, Session, drop_thread_fds};
+use crate::source::{MountContext, Source};
+use crate::supervisor::SourceLink;
 use crate::supervisor::channel::Item;
-use crate::supervisor::{SourceLink, SupervisorLink};
 use efc_common::node::Time;
-use efc_common::policy::Consistency;
 use efc_common::source::{SecretRef, SourceSpec};
 use efc_common::{Error, Kind, Result};
+use efc_source::ConnectedSource;
+use efc_source::resolve::check_submounts;
+use efc_source::spec::{ResolvedSource, SourceList, Submount};
 use efc_vfs::InheritedSource;
 use futures::future::{join_all, try_join_all};
 use parking_lot::RwLock;
@@ -79,15 +76,6 @@ impl Sources {
             Sources::Several(several) => several.sources(),
         }
     }
-}
-
-/// The settings and components that all sources of the mount share.
-pub(crate) struct MountContext {
-    pub(crate) spec: MountSpec,
-    pub(crate) consistency: Consistency,
-    pub(crate) cluster: Arc<MountCluster>,
-    pub(crate) supervisor: Option<Arc<SupervisorLink>>,
-    pub(crate) duplicates: Option<Arc<DuplicateRequestCache>>,
 }
 
 /// The file system that routes each request to one of several sources.
@@ -266,18 +254,8 @@ impl MultiSourceFs {
         source_count: u64,
         saved: Option<InheritedSource>,
     ) -> Result<Source> {
-        let mount = &self.mount;
-        let context = SourceContext {
-            spec: &mount.spec,
-            consistency: mount.consistency,
-            cluster: &mount.cluster,
-            supervisor: mount.supervisor.clone(),
-            duplicates: mount.duplicates.clone(),
-            mountpoint: &mount.spec.mountpoint.join(path.trim_start_matches('/')),
-            space: NodeSpace(space),
-            source_count,
-        };
-        Source::start(context, opened, saved).await
+        let mountpoint = self.mount.spec.mountpoint.join(path.trim_start_matches('/'));
+        self.mount.start(opened, (&mountpoint, NodeSpace(space)), source_count, saved).await
     }
 
     /// Adds and removes sources to match `submounts`. Returns the errors of the sources that could

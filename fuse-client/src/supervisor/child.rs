@@ -3,8 +3,8 @@
 use super::channel::Channel;
 use super::spawn::{Spawned, spawn};
 use super::{ADOPT_PID_VAR, host, manager};
-use crate::program;
 use efc_common::Result;
+use efc_source::program;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::path::Path;

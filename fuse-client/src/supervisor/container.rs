@@ -17,13 +17,13 @@
 use super::node::NodeSupervisor;
 use super::sidecar::{self, VOLUME};
 use super::signal::{block, signals};
-use crate::dirs::default_data_dir;
 use crate::dirs::run_dir;
 use crate::kernel::{self, Mount};
-use crate::options::{MountOptions, all_but, escaped};
 use crate::shared::SharedMountDir;
-use crate::spec::MountSpec;
 use efc_common::{Error, Kind, Result};
+use efc_source::dirs::default_data_dir;
+use efc_source::options::{MountOptions, all_but, escaped};
+use efc_source::spec::MountSpec;
 use efc_trust::authority::CertificateWatcher;
 use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};

@@ -11,11 +11,12 @@
 
 use super::container;
 use super::replace::replace_program;
+use crate::control;
 use crate::kernel::mounts_of;
-use crate::{control, program};
 use efc_common::cli::absolute_path;
 use efc_common::id::{ContentId, hex};
 use efc_common::{Error, Kind, Result};
+use efc_source::program;
 use fs_err as fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};

@@ -12,10 +12,11 @@ use super::child::{inherited_channel, reap_later, start};
 use super::sidecar::VolumeSocket;
 use super::{KeptItems, UPTIME_MIN, manager, send_state};
 use crate::kernel::{NodeSpace, NotifyRelay};
-use crate::options;
-use crate::program;
 use efc_common::metrics::{counter, histogram};
 use efc_common::{Error, Kind, Result};
+use efc_source::options;
+use efc_source::program;
+use efc_source::{Custodian, Orphaned};
 use efc_vfs::{InheritedSource, SourceItem};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -33,7 +34,7 @@ use tracing::{error, warn};
 /// started.
 const SUPERVISORS_MAX: u32 = 5;
 
-/// The item that holds a file with the masters' answers (see [`crate::remembered`]). Supervisors
+/// The item that holds a file with the masters' answers (see [`efc_source::remembered`]). Supervisors
 /// outlive upgrades, and older ones refuse new kinds of item. So this one poses as an item of a
 /// source that never exists.
 const MASTERS_ANSWERS: Item = Item::Of(u16::MAX, SourceItem::Volumes);
@@ -116,17 +117,6 @@ pub struct InheritedState {
     pub by_source: BTreeMap<u16, InheritedSource>,
     /// The embedded cluster, if the mount has one.
     pub cluster: Option<Orphaned>,
-}
-
-/// An embedded cluster that has outlived the mount process that started it.
-#[derive(Debug)]
-pub struct Orphaned {
-    /// The write end of the pipe that keeps the children running.
-    pub lifeline: OwnedFd,
-    /// The lock file of the data directory, still locked.
-    pub lock: OwnedFd,
-    /// The master's address and the children's process ids, as JSON.
-    pub running: String,
 }
 
 /// Stores the items of one source with the supervisor.
@@ -369,20 +359,6 @@ impl SupervisorLink {
         Ok(())
     }
 
-    /// Returns the text that a predecessor passed to [`Self::keep_masters_answers`].
-    pub(crate) fn masters_answers(&self) -> Option<Vec<u8>> {
-        let kept = self.kept.lock();
-        let fd = kept.get(&MASTERS_ANSWERS).filter(|_| super::can_resume(&kept))?.1.as_ref()?;
-        let file = File::from(fd.try_clone().ok()?);
-        let mut text = vec![0; file.metadata().ok()?.len() as usize];
-        file.read_exact_at(&mut text, 0).ok().map(|()| text)
-    }
-
-    /// Asks the supervisor to keep `text` in a file, because a large ring exceeds a message.
-    pub(crate) fn keep_masters_answers(&self, text: &str) -> Result<()> {
-        self.keep(MASTERS_ANSWERS, "", Some(manager::in_memory(text)?.as_fd()))
-    }
-
     /// Returns a predecessor's descriptor, or else creates one and asks the supervisor to keep it.
     pub(crate) fn inherit_or_create(&self, file: MountFile, create: fn() -> Result<OwnedFd>) -> Result<OwnedFd> {
         if let Some((_, Some(fd))) = self.kept.lock().get(&file.item()) {
@@ -475,5 +451,37 @@ impl SupervisorLink {
         // The error can be ignored, because a dead supervisor cannot mistake the exit for a crash.
         let _ = self.channel.lock().send(&Message::Bye { code, text, gist: gist.unwrap_or_default() }, None);
         std::process::exit(code.into())
+    }
+}
+
+impl Custodian for SupervisorLink {
+    fn keep_cluster(&self, lifeline: BorrowedFd<'_>, lock: BorrowedFd<'_>) -> Result<()> {
+        self.keep(Item::Lifeline, "", Some(lifeline))?;
+        self.keep(Item::DataDir, "", Some(lock))
+    }
+
+    fn keep_running(&self, running: &str) -> Result<()> {
+        self.keep(Item::Cluster, running, None)
+    }
+
+    fn release_cluster(&self) {
+        for item in [Item::Cluster, Item::DataDir, Item::Lifeline] {
+            if let Err(e) = self.drop_item(item) {
+                warn!(error = %e, "cannot notify the supervisor that the embedded cluster is stopping");
+            }
+        }
+    }
+
+    /// Uses a file, because a large ring exceeds a message.
+    fn keep_masters_answers(&self, text: &str) -> Result<()> {
+        self.keep(MASTERS_ANSWERS, "", Some(manager::in_memory(text)?.as_fd()))
+    }
+
+    fn masters_answers(&self) -> Option<Vec<u8>> {
+        let kept = self.kept.lock();
+        let fd = kept.get(&MASTERS_ANSWERS).filter(|_| super::can_resume(&kept))?.1.as_ref()?;
+        let file = File::from(fd.try_clone().ok()?);
+        let mut text = vec![0; file.metadata().ok()?.len() as usize];
+        file.read_exact_at(&mut text, 0).ok().map(|()| text)
     }
 }

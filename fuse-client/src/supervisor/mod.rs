@@ -28,20 +28,20 @@ mod spawn;
 mod watch;
 
 pub(crate) use link::MountFile;
-pub use link::{InheritedState, Orphaned, SourceLink, SupervisorLink, SupervisorRequest};
+pub use link::{InheritedState, SourceLink, SupervisorLink, SupervisorRequest};
 pub use manager::{MANAGER_ENV_VARS, has_inherited_mount};
 pub(crate) use report::StartupReport;
 
 use crate::control;
 use crate::kernel::Mount;
-use crate::options;
-use crate::program;
 use crate::shared::UsageMonitor;
-use crate::spec::MountSpec;
 use channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
 use child::{inherited_channel, reap_later, start, terminate};
 use efc_common::cli::set_process_name;
 use efc_common::{Error, Kind, Result};
+use efc_source::options;
+use efc_source::program;
+use efc_source::spec::MountSpec;
 use efc_vfs::SourceItem;
 use manager::{Manager, SupervisorState};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};

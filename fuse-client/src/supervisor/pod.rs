@@ -25,12 +25,12 @@ use super::sidecar::stamp;
 use super::signal::signals;
 use super::{KeptItems, PAUSE_MAX, RestartBackoff, can_resume, host, is_closed, send_or_log, send_state};
 use crate::kernel::{Mount, SIDECAR_SUBTYPE, SessionConfig};
-use crate::options::{self, all_but};
 use crate::shared::{SharedMountDir, UsageMonitor};
-use crate::spec::MountSpec;
 use efc_common::cli::set_process_name;
 use efc_common::source::SecretRef;
 use efc_common::{Error, Kind, Result};
+use efc_source::options::{self, all_but};
+use efc_source::spec::MountSpec;
 use efc_trust::authority::{Certificate, CertificateWatcher};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
@@ -409,7 +409,7 @@ fn create_mount(spec: &MountSpec, manager: Option<&mut Manager>) -> Result<(Moun
         }
         Ok(())
     };
-    let mut config = spec.mount_config();
+    let mut config = crate::kernel::MountConfig::of(spec);
     if SharedMountDir::from_mountpoint(&spec.mountpoint).is_none() {
         config.subtype = SIDECAR_SUBTYPE.into();
     }

@@ -5,8 +5,8 @@
 //! note by the pod UID in its cgroup path.
 
 use crate::dirs::{create_private, run_dir};
-use crate::options::PodLabels;
 use efc_common::id::{ContentId, hex};
+use efc_source::options::PodLabels;
 use serde::{Deserialize, Serialize};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

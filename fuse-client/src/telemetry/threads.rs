@@ -5,10 +5,10 @@
 
 use super::pods::{PodNote, pod_of};
 use crate::kernel::mounts_of;
-use crate::options::PodLabels;
 use efc_common::usage::{ReadTier, Usage, Workload};
 use efc_proto::telemetry::Opener;
 use efc_proto::usage::UsageSums;
+use efc_source::options::PodLabels;
 use efc_vfs::read::activity::{THREADS_MAX, ThreadUsage};
 use fs_err as fs;
 use std::cell::LazyCell;

@@ -11,8 +11,8 @@ use efc_catalog::warm::part_of;
 use efc_common::source::{self, Secret, SecretRef, SourceSpec, StaticKeys};
 use efc_common::spelling::did_you_mean;
 use efc_common::{Error, Kind, Result};
-use efc_fuse::options::PodLabels;
-use efc_fuse::spec::{Orchestrator, ResolvedSource, Submount};
+use efc_source::options::PodLabels;
+use efc_source::spec::{Orchestrator, ResolvedSource, Submount};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -219,7 +219,7 @@ impl FluidMount {
 
 /// Returns the error for an option that is not valid on a dataset's mount.
 fn unknown(name: &str) -> Error {
-    let text = if efc_fuse::options::OPTIONS.iter().any(|o| o.name == name) {
+    let text = if efc_source::options::OPTIONS.iter().any(|o| o.name == name) {
         format!(
             "option `{name}` applies to the whole dataset; move it to the options of `client` in the \
              CacheRuntime, or of `fuse` in the ThinRuntime"

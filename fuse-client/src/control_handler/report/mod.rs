@@ -5,10 +5,8 @@
 
 mod explain;
 
-use crate::cluster::visible_path;
 use crate::control_handler::ControlHandler;
-use crate::options::{self, PodLabels};
-use crate::spec::MountSpec;
+use crate::shared::visible_path;
 use crate::supervisor::channel::Event;
 use crate::telemetry::threads::Attribution;
 use async_trait::async_trait;
@@ -23,6 +21,8 @@ use efc_common::usage::Workload;
 use efc_common::{Error, Kind, Result, log};
 use efc_proto::telemetry::order::Action;
 use efc_proto::telemetry::{DepartedWorker, Job, MountStatus, ReportReply, ReportRequest, Reporter};
+use efc_source::options::{self, PodLabels};
+use efc_source::spec::MountSpec;
 use efc_vfs::read::activity;
 use parking_lot::Mutex;
 use serde_json::json;

@@ -9,9 +9,7 @@ use crate::dirs::default_data_dir;
 use crate::embedded::{Embedded, EmbeddedConfig, TierSizes};
 use crate::options::MountOptions;
 use crate::remembered::Remembered;
-use crate::shared::SharedMountDir;
-use crate::spec::ResolvedSource;
-use crate::supervisor::{Orphaned, SupervisorLink};
+use crate::{ConnectedSource, Custodian, Orphaned};
 use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions, host_name};
@@ -22,7 +20,7 @@ use efc_common::id::RingEpoch;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_trust::{Role, Trust};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::warn;
@@ -40,7 +38,7 @@ pub struct MountCluster {
     pub trust: Trust,
     /// The same for the mount's own HTTP server. An embedded cluster needs no certificate, but that
     /// server may.
-    pub(crate) http_trust: Trust,
+    pub http_trust: Trust,
     embedded: Option<Embedded>,
     pub(crate) remembered: Arc<Remembered>,
 }
@@ -57,7 +55,7 @@ impl MountCluster {
         options: &MountOptions,
         mountpoint: &Path,
         log_level: &str,
-        (supervisor, orphaned): (Option<Arc<SupervisorLink>>, Option<Orphaned>),
+        (supervisor, orphaned): (Option<Arc<dyn Custodian>>, Option<Orphaned>),
         remembered: Arc<Remembered>,
     ) -> Result<MountCluster> {
         let trust = options.trust.load()?;
@@ -94,7 +92,10 @@ impl MountCluster {
     }
 
     /// Returns a new client for the masters, which speaks for this mount.
-    pub(crate) fn master(&self) -> Result<MasterClient> {
+    ///
+    /// # Errors
+    /// Fails if an address is invalid.
+    pub fn master(&self) -> Result<MasterClient> {
         Ok(MasterClient::new(self.masters.clone(), &self.trust)?.with_owner_key(self.remembered.owner_key()))
     }
 
@@ -111,9 +112,12 @@ impl MountCluster {
     }
 }
 
-/// Fails if the certificate in `trust` may not open a session. Without this check, the mount would
-/// mistake the masters' refusals for an outage and bypass the cache.
-pub(crate) fn check_may_mount(trust: &Trust) -> Result<()> {
+/// Without this check, a mount would mistake the masters' refusals for an outage and bypass the
+/// cache.
+///
+/// # Errors
+/// Fails if the certificate in `trust` may not open a session.
+pub fn check_may_mount(trust: &Trust) -> Result<()> {
     let Some(own) = trust.own().filter(|own| !own.is_one_of(&[Role::Client, Role::Tenant])) else { return Ok(()) };
     let text = format!("the certificate of {own} cannot mount: pass one with the role client or tenant in -o pki=DIR");
     Err(Error::new(Kind::PermissionDenied, text))
@@ -131,30 +135,18 @@ pub struct ClusterLink {
     pub who: SessionIdentity,
 }
 
-/// Returns the path at which users see `mountpoint`.
-///
-/// A shared mount lives at an internal path, and users reach it through bind mounts. If the
-/// `known_as` option is set, its value replaces that internal path at the start of `mountpoint`.
-pub(crate) fn visible_path(mountpoint: &Path, options: &MountOptions) -> PathBuf {
-    let kept = mountpoint.ancestors().find(|dir| SharedMountDir::from_mountpoint(dir).is_some());
-    match kept.and_then(|kept| mountpoint.strip_prefix(kept).ok()).zip(options.known_as.as_ref()) {
-        Some((below, top)) => top.components().chain(below.components()).collect(),
-        None => mountpoint.into(),
-    }
-}
-
 impl ClusterLink {
-    /// Connects to the cluster on behalf of the source mounted at `mountpoint`. For
+    /// Connects to the cluster on behalf of the source that users see at `mountpoint`. For
     /// `location_bytes`, see [`PeersOptions::location_bytes`]. A source that `resumes` without the
     /// masters starts with the last known ring.
     ///
     /// # Errors
     /// Returns [`Kind::Unavailable`] or [`Kind::Timeout`] if no master replies, and
     /// [`Kind::PermissionDenied`] if the certificate is rejected.
-    pub async fn new(
+    pub(crate) async fn new(
         cluster: &MountCluster,
         options: &MountOptions,
-        source: &ResolvedSource,
+        source: &ConnectedSource,
         mountpoint: &Path,
         location_bytes: u64,
         resumes: bool,
@@ -190,16 +182,13 @@ impl ClusterLink {
         if ring.current().is_empty() {
             warn!("the cluster has no worker: reads go to the origin until one registers");
         }
-        let peers = Peers::new(
+        let peers = source.peers(
             ring.clone(),
-            source.spec.clone(),
-            source.keys.clone(),
             me,
             // A read-write mount can change attributes, which would make those in a worker's
             // listing stale. It fetches each file's attributes from the origin instead.
             PeersOptions {
                 location_bytes,
-                cache: source.cache,
                 attributes: !options.read_write,
                 hedge_after: efc_common::hedge::configured_after(None)?,
                 ..Default::default()
@@ -212,8 +201,8 @@ impl ClusterLink {
         {
             warn!("the embedded worker did not report its tier sizes; leaving them unchanged");
         }
-        let client = format!("{host}:{}:{}", std::process::id(), visible_path(mountpoint, options).display());
-        let who = SessionIdentity { client, dataset: source.session.clone() };
+        let client = format!("{host}:{}:{}", std::process::id(), mountpoint.display());
+        let who = SessionIdentity { client, dataset: source.mounted.session.clone() };
         Ok(ClusterLink { ring, peers, master, who })
     }
 

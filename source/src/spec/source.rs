@@ -25,7 +25,7 @@ pub trait Orchestrator: Debug + Sync {
 
 /// A file with a list of sources, which may change while it is mounted.
 #[derive(Debug, Clone)]
-pub(crate) struct SourceList {
+pub struct SourceList {
     file: PathBuf,
     orchestrator: &'static dyn Orchestrator,
 }
@@ -43,14 +43,18 @@ impl SourceList {
         }
     }
 
-    pub(crate) fn read(&self) -> Result<Vec<Submount>> {
+    /// Returns the current list.
+    ///
+    /// # Errors
+    /// See [`Orchestrator::sources`].
+    pub fn read(&self) -> Result<Vec<Submount>> {
         self.orchestrator.sources(&self.file)
     }
 }
 
 /// A parsed `SOURCE` argument.
 #[derive(Debug, Clone)]
-pub(crate) enum SourceArg {
+pub enum SourceArg {
     /// The URL of an origin.
     Store(SourceSpec),
     /// A dataset registered with the masters, or one source within that dataset.
@@ -68,7 +72,7 @@ pub(crate) enum SourceArg {
 ///
 /// # Errors
 /// Returns [`Kind::Invalid`] if the argument is malformed or conflicts with `options`.
-pub(crate) fn parse_source(text: &str, options: &MountOptions) -> Result<SourceArg> {
+pub fn parse_source(text: &str, options: &MountOptions) -> Result<SourceArg> {
     let Some((name, path)) = source::dataset_of(text) else {
         let spec = SourceSpec::parse(text, options.source.clone(), options.secret.clone())?;
         if let Some(name) = options.nfs_option.as_ref().filter(|_| !spec.kind.is_nas()) {

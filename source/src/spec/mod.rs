@@ -5,12 +5,9 @@
 
 mod source;
 
-pub use source::{Orchestrator, ResolvedSource, Submount};
-pub(crate) use source::{SourceArg, SourceList, parse_source};
+pub use source::{Orchestrator, ResolvedSource, SourceArg, SourceList, Submount, parse_source};
 
-use crate::kernel::MountConfig;
-use crate::options::{MountOptions, all_but, escaped, split, with_absolute_paths};
-use crate::shared::SharedMountDir;
+use crate::options::{MountOptions, escaped, split, with_absolute_paths};
 use efc_backend::object::options_from_env;
 use efc_common::cli::{LogArgs, absolute_path};
 use efc_common::error::Context as _;
@@ -28,15 +25,19 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Clone)]
 pub struct MountSpec {
     /// The `SOURCE` argument as the user gave it.
-    pub(crate) source: String,
-    pub(crate) parsed_source: SourceArg,
-    pub(crate) mountpoint: PathBuf,
+    pub source: String,
+    /// What that argument stands for.
+    pub parsed_source: SourceArg,
+    /// An absolute path. For a gateway, it only labels the sessions.
+    pub mountpoint: PathBuf,
     /// The options in `-o` syntax, one per element.
-    pub(crate) option_texts: Vec<String>,
-    pub(crate) options: MountOptions,
-    pub(crate) log: LogArgs,
+    pub option_texts: Vec<String>,
+    /// The same, parsed.
+    pub options: MountOptions,
+    /// Where and what to log.
+    pub log: LogArgs,
     /// The address on which to serve metrics.
-    pub(crate) http: Option<String>,
+    pub http: Option<String>,
     orchestrator: &'static dyn Orchestrator,
 }
 
@@ -80,26 +81,18 @@ impl MountSpec {
         Ok(MountSpec { source, parsed_source, mountpoint, option_texts, options, log, http: None, orchestrator })
     }
 
-    /// Returns the parsed options.
-    pub fn options(&self) -> &MountOptions {
-        &self.options
-    }
-
     /// Describes a mount of the same source at another place, with other options.
-    pub(crate) fn moved_to(&self, mountpoint: &Path, options: &[String]) -> Result<MountSpec> {
+    ///
+    /// # Errors
+    /// See [`MountSpec::new`].
+    pub fn moved_to(&self, mountpoint: &Path, options: &[String]) -> Result<MountSpec> {
         let moved = MountSpec::new(&self.source, mountpoint, options, self.log.clone(), self.orchestrator)?;
         // A shared mount is recognised by its path, so links in the path must stay.
         Ok(MountSpec { mountpoint: mountpoint.into(), http: self.http.clone(), ..moved })
     }
 
-    /// Returns the directory of the shared mount. All `subpath=` mounts with the same source and
-    /// options are bind mounts of that one mount.
-    pub fn shared_dir(&self) -> SharedMountDir {
-        SharedMountDir::for_source(&self.source, &all_but(&self.option_texts, "subpath"))
-    }
-
     /// Returns the command line for another process of the same mount.
-    pub(crate) fn command_line(&self) -> Vec<OsString> {
+    pub fn command_line(&self) -> Vec<OsString> {
         let mut all: Vec<OsString> = vec!["mount".into(), self.source.clone().into(), self.mountpoint.clone().into()];
         let mut with = |name: &str, value: OsString| all.extend([name.into(), value]);
         with("--log-level", self.log.log_level.clone().into());
@@ -109,25 +102,10 @@ impl MountSpec {
         self.option_texts.iter().for_each(|o| with("-o", o.into()));
         all
     }
-
-    /// Returns what the kernel needs to know about the mount.
-    pub(crate) fn mount_config(&self) -> MountConfig {
-        let options = &self.options;
-        MountConfig {
-            mountpoint: self.mountpoint.clone(),
-            source: options.fsname.clone().unwrap_or_else(|| self.source.clone()),
-            subtype: options.subtype.clone(),
-            read_only: !options.read_write,
-            allow_other: options.allow_other,
-            default_permissions: options.default_permissions,
-            no_exec: options.no_exec,
-            block_scratch: None,
-        }
-    }
 }
 
 /// Returns the value of `EFC_MASTER` if it names the mount's cluster, because no option does.
-pub(crate) fn masters_from_env(options: &[String]) -> Option<String> {
+pub fn masters_from_env(options: &[String]) -> Option<String> {
     let has_option = split(options).iter().any(|(name, _)| name == "master");
     std::env::var("EFC_MASTER").ok().filter(|masters| !has_option && !masters.trim().is_empty())
 }
@@ -135,7 +113,7 @@ pub(crate) fn masters_from_env(options: &[String]) -> Option<String> {
 /// Makes `path` absolute and resolves symbolic links in its parent.
 ///
 /// The last component is never accessed, because it may be a dead mount.
-pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
+pub fn absolute(path: &Path) -> Result<PathBuf> {
     let path = absolute_path(path)?;
     match (path.parent(), path.file_name()) {
         (Some(parent), Some(name)) => {

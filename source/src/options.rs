@@ -10,8 +10,6 @@ mod table;
 pub use memory::memory_limit_bytes;
 pub use table::{MountOption, OPTIONS};
 
-use crate::kernel::buffers::THREADS_MAX;
-use crate::kernel::is_efc;
 use efc_catalog::trace::TraceName;
 use efc_common::cli::absolute_path;
 use efc_common::error::Context as _;
@@ -27,6 +25,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// The maximum number of request threads.
+pub const THREADS_MAX: usize = 256;
 /// Generic options from mount(8) and /etc/fstab, which are accepted and ignored. Some are meant for
 /// mount(8) itself, and the others select behavior that is fixed in EFC.
 const IGNORED_OPTIONS: &str = "defaults auto noauto nofail _netdev user nouser users owner group exec nosuid nodev \
@@ -115,9 +115,9 @@ pub struct MountOptions {
     /// The file system type that `mount` shows after `fuse.`.
     pub subtype: String,
     /// The path at which users see the mount, if it differs from the mountpoint.
-    pub(crate) known_as: Option<PathBuf>,
+    pub known_as: Option<PathBuf>,
     /// The labels under which the dashboard shows the mount.
-    pub(crate) labels: PodLabels,
+    pub labels: PodLabels,
     /// Whether closed files are flushed in the background.
     pub writeback: bool,
     /// `write_replicas`, or 0.
@@ -500,6 +500,11 @@ fn unknown(name: &str) -> Error {
 
 fn invalid(name: &str, what: &str) -> Error {
     Error::new(Kind::Invalid, format!("option `{name}`: {what}"))
+}
+
+/// Returns whether `fs_type`, as shown by `mount`, is the type of an EFC mount.
+pub fn is_efc(fs_type: &str) -> bool {
+    matches!(fs_type.split_once('.'), Some(("fuse" | "fuseblk", subtype)) if subtype.contains("efc"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Chooses the snapshot that a mount shows, and keeps it from being deleted meanwhile.
+//! Opens snapshots. Chooses the one that a mount shows, and keeps it from being deleted meanwhile.
 //!
 //! The kernel caches a snapshot's names for ever. A successor must therefore show the same one,
 //! even if `latest` has moved on.
@@ -27,6 +27,34 @@ const MEMORY_SHARE: u64 = 8;
 /// The name of the snapshot that `snapshot=auto` creates.
 const FIRST: &str = "first";
 
+/// Returns the store of a source's index, which is at `location` or else in the source itself.
+async fn index_store(
+    (source, origin): (&SourceSpec, &Connected),
+    mut location: Option<SourceSpec>,
+    workers: Option<&Peers>,
+) -> Result<Arc<IndexStore>> {
+    // Credentials that a dataset cannot hold are this process's own.
+    if let Some(same) = location.as_mut().filter(|l| l.kind == source.kind && !source.secret.is_recordable()) {
+        same.secret = source.secret.clone();
+    }
+    IndexStore::new((source, origin), location, workers).await
+}
+
+/// Opens the index of a snapshot of `source`, and caches up to `bytes` of it. It is read through
+/// `workers` if possible. `location` is for a snapshot that names none.
+///
+/// # Errors
+/// Fails if the index cannot be read.
+pub async fn open_index(
+    (snapshot, location): (&Snapshot, Option<SourceSpec>),
+    source: (&SourceSpec, &Connected),
+    workers: Option<&Peers>,
+    bytes: u64,
+) -> Result<Index> {
+    let (manifest, own) = Manifest::from_wire(snapshot)?;
+    Index::open(index_store(source, own.or(location), workers).await?, source.0.clone(), manifest, bytes).await
+}
+
 /// Finds the snapshots of one source.
 struct Finder {
     wanted: String,
@@ -46,14 +74,7 @@ struct Finder {
 
 impl Finder {
     async fn store(&self, location: Option<SourceSpec>) -> Result<Arc<IndexStore>> {
-        let mut location = location.or(self.location.clone());
-        // Credentials that a dataset cannot hold are the mount's own.
-        if let Some(same) =
-            location.as_mut().filter(|l| l.kind == self.source.kind && !self.source.secret.is_recordable())
-        {
-            same.secret = self.source.secret.clone();
-        }
-        IndexStore::new((&self.source, &self.origin), location, Some(&self.peers)).await
+        index_store((&self.source, &self.origin), location.or(self.location.clone()), Some(&self.peers)).await
     }
 
     async fn find(&self) -> Result<Snapshot> {
@@ -92,15 +113,18 @@ impl Finder {
     }
 
     async fn open(&self, snapshot: &Snapshot) -> Result<Index> {
-        let (manifest, location) = Manifest::from_wire(snapshot)?;
-        info!(name = manifest.name, digest = manifest.digest, files = manifest.files, "showing a snapshot");
-        Index::open(self.store(location).await?, self.source.clone(), manifest, self.memory_bytes / MEMORY_SHARE).await
+        let (source, bytes) = ((&self.source, &self.origin), self.memory_bytes / MEMORY_SHARE);
+        let index = open_index((snapshot, self.location.clone()), source, Some(&self.peers), bytes).await?;
+        let Manifest { name, digest, files, .. } = index.manifest();
+        info!(name, digest, files, "showing a snapshot");
+        Ok(index)
     }
 }
 
 /// The snapshot of a running mount.
-pub(crate) struct MountedSnapshot {
-    pub(crate) backend: Arc<SnapshotBackend>,
+pub struct MountedSnapshot {
+    /// Its tree.
+    pub backend: Arc<SnapshotBackend>,
     finder: Finder,
     remembered: Arc<Remembered>,
     /// The name of the snapshot.
@@ -143,14 +167,17 @@ impl MountedSnapshot {
     }
 
     /// Returns the URL of the source with the snapshot's name, and the snapshot's digest.
-    pub(crate) fn describe(&self) -> (String, String) {
+    pub fn describe(&self) -> (String, String) {
         let index = self.backend.index();
         (join(&self.finder.source.url(), &index.manifest().name), index.manifest().digest.clone())
     }
 
     /// Moves to the latest snapshot, if the mount asks for that. The caller then invalidates all
     /// names.
-    pub(crate) async fn advance(&self) -> Result<()> {
+    ///
+    /// # Errors
+    /// Fails if that snapshot cannot be opened, or if the mount is an EROFS view.
+    pub async fn advance(&self) -> Result<()> {
         let _alone = self.moving.lock().await;
         let latest = match self.finder.wanted.as_str() {
             LATEST => self.finder.find().await?,

@@ -11,9 +11,7 @@
 //! A successor (a process that takes the mount over) therefore finds the children still running,
 //! with the memory cache intact.
 
-use crate::program;
-use crate::supervisor::channel::Item;
-use crate::supervisor::{Orphaned, SupervisorLink};
+use crate::{Custodian, Orphaned, program};
 use efc_common::backoff::Backoff;
 use efc_common::error::Context as _;
 use efc_common::task::TaskGroup;
@@ -122,7 +120,7 @@ struct RunningChildren {
 /// The descriptors and process ids that a successor needs to adopt the cluster. The supervisor, if
 /// there is one, keeps a copy of them.
 struct ClusterHandles {
-    supervisor: Option<Arc<SupervisorLink>>,
+    supervisor: Option<Arc<dyn Custodian>>,
     lifeline: OwnedFd,
     /// The read end of the lifeline, which the children get as their standard input.
     input: OwnedFd,
@@ -133,14 +131,14 @@ struct ClusterHandles {
 
 impl ClusterHandles {
     /// Creates the handles for a new cluster.
-    fn new(supervisor: Option<Arc<SupervisorLink>>, lock: OwnedFd) -> Result<ClusterHandles> {
+    fn new(supervisor: Option<Arc<dyn Custodian>>, lock: OwnedFd) -> Result<ClusterHandles> {
         let (input, lifeline) =
             rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).map_err(std::io::Error::from)?;
         Ok(ClusterHandles { supervisor, lifeline, input, lock, running: Mutex::default() })
     }
 
     /// Adopts the handles of a cluster that a predecessor started.
-    fn adopt(supervisor: Option<Arc<SupervisorLink>>, orphaned: Orphaned) -> Result<ClusterHandles> {
+    fn adopt(supervisor: Option<Arc<dyn Custodian>>, orphaned: Orphaned) -> Result<ClusterHandles> {
         let running = serde_json::from_str(&orphaned.running).map_err(|e| {
             Error::new(Kind::Corrupt, "the saved state of the embedded cluster is invalid").caused_by(e)
         })?;
@@ -154,8 +152,7 @@ impl ClusterHandles {
     /// Sends all handles to the supervisor, which keeps them for a successor.
     fn keep(&self) -> Result<()> {
         let Some(supervisor) = &self.supervisor else { return Ok(()) };
-        supervisor.keep(Item::Lifeline, "", Some(self.lifeline.as_fd()))?;
-        supervisor.keep(Item::DataDir, "", Some(self.lock.as_fd()))?;
+        supervisor.keep_cluster(self.lifeline.as_fd(), self.lock.as_fd())?;
         self.keep_running()
     }
 
@@ -165,24 +162,7 @@ impl ClusterHandles {
         let Some(supervisor) = &self.supervisor else { return Ok(()) };
         let text = serde_json::to_string(&*running)
             .map_err(|e| Error::new(Kind::Io, "cannot encode the state of the embedded cluster").caused_by(e))?;
-        supervisor.keep(Item::Cluster, &text, None)
-    }
-
-    /// Makes the supervisor discard the handles, so that no successor inherits the cluster.
-    fn drop_all(&self) {
-        if let Some(supervisor) = &self.supervisor {
-            release(supervisor);
-        }
-    }
-}
-
-/// Makes the supervisor discard its handles to the mount's embedded cluster. The cluster exits once
-/// no process has the lifeline open.
-pub(crate) fn release(supervisor: &SupervisorLink) {
-    for item in [Item::Cluster, Item::DataDir, Item::Lifeline] {
-        if let Err(e) = supervisor.drop_item(item) {
-            warn!(error = %e, "cannot notify the supervisor that the embedded cluster is stopping");
-        }
+        supervisor.keep_running(&text)
     }
 }
 
@@ -255,7 +235,7 @@ impl Embedded {
     /// startup, the error quotes its log.
     pub async fn start(
         config: &EmbeddedConfig,
-        supervisor: Option<Arc<SupervisorLink>>,
+        supervisor: Option<Arc<dyn Custodian>>,
         orphaned: Option<Orphaned>,
     ) -> Result<Embedded> {
         let dir = &config.data_dir;
@@ -325,7 +305,7 @@ impl Embedded {
                 warn!("embedded cluster did not stop in time; its processes were killed");
             }
         }
-        self.handles.drop_all();
+        self.handles.supervisor.iter().for_each(|supervisor| supervisor.release_cluster());
     }
 }
 

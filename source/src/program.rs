@@ -7,14 +7,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 /// A path to the running executable that works even if its file was removed or replaced.
-pub(crate) const RUNNING: &str = "/proc/self/exe";
+pub const RUNNING: &str = "/proc/self/exe";
 
 /// Returns the path from which this program was started. Another version may have replaced the file
 /// since.
 ///
 /// # Errors
 /// Fails if /proc is not mounted.
-pub(crate) fn path() -> Result<PathBuf> {
+pub fn path() -> Result<PathBuf> {
     let path = std::env::current_exe()?;
     // The kernel appends this to the name of a file that was removed or replaced (fs/d_path.c).
     let name = path.as_os_str().as_bytes().strip_suffix(b" (deleted)");
@@ -23,6 +23,6 @@ pub(crate) fn path() -> Result<PathBuf> {
 
 /// Returns the executable to use for a new process: the file at [`path`] if it exists, or else the
 /// running executable.
-pub(crate) fn to_start() -> PathBuf {
+pub fn to_start() -> PathBuf {
     path().ok().filter(|p| p.exists()).unwrap_or_else(|| RUNNING.into())
 }

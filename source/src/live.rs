@@ -41,7 +41,7 @@ pub(crate) struct LiveTargets {
 }
 
 /// The changeable options of one source of a mount.
-pub(crate) struct LiveOptions {
+pub struct LiveOptions {
     /// The `SOURCE` argument, if it names an origin. Other sources bring their own credentials.
     url: Option<String>,
     /// The lock is held for a whole change, which serializes changes.
@@ -76,7 +76,7 @@ impl LiveOptions {
     ///
     /// # Errors
     /// Fails if the current options no longer parse.
-    pub(crate) async fn set_source_count(&self, source_count: u64) -> Result<()> {
+    pub async fn set_source_count(&self, source_count: u64) -> Result<()> {
         let mut current = self.current.lock().await;
         if current.source_count != source_count {
             current.source_count = source_count;
@@ -94,7 +94,7 @@ impl LiveOptions {
     /// # Errors
     /// Fails if [`options::check_live`] fails, or if the origin or the worker rejects the change.
     /// Returns [`Kind::Invalid`] for an option that does not apply to this mount.
-    pub(crate) async fn set(&self, texts: &[String]) -> Result<()> {
+    pub async fn set(&self, texts: &[String]) -> Result<()> {
         options::check_live(texts)?;
         let is_set = |name| texts.iter().any(|t| t.starts_with(&format!("{name}=")));
         let targets = &self.targets;

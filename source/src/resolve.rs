@@ -18,7 +18,7 @@ use efc_trust::{Peer, Trust};
 
 /// How the sources of a mount are arranged.
 #[derive(Debug, Clone)]
-pub(crate) enum MountLayout {
+pub enum MountLayout {
     /// A single source forms the whole mount.
     One(Box<ResolvedSource>),
     /// Each source is a directory in the mount.
@@ -35,7 +35,8 @@ impl MountLayout {
         }
     }
 
-    pub(crate) fn sources(&self) -> impl Iterator<Item = &ResolvedSource> {
+    /// Returns all sources.
+    pub fn sources(&self) -> impl Iterator<Item = &ResolvedSource> {
         let (one, several) = match self {
             MountLayout::One(mounted) => (Some(&**mounted), &[][..]),
             MountLayout::Several(places) => (None, &places[..]),
@@ -48,7 +49,7 @@ impl MountLayout {
 ///
 /// # Errors
 /// Returns [`Kind::Invalid`] with the offending path.
-pub(crate) fn check_submounts(submounts: Vec<Submount>) -> Result<Vec<Submount>> {
+pub fn check_submounts(submounts: Vec<Submount>) -> Result<Vec<Submount>> {
     for (at, Submount { path, .. }) in submounts.iter().enumerate() {
         let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.len() <= 255;
         if !path.strip_prefix('/').is_some_and(|path| path.split('/').all(is_name)) {
@@ -70,11 +71,13 @@ pub(crate) fn check_submounts(submounts: Vec<Submount>) -> Result<Vec<Submount>>
 }
 
 /// The result of resolving a `SOURCE` argument.
-pub(crate) struct Resolved {
-    pub(crate) tree: MountLayout,
-    pub(crate) consistency: Consistency,
+pub struct Resolved {
+    /// The sources.
+    pub tree: MountLayout,
+    /// The consistency of all of them.
+    pub consistency: Consistency,
     /// Whether the mount is writable. A read-only source at `/` overrides `-o rw`.
-    pub(crate) read_write: bool,
+    pub read_write: bool,
 }
 
 /// Resolves a `SOURCE` argument, which may be a dataset, to exactly one source.
@@ -99,7 +102,7 @@ pub async fn resolve_single(source: &str, options: &MountOptions) -> Result<Sour
 /// # Errors
 /// Returns [`Kind::NotFound`] for an unknown dataset, or [`Kind::Invalid`] if the argument or
 /// options are invalid.
-pub(crate) async fn resolve(source: &SourceArg, options: &MountOptions, remembered: &Remembered) -> Result<Resolved> {
+pub async fn resolve(source: &SourceArg, options: &MountOptions, remembered: &Remembered) -> Result<Resolved> {
     let mut offered = None;
     let mut read_write = options.read_write;
     // A mount without masters needs no certificate.

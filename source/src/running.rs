@@ -1,0 +1,206 @@
+//! Assembles the components that serve one source.
+//!
+//! [`RunningSource`] combines a source's backend, its cluster connections and the file system that
+//! uses both. After a crash or an upgrade, it starts from the state of the previous process.
+
+use crate::ConnectedSource;
+use crate::cluster::{ClusterLink, MountCluster};
+use crate::live::{LiveOptions, LiveTargets};
+use crate::resolve::{MountLayout, Resolved, default_consistency, resolve};
+use crate::snapshot::MountedSnapshot;
+use crate::spec::{MountSpec, Submount};
+use efc_backend::connect::Connected;
+use efc_common::Result;
+use efc_common::policy::Consistency;
+use efc_common::source::SourceKind;
+use efc_common::task::TaskGroup;
+use efc_vfs::{Config, Downstream, Failover, Origin, Vfs};
+use futures::future::join_all;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long to wait for a source's tasks to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The mount or the gateway that starts a source.
+pub struct SourceUser<'a> {
+    /// What it serves.
+    pub spec: &'a MountSpec,
+    /// The consistency that [`resolve`] has chosen.
+    pub consistency: Consistency,
+    /// Its cluster.
+    pub cluster: &'a MountCluster,
+    /// The path at which the source appears.
+    pub mountpoint: &'a Path,
+    /// The path by which people know that place.
+    pub shown_path: &'a Path,
+    /// The number of sources that share the process's memory budget.
+    pub source_count: u64,
+    /// The cache that the source keeps valid.
+    pub downstream: Arc<dyn Downstream>,
+}
+
+impl SourceUser<'_> {
+    fn config(&self, kind: SourceKind) -> Config {
+        let options = &self.spec.options;
+        let shared = || crate::dirs::system_or_own("/var/tmp/efc", "staging");
+        let default = || options.data_dir.as_ref().map_or_else(shared, |d| d.join("staging"));
+        // An embedded cluster has no other mounts and no volumes. Tenants get no leases.
+        let is_shared = !options.masters.is_empty();
+        let revalidates_sooner = kind.is_nas() && self.consistency != Consistency::Immutable;
+        Config {
+            consistency: self.consistency,
+            ttl_min: if revalidates_sooner { options.ttl_min } else { Duration::MAX },
+            read_write: options.read_write,
+            writeback: options.writeback,
+            write_replicas: options.write_replicas,
+            is_sync: options.is_sync,
+            checks_permissions: options.default_permissions,
+            uses_acls: options.acls,
+            protects_open_files: is_shared && !self.cluster.trust.own().is_some_and(|own| own.is_tenant()),
+            has_volumes: is_shared,
+            workers_only: options.workers_only,
+            ownership: options.ownership.clone(),
+            memory_bytes: options.memory_bytes / self.source_count,
+            staging_dir: options.staging.clone().unwrap_or_else(default),
+            staging_bytes: options.staging_bytes,
+            readahead_bytes: options.readahead_bytes,
+            read_timeout: options.read_timeout,
+            record: options.record.clone(),
+            replay: options.replay.clone(),
+        }
+    }
+}
+
+/// A running source.
+pub struct RunningSource {
+    /// Its file system.
+    pub vfs: Vfs,
+    /// The kind of its origin.
+    pub kind: SourceKind,
+    /// The snapshot that it shows, if any.
+    pub snapshot: Option<Arc<MountedSnapshot>>,
+    /// Its changeable options.
+    pub live: Arc<LiveOptions>,
+    /// Its connections to the cluster.
+    pub cluster: ClusterLink,
+    /// Its background work.
+    pub tasks: TaskGroup,
+}
+
+impl RunningSource {
+    /// Starts a source. Call [`Vfs::begin`] next.
+    ///
+    /// # Errors
+    /// Fails if the options are invalid, or if the origin or the masters return an error.
+    pub async fn start(user: SourceUser<'_>, source: ConnectedSource, failover: Option<Failover>) -> Result<Self> {
+        let tasks = TaskGroup::new();
+        Self::start_with(user, source, failover, tasks.clone()).await.inspect_err(|_| tasks.cancel())
+    }
+
+    async fn start_with(
+        user: SourceUser<'_>,
+        source: ConnectedSource,
+        mut failover: Option<Failover>,
+        tasks: TaskGroup,
+    ) -> Result<Self> {
+        let (kind, options) = (source.mounted.spec.kind, &user.spec.options);
+        let (config, is_successor) =
+            (user.config(kind), failover.as_ref().is_some_and(|f| f.inherited.nodes.is_some()));
+        let (resumes, locations) = (is_successor && !config.consistency.is_strict(), config.location_bytes());
+        let cluster =
+            ClusterLink::new(user.cluster, options, &source, user.shown_path, locations, resumes, &tasks).await?;
+        let ConnectedSource { mounted, origin, root } = source;
+        let snapshot = match &options.snapshot {
+            Some(wanted) => {
+                let (remembered, origin) = (user.cluster.remembered.clone(), (&mounted.spec, origin.clone()));
+                Some(MountedSnapshot::open((user.spec, user.mountpoint), remembered, wanted, origin, &cluster).await?)
+            }
+            None => None,
+        };
+        let (spec, Connected { backend, tree, objects, signer, limits, .. }) = (mounted.spec.clone(), origin);
+        let origin = match root {
+            Some(root) => Origin { spec, root, backend, tree, objects },
+            None => {
+                let backend = snapshot.as_ref().map_or(backend, |snapshot| snapshot.backend.clone());
+                Origin { spec, root: backend.root().await?, backend, tree: None, objects: None }
+            }
+        };
+        match &snapshot {
+            Some(snapshot) => snapshot.keep_session(&cluster, &tasks),
+            None if config.takes_leases(&origin) => {}
+            None => cluster.keep_session(&tasks),
+        }
+        if let Some(failover) = failover.as_mut().filter(|_| options.erofs) {
+            // The kernel knows none of the predecessor's inodes.
+            failover.inherited = Default::default();
+        }
+        let (has_staging, peers) = (config.read_write && origin.objects.is_some(), cluster.peers.clone());
+        let members =
+            efc_vfs::Cluster { peers: peers.clone(), masters: Some((cluster.master.clone(), cluster.who.clone())) };
+        let vfs = Vfs::new(&config, origin, members, user.downstream, failover, &tasks).await?;
+        let targets = LiveTargets { vfs: vfs.clone(), has_staging, peers, signer, limits, sizes: user.cluster.sizes() };
+        let live = Arc::new(LiveOptions::new(user.spec, mounted.spec, mounted.keys, user.source_count, targets));
+        let sharing = live.clone();
+        tasks.spawn(async move { sharing.share_keys().await });
+        Ok(RunningSource { vfs, kind, snapshot, live, cluster, tasks })
+    }
+
+    /// Starts all sources of `spec` for a user that caches nothing and has no successor. Returns
+    /// each with its path in the dataset, such as `/` or `/a/b`.
+    ///
+    /// # Errors
+    /// Fails in the same cases as a mount.
+    pub async fn start_all(spec: &MountSpec, cluster: &MountCluster) -> Result<Vec<(String, RunningSource)>> {
+        let (cluster, options, mountpoint) = (&cluster.for_another(), &spec.options, &*spec.mountpoint);
+        let Resolved { tree, mut consistency, .. } = resolve(&spec.parsed_source, options, &cluster.remembered).await?;
+        if options.consistency.is_none() && !options.masters.is_empty() {
+            // Its clients expect to read what any writer has just written.
+            let is_tenant = cluster.trust.own().is_some_and(|own| own.is_tenant());
+            consistency = default_consistency(Some(consistency), true, is_tenant);
+        }
+        let places = match tree {
+            MountLayout::One(only) => vec![Submount { path: "/".into(), read_only: false, mounted: *only }],
+            MountLayout::Several(places) => places,
+        };
+        let (mut started, source_count) = (Vec::<(String, RunningSource)>::new(), places.len() as u64);
+        for Submount { path, mounted, .. } in places {
+            let (shown_path, downstream) = (mountpoint, Arc::new(()));
+            let user = SourceUser { spec, consistency, cluster, mountpoint, shown_path, source_count, downstream };
+            match async { Self::start(user, ConnectedSource::new(mounted, options, false).await?, None).await }.await {
+                Ok(source) => {
+                    source.vfs.begin();
+                    started.push((path, source));
+                }
+                Err(e) => {
+                    // Nothing has been written yet.
+                    join_all(started.iter().map(|(_, source)| source.shut_down())).await;
+                    return Err(e);
+                }
+            }
+        }
+        Ok(started)
+    }
+
+    /// Returns the name of the dataset, or the URL of the source.
+    pub fn dataset(&self) -> &str {
+        &self.cluster.who.dataset
+    }
+
+    /// Flushes the source, ends its session and stops it.
+    ///
+    /// # Errors
+    /// See [`Vfs::shut_down`].
+    pub async fn shut_down(&self) -> Result<()> {
+        let flushed = self.vfs.shut_down().await;
+        self.stop().await;
+        flushed
+    }
+
+    /// Stops the source's background tasks. Reads in flight are abandoned, because nothing waits
+    /// for their replies any more.
+    pub async fn stop(&self) {
+        self.tasks.shutdown(STOP_TIMEOUT).await;
+    }
+}
