@@ -23,7 +23,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// A mount that is silent for this long counts as dead (see `vfs/src/pending/journal.rs`).
+/// A mount that is silent for this long counts as dead (see `vfs/src/pending/bucket/journal.rs`).
 const DEAD_AFTER: Duration = Duration::from_secs(60);
 /// An upper bound on the number of steps in one change.
 const STEPS_MAX: u64 = 60;

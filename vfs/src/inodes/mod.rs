@@ -68,7 +68,7 @@ pub enum InodeMode {
         paths: bool,
     },
     /// Like `Follow`, for the objects of a bucket. An inode follows whatever file its key holds,
-    /// unless the file system takes its name away (see `ops/replaced.rs`).
+    /// unless the file system takes its name away (see `ops/meta/replaced.rs`).
     Objects,
 }
 

@@ -4,7 +4,7 @@
 //! knows. The caller then gets the result. The lease guards are dropped last. Giving up a lease
 //! waits for its guards, so the invalidation that follows covers whatever the caller has cached.
 
-use super::freshness::RequestGuards;
+use super::leases::freshness::RequestGuards;
 use super::{FsCore, inline};
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
@@ -14,15 +14,15 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// A result together with the guards that must outlive its delivery.
-pub(super) struct Held<T> {
-    pub(super) value: T,
-    pub(super) guards: RequestGuards,
+pub(crate) struct Held<T> {
+    pub(crate) value: T,
+    pub(crate) guards: RequestGuards,
     /// Runs after the delivery, and before the guards are dropped.
-    pub(super) afterwards: Option<BoxFuture<'static, ()>>,
+    pub(crate) afterwards: Option<BoxFuture<'static, ()>>,
 }
 
 impl<T> Held<T> {
-    pub(super) fn new(value: T, guards: RequestGuards) -> Held<T> {
+    pub(crate) fn new(value: T, guards: RequestGuards) -> Held<T> {
         Held { value, guards, afterwards: None }
     }
 }
@@ -77,20 +77,20 @@ impl<T: Send + 'static> Answer<T> {
         }
     }
 
-    pub(super) fn now(value: T, guards: RequestGuards) -> Answer<T> {
+    pub(crate) fn now(value: T, guards: RequestGuards) -> Answer<T> {
         Answer(Progress::Now(Ok((value, guards))))
     }
 
     /// Returns a result that depends on no lease.
-    pub(super) fn unguarded(value: T) -> Answer<T> {
+    pub(crate) fn unguarded(value: T) -> Answer<T> {
         Answer::now(value, RequestGuards::none())
     }
 
-    pub(super) fn failed(e: Error) -> Answer<T> {
+    pub(crate) fn failed(e: Error) -> Answer<T> {
         Answer(Progress::Now(Err(e)))
     }
 
-    pub(super) fn later<F>(core: &Arc<FsCore>, work: impl FnOnce(Arc<FsCore>) -> F) -> Answer<T>
+    pub(crate) fn later<F>(core: &Arc<FsCore>, work: impl FnOnce(Arc<FsCore>) -> F) -> Answer<T>
     where
         F: Future<Output = Result<Held<T>>> + Send + 'static,
     {
@@ -98,7 +98,7 @@ impl<T: Send + 'static> Answer<T> {
     }
 
     /// Completes the operation as a part of another one, which then owns the guards.
-    pub(super) async fn held(self) -> Result<Held<T>> {
+    pub(crate) async fn held(self) -> Result<Held<T>> {
         match self.0 {
             Progress::Now(result) => result.map(|(value, guards)| Held::new(value, guards)),
             Progress::Later(_, work) => work.await,

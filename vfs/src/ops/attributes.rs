@@ -1,26 +1,19 @@
 //! Implements the operations on attributes, extended attributes and ACLs.
 
 use super::answer::Answer;
-use super::change::Edits;
-use super::failover::TrackedRequest;
-use super::freshness::RequestGuards;
-use super::invalidate::Outdated;
-use super::replaced::{gone, is_other_file};
-use super::set_id::Editor;
+use super::leases::freshness::RequestGuards;
+use super::meta::invalidate::Outdated;
+use super::meta::replaced::gone;
 use super::{FsCore, Vfs};
+use crate::Caller;
 use crate::inodes::Inode;
-use crate::pending::Proposal;
-use crate::{AttrOut, Caller};
 use bytes::Bytes;
 use efc_backend::Right;
 use efc_backend::tree::Change;
 use efc_common::acl::{self, Acl, Acls};
 use efc_common::lease::Mode;
-use efc_common::node::SET_ID;
-use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 
 fn pick(all: impl IntoIterator<Item = (Bytes, Bytes)>, name: &[u8]) -> Option<Bytes> {
     all.into_iter().find(|(known, _)| known == name).map(|(_, value)| value)
@@ -177,87 +170,4 @@ impl FsCore {
                 .then(|| Change { mode: Some(special | acl.mode()), ..Change::default() }),
         })
     }
-}
-
-impl Edits {
-    /// Handles SETATTR.
-    pub(super) async fn set_attr(
-        &self,
-        (inode, thread): (&Arc<Inode>, u32),
-        change: Change,
-        fh: Option<u64>,
-        request: TrackedRequest,
-    ) -> Result<(AttrOut, RequestGuards)> {
-        let change = self.without_setid_removal(inode, change);
-        if change == Change::default() {
-            return self.meta.getattr(inode).await;
-        }
-        self.ensure_root(inode).await?;
-        let (active, waits) = (inode.active(), usize::from(change.size.is_some()));
-        active.waiting_resizes.fetch_add(waits, SeqCst);
-        self.kernel.page_activity.notify_waiters();
-        let guards = self.meta.guard_change(inode).await;
-        active.waiting_resizes.fetch_sub(waits, SeqCst);
-        let guards = guards?;
-        fh.map_or(Ok(()), |fh| self.locks.check_locks(fh))?;
-        let editor = match change {
-            Change { size: Some(_), .. } => Some(Editor::OfContent(thread)),
-            Change { mode: None, uid, gid, .. } => uid.or(gid).map(|_| Editor::OfOwner(thread)),
-            _ => None,
-        };
-        if let Some(editor) = editor {
-            self.io.clear_set_id(inode, editor, &guards).await?;
-        }
-        let _content_lock = if change.size.is_some() { self.io.lock_content(inode).await } else { None };
-        let reservation = match change.size {
-            Some(size) => Some(self.quota.reserve_growth(inode, inode.size(), size).await?),
-            None => None,
-        };
-        let tree = request.begin(&self.handover, None)?;
-        let guard = inode.begin_change();
-        let may_defer = !guards.is_uncached() && !request.is_in_doubt();
-        let proposal = Proposal::SetAttr { inode, change: &change, has_writer: self.files.has_writer(inode.id) };
-        let deferred = if may_defer { guards.while_valid(self.deferrals.offer(proposal, true)).await? } else { None };
-        let node = match (deferred, self.files.direct(inode)) {
-            (Some(node), _) => node,
-            (_, Some(file)) if needs_open_file(&change) || inode.is_nameless() => {
-                guards.while_valid(file.set_attr(&change)).await?
-            }
-            _ => guards.while_valid(tree.set_attr(&inode.locator(), &change)).await?,
-        };
-        if let Some(reservation) = reservation {
-            reservation.commit(&node);
-        }
-        let is_other = is_other_file(inode, &node);
-        if is_other && self.files.is_open(inode.id) {
-            // The kernel's pages belong to the old file, so the inode must not take this version.
-            return gone();
-        }
-        inode.pages_stale.fetch_or(is_other, SeqCst);
-        guard.finish(node, guards.freshness.ttl);
-        if let Some(editor @ Editor::OfContent(_)) = editor {
-            // The kernel's own change of the mode may have brought a bit back.
-            self.io.clear_set_id(inode, editor, &guards).await?;
-        }
-        if let Some(state) = self.meta.bucket_dir(inode).filter(|_| change.mtime.is_some()) {
-            state.times.lock().reset();
-        }
-        Ok((self.meta.attr_out(inode, &guards), guards))
-    }
-
-    /// Adjusts a change whose mode only clears set-id bits, as the kernel's does before a write.
-    fn without_setid_removal(&self, inode: &Inode, change: Change) -> Change {
-        let attr = &inode.current().attr;
-        let shown = self.meta.ownership.permissions(attr);
-        let Some(new) = change.mode.filter(|new| *new != shown && new | shown & SET_ID == shown) else { return change };
-        // An NFS server refuses this to a writer who is not the owner, and clears the bits itself.
-        let is_stranger = Actor::current().user().is_some_and(|user| user.uid != 0 && Some(user.uid) != attr.uid);
-        // The bits that options such as `fs_group` add must not reach the origin.
-        Change { mode: (!is_stranger).then(|| attr.mode.unwrap_or(shown) & !(shown ^ new)), ..change }
-    }
-}
-
-/// Returns whether a change must go through the open file to stay ordered with its writes.
-fn needs_open_file(change: &Change) -> bool {
-    change.size.is_some() || change.mtime.is_some()
 }

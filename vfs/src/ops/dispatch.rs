@@ -2,8 +2,8 @@
 
 use super::FsCore;
 use super::answer::{Answer, Held};
-use super::failover::TrackedRequest;
-use super::freshness::RequestGuards;
+use super::leases::freshness::RequestGuards;
+use super::takeover::failover::TrackedRequest;
 use crate::Caller;
 use crate::inodes::Inode;
 use efc_common::user::Actor;
@@ -13,7 +13,7 @@ use tracing::{debug, info, warn};
 
 impl FsCore {
     /// Runs `work` on the inode `node`, and commits the journal if it succeeds.
-    pub(super) fn dispatch<T, F>(
+    pub(crate) fn dispatch<T, F>(
         self: &Arc<Self>,
         operation: &'static str,
         node: u64,
@@ -43,7 +43,7 @@ impl FsCore {
     }
 
     /// Like [`FsCore::dispatch`], for a change that must not run twice if it is resent.
-    pub(super) fn change_once<T, F>(
+    pub(crate) fn change_once<T, F>(
         self: &Arc<Self>,
         by: &Caller,
         operation: &'static str,
@@ -62,7 +62,7 @@ impl FsCore {
     }
 
     /// Answers with `answer`, unless `node` is unknown.
-    pub(super) fn with_inode<T: Send + 'static>(
+    pub(crate) fn with_inode<T: Send + 'static>(
         &self,
         node: u64,
         answer: impl FnOnce(Arc<Inode>) -> Answer<T>,
@@ -71,7 +71,7 @@ impl FsCore {
     }
 
     /// Logs the error that `thread` is about to get, and counts it for the dashboard.
-    pub(super) fn report_failure(&self, operation: &'static str, thread: u32, inode: &Inode, e: &Error) {
+    pub(crate) fn report_failure(&self, operation: &'static str, thread: u32, inode: &Inode, e: &Error) {
         log(operation, inode, e);
         // The kernel handles ESTALE by looking the name up again.
         let is_ordinary = e.is(Kind::Stale) || (e.is(Kind::PermissionDenied) && operation != "read");
@@ -83,7 +83,7 @@ impl FsCore {
 
 /// Logs an error that an application is about to see. Errors that the application caused itself are
 /// logged at debug level.
-pub(super) fn log(operation: &'static str, inode: &Inode, e: &Error) {
+pub(crate) fn log(operation: &'static str, inode: &Inode, e: &Error) {
     match e.kind() {
         Kind::Stale => info!(operation, path = inode.path(), error = %e, "file changed at the origin"),
         // An NFS server refuses users all the time.

@@ -6,7 +6,7 @@
 
 use super::Vfs;
 use super::answer::{Answer, Held};
-use super::freshness::RequestGuards;
+use super::leases::freshness::RequestGuards;
 use crate::erofs::Layout;
 use crate::{Buffers, Caller, ReadAt};
 use bytes::Bytes;

@@ -54,7 +54,7 @@ impl Wake for Starter {
 
 /// Polls `work` once, and continues it as a task of `tasks` when it can make progress. Like any
 /// task, it is dropped when the group stops. The caller must have entered `runtime`.
-pub(super) fn start(mut work: BoxFuture<'static, ()>, runtime: &Handle, tasks: &TaskGroup) {
+pub(crate) fn start(mut work: BoxFuture<'static, ()>, runtime: &Handle, tasks: &TaskGroup) {
     let starter = Arc::new(Starter { state: Mutex::default(), runtime: runtime.clone(), tasks: tasks.clone() });
     let waker = Waker::from(starter.clone());
     let mut context = Context::from_waker(&waker);

@@ -1,7 +1,8 @@
 //! Implements the operations of a file system.
 //!
 //! [`start`] builds a [`Vfs`], and [`requests`] has one method for each of its operations.
-//! They call the parts of [`FsCore`], each of which has its own file.
+//! They call the parts of [`FsCore`], which are grouped by subject: `meta`, `data`, `names`,
+//! `leases` and `takeover`.
 //!
 //! Two settings affect most operations:
 //!
@@ -12,77 +13,52 @@
 //!   request holds [`RequestGuards`] until its reply is written, which delays a recall of those
 //!   leases. Without leases, only the `ttl` limits caching.
 
-mod acls;
 mod answer;
 mod attributes;
-mod change;
-mod change_leases;
-mod defer;
-mod directory;
+mod budget;
+mod data;
 mod dispatch;
-mod failover;
-mod freshness;
 mod image;
 mod inline;
-mod invalidate;
-mod io;
-mod kinds;
-mod links;
-mod list_ahead;
-mod listing_cache;
-mod locks;
-mod lookup;
+mod leases;
 mod meta;
 mod names;
-mod open;
-mod open_leases;
-mod pages;
 mod permit;
-mod quota;
 mod readdir;
-mod reads;
-mod recall;
-mod recovery;
-mod refresh;
-mod removed;
-mod renamed;
-mod replaced;
 mod requests;
-mod set_id;
 mod start;
-mod times;
-mod uploads;
+mod takeover;
 
 pub use answer::Answer;
 pub use image::Image;
-pub use refresh::Dirty;
+pub use leases::refresh::Dirty;
 
 use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::read::Reader;
 use crate::read::source::DataSource;
 use crate::{Notification, lease};
-use change::Edits;
-use directory::Directories;
+use data::io::FileIo;
+use data::locks::Locks;
+use data::open::OpenFiles;
+use data::pages::KernelView;
+use data::reads::Reads;
+use data::uploads::WritePath;
 use efc_common::node::Node;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use failover::Handover;
-use freshness::Leasing;
-use io::FileIo;
-use locks::Locks;
+use leases::freshness::Leasing;
+use leases::recall::Recalls;
 use meta::Metadata;
-use open::OpenFiles;
-use pages::KernelView;
+use meta::directory::Directories;
+use names::change::Edits;
+use names::quota::Quota;
+use names::removed::SillyDirs;
 use parking_lot::Mutex;
-use quota::Quota;
-use reads::Reads;
-use recall::Recalls;
-use recovery::Recovery;
-use removed::SillyDirs;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use uploads::WritePath;
+use takeover::failover::Handover;
+use takeover::recovery::Recovery;
 
 /// The file system of one source, which is a directory tree at an origin. Clones share their state.
 #[derive(Clone)]
@@ -91,7 +67,7 @@ pub struct Vfs {
 }
 
 /// The parts of a [`Vfs`], which it shares with its tasks. Each part uses only those above it.
-struct FsCore {
+pub(crate) struct FsCore {
     runtime: tokio::runtime::Handle,
     /// Owns the tasks that answer requests.
     tasks: TaskGroup,
@@ -113,7 +89,7 @@ struct FsCore {
     edits: Arc<Edits>,
     recalls: Arc<Recalls>,
     open_dirs: Mutex<HashMap<u64, readdir::OpenDir>>,
-    /// The share of the memory budget for names (see `names.rs`).
+    /// The share of the memory budget for names (see `budget.rs`).
     names_bytes: AtomicU64,
 }
 
@@ -138,7 +114,7 @@ impl Vfs {
             return false;
         };
         // A file that was open when the source was removed stays cached, and keeps the root.
-        let nodes = self.shared.namespace.all().iter().map(|inode| inode.id).take(names::BATCH as usize).collect();
+        let nodes = self.shared.namespace.all().iter().map(|inode| inode.id).take(budget::BATCH as usize).collect();
         self.shared.kernel.notify(Notification::Prune { nodes });
         notifier.holds(ROOT_ID).is_ok_and(|held| !held)
     }

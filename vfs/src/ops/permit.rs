@@ -5,7 +5,7 @@
 //! the user of this process.
 
 use super::Vfs;
-use super::freshness::RequestGuards;
+use super::leases::freshness::RequestGuards;
 use efc_backend::Right;
 use efc_common::acl::{self, Acl, Whom};
 use efc_common::user::User;

@@ -4,7 +4,7 @@
 //! time. Its entries then carry no attributes, which would fill the kernel's memory with inodes.
 
 use super::FsCore;
-use super::freshness::RequestGuards;
+use super::leases::freshness::RequestGuards;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
 use crate::pending::is_upload;
@@ -30,8 +30,8 @@ const STREAM_START: u64 = 1 << 48;
 
 /// The entries that a directory handle can return without a request.
 #[derive(Clone)]
-pub(super) struct OpenDir {
-    pub(super) listing: Arc<Listing>,
+pub(crate) struct OpenDir {
+    pub(crate) listing: Arc<Listing>,
     /// The position before the first entry of `listing`. It is 0 unless the directory is streamed.
     start: u64,
     /// The origin's cursor for the next page.
@@ -55,20 +55,20 @@ impl OpenDir {
     }
 
     /// Returns whether a read at `offset` finds its first entry here, or the end of the directory.
-    pub(super) fn covers(&self, offset: u64) -> bool {
+    pub(crate) fn covers(&self, offset: u64) -> bool {
         self.position(offset) >= self.start && (self.position(offset) < self.end() || self.next.is_none())
     }
 }
 
 impl FsCore {
-    pub(super) fn open_dir(&self, open: OpenDir) -> OpenOut {
+    pub(crate) fn open_dir(&self, open: OpenDir) -> OpenOut {
         let fh = self.files.next_handle.fetch_add(1, Ordering::Relaxed);
         self.open_dirs.lock().insert(fh, open);
         OpenOut { fh, ..OpenOut::default() }
     }
 
     /// Fetches the entries for a read at `offset`. `earlier` is what the handle has had so far.
-    pub(super) async fn read_dir(
+    pub(crate) async fn read_dir(
         &self,
         dir: &Inode,
         offset: u64,
@@ -103,7 +103,7 @@ impl FsCore {
 
     /// Fills one page and commits the journal. Entries include attributes only if the listing is
     /// still valid.
-    pub(super) fn fill_page(
+    pub(crate) fn fill_page(
         &self,
         dir: &Arc<Inode>,
         open: &OpenDir,

@@ -5,11 +5,11 @@
 
 use super::Vfs;
 use super::answer::{Answer, Held};
-use super::change::NameInDir;
+use super::data::io::{VERSIONS_MAX, seek_by_size};
+use super::data::open::Opening;
 use super::dispatch::log;
-use super::freshness::RequestGuards;
-use super::io::{VERSIONS_MAX, seek_by_size};
-use super::open::Opening;
+use super::leases::freshness::RequestGuards;
+use super::names::change::NameInDir;
 use super::readdir::OpenDir;
 use crate::inodes::ROOT_ID;
 use crate::pending::Ahead;

@@ -1,25 +1,25 @@
 //! Assembles a file system from its components, and shuts it down.
 
-use super::acls::AclCache;
-use super::change::Edits;
-use super::defer::Deferrals;
-use super::directory::Directories;
-use super::failover::{Handover, Journaling, check_inherited_removals, session_from};
-use super::freshness::{LeaseContext, Leasing};
-use super::io::FileIo;
-use super::links::Links;
-use super::locks::Locks;
+use super::data::io::FileIo;
+use super::data::locks::Locks;
+use super::data::open::OpenFiles;
+use super::data::pages::KernelView;
+use super::data::reads::Reads;
+use super::data::uploads::WritePath;
+use super::leases::freshness::{LeaseContext, Leasing};
+use super::leases::recall::{RecallHandler, Recalls};
+use super::leases::renamed::RenameChannel;
 use super::meta::Metadata;
-use super::open::OpenFiles;
-use super::pages::KernelView;
-use super::quota::Quota;
-use super::reads::Reads;
-use super::recall::{RecallHandler, Recalls};
-use super::recovery::Recovery;
-use super::removed::SillyDirs;
-use super::renamed::RenameChannel;
-use super::uploads::WritePath;
-use super::{FsCore, Vfs, names};
+use super::meta::acls::AclCache;
+use super::meta::directory::Directories;
+use super::meta::links::Links;
+use super::names::change::Edits;
+use super::names::defer::Deferrals;
+use super::names::quota::Quota;
+use super::names::removed::SillyDirs;
+use super::takeover::failover::{Handover, Journaling, check_inherited_removals, session_from};
+use super::takeover::recovery::Recovery;
+use super::{FsCore, Vfs, budget};
 use crate::attribute_cache::AttributeCache;
 use crate::inodes::{InodeMode, Namespace};
 use crate::lease::Leases;
@@ -154,7 +154,7 @@ impl Vfs {
         let shared = &self.shared;
         shared.recovery.forget_lost_nodes();
         let _entered = shared.runtime.enter();
-        shared.tasks.spawn(names::keep_within_budget(Arc::downgrade(shared)));
+        shared.tasks.spawn(budget::keep_within_budget(Arc::downgrade(shared)));
         if let Some(leasing) = shared.leasing.any() {
             leasing.leases.begin();
         }

@@ -3,7 +3,6 @@
 //! A [`ChangeLog`] decides when a change reaches the origin. The default methods suit a log that
 //! holds nothing back, such as [`WriteThrough`].
 
-use super::Ahead;
 use crate::inodes::Inode;
 use crate::journal::Journal;
 use crate::users::Users;
@@ -62,6 +61,17 @@ pub(crate) struct Pending {
     pub bytes: u64,
     /// The error from the last failed flush.
     pub error: Option<String>,
+}
+
+/// The closed files that a change waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ahead<'a> {
+    /// The files above 1 MiB.
+    Large,
+    /// All files.
+    All,
+    /// The files whose keys have this prefix.
+    Below(&'a [u8]),
 }
 
 /// A request to rename an entry.

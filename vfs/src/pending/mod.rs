@@ -1,245 +1,101 @@
 //! Owns every change that the origin lacks (see docs/design/leases.md).
 //!
-//! The rest of the file system sees only the [`ChangeLog`] in `log`, which `lifecycle` chooses. A
-//! local directory takes each change at once, and `nas` is the log for NFS. The other modules are
-//! the log for object stores.
+//! The rest of the file system sees only the [`ChangeLog`] in `log`. A local directory takes each
+//! change at once. `bucket` is the log for object stores, and `nas` is the one for NFS.
 //!
-//! An object store can only replace whole objects. [`ObjectTree`] builds a writable directory tree
-//! on top of that for read-write mounts of `s3://` and `oss://`. Writes are *staged* in local
-//! memory or on local disk, and the file is *dirty* until a *commit* turns it into an object. A
-//! directory is a key prefix, and its attributes are stored in an optional empty *marker* object.
-//!
-//! - `tree` takes the changes.
-//! - `file` implements the operations on a file, and `extents` tracks which bytes have changed.
-//! - `staging` stores those bytes, and `pressure` frees staging space when it runs out.
-//! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background,
-//!   and `order` keeps later changes from overtaking it. `removals` deletes in the background.
-//! - `conflicts` remembers the closed files that have lost their names to other writers.
-//! - `replicas` lets workers stand in for the store until then, and `offers` fills their caches.
-//! - `stream` uploads large files while they are written, and `ledger` records open uploads.
-//! - `append` uploads only the end of a file that has grown.
-//! - `holes` and `copies` use server-side copies for sparse files and for whole-file copies.
-//! - `names` tracks local changes that listings may not show yet, and `meta` caches modes, owners
-//!   and times, and `xattrs` adds extended attributes. `view` combines them with the store.
-//! - `store` is the bucket, and `entries` changes its directories and links.
-//! - `paths` creates, removes and renames files. `prepared` copies large files ahead of that.
-//! - `rename` moves directories, while `rename_gate` blocks conflicting operations. Its
-//!   `rename_journal` and the `ledger` are each a `journal` at the store, for crash recovery.
-//! - `dirty_journal` records dirty files, so that the next mount process (the successor) can resume
-//!   them after a crash or an upgrade.
-//!
-//! Locators are object keys. A dirty file has a version that is only meaningful to this mount,
-//! while a clean file has the store's version.
-//!
-//! The lock order is `rename_gate`, then each file's `inner` in key order, then `files`, then
-//! `names`. Only the first two may be held across an await.
+//! Both keep written data in `slots` of memory, and note its ranges in `extents`. `staged_file`
+//! reads and writes such data.
 
-mod append;
-mod commit;
-mod conflicts;
-mod copies;
-mod dirty_journal;
-mod entries;
+mod bucket;
 mod extents;
-mod file;
-mod holes;
-mod journal;
-mod ledger;
-mod lifecycle;
 mod log;
-mod meta;
-mod names;
 mod nas;
-mod offers;
-mod order;
-mod paths;
-mod prepared;
-mod pressure;
-mod removals;
-mod rename;
-mod rename_gate;
-mod rename_journal;
-mod replicas;
 mod slots;
 mod staged_file;
-mod staging;
-mod store;
-mod stream;
-#[cfg(test)]
-mod tests;
-mod tree;
-mod view;
-mod writeback;
-mod xattrs;
 
-pub(crate) use lifecycle::open;
+pub(crate) use bucket::{Replication, implied_id, is_reserved, is_upload, split};
 pub(crate) use log::{
-    ChangeLog, Content, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
+    Ahead, ChangeLog, Content, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
 };
-pub(crate) use meta::implied_id;
-pub(crate) use order::Ahead;
-pub(crate) use replicas::Replication;
 
 use crate::attribute_cache::AttributeCache;
+use crate::{Config, Origin};
 use bytes::Bytes;
 use efc_backend::DynBackend;
-use efc_backend::objects::DynObjects;
-use efc_common::node::Node;
+use efc_common::node::Time;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use entries::Entries;
-use file::{FileInner, FileState, ObjectHandle};
-use parking_lot::Mutex;
-use prepared::PreparedCopies;
-use rename_gate::RenameGate;
-use rename_journal::Renames;
-use staging::StagingSpace;
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, OnceLock};
+use efc_proto::state::Checkpoint;
+use log::WriteThrough;
+use nas::NasLog;
+use std::fs::File;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use store::Store;
-use stream::Uploads;
-use tokio::sync::Notify;
-use writeback::WritebackQueue;
+use tokio::time::Instant;
+use tracing::warn;
 
+/// How long a new mount process waits for inherited dirty files to be committed. The predecessor's
+/// leases keep other mounts from changing those files, but expire 10 s after their last renewal.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long shutdown keeps retrying while no dirty file reaches the origin.
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The prefix of a dirty file's version. No store produces versions that start with it.
 const DIRTY_VERSION_PREFIX: &[u8] = b"\xffdraft-";
 
-/// Returns whether a name in the root of a bucket's mount is reserved for EFC, and out of reach.
-pub(crate) fn is_reserved(name: &[u8]) -> bool {
-    name.starts_with(b".efc") && !is_upload(name)
+/// Returns the log that suits `origin`, and a backend whose reads include the log's changes. After
+/// a takeover, `before` holds the predecessor's staging memory and its checkpoint.
+///
+/// # Errors
+/// Fails if the origin cannot be written to, or if there is no room for staging.
+pub(crate) fn open(
+    config: &Config,
+    origin: &Origin,
+    attributes: &Arc<AttributeCache>,
+    before: Option<(&File, &Checkpoint)>,
+    tasks: &TaskGroup,
+) -> Result<(Arc<dyn ChangeLog>, DynBackend)> {
+    let can_replicate = config.writeback && config.consistency.is_strict() && origin.objects.is_some();
+    if config.write_replicas > 0 && config.read_write && !can_replicate {
+        let text = "write_replicas is for s3:// and oss:// mounts with -o writeback and consistency=strict";
+        return Err(Error::new(Kind::Invalid, text));
+    }
+    if let Some(tree) = origin.tree.clone().filter(|_| config.holds_changes(origin)) {
+        let log = NasLog::new(config, (origin, tree), before, tasks)?;
+        return Ok((Arc::new(log.clone()), Arc::new(log)));
+    }
+    if !config.holds_changes(origin) {
+        let tree = origin.tree.clone().filter(|_| config.read_write);
+        return Ok((Arc::new(WriteThrough(tree)), origin.backend.clone()));
+    }
+    bucket::open(config, origin, attributes, before, tasks)
 }
 
-pub(crate) fn is_upload(name: &[u8]) -> bool {
-    name.starts_with(crate::UPLOAD_PREFIX.as_bytes())
+/// Repeats the last `flush` of a process until it succeeds. Gives up once the number of changes
+/// that are `left` has not fallen for `patience`.
+async fn flush_patiently<F: Future<Output = Result<()>>>(
+    patience: Duration,
+    flush: impl Fn() -> F,
+    left: impl Fn() -> usize,
+) -> Result<()> {
+    let (mut fewest, mut since) = (usize::MAX, Instant::now());
+    while let Err(e) = flush().await {
+        if left() < fewest {
+            (fewest, since) = (left(), Instant::now());
+        }
+        if since.elapsed() >= patience {
+            return Err(e);
+        }
+        warn!(error = %e, "cannot flush all changes to the origin; retrying before the mount process exits");
+        tokio::time::sleep(FINAL_FLUSH_RETRY_DELAY).await;
+    }
+    Ok(())
 }
 
 /// Returns whether `version` identifies local content that the store does not have yet.
 fn is_dirty_version(version: &Bytes) -> bool {
     version.starts_with(DIRTY_VERSION_PREFIX)
-}
-
-/// The open and dirty files of an [`ObjectTree`], and the parts that take them to the store.
-struct Core {
-    store: Arc<Store>,
-    entries: Arc<Entries>,
-    uploads: Arc<Uploads>,
-    renames: Renames,
-    prepared: Arc<PreparedCopies>,
-    /// The files that are open or dirty, by key.
-    files: Mutex<HashMap<Bytes, Arc<FileState>>>,
-    rename_gate: RenameGate,
-    space: Arc<StagingSpace>,
-    writeback: WritebackQueue,
-    conflicts: conflicts::Conflicts,
-    offers: OnceLock<Arc<offers::Offers>>,
-    replicas: OnceLock<replicas::Replicator>,
-    /// The number of files with a pending server-side copy.
-    copies: AtomicUsize,
-    /// A random id of this process, which makes dirty versions unique.
-    instance: u64,
-    next_number: AtomicU64,
-    /// The predecessor's files by number, kept until its handles have been reopened.
-    inherited: Mutex<HashMap<u64, Arc<FileState>>>,
-}
-
-/// A writable directory tree on an object store. Reads through it include local changes.
-#[derive(Clone)]
-struct ObjectTree {
-    core: Arc<Core>,
-    /// Whether operations may already have been applied by a mount process that died.
-    is_in_doubt: bool,
-}
-
-impl ObjectTree {
-    /// Creates a tree for the directory `root`, which writes and reads through `interfaces`.
-    ///
-    /// `cache` holds metadata, and has the TTL of names. Background commits run in `tasks`, and
-    /// `writes_back` enables them for every closed file. `owner` identifies the mount across
-    /// takeovers.
-    fn new(
-        interfaces: (DynObjects, DynBackend),
-        root: Bytes,
-        space: Arc<StagingSpace>,
-        cache: (Arc<AttributeCache>, Duration),
-        tasks: &TaskGroup,
-        writes_back: bool,
-        owner: u64,
-    ) -> ObjectTree {
-        let store = Arc::new(Store::new(interfaces, root, owner));
-        let (entries, uploads) =
-            (Arc::new(Entries::new(store.clone(), cache, space.clone())), Arc::new(Uploads::new(store.clone())));
-        let core = Core {
-            renames: Renames { store: store.clone(), entries: entries.clone(), abandoned: Notify::new() },
-            prepared: Arc::new(PreparedCopies::new(store.clone(), uploads.clone(), tasks.clone())),
-            store,
-            entries,
-            uploads,
-            files: Mutex::default(),
-            rename_gate: RenameGate::default(),
-            space,
-            writeback: WritebackQueue::new(tasks.clone(), writes_back),
-            conflicts: Default::default(),
-            offers: OnceLock::new(),
-            replicas: OnceLock::new(),
-            copies: AtomicUsize::new(0),
-            instance: rand::random(),
-            next_number: AtomicU64::new(1),
-            inherited: Mutex::default(),
-        };
-        ObjectTree { core: Arc::new(core), is_in_doubt: false }
-    }
-}
-
-impl Core {
-    /// Records a file's current state in the journal, or removes its record if it is clean.
-    fn record(&self, inner: &FileInner) {
-        let Some(journal) = self.space.journal() else { return };
-        if inner.is_dirty() || inner.removed { journal.record(inner) } else { journal.remove(inner.number) }
-    }
-
-    /// Like `record`, but also commits the journal. Call this before a step that a successor must
-    /// know about.
-    fn record_now(&self, inner: &FileInner) {
-        self.record(inner);
-        if let Some(journal) = self.space.journal() {
-            journal.commit();
-        }
-    }
-
-    /// Returns the version of a dirty file. `edition` is a number that identifies its current
-    /// content.
-    fn dirty_version(&self, edition: u64) -> Bytes {
-        let text = format!("{:016x}-{edition}", self.instance);
-        [DIRTY_VERSION_PREFIX, text.as_bytes()].concat().into()
-    }
-
-    /// Returns a handle to the file at `locator`, and adds the file to the table if necessary.
-    fn open_handle(self: &Arc<Self>, locator: &Bytes) -> ObjectHandle {
-        let mut files = self.files.lock();
-        let state = files.entry(locator.clone()).or_insert_with(|| FileState::existing(self, locator)).clone();
-        ObjectHandle::new(self.clone(), state)
-    }
-
-    /// Returns the state of the file at `locator`, if it is open or dirty.
-    fn file(&self, locator: &Bytes) -> Option<Arc<FileState>> {
-        self.files.lock().get(locator).cloned()
-    }
-}
-
-/// Returns a directory node with default attributes.
-fn directory(locator: &Bytes) -> Node {
-    let attr = efc_common::node::Attr::prefix(Default::default());
-    Node { locator: locator.clone(), version: Bytes::new(), attr }
-}
-
-/// Splits a locator into its parent directory and its name.
-pub(crate) fn split(locator: &Bytes) -> (Bytes, Bytes) {
-    let key = locator.strip_suffix(b"\0").or(locator.strip_suffix(b"/")).unwrap_or(locator);
-    let at = key.iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1);
-    let name = efc_backend::names::encode(&key[at..], false).into_owned();
-    (locator.slice(..at), name.into())
 }
 
 fn absent_is_none<T>(result: Result<T>) -> Result<Option<T>> {
@@ -250,12 +106,37 @@ fn absent_is_none<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-fn not_supported(what: &str) -> Error {
-    Error::new(Kind::NotPermitted, format!("object stores have no {what}"))
-}
-
 /// The refusal of a rename or a link in `dir` that [`efc_common::order::may_announce`] a lost file.
 fn false_announcement(dir: &[u8]) -> Error {
     let cure = "the new name could announce another writer's file; `sync` on the directory reports that once";
     Error::new(Kind::Io, cure).with("directory", dir.escape_ascii())
+}
+
+/// Returns a new number that is unique in this process, to identify one state of a file's content.
+fn edition() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    NEXT.fetch_add(1, Relaxed)
+}
+
+/// Returns a name of at most `bytes_max` bytes for a copy of the file `name`.
+fn copy_name(name: &Bytes, reason: &str, bytes_max: usize) -> Bytes {
+    let host = fs_err::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let host = host.trim();
+    let end = format!(".efc-{reason}-{host}-{}", Time::now().secs);
+    let keep = name.len().min(bytes_max.saturating_sub(end.len()));
+    [&name[..keep], end.as_bytes()].concat().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_flush_gives_up_two_minutes_after_its_last_progress() {
+        let begun = Instant::now();
+        let refused = || async { Err(Error::new(Kind::PermissionDenied, "refused")) };
+        let left = || 3 - (begun.elapsed().as_secs() / 100).min(2) as usize;
+        assert!(flush_patiently(FINAL_FLUSH_TIMEOUT, refused, left).await.is_err());
+        assert_eq!(begun.elapsed().as_secs(), 200 + 120);
+    }
 }

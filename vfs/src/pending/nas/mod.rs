@@ -25,10 +25,11 @@ mod tree;
 mod unsent;
 mod view;
 
+use super::DIRTY_VERSION_PREFIX;
 use super::log::LogOwner;
 use super::slots::{SLOT_BYTES, Slots};
-use super::{DIRTY_VERSION_PREFIX, meta};
 use crate::inodes::PROVISIONAL_PREFIX;
+use crate::pending::edition;
 use crate::{Config, Origin};
 use bytes::Bytes;
 use efc_backend::DynBackend;
@@ -131,7 +132,7 @@ impl NasLog {
 impl LogCore {
     /// Returns bytes that start with `prefix`, and that no process of this mount has used before.
     fn unique(&self, prefix: &[u8]) -> Bytes {
-        [prefix, &self.instance.to_be_bytes(), &meta::edition().to_be_bytes()].concat().into()
+        [prefix, &self.instance.to_be_bytes(), &edition().to_be_bytes()].concat().into()
     }
 
     /// Waits for the steps that hold any of the keys which `select` returns. It may first release

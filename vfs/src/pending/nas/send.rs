@@ -13,7 +13,7 @@ use super::records::{Failure, Records};
 use super::state::{ContentStamp, LogState};
 use crate::inodes::is_provisional;
 use crate::pending::absent_is_none;
-use crate::pending::commit::copy_name;
+use crate::pending::copy_name;
 use bytes::Bytes;
 use efc_backend::progress::unless_stalled;
 use efc_backend::tree::{Change, NewKind, NewNode, RenameMode, SetTime};

@@ -1,0 +1,68 @@
+//! Keeps cached names and their inodes within the memory budget (the `memory` option).
+//!
+//! Names have their own share of the budget, and may also use any memory that reads and listings
+//! leave free. An inode can be freed only after the kernel forgets it. When there are too many, a
+//! background task therefore asks the kernel to forget unused ones. The kernel looks them up again
+//! on demand.
+
+use super::FsCore;
+use crate::Notification;
+use crate::inodes::ROOT_ID;
+use efc_common::Kind;
+use std::sync::Weak;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tracing::{info, warn};
+
+/// The memory used per name, in bytes, as measured by `efc-bench names`.
+const NAME_BYTES: u64 = 300;
+/// How often the names are counted.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay after a full pass over all inodes. Any that remain are probably in use.
+const FULL_PASS_DELAY: Duration = Duration::from_secs(10);
+/// The number of node ids scanned for each notification.
+pub(crate) const BATCH: u64 = 4096;
+const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl FsCore {
+    /// Returns the number of names that exceed the budget.
+    fn surplus(&self) -> u64 {
+        let (reads, directories) = (self.reads.reader.budget(), &self.directories);
+        let free = reads.total().saturating_sub(reads.used()) + directories.cache.free_bytes();
+        let most = (self.names_bytes.load(Relaxed) + free) / NAME_BYTES;
+        self.namespace.len().saturating_sub(most)
+    }
+}
+
+/// Keeps the names within the budget until the kernel session ends. The oldest are pruned first.
+pub(crate) async fn keep_within_budget(shared: Weak<FsCore>) {
+    let first = ROOT_ID + 1;
+    let (mut next, mut pause, mut has_logged) = (first, CHECK_INTERVAL, false);
+    loop {
+        tokio::time::sleep(std::mem::replace(&mut pause, CHECK_INTERVAL)).await;
+        let Some(s) = shared.upgrade() else { return };
+        let Some(notifier) = s.kernel.notifier() else { return };
+        let mut surplus = s.surplus();
+        if surplus > 0 && !std::mem::replace(&mut has_logged, true) {
+            info!("cached names have filled the `memory` budget; the oldest will be looked up again when needed");
+        }
+        while surplus > 0 {
+            let (nodes, after) = s.namespace.ids_from(next, BATCH);
+            if after == next {
+                (next, pause) = (first, FULL_PASS_DELAY);
+                break;
+            }
+            next = after;
+            surplus = surplus.saturating_sub(nodes.len() as u64);
+            match notifier.notify(Notification::Prune { nodes }, KERNEL_TIMEOUT).await {
+                Ok(_) => {}
+                Err(e) if e.is(Kind::Unsupported) => {
+                    return info!(error = %e, "cached names exceed the `memory` budget; this kernel frees them \
+                        only under memory pressure");
+                }
+                Err(e) if e.is(Kind::Unavailable) => return,
+                Err(e) => warn!(error = %e, "cannot ask the kernel to forget unused names"),
+            }
+        }
+    }
+}

@@ -1,0 +1,432 @@
+//! Implements open, write, sync and the other operations on file handles, except for reads.
+//!
+//! Most of this code serves read-write mounts, where an inode *follows* its file from one version
+//! to the next. An object store's files are staged locally until they are flushed.
+//!
+//! When the masters recall a lease (the right to cache a file), the mount must invalidate the
+//! file's pages. The kernel keeps pages locked until their READ or WRITE is answered, so such a
+//! request would deadlock if it waited for the recall. See `pages.rs` for how that is avoided.
+
+use super::locks::Locks;
+use super::open::{Handle, OpenFiles, Opening};
+use super::pages::KernelView;
+use super::uploads::WritePath;
+use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite};
+use crate::ops::dispatch::log;
+use crate::ops::leases::freshness::{Leasing, RequestGuards};
+use crate::ops::meta::Metadata;
+use crate::ops::meta::replaced::{gone, is_other_file};
+use crate::ops::names::defer::Deferrals;
+use crate::ops::names::quota::Quota;
+use crate::ops::names::removed::remove_silly_renamed;
+use crate::ops::takeover::failover::{Handover, TrackedRequest};
+use crate::ops::takeover::recovery::Recovery;
+use crate::pending::Content;
+use crate::read::source::DataSource;
+use crate::validity::Freshness;
+use crate::{Notification, OpenOut, WriteAt};
+use bytes::Bytes;
+use efc_backend::Right;
+use efc_backend::tree::{Allocate, OpenFile};
+use efc_common::node::{FileKind, Node};
+use efc_common::user::Actor;
+use efc_common::{Error, Kind, Result};
+use efc_proto::state::attempt;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{self, SeqCst};
+use std::time::Duration;
+use tokio::sync::OwnedRwLockWriteGuard;
+
+/// The maximum number of attempts to read or refresh a file whose version keeps changing.
+pub(crate) const VERSIONS_MAX: usize = 8;
+/// How long the kernel's write-back of memory-mapped pages waits for a lease.
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The most bytes that one COPY_FILE_RANGE copies, so that it cannot starve other requests.
+const COPY_BYTES_MAX: u64 = 64 << 20;
+
+/// Clears [`ActiveState::write`] when a write ends. The kernel sends one at a time for each file.
+struct Registration(Arc<ActiveState>);
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        *self.0.write.lock() = None;
+    }
+}
+
+/// Opens, writes and closes files.
+pub(crate) struct FileIo {
+    pub(crate) namespace: Arc<Namespace>,
+    pub(crate) source: Arc<DataSource>,
+    pub(crate) files: Arc<OpenFiles>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) quota: Arc<Quota>,
+    pub(crate) leasing: Arc<Leasing>,
+    pub(crate) handover: Arc<Handover>,
+    pub(crate) kernel: Arc<KernelView>,
+    pub(crate) locks: Arc<Locks>,
+    pub(crate) meta: Arc<Metadata>,
+    pub(crate) recovery: Arc<Recovery>,
+    pub(crate) deferrals: Arc<Deferrals>,
+}
+
+impl FileIo {
+    /// Acquires the guards for the kernel's write-back of memory-mapped pages.
+    ///
+    /// A recall's page invalidation may be waiting for this write. To avoid a deadlock, the write
+    /// proceeds without a lease during an invalidation, or after a short timeout.
+    pub(crate) async fn guard_page_writeback(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        let active = inode.active();
+        tokio::select! {
+            biased;
+            guards = self.meta.guard_change(inode) => guards,
+            () = self.kernel.wait_for(|| (active.invalidating.load(Ordering::SeqCst) > 0).then_some(())) => Ok(RequestGuards::none()),
+            () = tokio::time::sleep(WRITE_BACK_TIMEOUT) => Ok(RequestGuards::none()),
+        }
+    }
+
+    /// Handles OPEN.
+    ///
+    /// The kernel may have found the inode under a name that is outdated. ESTALE makes it look the
+    /// name up again, and then open or create the right file.
+    pub(crate) async fn open(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
+        self.open_inode(inode, how).await.map_err(|e| match e.kind() {
+            Kind::NotFound if self.writes.quirks.identifies_by_key => {
+                Error::new(Kind::Stale, "the file was removed since it was looked up").caused_by(e)
+            }
+            Kind::IsADirectory | Kind::Invalid if inode.kind == FileKind::File && self.source.path_locators() => {
+                Error::new(Kind::Stale, "the name no longer belongs to a regular file").caused_by(e)
+            }
+            _ => e,
+        })
+    }
+
+    async fn open_inode(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
+        let write = how.writes();
+        let guards = self.meta.guard_open(inode).await?;
+        if write && (self.leasing.strict.is_none() || !self.writes.quirks.refreshes_on_open) {
+            self.meta.check_permissions(inode, &guards).await?;
+        } else if self.leasing.strict.is_none() && !inode.is_fresh() {
+            self.meta.refresh(inode, guards.freshness).await?;
+        }
+        for (_, right) in [(how.reads(), Right::Read), (write, Right::Write)].into_iter().filter(|(is, _)| *is) {
+            self.source.users().check(inode, right).await?;
+        }
+        // Readers can keep a former writer's file open, whose attributes may be outdated by now.
+        let must_reload = write && self.writes.quirks.refreshes_on_open && self.files.direct(inode).is_none();
+        let file = match self.files.share(inode.id, write).filter(|_| !must_reload) {
+            Some(file) => file,
+            None => self.writes.tree()?.open(&inode.locator(), write).await?,
+        };
+        if how.appends() {
+            file.expect_appends().await;
+        }
+        let is_other = |node: Node| is_other_file(inode, &node) || node.attr.nlink == 0 && !inode.is_nameless();
+        if inode.is_stale() || write && file.staged_node().is_some_and(is_other) {
+            return gone();
+        }
+        // A local directory opens whatever the path holds now, which must match the cached pages.
+        let is_by_path = !self.writes.quirks.identifies_by_key && self.source.path_locators();
+        if is_by_path && !write && inode.was_read() && is_other_file(inode, &file.attr().await?) {
+            return gone();
+        }
+        if inode.pages_stale.load(Ordering::Acquire) && !self.files.is_open(inode.id) {
+            inode.forget_reads();
+        }
+        let how = Opening { direct: self.kernel.is_direct(inode, how, guards.bypassing), ..how };
+        // A direct reader must not see a cached size. The kernel has no cached size if several
+        // mounts contend for the file, or if the file already has a direct reader.
+        if how.reads_directly()
+            && !guards.bypassing
+            && !self.leasing.is_contended(inode)
+            && !self.files.is_read_directly(inode.id)
+        {
+            self.kernel.invalidate_size(inode).await;
+        }
+        if guards.bypassing {
+            self.leasing.hold_open_lease_later(inode);
+        }
+        Ok((self.register_handle(inode, how, file), guards))
+    }
+
+    /// Registers a handle and returns it with its flags for the kernel. A resent request gets the
+    /// handle that the previous mount process created for it.
+    pub(crate) fn register_handle(&self, inode: &Arc<Inode>, how: Opening, file: Arc<dyn OpenFile>) -> OpenOut {
+        let (fh, how) = match self.files.opened_by(how.unique) {
+            Some(handle) if handle.inode.id == inode.id => (handle.fh, handle.opening),
+            _ => {
+                let fh = self.files.next_handle.fetch_add(1, Ordering::Relaxed);
+                self.namespace.record_identity(inode);
+                let users = self.source.users();
+                let actor = if how.writes() { Actor::kept() } else { users.housekeeper() };
+                if how.reads() {
+                    users.note_reader(inode, actor.clone());
+                }
+                self.files.insert(fh, inode.clone(), (how, actor), file);
+                (fh, how)
+            }
+        };
+        let pages_old = inode.pages_stale.swap(false, Ordering::AcqRel);
+        OpenOut { fh, direct: how.direct, keeps_pages: !how.direct && !pages_old, skips_flush: !how.needs_flush() }
+    }
+
+    /// Locks out direct readers during a content change, on mounts with leases.
+    ///
+    /// Hold the guard until the inode has its new attributes. Direct readers then see data and
+    /// attributes change together, even if they open the file during the change.
+    pub(crate) async fn lock_content(&self, inode: &Inode) -> Option<OwnedRwLockWriteGuard<()>> {
+        if self.leasing.strict.is_some() { Some(inode.active().content.clone().write_owned().await) } else { None }
+    }
+
+    /// Handles WRITE and returns the range that it has written. Writes are never partial.
+    pub(crate) async fn write(
+        &self,
+        handle: &Handle,
+        WriteAt { offset, appends, is_sync, .. }: WriteAt,
+        data: Bytes,
+        freshness: Freshness,
+        request: &TrackedRequest,
+    ) -> Result<Range<u64>> {
+        if !handle.writes() {
+            return Err(Error::new(Kind::Invalid, "the file is not open for writing"));
+        }
+        // Without a lease, no recall would make the log send the data.
+        let (len, must_send) = (data.len() as u64, is_sync || freshness.ttl.is_zero());
+        let inode = &handle.inode;
+        if appends {
+            self.recovery.wait_for_inherited_appends(request, inode.id).await;
+        }
+        let _only_one = if appends { Some(handle.append.lock().await) } else { None };
+        let _content_lock = self.lock_content(inode).await;
+        if !appends {
+            let reservation = self.quota.reserve_growth(inode, inode.size(), offset + len).await?;
+            let change = inode.begin_change();
+            let node = self.deferrals.write(handle, None, (offset, data), must_send).await?;
+            reservation.commit(&node);
+            change.finish(node, freshness.ttl);
+            return Ok(offset..offset + len);
+        }
+        let now = handle.file.attr().await?;
+        if self.meta.notice_replacement(inode, &now) {
+            return gone();
+        }
+        let mut end = now.attr.size;
+        let reservation = self.quota.reserve_growth(inode, end, end + len).await?;
+        let change = inode.begin_change();
+        if let Some(at) = request.appended_at()
+            && can_repeat_append(&*handle.file, at, &data, end).await?
+        {
+            end = at;
+        }
+        request.begin(
+            &self.handover,
+            Some(attempt::What::Append(attempt::Append { node: inode.id, offset: end, length: len })),
+        )?;
+        let node = self.deferrals.write(handle, Some(now), (end, data), must_send).await?;
+        reservation.commit(&node);
+        change.finish(node, freshness.ttl);
+        self.recovery.appended(request);
+        if end != offset {
+            // The data was appended at a different offset than the kernel assumed.
+            self.kernel.notify(Notification::InvalidateInode {
+                node: inode.id,
+                offset: offset.min(end) as i64,
+                length: 0,
+            });
+        }
+        Ok(end..end + len)
+    }
+
+    /// Handles FSYNC.
+    pub(crate) async fn sync(&self, handle: &Handle, data_only: bool) -> Result<((), RequestGuards)> {
+        let guards = self.guard_flush(handle).await?;
+        self.locks.check_locks(handle.fh)?;
+        let change = handle.inode.begin_change();
+        change.finish(handle.file.secure(data_only).await?, guards.freshness.ttl);
+        Ok(((), guards))
+    }
+
+    /// Acquires the guards for a flush.
+    ///
+    /// Flushing staged data changes the origin, so it needs an exclusive lease. It does not need
+    /// [`RequestGuards::while_valid`], because the upload fails if the object has changed. Other
+    /// flushes need no lease, but the attributes that they return are cached only under a lease.
+    async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
+        let inode = &handle.inode;
+        if self.writes.is_dirty(&*handle.file) {
+            return self.meta.guard_change(inode).await;
+        }
+        Ok(self.leasing.guard_if_held(inode).unwrap_or_else(RequestGuards::none))
+    }
+
+    /// Handles FLUSH, which reports that thread `by` closed a descriptor.
+    ///
+    /// Closing a staged file uploads it. A child process may close an inherited descriptor while
+    /// its parent is still writing, which must not upload a partial file. As long as the opener is
+    /// alive, closes by other processes are therefore ignored. RELEASE reports the final close.
+    pub(crate) async fn closed_by(&self, handle: &Handle, by: u32) -> Result<((), RequestGuards)> {
+        let is_inherited = || self.kernel.downstream.is_same_process(handle.opening.by, by) == Some(false);
+        if self.writes.is_dirty(&*handle.file) && is_inherited() {
+            return Ok(((), RequestGuards::none()));
+        }
+        self.close(handle).await
+    }
+
+    pub(crate) async fn close(&self, handle: &Handle) -> Result<((), RequestGuards)> {
+        if !handle.writes() {
+            return Ok(((), RequestGuards::none()));
+        }
+        let guards = self.guard_flush(handle).await?;
+        let change = handle.inode.begin_change();
+        match handle.file.close().await? {
+            Some(node) => change.finish(node, guards.freshness.ttl),
+            None => change.finish_unchanged(),
+        }
+        Ok(((), guards))
+    }
+
+    /// Handles RELEASE. The last handle of an unlinked file also removes its hidden names.
+    pub(crate) async fn release(&self, fh: u64) {
+        if let Ok(handle) = self.files.get(fh)
+            && self.writes.changes.content(&*handle.file) != Content::Sent
+            && let Err(e) = self.close(&handle).await
+        {
+            // No caller can receive this error. The data was written after the last flush, for
+            // example through a mapping.
+            log("release", &handle.inode, &e);
+        }
+        // Deferred writes would fail once the hidden name is gone.
+        if let Ok(handle) = self.files.get(fh)
+            && self.files.hidden_names(handle.inode.id) > 0
+            && let Err(e) = self.deferrals.flush(Some(&handle.inode), true).await
+        {
+            log("release", &handle.inode, &e);
+        }
+        let (handle, left) = self.files.remove(fh);
+        let (Some(handle), Ok(tree)) = (handle, self.writes.tree()) else { return };
+        if !left.hidden.is_empty() || left.kept.is_some() {
+            // Journal the close before deleting the file. The next mount process would otherwise
+            // report an open file as lost.
+            self.handover.commit_journal();
+        }
+        for hidden in &left.hidden {
+            if let Err(e) = remove_silly_renamed(tree, hidden).await {
+                log("release", &handle.inode, &e);
+            }
+        }
+        if !left.hidden.is_empty() {
+            self.files.cleared(handle.inode.id);
+        }
+        if let Some(node) = left.kept {
+            self.handover.drop_file(node);
+        }
+        self.handover.commit_journal();
+    }
+
+    /// Handles FALLOCATE.
+    pub(crate) async fn allocate(
+        &self,
+        handle: &Handle,
+        range: Range<u64>,
+        how: Allocate,
+        freshness: Freshness,
+    ) -> Result<()> {
+        let _content_lock = self.lock_content(&handle.inode).await;
+        let grows = matches!(how, Allocate::Reserve { keep_size: false } | Allocate::Zero { keep_size: false });
+        let reservation =
+            self.quota.reserve_growth(&handle.inode, handle.inode.size(), if grows { range.end } else { 0 }).await?;
+        let change = handle.inode.begin_change();
+        let node = handle.file.allocate(range, how).await?;
+        reservation.commit(&node);
+        change.finish(node, freshness.ttl);
+        Ok(())
+    }
+
+    /// Handles COPY_FILE_RANGE by copying within the origin.
+    pub(crate) async fn copy(
+        &self,
+        from: (&Handle, u64),
+        to: (&Handle, u64),
+        length: u64,
+        freshness: Freshness,
+    ) -> Result<u32> {
+        let length = length.min(COPY_BYTES_MAX);
+        let _content_lock = self.lock_content(&to.0.inode).await;
+        let range = from.1..from.1 + length.min(from.0.inode.size().saturating_sub(from.1));
+        let reservation =
+            self.quota.reserve_growth(&to.0.inode, to.0.inode.size(), to.1 + (range.end - range.start)).await?;
+        let change = to.0.inode.begin_change();
+        let (copied, node) = to.0.file.copy(&*from.0.file, from.1..from.1 + length, to.1).await?;
+        reservation.commit(&node);
+        change.finish(node, freshness.ttl);
+        Ok(copied as u32)
+    }
+
+    /// Handles LSEEK with SEEK_DATA or SEEK_HOLE.
+    pub(crate) async fn seek(&self, handle: &Handle, offset: u64, hole: bool) -> Result<Option<u64>> {
+        match handle.file.seek(offset, hole).await {
+            Ok(at) => Ok(Some(at)),
+            Err(e) if e.is(Kind::NotFound) => Ok(None),
+            Err(e) if e.is(Kind::Unsupported) => {
+                // The cached size may be from before a recall or a takeover.
+                Ok(seek_by_size(self.meta.getattr(&handle.inode).await?.0.attr.size, offset, hole))
+            }
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Acquires the guards for an application's write of `range`, and runs `write`, which returns
+    /// the range that it has written. Afterwards, the kernel has no older data in that range.
+    pub(crate) async fn write_with_pages(
+        &self,
+        (inode, is_direct): (&Arc<Inode>, bool),
+        range: Range<u64>,
+        write: impl AsyncFnOnce(&RequestGuards) -> Result<Range<u64>>,
+    ) -> Result<RequestGuards> {
+        if self.leasing.strict.is_none() {
+            let guards = self.meta.guard_change(inode).await?;
+            return write(&guards).await.map(|_| guards);
+        }
+        let active = Registration(inode.active());
+        *active.0.write.lock() =
+            Some(PendingWrite { range: range.clone(), blocks_recalls: !is_direct, refilled: None });
+        if !is_direct {
+            self.kernel.page_activity.notify_waiters();
+        } else if self.files.uses_pages(inode.id) && !self.kernel.maps_direct_files() {
+            // A dirty mapped page would later overwrite this write, so have it written back now.
+            self.kernel.invalidate_bypassed_pages(inode, range).await;
+        }
+        let guards = self.meta.guard_change(inode).await?;
+        active.0.write.lock().iter_mut().for_each(|pending| pending.blocks_recalls = false);
+        let written = write(&guards).await?;
+        let outdated = if is_direct {
+            self.files.uses_pages(inode.id).then_some(written)
+        } else {
+            active.0.has_no_pages.store(false, SeqCst);
+            active.0.write.lock().as_ref().and_then(|pending| pending.refilled.clone())
+        };
+        if let Some(outdated) = outdated {
+            self.kernel.invalidate_bypassed_pages(inode, outdated).await;
+        }
+        Ok(guards)
+    }
+}
+
+/// Returns whether an append can be repeated at offset `at` after a crash interrupted it. `end` is
+/// the file size.
+///
+/// That is safe if the file ends at `at` or continues with a prefix of `data`. Any other content
+/// was appended by another writer.
+async fn can_repeat_append(file: &dyn OpenFile, at: u64, data: &Bytes, end: u64) -> Result<bool> {
+    if end <= at {
+        return Ok(end == at);
+    }
+    let there = file.read(at..end.min(at + data.len() as u64)).await?;
+    Ok(data.starts_with(&there))
+}
+
+/// Implements SEEK_DATA and SEEK_HOLE for a file without holes.
+pub(crate) fn seek_by_size(size: u64, offset: u64, hole: bool) -> Option<u64> {
+    (offset < size).then_some(if hole { size } else { offset })
+}

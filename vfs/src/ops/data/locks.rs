@@ -1,0 +1,171 @@
+//! Handles GETLK, SETLK and SETLKW by forwarding them to the masters through [`crate::lock`].
+//!
+//! A `flock` arrives as a whole-file lock whose owner is the open file. Locks owned by an open file
+//! end on RELEASE. The POSIX locks of a process end when it closes any descriptor of the file,
+//! which the kernel reports with FLUSH.
+//!
+//! Read-only handles skip FLUSH, because most are never locked (see
+//! [`Opening::needs_flush`](super::open::Opening::needs_flush)). If a process does lock one, the
+//! lock tracker polls its descriptor to detect the close.
+
+use super::open::OpenFiles;
+use super::pages::KernelView;
+use super::uploads::WritePath;
+use crate::inodes::{Inode, is_provisional};
+use crate::lock::Requester;
+use crate::ops::leases::freshness::Leasing;
+use crate::read::source::DataSource;
+use crate::{Caller, LockRange, LockRefusal, LockResult, Locking};
+use efc_common::lock::{Lock, LockFile, LockOwner, Verdict, WaitMode};
+use efc_common::{Error, Kind, Result};
+use std::sync::Arc;
+
+/// Takes and releases advisory locks.
+pub(crate) struct Locks {
+    pub(crate) source: Arc<DataSource>,
+    pub(crate) files: Arc<OpenFiles>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) leasing: Arc<Leasing>,
+    pub(crate) kernel: Arc<KernelView>,
+}
+
+impl Locks {
+    /// Returns the identity of a file for locking. The origin's file id is preferred, because it
+    /// survives renames. An object uses its key, because other programs drop its id.
+    fn lock_file(&self, inode: &Inode) -> Result<LockFile> {
+        let now = inode.current();
+        let source = self.source.id();
+        match now.attr.fileid {
+            id if id != 0 && !self.writes.quirks.identifies_by_key => LockFile::new(source, &id.to_be_bytes()),
+            _ => LockFile::new(source, &now.locator),
+        }
+    }
+
+    async fn requester(&self, inode: &Inode, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
+        // Other mounts know a new file only by the identity that the server gives it.
+        if is_provisional(&inode.locator()) {
+            self.writes.changes.flush_node(&inode.locator(), false).await?;
+        }
+        Ok(Requester {
+            file: self.lock_file(inode)?,
+            owner: LockOwner(owner),
+            handle,
+            pid,
+            watched: None,
+            release_first: false,
+        })
+    }
+
+    /// Handles GETLK. Returns a lock that conflicts with `range`, or F_UNLCK if there is none.
+    pub(crate) async fn test_lock(
+        &self,
+        inode: &Inode,
+        fh: u64,
+        owner: u64,
+        range: LockRange,
+    ) -> Result<LockResult<LockRange>> {
+        let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
+        let lock = lock_from_range(range);
+        let by = self.requester(inode, owner, fh, range.pid).await?;
+        let asked = tokio::time::timeout(leasing.timeout, leasing.leases.locks().lock(&by, lock, WaitMode::Test)).await;
+        Ok(match asked {
+            Err(_) | Ok(Ok(Verdict::TooMany | Verdict::Deadlock)) => Err(LockRefusal::Unavailable),
+            Ok(Err(e)) => return Err(e),
+            Ok(Ok(Verdict::Granted)) => Ok(LockRange { kind: libc::F_UNLCK, ..range }),
+            Ok(Ok(Verdict::Denied { by, pid })) => {
+                let kind = if by.exclusive { libc::F_WRLCK } else { libc::F_RDLCK };
+                Ok(LockRange { start: by.start, end: by.end, kind, pid })
+            }
+        })
+    }
+
+    /// Handles SETLK and SETLKW. Dropping the future withdraws the request.
+    pub(crate) async fn set_lock(
+        &self,
+        caller: Caller,
+        inode: &Inode,
+        fh: u64,
+        owner: u64,
+        range: LockRange,
+        wait: bool,
+    ) -> Result<LockResult<()>> {
+        let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
+        let mut by = self.requester(inode, owner, fh, range.pid).await?;
+        if range.kind == libc::F_UNLCK {
+            self.losses_of(fh).into_iter().for_each(|lost| leasing.leases.locks().forget_loss(lost));
+            leasing.leases.locks().unlock(&by.file, by.owner, range.start, range.end).await;
+            return Ok(Ok(()));
+        }
+        let lock = lock_from_range(range);
+        // Finding the kind of lock requires reading `/proc`, so do it only when it matters.
+        let skips_flush = self.files.get(fh).is_ok_and(|handle| !handle.opening.needs_flush());
+        if skips_flush || leasing.leases.locks().is_upgrade(&by, &lock) {
+            match self.kernel.downstream.locking(caller.pid).await {
+                Some(Locking::Process(descriptor)) => by.watched = Some(descriptor).filter(|_| skips_flush),
+                Some(Locking::Flock) => by.release_first = leasing.leases.locks().is_upgrade(&by, &lock),
+                Some(Locking::OpenFile) | None => {}
+            }
+        }
+        let wait_mode = if wait { WaitMode::Wait } else { WaitMode::Try };
+        let verdict = tokio::select! {
+            verdict = leasing.leases.locks().lock(&by, lock, wait_mode) => verdict?,
+            () = tokio::time::sleep(leasing.timeout), if !wait => return Ok(Err(LockRefusal::Unavailable)),
+        };
+        Ok(match verdict {
+            Verdict::Granted => {
+                self.losses_of(fh).into_iter().for_each(|lost| leasing.leases.locks().forget_loss(lost));
+                Ok(())
+            }
+            Verdict::Denied { .. } => Err(LockRefusal::Held),
+            Verdict::Deadlock => Err(LockRefusal::Deadlock),
+            Verdict::TooMany => Err(LockRefusal::Unavailable),
+        })
+    }
+
+    /// Returns the handles with a lost lock among `fh` and the other handles that its process has
+    /// of the same file. A POSIX lock covers I/O through all of them.
+    fn losses_of(&self, fh: u64) -> Vec<u64> {
+        let mut lost = self.leasing.strict.as_ref().map(|l| l.leases.locks().lost_handles()).unwrap_or_default();
+        lost.retain(|other| {
+            let (Ok(a), Ok(b)) = (self.files.get(fh), self.files.get(*other)) else { return false };
+            a.fh == b.fh
+                || a.inode.id == b.inode.id
+                    && self.kernel.downstream.is_same_process(a.opening.by, b.opening.by) == Some(true)
+        });
+        lost
+    }
+
+    /// Fails if the handle's process has lost a lock on the file. Call this with the
+    /// request's leases held, because a lost session is noticed before a new one grants any lease.
+    pub(crate) fn check_locks(&self, fh: u64) -> Result<()> {
+        if !self.losses_of(fh).is_empty() {
+            let text = "the lock on this file was lost with the mount's session; lock or close the file";
+            return Err(Error::new(Kind::Fenced, text));
+        }
+        Ok(())
+    }
+
+    /// Releases a process's POSIX locks on a file when FLUSH reports a close.
+    pub(crate) async fn unlock_owner(&self, inode: &Inode, owner: u64) {
+        let Some(leasing) = self.leasing.strict.as_ref().filter(|b| !b.leases.locks().is_empty()) else { return };
+        if let Ok(file) = self.lock_file(inode) {
+            leasing.leases.locks().unlock(&file, LockOwner(owner), 0, u64::MAX).await;
+        }
+    }
+
+    /// Releases the locks tied to a handle when RELEASE reports its final close.
+    pub(crate) async fn unlock_handle(&self, fh: u64) {
+        let Some(leasing) = &self.leasing.strict else { return };
+        leasing.leases.locks().forget_loss(fh);
+        if !leasing.leases.locks().is_empty()
+            && let Ok(handle) = self.files.get(fh)
+            && let Ok(file) = self.lock_file(&handle.inode)
+        {
+            leasing.leases.locks().close(&file, fh).await;
+        }
+    }
+}
+
+fn lock_from_range(range: LockRange) -> Lock {
+    Lock { start: range.start, end: range.end, exclusive: range.kind == libc::F_WRLCK }
+}

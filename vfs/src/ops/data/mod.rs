@@ -1,0 +1,9 @@
+//! Opens, reads, writes, flushes and locks files.
+
+pub(super) mod io;
+pub(super) mod locks;
+pub(super) mod open;
+pub(super) mod pages;
+pub(super) mod reads;
+pub(super) mod set_id;
+pub(super) mod uploads;

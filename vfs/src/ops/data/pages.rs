@@ -1,0 +1,233 @@
+//! Keeps the kernel's page cache and file size correct while a strict mount's file is written.
+//!
+//! Direct I/O is the simple way, because it neither locks pages nor trusts a cached size. Before
+//! Linux 6.6, such a handle refuses shared mappings. Handles that can be mapped then use the page
+//! cache, which has three hazards:
+//!
+//! - A *buffered* write can keep a page locked while it waits for a lease. A recall must therefore
+//!   invalidate around that page.
+//! - The kernel copies a buffered write into its pages before it sends it. If a recall drops those
+//!   pages, a reader can refill them with the old data.
+//! - The kernel discards a new file size if an invalidation overtakes it.
+//!
+//! A direct write leaves old pages behind on those kernels. On newer ones, a concurrent reader can
+//! refill them.
+
+use super::open::{OpenFiles, Opening};
+use super::uploads::WritePath;
+use crate::inodes::Inode;
+use crate::ops::leases::freshness::Leasing;
+use crate::{Downstream, Notification};
+use efc_common::{Kind, Result};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{self, SeqCst};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tracing::{debug, warn};
+
+/// How long to wait for the kernel to process one invalidation.
+pub(crate) const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for a page invalidation before a waiting request may cut the wait short. This
+/// is normally enough for a file without dirty pages.
+const CLEAN_INVALIDATION_TIME: Duration = Duration::from_millis(50);
+/// How long to wait for the kernel to invalidate pages that were read during a lease recall. A
+/// timeout means that another read has locked the pages and is waiting for the lease.
+const BYPASS_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long to wait for the kernel to invalidate a file's size. This invalidation takes no lock.
+const SIZE_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Keeps the kernel's caches in line with this file system.
+pub(crate) struct KernelView {
+    pub(crate) downstream: Arc<dyn Downstream>,
+    /// Wakes [`KernelView::wait_for`] when a page invalidation starts or may have become blocked.
+    pub(crate) page_activity: Notify,
+    pub(crate) files: Arc<OpenFiles>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) leasing: Arc<Leasing>,
+}
+
+impl KernelView {
+    /// Invalidates pages that a read has filled during a recall, or that a write has bypassed.
+    ///
+    /// Does nothing if an overlapping read is waiting for the lease. The kernel only requests pages
+    /// that are not cached, so the old pages are already gone. The waiting read also holds page
+    /// locks, which would block this call.
+    pub(crate) async fn invalidate_bypassed_pages(&self, inode: &Inode, range: Range<u64>) {
+        if inode.active().waiting_reads.lock().iter().any(|r| r.start < range.end && range.start < r.end) {
+            return;
+        }
+        let Some(notifier) = self.notifier() else { return };
+        let length = (range.end - range.start) as i64;
+        let pages = Notification::InvalidateInode { node: inode.id, offset: range.start as i64, length };
+        match notifier.notify(pages, BYPASS_INVALIDATION_TIMEOUT).await {
+            // Another read is refilling the pages, so their old content is gone.
+            Err(e) if e.is(Kind::Timeout) => debug!(path = inode.path(), "pages are held by another reader"),
+            Err(e) => warn!(path = inode.path(), error = %e, "cannot invalidate the kernel's pages; they may be stale"),
+            Ok(()) => {}
+        }
+    }
+
+    /// Asks the kernel to invalidate an inode's pages. The next open invalidates them too, in case
+    /// the notification is late or lost.
+    pub(crate) fn mark_pages_stale(&self, inode: &Inode) {
+        inode.pages_stale.store(true, Ordering::Release);
+        self.notify(Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 });
+    }
+
+    /// Invalidates the kernel's cached attributes, so that it requests the file size again.
+    pub(crate) async fn invalidate_size(&self, inode: &Inode) {
+        let Some(notifier) = self.notifier() else { return };
+        let attributes = Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 };
+        if let Err(e) = notifier.notify(attributes, SIZE_INVALIDATION_TIMEOUT).await {
+            warn!(path = inode.path(), error = %e, "cannot invalidate the kernel's cached file size; it may be stale");
+        }
+    }
+
+    /// Returns the downstream, or `None` if it has no cache to notify.
+    pub(crate) fn notifier(&self) -> Option<&dyn Downstream> {
+        self.downstream.abilities().map(|_| &*self.downstream)
+    }
+
+    /// Returns whether the kernel can be asked to expire a name without risking a deadlock.
+    pub(crate) fn can_expire_names(&self) -> bool {
+        (self.leasing.strict.is_none() || self.writes.tree.is_none())
+            && self.downstream.abilities().is_some_and(|can| can.expires_names)
+    }
+
+    /// Sends a notification to the kernel without waiting for it.
+    pub(crate) fn notify(&self, what: Notification) {
+        if let Some(notifier) = self.notifier()
+            && let Err(e) = notifier.try_notify(what)
+            // Kernels that lack this notification get short TTLs instead.
+            && !e.is(Kind::Unsupported)
+        {
+            warn!(error = %e, "cannot invalidate the kernel's cache; it may be stale until its TTL expires");
+        }
+    }
+
+    pub(crate) fn maps_direct_files(&self) -> bool {
+        self.downstream.abilities().is_none_or(|can| can.maps_direct_files)
+    }
+
+    /// Returns whether a handle must bypass the kernel's page cache. This applies only with leases.
+    /// `bypassing` means that the file is being opened during a recall.
+    ///
+    /// Writers use direct I/O, and so do readers if several mounts contend for the file. Where that
+    /// would forbid mappings, only write-only and appending handles do. The kernel would cache an
+    /// append at the size that it last knew.
+    pub(crate) fn is_direct(&self, inode: &Inode, how: Opening, bypassing: bool) -> bool {
+        if self.leasing.strict.is_none() {
+            false
+        } else if self.maps_direct_files() {
+            bypassing || how.writes() || self.leasing.is_contended(inode)
+        } else {
+            how.flags & libc::O_ACCMODE == libc::O_WRONLY || how.writes() && how.flags & libc::O_APPEND != 0
+        }
+    }
+
+    /// Records that a READ is about to fill the pages of `range`.
+    pub(crate) fn filling_pages(&self, inode: &Inode, range: &Range<u64>) {
+        if self.leasing.strict.is_none() {
+            return;
+        }
+        let active = inode.active();
+        active.has_no_pages.store(false, SeqCst);
+        if let Some(write) = &mut *active.write.lock() {
+            let both = range.start.max(write.range.start)..range.end.min(write.range.end);
+            if !both.is_empty() {
+                let before = write.refilled.take().unwrap_or(both.clone());
+                write.refilled = Some(before.start.min(both.start)..before.end.max(both.end));
+            }
+        }
+    }
+
+    /// Returns whether an invalidation could make the kernel discard the size in a reply. It would
+    /// then use the old size for reads, mappings and `SEEK_END`.
+    pub(crate) fn may_lose_size(&self, inode: &Inode) -> bool {
+        self.leasing.strict.is_some()
+            && self.files.is_open(inode.id)
+            && (inode.pages_stale.load(SeqCst) || self.leasing.is_contended(inode))
+    }
+
+    /// Raises the kernel's size of a file to the current one, which no invalidation can undo.
+    pub(crate) async fn push_size(&self, inode: &Inode) {
+        let Some(notifier) = self.notifier() else { return };
+        let active = inode.active();
+        let no_truncation = active.content.read().await;
+        let writing = || active.write.lock().as_ref().map(drop);
+        // The old last page may still be cached, and would show zeros in place of this write.
+        if writing().is_some() && self.files.uses_pages(inode.id) {
+            return;
+        }
+        let raise = notifier.notify(Notification::RaiseSize { node: inode.id, size: inode.size() }, KERNEL_TIMEOUT);
+        // A request that has locked the last page may be waiting for this one.
+        let held_up = async {
+            tokio::time::sleep(CLEAN_INVALIDATION_TIME).await;
+            drop(no_truncation);
+            self.wait_for(writing).await;
+        };
+        tokio::select! {
+            biased;
+            raised = raise => if let Err(e) = raised {
+                debug!(path = inode.path(), error = %e, "cannot raise the kernel's file size");
+            },
+            () = held_up => {}
+        }
+    }
+
+    /// Invalidates all of the kernel's pages of a file.
+    ///
+    /// The kernel first writes back dirty mapped pages. The inode's `invalidating` counter lets
+    /// those writes proceed without a lease. Two requests that wait for the recalled lease can
+    /// still block the invalidation, which the kernel then finishes after them:
+    ///
+    /// - A size change blocks the kernel's write-back. This function returns early.
+    /// - A buffered write locks a page that holds nothing else. This function skips its range.
+    pub(crate) async fn invalidate_all_pages(&self, notifier: &dyn Downstream, inode: &Inode) -> Result<()> {
+        let invalidate = |offset: u64, length: u64| {
+            let pages = Notification::InvalidateInode { node: inode.id, offset: offset as i64, length: length as i64 };
+            notifier.notify(pages, KERNEL_TIMEOUT)
+        };
+        let active = inode.active();
+        active.invalidating.fetch_add(1, SeqCst);
+        active.has_no_pages.store(true, SeqCst);
+        self.page_activity.notify_waiters();
+        let resize_waits = self.wait_for(|| (active.waiting_resizes.load(SeqCst) > 0).then_some(()));
+        let around_write = async {
+            let write = || active.write.lock().as_ref().filter(|w| w.blocks_recalls).map(|w| w.range.clone());
+            let (write, page) =
+                (self.wait_for(write).await, notifier.abilities().map_or(1, |can| can.page_bytes.into()));
+            if write.start >= page {
+                invalidate(0, write.start / page * page).await?;
+            }
+            invalidate(write.end.next_multiple_of(page), 0).await
+        };
+        let held_up = async {
+            tokio::time::sleep(CLEAN_INVALIDATION_TIME).await;
+            tokio::select! {
+                () = resize_waits => Ok(()),
+                result = around_write => result,
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = invalidate(0, 0) => result,
+            result = held_up => result,
+        };
+        active.invalidating.fetch_sub(1, SeqCst);
+        result
+    }
+
+    /// Waits until `check` returns a value, calling it whenever [`KernelView::page_activity`] is
+    /// signalled.
+    pub(crate) async fn wait_for<T>(&self, check: impl Fn() -> Option<T>) -> T {
+        loop {
+            let notified = self.page_activity.notified();
+            if let Some(value) = check() {
+                return value;
+            }
+            notified.await;
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Decides where the data for a READ comes from.
+//!
+//! Reads normally use the caches, which are keyed by version. While a file is being written, reads
+//! skip the caches and use the same [`OpenFile`] as the writes.
+
+use super::io::VERSIONS_MAX;
+use super::open::OpenFiles;
+use super::pages::KernelView;
+use super::uploads::WritePath;
+use crate::ReadAt;
+use crate::inodes::Inode;
+use crate::ops::FsCore;
+use crate::ops::answer::{Answer, Held};
+use crate::ops::leases::freshness::RequestGuards;
+use crate::ops::meta::Metadata;
+use crate::ops::meta::replaced::{gone, is_other_file};
+use crate::ops::names::quota::Quota;
+use crate::read::activity::ReadCall;
+use crate::read::prefetch::Prefetcher;
+use crate::read::traces::Traces;
+use crate::read::{CLOCK_TICK, ReadTarget, Reader};
+use crate::streams::ReadPlan;
+use crate::validity::Freshness;
+use efc_backend::tree::OpenFile;
+use efc_common::lease::Mode;
+use efc_common::{Kind, Result};
+use futures::FutureExt;
+use std::ops::Range;
+use std::sync::Arc;
+use tracing::trace;
+
+/// Reads file data.
+pub(crate) struct Reads {
+    pub(crate) reader: Arc<Reader>,
+    pub(crate) prefetcher: Arc<Prefetcher>,
+    pub(crate) traces: Arc<Traces>,
+    pub(crate) files: Arc<OpenFiles>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) quota: Arc<Quota>,
+    pub(crate) kernel: Arc<KernelView>,
+    pub(crate) meta: Arc<Metadata>,
+}
+
+impl Reads {
+    /// Handles READ for an inode that follows its file. `for_cache` means that the kernel has
+    /// locked pages for this read.
+    async fn read_following<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Arc<Inode>,
+        fh: u64,
+        range: Range<u64>,
+        for_cache: bool,
+    ) -> Result<(R::Data, RequestGuards)> {
+        let active = inode.active();
+        if for_cache {
+            active.waiting_reads.lock().push(range.clone());
+        }
+        let guards = match for_cache {
+            true => self.meta.guard_inode(inode, Mode::Shared).await,
+            false => self.meta.guard_without_pages(inode).await,
+        };
+        if for_cache {
+            let mut waiting = active.waiting_reads.lock();
+            if let Some(at) = waiting.iter().position(|r| *r == range) {
+                waiting.swap_remove(at);
+            }
+        }
+        let guards = guards?;
+        if for_cache {
+            self.kernel.filling_pages(inode, &range);
+        }
+        let direct = self.files.get(fh).is_ok_and(|h| h.opening.direct);
+        let _whole = if direct { Some(active.content.read().await) } else { None };
+        let data = self.read_now(call, inode, fh, range, guards.freshness).await?;
+        inode.note_read();
+        Ok((data, guards))
+    }
+
+    async fn read_now<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Arc<Inode>,
+        fh: u64,
+        range: Range<u64>,
+        freshness: Freshness,
+    ) -> Result<R::Data> {
+        if let Some(file) = self.uncached(inode) {
+            return self.read_open::<R>(inode, &*file, range).await;
+        }
+        for _ in 0..VERSIONS_MAX {
+            if self.writes.changes.is_placeholder(&inode.current().version) {
+                // Write-back or a previous mount process has flushed the file.
+                self.meta.resolve_placeholder(inode, freshness).await?;
+                if self.is_behind(inode) {
+                    break;
+                }
+            }
+            let end = range.end.min(inode.size());
+            if range.start >= end {
+                return Ok(R::copied(Vec::new()));
+            }
+            let fileid = inode.current().attr.fileid;
+            let (ready, plan) = self.try_read(call, inode, range.start..end);
+            let outcome = match ready {
+                Some(data) => Ok(data),
+                None => self.fetch(call, inode, range.start..end, plan).await,
+            };
+            match outcome {
+                // A concurrent read has made the inode another file (see `replaced.rs`).
+                Ok(_) if inode.current().attr.fileid != fileid => {}
+                Err(e) if e.is(Kind::Stale) && !inode.is_stale() => self.meta.refresh(inode, freshness).await?,
+                other => return other,
+            }
+        }
+        // The file has no fixed version, so read it without the caches.
+        let handle = self.files.get(fh)?;
+        self.read_open::<R>(inode, &*handle.file, range).await
+    }
+
+    /// Returns whether a NAS may lack the file's latest version.
+    fn is_behind(&self, inode: &Inode) -> bool {
+        !self.writes.quirks.identifies_by_key && self.writes.changes.is_placeholder(&inode.current().version)
+    }
+
+    /// Reads without the caches.
+    async fn read_open<R: ReadTarget>(&self, inode: &Inode, file: &dyn OpenFile, range: Range<u64>) -> Result<R::Data> {
+        let data = self.meta.source.users().reader(&inode.current().attr, Some(inode)).run(file.read(range)).await?;
+        // An open object loads or preserves whatever its key holds at that time.
+        let is_other = file.staged_node().is_some_and(|node| is_other_file(inode, &node));
+        if is_other && !self.files.has_writer(inode.id) { gone() } else { Ok(R::copied(vec![data])) }
+    }
+
+    /// Returns the open file to read from if current or recent writes rule out the caches.
+    ///
+    /// On a NAS, two writes within one [`CLOCK_TICK`] can produce the same version.
+    fn uncached(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
+        if self.writes.quirks.has_exact_versions {
+            // Object versions do not depend on a clock, so only dirty files bypass the caches.
+            let any = || self.files.any(inode.id);
+            return self.files.direct(inode).or_else(any).filter(|f| !f.is_clean());
+        }
+        let racy = || inode.is_racy(CLOCK_TICK).then(|| self.files.any(inode.id)).flatten();
+        self.files.direct(inode).or_else(racy)
+    }
+
+    /// Calls [`crate::read::Reader::try_read`] with the read-ahead size of the file's volume.
+    fn try_read<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Inode,
+        range: Range<u64>,
+    ) -> (Option<R::Data>, ReadPlan) {
+        self.traces.read(inode, &range);
+        let readahead = self.quota.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
+        self.reader
+            .try_read(call, inode, range.clone(), readahead, |fetch| self.prefetcher.read(call.0, inode, range, fetch))
+    }
+
+    /// Reads through the caches.
+    pub(crate) async fn fetch<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Inode,
+        range: Range<u64>,
+        plan: ReadPlan,
+    ) -> Result<R::Data> {
+        self.reader
+            .read(call, inode, range.clone(), plan, |fetch| self.prefetcher.read(call.0, inode, range, fetch))
+            .await
+    }
+
+    /// Returns the data if it is already in memory and the file is not being written.
+    fn read_ready<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Inode,
+        range: Range<u64>,
+        for_cache: bool,
+    ) -> Option<R::Data> {
+        if self.uncached(inode).is_some() || self.is_behind(inode) {
+            return None;
+        }
+        let end = range.end.min(inode.size());
+        if range.start >= end {
+            return None;
+        }
+        if for_cache {
+            self.kernel.filling_pages(inode, &range);
+        }
+        self.try_read(call, inode, range.start..end).0.inspect(|_| inode.note_read())
+    }
+}
+
+impl FsCore {
+    /// Handles READ for a regular file.
+    pub(crate) fn read<R: ReadTarget>(
+        self: &Arc<Self>,
+        call: (ReadCall, R),
+        inode: Arc<Inode>,
+        fh: u64,
+        at: ReadAt,
+    ) -> Answer<R::Data> {
+        let range = at.offset..at.offset + at.size as u64;
+        if !self.namespace.follows() {
+            return self.read_version(call, inode, range);
+        }
+        if let Some(guards) = self.leasing.try_guard_inode(&inode)
+            && self.locks.check_locks(fh).is_ok()
+            && let Some(data) = self.reads.read_ready(call, &inode, range.clone(), at.for_cache)
+        {
+            return Answer::now(data, guards);
+        }
+        Answer::later(self, |s| async move {
+            let read = s.reads.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
+            let read = read.and_then(|read| s.locks.check_locks(fh).map(|()| read));
+            let (value, guards) = read.inspect_err(|e| s.report_failure("read", call.0.thread, &inode, e))?;
+            trace!(path = inode.path(), ?range, size = inode.size(), "read");
+            // A read that ran during a recall must not leave its data cached. Even a direct I/O
+            // handle fills the page cache if the file is memory-mapped. `guards` delays the release
+            // of the lease until this invalidation ends.
+            let invalidate = || async move { s.kernel.invalidate_bypassed_pages(&inode, range).await }.boxed();
+            Ok(Held { value, afterwards: guards.bypassing.then(invalidate), guards })
+        })
+    }
+
+    /// Handles READ for an inode that stands for one immutable version of a file.
+    fn read_version<R: ReadTarget>(
+        self: &Arc<Self>,
+        call: (ReadCall, R),
+        inode: Arc<Inode>,
+        range: Range<u64>,
+    ) -> Answer<R::Data> {
+        let range = range.start..range.end.min(inode.size());
+        if range.is_empty() {
+            return Answer::unguarded(R::copied(Vec::new()));
+        }
+        let (ready, plan) = self.reads.try_read(call, &inode, range.clone());
+        if let Some(data) = ready {
+            return Answer::unguarded(data);
+        }
+        Answer::later(self, |s| async move {
+            let data = s.reads.fetch(call, &inode, range, plan).await.inspect_err(|e| {
+                s.report_failure("read", call.0.thread, &inode, e);
+                if e.is(Kind::Stale) {
+                    s.meta.expire_stale_inode(&inode);
+                }
+            })?;
+            Ok(Held::new(data, RequestGuards::none()))
+        })
+    }
+}

@@ -1,0 +1,7 @@
+//! Decides which leases a request needs, and reacts when others want them or report a change.
+
+pub(super) mod freshness;
+pub(super) mod open_leases;
+pub(super) mod recall;
+pub(super) mod refresh;
+pub(super) mod renamed;

@@ -1,0 +1,99 @@
+//! Takes the *open leases*, which tell a mount that another is about to remove one of its open
+//! files.
+//!
+//! Opening a file takes the shared open lease on its name. Removing or replacing a file takes the
+//! exclusive one, so the masters first recall the shared ones. Each mount then preserves its open
+//! file (see `removed.rs`). A mount also gives up open leases for other reasons, for example
+//! because it held a whole directory exclusively. It then takes them again.
+//!
+//! A strict mount acquires open leases together with its other leases. Any other read-write mount
+//! must keep working without the masters, so it stops waiting for them and goes on unprotected.
+
+use super::freshness::{LeaseContext, Leasing, RequestGuards};
+use crate::inodes::Inode;
+use crate::lease::CacheAccess;
+use efc_common::lease::{LeaseSpec, Mode, Scope};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// How long a mount that is not strict delays an open, and how long it waits for its first session.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait when reacquiring a lost open lease.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+impl Leasing {
+    /// Returns the mount's leases, whether or not it is strict.
+    pub(crate) fn any(&self) -> Option<&LeaseContext> {
+        self.strict.as_ref().or(self.opens_only.as_ref())
+    }
+
+    /// Returns guards that allow caching for the `ttl`. If the masters are reachable, they include
+    /// the open leases among `needs`.
+    pub(crate) async fn ttl_with_open_leases(
+        &self,
+        needs: impl FnOnce(&LeaseContext) -> Vec<LeaseSpec>,
+    ) -> RequestGuards {
+        let guards = self.ttl_only();
+        let Some(leasing) = &self.opens_only else { return guards };
+        let wants: Vec<_> = needs(leasing).into_iter().filter(|want| leasing.is_open_lease(&want.scope)).collect();
+        let session_end = || leasing.leases.valid_until().max(leasing.started + OPEN_TIMEOUT);
+        if wants.is_empty() || session_end() <= Instant::now() {
+            return guards;
+        }
+        // A removal waits while other mounts preserve the file.
+        let limit = if wants.iter().any(|want| want.mode == Mode::Exclusive) { leasing.timeout } else { OPEN_TIMEOUT };
+        let without_session = async {
+            while session_end() > Instant::now() {
+                sleep_until(session_end()).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            guard = leasing.leases.guard(wants) => guard.into_iter().for_each(|guard| guards.keep(guard)),
+            _ = timeout(limit, without_session) => {}
+        }
+        guards
+    }
+
+    /// Marks the open leases as in use so that they are not released as idle, and reacquires lost
+    /// ones. `only` limits this to one file or directory.
+    pub(crate) async fn hold_open_leases(&self, only: Option<&Scope>) {
+        let Some(leasing) = self.any() else { return };
+        let is_wanted = |want: &LeaseSpec| match only {
+            Some(Scope::Dir(dir)) => want.scope.dir() == dir,
+            Some(scope) => want.scope == *scope,
+            None => true,
+        };
+        for inode in self.files.inodes() {
+            let Some(want) = leasing.open_lease(&self.namespace, &inode).filter(is_wanted) else { continue };
+            if !hold(leasing, want).await {
+                // The masters are not responding. The next heartbeat tries again.
+                return;
+            }
+        }
+    }
+
+    /// Acquires the open lease of a file that had to be opened without it.
+    pub(crate) fn hold_open_lease_later(self: &Arc<Self>, inode: &Inode) {
+        let Some(want) = self.any().and_then(|l| l.open_lease(&self.namespace, inode)) else { return };
+        let this = self.clone();
+        self.tasks.spawn(async move {
+            if let Some(leasing) = this.any() {
+                hold(leasing, want).await;
+            }
+        });
+    }
+}
+
+/// Acquires a shared lease, and returns `false` on timeout. A guard alone is not enough, because
+/// readers get one without the lease while a session starts or a recall runs.
+async fn hold(leasing: &LeaseContext, want: LeaseSpec) -> bool {
+    let held = async {
+        while leasing.leases.guard(vec![want.clone()]).await.is_ok_and(|g| g.access() == CacheAccess::Uncached) {
+            sleep(RETRY_PAUSE).await;
+        }
+    };
+    timeout(LEASE_TIMEOUT, held).await.is_ok()
+}

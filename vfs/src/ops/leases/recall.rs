@@ -1,0 +1,398 @@
+//! Flushes and invalidates the data that a lease covers before the lease is released.
+//!
+//! A lease is a mount's right to cache or change part of the file system. The masters recall it
+//! when another mount needs it. The lease driver, which manages this mount's leases, calls
+//! [`RecallHandler`] on a recall, and when the mount loses its session with the masters. The
+//! handler flushes pending writes to the origin, and invalidates the caches of both this process
+//! and the kernel. A lease's *scope* is the directory, file or subtree that it covers.
+//!
+//! Names, attributes and the pages of open files are invalidated individually. A closed file keeps
+//! its pages until the next open compares versions. On a read-write mount, the kernel caches no
+//! names (see `inodes/known.rs`).
+
+use super::freshness::{LeaseContext, LeaseTarget, Leasing, RequestGuards};
+use crate::Notification;
+use crate::inodes::{Inode, Namespace};
+use crate::lease::LeasedCache;
+use crate::ops::FsCore;
+use crate::ops::data::open::OpenFiles;
+use crate::ops::data::pages::{KERNEL_TIMEOUT, KernelView};
+use crate::ops::data::uploads::WritePath;
+use crate::ops::meta::Metadata;
+use crate::ops::meta::invalidate::Outdated;
+use crate::ops::names::removed::SillyDirs;
+use crate::ops::takeover::failover::Handover;
+use crate::pending::Content;
+use crate::read::source::DataSource;
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::tree::{DynTree, OpenFile};
+use efc_common::hint::{Hint, Renamed};
+use efc_common::lease::Scope;
+use efc_common::node::FileKind;
+use efc_common::{Kind, Result, Retry};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::time::Instant;
+use tracing::warn;
+
+/// How long to retry a flush while the origin does not respond. The masters end the session of a
+/// mount that does not release a recalled lease within 30 s.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
+const FLUSH_PAUSE: Duration = Duration::from_millis(500);
+/// A delay longer than one tick of a server's clock. It ensures that the next writer's change gets
+/// a different timestamp, and therefore a different version.
+const CLOCK_TICK: Duration = Duration::from_millis(12);
+const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
+
+/// Connects the lease driver to the file system's caches.
+pub(crate) struct RecallHandler {
+    /// The reference is weak, because the file system owns the leases.
+    shared: Weak<FsCore>,
+}
+
+impl RecallHandler {
+    pub(crate) fn new(shared: Weak<FsCore>) -> RecallHandler {
+        RecallHandler { shared }
+    }
+}
+
+#[async_trait]
+impl LeasedCache for RecallHandler {
+    async fn flush(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
+            shared.recalls.flush(leasing, scope).await;
+        }
+    }
+
+    async fn invalidate(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
+            shared.recalls.invalidate_scope(leasing, scope).await;
+        }
+    }
+
+    async fn preserve(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if let Some(leasing) = shared.leasing.any().filter(|b| b.is_open_lease(scope)) {
+            shared.recalls.preserve_open_files(leasing, scope).await;
+        }
+    }
+
+    async fn yielded(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if shared.leasing.any().is_some_and(|b| b.is_open_lease(scope)) {
+            shared.leasing.hold_open_leases(Some(scope)).await;
+        }
+    }
+
+    async fn invalidate_bypassed(&self, scope: &Scope) {
+        let Some(shared) = self.shared.upgrade() else { return };
+        if shared.leasing.strict.as_ref().is_some_and(|b| !b.is_open_lease(scope)) {
+            shared.recalls.invalidate_tree(scope).await;
+        }
+    }
+
+    async fn apply_hints(&self, hints: Vec<Hint>) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.recalls.apply_hints(hints).await;
+        }
+    }
+
+    async fn renamed(&self, renamed: &Renamed) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.recalls.apply_remote_rename(renamed).await;
+        }
+    }
+
+    async fn invalidate_all(&self) {
+        if let Some(shared) = self.shared.upgrade().filter(|shared| shared.leasing.strict.is_some()) {
+            shared.recalls.invalidate_everything().await;
+        }
+    }
+}
+
+/// Returns the locator of a scope's directory in a bucket, and the name of its file. This needs no
+/// inode, because dirty files and cached metadata outlive the inodes that the kernel forgets.
+fn location(scope: &Scope) -> Option<(Bytes, Option<&[u8]>)> {
+    match scope {
+        Scope::File(dir, file) => Some((dir.key(), Some(file.as_bytes()))),
+        Scope::Dir(dir) => Some((dir.key(), None)),
+        Scope::Subtree(_) => None,
+    }
+}
+
+/// A batch of invalidations to send to the kernel.
+#[derive(Default)]
+struct Invalidations {
+    /// Pairs of a parent's node id and a name.
+    names: Vec<(u64, Bytes)>,
+    attributes: Vec<Arc<Inode>>,
+    pages: Vec<Arc<Inode>>,
+}
+
+/// Reacts to recalls, and to the news of changes that others have made.
+pub(crate) struct Recalls {
+    pub(crate) namespace: Arc<Namespace>,
+    pub(crate) source: Arc<DataSource>,
+    pub(crate) files: Arc<OpenFiles>,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) leasing: Arc<Leasing>,
+    pub(crate) handover: Arc<Handover>,
+    pub(crate) kernel: Arc<KernelView>,
+    pub(crate) meta: Arc<Metadata>,
+    pub(crate) silly: Arc<SillyDirs>,
+}
+
+impl Recalls {
+    async fn flush(&self, leasing: &LeaseContext, scope: &Scope) {
+        let begun = Instant::now();
+        let mut changed = false;
+        if !matches!(tokio::time::timeout(FLUSH_TIMEOUT, self.writes.changes.flush_removals()).await, Ok(Ok(()))) {
+            self.writes.changes.lose_leases();
+        }
+        for (inode, file) in self.files.writers() {
+            if !self.is_in(leasing, &inode, scope) {
+                continue;
+            }
+            changed |= inode.is_racy(CLOCK_TICK);
+            while let Err(e) = self.flush_file(&inode, &*file).await {
+                if !self.files.is_open(inode.id) {
+                    // The file was either closed, which reported the outcome, or removed, which
+                    // makes a flush unnecessary.
+                    break;
+                }
+                if e.retry() != Retry::Later || begun.elapsed() > FLUSH_TIMEOUT {
+                    // The data stays with the open file. The next fsync or close reports the error.
+                    warn!(path = inode.path(), error = %e, "{UNFLUSHED}");
+                    break;
+                }
+                tokio::time::sleep(FLUSH_PAUSE).await;
+            }
+        }
+        if let Some((dir, name)) = location(scope)
+            && let Err(e) = self.writes.changes.flush(&dir, name).await
+        {
+            warn!(error = %e, "{UNFLUSHED}");
+        }
+        if !changed {
+            changed = self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
+        }
+        if changed && !self.writes.quirks.has_exact_versions {
+            tokio::time::sleep(CLOCK_TICK).await;
+        }
+    }
+
+    async fn flush_file(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
+        if self.writes.changes.content(file) == Content::Clean {
+            return Ok(());
+        }
+        let change = inode.begin_change();
+        // Do not cache the attributes, because they may depend on a lease other than the recalled
+        // one, and that lease may be gone by now.
+        change.finish(file.sync(true).await?, Duration::ZERO);
+        Ok(())
+    }
+
+    /// Returns whether an inode is within `scope`.
+    fn is_in(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
+        let Ok(own) = leasing.target(&self.namespace, inode) else { return false };
+        match (own, scope) {
+            (LeaseTarget::InDir(dir, file), Scope::File(in_dir, in_file)) => dir == *in_dir && file == *in_file,
+            (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Dir(key)) => dir == *key,
+            (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Subtree(prefix)) => dir.is_in(prefix),
+            _ => false,
+        }
+    }
+
+    /// Returns whether a file is covered by the directory lease `scope` and has no separate lease.
+    fn is_covered(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
+        let own = match leasing.target(&self.namespace, inode) {
+            Ok(LeaseTarget::InDir(dir, file)) => Scope::File(dir, file),
+            _ => return false,
+        };
+        own.dir() == scope.dir() && !leasing.leases.has(&own)
+    }
+
+    /// Returns the inodes whose attributes a scope covers.
+    fn nodes_in(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<Arc<Inode>> {
+        let namespace = &self.namespace;
+        let of_key = leasing.nodes(namespace, scope.dir());
+        match scope {
+            Scope::File(_, file) => of_key.iter().filter_map(|d| namespace.child(d, file.as_bytes())).collect(),
+            Scope::Dir(_) => {
+                let below = of_key.iter().flat_map(|d| namespace.children(d)).filter(|c| c.dir.is_none());
+                let below: Vec<_> = below.filter(|c| self.is_covered(leasing, c, scope)).collect();
+                of_key.into_iter().chain(below).collect()
+            }
+            // A subtree lease only permits moving the subtree. It gives no right to cache.
+            Scope::Subtree(_) => Vec::new(),
+        }
+    }
+
+    async fn invalidate_scope(&self, leasing: &LeaseContext, scope: &Scope) {
+        let mut invalidations = Invalidations::default();
+        for dir in leasing.nodes(&self.namespace, scope.dir()) {
+            match scope {
+                Scope::File(_, file) => invalidations.names.push((dir.id, file.as_bytes().clone())),
+                _ => self.forget_names(&dir, &mut invalidations),
+            }
+        }
+        for inode in self.nodes_in(leasing, scope) {
+            let was_valid = inode.is_name_verified() || inode.is_fresh();
+            self.invalidate_inode(inode, was_valid, &mut invalidations);
+        }
+        self.invalidate_tree(scope).await;
+        self.invalidate_in_kernel(invalidations).await;
+    }
+
+    /// Invalidates the metadata of `scope` that is cached without an inode.
+    async fn invalidate_tree(&self, scope: &Scope) {
+        self.meta.directories.ahead.outdate();
+        if let Some((overlay, (dir, name))) = self.writes.overlay.as_ref().zip(location(scope)) {
+            overlay.forget(&dir, name).await;
+        }
+    }
+
+    fn forget_names(&self, dir: &Inode, invalidations: &mut Invalidations) {
+        if self.kernel.can_expire_names() {
+            invalidations.names.extend(self.namespace.names(dir).into_iter().map(|name| (dir.id, name)));
+        }
+        self.meta.invalidate(dir, Outdated::Names);
+    }
+
+    /// Invalidates an inode. If the kernel's copy can become stale, also queues its invalidation.
+    fn invalidate_inode(&self, inode: Arc<Inode>, was_valid: bool, invalidations: &mut Invalidations) {
+        self.meta.invalidate(&inode, Outdated::Identity);
+        if !self.namespace.follows() && inode.dir.is_none() {
+            // The inode stands for one version, so its pages stay valid. An object's attributes can
+            // still change, and the kernel ignores those of a lookup that overlaps another reply.
+            invalidations.attributes.extend((was_valid && self.source.shared_listing()).then_some(inode));
+            return;
+        }
+        // A read-only mount gets no OPEN requests, so any file that was read may be open.
+        let may_be_open = match self.writes.tree {
+            Some(_) => self.files.is_open(inode.id),
+            None => inode.was_read(),
+        };
+        match inode.kind {
+            _ if !was_valid => {}
+            FileKind::File if may_be_open => invalidations.pages.push(inode),
+            _ => invalidations.attributes.push(inode),
+        }
+    }
+
+    async fn invalidate_everything(&self) {
+        self.writes.changes.lose_leases();
+        let mut invalidations = Invalidations::default();
+        for inode in self.namespace.all() {
+            self.forget_names(&inode, &mut invalidations);
+            if self.files.is_open(inode.id) {
+                // The kernel will discard the size in the reply to a GETATTR that is waiting now.
+                inode.pages_stale.store(true, Ordering::SeqCst);
+            }
+            // Notify the kernel even if the inode is already invalid. This function runs twice when
+            // the session with the masters is lost, and a late reply may have refilled the kernel's
+            // cache in between.
+            self.invalidate_inode(inode, true, &mut invalidations);
+        }
+        if let Some(overlay) = &self.writes.overlay {
+            overlay.forget(&self.namespace.root().locator(), None).await;
+        }
+        self.invalidate_in_kernel(invalidations).await;
+    }
+
+    async fn invalidate_in_kernel(&self, invalidations: Invalidations) {
+        let Some(notifier) = self.kernel.notifier() else { return };
+        if self.kernel.can_expire_names() {
+            for (parent, name) in invalidations.names {
+                let name = Notification::ExpireEntry { parent, name };
+                if is_unmounted(notifier.notify(name, KERNEL_TIMEOUT).await) {
+                    return;
+                }
+            }
+        }
+        for inode in &invalidations.attributes {
+            let attributes = Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 };
+            if is_unmounted(notifier.notify(attributes, KERNEL_TIMEOUT).await) {
+                return;
+            }
+        }
+        for inode in &invalidations.pages {
+            if is_unmounted(self.kernel.invalidate_all_pages(notifier, inode).await) {
+                return;
+            }
+        }
+    }
+
+    /// Preserves the content of the open files in `scope`, which another mount is about to remove
+    /// or replace.
+    pub(crate) async fn preserve_open_files(&self, leasing: &LeaseContext, scope: &Scope) {
+        let Ok(tree) = self.writes.tree() else { return };
+        for dir in leasing.nodes(&self.namespace, &leasing.regular_key(scope.dir())) {
+            let open = match scope {
+                Scope::File(_, file) => self.find_open_file(&dir, file.as_bytes()).await.into_iter().collect(),
+                _ => self.namespace.children(&dir),
+            };
+            for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
+                let actor =
+                    if self.source.users().limits_root() { self.files.opener(inode.id) } else { Default::default() };
+                if let Err(e) = actor.run(self.preserve_open_file(tree, &dir, &inode)).await {
+                    warn!(path = inode.path(), error = %e, "cannot preserve an open file that another mount is \
+                        removing; its readers may lose access");
+                }
+            }
+        }
+        self.handover.commit_journal();
+    }
+
+    /// Returns the open file that `name` in `dir` refers to.
+    async fn find_open_file(&self, dir: &Inode, name: &[u8]) -> Option<Arc<Inode>> {
+        let known = self.namespace.child(dir, name);
+        if known.as_ref().is_some_and(|i| self.files.is_open(i.id)) {
+            return known;
+        }
+        // Other mounts may have renamed a file since it was opened here.
+        let lost: Vec<_> = self.files.inodes().into_iter().filter(|i| i.is_lost()).collect();
+        if lost.is_empty() {
+            return None;
+        }
+        let node = self.source.lookup(&dir.locator(), name).await.ok()?;
+        lost.into_iter().find(|i| self.namespace.is_same_file(i, &node))
+    }
+
+    async fn preserve_open_file(&self, tree: &DynTree, dir: &Arc<Inode>, inode: &Arc<Inode>) -> Result<()> {
+        let Some(name) = inode.dentry().map(|d| d.name) else { return Ok(()) };
+        if self.writes.changes.detach_file(&dir.locator(), &name).await? {
+            match self.leasing.strict {
+                // The kernel caches no names, and the directory's lease is recalled too.
+                Some(_) => drop(self.namespace.removed(dir, &name, |_, _| None)),
+                None => self.meta.give_up_name(inode),
+            }
+            return Ok(());
+        }
+        if self.files.hidden_names(inode.id) > 0 {
+            return Ok(());
+        }
+        if let Some(hidden) = self.silly.keep_replaced(tree, &RequestGuards::none(), inode, &dir.locator()).await? {
+            self.silly.finish_silly_rename(tree, inode, &hidden, true).await?;
+        }
+        self.meta.invalidate(inode, Outdated::Identity);
+        Ok(())
+    }
+}
+
+/// Returns whether a notification failed because the kernel session has ended. Logs any other
+/// failure.
+fn is_unmounted(result: Result<()>) -> bool {
+    match result {
+        Err(e) if e.is(Kind::Unavailable) => true,
+        Err(e) => {
+            warn!(error = %e, "cannot invalidate the kernel's cache; it may be stale until its TTL expires");
+            false
+        }
+        Ok(()) => false,
+    }
+}

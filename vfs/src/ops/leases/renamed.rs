@@ -1,0 +1,97 @@
+//! Propagates directory renames between mounts. A process whose working directory is renamed by
+//! another mount can keep using it, and `getcwd` returns the new name.
+//!
+//! A locator is the address of a file at the origin. If locators are paths (`file`, object stores),
+//! a rename invalidates every locator below the directory. The renaming mount therefore notifies
+//! the others through the masters before it releases its leases. The masters deliver messages in
+//! order, so another mount learns the new location before it is granted any of those leases. To a
+//! mount that misses the message, the directory appears to be removed.
+//!
+//! Any client can send such a message, also one without rights at the origin. A mount therefore
+//! follows a rename only after the origin has confirmed it.
+
+use super::recall::Recalls;
+use crate::inodes::{Inode, ROOT_ID};
+use bytes::Bytes;
+use efc_client::master::MasterClient;
+use efc_common::Result;
+use efc_common::access::may_climb;
+use efc_common::hint::Renamed;
+use efc_common::user::Actor;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use tracing::debug;
+
+/// The state for exchanging rename messages with the other mounts of a source.
+pub(crate) struct RenameChannel {
+    pub(crate) master: MasterClient,
+    /// A random id with which this mount recognizes its own messages.
+    pub(crate) me: u64,
+}
+
+impl RenameChannel {
+    pub(crate) fn new(master: MasterClient) -> RenameChannel {
+        RenameChannel { master, me: rand::random() }
+    }
+}
+
+impl Recalls {
+    /// Applies a directory rename that another mount has announced, if the origin confirms it.
+    pub(crate) async fn apply_remote_rename(&self, renamed: &Renamed) {
+        let Some(leasing) = &self.leasing.strict else { return };
+        if renamed.source != self.source.id() || renamed.by == leasing.others.me || !self.stays_inside(renamed) {
+            return;
+        }
+        let moved = leasing.dir_at(&self.namespace, &renamed.from).filter(|dir| dir.id != ROOT_ID);
+        let is_true = match (&self.writes.overlay, &moved) {
+            (Some(overlay), _) => overlay.follow_rename((&renamed.from, &renamed.to), moved.as_deref()).await,
+            (None, Some(moved)) => self.has_new_name(moved, renamed).await,
+            (None, None) => Ok(false),
+        };
+        let Some(moved) = moved else { return };
+        if !matches!(is_true, Ok(true)) {
+            return debug!(path = moved.path(), ?is_true, "the origin does not confirm an announced rename");
+        }
+        self.namespace.moved_away(&moved, renamed.to.clone());
+        if let Some(above) = self.path_of(&renamed.dir) {
+            let path = above.join(OsStr::from_bytes(&renamed.name));
+            let (namespace, renamed) = (self.namespace.clone(), renamed.clone());
+            let rename = move || {
+                if let (Some(old), Some(parent)) = (moved.dentry(), namespace.dir_at(&renamed.dir)) {
+                    namespace.renamed((&old.parent, &old.name), (&parent, &renamed.name), renamed.to);
+                }
+            };
+            self.kernel.downstream.follow_rename(path, Box::new(rename));
+        }
+    }
+
+    /// Returns whether a file system has the directory `moved` under its announced name.
+    async fn has_new_name(&self, moved: &Inode, renamed: &Renamed) -> Result<bool> {
+        let known = moved.attr();
+        let found = Actor::owning(&known).run(self.source.lookup(&renamed.dir, &renamed.name)).await?;
+        Ok(found.locator == renamed.to && found.attr.fileid == known.fileid)
+    }
+
+    fn stays_inside(&self, Renamed { from, to, dir, name, .. }: &Renamed) -> bool {
+        if !self.source.path_locators() {
+            return to == from;
+        }
+        let root = self.namespace.root().locator();
+        let [root, path, dir, name] = [&root, to, dir, name].map(|bytes| Path::new(OsStr::from_bytes(bytes)));
+        path.parent() == Some(dir)
+            && path.file_name() == Some(name.as_os_str())
+            && dir.starts_with(root)
+            && !may_climb(to)
+    }
+
+    /// Returns the path of the directory at `locator`, relative to the mount point.
+    fn path_of(&self, locator: &Bytes) -> Option<PathBuf> {
+        if let Some(known) = self.namespace.dir_at(locator) {
+            return Some(known.names_from_root().iter().map(|name| OsStr::from_bytes(name)).collect());
+        }
+        let root = self.namespace.root().locator();
+        let below = Path::new(OsStr::from_bytes(locator)).strip_prefix(OsStr::from_bytes(&root)).ok()?;
+        self.source.path_locators().then(|| below.into())
+    }
+}

@@ -1,0 +1,132 @@
+//! Acquires the leases for an inode or a lookup.
+//!
+//! Current attributes and the right lease depend on each other. A file's name and link count decide
+//! which lease covers it, and only that lease makes them reliable.
+
+use super::Metadata;
+use crate::inodes::Inode;
+use crate::ops::leases::freshness::{LeaseContext, LeaseTarget, Needs, RequestGuards};
+use crate::validity::Freshness;
+use bytes::Bytes;
+use efc_common::lease::{LeaseSpec, Mode};
+use efc_common::{Error, Kind, Result};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The maximum number of attempts to acquire a request's leases. A new link or a rename during the
+/// wait can change which leases are needed.
+const ATTEMPTS: usize = 16;
+/// How often a request checks whether the cleanup of a session has ended.
+const CLEANUP_POLL: Duration = Duration::from_millis(20);
+
+impl Metadata {
+    /// Acquires the lease guards for changing an inode, and verifies its name if necessary.
+    pub(crate) async fn guard_change(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        self.guard_inode(inode, Mode::Exclusive).await
+    }
+
+    /// Acquires the guards for a lookup.
+    pub(crate) async fn guard_lookup(&self, dir: &Inode, name: &Bytes) -> Result<RequestGuards> {
+        let needs = |b: &LeaseContext| {
+            let names = LeaseSpec::read(b.dir(&self.namespace, dir)?);
+            Ok(std::iter::once(names).chain(self.leasing.version_lease(b, dir, name)?).collect())
+        };
+        self.acquire(&[], &needs).await
+    }
+
+    /// Acquires guards for the leases that `needs` returns, and retries if that set changes during
+    /// the wait. `changed` lists the files that the request will change. They are refreshed if
+    /// necessary, because their names and link counts determine which leases are needed.
+    pub(crate) async fn acquire(&self, changed: &[Arc<Inode>], needs: &Needs<'_>) -> Result<RequestGuards> {
+        let Some(leasing) = &self.leasing.strict else {
+            return Ok(self.leasing.ttl_with_open_leases(|b| needs(b).unwrap_or_default()).await);
+        };
+        for _ in 0..ATTEMPTS {
+            let wants = needs(leasing)?;
+            let guards = self.leasing.wait_for_leases(leasing, wants.clone()).await?;
+            for inode in changed.iter().filter(|i| self.leasing.needs_name_check(i)) {
+                match self.refresh(inode, guards.freshness).await {
+                    Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
+                    _ => {}
+                }
+            }
+            if needs(leasing)? == wants {
+                return Ok(guards);
+            }
+        }
+        Err(Error::new(Kind::Unavailable, "cannot acquire a lease because the file keeps being moved"))
+    }
+
+    /// Acquires the guards for reading a directory's names.
+    pub(crate) async fn guard_names(&self, dir: &Inode) -> Result<RequestGuards> {
+        self.acquire(&[], &|b| Ok(vec![LeaseSpec::read(b.dir(&self.namespace, dir)?)])).await
+    }
+
+    /// Acquires the guards for reading or changing an inode. With leases, a read also refreshes
+    /// stale attributes, whereas a change only verifies the file's name.
+    pub(crate) async fn guard_inode(&self, inode: &Arc<Inode>, mode: Mode) -> Result<RequestGuards> {
+        self.guard_inode_with(inode, mode, |_| None).await
+    }
+
+    /// Acquires the guards for reading an inode, for a request that holds no locked page.
+    ///
+    /// Readers bypass the leases while a lost or inherited session is cleaned up. On a bucket, they
+    /// would miss another mount's unflushed writes. This request cannot block the cleanup, so it
+    /// waits for the next session instead.
+    pub(crate) async fn guard_without_pages(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        let begun = Instant::now();
+        loop {
+            let guards = self.guard_inode(inode, Mode::Shared).await?;
+            let is_cleaning =
+                |b: &LeaseContext| b.leases.valid_until() <= Instant::now() && begun.elapsed() < b.timeout;
+            if !guards.bypassing || inode.dir.is_some() || !self.leasing.strict.as_ref().is_some_and(is_cleaning) {
+                return Ok(guards);
+            }
+            drop(guards);
+            tokio::time::sleep(CLEANUP_POLL).await;
+        }
+    }
+
+    /// Acquires the guards for reading an inode, together with its open lease.
+    pub(crate) async fn guard_open(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        self.guard_inode_with(inode, Mode::Shared, |b| b.open_lease(&self.namespace, inode)).await
+    }
+
+    async fn guard_inode_with(
+        &self,
+        inode: &Arc<Inode>,
+        mode: Mode,
+        more: impl Fn(&LeaseContext) -> Option<LeaseSpec>,
+    ) -> Result<RequestGuards> {
+        let Some(leasing) = self.leasing.strict.as_ref().filter(|_| !self.leasing.is_version(inode)) else {
+            return Ok(self.leasing.ttl_with_open_leases(|b| more(b).into_iter().collect()).await);
+        };
+        let fresh = |freshness: Freshness| !freshness.ttl.is_zero() && inode.is_fresh();
+        for _ in 0..ATTEMPTS {
+            let target = leasing.target(&self.namespace, inode)?;
+            let guards = match target.spec(mode) {
+                Some(want) => {
+                    self.leasing.wait_for_leases(leasing, std::iter::once(want).chain(more(leasing)).collect()).await?
+                }
+                None if target == LeaseTarget::Lost => RequestGuards::bypassing(),
+                None => self.leasing.ttl_only(),
+            };
+            let needs_refresh = match mode {
+                Mode::Shared => !fresh(guards.freshness),
+                Mode::Exclusive => {
+                    self.leasing.needs_name_check(inode)
+                        && matches!(target, LeaseTarget::Key(_) | LeaseTarget::InDir(..))
+                }
+            };
+            if needs_refresh {
+                self.refresh(inode, guards.freshness).await?;
+            }
+            if leasing.target(&self.namespace, inode)? == target {
+                return Ok(guards);
+            }
+        }
+        Err(Error::new(Kind::Unavailable, "cannot acquire a lease because the file keeps being moved")
+            .with("path", inode.path()))
+    }
+}

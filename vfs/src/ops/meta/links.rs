@@ -1,0 +1,80 @@
+//! Reads the targets of symbolic links.
+//!
+//! The kernel caches a target for as long as it knows the inode, and an invalidation would come too
+//! late for the next call. An inode therefore stands for one target, and a link that takes its name
+//! gets another inode (see [`Inode::can_follow`]). Reading a target then needs no lease.
+//!
+//! If the link is replaced between its lookup and READLINK, ESTALE makes the kernel start again. It
+//! does that only once, so for a while lookups fetch the target of a link before they reply.
+
+use super::Metadata;
+use crate::inodes::Inode;
+use crate::validity::Floor;
+use bytes::Bytes;
+use efc_common::id::ContentId;
+use efc_common::node::{FileKind, Node};
+use efc_common::{Kind, Result};
+use moka::policy::EvictionPolicy;
+use moka::sync::Cache;
+use parking_lot::Mutex;
+use std::time::Duration;
+
+/// The memory limit of the cached targets.
+const TARGET_BYTES_MAX: u64 = 1 << 20;
+/// The memory that a cached target takes besides its text.
+const OVERHEAD_BYTES: usize = 256;
+/// How long lookups fetch targets. The kernel's second attempt may first have to wait for leases.
+const FETCHING_TIME: Duration = Duration::from_secs(30);
+
+/// What this process remembers about symbolic links.
+pub(crate) struct Links {
+    targets: Cache<ContentId, Bytes>,
+    /// When READLINK last came too late. Its inode may have had no name left to remember.
+    missed: Mutex<Floor>,
+}
+
+impl Links {
+    pub(crate) fn new() -> Links {
+        let weigh = |_: &ContentId, target: &Bytes| u32::try_from(target.len() + OVERHEAD_BYTES).unwrap_or(u32::MAX);
+        let targets = Cache::builder().weigher(weigh).max_capacity(TARGET_BYTES_MAX);
+        Links { targets: targets.eviction_policy(EvictionPolicy::lru()).build(), missed: Mutex::default() }
+    }
+}
+
+impl Metadata {
+    /// Handles READLINK.
+    pub(crate) async fn readlink(&self, inode: &Inode) -> Result<Bytes> {
+        let target = self.target(&inode.current().node()).await;
+        if target.as_ref().is_err_and(|e| e.is(Kind::Stale)) {
+            self.links.missed.lock().raise();
+            self.invalidate_path(inode);
+        }
+        target
+    }
+
+    fn link_id(&self, link: &Node) -> ContentId {
+        ContentId::new(self.source.id(), &link.locator, &link.version, link.attr.size)
+    }
+
+    async fn target(&self, link: &Node) -> Result<Bytes> {
+        if let Some(target) = self.links.targets.get(&self.link_id(link)) {
+            return Ok(target);
+        }
+        // Copy the bytes, because a slice could keep a large reply buffer alive.
+        let target = Bytes::copy_from_slice(&self.source.readlink(link).await?);
+        self.links.targets.insert(self.link_id(link), target.clone());
+        Ok(target)
+    }
+
+    /// Returns whether a lookup that has found `node` must fetch its target before it replies.
+    pub(crate) fn lacks_target(&self, node: &Node) -> bool {
+        node.attr.kind == FileKind::Symlink
+            && self.links.missed.lock().age() < FETCHING_TIME
+            && !self.links.targets.contains_key(&self.link_id(node))
+    }
+
+    /// Fetches the target that a lookup lacks, and returns whether the link is gone already.
+    pub(crate) async fn is_former_link(&self, node: &Node) -> bool {
+        self.lacks_target(node) && self.target(node).await.is_err_and(|e| e.is(Kind::Stale))
+    }
+}

@@ -1,0 +1,100 @@
+//! Saves the lookups of a read-write mount of a bucket from waiting for one HEAD after another.
+//!
+//! Listings lack modes and owners, so each lookup needs the metadata of its object. Programs such
+//! as `rm -r`, `ls -l` and `tar` list a directory and then look its entries up in that order. A
+//! lookup that continues such a run also fetches the attributes of the next files.
+
+use super::Metadata;
+use super::directory::LookupResult;
+use crate::inodes::Inode;
+use crate::inodes::listing::Listing;
+use crate::ops::leases::freshness::RequestGuards;
+use bytes::Bytes;
+use efc_common::Result;
+use efc_common::node::{Entry, FileKind, Node};
+use futures::future::{join, join_all};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// The number of entries by which a lookup looks ahead.
+const ENTRIES_AHEAD: usize = 64;
+/// How long a lookup waits for the attributes of other files. Its guards must outlast those
+/// requests, so that a recall invalidates what they have cached.
+const AHEAD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the entries after `name` that are missing something, if a program seems to be going
+/// through the listing. It then has not skipped the entry before. Only those that it `counts`
+/// matter.
+pub(crate) fn entries_ahead(
+    listing: &Listing,
+    name: &[u8],
+    counts: impl Fn(&Entry) -> bool,
+    is_missing: impl Fn(&Entry) -> bool,
+) -> Vec<Entry> {
+    let (before, after) = listing.around(name);
+    if before.take(ENTRIES_AHEAD).find(&counts).is_some_and(|previous| is_missing(&previous)) {
+        return Vec::new();
+    }
+    after.take(ENTRIES_AHEAD).filter(|entry| counts(entry) && is_missing(entry)).collect()
+}
+
+/// Runs a request's `own` fetch together with those for the entries ahead.
+pub(crate) async fn with_others<T>(own: impl Future<Output = T>, others: impl Iterator<Item: Future>) -> T {
+    join(own, tokio::time::timeout(AHEAD_TIMEOUT, join_all(others))).await.0
+}
+
+impl Metadata {
+    /// Returns whether a lookup needs the origin's consent, even if the name is cached.
+    ///
+    /// A known directory needs none. A refusal would make the kernel detach it from the users who
+    /// work or have mounts there. What it holds is still guarded.
+    pub(crate) fn is_guarded(&self, dir: &Arc<Inode>, name: &Bytes) -> bool {
+        self.source.users().guards_names(dir) && self.namespace.child(dir, name).is_none_or(|known| known.dir.is_none())
+    }
+
+    /// Looks up a name for the kernel, under `guards`. Adds the guards for whatever else it caches.
+    pub(crate) async fn look_up(&self, dir: &Inode, name: &Bytes, guards: &RequestGuards) -> Result<LookupResult> {
+        let directories = &self.directories;
+        if self.is_close_to_open {
+            return directories.complete(directories.find_at_origin(dir, name, guards.freshness).await?).await;
+        }
+        let Some(overlay) = self.writes.overlay.as_ref().filter(|_| !guards.is_uncached()) else {
+            return directories.find(dir, name, guards.freshness).await;
+        };
+        let Some(listing) = directories.get_for_lookup(dir, guards.freshness).await? else {
+            return directories.find_at_origin(dir, name, guards.freshness).await;
+        };
+        let mut found = directories.find_in(dir, name, &listing);
+        let mut ahead = Vec::new();
+        match found.node.as_ref().filter(|node| overlay.complete_now(node, found.stamp).is_none()) {
+            // Without the directory's own lease, the kernel would ask for its attributes again.
+            Some(node) if node.attr.kind == FileKind::Directory => {
+                if let Some(own) = self.leasing.guard_if_quick(&node.locator).await {
+                    found.stamp.grants = own.freshness.since;
+                    guards.keep_with(own);
+                }
+            }
+            Some(_) => ahead = self.files_ahead(dir, name, &listing, guards),
+            None => {}
+        }
+        with_others(directories.complete(found), ahead.into_iter().map(|node| overlay.complete(node))).await
+    }
+
+    /// Returns the files after `name` whose attributes are missing, if a program seems to be going
+    /// through the listing.
+    fn files_ahead(&self, dir: &Inode, name: &[u8], listing: &Listing, guards: &RequestGuards) -> Vec<Node> {
+        if !dir.dir.as_ref().is_some_and(|state| state.was_listed.load(Relaxed)) {
+            return Vec::new();
+        }
+        let Some(overlay) = &self.writes.overlay else { return Vec::new() };
+        let (locator, stamp) = (dir.locator(), listing.stamp());
+        let is_missing = |e: &Entry| {
+            overlay.find_overlay(&locator, &e.name, stamp.asked).is_none()
+                && overlay.complete_now(&e.node, stamp).is_none()
+        };
+        let files = entries_ahead(listing, name, |e| e.node.attr.kind != FileKind::Directory, is_missing);
+        let is_leased = |e: &Entry| self.leasing.guard_entry(guards, dir, (&e.name, &e.node), guards.freshness.since);
+        files.into_iter().filter(is_leased).map(|e| e.node).collect()
+    }
+}

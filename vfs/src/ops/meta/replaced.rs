@@ -1,0 +1,160 @@
+//! Keeps an open object from turning into the object that has taken its key.
+//!
+//! A store replaces the whole object both when a file is changed in place and when another file
+//! takes its name. An open file must follow the first kind of change only. The two differ in the
+//! file id, which the write path keeps in the object's metadata.
+//!
+//! Other mounts announce a replacement (see `open_leases.rs`), so that the content can be saved in
+//! time. This module handles the rest, where the old content survives only in caches.
+
+use super::Metadata;
+use super::invalidate::Outdated;
+use crate::Notification;
+use crate::inodes::Inode;
+use crate::pending::implied_id;
+use crate::validity::Stamp;
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::tree::{Allocate, Change, OpenFile};
+use efc_common::node::{Attr, Node};
+use efc_common::{Error, Kind, Result};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Returns whether `node` is another file than the one that `inode` last stood for. A file id
+/// of zero is unknown.
+pub(crate) fn is_other_file(inode: &Inode, node: &Node) -> bool {
+    let now = inode.current();
+    let (ours, theirs) = (now.attr.fileid, node.attr.fileid);
+    // Another program that stores the same content again drops the id, which changes nothing.
+    let is_stored_again = now.version == node.version && theirs == implied_id(&node.version);
+    !inode.can_follow(&now, node) || ours != 0 && theirs != 0 && ours != theirs && !is_stored_again
+}
+
+impl Metadata {
+    /// Separates an open inode from its key if the key now holds another file, `node`. Returns
+    /// whether it did so.
+    ///
+    /// An inode whose content nobody has seen becomes the new file instead. Its readers opened it
+    /// through an outdated listing, and must not fail for that.
+    pub(crate) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
+        let is_replaced = self.writes.quirks.identifies_by_key && is_other_file(inode, node);
+        let Some(file) = self.files.any(inode.id).filter(|_| is_replaced) else { return false };
+        if !inode.was_read() && inode.kind == node.attr.kind && self.files.direct(inode).is_none() && file.is_clean() {
+            self.invalidate_path(inode);
+            return false;
+        }
+        // A file that is not clean has its own content, or knows that it is removed.
+        if file.is_clean() {
+            self.files.replace(inode.id, Arc::new(LostFile::like(inode)));
+        }
+        self.give_up_name(inode);
+        true
+    }
+
+    /// Returns whether an outdated reply has another file in place of a known one. It must not take
+    /// the name from that file, and the name must not keep leading there either, so ask again.
+    pub(crate) fn contradicts(&self, dir: &Inode, (name, node): (&Bytes, &Node), stamp: Stamp) -> bool {
+        let Some(state) = dir.dir.as_ref().filter(|_| self.namespace.follows()) else { return false };
+        let known = || self.namespace.child(dir, name);
+        match self.writes.quirks.identifies_by_key {
+            true => {
+                let Some(known) = known() else { return false };
+                if known.can_follow(&known.current(), node) {
+                    return state.outdates(stamp) && self.files.is_open(known.id) && is_other_file(&known, node);
+                }
+                let ours = self.writes.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.asked));
+                ours.is_some() || known.is_outdated(stamp)
+            }
+            false => {
+                !state.names_floor().admits(stamp.asked)
+                    && known().is_some_and(|known| !self.namespace.is_same_file(&known, node))
+            }
+        }
+    }
+
+    /// Moves a name. An object keeps its file id if the copy, `node`, has the same id or version.
+    pub(crate) fn renamed(&self, from: (&Arc<Inode>, &Bytes), to: (&Arc<Inode>, &Bytes), node: &Node) {
+        let moved = self.namespace.child(from.0, from.1).filter(|_| self.writes.quirks.identifies_by_key);
+        let kept = moved.filter(|inode| inode.has_same_fileid(node) || inode.current().version == node.version);
+        self.namespace.renamed((from.0, from.1), (to.0, to.1), node.locator.clone());
+        if let Some(inode) = kept {
+            inode.set_fileid(node.attr.fileid);
+            self.namespace.record_identity(&inode);
+        }
+    }
+
+    /// Takes the name from an open object, because another client removes or replaces it.
+    pub(crate) fn give_up_name(&self, inode: &Inode) {
+        tracing::debug!(node = inode.id, path = inode.path(), "another client has removed or replaced an open file");
+        // The kernel may open the inode again through a cached name.
+        self.namespace.mark_stale(inode);
+        let Some(d) = inode.dentry() else { return };
+        self.namespace.removed(&d.parent, &d.name, |_, _| None);
+        self.invalidate(&d.parent, Outdated::Names);
+        if self.kernel.can_expire_names() {
+            self.kernel.notify(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
+        }
+    }
+}
+
+/// Stands in for an open file that the origin no longer has. I/O on it fails with ESTALE.
+///
+/// If its last node is known, it keeps those attributes, and reads can still use the caches.
+pub(crate) struct LostFile(pub(crate) Option<Node>);
+
+impl LostFile {
+    pub(crate) fn like(inode: &Inode) -> LostFile {
+        let now = inode.current();
+        let attr = Attr { nlink: 0, ..now.attr.clone() };
+        LostFile(Some(Node { locator: now.locator.clone(), version: now.version.clone(), attr }))
+    }
+}
+
+pub(crate) fn gone<T>() -> Result<T> {
+    Err(Error::new(Kind::Stale, "the file was removed or replaced while it was open"))
+}
+
+#[async_trait]
+impl OpenFile for LostFile {
+    async fn read(&self, _range: Range<u64>) -> Result<Bytes> {
+        gone()
+    }
+
+    async fn write(&self, _offset: u64, _data: Bytes) -> Result<Node> {
+        gone()
+    }
+
+    /// A file with a known node was clean when it was lost, so it has nothing to flush.
+    async fn sync(&self, _data_only: bool) -> Result<Node> {
+        self.attr().await
+    }
+
+    fn is_clean(&self) -> bool {
+        self.0.is_some()
+    }
+
+    async fn attr(&self) -> Result<Node> {
+        self.0.clone().map_or_else(gone, Ok)
+    }
+
+    async fn set_attr(&self, _change: &Change) -> Result<Node> {
+        gone()
+    }
+
+    async fn allocate(&self, _range: Range<u64>, _how: Allocate) -> Result<Node> {
+        gone()
+    }
+
+    async fn copy(&self, _source: &dyn OpenFile, _from: Range<u64>, _offset: u64) -> Result<(u64, Node)> {
+        gone()
+    }
+
+    async fn seek(&self, _offset: u64, _hole: bool) -> Result<u64> {
+        gone()
+    }
+
+    fn as_any(&self) -> &dyn std::any::Any {
+        self
+    }
+}

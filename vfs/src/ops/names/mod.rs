@@ -1,0 +1,10 @@
+//! Creates, removes and renames entries, and changes their attributes.
+
+pub(super) mod change;
+pub(super) mod change_leases;
+pub(super) mod defer;
+pub(super) mod kinds;
+pub(super) mod moves;
+pub(super) mod quota;
+pub(super) mod removed;
+pub(super) mod set_attr;

@@ -1,0 +1,68 @@
+//! Takes the leases for the rename of a directory, and announces it (see `leases/renamed.rs`).
+//!
+//! An object store renames by copying, which can take minutes. Other mounts must be able to use the
+//! parent directories meanwhile, so the rename takes their leases only at its end.
+
+use super::change::{Edits, NameInDir};
+use crate::inodes::Inode;
+use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
+use bytes::Bytes;
+use efc_common::Result;
+use efc_common::hint::{Hint, Renamed};
+use efc_common::lease::{FileKey, LeaseSpec};
+use std::time::Duration;
+use tracing::{debug, warn};
+
+/// How long a rename waits for the masters to forward the message.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Edits {
+    /// Lets the tree copy a large file before its rename keeps other mounts out.
+    pub(crate) async fn prepare_rename(&self, from: &NameInDir, to: &NameInDir) -> Option<Box<dyn Send + Sync>> {
+        let file = self.leasing.file_at(&from.dir, &from.name).pop()?;
+        self.writes.changes.prepare_rename((&file.locator(), file.size()), (&to.dir.locator(), &to.name)).await
+    }
+
+    /// Acquires the guards for moving a directory of a bucket, and returns `None` for any other
+    /// rename. They cover both trees, so that no other mount sees either of them half done, and the
+    /// new name, so that no file takes it meanwhile.
+    pub(crate) async fn guard_subtrees(&self, from: &NameInDir, to: &NameInDir) -> Result<Option<RequestGuards>> {
+        let is_directory = self.namespace.child(&from.dir, &from.name).is_some_and(|moved| moved.dir.is_some());
+        if !is_directory || self.leasing.strict.is_none() || !self.writes.quirks.identifies_by_key {
+            return Ok(None);
+        }
+        let tree = self.writes.tree()?;
+        let needs = |b: &LeaseContext| {
+            let locators = [from, to].into_iter().filter_map(|at| tree.child(&at.dir.locator(), &at.name));
+            let trees = locators.map(|locator| Ok(LeaseSpec::subtree(b.key_of(&locator)?)));
+            let name = LeaseSpec::change_file(b.dir(&self.namespace, &to.dir)?, FileKey::new(to.name.clone())?);
+            trees.chain([Ok(name)]).collect()
+        };
+        self.meta.acquire(&[], &needs).await.map(Some)
+    }
+
+    /// Adds the exclusive leases of both parents, which makes other mounts drop their listings. The
+    /// rename has already happened, so a failure can only delay when they see it.
+    pub(crate) async fn add_parent_guards(&self, guards: &RequestGuards, from: &NameInDir, to: &NameInDir) {
+        let needs =
+            |b: &LeaseContext| Ok(vec![self.leasing.names_lease(b, &from.dir)?, self.leasing.names_lease(b, &to.dir)?]);
+        match self.meta.acquire(&[], &needs).await {
+            Ok(parents) => guards.keep_with(parents),
+            Err(e) => warn!(path = from.dir.path(), error = %e, "other mounts may see a rename late"),
+        }
+    }
+
+    /// Notifies other mounts that the directory with locator `from` is now `name` in `dir`, with
+    /// locator `to`.
+    pub(crate) async fn announce_rename(&self, from: Bytes, to: Bytes, (dir, name): (&Inode, &Bytes)) {
+        let Some(leasing) = &self.leasing.strict else { return };
+        let (source, by) = (self.source.id(), leasing.others.me);
+        let renamed = Renamed { source, by, from, to, dir: dir.locator(), name: name.clone() };
+        let hints = [Hint { renamed: Some(renamed), ..Hint::default() }];
+        match tokio::time::timeout(ANNOUNCE_TIMEOUT, leasing.others.master.hint(&hints)).await {
+            Ok(Ok(sessions)) => debug!(sessions, "notified other mounts of a directory rename"),
+            Ok(Err(e)) => debug!(error = %e, "cannot notify other mounts of a directory rename"),
+            Err(_) => debug!("timed out notifying other mounts of a directory rename"),
+        }
+    }
+}

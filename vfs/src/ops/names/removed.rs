@@ -1,0 +1,416 @@
+//! Keeps open files usable after their last name is removed.
+//!
+//! An NFSv3 server deletes such a file, and its readers get ESTALE. The file is therefore
+//! *silly-renamed*: it gets a hidden name until its last close. Each mount keeps these names in its
+//! own silly-rename directory, under [`SILLY_ROOT`] in the mounted root. The file's original
+//! directory can then be removed immediately.
+//!
+//! A mount touches its silly-rename directory regularly as a heartbeat. If the heartbeat stops, any
+//! other mount removes the directory.
+//!
+//! Another mount may also unlink a file that is open here. It first recalls this mount's open lease
+//! (see `open_leases.rs`), and this module preserves the file before the lease is released.
+
+use super::change::NameInDir;
+use crate::inodes::{Inode, Namespace};
+use crate::ops::FsCore;
+use crate::ops::data::open::{OpenFiles, SillyRenamed};
+use crate::ops::data::uploads::WritePath;
+use crate::ops::leases::freshness::RequestGuards;
+use crate::ops::takeover::failover::Handover;
+use crate::read::source::DataSource;
+use crate::validity::Freshness;
+use bytes::Bytes;
+use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode, SetTime};
+use efc_catalog::ENTRIES_MAX;
+use efc_common::node::{HIDDEN_PREFIX, Time};
+use efc_common::user::{Actor, User};
+use efc_common::{Error, Kind, Result};
+use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use tracing::{debug, info};
+
+/// The parent of the silly-rename directories of all mounts.
+const SILLY_ROOT: &[u8] = b".efc-removed-open";
+/// How often a mount touches its silly-rename directories and marks its open leases as in use.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a silly-rename directory must be untouched before its mount is considered dead.
+const DEAD_AFTER: Duration = Duration::from_secs(60);
+/// After a longer gap between two checks, the server may have been down for the other mount too.
+const CHECK_GAP_MAX: Duration = Duration::from_secs(25);
+/// The number of fallback locations: a new silly-rename directory, then the file's own directory.
+const FALLBACKS_MAX: usize = 2;
+
+fn directory() -> NewNode {
+    NewNode { kind: NewKind::Directory, mode: 0o700, uid: User::own().uid, gid: User::own().gid }
+}
+
+/// Creates a directory unless it exists, and returns its locator.
+async fn ensure_directory(tree: &DynTree, source: &DataSource, dir: &Bytes, name: &[u8]) -> Result<Bytes> {
+    match tree.create(dir, name, &directory()).await {
+        Err(e) if e.is(Kind::AlreadyExists) => Ok(source.lookup(dir, name).await?.locator),
+        made => Ok(made?.locator),
+    }
+}
+
+/// Removes a hidden name. A concurrent close or a previous mount process may already have removed
+/// the name and its directory, which is not an error.
+pub(crate) async fn remove_silly_renamed(tree: &DynTree, hidden: &SillyRenamed) -> Result<()> {
+    match Actor::from(hidden.user.clone()).run(tree.remove(&hidden.dir, &hidden.name, false)).await {
+        Err(e) if e.is(Kind::NotFound) || e.is(Kind::Stale) => Ok(()),
+        other => other,
+    }
+}
+
+impl SillyRenamed {
+    /// Returns whether the name is in a silly-rename directory, as opposed to the file's original
+    /// directory.
+    pub(crate) fn is_in_silly_dir(&self) -> bool {
+        !self.name.starts_with(HIDDEN_PREFIX)
+    }
+}
+
+/// The silly-rename directories that this mount knows.
+#[derive(Default)]
+pub(crate) struct SillyState {
+    /// The name and locator of this mount's directory, once it has been created.
+    own: Mutex<Option<(Bytes, Bytes)>>,
+    /// For each directory of another mount, its mtime and the local times when that mtime was first
+    /// and last seen.
+    others: parking_lot::Mutex<HashMap<Bytes, (Time, Instant, Instant)>>,
+    /// Whether neither this nor a previous mount process has left an empty directory behind.
+    is_clean: AtomicBool,
+}
+
+/// Manages the silly-rename directories of this mount, and watches those of other mounts.
+pub(crate) struct SillyDirs {
+    pub(crate) state: SillyState,
+    pub(crate) namespace: Arc<Namespace>,
+    pub(crate) source: Arc<DataSource>,
+    pub(crate) files: Arc<OpenFiles>,
+    pub(crate) ttl: Duration,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) handover: Arc<Handover>,
+}
+
+impl SillyDirs {
+    /// Returns this mount's silly-rename directory, creating it if necessary. Returns `None` if
+    /// that fails, in which case files are hidden in their own directories.
+    async fn silly_dir(&self, tree: &DynTree) -> Option<Bytes> {
+        // No single user may both change the file's directory and use this one.
+        if self.source.users().limits_root() {
+            return None;
+        }
+        let mut own = self.state.own.lock().await;
+        if let Some((_, locator)) = &*own {
+            return Some(locator.clone());
+        }
+        let name = Bytes::from(format!("{:016x}", rand::random::<u64>()));
+        let made = async {
+            let all = ensure_directory(tree, &self.source, &self.namespace.root().locator(), SILLY_ROOT).await?;
+            ensure_directory(tree, &self.source, &all, &name).await
+        };
+        self.state.is_clean.store(false, Relaxed);
+        match made.await {
+            Ok(locator) => {
+                *own = Some((name, locator.clone()));
+                Some(locator)
+            }
+            Err(e) => {
+                info!(error = %e, "cannot create a silly-rename directory; unlinked open files stay in their \
+                    directories until they are closed");
+                None
+            }
+        }
+    }
+
+    /// Unlinks an open file by moving it to a hidden name, which is removed on the last close.
+    pub(crate) async fn silly_rename(
+        &self,
+        tree: &DynTree,
+        guards: &RequestGuards,
+        at: &NameInDir,
+        inode: &Arc<Inode>,
+    ) -> Result<()> {
+        let mut silly_dir = self.silly_dir(tree).await;
+        let mut outcome = self.silly_rename_into(tree, guards, at, inode, silly_dir.as_ref()).await;
+        for _ in 0..FALLBACKS_MAX {
+            if silly_dir.is_none() || !outcome.as_ref().is_err_and(is_destination_error) {
+                break;
+            }
+            silly_dir = self.replace_silly_dir(tree, silly_dir).await;
+            outcome = self.silly_rename_into(tree, guards, at, inode, silly_dir.as_ref()).await;
+        }
+        outcome
+    }
+
+    /// Chooses a fallback after a file could not be moved to `old`. Creates a new directory if
+    /// `old` was removed. Otherwise, for example if `old` is on another file system, returns
+    /// `None`, which selects the file's own directory.
+    async fn replace_silly_dir(&self, tree: &DynTree, old: Option<Bytes>) -> Option<Bytes> {
+        let gone = self.source.getattr(&old?).await.is_err();
+        self.state.own.lock().await.take_if(|_| gone)?;
+        self.silly_dir(tree).await
+    }
+
+    async fn silly_rename_into(
+        &self,
+        tree: &DynTree,
+        guards: &RequestGuards,
+        at: &NameInDir,
+        inode: &Arc<Inode>,
+        silly_dir: Option<&Bytes>,
+    ) -> Result<()> {
+        let dir = at.dir.locator();
+        let hidden = self.begin_silly_rename(inode, silly_dir, &dir);
+        let moved = tree.rename((&dir, &at.name), (&hidden.dir, &hidden.name), RenameMode::NoReplace);
+        let moved = guards.while_valid(moved).await;
+        let removed = self.finish_silly_rename(tree, inode, &hidden, moved.is_ok()).await;
+        inode.begin_change().finish(moved?, self.ttl);
+        removed
+    }
+
+    /// Chooses a hidden name and journals it. [`SillyDirs::finish_silly_rename`] must follow.
+    fn begin_silly_rename(&self, inode: &Inode, silly_dir: Option<&Bytes>, dir: &Bytes) -> SillyRenamed {
+        let name = format!("{:x}-{:016x}", inode.id, rand::random::<u64>());
+        let user = Actor::current().user().cloned();
+        let hidden = match silly_dir {
+            Some(silly_dir) => SillyRenamed { dir: silly_dir.clone(), name: name.into(), user },
+            None => SillyRenamed { dir: dir.clone(), name: [HIDDEN_PREFIX, name.as_bytes()].concat().into(), user },
+        };
+        // The hidden name keeps its directory from being empty.
+        inode
+            .dentry()
+            .iter()
+            .filter(|_| silly_dir.is_none())
+            .flat_map(|d| &d.parent.dir)
+            .for_each(|dir| dir.forget_names());
+        self.files.begin_silly_rename(inode.id, &hidden);
+        self.handover.commit_journal();
+        hidden
+    }
+
+    /// Records a hidden name. Pass false for `is_there` if it is unknown whether the name exists,
+    /// for example because creating it failed. Removes the name if the file was closed in the
+    /// meantime.
+    pub(crate) async fn finish_silly_rename(
+        &self,
+        tree: &DynTree,
+        inode: &Inode,
+        renamed: &SillyRenamed,
+        is_there: bool,
+    ) -> Result<()> {
+        if self.files.finish_silly_rename(inode.id, renamed, is_there) {
+            return Ok(());
+        }
+        let removed = remove_silly_renamed(tree, renamed).await;
+        self.files.cleared(inode.id);
+        removed
+    }
+
+    /// Adds a hidden hard link to an open file in `dir` before the file is replaced.
+    pub(crate) async fn keep_replaced(
+        &self,
+        tree: &DynTree,
+        guards: &RequestGuards,
+        target: &Arc<Inode>,
+        dir: &Bytes,
+    ) -> Result<Option<SillyRenamed>> {
+        let mut silly_dir = self.silly_dir(tree).await;
+        let mut hidden = self.begin_silly_rename(target, silly_dir.as_ref(), dir);
+        let mut linked = guards.while_valid(tree.link(&target.locator(), &hidden.dir, &hidden.name)).await;
+        for _ in 0..FALLBACKS_MAX {
+            if silly_dir.is_none() || !linked.as_ref().is_err_and(is_destination_error) {
+                break;
+            }
+            let _ = self.finish_silly_rename(tree, target, &hidden, false).await;
+            silly_dir = self.replace_silly_dir(tree, silly_dir).await;
+            hidden = self.begin_silly_rename(target, silly_dir.as_ref(), dir);
+            linked = guards.while_valid(tree.link(&target.locator(), &hidden.dir, &hidden.name)).await;
+        }
+        let Err(e) = linked else { return Ok(Some(hidden)) };
+        // The link may have been created despite the error.
+        let _ = self.finish_silly_rename(tree, target, &hidden, false).await;
+        match e.kind() {
+            // Directories cannot be hard-linked, and a file that is already gone needs no link.
+            Kind::NotPermitted | Kind::IsADirectory | Kind::NotFound | Kind::Unsupported => Ok(None),
+            _ => Err(e),
+        }
+    }
+
+    /// If a directory contains only hidden names, empties it by moving them elsewhere. Returns true
+    /// if a failed RMDIR should be retried.
+    pub(crate) async fn clear_hidden(&self, tree: &DynTree, at: &NameInDir) -> Result<bool> {
+        let dir = self.source.lookup(&at.dir.locator(), &at.name).await?.locator;
+        let names = self.names_in(&dir).await?;
+        if self.source.users().limits_root()
+            || names.is_empty()
+            || !names.iter().all(|name| name.starts_with(HIDDEN_PREFIX))
+        {
+            return Ok(false);
+        }
+        let all = ensure_directory(tree, &self.source, &self.namespace.root().locator(), SILLY_ROOT).await?;
+        for name in names {
+            // Moving is safe, because open files are accessed by their NFS file handles.
+            if name == SILLY_ROOT {
+                let inner = self.source.lookup(&dir, &name).await?.locator;
+                for silly_dir in self.names_in(&inner).await? {
+                    move_aside(tree, (&inner, &silly_dir), (&all, &silly_dir)).await?;
+                }
+                tree.remove(&dir, &name, true).await?;
+            } else {
+                // The new silly-rename directory gets no heartbeat, so it is removed with the file
+                // after a minute or two.
+                let silly_dir = Bytes::from(format!("{:016x}", rand::random::<u64>()));
+                let silly_dir = ensure_directory(tree, &self.source, &all, &silly_dir).await?;
+                move_aside(tree, (&dir, &name), (&silly_dir, &name)).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    async fn names_in(&self, dir: &Bytes) -> Result<Vec<Bytes>> {
+        let listing = self.source.list(dir, Freshness::NONE, Duration::ZERO, None, ENTRIES_MAX).await?;
+        Ok(listing.names().collect())
+    }
+
+    async fn heartbeat(&self) -> Result<()> {
+        let tree = self.writes.tree()?;
+        for silly_dir in self.files.silly_dirs() {
+            touch(tree, &silly_dir).await?;
+        }
+        self.remove_own_silly_dir(tree).await;
+        self.remove_dead_silly_dirs(tree).await
+    }
+
+    /// Removes this mount's silly-rename directory once it is empty.
+    async fn remove_own_silly_dir(&self, tree: &DynTree) {
+        let mut own = self.state.own.lock().await;
+        if self.files.silly_dirs().is_empty() && !self.state.is_clean.swap(true, Relaxed) {
+            *own = None;
+            self.remove_empty_silly_dirs(tree).await;
+        }
+    }
+
+    /// Removes all empty silly-rename directories, including those of previous mount processes. If
+    /// a live mount loses its directory this way, its next silly rename creates another.
+    pub(crate) async fn remove_empty_silly_dirs(&self, tree: &DynTree) {
+        let root = self.namespace.root().locator();
+        let removed = async {
+            let all = self.source.lookup(&root, SILLY_ROOT).await?.locator;
+            for name in self.names_in(&all).await? {
+                match tree.remove(&all, &name, true).await {
+                    Err(e) if !matches!(e.kind(), Kind::NotEmpty | Kind::NotFound) => return Err(e),
+                    _ => {}
+                }
+            }
+            tree.remove(&root, SILLY_ROOT, true).await
+        };
+        if let Err(e) = removed.await
+            && !matches!(e.kind(), Kind::NotEmpty | Kind::NotFound | Kind::Stale)
+        {
+            debug!(error = %e, "cannot remove an empty silly-rename directory");
+        }
+    }
+
+    async fn remove_dead_silly_dirs(&self, tree: &DynTree) -> Result<()> {
+        let all = match self.source.lookup(&self.namespace.root().locator(), SILLY_ROOT).await {
+            Err(e) if e.is(Kind::NotFound) => return Ok(()),
+            found => found?.locator,
+        };
+        let listing = self.source.list(&all, Freshness::NONE, Duration::ZERO, None, ENTRIES_MAX).await?;
+        let mine = self.files.silly_dirs();
+        let others = Vec::from_iter(listing.entries().filter(|e| !mine.contains(&e.node.locator)));
+        // Silence counts only while the server takes heartbeats. In its grace period, it may list
+        // directories and still refuse those.
+        if !others.is_empty() {
+            touch(tree, &all).await?;
+        }
+        let (mut dead, now) = (Vec::new(), Instant::now());
+        {
+            let mut known = self.state.others.lock();
+            let before = std::mem::take(&mut *known);
+            for entry in others {
+                let touched = entry.node.attr.mtime;
+                let seen =
+                    before.get(&entry.name).filter(|(at, _, last)| *at == touched && now - *last <= CHECK_GAP_MAX);
+                let first = seen.map_or(now, |(_, first, _)| *first);
+                known.insert(entry.name.clone(), (touched, first, now));
+                dead.extend((now - first >= DEAD_AFTER).then_some(entry.name));
+            }
+        }
+        let is_last = dead.len() == listing.names().count();
+        for name in dead {
+            info!(directory = %name.escape_ascii(), "removing the silly-renamed files of a dead mount");
+            match self.remove_silly_dir(tree, &all, &name).await {
+                // Another mount may have removed it first.
+                Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
+                _ => {}
+            }
+        }
+        if is_last {
+            // This fails harmlessly if another mount has just created its directory.
+            let _ = tree.remove(&self.namespace.root().locator(), SILLY_ROOT, true).await;
+        }
+        Ok(())
+    }
+
+    async fn remove_silly_dir(&self, tree: &DynTree, all: &Bytes, name: &Bytes) -> Result<()> {
+        let silly_dir = self.source.lookup(all, name).await?.locator;
+        for file in self.names_in(&silly_dir).await? {
+            remove_silly_renamed(tree, &SillyRenamed { dir: silly_dir.clone(), name: file, user: None }).await?;
+        }
+        tree.remove(all, name, true).await
+    }
+}
+
+impl FsCore {
+    /// Maintains the open leases, sends heartbeats and cleans up after dead mounts until shutdown.
+    pub(crate) async fn maintain_open_files(this: Weak<FsCore>) {
+        // The leases must not wait for the heartbeat, which waits for a server that is down.
+        let leases = repeat(&this, |shared| async move { shared.leasing.hold_open_leases(None).await });
+        let heartbeats = repeat(&this, |shared| async move {
+            if shared.writes.needs_silly_rename()
+                && !shared.source.users().limits_root()
+                && let Err(e) = shared.silly.heartbeat().await
+            {
+                debug!(error = %e, "cannot maintain the silly-rename directories");
+            }
+        });
+        futures::join!(leases, heartbeats);
+    }
+}
+
+/// Runs `work` once for each heartbeat, until the file system is dropped.
+async fn repeat<F: Future<Output = ()>>(core: &Weak<FsCore>, work: impl Fn(Arc<FsCore>) -> F) {
+    let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let Some(shared) = core.upgrade() else { return };
+        work(shared).await;
+    }
+}
+
+async fn touch(tree: &DynTree, dir: &Bytes) -> Result<()> {
+    tree.set_attr(dir, &Change { mtime: Some(SetTime::Now), ..Change::default() }).await.map(drop)
+}
+
+async fn move_aside(tree: &DynTree, from: (&Bytes, &Bytes), to: (&Bytes, &Bytes)) -> Result<()> {
+    match tree.rename((from.0, from.1), (to.0, to.1), RenameMode::NoReplace).await {
+        // The file has just been closed and removed.
+        Err(e) if e.is(Kind::NotFound) => Ok(()),
+        moved => moved.map(drop),
+    }
+}
+
+/// Returns whether the destination may have caused the error, in which case another location could
+/// work.
+fn is_destination_error(e: &Error) -> bool {
+    matches!(e.kind(), Kind::CrossDevice | Kind::Stale | Kind::NotFound | Kind::PermissionDenied | Kind::NotPermitted)
+}

@@ -1,0 +1,354 @@
+//! Records dirty files, so that the next mount process can resume them after a crash or an upgrade.
+//!
+//! A file is *dirty* while it has changes that the object store lacks. Every change to its state is
+//! written to [`crate::journal`]. The data itself is *staged* locally, either in a slot of a shared
+//! memfd or in a separate staging file. The supervisor, a process that outlives the mount process,
+//! keeps those descriptors open.
+//!
+//! The journal must never refer to missing data. Data is therefore staged before it is recorded,
+//! and freed only after [`DirtyJournal::commit`] has published the removal of its record. The
+//! exception is a file that can no longer be restored anyway.
+
+use super::file::{Base, FileInner};
+use super::removals::Removal;
+use super::staging::{StagedLocation, Staging};
+use super::{Core, split};
+use crate::journal::{self, Journal};
+use crate::pending::edition;
+use crate::pending::extents::DirtyExtents;
+use efc_backend::objects::{Condition, Metadata};
+use efc_common::node::Time;
+use efc_common::{Error, Kind, Result};
+use efc_proto::state::{self, dirty_file::condition};
+use parking_lot::Mutex;
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
+
+/// Hands the staging file for a file number to the supervisor. Passing `None` releases it.
+pub(crate) type KeepFile = Box<dyn Fn(u64, Option<BorrowedFd<'_>>) -> Result<()> + Send + Sync>;
+
+/// The last journaled state of a file.
+struct JournaledFile {
+    /// Everything except the extents.
+    header: state::DirtyFile,
+    extents: DirtyExtents,
+}
+
+#[derive(Default)]
+struct JournaledFiles {
+    records: HashMap<u64, JournaledFile>,
+    /// The numbers of the files for which the supervisor holds a staging file.
+    files: HashSet<u64>,
+}
+
+/// Writes the state of dirty files to the failover journal, and keeps a copy for checkpoints.
+pub(super) struct DirtyJournal {
+    journal: Arc<Journal>,
+    keep_file: KeepFile,
+    all: Mutex<JournaledFiles>,
+}
+
+impl std::fmt::Debug for DirtyJournal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DirtyJournal").finish_non_exhaustive()
+    }
+}
+
+impl DirtyJournal {
+    /// Wraps `journal`, which must already contain the records of the previous mount process.
+    pub(super) fn new(journal: Arc<Journal>, keep_file: KeepFile) -> DirtyJournal {
+        DirtyJournal { journal, keep_file, all: Mutex::default() }
+    }
+
+    /// Returns the current record of every journaled file.
+    pub(super) fn checkpoint(&self) -> Vec<state::DirtyFile> {
+        self.all.lock().records.values().map(JournaledFile::to_record).collect()
+    }
+
+    /// Records the full state of a file.
+    pub(super) fn record(&self, inner: &FileInner) {
+        let written = JournaledFile { header: head(inner), extents: inner.extents.clone() };
+        let _changing = self.journal.changing();
+        let mut all = self.all.lock();
+        self.journal.dirty_file(&written.to_record());
+        all.records.insert(inner.number, written);
+    }
+
+    /// Records a pending removal, and commits the journal. [`DirtyJournal::remove`] ends it.
+    pub(super) fn record_removal(&self, removal: &Removal) {
+        let (dir, name) = split(&removal.locator);
+        let what = Some(condition::What::Version(removal.version.clone()));
+        let header = state::DirtyFile {
+            number: removal.number,
+            locator: removal.locator.clone(),
+            dir,
+            name,
+            condition: Some(state::dirty_file::Condition { what }),
+            removed: true,
+            ..state::DirtyFile::default()
+        };
+        {
+            let _changing = self.journal.changing();
+            let mut all = self.all.lock();
+            self.journal.dirty_file(&header);
+            all.records.insert(removal.number, JournaledFile { header, extents: DirtyExtents::default() });
+        }
+        self.commit();
+    }
+
+    /// Starts tracking an inherited file, whose record is already in the journal.
+    pub(super) fn inherit(&self, inner: &FileInner) {
+        let mut all = self.all.lock();
+        all.records.insert(inner.number, JournaledFile { header: head(inner), extents: inner.extents.clone() });
+        if inner.staging.has_file() {
+            all.files.insert(inner.number);
+        }
+    }
+
+    /// Records a write to `range`. Returns false if the caller must record the full state instead.
+    pub(super) fn record_write(&self, inner: &FileInner, range: &Range<u64>) -> bool {
+        let Some(time) = inner.changed else { return false };
+        let _changing = self.journal.changing();
+        let mut all = self.all.lock();
+        let slot = inner.staging.slot();
+        let Some(written) = all.records.get_mut(&inner.number).filter(|w| w.header.slot == slot) else { return false };
+        self.journal.wrote(inner.number, range, time);
+        journal::apply_write(&mut written.header, range, time);
+        written.header.extents.clear();
+        written.extents.write(range.clone());
+        true
+    }
+
+    /// Records that a file's data has moved from its memory slot to `file`. The slot may be freed
+    /// once this returns.
+    ///
+    /// # Errors
+    /// Fails if the descriptor cannot be sent to the supervisor.
+    pub(super) fn record_move(&self, number: u64, file: BorrowedFd<'_>) -> Result<()> {
+        (self.keep_file)(number, Some(file))?;
+        {
+            let _changing = self.journal.changing();
+            let mut all = self.all.lock();
+            all.files.insert(number);
+            if let Some(written) = all.records.get_mut(&number) {
+                written.header.slot = None;
+                self.journal.dirty_file(&written.to_record());
+            }
+        }
+        self.commit();
+        Ok(())
+    }
+
+    /// Removes the record of a file whose changes were uploaded or discarded. Its staged data may
+    /// be freed once this returns.
+    pub(super) fn remove(&self, number: u64) {
+        let (was_noted, has_file) = {
+            let _changing = self.journal.changing();
+            let mut all = self.all.lock();
+            let was_noted = all.records.remove(&number).is_some();
+            if was_noted {
+                self.journal.mark_clean(number);
+            }
+            (was_noted, all.files.remove(&number))
+        };
+        if was_noted {
+            self.commit();
+        }
+        if has_file && let Err(e) = (self.keep_file)(number, None) {
+            tracing::warn!(number, error = %e, "a staged file stays open in the supervisor");
+        }
+    }
+
+    /// Removes the record and the staging file of an inherited file that cannot be restored.
+    pub(super) fn remove_lost(&self, number: u64) {
+        self.journal.mark_clean(number);
+        if let Err(e) = (self.keep_file)(number, None) {
+            tracing::warn!(number, error = %e, "a staged file stays open in the supervisor");
+        }
+    }
+
+    /// Makes all records so far visible to the next mount process.
+    pub(super) fn commit(&self) {
+        if let Err(e) = self.journal.commit() {
+            tracing::error!(error = %e, "the journal cannot be written; the mount will not survive a crash of \
+                this process");
+        }
+    }
+}
+
+impl JournaledFile {
+    fn to_record(&self) -> state::DirtyFile {
+        let extents = self.extents.extents().flat_map(|(start, end)| [start, end]).collect();
+        state::DirtyFile {
+            extents,
+            size: self.extents.size(),
+            base_len: self.extents.base_len(),
+            ..self.header.clone()
+        }
+    }
+}
+
+impl FileInner {
+    /// Restores a file from the previous mount process's journal. `location` holds its staged data.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Corrupt`] if the record is invalid or the staged data is missing.
+    pub(super) fn inherited(
+        core: &Core,
+        record: &state::DirtyFile,
+        location: Option<StagedLocation>,
+    ) -> Result<FileInner> {
+        let map = map(record)?;
+        let staged: u64 = map.extents().map(|(start, end)| end - start).sum();
+        let end = map.extents().last().map_or(0, |(_, end)| end);
+        let number = record.number;
+        let staging = match location {
+            Some(location) => Staging::inherited(core.space.clone(), number, location, staged, end),
+            None if end == 0 => Staging::new(core.space.clone(), number),
+            None => return Err(Error::new(Kind::Corrupt, "the staged data is missing")),
+        };
+        let inner = FileInner {
+            number,
+            locator: record.locator.clone(),
+            dir: record.dir.clone(),
+            name: record.name.clone(),
+            // A file can be removed before it was ever loaded. It must not pass for an empty file.
+            loaded: record.base.is_some() || record.data_dirty,
+            base: base(record),
+            condition: condition(record),
+            // If the base (the object that the changes apply to) has a different key, this file is
+            // an uncommitted copy. A copy is unmodified while `copied` equals the file's `edition`,
+            // which changes with each write. The journal stores neither, so assume that the copy
+            // was modified and use 0, which is never an edition.
+            copied: base(record).filter(|b| b.locator != record.locator).map(|_| 0),
+            metadata: metadata(record),
+            changed: time(record.changed),
+            extents: map,
+            staging,
+            data_dirty: record.data_dirty,
+            meta_dirty: record.meta_dirty,
+            stream: None,
+            attempts: record.attempts.clone(),
+            secrets: rand::random(),
+            parts: Vec::new(),
+            is_log: false,
+            removed: record.removed,
+            presumed_removed: record.name_released,
+            edition: edition(),
+        };
+        if let Some(journal) = core.space.journal() {
+            journal.inherit(&inner);
+        }
+        Ok(inner)
+    }
+}
+
+/// Returns the pending removal that `record` stands for, if any. Its condition names the version to
+/// delete. A file has such a condition only together with a base or with dirty data.
+pub(super) fn removal(record: &state::DirtyFile) -> Option<Removal> {
+    let Condition::Version(version) = condition(record) else { return None };
+    let is_removal = record.removed && record.base.is_none() && !record.data_dirty;
+    is_removal.then(|| Removal { number: record.number, locator: record.locator.clone(), version })
+}
+
+/// Converts a file's state to a journal record, without its size and extents.
+fn head(inner: &FileInner) -> state::DirtyFile {
+    let base = inner.base.as_ref().map(|b| state::dirty_file::Base {
+        locator: b.locator.clone(),
+        version: b.version.clone(),
+        mtime: Some(wire_time(b.mtime)),
+    });
+    let what = match &inner.condition {
+        Condition::Any => None,
+        Condition::Absent => Some(condition::What::Absent(true)),
+        Condition::Version(version) => Some(condition::What::Version(version.clone())),
+    };
+    state::DirtyFile {
+        number: inner.number,
+        locator: inner.locator.clone(),
+        dir: inner.dir.clone(),
+        name: inner.name.clone(),
+        base,
+        condition: Some(state::dirty_file::Condition { what }),
+        metadata: Some(wire_metadata(&inner.metadata)),
+        changed: inner.changed.map(wire_time),
+        data_dirty: inner.data_dirty,
+        meta_dirty: inner.meta_dirty,
+        removed: inner.removed,
+        name_released: inner.presumed_removed,
+        attempts: inner.attempts.clone(),
+        slot: inner.staging.slot(),
+        ..state::DirtyFile::default()
+    }
+}
+
+/// Decodes the object version to which the changes apply.
+fn base(record: &state::DirtyFile) -> Option<Base> {
+    let b = record.base.as_ref()?;
+    Some(Base { locator: b.locator.clone(), version: b.version.clone(), mtime: time(b.mtime).unwrap_or_default() })
+}
+
+/// Decodes the precondition for the file's first commit.
+fn condition(record: &state::DirtyFile) -> Condition {
+    match record.condition.as_ref().and_then(|c| c.what.clone()) {
+        None => Condition::Any,
+        Some(condition::What::Absent(_)) => Condition::Absent,
+        Some(condition::What::Version(version)) => Condition::Version(version),
+    }
+}
+
+/// Decodes the size and the staged extents.
+///
+/// # Errors
+/// Returns [`Kind::Corrupt`] if the extents are invalid.
+fn map(record: &state::DirtyFile) -> Result<DirtyExtents> {
+    let mut map = DirtyExtents::new(record.base_len);
+    map.truncate(record.size);
+    for pair in record.extents.chunks(2) {
+        let &[start, end] = pair else { return Err(Error::new(Kind::Corrupt, "a journaled extent has no end")) };
+        if start >= end || end > record.size {
+            return Err(Error::new(Kind::Corrupt, "a journaled extent is empty or out of range"));
+        }
+        map.write(start..end);
+    }
+    Ok(map)
+}
+
+fn metadata(record: &state::DirtyFile) -> Metadata {
+    let m = record.metadata.clone().unwrap_or_default();
+    Metadata {
+        mode: m.mode,
+        uid: m.uid,
+        gid: m.gid,
+        mtime: time(m.mtime),
+        atime: time(m.atime),
+        ctime: time(m.ctime),
+        content_type: m.content_type,
+        other: m.other.into_iter().collect(),
+        headers: m.headers.into_iter().collect(),
+    }
+}
+
+fn wire_metadata(m: &Metadata) -> state::Metadata {
+    state::Metadata {
+        mode: m.mode,
+        uid: m.uid,
+        gid: m.gid,
+        mtime: m.mtime.map(wire_time),
+        atime: m.atime.map(wire_time),
+        ctime: m.ctime.map(wire_time),
+        content_type: m.content_type.clone(),
+        other: m.other.clone().into_iter().collect(),
+        headers: m.headers.clone().into_iter().collect(),
+    }
+}
+
+fn wire_time(t: Time) -> state::Time {
+    state::Time { secs: t.secs, nanos: t.nanos }
+}
+
+fn time(t: Option<state::Time>) -> Option<Time> {
+    t.map(|t| Time { secs: t.secs, nanos: t.nanos })
+}

@@ -1,0 +1,403 @@
+//! The state of an object store file that is open or dirty.
+//!
+//! All descriptors of a file share one [`FileState`], which survives renames and unlinks. A file's
+//! content is its *base* (an object at the store) overlaid with locally *staged* writes. A *commit*
+//! uploads the result, which becomes the new base.
+//!
+//! Operations hold the async lock on [`FileInner`], often across requests to the store. After a
+//! change they must call [`FileState::publish`], so that lookups and the failover journal see it.
+
+mod handle;
+
+pub(super) use handle::ObjectHandle;
+
+use super::holes::zeros;
+use super::meta::{self, now};
+use super::staging::{StagedLocation, Staging};
+use super::stream::{PART_BYTES_MAX, StreamingUpload};
+use super::{Core, split};
+use crate::pending::edition;
+use crate::pending::extents::{ContentRange, DirtyExtents};
+use bytes::Bytes;
+use efc_backend::objects::{Condition, MARK, Metadata, mark_of};
+use efc_backend::upload::PARTS_MAX;
+use efc_common::node::{Attr, Node, Time};
+use efc_common::{Error, Kind, Result};
+use efc_proto::state;
+use futures::TryStreamExt;
+use parking_lot::Mutex;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+
+/// The maximum file size, which is 625 GiB.
+pub(super) const FILE_BYTES_MAX: u64 = PARTS_MAX * PART_BYTES_MAX;
+
+/// How many commit attempts with an unknown result are remembered.
+const ATTEMPTS_MAX: usize = 8;
+
+/// The object version to which a file's local changes apply.
+#[derive(Debug, Clone)]
+pub(super) struct Base {
+    pub(super) locator: Bytes,
+    pub(super) version: Bytes,
+    pub(super) mtime: Time,
+}
+
+/// The mutable state of a file, protected by its async lock.
+pub(super) struct FileInner {
+    /// The file's id in the journal, which stays the same when the mount process is replaced.
+    pub(super) number: u64,
+    pub(super) locator: Bytes,
+    pub(super) dir: Bytes,
+    pub(super) name: Bytes,
+    /// Whether the base, size and metadata are valid. True once they have been fetched from the
+    /// store, or if the file was created locally.
+    pub(super) loaded: bool,
+    pub(super) base: Option<Base>,
+    /// For a new file or a pending copy (see `copied`), the condition that its commit sends to the
+    /// store.
+    pub(super) condition: Condition,
+    /// Set for a *pending copy*, an uncommitted file whose base is another file's object. Holds the
+    /// value that `edition` had when the two were identical.
+    pub(super) copied: Option<u64>,
+    pub(super) metadata: Metadata,
+    pub(super) changed: Option<Time>,
+    pub(super) extents: DirtyExtents,
+    pub(super) staging: Staging,
+    pub(super) data_dirty: bool,
+    pub(super) meta_dirty: bool,
+    pub(super) stream: Option<StreamingUpload>,
+    /// The ids (marks) of the commit attempts whose result is unknown. See `begin_attempt`.
+    pub(super) attempts: Vec<String>,
+    /// The secrets behind the marks of the latest attempt and of the next one.
+    pub(super) secrets: [[u8; 16]; 2],
+    /// The parts of the latest upload, until the workers have been offered them.
+    pub(super) parts: Vec<efc_proto::data::Part>,
+    /// Whether the file was opened with `O_APPEND`. The journal omits this hint.
+    pub(super) is_log: bool,
+    pub(super) removed: bool,
+    /// Whether `removed` was only set because another mount was about to remove or replace the
+    /// file. That operation may have failed.
+    pub(super) presumed_removed: bool,
+    /// A number that changes with every change to the content. It is unique across all files.
+    pub(super) edition: u64,
+}
+
+/// A snapshot of a file's state that can be read without waiting for the async lock.
+struct FileSnapshot {
+    node: Node,
+    dirty: bool,
+    presumed_removed: bool,
+    /// The locator of the source object, if the file is a pending copy.
+    source: Option<Bytes>,
+}
+
+/// The state of one file.
+pub(super) struct FileState {
+    pub(super) number: u64,
+    pub(super) inner: tokio::sync::Mutex<FileInner>,
+    snapshot: Mutex<FileSnapshot>,
+    /// The number of handles. Only changed while `Core::files` is locked.
+    opens: AtomicUsize,
+    /// Whether a background task will commit this file.
+    pub(super) queued: AtomicBool,
+    /// Whether a refresh has asked for the object to be examined before the file's next use.
+    pub(super) is_suspect: AtomicBool,
+    /// How many times a background commit has been requested.
+    pub(super) closes: AtomicUsize,
+    /// The error of the last commit, if it failed.
+    pub(super) failed: Mutex<Option<String>>,
+    /// The conflict that has cost the file its name, until its `fsync` or `close` reports it.
+    pub(super) deferred_error: Mutex<Option<Error>>,
+    /// The staging space that this file uses, in bytes.
+    pub(super) staged: Arc<AtomicU64>,
+}
+
+impl FileState {
+    /// Creates the state for an existing object, whose metadata is loaded on first use.
+    pub(super) fn existing(core: &Core, locator: &Bytes) -> Arc<FileState> {
+        let (dir, name) = split(locator);
+        FileState::new(core, locator, (&dir, &name), None)
+    }
+
+    /// Creates the state for a new file, which has no object yet.
+    pub(super) fn created(core: &Core, locator: &Bytes, at: (&Bytes, &Bytes), metadata: Metadata) -> Arc<FileState> {
+        FileState::new(core, locator, at, Some(metadata))
+    }
+
+    fn new(core: &Core, locator: &Bytes, (dir, name): (&Bytes, &Bytes), new: Option<Metadata>) -> Arc<FileState> {
+        let is_new = new.is_some();
+        let number = core.next_number.fetch_add(1, Relaxed);
+        let inner = FileInner {
+            number,
+            locator: locator.clone(),
+            dir: dir.clone(),
+            name: name.clone(),
+            loaded: is_new,
+            base: None,
+            condition: Condition::Absent,
+            copied: None,
+            changed: new.as_ref().and_then(|metadata| metadata.mtime),
+            metadata: new.unwrap_or_default(),
+            extents: DirtyExtents::new(0),
+            staging: Staging::new(core.space.clone(), number),
+            data_dirty: is_new,
+            meta_dirty: is_new,
+            stream: None,
+            attempts: Vec::new(),
+            secrets: rand::random(),
+            parts: Vec::new(),
+            is_log: false,
+            removed: false,
+            presumed_removed: false,
+            edition: edition(),
+        };
+        if is_new {
+            core.record(&inner);
+        }
+        FileState::of(core, inner)
+    }
+
+    /// Restores a file from the previous mount process's journal. `location` holds its staged data.
+    ///
+    /// # Errors
+    /// See [`FileInner::inherited`].
+    pub(super) fn inherited(
+        core: &Core,
+        record: &state::DirtyFile,
+        location: Option<StagedLocation>,
+    ) -> Result<Arc<FileState>> {
+        Ok(FileState::of(core, FileInner::inherited(core, record, location)?))
+    }
+
+    fn of(core: &Core, inner: FileInner) -> Arc<FileState> {
+        let shown = FileSnapshot {
+            node: inner.node(core),
+            dirty: inner.is_dirty(),
+            presumed_removed: inner.presumed_removed,
+            source: inner.source(),
+        };
+        core.copies.fetch_add(usize::from(shown.source.is_some()), Relaxed);
+        Arc::new(FileState {
+            is_suspect: AtomicBool::new(false),
+            number: inner.number,
+            staged: inner.staging.used().clone(),
+            inner: tokio::sync::Mutex::new(inner),
+            snapshot: Mutex::new(shown),
+            opens: AtomicUsize::new(0),
+            queued: AtomicBool::new(false),
+            closes: AtomicUsize::new(0),
+            failed: Mutex::default(),
+            deferred_error: Mutex::default(),
+        })
+    }
+
+    /// Makes the next operation reload the file from the store, because other mounts may change it.
+    /// A dirty file keeps its base, since its commit is conditional on that version.
+    pub(super) async fn invalidate(&self) {
+        let mut inner = self.inner.lock().await;
+        if !inner.is_dirty() && !inner.removed {
+            inner.loaded = false;
+        }
+    }
+
+    /// Returns the node as of the last published change.
+    pub(super) fn node(&self) -> Node {
+        self.snapshot.lock().node.clone()
+    }
+
+    /// Returns whether the file has uncommitted changes.
+    pub(super) fn is_dirty(&self) -> bool {
+        self.snapshot.lock().dirty
+    }
+
+    /// Returns whether the content is clean, even if attributes are dirty. Returns false if the
+    /// file is locked.
+    pub(super) fn has_only_attributes(&self) -> bool {
+        self.inner.try_lock().is_ok_and(|inner| !inner.data_dirty)
+    }
+
+    /// Returns whether this file is a pending copy of `locator` or of any object below it.
+    pub(super) fn is_copy_of(&self, locator: &Bytes) -> bool {
+        let shown = self.snapshot.lock();
+        shown.source.as_ref().is_some_and(|s| s == locator || locator.ends_with(b"/") && s.starts_with(locator))
+    }
+
+    /// Returns whether the file has more than one handle.
+    pub(super) fn is_shared(&self) -> bool {
+        self.opens.load(Relaxed) > 1
+    }
+
+    /// Publishes the current state to the journal, the snapshot and `Entries::names`, which
+    /// overlays this mount's changes on the store's listings. Returns the file's node.
+    pub(super) fn publish(self: &Arc<Self>, core: &Core, inner: &FileInner) -> Node {
+        core.record(inner);
+        self.update_snapshot(core, inner)
+    }
+
+    /// Like `publish`, but with a smaller journal record if the only change is a write to `range`.
+    fn publish_write(self: &Arc<Self>, core: &Core, inner: &FileInner, range: &Range<u64>) -> Node {
+        if !core.space.journal().is_some_and(|journal| journal.record_write(inner, range)) {
+            core.record(inner);
+        }
+        self.update_snapshot(core, inner)
+    }
+
+    fn update_snapshot(self: &Arc<Self>, core: &Core, inner: &FileInner) -> Node {
+        let node = inner.node(core);
+        let was = {
+            let mut shown = self.snapshot.lock();
+            (shown.node, shown.presumed_removed) = (node.clone(), inner.presumed_removed);
+            let source = std::mem::replace(&mut shown.source, inner.source());
+            match (source.is_some(), shown.source.is_some()) {
+                (false, true) => core.copies.fetch_add(1, Relaxed),
+                (true, false) => core.copies.fetch_sub(1, Relaxed),
+                _ => 0,
+            };
+            std::mem::replace(&mut shown.dirty, inner.is_dirty())
+        };
+        if was && !inner.is_dirty() {
+            core.writeback.order.leave(self);
+        }
+        if inner.removed {
+            return node;
+        }
+        match (inner.is_dirty(), was) {
+            (true, _) => core.entries.names.set_dirty(&inner.dir, &inner.name, self.clone()),
+            (false, true) => core.entries.names.set_present(&inner.dir, &inner.name, node.clone()),
+            (false, false) => {}
+        }
+        node
+    }
+}
+
+impl FileInner {
+    pub(super) fn is_dirty(&self) -> bool {
+        !self.removed && (self.data_dirty || self.meta_dirty)
+    }
+
+    /// Returns the file's node. While the content is dirty, each edition has its own version.
+    pub(super) fn node(&self, core: &Core) -> Node {
+        let version = match &self.base {
+            Some(base) if !self.data_dirty => base.version.clone(),
+            _ => core.dirty_version(self.edition),
+        };
+        let mtime = self.base.as_ref().map(|b| b.mtime).unwrap_or_default();
+        let mut attr = Attr::object(self.extents.size(), mtime);
+        attr.ctime = self.changed.unwrap_or(mtime);
+        attr.nlink = u32::from(!self.removed);
+        meta::apply(Node { locator: self.locator.clone(), version, attr }, &self.metadata)
+    }
+
+    /// Discards all staged data and makes `node` the base of a clean file.
+    pub(super) fn reset_to(&mut self, node: &Node, metadata: Metadata) {
+        self.base = Some(Base { locator: node.locator.clone(), version: node.version.clone(), mtime: node.attr.mtime });
+        self.extents = DirtyExtents::new(node.attr.size);
+        self.staging.clear();
+        self.attempts.clear();
+        self.copied = None;
+        (self.metadata, self.loaded, self.data_dirty, self.meta_dirty) = (metadata, true, false, false);
+    }
+
+    /// Returns what must hold at the store for the changes to apply.
+    pub(super) fn commit_condition(&self) -> Condition {
+        match &self.base {
+            Some(base) if self.copied.is_none() => Condition::Version(base.version.clone()),
+            _ => self.condition.clone(),
+        }
+    }
+
+    /// Starts a commit attempt. Returns the file's metadata with a unique mark, which later shows
+    /// whether this attempt created the object.
+    pub(super) fn begin_attempt(&mut self) -> Metadata {
+        if self.data_dirty {
+            self.metadata.forget_content(!self.extents.needs_base());
+        }
+        self.secrets = [self.secrets[1], rand::random()];
+        let mark = mark_of(&self.secrets[0]);
+        let mut metadata = self.metadata.clone();
+        metadata.other.insert(MARK.into(), mark.clone());
+        self.note_attempt(mark);
+        metadata
+    }
+
+    /// Remembers a commit attempt until its result is known.
+    pub(super) fn note_attempt(&mut self, name: String) {
+        if self.attempts.len() >= ATTEMPTS_MAX {
+            self.attempts.remove(0);
+        }
+        self.attempts.push(name);
+    }
+
+    /// Sets the modification and change times to now.
+    fn stamp(&mut self) {
+        let time = now();
+        (self.metadata.mtime, self.metadata.ctime, self.changed) = (Some(time), None, Some(time));
+    }
+
+    /// Marks the content as changed.
+    pub(super) fn touch(&mut self) {
+        self.stamp();
+        self.data_dirty = true;
+        self.edition = edition();
+    }
+
+    /// Reads `range`, which must be within the file, from staging and the base.
+    pub(super) async fn content(&self, core: &Core, range: Range<u64>) -> Result<Vec<Bytes>> {
+        let mut out = Vec::new();
+        for piece in self.extents.pieces(range) {
+            match piece {
+                ContentRange::Staged(r) => out.extend(self.staging.pieces(r).await?),
+                ContentRange::Zero(r) => out.extend(zeros(r.end - r.start)),
+                ContentRange::Base(r) => {
+                    let Some(base) = &self.base else {
+                        return Err(Error::new(Kind::Stale, "the base object of the file is gone"));
+                    };
+                    let stream = core.store.backend.read(&base.locator, &base.version, r).await;
+                    out.extend(stream.map_err(gone_is_stale)?.try_collect::<Vec<_>>().await.map_err(gone_is_stale)?);
+                }
+            }
+        }
+        Ok(out)
+    }
+
+    /// Stages `data` in `range`, or zeros if `data` is `None`, and records the extent.
+    pub(super) async fn stage(&mut self, range: Range<u64>, data: Option<Bytes>) -> Result<()> {
+        let grown = self.extents.growth(&range);
+        match data {
+            Some(data) => self.staging.write(range.start, data, grown).await?,
+            None => self.staging.zero(range.clone(), grown).await?,
+        }
+        if let Some(stream) = &mut self.stream {
+            stream.invalidate(&range);
+        }
+        self.extents.write(range);
+        Ok(())
+    }
+
+    fn resize(&mut self, size: u64) {
+        let old = self.extents.size();
+        let freed = self.extents.truncate(size);
+        self.staging.free(freed);
+        if let Some(stream) = &mut self.stream {
+            stream.invalidate(&(old.min(size)..u64::MAX));
+        }
+        self.touch();
+    }
+}
+
+fn gone_is_stale(e: Error) -> Error {
+    if e.is(Kind::NotFound) { Error::new(Kind::Stale, "the object is gone").caused_by(e) } else { e }
+}
+
+pub(super) fn too_large() -> Error {
+    Error::new(Kind::TooLarge, format!("an object written by EFC has at most {FILE_BYTES_MAX} bytes"))
+}
+
+pub(super) fn join(pieces: Vec<Bytes>) -> Bytes {
+    match pieces.len() {
+        1 => pieces.into_iter().next().unwrap_or_default(),
+        _ => pieces.concat().into(),
+    }
+}

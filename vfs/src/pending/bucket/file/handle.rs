@@ -1,0 +1,404 @@
+//! Implements the operations on an open object store file. The parent module holds its state.
+
+use super::{FILE_BYTES_MAX, FileInner, FileState, gone_is_stale, join, too_large};
+use crate::pending::bucket::meta::{self, now};
+use crate::pending::bucket::xattrs::XattrChange;
+use crate::pending::bucket::{Core, absent_is_none};
+use crate::pending::extents::ContentRange;
+use async_trait::async_trait;
+use bytes::Bytes;
+use efc_backend::objects::Metadata;
+use efc_backend::tree::{Allocate, Change, OpenFile};
+use efc_common::node::Node;
+use efc_common::{Error, Kind, Result};
+use futures::future::try_join_all;
+use std::any::Any;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// An unlinked open file is downloaded in chunks of this size.
+const CHUNK_BYTES: u64 = 8 << 20;
+const CONCURRENT_CHUNKS: usize = 8;
+/// A file that takes a single batch of chunks is downloaded however slow the store is.
+const ALWAYS_PRESERVED_BYTES: u64 = CHUNK_BYTES * CONCURRENT_CHUNKS as u64;
+/// How long the download of a larger file may take. Other mounts wait for a lease meanwhile, and
+/// the masters end the session of a mount that keeps them waiting for 30 s.
+const PRESERVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A handle that keeps a file in the file table, for a descriptor or for a single operation.
+pub(in crate::pending::bucket) struct ObjectHandle {
+    pub(in crate::pending::bucket) core: Arc<Core>,
+    pub(in crate::pending::bucket) state: Arc<FileState>,
+}
+
+impl ObjectHandle {
+    /// Creates a handle. The caller must hold the lock on `Core::files`.
+    pub(in crate::pending::bucket) fn new(core: Arc<Core>, state: Arc<FileState>) -> ObjectHandle {
+        state.opens.fetch_add(1, Relaxed);
+        ObjectHandle { core, state }
+    }
+
+    /// Loads the file's metadata from the store, unless it is already loaded. Returns whether it
+    /// had to be fetched.
+    pub(in crate::pending::bucket) async fn ensure_loaded(&self) -> Result<bool> {
+        let mut inner = self.state.inner.lock().await;
+        self.follow_refresh(&mut inner).await?;
+        if inner.loaded { Ok(false) } else { self.load(&mut inner).await.map(|()| true) }
+    }
+
+    /// Reloads the file's metadata unless the file is dirty or removed, and returns its node.
+    pub(in crate::pending::bucket) async fn refresh(&self) -> Result<Node> {
+        self.refresh_locked(&mut *self.state.inner.lock().await).await
+    }
+
+    async fn refresh_locked(&self, inner: &mut FileInner) -> Result<Node> {
+        if !inner.removed && !inner.is_dirty() {
+            self.load(inner).await?;
+        } else if inner.removed && !inner.loaded {
+            return Err(Error::new(Kind::Stale, "the file is removed"));
+        }
+        Ok(inner.node(&self.core))
+    }
+
+    /// Discards all local changes. Returns true if the file had no object and therefore no longer
+    /// exists.
+    pub(in crate::pending::bucket) async fn discard(&self) -> Result<bool> {
+        let mut inner = self.state.inner.lock().await;
+        self.core.uploads.abort(&mut inner).await;
+        self.core.release_replicas(&inner).await;
+        tracing::warn!(key = %inner.locator.escape_ascii(), "discarding the changes of a file");
+        if inner.base.is_some() && absent_is_none(self.load(&mut inner).await)?.is_some() {
+            return Ok(false);
+        }
+        inner.staging.clear();
+        inner.removed = true;
+        self.state.publish(&self.core, &inner);
+        Ok(true)
+    }
+
+    /// Resets the file to the store's current object, which discards any local changes.
+    pub(in crate::pending::bucket) async fn load(&self, inner: &mut FileInner) -> Result<()> {
+        self.core.entries.head(&inner.locator).await.map(|(node, metadata)| self.adopt(inner, &node, metadata))
+    }
+
+    fn adopt(&self, inner: &mut FileInner, node: &Node, metadata: Metadata) {
+        let same = inner.base.as_ref().is_some_and(|b| b.version == node.version);
+        if !same || inner.metadata != metadata {
+            inner.changed = None;
+        }
+        inner.reset_to(node, metadata);
+        self.state.publish(&self.core, inner);
+    }
+
+    /// Takes over what others have changed in a clean file before a refresh. The file stays as it
+    /// is if another one has its key now.
+    async fn follow_refresh(&self, inner: &mut FileInner) -> Result<()> {
+        if self.state.is_suspect.swap(false, Relaxed) && inner.loaded && !inner.is_dirty() && !inner.removed {
+            let found = absent_is_none(self.core.entries.head(&inner.locator).await);
+            let found = found.inspect_err(|_| self.state.is_suspect.store(true, Relaxed))?;
+            if let Some((node, metadata)) = found.filter(|(_, now)| meta::is_same_file(&inner.metadata, now)) {
+                self.adopt(inner, &node, metadata);
+            }
+        }
+        Ok(())
+    }
+
+    /// Locks the file, and loads its metadata if necessary.
+    pub(in crate::pending::bucket) async fn lock_loaded(&self) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
+        let mut inner = self.state.inner.lock().await;
+        self.follow_refresh(&mut inner).await?;
+        if !inner.loaded {
+            if inner.removed {
+                return Err(Error::new(Kind::Stale, "the file is removed"));
+            }
+            self.load(&mut inner).await.map_err(gone_is_stale)?;
+        }
+        Ok(inner)
+    }
+
+    /// Locks the file for a commit, after committing the closed files that it must not overtake.
+    async fn lock_in_order(&self) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
+        loop {
+            let ticket = self.commit_predecessors().await?;
+            let inner = self.lock_loaded().await?;
+            if !inner.is_dirty() || self.core.writeback.order.ticket(&self.state) == ticket {
+                return Ok(inner);
+            }
+        }
+    }
+
+    /// Commits the file in its turn, and returns its node.
+    pub(in crate::pending::bucket) async fn store(&self) -> Result<Node> {
+        let mut inner = self.lock_in_order().await?;
+        self.try_reattach(&mut inner).await?;
+        self.commit(&mut inner).await?;
+        Ok(self.state.publish(&self.core, &inner))
+    }
+
+    /// Returns `outcome` for an application, unless it has yet to learn of a conflict.
+    fn or_conflict<T>(&self, outcome: Result<T>) -> Result<T> {
+        self.state.deferred_error.lock().take().map_or(outcome, Err)
+    }
+
+    /// Changes attributes.
+    ///
+    /// `by_path` means that the caller has no descriptor, so no `close` will follow. The change is
+    /// then committed or queued now, unless the file was already dirty and is open elsewhere.
+    pub(in crate::pending::bucket) async fn change(
+        &self,
+        change: &Change,
+        xattr: Option<&XattrChange<'_>>,
+        by_path: bool,
+    ) -> Result<Node> {
+        if change.size.is_some() {
+            self.before_change().await?;
+        }
+        let mut inner = self.lock_loaded().await?;
+        let defer_to_close = inner.is_dirty() || (!by_path && change.size.is_some());
+        let may_delay = meta::sets_only_times(change)
+            && xattr.is_none()
+            && !inner.data_dirty
+            && self.core.entries.has_written(&inner);
+        if let Some(size) = change.size {
+            if size > FILE_BYTES_MAX {
+                return Err(too_large());
+            }
+            if size != inner.extents.size() || size == 0 && inner.base.is_none() {
+                inner.resize(size);
+            } else {
+                // Build tools rely on the new time even when the length stays the same.
+                inner.stamp();
+                inner.meta_dirty = true;
+            }
+        }
+        if meta::sets_custom_attributes(change) || xattr.is_some() {
+            self.core.entries.mark_dir(&inner.dir).await?;
+        }
+        xattr.map_or(Ok(()), |xattr| xattr.apply(&mut inner.metadata, libc::S_IFREG))?;
+        if meta::change(&mut inner.metadata, libc::S_IFREG, change) || xattr.is_some() {
+            (inner.meta_dirty, inner.changed) = (true, Some(now()));
+        }
+        self.state.publish(&self.core, &inner);
+        // No close follows that would replicate the new size.
+        let may_wait = change.size.is_none() || self.core.replicas.get().is_none();
+        let try_queue = || {
+            self.core.commit_later(&self.state) && may_wait || may_delay && self.core.commit_times_later(&self.state)
+        };
+        if inner.is_dirty() && (!defer_to_close || by_path && !self.state.is_shared()) && !(by_path && try_queue()) {
+            if self.core.writeback.writes_back {
+                drop(inner);
+                inner = self.lock_in_order().await?;
+            }
+            self.commit(&mut inner).await?;
+        }
+        let node = self.state.publish(&self.core, &inner);
+        if !inner.is_dirty() {
+            self.core.entries.metadata_cache.insert(&node, &inner.metadata, true);
+        }
+        Ok(node)
+    }
+
+    /// Copies the ranges that still come from the base into staging, so that the file stays
+    /// readable after its object is deleted.
+    ///
+    /// This gives up if staging space or time runs out. Reading the missing ranges then fails with
+    /// ESTALE.
+    pub(in crate::pending::bucket) async fn preserve_content(&self, inner: &mut FileInner) -> Result<()> {
+        let mut chunks = Vec::new();
+        for piece in inner.extents.pieces(0..inner.extents.base_len()) {
+            let ContentRange::Base(r) = piece else { continue };
+            chunks.extend(r.clone().step_by(CHUNK_BYTES as usize).map(|at| at..r.end.min(at + CHUNK_BYTES)));
+        }
+        let bytes: u64 = chunks.iter().map(|r| r.end - r.start).sum();
+        let key = inner.locator.clone();
+        let give_up = |why: &str| {
+            tracing::info!(key = %key.escape_ascii(), bytes, why, "cannot keep a local copy of an unlinked open file");
+            Ok(())
+        };
+        // A flush cannot free the copy, so a large one must leave room for writers.
+        let is_large = bytes > ALWAYS_PRESERVED_BYTES;
+        if is_large && bytes > self.core.space.free_bytes() / 2 {
+            return give_up("it needs more than half of the free `staging_size`");
+        }
+        let (begun, batches) = (Instant::now(), chunks.len().div_ceil(CONCURRENT_CHUNKS) as u32);
+        for (done, batch) in (0..).zip(chunks.chunks(CONCURRENT_CHUNKS)) {
+            // The kernel reports a close late, so the last reader may be gone by now.
+            if !self.state.is_shared() {
+                break;
+            }
+            let spent = begun.elapsed();
+            if is_large && spent > PRESERVE_TIMEOUT / 4 && spent * batches > PRESERVE_TIMEOUT * done {
+                return give_up("the download would take too long");
+            }
+            let fetched = try_join_all(batch.iter().map(|r| inner.content(&self.core, r.clone()))).await?;
+            for (r, data) in batch.iter().zip(fetched.into_iter().map(join)) {
+                while let Err(e) = inner.stage(r.clone(), Some(data.clone())).await {
+                    if !e.is(Kind::NoSpace) {
+                        return Err(e);
+                    }
+                    if !self.core.commit_largest(&self.state).await {
+                        tracing::warn!(key = %key.escape_ascii(), error = %e, "no staging space to keep a local \
+                            copy of an unlinked open file");
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for ObjectHandle {
+    fn drop(&mut self) {
+        let mut files = self.core.files.lock();
+        if self.state.opens.fetch_sub(1, Relaxed) > 1 || self.state.is_dirty() {
+            return;
+        }
+        let locator = self.state.node().locator;
+        if files.get(&locator).is_some_and(|s| Arc::ptr_eq(s, &self.state)) {
+            files.remove(&locator);
+        }
+    }
+}
+
+#[async_trait]
+impl OpenFile for ObjectHandle {
+    async fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        let mut inner = self.lock_loaded().await?;
+        let range = range.start..range.end.min(inner.extents.size());
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        match inner.content(&self.core, range.clone()).await {
+            // A commit whose reply was lost may have replaced the base.
+            Err(e) if e.is(Kind::Stale) && !inner.attempts.is_empty() => self.core.resolve_attempts(&mut inner).await?,
+            content => return content.map(join),
+        }
+        Ok(join(inner.content(&self.core, range).await?))
+    }
+
+    async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
+        self.before_change().await?;
+        let mut inner = self.lock_loaded().await?;
+        match offset.checked_add(data.len() as u64) {
+            Some(end) if end <= FILE_BYTES_MAX => {}
+            _ => return Err(too_large()),
+        }
+        let range = offset..offset + data.len() as u64;
+        self.stage_or_wait(&mut inner, range.clone(), Some(data)).await?;
+        inner.touch();
+        self.advance(&mut inner).await;
+        Ok(self.state.publish_write(&self.core, &inner, &range))
+    }
+
+    async fn sync(&self, _data_only: bool) -> Result<Node> {
+        self.store().await
+    }
+
+    async fn secure(&self, _data_only: bool) -> Result<Node> {
+        let secured = match self.core.replicas.get() {
+            None => self.or_conflict(self.store().await),
+            Some(_) => self.close().await.map(|node| node.unwrap_or_else(|| self.state.node())),
+        };
+        // Shells ignore an error of `close`, so only `fsync` spares a later `sync` the report.
+        secured.inspect_err(|e| {
+            let _ = self.core.conflicts.take(|number, _| number == self.state.number && e.is(Kind::Conflict));
+        })
+    }
+
+    async fn close(&self) -> Result<Option<Node>> {
+        if let Some(replicas) = self.core.replicas.get().filter(|_| self.state.is_dirty()) {
+            return self.or_conflict(self.outlive_host(replicas).await);
+        }
+        let is_done = !self.state.is_dirty() || self.core.commit_later(&self.state);
+        if is_done && !self.state.snapshot.lock().presumed_removed {
+            return self.or_conflict(Ok(None));
+        }
+        self.or_conflict(self.store().await.map(Some))
+    }
+
+    async fn expect_appends(&self) {
+        self.state.inner.lock().await.is_log = true;
+    }
+
+    fn is_clean(&self) -> bool {
+        let shown = self.state.snapshot.lock();
+        !shown.dirty && shown.node.attr.nlink > 0
+    }
+
+    fn staged_node(&self) -> Option<Node> {
+        Some(self.state.node())
+    }
+
+    async fn attr(&self) -> Result<Node> {
+        // Without the lock, a writer could load a new object before the file is marked as removed.
+        let mut inner = self.state.inner.lock().await;
+        loop {
+            let opens = self.state.opens.load(Relaxed);
+            match self.refresh_locked(&mut inner).await {
+                // A handle that was opened after the request may belong to a newer object.
+                Err(e) if e.is(Kind::NotFound) && self.state.opens.load(Relaxed) > opens => {}
+                // Another client deleted the object. Keep reporting the last known attributes.
+                Err(e) if e.is(Kind::NotFound) && inner.loaded => {
+                    self.core.mark_removed(self, &mut inner);
+                    return Ok(self.state.node());
+                }
+                other => return other,
+            }
+        }
+    }
+
+    async fn set_attr(&self, change: &Change) -> Result<Node> {
+        self.change(change, None, false).await
+    }
+
+    async fn allocate(&self, range: Range<u64>, how: Allocate) -> Result<Node> {
+        if range.end > FILE_BYTES_MAX {
+            return Err(too_large());
+        }
+        self.before_change().await?;
+        let mut inner = self.lock_loaded().await?;
+        let size = inner.extents.size();
+        let (zeros, new_size) = match how {
+            Allocate::Reserve { keep_size: true } => return Ok(self.state.publish(&self.core, &inner)),
+            Allocate::Reserve { keep_size: false } => (0..0, size.max(range.end)),
+            Allocate::PunchHole | Allocate::Zero { keep_size: true } => (range.start..range.end.min(size), size),
+            Allocate::Zero { keep_size: false } => (range.start..range.end.min(size), size.max(range.end)),
+        };
+        if zeros.start < zeros.end && zeros.end == size {
+            // Truncating and extending creates a hole, which needs no staging space.
+            inner.resize(zeros.start);
+            inner.resize(size);
+        } else if zeros.start < zeros.end {
+            for piece in inner.extents.pieces(zeros) {
+                let (ContentRange::Staged(range) | ContentRange::Base(range)) = piece else { continue };
+                self.stage_or_wait(&mut inner, range, None).await?;
+                inner.touch();
+            }
+        }
+        if new_size != size {
+            inner.resize(new_size);
+        }
+        inner.touch();
+        Ok(self.state.publish(&self.core, &inner))
+    }
+
+    async fn copy(&self, source: &dyn OpenFile, from: Range<u64>, offset: u64) -> Result<(u64, Node)> {
+        self.copy_whole(source, from, offset).await
+    }
+
+    async fn seek(&self, _offset: u64, _hole: bool) -> Result<u64> {
+        Err(Error::new(Kind::Unsupported, "object stores do not track holes"))
+    }
+
+    fn number(&self) -> u64 {
+        self.state.number
+    }
+
+    fn as_any(&self) -> &dyn Any {
+        self
+    }
+}

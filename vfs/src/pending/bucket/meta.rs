@@ -1,0 +1,146 @@
+//! Caches object metadata (mode, owner and times) and applies attribute changes to it.
+//!
+//! The cache keeps the latest known version of each locator (object key). A directory's metadata is
+//! stored in an empty *marker* object, whose absence is cached too. Other clients can change
+//! metadata without changing the version, so entries expire after the mount's `ttl`.
+
+use crate::attribute_cache::{AttributeCache, Fact};
+use crate::validity::Stamp;
+use bytes::Bytes;
+use efc_backend::objects::Metadata;
+use efc_backend::tree::{Change, SetTime};
+use efc_common::node::{FileKind, Node, Time};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The metadata key of a file's id. Changes in place and renames keep the id, so an object with
+/// another id is another file.
+const FILE_ID: &str = "efc-file";
+
+/// The cache entry for one file or directory.
+#[derive(Debug, Clone)]
+pub(super) struct CachedMetadata {
+    /// Empty for a directory without a marker.
+    pub(super) metadata: Metadata,
+    /// Whether the object exists. For a directory, this refers to its marker.
+    pub(super) exists: bool,
+    pub(super) stamp: Stamp,
+    /// Empty for a directory.
+    version: Bytes,
+}
+
+impl Fact for CachedMetadata {
+    fn heap_bytes(&self) -> usize {
+        let texts = self.metadata.other.iter().chain(&self.metadata.headers);
+        self.version.len() + texts.map(|(name, value)| name.len() + value.len() + 64).sum::<usize>()
+    }
+}
+
+/// The objects' part of the [`AttributeCache`].
+pub(super) struct MetadataCache(pub(super) Arc<AttributeCache>);
+
+impl MetadataCache {
+    pub(super) fn get(&self, locator: &Bytes, version: &Bytes) -> Option<Arc<CachedMetadata>> {
+        let (known, stamp) = self.0.get::<CachedMetadata>(locator)?;
+        (known.version == version && stamp.is_fresh()).then_some(known)
+    }
+
+    /// Returns the entry for a directory.
+    pub(super) fn dir(&self, locator: &Bytes) -> Option<Arc<CachedMetadata>> {
+        self.get(locator, &Bytes::new())
+    }
+
+    /// Caches the result of a change that this mount has just made.
+    pub(super) fn insert(&self, node: &Node, metadata: &Metadata, exists: bool) {
+        self.insert_fetched(node, metadata, exists, Instant::now());
+    }
+
+    /// Caches the reply to a request that was sent at `asked`, unless the entry has been replaced
+    /// or invalidated since.
+    pub(super) fn insert_fetched(&self, node: &Node, metadata: &Metadata, exists: bool, asked: Instant) {
+        let (stamp, metadata, version) = (Stamp::at(asked, self.0.ttl), metadata.clone(), node.version.clone());
+        self.0.insert(&node.locator, CachedMetadata { metadata, exists, stamp, version }, stamp);
+    }
+
+    pub(super) fn invalidate(&self, locator: &Bytes) {
+        self.0.invalidate::<CachedMetadata>(locator);
+    }
+
+    /// Invalidates all locators that start with `prefix`.
+    pub(super) fn invalidate_below(&self, prefix: &Bytes) {
+        self.0.invalidate_below(prefix);
+    }
+}
+
+pub(super) fn now() -> Time {
+    Time::now()
+}
+
+/// Returns `node` with the attributes from `m`.
+pub(super) fn apply(mut node: Node, m: &Metadata) -> Node {
+    node.attr.fileid = m.other.get(FILE_ID).and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or(0);
+    m.apply(node)
+}
+
+/// Returns `m` with the id of a new file.
+pub(super) fn with_new_id(mut m: Metadata) -> Metadata {
+    m.other.insert(FILE_ID.into(), format!("{:016x}", rand::random::<u64>()));
+    m
+}
+
+/// Returns whether both have the same file id.
+pub(super) fn is_same_file(one: &Metadata, other: &Metadata) -> bool {
+    one.other.get(FILE_ID) == other.other.get(FILE_ID)
+}
+
+/// Returns the id of an object that another program has stored. All mounts derive the same one.
+pub(crate) fn implied_id(version: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(version)
+}
+
+/// Gives an object its [`implied_id`] if it has none. The first change in place stores it.
+pub(super) fn ensure_id(node: &Node, m: &mut Metadata) {
+    if node.attr.kind != FileKind::Directory {
+        m.other.entry(FILE_ID.into()).or_insert_with(|| format!("{:016x}", implied_id(&node.version)));
+    }
+}
+
+/// Returns whether `change` sets attributes that a listing of the store does not include. Read-only
+/// mounts only fetch such attributes if the parent directory's marker has a flag, so the caller
+/// must then set that flag.
+///
+/// Setting the modification time to now does not count, because the store's own timestamp is almost
+/// the same.
+pub(super) fn sets_custom_attributes(change: &Change) -> bool {
+    let has_owner = change.uid.or(change.gid).is_some();
+    change.mode.is_some() || has_owner || matches!(change.mtime, Some(SetTime::At(_)))
+}
+
+/// Returns whether `change` sets nothing but timestamps.
+pub(super) fn sets_only_times(change: &Change) -> bool {
+    let Change { mode, uid, gid, size, atime: _, mtime: _ } = change;
+    mode.or(*uid).or(*gid).is_none() && size.is_none()
+}
+
+/// Applies everything in `change` except the size, and returns whether the store must be updated. A
+/// new access time alone does not justify copying the object.
+pub(super) fn change(m: &mut Metadata, kind: u32, change: &Change) -> bool {
+    let time = |t: SetTime| match t {
+        SetTime::At(t) => t,
+        SetTime::Now => now(),
+    };
+    m.atime = change.atime.map(time).or(m.atime);
+    let before = m.clone();
+    if let Some(mode) = change.mode {
+        let kind = m.mode.map(|m| m & libc::S_IFMT).filter(|k| *k != 0).unwrap_or(kind);
+        m.mode = Some(kind | mode & 0o7777);
+    }
+    m.uid = change.uid.or(m.uid);
+    m.gid = change.gid.or(m.gid);
+    m.mtime = change.mtime.map(time).or(m.mtime);
+    let changed = *m != before;
+    if changed {
+        m.ctime = Some(now());
+    }
+    changed
+}

@@ -1,0 +1,230 @@
+//! The log of an object store.
+//!
+//! An object store can only replace whole objects. [`ObjectTree`] builds a writable directory tree
+//! on top of that for read-write mounts of `s3://` and `oss://`. Writes are *staged* in local
+//! memory or on local disk, and the file is *dirty* until a *commit* turns it into an object. A
+//! directory is a key prefix, and its attributes are stored in an optional empty *marker* object.
+//!
+//! - `tree` takes the changes.
+//! - `file` implements the operations on a file, and `staging` stores the bytes that have
+//!   changed. `pressure` frees staging space when it runs out.
+//! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background,
+//!   and `order` keeps later changes from overtaking it. `removals` deletes in the background.
+//! - `conflicts` remembers the closed files that have lost their names to other writers.
+//! - `replicas` lets workers stand in for the store until then, and `offers` fills their caches.
+//! - `stream` uploads large files while they are written, and `ledger` records open uploads.
+//! - `append` uploads only the end of a file that has grown.
+//! - `holes` and `copies` use server-side copies for sparse files and for whole-file copies.
+//! - `names` tracks local changes that listings may not show yet, and `meta` caches modes, owners
+//!   and times, and `xattrs` adds extended attributes. `view` combines them with the store.
+//! - `store` is the bucket, and `entries` changes its directories and links.
+//! - `paths` creates, removes and renames files. `prepared` copies large files ahead of that.
+//! - `rename` moves directories, while `rename_gate` blocks conflicting operations. Its
+//!   `rename_journal` and the `ledger` are each a `journal` at the store, for crash recovery.
+//! - `dirty_journal` records dirty files, so that the next mount process (the successor) can resume
+//!   them after a crash or an upgrade.
+//!
+//! Locators are object keys. A dirty file has a version that is only meaningful to this mount,
+//! while a clean file has the store's version.
+//!
+//! The lock order is `rename_gate`, then each file's `inner` in key order, then `files`, then
+//! `names`. Only the first two may be held across an await.
+
+mod append;
+mod commit;
+mod conflicts;
+mod copies;
+mod dirty_journal;
+mod entries;
+mod file;
+mod holes;
+mod journal;
+mod ledger;
+mod lifecycle;
+mod meta;
+mod names;
+mod offers;
+mod order;
+mod paths;
+mod prepared;
+mod pressure;
+mod removals;
+mod rename;
+mod rename_gate;
+mod rename_journal;
+mod replicas;
+mod staging;
+mod store;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod view;
+mod writeback;
+mod xattrs;
+
+pub(super) use lifecycle::open;
+pub(crate) use meta::implied_id;
+pub(crate) use replicas::Replication;
+
+use super::{
+    Ahead, ChangeLog, Content, DIRTY_VERSION_PREFIX, Lifecycle, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
+    absent_is_none, false_announcement, is_dirty_version,
+};
+use crate::attribute_cache::AttributeCache;
+use bytes::Bytes;
+use efc_backend::DynBackend;
+use efc_backend::objects::DynObjects;
+use efc_common::node::Node;
+use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind};
+use entries::Entries;
+use file::{FileInner, FileState, ObjectHandle};
+use parking_lot::Mutex;
+use prepared::PreparedCopies;
+use rename_gate::RenameGate;
+use rename_journal::Renames;
+use staging::StagingSpace;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use store::Store;
+use stream::Uploads;
+use tokio::sync::Notify;
+use writeback::WritebackQueue;
+
+/// Returns whether a name in the root of a bucket's mount is reserved for EFC, and out of reach.
+pub(crate) fn is_reserved(name: &[u8]) -> bool {
+    name.starts_with(b".efc") && !is_upload(name)
+}
+
+pub(crate) fn is_upload(name: &[u8]) -> bool {
+    name.starts_with(crate::UPLOAD_PREFIX.as_bytes())
+}
+
+/// The open and dirty files of an [`ObjectTree`], and the parts that take them to the store.
+struct Core {
+    store: Arc<Store>,
+    entries: Arc<Entries>,
+    uploads: Arc<Uploads>,
+    renames: Renames,
+    prepared: Arc<PreparedCopies>,
+    /// The files that are open or dirty, by key.
+    files: Mutex<HashMap<Bytes, Arc<FileState>>>,
+    rename_gate: RenameGate,
+    space: Arc<StagingSpace>,
+    writeback: WritebackQueue,
+    conflicts: conflicts::Conflicts,
+    offers: OnceLock<Arc<offers::Offers>>,
+    replicas: OnceLock<replicas::Replicator>,
+    /// The number of files with a pending server-side copy.
+    copies: AtomicUsize,
+    /// A random id of this process, which makes dirty versions unique.
+    instance: u64,
+    next_number: AtomicU64,
+    /// The predecessor's files by number, kept until its handles have been reopened.
+    inherited: Mutex<HashMap<u64, Arc<FileState>>>,
+}
+
+/// A writable directory tree on an object store. Reads through it include local changes.
+#[derive(Clone)]
+struct ObjectTree {
+    core: Arc<Core>,
+    /// Whether operations may already have been applied by a mount process that died.
+    is_in_doubt: bool,
+}
+
+impl ObjectTree {
+    /// Creates a tree for the directory `root`, which writes and reads through `interfaces`.
+    ///
+    /// `cache` holds metadata, and has the TTL of names. Background commits run in `tasks`, and
+    /// `writes_back` enables them for every closed file. `owner` identifies the mount across
+    /// takeovers.
+    fn new(
+        interfaces: (DynObjects, DynBackend),
+        root: Bytes,
+        space: Arc<StagingSpace>,
+        cache: (Arc<AttributeCache>, Duration),
+        tasks: &TaskGroup,
+        writes_back: bool,
+        owner: u64,
+    ) -> ObjectTree {
+        let store = Arc::new(Store::new(interfaces, root, owner));
+        let (entries, uploads) =
+            (Arc::new(Entries::new(store.clone(), cache, space.clone())), Arc::new(Uploads::new(store.clone())));
+        let core = Core {
+            renames: Renames { store: store.clone(), entries: entries.clone(), abandoned: Notify::new() },
+            prepared: Arc::new(PreparedCopies::new(store.clone(), uploads.clone(), tasks.clone())),
+            store,
+            entries,
+            uploads,
+            files: Mutex::default(),
+            rename_gate: RenameGate::default(),
+            space,
+            writeback: WritebackQueue::new(tasks.clone(), writes_back),
+            conflicts: Default::default(),
+            offers: OnceLock::new(),
+            replicas: OnceLock::new(),
+            copies: AtomicUsize::new(0),
+            instance: rand::random(),
+            next_number: AtomicU64::new(1),
+            inherited: Mutex::default(),
+        };
+        ObjectTree { core: Arc::new(core), is_in_doubt: false }
+    }
+}
+
+impl Core {
+    /// Records a file's current state in the journal, or removes its record if it is clean.
+    fn record(&self, inner: &FileInner) {
+        let Some(journal) = self.space.journal() else { return };
+        if inner.is_dirty() || inner.removed { journal.record(inner) } else { journal.remove(inner.number) }
+    }
+
+    /// Like `record`, but also commits the journal. Call this before a step that a successor must
+    /// know about.
+    fn record_now(&self, inner: &FileInner) {
+        self.record(inner);
+        if let Some(journal) = self.space.journal() {
+            journal.commit();
+        }
+    }
+
+    /// Returns the version of a dirty file. `edition` is a number that identifies its current
+    /// content.
+    fn dirty_version(&self, edition: u64) -> Bytes {
+        let text = format!("{:016x}-{edition}", self.instance);
+        [DIRTY_VERSION_PREFIX, text.as_bytes()].concat().into()
+    }
+
+    /// Returns a handle to the file at `locator`, and adds the file to the table if necessary.
+    fn open_handle(self: &Arc<Self>, locator: &Bytes) -> ObjectHandle {
+        let mut files = self.files.lock();
+        let state = files.entry(locator.clone()).or_insert_with(|| FileState::existing(self, locator)).clone();
+        ObjectHandle::new(self.clone(), state)
+    }
+
+    /// Returns the state of the file at `locator`, if it is open or dirty.
+    fn file(&self, locator: &Bytes) -> Option<Arc<FileState>> {
+        self.files.lock().get(locator).cloned()
+    }
+}
+
+/// Returns a directory node with default attributes.
+fn directory(locator: &Bytes) -> Node {
+    let attr = efc_common::node::Attr::prefix(Default::default());
+    Node { locator: locator.clone(), version: Bytes::new(), attr }
+}
+
+/// Splits a locator into its parent directory and its name.
+pub(crate) fn split(locator: &Bytes) -> (Bytes, Bytes) {
+    let key = locator.strip_suffix(b"\0").or(locator.strip_suffix(b"/")).unwrap_or(locator);
+    let at = key.iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1);
+    let name = efc_backend::names::encode(&key[at..], false).into_owned();
+    (locator.slice(..at), name.into())
+}
+
+fn not_supported(what: &str) -> Error {
+    Error::new(Kind::NotPermitted, format!("object stores have no {what}"))
+}

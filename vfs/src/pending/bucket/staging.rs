@@ -1,0 +1,592 @@
+//! Staging, the local storage for written data that the object store does not have yet.
+//!
+//! A small file is staged in a slot of memory. A larger file is staged in its own unlinked sparse
+//! file in the staging directory.
+//!
+//! All files share a memory quota and a disk quota. When the memory quota is exhausted, files move
+//! to disk. When the disk quota is exhausted, the `pressure` module commits (uploads) files before
+//! they are closed. If the disk itself is full, files are staged in memory.
+//!
+//! Staged data survives a crash of the mount process if a supervisor holds the descriptors (see
+//! `dirty_journal`). It never survives a host crash, so data is only durable once `close(2)` or
+//! `fsync(2)` has committed it.
+//!
+//! While memory is plentiful, the buffers of the latest sequential writes are also retained, so
+//! that a streaming upload does not have to read them back from disk.
+
+use super::dirty_journal::DirtyJournal;
+use crate::pending::slots::{SLOT_BYTES, Slots, slot_offset};
+use crate::pending::staged_file::{StagedFile, read_whole, zero_file};
+use bytes::Bytes;
+use efc_common::{Error, Kind, Result};
+use efc_proto::state;
+use efc_trust::at_rest::Secret;
+use fs_err::os::unix::fs::OpenOptionsExt;
+use parking_lot::Mutex;
+use rustix::fs::{MemfdFlags, memfd_create};
+use std::collections::VecDeque;
+use std::fs::File;
+use std::ops::Range;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The limit on retained write buffers per file, which equals two upload parts.
+const RECENT_BYTES_MAX: u64 = 16 << 20;
+/// A disk that was full is tried again after this time.
+const FULL_PAUSE: Duration = Duration::from_secs(1);
+
+/// The memory and disk space that all dirty files of a source share.
+#[derive(Debug)]
+pub(super) struct StagingSpace {
+    dir: PathBuf,
+    /// The secret that encrypts staging files. The next mount process inherits it.
+    secret: Secret,
+    memory: Quota,
+    disk: Quota,
+    slots: Slots,
+    /// When a write last failed because the disk itself was full.
+    full: Mutex<Option<Instant>>,
+    freed: watch::Sender<()>,
+    /// The journal of dirty files, if failover is enabled.
+    journal: OnceLock<Arc<DirtyJournal>>,
+}
+
+#[derive(Debug)]
+struct Quota {
+    used: AtomicU64,
+    total: AtomicU64,
+}
+
+impl Quota {
+    fn take(&self, bytes: u64) -> bool {
+        let fits = |used: u64| used.checked_add(bytes).filter(|n| *n <= self.total.load(Relaxed));
+        self.used.fetch_update(Relaxed, Relaxed, fits).is_ok()
+    }
+
+    fn release(&self, bytes: u64) {
+        self.used.fetch_sub(bytes, Relaxed);
+    }
+}
+
+impl StagingSpace {
+    /// Creates a space of `memory` bytes in memory and `disk` bytes in `dir`. The directory is
+    /// created on first use.
+    ///
+    /// # Errors
+    /// Fails if the memfd cannot be created.
+    pub(super) fn new(dir: PathBuf, memory: u64, disk: u64) -> Result<Arc<StagingSpace>> {
+        Ok(Arc::new(StagingSpace::with(dir, memory, disk, Slots::new()?, Secret::random())))
+    }
+
+    /// Like [`Self::new`], but resumes from the previous mount process's memfd and checkpoint.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint's secret is invalid or the memfd cannot be resized.
+    pub(super) fn inherited(
+        dir: PathBuf,
+        memory: u64,
+        disk: u64,
+        file: File,
+        state: &state::Checkpoint,
+    ) -> Result<Arc<StagingSpace>> {
+        let used = state.dirty_files.iter().filter_map(|d| d.slot).collect();
+        let secret = Secret::from_bytes(&state.staging_secret)?;
+        Ok(Arc::new(StagingSpace::with(dir, memory, disk, Slots::inherited(file, &used)?, secret)))
+    }
+
+    fn with(dir: PathBuf, memory: u64, disk: u64, slots: Slots, secret: Secret) -> StagingSpace {
+        let quota = |total| Quota { used: AtomicU64::new(0), total: AtomicU64::new(total) };
+        StagingSpace {
+            dir,
+            secret,
+            memory: quota(memory),
+            disk: quota(disk),
+            slots,
+            full: Mutex::default(),
+            freed: watch::Sender::new(()),
+            journal: OnceLock::new(),
+        }
+    }
+
+    /// Changes the quotas, in bytes. Data that is already staged stays until it is committed.
+    pub(super) fn resize(&self, memory: u64, disk: u64) {
+        self.memory.total.store(memory, Relaxed);
+        self.disk.total.store(disk, Relaxed);
+        self.freed.send_replace(());
+    }
+
+    /// Returns a receiver that is notified when space becomes available.
+    pub(super) fn freed(&self) -> watch::Receiver<()> {
+        self.freed.subscribe()
+    }
+
+    /// Returns the secret that the next mount process needs to decrypt the staging files.
+    pub(super) fn secret(&self) -> &Secret {
+        &self.secret
+    }
+
+    /// Returns the memfd, for the supervisor to keep.
+    pub(super) fn fd(&self) -> BorrowedFd<'_> {
+        self.slots.file.as_fd()
+    }
+
+    /// Starts recording staging changes in `journal`.
+    pub(super) fn set_journal(&self, journal: Arc<DirtyJournal>) {
+        // This is only called once, at mount time.
+        let _ = self.journal.set(journal);
+    }
+
+    /// Returns the journal of dirty files, if failover is enabled.
+    pub(super) fn journal(&self) -> Option<&Arc<DirtyJournal>> {
+        self.journal.get()
+    }
+
+    /// Returns whether more than half of the memory quota is used.
+    pub(super) fn is_scarce(&self) -> bool {
+        self.memory.used.load(Relaxed) > self.memory.total.load(Relaxed) / 2
+    }
+
+    /// Returns the unused part of the disk quota, in bytes.
+    pub(super) fn free_bytes(&self) -> u64 {
+        self.disk.total.load(Relaxed).saturating_sub(self.disk.used.load(Relaxed))
+    }
+
+    /// Returns whether the disk itself was recently full, regardless of the quota.
+    fn is_disk_full(&self) -> bool {
+        self.full.lock().is_some_and(|at| at.elapsed() < FULL_PAUSE)
+    }
+
+    /// Creates an anonymous staging file for the dirty file `number`.
+    fn file(&self, in_memory: bool, number: u64) -> Result<StagedFile> {
+        let encrypted = |file| StagedFile::new(file, &self.secret, number);
+        if in_memory {
+            let file = memfd_create("efc-dirty", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
+            return Ok(encrypted(file.into()));
+        }
+        let create = || {
+            fs_err::create_dir_all(&self.dir)?;
+            let path = self.dir.join(format!("dirty-{:016x}", rand::random::<u64>()));
+            let file =
+                fs_err::File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?.into_file();
+            fs_err::remove_file(&path)?;
+            Ok::<_, std::io::Error>(file)
+        };
+        create().map(encrypted).map_err(|e| Error::from(e).with("staging", self.dir.display()))
+    }
+}
+
+enum Backing {
+    /// Nothing is staged.
+    None,
+    /// The slot number, and the number of bytes used in that slot.
+    Memory(u32, u64),
+    File {
+        file: Arc<StagedFile>,
+        in_memory: bool,
+    },
+}
+
+impl Backing {
+    /// Returns the quota to which this storage is charged.
+    fn quota<'a>(&self, space: &'a StagingSpace) -> &'a Quota {
+        match self {
+            Backing::File { in_memory: false, .. } => &space.disk,
+            _ => &space.memory,
+        }
+    }
+}
+
+/// The buffers of the latest contiguous writes. The same data is also in the staging file.
+#[derive(Default)]
+struct Recent {
+    start: u64,
+    end: u64,
+    pieces: VecDeque<Bytes>,
+}
+
+impl Recent {
+    fn forget(&mut self, space: &StagingSpace) {
+        space.memory.release(self.end - self.start);
+        *self = Recent::default();
+    }
+
+    /// Keeps `data`, which was written at `offset`.
+    fn add(&mut self, space: &StagingSpace, offset: u64, data: Bytes) {
+        let len = data.len() as u64;
+        if offset != self.end {
+            self.forget(space);
+            (self.start, self.end) = (offset, offset);
+        }
+        while !self.pieces.is_empty() && self.end - self.start + len > RECENT_BYTES_MAX {
+            self.forget_first(space);
+        }
+        if len > RECENT_BYTES_MAX || space.is_scarce() || !space.memory.take(len) {
+            return self.forget(space);
+        }
+        self.end += len;
+        self.pieces.push_back(data);
+    }
+
+    fn forget_first(&mut self, space: &StagingSpace) {
+        let len = self.pieces.pop_front().map_or(0, |p| p.len() as u64);
+        self.start += len;
+        space.memory.release(len);
+    }
+
+    /// Returns `range` if the buffers cover all of it.
+    fn get(&self, range: &Range<u64>) -> Option<Vec<Bytes>> {
+        if range.start < self.start || range.end > self.end {
+            return None;
+        }
+        let mut at = self.start;
+        let mut out = Vec::new();
+        for piece in &self.pieces {
+            let (from, to) = (range.start.max(at), range.end.min(at + piece.len() as u64));
+            if from < to {
+                out.push(piece.slice((from - at) as usize..(to - at) as usize));
+            }
+            at += piece.len() as u64;
+        }
+        Some(out)
+    }
+}
+
+/// What a file had staged when it was committed. No quota counts it.
+pub(super) enum StagedData {
+    Memory(Bytes),
+    /// With the bytes that it takes on the disk.
+    File(Arc<StagedFile>, u64),
+}
+
+impl StagedData {
+    pub(super) fn disk_bytes(&self) -> u64 {
+        if let StagedData::File(_, bytes) = self { *bytes } else { 0 }
+    }
+
+    /// Reads `range`, all of which must have been staged.
+    pub(super) async fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        match self {
+            StagedData::Memory(bytes) => Ok(bytes.slice(range.start as usize..range.end as usize)),
+            StagedData::File(file, _) => {
+                let file = file.clone();
+                blocking(move || file.read(range)).await
+            }
+        }
+    }
+}
+
+/// The staged data of one file, stored at its file offsets.
+pub(super) struct Staging {
+    space: Arc<StagingSpace>,
+    /// The file's id in the journal.
+    number: u64,
+    store: Backing,
+    /// The number of bytes charged to the quota.
+    used: Arc<AtomicU64>,
+    recent: Recent,
+}
+
+impl Staging {
+    pub(super) fn new(space: Arc<StagingSpace>, number: u64) -> Staging {
+        Staging { space, number, store: Backing::None, used: Arc::default(), recent: Recent::default() }
+    }
+
+    /// Adopts data that the previous mount process staged. `bytes` is its total size, and `end` is
+    /// its highest offset.
+    pub(super) fn inherited(
+        space: Arc<StagingSpace>,
+        number: u64,
+        location: StagedLocation,
+        bytes: u64,
+        end: u64,
+    ) -> Staging {
+        let (quota, store, held) = match location {
+            StagedLocation::Slot(slot) => (&space.memory, Backing::Memory(slot, end), end),
+            StagedLocation::File(file) => {
+                let file = Arc::new(StagedFile::new(file.into(), &space.secret, number));
+                (&space.disk, Backing::File { file, in_memory: false }, bytes)
+            }
+        };
+        // The data already exists, so charge it even if it exceeds the quota.
+        quota.used.fetch_add(held, Relaxed);
+        Staging { space, number, store, used: Arc::new(held.into()), recent: Recent::default() }
+    }
+
+    /// Returns the usage counter, which other writers read without locking this file.
+    pub(super) fn used(&self) -> &Arc<AtomicU64> {
+        &self.used
+    }
+
+    /// Returns the slot that holds the data, if any.
+    pub(super) fn slot(&self) -> Option<u32> {
+        if let Backing::Memory(slot, _) = self.store { Some(slot) } else { None }
+    }
+
+    /// Returns whether the data is in its own staging file.
+    pub(super) fn has_file(&self) -> bool {
+        matches!(self.store, Backing::File { .. })
+    }
+
+    /// Stages `data` at `offset`. `grown` is the number of those bytes that were not staged before.
+    pub(super) async fn write(&mut self, offset: u64, data: Bytes, grown: u64) -> Result<()> {
+        self.reserve(offset + data.len() as u64, grown).await?;
+        match &self.store {
+            Backing::None => Ok(()),
+            Backing::Memory(slot, _) => Ok(self.space.slots.file.write_all_at(&data, slot_offset(*slot) + offset)?),
+            Backing::File { file, in_memory } => {
+                if offset != self.recent.end {
+                    self.recent.forget(&self.space);
+                }
+                let (file, copy, in_memory) = (file.clone(), data.clone(), *in_memory);
+                let written = blocking(move || file.write(&copy, offset)).await;
+                self.finish_write(written, grown)?;
+                if !in_memory {
+                    self.recent.add(&self.space, offset, data);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Stages zeros.
+    pub(super) async fn zero(&mut self, range: Range<u64>, grown: u64) -> Result<()> {
+        self.reserve(range.end, grown).await?;
+        self.recent.forget(&self.space);
+        match &self.store {
+            Backing::None => Ok(()),
+            Backing::Memory(slot, _) => {
+                Ok(zero_file(&self.space.slots.file, slot_offset(*slot) + range.start..slot_offset(*slot) + range.end)?)
+            }
+            Backing::File { file, .. } => {
+                let file = file.clone();
+                let written = blocking(move || file.zero(range)).await;
+                self.finish_write(written, grown)
+            }
+        }
+    }
+
+    /// Handles the result of a write to the staging file. On failure, this releases the `grown`
+    /// bytes that were reserved for it.
+    fn finish_write(&mut self, written: Result<()>, grown: u64) -> Result<()> {
+        let Err(e) = written else { return Ok(()) };
+        self.recent.forget(&self.space);
+        self.store.quota(&self.space).release(grown);
+        if e.is(Kind::NoSpace) {
+            *self.space.full.lock() = Some(Instant::now());
+        }
+        if self.used.fetch_sub(grown, Relaxed) == grown {
+            // The staging file is empty. Release it, so that the next attempt can use memory
+            // instead.
+            self.release_backing();
+        }
+        Err(e.with("staging", self.space.dir.display()))
+    }
+
+    /// Releases the slot or staging file, without updating the quota.
+    fn release_backing(&mut self) {
+        match std::mem::replace(&mut self.store, Backing::None) {
+            Backing::None => {}
+            Backing::Memory(slot, _) => self.space.slots.release(slot),
+            Backing::File { file, .. } if Arc::strong_count(&file) > 1 => {}
+            // Truncate the file, because the supervisor may keep it open a little longer.
+            Backing::File { file, .. } => {
+                if let Err(e) = file.clear() {
+                    tracing::debug!(error = %e, "cannot truncate a staging file; its space is released when it \
+                        is closed");
+                }
+            }
+        }
+    }
+
+    /// Returns the staged data in a form that outlives [`Staging::clear`], but not a write.
+    pub(super) fn share(&self) -> Option<StagedData> {
+        match &self.store {
+            Backing::Memory(slot, end) => {
+                let bytes = read_whole(&self.space.slots.file, slot_offset(*slot)..slot_offset(*slot) + end).ok()?;
+                Some(StagedData::Memory(bytes.into()))
+            }
+            Backing::File { file, in_memory: false } => Some(StagedData::File(file.clone(), self.used.load(Relaxed))),
+            Backing::None | Backing::File { .. } => None,
+        }
+    }
+
+    /// Reads staged data, from the retained write buffers if possible.
+    pub(super) async fn pieces(&self, range: Range<u64>) -> Result<Vec<Bytes>> {
+        match self.recent.get(&range) {
+            Some(pieces) => Ok(pieces),
+            None => Ok(vec![self.read(range).await?]),
+        }
+    }
+
+    async fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        match &self.store {
+            Backing::Memory(slot, end) if range.end <= *end => Ok(read_whole(
+                &self.space.slots.file,
+                slot_offset(*slot) + range.start..slot_offset(*slot) + range.end,
+            )?
+            .into()),
+            Backing::None | Backing::Memory(..) => Err(Error::new(Kind::Corrupt, "the range to read is not staged")),
+            Backing::File { file, .. } => {
+                let file = file.clone();
+                blocking(move || file.read(range)).await
+            }
+        }
+    }
+
+    /// Updates the quota after a truncation removed `freed` staged bytes.
+    pub(super) fn free(&mut self, freed: u64) {
+        self.recent.forget(&self.space);
+        if self.has_file() {
+            let freed = freed.min(self.used.load(Relaxed));
+            self.store.quota(&self.space).release(freed);
+            self.used.fetch_sub(freed, Relaxed);
+        }
+    }
+
+    /// Discards all staged data, along with the file's journal record.
+    pub(super) fn clear(&mut self) {
+        self.recent.forget(&self.space);
+        if let Some(journal) = self.space.journal() {
+            journal.remove(self.number);
+        }
+        let (space, held) = (self.space.clone(), self.used.swap(0, Relaxed));
+        let quota = self.store.quota(&space);
+        self.release_backing();
+        quota.release(held);
+        if held > 0 {
+            self.space.freed.send_replace(());
+        }
+    }
+
+    /// Reserves space for a write that ends at offset `end` and adds `grown` bytes.
+    async fn reserve(&mut self, end: u64, grown: u64) -> Result<()> {
+        if !self.has_file() {
+            let have = if let Backing::Memory(_, end) = self.store { end } else { 0 };
+            let more = end.saturating_sub(have);
+            if end <= SLOT_BYTES && self.space.memory.take(more) {
+                let slot = self.slot().unwrap_or_else(|| self.space.slots.take());
+                self.store = Backing::Memory(slot, have + more);
+                self.used.fetch_add(more, Relaxed);
+                return Ok(());
+            }
+            self.move_to_file().await?;
+        }
+        if !self.store.quota(&self.space).take(grown) {
+            return Err(staging_full());
+        }
+        self.used.fetch_add(grown, Relaxed);
+        Ok(())
+    }
+
+    /// Moves the data from its slot into a staging file. That file is on disk, or in memory if the
+    /// disk is full.
+    async fn move_to_file(&mut self) -> Result<()> {
+        if !self.space.is_disk_full() {
+            match self.move_to(false).await {
+                Err(e) if e.is(Kind::NoSpace) && self.space.is_disk_full() => {}
+                other => return other,
+            }
+        }
+        self.move_to(true).await
+    }
+
+    async fn move_to(&mut self, in_memory: bool) -> Result<()> {
+        let (slot, bytes) = match self.store {
+            Backing::Memory(slot, end) => (Some(slot), end),
+            Backing::None => (None, 0),
+            Backing::File { .. } => return Ok(()),
+        };
+        let quota = if in_memory { &self.space.memory } else { &self.space.disk };
+        if !quota.take(bytes) {
+            return Err(staging_full());
+        }
+        let (space, number) = (self.space.clone(), self.number);
+        let moved = blocking(move || {
+            let file = space.file(in_memory, number)?;
+            if let Some(slot) = slot {
+                file.write(&read_whole(&space.slots.file, slot_offset(slot)..slot_offset(slot) + bytes)?, 0)?;
+            }
+            if let Some(journal) = space.journal() {
+                journal.record_move(number, file.as_fd())?;
+            }
+            Ok::<_, Error>(file)
+        });
+        match moved.await {
+            Ok(file) => {
+                if let Some(slot) = slot {
+                    self.space.memory.release(bytes);
+                    self.space.slots.release(slot);
+                }
+                self.store = Backing::File { file: Arc::new(file), in_memory };
+                Ok(())
+            }
+            Err(e) => {
+                quota.release(bytes);
+                if e.is(Kind::NoSpace) && !in_memory {
+                    *self.space.full.lock() = Some(Instant::now());
+                }
+                Err(e)
+            }
+        }
+    }
+}
+
+fn staging_full() -> Error {
+    Error::new(Kind::NoSpace, "the staging space is full; close some files or raise staging_size")
+}
+
+/// Where the previous mount process staged a file's data.
+pub(super) enum StagedLocation {
+    /// A slot in the shared memfd.
+    Slot(u32),
+    /// A separate staging file.
+    File(OwnedFd),
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+async fn blocking<T, E>(work: impl FnOnce() -> std::result::Result<T, E> + Send + 'static) -> Result<T>
+where
+    T: Send + 'static,
+    E: Into<Error> + Send + 'static,
+{
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done.map_err(Into::into),
+        Err(e) => Err(Error::new(Kind::Cancelled, "staging was interrupted").caused_by(e)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn data_spills_to_disk_until_the_disk_quota_is_reached() {
+        let dir = tempfile::tempdir().expect("dir");
+        let space = StagingSpace::new(dir.path().join("s"), 1000, 4 << 20).expect("space");
+        let mut a = Staging::new(space.clone(), 1);
+        a.write(100, Bytes::from_static(b"hello"), 5).await.expect("memory");
+        assert!(!dir.path().join("s").exists());
+        a.write(900, Bytes::from(vec![7; 200]), 200).await.expect("disk");
+        assert_eq!(&a.read(100..105).await.expect("read")[..], b"hello");
+        assert!(a.read(900..1100).await.expect("read").iter().all(|b| *b == 7));
+        a.zero(950..1000, 0).await.expect("zero");
+        assert_eq!(a.read(949..951).await.expect("read")[..], [7, 0]);
+        assert_eq!(space.memory.used.load(Relaxed), 0);
+        let e = a.write(8 << 20, Bytes::from(vec![1; 5 << 20]), 5 << 20).await.expect_err("full");
+        assert!(e.is(Kind::NoSpace), "{e}");
+        assert_eq!(std::fs::read_dir(dir.path().join("s")).expect("dir").count(), 0);
+        drop(a);
+        assert_eq!(space.disk.used.load(Relaxed), 0);
+    }
+}
