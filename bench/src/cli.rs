@@ -13,7 +13,7 @@ use crate::floors::{Floor, enforce, floors};
 use crate::run::{Measurement, Phase, RunSettings, Test, load, mount_env, run};
 use crate::tool::{Efc, Kind, Tool};
 use crate::training::{Samples, Shape, checkpoint};
-use crate::{dashboard, juicefs, masters, names, report, tmpfs, writes};
+use crate::{dashboard, juicefs, masters, report, writes};
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 use efc_testkit::S3Ro;
@@ -40,15 +40,11 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Mode {
-    /// Compare open+read+close of cached small files on a mount with the same files on tmpfs.
-    WarmVsTmpfs(WarmVsTmpfsArgs),
     /// Measure writes to a bucket.
     ///
     /// Creates small files with and without write-back, unpacks an archive, and compares writing a
     /// large file with uploading it through boto3.
     Writes(WritesArgs),
-    /// Measure the memory that a mount process uses for each file known to the kernel.
-    Names(NamesArgs),
     /// Measure dashboard response times and master memory with 30 days of history.
     Dashboard(DashboardArgs),
     /// Measure three masters that serve simulated workers and mounts.
@@ -112,22 +108,6 @@ struct DashboardArgs {
     /// Number of datasets that each mount reads continuously.
     #[arg(long, default_value_t = 20)]
     datasets: usize,
-    /// Write the result as JSON to this file.
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-}
-
-#[derive(Debug, clap::Args)]
-struct NamesArgs {
-    /// Directory for the files and the mountpoint. Must be on tmpfs, with about 1 KiB per file.
-    #[arg(long, default_value = "/dev/shm/efc-bench")]
-    dir: PathBuf,
-    /// Number of files.
-    #[arg(long, default_value_t = 1_000_000)]
-    files: u64,
-    /// Mount option for EFC; may be repeated.
-    #[arg(long = "efc-option", value_name = "NAME=VALUE")]
-    efc_options: Vec<String>,
     /// Write the result as JSON to this file.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -221,15 +201,6 @@ struct CompareArgs {
     phases: Vec<Phase>,
 }
 
-#[derive(Debug, clap::Args)]
-struct WarmVsTmpfsArgs {
-    #[command(flatten)]
-    common: CommonArgs,
-    /// Number of passes over the files on each file system.
-    #[arg(long, default_value_t = 9)]
-    passes: usize,
-}
-
 /// Runs the program.
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
@@ -237,9 +208,7 @@ pub fn main() -> ExitCode {
         Err(e) => e.exit(),
     };
     let done = match &cli.command {
-        Some(Mode::WarmVsTmpfs(args)) => with_data(&args.common, 1.0, |bench| warm_vs_tmpfs(args, bench)),
         Some(Mode::Writes(args)) => measure_writes(args),
-        Some(Mode::Names(args)) => measure_names(args),
         Some(Mode::Dashboard(args)) => measure_dashboard(args),
         Some(Mode::Masters(args)) => measure_masters(args),
         Some(Mode::Training(args)) => measure_training(args),
@@ -338,30 +307,6 @@ fn compare(args: &CompareArgs, bench: &Bench) -> Result<Value> {
     Ok(result)
 }
 
-fn warm_vs_tmpfs(args: &WarmVsTmpfsArgs, bench: &Bench) -> Result<Value> {
-    ensure!(args.passes > 0, "passes must be at least 1");
-    let settings = RunSettings {
-        dir: bench.dir.clone(),
-        tools: Vec::new(),
-        tests: Vec::new(),
-        peers_skip: Vec::new(),
-        rounds: 1,
-        random: Duration::ZERO,
-        readers: 1,
-        phases: Vec::new(),
-    };
-    let server = bench.serve()?;
-    let start_load = load();
-    let warm = tmpfs::run(&settings, &bench.efc, &server, &bench.data, args.passes)?;
-    println!("warm open+read+close of {} files, median of {} passes", bench.data.small.len(), warm.passes);
-    println!("  tmpfs {:>10.0} files/s", warm.tmpfs_files_per_s);
-    println!("  efc   {:>10.0} files/s, {:.3} of tmpfs (floor 0.9)", warm.mount_files_per_s, warm.ratio);
-    println!("  FUSE requests per file after the first pass: {:.4} {:?}", warm.fuse_per_file, warm.fuse_requests);
-    let result = json!({ "machine": machine(start_load), "data": bench.data.plan, "warm_vs_tmpfs": warm,
-                         "efc": args.common.efc, "floors": [Floor::new("rate against tmpfs", warm.ratio, AtLeast(0.9))] });
-    Ok(result)
-}
-
 fn measure_writes(args: &WritesArgs) -> Result<()> {
     ensure!(args.creates > 0 && args.files > 0 && args.peer_files > 0 && args.large_mib > 0, "a count or size is 0");
     let dir = prepare(&args.dir, false)?;
@@ -410,22 +355,6 @@ fn measure_writes(args: &WritesArgs) -> Result<()> {
     let against_s3fs = w.unpack_ratio.iter().filter(|(peer, _)| *peer == "s3fs");
     floors.extend(against_s3fs.map(|(_, ratio)| Floor::new("rate of tar against s3fs", *ratio, AtLeast(20.0))));
     save(&args.json, &json!({ "machine": machine(start_load), "settings": settings, "writes": w, "floors": floors }))
-}
-
-fn measure_names(args: &NamesArgs) -> Result<()> {
-    ensure!(args.files > 0, "files must be at least 1");
-    let dir = prepare(&args.dir, false)?;
-    let start_load = load();
-    let n = names::run(&dir.path, args.files, &args.efc_options)?;
-    println!("find over {} files: {:.1} s, {:.0} files/s", n.files, n.find_s, n.files as f64 / n.find_s);
-    println!(
-        "  {} names are known; the mount process grew by {} MiB, or {:.0} bytes per name (limit 300)",
-        n.known,
-        n.grown_bytes >> 20,
-        n.bytes_per_name
-    );
-    let (machine, floors) = (machine(start_load), [Floor::new("bytes per name", n.bytes_per_name, AtMost(300.0))]);
-    save(&args.json, &json!({ "machine": machine, "efc_options": args.efc_options, "names": n, "floors": floors }))
 }
 
 fn measure_dashboard(args: &DashboardArgs) -> Result<()> {

@@ -1,9 +1,10 @@
 //! The directory of a run, which is cleaned up after success, failure or a signal.
 
+use crate::proc;
 use crate::tool::clean_up;
-use crate::{proc, tmpfs};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{SigSet, Signal};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -39,7 +40,7 @@ impl WorkDir {
             );
         }
         ensure!(
-            tmpfs::is_tmpfs(&path)?,
+            statfs(&path)?.filesystem_type() == TMPFS_MAGIC,
             "{} is not on tmpfs, so disk speed would affect the results; choose another --dir",
             path.display()
         );

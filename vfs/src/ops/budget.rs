@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// The memory used per name, in bytes, as measured by `efc-bench names`.
+/// The memory used per name, in bytes. `e2e/tests/all/memory.rs` checks it.
 const NAME_BYTES: u64 = 300;
 /// How often the names are counted.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
