@@ -24,6 +24,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+/// How often a read is tried while the writes that it merges keep leaving the log.
+const MERGES_MAX: u32 = 4;
+
 /// The most entries of a directory with changed names. They are all listed at once.
 const ENTRIES_MAX: usize = 1 << 22;
 
@@ -211,11 +214,13 @@ impl LoggedFile {
         self.at_server(true).await
     }
 
-    /// Reads the server's data with the log's writes on top.
-    async fn read_merged(&self, range: Range<u64>) -> Result<Bytes> {
+    /// Reads the server's data with the log's writes on top. Also returns whether some of those
+    /// have left the log meanwhile, so that the server's data may be newer than they are.
+    async fn read_merged(&self, range: Range<u64>) -> Result<(Bytes, bool)> {
         // The writes come first, because the log frees them once the server has them.
         let (mut writes, mut is_new) = (Vec::new(), false);
-        let size = {
+        let oldest = |state: &LogState| state.operations(self.id).next().map(|operation| operation.number);
+        let (size, first) = {
             let (log, state) = (&self.log.shared, self.log.shared.state.lock());
             for operation in state.operations(self.id) {
                 is_new |= operation.creates();
@@ -228,19 +233,21 @@ impl LoggedFile {
                         .flatten(),
                 );
             }
-            state.view(&self.locator).map(|view| view.attr.size)
+            (state.view(&self.locator).map(|view| view.attr.size), oldest(&state))
         };
-        let Some(size) = size else { return self.at_server(false).await?.read(range).await };
+        let Some(size) = size else { return Ok((self.at_server(false).await?.read(range).await?, false)) };
         let len = range.end.min(size).saturating_sub(range.start) as usize;
         let is_covered = is_new || len == 0 || writes.iter().any(|(_, data)| data.len() == len);
         let stored = if is_covered { Bytes::new() } else { self.at_server(false).await?.read(range.clone()).await? };
+        let is_merged = !is_covered && (!writes.is_empty() || stored.len() < len);
+        let is_overtaken = is_merged && oldest(&self.log.shared.state.lock()) != first;
         let mut all = BytesMut::from(stored);
         all.resize(all.len().max(len), 0);
         for (offset, data) in writes {
             let at = (offset - range.start) as usize;
             all.get_mut(at..at + data.len()).into_iter().for_each(|part| part.copy_from_slice(&data));
         }
-        Ok(all.freeze())
+        Ok((all.freeze(), is_overtaken))
     }
 
     /// Releases the batch of a closed file with `writeback`. The file keeps the times that
@@ -282,11 +289,14 @@ impl LoggedFile {
 impl OpenFile for LoggedFile {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
         let changes = || self.log.shared.state.lock().nodes.get(&self.id).map(|node| node.direct_changes);
+        let mut attempts = 0;
         loop {
             let before = changes();
-            let data = self.read_merged(range.clone()).await?;
-            // A truncation must not take away what the writes were merged with.
-            if changes() == before {
+            let (data, is_overtaken) = self.read_merged(range.clone()).await?;
+            attempts += 1;
+            // A truncation must not take away what the writes were merged with. A program that
+            // keeps writing here must not starve the read, and its own data is then the newest.
+            if changes() == before && (!is_overtaken || attempts >= MERGES_MAX) {
                 return Ok(data);
             }
         }
