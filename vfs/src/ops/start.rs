@@ -116,7 +116,7 @@ impl Vfs {
             let leases = lessor.map(|(master, who)| {
                 let holder = Arc::new(RecallHandler::new(shared.clone()));
                 let leases = Leases::start(master.clone(), who, Default::default(), holder, tasks, succession);
-                LeaseContext::new(leases, &source, config, &origin, RenameChannel::new(master))
+                LeaseContext::new(leases, &source, config, &origin, RenameChannel::new(master, &origin))
             });
             let base = Base {
                 namespace,

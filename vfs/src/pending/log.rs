@@ -19,6 +19,7 @@ use efc_proto::state::Checkpoint;
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The ways in which a tree differs from a local file system. Its callers must make up for them.
@@ -90,6 +91,8 @@ pub(crate) struct Rename<'a> {
     pub is_in_doubt: bool,
     /// What the file may replace if it reaches the origin only later.
     pub replaces: Replaces,
+    /// Notified when a directory that is being copied shows under its new name.
+    pub shown: Option<&'a Notify>,
 }
 
 /// What a pending file may replace under its new name. Its upload can outlast the lease of the

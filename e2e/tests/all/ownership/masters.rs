@@ -16,6 +16,7 @@ use efc_proto::telemetry::{Job, ReportRequest, Reporter, job::State};
 use efc_trust::Role::{self, Admin, Client, Master, ReadOnly, Tenant, Worker};
 use std::fs;
 use std::io::Write;
+use std::os::fd::AsRawFd;
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
@@ -150,16 +151,17 @@ async fn a_session_cannot_take_the_replica_set_of_another() -> Result<()> {
 }
 
 /// Announces the rename of `out` to each of `targets`, all below the locator `top`, while a mount
-/// writes `out/result`. `out` has been renamed to `earlier` once before.
+/// writes `out/result` and another has `out` open. `out` has been renamed to `earlier` once before.
 fn announce_false_renames(source: &Source, (top, end): (&str, &str), targets: &[&str]) -> Result<()> {
-    let mount = source.mount(&["rw"]);
-    let root = mount.path.clone();
-    let mut file = within(10 * LIMIT, move || {
+    let (mount, reader) = (source.mount(&["rw"]), source.mount(&["ro", "consistency=strict"]));
+    let (root, beside) = (mount.path.clone(), reader.path.clone());
+    let (mut file, watched) = within(10 * LIMIT, move || {
         ["out", "public", "later"].iter().try_for_each(|dir| fs::create_dir(root.join(dir)))?;
         fs::write(root.join("out/old"), "old")?;
         fs::rename(root.join("out"), root.join("earlier"))?;
         fs::create_dir(root.join("out"))?;
-        fs::File::create(root.join("out/result"))
+        let watched = fs::File::open(beside.join("out"))?;
+        anyhow::Ok((fs::File::create(root.join("out/result"))?, watched))
     })?;
     file.write_all(b"private")?;
     let (url, options) = source.address();
@@ -173,15 +175,20 @@ fn announce_false_renames(source: &Source, (top, end): (&str, &str), targets: &[
     }));
     let send =
         async { MasterClient::new(vec![source.cluster.master_addrs()], &Default::default())?.hint(&hints).await };
-    assert_eq!(tokio::runtime::Runtime::new()?.block_on(send)?, 1);
+    assert_eq!(tokio::runtime::Runtime::new()?.block_on(send)?, 2);
     // Grants wait for the renames ahead of them, so these have ended once a later lease is there.
-    let root = mount.path.clone();
+    let (root, beside) = (mount.path.clone(), reader.path.clone());
     within(10 * LIMIT, move || {
         fs::create_dir(root.join("later/new"))?;
         fs::write(root.join("later/new/f"), "")?;
-        fs::write(root.join("out/next"), "private").and_then(|()| file.sync_all())
+        fs::read(beside.join("later/new/f"))?;
+        ensure!(fs::read_dir(root.join("out"))?.count() == 1, "the writer has lost sight of its file");
+        let other = format!("/proc/self/fd/{}/old", watched.as_raw_fd());
+        ensure!(fs::metadata(other).is_err(), "the reader is in another directory");
+        Ok(fs::write(root.join("out/next"), "private").and_then(|()| file.sync_all())?)
     })?;
     mount.finish(&[])?;
+    reader.finish(&[])?;
     let fresh = source.mount(&[]);
     let root = fresh.path.clone();
     let found = within(10 * LIMIT, move || run_in(&root, "sh", &["-c", "grep -rl private | sort"]).stdout);

@@ -11,8 +11,12 @@
 //! follows a rename only after the origin has confirmed it.
 
 use super::recall::Recalls;
+use crate::Origin;
 use crate::inodes::{Inode, ROOT_ID};
+use crate::pending::has_moved;
 use bytes::Bytes;
+use efc_backend::DynBackend;
+use efc_backend::objects::DynObjects;
 use efc_client::master::MasterClient;
 use efc_common::Result;
 use efc_common::access::may_climb;
@@ -21,18 +25,21 @@ use efc_common::user::Actor;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use tracing::debug;
+use tracing::info;
 
 /// The state for exchanging rename messages with the other mounts of a source.
 pub(crate) struct RenameChannel {
     pub(crate) master: MasterClient,
     /// A random id with which this mount recognizes its own messages.
     pub(crate) me: u64,
+    /// The origin, if it is a bucket.
+    bucket: Option<(DynObjects, DynBackend)>,
 }
 
 impl RenameChannel {
-    pub(crate) fn new(master: MasterClient) -> RenameChannel {
-        RenameChannel { master, me: rand::random() }
+    pub(crate) fn new(master: MasterClient, origin: &Origin) -> RenameChannel {
+        let bucket = origin.objects.clone().map(|objects| (objects, origin.backend.clone()));
+        RenameChannel { master, me: rand::random(), bucket }
     }
 }
 
@@ -44,14 +51,19 @@ impl Recalls {
             return;
         }
         let moved = leasing.dir_at(&self.namespace, &renamed.from).filter(|dir| dir.id != ROOT_ID);
-        let is_true = match (&self.writes.overlay, &moved) {
-            (Some(overlay), _) => overlay.follow_rename((&renamed.from, &renamed.to), moved.as_deref()).await,
-            (None, Some(moved)) => self.has_new_name(moved, renamed).await,
-            (None, None) => Ok(false),
+        let (from, to) = (&renamed.from, &renamed.to);
+        let is_true = match (&self.writes.overlay, &moved, &leasing.others.bucket) {
+            (Some(overlay), ..) => overlay.follow_rename((from, to), moved.as_deref()).await,
+            (None, None, _) => Ok(false),
+            // Only a write shows whether a store moves directories by itself.
+            (None, Some(moved), Some((objects, backend))) => {
+                has_moved((&**objects, &**backend), (moved, from, to), async { Ok(false) }).await
+            }
+            (None, Some(moved), None) => self.has_new_name(moved, renamed).await,
         };
         let Some(moved) = moved else { return };
         if !matches!(is_true, Ok(true)) {
-            return debug!(path = moved.path(), ?is_true, "the origin does not confirm an announced rename");
+            return info!(path = moved.path(), ?is_true, "the origin does not confirm an announced rename");
         }
         self.namespace.moved_away(&moved, renamed.to.clone());
         if let Some(above) = self.path_of(&renamed.dir) {
@@ -70,7 +82,7 @@ impl Recalls {
     async fn has_new_name(&self, moved: &Inode, renamed: &Renamed) -> Result<bool> {
         let known = moved.attr();
         let found = Actor::owning(&known).run(self.source.lookup(&renamed.dir, &renamed.name)).await?;
-        Ok(found.locator == renamed.to && found.attr.fileid == known.fileid)
+        Ok(found.locator == renamed.to && found.attr.fileid == known.fileid && known.fileid != 0)
     }
 
     fn stays_inside(&self, Renamed { from, to, dir, name, .. }: &Renamed) -> bool {

@@ -40,6 +40,7 @@ use efc_proto::state::attempt;
 use futures::future::OptionFuture;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::sync::OnceCell;
 
 /// A name in a directory.
@@ -92,7 +93,7 @@ impl Edits {
     ) -> Result<(EntryOut, RequestGuards)> {
         self.writes.upload_ahead(Ahead::Large, None).await?;
         self.ensure_root(&at.dir).await?;
-        let guards = self.guard_new_name(&at, &new).await?;
+        let guards = self.guard_new_name(&at).await?;
         let found = self.look_first(&at, &guards, &request).await?;
         let is_taken = match &found {
             Some(found) => found.node.is_some(),
@@ -435,6 +436,7 @@ impl Edits {
             Some(guards) => (guards, false),
             None => (self.guard_rename(&from, &to).await?, true),
         };
+        let claim = if has_parents { None } else { self.claim_name(&to).await };
         self.check_version(&to, expected).await?;
         let replaced = if mode == RenameMode::Replace { self.quota.freed_usage_at(&to) } else { Amount::ZERO };
         if !request.is_in_doubt() {
@@ -478,8 +480,8 @@ impl Edits {
             }
         };
         let (is_dir, is_in_doubt, replaces) = (moved.is_some(), request.is_in_doubt(), self.replaced_at(&to));
-        let rename =
-            Rename { from: (&from_dir, &from.name), to: (&to_dir, &to.name), mode, is_dir, is_in_doubt, replaces };
+        let (old, new, shown) = ((&from_dir, &from.name[..]), (&to_dir, &to.name[..]), Notify::new());
+        let rename = Rename { from: old, to: new, mode, is_dir, is_in_doubt, replaces, shown: Some(&shown) };
         let active = self.namespace.child(&from.dir, &from.name).map(|inode| inode.active());
         let renamed = guards.while_valid(async {
             let _renaming = OptionFuture::from(active.as_ref().map(|active| active.renaming.lock())).await;
@@ -488,7 +490,7 @@ impl Edits {
                 None => self.writes.changes.rename_then(rename, &enter).await,
             }
         });
-        let renamed = renamed.await;
+        let renamed = Edits::while_claimed(claim, &shown, renamed).await;
         if !has_parents {
             self.add_parent_guards(&guards, &from, &to).await;
         }

@@ -3,7 +3,6 @@
 use super::change::{Edits, NameInDir};
 use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
 use bytes::Bytes;
-use efc_backend::tree::{NewKind, NewNode};
 use efc_common::lease::LeaseSpec;
 use efc_common::{Error, Kind, Result};
 
@@ -19,12 +18,8 @@ impl Edits {
         self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &|b| self.entry_leases(b, at)).await
     }
 
-    /// Acquires the guards for creating a node without opening it. In a bucket, it must wait for a
-    /// directory that is moving to its name.
-    pub(crate) async fn guard_new_name(&self, at: &NameInDir, new: &NewNode) -> Result<RequestGuards> {
-        if self.writes.quirks.identifies_by_key && new.kind != NewKind::Directory {
-            return self.guard_name_change(at).await;
-        }
+    /// Acquires the guards for adding a name.
+    pub(crate) async fn guard_new_name(&self, at: &NameInDir) -> Result<RequestGuards> {
         self.meta.acquire(&[], &|b| Ok(vec![self.leasing.names_lease(b, &at.dir)?])).await
     }
 

@@ -1,7 +1,7 @@
 //! Takes the leases for the rename of a directory, and announces it (see `leases/renamed.rs`).
 //!
 //! An object store renames by copying, which can take minutes. Other mounts must be able to use the
-//! parent directories meanwhile, so the rename takes their leases only at its end.
+//! parent directories meanwhile, so the rename holds their leases only at its start and its end.
 
 use super::change::{Edits, NameInDir};
 use crate::inodes::Inode;
@@ -9,12 +9,16 @@ use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
 use bytes::Bytes;
 use efc_common::Result;
 use efc_common::hint::{Hint, Renamed};
-use efc_common::lease::{FileKey, LeaseSpec};
+use efc_common::lease::LeaseSpec;
+use std::pin::pin;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tracing::{debug, warn};
 
 /// How long a rename waits for the masters to forward the message.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a rename waits for its new parent, and how long it holds it if the first copy is slow.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Edits {
     /// Lets the tree copy a large file before its rename keeps other mounts out.
@@ -24,8 +28,7 @@ impl Edits {
     }
 
     /// Acquires the guards for moving a directory of a bucket, and returns `None` for any other
-    /// rename. They cover both trees, so that no other mount sees either of them half done, and the
-    /// new name, so that no file takes it meanwhile.
+    /// rename. They cover both trees, so that no other mount sees either of them half done.
     pub(crate) async fn guard_subtrees(&self, from: &NameInDir, to: &NameInDir) -> Result<Option<RequestGuards>> {
         let is_directory = self.namespace.child(&from.dir, &from.name).is_some_and(|moved| moved.dir.is_some());
         if !is_directory || self.leasing.strict.is_none() || !self.writes.quirks.identifies_by_key {
@@ -34,11 +37,31 @@ impl Edits {
         let tree = self.writes.tree()?;
         let needs = |b: &LeaseContext| {
             let locators = [from, to].into_iter().filter_map(|at| tree.child(&at.dir.locator(), &at.name));
-            let trees = locators.map(|locator| Ok(LeaseSpec::subtree(b.key_of(&locator)?)));
-            let name = LeaseSpec::change_file(b.dir(&self.namespace, &to.dir)?, FileKey::new(to.name.clone())?);
-            trees.chain([Ok(name)]).collect()
+            locators.map(|locator| Ok(LeaseSpec::subtree(b.key_of(&locator)?))).collect()
         };
         self.meta.acquire(&[], &needs).await.map(Some)
+    }
+
+    /// Acquires the new parent of a bucket's directory, so that no file takes the new name. Gives
+    /// up in time, because a rename of that parent may be ahead in the queue, waiting for this one.
+    pub(crate) async fn claim_name(&self, to: &NameInDir) -> Option<RequestGuards> {
+        tokio::time::timeout(CLAIM_TIMEOUT, self.guard_new_name(to)).await.ok()?.ok()
+    }
+
+    /// Runs `rename`, and releases the `claim` once the directory is `shown` under its new name.
+    pub(crate) async fn while_claimed<T>(
+        claim: Option<RequestGuards>,
+        shown: &Notify,
+        rename: impl Future<Output = T>,
+    ) -> T {
+        let mut rename = pin!(rename);
+        if claim.is_some() {
+            tokio::select! {
+                done = &mut rename => return done,
+                _ = tokio::time::timeout(CLAIM_TIMEOUT, shown.notified()) => drop(claim),
+            }
+        }
+        rename.await
     }
 
     /// Adds the exclusive leases of both parents, which makes other mounts drop their listings. The

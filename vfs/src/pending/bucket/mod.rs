@@ -65,6 +65,7 @@ mod xattrs;
 
 pub(super) use lifecycle::open;
 pub(crate) use meta::implied_id;
+pub(crate) use rename_journal::has_moved;
 pub(crate) use replicas::Replication;
 
 use super::{

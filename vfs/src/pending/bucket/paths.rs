@@ -176,14 +176,14 @@ impl Core {
     /// once the new location has been recorded.
     pub(super) async fn rename(
         self: &Arc<Self>,
-        Rename { from, to, mode, is_dir, is_in_doubt, replaces }: Rename<'_>,
+        Rename { from, to, mode, is_dir, is_in_doubt, replaces, shown }: Rename<'_>,
     ) -> Result<(Node, Option<RenameGuard<'_>>)> {
         let no_replace = mode == RenameMode::NoReplace;
         if no_replace {
             self.entries.check_name_free(to.0, to.1)?;
         }
         if is_dir {
-            match self.rename_directory(from, to, no_replace).await {
+            match self.rename_directory(from, to, no_replace, shown).await {
                 Err(e) if e.is(Kind::NotFound) => {}
                 other => return other,
             }
@@ -197,7 +197,7 @@ impl Core {
         let is_current = match moved.ensure_loaded().await {
             Err(e) if e.is(Kind::NotFound) => {
                 drop((moved, replaced));
-                return self.rename_directory(from, to, no_replace).await;
+                return self.rename_directory(from, to, no_replace, shown).await;
             }
             other => other?,
         };

@@ -20,6 +20,7 @@ use futures::{StreamExt, stream};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 fn not_empty() -> Error {
@@ -34,6 +35,7 @@ impl Core {
         from: (&Bytes, &[u8]),
         to: (&Bytes, &[u8]),
         no_replace: bool,
+        shown: Option<&Notify>,
     ) -> Result<(Node, Option<RenameGuard<'_>>)> {
         let (source, target) =
             (self.store.objects.child(from.0, from.1, true)?, self.store.objects.child(to.0, to.1, true)?);
@@ -66,7 +68,8 @@ impl Core {
         let closed = match moved {
             Some(closed) => closed,
             None => {
-                let journal = self.renames.begin_journal((from.0, to.0), (&source, &target), replaces).await?;
+                let mut journal = self.renames.begin_journal((from.0, to.0), (&source, &target), replaces).await?;
+                journal.shown = shown;
                 self.move_keys(&journal).await?
             }
         };
@@ -262,7 +265,10 @@ impl RenameJournal<'_> {
         // completes later.
         while let Some(done) = copies.next().await {
             match done.and_then(|original| self.check_owned().map(|()| original)) {
-                Ok(original) => copied.extend(original),
+                Ok(original) => {
+                    copied.extend(original);
+                    self.shown.inspect(|shown| shown.notify_one());
+                }
                 Err(e) if e.is(Kind::Stale) || e.is(Kind::NotFound) => is_whole = false,
                 Err(e) => {
                     has_failed.store(true, Relaxed);

@@ -21,9 +21,11 @@ use super::entries::Entries;
 use super::journal::{DEAD_AFTER, Expiry, JournalStatus};
 use super::store::{Store, check_deleted, journals};
 use super::{ObjectTree, absent_is_none};
+use crate::inodes::Inode;
 use bytes::Bytes;
-use efc_backend::objects::{Condition, Metadata, NativeRename};
-use efc_common::node::{Node, Time};
+use efc_backend::Backend;
+use efc_backend::objects::{Condition, Metadata, Objects};
+use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -121,6 +123,40 @@ fn route(source: &[u8], target: &[u8]) -> u32 {
     xxhash_rust::xxh3::xxh3_64(&[source, b"\0", target].concat()) as u32
 }
 
+/// Returns whether the store shows that the directory `moved` has gone from `source` to `target`.
+/// `moves_natively` says whether the store moves directories by itself, which leaves no marks.
+///
+/// Only a client that may write can have marked the copies. Marks last, however, so they could be
+/// those of an earlier directory of that name. The known one must therefore be gone too.
+pub(crate) async fn has_moved(
+    (objects, backend): (&dyn Objects, &dyn Backend),
+    (moved, source, target): (&Inode, &Bytes, &Bytes),
+    moves_natively: impl Future<Output = Result<bool>>,
+) -> Result<bool> {
+    let known = moved.dir.as_ref().and_then(|state| state.times.lock().stored());
+    let is_gone = async {
+        if absent_is_none(backend.getattr(source).await)?.is_none() {
+            return Ok(true);
+        }
+        // A change of its time gives a marker a ctime and removes its mark, so this is another one.
+        let is_other = |(_, marker, mark): (Node, Metadata, Option<String>)| {
+            (marker.ctime.is_none() || mark.is_some()) && marker.mtime.is_some_and(|time| Some(time) != known)
+        };
+        Ok::<_, Error>(absent_is_none(objects.head_marked(source).await)?.is_some_and(is_other))
+    };
+    let has_arrived = async {
+        let (page, route) = (objects.keys_below(target, None).await?, format!("{:08x}-", route(source, target)));
+        for entry in page.entries.iter().take(WITNESSES) {
+            let mark = absent_is_none(objects.head_marked(&entry.node.locator).await)?.and_then(|found| found.2);
+            if mark.is_some_and(|mark| mark.get(8..17) == Some(&route)) {
+                return Ok(true);
+            }
+        }
+        Ok(!page.entries.is_empty() && moves_natively.await?)
+    };
+    futures::try_join!(is_gone, has_arrived).map(|(is_gone, has_arrived)| is_gone && has_arrived)
+}
+
 /// The journal as this mount last wrote it.
 struct StoredJournal {
     record: RenameRecord,
@@ -130,6 +166,8 @@ struct StoredJournal {
 
 /// A rename journal that this mount owns.
 pub(super) struct RenameJournal<'a> {
+    /// Notified after each copy.
+    pub(super) shown: Option<&'a tokio::sync::Notify>,
     pub(super) renames: &'a Renames,
     pub(super) source: Bytes,
     pub(super) target: Bytes,
@@ -167,6 +205,7 @@ impl<'a> RenameJournal<'a> {
 
     async fn claim(renames: &'a Renames, locator: Bytes, record: RenameRecord, condition: Condition) -> Result<Self> {
         let journal = RenameJournal {
+            shown: None,
             renames,
             source: record.source.clone().into(),
             target: record.target.clone().into(),
@@ -411,35 +450,6 @@ impl Renames {
                 .caused_by(e),
             false => e,
         })
-    }
-
-    /// Returns whether the store shows that a directory has moved from `source` to `target`. Its
-    /// marker last had the time `known`.
-    ///
-    /// Only a client that may write can have marked the copies. Marks last, however, so they could
-    /// be those of an earlier directory of that name. The known one must therefore be gone too.
-    pub(super) async fn has_happened(&self, (source, target): (&Bytes, &Bytes), known: Option<Time>) -> Result<bool> {
-        let (objects, backend) = (&self.store.objects, &self.store.backend);
-        let is_gone = async {
-            if absent_is_none(backend.getattr(source).await)?.is_none() {
-                return Ok(true);
-            }
-            // A marker gets a ctime when its time is changed, so this is a new directory.
-            let is_new = |marker: Metadata| marker.ctime.is_none() && marker.mtime.is_some_and(|t| Some(t) != known);
-            Ok::<_, Error>(absent_is_none(objects.head(source).await)?.is_some_and(|(_, marker)| is_new(marker)))
-        };
-        let has_arrived = async {
-            let (page, route) = (objects.keys_below(target, None).await?, format!("{:08x}-", route(source, target)));
-            for entry in page.entries.iter().take(WITNESSES) {
-                let mark = absent_is_none(objects.head_marked(&entry.node.locator).await)?.and_then(|found| found.2);
-                if mark.is_some_and(|mark| mark.get(8..17) == Some(&route)) {
-                    return Ok(true);
-                }
-            }
-            // A store that moves directories by itself leaves no marks.
-            Ok(!page.entries.is_empty() && self.store.limits().await?.rename == NativeRename::ToFreeNames)
-        };
-        futures::try_join!(is_gone, has_arrived).map(|(is_gone, has_arrived)| is_gone && has_arrived)
     }
 
     /// Completes or rolls back the rename in an abandoned journal. Returns false if its owner

@@ -156,7 +156,7 @@ impl Tree for ObjectTree {
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
         let (is_in_doubt, replaces) = (self.is_in_doubt, super::Replaces::Anything);
-        self.rename_then(Rename { from, to, mode, is_dir: false, is_in_doubt, replaces }, &|_| ()).await
+        self.rename_then(Rename { from, to, mode, is_dir: false, is_in_doubt, replaces, shown: None }, &|_| ()).await
     }
 
     async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node> {

@@ -4,11 +4,12 @@
 //! symbolic links and uncommitted local changes. Metadata requests wait for any directory rename
 //! that affects their key.
 
-use super::{ObjectTree, Overlay, directory, is_dirty_version, is_reserved, meta};
+use super::{ObjectTree, Overlay, directory, has_moved, is_dirty_version, is_reserved, meta};
 use crate::inodes::Inode;
 use crate::validity::Stamp;
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_backend::objects::NativeRename;
 use efc_backend::objects::{is_forbidden, with_private_mode};
 use efc_backend::tree::{OpenFile, Tree};
 use efc_backend::{Backend, ByteStream, Capabilities, FsStats, ListPage};
@@ -122,11 +123,17 @@ impl Overlay for ObjectTree {
     }
 
     async fn follow_rename(&self, (from, to): (&Bytes, &Bytes), moved: Option<&Inode>) -> Result<bool> {
-        self.core.entries.invalidate_trees([from, to]);
-        let Some(state) = moved.and_then(|moved| moved.dir.as_ref()) else { return Ok(false) };
-        let known = state.times.lock().stored();
-        let is_true = self.core.renames.has_happened((from, to), known).await?;
+        let (entries, store) = (&self.core.entries, &self.core.store);
+        // The message may be false, so the record of this mount's dirty files must stay for now.
+        for dir in [from, to] {
+            entries.metadata_cache.invalidate_below(dir);
+            entries.names.invalidate_listings(dir);
+        }
+        let Some(moved) = moved else { return Ok(false) };
+        let moves_natively = async { Ok(store.limits().await?.rename == NativeRename::ToFreeNames) };
+        let is_true = has_moved((&*store.objects, &*store.backend), (moved, from, to), moves_natively).await?;
         if is_true {
+            entries.invalidate_trees([from, to]);
             self.core.follow_other_mount(from, to);
         }
         Ok(is_true)
