@@ -233,7 +233,7 @@ impl Kernel {
     async fn dir(self: &Arc<Self>, name: &'static str, force: bool) -> Result<Arc<KnownNode>> {
         match name {
             "" => Ok(self.root.clone()),
-            name => Ok(self.lookup((&self.root, name), force, false).await?.expect("the directory never goes away")),
+            name => self.lookup((&self.root, name), force, false).await?.ok_or_else(absent),
         }
     }
 
@@ -387,6 +387,11 @@ impl Kernel {
 
     pub(crate) async fn fsync(self: &Arc<Self>, file: &Descriptor) -> Result<()> {
         self.request(|vfs, _| vfs.fsync(file.node.id, file.fh.expect("a handle"), false), |_, (), _| ()).await
+    }
+
+    pub(crate) async fn fsync_dir(self: &Arc<Self>, dir: &'static str) -> Result<()> {
+        let dir = self.dir(dir, false).await?;
+        self.request(|vfs, _| vfs.fsyncdir(dir.id), |_, (), _| ()).await
     }
 
     /// Closes a file. RELEASE follows in the background.

@@ -11,10 +11,11 @@
 //! - Every change succeeds once, and reaches the origin.
 //! - An open file never turns into another file.
 //! - A name may become a symbolic link or an empty directory, but a node never changes its kind.
+//! - A renamed directory takes its files along, also those that are open or not yet stored.
+//! - Of several writers of one file, none loses its data, and a loser is told.
 //! - Every call ends.
 //!
-//! It leaves out workers, the page cache, locks, quotas, hard links, conflicting writers and
-//! renames of directories.
+//! It leaves out workers, the page cache, locks, quotas and hard links.
 //!
 //! A failure prints its seed. `EFC_SIM_SEED=n` replays that seed and prints its events, and
 //! `EFC_SIM_LOG=debug` adds the log. `EFC_SIM_SEEDS=n` sets the number of seeds.
@@ -37,7 +38,9 @@ const SEEDS: u64 = 200;
 /// The test that runs a single seed if `EFC_SIM_SEED` is set.
 const MAIN_TEST: &str = "mounts_keep_their_promises_whatever_happens";
 /// Events that the seeds must contain, so that the checks cannot pass for lack of trouble.
-const TROUBLE: [&str; 13] = [
+const TROUBLE: [&str; 15] = [
+    "renames the directory",
+    ".efc-conflict-",
     "kind: Symlink",
     "kind: Directory",
     "holds back",

@@ -40,20 +40,27 @@ impl Tree for StoreLink {
             Ok(_) => Err(Error::new(Kind::AlreadyExists, "the name exists")),
             Err(_) => s.put(&key_in(key, end.as_bytes()), data, metadata),
         };
-        self.request(("create", &key_in(dir, name)), create).await
+        self.request(("create", &key_in(dir, name)), move |s, key| create(s, &s.key(key)?)).await
     }
 
     async fn remove(&self, dir: &Bytes, name: &[u8], is_dir: bool) -> Result<()> {
         let (key, is_in_doubt) = (key_in(&key_in(dir, name), if is_dir { b"/" } else { b"" }), self.is_in_doubt);
         let remove = move |s: &mut Store, key: &Bytes| (s.keys.remove(key).is_some() || is_in_doubt).then_some(());
-        self.request(("remove", &key), move |s, key| remove(s, key).ok_or_else(missing)).await
+        self.request(("remove", &key), move |s, key| remove(s, &s.key(key)?).ok_or_else(missing)).await
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), _: RenameMode) -> Result<Node> {
         let (from, is_in_doubt) = (key_in(from.0, from.1), self.is_in_doubt);
         let rename = move |s: &mut Store, key: &Bytes| {
+            let (from, key) = (s.key(&from)?, &s.key(key)?);
+            let (old_dir, new_dir) = (key_in(&from, b"/"), key_in(key, b"/"));
+            for (old, number) in s.keys.clone() {
+                let Some(rest) = old.strip_prefix(&old_dir[..]) else { continue };
+                s.keys.remove(&old);
+                s.keys.insert(key_in(&new_dir, rest), number);
+            }
             let Some(number) = s.keys.remove(&from) else {
-                return if is_in_doubt { s.node(key) } else { Err(missing()) };
+                return s.node(&new_dir).or_else(|e| if is_in_doubt { s.node(key) } else { Err(e) });
             };
             s.keys.insert(key.clone(), number);
             Ok(s.change(number, |_| {}))

@@ -28,8 +28,8 @@ pub(crate) struct StoredFile {
     pub(crate) changed: Time,
 }
 
-/// A bucket or a NAS. The key of a directory ends with a slash, and is also its locator. A file's
-/// locator is its key in a bucket, and its number on a NAS.
+/// A bucket or a NAS. The key of a directory ends with a slash. A locator is the key in a bucket.
+/// On a NAS it is the number, which is also followed by a slash for a directory.
 #[derive(Default)]
 pub(crate) struct Store {
     pub(crate) is_nas: bool,
@@ -76,7 +76,10 @@ impl Store {
     pub(crate) fn node(&self, key: &Bytes) -> Result<Node> {
         if key.ends_with(b"/") {
             let exists = self.keys.keys().any(|other| other.starts_with(key));
-            let node = Node { locator: key.clone(), version: Bytes::new(), attr: Attr::prefix(Time::default()) };
+            let number = self.keys.get(key).filter(|_| self.is_nas);
+            let locator = number.map_or(key.clone(), |number| format!("{number}/").into());
+            let attr = Attr { fileid: number.map_or(0, |number| *number as u64), ..Attr::prefix(Time::default()) };
+            let node = Node { locator, version: Bytes::new(), attr };
             return exists.then_some(node).ok_or_else(missing);
         }
         let file = self.file(key)?;
@@ -101,11 +104,15 @@ impl Store {
         Node { locator: number.to_string().into(), version, attr }
     }
 
-    /// Returns the key of the node at `locator`.
+    /// Returns the key of the node at `locator`, or of a name that follows a directory's locator.
     pub(crate) fn key(&self, locator: &Bytes) -> Result<Bytes> {
-        let Ok(number) = String::from_utf8_lossy(locator).parse::<usize>() else { return Ok(locator.clone()) };
+        let text = String::from_utf8_lossy(locator);
+        let (first, name) = text.split_once('/').unwrap_or((&text, ""));
+        let Ok(number) = first.parse::<usize>() else { return Ok(locator.clone()) };
         let found = self.keys.iter().find(|(_, other)| **other == number);
-        found.map(|(key, _)| key.clone()).ok_or_else(|| Error::new(Kind::Stale, "the file was removed"))
+        found
+            .map(|(key, _)| key_in(key, name.as_bytes()))
+            .ok_or_else(|| Error::new(Kind::Stale, "the file was removed"))
     }
 
     fn entries(&self, dir: &Bytes) -> BTreeMap<Bytes, Node> {
@@ -180,8 +187,10 @@ impl Backend for StoreLink {
 
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let (dir, name) = (dir.clone(), Bytes::copy_from_slice(name));
-        self.request(("lookup", &key_in(&dir, &name)), move |s, _| s.entries(&dir).remove(&name).ok_or_else(missing))
-            .await
+        self.request(("lookup", &key_in(&dir, &name)), move |s, _| {
+            s.entries(&s.key(&dir)?).remove(&name).ok_or_else(missing)
+        })
+        .await
     }
 
     async fn getattr(&self, locator: &Bytes) -> Result<Node> {
@@ -194,6 +203,7 @@ impl Backend for StoreLink {
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         let list = move |s: &mut Store, dir: &Bytes| {
+            let dir = &s.key(dir)?;
             s.node(dir)?;
             let mut rest = s.entries(dir).into_iter().filter(|(name, _)| Some(name) > from.as_ref());
             let entries = Vec::from_iter(rest.by_ref().take(PAGE_ENTRIES).map(|(name, node)| Entry { name, node }));

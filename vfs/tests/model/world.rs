@@ -1,7 +1,9 @@
 //! Sets up a run, and plays its applications, its operator and its mishaps.
 
 mod apps;
+mod folder;
 mod lost_session;
+mod rivals;
 
 use crate::chance::{event, finish_blocking_tasks, moment, one_of, pause};
 use crate::history::{Contents, History, Observer};
@@ -102,6 +104,10 @@ pub(crate) async fn run() {
     let apps = async {
         join_all(world.mounts.iter().flat_map(|mount| [mount; APPS_PER_MOUNT]).map(|mount| world.play_app(mount)))
             .await;
+        if rand::random() {
+            world.play_folder().await;
+        }
+        world.play_rivals().await;
         world.is_over.set(true);
     };
     let mishaps = join_all(world.mounts.iter().map(|mount| world.play_mishaps(mount)));
@@ -149,6 +155,27 @@ impl World {
 
     fn any_place(&self) -> Place {
         one_of(&Vec::from_iter(self.places.keys().copied()))
+    }
+
+    fn any_writer(&self) -> &ModelMount {
+        one_of(&Vec::from_iter(self.mounts.iter().filter(|mount| mount.config.read_write)))
+    }
+
+    /// Adds a directory with one file to the origin, and tells all mounts.
+    async fn add_directory(&self, dir: &'static str, (name, data): (&'static str, Bytes)) {
+        for (name, data) in [("", Bytes::new()), (name, data)] {
+            self.store.lock().put(&key_of((dir, name)), data, Metadata::default()).expect("an entry");
+        }
+        join_all(self.mounts.iter().map(|mount| self.refresh(mount, ("", dir)))).await;
+    }
+
+    /// Returns the key and the content of each file that the origin has in these directories.
+    fn stored_files(&self, dirs: &[&'static str]) -> Vec<(Bytes, Bytes)> {
+        let store = self.store.lock();
+        let is_wanted =
+            |key: &Bytes| !key.ends_with(b"/") && dirs.iter().any(|dir| key.starts_with(&key_of((dir, ""))));
+        let wanted = store.keys.iter().filter(|(key, _)| is_wanted(key));
+        wanted.map(|(key, number)| (key.clone(), store.files[*number].data.clone())).collect()
     }
 
     fn next_number(&self) -> u64 {
@@ -325,8 +352,12 @@ impl World {
         for at in self.places.keys().filter(|at| !unknown.contains(at)) {
             assert!(self.is_stored(*at), "the origin has lost the last change to {at:?}");
         }
-        let is_expected = |key: &Bytes| key.ends_with(b"/") || self.places.keys().any(|at| key_of(*at) == key);
-        let strays = Vec::from_iter(self.store.lock().keys.keys().filter(|key| !is_expected(key)).cloned());
+        let is_expected = |key: &Bytes| {
+            let is_checked = self.stored_files(&["p", "q", "r"]).iter().any(|(other, _)| other == key);
+            is_checked || key.ends_with(b"/") || self.places.keys().any(|at| key_of(*at) == key)
+        };
+        let mut strays = Vec::from_iter(self.store.lock().keys.keys().cloned());
+        strays.retain(|key| !is_expected(key));
         assert!(strays.is_empty() || !unknown.is_empty(), "the origin has {strays:?}");
     }
 }

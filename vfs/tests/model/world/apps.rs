@@ -151,10 +151,7 @@ impl World {
         };
         match done {
             Ok(()) => {
-                let deadline = moment() + WRITE_BACK_TIMEOUT;
-                while mount.config.writeback && kernel.serving().await.vfs.dirty_count() > 0 && moment() < deadline {
-                    sleep(Duration::from_millis(50)).await;
-                }
+                self.await_write_back(mount).await;
                 // A mount that loses its session gives up the removals that it has deferred.
                 let may_give_up =
                     mount.config.writeback && self.history.borrow().mounts[mount.number].cut_off_until > begun;
@@ -164,14 +161,24 @@ impl World {
                 }
                 places.iter().for_each(|at| self.confirm_stored(*at));
             }
-            Err(e) => {
-                event!("m{} fails to change {places:?}: {e}", mount.number);
-                let mut history = self.history.borrow_mut();
-                let may_lose_lease = history.mounts[mount.number].cut_off_until > begun;
-                assert!(e.is(Kind::Timeout) && may_lose_lease, "m{} cannot change {places:?}: {e:?}", mount.number);
-                history.unknown.extend(places);
-            }
+            Err(e) => self.excuse(mount, &places, begun, &e),
         }
+    }
+
+    pub(super) async fn await_write_back(&self, mount: &ModelMount) {
+        let deadline = moment() + WRITE_BACK_TIMEOUT;
+        while mount.config.writeback && mount.kernel.serving().await.vfs.dirty_count() > 0 && moment() < deadline {
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// Accepts the failure of a change if the mount may have lost its lease since `begun`.
+    pub(super) fn excuse(&self, mount: &ModelMount, places: &[Place], begun: Duration, e: &Error) {
+        event!("m{} fails to change {places:?}: {e}", mount.number);
+        let mut history = self.history.borrow_mut();
+        let may_lose_lease = history.mounts[mount.number].cut_off_until > begun;
+        assert!(e.is(Kind::Timeout) && may_lose_lease, "m{} cannot change {places:?}: {e:?}", mount.number);
+        history.unknown.extend(places);
     }
 
     /// Returns whether the mount may have an object open that was changed without notice. If another
