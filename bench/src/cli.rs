@@ -227,7 +227,6 @@ pub fn main() -> ExitCode {
 struct Bench {
     dir: PathBuf,
     data: Arc<BenchData>,
-    efc: Tool,
     latency_ms: f64,
 }
 
@@ -250,11 +249,10 @@ fn with_data(common: &CommonArgs, factor: f64, work: impl Fn(&Bench) -> Result<V
         dir.path.display()
     );
     let data = Arc::new(BenchData::generate(&dir.path.join("origin"), plan)?);
-    let efc = Tool::efc(&common.efc);
     let mut results = Vec::new();
     for &latency_ms in &common.latency_ms {
         println!("store latency {latency_ms} ms");
-        results.push(work(&Bench { dir: dir.path.clone(), data: data.clone(), efc: efc.clone(), latency_ms })?);
+        results.push(work(&Bench { dir: dir.path.clone(), data: data.clone(), latency_ms })?);
     }
     save(&common.json, &if results.len() == 1 { results.remove(0) } else { results.into() })
 }

@@ -215,6 +215,8 @@ mod tests {
                     rustix::io::pwrite(&file, &[7; 4096], 0).expect("write");
                     rustix::io::pwrite(&file, &zero, 0).expect("write");
                     seals.break_seal(0);
+                    // On a busy machine, a reader runs only while this thread does not.
+                    std::thread::yield_now();
                 }
             });
             let mut accepted = 0;

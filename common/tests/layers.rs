@@ -1,18 +1,19 @@
-//! Checks that the crates depend on each other in one direction, as `docs/design/architecture.md`
-//! shows.
+//! Checks that the crates depend on each other in one direction, as the README shows.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 /// The directories of the crates, from the bottom up.
 const LAYERS: &[&[&str]] = &[
+    &["common/crc"],
     &["common"],
     &["proto", "trust"],
     &["client", "backend"],
     &["catalog"],
-    &["vfs"],
-    &["fuse-client", "cache-worker", "master"],
-    &["k8s", "gateway"],
+    &["vfs", "sync"],
+    &["source"],
+    &["fuse-client", "gateway", "cache-worker", "master"],
+    &["k8s"],
     &["cli"],
 ];
 
@@ -31,6 +32,7 @@ fn dependencies(dir: &str) -> BTreeSet<String> {
 /// Returns the directory of the workspace's crate `name`, if it is one.
 fn directory(name: &str) -> Option<&str> {
     Some(match name.strip_prefix("efc-")? {
+        "crc" => "common/crc",
         "fuse" => "fuse-client",
         "worker" => "cache-worker",
         dir => dir,

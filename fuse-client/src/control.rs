@@ -74,8 +74,8 @@ pub enum Request {
     /// Waits for the result of an imminent unmount. In the reply, `missing` is null if all writes
     /// reached the origin. Otherwise `missing` explains why some were lost.
     End,
-    /// Changes options of the running mount (see [`efc_source::options::all_live`]). The changes also
-    /// apply to any process that later takes the mount over.
+    /// Changes options of the running mount (see [`efc_source::options::all_live`]). The changes
+    /// also apply to any process that later takes the mount over.
     Set {
         /// The options in `-o` syntax, one per element.
         options: Vec<String>,

@@ -304,7 +304,8 @@ fn serve(stream: &TcpStream, shared: &S3RoState) -> std::io::Result<()> {
 fn send_response(mut stream: &TcpStream, status: u16, kind: &str, body: &str, head_only: bool) -> std::io::Result<()> {
     let body_sent = if head_only { "" } else { body };
     let text = format!(
-        "HTTP/1.1 {status} -\r\nServer: efc-s3ro\r\nContent-Type: {kind}\r\nContent-Length: {}\r\n\r\n{body_sent}",
+        "HTTP/1.1 {status} -\r\nServer: efc-s3ro\r\nDate: {}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\n\r\n{body_sent}",
+        http_date(SystemTime::now()),
         body.len()
     );
     stream.write_all(text.as_bytes())

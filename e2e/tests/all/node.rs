@@ -319,7 +319,7 @@ fn systemd_keeps_a_mount_whose_processes_are_killed() {
     assert!(systemd.process.wait_exit(TIMEOUT).is_some());
     assert!(processes(systemd.dir.path()).is_empty());
     let log = fs::read_to_string(systemd.dir.path().join("log")).expect("log");
-    assert!(log.lines().last().is_some_and(|l| l.contains("unmounted")), "{log}");
+    assert!(log.contains("unmounted how=Clean"), "{log}");
 }
 
 #[test]

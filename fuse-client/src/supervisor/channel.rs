@@ -62,7 +62,8 @@ pub enum Item {
     Sources,
     /// An item of the source with this [`crate::kernel::NodeSpace`].
     Of(u16, SourceItem),
-    /// The write end of the pipe that keeps the embedded cluster running (see [`efc_source::embedded`]).
+    /// The write end of the pipe that keeps the embedded cluster running (see
+    /// [`efc_source::embedded`]).
     Lifeline,
     /// The lock file of the embedded cluster's data directory.
     DataDir,

@@ -34,9 +34,9 @@ use tracing::{error, warn};
 /// started.
 const SUPERVISORS_MAX: u32 = 5;
 
-/// The item that holds a file with the masters' answers (see [`efc_source::remembered`]). Supervisors
-/// outlive upgrades, and older ones refuse new kinds of item. So this one poses as an item of a
-/// source that never exists.
+/// The item that holds a file with the masters' answers (see [`efc_source::remembered`]).
+/// Supervisors outlive upgrades, and older ones refuse new kinds of item. So this one poses as an
+/// item of a source that never exists.
 const MASTERS_ANSWERS: Item = Item::Of(u16::MAX, SourceItem::Volumes);
 
 /// A descriptor of the whole mount, which is kept in the same way as [`MASTERS_ANSWERS`].

@@ -130,13 +130,13 @@ fn memory_staging_and_cache_sizes_can_be_changed_at_runtime() {
         });
     };
     read_all();
-    // Listings and writes each get a quarter of `memory`, names an eighth, and locations 1/32. This
-    // budget is the remainder.
-    assert_eq!(number(&m, "/budget/1"), 22 * MIB);
+    // Listings and writes each get a quarter of `memory`, names an eighth, attributes 1/16 and
+    // locations 1/32. This budget is the remainder.
+    assert_eq!(number(&m, "/budget/1"), 18 * MIB);
     set(&m, &["memory=256MiB"]);
-    assert_eq!(number(&m, "/budget/1"), 88 * MIB);
+    assert_eq!(number(&m, "/budget/1"), 72 * MIB);
     set(&m, &["memory=64MiB"]);
-    assert_eq!(number(&m, "/budget/1"), 22 * MIB);
+    assert_eq!(number(&m, "/budget/1"), 18 * MIB);
     read_all();
     // When the staging space runs out, a file is uploaded before it is closed.
     let early = |name: &str| {
@@ -169,7 +169,7 @@ fn memory_staging_and_cache_sizes_can_be_changed_at_runtime() {
     let is_back = || Ok(m.stats()?.pointer("/workers/0/capacity_bytes").is_some_and(|c| *c == 232 * MIB));
     wait_for("the worker", TIMEOUT, is_back).expect("back");
     kill_and_await_successor(&m);
-    assert_eq!((capacity(), number(&m, "/budget/1")), (232 * MIB, 22 * MIB));
+    assert_eq!((capacity(), number(&m, "/budget/1")), (232 * MIB, 18 * MIB));
     // An upgrade can resize the worker without restarting it.
     let before = worker(&m);
     let out = efc_fuse(&m, "upgrade", &["--option", "cache_memory=100MiB"]);

@@ -98,7 +98,7 @@ impl Rules {
     }
 
     /// Returns a change that may be deferred, with the id of its inode and the node before it. For
-    /// a create, both are those of the directory. Names are deferred only while the log `is_healthy`.
+    /// a create, both are those of the directory. Names are deferred only if the log `is_healthy`.
     pub(super) async fn admit<'a>(
         &self,
         change: Proposal<'a>,
