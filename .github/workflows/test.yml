@@ -22,7 +22,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: cargo install --locked cargo-nextest
-      - run: ./run test
+      - run: ./run test --all
 
   dependencies:
     runs-on: ubuntu-latest
