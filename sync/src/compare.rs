@@ -1,10 +1,9 @@
 //! Walks the source and the destination together, one directory at a time.
 
-use crate::mirror::OWNER_FILE;
 use crate::rights::fill_in;
 use crate::side::new_directory;
 use crate::transfer::sums_of;
-use crate::{SyncAction, SyncRun, TEMPORARY_PREFIX, Transfer, attributes};
+use crate::{OWNER_FILE, SyncAction, SyncRun, TEMPORARY_PREFIX, Transfer, attributes};
 use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, DynObjects, INDEX_DIR, marker_of};
 use efc_backend::tree::{Change, DynTree};

@@ -4,7 +4,7 @@
 //! bucket can have many addresses and serve many clusters. The mirror itself therefore names it.
 
 use crate::compare::Extra;
-use crate::{SyncAction, SyncRun, Transfer};
+use crate::{OWNER_FILE, SyncAction, SyncRun, Transfer};
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::mirror::name_of;
@@ -20,8 +20,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 const CONCURRENT_LISTINGS: usize = 16;
-/// Marks a directory as a mirror, and names its owner. If it is empty, anybody may claim it.
-pub(crate) const OWNER_FILE: &[u8] = b".efc-mirror";
 const OWNER_BYTES_MAX: u64 = 8192;
 
 /// A set of file versions that belongs in a mirror.
