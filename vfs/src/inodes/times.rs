@@ -26,6 +26,13 @@ pub struct DirTimes {
     shown: Option<(u64, Stamp)>,
 }
 
+impl super::Inode {
+    /// Returns the last modification time of a directory that came from the store.
+    pub fn stored_time(&self) -> Option<Time> {
+        self.dir.as_ref()?.times.lock().stored
+    }
+}
+
 impl DirTimes {
     /// Moves the time, because the names have or may have changed.
     pub fn touch(&mut self) {
@@ -44,11 +51,6 @@ impl DirTimes {
             self.touch();
         }
         self.shown = Some((listing.digest(), listing.stamp()));
-    }
-
-    /// Returns the last modification time that came from the store.
-    pub fn stored(&self) -> Option<Time> {
-        self.stored
     }
 
     /// Returns when the names were last compared, or `None` if their changes need not be noticed.

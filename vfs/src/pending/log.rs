@@ -367,10 +367,10 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     /// Waits while a rename of `dir` or one of its ancestors has left its entries incomplete.
     async fn wait_for_renames(&self, dir: &Bytes);
 
-    /// Takes another mount's word that it has renamed a directory from one locator to another. If
-    /// this mount knows the directory as `moved`, asks the origin whether that is true. If so,
-    /// redirects the open files below it and returns true.
-    async fn follow_rename(&self, locators: (&Bytes, &Bytes), moved: Option<&Inode>) -> Result<bool>;
+    /// Takes another mount's word that a directory has moved. `locators` are the known one, the one
+    /// before its last rename, and the new one. If this mount knows the directory as `moved`, asks
+    /// the origin whether that is true. If so, redirects the open files below it and returns true.
+    async fn follow_rename(&self, locators: [&Bytes; 3], moved: Option<&Inode>) -> Result<bool>;
 
     /// Returns the time at which `dir` was replaced, if any. Older listings of it are entirely
     /// invalid.

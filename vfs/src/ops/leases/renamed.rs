@@ -22,6 +22,7 @@ use efc_common::Result;
 use efc_common::access::may_climb;
 use efc_common::hint::Renamed;
 use efc_common::user::Actor;
+use parking_lot::Mutex;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -34,12 +35,15 @@ pub(crate) struct RenameChannel {
     pub(crate) me: u64,
     /// The origin, if it is a bucket.
     bucket: Option<(DynObjects, DynBackend)>,
+    /// The locators of the last rename that the origin has not confirmed. The directory may have
+    /// moved on before the check, and the next message then says where.
+    unconfirmed: Mutex<Option<(Bytes, Bytes)>>,
 }
 
 impl RenameChannel {
     pub(crate) fn new(master: MasterClient, origin: &Origin) -> RenameChannel {
         let bucket = origin.objects.clone().map(|objects| (objects, origin.backend.clone()));
-        RenameChannel { master, me: rand::random(), bucket }
+        RenameChannel { master, me: rand::random(), bucket, unconfirmed: Mutex::default() }
     }
 }
 
@@ -50,19 +54,23 @@ impl Recalls {
         if renamed.source != self.source.id() || renamed.by == leasing.others.me || !self.stays_inside(renamed) {
             return;
         }
-        let moved = leasing.dir_at(&self.namespace, &renamed.from).filter(|dir| dir.id != ROOT_ID);
-        let (from, to) = (&renamed.from, &renamed.to);
+        let (via, to) = (&renamed.from, &renamed.to);
+        let known_at = |locator: &Bytes| leasing.dir_at(&self.namespace, locator).filter(|dir| dir.id != ROOT_ID);
+        let earlier = leasing.others.unconfirmed.lock().take_if(|(_, end)| *end == *via);
+        let from = &earlier.filter(|_| known_at(via).is_none()).map_or(via.clone(), |(start, _)| start);
+        let moved = known_at(from);
         let is_true = match (&self.writes.overlay, &moved, &leasing.others.bucket) {
-            (Some(overlay), ..) => overlay.follow_rename((from, to), moved.as_deref()).await,
+            (Some(overlay), ..) => overlay.follow_rename([from, via, to], moved.as_deref()).await,
             (None, None, _) => Ok(false),
             // Only a write shows whether a store moves directories by itself.
             (None, Some(moved), Some((objects, backend))) => {
-                has_moved((&**objects, &**backend), (moved, from, to), async { Ok(false) }).await
+                has_moved((&**objects, &**backend), [from, via, to], moved.stored_time(), async { Ok(false) }).await
             }
             (None, Some(moved), None) => self.has_new_name(moved, renamed).await,
         };
         let Some(moved) = moved else { return };
         if !matches!(is_true, Ok(true)) {
+            *leasing.others.unconfirmed.lock() = Some((from.clone(), to.clone()));
             return info!(path = moved.path(), ?is_true, "the origin does not confirm an announced rename");
         }
         self.namespace.moved_away(&moved, renamed.to.clone());

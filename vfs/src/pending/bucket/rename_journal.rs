@@ -21,11 +21,10 @@ use super::entries::Entries;
 use super::journal::{DEAD_AFTER, Expiry, JournalStatus};
 use super::store::{Store, check_deleted, journals};
 use super::{ObjectTree, absent_is_none};
-use crate::inodes::Inode;
 use bytes::Bytes;
 use efc_backend::Backend;
-use efc_backend::objects::{Condition, Metadata, Objects};
-use efc_common::node::Node;
+use efc_backend::objects::{Condition, Objects};
+use efc_common::node::{Node, Time};
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -123,29 +122,30 @@ fn route(source: &[u8], target: &[u8]) -> u32 {
     xxhash_rust::xxh3::xxh3_64(&[source, b"\0", target].concat()) as u32
 }
 
-/// Returns whether the store shows that the directory `moved` has gone from `source` to `target`.
-/// `moves_natively` says whether the store moves directories by itself, which leaves no marks.
+/// Returns whether the store shows that a directory has gone from `source` to `target`, and that
+/// its last rename began at `via`. Its marker had the time `known`. `moves_natively` says whether
+/// the store moves directories by itself, which leaves no marks.
 ///
 /// Only a client that may write can have marked the copies. Marks last, however, so they could be
-/// those of an earlier directory of that name. The known one must therefore be gone too.
+/// those of an earlier directory of that name. The known one must therefore be gone too. If that
+/// is in doubt, or if the mark names another source, the target must also have its time.
 pub(crate) async fn has_moved(
     (objects, backend): (&dyn Objects, &dyn Backend),
-    (moved, source, target): (&Inode, &Bytes, &Bytes),
+    [source, via, target]: [&Bytes; 3],
+    known: Option<Time>,
     moves_natively: impl Future<Output = Result<bool>>,
 ) -> Result<bool> {
-    let known = moved.dir.as_ref().and_then(|state| state.times.lock().stored());
-    let is_gone = async {
+    let at_source = async {
         if absent_is_none(backend.getattr(source).await)?.is_none() {
-            return Ok(true);
+            return Ok((true, true));
         }
-        // A change of its time gives a marker a ctime and removes its mark, so this is another one.
-        let is_other = |(_, marker, mark): (Node, Metadata, Option<String>)| {
-            (marker.ctime.is_none() || mark.is_some()) && marker.mtime.is_some_and(|time| Some(time) != known)
-        };
-        Ok::<_, Error>(absent_is_none(objects.head_marked(source).await)?.is_some_and(is_other))
+        let (marker, mark) = absent_is_none(objects.head_marked(source).await)?.map(|m| (m.1, m.2)).unwrap_or_default();
+        let differs = marker.mtime.is_some_and(|time| Some(time) != known);
+        // A change of its time gives a marker a ctime and removes its mark.
+        Ok::<_, Error>((differs, differs && (marker.ctime.is_none() || mark.is_some())))
     };
     let has_arrived = async {
-        let (page, route) = (objects.keys_below(target, None).await?, format!("{:08x}-", route(source, target)));
+        let (page, route) = (objects.keys_below(target, None).await?, format!("{:08x}-", route(via, target)));
         for entry in page.entries.iter().take(WITNESSES) {
             let mark = absent_is_none(objects.head_marked(&entry.node.locator).await)?.and_then(|found| found.2);
             if mark.is_some_and(|mark| mark.get(8..17) == Some(&route)) {
@@ -154,7 +154,12 @@ pub(crate) async fn has_moved(
         }
         Ok(!page.entries.is_empty() && moves_natively.await?)
     };
-    futures::try_join!(is_gone, has_arrived).map(|(is_gone, has_arrived)| is_gone && has_arrived)
+    let ((differs, is_gone), has_arrived) = futures::try_join!(at_source, has_arrived)?;
+    match (has_arrived && differs, is_gone, via == source) {
+        (false, ..) | (_, false, false) => Ok(false),
+        (_, true, true) => Ok(true),
+        _ => Ok(known.is_some() && absent_is_none(objects.head(target).await)?.is_some_and(|m| m.1.mtime == known)),
+    }
 }
 
 /// The journal as this mount last wrote it.

@@ -122,7 +122,7 @@ impl Overlay for ObjectTree {
         self.core.rename_gate.resolve(dir).await;
     }
 
-    async fn follow_rename(&self, (from, to): (&Bytes, &Bytes), moved: Option<&Inode>) -> Result<bool> {
+    async fn follow_rename(&self, [from, via, to]: [&Bytes; 3], moved: Option<&Inode>) -> Result<bool> {
         let (entries, store) = (&self.core.entries, &self.core.store);
         // The message may be false, so the record of this mount's dirty files must stay for now.
         for dir in [from, to] {
@@ -131,7 +131,8 @@ impl Overlay for ObjectTree {
         }
         let Some(moved) = moved else { return Ok(false) };
         let moves_natively = async { Ok(store.limits().await?.rename == NativeRename::ToFreeNames) };
-        let is_true = has_moved((&*store.objects, &*store.backend), (moved, from, to), moves_natively).await?;
+        let is_true =
+            has_moved((&*store.objects, &*store.backend), [from, via, to], moved.stored_time(), moves_natively).await?;
         if is_true {
             entries.invalidate_trees([from, to]);
             self.core.follow_other_mount(from, to);

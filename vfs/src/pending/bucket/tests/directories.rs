@@ -295,3 +295,27 @@ async fn a_store_that_renames_copies_only_to_replace() {
     assert_eq!(rig.stored("h/x"), Some("3".into()));
     assert_eq!(rig.server.keys("b").iter().filter(|key| key.starts_with(b"m/h/")).count(), 41);
 }
+
+/// A slow mount checks an announced rename only after the sender has gone on.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_check_confirms_the_move_of_the_known_directory_only() {
+    let rig = rig(true).await;
+    let (store, root) = (&rig.tree.core.store, &rig.root);
+    let make = async |name: &[u8]| rig.tree.create(root, name, &new(NewKind::Directory)).await.expect("mkdir").locator;
+    let rename = async |from: &[u8], to: &[u8]| {
+        rig.tree.rename((root, from), (root, to), RenameMode::Replace).await.expect("rename").locator
+    };
+    let time = async |dir: &Bytes| store.objects.head(dir).await.expect("marker").1.mtime;
+    let confirms = async |route: [&Bytes; 3], known| {
+        has_moved((&*store.objects, &*store.backend), route, known, async { Ok(false) }).await.expect("check")
+    };
+    let d = make(b"d").await;
+    let (first, e) = (time(&d).await, rename(b"d", b"e").await);
+    let second = time(&make(b"d").await).await;
+    let change = Change { mode: Some(0o700), ..Change::default() };
+    rig.tree.set_attr(&d, &change).await.expect("chmod");
+    assert!(confirms([&d, &d, &e], first).await && !confirms([&d, &d, &e], second).await);
+    rig.tree.remove(root, b"d", true).await.expect("rmdir");
+    let f = rename(b"e", b"f").await;
+    assert!(confirms([&d, &e, &f], first).await && !confirms([&d, &e, &f], second).await);
+}
