@@ -178,7 +178,8 @@ fn a_host_keeps_a_copy_of_what_it_reads_again() -> Result<()> {
     assert_eq!(p.gets()?, 0);
     let sent = p.cluster.metric(SENT, "")?;
     assert_eq!(p.gets()?, 0);
-    // Copies are not guaranteed, so a small file may still come from its owner.
+    // The table of recent reads is direct-mapped. A small file can share its slot with another
+    // segment, and then never counts as read again.
     let more = p.cluster.metric(SENT, "")? - sent;
     ensure!(more < sent / 200.0, "the third pass has fetched {more} bytes from other hosts");
     ensure!(sent > 0.0 && p.cluster.workers[0].metric(MOVED, "copied")? == p.cluster.metric(MOVED, "copied")?);

@@ -172,7 +172,7 @@ impl World {
         }
     }
 
-    /// Accepts the failure of a change if the mount may have lost its lease since `begun`.
+    /// Accepts a failed change if the mount may have lost its lease since `begun`.
     pub(super) fn excuse(&self, mount: &ModelMount, places: &[Place], begun: Duration, e: &Error) {
         event!("m{} fails to change {places:?}: {e}", mount.number);
         let mut history = self.history.borrow_mut();
@@ -181,8 +181,8 @@ impl World {
         history.unknown.extend(places);
     }
 
-    /// Returns whether the mount may have an object open that was changed without notice. If another
-    /// file has taken its key, even a change after a refresh is a conflict.
+    /// Returns whether the mount may have an object open that was changed without notice. If
+    /// another file has taken its key, even a change after a refresh is a conflict.
     fn has_outdated_object(&self, mount: &ModelMount, at: Place) -> bool {
         let since = |at, opened| self.history.borrow().allowed(at, mount.number, opened);
         let is_outdated = |&(place, opened): &(Place, Duration)| {
