@@ -13,6 +13,11 @@
 //! leases do let the kernel cache names, and expire them one by one. This cache tells those mounts
 //! which absent names to expire.
 //!
+//! The kernel *renews* a name that it already knows without the directory's lock, whenever the
+//! calling thread next runs (`fuse_dentry_revalidate` in `fs/fuse/dir.c`). That can undo an expiry
+//! which was sent after the reply. A strict mount therefore renews no names, and a refresh waits
+//! for the renewals before it.
+//!
 //! Each result belongs to a *generation* of its directory. A lease recall ends the generation. So
 //! does the `ttl`, because names can also change outside EFC.
 //!
@@ -20,7 +25,7 @@
 //! of all names instead, so that a program which fills or empties a directory needs no lookups.
 
 use super::{Inode, VERIFIED};
-use crate::validity::Stamp;
+use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use std::collections::HashSet;
 use std::hash::BuildHasher;
@@ -55,6 +60,8 @@ pub(super) struct KnownNames {
     negative: HashSet<Bytes>,
     /// When the last of the negative dentries times out.
     negative_until: Option<Instant>,
+    /// When the kernel was last allowed to renew a name.
+    renewed: Floor,
 }
 
 #[derive(Debug, Default)]
@@ -97,6 +104,11 @@ impl KnownNames {
 }
 
 impl Inode {
+    /// Returns whether the kernel may have known this inode before the latest lookup.
+    pub fn was_known(&self) -> bool {
+        self.lookups.load(Ordering::Acquire) > 1
+    }
+
     /// Returns whether the name or file id has been confirmed since the file's lease was acquired.
     pub fn is_name_verified(&self) -> bool {
         self.has(VERIFIED)
@@ -192,6 +204,18 @@ impl super::DirState {
         known.negative.insert(name.clone());
         known.negative_until = known.negative_until.max(Some(Instant::now() + kernel_ttl));
         kernel_ttl
+    }
+
+    /// Records that the kernel is about to renew a name. Returns false if it must not, because a
+    /// refresh has outdated the lookup.
+    pub fn renew(&self, stamp: Stamp) -> bool {
+        self.known.lock().renewed.raise();
+        !self.outdates(stamp)
+    }
+
+    /// Returns how much longer the kernel may take to apply the renewals so far.
+    pub fn renewing(&self) -> Duration {
+        REPLY_DELAY_MAX.saturating_sub(self.known.lock().renewed.age())
     }
 
     /// Records that this mount has created `name`, which replaces the kernel's negative dentry.

@@ -202,16 +202,21 @@ impl Kernel {
             return Ok(Some(cached));
         }
         let Some(id) = cached.node.as_ref().map(|node| node.id) else { return Ok(None) };
-        let renew = move |k: &Kernel, entry: EntryOut, sent| {
-            let (is_same, mut names) = (k.node_of(&entry, sent).is_some_and(|node| node.id == id), k.names.lock());
-            match names.get_mut(&(dir, name.into())).filter(|now| now.born == cached.born) {
-                Some(now) if is_same => now.until = Instant::now() + entry.entry_ttl,
-                Some(_) => drop(names.remove(&(dir, name.into()))),
-                None => {}
-            }
-            is_same
+        let compare = move |k: &Kernel, entry: EntryOut, sent| {
+            k.node_of(&entry, sent).filter(|node| node.id == id).map(|_| Instant::now() + entry.entry_ttl)
         };
-        Ok(self.request(|vfs, _| vfs.lookup(dir, name.as_bytes()), renew).await?.then_some(cached))
+        let renewed = self.request(|vfs, _| vfs.lookup(dir, name.as_bytes()), compare).await?;
+        if renewed.is_some_and(|until| until > Instant::now()) {
+            // The calling thread may have to wait for a core, and no lock holds notifications back.
+            pause(&[0, 0, 300]).await;
+        }
+        let mut names = self.names.lock();
+        match (names.get_mut(&(dir, name.into())).filter(|now| now.born == cached.born), renewed) {
+            (Some(now), Some(until)) => now.until = until,
+            (Some(_), None) => drop(names.remove(&(dir, name.into()))),
+            (None, _) => {}
+        }
+        Ok(renewed.map(|_| cached))
     }
 
     /// Looks a name up. `is_locked` says that the caller has locked `dir`.

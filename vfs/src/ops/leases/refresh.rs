@@ -152,6 +152,9 @@ impl Recalls {
         }
         if let Some(notifier) = self.kernel.notifier() {
             if self.kernel.can_expire_names() {
+                let renewing =
+                    names.iter().filter_map(|(parent, _)| Some(self.namespace.get(*parent)?.dir.as_ref()?.renewing()));
+                tokio::time::sleep(renewing.max().unwrap_or_default()).await;
                 for (parent, name) in names {
                     notifier.notify(Notification::ExpireEntry { parent, name }, KERNEL_TIMEOUT).await?;
                 }

@@ -184,7 +184,8 @@ impl Metadata {
         let is_ready = |inode: &Inode| inode.kind != FileKind::Symlink || !self.lacks_target(&inode.current().node());
         if let Some(inode) = self.namespace.find_known(dir, name, self.ttl, is_ready) {
             let guards = self.leasing.guard_if_held(&inode);
-            return Some((self.entry_out(&inode, guards.is_some(), inode.current().stamp), guards));
+            let entry = self.entry_out(&inode, guards.is_some(), inode.current().stamp);
+            return Some((EntryOut { entry_ttl: Duration::ZERO, ..entry }, guards));
         }
         self.is_known_absent(dir, name).then(|| (EntryOut::default(), None))
     }
@@ -228,7 +229,14 @@ impl Metadata {
         found: LookupResult,
     ) -> EntryOut {
         match found.node {
-            Some(node) => self.entry(guards, dir, (name, &node), found.stamp).1,
+            Some(node) => {
+                let (inode, mut entry) = self.entry(guards, dir, (name, &node), found.stamp);
+                let renewer = dir.dir.as_ref().filter(|_| self.leasing.strict.is_none());
+                if inode.was_known() && !entry.entry_ttl.is_zero() && !renewer.is_some_and(|d| d.renew(found.stamp)) {
+                    entry.entry_ttl = Duration::ZERO;
+                }
+                entry
+            }
             None => {
                 let stamp = found.stamp.of(&dir.current().attr);
                 // A successor could not take the absence back when it moves to a newer snapshot.
