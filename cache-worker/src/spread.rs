@@ -34,6 +34,9 @@ const BLOCK_LENDERS_MAX: usize = 1024;
 const LENDERS_MAX: usize = 1 << 15;
 /// The cache capacity for each slot of [`Demand`].
 const CACHE_BYTES_PER_SLOT: u64 = 32 << 10;
+/// The slots that a segment may use. With only one, two segments would displace each other in every
+/// epoch, and neither would ever get a copy.
+const WAYS: usize = 4;
 const TIME_MASK: u32 = (1 << 20) - 1;
 const READERS_MAX: u32 = (1 << 12) - 1;
 
@@ -54,16 +57,17 @@ impl Past {
     }
 }
 
-/// A direct-mapped table of recent reads. It forgets a segment when another takes its slot.
+/// A set-associative table of recent reads. A full set forgets the segment that has waited longest.
 ///
 /// From the highest bits down, a slot has 16 bits each for the segment's fingerprint and its last
 /// reader, 12 for the count of readers, and 20 for the time.
-pub(crate) struct Demand(Box<[AtomicU64]>);
+pub(crate) struct Demand(Box<[[AtomicU64; WAYS]]>);
 
 impl Demand {
     /// Creates a table for a cache of `capacity` bytes. It uses between 512 KiB and 32 MiB.
     pub(crate) fn new(capacity: u64) -> Demand {
-        Demand((0..(capacity / CACHE_BYTES_PER_SLOT).clamp(1 << 16, 1 << 22)).map(|_| AtomicU64::new(0)).collect())
+        let slots = (capacity / CACHE_BYTES_PER_SLOT).clamp(1 << 16, 1 << 22) as usize;
+        Demand((0..slots / WAYS).map(|_| Default::default()).collect())
     }
 
     /// Records a read, and returns the earlier ones if most of the `segments` have had any. The
@@ -78,9 +82,14 @@ impl Demand {
     fn record_one(&self, key: SegmentKey, reader: u16, now_s: u32) -> Option<Past> {
         let hash = xxh3_64_with_seed(&key.content.0, key.index.into());
         let (fingerprint, mut past) = (hash >> 48 | 1, None);
+        let age_s = |slot: u64| now_s.wrapping_sub(slot as u32) & TIME_MASK;
+        let slot = self.0[hash as u32 as usize % self.0.len()].iter().max_by_key(|slot| {
+            let old = slot.load(Relaxed);
+            (old >> 48 == fingerprint, old == 0, age_s(old))
+        })?;
         let update = |old: u64| {
             past = (old >> 48 == fingerprint).then(|| {
-                let read_s = now_s.saturating_sub(now_s.wrapping_sub(old as u32) & TIME_MASK);
+                let read_s = now_s.saturating_sub(age_s(old));
                 let count = (old as u32 >> 20).checked_shr(now_s / HALF_LIFE_S - read_s / HALF_LIFE_S).unwrap_or(0);
                 Past { read_s, readers: count.saturating_sub(u32::from((old >> 32) as u16 == reader)) }
             });
@@ -89,7 +98,7 @@ impl Demand {
                 past.map_or(1, |past| if past.readers < READERS_MAX { past.readers + 1 } else { READERS_MAX / 2 });
             Some(fingerprint << 48 | u64::from(reader) << 32 | u64::from(count << 20 | now_s & TIME_MASK))
         };
-        let _ = self.0[hash as u32 as usize % self.0.len()].fetch_update(Relaxed, Relaxed, update);
+        let _ = slot.fetch_update(Relaxed, Relaxed, update);
         past
     }
 }
@@ -146,6 +155,13 @@ impl Lenders {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_segment_of_a_second_epoch_is_known() {
+        let demand = Demand::new(0);
+        let epoch = |now_s| (0..2000).filter_map(|n| demand.record(ContentId::default(), n..n + 1, 1, now_s)).count();
+        assert_eq!([epoch(100), epoch(200)], [0, 2000]);
+    }
 
     #[test]
     fn a_range_heats_with_other_readers_and_cools_with_time() {

@@ -177,11 +177,7 @@ fn a_host_keeps_a_copy_of_what_it_reads_again() -> Result<()> {
     assert_eq!(p.cluster.metric(MOVED, "copied")?, 0.0, "one read is no reason for a copy");
     assert_eq!(p.gets()?, 0);
     let sent = p.cluster.metric(SENT, "")?;
-    assert_eq!(p.gets()?, 0);
-    // The table of recent reads is direct-mapped. A small file can share its slot with another
-    // segment, and then never counts as read again.
-    let more = p.cluster.metric(SENT, "")? - sent;
-    ensure!(more < sent / 200.0, "the third pass has fetched {more} bytes from other hosts");
+    assert_eq!((p.gets()?, p.cluster.metric(SENT, "")?), (0, sent), "the third pass stays on the host");
     ensure!(sent > 0.0 && p.cluster.workers[0].metric(MOVED, "copied")? == p.cluster.metric(MOVED, "copied")?);
     p.finish()
 }
@@ -196,6 +192,8 @@ fn a_hot_block_is_served_by_several_workers() -> Result<()> {
     let (mounts, file) = ((0..13).map(start).collect::<Result<Vec<_>>>()?, Arc::new(vec![("hot".into(), 100_000)]));
     mounts.iter().try_for_each(|mount| read(mount, &file))?;
     let sent = p.cluster.workers.iter().map(|w| w.metric(SENT, "")).collect::<Result<Vec<_>>>()?;
+    // A worker serves four readers. If the count halves from eight to four, the first copy serves
+    // four more, and then lends the block to the next worker.
     ensure!(sent.iter().all(|bytes| (1.0..=950_000.0).contains(bytes)), "{sent:?}");
     assert_eq!(p.server.stats().range_gets, 1);
     mounts.into_iter().try_for_each(|mount| mount.finish(&[]))?;
