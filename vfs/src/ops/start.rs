@@ -69,7 +69,7 @@ impl Vfs {
             || cluster.masters.as_ref().ok_or_else(|| Error::new(Kind::Invalid, "the cluster has no masters"));
         let lessor = config.takes_leases(&origin).then(masters).transpose()?.cloned();
         let attributes = AttributeCache::new(shares.attributes / 2, config.consistency.ttl());
-        origin.backend.limit_cache(shares.attributes / 2);
+        origin.backend.limit_cache(shares.attributes / 16 * 7);
         let before = saved.staging.as_ref().zip(state.as_ref());
         let (changes, backend) = pending::open(config, &origin, &attributes, before, tasks)?;
         let mode = match config.read_write {
@@ -170,7 +170,8 @@ impl Vfs {
         self.reader().budget().resize(shares.read);
         shared.directories.cache.resize(shares.listings);
         shared.meta.acls.cache.resize(shares.attributes / 2);
-        shared.source.limit_cache(shares.attributes / 2);
+        shared.source.limit_cache(shares.attributes / 16 * 7);
+        shared.meta.links.targets.resize(shares.attributes / 16);
         shared.names_bytes.store(shares.names, Relaxed);
     }
 
@@ -250,7 +251,8 @@ impl FsCore {
         let is_close_to_open = matches!(config.consistency, Consistency::CloseToOpen(_));
         let acls =
             AclCache { is_on: config.uses_acls && config.keeps_permissions() && source.has_acls(), cache: attributes };
-        let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links: Links::new() }
+        let links = Links::new(shares.attributes / 16);
+        let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links }
             uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
         let silly = part!(SillyDirs { state: Default::default() }
             uses namespace, source, files, ttl, writes, handover);

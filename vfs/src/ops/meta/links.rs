@@ -8,36 +8,37 @@
 //! does that only once, so for a while lookups fetch the target of a link before they reply.
 
 use super::Metadata;
+use crate::attribute_cache::{AttributeCache, Fact};
 use crate::inodes::Inode;
-use crate::validity::Floor;
+use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use efc_common::id::ContentId;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Kind, Result};
-use moka::policy::EvictionPolicy;
-use moka::sync::Cache;
 use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// The memory limit of the cached targets.
-const TARGET_BYTES_MAX: u64 = 1 << 20;
-/// The memory that a cached target takes besides its text.
-const OVERHEAD_BYTES: usize = 256;
 /// How long lookups fetch targets. The kernel's second attempt may first have to wait for leases.
 const FETCHING_TIME: Duration = Duration::from_secs(30);
 
 /// What this process remembers about symbolic links.
 pub(crate) struct Links {
-    targets: Cache<ContentId, Bytes>,
+    /// The targets by version. They have their own cache, which no invalidation reaches.
+    pub(crate) targets: Arc<AttributeCache>,
     /// When READLINK last came too late. Its inode may have had no name left to remember.
     missed: Mutex<Floor>,
 }
 
 impl Links {
-    pub(crate) fn new() -> Links {
-        let weigh = |_: &ContentId, target: &Bytes| u32::try_from(target.len() + OVERHEAD_BYTES).unwrap_or(u32::MAX);
-        let targets = Cache::builder().weigher(weigh).max_capacity(TARGET_BYTES_MAX);
-        Links { targets: targets.eviction_policy(EvictionPolicy::lru()).build(), missed: Mutex::default() }
+    pub(crate) fn new(bytes: u64) -> Links {
+        Links { targets: AttributeCache::new(bytes, Duration::ZERO), missed: Mutex::default() }
+    }
+}
+
+impl Fact for Bytes {
+    fn heap_bytes(&self) -> usize {
+        self.len()
     }
 }
 
@@ -52,17 +53,17 @@ impl Metadata {
         target
     }
 
-    fn link_id(&self, link: &Node) -> ContentId {
-        ContentId::new(self.source.id(), &link.locator, &link.version, link.attr.size)
+    fn link_id(&self, link: &Node) -> Bytes {
+        Bytes::copy_from_slice(&ContentId::new(self.source.id(), &link.locator, &link.version, link.attr.size).0)
     }
 
     async fn target(&self, link: &Node) -> Result<Bytes> {
-        if let Some(target) = self.links.targets.get(&self.link_id(link)) {
-            return Ok(target);
+        if let Some((target, _)) = self.links.targets.get(&self.link_id(link)) {
+            return Ok(Arc::unwrap_or_clone(target));
         }
         // Copy the bytes, because a slice could keep a large reply buffer alive.
         let target = Bytes::copy_from_slice(&self.source.readlink(link).await?);
-        self.links.targets.insert(self.link_id(link), target.clone());
+        self.links.targets.insert(&self.link_id(link), target.clone(), Stamp::now(Duration::ZERO));
         Ok(target)
     }
 
@@ -70,7 +71,7 @@ impl Metadata {
     pub(crate) fn lacks_target(&self, node: &Node) -> bool {
         node.attr.kind == FileKind::Symlink
             && self.links.missed.lock().age() < FETCHING_TIME
-            && !self.links.targets.contains_key(&self.link_id(node))
+            && self.links.targets.get::<Bytes>(&self.link_id(node)).is_none()
     }
 
     /// Fetches the target that a lookup lacks, and returns whether the link is gone already.
