@@ -104,7 +104,12 @@ impl FileIo {
 
     async fn open_inode(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
         let write = how.writes();
+        let looked_up = inode.current();
         let guards = self.meta.guard_open(inode).await?;
+        // The recall may have come before the kernel had made an inode from the lookup's reply.
+        if inode.current().attr != looked_up.attr && !self.files.is_open(inode.id) {
+            self.kernel.invalidate_size(inode).await;
+        }
         if write && (self.leasing.strict.is_none() || !self.writes.quirks.refreshes_on_open) {
             self.meta.check_permissions(inode, &guards).await?;
         } else if self.leasing.strict.is_none() && !inode.is_fresh() {

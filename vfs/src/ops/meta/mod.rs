@@ -139,6 +139,10 @@ impl Metadata {
         if !holds || differs_by_user || self.is_close_to_open && inode.dir.is_none() {
             entry.entry_ttl = Duration::ZERO;
         }
+        // A recall misses an inode that the kernel has not made yet. For a file, OPEN mends that.
+        if self.leasing.strict.is_some() && inode.dir.is_some() && !inode.was_known() {
+            entry.attr_ttl = Duration::ZERO;
+        }
         if dir.dir.as_ref().is_some_and(|state| state.outdates(stamp)) {
             (entry.entry_ttl, entry.attr_ttl) = (Duration::ZERO, Duration::ZERO);
         }
