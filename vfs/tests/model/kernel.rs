@@ -306,19 +306,33 @@ impl Kernel {
 
     pub(crate) async fn open(self: &Arc<Self>, at: Place, flags: i32) -> Result<Descriptor> {
         let begun = moment();
-        system_call(async |force| {
-            let node = self.file(at, force).await?;
-            node.require(libc::S_IFREG)?;
-            // The kernel needs the mode to check permissions.
-            self.attr(&node).await?;
-            if self.serving().await.vfs.is_read_only() {
-                return Ok(Descriptor { node, fh: None });
-            }
-            let fh = self.request(|vfs, by| vfs.open(by, node.id, flags), |_, open, _| open.fh).await?;
-            self.handles.lock().insert(fh, (at, begun));
-            Ok(Descriptor { node, fh: Some(fh) })
-        })
-        .await
+        let file = system_call(async |force| self.open_node(self.file(at, force).await?, flags).await).await?;
+        self.handles.lock().extend(file.fh.map(|fh| (fh, (at, begun))));
+        Ok(file)
+    }
+
+    pub(crate) async fn open_node(self: &Arc<Self>, node: Arc<KnownNode>, flags: i32) -> Result<Descriptor> {
+        node.require(libc::S_IFREG)?;
+        // The kernel needs the mode to check permissions.
+        self.attr(&node).await?;
+        if self.serving().await.vfs.is_read_only() {
+            return Ok(Descriptor { node, fh: None });
+        }
+        let fh = self.request(|vfs, by| vfs.open(by, node.id, flags), |_, open, _| open.fh).await?;
+        Ok(Descriptor { node, fh: Some(fh) })
+    }
+
+    /// Looks a path up in a thread that gets no core to apply the reply until `meanwhile` is over.
+    pub(crate) async fn stall_after_lookup(self: &Arc<Self>, at: Place, meanwhile: impl Future) -> Arc<KnownNode> {
+        let dir = self.dir(at.0, false).await.expect("a directory");
+        let reply = self.request(|vfs, _| vfs.lookup(dir.id, at.1.as_bytes()), |_, entry, sent| (entry, sent));
+        let (entry, sent) = reply.await.expect("lookup");
+        meanwhile.await;
+        self.cache_name(&dir, at.1.into(), &entry, sent).expect("a node")
+    }
+
+    pub(crate) async fn fstat(self: &Arc<Self>, file: &Descriptor) -> Result<NodeAttr> {
+        self.attr(&file.node).await
     }
 
     pub(crate) async fn create(self: &Arc<Self>, at @ (dir, name): Place, mode: u32) -> Result<Descriptor> {

@@ -4,6 +4,7 @@ mod apps;
 mod folder;
 mod lost_session;
 mod rivals;
+mod scripts;
 
 use crate::chance::{event, finish_blocking_tasks, moment, one_of, pause};
 use crate::history::{Contents, History, Observer};
@@ -98,9 +99,7 @@ fn any_config(read_write: bool, is_strict: bool) -> Config {
 
 pub(crate) async fn run() {
     let world = World::new();
-    // The first states are the only ones from the instant zero.
-    sleep(Duration::from_millis(1)).await;
-    join_all(world.mounts.iter().map(|mount| world.start_process(mount, ModelKeeper::default()))).await;
+    world.start().await;
     let apps = async {
         join_all(world.mounts.iter().flat_map(|mount| [mount; APPS_PER_MOUNT]).map(|mount| world.play_app(mount)))
             .await;
@@ -120,11 +119,19 @@ pub(crate) async fn run() {
 
 impl World {
     fn new() -> World {
-        let store = Store { is_nas: rand::random_bool(0.35), ..Store::default() };
         let strict_share = one_of(&[0.0, 0.6, 1.0, 1.0]);
-        let mount = |number| {
-            let config = any_config(number == 0 || rand::random_bool(0.6), rand::random_bool(strict_share));
-            let (Config { consistency, read_write, writeback, .. }, expires_names) = (&config, rand::random_bool(0.8));
+        let config = |number| any_config(number == 0 || rand::random_bool(0.6), rand::random_bool(strict_share));
+        let mounts = (0..rand::random_range(2..=3)).map(|number| (config(number), rand::random_bool(0.8)));
+        let world = World::empty(rand::random_bool(0.35), mounts.collect());
+        world.places.keys().for_each(|at| world.change_outside(*at));
+        world
+    }
+
+    /// Returns a world without files. Each of the `mounts` says whether its kernel expires names.
+    fn empty(is_nas: bool, mounts: Vec<(Config, bool)>) -> World {
+        let store = Store { is_nas, ..Store::default() };
+        let mount = |(number, (config, expires_names))| {
+            let Config { consistency, read_write, writeback, .. } = &config;
             event!("m{number}: {consistency:?}, rw {read_write}, writeback {writeback}, new kernel {expires_names}");
             let (is_cut, mishap) = Default::default();
             ModelMount { number, config, kernel: Kernel::new(number, expires_names), is_cut, mishap }
@@ -132,7 +139,7 @@ impl World {
         let world = World {
             store: Arc::new(Mutex::new(store)),
             leader: Leader::start(),
-            mounts: (0..rand::random_range(2..=3)).map(mount).collect(),
+            mounts: mounts.into_iter().enumerate().map(mount).collect(),
             places: PLACES[..rand::random_range(2..=PLACES.len())].iter().map(|at| (*at, Default::default())).collect(),
             kinds: one_of(&[&[File][..], &[File], &[File, Symlink, Symlink], &[File, Symlink, Directory]]),
             history: RefCell::default(),
@@ -149,8 +156,13 @@ impl World {
         for dir in ["", "d"] {
             world.store.lock().put(&key_of((dir, "")), Bytes::new(), Metadata::default()).expect("a directory");
         }
-        world.places.keys().for_each(|at| world.change_outside(*at));
         world
+    }
+
+    async fn start(&self) {
+        // The first states are the only ones from the instant zero.
+        sleep(Duration::from_millis(1)).await;
+        join_all(self.mounts.iter().map(|mount| self.start_process(mount, ModelKeeper::default()))).await;
     }
 
     fn any_place(&self) -> Place {

@@ -1,0 +1,117 @@
+//! Sequences that random runs meet too rarely. In each, one mount writes and another one reads.
+
+use super::{World, any_config, key_of};
+use crate::chance::simulate;
+use crate::kernel::{Kernel, Place};
+use efc_common::policy::Consistency::{self, Strict, Ttl};
+use efc_vfs::Config;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const FILE: Place = ("d", "a");
+const TTL: Duration = Duration::from_secs(60);
+const NAS: bool = true;
+const BUCKET: bool = false;
+
+/// Runs `script` with the writer and the reader, on an origin that has the empty directory `d`.
+fn play(
+    is_nas: bool,
+    (consistency, read_write): (Consistency, bool),
+    script: impl AsyncFnOnce(&World, &Arc<Kernel>, &Arc<Kernel>) + Send + 'static,
+) {
+    simulate(0, async move || {
+        let config = |rw| Config { consistency, writeback: false, protects_open_files: false, ..any_config(rw, true) };
+        let world = World::empty(is_nas, vec![(config(true), true), (config(read_write), true)]);
+        world.start().await;
+        script(&world, &world.mounts[0].kernel, &world.mounts[1].kernel).await;
+    });
+}
+
+async fn create(kernel: &Arc<Kernel>, at: Place) {
+    let file = kernel.create(at, 0o644).await.expect("create");
+    kernel.write(&file, 0, "old".into()).await.and(kernel.close(file).await).expect("write");
+}
+
+async fn append(kernel: &Arc<Kernel>, at: Place) {
+    let file = kernel.open(at, libc::O_RDWR).await.expect("open");
+    kernel.write(&file, 3, "er".into()).await.and(kernel.close(file).await).expect("append");
+}
+
+#[test]
+fn a_moved_file_is_not_cached_under_the_lease_of_its_former_name() {
+    play(NAS, (Strict(TTL), true), async |_, writer, reader| {
+        create(writer, FILE).await;
+        let file = reader.open(FILE, libc::O_RDONLY).await.expect("open");
+        writer.rename(FILE, ("", "a")).await.expect("rename");
+        assert_eq!(reader.fstat(&file).await.expect("fstat").size, 3);
+        append(writer, ("", "a")).await;
+        assert_eq!(reader.fstat(&file).await.expect("fstat").size, 5);
+    });
+}
+
+#[test]
+fn attributes_that_were_fetched_without_a_lease_are_not_kept() {
+    play(BUCKET, (Strict(TTL), true), async |_, writer, reader| {
+        create(writer, FILE).await;
+        let file = reader.open(FILE, libc::O_RDONLY).await.expect("open");
+        // The reader loses track of the file, and from then on asks for it without a lease.
+        for (from, to) in [(FILE, ("d", "b")), (("d", "b"), FILE)] {
+            writer.rename(from, to).await.expect("rename");
+            // Idle leases end, so that no recall will clear the reader's cache.
+            sleep(TTL * 3).await;
+            reader.fstat(&file).await.expect("fstat");
+        }
+        writer.chmod(FILE, 0o600).await.expect("chmod");
+        assert_eq!(reader.stat(FILE).await.expect("stat").mode & 0o777, 0o600);
+    });
+}
+
+#[test]
+fn an_absent_name_ends_with_the_listing_that_lacked_it() {
+    play(NAS, (Strict(TTL), true), async |world, _, reader| {
+        assert!(reader.list("d").await.expect("list").is_empty());
+        world.store.lock().put(&key_of(FILE), "new".into(), Default::default()).expect("a file");
+        sleep(TTL * 2 / 3).await;
+        reader.stat(FILE).await.expect_err("the listing is still valid");
+        sleep(TTL / 2).await;
+        reader.stat(FILE).await.expect("the TTL has passed");
+    });
+}
+
+#[test]
+fn an_open_object_does_not_become_a_new_one_that_began_with_the_same_content() {
+    play(BUCKET, (Ttl(TTL), true), async |_, writer, reader| {
+        create(writer, FILE).await;
+        let file = reader.open(FILE, libc::O_RDONLY).await.expect("open");
+        assert_eq!(reader.read(&file).await.expect("read"), "old");
+        writer.remove(FILE, false).await.expect("remove");
+        create(writer, FILE).await;
+        sleep(TTL).await;
+        reader.fstat(&file).await.expect("fstat");
+        append(writer, FILE).await;
+        sleep(TTL).await;
+        assert_eq!(reader.fstat(&file).await.expect("fstat").size, 3);
+    });
+}
+
+#[test]
+fn a_late_renewal_does_not_bring_a_removed_name_back() {
+    play(NAS, (Strict(TTL), false), async |_, writer, reader| {
+        create(writer, FILE).await;
+        reader.stat(FILE).await.expect("stat");
+        sleep(TTL * 2).await;
+        reader.stall_after_lookup(FILE, async { writer.remove(FILE, false).await.expect("remove") }).await;
+        reader.stat(FILE).await.expect_err("the file is gone");
+    });
+}
+
+#[test]
+fn a_recall_that_overtakes_a_first_lookup_leaves_no_old_size() {
+    play(NAS, (Strict(TTL), true), async |world, writer, reader| {
+        world.store.lock().put(&key_of(FILE), "old".into(), Default::default()).expect("a file");
+        let node = reader.stall_after_lookup(FILE, append(writer, FILE)).await;
+        let file = reader.open_node(node, libc::O_RDONLY).await.expect("open");
+        assert_eq!(reader.fstat(&file).await.expect("fstat").size, 5);
+    });
+}
