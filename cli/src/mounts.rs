@@ -7,11 +7,10 @@ use efc_common::cli::absolute_path;
 use efc_common::error::Context as _;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::{self, Request};
-use efc_fuse::kernel::{image_of_view, is_efc};
+use efc_fuse::kernel::{MountInfo, parse_mountinfo};
 use efc_proto::telemetry::JobProgress;
 use serde::Deserialize;
-use std::ffi::OsString;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// A path inside an EFC mount.
@@ -21,15 +20,6 @@ pub(crate) struct PathInMount {
     pub(crate) mountpoint: PathBuf,
     /// The path relative to the root of the file system. Empty for the root itself.
     pub(crate) path: String,
-}
-
-/// A line of `/proc/self/mountinfo`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct MountinfoEntry {
-    device: Vec<u8>,
-    root: PathBuf,
-    point: PathBuf,
-    ours: bool,
 }
 
 /// Returns the EFC mount that contains `path`.
@@ -54,15 +44,16 @@ pub(crate) fn locate(path: &Path) -> Result<PathInMount> {
 
 /// Matches `path` against the mount table, and resolves a bind mount to the original mount. Returns
 /// `None` if the topmost mount is not an EFC mount, or if the path contains `..`.
-fn find(mounts: &[MountinfoEntry], path: &Path) -> Option<Result<PathInMount>> {
+fn find(mounts: &[MountInfo], path: &Path) -> Option<Result<PathInMount>> {
     // The deepest mountpoint wins. Among equals, the last entry hides the earlier ones.
-    let top = mounts.iter().filter(|m| path.starts_with(&m.point)).max_by_key(|m| m.point.components().count())?;
-    if !top.ours || path.components().any(|c| c == std::path::Component::ParentDir) {
+    let top =
+        mounts.iter().filter(|m| path.starts_with(&m.mountpoint)).max_by_key(|m| m.mountpoint.components().count())?;
+    if !top.is_ours() || path.components().any(|c| c == std::path::Component::ParentDir) {
         return None;
     }
-    let whole = |m: &&MountinfoEntry| m.ours && m.device == top.device && m.root == Path::new("/");
-    let mountpoint = mounts.iter().rev().find(whole).map_or_else(|| top.point.clone(), |m| m.point.clone());
-    let below = path.strip_prefix(&top.point).unwrap_or(Path::new(""));
+    let whole = |m: &&MountInfo| m.is_ours() && m.device == top.device && m.root == Path::new("/");
+    let mountpoint = mounts.iter().rev().find(whole).map_or_else(|| top.mountpoint.clone(), |m| m.mountpoint.clone());
+    let below = path.strip_prefix(&top.mountpoint).unwrap_or(Path::new(""));
     let inside = top.root.strip_prefix("/").unwrap_or(&top.root).join(below);
     let inside = inside.as_os_str().as_bytes();
     let inside = inside.strip_suffix(b"/").unwrap_or(inside);
@@ -73,42 +64,6 @@ fn find(mounts: &[MountinfoEntry], path: &Path) -> Option<Result<PathInMount>> {
             Err(Error::new(Kind::Invalid, what))
         }
     })
-}
-
-fn parse_mountinfo(table: &[u8]) -> Vec<MountinfoEntry> {
-    let mount = |line: &[u8]| {
-        let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
-        let dash = fields.iter().position(|f| *f == b"-")?;
-        let path = |i: usize| fields.get(i).map(|f| PathBuf::from(unescape(f)));
-        let fs_type = std::str::from_utf8(fields.get(dash + 1)?).ok()?;
-        Some(MountinfoEntry {
-            device: fields.get(2)?.to_vec(),
-            root: path(3)?,
-            point: path(4)?,
-            ours: is_efc(fs_type) || image_of_view(fs_type, &path(dash + 2)?).is_some(),
-        })
-    };
-    table.split(|b| *b == b'\n').filter_map(mount).collect()
-}
-
-/// Decodes the kernel's `\ooo` escapes for space, tab, newline and backslash.
-fn unescape(field: &[u8]) -> OsString {
-    let mut out = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((first, tail)) = rest.split_first() {
-        let octal = |d: &[u8]| std::str::from_utf8(d).ok().and_then(|t| u8::from_str_radix(t, 8).ok());
-        match tail.get(..3).and_then(octal).filter(|_| *first == b'\\') {
-            Some(byte) => {
-                out.push(byte);
-                rest = &tail[3..];
-            }
-            None => {
-                out.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    OsString::from_vec(out)
 }
 
 /// A progress update from a mount process during a warm-up. All counts are cumulative.
@@ -168,6 +123,8 @@ pub(crate) async fn warm(mountpoint: &Path, request: Request, mut each: impl FnM
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::ffi::OsString;
+    use std::os::unix::ffi::OsStringExt;
 
     const TABLE: &[u8] = b"20 1 8:1 / / rw - ext4 /dev/a rw\n\
         36 20 0:52 / /mnt/a\\040b rw,nosuid shared:7 - fuse.efc oss://b ro\n\

@@ -43,7 +43,6 @@ pub(crate) use block::mount_erofs;
 pub use block::pin_mount_namespace;
 pub use conn::write_notification;
 pub use duplicates::{DuplicateRequestCache, ResendCounters};
-pub use efc_source::options::is_efc;
 pub use features::KernelFeatures;
 pub use init::{INIT_RECORD_FORMAT, InitRecord};
 pub(crate) use interrupts::is_killed;
@@ -51,7 +50,7 @@ pub use mount::{
     Mount, MountConfig, SIDECAR_SUBTYPE, Unmounted, abort_connection, check, detach_all, drop_thread_fds, serve, usage,
 };
 pub(crate) use mount::{efc_mounts, location_on_host};
-pub use mountinfo::image_of_view;
+pub use mountinfo::{MountInfo, parse_mountinfo};
 pub(crate) use mountinfo::{VIEW, mounted_at, mounts_of};
 pub use notify::{Notifier, NotifyOutcome};
 pub use relay::NotifyRelay;

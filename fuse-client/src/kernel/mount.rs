@@ -147,11 +147,10 @@ pub fn check(mountpoint: &Path) -> Result<PathBuf> {
     let mountpoint = resolve(mountpoint)?;
     let shown = mountpoint.display();
     while let Some(there) = find(&mountpoint)? {
-        let is_dead = || there.mount().is_dead();
         if !there.is_served() && is_empty(&mountpoint)? {
             break;
         }
-        if !is_efc(&there.fs_type) && there.mount().image.is_none() || !is_dead() {
+        if !there.is_ours() || !there.mount().is_dead() {
             let text =
                 format!("{shown} is already a mount point ({} from {}); unmount it first", there.fs_type, there.source);
             return Err(Error::new(Kind::Busy, text));
@@ -527,6 +526,11 @@ fn resolve(path: &Path) -> Result<PathBuf> {
 }
 
 impl MountInfo {
+    /// Returns whether this is an EFC mount, or the EROFS view of one.
+    pub fn is_ours(&self) -> bool {
+        is_efc(&self.fs_type) || self.mount().image.is_some()
+    }
+
     fn mount(&self) -> Mount {
         let by_sidecar = self.fs_type.strip_prefix("fuse.") == Some(SIDECAR_SUBTYPE);
         let image = image_of_view(&self.fs_type, Path::new(&self.source));

@@ -13,11 +13,13 @@ pub(crate) const VIEW: &str = "view";
 
 /// One line of `/proc/PID/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MountInfo {
-    pub(crate) device: (u32, u32),
+pub struct MountInfo {
+    /// The major and minor number of the file system.
+    pub device: (u32, u32),
     /// The directory within the file system that is visible at the mount point.
-    pub(crate) root: PathBuf,
-    pub(crate) mountpoint: PathBuf,
+    pub root: PathBuf,
+    /// Where it is mounted.
+    pub mountpoint: PathBuf,
     pub(crate) fs_type: String,
     pub(super) source: String,
     /// The file system's options, separated by commas.
@@ -26,7 +28,7 @@ pub(crate) struct MountInfo {
 
 /// Returns the mount point of the FUSE mount that serves an EROFS view, given the view's type and
 /// source in the mount table. Returns `None` for any other mount.
-pub fn image_of_view(fs_type: &str, source: &Path) -> Option<PathBuf> {
+pub(super) fn image_of_view(fs_type: &str, source: &Path) -> Option<PathBuf> {
     let shared = crate::dirs::shared_mounts();
     let key = source.strip_prefix(&shared).ok().filter(|_| fs_type == "erofs")?.iter().next()?;
     Some(shared.join(key).join("mnt"))
@@ -87,7 +89,12 @@ pub(super) fn mount_infos() -> Result<Vec<MountInfo>> {
 pub(crate) fn mounts_of(process: &str) -> Result<Vec<MountInfo>> {
     let path = format!("{process}/mountinfo");
     let text = fs::read(&path)?;
-    Ok(text.split(|b| *b == b'\n').filter_map(parse_line).collect())
+    Ok(parse_mountinfo(&text))
+}
+
+/// Parses a mount table, and skips its malformed lines.
+pub fn parse_mountinfo(table: &[u8]) -> Vec<MountInfo> {
+    table.split(|b| *b == b'\n').filter_map(parse_line).collect()
 }
 
 /// Parses one line in the format of proc_pid_mountinfo(5), for example:
