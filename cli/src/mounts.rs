@@ -70,31 +70,10 @@ fn find(mounts: &[MountInfo], path: &Path) -> Option<Result<PathInMount>> {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct WarmupUpdate {
-    /// Files loaded into the cache.
-    pub(crate) files: u64,
-    /// Files found.
-    pub(crate) files_total: u64,
-    /// Bytes loaded into the cache.
-    pub(crate) bytes: u64,
-    /// Bytes found.
-    pub(crate) bytes_total: u64,
-    /// Bytes that came from the origin.
-    pub(crate) origin_bytes: u64,
-    /// The number of paths that failed.
-    pub(crate) failed: u64,
-    /// A sample of the failures. Each is a string, or an object with `path` and `error`.
-    pub(crate) errors: Vec<serde_json::Value>,
+    #[serde(flatten)]
+    pub(crate) counts: JobProgress,
     /// Whether this is the final update.
     pub(crate) done: bool,
-}
-
-impl From<JobProgress> for WarmupUpdate {
-    fn from(
-        JobProgress { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, .. }: JobProgress,
-    ) -> Self {
-        let errors = errors.into_iter().map(Into::into).collect();
-        WarmupUpdate { files, files_total, bytes, bytes_total, origin_bytes, failed, errors, done: false }
-    }
 }
 
 /// Requests a warm-up of `paths` from the process that serves `mountpoint`, and passes each

@@ -23,7 +23,7 @@ use efc_common::{Error, Kind, Result};
 use efc_fuse::control::Request;
 use efc_master::dashboard::ACTION_PATH;
 use efc_proto::data::manage::Action;
-use efc_proto::telemetry::Job;
+use efc_proto::telemetry::{Job, JobProgress};
 use futures::StreamExt;
 use futures::stream::{BoxStream, iter};
 use serde::Serialize;
@@ -188,8 +188,8 @@ async fn replay(
         }
         let (walk, top) = (Walk::of(Some(trace.clone()), replicas), PathBuf::from(format!("dataset://{}", path.name)));
         let mut tracker = WarmupTracker::new(&top, progress);
-        walk.run_showing(&trees, |now| tracker.add(now.into())).await;
-        tracker.add(WarmupUpdate { done: true, ..walk.progress().into() });
+        walk.run_showing(&trees, |counts| tracker.add(WarmupUpdate { counts, done: false })).await;
+        tracker.add(WarmupUpdate { counts: walk.progress(), done: true });
     }
     for (mountpoint, paths) in &targets.mounts {
         let request = Request::WarmTrace { trace: trace.to_string(), paths: paths.clone(), replicas: replicas.0 };
@@ -288,17 +288,17 @@ async fn warm_mounted(mountpoint: &Path, request: Request, progress: &Progress) 
 struct WarmupTracker<'a> {
     mountpoint: &'a Path,
     progress: &'a Progress,
-    before: WarmupUpdate,
+    before: JobProgress,
 }
 
 impl WarmupTracker<'_> {
     /// Creates a tracker that reports failed paths under `mountpoint`.
     fn new<'a>(mountpoint: &'a Path, progress: &'a Progress) -> WarmupTracker<'a> {
-        WarmupTracker { mountpoint, progress, before: WarmupUpdate::default() }
+        WarmupTracker { mountpoint, progress, before: JobProgress::default() }
     }
 
     /// Adds the progress made since the previous update.
-    fn add(&mut self, update: WarmupUpdate) {
+    fn add(&mut self, WarmupUpdate { counts: update, done }: WarmupUpdate) {
         let (progress, before) = (self.progress, &self.before);
         let add = |to: &AtomicU64, now: u64, then: u64| to.fetch_add(now.saturating_sub(then), Ordering::Relaxed);
         // These two fall at the end of a warm-up whose data was evicted again.
@@ -308,21 +308,12 @@ impl WarmupTracker<'_> {
         add(&progress.bytes_total, update.bytes_total, before.bytes_total);
         add(&progress.origin_bytes, update.origin_bytes, before.origin_bytes);
         let new = update.errors.iter().filter(|e| !before.errors.contains(e));
-        new.for_each(|e| progress.fail_text(failure(self.mountpoint, e)));
-        if update.done {
+        new.for_each(|e| progress.fail_text(Failure { path: self.mountpoint.display().to_string(), error: e.clone() }));
+        if done {
             progress.count_unlisted_failures(update.failed.saturating_sub(update.errors.len() as u64));
         }
         self.before = update;
     }
-}
-
-/// Converts a failure that a mount process reported. The failure is a string, or an object with
-/// `path` and `error`.
-fn failure(mountpoint: &Path, reported: &serde_json::Value) -> Failure {
-    let field = |name: &str| reported.get(name).and_then(|v| v.as_str());
-    let path = field("path").map_or_else(|| mountpoint.to_path_buf(), |p| mountpoint.join(p.trim_start_matches('/')));
-    let error = reported.as_str().or(field("error")).map_or_else(|| reported.to_string(), str::to_string);
-    Failure { path: path.display().to_string(), error }
 }
 
 /// Counts files by walking the mounted file system. This blocks the thread, which is acceptable
@@ -431,12 +422,12 @@ mod tests {
     }
 
     #[test]
-    fn failures_from_a_mount_get_a_full_path() {
-        let convert = |v| failure(Path::new("/mnt"), &v);
-        let text = convert(serde_json::json!("no"));
-        assert_eq!((text.path.as_str(), text.error.as_str()), ("/mnt", "no"));
-        let object = convert(serde_json::json!({ "path": "/a/b", "error": "gone" }));
-        assert_eq!((object.path.as_str(), object.error.as_str()), ("/mnt/a/b", "gone"));
+    fn an_update_from_a_mount_adds_its_counts_and_failures() {
+        let (p, line) =
+            (Progress::new(), serde_json::json!({ "files": 2, "failed": 3, "errors": ["no"], "done": true }));
+        WarmupTracker::new(Path::new("/mnt"), &p).add(serde_json::from_value(line).expect("an update"));
+        assert_eq!(p.files.load(Ordering::Relaxed), 2);
+        assert_eq!(p.failures(), (3, vec![Failure { path: "/mnt".into(), error: "no".into() }]));
     }
 
     #[test]
