@@ -1,14 +1,12 @@
-//! The `efc master` command. It parses the arguments, starts a [`Master`], reports when it is
+//! The `efc master` command. It parses the arguments, starts a master, reports when it is
 //! ready, and stops it on a signal.
 
+use crate::Master;
 use crate::dashboard::Prices;
-use crate::{Config, Master};
 use clap::Args;
 use efc_common::cli::{LogArgs, ServiceArgs, raise_descriptor_limit, set_process_name};
-use efc_common::{Error, Kind, Result, metrics, units};
+use efc_common::{Result, metrics, units};
 use efc_trust::TrustArgs;
-use efc_trust::authority::Authority;
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,56 +37,56 @@ SIGTERM and SIGINT stop it cleanly. It may also be killed at any time without lo
 pub struct MasterArgs {
     /// Id of this master in its group, from 1; permanently tied to the data directory
     #[arg(long, env = "EFC_NODE_ID")]
-    node_id: u64,
+    pub(crate) node_id: u64,
     /// gRPC listen address; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7480")]
-    listen: String,
+    pub(crate) listen: String,
     /// Address at which others reach this master [default: its entry in --peers, else the listen
     /// address]
     #[arg(long, value_name = "HOST:PORT")]
-    advertise: Option<String>,
+    pub(crate) advertise: Option<String>,
     /// Directory for this master's state; needs little space but reliable fsync
     #[arg(long, value_name = "DIR")]
-    data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
     /// HTTP listen address for the dashboard, /metrics, /healthz and /status; port 0 picks a free
     /// port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
-    http: String,
+    pub(crate) http: String,
     /// Accept change notifications from OSS, S3, SNS or EventBridge at POST /events if they carry
     /// this token (`Authorization: Bearer WORD` or `?token=WORD`)
     #[arg(long, value_name = "WORD", env = "EFC_EVENTS_TOKEN", hide_env_values = true)]
-    events_token: Option<String>,
+    pub(crate) events_token: Option<String>,
     /// All masters of a new group, the same list on each: 1=host:port,2=host:port,3=host:port
     #[arg(long, value_name = "ID=HOST:PORT", value_delimiter = ',', value_parser = parse_peer, conflicts_with = "join")]
-    peers: Vec<(u64, String)>,
+    pub(crate) peers: Vec<(u64, String)>,
     /// Join a running group through any of these masters
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
-    join: Vec<String>,
+    pub(crate) join: Vec<String>,
     /// Remove a worker from the ring after this long without a heartbeat
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
-    worker_expire: Duration,
+    pub(crate) worker_expire: Duration,
     /// Expire a session without leases (a read-only mount) after this long without a renewal
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_duration)]
-    session_expire: Duration,
+    pub(crate) session_expire: Duration,
     /// Expire a session with leases after this long without a renewal; must match on all masters
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
-    lease: Duration,
+    pub(crate) lease: Duration,
     /// Time between the leader's heartbeats; should exceed the time of an fsync
     #[arg(long, value_name = "TIME", default_value = "300ms", value_parser = parse_raft_time)]
-    heartbeat: Duration,
+    pub(crate) heartbeat: Duration,
     /// Time without a leader before an election starts (plus up to a third)
     #[arg(long, value_name = "TIME", default_value = "1500ms", value_parser = parse_raft_time)]
-    election: Duration,
+    pub(crate) election: Duration,
     /// Log entries between snapshots (older entries are discarded)
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
-    snapshot_logs: u64,
+    pub(crate) snapshot_logs: u64,
     #[command(flatten)]
-    prices: Prices,
+    pub(crate) prices: Prices,
     #[command(flatten)]
-    trust: TrustArgs,
+    pub(crate) trust: TrustArgs,
     /// Directory created by `efc pki init`; lets this master issue certificates (see `efc token`)
     #[arg(long, value_name = "DIR", env = "EFC_AUTHORITY")]
-    authority: Option<PathBuf>,
+    pub(crate) authority: Option<PathBuf>,
     #[command(flatten)]
     service: ServiceArgs,
     #[command(flatten)]
@@ -116,46 +114,16 @@ fn parse_raft_time(text: &str) -> std::result::Result<Duration, String> {
     (10..=600_000).contains(&time.as_millis()).then_some(time).ok_or_else(|| "must be from 10ms to 10m".into())
 }
 
-impl MasterArgs {
-    fn config(&self) -> Result<Config> {
-        let mut peers = BTreeMap::new();
-        for (id, addr) in &self.peers {
-            if peers.insert(*id, addr.clone()).is_some() {
-                return Err(Error::new(Kind::Invalid, format!("--peers names node {id} twice")));
-            }
-        }
-        Ok(Config {
-            node_id: self.node_id,
-            listen: self.listen.clone(),
-            advertise: self.advertise.clone(),
-            http: self.http.clone(),
-            events_token: self.events_token.clone(),
-            data_dir: self.data_dir.clone(),
-            peers,
-            prices: self.prices,
-            join: self.join.clone(),
-            heartbeat: self.heartbeat,
-            election: self.election,
-            snapshot_logs: self.snapshot_logs,
-            worker_expire: self.worker_expire,
-            session_expire: self.session_expire,
-            lease: self.lease,
-            trust: self.trust.load()?,
-            authority: self.authority.as_deref().map(Authority::load).transpose()?.map(Arc::new),
-        })
-    }
-}
-
 async fn serve(args: MasterArgs) -> Result<()> {
-    let config = args.config()?;
     let ready = args.service.ready_line()?;
     let mut parent = args.service.watch_parent()?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let exposition = metrics::install()?;
     tokio::spawn(efc_common::alloc::keep_trimmed());
-    let master = Master::start(config, Arc::new(move || exposition.render())).await?;
-    tracing::info!(node = args.node_id, grpc = master.grpc_addr(), http = master.http_addr(), "listening");
+    let master = Master::start(&args, Arc::new(move || exposition.render())).await?;
+    let (grpc, http) = (master.node.advertise(), master.http.to_string());
+    tracing::info!(node = args.node_id, grpc, http, "listening");
 
     let work = async {
         tokio::select! {
@@ -166,7 +134,7 @@ async fn serve(args: MasterArgs) -> Result<()> {
                 master.ready().await?;
             }
         }
-        ready.send(&serde_json::json!({"grpc": master.grpc_addr(), "http": master.http_addr()}))?;
+        ready.send(&serde_json::json!({"grpc": grpc, "http": http}))?;
         tracing::info!("ready");
         std::future::pending::<Result<&'static str>>().await
     };

@@ -1,7 +1,7 @@
 //! The EFC master. A small Raft group of masters tracks datasets, volumes, cache workers and client
 //! sessions. Masters never handle file data.
 //!
-//! [`Master::start`] assembles a master from these modules, and [`cli`] wraps it as `efc master`:
+//! `Master::start` assembles a master from these modules, and [`cli`] wraps it as `efc master`:
 //!
 //! - `state` defines the replicated state and the commands that change it.
 //! - `raft` replicates that state. It is the only module that uses openraft and RocksDB.
@@ -31,8 +31,9 @@ mod state;
 mod status;
 pub mod telemetry;
 
+use cli::MasterArgs;
 use coordinator::{Grace, Heartbeats};
-use dashboard::{Dashboard, Prices};
+use dashboard::Dashboard;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_trust::Trust;
@@ -45,7 +46,6 @@ use rules::Guarded;
 pub use rules::{RULES, Rule};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use telemetry::Telemetry;
@@ -59,51 +59,8 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent calls per connection, including long polls for ring changes.
 const STREAMS_MAX: u32 = 1024;
 
-/// The configuration of a master.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// This master's id, at least 1. It is permanently tied to the data directory.
-    pub node_id: u64,
-    /// The gRPC listen address, as `host:port`. Port 0 picks a free port.
-    pub listen: String,
-    /// The `host:port` at which other processes reach this master. Port 0 stands for the bound
-    /// port. Defaults to this master's entry in `peers`, or else to the listen address.
-    pub advertise: Option<String>,
-    /// The HTTP listen address, as `host:port`. Port 0 picks a free port.
-    pub http: String,
-    /// The token required to post change notifications to `/events`. `None` disables the endpoint.
-    pub events_token: Option<String>,
-    /// The storage prices from which the dashboard estimates savings.
-    pub prices: Prices,
-    /// The directory in which this master stores its state.
-    pub data_dir: PathBuf,
-    /// The ids and addresses of all masters in a new group, including this one. May be empty.
-    pub peers: BTreeMap<u64, String>,
-    /// The addresses of masters in an existing group to join. May be empty.
-    pub join: Vec<String>,
-    /// The interval between the leader's heartbeats to the other masters.
-    pub heartbeat: Duration,
-    /// How long a follower waits for the leader before starting an election. The actual timeout is
-    /// up to a third longer.
-    pub election: Duration,
-    /// The number of log entries between snapshots.
-    pub snapshot_logs: u64,
-    /// A worker is removed from the ring if it sends no heartbeat for this long.
-    pub worker_expire: Duration,
-    /// A session that does not use leases expires if it is not renewed for this long.
-    pub session_expire: Duration,
-    /// A session that uses leases expires, along with its leases, if it is not renewed for this
-    /// long.
-    pub lease: Duration,
-    /// This master's certificate and the authority against which it verifies peers.
-    pub trust: Trust,
-    /// The authority that issues certificates to processes that present a join token. `None` if
-    /// this master does not issue certificates.
-    pub authority: Option<Arc<Authority>>,
-}
-
 /// A running master.
-pub struct Master {
+struct Master {
     node: Arc<RaftNode>,
     tasks: TaskGroup,
     /// Receives fatal errors from the master's tasks.
@@ -111,30 +68,37 @@ pub struct Master {
     http: SocketAddr,
 }
 
-impl Config {
+impl MasterArgs {
     fn formation(&self) -> Result<Formation> {
         let invalid = |what: String| Err(Error::new(Kind::Invalid, what));
+        let mut peers = BTreeMap::new();
+        for (id, addr) in &self.peers {
+            if peers.insert(*id, addr.clone()).is_some() {
+                return invalid(format!("--peers names node {id} twice"));
+            }
+        }
         if self.node_id == 0 {
             return invalid("--node-id must be 1 or more".into());
         }
-        match (self.peers.is_empty(), self.join.is_empty()) {
+        match (peers.is_empty(), self.join.is_empty()) {
             (true, true) => Ok(Formation::Single),
             (true, false) => Ok(Formation::Join(self.join.clone())),
             (false, false) => invalid("give --peers or --join, not both".into()),
-            (false, true) => match self.peers.get(&self.node_id) {
+            (false, true) => match peers.get(&self.node_id) {
                 None => invalid(format!(
                     "--peers does not list this node ({}); pass the same list to every node",
                     self.node_id
                 )),
-                Some(_) if self.peers.len() == 1 => Ok(Formation::Single),
-                Some(_) => Ok(Formation::Peers(self.peers.clone())),
+                Some(_) if peers.len() == 1 => Ok(Formation::Single),
+                Some(_) => Ok(Formation::Peers(peers)),
             },
         }
     }
 
     /// Returns the address to advertise, given the address that the gRPC listener is bound to.
+    /// An advertised port 0 stands for the bound port.
     fn advertised(&self, bound: SocketAddr) -> Result<String> {
-        let given = self.advertise.as_ref().or_else(|| self.peers.get(&self.node_id));
+        let given = self.advertise.as_ref().or_else(|| Some(&self.peers.iter().find(|(id, _)| *id == self.node_id)?.1));
         match given {
             Some(a) => match a.rsplit_once(':') {
                 Some((host, "0")) if !host.is_empty() => Ok(format!("{host}:{}", bound.port())),
@@ -168,25 +132,21 @@ impl Master {
     /// # Errors
     /// [`Kind::Invalid`] for a bad configuration, or the error from binding a listener or opening
     /// the data directory.
-    pub async fn start(config: Config, metrics: Arc<dyn Fn() -> String + Send + Sync>) -> Result<Master> {
-        let formation = config.formation()?;
-        let trust = &config.trust;
-        let (grpc, grpc_addr) = bind("--listen", &config.listen, trust).await?;
-        let (http, http_addr) = bind("--http", &config.http, trust).await?;
-        let advertise = config.advertised(grpc_addr)?;
-        let tuning = Tuning {
-            heartbeat: config.heartbeat,
-            election: config.election,
-            snapshot_logs: config.snapshot_logs.max(1),
-        };
-        let node = RaftNode::start(config.node_id, &config.data_dir, advertise, &tuning, trust).await?;
+    async fn start(args: &MasterArgs, metrics: Arc<dyn Fn() -> String + Send + Sync>) -> Result<Master> {
+        let formation = args.formation()?;
+        let trust = &args.trust.load()?;
+        let authority = args.authority.as_deref().map(Authority::load).transpose()?.map(Arc::new);
+        let (grpc, grpc_addr) = bind("--listen", &args.listen, trust).await?;
+        let (http, http_addr) = bind("--http", &args.http, trust).await?;
+        let advertise = args.advertised(grpc_addr)?;
+        let tuning = Tuning { heartbeat: args.heartbeat, election: args.election, snapshot_logs: args.snapshot_logs };
+        let node = RaftNode::start(args.node_id, &args.data_dir, advertise, &tuning, trust).await?;
         let tasks = TaskGroup::new();
         let (failed, failures) = mpsc::channel(4);
         let master = Master { node, tasks, failures: Mutex::new(failures), http: http_addr };
-        let grace = Grace { worker: config.worker_expire, session: config.session_expire };
-        let dashboard = Dashboard::new(Telemetry::start(master.node.clone(), &master.tasks)?, http_addr, config.prices);
-        master.serve_grpc(grpc, &dashboard, grace, &config, failed.clone());
-        let events = config.events_token.clone();
+        let dashboard = Dashboard::new(Telemetry::start(master.node.clone(), &master.tasks)?, http_addr, args.prices);
+        master.serve_grpc(grpc, &dashboard, args, authority, failed.clone());
+        let events = args.events_token.clone();
         let events = events.map(|token| http::Events::new(token, &grpc_addr.to_string(), trust)).transpose()?;
         let served = http::serve(http, dashboard, metrics, events, trust.clone(), master.tasks.clone());
         master.spawn_part("http", served, failed.clone());
@@ -222,24 +182,20 @@ impl Master {
         }
     }
 
-    fn stopped(&self) -> impl Future<Output = ()> + Send + 'static {
-        self.tasks.token().cancelled_owned()
-    }
-
     fn serve_grpc(
         &self,
         listener: TcpListener,
         dashboard: &Arc<Dashboard>,
-        grace: Grace,
-        config: &Config,
+        args: &MasterArgs,
+        authority: Option<Arc<Authority>>,
         failed: mpsc::Sender<Error>,
     ) {
         let heartbeats = Arc::new(Heartbeats::default());
-        let lease_server = Arc::new(LeaseServer::new(config.lease));
-        let (node, tasks, trust) = (&self.node, &self.tasks, &config.trust);
+        let lease_server = Arc::new(LeaseServer::new(args.lease));
+        let (node, tasks, trust) = (&self.node, &self.tasks, self.node.trust());
         let leases =
             service::LeaseService::service(node.clone(), lease_server.clone(), heartbeats.clone(), tasks.clone());
-        let authority = config.authority.clone();
+        let grace = Grace { worker: args.worker_expire, session: args.session_expire };
         let cluster = service::MasterService::service(
             dashboard.clone(),
             heartbeats.clone(),
@@ -256,7 +212,7 @@ impl Master {
             .add_service(Guarded::new(cluster, &dashboard.telemetry));
         let mut accepted = trust.listen(listener, false, tasks);
         let incoming = futures::stream::poll_fn(move |cx| accepted.poll_recv(cx)).map(Ok::<_, std::io::Error>);
-        let stop = self.stopped();
+        let stop = tasks.token().cancelled_owned();
         let served = async move {
             server
                 .serve_with_incoming_shutdown(incoming, stop)
@@ -270,22 +226,12 @@ impl Master {
         self.tasks.spawn(coordinator::run(dashboard.telemetry.clone(), heartbeats, lease_server, grace));
     }
 
-    /// Returns the advertised gRPC address as `host:port`.
-    pub fn grpc_addr(&self) -> &str {
-        self.node.advertise()
-    }
-
-    /// Returns the HTTP address as `host:port`.
-    pub fn http_addr(&self) -> String {
-        self.http.to_string()
-    }
-
     /// Waits until this master is a member of the group, a leader is known, and the cluster has a
     /// name.
     ///
     /// # Errors
     /// [`Kind::Io`] when Raft has stopped.
-    pub async fn ready(&self) -> Result<()> {
+    async fn ready(&self) -> Result<()> {
         let named = |n: &RaftNode| n.read(|s| !s.cluster().is_empty());
         // Naming the cluster applies a log entry, which makes `wait` check the condition again.
         self.node
@@ -295,7 +241,7 @@ impl Master {
     }
 
     /// Waits for a fatal error in one of the master's tasks. The process should then exit.
-    pub async fn failed(&self) -> Error {
+    async fn failed(&self) -> Error {
         let mut failures = self.failures.lock().await;
         match failures.recv().await {
             Some(e) => e,
@@ -304,7 +250,7 @@ impl Master {
     }
 
     /// Lets in-flight calls finish, then shuts down Raft.
-    pub async fn stop(self) {
+    async fn stop(self) {
         if !self.tasks.shutdown(STOP_TIMEOUT).await {
             tracing::info!("shutdown timed out; aborting the remaining calls");
         }
