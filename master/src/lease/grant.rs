@@ -14,16 +14,12 @@
 //! its own holders and queue, so it no longer blocks the directory. The directory's holders keep an
 //! *implied* hold on the file until they release either the file or the directory.
 
-use super::engine::{Due, Engine, EventContext, Phase};
+use super::engine::{Due, Engine, EventContext};
 use super::table::{Hold, Queue, Recall, Waiter, conflicting_holders, forbids};
 use efc_common::id::SessionId;
 use efc_common::lease::{DirKey, FileKey, GrantNumber, LeaseNotice, LeaseSpec, Mode, RefusalReason, RequestId, Scope};
 
 impl Engine {
-    pub(super) fn serving(&self) -> bool {
-        self.phase == Phase::Serving
-    }
-
     /// Grants, queues or refuses a request for a lease.
     pub(super) fn acquire(
         &mut self,
@@ -214,7 +210,7 @@ impl Engine {
 
     /// Advances the queue of a directory or split file after its holders or waiters have changed.
     pub(super) fn advance(&mut self, t: &mut EventContext<'_>, scope: &Scope) {
-        if !self.serving() {
+        if !self.serves() {
             return;
         }
         match scope {
@@ -226,7 +222,7 @@ impl Engine {
 
     /// Advances the queues of a directory and of all its split files.
     pub(super) fn advance_all(&mut self, t: &mut EventContext<'_>, key: &DirKey) {
-        if !self.serving() {
+        if !self.serves() {
             return;
         }
         self.advance_dir(t, key);

@@ -90,7 +90,7 @@ impl Engine {
 
     /// Activates the subtree requests that are next, and grants those that nothing blocks.
     pub(super) fn advance_subtrees(&mut self, t: &mut EventContext<'_>) {
-        if !self.serving() {
+        if !self.serves() {
             return;
         }
         self.activate_waiting(t);

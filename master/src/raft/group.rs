@@ -16,7 +16,7 @@ use super::rebuild::generation;
 use super::types::Peer;
 use efc_common::{Error, Kind, Result};
 use futures::future::join_all;
-use openraft::ChangeMembers;
+use openraft::{ChangeMembers, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -58,16 +58,9 @@ impl RaftNode {
     }
 
     async fn finish(&self) -> Result<()> {
-        let goal = {
-            let m = self.raft.metrics();
-            let m = m.borrow();
-            let configs = m.membership_config.membership().get_joint_config();
-            if configs.len() < 2 {
-                return Ok(());
-            }
-            configs.last().cloned().unwrap_or_default()
-        };
-        self.change(ChangeMembers::ReplaceAllVoters(goal)).await
+        let membership = self.membership();
+        let [_, .., goal] = &membership.get_joint_config()[..] else { return Ok(()) };
+        self.change(ChangeMembers::ReplaceAllVoters(goal.clone())).await
     }
 
     fn begin_change(&self) -> Result<tokio::sync::SemaphorePermit<'_>> {
@@ -78,9 +71,7 @@ impl RaftNode {
     }
 
     fn member(&self, id: u64) -> Option<(Peer, bool)> {
-        let m = self.raft.metrics();
-        let m = m.borrow();
-        let membership = m.membership_config.membership();
+        let membership = self.membership();
         let peer = membership.get_node(&id)?.clone();
         let voter = membership.voter_ids().any(|v| v == id);
         Some((peer, voter))
@@ -203,13 +194,8 @@ impl RaftNode {
     /// Checks that a majority of the other voters is reachable. Otherwise the removal could be
     /// neither completed nor undone.
     async fn check_remaining_quorum(&self, without: u64) -> Result<()> {
-        let rest: Vec<(u64, Peer)> = {
-            let m = self.raft.metrics();
-            let m = m.borrow();
-            let membership = m.membership_config.membership();
-            let voters: BTreeSet<u64> = membership.voter_ids().filter(|v| *v != without).collect();
-            membership.nodes().filter(|(n, _)| voters.contains(n)).map(|(n, p)| (*n, p.clone())).collect()
-        };
+        let mut rest = voters_of(&self.membership());
+        rest.retain(|(id, _)| *id != without);
         if rest.is_empty() {
             return Err(Error::new(Kind::Invalid, format!("node {without} is the only voter; add another first")));
         }
@@ -237,4 +223,8 @@ async fn with_timeout(change: impl Future<Output = Result<()>>) -> Result<()> {
     tokio::time::timeout(CHANGE_TIMEOUT, change)
         .await
         .unwrap_or_else(|_| Err(Error::new(Kind::Timeout, "the membership change is still in progress; try again")))
+}
+
+pub(super) fn voters_of(membership: &Membership<u64, Peer>) -> Vec<(u64, Peer)> {
+    membership.voter_ids().filter_map(|id| Some((id, membership.get_node(&id)?.clone()))).collect()
 }

@@ -14,7 +14,7 @@ use efc_common::{Error, Kind, Result};
 use efc_proto::control::{HelloReply, MasterNode};
 use efc_trust::Trust;
 use openraft::error::{ClientWriteError, RaftError};
-use openraft::{Config, RaftMetrics, ServerState, SnapshotPolicy};
+use openraft::{Config, Membership, RaftMetrics, ServerState, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -139,8 +139,9 @@ impl RaftNode {
         self.contact.send_if_modified(|c| !std::mem::replace(c, true));
     }
 
-    pub(super) fn raft(&self) -> &Raft {
-        &self.raft
+    /// Returns the members of the group, as this master knows them.
+    pub(super) fn membership(&self) -> Membership<u64, Peer> {
+        self.raft.metrics().borrow().membership_config.membership().clone()
     }
 
     /// Calls `f` with the applied state. `f` must be quick, because it runs under a lock.
@@ -177,17 +178,13 @@ impl RaftNode {
 
     /// Returns this node's address in the membership, or `None` if it is not a member.
     pub(crate) fn recorded_addr(&self) -> Option<String> {
-        let m = self.raft.metrics();
-        let m = m.borrow();
-        m.membership_config.membership().get_node(&self.id).map(|p| p.addr.clone())
+        self.membership().get_node(&self.id).map(|p| p.addr.clone())
     }
 
     /// Returns whether the group counts on this node's vote. A node that has lost its data is no
     /// voter until it has caught up, although older membership entries list its id as one.
     pub(crate) fn is_voter(&self) -> bool {
-        let m = self.raft.metrics();
-        let m = m.borrow();
-        let membership = m.membership_config.membership();
+        let membership = self.membership();
         membership.get_node(&self.id).is_some_and(|peer| peer.store == self.identity().store)
             && membership.get_joint_config().iter().all(|voters| voters.contains(&self.id))
     }

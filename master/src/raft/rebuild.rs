@@ -11,7 +11,7 @@
 //!   generation, and a master that hears of a later generation sets its data aside.
 
 use super::db::{DIRECTORY, Identity};
-use super::group::HELLO_TIMEOUT;
+use super::group::{HELLO_TIMEOUT, voters_of};
 use super::log_store::LogStore;
 use super::node::RaftNode;
 use super::types::{LogEntry, LogId, Peer, TypeConfig, Vote};
@@ -79,14 +79,13 @@ impl Census {
 impl RaftNode {
     /// Asks all voters that this node knows whether they still have their data.
     pub(crate) async fn census(&self) -> Census {
-        let stored = self.raft.metrics().borrow().membership_config.clone();
-        let voters: BTreeSet<u64> = stored.membership().voter_ids().collect();
-        let peers: Vec<(&u64, &Peer)> = stored.membership().nodes().filter(|(id, _)| voters.contains(id)).collect();
+        let membership = self.membership();
+        let peers = voters_of(&membership);
         let addr = |id: u64, peer: &Peer| if id == self.id { self.advertise.clone() } else { peer.addr.clone() };
-        let addrs: Vec<String> = peers.iter().map(|(id, peer)| addr(**id, peer)).collect();
+        let addrs: Vec<String> = peers.iter().map(|(id, peer)| addr(*id, peer)).collect();
         let answers = join_all(addrs.iter().map(|addr| self.hello(addr, HELLO_TIMEOUT))).await;
-        let mut census = Census { configurations: stored.membership().get_joint_config().clone(), ..Census::default() };
-        for ((id, peer), answer) in peers.into_iter().zip(answers) {
+        let mut census = Census { configurations: membership.get_joint_config().clone(), ..Census::default() };
+        for ((id, peer), answer) in peers.iter().zip(answers) {
             let Some(hello) = answer.ok().filter(|hello| hello.node == *id) else {
                 census.silent.insert(*id);
                 continue;

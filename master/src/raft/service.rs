@@ -68,7 +68,7 @@ impl RaftRpc for RaftService {
         let m = request.into_inner();
         self.check_recipient(&m)?;
         let rpc: AppendEntriesRequest<_> = decode(&m.payload).map_err(bad)?;
-        let answer = self.node.raft().append_entries(rpc).await;
+        let answer = self.node.raft.append_entries(rpc).await;
         if matches!(answer, Ok(ref a) if !matches!(a, AppendEntriesResponse::HigherVote(_))) {
             self.node.note_contact();
         }
@@ -79,7 +79,7 @@ impl RaftRpc for RaftService {
         let m = request.into_inner();
         self.check_recipient(&m)?;
         let rpc: VoteRequest<u64> = decode(&m.payload).map_err(bad)?;
-        reply(self.node.raft().vote(rpc).await)
+        reply(self.node.raft.vote(rpc).await)
     }
 
     async fn snapshot(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
@@ -87,6 +87,6 @@ impl RaftRpc for RaftService {
         self.check_recipient(&m)?;
         let mut rpc: InstallSnapshotRequest<_> = decode(&m.payload).map_err(bad)?;
         rpc.data = m.data.into();
-        reply(self.node.raft().install_snapshot(rpc).await)
+        reply(self.node.raft.install_snapshot(rpc).await)
     }
 }
