@@ -286,7 +286,7 @@ impl MountStartup<'_> {
             }
         };
         if let Some(supervisor) = supervisor {
-            session.request_log().filter(|_| !session.negotiated().adopted).map(keep_log).transpose()?;
+            session.request_log().filter(|_| !session.is_adopted()).map(keep_log).transpose()?;
             let record = InitRecord { device: Some(mount.device()), ..session.init_record().clone() };
             let record = String::from_utf8_lossy(&record.to_bytes()?).into_owned();
             supervisor.keep(Item::Init, &record, None)?;
@@ -390,7 +390,7 @@ impl MountProcess {
                 Ok(())
             }
             // Applications use this mount. It may only be waiting for the masters or the origin.
-            Err(e) if self.session.negotiated().adopted => {
+            Err(e) if self.session.is_adopted() => {
                 warn!(error = %e, "took the mount over, but cannot read its root directory yet");
                 Ok(())
             }

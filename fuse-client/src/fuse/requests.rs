@@ -7,8 +7,8 @@ use super::errno::{errno_of, lock_errno};
 use super::{FuseFs, send, send_as};
 use crate::kernel::{
     AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
-    LseekOut, Negotiated, OpenOut, Owner, PipedReply, ReadAt, ReadData, ReadId, ReadReply, Reply, SetAttr, StatfsOut,
-    WriteAt, WriteOut, XattrReply,
+    LseekOut, OpenOut, Owner, PipedReply, ReadAt, ReadData, ReadId, ReadReply, Reply, SetAttr, StatfsOut, WriteAt,
+    WriteOut, XattrReply,
 };
 use bytes::Bytes;
 use efc_backend::FsStats;
@@ -16,15 +16,10 @@ use efc_backend::tree::{Allocate, NewKind, NewNode, RenameMode};
 use efc_client::peers::Payload;
 use efc_vfs::{Answer, IO_BYTES, ReadTarget, Vfs};
 use std::sync::Arc;
-use tracing::info;
 
 impl FileSystem for FuseFs {
     fn duplicates(&self) -> Option<Arc<DuplicateRequestCache>> {
         self.duplicates.clone()
-    }
-
-    fn init(&self, negotiated: &Negotiated) {
-        info!(abi = ?negotiated.abi, adopted = negotiated.adopted, max_readahead = negotiated.max_readahead, "kernel session is up");
     }
 
     fn lookup(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>) {

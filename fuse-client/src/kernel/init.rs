@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use super::mount::max_pages_limit;
 use super::session::SessionConfig;
-use super::types::Negotiated;
 
 /// The format version of [`InitRecord`]. Records with any other version are rejected.
 pub const INIT_RECORD_FORMAT: u32 = 1;
@@ -91,19 +90,6 @@ impl InitRecord {
             return Err(Error::new(Kind::Unsupported, text));
         }
         Ok(())
-    }
-
-    /// Converts the record to the form that the file system receives.
-    pub(super) fn negotiated(&self, adopted: bool) -> Negotiated {
-        Negotiated {
-            abi: (self.abi_major, self.abi_minor),
-            offered: self.offered,
-            granted: self.granted,
-            max_request_bytes: self.max_request_bytes,
-            max_readahead: self.max_readahead,
-            max_background: self.max_background,
-            adopted,
-        }
     }
 
     /// Rebuilds the kernel's INIT request. Fields that `fuser` does not need are zero.

@@ -73,10 +73,6 @@ use std::sync::Arc;
 /// optional operations with ENOSYS, after which the kernel stops sending that operation.
 #[allow(clippy::too_many_arguments, unused_variables)] // The arguments mirror the FUSE protocol.
 pub trait FileSystem: Send + Sync + 'static {
-    /// Receives the result of the INIT handshake. This is called once before the first request,
-    /// even in a process that adopts a running mount.
-    fn init(&self, negotiated: &Negotiated) {}
-
     /// Returns the cache in which the file system records requests that must not run twice. The
     /// session stores their replies there and replays those that the previous mount process
     /// recorded.

@@ -31,7 +31,6 @@ use super::notify::Notifier;
 use super::readers::Readers;
 use super::relay::NotifyRelay;
 use super::requests::{RequestLog, Unanswered};
-use super::types::Negotiated;
 
 /// How long the kernel may take to send INIT after mounting.
 const INIT_TIMEOUT_MS: u16 = 10_000;
@@ -148,7 +147,8 @@ impl Session {
     ) -> Result<Session> {
         conn.requests.set_recording(!record.has_resend());
         let notifier = Arc::new(Notifier::start(conn.clone(), &record, NOTIFY_QUEUE)?);
-        fs.init(&record.negotiated(adopted));
+        let abi = (record.abi_major, record.abi_minor);
+        tracing::info!(?abi, adopted, max_readahead = record.max_readahead, "kernel session is up");
         let (watched, sender) = (conn.clone(), notifier.clone());
         let watch = move || watched.interrupts.watch(&watched, &*fs, &sender);
         let watcher = std::thread::Builder::new().name("efc-interrupts".into()).spawn(watch)?;
@@ -184,9 +184,9 @@ impl Session {
         })
     }
 
-    /// Returns the features and limits negotiated with the kernel.
-    pub fn negotiated(&self) -> Negotiated {
-        self.record.negotiated(self.adopted)
+    /// Returns whether this process took the connection over from another one.
+    pub fn is_adopted(&self) -> bool {
+        self.adopted
     }
 
     /// Returns the result of the handshake in the form that a successor needs.

@@ -90,26 +90,6 @@ impl NodeSpace {
     }
 }
 
-/// The features and limits negotiated at INIT. A process that takes the mount over inherits them
-/// and cannot change them.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Negotiated {
-    /// The kernel's protocol version as `(major, minor)`.
-    pub abi: (u32, u32),
-    /// The INIT flags that the kernel offered, with `flags2` in the upper 32 bits.
-    pub offered: u64,
-    /// The INIT flags that were enabled.
-    pub granted: u64,
-    /// The maximum size of a READ or WRITE.
-    pub max_request_bytes: u32,
-    /// The negotiated read-ahead size in bytes. It may be raised later through `/sys/class/bdi`.
-    pub max_readahead: u32,
-    /// The maximum number of background requests, such as read-ahead, in flight.
-    pub max_background: u16,
-    /// Whether this process adopted a running mount.
-    pub adopted: bool,
-}
-
 /// The reply to GETLK: the conflicting lock, or `F_UNLCK` if there is none.
 pub type LockOut = LockRange;
 

@@ -8,8 +8,8 @@ use super::{MultiSourceFs, NAME_TTL, ROOT, VirtualEntry};
 use crate::fuse::{send, statfs_out};
 use crate::kernel::{
     AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
-    LseekOut, Negotiated, NodeAttr, NodeSpace, OpenOut, Owner, ReadAt, ReadReply, Reply, RoutableReply, SetAttr,
-    StatfsOut, WriteAt, WriteOut, XattrReply,
+    LseekOut, NodeAttr, NodeSpace, OpenOut, Owner, ReadAt, ReadReply, Reply, RoutableReply, SetAttr, StatfsOut,
+    WriteAt, WriteOut, XattrReply,
 };
 use bytes::Bytes;
 use efc_backend::FsStats;
@@ -34,10 +34,6 @@ fn id_in_same_source(node: u64, other: u64) -> Option<u64> {
 impl FileSystem for MultiSourceFs {
     fn duplicates(&self) -> Option<Arc<DuplicateRequestCache>> {
         self.mount.duplicates.clone()
-    }
-
-    fn init(&self, negotiated: &Negotiated) {
-        self.sources().iter().for_each(|(_, source)| source.fs.init(negotiated));
     }
 
     fn lookup(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>) {

@@ -60,7 +60,7 @@ fn mmap_lseek_direct_io_statfs_and_xattrs_work() {
         assert_eq!(part, &expected[4096..4096 + (1 << 20)]);
     });
     let largest = m.fs.largest_read.load(std::sync::atomic::Ordering::SeqCst);
-    assert_eq!(largest, u64::from(m.session().negotiated().max_request_bytes), "a direct read of 1 MiB was split");
+    assert_eq!(largest, u64::from(m.session().init_record().max_request_bytes), "a direct read of 1 MiB was split");
     let root = m.path("");
     let (blocks, size) = m.guarded(move || {
         let s = nix::sys::statvfs::statvfs(&root).expect("statfs");
@@ -258,8 +258,8 @@ fn session_settings_reach_the_kernel() {
     assert_eq!(m.mount.connection() as u64, minor);
     let setting = fs::read_to_string(format!("/sys/class/bdi/0:{minor}/read_ahead_kb")).expect("reads");
     assert_eq!(setting.trim(), "2048");
-    let n = m.session().negotiated();
-    assert_eq!((n.max_background, n.adopted), (64, false));
+    let n = m.session().init_record();
+    assert_eq!((n.max_background, m.session().is_adopted()), (64, false));
     assert_eq!(n.granted & !n.offered, 0);
     let background = fs::read_to_string(format!("/sys/fs/fuse/connections/{minor}/max_background"));
     if let Ok(background) = background {
@@ -301,7 +301,7 @@ fn requests_are_counted_by_operation() {
 fn the_probe_reports_the_same_features_as_a_real_mount() {
     let features = KernelFeatures::probe().expect("probes");
     let m = TestMount::new(MemFs::new());
-    let n = m.session().negotiated();
-    assert_eq!(features, KernelFeatures::from_offer(n.abi, n.offered));
+    let n = m.session().init_record();
+    assert_eq!(features, KernelFeatures::from_offer((n.abi_major, n.abi_minor), n.offered));
     assert!(features.abi.0 == 7 && features.readdirplus && features.no_open);
 }

@@ -283,7 +283,7 @@ fn only_unanswered_requests_reach_the_successor_marked_as_resent() {
         assert_eq!((fs.count("lookup"), fs.count("resent read")), (0, 1), "baseline: {baseline}");
         let fs = Arc::new(MemFs::new());
         let third = succeed(&second, fs.clone());
-        assert!(third.negotiated().adopted);
+        assert!(third.is_adopted());
         assert_eq!(reader.join().expect("joins").expect("reads"), content(m.fs.node("files/4095"), 4095));
         assert_eq!(fs.count("resent read"), 1, "the read should be marked as resent");
         let path = m.path("files/1");
