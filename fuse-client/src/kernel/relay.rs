@@ -19,14 +19,6 @@ use std::sync::Arc;
 #[derive(Debug, Clone)]
 pub struct NotifyRelay(Arc<OwnedFd>);
 
-impl PartialEq for NotifyRelay {
-    fn eq(&self, other: &NotifyRelay) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
-}
-
-impl Eq for NotifyRelay {}
-
 impl NotifyRelay {
     /// Wraps the socket that the supervisor provided (see [`crate::supervisor`]).
     pub fn new(socket: OwnedFd) -> NotifyRelay {

@@ -231,17 +231,10 @@ impl<T> Reply<T> {
 }
 
 /// A value that a [`Reply`] can carry.
-pub trait ReplyPayload: sealed::Send + Sized {}
-
-mod sealed {
-    use super::PendingRequest;
-
-    /// Encodes and sends a payload. The trait is sealed to keep the wire format private.
-    pub trait Send {
-        #[doc(hidden)]
-        #[allow(private_interfaces)]
-        fn send(self, slot: PendingRequest);
-    }
+pub trait ReplyPayload: Sized {
+    /// Encodes and sends the payload. Only this module can do that, so the wire format is private.
+    #[allow(private_interfaces)]
+    fn send(self, slot: PendingRequest);
 }
 
 impl<T: ReplyPayload> Reply<T> {
@@ -261,9 +254,8 @@ impl<T: ReplyPayload> Reply<T> {
 
 macro_rules! fixed_answers {
     ($($type:ty => |$out:ident, $value:ident, $space:pat_param| $encode:expr;)+) => {$(
-        impl ReplyPayload for $type {}
         #[allow(private_interfaces)]
-        impl sealed::Send for $type {
+        impl ReplyPayload for $type {
             fn send(self, slot: PendingRequest) {
                 let ($value, $space) = (self, slot.space);
                 slot.fixed(|$out| $encode);
@@ -283,17 +275,15 @@ fixed_answers! {
     WriteOut => |out, v, _| encode::write(out, v);
 }
 
-impl ReplyPayload for () {}
 #[allow(private_interfaces)]
-impl sealed::Send for () {
+impl ReplyPayload for () {
     fn send(self, mut slot: PendingRequest) {
         slot.send(None, &[]);
     }
 }
 
-impl ReplyPayload for Bytes {}
 #[allow(private_interfaces)]
-impl sealed::Send for Bytes {
+impl ReplyPayload for Bytes {
     fn send(self, slot: PendingRequest) {
         slot.bytes(&self);
     }

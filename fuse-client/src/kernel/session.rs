@@ -38,7 +38,7 @@ const INIT_TIMEOUT_MS: u16 = 10_000;
 const NOTIFY_QUEUE: usize = 1024;
 
 /// The settings of a FUSE session.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct SessionConfig {
     /// The number of threads that read requests. A few are enough, because they only dispatch work.
     pub threads: usize,

@@ -13,8 +13,6 @@ pub const ROOT_NODE: u64 = 1;
 pub struct Errno(pub i32);
 
 impl Errno {
-    /// Operation not permitted.
-    pub const EPERM: Errno = Errno(libc::EPERM);
     /// No such file or directory.
     pub const ENOENT: Errno = Errno(libc::ENOENT);
     /// Input/output error.
