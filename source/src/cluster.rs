@@ -6,7 +6,7 @@
 //! masters alive.
 
 use crate::dirs::default_data_dir;
-use crate::embedded::{Embedded, EmbeddedConfig, TierSizes};
+use crate::embedded::{Embedded, TierSizes};
 use crate::options::MountOptions;
 use crate::remembered::Remembered;
 use crate::{ConnectedSource, Custodian, Orphaned};
@@ -69,13 +69,8 @@ impl MountCluster {
                 remembered,
             });
         }
-        let config = EmbeddedConfig {
-            data_dir: options.data_dir.clone().unwrap_or_else(|| default_data_dir(mountpoint)),
-            cache_memory_bytes: options.cache_memory_bytes,
-            disk: options.cache_dir.clone().map(|d| (d, options.cache_size_bytes)),
-            log_level: log_level.to_string(),
-        };
-        let embedded = Embedded::start(&config, supervisor, orphaned).await?;
+        let dir = options.data_dir.clone().unwrap_or_else(|| default_data_dir(mountpoint));
+        let embedded = Embedded::start(options, &dir, log_level, supervisor, orphaned).await?;
         Ok(MountCluster {
             masters: vec![embedded.master.clone()],
             trust: Trust::host_only(),

@@ -11,6 +11,7 @@
 //! A successor (a process that takes the mount over) therefore finds the children still running,
 //! with the memory cache intact.
 
+use crate::options::MountOptions;
 use crate::{Custodian, Orphaned, program};
 use efc_common::backoff::Backoff;
 use efc_common::error::Context as _;
@@ -40,19 +41,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the supervisor of a previous mount to unlock the data directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The configuration of an embedded cluster.
-#[derive(Debug, Clone)]
-pub struct EmbeddedConfig {
-    /// The directory for the cluster's state and logs.
-    pub data_dir: PathBuf,
-    /// The size of the memory tier in bytes.
-    pub cache_memory_bytes: u64,
-    /// The directory of the disk tier and its quota in bytes.
-    pub disk: Option<(PathBuf, u64)>,
-    /// The log filter of the child processes.
-    pub log_level: String,
-}
-
 /// The sizes of the worker's cache tiers. They can change at run time, and a restarted worker gets
 /// the latest values.
 #[derive(Debug)]
@@ -64,9 +52,9 @@ pub struct TierSizes {
 }
 
 impl TierSizes {
-    fn new(config: &EmbeddedConfig) -> TierSizes {
-        let disk = config.disk.clone().map(|(dir, quota)| (dir, AtomicU64::new(quota)));
-        TierSizes { memory: AtomicU64::new(config.cache_memory_bytes), disk }
+    fn new(options: &MountOptions) -> TierSizes {
+        let disk = options.cache_dir.clone().map(|dir| (dir, AtomicU64::new(options.cache_size_bytes)));
+        TierSizes { memory: AtomicU64::new(options.cache_memory_bytes), disk }
     }
 
     /// Returns whether the worker has a disk tier.
@@ -234,11 +222,12 @@ impl Embedded {
     /// Returns [`Kind::Busy`] if another mount uses the data directory. If a child exits during
     /// startup, the error quotes its log.
     pub async fn start(
-        config: &EmbeddedConfig,
+        options: &MountOptions,
+        dir: &Path,
+        log_level: &str,
         supervisor: Option<Arc<dyn Custodian>>,
         orphaned: Option<Orphaned>,
     ) -> Result<Embedded> {
-        let dir = &config.data_dir;
         fs_err::create_dir_all(dir).map_err(|e| Error::from(e).with("data_dir", dir.display()))?;
         let handles = Arc::new(match orphaned {
             Some(orphaned) => ClusterHandles::adopt(supervisor, orphaned)?,
@@ -246,9 +235,7 @@ impl Embedded {
         });
         let before = handles.running.lock().clone();
         let arg = |p: &Path| p.to_string_lossy().into_owned();
-        let log = |name: &str| {
-            vec!["--log-level".into(), config.log_level.clone(), "--log-file".into(), arg(&dir.join(name))]
-        };
+        let log = |name: &str| vec!["--log-level".into(), log_level.into(), "--log-file".into(), arg(&dir.join(name))];
         // A restarted master must listen on the address that the worker and this process already
         // know.
         let listen = if before.master.is_empty() { "127.0.0.1:0" } else { &before.master };
@@ -281,7 +268,7 @@ impl Embedded {
         args.extend(["--listen".into(), "127.0.0.1:0".into(), "--http".into(), "127.0.0.1:0".into()]);
         args.extend(["--unix".into(), arg(&dir.join("worker.sock"))]);
         args.extend(log("worker.log"));
-        let sizes = Arc::new(TierSizes::new(config));
+        let sizes = Arc::new(TierSizes::new(options));
         let (log, worker_handles, tier_sizes) = (dir.join("worker.log"), handles.clone(), Some(sizes.clone()));
         let worker = Supervised { role: "worker", args, log, handles: worker_handles, sizes: tier_sizes };
         let found = EmbeddedProcess::find("worker", before.worker_pid, dir);
