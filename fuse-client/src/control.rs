@@ -372,6 +372,11 @@ pub async fn query<T: serde::de::DeserializeOwned>(mountpoint: &Path, request: &
         .map_err(|e| Error::new(Kind::Corrupt, "the mount process runs a different version of EFC").caused_by(e))
 }
 
+/// Like [`query`], for a caller outside a runtime.
+pub(crate) fn ask<T: serde::de::DeserializeOwned>(mountpoint: &Path, request: &Request) -> Result<T> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(query(mountpoint, request))
+}
+
 /// Like [`send_request`], but takes the path of the socket.
 pub(crate) async fn send_to_socket(
     socket: &Path,

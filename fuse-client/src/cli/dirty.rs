@@ -11,17 +11,13 @@ use std::path::PathBuf;
 /// Prints the dirty files of a mount, after discarding one if `--discard` is given.
 pub fn dirty(args: &DirtyArgs) -> Result<()> {
     let mountpoint = absolute_path(&args.mountpoint)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut answer = None;
     // Shell completion produces paths that include the mountpoint, so accept those too.
     let below = |path: &String| match absolute_path(path).map(|p| p.strip_prefix(&mountpoint).map(Into::into)) {
         Ok(Ok(below)) => below,
         _ => PathBuf::from(path),
     };
     let discard = args.discard.as_ref().map(|path| below(path).to_string_lossy().into_owned());
-    let request = Request::Dirty { discard };
-    runtime.block_on(control::send_request(&mountpoint, &request, |v| answer = Some(v)))?;
-    let answer = answer.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process sent no reply"))?;
+    let answer: serde_json::Value = control::ask(&mountpoint, &Request::Dirty { discard })?;
     if args.output == Output::Json {
         print_line(answer)?;
         return Ok(());

@@ -10,11 +10,7 @@ use std::path::{Path, PathBuf};
 pub fn refresh(args: &RefreshArgs) -> Result<()> {
     let path = absolute_path(&args.path)?;
     let (mountpoint, below) = mount_of(&path)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut answer = None;
-    let request = Request::Refresh { path: below, advances: true };
-    runtime.block_on(control::send_request(&mountpoint, &request, |v| answer = Some(v)))?;
-    let answer = answer.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process sent no reply"))?;
+    let answer: serde_json::Value = control::ask(&mountpoint, &Request::Refresh { path: below, advances: true })?;
     if args.output == Output::Json {
         print_line(answer)?;
     } else if let Some(snapshot) = answer["snapshot"].as_str() {

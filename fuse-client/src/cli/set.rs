@@ -16,8 +16,7 @@ pub fn set(args: &SetArgs) -> Result<()> {
     // Validate locally, so that the exit code reflects the kind of error.
     MountOptions::parse(&options, (0, 0))?;
     options::check_live(&options)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(control::send_request(&mountpoint, &Request::Set { options }, |_| {}))?;
+    control::ask::<serde_json::Value>(&mountpoint, &Request::Set { options })?;
     if args.output == Output::Json {
         print_line(serde_json::json!({ "mountpoint": mountpoint, "set": args.options }))?;
     } else {

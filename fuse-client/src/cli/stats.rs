@@ -12,9 +12,8 @@ use std::time::Duration;
 /// Prints the statistics of a mount, repeatedly if `--watch` is given.
 pub fn stats(args: &StatsArgs) -> Result<()> {
     let mountpoint = efc_source::spec::absolute(&args.mountpoint)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     loop {
-        let stats: Stats = runtime.block_on(control::query(&mountpoint, &Request::Stats))?;
+        let stats: Stats = control::ask(&mountpoint, &Request::Stats)?;
         let text = if args.output == Output::Json {
             serde_json::to_string_pretty(&stats).map_err(|e| Error::new(Kind::Io, "write json").caused_by(e))?
         } else {
@@ -32,7 +31,6 @@ pub fn stats(args: &StatsArgs) -> Result<()> {
 
 /// Sends `request` to a mount and prints the text of the reply.
 pub fn print(mountpoint: &Path, request: &Request) -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let text: String = runtime.block_on(control::query(&efc_source::spec::absolute(mountpoint)?, request))?;
+    let text: String = control::ask(&efc_source::spec::absolute(mountpoint)?, request)?;
     print_line(text.trim_end())
 }

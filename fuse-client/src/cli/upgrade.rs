@@ -32,8 +32,7 @@ pub fn upgrade(args: &UpgradeArgs) -> Result<()> {
 /// Prints the crashes, hangs and upgrades of a mount.
 pub fn history(args: &HistoryArgs) -> Result<()> {
     let mountpoint = absolute(&args.mountpoint)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let all = events(&runtime, &mountpoint)?;
+    let all = events(&mountpoint)?;
     if args.output == Output::Json {
         print_line(serde_json::json!({ "mountpoint": mountpoint, "events": all }))?;
         return Ok(());

@@ -3,6 +3,7 @@
 use super::channel::Event;
 use crate::control::{self, Request};
 use efc_common::{Error, Kind, Result};
+use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -19,16 +20,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Fails if the upgrade was rejected or rolled back, or if its result is not known in time.
 pub fn replace_program(mountpoint: &Path, program: Option<PathBuf>, options: &[String]) -> Result<Event> {
     let id: u64 = rand::random_range(1..=u64::from(u32::MAX));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let request = Request::Upgrade { id, program, options: options.to_vec() };
-    match runtime.block_on(control::send_request(mountpoint, &request, |_| {})) {
+    match control::ask::<Value>(mountpoint, &request) {
         // The old process may exit before it replies. The history has the result either way.
         Err(e) if !e.is(Kind::Unavailable) => return Err(e),
         _ => {}
     }
     let begun = Instant::now();
     let event = loop {
-        let found = events(&runtime, mountpoint).ok().and_then(|all| all.into_iter().find(|e| e.upgrade == id));
+        let found = events(mountpoint).ok().and_then(|all| all.into_iter().find(|e| e.upgrade == id));
         match found {
             Some(event) => break event,
             None if begun.elapsed() > RESULT_TIMEOUT => {
@@ -46,9 +46,7 @@ pub fn replace_program(mountpoint: &Path, program: Option<PathBuf>, options: &[S
 }
 
 /// Returns the history of the mount at `mountpoint`.
-pub(crate) fn events(runtime: &tokio::runtime::Runtime, mountpoint: &Path) -> Result<Vec<Event>> {
-    let mut answer = None;
-    runtime.block_on(control::send_request(mountpoint, &Request::History, |v| answer = Some(v)))?;
-    let events = answer.and_then(|v| serde_json::from_value(v["events"].clone()).ok());
-    events.ok_or_else(|| Error::new(Kind::Corrupt, "the mount process sent no history"))
+pub(crate) fn events(mountpoint: &Path) -> Result<Vec<Event>> {
+    let events = control::ask::<Value>(mountpoint, &Request::History)?["events"].clone();
+    serde_json::from_value(events).map_err(|_| Error::new(Kind::Corrupt, "the mount process sent no history"))
 }
