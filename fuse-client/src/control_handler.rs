@@ -280,6 +280,56 @@ impl ControlHandler {
         });
         Ok(())
     }
+
+    /// Returns the last reply to `request`. Earlier ones go to `out`.
+    async fn answer(&self, request: Request, out: &mpsc::Sender<Value>) -> Result<Value> {
+        Ok(match request {
+            Request::Warm { paths, replicas } => self.warm(Walk::of(None, Replicas(replicas)), &paths, out).await,
+            Request::WarmTrace { trace, paths, replicas } => {
+                self.warm(Walk::of(Some(trace.parse()?), Replicas(replicas)), &paths, out).await
+            }
+            Request::Logs => json!(efc_common::log::tail()),
+            Request::Bundle => json!(format!("{:#}", self.bundle().await)),
+            Request::Why { path } => json!(self.explain(&path).await),
+            Request::Refresh { path, advances } => {
+                let n = self.refresh(&path, advances).await?;
+                json!({ "forgotten": n, "snapshot": self.snapshot().0, "digest": self.snapshot().1 })
+            }
+            Request::Dirty { discard } => json!({ "files": self.dirty(discard.as_deref()).await? }),
+            Request::Status => json!({
+                "pid": std::process::id(),
+                "source": self.source,
+                "mountpoint": self.mountpoint,
+                "snapshot": self.snapshot().0,
+                "masters": self.masters,
+                "uptime_s": self.started.elapsed().as_secs(),
+                "version": env!("CARGO_PKG_VERSION"),
+            }),
+            Request::Set { options } => self.set(options).await.map(|()| json!({ "set": true }))?,
+            Request::End => {
+                let mut ended = self.ended.subscribe();
+                match keep_alive(out, async { ended.wait_for(Option::is_some).await.map(|e| e.clone()) }).await {
+                    Some(Ok(Some(Err(text)))) => json!({ "missing": text }),
+                    _ => json!({ "missing": null }),
+                }
+            }
+            Request::Sync => {
+                let sources: Vec<_> = self.sources.all().into_iter().map(|(_, s)| s.vfs.clone()).collect();
+                match keep_alive(out, Vfs::upload_closed(&sources)).await {
+                    Some(Err(e)) => json!({ "error": format!("{}: {e}", self.mountpoint.display()) }),
+                    _ => json!({ "done": true }),
+                }
+            }
+            Request::History => {
+                json!({ "events": self.supervisor.as_ref().map(|h| h.events()).unwrap_or_default() })
+            }
+            Request::Upgrade { id, program, options } => {
+                self.upgrade(id, program, options).await.map(|()| json!({ "tried": true }))?
+            }
+            Request::Stats => json!(self.stats().await),
+            Request::Metrics => json!({ "text": self.metrics() }),
+        })
+    }
 }
 
 fn worker_stats(id: String, reply: Result<efc_proto::data::CacheStats>) -> WorkerStats {
@@ -318,60 +368,7 @@ async fn keep_alive<T>(out: &mpsc::Sender<Value>, work: impl Future<Output = T>)
 impl Handler for ControlHandler {
     fn handle(&self, request: Request, out: mpsc::Sender<Value>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let reply = match request {
-                Request::Warm { paths, replicas } => self.warm(Walk::of(None, Replicas(replicas)), &paths, &out).await,
-                Request::WarmTrace { trace, paths, replicas } => match trace.parse() {
-                    Ok(trace) => self.warm(Walk::of(Some(trace), Replicas(replicas)), &paths, &out).await,
-                    Err(e) => json!({ "error": e.to_string() }),
-                },
-                Request::Logs => json!(efc_common::log::tail()),
-                Request::Bundle => json!(format!("{:#}", self.bundle().await)),
-                Request::Why { path } => json!(self.explain(&path).await),
-                Request::Refresh { path, advances } => match self.refresh(&path, advances).await {
-                    Ok(n) => json!({ "forgotten": n, "snapshot": self.snapshot().0, "digest": self.snapshot().1 }),
-                    Err(e) => json!({ "error": e.to_string() }),
-                },
-                Request::Dirty { discard } => match self.dirty(discard.as_deref()).await {
-                    Ok(files) => json!({ "files": files }),
-                    Err(e) => json!({ "error": e.to_string() }),
-                },
-                Request::Status => json!({
-                    "pid": std::process::id(),
-                    "source": self.source,
-                    "mountpoint": self.mountpoint,
-                    "snapshot": self.snapshot().0,
-                    "masters": self.masters,
-                    "uptime_s": self.started.elapsed().as_secs(),
-                    "version": env!("CARGO_PKG_VERSION"),
-                }),
-                Request::Set { options } => match self.set(options).await {
-                    Ok(()) => json!({ "set": true }),
-                    Err(e) => json!({ "error": e.to_string() }),
-                },
-                Request::End => {
-                    let mut ended = self.ended.subscribe();
-                    match keep_alive(&out, async { ended.wait_for(Option::is_some).await.map(|e| e.clone()) }).await {
-                        Some(Ok(Some(Err(text)))) => json!({ "missing": text }),
-                        _ => json!({ "missing": null }),
-                    }
-                }
-                Request::Sync => {
-                    let sources: Vec<_> = self.sources.all().into_iter().map(|(_, s)| s.vfs.clone()).collect();
-                    match keep_alive(&out, Vfs::upload_closed(&sources)).await {
-                        Some(Err(e)) => json!({ "error": format!("{}: {e}", self.mountpoint.display()) }),
-                        _ => json!({ "done": true }),
-                    }
-                }
-                Request::History => {
-                    json!({ "events": self.supervisor.as_ref().map(|h| h.events()).unwrap_or_default() })
-                }
-                Request::Upgrade { id, program, options } => match self.upgrade(id, program, options).await {
-                    Ok(()) => json!({ "tried": true }),
-                    Err(e) => json!({ "error": e.to_string() }),
-                },
-                Request::Stats => json!(self.stats().await),
-                Request::Metrics => json!({ "text": self.metrics() }),
-            };
+            let reply = self.answer(request, &out).await.unwrap_or_else(|e| json!({ "error": e.to_string() }));
             // The client may have disconnected.
             let _ = out.send(reply).await;
         })
