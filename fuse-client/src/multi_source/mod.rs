@@ -11,6 +11,7 @@
 
 mod requests;
 
+use crate::fuse::FuseFs;
 use crate::kernel::{Errno, FileSystem, NodeAttr, NodeSpace, RoutableReply, Session, drop_thread_fds};
 use crate::source::{MountContext, Source};
 use crate::supervisor::SourceLink;
@@ -463,34 +464,30 @@ impl MultiSourceFs {
         state.sources.iter().map(|(space, source)| (path(space), source.clone())).collect()
     }
 
-    /// Returns the source of `node`, the node's id within that source, and a reply that translates
-    /// the source's ids back to the mount's.
+    /// Calls `serve` with the source of `node`, the node's id within that source, and a reply that
+    /// translates the source's ids back to the mount's.
     ///
-    /// If no source owns `node`, this fails the request and returns `None`. The errno is the
-    /// argument `own` for a virtual directory, and ESTALE if the source no longer exists.
-    fn route<R: RoutableReply>(&self, node: u64, own: Errno, reply: R) -> Option<(Arc<Source>, u64, R)> {
+    /// If no source owns `node`, this fails the request instead. The errno is the argument `own`
+    /// for a virtual directory, and ESTALE if the source no longer exists.
+    fn route<R: RoutableReply>(&self, node: u64, own: Errno, reply: R, serve: impl FnOnce(&FuseFs, u64, R)) {
         let (space, id) = NodeSpace::split(node);
         if space == NodeSpace::default() {
-            reply.refuse(own);
-            return None;
+            return reply.refuse(own);
         }
-        match self.state.read().sources.get(&space.0) {
-            Some(source) => Some((source.clone(), id, reply.within(space))),
-            None => {
-                reply.refuse(Errno::ESTALE);
-                None
-            }
+        let source = self.state.read().sources.get(&space.0).cloned();
+        match source {
+            Some(source) => serve(&source.fs, id, reply.within(space)),
+            None => reply.refuse(Errno::ESTALE),
         }
     }
 
     /// Like `route`, but fails with EROFS for read-only sources and virtual directories.
-    fn route_write<R: RoutableReply>(&self, node: u64, reply: R) -> Option<(Arc<Source>, u64, R)> {
+    fn route_write<R: RoutableReply>(&self, node: u64, reply: R, serve: impl FnOnce(&FuseFs, u64, R)) {
         let (space, _) = NodeSpace::split(node);
         let is_read_only = self.state.read().record.sources.get(&space.0).is_some_and(|s| s.read_only);
         if is_read_only {
-            reply.refuse(Errno::EROFS);
-            return None;
+            return reply.refuse(Errno::EROFS);
         }
-        self.route(node, Errno::EROFS, reply)
+        self.route(node, Errno::EROFS, reply, serve);
     }
 }

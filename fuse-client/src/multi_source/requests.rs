@@ -1,11 +1,10 @@
 //! The FUSE operations of a mount with several sources.
 //!
 //! Each request is forwarded to the source that owns its node id. Requests for *virtual
-//! directories* (the root and any other directories above the sources) are answered here. If
-//! `route` or `route_write` returns `None`, it has already replied with an error.
+//! directories* (the root and any other directories above the sources) are answered here.
 
 use super::{MultiSourceFs, NAME_TTL, ROOT, VirtualEntry};
-use crate::fuse::{send, statfs_out};
+use crate::fuse::{FuseFs, send, statfs_out};
 use crate::kernel::{
     AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
     LseekOut, NodeAttr, NodeSpace, OpenOut, Owner, ReadAt, ReadReply, Reply, RoutableReply, SetAttr, StatfsOut,
@@ -38,10 +37,7 @@ impl FileSystem for MultiSourceFs {
 
     fn lookup(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>) {
         if !is_virtual(parent) {
-            if let Some((source, parent, reply)) = self.route(parent, Errno::ESTALE, reply) {
-                source.fs.lookup(ctx, parent, name, reply);
-            }
-            return;
+            return self.route(parent, Errno::ESTALE, reply, |fs, parent, reply| fs.lookup(ctx, parent, name, reply));
         }
         let state = self.state.read();
         let named = std::str::from_utf8(name).ok().and_then(|name| state.names(parent)?.get(name).copied());
@@ -75,67 +71,49 @@ impl FileSystem for MultiSourceFs {
             let state = self.state.read();
             return reply.ok(AttrOut { attr: state.attr(node), ttl: NAME_TTL });
         }
-        if let Some((source, node, reply)) = self.route(node, Errno::ESTALE, reply) {
-            source.fs.getattr(ctx, node, reply);
-        }
+        self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.getattr(ctx, node, reply));
     }
 
     fn setattr(&self, ctx: &Caller, node: u64, set: &SetAttr, reply: Reply<AttrOut>) {
-        if let Some((source, node, reply)) = self.route_write(node, reply) {
-            source.fs.setattr(ctx, node, set, reply);
-        }
+        self.route_write(node, reply, |fs, node, reply| fs.setattr(ctx, node, set, reply));
     }
 
     fn readlink(&self, ctx: &Caller, node: u64, reply: Reply<Bytes>) {
-        if let Some((source, node, reply)) = self.route(node, Errno::EINVAL, reply) {
-            source.fs.readlink(ctx, node, reply);
-        }
+        self.route(node, Errno::EINVAL, reply, |fs, node, reply| fs.readlink(ctx, node, reply));
     }
 
     fn mknod(&self, ctx: &Caller, dir: u64, name: &[u8], mode: u32, owner: Owner, rdev: u32, reply: Reply<EntryOut>) {
-        if let Some((source, dir, reply)) = self.route_write(dir, reply) {
-            source.fs.mknod(ctx, dir, name, mode, owner, rdev, reply);
-        }
+        self.route_write(dir, reply, |fs, dir, reply| fs.mknod(ctx, dir, name, mode, owner, rdev, reply));
     }
 
     fn mkdir(&self, ctx: &Caller, dir: u64, name: &[u8], mode: u32, owner: Owner, reply: Reply<EntryOut>) {
-        if let Some((source, dir, reply)) = self.route_write(dir, reply) {
-            source.fs.mkdir(ctx, dir, name, mode, owner, reply);
-        }
+        self.route_write(dir, reply, |fs, dir, reply| fs.mkdir(ctx, dir, name, mode, owner, reply));
     }
 
     fn unlink(&self, ctx: &Caller, dir: u64, name: &[u8], reply: Reply<()>) {
-        if let Some((source, dir, reply)) = self.route_write(dir, reply) {
-            source.fs.unlink(ctx, dir, name, reply);
-        }
+        self.route_write(dir, reply, |fs, dir, reply| fs.unlink(ctx, dir, name, reply));
     }
 
     fn rmdir(&self, ctx: &Caller, dir: u64, name: &[u8], reply: Reply<()>) {
-        if let Some((source, dir, reply)) = self.route_write(dir, reply) {
-            source.fs.rmdir(ctx, dir, name, reply);
-        }
+        self.route_write(dir, reply, |fs, dir, reply| fs.rmdir(ctx, dir, name, reply));
     }
 
     fn symlink(&self, ctx: &Caller, dir: u64, name: &[u8], target: &[u8], owner: Owner, reply: Reply<EntryOut>) {
-        if let Some((source, dir, reply)) = self.route_write(dir, reply) {
-            source.fs.symlink(ctx, dir, name, target, owner, reply);
-        }
+        self.route_write(dir, reply, |fs, dir, reply| fs.symlink(ctx, dir, name, target, owner, reply));
     }
 
     fn rename(&self, ctx: &Caller, dir: u64, name: &[u8], to: u64, new_name: &[u8], flags: u32, reply: Reply<()>) {
-        let Some((source, from, reply)) = self.route_write(dir, reply) else { return };
-        match id_in_same_source(dir, to) {
-            Some(to) => source.fs.rename(ctx, from, name, to, new_name, flags, reply),
+        self.route_write(dir, reply, |fs, from, reply| match id_in_same_source(dir, to) {
+            Some(to) => fs.rename(ctx, from, name, to, new_name, flags, reply),
             None => reply.error(Errno::EXDEV),
-        }
+        });
     }
 
     fn link(&self, ctx: &Caller, node: u64, dir: u64, name: &[u8], reply: Reply<EntryOut>) {
-        let Some((source, id, reply)) = self.route_write(node, reply) else { return };
-        match id_in_same_source(node, dir) {
-            Some(dir) => source.fs.link(ctx, id, dir, name, reply),
+        self.route_write(node, reply, |fs, id, reply| match id_in_same_source(node, dir) {
+            Some(dir) => fs.link(ctx, id, dir, name, reply),
             None => reply.error(Errno::EXDEV),
-        }
+        });
     }
 
     fn create(
@@ -148,49 +126,35 @@ impl FileSystem for MultiSourceFs {
         flags: i32,
         reply: Reply<CreateOut>,
     ) {
-        if let Some((source, dir, reply)) = self.route_write(dir, reply) {
-            source.fs.create(ctx, dir, name, mode, owner, flags, reply);
-        }
+        self.route_write(dir, reply, |fs, dir, reply| fs.create(ctx, dir, name, mode, owner, flags, reply));
     }
 
     fn open(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>) {
-        let routed = match flags & libc::O_ACCMODE {
-            libc::O_RDONLY => self.route(node, Errno::EISDIR, reply),
-            _ => self.route_write(node, reply),
-        };
-        if let Some((source, node, reply)) = routed {
-            source.fs.open(ctx, node, flags, reply);
+        let open = |fs: &FuseFs, node, reply| fs.open(ctx, node, flags, reply);
+        match flags & libc::O_ACCMODE {
+            libc::O_RDONLY => self.route(node, Errno::EISDIR, reply, open),
+            _ => self.route_write(node, reply, open),
         }
     }
 
     fn read(&self, ctx: &Caller, node: u64, fh: u64, at: ReadAt, reply: ReadReply) {
-        if let Some((source, node, reply)) = self.route(node, Errno::EISDIR, reply) {
-            source.fs.read(ctx, node, fh, at, reply);
-        }
+        self.route(node, Errno::EISDIR, reply, |fs, node, reply| fs.read(ctx, node, fh, at, reply));
     }
 
     fn write(&self, ctx: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes, reply: Reply<WriteOut>) {
-        if let Some((source, node, reply)) = self.route(node, Errno::EISDIR, reply) {
-            source.fs.write(ctx, node, fh, at, data, reply);
-        }
+        self.route(node, Errno::EISDIR, reply, |fs, node, reply| fs.write(ctx, node, fh, at, data, reply));
     }
 
     fn release(&self, ctx: &Caller, node: u64, fh: u64, flags: i32, reply: Reply<()>) {
-        if let Some((source, node, reply)) = self.route(node, Errno::EISDIR, reply) {
-            source.fs.release(ctx, node, fh, flags, reply);
-        }
+        self.route(node, Errno::EISDIR, reply, |fs, node, reply| fs.release(ctx, node, fh, flags, reply));
     }
 
     fn flush(&self, ctx: &Caller, node: u64, fh: u64, lock_owner: u64, reply: Reply<()>) {
-        if let Some((source, node, reply)) = self.route(node, Errno::EISDIR, reply) {
-            source.fs.flush(ctx, node, fh, lock_owner, reply);
-        }
+        self.route(node, Errno::EISDIR, reply, |fs, node, reply| fs.flush(ctx, node, fh, lock_owner, reply));
     }
 
     fn fsync(&self, ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {
-        if let Some((source, node, reply)) = self.route(node, Errno::EISDIR, reply) {
-            source.fs.fsync(ctx, node, fh, datasync, reply);
-        }
+        self.route(node, Errno::EISDIR, reply, |fs, node, reply| fs.fsync(ctx, node, fh, datasync, reply));
     }
 
     fn fsyncdir(&self, ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {
@@ -198,38 +162,29 @@ impl FileSystem for MultiSourceFs {
             let sources: Vec<_> = self.sources().into_iter().map(|(_, source)| source.vfs.clone()).collect();
             return send(Vfs::sync_all(sources), reply);
         }
-        if let Some((source, node, reply)) = self.route(node, Errno::ESTALE, reply) {
-            source.fs.fsyncdir(ctx, node, fh, datasync, reply);
-        }
+        self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.fsyncdir(ctx, node, fh, datasync, reply));
     }
 
     fn getlk(&self, ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, reply: Reply<LockOut>) {
-        if let Some((source, node, reply)) = self.route(node, Errno::EOPNOTSUPP, reply) {
-            source.fs.getlk(ctx, node, fh, owner, range, reply);
-        }
+        self.route(node, Errno::EOPNOTSUPP, reply, |fs, node, reply| fs.getlk(ctx, node, fh, owner, range, reply));
     }
 
     fn setlk(&self, ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, wait: bool, reply: Reply<()>) {
-        if let Some((source, node, reply)) = self.route(node, Errno::EOPNOTSUPP, reply) {
-            source.fs.setlk(ctx, node, fh, owner, range, wait, reply);
-        }
+        self.route(node, Errno::EOPNOTSUPP, reply, |fs, node, reply| {
+            fs.setlk(ctx, node, fh, owner, range, wait, reply)
+        });
     }
 
     fn opendir(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>) {
         if is_virtual(node) {
             return reply.ok(OpenOut::default());
         }
-        if let Some((source, node, reply)) = self.route(node, Errno::ESTALE, reply) {
-            source.fs.opendir(ctx, node, flags, reply);
-        }
+        self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.opendir(ctx, node, flags, reply));
     }
 
     fn readdir(&self, ctx: &Caller, node: u64, fh: u64, offset: u64, reply: DirReply) {
         if !is_virtual(node) {
-            if let Some((source, node, reply)) = self.route(node, Errno::ESTALE, reply) {
-                source.fs.readdir(ctx, node, fh, offset, reply);
-            }
-            return;
+            return self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.readdir(ctx, node, fh, offset, reply));
         }
         let state = self.state.read();
         let names = state.names(node).unwrap_or_default();
@@ -257,17 +212,12 @@ impl FileSystem for MultiSourceFs {
         if is_virtual(node) {
             return reply.ok(());
         }
-        if let Some((source, node, reply)) = self.route(node, Errno::ESTALE, reply) {
-            source.fs.releasedir(ctx, node, fh, reply);
-        }
+        self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.releasedir(ctx, node, fh, reply));
     }
 
     fn statfs(&self, ctx: &Caller, node: u64, reply: Reply<StatfsOut>) {
         if !is_virtual(node) {
-            if let Some((source, node, reply)) = self.route(node, Errno::ESTALE, reply) {
-                source.fs.statfs(ctx, node, reply);
-            }
-            return;
+            return self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.statfs(ctx, node, reply));
         }
         let sources = self.sources();
         self.runtime.spawn(async move {
@@ -285,42 +235,30 @@ impl FileSystem for MultiSourceFs {
     }
 
     fn setxattr(&self, ctx: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32, reply: Reply<()>) {
-        if let Some((source, node, reply)) = self.route_write(node, reply) {
-            source.fs.setxattr(ctx, node, name, value, flags, reply);
-        }
+        self.route_write(node, reply, |fs, node, reply| fs.setxattr(ctx, node, name, value, flags, reply));
     }
 
     fn removexattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: Reply<()>) {
-        if let Some((source, node, reply)) = self.route_write(node, reply) {
-            source.fs.removexattr(ctx, node, name, reply);
-        }
+        self.route_write(node, reply, |fs, node, reply| fs.removexattr(ctx, node, name, reply));
     }
 
     fn getxattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: XattrReply) {
-        if let Some((source, node, reply)) = self.route(node, Errno::ENODATA, reply) {
-            source.fs.getxattr(ctx, node, name, reply);
-        }
+        self.route(node, Errno::ENODATA, reply, |fs, node, reply| fs.getxattr(ctx, node, name, reply));
     }
 
     fn listxattr(&self, ctx: &Caller, node: u64, reply: XattrReply) {
         if is_virtual(node) {
             return reply.value(&[]);
         }
-        if let Some((source, node, reply)) = self.route(node, Errno::ESTALE, reply) {
-            source.fs.listxattr(ctx, node, reply);
-        }
+        self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.listxattr(ctx, node, reply));
     }
 
     fn lseek(&self, ctx: &Caller, node: u64, fh: u64, offset: i64, whence: i32, reply: Reply<LseekOut>) {
-        if let Some((source, node, reply)) = self.route(node, Errno::EINVAL, reply) {
-            source.fs.lseek(ctx, node, fh, offset, whence, reply);
-        }
+        self.route(node, Errno::EINVAL, reply, |fs, node, reply| fs.lseek(ctx, node, fh, offset, whence, reply));
     }
 
     fn fallocate(&self, ctx: &Caller, node: u64, fh: u64, offset: u64, length: u64, mode: i32, reply: Reply<()>) {
-        if let Some((source, node, reply)) = self.route_write(node, reply) {
-            source.fs.fallocate(ctx, node, fh, offset, length, mode, reply);
-        }
+        self.route_write(node, reply, |fs, node, reply| fs.fallocate(ctx, node, fh, offset, length, mode, reply));
     }
 
     fn copy_file_range(
@@ -331,13 +269,12 @@ impl FileSystem for MultiSourceFs {
         length: u64,
         reply: Reply<WriteOut>,
     ) {
-        let Some((source, target, reply)) = self.route_write(to.0, reply) else { return };
-        match id_in_same_source(to.0, from.0) {
+        self.route_write(to.0, reply, |fs, target, reply| match id_in_same_source(to.0, from.0) {
             Some(node) => {
-                source.fs.copy_file_range(ctx, (node, from.1, from.2), (target, to.1, to.2), length, reply);
+                fs.copy_file_range(ctx, (node, from.1, from.2), (target, to.1, to.2), length, reply);
             }
             // The kernel falls back to reading and writing.
             None => reply.error(Errno::EXDEV),
-        }
+        });
     }
 }
