@@ -5,7 +5,7 @@
 use crate::fuse::{FuseFs, ImageFs, KernelCache, SourceKeeper, report_resent};
 use crate::kernel::{DuplicateRequestCache, NodeSpace};
 use crate::shared::visible_path;
-use crate::supervisor::{SourceLink, SupervisorLink};
+use crate::supervisor::SupervisorLink;
 use efc_common::Result;
 use efc_common::policy::Consistency;
 use efc_source::cluster::MountCluster;
@@ -61,7 +61,7 @@ impl MountContext {
         let (inherited, kernel) = (saved.unwrap_or_default(), Arc::new(KernelCache::new(space, mountpoint.into())));
         let is_successor = inherited.nodes.is_some();
         let failover = supervisor.clone().zip(duplicates.clone()).map(|(link, duplicates)| {
-            let keeper = SourceKeeper { supervisor: SourceLink::new(link, space), duplicates, space };
+            let keeper = SourceKeeper { supervisor: link, duplicates, space };
             Failover { keeper: Arc::new(keeper), inherited }
         });
         let (consistency, shown_path, downstream) =

@@ -1,7 +1,8 @@
 //! Keeps a source's state with the supervisor, and its attempts in the duplicate request cache.
 
 use crate::kernel::{DuplicateRequestCache, NodeSpace, ResendCounters};
-use crate::supervisor::SourceLink;
+use crate::supervisor::SupervisorLink;
+use crate::supervisor::channel::Item;
 use efc_common::Result;
 use efc_common::metrics::counter;
 use efc_proto::state::Attempt;
@@ -21,18 +22,18 @@ const RESEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The keeper of the source whose nodes are in `space`. All sources share `duplicates`.
 pub(crate) struct SourceKeeper {
-    pub(crate) supervisor: SourceLink,
+    pub(crate) supervisor: Arc<SupervisorLink>,
     pub(crate) duplicates: Arc<DuplicateRequestCache>,
     pub(crate) space: NodeSpace,
 }
 
 impl Keeper for SourceKeeper {
     fn keep(&self, item: SourceItem, text: &str, fd: Option<BorrowedFd<'_>>) -> Result<()> {
-        self.supervisor.keep(item, text, fd)
+        self.supervisor.keep(Item::Of(self.space.0, item), text, fd)
     }
 
     fn discard(&self, item: SourceItem) -> Result<()> {
-        self.supervisor.drop_part(item)
+        self.supervisor.drop_item(Item::Of(self.space.0, item))
     }
 
     fn begin(&self, unique: u64, attempt: Attempt) -> Result<()> {

@@ -14,7 +14,6 @@ mod requests;
 use crate::fuse::FuseFs;
 use crate::kernel::{Errno, FileSystem, NodeAttr, NodeSpace, RoutableReply, Session, drop_thread_fds};
 use crate::source::{MountContext, Source};
-use crate::supervisor::SourceLink;
 use crate::supervisor::channel::Item;
 use efc_common::node::Time;
 use efc_common::source::{SecretRef, SourceSpec};
@@ -357,9 +356,7 @@ impl MultiSourceFs {
 
     /// Deletes the state that the supervisor stores for a source that is no longer served.
     fn forget(&self, space: u16) {
-        let forgotten =
-            self.mount.supervisor.clone().map_or(Ok(()), |held| SourceLink::new(held, NodeSpace(space)).drop_all());
-        if let Err(e) = forgotten {
+        if let Some(Err(e)) = self.mount.supervisor.as_ref().map(|link| link.drop_source(space)) {
             warn!(error = %e, "cannot delete a stopped source's state from the supervisor");
         }
     }

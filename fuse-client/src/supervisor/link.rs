@@ -11,7 +11,7 @@ use super::channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
 use super::child::{inherited_channel, reap_later, start};
 use super::sidecar::VolumeSocket;
 use super::{KeptItems, UPTIME_MIN, manager, send_state};
-use crate::kernel::{NodeSpace, NotifyRelay};
+use crate::kernel::NotifyRelay;
 use efc_common::metrics::{counter, histogram};
 use efc_common::{Error, Kind, Result};
 use efc_source::options;
@@ -117,46 +117,6 @@ pub struct InheritedState {
     pub by_source: BTreeMap<u16, InheritedSource>,
     /// The embedded cluster, if the mount has one.
     pub cluster: Option<Orphaned>,
-}
-
-/// Stores the items of one source with the supervisor.
-#[derive(Debug, Clone)]
-pub struct SourceLink {
-    link: Arc<SupervisorLink>,
-    source: u16,
-}
-
-impl SourceLink {
-    /// Creates a link for the source whose nodes are in `space`.
-    pub fn new(link: Arc<SupervisorLink>, space: NodeSpace) -> SourceLink {
-        SourceLink { link, source: space.0 }
-    }
-
-    /// Asks the supervisor to keep an item of this source.
-    ///
-    /// # Errors
-    /// See [`SupervisorLink::keep`].
-    pub fn keep(&self, part: SourceItem, text: &str, fd: Option<BorrowedFd<'_>>) -> Result<()> {
-        self.link.keep(Item::Of(self.source, part), text, fd)
-    }
-
-    /// Asks the supervisor to discard an item of this source.
-    ///
-    /// # Errors
-    /// See [`SupervisorLink::drop_item`].
-    pub fn drop_part(&self, part: SourceItem) -> Result<()> {
-        self.link.drop_item(Item::Of(self.source, part))
-    }
-
-    /// Asks the supervisor to discard all items of this source, after the source was removed.
-    ///
-    /// # Errors
-    /// See [`SupervisorLink::drop_item`].
-    pub fn drop_all(&self) -> Result<()> {
-        let is_ours = |item: &Item| matches!(item, Item::Of(source, _) if *source == self.source);
-        let ours: Vec<Item> = self.link.kept.lock().keys().copied().filter(is_ours).collect();
-        ours.into_iter().try_for_each(|item| self.link.drop_item(item))
-    }
 }
 
 impl SupervisorLink {
@@ -382,6 +342,13 @@ impl SupervisorLink {
         let mut kept = self.kept.lock();
         kept.remove(&item);
         self.send_update(&Message::Drop { item }, None)
+    }
+
+    /// Removes all items of the source that has `space`.
+    pub(crate) fn drop_source(&self, space: u16) -> Result<()> {
+        let is_its = |item: &Item| matches!(item, Item::Of(source, _) if *source == space);
+        let items: Vec<Item> = self.kept.lock().keys().copied().filter(is_its).collect();
+        items.into_iter().try_for_each(|item| self.drop_item(item))
     }
 
     /// Sends a state update. A dead supervisor is not an error, because its replacement receives

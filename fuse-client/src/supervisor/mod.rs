@@ -28,7 +28,7 @@ mod spawn;
 mod watch;
 
 pub(crate) use link::MountFile;
-pub use link::{InheritedState, SourceLink, SupervisorLink, SupervisorRequest};
+pub use link::{InheritedState, SupervisorLink, SupervisorRequest};
 pub use manager::{MANAGER_ENV_VARS, has_inherited_mount};
 pub(crate) use report::StartupReport;
 
