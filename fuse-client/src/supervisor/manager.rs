@@ -65,9 +65,10 @@ struct Stored {
 }
 
 /// A connection to the service manager.
+#[derive(Default)]
 pub(super) struct Manager {
-    address: UnixAddr,
-    socket: UnixDatagram,
+    /// `None` if no manager started this process. Nothing is sent or stored then.
+    socket: Option<(UnixDatagram, UnixAddr)>,
     /// Whether the manager announces a descriptor store through [`FDSTORE`]. If not, the manager
     /// receives only status updates, even if it has a store. A mount process whose supervisor dies
     /// checks the same variable to decide whether the manager will restart the mount.
@@ -206,10 +207,10 @@ impl Manager {
     ///
     /// # Errors
     /// Returns [`Kind::Corrupt`] if a stored item is invalid.
-    pub(super) fn of_this_process() -> Result<Option<(Manager, KeptItems)>> {
-        let Some(address) = address() else { return Ok(None) };
-        let socket = UnixDatagram::unbound()?;
-        let mut manager = Manager { address, socket, stores: stores(), stored: BTreeMap::new(), count: 0 };
+    pub(super) fn of_this_process() -> Result<(Manager, KeptItems)> {
+        let Some(address) = address() else { return Ok(Default::default()) };
+        let socket = Some((UnixDatagram::unbound()?, address));
+        let mut manager = Manager { socket, stores: stores(), ..Manager::default() };
         let mut newest: BTreeMap<Item, (u64, String, OwnedFd)> = BTreeMap::new();
         for (name, fd) in take_passed_fds() {
             rustix::io::fcntl_setfd(&fd, rustix::io::FdFlags::CLOEXEC).map_err(std::io::Error::from)?;
@@ -229,7 +230,7 @@ impl Manager {
             let entry = if is_text(item) { (text_of(fd)?, None) } else { (String::new(), Some(fd)) };
             kept.insert(item, entry);
         }
-        Ok(Some((manager, kept)))
+        Ok((manager, kept))
     }
 
     /// Stores an item with the manager, replacing its previous value.
@@ -286,10 +287,11 @@ impl Manager {
     }
 
     fn notify(&self, text: &str, fd: Option<BorrowedFd<'_>>) {
+        let Some((socket, address)) = &self.socket else { return };
         let raw: Vec<RawFd> = fd.iter().map(AsRawFd::as_raw_fd).collect();
         let control: &[ControlMessage<'_>] = if raw.is_empty() { &[] } else { &[ControlMessage::ScmRights(&raw)] };
         let parts = [IoSlice::new(text.as_bytes())];
-        if let Err(e) = sendmsg(self.socket.as_raw_fd(), &parts, control, MsgFlags::MSG_NOSIGNAL, Some(&self.address)) {
+        if let Err(e) = sendmsg(socket.as_raw_fd(), &parts, control, MsgFlags::MSG_NOSIGNAL, Some(address)) {
             debug!(error = %e, text, "cannot notify the service manager");
         }
     }

@@ -146,7 +146,7 @@ struct Supervisor {
     is_ready: bool,
     kept: KeptItems,
     /// The service manager, which gets a copy of `kept`.
-    manager: Option<Manager>,
+    manager: Manager,
     signals: SignalFd,
     backoff: RestartBackoff,
     /// The reason, details and upgrade id (or 0) of the failure behind the current outage. They
@@ -170,7 +170,7 @@ impl Supervisor {
             start_orphan_reaper()?;
         }
         let program = program::to_start();
-        let (manager, kept) = Manager::of_this_process()?.unzip();
+        let (manager, kept) = Manager::of_this_process()?;
         let mut supervisor = Supervisor {
             mountpoint: spec.mountpoint.clone(),
             adopted,
@@ -181,7 +181,7 @@ impl Supervisor {
             history: FailoverHistory::default(),
             idle_since: None,
             is_ready: false,
-            kept: kept.unwrap_or_default(),
+            kept,
             manager,
             signals,
             backoff: RestartBackoff::default(),
@@ -218,11 +218,10 @@ impl Supervisor {
 
     /// Saves the supervisor's own state with the service manager.
     fn save(&mut self) {
-        let Some(manager) = &mut self.manager else { return };
         let program = self.program.to_str().map(String::from).filter(|p| p != program::RUNNING);
         let memory = SupervisorState { program, options: self.options.clone(), past: self.history.clone() };
         match serde_json::to_string(&memory) {
-            Ok(text) => manager.keep(Item::Memory, &text, None),
+            Ok(text) => self.manager.keep(Item::Memory, &text, None),
             Err(e) => warn!(error = %e, "cannot save the supervisor's state with the service manager"),
         }
     }
@@ -230,10 +229,7 @@ impl Supervisor {
     fn supervise(mut self, ready: impl FnOnce()) -> Result<()> {
         let done = self.run(ready);
         self.users.iter().for_each(UsageMonitor::detach_dead_view);
-        if let (Some(manager), Err(e)) = (&self.manager, &done) {
-            manager.failed(e);
-        }
-        done
+        done.inspect_err(|e| self.manager.failed(e))
     }
 
     fn run(&mut self, ready: impl FnOnce()) -> Result<()> {
@@ -288,7 +284,7 @@ impl Supervisor {
     fn remove_mount(&mut self) -> Result<()> {
         // Close the connection first, because the unmount may wait for a reply.
         for item in std::mem::take(&mut self.kept).into_keys() {
-            self.manager.iter_mut().for_each(|manager| manager.drop_item(item));
+            self.manager.drop_item(item);
         }
         Mount::existing(&self.mountpoint).map_or(Ok(()), |mount| mount.unmount(true).map(drop))
     }
@@ -361,9 +357,7 @@ impl Supervisor {
                 Err(e) => return Err(e),
             },
         };
-        if let Some(manager) = &self.manager {
-            manager.served_by(pid);
-        }
+        self.manager.served_by(pid);
         let begun = Instant::now();
         let mut at_eof = false;
         let process = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
@@ -424,15 +418,11 @@ impl Supervisor {
         let (pid, process) = (run.pid, run.process);
         match message {
             Message::Keep { item, text } => {
-                if let Some(manager) = &mut self.manager {
-                    manager.keep(item, &text, fd.as_ref().map(AsFd::as_fd));
-                }
+                self.manager.keep(item, &text, fd.as_ref().map(AsFd::as_fd));
                 self.kept.insert(item, (text, fd));
             }
             Message::Drop { item } => {
-                if let Some(manager) = &mut self.manager {
-                    manager.drop_item(item);
-                }
+                self.manager.drop_item(item);
                 self.kept.remove(&item);
             }
             Message::Ready => {
@@ -442,9 +432,7 @@ impl Supervisor {
                     send_or_log(channel, &Message::Event(event));
                 }
                 self.save();
-                if let Some(manager) = &self.manager {
-                    manager.ready();
-                }
+                self.manager.ready();
                 ready();
                 // Repeat an earlier stop signal, because the predecessor that received it died
                 // before it finished unmounting.

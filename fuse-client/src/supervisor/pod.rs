@@ -96,9 +96,7 @@ pub(crate) fn run(spec: &MountSpec, socket: &Path, ready: impl FnOnce()) -> Resu
     let (listener, device) = listen_at(socket, mask)?;
     let ours = stamp(socket);
     let mut pod = PodSupervisor::new(spec, device)?;
-    if let Some(manager) = &pod.manager {
-        manager.ready();
-    }
+    pod.manager.ready();
     ready();
     pod.supervise(&listener, &signals)?;
     info!(mountpoint = %spec.mountpoint.display(), "unmounted");
@@ -123,7 +121,7 @@ struct PodSupervisor<'a> {
     changed: Vec<String>,
     mount: Mount,
     kept: KeptItems,
-    manager: Option<Manager>,
+    manager: Manager,
     history: FailoverHistory,
     /// When the last sidecar stopped serving, and why.
     idle: Option<(Instant, &'static str)>,
@@ -149,10 +147,10 @@ impl<'a> PodSupervisor<'a> {
     /// service manager.
     fn new(spec: &'a MountSpec, device: (u32, u32)) -> Result<PodSupervisor<'a>> {
         let users = UsageMonitor::for_mountpoint(&spec.mountpoint)?;
-        let (mut manager, kept) = Manager::of_this_process()?.unzip();
-        let (mount, kept) = match kept.filter(|kept| kept.contains_key(&Item::Connection)) {
-            Some(kept) => (Mount::existing(&spec.mountpoint)?, kept),
-            None => create_mount(spec, manager.as_mut())?,
+        let (mut manager, kept) = Manager::of_this_process()?;
+        let (mount, kept) = match kept.contains_key(&Item::Connection) {
+            true => (Mount::existing(&spec.mountpoint)?, kept),
+            false => create_mount(spec, &mut manager)?,
         };
         Ok(PodSupervisor {
             spec,
@@ -319,15 +317,11 @@ impl<'a> PodSupervisor<'a> {
                     );
                     return false;
                 }
-                if let Some(manager) = &mut self.manager {
-                    manager.keep(item, &text, fd.as_ref().map(AsFd::as_fd));
-                }
+                self.manager.keep(item, &text, fd.as_ref().map(AsFd::as_fd));
                 self.kept.insert(item, (text, fd));
             }
             Ok(Some((Message::Drop { item }, _))) if is_sidecar_item(item) => {
-                if let Some(manager) = &mut self.manager {
-                    manager.drop_item(item);
-                }
+                self.manager.drop_item(item);
                 self.kept.remove(&item);
             }
             Ok(Some((Message::Options(options), _))) => {
@@ -391,22 +385,18 @@ impl<'a> PodSupervisor<'a> {
         // because no container uses the volume before it is served.
         self.mount.unmount(true)?;
         for item in self.kept.keys().filter(|item| **item != Item::Connection) {
-            if let Some(manager) = &mut self.manager {
-                manager.drop_item(*item);
-            }
+            self.manager.drop_item(*item);
         }
-        (self.mount, self.kept) = create_mount(self.spec, self.manager.as_mut())?;
+        (self.mount, self.kept) = create_mount(self.spec, &mut self.manager)?;
         self.idle = None;
         Ok(())
     }
 }
 
 /// Creates a mount that no process serves yet.
-fn create_mount(spec: &MountSpec, manager: Option<&mut Manager>) -> Result<(Mount, KeptItems)> {
+fn create_mount(spec: &MountSpec, manager: &mut Manager) -> Result<(Mount, KeptItems)> {
     let keep = |fd: BorrowedFd<'_>| {
-        if let Some(manager) = manager {
-            manager.keep(Item::Connection, "", Some(fd));
-        }
+        manager.keep(Item::Connection, "", Some(fd));
         Ok(())
     };
     let mut config = crate::kernel::MountConfig::of(spec);
