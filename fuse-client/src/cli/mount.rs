@@ -12,8 +12,6 @@ use crate::{launch, process, upgrade};
 use efc_common::error::Context as _;
 use efc_common::{Error, Kind, Result};
 use efc_source::spec::{MountSpec, Orchestrator, absolute, masters_from_env};
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigHandler, Signal, signal};
 use std::io::Write;
 use std::os::fd::{AsFd, OwnedFd};
@@ -208,12 +206,7 @@ impl Server {
 
 /// Returns whether the process has exited, waiting for up to 100 ms.
 fn has_exited(process: &OwnedFd) -> Result<bool> {
-    let mut fds = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
-    match poll(&mut fds, PollTimeout::from(100u8)) {
-        Ok(ready) => Ok(ready > 0),
-        Err(Errno::EINTR) => Ok(false),
-        Err(e) => Err(std::io::Error::from(e).into()),
-    }
+    Ok(supervisor::channel::wait_for_input(&[process.as_fd()], 100)?[0])
 }
 
 /// Runs `efc umount`. Unless `lazy` is set, this waits for the mount process to flush and exit.

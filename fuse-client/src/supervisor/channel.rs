@@ -287,6 +287,15 @@ pub(super) fn is_readable(socket: BorrowedFd<'_>) -> Result<bool> {
     Ok(poll(&mut fds, PollTimeout::ZERO).map_err(io::Error::from)? > 0)
 }
 
+/// Waits up to `timeout_ms` for input on any of `fds`, and returns which of them have some.
+pub(crate) fn wait_for_input(fds: &[BorrowedFd<'_>], timeout_ms: u16) -> Result<Vec<bool>> {
+    let mut fds = Vec::from_iter(fds.iter().map(|fd| PollFd::new(*fd, PollFlags::POLLIN)));
+    match poll(&mut fds, timeout_ms) {
+        Ok(_) | Err(Errno::EINTR) => Ok(fds.iter().map(|fd| fd.any().unwrap_or(false)).collect()),
+        Err(e) => Err(io::Error::from(e).into()),
+    }
+}
+
 /// Receives a packet of up to `max_bytes` with its descriptors. An empty packet means that the peer
 /// closed the socket.
 pub(super) fn receive_packet(socket: BorrowedFd<'_>, max_bytes: usize) -> nix::Result<(Vec<u8>, Vec<OwnedFd>)> {

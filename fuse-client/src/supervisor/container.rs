@@ -14,6 +14,7 @@
 //! important data just then. The process therefore keeps serving until no pod uses the mount,
 //! unless it is killed first. The mount's own supervisor then unmounts it.
 
+use super::channel::wait_for_input;
 use super::node::NodeSupervisor;
 use super::sidecar::{self, VOLUME};
 use super::signal::{block, signals};
@@ -26,7 +27,6 @@ use efc_source::options::{MountOptions, all_but, escaped};
 use efc_source::spec::MountSpec;
 use efc_trust::authority::CertificateWatcher;
 use nix::mount::{MsFlags, mount};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -267,8 +267,7 @@ pub fn clear_mounts(top: &Path) -> Result<()> {
                 watched.lock().remove(shared.dir());
             })?;
         }
-        let mut fds = [PollFd::new(end.as_fd(), PollFlags::POLLIN)];
-        if poll(&mut fds, PollTimeout::from(TICK_MS)).is_ok_and(|n| n > 0) {
+        if wait_for_input(&[end.as_fd()], TICK_MS).is_ok_and(|events| events[0]) {
             return Ok(());
         }
     }

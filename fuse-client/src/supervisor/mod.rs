@@ -35,7 +35,7 @@ pub(crate) use report::StartupReport;
 use crate::control;
 use crate::kernel::Mount;
 use crate::shared::UsageMonitor;
-use channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade};
+use channel::{Channel, Event, FailoverHistory, Item, Message, Upgrade, wait_for_input};
 use child::{inherited_channel, reap_later, start, terminate};
 use efc_common::cli::set_process_name;
 use efc_common::{Error, Kind, Result};
@@ -366,16 +366,8 @@ impl Supervisor {
         let ended = ended.map_err(std::io::Error::from)?;
         let mut run = ProcessRun { pid, process, begun, bye: None, handed_over: false, killed: false };
         loop {
-            let mut fds = [
-                PollFd::new(channel.socket().as_fd(), PollFlags::POLLIN),
-                PollFd::new(ended.as_fd(), PollFlags::POLLIN),
-                PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
-            ];
-            match poll(&mut fds, PollTimeout::from(TICK_MS)) {
-                Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-                Err(e) => return Err(std::io::Error::from(e).into()),
-            }
-            let [readable, exited, signalled] = fds.map(|f| f.any().unwrap_or(false));
+            let events = wait_for_input(&[channel.socket().as_fd(), ended.as_fd(), self.signals.as_fd()], TICK_MS)?;
+            let (readable, exited, signalled) = (events[0], events[1], events[2]);
             if let Some(users) = self.users.as_mut().filter(|_| self.is_ready) {
                 users.check();
             }

@@ -13,7 +13,7 @@
 //! `efc mount --supervisor SOCKET` sends a [`MountRequest`] and receives a [`StartupReport`], each
 //! as one line of JSON. Only root and the service's own user may send requests.
 
-use super::channel::{Item, is_readable, receive_packet};
+use super::channel::{Item, is_readable, receive_packet, wait_for_input};
 use super::child::reap_later;
 use super::host::{CGROUP, Host};
 use super::manager::{
@@ -31,7 +31,6 @@ use efc_common::{Error, Kind, Result};
 use efc_source::options::split;
 use efc_source::program;
 use efc_source::spec::MountSpec;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
@@ -350,8 +349,7 @@ impl ManagedMount {
         let Some((pid, process)) = self.server.take() else { return };
         // The process may have exited already.
         let _ = pidfd_send_signal(&process, rustix::process::Signal::KILL);
-        let mut ended = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
-        while poll(&mut ended, PollTimeout::ZERO).is_ok_and(|n| n == 0) && !watch::is_dying(pid) {
+        while is_readable(process.as_fd()).is_ok_and(|exited| !exited) && !watch::is_dying(pid) {
             std::thread::sleep(TICK);
         }
         // Reap the orphan if it has exited and was reparented to this service.
@@ -361,15 +359,8 @@ impl ManagedMount {
     /// Handles a supervisor's messages until it exits, and returns its exit status.
     fn monitor(&mut self, stream: &UnixStream, process: Spawned) -> Result<WaitStatus> {
         loop {
-            let mut fds = [
-                PollFd::new(self.notify.as_fd(), PollFlags::POLLIN),
-                PollFd::new(process.pidfd.as_fd(), PollFlags::POLLIN),
-            ];
-            match poll(&mut fds, PollTimeout::from(TICK_MS)) {
-                Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-                Err(e) => return Err(std::io::Error::from(e).into()),
-            }
-            let [readable, exited] = fds.map(|f| f.any().unwrap_or(false));
+            let events = wait_for_input(&[self.notify.as_fd(), process.pidfd.as_fd()], TICK_MS)?;
+            let (readable, exited) = (events[0], events[1]);
             if readable {
                 let was_ready = self.is_ready;
                 self.take_message()?;

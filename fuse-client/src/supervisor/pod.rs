@@ -18,7 +18,7 @@
 //! - The socket is bound relative to an open directory, so the pod cannot redirect it with symbolic
 //!   links.
 
-use super::channel::{Channel, Event, FailoverHistory, Item, Message, receive_packet};
+use super::channel::{Channel, Event, FailoverHistory, Item, Message, receive_packet, wait_for_input};
 use super::killed::StuckProcessDetector;
 use super::manager::{Manager, in_memory};
 use super::sidecar::stamp;
@@ -32,7 +32,6 @@ use efc_common::{Error, Kind, Result};
 use efc_source::options::{self, all_but};
 use efc_source::spec::MountSpec;
 use efc_trust::authority::{Certificate, CertificateWatcher};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 use nix::sys::signalfd::SignalFd;
 use nix::sys::socket::{
@@ -178,12 +177,7 @@ impl<'a> PodSupervisor<'a> {
         while channel.is_some() || !is_closed(&self.kept)? {
             let sockets = [listener.as_fd(), signals.as_fd()].into_iter();
             let sockets = sockets.chain(channel.iter().map(|(channel, _)| channel.socket().as_fd()));
-            let mut fds: Vec<_> = sockets.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-            match poll(&mut fds, PollTimeout::from(TICK_MS)) {
-                Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-                Err(e) => return Err(std::io::Error::from(e).into()),
-            }
-            let events: Vec<bool> = fds.iter().map(|fd| fd.any().unwrap_or(false)).collect();
+            let events = wait_for_input(&Vec::from_iter(sockets), TICK_MS)?;
             let is_over =
                 events.get(2) == Some(&true) && channel.as_ref().is_some_and(|(at, _)| !self.handle_message(at));
             // A new connection also ends the previous one. A dead sidecar's socket stays open as
