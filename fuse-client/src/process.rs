@@ -39,7 +39,7 @@ use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -84,12 +84,12 @@ pub fn run(spec: &MountSpec, supervisor: Option<Arc<SupervisorLink>>, ready: imp
         // A successor inherits its predecessor's unflushed data, so it must shut down gracefully
         // even if a signal arrives during startup. A new mount has nothing to lose yet.
         let early = match &supervisor {
-            Some(supervisor) if supervisor.can_resume() => Some(StopSignals::new()?),
+            Some(supervisor) if supervisor.can_resume() => Some(stop_signal()?),
             _ => None,
         };
         let has_masters = !spec.options.masters.is_empty();
         let process = MountProcess::start(spec.clone(), exposition, supervisor.clone()).await?;
-        let stop = early.map_or_else(StopSignals::new, Ok)?;
+        let stop = early.map_or_else(stop_signal, Ok)?;
         ready();
         // A predecessor without the `master` option started its own (embedded) master and worker.
         // This process uses an external cluster, so let those two exit.
@@ -138,24 +138,15 @@ pub fn preflight(spec: &MountSpec) -> Result<()> {
     Ok(())
 }
 
-/// The signals that request a graceful shutdown. They are caught from the moment this value is
-/// created.
-struct StopSignals {
-    term: Signal,
-    int: Signal,
-}
-
-impl StopSignals {
-    fn new() -> Result<StopSignals> {
-        Ok(StopSignals { term: signal(SignalKind::terminate())?, int: signal(SignalKind::interrupt())? })
-    }
-
-    async fn recv(&mut self) {
-        tokio::select! {
-            _ = self.term.recv() => {}
-            _ = self.int.recv() => {}
-        }
-    }
+/// Catches SIGTERM and SIGINT from now on, and returns a future that waits for either.
+///
+/// # Errors
+/// Fails if the handlers cannot be installed.
+pub fn stop_signal() -> Result<impl Future<Output = ()>> {
+    let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    Ok(async move {
+        tokio::select! { _ = term.recv() => {}, _ = int.recv() => {} }
+    })
 }
 
 /// A running mount process.
@@ -490,7 +481,7 @@ impl MountProcess {
     }
 
     /// Serves until the mount is unmounted or handed over, or until a stop signal arrives.
-    async fn serve(self, mut stop: StopSignals) -> Result<()> {
+    async fn serve(self, stop: impl Future<Output = ()>) -> Result<()> {
         let mut ended = self.session.ended();
         let outcome = tokio::select! {
             why = ended.wait_for(Option::is_some) => match why.map(|w| w.clone()) {
@@ -498,7 +489,7 @@ impl MountProcess {
                 _ => Ok(()),
             },
             () = self.handover_requested() => return self.hand_over().await,
-            () = stop.recv() => {
+            () = stop => {
                 if self.is_sidecar() {
                     return self.stop_sidecar().await;
                 }

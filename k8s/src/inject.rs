@@ -68,7 +68,7 @@ impl InjectArgs {
             info!(address = %listener.local_addr()?, "the webhook is serving");
             let review = move |Json(review): Json<Value>| async move { Json(webhook.review(&review).await) };
             let app = Router::new().route("/", post(review)).route("/healthz", get(async || ()));
-            let stopped = crate::stopped()?;
+            let stopped = efc_fuse::process::stop_signal()?;
             let end = async {
                 stopped.await;
                 tokio::time::sleep(SHUTDOWN_DELAY).await;

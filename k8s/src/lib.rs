@@ -52,6 +52,7 @@ use controller::ControllerService;
 use efc_common::cli::LogArgs;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::SocketFile;
+use efc_fuse::process::stop_signal;
 use efc_proto::csi::controller_server::ControllerServer;
 use efc_proto::csi::identity_server::{Identity, IdentityServer};
 use efc_proto::csi::node_server::NodeServer;
@@ -71,7 +72,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::signal::unix::{SignalKind, signal};
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
 use tracing::info;
@@ -164,7 +164,7 @@ async fn serve_controller(args: ControllerArgs) -> Result<()> {
     let server = Server::builder()
         .add_service(IdentityServer::new(Plugin { is_controller: true }))
         .add_service(ControllerServer::new(ControllerService::new(&args)?))
-        .serve_with_incoming_shutdown(listen(&endpoint)?, stopped()?);
+        .serve_with_incoming_shutdown(listen(&endpoint)?, stop_signal()?);
     info!(endpoint = %endpoint.display(), "the controller is serving");
     server.await.map_err(server_error)
 }
@@ -186,7 +186,7 @@ async fn serve_node(args: NodeArgs) -> Result<()> {
     let server = Server::builder()
         .add_service(IdentityServer::new(Plugin { is_controller: false }))
         .add_service(NodeServer::new(NodeService::new(args)))
-        .serve_with_incoming_shutdown(incoming, stopped()?);
+        .serve_with_incoming_shutdown(incoming, stop_signal()?);
     info!(endpoint = %endpoint.display(), node_id, "the driver is serving");
     let register = async {
         match registration {
@@ -221,13 +221,6 @@ fn listen(socket: &Path) -> Result<impl Stream<Item = std::io::Result<UnixStream
         Some((listener.accept().await.map(|(stream, _)| stream), (listener, file)))
     };
     Ok(stream::unfold((listener, file), accept))
-}
-
-fn stopped() -> Result<impl Future<Output = ()>> {
-    let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    Ok(async move {
-        tokio::select! { _ = term.recv() => {}, _ = int.recv() => {} }
-    })
 }
 
 /// Converts an error into a CSI status. After `UNAVAILABLE`, `ABORTED` or `DEADLINE_EXCEEDED`,

@@ -144,7 +144,7 @@ impl PlaceArgs {
         self.log.install()?;
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
             let controller = Controller { args: self, api: Api::in_cluster()?, spare_since: HashMap::new() };
-            let stopped = crate::stopped()?;
+            let stopped = efc_fuse::process::stop_signal()?;
             tokio::select! {
                 () = controller.run() => {}
                 () = stopped => {}
