@@ -32,9 +32,7 @@ pub(crate) fn fields(rows: &[(&str, String)]) -> String {
 
 /// Formats the age of a Unix timestamp, for example `5 min ago`.
 pub(crate) fn ago(then_ms: u64) -> String {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-    format!("{} ago", span(now_ms.saturating_sub(then_ms)))
+    format!("{} ago", span((efc_common::units::now_us() / 1000).saturating_sub(then_ms)))
 }
 
 /// Formats a duration in a single unit, for example `90 s` or `2 h`.

@@ -340,7 +340,7 @@ impl UsageMonitor {
     pub(crate) fn detach_dead_view(&self) {
         let Ok(view) = Mount::existing(&self.location.view()) else { return };
         // Whoever holds the lock replaces the view.
-        if let Ok(Some(_held)) = self.location.lock("lock", FlockArg::LockExclusiveNonblock)
+        if let Ok(Some(_held)) = self.location.try_acquire()
             && view.is_dead()
             && let Err(e) = view.below_view().iter().chain([&view]).try_for_each(|dead| dead.unmount(true).map(drop))
         {
@@ -380,7 +380,7 @@ impl UsageMonitor {
         }
         // Restart the idle timer, so that a failed attempt is not repeated immediately.
         self.idle = Some(Instant::now());
-        let Some(held) = self.location.lock("lock", FlockArg::LockExclusiveNonblock)? else { return Ok(()) };
+        let Some(held) = self.location.try_acquire()? else { return Ok(()) };
         if !is_bound()? {
             info!("the shared mount has no bind mounts left; unmounting it");
             view().map(|view| view.unmount(false)).transpose()?;

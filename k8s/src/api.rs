@@ -109,3 +109,8 @@ fn read(name: &str) -> Result<Vec<u8>> {
     let path = PathBuf::from(std::env::var_os("EFC_SERVICE_ACCOUNT_DIR").unwrap_or(ACCOUNT.into())).join(name);
     fs_err::read(&path).map_err(|e| Error::from(e).with("path", path.display()))
 }
+
+/// Returns the items of a list in an object. The API leaves an empty list out.
+pub(crate) fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}

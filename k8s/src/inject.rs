@@ -9,7 +9,7 @@
 //! sidecar is missing, the volume fails to mount and the CSI driver reports why.
 
 use crate::DRIVER;
-use crate::api::Api;
+use crate::api::{Api, list};
 use crate::node::SIDECAR;
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -125,7 +125,7 @@ impl Webhook {
 
     async fn is_needed(&self, pod: &Value, namespace: &str) -> Result<bool> {
         let spec = &pod["spec"];
-        if list(&spec["initContainers"]).iter().any(|container| container["name"] == SIDECAR) {
+        if list(&spec["initContainers"]).any(|container| container["name"] == SIDECAR) {
             return Ok(false);
         }
         if pod["metadata"]["annotations"][ANNOTATION] == "true" {
@@ -164,20 +164,16 @@ fn is_for_sidecar(csi: &Value) -> bool {
     csi["driver"] == DRIVER && csi["volumeAttributes"]["sidecar"] == "true"
 }
 
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
 /// Returns a JSON Patch (RFC 6902) that adds `container` as the first init container, along with
 /// the emptyDir that it shares with the CSI driver.
 fn patch(pod: &Value, container: &Value) -> Vec<Value> {
     let spec = &pod["spec"];
-    let first = |name: &str, value: &Value| match list(&spec[name]) {
-        [] => json!({"op": "add", "path": format!("/spec/{name}"), "value": [value]}),
+    let first = |name: &str, value: &Value| match list(&spec[name]).next() {
+        None => json!({"op": "add", "path": format!("/spec/{name}"), "value": [value]}),
         _ => json!({"op": "add", "path": format!("/spec/{name}/0"), "value": value}),
     };
     let mut changes = vec![first("initContainers", container)];
-    if !list(&spec["volumes"]).iter().any(|volume| volume["name"] == SIDECAR) {
+    if !list(&spec["volumes"]).any(|volume| volume["name"] == SIDECAR) {
         changes.push(first("volumes", &json!({"name": SIDECAR, "emptyDir": {}})));
     }
     changes

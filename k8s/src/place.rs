@@ -7,7 +7,7 @@
 //! another node, and the leader fills it. Every change is conditional on the version of the object,
 //! so several controllers can run at once.
 
-use crate::api::Api;
+use crate::api::{Api, list};
 use clap::Args;
 use efc_common::cli::LogArgs;
 use efc_common::{Error, Kind, Result};
@@ -78,10 +78,6 @@ impl Master {
     fn is_ready(&self) -> bool {
         list(&self.pod["status"]["conditions"]).any(|c| c["type"] == "Ready" && c["status"] == "True")
     }
-}
-
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
 }
 
 #[derive(Debug, PartialEq)]

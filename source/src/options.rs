@@ -248,7 +248,7 @@ pub fn escaped(text: &str) -> String {
 
 /// Formats an option in `-o` syntax. The name is escaped too, because a comma in it would
 /// otherwise smuggle a second option past callers that have checked the names.
-fn text(name: String, value: Option<String>) -> String {
+pub fn text(name: String, value: Option<String>) -> String {
     let name = escaped(&name);
     match value {
         Some(value) => format!("{name}={}", escaped(&value)),

@@ -27,7 +27,7 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tracing::{error, info, warn};
 
@@ -298,7 +298,7 @@ impl MultiSourceFs {
             }
             has_changed |= record.dirs.len() > dirs;
             if has_changed {
-                record.changed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
+                record.changed = Time::now().secs;
                 // Save the layout before the kernel can see the new nodes.
                 self.save_layout(record);
             }

@@ -11,6 +11,7 @@
 //! If the master's address changes, each worker exits and Kubernetes restarts it. Each mount that
 //! uses the cluster's cache is handed over to a new process, which gets the new address.
 
+use super::MASTER_PORT;
 use super::run::{command, create_mountpoint};
 use efc_common::cli::set_process_name;
 use efc_common::units::parse_bytes;
@@ -42,7 +43,6 @@ const RUN_DIR: &str = "/var/run/efc";
 const SESSION_MANAGER: &str = "/var/run/efc/sessmgrd.sock";
 /// Fluid recognises a mount by this file system subtype, which also appears in the mount's source.
 const SUBTYPE: &str = "aliyun-alinas-efc";
-const MASTER_PORT: u16 = 7480;
 /// An internal verb that starts the process that watches for a new master address.
 const FOLLOW: &str = "follow";
 /// The cache subdirectory on a host. Fluid removes it when the runtime is deleted.
@@ -333,10 +333,7 @@ fn mount_args(source: &str, mountpoint: &Path, raw_options: &str, master: Option
     let mut all = vec!["rw".into(), format!("subtype={SUBTYPE}"), format!("fsname=alifuse.{SUBTYPE}:{source}")];
     all.extend(master.map(|address| format!("master={address}")));
     let own = split(&[raw_options.to_string()]).into_iter().filter(|(name, _)| known(name));
-    all.extend(own.map(|(name, value)| match value {
-        Some(value) => format!("{name}={}", options::escaped(&value)),
-        None => name,
-    }));
+    all.extend(own.map(|(name, value)| options::text(name, value)));
     let mut args = vec!["mount".into(), "--foreground".into(), format!("nfs://{}", source.trim_end_matches('/'))];
     args.push(mountpoint.display().to_string());
     args.extend(all.into_iter().flat_map(|o| ["-o".into(), o]));
