@@ -101,9 +101,6 @@ pub(super) fn run(path: &Path, config: &RuntimeConfig) -> Result<()> {
         _ => {
             // In a ThinRuntime, nothing else creates the mountpoint.
             create_mountpoint(target(&pod, config))?;
-            if pod.serves_whole_node() {
-                close_dataset_dir(target(&pod, config))?;
-            }
             // Use the node supervisor if there is one, so that the mount outlives this container.
             let service = run_dir().join("supervisor.sock");
             let is_kept = || container::is_kept(&source(path), target(&pod, config));
@@ -143,22 +140,18 @@ fn start_column_updates(pod: &PodEnv, path: &Path, args: &[String]) {
     }
 }
 
-/// Creates the mountpoint, unless something is already mounted there. Accessing an existing mount
-/// could hang, because it may be waiting for this process to serve it.
+/// Creates the mountpoint, and keeps the node's other users from it. Pods get it as a bind mount.
 pub(super) fn create_mountpoint(path: &Path) -> Result<()> {
+    // Fluid mounts at `KIND-fuse` in a directory of the dataset. With any other name, the
+    // directory above may not be the dataset's own.
+    if let Some(dir) = path.parent().filter(|_| path.to_string_lossy().ends_with("-fuse")) {
+        create_private(dir)?;
+    }
+    // Accessing an existing mount could hang, because it may be waiting for this process.
     if Mount::existing(path).is_ok() {
         return Ok(());
     }
     fs_err::create_dir_all(path).map_err(|e| Error::from(e).with("path", path.display()))
-}
-
-/// Keeps the node's other users from the mount at `target`. Pods get it as a bind mount.
-///
-/// Fluid mounts at `ROOT/KIND/NAMESPACE/NAME/KIND-fuse`. With any other name, the directory above
-/// may not be the dataset's own.
-fn close_dataset_dir(target: &Path) -> Result<()> {
-    let dir = target.parent().filter(|_| target.to_string_lossy().ends_with("-fuse"));
-    Ok(dir.map_or(Ok(()), create_private)?)
 }
 
 /// Runs another `efc` command in this process.
@@ -384,5 +377,17 @@ mod tests {
             run(include_str!("golden/config.json"), "", "thinphotos-fuse-x"),
             "mount --foreground fluid:///f /runtime-mnt/thin/default/thinphotos/thin-fuse -o rw -o subtype=efc-thin"
         );
+    }
+
+    #[test]
+    fn only_the_directory_of_a_dataset_is_closed_to_other_users() {
+        use std::os::unix::fs::PermissionsExt;
+        for (name, mode) in [("efc-fuse", 0o700), ("thin-fuse", 0o700), ("data", 0o755)] {
+            let dir = tempfile::tempdir().expect("dir");
+            fs_err::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).expect("chmod");
+            create_mountpoint(&dir.path().join(name)).expect("a mountpoint");
+            assert!(dir.path().join(name).is_dir());
+            assert_eq!(fs_err::metadata(dir.path()).expect("stat").permissions().mode() & 0o777, mode, "{name}");
+        }
     }
 }
