@@ -118,11 +118,12 @@ fn edition() -> u64 {
     NEXT.fetch_add(1, Relaxed)
 }
 
-/// Returns a name of at most `bytes_max` bytes for a copy of the file `name`.
+/// Returns a name of at most `bytes_max` bytes for a copy of the file `name`. Its end is random,
+/// because several mounts of one host can lose the same name in the same second.
 fn copy_name(name: &Bytes, reason: &str, bytes_max: usize) -> Bytes {
     let host = fs_err::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let host = host.trim();
-    let end = format!(".efc-{reason}-{host}-{}", Time::now().secs);
+    let end = format!(".efc-{reason}-{host}-{}-{:08x}", Time::now().secs, rand::random::<u32>());
     let keep = name.len().min(bytes_max.saturating_sub(end.len()));
     [&name[..keep], end.as_bytes()].concat().into()
 }

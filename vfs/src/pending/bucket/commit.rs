@@ -5,7 +5,7 @@
 //! if the store can check that version. If only metadata changed, the object is copied onto itself.
 //!
 //! Every commit is conditional on the base version. If another writer replaced the object first,
-//! the local content is saved as `NAME.efc-conflict-HOST-SECONDS` and the caller gets
+//! the local content is saved as `NAME.efc-conflict-HOST-SECONDS-ID` and the caller gets
 //! [`Kind::Conflict`]. Open descriptors then refer to that conflict copy. Any other failure leaves
 //! the file dirty for the next attempt.
 //!
@@ -31,6 +31,8 @@ use std::ops::Range;
 
 /// The number of parts that one commit uploads concurrently.
 const CONCURRENT_PARTS: usize = 8;
+/// How often a conflict copy is tried while others keep replacing the object that it builds on.
+const COPIES_MAX: usize = 8;
 
 impl ObjectHandle {
     /// Uploads all changes to the store. Does nothing if the file is clean.
@@ -125,7 +127,13 @@ impl ObjectHandle {
     /// recall or another file, so the file's own `fsync` or `close` gets that error too.
     async fn set_aside(&self, inner: &mut FileInner, reason: &str, why: &str) -> Error {
         let key = inner.locator.clone();
-        match self.save_copy(inner, reason).await {
+        let mut saved = self.save_copy(inner, reason).await;
+        for _ in 1..COPIES_MAX {
+            if saved.as_ref().is_err_and(|e| e.is(Kind::Conflict)) {
+                saved = self.save_copy(inner, reason).await;
+            }
+        }
+        match saved {
             Ok(name) => {
                 let text = format!("{why}; the local content was saved as {}", name.escape_ascii());
                 tracing::warn!(key = %key.escape_ascii(), "{text}");
@@ -138,8 +146,8 @@ impl ObjectHandle {
         }
     }
 
-    /// Stores the local content as `NAME.efc-REASON-HOST-SECONDS`, and returns that name. The file
-    /// then stands for the copy.
+    /// Stores the local content as `NAME.efc-REASON-HOST-SECONDS-ID`, and returns that name. The
+    /// file then stands for the copy.
     pub(super) async fn save_copy(&self, inner: &mut FileInner, reason: &str) -> Result<Bytes> {
         let name = copy_name(&inner.name, reason, efc_backend::names::NAME_BYTES_MAX);
         let before = (inner.locator.clone(), inner.name.clone(), inner.base.clone());
