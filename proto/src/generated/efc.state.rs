@@ -208,6 +208,9 @@ pub struct DirtyFile {
     /// have used the name.
     #[prost(bool, tag = "17")]
     pub name_released: bool,
+    /// Why the file has lost its name, until its writer has been told. It may be clean by then.
+    #[prost(string, optional, tag = "18")]
+    pub set_aside: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `DirtyFile`.
 pub mod dirty_file {

@@ -127,6 +127,8 @@ impl ObjectHandle {
     /// recall or another file, so the file's own `fsync` or `close` gets that error too.
     async fn set_aside(&self, inner: &mut FileInner, reason: &str, why: &str) -> Error {
         let key = inner.locator.clone();
+        // This comes first, because a successor may have to finish the copy and tell the writer.
+        let earlier = inner.set_aside.replace(why.into());
         let mut saved = self.save_copy(inner, reason).await;
         for _ in 1..COPIES_MAX {
             if saved.as_ref().is_err_and(|e| e.is(Kind::Conflict)) {
@@ -134,12 +136,15 @@ impl ObjectHandle {
             }
         }
         match saved {
-            Ok(name) => {
-                let text = format!("{why}; the local content was saved as {}", name.escape_ascii());
-                tracing::warn!(key = %key.escape_ascii(), "{text}");
-                self.state.deferred_error.lock().insert(Error::new(Kind::Conflict, text)).share()
+            Ok(_) => {
+                self.core.record_now(inner);
+                let e = inner.conflict(why);
+                tracing::warn!(key = %key.escape_ascii(), "{e}");
+                e
             }
             Err(other) => {
+                inner.set_aside = earlier;
+                self.core.record_now(inner);
                 tracing::warn!(error = %other, "cannot save the conflict copy of a file");
                 other
             }
@@ -153,6 +158,7 @@ impl ObjectHandle {
         let before = (inner.locator.clone(), inner.name.clone(), inner.base.clone());
         let stored = async {
             inner.locator = self.core.store.objects.child(&inner.dir, &name, false)?;
+            inner.name = name.clone();
             let theirs = absent_is_none(self.core.entries.head(&before.0).await)?;
             if inner.copied.is_some() {
                 // This file is an uncommitted copy. Its base is the object being copied, which the
@@ -171,7 +177,6 @@ impl ObjectHandle {
         };
         match stored.await {
             Ok((node, theirs)) => {
-                inner.name = name.clone();
                 self.committed(inner, &node);
                 self.core.rekey(&before.0, &self.state, inner);
                 match theirs {

@@ -236,6 +236,7 @@ impl FileInner {
             is_log: false,
             removed: record.removed,
             presumed_removed: record.name_released,
+            set_aside: record.set_aside.clone(),
             edition: edition(),
         };
         if let Some(journal) = core.space.journal() {
@@ -278,6 +279,7 @@ fn head(inner: &FileInner) -> state::DirtyFile {
         meta_dirty: inner.meta_dirty,
         removed: inner.removed,
         name_released: inner.presumed_removed,
+        set_aside: inner.set_aside.clone(),
         attempts: inner.attempts.clone(),
         slot: inner.staging.slot(),
         ..state::DirtyFile::default()

@@ -80,6 +80,8 @@ pub(super) struct FileInner {
     /// Whether `removed` was only set because another mount was about to remove or replace the
     /// file. That operation may have failed.
     pub(super) presumed_removed: bool,
+    /// Why the file has lost its name, until its `fsync` or `close` reports that.
+    pub(super) set_aside: Option<String>,
     /// A number that changes with every change to the content. It is unique across all files.
     pub(super) edition: u64,
 }
@@ -89,6 +91,7 @@ struct FileSnapshot {
     node: Node,
     dirty: bool,
     presumed_removed: bool,
+    is_set_aside: bool,
     /// The locator of the source object, if the file is a pending copy.
     source: Option<Bytes>,
 }
@@ -108,8 +111,6 @@ pub(super) struct FileState {
     pub(super) closes: AtomicUsize,
     /// The error of the last commit, if it failed.
     pub(super) failed: Mutex<Option<String>>,
-    /// The conflict that has cost the file its name, until its `fsync` or `close` reports it.
-    pub(super) deferred_error: Mutex<Option<Error>>,
     /// The staging space that this file uses, in bytes.
     pub(super) staged: Arc<AtomicU64>,
 }
@@ -151,6 +152,7 @@ impl FileState {
             is_log: false,
             removed: false,
             presumed_removed: false,
+            set_aside: None,
             edition: edition(),
         };
         if is_new {
@@ -176,6 +178,7 @@ impl FileState {
             node: inner.node(core),
             dirty: inner.is_dirty(),
             presumed_removed: inner.presumed_removed,
+            is_set_aside: inner.set_aside.is_some(),
             source: inner.source(),
         };
         core.copies.fetch_add(usize::from(shown.source.is_some()), Relaxed);
@@ -189,7 +192,6 @@ impl FileState {
             queued: AtomicBool::new(false),
             closes: AtomicUsize::new(0),
             failed: Mutex::default(),
-            deferred_error: Mutex::default(),
         })
     }
 
@@ -249,6 +251,7 @@ impl FileState {
         let was = {
             let mut shown = self.snapshot.lock();
             (shown.node, shown.presumed_removed) = (node.clone(), inner.presumed_removed);
+            shown.is_set_aside = inner.set_aside.is_some();
             let source = std::mem::replace(&mut shown.source, inner.source());
             match (source.is_some(), shown.source.is_some()) {
                 (false, true) => core.copies.fetch_add(1, Relaxed),
@@ -275,6 +278,11 @@ impl FileState {
 impl FileInner {
     pub(super) fn is_dirty(&self) -> bool {
         !self.removed && (self.data_dirty || self.meta_dirty)
+    }
+
+    /// Returns the error for a file that has been stored under another name.
+    pub(super) fn conflict(&self, why: &str) -> Error {
+        Error::new(Kind::Conflict, format!("{why}; the local content was saved as {}", self.name.escape_ascii()))
     }
 
     /// Returns the file's node. While the content is dirty, each edition has its own version.

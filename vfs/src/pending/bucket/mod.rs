@@ -177,10 +177,14 @@ impl ObjectTree {
 }
 
 impl Core {
-    /// Records a file's current state in the journal, or removes its record if it is clean.
+    /// Records a file's current state in the journal, or removes a record that nobody needs.
     fn record(&self, inner: &FileInner) {
         let Some(journal) = self.space.journal() else { return };
-        if inner.is_dirty() || inner.removed { journal.record(inner) } else { journal.remove(inner.number) }
+        if inner.is_dirty() || inner.removed || inner.set_aside.is_some() {
+            journal.record(inner)
+        } else {
+            journal.remove(inner.number)
+        }
     }
 
     /// Like `record`, but also commits the journal. Call this before a step that a successor must

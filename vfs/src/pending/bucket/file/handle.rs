@@ -139,8 +139,14 @@ impl ObjectHandle {
     }
 
     /// Returns `outcome` for an application, unless it has yet to learn of a conflict.
-    fn or_conflict<T>(&self, outcome: Result<T>) -> Result<T> {
-        self.state.deferred_error.lock().take().map_or(outcome, Err)
+    async fn or_conflict<T>(&self, outcome: Result<T>) -> Result<T> {
+        if !self.state.snapshot.lock().is_set_aside {
+            return outcome;
+        }
+        let mut inner = self.state.inner.lock().await;
+        let why = inner.set_aside.take();
+        self.state.publish(&self.core, &inner);
+        why.map_or(outcome, |why| Err(inner.conflict(&why)))
     }
 
     /// Changes attributes.
@@ -300,7 +306,7 @@ impl OpenFile for ObjectHandle {
 
     async fn secure(&self, _data_only: bool) -> Result<Node> {
         let secured = match self.core.replicas.get() {
-            None => self.or_conflict(self.store().await),
+            None => self.or_conflict(self.store().await).await,
             Some(_) => self.close().await.map(|node| node.unwrap_or_else(|| self.state.node())),
         };
         // Shells ignore an error of `close`, so only `fsync` spares a later `sync` the report.
@@ -311,13 +317,13 @@ impl OpenFile for ObjectHandle {
 
     async fn close(&self) -> Result<Option<Node>> {
         if let Some(replicas) = self.core.replicas.get().filter(|_| self.state.is_dirty()) {
-            return self.or_conflict(self.outlive_host(replicas).await);
+            return self.or_conflict(self.outlive_host(replicas).await).await;
         }
         let is_done = !self.state.is_dirty() || self.core.commit_later(&self.state);
         if is_done && !self.state.snapshot.lock().presumed_removed {
-            return self.or_conflict(Ok(None));
+            return self.or_conflict(Ok(None)).await;
         }
-        self.or_conflict(self.store().await.map(Some))
+        self.or_conflict(self.store().await.map(Some)).await
     }
 
     async fn expect_appends(&self) {
