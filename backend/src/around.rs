@@ -8,8 +8,10 @@ mod backend;
 mod objects;
 mod tree;
 
-use crate::ByteStream;
+use crate::{ByteStream, DynBackend};
+use bytes::Bytes;
 use efc_common::Result;
+use efc_common::node::Node;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,6 +88,21 @@ pub(crate) trait Around: Send + Sync + 'static {
         open: impl Call<ByteStream>,
     ) -> impl Future<Output = Result<ByteStream>> + Send {
         async move { self.around(Request::Read, open).await }
+    }
+
+    /// Like [`Around::around`], but for [`crate::Backend::root`].
+    fn around_root(&self, call: impl Call<Node>) -> impl Future<Output = Result<Node>> + Send {
+        self.around(Request::Other, call)
+    }
+
+    /// Reads from `inner`. Unlike [`Around::around_stream`], this can ask for another range later.
+    fn read(
+        self: Arc<Self>,
+        inner: &DynBackend,
+        (locator, version): (&Bytes, &Bytes),
+        range: Range<u64>,
+    ) -> impl Future<Output = Result<ByteStream>> + Send {
+        async move { self.around_stream(range.clone(), || inner.read(locator, version, range.clone())).await }
     }
 
     /// Notifies the policy that an open file's content was read or written.

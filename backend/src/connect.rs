@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! Mirrored  reads file data from a dataset's mirror, if that has the version
-//! Retry     retries transient errors from all lower layers and resumes broken streams
+//! Policy    retries transient errors from all lower layers and resumes broken streams
 //! Limits    applies rate limits and a timeout to each attempt
 //! Counters  records the requests, errors, latency and bytes of each attempt
 //! Faults    injects faults, if the `fault` option is set
@@ -31,7 +31,7 @@ use crate::nfs::Nfs;
 use crate::object;
 use crate::objects::DynObjects;
 use crate::retry::tree::RetryTree;
-use crate::retry::{self, Policy, Retry};
+use crate::retry::{self, Policy};
 use crate::tree::DynTree;
 use efc_common::error::Context;
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
@@ -138,9 +138,9 @@ impl RawOrigin {
 pub(crate) fn stack(raw: RawOrigin, source: String, s: &DecoratorSettings) -> Connected {
     let counters = Arc::new(Counters::new(raw.backend.capabilities()));
     let limits = Arc::new(Limits::new(s.rates, s.timeout));
-    let policy = Arc::new(Policy::new(source, s.deadline, counters.clone()));
+    let policy = Arc::new(Policy::new(source, s.deadline, s.timeout, counters.clone()));
     let raw = raw.wrap(counters.clone()).wrap(limits.clone());
-    let backend: DynBackend = Arc::new(Retry::new(raw.backend, policy.clone(), s.timeout));
+    let backend: DynBackend = Arc::new(Decorated::new(raw.backend, policy.clone()));
     let tree = raw.tree.map(|tree| Arc::new(RetryTree::new(tree, backend.clone(), policy.clone())) as DynTree);
     let objects =
         raw.objects.map(|objects| Arc::new(retry::objects::Retry::new(objects, backend.clone(), policy)) as DynObjects);

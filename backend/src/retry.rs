@@ -11,7 +11,7 @@
 //! A broken stream resumes at the same offset and version, so no bytes are fetched twice. Its retry
 //! deadline starts at a failure, and is cleared when data arrives.
 //!
-//! [`Backend::root`] is retried only for the source's `timeout` rather than its `retry_timeout`,
+//! `Backend::root` is retried only for the source's `timeout` rather than its `retry_timeout`,
 //! because a mount calls it at startup while a user waits for the result.
 
 pub(crate) mod objects;
@@ -20,12 +20,9 @@ pub(crate) mod tree;
 use crate::around::{Around, Call, Request};
 use crate::count::Counters;
 use crate::outgoing::{AFTER_BREAK, is_break};
-use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, Right, SubtreePage, progress};
-use async_trait::async_trait;
+use crate::{ByteStream, DynBackend, progress};
 use bytes::Bytes;
-use efc_common::acl::Acls;
 use efc_common::backoff::Backoff;
-use efc_common::id::SourceId;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result, Retry as Verdict};
 use futures::{StreamExt, stream};
@@ -45,17 +42,13 @@ const POSTPONING_ATTEMPTS: u32 = 3;
 /// The minimum interval between warnings about one source.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// A [`Backend`] decorator that retries transient errors.
-pub(crate) struct Retry {
-    inner: DynBackend,
-    policy: Arc<Policy>,
-    root_timeout: Duration,
-}
-
 /// The retry policy that all interfaces and streams of one source share.
 pub(crate) struct Policy {
     source: String,
+    /// How long a call, including its retries, may make no progress.
     deadline: Duration,
+    /// The same for [`crate::Backend::root`].
+    root_timeout: Duration,
     counters: Arc<Counters>,
     warned: Mutex<Option<Instant>>,
 }
@@ -121,20 +114,16 @@ impl Outage {
 
 impl Policy {
     /// Creates a policy that retries for up to `deadline`. `source` names the origin in messages.
-    pub(crate) fn new(source: String, deadline: Duration, counters: Arc<Counters>) -> Policy {
-        Policy { source, deadline, counters, warned: Mutex::new(None) }
+    pub(crate) fn new(source: String, deadline: Duration, root_timeout: Duration, counters: Arc<Counters>) -> Policy {
+        Policy { source, deadline, root_timeout, counters, warned: Mutex::new(None) }
     }
 
-    /// Returns how long a call, including its retries, may make no progress.
-    pub(crate) fn deadline(&self) -> Duration {
-        self.deadline
-    }
-
-    async fn retry<T, C>(&self, request: Request, mut call: impl FnMut() -> C) -> Result<T>
+    /// Retries a call that is safe to repeat, until it has made no progress for `deadline`.
+    async fn retry<T, C>(&self, request: Request, deadline: Duration, mut call: impl FnMut() -> C) -> Result<T>
     where
         C: Future<Output = Result<T>>,
     {
-        let mut outage = Outage::new(self.deadline);
+        let mut outage = Outage::new(deadline);
         loop {
             match outage.attempt(call()).await {
                 Ok(answer) => return Ok(answer),
@@ -158,14 +147,23 @@ impl Policy {
 
 impl Around for Policy {
     async fn around<T: Send>(&self, request: Request, call: impl Call<T>) -> Result<T> {
-        self.retry(request, call).await
+        self.retry(request, self.deadline, call).await
     }
-}
 
-impl Retry {
-    /// Wraps `inner`. `root_timeout` limits how long [`Backend::root`] is retried.
-    pub(crate) fn new(inner: DynBackend, policy: Arc<Policy>, root_timeout: Duration) -> Retry {
-        Retry { inner, policy, root_timeout }
+    async fn around_root(&self, call: impl Call<Node>) -> Result<Node> {
+        self.retry(Request::Other, self.root_timeout, call).await
+    }
+
+    async fn read(
+        self: Arc<Self>,
+        inner: &DynBackend,
+        (locator, version): (&Bytes, &Bytes),
+        range: Range<u64>,
+    ) -> Result<ByteStream> {
+        let pieces = self.retry(Request::Read, self.deadline, || inner.read(locator, version, range.clone())).await?;
+        let (inner, locator, version) = (inner.clone(), locator.clone(), version.clone());
+        let stream = Resumable { inner, policy: self, locator, version, rest: range, pieces: Some(pieces) };
+        Ok(stream::try_unfold(stream, Resumable::next).boxed())
     }
 }
 
@@ -177,147 +175,44 @@ struct Resumable {
     version: Bytes,
     rest: Range<u64>,
     pieces: Option<ByteStream>,
-    outage: Option<Outage>,
 }
 
 impl Resumable {
     /// Returns the next chunk, or `None` when the range is complete.
-    async fn next(&mut self) -> Result<Option<Bytes>> {
-        while !self.rest.is_empty() {
-            let e = match self.pull().await {
+    async fn next(mut self) -> Result<Option<(Bytes, Resumable)>> {
+        if self.rest.is_empty() {
+            return Ok(None);
+        }
+        let (mut pulled, mut outage) = (self.pull().await, None);
+        loop {
+            let e = match pulled {
                 Ok(piece) => {
                     self.rest.start += piece.len() as u64;
-                    self.outage = None;
-                    return Ok(Some(piece));
+                    return Ok(Some((piece, self)));
                 }
                 Err(e) => e,
             };
             self.pieces = None;
-            let outage = self.outage.get_or_insert_with(|| {
-                // The failed read counts as the first attempt of this outage.
-                let mut outage = Outage::new(self.policy.deadline);
-                outage.attempts = 1;
-                outage
-            });
+            // The failed read counts as the first attempt of this outage.
+            let outage = outage.get_or_insert_with(|| Outage { attempts: 1, ..Outage::new(self.policy.deadline) });
             outage.failed(&self.policy, Request::Read, e).await?;
+            pulled = outage.attempt(self.pull()).await;
         }
-        Ok(None)
     }
 
     /// Makes one attempt to read a chunk, reopening the stream if necessary.
     async fn pull(&mut self) -> Result<Bytes> {
-        match &mut self.outage {
-            None => piece(&self.inner, &mut self.pieces, &self.locator, &self.version, &self.rest).await,
-            Some(outage) => {
-                let call = piece(&self.inner, &mut self.pieces, &self.locator, &self.version, &self.rest);
-                outage.attempt(call).await
-            }
-        }
-    }
-}
-
-async fn piece(
-    inner: &DynBackend,
-    pieces: &mut Option<ByteStream>,
-    locator: &Bytes,
-    version: &Bytes,
-    rest: &Range<u64>,
-) -> Result<Bytes> {
-    let open = match pieces {
-        Some(open) => open,
-        None => pieces.insert(inner.read(locator, version, rest.clone()).await?),
-    };
-    match open.next().await {
-        Some(Ok(piece)) if piece.len() as u64 > rest.end - rest.start => {
-            Err(Error::new(Kind::Corrupt, "the origin sent more than the requested range"))
-        }
-        Some(piece) => piece,
-        None => Err(Error::new(Kind::Unavailable, format!("the stream ended {} bytes early", rest.end - rest.start))),
-    }
-}
-
-#[async_trait]
-impl Backend for Retry {
-    fn source_id(&self) -> SourceId {
-        self.inner.source_id()
-    }
-
-    fn limit_cache(&self, bytes: u64) {
-        self.inner.limit_cache(bytes);
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
-    async fn root(&self) -> Result<Node> {
-        let mut outage = Outage::new(self.root_timeout);
-        loop {
-            match outage.attempt(self.inner.root()).await {
-                Ok(node) => return Ok(node),
-                Err(e) => outage.failed(&self.policy, Request::Other, e).await?,
-            }
-        }
-    }
-
-    async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        self.policy.retry(Request::Lookup, || self.inner.lookup(dir, name)).await
-    }
-
-    async fn getattr(&self, locator: &Bytes) -> Result<Node> {
-        self.policy.retry(Request::Getattr, || self.inner.getattr(locator)).await
-    }
-
-    async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        self.policy.retry(Request::List, || self.inner.list(dir, from.clone())).await
-    }
-
-    async fn list_subtree(&self, dir: &Bytes, from: Option<Bytes>) -> Result<SubtreePage> {
-        self.policy.retry(Request::List, || self.inner.list_subtree(dir, from.clone())).await
-    }
-
-    async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
-        let pieces = self.policy.retry(Request::Read, || self.inner.read(locator, version, range.clone())).await?;
-        let stream = Resumable {
-            inner: self.inner.clone(),
-            policy: self.policy.clone(),
-            locator: locator.clone(),
-            version: version.clone(),
-            rest: range,
-            pieces: Some(pieces),
-            outage: None,
+        let open = match &mut self.pieces {
+            Some(open) => open,
+            None => self.pieces.insert(self.inner.read(&self.locator, &self.version, self.rest.clone()).await?),
         };
-        let resumed = stream::unfold(Some(stream), |stream| async move {
-            let mut stream = stream?;
-            match stream.next().await {
-                Ok(piece) => Some((Ok(piece?), Some(stream))),
-                Err(e) => Some((Err(e), None)),
+        let left = self.rest.end - self.rest.start;
+        match open.next().await {
+            Some(Ok(piece)) if piece.len() as u64 > left => {
+                Err(Error::new(Kind::Corrupt, "the origin sent more than the requested range"))
             }
-        });
-        Ok(resumed.boxed())
-    }
-
-    async fn parent(&self, dir: &Bytes) -> Result<Node> {
-        self.policy.retry(Request::Lookup, || self.inner.parent(dir)).await
-    }
-
-    async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        self.policy.retry(Request::Other, || self.inner.readlink(locator)).await
-    }
-
-    async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        self.policy.retry(Request::Other, || self.inner.xattrs(locator)).await
-    }
-
-    async fn acls(&self, locator: &Bytes) -> Result<Acls> {
-        self.policy.retry(Request::Other, || self.inner.acls(locator)).await
-    }
-
-    async fn allows(&self, locator: &Bytes, right: Right) -> Result<bool> {
-        self.policy.retry(Request::Other, || self.inner.allows(locator, right)).await
-    }
-
-    async fn statfs(&self) -> Result<FsStats> {
-        self.policy.retry(Request::Other, || self.inner.statfs()).await
+            Some(piece) => piece,
+            None => Err(Error::new(Kind::Unavailable, format!("the stream ended {left} bytes early"))),
+        }
     }
 }

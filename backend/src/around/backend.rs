@@ -25,7 +25,7 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
     }
 
     async fn root(&self) -> Result<Node> {
-        self.policy.around(Request::Other, || self.inner.root()).await
+        self.policy.around_root(|| self.inner.root()).await
     }
 
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
@@ -45,7 +45,7 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
-        self.policy.clone().around_stream(range.clone(), || self.inner.read(locator, version, range.clone())).await
+        self.policy.clone().read(&self.inner, (locator, version), range).await
     }
 
     async fn parent(&self, dir: &Bytes) -> Result<Node> {

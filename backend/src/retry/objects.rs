@@ -25,7 +25,7 @@
 //! reply to `begin` leaves an upload behind, which the cleanup of abandoned uploads removes.
 
 use super::{Outage, Policy};
-use crate::around::Request;
+use crate::around::{Around, Call, Request};
 use crate::object::copy;
 use crate::object::delete::BATCH_KEYS;
 use crate::object::multipart::{COMPLETE_EXTRA_TIMEOUT, copy_extra_timeout};
@@ -65,34 +65,16 @@ impl Retry {
         Retry { inner, backend, policy, marks: Mutex::default() }
     }
 
-    /// Retries a call that is safe to repeat. `extra` extends the deadline.
-    async fn retry<T, C>(&self, request: Request, extra: Duration, mut call: impl FnMut() -> C) -> Result<T>
-    where
-        C: Future<Output = Result<T>>,
-    {
-        let mut outage = Outage::new(self.policy.deadline() + extra);
-        loop {
-            match outage.attempt(call()).await {
-                Ok(answer) => return Ok(answer),
-                Err(e) => outage.failed(&self.policy, request, e).await?,
-            }
-        }
-    }
-
     /// Retries a call that must not take effect twice. If a retry fails permanently, `done` checks
-    /// whether an earlier attempt succeeded and returns its result.
-    async fn retry_verified<T, C, D>(
+    /// whether an earlier attempt succeeded and returns its result. `extra` extends the deadline.
+    async fn retry_verified<T, D: Future<Output = Result<Option<T>>>>(
         &self,
         request: Request,
         extra: Duration,
-        mut call: impl FnMut() -> C,
+        mut call: impl Call<T>,
         done: impl FnOnce() -> D,
-    ) -> Result<T>
-    where
-        C: Future<Output = Result<T>>,
-        D: Future<Output = Result<Option<T>>>,
-    {
-        let mut outage = Outage::new(self.policy.deadline() + extra);
+    ) -> Result<T> {
+        let mut outage = Outage::new(self.policy.deadline + extra);
         let mut in_doubt = false;
         loop {
             match outage.attempt(call()).await {
@@ -108,7 +90,7 @@ impl Retry {
 
     /// Sends a HEAD. Returns `None` if the object does not exist.
     async fn head_if_exists(&self, locator: &Bytes) -> Result<Option<(Node, Metadata)>> {
-        match self.retry(Request::Getattr, Duration::ZERO, || self.inner.head(locator)).await {
+        match self.policy.around(Request::Getattr, || self.inner.head(locator)).await {
             Ok(found) => Ok(Some(found)),
             Err(e) if e.is(Kind::NotFound) => Ok(None),
             Err(e) => Err(e),
@@ -138,12 +120,12 @@ impl Retry {
                 failed => Ok(failed.map(|(_, e)| e)),
             }
         };
-        self.retry(Request::Delete, Duration::ZERO, attempt).await
+        self.policy.around(Request::Delete, attempt).await
     }
 
     /// Deletes one batch, retrying the keys that failed with a transient error.
     async fn delete_batch(&self, locators: &[Bytes]) -> Result<Vec<(usize, Error)>> {
-        let mut outage = Outage::new(self.policy.deadline());
+        let mut outage = Outage::new(self.policy.deadline);
         let mut open: Vec<usize> = (0..locators.len()).collect();
         let mut failed = Vec::new();
         loop {
@@ -180,7 +162,7 @@ fn mark(metadata: &Metadata) -> (String, Metadata) {
 #[async_trait]
 impl Objects for Retry {
     async fn limits(&self) -> Result<ObjectLimits> {
-        self.retry(Request::Other, self.policy.deadline(), || self.inner.limits()).await
+        self.policy.retry(Request::Other, 2 * self.policy.deadline, || self.inner.limits()).await
     }
 
     fn child(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<Bytes> {
@@ -190,7 +172,8 @@ impl Objects for Retry {
     async fn put(&self, locator: &Bytes, body: Body, metadata: &Metadata, condition: &Condition) -> Result<Node> {
         if *condition == Condition::Any {
             return self
-                .retry(Request::Put, Duration::ZERO, || self.inner.put(locator, body.clone(), metadata, condition))
+                .policy
+                .around(Request::Put, || self.inner.put(locator, body.clone(), metadata, condition))
                 .await;
         }
         let (mark, metadata) = mark(metadata);
@@ -200,7 +183,7 @@ impl Objects for Retry {
 
     async fn begin(&self, locator: &Bytes, metadata: &Metadata) -> Result<UploadId> {
         let (mark, metadata) = mark(metadata);
-        let id = self.retry(Request::Other, Duration::ZERO, || self.inner.begin(locator, &metadata)).await?;
+        let id = self.policy.around(Request::Other, || self.inner.begin(locator, &metadata)).await?;
         let mut marks = self.marks.lock();
         if marks.len() < MARKS_MAX {
             marks.insert(id.clone(), mark);
@@ -209,7 +192,7 @@ impl Objects for Retry {
     }
 
     async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
-        self.retry(Request::Part, Duration::ZERO, || self.inner.part(locator, upload, number, body.clone())).await
+        self.policy.around(Request::Part, || self.inner.part(locator, upload, number, body.clone())).await
     }
 
     async fn part_copy(
@@ -222,7 +205,7 @@ impl Objects for Retry {
     ) -> Result<UploadedPart> {
         let extra = copy_extra_timeout(range.end.saturating_sub(range.start));
         let call = || self.inner.part_copy(locator, upload, number, source, range.clone());
-        self.retry(Request::Copy, extra, call).await
+        self.policy.retry(Request::Copy, self.policy.deadline + extra, call).await
     }
 
     async fn complete(
@@ -242,11 +225,11 @@ impl Objects for Retry {
 
     async fn abort(&self, locator: &Bytes, upload: &UploadId) -> Result<()> {
         self.marks.lock().remove(upload);
-        self.retry(Request::Other, Duration::ZERO, || self.inner.abort(locator, upload)).await
+        self.policy.around(Request::Other, || self.inner.abort(locator, upload)).await
     }
 
     async fn open_uploads(&self) -> Result<Vec<OpenUpload>> {
-        self.retry(Request::List, Duration::ZERO, || self.inner.open_uploads()).await
+        self.policy.around(Request::List, || self.inner.open_uploads()).await
     }
 
     async fn append(&self, locator: &Bytes, position: u64, body: Body, metadata: &Metadata) -> Result<Node> {
@@ -277,7 +260,8 @@ impl Objects for Retry {
         }
         let extra = copy_extra_timeout(size);
         if *condition == Condition::Any && source.0 != target {
-            return self.retry(Request::Copy, extra, || self.inner.copy(source, target, metadata, condition)).await;
+            let call = || self.inner.copy(source, target, metadata, condition);
+            return self.policy.retry(Request::Copy, self.policy.deadline + extra, call).await;
         }
         let marked = metadata.map(mark);
         let given = marked.as_ref().map(|(_, m)| m);
@@ -323,7 +307,7 @@ impl Objects for Retry {
     async fn delete_unchanged(&self, nodes: &[Node]) -> Result<Vec<(usize, Error)>> {
         let mut failed = Vec::new();
         for (n, batch) in nodes.chunks(BATCH_KEYS).enumerate() {
-            let of_batch = match Outage::new(self.policy.deadline()).attempt(self.inner.delete_unchanged(batch)).await {
+            let of_batch = match Outage::new(self.policy.deadline).attempt(self.inner.delete_unchanged(batch)).await {
                 Ok(failed) if failed.iter().all(|(_, e)| e.retry() == Verdict::Never) => failed,
                 Err(e) if e.retry() == Verdict::Never => return Err(e),
                 _ => {
@@ -342,14 +326,14 @@ impl Objects for Retry {
     }
 
     async fn head_marked(&self, locator: &Bytes) -> Result<(Node, Metadata, Option<String>)> {
-        self.retry(Request::Getattr, Duration::ZERO, || self.inner.head_marked(locator)).await
+        self.policy.around(Request::Getattr, || self.inner.head_marked(locator)).await
     }
 
     async fn keeps_versions(&self) -> Result<bool> {
-        self.retry(Request::Other, Duration::ZERO, || self.inner.keeps_versions()).await
+        self.policy.around(Request::Other, || self.inner.keeps_versions()).await
     }
 
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        self.retry(Request::List, Duration::ZERO, || self.inner.keys_below(dir, from.clone())).await
+        self.policy.around(Request::List, || self.inner.keys_below(dir, from.clone())).await
     }
 }

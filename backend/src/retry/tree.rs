@@ -18,7 +18,7 @@
 
 use super::{Outage, Policy};
 use crate::DynBackend;
-use crate::around::{Around, Decorated, Request};
+use crate::around::{Around, Call, Decorated, Request};
 use crate::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree, in_doubt};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -60,17 +60,13 @@ impl RetryTree {
     ///
     /// If an earlier attempt is in doubt, a permanent error is passed to `verify`, which returns
     /// the call's result if the change was applied, and the error otherwise.
-    async fn retry_verified<T, C, L>(
+    async fn retry_verified<T, L: Future<Output = Result<T>> + Send>(
         &self,
         request: Request,
-        mut call: impl FnMut() -> C + Send,
+        mut call: impl Call<T>,
         verify: impl FnOnce(Error) -> L + Send,
-    ) -> Result<T>
-    where
-        C: Future<Output = Result<T>> + Send,
-        L: Future<Output = Result<T>> + Send,
-    {
-        let mut outage = Outage::new(self.policy.deadline());
+    ) -> Result<T> {
+        let mut outage = Outage::new(self.policy.deadline);
         let mut may_have_run = self.starts_in_doubt;
         loop {
             let e = match outage.attempt(call()).await {
