@@ -1,6 +1,6 @@
 //! One decorator for all interfaces of an origin.
 //!
-//! Counters, limits, faults and retries each implement [`Around`], which wraps a single call.
+//! Counters, limits, faults, retries and mirrors each implement [`Around`], which wraps one call.
 //! [`Decorated`] applies such a policy to every call of an interface, so the policies do not have
 //! to implement the interfaces themselves.
 

@@ -3,7 +3,7 @@
 //! This is the only module that decides the order of the layers. From outermost to innermost:
 //!
 //! ```text
-//! Mirrored  reads file data from a dataset's mirror, if that has the version
+//! Mirror    reads file data from a dataset's mirror, if that has the version
 //! Policy    retries transient errors from all lower layers and resumes broken streams
 //! Limits    applies rate limits and a timeout to each attempt
 //! Counters  records the requests, errors, latency and bytes of each attempt
@@ -26,7 +26,7 @@ use crate::fault::{FaultOptions, Faults};
 use crate::file::File;
 use crate::hub::Hub;
 use crate::limit::{Limits, Rates};
-use crate::mirror::Mirrored;
+use crate::mirror::Mirror;
 use crate::nfs::Nfs;
 use crate::object;
 use crate::objects::DynObjects;
@@ -87,7 +87,7 @@ pub async fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Dyn
 pub async fn connect_counted(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Connected> {
     let mut origin = connect_direct(spec, keys)?;
     if let Some(mirror) = &spec.mirror {
-        origin.backend = Mirrored::wrap(origin.backend, mirror, |spec| Ok(connect_direct(spec, None)?.backend));
+        origin.backend = Mirror::wrap(origin.backend, mirror, |spec| Ok(connect_direct(spec, None)?.backend));
     }
     Ok(origin)
 }

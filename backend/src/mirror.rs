@@ -3,10 +3,9 @@
 //! A copy is named after the source, the locator and the version of its file. Finding one thus
 //! proves that it is the right version, and needs no request to the source.
 
-use crate::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, Right, SubtreePage};
-use async_trait::async_trait;
+use crate::around::{Around, Call, Decorated, Request};
+use crate::{ByteStream, DynBackend};
 use bytes::Bytes;
-use efc_common::acl::Acls;
 use efc_common::id::{ContentId, SourceId};
 use efc_common::metrics::counter;
 use efc_common::node::Node;
@@ -31,20 +30,15 @@ pub fn name_of(source: SourceId, locator: &[u8], version: &[u8]) -> String {
     ContentId::of(&[b"mirror", &source.0, locator, version]).to_string()
 }
 
-/// A source with a mirror. Only `read` uses the mirror.
-pub(crate) struct Mirrored {
-    source: DynBackend,
-    mirror: Arc<Mirror>,
-}
-
-struct Mirror {
+/// The policy of a source with a mirror. Only `read` uses the mirror.
+pub(crate) struct Mirror {
     spec: SourceSpec,
     store: DynBackend,
     copies: Cache<String, Option<Node>>,
     failed_at: Mutex<Option<Instant>>,
 }
 
-impl Mirrored {
+impl Mirror {
     /// Puts the mirror `spec` in front of `source`. A process that cannot use it reads the source.
     pub(crate) fn wrap(
         source: DynBackend,
@@ -58,10 +52,7 @@ impl Mirrored {
         match connect(&spec) {
             Ok(store) => {
                 let copies = Cache::builder().max_capacity(COPIES_MAX).time_to_live(PAUSE).build();
-                Arc::new(Mirrored {
-                    source,
-                    mirror: Arc::new(Mirror { spec, store, copies, failed_at: Mutex::default() }),
-                })
+                Arc::new(Decorated::new(source, Arc::new(Mirror { spec, store, copies, failed_at: Mutex::default() })))
             }
             Err(e) => {
                 tracing::warn!(mirror = spec.url(), error = %e, "cannot use the mirror");
@@ -69,10 +60,8 @@ impl Mirrored {
             }
         }
     }
-}
 
-impl Mirror {
-    async fn read(&self, name: &str, range: Range<u64>) -> Result<Option<ByteStream>> {
+    async fn read_copy(&self, name: &str, range: Range<u64>) -> Result<Option<ByteStream>> {
         let find = async {
             match self.store.getattr(&format!("{}{name}", self.spec.path).into()).await {
                 Err(e) if e.is(Kind::NotFound) => Ok(None),
@@ -93,17 +82,25 @@ impl Mirror {
     }
 }
 
-#[async_trait]
-impl Backend for Mirrored {
-    async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
-        let (mirror, name) = (self.mirror.clone(), name_of(self.source_id(), locator, version));
-        let is_paused = mirror.failed_at.lock().is_some_and(|at| at.elapsed() < PAUSE);
+impl Around for Mirror {
+    async fn around<T: Send>(&self, _: Request, mut call: impl Call<T>) -> Result<T> {
+        call().await
+    }
+
+    async fn read(
+        self: Arc<Self>,
+        source: &DynBackend,
+        (locator, version): (&Bytes, &Bytes),
+        range: Range<u64>,
+    ) -> Result<ByteStream> {
+        let name = name_of(source.source_id(), locator, version);
+        let is_paused = self.failed_at.lock().is_some_and(|at| at.elapsed() < PAUSE);
         let found =
-            if is_paused { Err(()) } else { mirror.read(&name, range.clone()).await.map_err(|e| mirror.failed(&e)) };
+            if is_paused { Err(()) } else { self.read_copy(&name, range.clone()).await.map_err(|e| self.failed(&e)) };
         let outcome = found.as_ref().map_or("failed", |copy| if copy.is_some() { "hit" } else { "miss" });
         counter!("efc_mirror_reads_total", "outcome" => outcome).increment(1);
-        let Ok(Some(pieces)) = found else { return self.source.read(locator, version, range).await };
-        let rest = Some((mirror, self.source.clone(), locator.clone(), version.clone()));
+        let Ok(Some(pieces)) = found else { return source.read(locator, version, range).await };
+        let rest = Some((self, source.clone(), locator.clone(), version.clone()));
         let pieces = stream::try_unfold((pieces, range, rest), |(mut pieces, left, mut rest)| async move {
             let mut piece = pieces.try_next().await;
             if let Err(e) = &piece
@@ -116,61 +113,5 @@ impl Backend for Mirrored {
             Ok(piece?.map(|piece| (piece.clone(), (pieces, left.start + piece.len() as u64..left.end, rest))))
         });
         Ok(pieces.boxed())
-    }
-
-    fn source_id(&self) -> SourceId {
-        self.source.source_id()
-    }
-
-    fn limit_cache(&self, bytes: u64) {
-        self.source.limit_cache(bytes);
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.source.capabilities()
-    }
-
-    async fn root(&self) -> Result<Node> {
-        self.source.root().await
-    }
-
-    async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        self.source.lookup(dir, name).await
-    }
-
-    async fn getattr(&self, locator: &Bytes) -> Result<Node> {
-        self.source.getattr(locator).await
-    }
-
-    async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        self.source.list(dir, from).await
-    }
-
-    async fn list_subtree(&self, dir: &Bytes, from: Option<Bytes>) -> Result<SubtreePage> {
-        self.source.list_subtree(dir, from).await
-    }
-
-    async fn parent(&self, dir: &Bytes) -> Result<Node> {
-        self.source.parent(dir).await
-    }
-
-    async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
-        self.source.readlink(locator).await
-    }
-
-    async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        self.source.xattrs(locator).await
-    }
-
-    async fn acls(&self, locator: &Bytes) -> Result<Acls> {
-        self.source.acls(locator).await
-    }
-
-    async fn allows(&self, locator: &Bytes, right: Right) -> Result<bool> {
-        self.source.allows(locator, right).await
-    }
-
-    async fn statfs(&self) -> Result<FsStats> {
-        self.source.statfs().await
     }
 }
