@@ -14,7 +14,7 @@ use efc_common::limit::RateLimit;
 use efc_common::source::SourceSpec;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,19 +77,10 @@ impl Around for Limits {
 
     async fn around_stream(self: Arc<Self>, _range: Range<u64>, open: impl Call<ByteStream>) -> Result<ByteStream> {
         let pieces = self.around(Request::Read, open).await?;
-        let limited = stream::unfold(Some(pieces), move |pieces| {
-            let limits = self.clone();
-            async move {
-                let mut pieces = pieces?;
-                let next = within(limits.timeout, async { pieces.next().await.transpose() }).await;
-                match next.transpose()? {
-                    Ok(piece) => {
-                        limits.bytes.take(piece.len() as u64).await;
-                        Some((Ok(piece), Some(pieces)))
-                    }
-                    Err(e) => Some((Err(e), None)),
-                }
-            }
+        let limited = stream::try_unfold((pieces, self), |(mut pieces, limits)| async move {
+            let Some(piece) = within(limits.timeout, pieces.try_next()).await? else { return Ok(None) };
+            limits.bytes.take(piece.len() as u64).await;
+            Ok(Some((piece, (pieces, limits))))
         });
         Ok(limited.boxed())
     }
