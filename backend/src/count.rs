@@ -25,55 +25,28 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 /// All variants of [`Request`] in declaration order, because they index `Counters::series`.
-const REQUESTS: [Request; 18] = [
-    Request::Lookup,
-    Request::Getattr,
-    Request::List,
-    Request::Read,
-    Request::Create,
-    Request::Link,
-    Request::Remove,
-    Request::Rename,
-    Request::Setattr,
-    Request::Write,
-    Request::Sync,
-    Request::Put,
-    Request::Part,
-    Request::Complete,
-    Request::Append,
-    Request::Copy,
-    Request::Delete,
-    Request::Other,
+/// Each has its label for a NAS and its label for an object store.
+const REQUESTS: [(Request, &str, &str); 18] = [
+    // A lookup in an object store lists a few keys.
+    (Request::Lookup, "lookup", "list"),
+    (Request::Getattr, "getattr", "head"),
+    (Request::List, "readdir", "list"),
+    (Request::Read, "read", "get"),
+    (Request::Create, "create", "create"),
+    (Request::Link, "link", "link"),
+    (Request::Remove, "remove", "remove"),
+    (Request::Rename, "rename", "rename"),
+    (Request::Setattr, "setattr", "setattr"),
+    (Request::Write, "write", "write"),
+    (Request::Sync, "sync", "sync"),
+    (Request::Put, "put", "put"),
+    (Request::Part, "part", "part"),
+    (Request::Complete, "complete", "complete"),
+    (Request::Append, "append", "append"),
+    (Request::Copy, "copy", "copy"),
+    (Request::Delete, "delete", "delete"),
+    (Request::Other, "other", "other"),
 ];
-
-impl Request {
-    fn label(self, objects: bool) -> &'static str {
-        match (self, objects) {
-            (Request::Lookup, false) => "lookup",
-            (Request::Getattr, false) => "getattr",
-            (Request::Getattr, true) => "head",
-            (Request::List, false) => "readdir",
-            // A lookup in an object store lists a few keys.
-            (Request::Lookup | Request::List, true) => "list",
-            (Request::Read, false) => "read",
-            (Request::Read, true) => "get",
-            (Request::Create, _) => "create",
-            (Request::Link, _) => "link",
-            (Request::Remove, _) => "remove",
-            (Request::Rename, _) => "rename",
-            (Request::Setattr, _) => "setattr",
-            (Request::Write, _) => "write",
-            (Request::Sync, _) => "sync",
-            (Request::Put, _) => "put",
-            (Request::Part, _) => "part",
-            (Request::Complete, _) => "complete",
-            (Request::Append, _) => "append",
-            (Request::Copy, _) => "copy",
-            (Request::Delete, _) => "delete",
-            (Request::Other, _) => "other",
-        }
-    }
-}
 
 /// Totals for the requests sent to an origin since its backend was created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -110,8 +83,8 @@ pub struct Counters {
 impl Counters {
     /// Creates counters. `capabilities` selects between object store labels and NAS labels.
     pub(crate) fn new(capabilities: Capabilities) -> Counters {
-        let series = REQUESTS.map(|request| {
-            let label = request.label(capabilities.shared_listing);
+        let series = REQUESTS.map(|(_, of_nas, of_store)| {
+            let label = if capabilities.shared_listing { of_store } else { of_nas };
             Series {
                 label,
                 requests: Total::new(counter!("efc_origin_requests_total", "kind" => label)),
@@ -190,14 +163,10 @@ impl Around for Counters {
     async fn around_stream(self: Arc<Self>, _range: Range<u64>, mut open: impl Call<ByteStream>) -> Result<ByteStream> {
         let began = Instant::now();
         self.sent(Request::Read);
-        let stream = match open().await {
-            Ok(stream) => stream,
-            Err(e) => {
-                self.record_latency(Request::Read, began);
-                self.failed(Request::Read, &e);
-                return Err(e);
-            }
-        };
+        let stream = open().await.inspect_err(|e| {
+            self.record_latency(Request::Read, began);
+            self.failed(Request::Read, e);
+        })?;
         let mut first = true;
         let counted = stream.inspect(move |piece| {
             if std::mem::take(&mut first) {
