@@ -404,7 +404,7 @@ pub fn with_private_mode(mut node: Node) -> Node {
 }
 
 /// Returns the total length of `body`.
-pub(crate) fn body_bytes(body: &Body) -> u64 {
+pub fn body_bytes(body: &[Bytes]) -> u64 {
     body.iter().map(|piece| piece.len() as u64).sum()
 }
 

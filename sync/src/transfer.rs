@@ -7,7 +7,7 @@ use crate::{TEMPORARY_PREFIX, attributes};
 use bytes::Bytes;
 use efc_backend::connect::Connected;
 use efc_backend::object::etag_of;
-use efc_backend::objects::{Body, Condition, DynObjects, Metadata};
+use efc_backend::objects::{Body, Condition, DynObjects, Metadata, body_bytes};
 use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
 use efc_backend::upload::{PART_BYTES_MIN, Parts, Upload};
 use efc_common::id::hex;
@@ -77,10 +77,6 @@ where
 /// Returns the MD5 of each chunk of a file.
 pub(crate) async fn sums_of(from: &Connected, file: &Node) -> Result<Vec<String>> {
     Ok(each_chunk(from, file, |_, _| async { Ok(()) }).await?.0)
-}
-
-fn length(body: &Body) -> u64 {
-    body.iter().map(|piece| piece.len() as u64).sum()
 }
 
 fn temporary_name() -> Bytes {
@@ -176,7 +172,7 @@ impl Transfer {
         if new.kind == NewKind::File && self.file.attr.size > 0 {
             let open = &tree.open(&copy.locator, true).await?;
             let write = |offset, body: Body| async move {
-                open.write_durably(&[(offset, body.concat().into())]).await.map(|_| progress(length(&body)))
+                open.write_durably(&[(offset, body.concat().into())]).await.map(|_| progress(body_bytes(&body)))
             };
             let sums = each_chunk(from, &self.file, write).await?.0;
             self.check_original(from, &sums).await?;

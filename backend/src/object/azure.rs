@@ -4,7 +4,7 @@
 //! blob's name and to no upload. Azure drops unused ones after a week, or when the blob is written.
 //! There is thus nothing to begin, to abort or to list.
 
-use super::body::{RequestBody, total};
+use super::body::RequestBody;
 use super::client::{BucketClient, StoreRequest};
 use super::credentials::{BEARER, SAS};
 use super::list::{Element, ListResponse, Object, each_element};
@@ -14,7 +14,8 @@ use super::sign::{encode_path, header_value};
 use super::version::{Version, bare_etag, key_of};
 use super::{LIST_BYTES_MAX, ObjectBackend};
 use crate::objects::{
-    Body, Condition, Metadata, NativeRename, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, new_mark,
+    Body, Condition, Metadata, NativeRename, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
+    new_mark,
 };
 use crate::{Backend, ListPage, progress};
 use async_trait::async_trait;
@@ -206,7 +207,7 @@ impl Objects for Blobs {
         let mut headers = self.headers(locator, metadata, condition)?;
         headers.push((HeaderName::from_static("x-ms-blob-type"), HeaderValue::from_static("BlockBlob")));
         let answer = self.0.client.put_raw(key_of(locator)?, headers, &body).await;
-        self.0.written(locator, &answer.map_err(|e| map_condition_error(e, condition))?, None, total(&body)).await
+        self.0.written(locator, &answer.map_err(|e| map_condition_error(e, condition))?, None, body_bytes(&body)).await
     }
 
     /// Azure takes the metadata at the end, so the id carries it.
@@ -219,7 +220,7 @@ impl Objects for Blobs {
         let query: &[(_, &[u8])] = &[("comp", b"block"), ("blockid", id.as_bytes())];
         self.send(StoreRequest { query, body: &body, ..StoreRequest::new(Method::PUT, key_of(locator)?) }).await?;
         // `complete` needs the sizes, and no ETags.
-        Ok(UploadedPart { number, etag: total(&body).to_string().into() })
+        Ok(UploadedPart { number, etag: body_bytes(&body).to_string().into() })
     }
 
     /// Azure's own call needs a second authorization for the source, so the bytes pass through

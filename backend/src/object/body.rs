@@ -3,6 +3,7 @@
 //! Only the kernel and TLS may copy the payload. The sockets support vectored writes, so hyper
 //! passes our chunks to `writev` unchanged. The test in this file verifies that.
 
+use crate::objects::body_bytes;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use std::collections::VecDeque;
@@ -19,14 +20,8 @@ pub(crate) struct RequestBody {
 impl RequestBody {
     /// Creates a body without copying `pieces`.
     pub(crate) fn new(pieces: &[Bytes]) -> RequestBody {
-        let pieces: VecDeque<Bytes> = pieces.iter().filter(|p| !p.is_empty()).cloned().collect();
-        RequestBody { left: total(pieces.iter()), pieces }
+        RequestBody { left: body_bytes(pieces), pieces: pieces.iter().filter(|p| !p.is_empty()).cloned().collect() }
     }
-}
-
-/// Returns the total length of `pieces` in bytes.
-pub(crate) fn total<'a>(pieces: impl IntoIterator<Item = &'a Bytes>) -> u64 {
-    pieces.into_iter().map(|p| p.len() as u64).sum()
 }
 
 impl Body for RequestBody {
@@ -118,7 +113,7 @@ mod tests {
     #[tokio::test]
     async fn hyper_sends_the_payload_without_copying_it() {
         let pieces: Vec<Bytes> = [1usize, 4096, 0, 300_000, 5 << 20, 77].iter().map(|n| vec![7u8; *n].into()).collect();
-        let size = total(&pieces);
+        let size = body_bytes(&pieces);
         let written = WrittenRanges::default();
         let io = Recorder { written: Arc::clone(&written), expect: size as usize, responded: false };
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await.expect("connect");

@@ -23,7 +23,7 @@
 //! Buckets with a default retention period only accept uploads with a Content-MD5. The checksum is
 //! expensive to compute, so the client omits it until the store rejects an upload for that reason.
 
-use super::body::{RequestBody, total};
+use super::body::RequestBody;
 use super::credentials::{Credentials, LoadedKeys, Signer, bearer};
 use super::error::{self, StoreInfo};
 use super::put::{now, response_date};
@@ -33,6 +33,7 @@ use super::settings::{
 };
 use super::sign::{self, RequestSigner, Target};
 use super::{azure, google};
+use crate::objects::body_bytes;
 use crate::outgoing::Pools;
 use crate::progress::{self, SendMeter};
 use bytes::Bytes;
@@ -337,7 +338,7 @@ impl BucketClient {
 
     /// Returns the payload hash to sign. The module documentation explains the policy.
     async fn payload(&self, body: &[Bytes]) -> Result<Cow<'static, str>> {
-        let size = total(body);
+        let size = body_bytes(body);
         match self.dialect {
             Dialect::S3 if size == 0 => Ok(sign::EMPTY_SHA256.into()),
             Dialect::S3 if size > HASH_ALWAYS_BYTES && !self.hash_payload => Ok(sign::UNSIGNED.into()),
@@ -428,7 +429,7 @@ impl BucketClient {
         headers.insert(USER_AGENT, HeaderValue::from_static(concat!("efc/", env!("CARGO_PKG_VERSION"))));
         if matches!(call.method, Method::PUT | Method::POST) {
             // hyper omits this header for an empty body, but stores answer 411 if it is missing.
-            headers.insert(CONTENT_LENGTH, HeaderValue::from(total(call.body)));
+            headers.insert(CONTENT_LENGTH, HeaderValue::from(body_bytes(call.body)));
         }
         if !query.is_empty() {
             path.extend(["?", &sign::query(&query, false)]);
@@ -453,7 +454,7 @@ impl BucketClient {
 
 /// Hashes a body, on a blocking thread if it is large.
 async fn hashed(body: &[Bytes], hash: fn(&[Bytes]) -> String) -> Result<String> {
-    if total(body) < HASH_BLOCKING_BYTES {
+    if body_bytes(body) < HASH_BLOCKING_BYTES {
         return Ok(hash(body));
     }
     let body = body.to_vec();

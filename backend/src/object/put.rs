@@ -8,7 +8,6 @@
 //! Building the node for a new object needs no extra request. Its version consists of the size and
 //! the ETag (see `version`), and the PUT response contains the ETag.
 
-use super::body::total;
 use super::client::{BucketClient, Dialect, StoreRequest};
 use super::directory::{directory_node, file_node};
 use super::list::Object;
@@ -16,7 +15,7 @@ use super::metadata::{self, DIRECTORY_TYPE};
 use super::read::{ACCEPT_GZIP, is_packed};
 use super::version::{ETAG_BYTES_MAX, ParsedLocator, Version, bare_etag, key_of, parse_locator};
 use super::{ObjectBackend, document, google, head_version, last_modified, sign};
-use crate::objects::{Body, Condition, Metadata, TAGS_OF};
+use crate::objects::{Body, Condition, Metadata, TAGS_OF, body_bytes};
 use bytes::Bytes;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
@@ -142,7 +141,7 @@ impl ObjectBackend {
         {
             self.client.put_raw(key, vec![(header::CONTENT_TYPE, content_type)], &body).await?;
         }
-        self.written(locator, &answer, None, total(&body)).await
+        self.written(locator, &answer, None, body_bytes(&body)).await
     }
 
     /// Returns the headers that make the store enforce `condition`. If the store cannot, checks the
@@ -218,7 +217,7 @@ impl ObjectBackend {
         let call = StoreRequest { query, headers, body: &body, ..StoreRequest::new(Method::POST, key) };
         let (head, rest) = self.client.send(&call).await?.into_parts();
         self.client.collect(rest, RESPONSE_BYTES_MAX).await?;
-        self.written(locator, &head.headers, None, position + total(&body)).await
+        self.written(locator, &head.headers, None, position + body_bytes(&body)).await
     }
 
     /// See [`crate::objects::Objects::head`].
