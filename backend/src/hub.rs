@@ -4,9 +4,8 @@
 //! stays on its commit, also across a takeover, and nothing that it reads can change.
 
 use crate::object::Signer;
-use crate::object::body::RequestBody;
 use crate::object::credentials::{Credentials, NO_TOKEN, bearer};
-use crate::outgoing::{Host, Pools, refusal_in};
+use crate::outgoing::{Host, Pools, RequestBody, refusal_in};
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage};
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -9,12 +9,14 @@
 //!   a token service or the Kubernetes API. [`own_client`] talks to those. It must never get an
 //!   address from a source, a volume or a peer.
 
+mod body;
 mod guard;
 mod own;
 mod pool;
 mod proxy;
 
+pub(crate) use body::RequestBody;
 pub(crate) use guard::refusal_in;
 pub use own::own_client;
 pub(crate) use own::{IdentityClient, token_builders};
-pub(crate) use pool::{AFTER_BREAK, Host, Pools, is_break};
+pub(crate) use pool::{AFTER_BREAK, Host, Pools, invalid, is_break, request_timeout};

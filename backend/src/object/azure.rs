@@ -4,7 +4,6 @@
 //! blob's name and to no upload. Azure drops unused ones after a week, or when the blob is written.
 //! There is thus nothing to begin, to abort or to list.
 
-use super::body::RequestBody;
 use super::client::{BucketClient, StoreRequest};
 use super::credentials::{BEARER, SAS};
 use super::list::{Element, ListResponse, Object, each_element};
@@ -17,6 +16,7 @@ use crate::objects::{
     Body, Condition, Metadata, NativeRename, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
     new_mark,
 };
+use crate::outgoing::RequestBody;
 use crate::{Backend, ListPage, progress};
 use async_trait::async_trait;
 use base64::prelude::{BASE64_STANDARD, Engine};

@@ -23,18 +23,15 @@
 //! Buckets with a default retention period only accept uploads with a Content-MD5. The checksum is
 //! expensive to compute, so the client omits it until the store rejects an upload for that reason.
 
-use super::body::RequestBody;
 use super::credentials::{Credentials, LoadedKeys, Signer, bearer};
 use super::error::{self, StoreInfo};
 use super::put::{now, response_date};
 use super::route::Route;
-use super::settings::{
-    check_bucket, defaults, flag, host_name, invalid, path_style, request_timeout, signature, split_endpoint,
-};
+use super::settings::{check_bucket, defaults, flag, host_name, path_style, signature, split_endpoint};
 use super::sign::{self, RequestSigner, Target};
 use super::{azure, google};
 use crate::objects::body_bytes;
-use crate::outgoing::Pools;
+use crate::outgoing::{Pools, RequestBody, invalid, request_timeout};
 use crate::progress::{self, SendMeter};
 use bytes::Bytes;
 use efc_common::source::{SourceKind, SourceSpec};

@@ -24,7 +24,6 @@
 
 mod attributes;
 mod azure;
-pub(crate) mod body;
 mod change;
 mod client;
 pub(crate) mod copy;
@@ -48,7 +47,7 @@ mod put;
 mod read;
 mod rename;
 mod route;
-pub(crate) mod settings;
+mod settings;
 mod sign;
 mod subtree;
 mod version;

@@ -2,11 +2,10 @@
 
 use super::client::Dialect;
 use super::sign::Signature;
+use crate::outgoing::invalid;
+use efc_common::Result;
 use efc_common::source::{SourceKind, SourceSpec};
-use efc_common::units::parse_duration;
-use efc_common::{Error, Kind, Result};
 use http::{HeaderName, HeaderValue};
-use std::time::Duration;
 
 /// The text before and after the region in the host names of other vendors' S3 endpoints.
 const VENDORS: [(&str, &str); 9] = [
@@ -20,15 +19,6 @@ const VENDORS: [(&str, &str); 9] = [
     ("", ".digitaloceanspaces.com"),
     ("", ".linodeobjects.com"),
 ];
-
-pub(crate) fn invalid(message: String) -> Error {
-    Error::new(Kind::Invalid, message)
-}
-
-/// Returns the `timeout` option.
-pub(crate) fn request_timeout(spec: &SourceSpec) -> Result<Duration> {
-    spec.option("timeout").map_or(Ok(Duration::from_secs(15)), parse_duration)
-}
 
 /// Parses a boolean option.
 pub(super) fn flag(spec: &SourceSpec, name: &str) -> Result<Option<bool>> {
@@ -71,13 +61,6 @@ pub(super) fn check_bucket(bucket: &str) -> Result<()> {
     } else {
         Err(invalid(format!("`{bucket}` is not a bucket name: use letters, digits, `-` and `.`")))
     }
-}
-
-/// Strips the scheme's default port, as HTTP clients do for the Host header that the signature
-/// covers.
-pub(crate) fn without_default_port(host: &str, scheme: &str) -> String {
-    let port = if scheme == "https" { ":443" } else { ":80" };
-    host.strip_suffix(port).unwrap_or(host).to_string()
 }
 
 /// Splits an endpoint into its scheme, its `host[:port]` and its path. Absent parts are empty.

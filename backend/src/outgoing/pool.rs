@@ -1,11 +1,11 @@
 //! The connection pools of one source: for its endpoint, and for the hosts that it redirects to.
 
+use super::body::RequestBody;
 use super::guard::Guard;
 use super::proxy::{self, StoreConnector};
-use crate::object::body::RequestBody;
-use crate::object::settings::{invalid, request_timeout, without_default_port};
 use efc_common::source::{PEM_START, SourceSpec};
 use efc_common::task::TaskGroup;
+use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result};
 use http::{HeaderValue, Uri};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
@@ -169,4 +169,20 @@ fn connector(
     };
     let (way, auth) = StoreConnector::to(store, guard, request_timeout(spec)?, &proxy::from_env())?;
     Ok((HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().wrap_connector(way), auth))
+}
+
+pub(crate) fn invalid(message: String) -> Error {
+    Error::new(Kind::Invalid, message)
+}
+
+/// Returns the `timeout` option.
+pub(crate) fn request_timeout(spec: &SourceSpec) -> Result<Duration> {
+    spec.option("timeout").map_or(Ok(Duration::from_secs(15)), parse_duration)
+}
+
+/// Strips the scheme's default port, as HTTP clients do for the Host header that the signature
+/// covers.
+fn without_default_port(host: &str, scheme: &str) -> String {
+    let port = if scheme == "https" { ":443" } else { ":80" };
+    host.strip_suffix(port).unwrap_or(host).to_string()
 }
