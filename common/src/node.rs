@@ -34,6 +34,11 @@ pub const SET_ID: u32 = 0o6000;
 /// Starts the names of files that were removed while open. They never appear in listings.
 pub const HIDDEN_PREFIX: &[u8] = b".efc-removed-";
 
+/// Splits a key after its last slash, into the prefix of its directory and the rest.
+pub fn split_prefix(key: &[u8]) -> (&[u8], &[u8]) {
+    key.split_at(key.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1))
+}
+
 /// A timestamp relative to the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Time {

@@ -10,7 +10,7 @@ use crate::objects::{Body, Condition, Metadata, ObjectLimits, Objects, OpenUploa
 use crate::{ListPage, names};
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::node::{Entry, Node};
+use efc_common::node::{Entry, Node, split_prefix};
 use efc_common::{Error, Kind, Result};
 use std::ops::Range;
 
@@ -122,8 +122,7 @@ impl Objects for ObjectBackend {
             return Err(Error::new(Kind::Corrupt, "the server's listing does not advance"));
         }
         let entry = |object: super::list::Object| {
-            let start = object.key.iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1);
-            let name = Bytes::copy_from_slice(&names::encode(&object.key[start..], false));
+            let name = Bytes::copy_from_slice(&names::encode(split_prefix(&object.key).1, false));
             Entry { name, node: directory::file_node(object) }
         };
         Ok(ListPage {

@@ -18,6 +18,7 @@ use efc_backend::upload::{PART_BYTES_MIN, Parts, Upload};
 use efc_client::master::MasterClient;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
 use efc_common::checksum::crc32c;
+use efc_common::node::split_prefix;
 use efc_common::order::{Class, may_announce};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, Retry};
@@ -196,7 +197,7 @@ impl SetUpload {
 
     async fn file(&self, file: Arc<Replica>) -> Result<()> {
         let condition = file.version.clone().map_or(Condition::Absent, Condition::Version);
-        let dir = &file.locator[..file.locator.iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1)];
+        let (dir, _) = split_prefix(&file.locator);
         let is_marker = Class::of_file(file.size) == Class::Marker && file.version.is_none();
         // The mount has died before it could know of any conflict.
         let is_held_back = is_marker && self.lost.lock().iter().any(|lost| may_announce((dir, 0), (lost, 0)));

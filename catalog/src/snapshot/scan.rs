@@ -17,7 +17,7 @@ use efc_backend::objects::{INDEX_DIR, marker_of, with_private_mode};
 use efc_backend::{ListPage, names};
 use efc_client::peers::Peers;
 use efc_common::error::Context as _;
-use efc_common::node::{Attr, FileKind, HIDDEN_PREFIX, Node, Time};
+use efc_common::node::{Attr, FileKind, HIDDEN_PREFIX, Node, Time, split_prefix};
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use futures::future::try_join_all;
@@ -243,7 +243,7 @@ impl Scanner {
             if !is_inside(&key) {
                 continue;
             }
-            let prefix = key.slice(..key.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1));
+            let prefix = key.slice(..split_prefix(&key).0.len());
             if prefix != dir.0 {
                 dir = (prefix.clone(), self.enter(&mut found, &prefix, &dir.0));
             }

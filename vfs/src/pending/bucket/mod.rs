@@ -76,7 +76,7 @@ use crate::attribute_cache::AttributeCache;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::objects::DynObjects;
-use efc_common::node::Node;
+use efc_common::node::{Node, split_prefix};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind};
 use entries::Entries;
@@ -225,9 +225,8 @@ fn directory(locator: &Bytes) -> Node {
 /// Splits a locator into its parent directory and its name.
 pub(crate) fn split(locator: &Bytes) -> (Bytes, Bytes) {
     let key = locator.strip_suffix(b"\0").or(locator.strip_suffix(b"/")).unwrap_or(locator);
-    let at = key.iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1);
-    let name = efc_backend::names::encode(&key[at..], false).into_owned();
-    (locator.slice(..at), name.into())
+    let (dir, name) = split_prefix(key);
+    (locator.slice(..dir.len()), efc_backend::names::encode(name, false).into_owned().into())
 }
 
 fn not_supported(what: &str) -> Error {

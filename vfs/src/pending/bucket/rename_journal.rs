@@ -24,7 +24,7 @@ use super::{ObjectTree, absent_is_none};
 use bytes::Bytes;
 use efc_backend::Backend;
 use efc_backend::objects::{Condition, Objects};
-use efc_common::node::{Node, Time};
+use efc_common::node::{Node, Time, split_prefix};
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -114,7 +114,7 @@ pub(super) fn moved_key(key: &Bytes, from: &[u8], to: &[u8]) -> Bytes {
 /// Returns the deepest directory that contains the directories `a` and `b`, or is one of them.
 fn common_directory(a: &Bytes, b: &Bytes) -> Bytes {
     let shared = a.iter().zip(b).take_while(|(a, b)| a == b).count();
-    a.slice(..a[..shared].iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1))
+    a.slice(..split_prefix(&a[..shared]).0.len())
 }
 
 /// Returns a hash of a rename's two directories, by which its copies show where they came from.
