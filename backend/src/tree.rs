@@ -10,7 +10,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::node::{Attr, Node, Time};
+use efc_common::node::{Attr, Node, SET_ID, Time};
 use efc_common::{Error, Result};
 use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -46,7 +46,7 @@ impl NewNode {
         let uid = (sets_owner && made.uid != Some(self.uid)).then_some(self.uid);
         let gid = (sets_owner && made.gid != Some(gid)).then_some(gid);
         // A change of owner clears the set-id bits.
-        let is_cleared = uid.or(gid).is_some() && mode & (libc::S_ISUID | libc::S_ISGID) != 0;
+        let is_cleared = uid.or(gid).is_some() && mode & SET_ID != 0;
         Change {
             uid,
             gid,
