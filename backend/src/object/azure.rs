@@ -4,14 +4,14 @@
 //! blob's name and to no upload. Azure drops unused ones after a week, or when the blob is written.
 //! There is thus nothing to begin, to abort or to list.
 
+use super::ObjectBackend;
 use super::client::{BucketClient, StoreRequest};
 use super::credentials::{BEARER, SAS};
 use super::list::{Element, ListResponse, Object, each_element};
 use super::multipart::{COMPLETE_EXTRA_TIMEOUT, copy_extra_timeout, map_copy_error};
-use super::put::{Headers, RESPONSE_BYTES_MAX, if_match, map_condition_error};
+use super::put::{Headers, if_match, map_condition_error};
 use super::sign::{encode_path, header_value};
 use super::version::{Version, bare_etag, key_of};
-use super::{LIST_BYTES_MAX, ObjectBackend};
 use crate::objects::{
     Body, Condition, Metadata, NativeRename, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
     new_mark,
@@ -94,8 +94,7 @@ pub(super) async fn list(
     let mut query = vec![("restype", &b"container"[..]), ("comp", b"list"), ("maxresults", max.as_bytes())];
     query.extend([("prefix", prefix), ("delimiter", delimiter), ("marker", token.as_bytes())]);
     query.retain(|(_, value)| !value.is_empty());
-    let answer = client.send(&StoreRequest { query: &query, ..StoreRequest::new(Method::GET, b"") }).await?;
-    parse_list(&String::from_utf8_lossy(&client.collect(answer.into_body(), LIST_BYTES_MAX).await?))
+    parse_list(&String::from_utf8_lossy(&client.get(b"", &query).await?))
 }
 
 pub(super) fn parse_list(text: &str) -> Result<ListResponse> {
@@ -148,11 +147,6 @@ impl Blobs {
             Condition::Version(version) => headers.push(if_match(header::IF_MATCH, &Version::decode(version)?.etag)?),
         }
         Ok(headers)
-    }
-
-    async fn send(&self, call: StoreRequest<'_>) -> Result<HeaderMap> {
-        let (head, body) = self.0.client.send(&call).await?.into_parts();
-        self.0.client.collect(body, RESPONSE_BYTES_MAX).await.map(|_| head.headers)
     }
 
     /// Waits for a copy to end. Within one account, that is usually the case at once.
@@ -218,7 +212,8 @@ impl Objects for Blobs {
     async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
         let id = block_id(upload, number);
         let query: &[(_, &[u8])] = &[("comp", b"block"), ("blockid", id.as_bytes())];
-        self.send(StoreRequest { query, body: &body, ..StoreRequest::new(Method::PUT, key_of(locator)?) }).await?;
+        let call = StoreRequest { query, body: &body, ..StoreRequest::new(Method::PUT, key_of(locator)?) };
+        self.0.client.change(&call).await?;
         // `complete` needs the sizes, and no ETags.
         Ok(UploadedPart { number, etag: body_bytes(&body).to_string().into() })
     }
@@ -257,7 +252,7 @@ impl Objects for Blobs {
             extra_timeout: COMPLETE_EXTRA_TIMEOUT,
             ..StoreRequest::new(Method::PUT, key_of(locator)?)
         };
-        let answer = self.send(call).await.map_err(|e| map_condition_error(e, condition))?;
+        let answer = self.0.client.change(&call).await.map_err(|e| map_condition_error(e, condition))?;
         self.0.written(locator, &answer, None, size.ok_or_else(foreign)?).await
     }
 
@@ -292,7 +287,8 @@ impl Objects for Blobs {
             self.0.check(target, condition).await?;
             call.query = &[("comp", b"metadata")];
             call.headers = self.headers(target, &metadata, &Condition::Version(version.clone()))?;
-            return self.0.written(target, &self.send(call).await.map_err(map_copy_error)?, None, wanted.size).await;
+            let answer = client.change(&call).await.map_err(map_copy_error)?;
+            return self.0.written(target, &answer, None, wanted.size).await;
         }
         // A copy without any metadata would get that of its source.
         metadata.other.entry(crate::objects::MARK.into()).or_insert_with(new_mark);
@@ -301,7 +297,7 @@ impl Objects for Blobs {
             (self.headers(target, &metadata, condition)?, copy_extra_timeout(wanted.size));
         call.headers.push((HeaderName::from_static(COPY_SOURCE), header_value(&url)?));
         call.headers.push(if_match(HeaderName::from_static("x-ms-source-if-match"), &wanted.etag)?);
-        let begun = self.send(call).await.map_err(|e| match e.context("code") {
+        let begun = self.0.client.change(&call).await.map_err(|e| match e.context("code") {
             Some("SourceConditionNotMet" | "NoSuchKey") => map_copy_error(e),
             _ => map_condition_error(e, condition),
         })?;

@@ -100,11 +100,7 @@ impl ObjectBackend {
 
     async fn delete_key(&self, key: &[u8], etag: Option<&[u8]>) -> Result<()> {
         let headers = etag.map(|etag| if_match(header::IF_MATCH, etag)).into_iter().collect::<Result<_>>()?;
-        match self.client.send(&StoreRequest { headers, ..StoreRequest::new(Method::DELETE, key) }).await {
-            Ok(answer) => self.client.collect(answer.into_body(), 64 << 10).await.map(drop),
-            Err(e) if e.is(Kind::NotFound) && e.context("code") != Some("NoSuchBucket") => Ok(()),
-            Err(e) => Err(e),
-        }
+        self.client.remove(&StoreRequest { headers, ..StoreRequest::new(Method::DELETE, key) }).await
     }
 
     async fn delete_numbered(&self, i: usize, key: &[u8], etags: &[Vec<u8>]) -> (usize, Option<Error>) {

@@ -5,11 +5,11 @@
 //! result. It keeps the connection alive with whitespace and may then send an error document. A
 //! response therefore counts as a success only if it has the expected root element.
 
-use super::client::BucketClient;
+use super::client::{BucketClient, StoreRequest};
 use super::error;
 use super::list::{Element, each_element};
 use efc_common::{Error, Kind, Result, Retry};
-use http::{HeaderMap, Response};
+use http::{HeaderMap, Method, Response};
 use hyper::body::Incoming;
 use percent_encoding::percent_decode;
 use std::collections::BTreeMap;
@@ -19,6 +19,14 @@ use std::fmt::Write;
 /// maximum length.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
+impl BucketClient {
+    /// Fetches a document about the object `key`, or about the bucket if that is empty.
+    pub(super) async fn get(&self, key: &[u8], query: &[(&'static str, &[u8])]) -> Result<Vec<u8>> {
+        let answer = self.send(&StoreRequest { query, ..StoreRequest::new(Method::GET, key) }).await?;
+        self.collect(answer.into_body(), RESPONSE_BYTES_MAX).await
+    }
+}
+
 /// Reads a response whose root element must be `root`. Returns its headers and the text of the
 /// root's children by name.
 pub(super) async fn fields(
@@ -26,36 +34,25 @@ pub(super) async fn fields(
     response: Response<Incoming>,
     root: &str,
 ) -> Result<(HeaderMap, BTreeMap<String, String>)> {
-    let (head, body) = response.into_parts();
-    let body = client.collect(body, RESPONSE_BYTES_MAX).await?;
     let mut found = BTreeMap::new();
-    walk(client, &head.headers, &body, root, |path, value| {
+    let keep = |path: &[String], value| {
         if let [_, name] = path {
             found.insert(name.clone(), value);
         }
-    })?;
-    Ok((head.headers, found))
+    };
+    Ok((elements(client, response, root, keep).await?, found))
 }
 
 /// Like [`fields`], but calls `step` with the path and text of every element as it closes.
+/// Returns the headers of the response.
 pub(super) async fn elements(
     client: &BucketClient,
     response: Response<Incoming>,
     root: &str,
-    step: impl FnMut(&[String], String),
-) -> Result<()> {
-    let (head, body) = response.into_parts();
-    let body = client.collect(body, RESPONSE_BYTES_MAX).await?;
-    walk(client, &head.headers, &body, root, step)
-}
-
-fn walk(
-    client: &BucketClient,
-    headers: &HeaderMap,
-    body: &[u8],
-    root: &str,
     mut step: impl FnMut(&[String], String),
-) -> Result<()> {
+) -> Result<HeaderMap> {
+    let (head, body) = response.into_parts();
+    let body = &client.collect(body, RESPONSE_BYTES_MAX).await?;
     let mut seen = String::new();
     let text = String::from_utf8_lossy(body.trim_ascii());
     each_element(&text, |event| {
@@ -67,10 +64,10 @@ fn walk(
         Ok(())
     })?;
     match seen.as_str() {
-        name if name == root => Ok(()),
+        name if name == root => Ok(head.headers),
         "Error" => {
             let status = error::status_of(&error::Document::parse(body).code);
-            Err(error::refused(&client.about, status, headers, body).0)
+            Err(error::refused(&client.about, status, &head.headers, body).0)
         }
         other => {
             let message = format!("{} responded with <{other}> instead of <{root}>", client.about.endpoint);

@@ -3,14 +3,13 @@
 //! An object's *generation* changes with its content, and takes the place of the ETag. Nothing here
 //! writes, because we know no emulator that checks the preconditions of a write.
 
-use super::LIST_BYTES_MAX;
 use super::client::{BucketClient, StoreRequest};
 use super::list::{ListResponse, Object};
 use super::sign::{encode_query, header_value};
 use super::version::Version;
 use efc_common::{Error, Kind, Result, Retry};
 use http::header::{CONTENT_LENGTH, ETAG, LAST_MODIFIED};
-use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use reqsign_core::time::Timestamp;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -59,9 +58,7 @@ fn malformed() -> Error {
 }
 
 async fn get<T: DeserializeOwned>(client: &BucketClient, key: &[u8], query: &[(&'static str, &[u8])]) -> Result<T> {
-    let answer = client.send(&StoreRequest { query, ..StoreRequest::new(Method::GET, key) }).await?;
-    serde_json::from_slice(&client.collect(answer.into_body(), LIST_BYTES_MAX).await?)
-        .map_err(|e| malformed().caused_by(e))
+    serde_json::from_slice(&client.get(key, query).await?).map_err(|e| malformed().caused_by(e))
 }
 
 /// See [`super::ObjectBackend::list_keys`].

@@ -3,13 +3,11 @@
 //! Our versions hold no id of the store's, so a file has one version whether or not it has been
 //! replaced. We look its id up by the ETag and the size, once a read has found it replaced.
 
-use super::client::StoreRequest;
 use super::list::{Element, each_element};
 use super::version::{Version, bare_etag, key_of};
-use super::{LIST_BYTES_MAX, ObjectBackend, error};
+use super::{ObjectBackend, error};
 use bytes::Bytes;
 use efc_common::{Kind, Result};
-use http::Method;
 use moka::sync::Cache;
 use percent_encoding::percent_decode;
 use std::collections::HashMap;
@@ -69,8 +67,7 @@ pub(super) fn search(text: &str, key: &[u8], wanted: &Version) -> Result<(Option
 
 impl ObjectBackend {
     async fn get_document(&self, query: &[(&'static str, &[u8])]) -> Result<String> {
-        let answer = self.client.send(&StoreRequest { query, ..StoreRequest::new(Method::GET, b"") }).await?;
-        Ok(String::from_utf8_lossy(&self.client.collect(answer.into_body(), LIST_BYTES_MAX).await?).into())
+        Ok(String::from_utf8_lossy(&self.client.get(b"", query).await?).into())
     }
 
     /// See [`crate::objects::Objects::keeps_versions`].

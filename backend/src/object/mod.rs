@@ -64,7 +64,7 @@ use crate::objects::{is_forbidden, with_private_mode};
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, SubtreePage, names};
 use async_trait::async_trait;
 use bytes::Bytes;
-use client::{BucketClient, Dialect, StoreRequest};
+use client::{BucketClient, Dialect};
 use credentials::Credentials;
 use directory::Cursor;
 use efc_common::id::SourceId;
@@ -72,7 +72,7 @@ use efc_common::node::{FileKind, Node};
 use efc_common::source::{OLD_VERSIONS, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use futures::TryStreamExt;
-use http::{Method, header};
+use http::header;
 use list::ListResponse;
 use std::ops::Range;
 use std::sync::Arc;
@@ -83,9 +83,6 @@ use version::{ETAG_BYTES_MAX, ParsedLocator, Version, bare_etag, parse_locator};
 const PAGE_KEYS: usize = 1000;
 /// The maximum length of a symbolic link's target (PATH_MAX).
 const LINK_BYTES_MAX: u64 = 4096;
-/// The maximum size of a list response. It allows for 1,000 fully percent-encoded keys of 1,024
-/// bytes each, with ample space for their attributes.
-const LIST_BYTES_MAX: usize = 16 << 20;
 
 /// The backend for one bucket. It is cheap to create, because it connects on first use.
 pub struct ObjectBackend {
@@ -163,8 +160,7 @@ impl Backend for ObjectBackend {
             if matches!(self.client.dialect, Dialect::Azure | Dialect::Google) {
                 return self.list_keys(&self.path, false, 1, "").await.map(drop);
             }
-            let call = StoreRequest { query: &[("location", b"")], ..StoreRequest::new(Method::GET, b"") };
-            self.client.collect(self.client.send(&call).await?.into_body(), LIST_BYTES_MAX).await.map(drop)
+            self.client.get(b"", &[("location", b"")]).await.map(drop)
         };
         match check.await {
             Ok(()) => {
@@ -342,9 +338,7 @@ impl ObjectBackend {
     }
 
     async fn list_page(&self, query: &[(&'static str, &[u8])]) -> Result<ListResponse> {
-        let answer = self.client.send(&StoreRequest { query, ..StoreRequest::new(Method::GET, b"") }).await?;
-        let body = self.client.collect(answer.into_body(), LIST_BYTES_MAX).await?;
-        list::parse(&body)
+        list::parse(&self.client.get(b"", query).await?)
     }
 }
 

@@ -58,10 +58,7 @@ impl ObjectBackend {
         let text = number.to_string();
         let query = part_query(&text, upload);
         let call = StoreRequest { query: &query, body, ..StoreRequest::new(Method::PUT, key_of(locator)?) };
-        let (head, rest) = self.client.send(&call).await?.into_parts();
-        self.client.collect(rest, 64 << 10).await?;
-        let etag = head.headers.get(header::ETAG).map(HeaderValue::as_bytes);
-        part_of(number, etag)
+        part_of(number, self.client.change(&call).await?.get(header::ETAG).map(HeaderValue::as_bytes))
     }
 
     /// See [`crate::objects::Objects::part_copy`].
@@ -214,11 +211,7 @@ impl ObjectBackend {
     /// See [`crate::objects::Objects::abort`].
     pub(super) async fn abort_upload(&self, locator: &Bytes, upload: &UploadId) -> Result<()> {
         let query: &[(&'static str, &[u8])] = &[("uploadId", upload.0.as_bytes())];
-        match self.client.send(&StoreRequest { query, ..StoreRequest::new(Method::DELETE, key_of(locator)?) }).await {
-            Ok(answer) => self.client.collect(answer.into_body(), 64 << 10).await.map(drop),
-            Err(e) if e.is(Kind::NotFound) && e.context("code") != Some("NoSuchBucket") => Ok(()),
-            Err(e) => Err(e),
-        }
+        self.client.remove(&StoreRequest { query, ..StoreRequest::new(Method::DELETE, key_of(locator)?) }).await
     }
 
     /// See [`crate::objects::Objects::open_uploads`].

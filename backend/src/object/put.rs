@@ -24,8 +24,8 @@ use http::{HeaderMap, Method};
 use percent_encoding::percent_decode_str;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The maximum size of a PUT response body, which should be empty.
-pub(super) const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// The maximum size of a response body that should be empty.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) type Headers = Vec<(HeaderName, HeaderValue)>;
 
@@ -55,11 +55,22 @@ impl BucketClient {
     /// Sends one PUT and returns the response headers.
     pub(super) async fn put_raw(&self, key: &[u8], headers: Headers, body: &[Bytes]) -> Result<HeaderMap> {
         let headers = self.with_defaults(key, headers);
-        let (head, rest) =
-            self.send(&StoreRequest { headers, body, ..StoreRequest::new(Method::PUT, key) }).await?.into_parts();
+        self.change(&StoreRequest { headers, body, ..StoreRequest::new(Method::PUT, key) }).await
+    }
+
+    /// Sends a request whose response has no content, and returns the response's headers.
+    pub(super) async fn change(&self, call: &StoreRequest<'_>) -> Result<HeaderMap> {
+        let (head, rest) = self.send(call).await?.into_parts();
         // Drain the body so that the connection can be reused.
-        self.collect(rest, RESPONSE_BYTES_MAX).await?;
-        Ok(head.headers)
+        self.collect(rest, RESPONSE_BYTES_MAX).await.map(|_| head.headers)
+    }
+
+    /// Sends a DELETE. It also succeeds if the object or the upload is gone already.
+    pub(super) async fn remove(&self, call: &StoreRequest<'_>) -> Result<()> {
+        match self.change(call).await {
+            Err(e) if e.is(Kind::NotFound) && e.context("code") != Some("NoSuchBucket") => Ok(()),
+            answer => answer.map(drop),
+        }
     }
 
     /// Fetches the tags of the object `key` and returns a header that applies them to its next
@@ -215,9 +226,7 @@ impl ObjectBackend {
         let at = position.to_string();
         let query: &[(&'static str, &[u8])] = &[("append", b""), ("position", at.as_bytes())];
         let call = StoreRequest { query, headers, body: &body, ..StoreRequest::new(Method::POST, key) };
-        let (head, rest) = self.client.send(&call).await?.into_parts();
-        self.client.collect(rest, RESPONSE_BYTES_MAX).await?;
-        self.written(locator, &head.headers, None, position + body_bytes(&body)).await
+        self.written(locator, &self.client.change(&call).await?, None, position + body_bytes(&body)).await
     }
 
     /// See [`crate::objects::Objects::head`].

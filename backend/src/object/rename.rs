@@ -7,7 +7,7 @@
 
 use super::client::{Dialect, StoreRequest};
 use super::probe::resent;
-use super::put::{Headers, RESPONSE_BYTES_MAX, if_match};
+use super::put::{Headers, if_match};
 use super::sign::{encode_path, header_value};
 use super::version::{ParsedLocator, Version, key_of, parse_locator};
 use super::{ObjectBackend, head_version};
@@ -59,8 +59,7 @@ impl ObjectBackend {
         };
         headers.push((HeaderName::from_static(name), header_value(&from)?));
         let call = StoreRequest { query: &[(query, b"")], headers, ..StoreRequest::new(method, target) };
-        let rest = self.client.send(&call).await?.into_body();
-        self.client.collect(rest, RESPONSE_BYTES_MAX).await.map(drop)
+        self.client.change(&call).await.map(drop)
     }
 
     /// Finds out what the store can rename, with temporary keys that begin with `scratch`.
