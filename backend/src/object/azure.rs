@@ -11,7 +11,7 @@ use super::list::{Element, ListResponse, Object, each_element};
 use super::multipart::{COMPLETE_EXTRA_TIMEOUT, copy_extra_timeout, map_copy_error};
 use super::put::{Headers, if_match, map_condition_error};
 use super::sign::{encode_path, header_value};
-use super::version::{Version, bare_etag, key_of};
+use super::version::{Version, bare_etag, key_of, parse_date};
 use crate::objects::{
     Body, Condition, Metadata, NativeRename, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
     new_mark,
@@ -32,7 +32,7 @@ use object_store::client::HttpRequestBody;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 /// The version of the API for unsigned requests. The signer names its own.
 const API_VERSION: &str = "2023-11-03";
@@ -100,9 +100,8 @@ pub(super) async fn list(
 pub(super) fn parse_list(text: &str) -> Result<ListResponse> {
     let (mut page, mut fields, mut is_list) = (ListResponse::default(), HashMap::new(), false);
     let version = |fields: &HashMap<String, String>| {
-        let time = httpdate::parse_http_date(fields.get("Last-Modified")?).ok()?.duration_since(UNIX_EPOCH).ok()?;
         let (size, etag) = (fields.get("Content-Length")?.parse().ok()?, bare_etag(fields.get("Etag")?.as_bytes()));
-        let version = Version { size, mtime_secs: time.as_secs().try_into().ok()?, etag: etag.into() };
+        let version = Version { size, mtime_secs: parse_date(fields.get("Last-Modified")?)?, etag: etag.into() };
         Version::decode(&version.encode()).is_ok().then_some(version)
     };
     each_element(text, |element| {

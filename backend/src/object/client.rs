@@ -25,7 +25,7 @@
 
 use super::credentials::{Credentials, LoadedKeys, Signer, bearer};
 use super::error::{self, StoreInfo};
-use super::put::{now, response_date};
+use super::put::response_date;
 use super::route::Route;
 use super::settings::{check_bucket, defaults, flag, host_name, path_style, signature, split_endpoint};
 use super::sign::{self, RequestSigner, Target};
@@ -34,6 +34,7 @@ use crate::objects::body_bytes;
 use crate::outgoing::{Pools, RequestBody, invalid, request_timeout};
 use crate::progress::{self, SendMeter};
 use bytes::Bytes;
+use efc_common::node::Time;
 use efc_common::source::{SourceKind, SourceSpec};
 use efc_common::{Error, Kind, Result, Retry};
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
@@ -245,7 +246,7 @@ impl BucketClient {
     /// Signs future requests with the time in the store's response. Returns whether that changes
     /// anything for a request that was signed with the correction `used`.
     fn follow_clock(&self, headers: &HeaderMap, used: i64) -> bool {
-        let skew = response_date(headers).map(|theirs| theirs - now());
+        let skew = response_date(headers).map(|theirs| theirs - Time::now().secs);
         let skew = skew.filter(|skew| skew.abs_diff(used) >= SKEW_SECS_MIN);
         skew.inspect(|skew| self.skew.store(*skew, Relaxed)).is_some()
     }
@@ -416,7 +417,7 @@ impl BucketClient {
                 query: &query,
                 payload,
             };
-            let secs = u64::try_from(now() + self.skew.load(Relaxed)).unwrap_or(0);
+            let secs = u64::try_from(Time::now().secs + self.skew.load(Relaxed)).unwrap_or(0);
             signer.sign(&held.keys, UNIX_EPOCH + Duration::from_secs(secs), &target, &mut headers)?;
         }
         headers.insert(HOST, route.host.name.clone());

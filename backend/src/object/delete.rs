@@ -9,6 +9,7 @@ use super::ObjectBackend;
 use super::client::{Dialect, StoreRequest};
 use super::document::{self, element};
 use super::error;
+use super::list::decode_key;
 use super::put::{if_match, map_condition_error};
 use super::sign;
 use super::version::{Version, key_of};
@@ -19,6 +20,7 @@ use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
 use http::header::{self, HeaderValue};
 use http::{HeaderMap, Method};
+use quick_xml::escape::escape;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -133,11 +135,11 @@ impl ObjectBackend {
         let mut reader = DeleteResultParser::default();
         document::elements(&self.client, answer, "DeleteResult", |path, value| reader.end(path, value)).await?;
         let mut out = Deleted::default();
-        out.deleted.extend(reader.deleted.iter().map(|k| document::key(k, reader.encoded)));
+        out.deleted.extend(reader.deleted.iter().map(|k| decode_key(k, reader.encoded)));
         for [key, code, message] in &reader.failed {
             let text = format!("<Error><Code>{}</Code><Message>{}</Message></Error>", escape(code), escape(message));
             let (e, _) = error::refused(&self.client.about, error::status_of(code), &HeaderMap::new(), text.as_bytes());
-            out.failed.insert(document::key(key, reader.encoded), e);
+            out.failed.insert(decode_key(key, reader.encoded), e);
         }
         Ok(out)
     }
@@ -160,10 +162,6 @@ fn is_xml_safe(key: &[u8]) -> bool {
         k.trim() == k
             && !k.chars().any(|c| c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}' | '\u{2028}' | '\u{2029}'))
     })
-}
-
-fn escape(text: &str) -> std::borrow::Cow<'_, str> {
-    quick_xml::escape::escape(text)
 }
 
 /// The result of a batch deletion.

@@ -11,7 +11,6 @@ use super::list::{Element, each_element};
 use efc_common::{Error, Kind, Result, Retry};
 use http::{HeaderMap, Method, Response};
 use hyper::body::Incoming;
-use percent_encoding::percent_decode;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -74,11 +73,6 @@ pub(super) async fn elements(
             Err(Error::new(Kind::Corrupt, message).with_retry(Retry::Later))
         }
     }
-}
-
-/// Decodes a key from a response. `encoded` indicates URL encoding.
-pub(super) fn key(text: &str, encoded: bool) -> Vec<u8> {
-    if encoded { percent_decode(text.replace('+', " ").as_bytes()).collect() } else { text.as_bytes().to_vec() }
 }
 
 /// Appends `<name>text</name>`.

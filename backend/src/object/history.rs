@@ -3,13 +3,12 @@
 //! Our versions hold no id of the store's, so a file has one version whether or not it has been
 //! replaced. We look its id up by the ETag and the size, once a read has found it replaced.
 
-use super::list::{Element, each_element};
+use super::list::{Element, decode_key, each_element};
 use super::version::{Version, bare_etag, key_of};
 use super::{ObjectBackend, error};
 use bytes::Bytes;
 use efc_common::{Kind, Result};
 use moka::sync::Cache;
-use percent_encoding::percent_decode;
 use std::collections::HashMap;
 
 const IDS_MAX: u64 = 16_384;
@@ -49,10 +48,7 @@ pub(super) fn search(text: &str, key: &[u8], wanted: &Version) -> Result<(Option
         }
         Ok(())
     })?;
-    let decoded = |text: &String| match top.get("EncodingType") {
-        Some(_) => percent_decode(text.replace('+', " ").as_bytes()).collect(),
-        None => text.clone().into_bytes(),
-    };
+    let decoded = |text: &String| decode_key(text, top.contains_key("EncodingType"));
     let count = versions.len();
     versions.retain(|fields| fields.get("Key").is_some_and(|text| decoded(text) == key));
     let goes_on = top.get("IsTruncated").is_some_and(|v| v == "true") && versions.len() == count;

@@ -91,6 +91,11 @@ pub(crate) fn parse(body: &[u8]) -> Result<ListResponse> {
     page.finish()
 }
 
+/// Decodes a key from a response. `encoded` indicates URL encoding.
+pub(super) fn decode_key(text: &str, encoded: bool) -> Vec<u8> {
+    if encoded { percent_decode(text.replace('+', " ").as_bytes()).collect() } else { text.as_bytes().to_vec() }
+}
+
 fn corrupt(message: impl Into<String>) -> Error {
     Error::new(Kind::Corrupt, message).with_retry(Retry::Later)
 }
@@ -139,10 +144,7 @@ impl ListParser {
     }
 
     fn key(&self, text: &str) -> Vec<u8> {
-        if !self.encoded {
-            return text.as_bytes().to_vec();
-        }
-        Cow::from(percent_decode(text.replace('+', " ").as_bytes())).into_owned()
+        decode_key(text, self.encoded)
     }
 
     /// Decodes a key. If invalid UTF-8 has damaged it, returns the key and the reason as an error.

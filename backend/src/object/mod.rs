@@ -376,7 +376,5 @@ fn head_version(headers: &http::HeaderMap) -> Result<Version> {
 }
 
 fn last_modified(headers: &http::HeaderMap) -> Option<i64> {
-    let text = headers.get(header::LAST_MODIFIED)?.to_str().ok()?;
-    let time = httpdate::parse_http_date(text).ok()?;
-    time.duration_since(std::time::UNIX_EPOCH).ok().and_then(|d| i64::try_from(d.as_secs()).ok())
+    version::parse_date(headers.get(header::LAST_MODIFIED)?.to_str().ok()?)
 }

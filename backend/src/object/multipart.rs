@@ -6,6 +6,7 @@
 use super::ObjectBackend;
 use super::client::StoreRequest;
 use super::document::{self, element};
+use super::list::decode_key;
 use super::put::{Headers, if_match, loses_tags, map_condition_error};
 use super::version::{Version, bare_etag, key_of};
 use crate::objects::{Condition, Metadata, OpenUpload, UploadId, UploadedPart};
@@ -292,7 +293,7 @@ impl UploadsPage {
 
     pub(super) fn finish(mut self) -> Result<UploadsPage> {
         for [key, id, begun] in std::mem::take(&mut self.raw) {
-            let key = document::key(&key, self.encoded);
+            let key = decode_key(&key, self.encoded);
             // An upload with no start time counts as old, so that it gets cleaned up.
             let secs = begun.trim().parse::<Timestamp>().map_or(0, |t| t.as_second());
             let locator = if key.ends_with(b"/") { key.into() } else { super::version::file_locator(key) };
@@ -303,7 +304,7 @@ impl UploadsPage {
                 let message = "a truncated list of uploads has no NextKeyMarker";
                 return Err(Error::new(Kind::Corrupt, message).with_retry(Retry::Later));
             }
-            self.next = Some((document::key(&self.key_marker, self.encoded), self.id_marker.clone()));
+            self.next = Some((decode_key(&self.key_marker, self.encoded), self.id_marker.clone()));
         }
         Ok(self)
     }

@@ -13,16 +13,15 @@ use super::directory::{directory_node, file_node};
 use super::list::Object;
 use super::metadata::{self, DIRECTORY_TYPE};
 use super::read::{ACCEPT_GZIP, is_packed};
-use super::version::{ETAG_BYTES_MAX, ParsedLocator, Version, bare_etag, key_of, parse_locator};
+use super::version::{ETAG_BYTES_MAX, ParsedLocator, Version, bare_etag, key_of, parse_date, parse_locator};
 use super::{ObjectBackend, document, google, head_version, last_modified, sign};
 use crate::objects::{Body, Condition, Metadata, TAGS_OF, body_bytes};
 use bytes::Bytes;
-use efc_common::node::Node;
+use efc_common::node::{Node, Time};
 use efc_common::{Error, Kind, Result};
 use http::header::{self, HeaderName, HeaderValue};
 use http::{HeaderMap, Method};
 use percent_encoding::percent_decode_str;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The maximum size of a response body that should be empty.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -209,7 +208,7 @@ impl ObjectBackend {
         if etag.is_empty() || etag.len() > ETAG_BYTES_MAX {
             return Ok(self.head_object(locator).await?.0);
         }
-        let mtime_secs = last_modified(headers).or_else(|| response_date(headers)).unwrap_or_else(now);
+        let mtime_secs = last_modified(headers).or_else(|| response_date(headers)).unwrap_or_else(|| Time::now().secs);
         Ok(node_of(locator, Version { size, mtime_secs, etag }))
     }
 
@@ -293,15 +292,5 @@ pub(super) fn map_condition_error(e: Error, condition: &Condition) -> Error {
 
 /// Returns the response's `Date` header in seconds since the epoch.
 pub(super) fn response_date(headers: &HeaderMap) -> Option<i64> {
-    let time = httpdate::parse_http_date(headers.get(header::DATE)?.to_str().ok()?).ok()?;
-    Some(seconds(time))
-}
-
-/// Returns our time in seconds since the epoch.
-pub(super) fn now() -> i64 {
-    seconds(SystemTime::now())
-}
-
-fn seconds(time: SystemTime) -> i64 {
-    time.duration_since(UNIX_EPOCH).ok().and_then(|d| i64::try_from(d.as_secs()).ok()).unwrap_or(0)
+    parse_date(headers.get(header::DATE)?.to_str().ok()?)
 }

@@ -125,6 +125,11 @@ pub(crate) fn parse_locator(locator: &[u8]) -> ParsedLocator<'_> {
     }
 }
 
+/// Parses an HTTP date into seconds since the epoch.
+pub(super) fn parse_date(text: &str) -> Option<i64> {
+    httpdate::parse_http_date(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?.as_secs().try_into().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
