@@ -288,16 +288,10 @@ impl Backend for Nfs {
         }
         let unit = self.shared.io_sizes(locator).await?.read as u64;
         let (shared, locator, version) = (self.shared.clone(), locator.clone(), version.clone());
-        let cuts = stream::iter(std::iter::successors(Some(range.start), move |at| Some((at / unit + 1) * unit)))
-            .take_while({
-                let end = range.end;
-                move |at| std::future::ready(*at < end)
-            })
-            .map(move |at| {
-                let (shared, locator, version) = (shared.clone(), locator.clone(), version.clone());
-                let piece = at..((at / unit + 1) * unit).min(range.end);
-                async move { shared.read_piece(&locator, &version, piece).await }
-            });
+        let cuts = stream::iter(split_range(range, unit)).map(move |piece| {
+            let (shared, locator, version) = (shared.clone(), locator.clone(), version.clone());
+            async move { shared.read_piece(&locator, &version, piece).await }
+        });
         Ok(cuts.buffered(READ_AHEAD).map_ok(|parts| stream::iter(parts.into_iter().map(Ok))).try_flatten().boxed())
     }
 
@@ -386,12 +380,17 @@ impl NfsState {
         self.io_sizes.get_or_try_init(query).await.copied()
     }
 
+    /// Returns the attributes from a reply, or fetches them if the server has left them out.
+    async fn or_fetch(&self, handle: &[u8], sent: Option<Stat>) -> Result<Stat> {
+        match sent {
+            Some(attributes) => Ok(attributes),
+            None => self.of(handle).getattr(handle).await,
+        }
+    }
+
     async fn resolve(&self, dir: &[u8], name: &[u8]) -> Result<Node> {
         let LookupReply { handle, attributes } = self.of(dir).lookup(dir, name).await?;
-        let attributes = match attributes {
-            Some(a) => a,
-            None => self.of(&handle).getattr(&handle).await?,
-        };
+        let attributes = self.or_fetch(&handle, attributes).await?;
         Ok(self.node(handle, &attributes))
     }
 
@@ -486,4 +485,11 @@ fn decode_cursor(token: &[u8]) -> Result<DirCursor> {
         }
         _ => Err(Error::new(Kind::Invalid, format!("invalid NFS directory cursor ({} bytes)", token.len()))),
     }
+}
+
+/// Splits a range at multiples of `unit`.
+fn split_range(range: Range<u64>, unit: u64) -> impl Iterator<Item = Range<u64>> {
+    let border = move |at: u64| (at / unit + 1).saturating_mul(unit).min(range.end);
+    let next = move |at: &u64| Some(border(*at));
+    std::iter::successors(Some(range.start), next).take_while(move |at| *at < range.end).map(move |at| at..border(at))
 }

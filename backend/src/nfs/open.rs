@@ -10,11 +10,11 @@
 
 use super::protocol::{Stat, Verifier};
 use super::tree::unsupported;
-use super::{NfsState, READ_AHEAD};
+use super::{NfsState, READ_AHEAD, split_range};
 use crate::progress;
 use crate::tree::{Allocate, Change, OpenFile};
 use async_trait::async_trait;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use efc_common::metrics::counter;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
@@ -72,13 +72,6 @@ impl NfsFile {
 
 type Written = (Option<Stat>, Vec<Verifier>);
 
-/// Splits a range at multiples of `unit`.
-fn split_range(range: Range<u64>, unit: u64) -> impl Iterator<Item = Range<u64>> {
-    let border = move |at: u64| (at / unit + 1).saturating_mul(unit).min(range.end);
-    let next = move |at: &u64| Some(border(*at));
-    std::iter::successors(Some(range.start), next).take_while(move |at| *at < range.end).map(move |at| at..border(at))
-}
-
 #[async_trait]
 impl OpenFile for NfsFile {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
@@ -96,9 +89,7 @@ impl OpenFile for NfsFile {
         if all.len() < 2 {
             return Ok(all.pop().unwrap_or_default());
         }
-        let mut whole = BytesMut::with_capacity(all.iter().map(Bytes::len).sum());
-        all.iter().for_each(|part| whole.extend_from_slice(part));
-        Ok(whole.freeze())
+        Ok(all.concat().into())
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {

@@ -129,10 +129,7 @@ impl Tree for Nfs {
 impl NfsState {
     /// Builds a node from `attributes`, or fetches them if the server omitted them.
     pub(super) async fn fresh(&self, locator: &Bytes, attributes: Option<Stat>) -> Result<Node> {
-        let attributes = match attributes {
-            Some(a) => a,
-            None => self.of(locator).getattr(locator).await.map_err(|e| e.share())?,
-        };
+        let attributes = self.or_fetch(locator, attributes).await.map_err(|e| e.share())?;
         Ok(self.node(locator.clone(), &attributes))
     }
 
@@ -197,14 +194,8 @@ impl NfsState {
             Some(handle) => handle,
             None => self.of(dir).lookup(dir, name).await?.handle,
         };
-        let current = match created.attributes {
-            Some(a) => a,
-            None => self.of(&handle).getattr(&handle).await?,
-        };
-        let parent = match created.parent_attributes {
-            Some(a) => a,
-            None => self.of(dir).getattr(dir).await?,
-        };
+        let current = self.or_fetch(&handle, created.attributes).await?;
+        let parent = self.or_fetch(dir, created.parent_attributes).await?;
         let change = new.lacking(&current.attr, &parent.attr, sets_owner);
         if change == Change::default() {
             return Ok(self.node(handle, &current));
