@@ -6,14 +6,15 @@ use crate::transfer::sums_of;
 use crate::{OWNER_FILE, SyncAction, SyncRun, TEMPORARY_PREFIX, Transfer, attributes};
 use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, DynObjects, INDEX_DIR, marker_of};
+use efc_backend::pages;
 use efc_backend::tree::{Change, DynTree};
 use efc_catalog::Catalog;
 use efc_common::error::Context as _;
 use efc_common::node::{Entry, FileKind, HIDDEN_PREFIX, Node, Time};
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
-use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
+use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::Relaxed;
@@ -214,10 +215,11 @@ impl SyncRun<'_> {
     async fn compare_dir(&self, mut pair: Pair, later: &Mutex<Later>) -> Result<Vec<Pair>> {
         let (dir, is_right) = &self.prepare_dir(&mut pair).await?;
         let mut there = if pair.to.is_some() { self.list_destination(dir).await? } else { HashMap::new() };
-        let (mut below, mut cursor, mut is_changed) = (Vec::new(), None, !is_right);
+        let (mut below, mut is_changed) = (Vec::new(), !is_right);
         let path_of = |name: &[u8]| [&pair.path[..], b"/", name].concat();
-        loop {
-            let (page, mut files) = (self.from.origin.backend.list(&pair.from.locator, cursor).await?, Vec::new());
+        let mut pages = pages(&self.from.origin.backend, &pair.from.locator);
+        while let Some(page) = pages.try_next().await? {
+            let mut files = Vec::new();
             for (name, why) in page.hidden {
                 self.note::<()>(&path_of(&name), Err(Error::new(Kind::Unsupported, why)));
             }
@@ -242,10 +244,6 @@ impl SyncRun<'_> {
             };
             let outcomes = stream::iter(files).map(compare).buffer_unordered(self.options.concurrency.max(1));
             is_changed |= outcomes.collect::<Vec<_>>().await.iter().any(|outcome| *outcome != Some(SyncAction::Keep));
-            cursor = page.next;
-            if cursor.is_none() {
-                break;
-            }
         }
         for (name, node) in there {
             let extra = Extra { path: path_of(&name), dir: dir.clone(), entry: Entry { name, node } };
@@ -263,7 +261,7 @@ impl SyncRun<'_> {
             }
         }
         if is_changed && self.to.origin.tree.is_some() && !self.options.dry_run {
-            later.lock().dirs.insert(pair.path, (pair.from, dir.clone()));
+            later.lock().dirs.insert(pair.path, (pair.from.clone(), dir.clone()));
         }
         Ok(below)
     }

@@ -6,9 +6,9 @@
 use crate::compare::Extra;
 use crate::{OWNER_FILE, SyncAction, SyncRun, Transfer};
 use bytes::Bytes;
-use efc_backend::DynBackend;
 use efc_backend::mirror::name_of;
 use efc_backend::objects::{Condition, Metadata};
+use efc_backend::{DynBackend, pages};
 use efc_catalog::{Catalog, Walker};
 use efc_common::error::Context as _;
 use efc_common::node::{Entry, FileKind, Node};
@@ -76,15 +76,12 @@ impl SyncRun<'_> {
     /// empty source forbids deleting.
     pub async fn fill_mirror(&self, dataset: &str, sets: &[Versions]) -> Result<()> {
         let open = async {
-            let (dir, mut there, mut cursor) = (self.to.origin.backend.root().await?.locator, HashMap::new(), None);
-            loop {
-                let page = self.to.origin.backend.list(&dir, cursor).await?;
+            let (dir, mut there) = (self.to.origin.backend.root().await?.locator, HashMap::new());
+            let mut pages = pages(&self.to.origin.backend, &dir);
+            while let Some(page) = pages.try_next().await? {
                 there.extend(page.entries.into_iter().map(|entry| (entry.name, entry.node)));
-                cursor = page.next;
-                if cursor.is_none() {
-                    return Ok::<_, Error>((dir, there));
-                }
             }
+            Ok::<_, Error>((dir.clone(), there))
         };
         let (dir, there) = &open.await.context(format!("cannot list the mirror {}", self.to.spec.url()))?;
         let (source, wanted) = (self.from.spec.id(), &Mutex::new(HashSet::new()));

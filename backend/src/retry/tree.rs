@@ -17,13 +17,15 @@
 //! We recognize such a node by its initial attributes and then set its owner and mode.
 
 use super::{Outage, Policy};
-use crate::DynBackend;
 use crate::around::{Around, Call, Decorated, Request};
 use crate::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree, in_doubt};
+use crate::{DynBackend, pages};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result, Retry};
+use futures::TryStreamExt;
+use std::future::ready;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -118,17 +120,7 @@ impl RetryTree {
     }
 
     async fn is_empty(&self, dir: &Bytes) -> Result<bool> {
-        let mut from = None;
-        loop {
-            let page = self.backend.list(dir, from).await?;
-            if !page.entries.is_empty() || !page.hidden.is_empty() {
-                return Ok(false);
-            }
-            from = page.next;
-            if from.is_none() {
-                return Ok(true);
-            }
-        }
+        pages(&self.backend, dir).try_all(|page| ready(page.entries.is_empty() && page.hidden.is_empty())).await
     }
 
     /// Swaps two names. A repeated swap would undo the first, so each retry checks whether the
