@@ -278,7 +278,6 @@ impl Backend for File {
             is_index: false,
             shared_listing: false,
             path_locators: true,
-            conditional_read: true,
             symlinks: true,
             xattr: true,
             system_xattr: true,

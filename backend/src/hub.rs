@@ -296,7 +296,7 @@ impl Backend for Hub {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { shared_listing: true, path_locators: true, conditional_read: true, ..Capabilities::default() }
+        Capabilities { shared_listing: true, path_locators: true, ..Capabilities::default() }
     }
 
     async fn root(&self) -> Result<Node> {

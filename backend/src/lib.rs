@@ -54,8 +54,6 @@ pub struct Capabilities {
     /// Locators (file identifiers) are paths, so an entry's locator starts with that of its
     /// directory. If this is false, as for NFS, a file keeps its locator when it is moved.
     pub path_locators: bool,
-    /// `read` detects a changed version, using If-Match or the attributes in the READ reply.
-    pub conditional_read: bool,
     /// The origin supports symbolic links.
     pub symlinks: bool,
     /// The origin supports extended attributes.

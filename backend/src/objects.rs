@@ -82,8 +82,6 @@ pub enum NativeRename {
 pub struct ObjectLimits {
     /// The minimum size in bytes of every part of a multipart upload except the last.
     pub part_bytes_min: u64,
-    /// The maximum size in bytes of a part or of a single PUT.
-    pub part_bytes_max: u64,
     /// The maximum number of parts in an upload.
     pub parts_max: u32,
     /// The size in bytes of the largest object that one request copies.

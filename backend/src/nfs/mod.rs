@@ -211,7 +211,6 @@ impl Backend for Nfs {
             is_index: false,
             shared_listing: false,
             path_locators: false,
-            conditional_read: true,
             symlinks: true,
             xattr: self.has_xattrs.load(Relaxed),
             system_xattr: false,

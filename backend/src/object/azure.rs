@@ -171,7 +171,6 @@ impl Objects for Blobs {
     async fn limits(&self) -> Result<ObjectLimits> {
         Ok(ObjectLimits {
             part_bytes_min: 1 << 20,
-            part_bytes_max: 4000 << 20,
             parts_max: 50_000,
             copy_bytes_max: u64::MAX,
             append: false,

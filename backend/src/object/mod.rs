@@ -149,7 +149,7 @@ impl Backend for ObjectBackend {
 
     fn capabilities(&self) -> Capabilities {
         let keys = Capabilities { shared_listing: true, path_locators: true, ..Capabilities::default() };
-        Capabilities { conditional_read: true, xattr: true, acl: true, ..keys }
+        Capabilities { xattr: true, acl: true, ..keys }
     }
 
     /// Checks the bucket, access key and endpoint with GetBucketLocation, which avoids a LIST or

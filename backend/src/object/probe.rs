@@ -54,7 +54,6 @@ impl ObjectBackend {
         Ok(ObjectLimits {
             metadata_bytes_max: self.client.dialect.pick(2 << 10, 8 << 10),
             part_bytes_min: self.client.dialect.pick(5 << 20, 100 << 10),
-            part_bytes_max: 5 << 30,
             parts_max: 10_000,
             copy_bytes_max: super::copy::SINGLE_BYTES_MAX,
             append: conditions.append,

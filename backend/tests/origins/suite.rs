@@ -360,9 +360,6 @@ impl Suite<'_> {
 
     /// Asserts that reading an old version either fails with `Stale` or returns the old content.
     async fn expect_stale(&self, old: &Node, was: &[u8]) {
-        if !self.backend.capabilities().conditional_read {
-            return;
-        }
         match self.read(old, 0..old.attr.size).await {
             Ok(data) => assert!(data == was, "a read of an old version gave other bytes"),
             Err(e) => assert!(e.is(Kind::Stale), "{e:?}"),

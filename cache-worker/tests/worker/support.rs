@@ -137,7 +137,7 @@ impl Backend for Handle {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities { shared_listing: true, conditional_read: true, ..Default::default() }
+        Capabilities { shared_listing: true, ..Default::default() }
     }
 
     async fn root(&self) -> Result<Node> {

@@ -64,9 +64,9 @@ impl Backend for SnapshotBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let Capabilities { conditional_read, checks_users, posix_attr, .. } = self.origin.capabilities();
+        let Capabilities { checks_users, posix_attr, .. } = self.origin.capabilities();
         let own = Capabilities { is_index: true, symlinks: true, statfs: true, ..Capabilities::default() };
-        Capabilities { conditional_read, checks_users, posix_attr, ..own }
+        Capabilities { checks_users, posix_attr, ..own }
     }
 
     async fn root(&self) -> Result<Node> {

@@ -26,7 +26,6 @@ impl Objects for StoreLink {
             copy_bytes_max: u64::MAX,
             metadata_bytes_max: 2048,
             part_bytes_min: 5 << 20,
-            part_bytes_max: 5 << 30,
             parts_max: 10_000,
             append: false,
             rename: Default::default(),

@@ -178,7 +178,7 @@ impl Backend for StoreLink {
     fn capabilities(&self) -> Capabilities {
         let is_bucket = !self.store.lock().is_nas;
         let (shared_listing, path_locators, posix_attr) = (is_bucket, is_bucket, !is_bucket);
-        Capabilities { shared_listing, path_locators, posix_attr, conditional_read: true, ..Capabilities::default() }
+        Capabilities { shared_listing, path_locators, posix_attr, ..Capabilities::default() }
     }
 
     async fn root(&self) -> Result<Node> {

@@ -188,13 +188,12 @@ impl ModelConnection {
 impl Objects for ModelConnection {
     async fn limits(&self) -> Result<ObjectLimits> {
         let conditional = self.bucket.lock().is_conditional;
-        let (part_bytes_min, part_bytes_max, parts_max) = (1, 1, 1);
+        let (part_bytes_min, parts_max) = (1, 1);
         let (append, compose, conditional_version) = (false, false, conditional);
         Ok(ObjectLimits {
             copy_bytes_max: u64::MAX,
             metadata_bytes_max: 2048,
             part_bytes_min,
-            part_bytes_max,
             parts_max,
             append,
             rename: Default::default(),
