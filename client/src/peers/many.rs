@@ -47,8 +47,8 @@ impl ManyStream {
         host: Option<Arc<Remote>>,
     ) -> Self {
         let via = if host.is_some() { data::Via::CopyIfRepeated } else { data::Via::Owner };
-        let mut groups: HashMap<usize, (Arc<Remote>, Vec<Group>)> = HashMap::new();
-        let mut alone = Vec::new();
+        let (mut filling, mut full) = (HashMap::new(), Vec::new());
+        let mut unsent = Batch::new(&peers, None, flags);
         for (at, item) in items.into_iter().enumerate() {
             let owner = match check_range(&item.file, &item.range) {
                 // Read an invalid item individually, which reports the error for that item.
@@ -56,32 +56,20 @@ impl ManyStream {
                 Ok(()) if host.is_some() => host.clone(),
                 Ok(()) => peers.owners(RingKey::block(item.file.content, item.range.start)).into_iter().next(),
             };
-            match owner {
-                None => alone.push((at, item)),
-                Some(remote) => {
-                    let of = &mut groups.entry(Arc::as_ptr(&remote) as usize).or_insert((remote, Vec::new())).1;
-                    let read = data::Read { via: via.into(), ..wire_read(&item.file, &item.range, flags) };
-                    let meta = read.encoded_len() + 8;
-                    match of.last_mut() {
-                        Some(g) if g.items.len() < ITEMS_MAX && g.meta + meta <= META_BYTES_MAX as usize => {
-                            g.push(at, item, read, meta);
-                        }
-                        _ => {
-                            let mut g = Group::default();
-                            g.push(at, item, read, meta);
-                            of.push(g);
-                        }
-                    }
-                }
+            let Some(remote) = owner else {
+                unsent.alone.push_back((at, item));
+                continue;
+            };
+            let read = data::Read { via: via.into(), ..wire_read(&item.file, &item.range, flags) };
+            let (meta, new) = (read.encoded_len() + 8, || Batch::new(&peers, Some(remote.clone()), flags));
+            let batch = filling.entry(Arc::as_ptr(&remote)).or_insert_with(new);
+            if batch.reads.len() == ITEMS_MAX || batch.meta + meta > META_BYTES_MAX as usize {
+                full.push(std::mem::replace(batch, new()));
             }
+            batch.push(at, item, read, meta);
         }
-        let batches = groups.into_values().flat_map(|(remote, of)| of.into_iter().map(move |g| (remote.clone(), g)));
-        let mut streams: Vec<_> =
-            batches.map(|(remote, g)| Batch::new(peers.clone(), remote, g, flags).stream()).collect();
-        if !alone.is_empty() {
-            streams.push(Batch::alone(peers, alone, flags).stream());
-        }
-        ManyStream { groups: select_all(streams) }
+        let batches = full.into_iter().chain(filling.into_values()).chain([unsent]);
+        ManyStream { groups: select_all(batches.map(Batch::stream)) }
     }
 
     /// Returns the next result, or `None` after the last one.
@@ -115,22 +103,6 @@ impl Peers {
     }
 }
 
-/// Reads for one worker that fit in one request. `meta` is their encoded size.
-#[derive(Default)]
-struct Group {
-    items: Vec<(usize, ReadItem)>,
-    reads: Vec<data::Read>,
-    meta: usize,
-}
-
-impl Group {
-    fn push(&mut self, at: usize, item: ReadItem, read: data::Read, meta: usize) {
-        self.items.push((at, item));
-        self.reads.push(read);
-        self.meta += meta;
-    }
-}
-
 /// An item whose reply is not complete yet.
 struct Pending {
     at: usize,
@@ -145,6 +117,8 @@ struct Batch {
     flags: ReadFlags,
     remote: Option<Arc<Remote>>,
     reads: Vec<data::Read>,
+    /// The encoded size of `reads`, which must fit in one request.
+    meta: usize,
     sent: Option<(Arc<Connection>, Replies)>,
     /// Indexed by the item's position in the request.
     pending: Vec<Option<Pending>>,
@@ -154,23 +128,17 @@ struct Batch {
 }
 
 impl Batch {
-    fn new(peers: Arc<PeersState>, remote: Arc<Remote>, group: Group, flags: ReadFlags) -> Self {
-        let pending: Vec<_> = group
-            .items
-            .into_iter()
-            .map(|(at, item)| {
-                let wide = widen(item.range.clone(), item.file.size);
-                Some(Pending { at, item, wide, chunks: Vec::new() })
-            })
-            .collect();
-        let waiting = pending.len();
-        let alone = VecDeque::new();
-        Batch { peers, flags, remote: Some(remote), reads: group.reads, sent: None, pending, waiting, alone }
+    fn new(peers: &Arc<PeersState>, remote: Option<Arc<Remote>>, flags: ReadFlags) -> Self {
+        let (reads, pending, alone) = Default::default();
+        Batch { peers: peers.clone(), flags, remote, reads, meta: 0, sent: None, pending, waiting: 0, alone }
     }
 
-    fn alone(peers: Arc<PeersState>, items: Vec<(usize, ReadItem)>, flags: ReadFlags) -> Self {
-        let alone = items.into();
-        Batch { peers, flags, remote: None, reads: Vec::new(), sent: None, pending: Vec::new(), waiting: 0, alone }
+    fn push(&mut self, at: usize, item: ReadItem, read: data::Read, meta: usize) {
+        let wide = widen(item.range.clone(), item.file.size);
+        self.pending.push(Some(Pending { at, item, wide, chunks: Vec::new() }));
+        self.reads.push(read);
+        self.meta += meta;
+        self.waiting += 1;
     }
 
     fn stream(self) -> BoxStream<'static, (usize, Result<Vec<Chunk>>)> {
