@@ -31,7 +31,7 @@ pub(crate) struct WorkerSubject {
 #[async_trait]
 impl Subject for WorkerSubject {
     async fn report(&self) -> ReportRequest {
-        let service = self.server.service();
+        let service = &self.server.service;
         let worker = Some(service.cache_stats().await);
         let preloaded = std::mem::take(&mut *service.preloaded.lock());
         let row = (preloaded != Usage::default()).then_some((Workload::default(), preloaded));
@@ -56,12 +56,8 @@ impl WorkerSubject {
         let first = self.master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
         let ring = RingWatch::start(self.master.clone(), tasks, Some((ring_of(&first), first.cluster)));
         let hello = self.server.hello();
-        let me = Identity {
-            cluster: hello.cluster,
-            peer: hello.peer,
-            epoch: hello.epoch,
-            trust: self.server.trust().clone(),
-        };
+        let me =
+            Identity { cluster: hello.cluster, peer: hello.peer, epoch: hello.epoch, trust: self.server.trust.clone() };
         let mut trees = Vec::new();
         for mount in &dataset.mounts {
             let at = mount.path.trim_end_matches('/');
@@ -69,7 +65,7 @@ impl WorkerSubject {
             let spec = SourceSpec::from_record(&mount.source_json)?;
             spec.check_canonical()?;
             // The job came over the network, so restrict `file://` as for a TCP client.
-            let source = self.server.service().sources.attach(spec, "", false).await?;
+            let source = self.server.service.sources.attach(spec, "", false).await?;
             let options = PeersOptions { cache: cache_policy(&dataset), ..PeersOptions::default() };
             let peers = Peers::new(ring.clone(), source.spec.clone(), None, me.clone(), options);
             let names = Catalog::at_origin(source.backend.clone());

@@ -110,7 +110,7 @@ where
         window: ByteBudget::new(WINDOW_BYTES),
         tasks: tasks.clone(),
     });
-    let stall = conn.server.limits().stall;
+    let stall = conn.server.limits.stall;
     let writing = write_replies(writer, replies, stall);
     let reading = conn.read_requests(&mut reader);
     tokio::select! {
@@ -179,7 +179,7 @@ async fn handshake<R: AsyncRead + Unpin>(
     };
     // Sharing the memory tier exposes nothing new, because the worker's own user could request the
     // same data.
-    let files = server.service().store.shared_files().filter(|_| theirs.share && is_own_user(peer) && error.is_none());
+    let files = server.service.store.shared_files().filter(|_| theirs.share && is_own_user(peer) && error.is_none());
     let reply: Message = match &error {
         Some(e) => to_fail(e, 0).into(),
         None => data::Hello { share: files.is_some(), takes_writes: peer.is_one_of(WRITERS), ..server.hello() }.into(),
@@ -207,7 +207,7 @@ async fn write_replies(mut writer: WriteHalf, mut replies: mpsc::Receiver<Outgoi
 
 impl Conn {
     async fn read_requests<R: AsyncRead + Unpin>(self: &Arc<Self>, reader: &mut BufReader<R>) -> Result<()> {
-        let idle = self.server.limits().idle;
+        let idle = self.server.limits.idle;
         loop {
             match timeout(idle, reader.fill_buf()).await {
                 Ok(Ok([])) => return Ok(()),
@@ -229,7 +229,7 @@ impl Conn {
 
     /// Handles a request inline or spawns a task for it. An error closes the connection.
     async fn dispatch(self: &Arc<Self>, head: Head) -> Result<()> {
-        let link = self.peer.ip.map(|_| (self.server.service().shares.clone(), self.dataset.load(Relaxed)));
+        let link = self.peer.ip.map(|_| (self.server.service.shares.clone(), self.dataset.load(Relaxed)));
         let to = Replier::new(self.out.clone(), head.request, self.window.clone(), link);
         let requested = Duration::from_millis(head.deadline_ms as u64);
         let request_timeout = match head.message {
@@ -245,7 +245,7 @@ impl Conn {
             return Err(Error::new(Kind::Invalid, text).with("message", head.message.name()));
         };
         if !self.peer.is_one_of(allowed) {
-            to.fail(&self.server.trust().refused_role(&self.peer, head.message.name()), 0).await;
+            to.fail(&self.server.trust.refused_role(&self.peer, head.message.name()), 0).await;
             return Ok(());
         }
         match &head.message {
@@ -255,7 +255,7 @@ impl Conn {
             Message::Read(read) if !read.fill_only => match self.plan_read(read, 0) {
                 // All data is in memory and only the socket can block, so no task is needed.
                 Ok(w) if w.is_sendable() && !to.is_paced() => {
-                    if let Err(e) = self.server.service().serve_read(&to, w).await {
+                    if let Err(e) = self.server.service.serve_read(&to, w).await {
                         to.fail(&e, 0).await;
                     }
                     return Ok(());
@@ -266,7 +266,7 @@ impl Conn {
             },
             Message::Touched(t) => {
                 if self.shares_memory {
-                    self.server.service().touched(&t.touches);
+                    self.server.service.touched(&t.touches);
                 }
                 return Ok(());
             }
@@ -279,7 +279,7 @@ impl Conn {
             let _held = (turn, busy);
             let request = async {
                 match (looked_up, head.message) {
-                    (Some(w), _) => me.server.service().serve_read(&to, w?).await,
+                    (Some(w), _) => me.server.service.serve_read(&to, w?).await,
                     (None, message) => me.handle(&to, message, deadline).await,
                 }
             };
@@ -293,13 +293,13 @@ impl Conn {
 
     async fn handle(self: &Arc<Self>, to: &Replier, message: Message, deadline: Instant) -> Result<()> {
         self.check_ownership(&message).await?;
-        let service = self.server.service();
+        let service = &self.server.service;
         match message {
             Message::Attach(a) => {
-                let grant = SourceGrant::decide(self.server.datasets(), &self.peer, &a).await?;
+                let grant = SourceGrant::decide(&self.server.datasets, &self.peer, &a).await?;
                 let source = service.sources.attach(grant.spec, &grant.keys_json, is_own_user(&self.peer)).await?;
                 let source_id = Bytes::copy_from_slice(&source.id.0);
-                self.server.datasets().learn(grant.keep.dataset, service).await;
+                self.server.datasets.learn(grant.keep.dataset, service).await;
                 self.dataset.store(grant.keep.dataset, Relaxed);
                 self.assign_slot(a.slot, GrantedSource { source, keep: grant.keep, is_confined: grant.is_confined })?;
                 to.message(data::Attached { source_id }).await
@@ -345,12 +345,12 @@ impl Conn {
 
     async fn transfer(&self, to: &Replier, mut request: data::Transfer) -> Result<()> {
         let grant =
-            SourceGrant::decide(self.server.datasets(), &self.peer, &request.to.take().unwrap_or_default()).await?;
+            SourceGrant::decide(&self.server.datasets, &self.peer, &request.to.take().unwrap_or_default()).await?;
         let transfer = Transfer::from_wire(request.clone())?;
         if grant.is_confined && !grant.spec.has_locator(&transfer.dir) {
             return Err(Error::new(Kind::PermissionDenied, format!("the copy is not below {}", grant.spec.url())));
         }
-        let (source, sources) = (self.slot(request.slot, &transfer.file.locator)?.0, &self.server.service().sources);
+        let (source, sources) = (self.slot(request.slot, &transfer.file.locator)?.0, &self.server.service.sources);
         let target = sources.attach(grant.spec, &grant.keys_json, is_own_user(&self.peer)).await?;
         transfer.run(source.origin().await?, target.origin().await?, &|_| ()).await?;
         counter!("efc_transfers_total").increment(1);
@@ -363,7 +363,7 @@ impl Conn {
         if items.is_empty() {
             return Err(Error::new(Kind::Invalid, "a batch has no reads"));
         }
-        let service = self.server.service();
+        let service = &self.server.service;
         let mut all: Vec<(u32, Result<ReadPlan>)> = Vec::with_capacity(items.len());
         for (item, read) in (0u32..).zip(&items) {
             all.push((item, self.plan_read(read, item)));
@@ -390,12 +390,12 @@ impl Conn {
     async fn prefetch(&self, to: &Replier, files: Vec<data::Read>) -> Result<()> {
         let fetches = files.into_iter().map(|read| async move {
             let file = Arc::new(self.file(&read)?);
-            let was_fetched = self.server.service().prefetch(&file, read.offset, read.needs_memory).await?;
+            let was_fetched = self.server.service.prefetch(&file, read.offset, read.needs_memory).await?;
             Ok((was_fetched, self.takes_locations(&read).then_some(file)))
         });
         let fetched = futures::future::join_all(fetches).await.into_iter().collect::<Result<Vec<_>>>()?;
         let describe = |(was_fetched, file): (bool, Option<Arc<FileVersion>>)| match was_fetched {
-            true => file.and_then(|file| self.server.service().unread_location(&file)).unwrap_or_default(),
+            true => file.and_then(|file| self.server.service.unread_location(&file)).unwrap_or_default(),
             false => data::FileLocation { was_cached: true, ..Default::default() },
         };
         let files = fetched.into_iter().map(describe).collect();
@@ -405,7 +405,7 @@ impl Conn {
     async fn locate(&self, to: &Replier, files: &[data::Read]) -> Result<()> {
         let locate = |read| {
             let file = Some(self.file(read)?).filter(|_| self.takes_locations(read));
-            Ok(file.and_then(|file| self.server.service().read_location(&file)).unwrap_or_default())
+            Ok(file.and_then(|file| self.server.service.read_location(&file)).unwrap_or_default())
         };
         let files = files.iter().map(locate).collect::<Result<_>>()?;
         to.message(data::Data { last: true, files, ..Default::default() }).await
@@ -417,7 +417,7 @@ impl Conn {
     }
 
     fn plan_read(&self, read: &data::Read, item: u32) -> Result<ReadPlan> {
-        let wanted = self.server.service().plan_read(self.slot(read.slot, &read.locator)?, read, item, self.reader)?;
+        let wanted = self.server.service.plan_read(self.slot(read.slot, &read.locator)?, read, item, self.reader)?;
         Ok(wanted.with_locations(self.takes_locations(read)))
     }
 

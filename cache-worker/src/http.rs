@@ -28,7 +28,7 @@ pub(crate) fn serve(server: Arc<Server>, listener: TcpListener, metrics: Option<
         .route("/healthz", get(async || "ok\n"))
         .route("/stats", get(stats))
         .with_state(HttpState { server: server.clone(), metrics });
-    let (trust, group) = (server.trust().clone(), tasks.clone());
+    let (trust, group) = (server.trust.clone(), tasks.clone());
     tasks.spawn(async move {
         if let Err(e) = efc_trust::http::serve(app, listener, &trust, vec!["/healthz"], &group).await {
             tracing::error!(error = %e, "the HTTP server failed");
@@ -38,7 +38,7 @@ pub(crate) fn serve(server: Arc<Server>, listener: TcpListener, metrics: Option<
 
 async fn exposition(State(s): State<HttpState>) -> impl IntoResponse {
     // This updates the tier gauges as a side effect.
-    s.server.service().cache_stats().await;
+    s.server.service.cache_stats().await;
     match &s.metrics {
         Some(render) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], render()).into_response(),
         None => (StatusCode::NOT_FOUND, "no metrics recorder in this process\n").into_response(),
@@ -46,7 +46,7 @@ async fn exposition(State(s): State<HttpState>) -> impl IntoResponse {
 }
 
 async fn stats(State(s): State<HttpState>) -> Json<Value> {
-    let service = s.server.service();
+    let service = &s.server.service;
     let c = service.cache_stats().await;
     let tiers: Vec<Value> = c
         .tiers

@@ -258,7 +258,7 @@ impl Worker {
             ..Default::default()
         };
         let me = Identity { peer: config.id.clone(), trust: config.trust.clone(), ..Identity::default() };
-        let (service, ring) = (self.server.service(), RingWatch::start_quietly(master.clone(), &self.tasks));
+        let (service, ring) = (&self.server.service, RingWatch::start_quietly(master.clone(), &self.tasks));
         let neighbours = Neighbours::new(me, ring.clone(), self.store.clone(), config.hedge_after);
         self.tasks.spawn(service.shares.clone().keep_applying(ring, self.store.clone()));
         self.tasks.spawn(service.replicas.clone().look_after(master.clone(), config.id.clone(), self.tasks.clone()));
@@ -328,7 +328,7 @@ impl Worker {
     }
 
     async fn hand_over(&self) {
-        if let Some(neighbours) = self.server.service().fetcher.neighbours.get() {
+        if let Some(neighbours) = self.server.service.fetcher.neighbours.get() {
             neighbours.hand_over().await;
         }
     }
@@ -348,9 +348,9 @@ impl Worker {
     async fn drained(&self) {
         loop {
             self.server.wait_until_idle().await;
-            let before = self.server.service().served.frames();
+            let before = self.server.service.served.frames();
             tokio::time::sleep(DRAIN_QUIET).await;
-            if self.server.service().served.frames() == before && !self.server.is_busy() {
+            if self.server.service.served.frames() == before && !self.server.is_busy() {
                 return;
             }
         }
@@ -378,7 +378,7 @@ fn advertised(config: &WorkerConfig, data: SocketAddr) -> Result<String> {
 async fn refresh_gauges(server: Arc<Server>) {
     let mut sent = 0;
     loop {
-        let (service, store) = (server.service(), server.service().store.clone());
+        let (service, store) = (&server.service, server.service.store.clone());
         let before = std::mem::replace(&mut sent, service.shares.sent.get());
         gauge!("efc_cache_sent_bytes_per_second").set((sent - before) as f64 / GAUGES_EVERY.as_secs_f64());
         // It fails only while the runtime stops.

@@ -76,14 +76,14 @@ impl Server {
         let _ = s.set_nodelay(true);
         // Give up if the peer has disconnected, or if its address has too many pending handshakes.
         let Ok(ip) = s.peer_addr().map(|a| a.ip()) else { return };
-        let Some(arrival) = self.trust().admit(ip) else { return };
-        let accepted = timeout(HANDSHAKE_TIMEOUT, self.trust().accept(s, false)).await;
+        let Some(arrival) = self.trust.admit(ip) else { return };
+        let accepted = timeout(HANDSHAKE_TIMEOUT, self.trust.accept(s, false)).await;
         drop(arrival);
         let stream = match accepted.unwrap_or_else(|_| Err(Error::new(Kind::Timeout, "the handshake timed out"))) {
             Ok(known) => known,
             Err(e) => {
                 if e.is(Kind::PermissionDenied) {
-                    self.trust().refused(Some(ip), &e);
+                    self.trust.refused(Some(ip), &e);
                 }
                 return conn::record_refusal("handshake", &e);
             }
@@ -103,10 +103,10 @@ impl Server {
         let e = if peer.standing == Standing::Unauthenticated {
             let text = "this worker requires a certificate from its cluster; pass --pki DIR";
             let e = Error::new(Kind::PermissionDenied, text);
-            self.trust().refused(peer.ip, &e);
+            self.trust.refused(peer.ip, &e);
             e
         } else {
-            self.trust().refused_role(&peer, "a worker")
+            self.trust.refused_role(&peer, "a worker")
         };
         conn::reject(w, &e).await;
     }

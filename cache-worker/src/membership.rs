@@ -99,13 +99,13 @@ impl Membership {
                     return self.register_until_done().await;
                 }
                 if reply.has_orphans {
-                    self.server.service().replicas.orphaned.notify_one();
+                    self.server.service.replicas.orphaned.notify_one();
                 }
                 if reply.last_revocation_us > self.master.trust().last_revocation_us() {
                     // The revocations arrive with the ring.
                     self.master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
                 }
-                self.server.datasets().follow_list(self.server.service(), self.server.cluster(), reply.datasets).await;
+                self.server.datasets.follow_list(&self.server.service, self.server.cluster(), reply.datasets).await;
                 self.refresh_secrets(|seen| seen != Some(reply.datasets)).await
             }
             Err(e) if e.is(Kind::Stale) || e.is(Kind::NotFound) => {
@@ -118,7 +118,7 @@ impl Membership {
     }
 
     async fn refresh_secrets(&self, is_due: impl FnOnce(Option<u64>) -> bool + Send) -> Result<()> {
-        self.server.datasets().refresh_secrets(&self.server.service().store, is_due).await
+        self.server.datasets.refresh_secrets(&self.server.service.store, is_due).await
     }
 
     /// Checks that no other worker uses this worker's id. Two workers with one id would keep
@@ -159,7 +159,7 @@ impl Membership {
     }
 
     async fn load(&self) -> WorkerLoad {
-        let service = self.server.service();
+        let service = &self.server.service;
         let s = service.cache_stats().await;
         WorkerLoad {
             used_bytes: s.tiers.iter().map(|t| t.used).sum(),

@@ -38,10 +38,10 @@ pub(crate) struct Server {
     id: String,
     cluster: RwLock<String>,
     epoch: AtomicU64,
-    limits: Limits,
-    service: Service,
-    trust: Trust,
-    datasets: Datasets,
+    pub(crate) limits: Limits,
+    pub(crate) service: Service,
+    pub(crate) trust: Trust,
+    pub(crate) datasets: Datasets,
     connections: AtomicUsize,
     busy: AtomicUsize,
     quiet: Notify,
@@ -61,22 +61,6 @@ impl Server {
             busy: AtomicUsize::new(0),
             quiet: Notify::new(),
         })
-    }
-
-    pub(crate) fn service(&self) -> &Service {
-        &self.service
-    }
-
-    pub(crate) fn trust(&self) -> &Trust {
-        &self.trust
-    }
-
-    pub(crate) fn datasets(&self) -> &Datasets {
-        &self.datasets
-    }
-
-    pub(crate) fn limits(&self) -> &Limits {
-        &self.limits
     }
 
     pub(crate) fn cluster(&self) -> String {

@@ -73,14 +73,6 @@ impl RingWatch {
         Some(self.cluster.load_full()).filter(|cluster| !cluster.is_empty())
     }
 
-    /// Waits for the next change and returns the new ring.
-    pub async fn changed(&self) -> Arc<Ring> {
-        let mut epochs = self.epoch.subscribe();
-        // The sender lives as long as `self`.
-        let _ = epochs.changed().await;
-        self.current()
-    }
-
     /// Returns the ring as soon as its epoch differs from `known`, which may be immediately.
     pub async fn changed_since(&self, known: RingEpoch) -> Arc<Ring> {
         let mut epochs = self.epoch.subscribe();
@@ -205,7 +197,8 @@ mod tests {
         let before = w.current().epoch();
         w.swap(Ring::new(RingEpoch(3), vec![]));
         assert_eq!(w.changed_since(before).await.epoch(), RingEpoch(3));
-        let (next, ()) = tokio::join!(w.changed(), async { w.swap(Ring::new(RingEpoch(4), vec![])) });
+        let (next, ()) =
+            tokio::join!(w.changed_since(w.current().epoch()), async { w.swap(Ring::new(RingEpoch(4), vec![])) });
         assert_eq!(next.epoch(), RingEpoch(4));
     }
 }

@@ -270,11 +270,6 @@ impl Connection {
         self.hello.takes_writes
     }
 
-    /// Returns the worker's address.
-    pub fn endpoint(&self) -> &Endpoint {
-        &self.inner.endpoint
-    }
-
     /// Returns the worker's memory tier if it is shared and the connection is healthy. Hold the
     /// result for one read only, because it keeps the memory allocated even if the worker dies.
     pub fn shared(&self) -> Option<Arc<SharedMemory>> {

@@ -185,16 +185,6 @@ impl Header {
         Ok(h)
     }
 
-    /// Returns the length of the message that follows the header.
-    pub fn meta_len(&self) -> usize {
-        self.meta_len as usize
-    }
-
-    /// Returns the length of the payload that follows the message.
-    pub fn bulk_len(&self) -> usize {
-        self.bulk_len as usize
-    }
-
     /// Verifies the checksum and decodes the message.
     ///
     /// # Errors
@@ -241,9 +231,10 @@ pub async fn read_head<R: AsyncRead + Unpin>(from: &mut R, bulk_max: u32) -> Res
     if header.bulk_len > bulk_max {
         return Err(corrupt("frame payload is longer than allowed").with("bulk", header.bulk_len));
     }
-    let meta = read_bulk(from, header.meta_len()).await?;
+    let meta = read_bulk(from, header.meta_len as usize).await?;
     let message = header.message(&raw, meta)?;
-    Ok(Some(Head { request: header.request, deadline_ms: header.deadline_ms, message, bulk_len: header.bulk_len() }))
+    let Header { request, deadline_ms, bulk_len, .. } = header;
+    Ok(Some(Head { request, deadline_ms, message, bulk_len: bulk_len as usize }))
 }
 
 /// Reads a payload of `len` bytes directly into a new buffer.

@@ -72,7 +72,7 @@ pub(super) fn rule(message: &Message) -> Option<(&'static [Role], Owns<'_>)> {
 impl Conn {
     /// Checks that the peer owns what `request` names.
     pub(super) async fn check_ownership(&self, request: &Message) -> Result<()> {
-        let refused = |what| Err(self.server.trust().refused_role(&self.peer, what));
+        let refused = |what| Err(self.server.trust.refused_role(&self.peer, what));
         match rule(request).map(|(_, owns)| owns) {
             None | Some(Owns::Nothing | Owns::Source | Owns::Directory | Owns::ReplicaSet) => Ok(()),
             Some(Owns::Files(lists)) if lists.iter().any(|reads| reads.len() > ITEMS_MAX) => {
@@ -112,7 +112,7 @@ impl Conn {
         let unknown = |granted: &&GrantedSource| granted.has_handles() && !self.may_use(granted, handle);
         let source = self.slots.lock().get(&slot).filter(unknown).map(|granted| granted.source.clone());
         if let Some((source, place)) = source.zip(place.as_ref())
-            && let Err(e) = self.server.service().handles.find(&source, handle, place).await
+            && let Err(e) = self.server.service.handles.find(&source, handle, place).await
         {
             tracing::debug!(peer = %self.peer, error = %e, "cannot find a file handle in its source");
         }
@@ -121,7 +121,7 @@ impl Conn {
     fn may_use(&self, granted: &GrantedSource, locator: &[u8]) -> bool {
         match (granted.is_confined, granted.has_handles()) {
             (false, _) => true,
-            (true, true) => self.server.service().handles.contains(&granted.source, locator),
+            (true, true) => self.server.service.handles.contains(&granted.source, locator),
             (true, false) => granted.source.spec.has_locator(locator),
         }
     }
