@@ -8,7 +8,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
 use efc_common::{Error, Kind, Result};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The length of an authentication tag.
@@ -17,7 +17,8 @@ const SECRET_BYTES: usize = 32;
 const LENGTHS_FIT: &str = "keys and hashes have 32 bytes";
 
 /// A root secret from which encryption keys are derived.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct Secret([u8; SECRET_BYTES]);
 
 impl Secret {
@@ -65,18 +66,6 @@ impl Secret {
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret")
-    }
-}
-
-impl Serialize for Secret {
-    fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
-        self.0.serialize(to)
-    }
-}
-
-impl<'a> Deserialize<'a> for Secret {
-    fn deserialize<D: Deserializer<'a>>(from: D) -> std::result::Result<Secret, D::Error> {
-        Deserialize::deserialize(from).map(Secret)
     }
 }
 
