@@ -28,6 +28,12 @@ pub enum FileKind {
     BlockDevice,
 }
 
+impl FileKind {
+    /// All kinds in declaration order. Messages and indexes store the position, so never reorder.
+    pub const ALL: [FileKind; 7] =
+        [Self::File, Self::Directory, Self::Symlink, Self::Fifo, Self::Socket, Self::CharDevice, Self::BlockDevice];
+}
+
 /// The set-user-id and set-group-id bits of a mode.
 pub const SET_ID: u32 = 0o6000;
 

@@ -22,16 +22,6 @@
 use crate::node::{Attr, Entry, FileKind, Node, Time};
 use bytes::{Buf, Bytes};
 
-/// The file kinds, indexed by the `KIND` bits of the head.
-const KINDS: [FileKind; 7] = [
-    FileKind::File,
-    FileKind::Directory,
-    FileKind::Symlink,
-    FileKind::Fifo,
-    FileKind::Socket,
-    FileKind::CharDevice,
-    FileKind::BlockDevice,
-];
 const KIND: u16 = 7;
 /// The locator is the directory's path followed by the name.
 const PATH: u16 = 1 << 3;
@@ -76,7 +66,7 @@ pub fn pack(out: &mut Vec<u8>, base: &[u8], name: &[u8], node: &Node) {
     let Attr { kind, size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial, has_xattrs } =
         &node.attr;
     let path = node.locator.strip_prefix(base).and_then(|rest| rest.strip_prefix(name));
-    let mut head = KINDS.iter().position(|k| k == kind).unwrap_or_default() as u16;
+    let mut head = *kind as u16;
     head |= match path {
         Some(b"") => PATH,
         Some(b"/") => PATH_OF_DIRECTORY,
@@ -165,7 +155,7 @@ pub fn peek(mut from: &[u8]) -> (FileKind, u64, bool) {
 }
 
 fn kind_of(head: u16) -> FileKind {
-    KINDS[usize::from(head & KIND).min(KINDS.len() - 1)]
+    FileKind::ALL[usize::from(head & KIND).min(FileKind::ALL.len() - 1)]
 }
 
 /// Returns the byte patterns that versions commonly embed, each with its length. NFS and `file`
@@ -317,14 +307,14 @@ mod tests {
 
     prop_compose! {
         fn attr()(
-            (kind, size, atime, mtime) in (0..KINDS.len(), any::<u64>(), option::of(time()), time()),
+            (kind, size, atime, mtime) in (0..FileKind::ALL.len(), any::<u64>(), option::of(time()), time()),
             (ctime, changed, read, partial) in (time(), any::<bool>(), any::<bool>(), any::<bool>()),
             (mode, uid, gid) in (option::of(any::<u32>()), option::of(any::<u32>()), option::of(any::<u32>())),
             (nlink, fileid, used, rdev) in (any::<u32>(), any::<u64>(), option::of(any::<u64>()), any::<u32>()),
         ) -> Attr {
             let ctime = if changed { ctime } else { mtime };
             let atime = if read { atime } else { Some(mtime) };
-            let (kind, has_xattrs) = (KINDS[kind], nlink % 2 == 0);
+            let (kind, has_xattrs) = (FileKind::ALL[kind], nlink % 2 == 0);
             Attr { kind, size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial, has_xattrs }
         }
     }

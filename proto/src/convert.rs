@@ -63,24 +63,12 @@ pub fn actor_from_wire(wire: Option<&data::User>) -> Actor {
     wire.map(|user| User { uid: user.uid, gid: user.gid, groups: groups(user) }).into()
 }
 
-fn kind_code(k: FileKind) -> u32 {
-    match k {
-        FileKind::File => 0,
-        FileKind::Directory => 1,
-        FileKind::Symlink => 2,
-        FileKind::Fifo => 3,
-        FileKind::Socket => 4,
-        FileKind::CharDevice => 5,
-        FileKind::BlockDevice => 6,
-    }
-}
-
 /// Encodes a node, which describes a file, directory or link at the origin.
 pub fn node_to_wire(n: &Node) -> data::Node {
     data::Node {
         locator: n.locator.clone(),
         version: n.version.clone(),
-        kind: kind_code(n.attr.kind),
+        kind: n.attr.kind as u32,
         size: n.attr.size,
         mtime_secs: n.attr.mtime.secs,
         mtime_nanos: n.attr.mtime.nanos,
@@ -106,22 +94,12 @@ pub fn node_to_wire(n: &Node) -> data::Node {
 /// Returns [`Kind::Corrupt`] for an unknown file type, an oversized locator or version, or an
 /// invalid timestamp.
 pub fn node_from_wire(n: data::Node) -> Result<Node> {
-    let bad = |what: &'static str| Err(Error::new(Kind::Corrupt, what));
-    let kind = match n.kind {
-        0 => FileKind::File,
-        1 => FileKind::Directory,
-        2 => FileKind::Symlink,
-        3 => FileKind::Fifo,
-        4 => FileKind::Socket,
-        5 => FileKind::CharDevice,
-        6 => FileKind::BlockDevice,
-        _ => return bad("node of unknown kind"),
-    };
+    let kind = *required(FileKind::ALL.get(n.kind as usize), "node of unknown kind")?;
     if n.locator.len() > LOCATOR_BYTES_MAX || n.version.len() > VERSION_BYTES_MAX {
-        return bad("node with an oversized locator or version");
+        return corrupt("node with an oversized locator or version");
     }
     if n.mtime_nanos >= 1_000_000_000 || n.ctime_nanos >= 1_000_000_000 || n.atime_nanos >= 1_000_000_000 {
-        return bad("node with an invalid timestamp");
+        return corrupt("node with an invalid timestamp");
     }
     let attr = Attr {
         kind,
