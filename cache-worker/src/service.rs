@@ -290,17 +290,8 @@ impl Service {
         let empty = run.bytes == 0;
         let mut retries = 0;
         loop {
-            match w.pieces[(index - w.first) as usize].clone() {
-                Some(SegmentSource::Stored(segment)) => {
-                    let tier = wire_tier(segment.tier());
-                    let location = w.by_location.then(|| segment.location()).flatten();
-                    match self.add_stored(run, segment, location, tier, &part, to).await {
-                        Ok(added) => return Ok(added),
-                        // The store has removed and counted the bad segment, so treat it as a miss.
-                        Err(e) if e.is(Kind::Corrupt) || e.is(Kind::Io) => retries += 1,
-                        Err(e) => return Err(e),
-                    }
-                }
+            let (tier, by_location, segment) = match w.pieces[(index - w.first) as usize].clone() {
+                Some(SegmentSource::Stored(segment)) => (wire_tier(segment.tier()), w.by_location, segment),
                 Some(SegmentSource::InFlight { flight, started }) => {
                     if !empty && !flight.is_ready(index) {
                         return Ok(false);
@@ -322,13 +313,7 @@ impl Service {
                         FetchedSegment::Stored(segment) => {
                             // A location does not keep a segment cached. If the segment were lost
                             // before the client copied it, it would have to be fetched again.
-                            let by_location = w.by_location && !self.store.may_lose(&w.file.key(index));
-                            let location = by_location.then(|| segment.location()).flatten();
-                            match self.add_stored(run, segment, location, tier, &part, to).await {
-                                Ok(added) => return Ok(added),
-                                Err(e) if e.is(Kind::Corrupt) || e.is(Kind::Io) => retries += 1,
-                                Err(e) => return Err(e),
-                            }
+                            (tier, w.by_location && !self.store.may_lose(&w.file.key(index)), segment)
                         }
                         FetchedSegment::Buffered { pieces, sums, hold } => {
                             if !run.accepts(tier, part.len()) {
@@ -345,6 +330,12 @@ impl Service {
                     }
                 }
                 None => return Err(Error::new(Kind::NotFound, "not in the cache")),
+            };
+            let location = by_location.then(|| segment.location()).flatten();
+            match self.add_stored(run, segment, location, tier, &part, to).await {
+                // The store has removed and counted the bad segment, so treat it as a miss.
+                Err(e) if e.is(Kind::Corrupt) || e.is(Kind::Io) => retries += 1,
+                added => return added,
             }
             if retries > 2 {
                 return Err(Error::new(Kind::Unavailable, "reading this segment from the cache failed repeatedly"));
