@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 
 use super::append::Appender;
 use super::encryption::Encryption;
+use super::index::IndexRecord;
 use super::mapping::Mapping;
 use super::policy::CopyTerms;
 use super::slab::Slab;
@@ -143,39 +144,30 @@ pub(super) struct SlabEntry {
     verified: AtomicBool,
 }
 
-/// The parameters for creating an entry.
-pub(super) struct NewEntry<'a> {
-    pub(super) key: SegmentKey,
-    pub(super) slot: u32,
-    pub(super) len: u32,
-    pub(super) expires_ms: u64,
-    pub(super) secret: u32,
-    pub(super) label: u64,
-    pub(super) sums: &'a [u32],
-    pub(super) pinned: bool,
-    pub(super) copy: Option<CopyTerms>,
-    pub(super) verified: bool,
-}
-
 impl SlabEntry {
-    pub(super) fn new(shared: &Arc<SlabStorage>, n: NewEntry<'_>) -> Self {
-        let mut sums = [0; GRANULES_PER_SEGMENT];
-        sums[..n.sums.len()].copy_from_slice(n.sums);
+    /// `verified` means that the data in `slot` is known to match the checksums.
+    pub(super) fn new(
+        shared: &Arc<SlabStorage>,
+        slot: u32,
+        r: &IndexRecord,
+        copy: Option<CopyTerms>,
+        verified: bool,
+    ) -> Self {
         SlabEntry {
             shared: shared.clone(),
-            key: n.key,
-            slot: n.slot,
-            len: n.len,
-            expires_ms: n.expires_ms,
-            secret: n.secret,
-            label: n.label,
-            sums,
-            pinned: AtomicBool::new(n.pinned),
-            copy: AtomicU32::new(n.copy.map_or(0, |terms| terms.0.get())),
+            key: r.key,
+            slot,
+            len: r.len,
+            expires_ms: r.expires_ms,
+            secret: r.secret,
+            label: r.label,
+            sums: r.sums,
+            pinned: AtomicBool::new(r.pinned),
+            copy: AtomicU32::new(copy.map_or(0, |terms| terms.0.get())),
             hit_before: AtomicBool::new(false),
             offered: AtomicBool::new(false),
             copy_resolved: AtomicBool::new(false),
-            verified: AtomicBool::new(n.verified),
+            verified: AtomicBool::new(verified),
         }
     }
 

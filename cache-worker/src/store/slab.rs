@@ -37,7 +37,7 @@ use super::encryption::{Encryption, tags_bytes};
 use super::index::{Index, IndexRecord, index_bytes};
 use super::mapping::Mapping;
 use super::policy::{Candidate, CopyTerms, Partitions, Policy};
-use super::segment::{FreedSlot, LargeFolios, MemoryShare, NewEntry, SlabEntry, SlabStorage, Tier, sum_count};
+use super::segment::{FreedSlot, LargeFolios, MemoryShare, SlabEntry, SlabStorage, Tier, sum_count};
 use super::table::{SlabTable, SlotAllocator, candidate, cost};
 use super::whole::MARKER_BYTES;
 use super::{BypassReason, Clock, TierStats};
@@ -112,6 +112,13 @@ pub(super) struct PutRequest<'a> {
 }
 
 impl PutRequest<'_> {
+    fn record(&self, generation: u64, encrypted: bool) -> IndexRecord {
+        let PutRequest { key, len, pinned, expires_ms, secret, label, .. } = *self;
+        let (is_copy, mut sums) = (self.copy.is_some(), [0; GRANULES_PER_SEGMENT]);
+        sums[..self.sums.len()].copy_from_slice(self.sums);
+        IndexRecord { key, len, pinned, encrypted, is_copy, generation, expires_ms, secret, label, sums }
+    }
+
     fn candidate(&self) -> Candidate {
         let (spares_hot, warmed, trial) = (self.spares_hot, self.warmed, self.trial);
         Candidate { spares_hot, warmed, trial, ..candidate(&self.key, self.len, self.label, self.copy) }
@@ -152,22 +159,11 @@ impl Slab {
         let mut s = self.state.lock();
         s.slots.resize(slots as usize, None);
         for (slot, r) in found {
-            let entry = NewEntry {
-                key: r.key,
-                slot: *slot,
-                len: r.len,
-                expires_ms: r.expires_ms,
-                secret: r.secret,
-                label: r.label,
-                sums: &r.sums[..sum_count(r.len)],
-                pinned: r.pinned,
-                copy: (r.is_copy && !r.pinned).then(|| CopyTerms::repeated(0)),
-                verified: false,
-            };
+            let copy = (r.is_copy && !r.pinned).then(|| CopyTerms::repeated(0));
             s.used += cost(r.len);
             s.resident += cost(r.len);
             s.generation = s.generation.max(r.generation);
-            let entry = Arc::new(SlabEntry::new(&self.shared, entry));
+            let entry = Arc::new(SlabEntry::new(&self.shared, *slot, r, copy, false));
             s.link(entry.clone(), entry.candidate());
         }
         // Reverse the list, so that low slots are reused first and the files stay short.
@@ -277,11 +273,12 @@ impl Slab {
         }
         self.reclaim();
         let (slot, generation) = self.take_slot(r.len)?;
+        let record = &r.record(generation, sealer.is_some());
         let written = match sealer {
             Some((encryption, secret)) => {
-                encryption.seal(slot, &secret, r.pieces).and_then(|sealed| self.write(slot, generation, r, &[&sealed]))
+                encryption.seal(slot, &secret, r.pieces).and_then(|sealed| self.write(slot, record, &[&sealed]))
             }
-            None => self.write(slot, generation, r, r.pieces),
+            None => self.write(slot, record, r.pieces),
         };
         if let Err(e) = written {
             self.release_slot(slot, r.len);
@@ -289,7 +286,7 @@ impl Slab {
             return Err(BypassReason::IoError);
         }
         self.shared.errors.store(0, Relaxed);
-        self.publish(slot, r)
+        self.publish(slot, record, r)
     }
 
     /// Returns whether another tier's `entry` is missing and would be admitted directly, skipping
@@ -328,7 +325,7 @@ impl Slab {
 
     /// Writes `pieces` to the slot and then writes the index record. `pieces` is the data of `r`
     /// after any encryption.
-    fn write(&self, slot: u32, generation: u64, r: &PutRequest<'_>, pieces: &[&[u8]]) -> std::io::Result<()> {
+    fn write(&self, slot: u32, record: &IndexRecord, pieces: &[&[u8]]) -> std::io::Result<()> {
         let mut slices: Vec<IoSlice<'_>> = pieces.iter().map(|p| IoSlice::new(p)).collect();
         let mut rest = &mut slices[..];
         let _appending = self.shared.appender_for(slot).map(|appender| appender.next(slot));
@@ -350,32 +347,12 @@ impl Slab {
                 Err(e) => return Err(e.into()),
             }
         }
-        let Some(index) = &self.index else { return Ok(()) };
-        let mut sums = [0; GRANULES_PER_SEGMENT];
-        sums[..r.sums.len()].copy_from_slice(r.sums);
-        let (key, len, pinned, expires_ms, secret) = (r.key, r.len, r.pinned, r.expires_ms, r.secret);
-        let (encrypted, is_copy, label) = (self.shared.encryption.is_some(), r.copy.is_some(), r.label);
-        index.write(
-            slot,
-            &IndexRecord { key, len, pinned, encrypted, is_copy, generation, expires_ms, secret, label, sums },
-        )
+        self.index.as_ref().map_or(Ok(()), |index| index.write(slot, record))
     }
 
     /// Makes a written slot visible to lookups.
-    fn publish(&self, slot: u32, r: &PutRequest<'_>) -> Result<Arc<SlabEntry>, BypassReason> {
-        let fresh = NewEntry {
-            key: r.key,
-            slot,
-            len: r.len,
-            expires_ms: r.expires_ms,
-            secret: r.secret,
-            label: r.label,
-            sums: r.sums,
-            pinned: r.pinned,
-            copy: r.copy,
-            verified: true,
-        };
-        let entry = Arc::new(SlabEntry::new(&self.shared, fresh));
+    fn publish(&self, slot: u32, record: &IndexRecord, r: &PutRequest<'_>) -> Result<Arc<SlabEntry>, BypassReason> {
+        let entry = Arc::new(SlabEntry::new(&self.shared, slot, record, r.copy, true));
         let mut s = self.state.lock();
         // Give up if another writer stored the key first or the tier was ejected. Dropping the new
         // entry frees its slot, after the lock is released.
