@@ -8,14 +8,13 @@
 //! Each dataset has a secret, which comes from the masters and is never written to the worker's
 //! disks. A stolen disk is therefore unreadable, and so is the cached data of a deleted dataset.
 
-use fs_err::OpenOptions;
-use fs_err::os::unix::fs::OpenOptionsExt;
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::index::open_private;
 use efc_common::Result;
 use efc_common::block::{GRANULE_BYTES, GRANULES_PER_SEGMENT};
 use efc_common::error::Context;
@@ -85,9 +84,7 @@ impl Encryption {
     /// # Errors
     /// Returns the file system's error if the file cannot be opened.
     pub(super) fn open(path: &Path, secrets: Arc<Secrets>) -> Result<Encryption> {
-        let mut options = OpenOptions::new();
-        let tags = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
-        Ok(Encryption { secrets, tags: tags.context("open the tags of the encrypted cache")?.into() })
+        Ok(Encryption { secrets, tags: open_private(path).context("open the tags of the encrypted cache")? })
     }
 
     /// Truncates the `tags` file to `slots` entries.

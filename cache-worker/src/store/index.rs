@@ -85,15 +85,7 @@ impl Index {
     /// # Errors
     /// Returns [`Kind::Busy`] if another worker has locked the file, or the file system's error.
     pub(super) fn open(path: &Path) -> Result<(Self, IndexContents)> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(path)
-            .context("open cache index")?
-            .into_file();
+        let file = open_private(path).context("open cache index")?;
         rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive).map_err(|errno| {
             let e = match errno {
                 rustix::io::Errno::WOULDBLOCK => {
@@ -185,6 +177,11 @@ impl Index {
             _ => Ok(()),
         }
     }
+}
+
+/// Opens or creates a file of a tier, which only the worker's user may read.
+pub(super) fn open_private(path: &Path) -> std::io::Result<File> {
+    Ok(OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?.into_file())
 }
 
 impl Drop for Index {

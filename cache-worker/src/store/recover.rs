@@ -8,8 +8,6 @@
 //! Recovery does not read segment data. Each granule (16 KiB of data) is verified later, when it is
 //! read.
 
-use fs_err::OpenOptions;
-use fs_err::os::unix::fs::OpenOptionsExt;
 use std::collections::HashSet;
 use std::fs::File;
 use std::os::unix::fs::DirBuilderExt;
@@ -24,7 +22,7 @@ use efc_proto::shared::{Seals, read_only};
 use super::append::Appender;
 use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, Secrets, tags_bytes};
-use super::index::{Index, IndexContents, IndexRecord, index_bytes};
+use super::index::{Index, IndexContents, IndexRecord, index_bytes, open_private};
 use super::policy::Policy;
 use super::segment::{LargeFolios, MemoryShare, Tier, slot_offset};
 use super::slab::{INDEX_SLACK_SLOTS, SLOTS_MAX, Slab, SlabSpec, punch};
@@ -135,15 +133,7 @@ impl Opener {
             .context(format!("create cache directory {}", path.display()))?;
         // Open the index first, because its lock also protects the data file.
         let (index, found) = Index::open(&path.join("index"))?;
-        let data = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(path.join("data"))
-            .context("open cache data file")?
-            .into_file();
+        let data = open_private(&path.join("data")).context("open cache data file")?;
         // Disable the kernel's read-ahead, because adjacent slots hold segments of unrelated files.
         rustix::fs::fadvise(&data, 0, None, rustix::fs::Advice::Random)
             .map_err(std::io::Error::from)
