@@ -56,14 +56,8 @@ pub(crate) struct EncodedListing {
 impl EncodedListing {
     /// Returns the header fields that all frames of this listing have in common.
     pub(crate) fn head(&self) -> data::Listing {
-        data::Listing {
-            version: self.version,
-            age_ms: self.requested_at.elapsed().as_millis() as u64,
-            unchanged: false,
-            last: false,
-            origin: false,
-            bulk_sum: 0,
-        }
+        let age_ms = self.requested_at.elapsed().as_millis() as u64;
+        data::Listing { version: self.version, age_ms, ..Default::default() }
     }
 
     /// Sends all frames, with the fields in `head`.
@@ -242,7 +236,7 @@ impl Listings {
             None => self.request(source.backend.list(&request.dir, request.from)).await?,
         };
         let (mut encoder, next) = (Encoder::default(), page.next.take());
-        encoder.add(page)?;
+        encoder.add(page);
         (encoder.part.next, encoder.part_bytes) = (next, encoder.part_bytes + 1);
         Ok(encoder.finish())
     }
@@ -289,7 +283,7 @@ impl Listings {
                 time_left = time_left.saturating_sub(begun.elapsed());
             }
             let next = page.next.clone();
-            encoder.add(page)?;
+            encoder.add(page);
             if counted.grow_to(encoder.bytes as u64) > self.budget as u64 {
                 return Err(Error::new(Kind::Exhausted, "the directory is too large for the worker's listing cache")
                     .with("budget", show_bytes(self.budget as u64)));
@@ -410,7 +404,7 @@ struct Encoder {
 }
 
 impl Encoder {
-    fn add(&mut self, page: ListPage) -> Result<()> {
+    fn add(&mut self, page: ListPage) {
         for e in &page.entries {
             self.entry(e);
         }
@@ -419,7 +413,6 @@ impl Encoder {
             self.part.hidden.push(data::Hidden { name, reason: reason.into() });
             self.end_part_if(BULK_BYTES);
         }
-        Ok(())
     }
 
     fn entry(&mut self, e: &Entry) {
