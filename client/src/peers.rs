@@ -49,7 +49,7 @@ use efc_common::id::{ContentId, SourceId, WorkerId};
 use efc_common::metrics::counter;
 use efc_common::node::{Entry, Node};
 use efc_common::policy::CachePolicy;
-use efc_common::ring::{Member, RingKey};
+use efc_common::ring::{Member, Ring, RingKey};
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
 use efc_common::user::Actor;
@@ -397,17 +397,17 @@ impl Peers {
         let members = ring.members().iter().filter(|member| below || owners.iter().any(|owner| owner.id == member.id));
         let message = data::List { slot: pool::SLOT, dir: dir.clone(), changed: true, below, ..Default::default() };
         let message = Message::from(message);
-        let requests = members.map(|member| {
-            let remote = self.inner.pool.remote(&ring, member);
-            let message = &message;
-            async move {
-                remote.check_circuit()?;
-                self.inner.request_one(&remote, message, 0).await
-            }
-        });
+        let requests = members.map(|member| self.ask(&ring, member, &message));
         for failed in join_all(requests).await.into_iter().filter_map(Result::err) {
             tracing::debug!(error = %failed, "cannot notify a worker that a directory changed");
         }
+    }
+
+    /// Sends a request to one worker, unless it is known to be unreachable.
+    async fn ask(&self, ring: &Ring, member: &Member, message: &Message) -> Result<Vec<Frame>> {
+        let remote = self.inner.pool.remote(ring, member);
+        remote.check_circuit()?;
+        self.inner.request_one(&remote, message, 0).await
     }
 }
 

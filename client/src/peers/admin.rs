@@ -76,18 +76,10 @@ impl Peers {
     }
 
     async fn request_all(&self, message: &Message) -> Vec<(WorkerId, Result<Message>)> {
-        let ring = self.inner.ring.current();
-        let requests = ring.members().iter().map(|member| {
-            let (inner, id) = (self.inner.clone(), member.id.clone());
-            let (remote, message) = (inner.pool.remote(&ring, member), message.clone());
-            async move {
-                let answer = match remote.check_circuit() {
-                    Err(e) => Err(e),
-                    Ok(()) => inner.request_one(&remote, &message, 0).await,
-                };
-                let first = answer.map(|frames| frames.into_iter().next().map(|f| f.message));
-                (id, first.and_then(|m| m.ok_or_else(|| unexpected(&None))))
-            }
+        let ring = &self.inner.ring.current();
+        let requests = ring.members().iter().map(|member| async move {
+            let first = self.ask(ring, member, message).await.map(|frames| frames.into_iter().next());
+            (member.id.clone(), first.and_then(|frame| frame.map(|f| f.message).ok_or_else(|| unexpected(&None))))
         });
         join_all(requests).await
     }
