@@ -13,7 +13,7 @@ use crate::store::blocking;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
-use efc_backend::objects::{Condition, DynObjects, Metadata};
+use efc_backend::objects::{Condition, DynObjects, MARK, Metadata, UploadId, mark_of};
 use efc_backend::upload::{PART_BYTES_MIN, Parts, Upload};
 use efc_client::master::MasterClient;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
@@ -27,11 +27,12 @@ use efc_proto::control::{CheckReplicasReply, CheckReplicasRequest};
 use efc_proto::data::Replica;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 
 /// How often a worker that holds sets asks whether they are still needed.
@@ -154,7 +155,7 @@ impl Executor {
         let objects =
             origin.objects.ok_or_else(|| Error::new(Kind::Invalid, "the source of a replica is not a bucket"))?;
         let (replicas, backend, lost) = (self.replicas.clone(), origin.backend, Mutex::default());
-        let upload = &SetUpload { replicas, set: id, dir, objects, backend, lost };
+        let upload = &SetUpload { replicas, set: id, dir, root: spec.path.clone(), objects, backend, lost };
         upload.abort_former(&files).await;
         let may_overtake = |a: &Replica, b: &Replica| !Class::of_file(b.size).waits_for(Class::of_file(a.size));
         for run in Vec::from_iter(files.chunk_by(may_overtake)) {
@@ -171,6 +172,8 @@ struct SetUpload {
     replicas: Arc<Replicas>,
     set: u64,
     dir: PathBuf,
+    /// The prefix of the mount's source.
+    root: String,
     objects: DynObjects,
     backend: DynBackend,
     /// The keys that other writers have taken from the files so far.
@@ -178,13 +181,28 @@ struct SetUpload {
 }
 
 impl SetUpload {
-    /// Aborts the uploads of `files` that a dead worker has left. Nothing else records them.
+    /// Returns the key of the *note* that tells a worker's upload of `file` from a stranger's. It
+    /// is an empty object, whose write mark is a hash of the upload's id.
+    fn note_of(&self, file: &Replica) -> Bytes {
+        format!("{}.efc/worker-{}-{}", self.root, self.set, file.number).into()
+    }
+
+    /// The file matters more than its note, so the upload goes on without one.
+    async fn write_note(&self, file: &Replica, id: &UploadId) {
+        let marked = Metadata { other: [(MARK.into(), mark_of(id.0.as_bytes()))].into(), ..Metadata::default() };
+        if let Err(e) = self.objects.put(&self.note_of(file), Vec::new(), &marked, &Condition::Any).await {
+            tracing::info!(error = %e, "cannot record an upload below .efc/, so its parts stay if this worker dies");
+        }
+    }
+
+    /// Aborts the uploads of `files` that a dead worker has left.
     async fn abort_former(&self, files: &[Replica]) {
         let in_parts = files.iter().filter(|file| file.size > PART_BYTES_MIN);
-        let keys: HashSet<&Bytes> = in_parts.flat_map(|file| [&file.locator, &file.conflict_locator]).collect();
+        let keys: HashMap<_, _> = in_parts.flat_map(|f| [(&f.locator, f), (&f.conflict_locator, f)]).collect();
         let abort = async {
             for left in if keys.is_empty() { Vec::new() } else { self.objects.open_uploads().await? } {
-                if keys.contains(&left.locator) {
+                let Some(file) = keys.get(&left.locator) else { continue };
+                if self.objects.made_by(&self.note_of(file), &[mark_of(left.id.0.as_bytes())]).await?.is_some() {
                     self.objects.abort(&left.locator, &left.id).await?;
                 }
             }
@@ -262,9 +280,17 @@ impl SetUpload {
         if file.size <= PART_BYTES_MIN {
             return objects.put(locator, self.read(file, 0..file.size).await?, metadata, condition).await.map(drop);
         }
-        let send =
-            |id, number, range| async move { objects.part(locator, &id, number, self.read(file, range).await?).await };
+        let noted = &OnceCell::new();
+        let send = |id, number, range| async move {
+            noted.get_or_init(|| self.write_note(file, &id)).await;
+            objects.part(locator, &id, number, self.read(file, range).await?).await
+        };
         let (parts, concurrency) = (Parts::new(file.size, PART_BYTES_MIN), CONCURRENT_PARTS);
-        Upload { objects, locator, metadata, condition, parts, concurrency }.run(send).await.map(drop)
+        let stored = Upload { objects, locator, metadata, condition, parts, concurrency }.run(send).await;
+        // After an outage the upload may still be open, and the next attempt needs the note.
+        if !stored.as_ref().is_err_and(|e| e.is(Kind::Timeout)) {
+            _ = objects.delete(&[self.note_of(file)]).await;
+        }
+        stored.map(drop)
     }
 }

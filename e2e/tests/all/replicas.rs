@@ -1,6 +1,8 @@
 //! Tests that files closed with `write_replicas` outlive their writer's host (decision 0041).
 
 use anyhow::{Context, Result, ensure};
+use efc_backend::objects::Objects;
+use efc_common::source::{SecretRef, SourceSpec, StaticKeys};
 use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
 use efc_testkit::{Action, Fault, OssOptions, OssServer, data};
 use nix::sys::signal::Signal;
@@ -93,6 +95,18 @@ impl ReplicaFixture {
         let names = BTreeSet::from_iter(names.filter(|name| !name.is_empty() && !name.starts_with(".efc")));
         assert_eq!(names, BTreeSet::from(FILES.map(|(name, _)| name.to_string())));
         Ok(())
+    }
+
+    /// Begins a multipart upload as a program outside EFC would.
+    fn begin_upload(&self, key: &'static str) -> Result<()> {
+        let target = self.server.target();
+        let options = [("endpoint".into(), target.endpoint), ("region".into(), target.region)];
+        let spec = SourceSpec::parse("s3://data", options.into(), SecretRef::Keys)?;
+        let keys = StaticKeys::parse(&format!("{}:{}", target.key_id, target.secret));
+        tokio::runtime::Runtime::new()?.block_on(async {
+            efc_backend::object::connect(&spec, keys.as_ref())?.begin(&key.into(), &Default::default()).await?;
+            Ok(())
+        })
     }
 
     fn replica_bytes(&self) -> Result<f64> {
@@ -190,9 +204,12 @@ fn a_worker_that_dies_during_an_upload_leaves_no_parts() -> Result<()> {
     f.cluster.workers.iter_mut().for_each(efc_e2e::Worker::kill);
     f.server.clear_faults();
     ensure!(f.server.open_uploads("data") > 0, "the worker must die in the middle of its upload");
+    f.begin_upload("job/out-shard")?;
     f.cluster.workers.iter_mut().try_for_each(|worker| worker.start())?;
     wait_for("the upload", TIMEOUT, || Ok(f.server.get("data", "job/out-shard").is_some()))?;
-    assert_eq!((f.server.open_uploads("data"), f.server.open_parts("data")), (0, 0));
+    assert_eq!((f.server.open_uploads("data"), f.server.open_parts("data")), (1, 0), "only the stranger's stays");
+    let has_note = || f.server.keys("data").iter().any(|key| key.starts_with(b"job/.efc/worker-"));
+    wait_for("the removal of the note", TIMEOUT, || Ok(!has_note()))?;
     Ok(())
 }
 
