@@ -10,7 +10,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::node::{Attr, Node, SET_ID, Time};
+use efc_common::node::{Attr, FileKind, Node, SET_ID, Time};
 use efc_common::{Error, Result};
 use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -73,6 +73,21 @@ pub enum NewKind {
     CharDevice(u32),
     /// A block device with this device number.
     BlockDevice(u32),
+}
+
+impl NewKind {
+    /// Returns whether `attr` has this type and this device number.
+    pub(crate) fn describes(&self, attr: &Attr) -> bool {
+        match self {
+            NewKind::File => attr.kind == FileKind::File,
+            NewKind::Directory => attr.kind == FileKind::Directory,
+            NewKind::Symlink(_) => attr.kind == FileKind::Symlink,
+            NewKind::Fifo => attr.kind == FileKind::Fifo,
+            NewKind::Socket => attr.kind == FileKind::Socket,
+            NewKind::CharDevice(n) => attr.kind == FileKind::CharDevice && attr.rdev == *n,
+            NewKind::BlockDevice(n) => attr.kind == FileKind::BlockDevice && attr.rdev == *n,
+        }
+    }
 }
 
 /// A time to set.
@@ -201,6 +216,15 @@ pub trait Tree: Send + Sync + 'static {
     /// usable after a rename. For removal, see [`Tree::keeps_removed`].
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>>;
 
+    /// Opens a node of any type to change its attributes, and its content if `write` is set.
+    ///
+    /// Whoever may write a directory can put another node at a path. A local tree therefore fails
+    /// with [`efc_common::Kind::Stale`] unless it finds the node that had the attributes `seen`.
+    /// For a directory, it checks only the type.
+    async fn hold(&self, locator: &Bytes, _seen: &Attr, write: bool) -> Result<Arc<dyn OpenFile>> {
+        self.open(locator, write).await
+    }
+
     /// Rebuilds an open file from the [`OpenFile::descriptor`] of a previous process, which opened
     /// it as `locator`. Returns `None` if this tree does not use descriptors.
     fn reopen(&self, fd: OwnedFd, locator: &Bytes) -> Option<Arc<dyn OpenFile>> {
@@ -294,6 +318,11 @@ pub trait OpenFile: Send + Sync + 'static {
 
     /// Like [`Tree::set_attr`], but for the open file.
     async fn set_attr(&self, change: &Change) -> Result<Node>;
+
+    /// Like [`Tree::set_xattr`] without flags, for a node from [`Tree::hold`].
+    async fn set_xattr(&self, _name: &[u8], _value: &[u8]) -> Result<()> {
+        Err(Error::new(efc_common::Kind::Unsupported, "this open file takes no extended attributes"))
+    }
 
     /// Performs `fallocate(2)`, or fails with [`efc_common::Kind::Unsupported`] if the origin
     /// cannot.

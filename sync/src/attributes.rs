@@ -41,18 +41,20 @@ pub(crate) async fn extended(from: &Connected, node: &Node) -> Result<Vec<(Bytes
     Ok(all)
 }
 
-/// Gives the node at `locator` the attributes that `node` has, and the `kept_acls`.
+/// Gives the node at `locator` the attributes that `node` has, and the `kept_acls`. Fails if it is
+/// no longer the node that had the attributes `seen`.
 pub(crate) async fn apply(
     from: &Connected,
     node: &Node,
     kept_acls: &[(Bytes, Bytes)],
     tree: &DynTree,
-    locator: &Bytes,
+    (locator, seen): (&Bytes, &Attr),
 ) -> Result<()> {
+    let held = tree.hold(locator, seen, false).await?;
     let extended = [&extended(from, node).await?, kept_acls].concat();
     let (acls, plain): (Vec<_>, Vec<_>) = extended.iter().partition(|(name, _)| is_acl(name));
     for (name, value) in plain.into_iter().chain(acls) {
-        match tree.set_xattr(locator, name, value, 0).await {
+        match held.set_xattr(name, value).await {
             // NFSv3 has none. The loss of an ACL would change who may read the file.
             Err(e) if e.is(Kind::Unsupported) && !is_acl(name) => {
                 static WARNING: std::sync::Once = std::sync::Once::new();
@@ -71,10 +73,8 @@ pub(crate) async fn apply(
     let harmless = if attr.kind == FileKind::Directory { 0o7777 } else { 0o1777 };
     let unowned = Change { mode: mode.map(|mode| mode & harmless), uid: None, gid: None, ..all };
     let first = if attr.uid.is_some() && attr.gid.is_some() { all } else { Change { mode: unowned.mode, ..all } };
-    match tree.set_attr(locator, &first).await {
-        Err(e) if e.is(Kind::NotPermitted) || e.is(Kind::PermissionDenied) => {
-            tree.set_attr(locator, &unowned).await.map(drop)
-        }
+    match held.set_attr(&first).await {
+        Err(e) if e.is(Kind::NotPermitted) || e.is(Kind::PermissionDenied) => held.set_attr(&unowned).await.map(drop),
         set => set.map(drop),
     }
 }

@@ -80,7 +80,7 @@ impl SyncRun<'_> {
         }
         if let Some(tree) = &self.to.origin.tree {
             for (path, (from, locator)) in later.dirs.iter().rev() {
-                self.note(path, attributes::apply(&self.from.origin, from, &[], tree, locator).await);
+                self.note(path, attributes::apply(&self.from.origin, from, &[], tree, (locator, &from.attr)).await);
             }
         }
         self.finish().await;
@@ -153,7 +153,8 @@ impl SyncRun<'_> {
         let is_root = User::own().uid == 0;
         if *is_new && is_root && self.from.has_claimed_rights && from.uid.or(from.gid).is_some() {
             // The run after an interruption could not set the owner. The end of this one retries.
-            _ = tree.set_attr(&locator, &Change { uid: from.uid, gid: from.gid, ..Change::default() }).await;
+            let owner = Change { uid: from.uid, gid: from.gid, ..Change::default() };
+            _ = async { tree.hold(&locator, &attr, false).await?.set_attr(&owner).await }.await;
         }
         // Only root can change what is in a read-only directory.
         if let Some(mode) = attr.mode.filter(|mode| mode & 0o700 != 0o700 && !is_root && !self.options.dry_run)
@@ -320,7 +321,7 @@ impl SyncRun<'_> {
             objects.copy((&to.locator, &to.version), &to.locator, Some(&metadata), &Condition::Any).await?;
         }
         let Some(tree) = &self.to.origin.tree else { return Ok(()) };
-        attributes::apply(&self.from.origin, &node, &[], tree, &to.locator).await
+        attributes::apply(&self.from.origin, &node, &[], tree, (&to.locator, &to.attr)).await
     }
 
     async fn has_same_content(&self, from: &Node, to: &Node) -> Result<bool> {

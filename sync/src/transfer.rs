@@ -170,7 +170,7 @@ impl Transfer {
         let new = NewNode { kind, mode: 0o600, uid: User::own().uid, gid: User::own().gid };
         let copy = tree.create(&self.dir, &self.temporary, &new).await?;
         if new.kind == NewKind::File && self.file.attr.size > 0 {
-            let open = &tree.open(&copy.locator, true).await?;
+            let open = &tree.hold(&copy.locator, &copy.attr, true).await?;
             let write = |offset, body: Body| async move {
                 open.write_durably(&[(offset, body.concat().into())]).await.map(|_| progress(body_bytes(&body)))
             };
@@ -180,7 +180,7 @@ impl Transfer {
         }
         let mut file = self.file.clone();
         file.attr.mode.get_or_insert(0o644);
-        attributes::apply(from, &file, &self.kept_acls, tree, &copy.locator).await?;
+        attributes::apply(from, &file, &self.kept_acls, tree, (&copy.locator, &copy.attr)).await?;
         tree.rename((&self.dir, &self.temporary), (&self.dir, &self.name), RenameMode::Replace).await.map(drop)
     }
 
@@ -250,5 +250,50 @@ impl Transfer {
         let (copy, sent) = Upload { objects, locator: key, metadata, condition, parts, concurrency }.run(send).await?;
         let sums = std::mem::take(&mut *sums.lock()).into_values().collect();
         Ok((copy, sums, sent.into_iter().map(|part| part.etag).collect()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use efc_backend::connect::connect_counted;
+    use efc_common::source::{SecretRef, SourceSpec};
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+    use std::path::Path;
+    use std::time::Duration;
+
+    async fn connect(dir: &Path, is_slow: bool) -> Connected {
+        let options = BTreeMap::from_iter(is_slow.then(|| ("fault".into(), "latency=1s".into())));
+        let spec = SourceSpec::parse(&format!("file://{}", dir.display()), options, SecretRef::Anonymous).unwrap();
+        connect_counted(&spec, None).await.unwrap()
+    }
+
+    /// A slow destination lets the swap come before the file is opened, and a slow source after.
+    #[tokio::test(start_paused = true)]
+    async fn a_file_that_replaces_the_temporary_one_gets_neither_data_nor_rights() {
+        for (content, is_source_slow) in [("secret", false), ("secret", true), ("", false), ("", true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let [original, victim] = ["original", "victim"].map(|name| dir.path().join(name));
+            for (path, text, mode) in [(&original, content, 0o4755), (&victim, "mine", 0o640)] {
+                fs::write(path, text).unwrap();
+                fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+            }
+            let (from, to) = (connect(dir.path(), is_source_slow).await, connect(dir.path(), !is_source_slow).await);
+            let top = from.backend.root().await.unwrap().locator;
+            let file = from.backend.lookup(&top, b"original").await.unwrap();
+            let order = Transfer::new(file, (top, "copy".into()), false);
+            let temporary = dir.path().join(str::from_utf8(&order.temporary).unwrap());
+            let swap = async {
+                // The clock stands still until the copy waits for its slow side.
+                tokio::time::sleep(Duration::from_millis(if is_source_slow { 500 } else { 1500 })).await;
+                fs::remove_file(&temporary).unwrap();
+                fs::hard_link(&victim, &temporary).unwrap();
+            };
+            let (copied, ()) = futures::future::join(order.run(&from, &to, &|_| ()), swap).await;
+            let found = (fs::read_to_string(&victim).unwrap(), fs::metadata(&victim).unwrap().mode() & 0o7777);
+            assert_eq!(found, ("mine".into(), 0o640), "{content:?}, {is_source_slow}");
+            assert!(is_source_slow || copied.is_err_and(|e| e.is(Kind::Stale)));
+        }
     }
 }

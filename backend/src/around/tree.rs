@@ -4,7 +4,7 @@ use super::{Around, Decorated, Request};
 use crate::tree::{Allocate, Change, NewNode, OpenFile, RenameMode, Tree};
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::node::Node;
+use efc_common::node::{Attr, Node};
 use efc_common::{Error, Kind, Result};
 use std::any::Any;
 use std::ops::Range;
@@ -62,6 +62,11 @@ impl<P: Around> Tree for Decorated<dyn Tree, P> {
         Ok(Arc::new(Decorated::new(inner, self.policy.clone())))
     }
 
+    async fn hold(&self, locator: &Bytes, seen: &Attr, write: bool) -> Result<Arc<dyn OpenFile>> {
+        let inner = self.policy.around(Request::Other, || self.inner.hold(locator, seen, write)).await?;
+        Ok(Arc::new(Decorated::new(inner, self.policy.clone())))
+    }
+
     fn reopen(&self, fd: OwnedFd, locator: &Bytes) -> Option<Arc<dyn OpenFile>> {
         Some(Arc::new(Decorated::new(self.inner.reopen(fd, locator)?, self.policy.clone())))
     }
@@ -101,6 +106,10 @@ impl<P: Around> OpenFile for Decorated<dyn OpenFile, P> {
 
     async fn attr(&self) -> Result<Node> {
         self.policy.around(Request::Getattr, || self.inner.attr()).await
+    }
+
+    async fn set_xattr(&self, name: &[u8], value: &[u8]) -> Result<()> {
+        self.policy.around(Request::Setattr, || self.inner.set_xattr(name, value)).await
     }
 
     async fn set_attr(&self, change: &Change) -> Result<Node> {

@@ -14,7 +14,7 @@ use super::{File, Root, error, node, show, stat};
 use crate::tree::{Change, NewKind, NewNode, OpenFile, RenameMode, SetTime, Tree};
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::node::Node;
+use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use rustix::fs::{
     AtFlags, CWD, FileType, Gid, Mode, OFlags, RenameFlags, Statx, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, Uid,
@@ -75,9 +75,7 @@ impl Tree for File {
         let (locator, name, value) = (locator.clone(), name.to_vec(), value.to_vec());
         self.run(move |root| {
             let fd = root.open(&locator, OFlags::PATH)?;
-            let flags = XattrFlags::from_bits_retain(flags as u32);
-            rustix::fs::setxattr(proc_path(fd.as_fd()), OsStr::from_bytes(&name), &value, flags)
-                .map_err(|e| error(e, &locator))
+            set_xattr(&fd, &name, &value, flags).map_err(|e| error(e, &locator))
         })
         .await
     }
@@ -107,6 +105,12 @@ impl Tree for File {
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {
         let at = locator.clone();
         let fd = self.run(move |root| root.open_file(&at, write)).await?;
+        Ok(Arc::new(LocalFile::new(fd, locator.clone(), self.permits.clone())))
+    }
+
+    async fn hold(&self, locator: &Bytes, seen: &Attr, write: bool) -> Result<Arc<dyn OpenFile>> {
+        let (at, seen) = (locator.clone(), seen.clone());
+        let fd = self.run(move |root| root.hold(&at, &seen, write)).await?;
         Ok(Arc::new(LocalFile::new(fd, locator.clone(), self.permits.clone())))
     }
 
@@ -140,6 +144,8 @@ impl Root {
         })();
         match finished {
             Ok(stat) => Ok(node(locator, &stat)),
+            // The name is somebody else's now.
+            Err(e) if e.is(Kind::Stale) => Err(e),
             Err(e) => {
                 let flags = if new.kind == NewKind::Directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
                 match rustix::fs::unlinkat(&parent, name, flags) {
@@ -174,12 +180,27 @@ impl Root {
         self.node(&target)
     }
 
+    fn hold(&self, locator: &[u8], seen: &Attr, write: bool) -> Result<OwnedFd> {
+        let fd = self.open(locator, OFlags::PATH)?;
+        let now = node(Bytes::new(), &stat(&fd).map_err(|e| error(e, locator))?).attr;
+        // Another user's new file can get the number of a removed one, but not its owner.
+        let is_same = now.kind == FileKind::Directory || (now.fileid, now.uid) == (seen.fileid, seen.uid);
+        if now.kind != seen.kind || !is_same {
+            return Err(replaced(locator));
+        }
+        if write { reopen(fd.as_fd(), OFlags::RDWR, locator) } else { Ok(fd) }
+    }
+
     fn open_file(&self, locator: &[u8], write: bool) -> Result<OwnedFd> {
         let fd = self.open(locator, OFlags::PATH)?;
         require_regular_file(fd.as_fd(), locator)?;
         let flags = if write { OFlags::RDWR } else { OFlags::RDONLY };
         reopen(fd.as_fd(), flags, locator)
     }
+}
+
+fn replaced(locator: &[u8]) -> Error {
+    Error::new(Kind::Stale, "another process has replaced the file").with("path", show(locator))
 }
 
 /// Creates the node, still without its owner and set-id bits. Returns a descriptor for regular
@@ -206,8 +227,19 @@ fn create_entry(parent: &OwnedFd, name: &OsStr, new: &NewNode) -> rustix::io::Re
 fn finish(fd: &OwnedFd, new: &NewNode, parent_stat: &Statx, locator: &[u8]) -> Result<Statx> {
     let stat = stat(fd).map_err(|e| error(e, locator))?;
     let attr = |stat| node(Bytes::new(), stat).attr;
-    let change = new.lacking(&attr(&stat), &attr(parent_stat), true);
+    let made = attr(&stat);
+    // Only a regular file is opened by the call that creates it. Others can be swapped meanwhile.
+    if !new.kind.describes(&made) || made.nlink > 1 && !matches!(new.kind, NewKind::File | NewKind::Directory) {
+        return Err(replaced(locator));
+    }
+    let change = new.lacking(&made, &attr(parent_stat), true);
     if change == Change::default() { Ok(stat) } else { apply(fd.as_fd(), &change, locator) }
+}
+
+/// Sets an extended attribute. Unlike `fsetxattr(2)`, this accepts an `O_PATH` descriptor.
+pub(super) fn set_xattr(fd: &OwnedFd, name: &[u8], value: &[u8], flags: i32) -> rustix::io::Result<()> {
+    let flags = XattrFlags::from_bits_retain(flags as u32);
+    rustix::fs::setxattr(proc_path(fd.as_fd()), OsStr::from_bytes(name), value, flags)
 }
 
 /// Applies `change` and returns the resulting attributes. `fd` may refer to any file type and may

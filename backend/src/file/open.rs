@@ -9,7 +9,7 @@
 //! - The kernel reports a lost write only once. An abandoned sync that receives this error
 //!   therefore saves it for the next sync.
 
-use super::change::apply;
+use super::change::{apply, set_xattr};
 use super::{blocking, error, node, read_full, stat};
 use crate::tree::{Allocate, Change, OpenFile};
 use async_trait::async_trait;
@@ -131,6 +131,11 @@ impl OpenFile for LocalFile {
 
     async fn attr(&self) -> Result<Node> {
         self.run(current_node).await
+    }
+
+    async fn set_xattr(&self, name: &[u8], value: &[u8]) -> Result<()> {
+        let (name, value) = (name.to_vec(), value.to_vec());
+        self.run(move |fd, locator| set_xattr(fd, &name, &value, 0).map_err(|e| error(e, locator))).await
     }
 
     async fn set_attr(&self, change: &Change) -> Result<Node> {

@@ -74,8 +74,7 @@ pub(crate) struct Nfs {
     /// The major version that the option `vers` demands.
     version: Option<u32>,
     root: Mutex<Option<Bytes>>,
-    /// These are known once the root is.
-    has_xattrs: AtomicBool,
+    /// This is known once the root is.
     has_acls: AtomicBool,
 }
 
@@ -85,6 +84,8 @@ struct NfsState {
     address: String,
     v3: Nfs3,
     v4: Nfs4,
+    /// This is known once the root is.
+    has_xattrs: AtomicBool,
     io_sizes: OnceCell<IoSizes>,
     /// The id of the file system at the top of the export. It is known once the root is.
     top_fsid: OnceCell<u64>,
@@ -117,6 +118,7 @@ impl Nfs {
                 address: spec.endpoint.clone(),
                 v3: Nfs3::new(&spec.endpoint, connections, timeout),
                 v4: Nfs4::new(&spec.endpoint, connections, timeout, minors),
+                has_xattrs: AtomicBool::new(false),
                 io_sizes: OnceCell::new(),
                 top_fsid: OnceCell::new(),
                 changed_dirs: Mutex::default(),
@@ -127,7 +129,6 @@ impl Nfs {
             timeout,
             version,
             root: Mutex::new(None),
-            has_xattrs: AtomicBool::new(false),
             has_acls: AtomicBool::new(false),
         })
     }
@@ -173,7 +174,7 @@ impl Nfs {
 
     async fn mount_v4(&self) -> Result<Bytes> {
         let handle = self.descend(self.shared.v4.top().await?, &self.path).await?;
-        self.has_xattrs.store(self.shared.v4.has_xattrs(&handle).await?, Relaxed);
+        self.shared.has_xattrs.store(self.shared.v4.has_xattrs(&handle).await?, Relaxed);
         Ok(handle)
     }
 
@@ -182,12 +183,6 @@ impl Nfs {
             handle = self.shared.of(&handle).lookup(&handle, name.as_bytes()).await?.handle;
         }
         Ok(handle)
-    }
-
-    /// Returns the client for extended attributes, if the export has them.
-    fn with_xattrs(&self) -> Result<&Nfs4> {
-        let lacking = || Error::new(Kind::Unsupported, "extended attributes need -o vers=4.2 and a server with them");
-        self.has_xattrs.load(Relaxed).then_some(&self.shared.v4).ok_or_else(lacking)
     }
 }
 
@@ -212,7 +207,7 @@ impl Backend for Nfs {
             shared_listing: false,
             path_locators: false,
             symlinks: true,
-            xattr: self.has_xattrs.load(Relaxed),
+            xattr: self.shared.has_xattrs.load(Relaxed),
             system_xattr: false,
             acl: self.has_acls.load(Relaxed),
             checks_users: true,
@@ -303,7 +298,7 @@ impl Backend for Nfs {
     }
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        let Ok(nfs) = self.with_xattrs() else { return Ok(Vec::new()) };
+        let Ok(nfs) = self.shared.with_xattrs() else { return Ok(Vec::new()) };
         nfs.xattrs(locator).await
     }
 
@@ -333,6 +328,12 @@ impl Backend for Nfs {
 }
 
 impl NfsState {
+    /// Returns the client for extended attributes, if the export has them.
+    fn with_xattrs(&self) -> Result<&Nfs4> {
+        let lacking = || Error::new(Kind::Unsupported, "extended attributes need -o vers=4.2 and a server with them");
+        self.has_xattrs.load(Relaxed).then_some(&self.v4).ok_or_else(lacking)
+    }
+
     /// Returns the version of NFS to which `handle` belongs.
     fn of(&self, handle: &[u8]) -> &dyn Protocol {
         if handle.starts_with(v4::LOCATOR_PREFIX) { &self.v4 } else { &self.v3 }

@@ -133,6 +133,10 @@ impl OpenFile for NfsFile {
         self.shared.fresh(&self.file, None).await
     }
 
+    async fn set_xattr(&self, name: &[u8], value: &[u8]) -> Result<()> {
+        self.shared.change_xattr(&self.file, name, Some((value, 0))).await
+    }
+
     async fn set_attr(&self, change: &Change) -> Result<Node> {
         self.shared.change(&self.file, change).await
     }

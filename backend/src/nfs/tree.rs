@@ -108,17 +108,11 @@ impl Tree for Nfs {
     }
 
     async fn set_xattr(&self, locator: &Bytes, name: &[u8], value: &[u8], flags: i32) -> Result<()> {
-        if acl::is_acl(name) {
-            return self.shared.change_acl(locator, name, Some(Acl::decode(value)?)).await;
-        }
-        self.with_xattrs()?.change_xattr(locator, name, Some((value, flags))).await
+        self.shared.change_xattr(locator, name, Some((value, flags))).await
     }
 
     async fn remove_xattr(&self, locator: &Bytes, name: &[u8]) -> Result<()> {
-        if acl::is_acl(name) {
-            return self.shared.change_acl(locator, name, None).await;
-        }
-        self.with_xattrs()?.change_xattr(locator, name, None).await
+        self.shared.change_xattr(locator, name, None).await
     }
 
     async fn open(&self, locator: &Bytes, _write: bool) -> Result<Arc<dyn OpenFile>> {
@@ -127,6 +121,14 @@ impl Tree for Nfs {
 }
 
 impl NfsState {
+    /// Sets an extended attribute or an ACL to a value, with its flags, or removes it.
+    pub(super) async fn change_xattr(&self, object: &Bytes, name: &[u8], to: Option<(&[u8], i32)>) -> Result<()> {
+        if acl::is_acl(name) {
+            return self.change_acl(object, name, to.map(|(value, _)| Acl::decode(value)).transpose()?).await;
+        }
+        self.with_xattrs()?.change_xattr(object, name, to).await
+    }
+
     /// Builds a node from `attributes`, or fetches them if the server omitted them.
     pub(super) async fn fresh(&self, locator: &Bytes, attributes: Option<Stat>) -> Result<Node> {
         let attributes = self.or_fetch(locator, attributes).await.map_err(|e| e.share())?;

@@ -22,7 +22,7 @@ use crate::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree,
 use crate::{DynBackend, pages};
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::node::{FileKind, Node};
+use efc_common::node::{Attr, Node};
 use efc_common::{Error, Kind, Result, Retry};
 use futures::TryStreamExt;
 use std::future::ready;
@@ -105,17 +105,12 @@ impl RetryTree {
 
     /// Returns whether `node` looks newly created and has the given type.
     async fn is_new(&self, node: &Node, what: &NewKind) -> Result<bool> {
-        let attr = &node.attr;
         Ok(match what {
-            NewKind::File => attr.kind == FileKind::File && attr.size == 0 && attr.nlink == 1,
-            NewKind::Directory => attr.kind == FileKind::Directory && self.is_empty(&node.locator).await?,
-            NewKind::Symlink(target) => {
-                attr.kind == FileKind::Symlink && self.backend.readlink(&node.locator).await? == *target
-            }
-            NewKind::Fifo => attr.kind == FileKind::Fifo,
-            NewKind::Socket => attr.kind == FileKind::Socket,
-            NewKind::CharDevice(n) => attr.kind == FileKind::CharDevice && attr.rdev == *n,
-            NewKind::BlockDevice(n) => attr.kind == FileKind::BlockDevice && attr.rdev == *n,
+            _ if !what.describes(&node.attr) => false,
+            NewKind::File => node.attr.size == 0 && node.attr.nlink == 1,
+            NewKind::Directory => self.is_empty(&node.locator).await?,
+            NewKind::Symlink(target) => self.backend.readlink(&node.locator).await? == *target,
+            _ => true,
         })
     }
 
@@ -228,6 +223,10 @@ impl Tree for RetryTree {
 
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {
         self.repeated.open(locator, write).await
+    }
+
+    async fn hold(&self, locator: &Bytes, seen: &Attr, write: bool) -> Result<Arc<dyn OpenFile>> {
+        self.repeated.hold(locator, seen, write).await
     }
 
     fn reopen(&self, fd: OwnedFd, locator: &Bytes) -> Option<Arc<dyn OpenFile>> {
