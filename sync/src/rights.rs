@@ -92,11 +92,12 @@ impl SyncRun<'_> {
     /// Returns the attributes to set on a file that seems to have the right content. Returns `None`
     /// if only a new copy may have them.
     ///
-    /// A size and a time are easy to forge, so the file may well hold a secret. It may also have
-    /// another name outside the destination.
+    /// A size and a time are easy to forge, so the file may well hold a secret, or a stranger's
+    /// program. It may also have another name outside the destination.
     pub(crate) fn change_in_place(&self, from: &Attr, there: &Attr) -> Option<Attr> {
         let allowed = self.narrowed(from, there);
-        (there.nlink <= 1 && allowed.has_xattrs == from.has_xattrs && reaches(&allowed, there, from)).then_some(allowed)
+        let is_harmless = there.nlink <= 1 && from.mode.is_none_or(|mode| mode & SET_ID == 0);
+        (is_harmless && allowed.has_xattrs == from.has_xattrs && reaches(&allowed, there, from)).then_some(allowed)
     }
 
     /// Gives `from` the rights of the file that it replaces, if it has none. Returns the ACLs.

@@ -229,11 +229,14 @@ fn a_writer_of_a_bucket_gains_no_rights_at_the_destination() -> Result<()> {
     let mount = Mount::start("s3://b/x", &[&bucket], &store.target().env())?;
     sync(&[&mount.path.display().to_string(), &out])?;
     assert_eq!(shell(out.as_ref(), "stat -c '%a %u' . private masked"), "711 0\n700 0\n700 0\n");
+    shell(out.as_ref(), "printf x >tool; touch -r ../in/tool tool");
     for (from, mode) in [(&mount.path.display().to_string(), "755\n"), (&forged, "4755\n")] {
         sync(&[from, &out, "--include", "tool"])?;
         let is_nosuid = shell(from.as_ref(), "findmnt -no OPTIONS -T .").contains("nosuid");
         assert_eq!(shell(out.as_ref(), "stat -c %a tool"), if is_nosuid { "755\n" } else { mode });
     }
+    // A planted file with the right size and time must not get those bits.
+    shell(out.as_ref(), "test ! -u tool || cmp tool ../in/tool");
     mount.unmount()
 }
 
