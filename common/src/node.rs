@@ -145,9 +145,12 @@ pub struct Node {
 }
 
 impl Node {
-    /// Updates a node from a listing with attributes that were fetched later. The listed version
-    /// and size are kept, because they must describe the same content.
+    /// Updates a node from a listing with attributes that were fetched later. Another version
+    /// replaces it altogether, because its kind and its mode say nothing about the listed bytes.
     pub fn with_attributes(self, fetched: Node) -> Node {
+        if self.attr.kind != FileKind::Directory && fetched.version != self.version {
+            return fetched;
+        }
         Node { attr: Attr { size: self.attr.size, ..fetched.attr }, ..self }
     }
 }
