@@ -286,6 +286,12 @@ pub trait OpenFile: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Like [`OpenFile::close`], for a caller that can tell no program. An error that is reported
+    /// only once stays for the other descriptors.
+    async fn release(&self) -> Result<Option<Node>> {
+        self.close().await
+    }
+
     /// Returns whether the file's content matches the version in its node, so that reads may use
     /// the cache.
     fn is_clean(&self) -> bool {

@@ -275,16 +275,20 @@ impl FileIo {
         if self.writes.is_dirty(&*handle.file) && is_inherited() {
             return Ok(((), RequestGuards::none()));
         }
-        self.close(handle).await
+        self.close(handle, handle.file.close()).await
     }
 
-    pub(crate) async fn close(&self, handle: &Handle) -> Result<((), RequestGuards)> {
+    async fn close(
+        &self,
+        handle: &Handle,
+        closing: impl Future<Output = Result<Option<Node>>>,
+    ) -> Result<((), RequestGuards)> {
         if !handle.writes() {
             return Ok(((), RequestGuards::none()));
         }
         let guards = self.guard_flush(handle).await?;
         let change = handle.inode.begin_change();
-        match handle.file.close().await? {
+        match closing.await? {
             Some(node) => change.finish(node, guards.freshness.ttl),
             None => change.finish_unchanged(),
         }
@@ -295,7 +299,7 @@ impl FileIo {
     pub(crate) async fn release(&self, fh: u64) {
         if let Ok(handle) = self.files.get(fh)
             && self.writes.changes.content(&*handle.file) != Content::Sent
-            && let Err(e) = self.close(&handle).await
+            && let Err(e) = self.close(&handle, handle.file.release()).await
         {
             // No caller can receive this error. The data was written after the last flush, for
             // example through a mapping.

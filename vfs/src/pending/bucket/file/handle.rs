@@ -316,14 +316,18 @@ impl OpenFile for ObjectHandle {
     }
 
     async fn close(&self) -> Result<Option<Node>> {
+        self.or_conflict(self.release().await).await
+    }
+
+    async fn release(&self) -> Result<Option<Node>> {
         if let Some(replicas) = self.core.replicas.get().filter(|_| self.state.is_dirty()) {
-            return self.or_conflict(self.outlive_host(replicas).await).await;
+            return self.outlive_host(replicas).await;
         }
         let is_done = !self.state.is_dirty() || self.core.commit_later(&self.state);
         if is_done && !self.state.snapshot.lock().presumed_removed {
-            return self.or_conflict(Ok(None)).await;
+            return Ok(None);
         }
-        self.or_conflict(self.store().await.map(Some)).await
+        self.store().await.map(Some)
     }
 
     async fn expect_appends(&self) {
