@@ -282,6 +282,10 @@ pub(crate) trait LogOwner: Send + Sync {
     /// Invalidates an inode and the directories at some locators, because a change has failed.
     fn outdate(&self, inode: u64, dirs: &[Bytes]);
 
+    /// Makes other mounts drop what they have cached of an inode and of some directories, because a
+    /// change has reached the origin after its lease had ended.
+    fn recall(&self, inode: u64, dirs: &[Bytes]);
+
     /// Returns the path of an inode within the mount.
     fn path(&self, inode: u64) -> Option<String>;
 

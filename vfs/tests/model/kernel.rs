@@ -420,11 +420,15 @@ impl Kernel {
         let kernel = self.clone();
         tokio::task::spawn_local(async move {
             pause(&[0, 0, 20]).await;
-            kernel.request(|vfs, _| vfs.release(fh), |_, (), _| ()).await.expect("release");
-            kernel.handles.lock().remove(&fh);
-            drop(file);
+            kernel.release(file).await;
         });
         flushed
+    }
+
+    pub(crate) async fn release(self: &Arc<Self>, file: Descriptor) {
+        let fh = file.fh.expect("a handle");
+        self.request(|vfs, _| vfs.release(fh), |_, (), _| ()).await.expect("release");
+        self.handles.lock().remove(&fh);
     }
 
     pub(crate) async fn chmod(self: &Arc<Self>, at: Place, mode: u32) -> Result<()> {

@@ -14,6 +14,7 @@ use crate::read::source::DataSource;
 use bytes::Bytes;
 use efc_backend::tree::{DynTree, NewNode, RenameMode};
 use efc_common::Result;
+use efc_common::lease::LeaseSpec;
 use efc_common::node::{Node, Time};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -186,6 +187,17 @@ impl LogOwner for Weak<FsCore> {
             s.meta.invalidate(&inode, Outdated::Identity);
             s.kernel.notify(Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 });
         }
+    }
+
+    fn recall(&self, inode: u64, dirs: &[Bytes]) {
+        let (Some(s), dirs) = (self.upgrade(), dirs.to_vec()) else { return };
+        s.tasks.clone().spawn(async move {
+            let Some(leasing) = &s.leasing.strict else { return };
+            let own = s.namespace.get(inode).and_then(|inode| s.leasing.inode_leases(leasing, &inode).ok());
+            let names = dirs.iter().filter_map(|dir| leasing.key_of(dir).ok()).map(LeaseSpec::change);
+            // If the masters stay away, the TTL bounds what others see.
+            drop(s.leasing.wait_for_leases(leasing, names.chain(own.unwrap_or_default()).collect()).await);
+        });
     }
 
     fn path(&self, inode: u64) -> Option<String> {

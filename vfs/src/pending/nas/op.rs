@@ -85,6 +85,11 @@ pub(super) struct Operation {
 }
 
 impl Operation {
+    /// Returns the locators of the directories whose names `operations` change.
+    pub(super) fn dirs(operations: &[Operation]) -> Vec<Bytes> {
+        operations.iter().flat_map(Operation::names).map(|(at, _)| at.dir.clone()).collect()
+    }
+
     pub(super) fn window(&self) -> Option<&Window> {
         if let Effect::Write(window) = &self.effect { Some(window) } else { None }
     }

@@ -377,11 +377,15 @@ impl LogCore {
         if !keeps_base {
             node.base = outcome.as_ref().map(ContentStamp::of);
         }
+        let is_unleased = node.is_unleased;
         let (inode, was_displaced) = (node.inode, node.lost.is_some() || state.refusal.is_some());
         let next = state.next_turn(number);
         let is_clean = next.is_none() && state.finish(number, outcome.as_ref(), &self.records);
         if let Some(owner) = self.owner.get() {
             outcome.inspect(|outcome| owner.stored(inode, outcome, is_clean));
+            if is_unleased {
+                owner.recall(inode, &Operation::dirs(&turn.operations));
+            }
             if was_displaced && turn.operations.iter().any(Operation::creates) {
                 self.outdate(inode, &turn.operations);
             }

@@ -129,8 +129,7 @@ impl LogCore {
 
     /// Makes the file system fetch again what `operations` were expected to change.
     pub(super) fn outdate(&self, inode: u64, operations: &[Operation]) {
-        let dirs = Vec::from_iter(operations.iter().flat_map(Operation::names).map(|(at, _)| at.dir.clone()));
-        self.owner.get().inspect(|owner| owner.outdate(inode, &dirs));
+        self.owner.get().inspect(|owner| owner.outdate(inode, &Operation::dirs(operations)));
     }
 
     /// Takes the operations of the node `id` out of the log. None of them may be running.

@@ -96,6 +96,47 @@ fn an_open_object_does_not_become_a_new_one_that_began_with_the_same_content() {
 }
 
 #[test]
+fn a_write_that_outlasts_its_session_reaches_the_other_mounts() {
+    play(NAS, (Strict(TTL), true), async |world, writer, reader| {
+        create(writer, FILE).await;
+        let file = writer.open(FILE, libc::O_RDWR).await.expect("open");
+        // Only the first write arrives while the mount has its lease.
+        world.store.lock().stalled.push(0);
+        for offset in [0, 4] {
+            writer.write(&file, offset, "#".into()).await.expect("write");
+        }
+        world.cut_off(&world.mounts[0], 15_000..15_001).await;
+        assert_eq!(reader.stat(FILE).await.expect("stat").size, 3);
+        world.store.lock().stalled.clear();
+        writer.close(file).await.expect("close");
+        sleep(TTL / 10).await;
+        assert_eq!(reader.stat(FILE).await.expect("stat").size, 5);
+    });
+}
+
+#[test]
+fn two_losers_keep_their_data_and_are_told_after_a_takeover() {
+    play(BUCKET, (Ttl(TTL), true), async |world, one, other| {
+        create(one, FILE).await;
+        let open = async |kernel: &Arc<Kernel>| {
+            let [early, late] = [kernel.open(FILE, libc::O_RDWR).await, kernel.open(FILE, libc::O_RDWR).await];
+            kernel.write(late.as_ref().expect("open"), 0, "new".into()).await.expect("write");
+            (early.expect("open"), late.expect("open"))
+        };
+        let files = [open(one).await, open(other).await];
+        world.store.lock().put(&key_of(FILE), "theirs".into(), Default::default()).expect("a file");
+        let losers = world.mounts.iter().zip(files).map(async |(mount, (early, late))| {
+            mount.kernel.release(early).await;
+            world.take_over(mount).await;
+            mount.kernel.close(late).await.expect_err("the conflict");
+        });
+        futures::future::join_all(losers).await;
+        let stored = world.stored_files(&["d"]);
+        assert!(stored.iter().map(|(_, data)| data).eq(["theirs", "new", "new"]), "{stored:?}");
+    });
+}
+
+#[test]
 fn a_late_renewal_does_not_bring_a_removed_name_back() {
     play(NAS, (Strict(TTL), false), async |_, writer, reader| {
         create(writer, FILE).await;
