@@ -206,11 +206,9 @@ impl super::DirState {
         kernel_ttl
     }
 
-    /// Records that the kernel is about to renew a name. Returns false if it must not, because a
-    /// refresh has outdated the lookup.
-    pub fn renew(&self, stamp: Stamp) -> bool {
+    /// Records that the kernel is about to renew a name.
+    pub fn note_renewal(&self) {
         self.known.lock().renewed.raise();
-        !self.outdates(stamp)
     }
 
     /// Returns how much longer the kernel may take to apply the renewals so far.

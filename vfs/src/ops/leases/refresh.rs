@@ -152,8 +152,9 @@ impl Recalls {
         }
         if let Some(notifier) = self.kernel.notifier() {
             if self.kernel.can_expire_names() {
-                let renewing =
-                    names.iter().filter_map(|(parent, _)| Some(self.namespace.get(*parent)?.dir.as_ref()?.renewing()));
+                // The root stands for the directories in which a predecessor has renewed names.
+                let parents = names.iter().map(|(parent, _)| *parent).chain([ROOT_ID]);
+                let renewing = parents.filter_map(|id| Some(self.namespace.get(id)?.dir.as_ref()?.renewing()));
                 tokio::time::sleep(renewing.max().unwrap_or_default()).await;
                 for (parent, name) in names {
                     notifier.notify(Notification::ExpireEntry { parent, name }, KERNEL_TIMEOUT).await?;

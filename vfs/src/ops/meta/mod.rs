@@ -235,9 +235,14 @@ impl Metadata {
         match found.node {
             Some(node) => {
                 let (inode, mut entry) = self.entry(guards, dir, (name, &node), found.stamp);
-                let renewer = dir.dir.as_ref().filter(|_| self.leasing.strict.is_none());
-                if inode.was_known() && !entry.entry_ttl.is_zero() && !renewer.is_some_and(|d| d.renew(found.stamp)) {
-                    entry.entry_ttl = Duration::ZERO;
+                if let Some(state) = dir.dir.as_ref().filter(|_| inode.was_known() && !entry.entry_ttl.is_zero()) {
+                    // This comes first, so that a refresh waits for the reply or outdates it.
+                    if self.leasing.strict.is_none() {
+                        state.note_renewal();
+                    }
+                    if self.leasing.strict.is_some() || state.outdates(found.stamp) {
+                        entry.entry_ttl = Duration::ZERO;
+                    }
                 }
                 entry
             }

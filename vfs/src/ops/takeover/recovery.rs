@@ -80,6 +80,7 @@ impl Recovery {
     /// Fails if the origin does not respond.
     pub(crate) async fn restore(&self, state: state::Checkpoint, files: HashMap<u64, OwnedFd>) -> Result<()> {
         let Some(failover) = &self.handover.failover else { return Ok(()) };
+        self.namespace.root().dir.iter().for_each(|root| root.note_renewal());
         // `forget_lost_nodes` later removes the inodes that the kernel does not hold. Exempt the
         // inodes in recorded replies, because the kernel may be about to receive them.
         let to_give = failover.keeper.promised_nodes();
