@@ -127,7 +127,7 @@ impl ObjectHandle {
     /// recall or another file, so the file's own `fsync` or `close` gets that error too.
     async fn set_aside(&self, inner: &mut FileInner, reason: &str, why: &str) -> Error {
         let key = inner.locator.clone();
-        // This comes first, because a successor may have to finish the copy and tell the writer.
+        // This comes first, so that the journal keeps the file once it is clean.
         let earlier = inner.set_aside.replace(why.into());
         let mut saved = self.save_copy(inner, reason).await;
         for _ in 1..COPIES_MAX {
@@ -144,7 +144,6 @@ impl ObjectHandle {
             }
             Err(other) => {
                 inner.set_aside = earlier;
-                self.core.record_now(inner);
                 tracing::warn!(error = %other, "cannot save the conflict copy of a file");
                 other
             }
@@ -158,7 +157,6 @@ impl ObjectHandle {
         let before = (inner.locator.clone(), inner.name.clone(), inner.base.clone());
         let stored = async {
             inner.locator = self.core.store.objects.child(&inner.dir, &name, false)?;
-            inner.name = name.clone();
             let theirs = absent_is_none(self.core.entries.head(&before.0).await)?;
             if inner.copied.is_some() {
                 // This file is an uncommitted copy. Its base is the object being copied, which the
@@ -172,11 +170,14 @@ impl ObjectHandle {
                 inner.extents.rebase(0);
                 inner.base = None;
             }
-            inner.data_dirty = true;
+            (inner.data_dirty, inner.is_saving_copy) = (true, true);
             Ok((self.core.store_at(inner, &Condition::Absent).await?, theirs))
         };
-        match stored.await {
+        let stored = stored.await;
+        inner.is_saving_copy = false;
+        match stored {
             Ok((node, theirs)) => {
+                inner.name = name.clone();
                 self.committed(inner, &node);
                 self.core.rekey(&before.0, &self.state, inner);
                 match theirs {

@@ -237,6 +237,7 @@ impl FileInner {
             removed: record.removed,
             presumed_removed: record.name_released,
             set_aside: record.set_aside.clone(),
+            is_saving_copy: false,
             edition: edition(),
         };
         if let Some(journal) = core.space.journal() {

@@ -82,6 +82,9 @@ pub(super) struct FileInner {
     pub(super) presumed_removed: bool,
     /// Why the file has lost its name, until its `fsync` or `close` reports that.
     pub(super) set_aside: Option<String>,
+    /// Whether `locator` and `base` are those of a conflict copy that is not stored yet. The
+    /// journal keeps the former ones, so that a successor meets the same conflict.
+    pub(super) is_saving_copy: bool,
     /// A number that changes with every change to the content. It is unique across all files.
     pub(super) edition: u64,
 }
@@ -153,6 +156,7 @@ impl FileState {
             removed: false,
             presumed_removed: false,
             set_aside: None,
+            is_saving_copy: false,
             edition: edition(),
         };
         if is_new {

@@ -190,7 +190,9 @@ impl Core {
     /// Like `record`, but also commits the journal. Call this before a step that a successor must
     /// know about.
     fn record_now(&self, inner: &FileInner) {
-        self.record(inner);
+        if !inner.is_saving_copy {
+            self.record(inner);
+        }
         if let Some(journal) = self.space.journal() {
             journal.commit();
         }
