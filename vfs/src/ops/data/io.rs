@@ -268,11 +268,13 @@ impl FileIo {
     /// Handles FLUSH, which reports that thread `by` closed a descriptor.
     ///
     /// Closing a staged file uploads it. A child process may close an inherited descriptor while
-    /// its parent is still writing, which must not upload a partial file. As long as the opener is
-    /// alive, closes by other processes are therefore ignored. RELEASE reports the final close.
+    /// its parent is still writing, which must neither upload a partial file nor take the report of
+    /// a conflict. As long as the opener is alive, closes by other processes are therefore ignored.
+    /// RELEASE reports the final close.
     pub(crate) async fn closed_by(&self, handle: &Handle, by: u32) -> Result<((), RequestGuards)> {
         let is_inherited = || self.kernel.downstream.is_same_process(handle.opening.by, by) == Some(false);
-        if self.writes.is_dirty(&*handle.file) && is_inherited() {
+        let is_staged = self.writes.quirks.identifies_by_key && handle.writes();
+        if is_staged && is_inherited() {
             return Ok(((), RequestGuards::none()));
         }
         self.close(handle, handle.file.close()).await

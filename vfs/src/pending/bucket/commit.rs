@@ -127,7 +127,7 @@ impl ObjectHandle {
     /// recall or another file, so the file's own `fsync` or `close` gets that error too.
     async fn set_aside(&self, inner: &mut FileInner, reason: &str, why: &str) -> Error {
         let key = inner.locator.clone();
-        // This comes first, so that the journal keeps the file once it is clean.
+        // This comes first, so that the file is journaled again as soon as it is clean.
         let earlier = inner.set_aside.replace(why.into());
         let mut saved = self.save_copy(inner, reason).await;
         for _ in 1..COPIES_MAX {
@@ -137,7 +137,6 @@ impl ObjectHandle {
         }
         match saved {
             Ok(_) => {
-                self.core.record_now(inner);
                 let e = inner.conflict(why);
                 tracing::warn!(key = %key.escape_ascii(), "{e}");
                 e
@@ -180,6 +179,7 @@ impl ObjectHandle {
                 inner.name = name.clone();
                 self.committed(inner, &node);
                 self.core.rekey(&before.0, &self.state, inner);
+                self.core.record_now(inner);
                 match theirs {
                     Some((node, m)) => {
                         self.core.entries.names.set_present(&inner.dir, &before.1, meta::apply(node, &m))

@@ -165,6 +165,10 @@ impl Lifecycle for ObjectTree {
 
     fn resume(&self, number: u64) -> Option<Arc<dyn OpenFile>> {
         let file = self.core.inherited.lock().get(&number).cloned()?;
+        // A clean file is inherited if it has a conflict to report.
+        if file.node().attr.nlink > 0 {
+            self.core.files.lock().entry(file.node().locator).or_insert_with(|| file.clone());
+        }
         Some(Arc::new(self.core.open_again(&file)))
     }
 
