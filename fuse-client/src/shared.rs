@@ -168,19 +168,19 @@ impl SharedMountDir {
         start: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<()> {
         let (root, view, sub) = (self.mountpoint(), self.view(), options.subpath.as_deref().unwrap_or_default());
-        let open = || match is_served(&root, sub)? && (!options.erofs || mounted_at(&view)?.is_some()) {
+        let open = |refreshed| match is_served(&root, refreshed)? && (!options.erofs || mounted_at(&view)?.is_some()) {
             true => open_below(if options.erofs { &view } else { &root }, sub).map(Some),
             false => Ok(None),
         };
         // A shared lock prevents an unmount until the bind mount exists, but allows concurrent
         // binds.
         let mut _held = self.lock("lock", FlockArg::LockShared)?;
-        let mut dir = open()?;
+        let mut dir = open(Some(sub))?;
         if dir.is_none() {
             drop(_held);
             _held = self.lock("lock", FlockArg::LockExclusive)?;
-            // Another process may have started the mount in the meantime.
-            if !is_served(&root, sub)? {
+            // Another process may have started the mount in the meantime. It then needs no refresh.
+            if !is_served(&root, None)? {
                 for dead in [&view, &root].into_iter().flat_map(|path| Mount::existing(path)) {
                     dead.unmount(true)?;
                 }
@@ -191,7 +191,7 @@ impl SharedMountDir {
                 fs_err::create_dir_all(&view)?;
                 mount_erofs(&root.join(IMAGE_NAME), &self.dir.join("device"), &view, options.no_exec)?;
             }
-            dir = open()?;
+            dir = open(None)?;
         }
         let dir =
             dir.ok_or_else(|| Error::new(Kind::Unavailable, "the shared mount stopped immediately after it started"))?;
@@ -222,15 +222,17 @@ fn no_directory(sub: &str, e: std::io::Error) -> Error {
 ///
 /// # Errors
 /// Returns [`Kind::Timeout`] if the mount is alive but does not respond.
-fn is_served(root: &Path, sub: &str) -> Result<bool> {
-    let is_plain = sub.split('/').all(|name| !matches!(name, "." | ".."));
-    let refresh = Request::Refresh { path: if is_plain { sub } else { "" }.into(), advances: false };
+fn is_served(root: &Path, sub: Option<&str>) -> Result<bool> {
+    let question = sub.map_or(Request::Status, |sub| {
+        let is_plain = sub.split('/').all(|name| !matches!(name, "." | ".."));
+        Request::Refresh { path: if is_plain { sub } else { "" }.into(), advances: false }
+    });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let begun = Instant::now();
     let late = || Error::new(Kind::Timeout, "the mount does not answer");
     while mounted_at(root)?.is_some() {
         let left = RESPONSE_TIMEOUT.checked_sub(begun.elapsed()).ok_or_else(late)?;
-        let request = async { tokio::time::timeout(left, control::send_request(root, &refresh, |_| {})).await };
+        let request = async { tokio::time::timeout(left, control::send_request(root, &question, |_| {})).await };
         let reply = runtime.block_on(request).map_err(|_| late())?;
         // A process can still reply on its control socket after its FUSE connection has closed.
         // Such a mount can never be served again.
