@@ -220,7 +220,7 @@ pub trait Tree: Send + Sync + 'static {
     ///
     /// Whoever may write a directory can put another node at a path. A local tree therefore fails
     /// with [`efc_common::Kind::Stale`] unless it finds the node that had the attributes `seen`.
-    /// For a directory, it checks only the type.
+    /// A directory may have got another owner, and on FUSE only its type is checked.
     async fn hold(&self, locator: &Bytes, _seen: &Attr, write: bool) -> Result<Arc<dyn OpenFile>> {
         self.open(locator, write).await
     }

@@ -47,7 +47,7 @@ struct Later {
     blocked: Vec<Vec<u8>>,
     /// The original and the locator of each directory of a file system that needs its attributes,
     /// by path. Every change in a directory sets its time, and its mode may forbid changes.
-    dirs: BTreeMap<Vec<u8>, (Node, Bytes)>,
+    dirs: BTreeMap<Vec<u8>, (Node, Node)>,
 }
 
 /// Returns whether EFC itself uses the path, in a tree that is in a bucket or is to go there.
@@ -79,8 +79,8 @@ impl SyncRun<'_> {
             }
         }
         if let Some(tree) = &self.to.origin.tree {
-            for (path, (from, locator)) in later.dirs.iter().rev() {
-                self.note(path, attributes::apply(&self.from.origin, from, &[], tree, (locator, &from.attr)).await);
+            for (path, (from, to)) in later.dirs.iter().rev() {
+                self.note(path, attributes::apply(&self.from.origin, from, &[], tree, (&to.locator, &to.attr)).await);
             }
         }
         self.finish().await;
@@ -121,7 +121,7 @@ impl SyncRun<'_> {
     }
 
     /// Creates or updates a directory as far as is possible now. Returns its locator, and whether
-    /// it has all its attributes. Leaves those that it may get in `pair`.
+    /// it has all its attributes. Leaves those that it may get in `pair`, and a tree's new node.
     async fn prepare_dir(&self, pair: &mut Pair) -> Result<(Bytes, bool)> {
         pair.from = self.original(pair.from.clone()).await?;
         if pair.from.attr.mode.is_none() {
@@ -149,6 +149,7 @@ impl SyncRun<'_> {
         if !is_right {
             self.observer.acted(SyncAction::Update, path);
         }
+        to.clone_from(&dir);
         let Some(Node { locator, attr, .. }) = dir else { return Ok((Bytes::new(), is_right)) };
         let is_root = User::own().uid == 0;
         if *is_new && is_root && self.from.has_claimed_rights && from.uid.or(from.gid).is_some() {
@@ -214,8 +215,9 @@ impl SyncRun<'_> {
 
     /// Copies the files of one directory, and returns its subdirectories.
     async fn compare_dir(&self, mut pair: Pair, later: &Mutex<Later>) -> Result<Vec<Pair>> {
+        let existed = pair.to.is_some();
         let (dir, is_right) = &self.prepare_dir(&mut pair).await?;
-        let mut there = if pair.to.is_some() { self.list_destination(dir).await? } else { HashMap::new() };
+        let mut there = if existed { self.list_destination(dir).await? } else { HashMap::new() };
         let (mut below, mut is_changed) = (Vec::new(), !is_right);
         let path_of = |name: &[u8]| [&pair.path[..], b"/", name].concat();
         let mut pages = pages(&self.from.origin.backend, &pair.from.locator);
@@ -261,8 +263,8 @@ impl SyncRun<'_> {
                 is_changed = true;
             }
         }
-        if is_changed && self.to.origin.tree.is_some() && !self.options.dry_run {
-            later.lock().dirs.insert(pair.path, (pair.from.clone(), dir.clone()));
+        if let Some(to) = pair.to.filter(|_| is_changed && self.to.origin.tree.is_some() && !self.options.dry_run) {
+            later.lock().dirs.insert(pair.path, (pair.from.clone(), to));
         }
         Ok(below)
     }

@@ -184,7 +184,14 @@ impl Root {
         let fd = self.open(locator, OFlags::PATH)?;
         let now = node(Bytes::new(), &stat(&fd).map_err(|e| error(e, locator))?).attr;
         // Another user's new file can get the number of a removed one, but not its owner.
-        let is_same = now.kind == FileKind::Directory || (now.fileid, now.uid) == (seen.fileid, seen.uid);
+        let is_same = match now.kind {
+            // FUSE may number a directory anew once the kernel has forgotten it.
+            FileKind::Directory => {
+                now.fileid == seen.fileid
+                    || rustix::fs::fstatfs(&fd).is_ok_and(|fs| fs.f_type == libc::FUSE_SUPER_MAGIC)
+            }
+            _ => (now.fileid, now.uid) == (seen.fileid, seen.uid),
+        };
         if now.kind != seen.kind || !is_same {
             return Err(replaced(locator));
         }
