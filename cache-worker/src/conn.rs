@@ -330,7 +330,11 @@ impl Conn {
                 to.message(data::Data { last: true, ..Default::default() }).await
             }
             Message::Transfer(request) => self.transfer(to, request).await,
-            Message::CacheStat(_) => to.message(service.cache_stats().await).await,
+            Message::CacheStat(_) => {
+                let mut stats = service.cache_stats().await;
+                stats.share_bytes.retain(|_, _| !self.peer.is_tenant());
+                to.message(stats).await
+            }
             Message::EvictAll(_) => {
                 service.evict_all().await;
                 to.message(service.cache_stats().await).await
