@@ -45,7 +45,7 @@ struct Later {
     extra: Vec<Extra>,
     /// The paths of those that are in the way of a file or a directory of the source.
     blocked: Vec<Vec<u8>>,
-    /// The original and the locator of each directory of a file system that needs its attributes,
+    /// The original and the copy of each directory of a file system that needs its attributes,
     /// by path. Every change in a directory sets its time, and its mode may forbid changes.
     dirs: BTreeMap<Vec<u8>, (Node, Node)>,
 }
