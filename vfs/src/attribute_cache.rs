@@ -1,13 +1,14 @@
 //! Caches the attributes that listings and inodes lack: an object's metadata, and ACLs.
 //!
 //! Every fact follows the rule of [`crate::validity`], and all share one part of the memory budget.
+//! The entries are sorted, so an invalidation removes a subtree at once. `moka` does that in a
+//! later scan, which skips the entries whose insertion it has not processed yet.
 
 use crate::validity::{Floors, Stamp};
 use bytes::Bytes;
-use moka::policy::EvictionPolicy;
-use moka::sync::Cache;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use std::any::{Any, TypeId};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,77 +23,103 @@ pub(crate) trait Fact: Any + Send + Sync {
     fn heap_bytes(&self) -> usize;
 }
 
-#[derive(Clone)]
+/// A locator and the kind of fact. `None` sorts before all kinds.
+type FactKey = (Bytes, Option<TypeId>);
+
 struct Cached {
     fact: Arc<dyn Fact>,
     stamp: Stamp,
+    /// Its place in `Facts::by_age`.
+    number: u64,
+    bytes: u64,
 }
 
-type Entries = Cache<(TypeId, Bytes), Cached>;
-
-/// The facts about the nodes of one source, by kind and locator.
-pub(crate) struct AttributeCache {
-    entries: RwLock<Entries>,
+struct Facts {
+    by_key: BTreeMap<FactKey, Cached>,
+    /// The oldest entry is evicted first, because it is also the first to expire.
+    by_age: BTreeMap<u64, FactKey>,
+    bytes: u64,
+    capacity: u64,
     /// An invalidation also removes the entries, so only new ones are checked against these.
-    floors: Mutex<Floors>,
+    floors: Floors,
+}
+
+impl Facts {
+    fn remove(&mut self, key: &FactKey) {
+        if let Some(cached) = self.by_key.remove(key) {
+            self.by_age.remove(&cached.number);
+            self.bytes -= cached.bytes;
+        }
+    }
+
+    fn shrink(&mut self) {
+        while self.bytes > self.capacity
+            && let Some((_, key)) = self.by_age.pop_first()
+        {
+            self.remove(&key);
+        }
+    }
+}
+
+/// The facts about the nodes of one source, by locator and kind.
+pub(crate) struct AttributeCache {
+    facts: RwLock<Facts>,
     /// How long an object's metadata is believed.
     pub(crate) ttl: Duration,
 }
 
-fn entries(bytes: u64) -> Entries {
-    let weigh = |(_, locator): &(TypeId, Bytes), cached: &Cached| {
-        u32::try_from(locator.len() + cached.fact.heap_bytes() + OVERHEAD_BYTES).unwrap_or(u32::MAX)
-    };
-    // Expired entries stay until they are evicted, and must not keep new ones out.
-    let builder = Cache::builder().eviction_policy(EvictionPolicy::lru());
-    builder.weigher(weigh).max_capacity(bytes).support_invalidation_closures().build()
-}
-
 impl AttributeCache {
-    pub(crate) fn new(bytes: u64, ttl: Duration) -> Arc<AttributeCache> {
-        let ttl = ttl.max(Duration::from_secs(1));
-        Arc::new(AttributeCache { entries: entries(bytes).into(), floors: Floors::new(ttl, FLOORS_MAX).into(), ttl })
+    /// Creates a cache of `capacity` bytes.
+    pub(crate) fn new(capacity: u64, ttl: Duration) -> Arc<AttributeCache> {
+        let (ttl, (by_key, by_age)) = (ttl.max(Duration::from_secs(1)), Default::default());
+        let facts = Facts { by_key, by_age, bytes: 0, capacity, floors: Floors::new(ttl, FLOORS_MAX) };
+        Arc::new(AttributeCache { facts: facts.into(), ttl })
     }
 
-    /// Sets the capacity in bytes. Changing it discards all entries.
-    pub(crate) fn resize(&self, bytes: u64) {
-        let mut current = self.entries.write();
-        if current.policy().max_capacity() != Some(bytes) {
-            *current = entries(bytes);
-        }
+    /// Sets the capacity in bytes.
+    pub(crate) fn resize(&self, capacity: u64) {
+        let mut facts = self.facts.write();
+        facts.capacity = capacity;
+        facts.shrink();
     }
 
     /// Returns a fact that has not been invalidated, and its stamp, which may have expired.
     pub(crate) fn get<F: Fact>(&self, locator: &Bytes) -> Option<(Arc<F>, Stamp)> {
-        let Cached { fact, stamp } = self.entries.read().get(&(TypeId::of::<F>(), locator.clone()))?;
-        Some(((fact as Arc<dyn Any + Send + Sync>).downcast().ok()?, stamp))
+        let facts = self.facts.read();
+        let Cached { fact, stamp, .. } = facts.by_key.get(&(locator.clone(), Some(TypeId::of::<F>())))?;
+        Some(((fact.clone() as Arc<dyn Any + Send + Sync>).downcast().ok()?, *stamp))
     }
 
     /// Caches a reply, unless its entry has been replaced or invalidated since it was requested.
     pub(crate) fn insert<F: Fact>(&self, locator: &[u8], fact: F, stamp: Stamp) {
         // Copy the bytes, because a slice could keep a large reply buffer alive.
-        let key = (TypeId::of::<F>(), Bytes::copy_from_slice(locator));
-        let (floors, entries) = (self.floors.lock(), self.entries.read());
-        let is_newest = || entries.get(&key).is_none_or(|known| known.stamp.asked <= stamp.asked);
-        if floors.of(locator).admits(stamp.asked) && is_newest() {
-            entries.insert(key, Cached { fact: Arc::new(fact), stamp });
+        let key = (Bytes::copy_from_slice(locator), Some(TypeId::of::<F>()));
+        let (bytes, mut facts) = ((locator.len() + fact.heap_bytes() + OVERHEAD_BYTES) as u64, self.facts.write());
+        let is_newest = facts.by_key.get(&key).is_none_or(|known| known.stamp.asked <= stamp.asked);
+        if is_newest && facts.floors.of(locator).admits(stamp.asked) {
+            facts.remove(&key);
+            let number = facts.by_age.last_key_value().map_or(0, |(last, _)| last + 1);
+            facts.by_age.insert(number, key.clone());
+            facts.by_key.insert(key, Cached { fact: Arc::new(fact), stamp, number, bytes });
+            facts.bytes += bytes;
+            facts.shrink();
         }
     }
 
     /// Invalidates one fact, and all replies in flight about its node.
     pub(crate) fn invalidate<F: Fact>(&self, locator: &Bytes) {
-        let mut floors = self.floors.lock();
-        floors.raise(locator, false);
-        self.entries.read().invalidate(&(TypeId::of::<F>(), locator.clone()));
+        let mut facts = self.facts.write();
+        facts.floors.raise(locator, false);
+        facts.remove(&(locator.clone(), Some(TypeId::of::<F>())));
     }
 
     /// Invalidates all facts about the locators that start with `prefix`.
     pub(crate) fn invalidate_below(&self, prefix: &Bytes) {
-        let (mut floors, entries, prefix) = (self.floors.lock(), self.entries.read(), prefix.clone());
-        floors.raise(&prefix, true);
-        // It fails only for a cache without invalidation closures.
-        if entries.invalidate_entries_if(move |(_, locator), _| locator.starts_with(&prefix)).is_err() {
-            entries.invalidate_all();
+        let mut facts = self.facts.write();
+        facts.floors.raise(prefix, true);
+        let later = facts.by_key.range((prefix.clone(), None)..).map(|(key, _)| key.clone());
+        for key in Vec::from_iter(later.take_while(|(locator, _)| locator.starts_with(prefix))) {
+            facts.remove(&key);
         }
     }
 }
@@ -129,8 +156,14 @@ mod tests {
         let cache = AttributeCache::new(1 << 20, TTL);
         cache.resize(100 << 10);
         (0..10_000u32).for_each(|n| cache.insert(&n.to_be_bytes(), n, Stamp::now(TTL)));
-        let entries = cache.entries.read();
-        entries.run_pending_tasks();
-        assert_eq!(entries.entry_count(), (100 << 10) / (OVERHEAD_BYTES as u64 + 4));
+        assert_eq!(cache.facts.read().by_key.len(), (100 << 10) / (OVERHEAD_BYTES + 4));
+    }
+
+    #[test]
+    fn an_invalidation_removes_exactly_its_subtree() {
+        let (cache, all) = (AttributeCache::new(1 << 20, TTL), ["d", "d/", "d/e/f", "d0"]);
+        all.iter().for_each(|locator| cache.insert(locator.as_bytes(), 0u32, Stamp::now(TTL)));
+        cache.invalidate_below(&"d/".into());
+        assert_eq!(all.map(|locator| cache.get::<u32>(&locator.into()).is_some()), [true, false, false, true]);
     }
 }
