@@ -82,7 +82,7 @@ pub struct Dentry {
 }
 
 impl Dentry {
-    fn is(&self, dir: &Inode, name: &[u8]) -> bool {
+    pub(crate) fn is(&self, dir: &Inode, name: &[u8]) -> bool {
         self.parent.id == dir.id && self.name == name
     }
 }

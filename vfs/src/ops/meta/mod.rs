@@ -12,7 +12,7 @@ pub(super) mod replaced;
 pub(super) mod times;
 
 use crate::inodes::change::Update;
-use crate::inodes::{Inode, Namespace, ROOT_ID};
+use crate::inodes::{Dentry, Inode, Namespace, ROOT_ID};
 use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::open::OpenFiles;
 use crate::ops::data::pages::KernelView;
@@ -406,11 +406,9 @@ impl Metadata {
     }
 
     async fn refresh_once(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Update> {
-        let stamp = freshness.stamp();
+        let (stamp, leased) = (freshness.stamp(), inode.dentry());
         let placed =
             if self.leasing.needs_name_check(inode) { self.verify_name(inode, freshness).await? } else { None };
-        // The lease on its former name does not cover a file that another mount has moved.
-        let stamp = if self.leasing.strict.is_some() && inode.is_lost() { stamp.expired() } else { stamp };
         let node = match (placed, self.files.direct(inode)) {
             (_, Some(file)) => file.attr().await?,
             (Some(node), None) => node,
@@ -427,8 +425,9 @@ impl Metadata {
                 other => other?,
             },
         };
+        let stamp = self.unless_moved(inode, leased, stamp);
         // The overlay has cached the reply too, and without a lease no recall would invalidate it.
-        if let Some(overlay) = self.writes.overlay.as_ref().filter(|_| freshness.ttl.is_zero()) {
+        if let Some(overlay) = self.writes.overlay.as_ref().filter(|_| stamp.ttl().is_zero()) {
             overlay.forget_attributes(&node);
         }
         // An open file has just moved on to `node`, so that reply counts even if it is outdated.
@@ -443,6 +442,17 @@ impl Metadata {
             self.handover.commit_journal();
         }
         Ok(update)
+    }
+
+    /// Returns the stamp for a reply about a file that had the name `leased` when it was requested.
+    /// The lease on that name does not cover a file that any mount has moved since.
+    fn unless_moved(&self, inode: &Inode, leased: Option<Dentry>, stamp: Stamp) -> Stamp {
+        let is_moved = || inode.dentry().is_some_and(|now| !leased.is_some_and(|d| d.is(&now.parent, &now.name)));
+        if self.leasing.strict.is_some() && (inode.is_lost() || inode.dir.is_none() && is_moved()) {
+            inode.set_name_verified(false);
+            return stamp.expired();
+        }
+        stamp
     }
 
     /// Looks up a file by its known name, and returns `None` if it is no longer there. The file's
@@ -502,9 +512,9 @@ impl Metadata {
             self.refresh(inode, freshness).await?;
             return Ok(true);
         }
-        let stamp = freshness.stamp();
+        let (stamp, leased) = (freshness.stamp(), inode.dentry());
         let Some(node) = self.verify_name(inode, freshness).await? else { return Ok(false) };
-        if self.namespace.refresh(inode, &node, stamp) == Update::NewVersion {
+        if self.namespace.refresh(inode, &node, self.unless_moved(inode, leased, stamp)) == Update::NewVersion {
             self.kernel.mark_pages_stale(inode);
         }
         Ok(true)
