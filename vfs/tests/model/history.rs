@@ -65,7 +65,7 @@ pub(crate) struct Allowed {
     pub(crate) may_be_replaced: bool,
     /// Whether one of the later states comes from a writer that recalls no lease of this mount.
     pub(crate) is_unannounced: bool,
-    /// What else a cached name leads to: former links and directories, and later states of the
+    /// What else a cached name leads to: the former holders of that name, and later states of the
     /// paths to which those files have moved.
     moved: Vec<Contents>,
 }
@@ -142,7 +142,7 @@ impl History {
             moved.extend(step.state.clone().filter(|_| reached.contains(&step.at)));
         }
         let former = since(true).iter().filter(|step| step.at == at).filter_map(|step| step.state.clone());
-        moved.extend(former.filter(|contents| contents.kind != FileKind::File));
+        moved.extend(former.filter(|contents| contents.kind != FileKind::File || !was_here(contents)));
         let is_strict = |mount: usize| self.mounts[mount].config.consistency.is_strict();
         let is_announced = |by: usize| by == mount || is_strict(by) && is_strict(mount);
         let is_unannounced = here[1..].iter().any(|step| !step.by.is_some_and(is_announced));
