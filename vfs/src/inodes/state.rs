@@ -132,6 +132,8 @@ pub struct ActiveState {
     pub invalidating: AtomicUsize,
     /// Whether the kernel has cached no data since its pages were last invalidated.
     pub has_no_pages: AtomicBool,
+    /// Whether the file was dirty when its leases ended, so that others may not know its name.
+    pub may_be_unlisted: AtomicBool,
     /// The write in progress, on mounts with leases.
     pub write: Mutex<Option<PendingWrite>>,
     /// The user who has last opened the file for reading, if the origin needs to know.

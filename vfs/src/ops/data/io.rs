@@ -258,7 +258,14 @@ impl FileIo {
     /// [`RequestGuards::while_valid`], because the upload fails if the object has changed. Other
     /// flushes need no lease, but the attributes that they return are cached only under a lease.
     async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
-        let inode = &handle.inode;
+        let (inode, active) = (&handle.inode, handle.inode.active());
+        if active.may_be_unlisted.load(Ordering::SeqCst) {
+            // If another mount recalls the directory again, that flushes the file.
+            self.meta
+                .acquire(&[], &|b| inode.dentry().iter().map(|d| self.leasing.names_lease(b, &d.parent)).collect())
+                .await?;
+            active.may_be_unlisted.store(false, Ordering::SeqCst);
+        }
         if self.writes.is_dirty(&*handle.file) {
             return self.meta.guard_change(inode).await;
         }

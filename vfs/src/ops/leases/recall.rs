@@ -286,6 +286,9 @@ impl Recalls {
 
     async fn invalidate_everything(&self) {
         self.writes.changes.lose_leases();
+        for (inode, file) in self.files.writers() {
+            inode.active().may_be_unlisted.fetch_or(self.writes.is_dirty(&*file), Ordering::SeqCst);
+        }
         let mut invalidations = Invalidations::default();
         for inode in self.namespace.all() {
             self.forget_names(&inode, &mut invalidations);
