@@ -45,7 +45,7 @@ impl World {
             Err(e) => return (false, Err(e)),
         };
         let written = kernel.write(&file, at as u64, "#".into()).await;
-        pause(&[0, 30, 300]).await;
+        pause(&[0, 300, 1_000, 3_000]).await;
         let (closed, synced) = (kernel.close(file).await, kernel.fsync_dir(CONTESTED.0).await);
         // That can fail before the conflict file is stored, which the next call reports again.
         self.await_write_back(mount).await;
