@@ -237,7 +237,7 @@ mod tests {
             &["masters"],
             &["workers", "--master", "a:1", "drain", "w1"],
             &["workers", "drain", "w1", "--master", "a:1,b:2", "-o", "json"],
-            &["workers", "undrain", "w1"],
+            &["nodes", "undrain", "w1"],
             &[
                 "dataset",
                 "create",
