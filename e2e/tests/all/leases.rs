@@ -271,9 +271,7 @@ fn beside_a_rename(
         let rename = scope.spawn(|| fs::rename(here.join(from), here.join(to)).expect("rename"));
         wait_for("the slow request", TIMEOUT, || Ok(s.stats().faults > 0)).expect("copy");
         meanwhile();
-        assert!(
-            !rename.is_finished() && s.get("b", format!("d/{from}")).or(s.get("b", format!("d/{from}/"))).is_some()
-        );
+        assert!(!rename.is_finished() && s.keys("b").iter().any(|key| key.starts_with(format!("d/{from}").as_bytes())));
     });
 }
 
@@ -305,6 +303,19 @@ fn a_long_directory_rename_blocks_only_its_own_trees_and_keeps_its_session() {
         let read = reader.into_inner().expect("lock").expect("reader").join().expect("thread");
         assert_eq!(read.expect("no mount may see half of the target"), b"weights");
         assert_eq!(names(fs::read_dir(there).expect("list")).iter().filter(|name| *name == "saving").count(), 0);
+    });
+}
+
+#[test]
+fn a_directory_without_a_marker_takes_its_new_name_before_its_first_copy() {
+    with_a_shared_directory(|s, here, there| {
+        s.put("b", "d/saving/inner/weights", b"weights".to_vec());
+        fs::write(there.join("config"), "config").expect("write");
+        fs::write(here.join("log"), "log").expect("write");
+        beside_a_rename(s, here, ["saving", "best"], ("copy", 8), || {
+            use_directory(there);
+            assert!(there.join("best").is_dir());
+        });
     });
 }
 

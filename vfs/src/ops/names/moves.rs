@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 
 /// How long a rename waits for the masters to forward the message.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a rename waits for its new parent, and how long it holds it if the first copy is slow.
+/// How long a rename waits for its new parent, and how long it holds it if the store stalls.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Edits {

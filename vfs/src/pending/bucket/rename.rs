@@ -18,10 +18,15 @@ use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
 use std::collections::HashSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+
+/// How long other mounts wait for the first copy to show the target, before a marker does that.
+const FIRST_COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn not_empty() -> Error {
     Error::new(Kind::NotEmpty, "the target is a directory that is not empty")
@@ -68,8 +73,11 @@ impl Core {
         let closed = match moved {
             Some(closed) => closed,
             None => {
-                let mut journal = self.renames.begin_journal((from.0, to.0), (&source, &target), replaces).await?;
-                journal.shown = shown;
+                let journal = self.renames.begin_journal((from.0, to.0), (&source, &target), replaces).await?;
+                *journal.unshown.lock() = shown;
+                if replaces {
+                    journal.note_shown();
+                }
                 self.move_keys(&journal).await?
             }
         };
@@ -129,7 +137,7 @@ impl Core {
     async fn copy_and_follow(self: &Arc<Self>, journal: &RenameJournal<'_>) -> Result<(RenameGuard<'_>, Originals)> {
         let (source, target) = (&journal.source, &journal.target);
         let (begun, mut copied) = (Instant::now(), Originals::new());
-        let is_whole = journal.copy_below(&mut copied, &HashSet::new()).await?;
+        let is_whole = journal.while_showing(journal.copy_below(&mut copied, &HashSet::new())).await?;
         let closed = self.rename_gate.close(source, target).await;
         let finish = async {
             let changed = self.entries.names.changed_below(source, begun);
@@ -212,6 +220,31 @@ impl Core {
 }
 
 impl RenameJournal<'_> {
+    fn note_shown(&self) {
+        self.unshown.lock().take().inspect(|shown| shown.notify_one());
+    }
+
+    /// Runs `copying`, and gives the target a marker if the first copy is slow.
+    async fn while_showing<T>(&self, copying: impl Future<Output = T>) -> T {
+        let mut copying = pin!(copying);
+        if let Ok(done) = tokio::time::timeout(FIRST_COPY_TIMEOUT, &mut copying).await {
+            return done;
+        }
+        let showing = async {
+            if self.unshown.lock().is_some() && self.copy_marker(&self.source, Stamp::NONE).await.is_ok() {
+                self.note_shown();
+            }
+        };
+        tokio::join!(biased; copying, showing).0
+    }
+
+    /// SeaweedFS cannot copy markers, so this writes a new one.
+    async fn copy_marker(&self, dir: &Bytes, original: Stamp) -> Result<()> {
+        let mut metadata = self.renames.entries.marker(dir).await?.unwrap_or_default();
+        metadata.other.insert(MARK.into(), self.mark(original));
+        self.renames.store.objects.put(&self.copy_of(dir), Vec::new(), &metadata, &Condition::Any).await.map(drop)
+    }
+
     /// Copies the keys below the source and records them in `copied`. The versions that it already
     /// lists are skipped, unless their key is in `changed`.
     ///
@@ -267,7 +300,7 @@ impl RenameJournal<'_> {
             match done.and_then(|original| self.check_owned().map(|()| original)) {
                 Ok(original) => {
                     copied.extend(original);
-                    self.shown.inspect(|shown| shown.notify_one());
+                    self.note_shown();
                 }
                 Err(e) if e.is(Kind::Stale) || e.is(Kind::NotFound) => is_whole = false,
                 Err(e) => {
@@ -281,16 +314,11 @@ impl RenameJournal<'_> {
 
     async fn copy_key(&self, node: &Node) -> Result<()> {
         let (from, to) = ((&node.locator, &node.version), self.copy_of(&node.locator));
-        let dir = marked_directory(node);
-        let mut metadata = match &dir {
-            Some(dir) => self.renames.entries.marker(dir).await?.unwrap_or_default(),
-            None => self.renames.store.objects.head(from.0).await?.1,
-        };
-        metadata.other.insert(MARK.into(), self.mark(Stamp::of(node)));
-        if dir.is_some() {
-            // SeaweedFS cannot copy markers, so write a new marker instead.
-            return self.renames.store.objects.put(&to, Vec::new(), &metadata, &Condition::Any).await.map(drop);
+        if let Some(dir) = marked_directory(node) {
+            return self.copy_marker(&dir, Stamp::of(node)).await;
         }
+        let mut metadata = self.renames.store.objects.head(from.0).await?.1;
+        metadata.other.insert(MARK.into(), self.mark(Stamp::of(node)));
         metadata.keep_tags_of(from.0);
         let copied = match self.renames.store.objects.copy(from, &to, Some(&metadata), &Condition::Absent).await {
             // The metadata may leave no room for the mark. A recovery then keeps both objects.

@@ -90,6 +90,9 @@ impl RenameRecord {
 pub(super) struct Stamp(u64);
 
 impl Stamp {
+    /// Stands for the original of a marker that only makes the target show early.
+    pub(super) const NONE: Stamp = Stamp(0);
+
     pub(super) fn of(node: &Node) -> Stamp {
         let parts = [&node.locator[..], &node.version, &node.attr.mtime.secs.to_le_bytes()];
         Stamp(xxhash_rust::xxh3::xxh3_64(&parts.concat()))
@@ -102,8 +105,8 @@ pub(super) type Originals = BTreeMap<Bytes, Stamp>;
 /// Returns the directory whose marker a listed object is. The locator of such an object is its key
 /// followed by a NUL byte.
 pub(super) fn marked_directory(node: &Node) -> Option<Bytes> {
-    let dir = node.locator.strip_suffix(b"\0").filter(|key| key.ends_with(b"/") && node.attr.size == 0)?;
-    Some(node.locator.slice_ref(dir))
+    let key = node.locator.strip_suffix(b"\0").unwrap_or(&node.locator);
+    (key.ends_with(b"/") && node.attr.size == 0).then(|| node.locator.slice_ref(key))
 }
 
 /// Replaces the prefix `from` of `key` with `to`.
@@ -171,8 +174,8 @@ struct StoredJournal {
 
 /// A rename journal that this mount owns.
 pub(super) struct RenameJournal<'a> {
-    /// Notified after each copy.
-    pub(super) shown: Option<&'a tokio::sync::Notify>,
+    /// Who waits for the target to show in its parent.
+    pub(super) unshown: parking_lot::Mutex<Option<&'a Notify>>,
     pub(super) renames: &'a Renames,
     pub(super) source: Bytes,
     pub(super) target: Bytes,
@@ -210,7 +213,7 @@ impl<'a> RenameJournal<'a> {
 
     async fn claim(renames: &'a Renames, locator: Bytes, record: RenameRecord, condition: Condition) -> Result<Self> {
         let journal = RenameJournal {
-            shown: None,
+            unshown: None.into(),
             renames,
             source: record.source.clone().into(),
             target: record.target.clone().into(),
@@ -309,7 +312,7 @@ impl<'a> RenameJournal<'a> {
             let original = originals.get(&moved_key(key, &self.target, &self.source));
             let is_copy = match mark {
                 Some(mark) if outdated => mark.starts_with(&self.mark_prefix()),
-                Some(mark) => original.is_some_and(|stamp| mark == self.mark(*stamp)),
+                Some(mark) => original.into_iter().chain([&Stamp::NONE]).any(|stamp| mark == self.mark(*stamp)),
                 // Stores with real directories may keep no metadata for them.
                 None => original.is_some() && marked_directory(&node).is_some(),
             };
