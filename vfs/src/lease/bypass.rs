@@ -96,7 +96,7 @@ impl LeaseTable {
     pub(super) fn bypass_recalled(&mut self, now: Moment, key: &DirLeasesKey, out: &mut Vec<Effect>) {
         let queued = self.dirs.get(key).map(|r| r.waiters.clone()).unwrap_or_default();
         for op in queued {
-            if self.meets_recall(op) {
+            if self.ops.get(&op).is_some_and(|op| op.missing().iter().any(|n| self.may_bypass(n))) {
                 self.bypass_if_reader(now, op, out);
             }
         }
@@ -109,11 +109,6 @@ impl LeaseTable {
                 self.admit_bypass(now, op, waits, out);
             }
         }
-    }
-
-    /// Returns whether a waiting operation needs a recalled lease that can still be bypassed.
-    fn meets_recall(&self, id: OpId) -> bool {
-        self.ops.get(&id).is_some_and(|op| op.missing().iter().any(|n| self.may_bypass(n)))
     }
 
     pub(super) fn may_bypass(&self, (key, needs): &(DirLeasesKey, Vec<LeaseSpec>)) -> bool {

@@ -26,7 +26,7 @@ pub(super) struct HeldLease {
 }
 
 /// The progress of releasing a lease.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Recall {
     pub(super) id: RecallId,
     pub(super) number: GrantNumber,
@@ -61,10 +61,6 @@ impl Running {
             Mode::Exclusive => &mut self.exclusive,
         }
     }
-
-    pub(super) fn is_none(self) -> bool {
-        self.shared == 0 && self.exclusive == 0
-    }
 }
 
 /// The lease state of one scope, whether or not the lease is held.
@@ -85,7 +81,7 @@ impl Lease {
     }
 
     fn is_busy(&self) -> bool {
-        self.recall.is_some() || !self.running.is_none()
+        self.recall.is_some() || self.running.shared > 0 || self.running.exclusive > 0
     }
 
     /// Returns whether a recall blocks new guards in `mode`.
@@ -186,10 +182,7 @@ impl DirLeases {
             whole = own.is_none_or(|l| l.held.is_none()) && !self.excluded.contains_key(file);
         }
         if whole && self.lease.refuses(want.mode) {
-            recalled.push(match &want.scope {
-                Scope::File(dir, _) => Scope::Dir(dir.clone()),
-                other => other.clone(),
-            });
+            recalled.push(DirLeasesKey::of(&want.scope).scope());
         }
         recalled
     }

@@ -47,44 +47,20 @@ pub trait LeasedCache: Send + Sync + 'static {
     /// Invalidates the names, attributes and pages in `scope`.
     async fn invalidate(&self, scope: &Scope);
     /// Runs before [`LeasedCache::invalidate`] if another mount may be about to change `scope`.
-    async fn preserve(&self, scope: &Scope) {
-        let _ = scope;
-    }
+    async fn preserve(&self, _scope: &Scope) {}
     /// Runs after the mount has given up `scope` although no other mount wants to change it.
-    async fn yielded(&self, scope: &Scope) {
-        let _ = scope;
-    }
+    async fn yielded(&self, _scope: &Scope) {}
     /// Invalidates what readers loaded while they bypassed the recall of `scope`. This must not
     /// wait for the kernel.
-    async fn invalidate_bypassed(&self, scope: &Scope) {
-        let _ = scope;
-    }
+    async fn invalidate_bypassed(&self, _scope: &Scope) {}
     /// Invalidates the paths that an object store reports as changed.
-    async fn apply_hints(&self, hints: Vec<Hint>) {
-        drop(hints);
-    }
+    async fn apply_hints(&self, _hints: Vec<Hint>) {}
     /// Applies a directory rename by another mount. Later grants wait for it, so it must need no
     /// lease.
-    async fn renamed(&self, renamed: &Renamed) {
-        let _ = renamed;
-    }
+    async fn renamed(&self, _renamed: &Renamed) {}
     /// Invalidates everything, because the session has ended. This is called a second time if
     /// operations of that session were still running.
     async fn invalidate_all(&self);
-}
-
-/// Whether an operation may use the caches.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CacheAccess {
-    /// The operation runs under leases until its guard is dropped. Its changes must finish before
-    /// the leases expire.
-    Leased {
-        /// When the leases expire unless they are renewed. [`Leases::valid_until`] returns the
-        /// current value.
-        until: Instant,
-    },
-    /// The operation must read from the origin and must not cache the result.
-    Uncached,
 }
 
 struct DriverState {
@@ -156,7 +132,7 @@ pub struct LeaseGuard {
     shared: Arc<LeaseDriver>,
     kind: GuardKind,
     how: Admission,
-    /// The value of [`LeaseTable::generation`] when the guard was issued.
+    /// The value of `LeaseTable::generation` when the guard was issued.
     generation: u64,
     grants: GrantCount,
 }
@@ -211,10 +187,7 @@ impl Leases {
     pub fn begin(&self) {
         match self.shared.last {
             None => self.shared.link.open(),
-            Some((_, incarnation)) => {
-                let mut inner = self.shared.inner.lock();
-                self.shared.feed(&mut inner, Event::Inherited { incarnation });
-            }
+            Some((_, incarnation)) => self.shared.feed(&mut self.shared.inner.lock(), Event::Inherited { incarnation }),
         }
     }
 
@@ -266,8 +239,8 @@ impl Leases {
         }
         let guard = inner.table.try_admit(self.shared.now(), need)?;
         let (how, known) =
-            (Admission::Leased { until: inner.table.valid_until() }, since.is_none_or(|n| guard.since() <= n));
-        let (generation, grants) = (inner.table.generation(), inner.table.grants());
+            (Admission::Leased { until: inner.table.valid_until() }, since.is_none_or(|n| guard.since <= n));
+        let (generation, grants) = (inner.table.generation, inner.table.grants);
         drop(inner);
         let guard =
             LeaseGuard { shared: self.shared.clone(), kind: GuardKind::Quick(Some(guard)), how, generation, grants };
@@ -381,7 +354,7 @@ impl LeaseDriver {
                 }
                 // If the waiter was cancelled, `LeaseWaiter::drop` finishes the operation.
                 Effect::Admit { op, how } => {
-                    let (generation, grants) = (inner.table.generation(), inner.table.grants());
+                    let (generation, grants) = (inner.table.generation, inner.table.grants);
                     drop(inner.waiters.remove(&op).map(|w| w.send(Ok(GuardState { how, generation, grants }))));
                 }
                 Effect::Fail { op, why } => {
@@ -413,8 +386,7 @@ impl LeaseDriver {
         // The semaphore is never closed.
         let _turn = self.recall_slots.acquire().await;
         self.cache.flush(&scope).await;
-        let mut inner = self.inner.lock();
-        self.feed(&mut inner, Event::Flushed { recall, scope });
+        self.feed(&mut self.inner.lock(), Event::Flushed { recall, scope });
     }
 
     async fn invalidate(self: Arc<Self>, recall: RecallId, target: InvalidationTarget) {
@@ -537,32 +509,29 @@ async fn listen(shared: Arc<LeaseDriver>, mut news: mpsc::Receiver<LinkEvent>) {
             },
             _ = ticks.tick() => {
                 shared.locks.tick();
-                let mut inner = shared.inner.lock();
-                shared.feed(&mut inner, Event::Tick);
+                shared.feed(&mut shared.inner.lock(), Event::Tick);
             }
         }
     }
 }
 
 impl LeaseGuard {
-    /// Returns whether the operation may use the caches.
-    pub fn access(&self) -> CacheAccess {
-        match self.how {
-            Admission::Uncached => CacheAccess::Uncached,
-            Admission::Leased { until } => CacheAccess::Leased { until: self.shared.base + until },
-        }
+    /// Returns whether the operation must read from the origin and must not cache the result.
+    /// Otherwise it runs under leases, and its changes must finish before they expire.
+    pub fn is_uncached(&self) -> bool {
+        self.how == Admission::Uncached
     }
 
     /// Waits until the guard's leases expire or the session is lost. Never returns for an uncached
     /// operation.
     pub async fn expired(&self) {
-        if self.how == Admission::Uncached {
+        if self.is_uncached() {
             return std::future::pending().await;
         }
         loop {
             let until = {
                 let inner = self.shared.inner.lock();
-                if inner.table.generation() == self.generation { inner.table.valid_until() } else { Moment::ZERO }
+                if inner.table.generation == self.generation { inner.table.valid_until() } else { Moment::ZERO }
             };
             if until <= self.shared.now() {
                 return;
@@ -579,11 +548,11 @@ impl LeaseGuard {
     /// Returns whether the guard's leases are still valid, so that data read under them may be
     /// cached. Cache the data before dropping the guard.
     pub fn holds(&self) -> bool {
-        if self.how == Admission::Uncached {
+        if self.is_uncached() {
             return false;
         }
         let inner = self.shared.inner.lock();
-        inner.table.generation() == self.generation && self.shared.now() < inner.table.valid_until()
+        inner.table.generation == self.generation && self.shared.now() < inner.table.valid_until()
     }
 }
 

@@ -20,7 +20,7 @@ pub struct OpId(pub u64);
 pub struct GrantCount(pub u64);
 
 /// Matches a flush or invalidation with the event that reports its completion.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RecallId(pub u64);
 
 /// An input to the lease table.

@@ -40,7 +40,7 @@ mod recall;
 mod session;
 mod table;
 
-pub use driver::{CacheAccess, LeaseGuard, LeasedCache, Leases, Succession};
+pub use driver::{LeaseGuard, LeasedCache, Leases, Succession};
 pub use event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
 pub use table::{Counts, LeaseTable, LeaseUse, TableConfig};
 

@@ -115,17 +115,12 @@ impl LeaseTable {
                     out.push(Effect::Send(LeaseRequest::Delay { scope: scope.clone() }));
                 }
                 self.begin_release(now, &scope, number, keep_shared, out);
-                if let Some(dir_leases) = self.dirs.get_mut(&key).filter(|d| d.lease(&scope).is_some())
-                    && let Some(recall) = &mut dir_leases.lease_mut(&scope).recall
-                {
+                if let Some(recall) = self.current_recall(&scope) {
                     recall.demanded |= !keep_shared;
                 }
             }
             None => {
-                let mut number = number;
-                if let Some(dir_leases) = self.dirs.get_mut(&key) {
-                    number = dir_leases.mark_released(&scope, number);
-                }
+                let number = self.dirs.get_mut(&key).map_or(number, |d| d.mark_released(&scope, number));
                 out.push(Effect::Send(LeaseRequest::Release { scope, number, keep_shared: false }));
                 self.tidy(&key);
             }
@@ -174,26 +169,9 @@ impl LeaseTable {
         let own = dir_leases.lease(scope).is_some_and(|l| l.held.is_some());
         let keep_shared = keep_shared && own;
         let lease = dir_leases.lease_mut(scope);
-        match &mut lease.recall {
-            Some(recall) => {
-                recall.number = recall.number.max(number);
-                recall.keep_shared &= keep_shared;
-            }
-            none => {
-                *none = Some(Recall {
-                    id,
-                    number,
-                    keep_shared,
-                    demanded: false,
-                    flushing: false,
-                    flushed: false,
-                    invalidating: false,
-                    invalidated: false,
-                    bypassing: 0,
-                    needs_cleanup: false,
-                });
-            }
-        }
+        let recall = lease.recall.get_or_insert(Recall { id, number, keep_shared, ..Recall::default() });
+        recall.number = recall.number.max(number);
+        recall.keep_shared &= keep_shared;
         self.advance(now, scope, out);
         self.bypass_recalled(now, &DirLeasesKey::of(scope), out);
     }
@@ -206,9 +184,13 @@ impl LeaseTable {
     }
 
     pub(super) fn recall_mut(&mut self, id: RecallId, scope: &Scope) -> Option<&mut Recall> {
+        self.current_recall(scope).filter(|r| r.id == id)
+    }
+
+    fn current_recall(&mut self, scope: &Scope) -> Option<&mut Recall> {
         let dir_leases = self.dirs.get_mut(&DirLeasesKey::of(scope))?;
         dir_leases.lease(scope)?;
-        dir_leases.lease_mut(scope).recall.as_mut().filter(|r| r.id == id)
+        dir_leases.lease_mut(scope).recall.as_mut()
     }
 
     /// Starts the next step of the recall of `scope`, if that step is ready.
@@ -266,12 +248,11 @@ impl LeaseTable {
     /// Releases a recalled lease once its data is invalidated and the readers that bypassed the
     /// recall (ran uncached instead of waiting) have finished.
     pub(super) fn release(&mut self, now: Moment, scope: &Scope, out: &mut Vec<Effect>) {
-        let lease = self.dirs.get(&DirLeasesKey::of(scope)).and_then(|r| r.lease(scope));
-        let Some(recall) = lease.and_then(|l| l.recall.as_ref()).filter(|r| r.invalidated && r.bypassing == 0) else {
+        let Some(recall) = self.current_recall(scope).filter(|r| r.invalidated && r.bypassing == 0) else {
             return;
         };
         let (id, number) = (recall.id, recall.number);
-        if let Some(recall) = self.recall_mut(id, scope).filter(|r| r.needs_cleanup) {
+        if recall.needs_cleanup {
             (recall.needs_cleanup, recall.bypassing) = (false, 1);
             return out.push(Effect::Invalidate { recall: id, target: InvalidationTarget::Bypassed(scope.clone()) });
         }
@@ -329,26 +310,21 @@ impl DirLeases {
         let number = held.number;
         let known = self.lease(scope).and_then(|l| l.held);
         let had = self.lease.held.is_some();
-        match scope {
-            Scope::File(_, file) => {
-                held.since = known.map_or(held.since, |h| h.since);
-                self.excluded.insert(file.clone(), number);
-                self.lease_mut(scope).held = Some(held);
-                return Vec::new();
-            }
-            _ => {
-                let excepted: HashSet<&FileKey> = exceptions.iter().collect();
-                let joins = self.excluded.iter().any(|(file, n)| *n < number && !excepted.contains(file));
-                held.since = known.filter(|_| !joins).map_or(held.since, |h| h.since);
-                self.lease.held = Some(held);
-            }
+        if let Scope::File(_, file) = scope {
+            held.since = known.map_or(held.since, |h| h.since);
+            self.excluded.insert(file.clone(), number);
+            self.lease_mut(scope).held = Some(held);
+            return Vec::new();
         }
+        let excepted: HashSet<&FileKey> = exceptions.iter().collect();
+        let joins = self.excluded.iter().any(|(file, n)| *n < number && !excepted.contains(file));
+        held.since = known.filter(|_| !joins).map_or(held.since, |h| h.since);
+        self.lease.held = Some(held);
         let own = |dir_leases: &DirLeases, f: &FileKey| dir_leases.files.get(f).is_some_and(|l| l.held.is_some());
         let was_covered: Vec<FileKey> =
             exceptions.iter().filter(|f| had && !self.excluded.contains_key(*f) && !own(self, f)).cloned().collect();
-        let losing = |f: &FileKey| was_covered.contains(f);
         self.excluded.retain(|_, n| *n >= number);
-        for file in exceptions.into_iter().filter(|f| !losing(f)) {
+        for file in exceptions.into_iter().filter(|f| !was_covered.contains(f)) {
             let known = self.excluded.entry(file).or_default();
             *known = number.max(*known);
         }

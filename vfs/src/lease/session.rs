@@ -66,21 +66,14 @@ impl LeaseTable {
         self.claim_next = now + self.config.times.resend_interval;
         let (request, term) = (RequestId(self.requests), self.term);
         let claims: Vec<Claim> = self.unconfirmed.iter().filter_map(|scope| self.claim_of(scope)).collect();
-        let mut chunks: Vec<&[Claim]> = claims.chunks(self.config.claims_max.max(1)).collect();
+        let mut chunks: Vec<_> = claims.chunks(self.config.claims_max.max(1)).map(<[Claim]>::to_vec).collect();
         if chunks.is_empty() {
             // The leader also needs to know that the mount holds no leases.
-            chunks.push(&[]);
+            chunks.push(Vec::new());
         }
         let parts = chunks.len();
-        for (part, chunk) in chunks.into_iter().enumerate() {
-            out.push(Effect::Send(LeaseRequest::Reclaim {
-                request,
-                term,
-                claims: chunk.to_vec(),
-                part,
-                parts,
-                locks: Vec::new(),
-            }));
+        for (part, claims) in chunks.into_iter().enumerate() {
+            out.push(Effect::Send(LeaseRequest::Reclaim { request, term, claims, part, parts, locks: Vec::new() }));
         }
     }
 
@@ -138,25 +131,23 @@ impl LeaseTable {
         for bypassed in self.bypassing.values_mut() {
             self.running_old += usize::from(bypassed.take().is_some());
         }
-        let drop = self.invalidate_all(out);
-        self.phase = SessionPhase::Ending { incarnation, invalidation: Some(drop), again: old };
-        self.bypass_without_session(out);
+        self.invalidate_all(incarnation, old, out);
     }
 
     /// Invalidates the data that the kernel cached under the previous mount process, before the
     /// session is reopened with a new incarnation number.
     pub(super) fn inherited(&mut self, incarnation: Incarnation, out: &mut Vec<Effect>) {
         if self.phase == SessionPhase::None {
-            let drop = self.invalidate_all(out);
-            self.phase = SessionPhase::Ending { incarnation, invalidation: Some(drop), again: false };
-            self.bypass_without_session(out);
+            self.invalidate_all(incarnation, false, out);
         }
     }
 
-    fn invalidate_all(&mut self, out: &mut Vec<Effect>) -> RecallId {
+    fn invalidate_all(&mut self, incarnation: Incarnation, again: bool, out: &mut Vec<Effect>) {
         self.recalls += 1;
-        out.push(Effect::Invalidate { recall: RecallId(self.recalls), target: InvalidationTarget::All });
-        RecallId(self.recalls)
+        let recall = RecallId(self.recalls);
+        out.push(Effect::Invalidate { recall, target: InvalidationTarget::All });
+        self.phase = SessionPhase::Ending { incarnation, invalidation: Some(recall), again };
+        self.bypass_without_session(out);
     }
 
     pub(super) fn on_all_invalidated(&mut self, id: RecallId, out: &mut Vec<Effect>) {
@@ -175,10 +166,7 @@ impl LeaseTable {
             return;
         }
         if again {
-            let drop = Some(self.invalidate_all(out));
-            self.phase = SessionPhase::Ending { incarnation, invalidation: drop, again: false };
-            self.bypass_without_session(out);
-            return;
+            return self.invalidate_all(incarnation, false, out);
         }
         self.phase = SessionPhase::None;
         out.push(Effect::SessionLost { incarnation });
@@ -199,7 +187,9 @@ impl LeaseTable {
         if !self.unconfirmed.is_empty() && now >= self.claim_next {
             self.claim(now, out);
         }
-        self.release_idle(now, out);
+        while self.by_use.first().is_some_and(|(at, _)| *at + self.config.idle <= now) {
+            self.try_release_oldest(now, out);
+        }
     }
 
     /// Adds a directory to the LRU order unless it is already in it.
@@ -209,13 +199,6 @@ impl LeaseTable {
         {
             dir_leases.lru_time = Some(at);
             self.by_use.insert((at, key.clone()));
-        }
-    }
-
-    fn release_idle(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        let idle = self.config.idle;
-        while self.by_use.first().is_some_and(|(at, _)| *at + idle <= now) {
-            self.try_release_oldest(now, out);
         }
     }
 

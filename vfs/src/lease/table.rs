@@ -57,16 +57,9 @@ impl Default for TableConfig {
 pub struct LeaseUse {
     want: LeaseSpec,
     cover: Cover,
-    since: GrantCount,
+    /// The grant count at which the lease began. No other mount can have changed the scope since.
+    pub(super) since: GrantCount,
     generation: u64,
-}
-
-impl LeaseUse {
-    /// Returns the grant count at which the lease began. No other mount can have changed the
-    /// guarded scope since then.
-    pub fn since(&self) -> GrantCount {
-        self.since
-    }
 }
 
 /// Lease statistics for metrics.
@@ -105,9 +98,10 @@ impl LeaseOp {
 }
 
 /// The state of the mount's session with the masters.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) enum SessionPhase {
     /// There is no session, and the previous one has been cleaned up.
+    #[default]
     None,
     Up(Incarnation),
     /// The session was lost and the caches are being invalidated.
@@ -121,6 +115,7 @@ pub(super) enum SessionPhase {
 }
 
 /// Tracks the leases that a mount holds or waits for. [`crate::lease`] explains how to drive it.
+#[derive(Default)]
 pub struct LeaseTable {
     pub(super) config: TableConfig,
     pub(super) phase: SessionPhase,
@@ -163,31 +158,7 @@ pub struct LeaseTable {
 impl LeaseTable {
     /// Creates a table without a session.
     pub fn new(config: TableConfig) -> Self {
-        LeaseTable {
-            config,
-            phase: SessionPhase::None,
-            generation: 0,
-            term: 0,
-            until: Moment::ZERO,
-            unconfirmed_until: None,
-            unconfirmed: BTreeSet::new(),
-            claim_next: Moment::ZERO,
-            dirs: HashMap::new(),
-            ops: BTreeMap::new(),
-            bypassing: HashMap::new(),
-            grants: GrantCount::default(),
-            waiting: 0,
-            awaiting_session: BTreeSet::new(),
-            running: 0,
-            running_old: 0,
-            leases: 0,
-            resends_due: BTreeSet::new(),
-            pins_due: BTreeSet::new(),
-            by_use: BTreeSet::new(),
-            requests: 0,
-            recalls: 0,
-            preparing: 0,
-        }
+        LeaseTable { config, ..LeaseTable::default() }
     }
 
     /// Handles an event and appends its effects to `out`. `now` must never decrease.
@@ -209,11 +180,10 @@ impl LeaseTable {
             Event::SessionRefused { incarnation } if self.phase == SessionPhase::Up(incarnation) => {
                 self.lose_session(out)
             }
-            Event::SessionRefused { .. } => {}
             Event::Notice { incarnation, notice } if self.phase == SessionPhase::Up(incarnation) => {
                 self.on_notice(now, notice, out)
             }
-            Event::Notice { .. } => {}
+            Event::SessionRefused { .. } | Event::Notice { .. } => {}
             Event::Acquire { op, needs } => self.add_operation(now, op, needs, out),
             Event::Done { op } => {
                 for guard in self.ops.remove(&op).map(|op| op.guards).unwrap_or_default() {
@@ -222,13 +192,11 @@ impl LeaseTable {
                 self.finish_bypass(now, op, out);
             }
             Event::Flushed { recall, scope } => self.on_flushed(now, recall, &scope, out),
-            Event::Invalidated { recall, target: InvalidationTarget::Scope(scope) } => {
-                self.on_invalidated(now, recall, &scope, out)
-            }
-            Event::Invalidated { recall, target: InvalidationTarget::Bypassed(scope) } => {
-                self.leave_recall(now, recall, &scope, out)
-            }
-            Event::Invalidated { recall, target: InvalidationTarget::All } => self.on_all_invalidated(recall, out),
+            Event::Invalidated { recall, target } => match target {
+                InvalidationTarget::Scope(scope) => self.on_invalidated(now, recall, &scope, out),
+                InvalidationTarget::Bypassed(scope) => self.leave_recall(now, recall, &scope, out),
+                InvalidationTarget::All => self.on_all_invalidated(recall, out),
+            },
             Event::Close => self.close(now, out),
             Event::Tick => self.tick(now, out),
         }
@@ -251,17 +219,6 @@ impl LeaseTable {
         if self.phase == SessionPhase::None {
             self.config.times = times;
         }
-    }
-
-    /// Returns the number of lost sessions. Data read in an earlier generation must not be cached.
-    pub fn generation(&self) -> u64 {
-        self.generation
-    }
-
-    /// Returns the number of grants accepted so far. Callers record this count when they read data.
-    /// If a lease begins at a higher count, another mount may have changed the data in between.
-    pub fn grants(&self) -> GrantCount {
-        self.grants
     }
 
     /// Returns when the held leases expire, or zero if there is no session.
@@ -366,10 +323,8 @@ impl LeaseTable {
             return;
         }
         while let Some((key, needs)) = op.needs.get(op.pinned) {
-            match self.guard_all(now, key, needs) {
-                Some(guards) => op.guards.extend(guards),
-                None => break,
-            }
+            let Some(guards) = self.guard_all(now, key, needs) else { break };
+            op.guards.extend(guards);
             op.pinned += 1;
         }
         if op.pinned == op.needs.len() {
@@ -450,11 +405,10 @@ impl LeaseTable {
         if let Some(dir_leases) = self.dirs.get_mut(key)
             && dir_leases.tidy()
         {
-            let listed = dir_leases.lru_time;
-            self.dirs.remove(key);
-            if let Some(at) = listed {
+            if let Some(at) = dir_leases.lru_time {
                 self.by_use.remove(&(at, key.clone()));
             }
+            self.dirs.remove(key);
         }
     }
 

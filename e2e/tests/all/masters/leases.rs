@@ -13,7 +13,7 @@ use efc_proto::control::leases_client::LeasesClient;
 use efc_proto::lease::{ClientMessage, up_to_wire};
 use efc_proto::status::from_status;
 use efc_testkit::assert_in_time;
-use efc_vfs::lease::{CacheAccess, LeaseGuard, LeasedCache, Leases};
+use efc_vfs::lease::{LeaseGuard, LeasedCache, Leases};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -410,7 +410,7 @@ async fn a_recall_waits_for_guards_then_flushes_and_invalidates() {
     let (change, read) = (LeaseSpec::change(dir("x/")), LeaseSpec::read(dir("x/")));
     assert!(a.leases.try_guard(&change).is_none());
     let guard = a.guard(change.clone()).await;
-    assert!(matches!(guard.access(), CacheAccess::Leased { until } if until > Instant::now()) && guard.holds());
+    assert!(!guard.is_uncached() && guard.holds());
     drop(guard);
     let again = a.leases.try_guard(&change).expect("held");
     // The change by `b` waits for `a` to drop its guard, flush and invalidate. A cancelled request

@@ -15,7 +15,7 @@
 
 use super::renamed::RenameChannel;
 use crate::inodes::{Inode, Namespace};
-use crate::lease::{CacheAccess, GrantCount, LeaseGuard, Leases};
+use crate::lease::{GrantCount, LeaseGuard, Leases};
 use crate::ops::data::open::OpenFiles;
 use crate::read::source::DataSource;
 use crate::validity::Freshness;
@@ -237,16 +237,10 @@ impl RequestGuards {
     }
 
     fn from_guard(guard: LeaseGuard, usual: Freshness) -> RequestGuards {
-        let freshness = match guard.access() {
-            CacheAccess::Leased { .. } => Freshness { max_age: Duration::ZERO, since: guard.grants(), ..usual },
-            CacheAccess::Uncached => Freshness::NONE,
-        };
-        RequestGuards {
-            bypassing: guard.access() == CacheAccess::Uncached,
-            lease: Some(guard),
-            entries: Mutex::default(),
-            freshness,
-        }
+        let bypassing = guard.is_uncached();
+        let leased = Freshness { max_age: Duration::ZERO, since: guard.grants(), ..usual };
+        let freshness = if bypassing { Freshness::NONE } else { leased };
+        RequestGuards { lease: Some(guard), entries: Mutex::default(), freshness, bypassing }
     }
 
     /// Returns an empty set of guards that allows no caching.

@@ -11,7 +11,6 @@
 
 use super::freshness::{LeaseContext, Leasing, RequestGuards};
 use crate::inodes::Inode;
-use crate::lease::CacheAccess;
 use efc_common::lease::{LeaseSpec, Mode, Scope};
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,7 +90,7 @@ impl Leasing {
 /// readers get one without the lease while a session starts or a recall runs.
 async fn hold(leasing: &LeaseContext, want: LeaseSpec) -> bool {
     let held = async {
-        while leasing.leases.guard(vec![want.clone()]).await.is_ok_and(|g| g.access() == CacheAccess::Uncached) {
+        while leasing.leases.guard(vec![want.clone()]).await.is_ok_and(|g| g.is_uncached()) {
             sleep(RETRY_PAUSE).await;
         }
     };
