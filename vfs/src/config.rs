@@ -203,6 +203,11 @@ impl MemoryShares {
         let read = memory - listings - names - attributes - locations - staged;
         MemoryShares { listings, names, attributes, locations, staged, read }
     }
+
+    /// Divides `attributes` among the attribute cache, the origin's client and links' targets.
+    pub(crate) fn split_attributes(self) -> (u64, u64, u64) {
+        (self.attributes / 2, self.attributes / 16 * 7, self.attributes / 16)
+    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use super::data::pages::KernelView;
 use super::data::reads::Reads;
 use super::data::uploads::WritePath;
 use super::leases::freshness::{LeaseContext, Leasing};
-use super::leases::recall::{RecallHandler, Recalls};
+use super::leases::recall::Recalls;
 use super::leases::renamed::RenameChannel;
 use super::meta::Metadata;
 use super::meta::acls::AclCache;
@@ -37,8 +37,8 @@ use efc_common::policy::Consistency;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, OnceCell};
 
@@ -68,8 +68,9 @@ impl Vfs {
         let masters =
             || cluster.masters.as_ref().ok_or_else(|| Error::new(Kind::Invalid, "the cluster has no masters"));
         let lessor = config.takes_leases(&origin).then(masters).transpose()?.cloned();
-        let attributes = AttributeCache::new(shares.attributes / 2, config.consistency.ttl());
-        origin.backend.limit_cache(shares.attributes / 16 * 7);
+        let (for_attributes, for_origin, _) = shares.split_attributes();
+        let attributes = AttributeCache::new(for_attributes, config.consistency.ttl());
+        origin.backend.limit_cache(for_origin);
         let before = saved.staging.as_ref().zip(state.as_ref());
         let (changes, backend) = pending::open(config, &origin, &attributes, before, tasks)?;
         let mode = match config.read_write {
@@ -112,26 +113,15 @@ impl Vfs {
             WritePath { tree: changes.tree(), overlay: changes.as_overlay(), quirks: changes.quirks(), changes };
         let locks = state.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
         let succession = failover.as_ref().map(|f| f.succession(last, locks));
-        let shared = Arc::new_cyclic(|shared| {
+        let base =
+            Base { namespace, source, writes, volumes, failover, downstream, reader, ahead_max, traces, attributes };
+        let shared = Arc::new_cyclic(|shared: &Weak<FsCore>| {
             let leases = lessor.map(|(master, who)| {
-                let holder = Arc::new(RecallHandler::new(shared.clone()));
+                let holder = Arc::new(shared.clone());
                 let leases = Leases::start(master.clone(), who, Default::default(), holder, tasks, succession);
-                LeaseContext::new(leases, &source, config, &origin, RenameChannel::new(master, &origin))
+                LeaseContext::new(leases, &base.source, config, &origin, RenameChannel::new(master, &origin))
             });
-            let base = Base {
-                namespace,
-                source,
-                writes,
-                volumes,
-                leases,
-                failover,
-                downstream,
-                reader,
-                ahead_max,
-                traces,
-                attributes,
-            };
-            FsCore::new(base, config, shares, tasks.clone())
+            FsCore::new(base, leases, config, shares, tasks.clone())
         });
         shared.writes.changes.begin(Box::new(Arc::downgrade(&shared)));
         if let Some(((master, _), leasing)) =
@@ -169,9 +159,10 @@ impl Vfs {
         let shares = shared.writes.changes.resize(memory_bytes, staging_bytes);
         self.reader().budget().resize(shares.read);
         shared.directories.cache.resize(shares.listings);
-        shared.meta.acls.cache.resize(shares.attributes / 2);
-        shared.source.limit_cache(shares.attributes / 16 * 7);
-        shared.meta.links.targets.resize(shares.attributes / 16);
+        let (for_attributes, for_origin, for_links) = shares.split_attributes();
+        shared.meta.acls.cache.resize(for_attributes);
+        shared.source.limit_cache(for_origin);
+        shared.meta.links.targets.resize(for_links);
         shared.names_bytes.store(shares.names, Relaxed);
     }
 
@@ -202,7 +193,6 @@ struct Base {
     source: Arc<DataSource>,
     writes: WritePath,
     volumes: Option<Arc<Volumes>>,
-    leases: Option<LeaseContext>,
     failover: Option<Journaling>,
     downstream: Arc<dyn Downstream>,
     reader: Arc<Reader>,
@@ -220,20 +210,15 @@ macro_rules! part {
 }
 
 impl FsCore {
-    fn new(base: Base, config: &Config, shares: MemoryShares, tasks: TaskGroup) -> FsCore {
-        let Base {
-            namespace,
-            source,
-            writes,
-            volumes,
-            mut leases,
-            failover,
-            downstream,
-            reader,
-            ahead_max,
-            traces,
-            attributes,
-        } = base;
+    fn new(
+        base: Base,
+        mut leases: Option<LeaseContext>,
+        config: &Config,
+        shares: MemoryShares,
+        tasks: TaskGroup,
+    ) -> FsCore {
+        let Base { namespace, source, writes, volumes, failover, downstream, reader, ahead_max, traces, attributes } =
+            base;
         let (ttl, runtime) = (config.consistency.ttl(), tokio::runtime::Handle::current());
         let (namespace, writes) = (Arc::new(namespace), Arc::new(writes));
         let files = Arc::new(OpenFiles::new(failover.as_ref().map(|f| f.journal.clone())));
@@ -251,7 +236,8 @@ impl FsCore {
         let is_close_to_open = matches!(config.consistency, Consistency::CloseToOpen(_));
         let acls =
             AclCache { is_on: config.uses_acls && config.keeps_permissions() && source.has_acls(), cache: attributes };
-        let links = Links::new(shares.attributes / 16);
+        let (.., for_links) = shares.split_attributes();
+        let links = Links::new(for_links);
         let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links }
             uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
         let silly = part!(SillyDirs { state: Default::default() }

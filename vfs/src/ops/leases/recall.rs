@@ -2,7 +2,7 @@
 //!
 //! A lease is a mount's right to cache or change part of the file system. The masters recall it
 //! when another mount needs it. The lease driver, which manages this mount's leases, calls
-//! [`RecallHandler`] on a recall, and when the mount loses its session with the masters. The
+//! a handler on a recall, and when the mount loses its session with the masters. The
 //! handler flushes pending writes to the origin, and invalidates the caches of both this process
 //! and the kernel. A lease's *scope* is the directory, file or subtree that it covers.
 //!
@@ -46,69 +46,58 @@ const FLUSH_PAUSE: Duration = Duration::from_millis(500);
 const CLOCK_TICK: Duration = Duration::from_millis(12);
 const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
 
-/// Connects the lease driver to the file system's caches.
-pub(crate) struct RecallHandler {
-    /// The reference is weak, because the file system owns the leases.
-    shared: Weak<FsCore>,
-}
-
-impl RecallHandler {
-    pub(crate) fn new(shared: Weak<FsCore>) -> RecallHandler {
-        RecallHandler { shared }
-    }
-}
-
+/// The reference is weak, because the file system owns the leases.
 #[async_trait]
-impl LeasedCache for RecallHandler {
+impl LeasedCache for Weak<FsCore> {
     async fn flush(&self, scope: &Scope) {
-        let Some(shared) = self.shared.upgrade() else { return };
+        let Some(shared) = self.upgrade() else { return };
         if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
             shared.recalls.flush(leasing, scope).await;
         }
     }
 
     async fn invalidate(&self, scope: &Scope) {
-        let Some(shared) = self.shared.upgrade() else { return };
+        let Some(shared) = self.upgrade() else { return };
         if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
             shared.recalls.invalidate_scope(leasing, scope).await;
         }
     }
 
     async fn preserve(&self, scope: &Scope) {
-        let Some(shared) = self.shared.upgrade() else { return };
+        let Some(shared) = self.upgrade() else { return };
         if let Some(leasing) = shared.leasing.any().filter(|b| b.is_open_lease(scope)) {
             shared.recalls.preserve_open_files(leasing, scope).await;
         }
     }
 
     async fn yielded(&self, scope: &Scope) {
-        let Some(shared) = self.shared.upgrade() else { return };
+        let Some(shared) = self.upgrade() else { return };
         if shared.leasing.any().is_some_and(|b| b.is_open_lease(scope)) {
             shared.leasing.hold_open_leases(Some(scope)).await;
         }
     }
 
     async fn invalidate_bypassed(&self, scope: &Scope) {
-        let Some(shared) = self.shared.upgrade() else { return };
+        let Some(shared) = self.upgrade() else { return };
         if shared.leasing.strict.as_ref().is_some_and(|b| !b.is_open_lease(scope)) {
             shared.recalls.invalidate_tree(scope).await;
         }
     }
 
     async fn apply_hints(&self, hints: Vec<Hint>) {
-        if let Some(shared) = self.shared.upgrade() {
+        if let Some(shared) = self.upgrade() {
             shared.recalls.apply_hints(hints).await;
         }
     }
 
     async fn renamed(&self, renamed: &Renamed) {
-        if let Some(shared) = self.shared.upgrade() {
+        if let Some(shared) = self.upgrade() {
             shared.recalls.apply_remote_rename(renamed).await;
         }
     }
 
     async fn invalidate_all(&self) {
-        if let Some(shared) = self.shared.upgrade().filter(|shared| shared.leasing.strict.is_some()) {
+        if let Some(shared) = self.upgrade().filter(|shared| shared.leasing.strict.is_some()) {
             shared.recalls.invalidate_everything().await;
         }
     }
@@ -177,9 +166,7 @@ impl Recalls {
         {
             warn!(error = %e, "{UNFLUSHED}");
         }
-        if !changed {
-            changed = self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
-        }
+        changed = changed || self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
         if changed && !self.writes.quirks.has_exact_versions {
             tokio::time::sleep(CLOCK_TICK).await;
         }
@@ -209,10 +196,8 @@ impl Recalls {
 
     /// Returns whether a file is covered by the directory lease `scope` and has no separate lease.
     fn is_covered(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
-        let own = match leasing.target(&self.namespace, inode) {
-            Ok(LeaseTarget::InDir(dir, file)) => Scope::File(dir, file),
-            _ => return false,
-        };
+        let Ok(LeaseTarget::InDir(dir, file)) = leasing.target(&self.namespace, inode) else { return false };
+        let own = Scope::File(dir, file);
         own.dir() == scope.dir() && !leasing.leases.has(&own)
     }
 
