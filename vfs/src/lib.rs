@@ -20,6 +20,7 @@ mod attribute_cache;
 mod config;
 mod downstream;
 mod erofs;
+mod errors;
 pub mod inodes;
 pub mod journal;
 mod keeper;

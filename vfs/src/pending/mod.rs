@@ -19,6 +19,7 @@ pub(crate) use log::{
 };
 
 use crate::attribute_cache::AttributeCache;
+use crate::errors::absent_is_none;
 use crate::{Config, Origin};
 use bytes::Bytes;
 use efc_backend::DynBackend;
@@ -96,14 +97,6 @@ async fn flush_patiently<F: Future<Output = Result<()>>>(
 /// Returns whether `version` identifies local content that the store does not have yet.
 fn is_dirty_version(version: &Bytes) -> bool {
     version.starts_with(DIRTY_VERSION_PREFIX)
-}
-
-fn absent_is_none<T>(result: Result<T>) -> Result<Option<T>> {
-    match result {
-        Ok(found) => Ok(Some(found)),
-        Err(e) if e.is(Kind::NotFound) => Ok(None),
-        Err(e) => Err(e),
-    }
 }
 
 /// The refusal of a rename or a link in `dir` that [`efc_common::order::may_announce`] a lost file.

@@ -6,6 +6,7 @@
 
 use super::activity::{FetchTrace, Miss};
 use super::source::DataSource;
+use crate::errors::gone_is_stale;
 use efc_backend::ByteStream;
 use efc_client::peers::{Chunk, FileRef, Payload, ReadFlags, ReadStream, Tier};
 use efc_common::block::BLOCK_BYTES;
@@ -150,9 +151,4 @@ impl Drop for Fetch<'_> {
     fn drop(&mut self) {
         self.source.activity.fetch_ends();
     }
-}
-
-/// Maps `NotFound` to `Stale`, because the file did exist when it was looked up.
-fn gone_is_stale(e: Error) -> Error {
-    if e.is(Kind::NotFound) { Error::new(Kind::Stale, "file is gone from the origin").caused_by(e) } else { e }
 }

@@ -165,16 +165,13 @@ impl Volumes {
     /// # Errors
     /// Fails if a new tally cannot be allocated or the inherited one is corrupt.
     pub fn new(master: &MasterClient, spec: &SourceSpec, left: Option<File>) -> Result<Arc<Volumes>> {
-        let tally = match left {
-            Some(left) => left,
-            None => new_tally()?,
-        };
-        let SavedTally { mount, slots, counts } = SavedTally::read(&tally)?;
+        let tally = left.map_or_else(new_tally, Ok)?;
+        let (mount, table) = read_tally(&tally)?;
         Ok(Arc::new(Volumes {
             master: master.with_deadline(MASTER_TIMEOUT),
             spec: spec.clone(),
             mount,
-            table: RwLock::new(VolumeIndex { slots, inherited: counts, ..VolumeIndex::default() }),
+            table: RwLock::new(table),
             has_volumes: AtomicBool::new(false),
             has_io_limits: AtomicBool::new(false),
             tally,
@@ -315,9 +312,6 @@ impl Volumes {
 
     /// Locks and returns the volumes that need a report, skipping any with a report in flight.
     fn active(&self) -> Vec<(Arc<VolumeAccount>, OwnedMutexGuard<()>)> {
-        if !self.has_volumes.load(Relaxed) {
-            return Vec::new();
-        }
         let table = self.table.read();
         let is_active = |volume: &&Arc<VolumeAccount>| {
             let UsageCounters { unacked, used, allowance, .. } = *volume.count.lock();
@@ -457,35 +451,24 @@ fn new_tally() -> Result<File> {
     Ok(tally)
 }
 
-/// The decoded content of a tally.
-struct SavedTally {
-    /// The mount's id.
-    mount: u64,
-    slots: u64,
-    /// The slot and counters of each volume, by volume id.
-    counts: HashMap<u64, (u64, UsageCounters)>,
-}
-
-impl SavedTally {
-    fn read(tally: &File) -> Result<SavedTally> {
-        let slots = tally.metadata()?.len() / SLOT_BYTES;
-        if slots > SLOTS_MAX {
-            return Err(Error::new(Kind::Corrupt, "the volume tally of the previous mount process has too many slots"));
-        }
-        let mut bytes = vec![0; (slots * SLOT_BYTES) as usize];
-        tally.read_exact_at(&mut bytes, 0)?;
-        let count = |(at, slot): (u64, &[u8])| {
-            let word = |i: usize| i64::from_le_bytes(slot[8 * i..8 * i + 8].try_into().unwrap_or_default());
-            let (unacked, used) =
-                (Amount { bytes: word(2), files: word(3) }, Amount { bytes: word(4), files: word(5) });
-            (word(0) as u64, (at, UsageCounters { number: word(1) as u64, unacked, used, ..UsageCounters::default() }))
-        };
-        let mut counts: HashMap<_, _> = (0..).zip(bytes.chunks_exact(SLOT_BYTES as usize)).map(count).collect();
-        let (_, head) = counts
-            .remove(&0)
-            .ok_or_else(|| Error::new(Kind::Corrupt, "the volume tally of the previous mount process has no header"))?;
-        Ok(SavedTally { mount: head.number, slots, counts })
+/// Returns the mount's id, and an index that inherits the counters in `tally`.
+fn read_tally(tally: &File) -> Result<(u64, VolumeIndex)> {
+    let slots = tally.metadata()?.len() / SLOT_BYTES;
+    if slots > SLOTS_MAX {
+        return Err(Error::new(Kind::Corrupt, "the volume tally of the previous mount process has too many slots"));
     }
+    let mut bytes = vec![0; (slots * SLOT_BYTES) as usize];
+    tally.read_exact_at(&mut bytes, 0)?;
+    let count = |(at, slot): (u64, &[u8])| {
+        let word = |i: usize| i64::from_le_bytes(slot[8 * i..8 * i + 8].try_into().unwrap_or_default());
+        let (unacked, used) = (Amount { bytes: word(2), files: word(3) }, Amount { bytes: word(4), files: word(5) });
+        (word(0) as u64, (at, UsageCounters { number: word(1) as u64, unacked, used, ..UsageCounters::default() }))
+    };
+    let mut counts: HashMap<_, _> = (0..).zip(bytes.chunks_exact(SLOT_BYTES as usize)).map(count).collect();
+    let (_, head) = counts
+        .remove(&0)
+        .ok_or_else(|| Error::new(Kind::Corrupt, "the volume tally of the previous mount process has no header"))?;
+    Ok((head.number, VolumeIndex { slots, inherited: counts, ..VolumeIndex::default() }))
 }
 
 impl VolumeIndex {

@@ -5,6 +5,7 @@
 //! removed. Mounts of the parent directory see the change after their `ttl`, or when a pod binds
 //! the volume.
 
+use crate::errors::absent_is_none;
 use bytes::Bytes;
 use efc_backend::connect::connect_counted;
 use efc_backend::objects::{Condition, DynObjects, Metadata, marker_of};
@@ -45,13 +46,6 @@ fn names_in(path: &str) -> Result<Vec<&str>> {
     match names.is_empty() || names.iter().any(|name| matches!(*name, "." | "..")) {
         true => Err(Error::new(Kind::Invalid, format!("`{path}` is not a valid directory path below the source"))),
         false => Ok(names),
-    }
-}
-
-fn absent_is_none<T>(found: Result<T>) -> Result<Option<T>> {
-    match found {
-        Err(e) if e.is(Kind::NotFound) => Ok(None),
-        other => other.map(Some),
     }
 }
 
@@ -120,29 +114,23 @@ impl VolumeOrigin {
             }
         };
         match made {
-            // Another client created the directory first.
-            Err(e) if e.is(Kind::AlreadyExists) || e.is(Kind::Conflict) => {
-                self.backend.lookup(dir, name.as_bytes()).await
-            }
-            Ok(_) => self.backend.lookup(dir, name.as_bytes()).await,
-            other => other,
+            Err(e) if !e.is(Kind::AlreadyExists) && !e.is(Kind::Conflict) => Err(e),
+            // Another client may have created the directory first.
+            _ => self.backend.lookup(dir, name.as_bytes()).await,
         }
     }
 
     /// Resolves `path` to its parent, name and node. Returns `None` if it does not exist.
     async fn find<'p>(&self, path: &'p str) -> Result<Option<(Node, &'p str, Node)>> {
         let names = names_in(path)?;
-        let (mut above, mut found) = (self.backend.root().await?, None);
+        let (mut node, mut place) = (self.backend.root().await?, None);
         for name in names {
-            if let Some((_, dir)) = found.take() {
-                above = dir;
-            }
-            match absent_is_none(self.backend.lookup(&above.locator, name.as_bytes()).await)? {
-                Some(dir) => found = Some((name, dir)),
-                None => return Ok(None),
-            }
+            let found = absent_is_none(self.backend.lookup(&node.locator, name.as_bytes()).await)?;
+            let Some(child) = found else { return Ok(None) };
+            place = Some((node, name));
+            node = child;
         }
-        Ok(found.map(|(name, dir)| (above, name, dir)))
+        Ok(place.map(|(above, name)| (above, name, node)))
     }
 
     /// Counts the bytes and files below `path`, or in the whole source if `path` is empty. A

@@ -236,11 +236,7 @@ impl Core {
         }
         let outcome = match inner.base.clone() {
             Some(base) if !inner.data_dirty || inner.is_copy() => {
-                let metadata = self.mark(inner);
-                self.store
-                    .objects
-                    .copy((&base.locator, &base.version), &inner.locator, Some(&metadata), condition)
-                    .await
+                self.copy_from(inner, (&base.locator, &base.version), condition).await
             }
             _ if inner.extents.size() <= PUT_BYTES_MAX && self.layout_of_growth(inner).await?.is_none() => {
                 self.uploads.abort(inner).await;
@@ -258,6 +254,17 @@ impl Core {
         let metadata = inner.begin_attempt();
         self.record_now(inner);
         metadata
+    }
+
+    /// Makes one commit attempt by copying the object `from` at the store.
+    pub(super) async fn copy_from(
+        &self,
+        inner: &mut FileInner,
+        from: (&Bytes, &Bytes),
+        condition: &Condition,
+    ) -> Result<Node> {
+        let metadata = self.mark(inner);
+        self.store.objects.copy(from, &inner.locator, Some(&metadata), condition).await
     }
 
     async fn put(&self, inner: &FileInner, metadata: &Metadata, condition: &Condition) -> Result<Node> {
@@ -283,12 +290,7 @@ impl Core {
             inner.metadata.mtime = None;
         } else if given != wanted {
             let ours = Condition::Version(node.version.clone());
-            let metadata = self.mark(inner);
-            return self
-                .store
-                .objects
-                .copy((&node.locator, &node.version), &inner.locator, Some(&metadata), &ours)
-                .await;
+            return self.copy_from(inner, (&node.locator, &node.version), &ours).await;
         }
         Ok(node)
     }

@@ -62,10 +62,7 @@ impl ObjectHandle {
         self.core.entries.finish_removals().await?;
         let earlier = inner.attempts.clone();
         inner.touch();
-        let metadata = inner.begin_attempt();
-        self.core.record_now(&inner);
-        let from = (&base.locator, &base.version);
-        let node = match self.core.store.objects.copy(from, &inner.locator, Some(&metadata), &condition).await {
+        let node = match self.core.copy_from(&mut inner, (&base.locator, &base.version), &condition).await {
             Err(e) if e.is(Kind::Conflict) => {
                 self.core.store.objects.made_by(&inner.locator, &earlier).await?.map(|(node, _)| node).ok_or(e)?
             }
@@ -84,12 +81,8 @@ impl Core {
         }
         let sources: Vec<Bytes> =
             [false, true].iter().filter_map(|d| self.store.objects.child(dir, name, *d).ok()).collect();
-        let copies = self
-            .entries
-            .names
-            .dirty_files_below(b"")
-            .into_iter()
-            .filter(|file| sources.iter().any(|s| file.is_copy_of(s)));
-        self.commit_all(copies.collect()).await
+        let mut copies = self.entries.names.dirty_files_below(b"");
+        copies.retain(|file| sources.iter().any(|s| file.is_copy_of(s)));
+        self.commit_all(copies).await
     }
 }

@@ -50,12 +50,6 @@ pub(super) struct DirtyJournal {
     all: Mutex<JournaledFiles>,
 }
 
-impl std::fmt::Debug for DirtyJournal {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DirtyJournal").finish_non_exhaustive()
-    }
-}
-
 impl DirtyJournal {
     /// Wraps `journal`, which must already contain the records of the previous mount process.
     pub(super) fn new(journal: Arc<Journal>, keep_file: KeepFile) -> DirtyJournal {
@@ -69,11 +63,14 @@ impl DirtyJournal {
 
     /// Records the full state of a file.
     pub(super) fn record(&self, inner: &FileInner) {
-        let written = JournaledFile { header: head(inner), extents: inner.extents.clone() };
+        self.insert(JournaledFile { header: head(inner), extents: inner.extents.clone() });
+    }
+
+    fn insert(&self, file: JournaledFile) {
         let _changing = self.journal.changing();
         let mut all = self.all.lock();
-        self.journal.dirty_file(&written.to_record());
-        all.records.insert(inner.number, written);
+        self.journal.dirty_file(&file.to_record());
+        all.records.insert(file.header.number, file);
     }
 
     /// Records a pending removal, and commits the journal. [`DirtyJournal::remove`] ends it.
@@ -89,12 +86,7 @@ impl DirtyJournal {
             removed: true,
             ..state::DirtyFile::default()
         };
-        {
-            let _changing = self.journal.changing();
-            let mut all = self.all.lock();
-            self.journal.dirty_file(&header);
-            all.records.insert(removal.number, JournaledFile { header, extents: DirtyExtents::default() });
-        }
+        self.insert(JournaledFile { header, extents: DirtyExtents::default() });
         self.commit();
     }
 

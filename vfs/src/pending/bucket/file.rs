@@ -13,9 +13,10 @@ pub(super) use handle::ObjectHandle;
 
 use super::holes::zeros;
 use super::meta::{self, now};
-use super::staging::{StagedLocation, Staging};
+use super::staging::Staging;
 use super::stream::{PART_BYTES_MAX, StreamingUpload};
 use super::{Core, split};
+use crate::errors::gone_is_stale;
 use crate::pending::edition;
 use crate::pending::extents::{ContentRange, DirtyExtents};
 use bytes::Bytes;
@@ -23,7 +24,6 @@ use efc_backend::objects::{Condition, MARK, Metadata, mark_of};
 use efc_backend::upload::PARTS_MAX;
 use efc_common::node::{Attr, Node, Time};
 use efc_common::{Error, Kind, Result};
-use efc_proto::state;
 use futures::TryStreamExt;
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -165,26 +165,8 @@ impl FileState {
         FileState::of(core, inner)
     }
 
-    /// Restores a file from the previous mount process's journal. `location` holds its staged data.
-    ///
-    /// # Errors
-    /// See [`FileInner::inherited`].
-    pub(super) fn inherited(
-        core: &Core,
-        record: &state::DirtyFile,
-        location: Option<StagedLocation>,
-    ) -> Result<Arc<FileState>> {
-        Ok(FileState::of(core, FileInner::inherited(core, record, location)?))
-    }
-
-    fn of(core: &Core, inner: FileInner) -> Arc<FileState> {
-        let shown = FileSnapshot {
-            node: inner.node(core),
-            dirty: inner.is_dirty(),
-            presumed_removed: inner.presumed_removed,
-            is_set_aside: inner.set_aside.is_some(),
-            source: inner.source(),
-        };
+    pub(super) fn of(core: &Core, inner: FileInner) -> Arc<FileState> {
+        let shown = inner.snapshot(core);
         core.copies.fetch_add(usize::from(shown.source.is_some()), Relaxed);
         Arc::new(FileState {
             is_suspect: AtomicBool::new(false),
@@ -251,18 +233,16 @@ impl FileState {
     }
 
     fn update_snapshot(self: &Arc<Self>, core: &Core, inner: &FileInner) -> Node {
-        let node = inner.node(core);
+        let next = inner.snapshot(core);
+        let node = next.node.clone();
         let was = {
             let mut shown = self.snapshot.lock();
-            (shown.node, shown.presumed_removed) = (node.clone(), inner.presumed_removed);
-            shown.is_set_aside = inner.set_aside.is_some();
-            let source = std::mem::replace(&mut shown.source, inner.source());
-            match (source.is_some(), shown.source.is_some()) {
+            match (shown.source.is_some(), next.source.is_some()) {
                 (false, true) => core.copies.fetch_add(1, Relaxed),
                 (true, false) => core.copies.fetch_sub(1, Relaxed),
                 _ => 0,
             };
-            std::mem::replace(&mut shown.dirty, inner.is_dirty())
+            std::mem::replace(&mut *shown, next).dirty
         };
         if was && !inner.is_dirty() {
             core.writeback.order.leave(self);
@@ -282,6 +262,16 @@ impl FileState {
 impl FileInner {
     pub(super) fn is_dirty(&self) -> bool {
         !self.removed && (self.data_dirty || self.meta_dirty)
+    }
+
+    fn snapshot(&self, core: &Core) -> FileSnapshot {
+        FileSnapshot {
+            node: self.node(core),
+            dirty: self.is_dirty(),
+            presumed_removed: self.presumed_removed,
+            is_set_aside: self.set_aside.is_some(),
+            source: self.source(),
+        }
     }
 
     /// Returns the error for a file that has been stored under another name.
@@ -397,10 +387,6 @@ impl FileInner {
         }
         self.touch();
     }
-}
-
-fn gone_is_stale(e: Error) -> Error {
-    if e.is(Kind::NotFound) { Error::new(Kind::Stale, "the object is gone").caused_by(e) } else { e }
 }
 
 pub(super) fn too_large() -> Error {

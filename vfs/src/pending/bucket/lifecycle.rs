@@ -1,7 +1,7 @@
 //! Takes an [`ObjectTree`] through start, takeover and exit.
 
 use super::dirty_journal::{self, DirtyJournal};
-use super::file::FileState;
+use super::file::{FileInner, FileState};
 use super::offers::Offers;
 use super::staging::{StagedLocation, StagingSpace};
 use super::{Ahead, ChangeLog, Lifecycle, ObjectTree, Replication};
@@ -70,13 +70,8 @@ impl ObjectTree {
         let core = &self.core;
         core.space.set_journal(journal.clone());
         // Journaled handles still refer to the predecessor's file numbers, so do not reuse them.
-        let last = before
-            .handles
-            .iter()
-            .map(|h| h.dirty_file)
-            .chain(before.deferred.iter().map(|d| d.number))
-            .max()
-            .unwrap_or(0);
+        let of_handles = before.handles.iter().map(|h| h.dirty_file);
+        let last = of_handles.chain(before.deferred.iter().map(|d| d.number)).max().unwrap_or(0);
         core.next_number.fetch_max(last.saturating_add(1), Relaxed);
         let records = &before.dirty_files;
         if !records.is_empty() {
@@ -91,8 +86,9 @@ impl ObjectTree {
                 continue;
             }
             let file = files.remove(&record.number).map(StagedLocation::File);
-            match FileState::inherited(core, record, record.slot.map(StagedLocation::Slot).or(file)) {
-                Ok(file) => {
+            match FileInner::inherited(core, record, record.slot.map(StagedLocation::Slot).or(file)) {
+                Ok(inner) => {
+                    let file = FileState::of(core, inner);
                     if file.is_dirty() {
                         core.files.lock().insert(record.locator.clone(), file.clone());
                         core.entries.names.set_dirty(&record.dir, &record.name, file.clone());

@@ -47,6 +47,12 @@ struct Replicated {
     sealed: Option<(Node, Arc<[u32]>)>,
 }
 
+impl Replicated {
+    fn is_current(&self, file: &FileState) -> bool {
+        self.sealed.as_ref().is_some_and(|(node, _)| *node == file.node())
+    }
+}
+
 /// The replicas of one mount.
 pub(super) struct Replicator {
     sets: Arc<Sets>,
@@ -71,8 +77,7 @@ impl Replicator {
 
     /// Returns whether the workers have `file` as it is now. This does not wait for an upload.
     fn has(&self, file: &FileState) -> bool {
-        let is_current = |known: &Replicated| known.sealed.as_ref().is_some_and(|(node, _)| *node == file.node());
-        let known = self.get(file.number).filter(is_current);
+        let known = self.get(file.number).filter(|known| known.is_current(file));
         known.is_some_and(|known| self.sets.is_sound(&known.set)) && file.failed.lock().is_none()
     }
 
@@ -225,10 +230,7 @@ impl Core {
 
     /// Returns whether workers have `file` as it is now, and upload it if this mount does not.
     pub(super) fn is_replicated(&self, file: &FileState) -> bool {
-        self.replicas
-            .get()
-            .and_then(|replicas| replicas.get(file.number))
-            .is_some_and(|known| known.sealed.is_some_and(|(node, _)| node == file.node()))
+        self.replicas.get().and_then(|replicas| replicas.get(file.number)).is_some_and(|known| known.is_current(file))
     }
 
     /// Runs the `upload` of `file`, unless workers have made it for an ended session. Others may

@@ -42,7 +42,6 @@ const RECENT_BYTES_MAX: u64 = 16 << 20;
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The memory and disk space that all dirty files of a source share.
-#[derive(Debug)]
 pub(super) struct StagingSpace {
     dir: PathBuf,
     /// The secret that encrypts staging files. The next mount process inherits it.
@@ -57,7 +56,6 @@ pub(super) struct StagingSpace {
     journal: OnceLock<Arc<DirtyJournal>>,
 }
 
-#[derive(Debug)]
 struct Quota {
     used: AtomicU64,
     total: AtomicU64,
@@ -160,6 +158,11 @@ impl StagingSpace {
     /// Returns whether the disk itself was recently full, regardless of the quota.
     fn is_disk_full(&self) -> bool {
         self.full.lock().is_some_and(|at| at.elapsed() < FULL_PAUSE)
+    }
+
+    fn read_slot(&self, slot: u32, range: Range<u64>) -> Result<Bytes> {
+        let at = slot_offset(slot);
+        Ok(read_whole(&self.slots.file, at + range.start..at + range.end)?.into())
     }
 
     /// Creates an anonymous staging file for the dirty file `number`.
@@ -275,7 +278,7 @@ impl StagedData {
             StagedData::Memory(bytes) => Ok(bytes.slice(range.start as usize..range.end as usize)),
             StagedData::File(file, _) => {
                 let file = file.clone();
-                blocking(move || file.read(range)).await
+                blocking(move || Ok(file.read(range)?)).await
             }
         }
     }
@@ -344,7 +347,7 @@ impl Staging {
                     self.recent.forget(&self.space);
                 }
                 let (file, copy, in_memory) = (file.clone(), data.clone(), *in_memory);
-                let written = blocking(move || file.write(&copy, offset)).await;
+                let written = blocking(move || Ok(file.write(&copy, offset)?)).await;
                 self.finish_write(written, grown)?;
                 if !in_memory {
                     self.recent.add(&self.space, offset, data);
@@ -365,7 +368,7 @@ impl Staging {
             }
             Backing::File { file, .. } => {
                 let file = file.clone();
-                let written = blocking(move || file.zero(range)).await;
+                let written = blocking(move || Ok(file.zero(range)?)).await;
                 self.finish_write(written, grown)
             }
         }
@@ -407,10 +410,7 @@ impl Staging {
     /// Returns the staged data in a form that outlives [`Staging::clear`], but not a write.
     pub(super) fn share(&self) -> Option<StagedData> {
         match &self.store {
-            Backing::Memory(slot, end) => {
-                let bytes = read_whole(&self.space.slots.file, slot_offset(*slot)..slot_offset(*slot) + end).ok()?;
-                Some(StagedData::Memory(bytes.into()))
-            }
+            Backing::Memory(slot, end) => self.space.read_slot(*slot, 0..*end).ok().map(StagedData::Memory),
             Backing::File { file, in_memory: false } => Some(StagedData::File(file.clone(), self.used.load(Relaxed))),
             Backing::None | Backing::File { .. } => None,
         }
@@ -426,15 +426,11 @@ impl Staging {
 
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
         match &self.store {
-            Backing::Memory(slot, end) if range.end <= *end => Ok(read_whole(
-                &self.space.slots.file,
-                slot_offset(*slot) + range.start..slot_offset(*slot) + range.end,
-            )?
-            .into()),
+            Backing::Memory(slot, end) if range.end <= *end => self.space.read_slot(*slot, range),
             Backing::None | Backing::Memory(..) => Err(Error::new(Kind::Corrupt, "the range to read is not staged")),
             Backing::File { file, .. } => {
                 let file = file.clone();
-                blocking(move || file.read(range)).await
+                blocking(move || Ok(file.read(range)?)).await
             }
         }
     }
@@ -510,12 +506,12 @@ impl Staging {
         let moved = blocking(move || {
             let file = space.file(in_memory, number)?;
             if let Some(slot) = slot {
-                file.write(&read_whole(&space.slots.file, slot_offset(slot)..slot_offset(slot) + bytes)?, 0)?;
+                file.write(&space.read_slot(slot, 0..bytes)?, 0)?;
             }
             if let Some(journal) = space.journal() {
                 journal.record_move(number, file.as_fd())?;
             }
-            Ok::<_, Error>(file)
+            Ok(file)
         });
         match moved.await {
             Ok(file) => {
@@ -555,15 +551,9 @@ impl Drop for Staging {
     }
 }
 
-async fn blocking<T, E>(work: impl FnOnce() -> std::result::Result<T, E> + Send + 'static) -> Result<T>
-where
-    T: Send + 'static,
-    E: Into<Error> + Send + 'static,
-{
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done.map_err(Into::into),
-        Err(e) => Err(Error::new(Kind::Cancelled, "staging was interrupted").caused_by(e)),
-    }
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|e| Error::new(Kind::Cancelled, "staging was interrupted").caused_by(e))?
 }
 
 #[cfg(test)]

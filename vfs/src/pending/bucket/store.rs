@@ -73,8 +73,5 @@ pub(super) fn journals(home: &[u8], kind: &str) -> Bytes {
 
 /// Turns the per-key failures of a batch delete into a single result.
 pub(super) fn check_deleted(mut failures: Vec<(usize, Error)>) -> Result<()> {
-    match failures.pop() {
-        Some((_, e)) => Err(e),
-        None => Ok(()),
-    }
+    failures.pop().map_or(Ok(()), |(_, e)| Err(e))
 }

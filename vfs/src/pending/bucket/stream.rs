@@ -10,8 +10,7 @@
 //! chooses its length when it begins, from the file's size at that time. If the file outgrows the
 //! 10,000 parts that stores allow, the upload begins again with longer parts.
 
-use super::file::ObjectHandle;
-use super::file::{FILE_BYTES_MAX, FileInner};
+use super::file::{FILE_BYTES_MAX, FileInner, ObjectHandle};
 use super::ledger::{Ledger, Upload};
 use super::store::Store;
 use efc_backend::objects::{Metadata, UploadedPart};
@@ -112,15 +111,6 @@ impl StreamingUpload {
             (true, Err(e)) => Err(Error::new(Kind::Cancelled, "an upload was interrupted").caused_by(e)),
         }
     }
-
-    /// Cancels the part uploads in flight and waits for their tasks to stop.
-    pub(super) async fn cancel_parts(&mut self) {
-        for (_, sent) in std::mem::take(&mut self.sent) {
-            sent.task.abort();
-            // The result does not matter, because the upload is being aborted.
-            let _ = sent.task.await;
-        }
-    }
 }
 
 /// The uploads of one mount.
@@ -156,8 +146,12 @@ impl Uploads {
 
     /// Aborts the file's multipart upload, if it has one.
     pub(super) async fn abort(&self, inner: &mut FileInner) {
-        let Some(mut stream) = inner.stream.take() else { return };
-        stream.cancel_parts().await;
+        let Some(stream) = inner.stream.take() else { return };
+        for sent in stream.sent.into_values() {
+            sent.task.abort();
+            // The result does not matter, because the upload is being aborted.
+            let _ = sent.task.await;
+        }
         match self.store.objects.abort(&inner.locator, &stream.upload.id).await {
             Ok(()) => self.ledger.forget(&stream.upload),
             // The upload stays in the ledger (the record of open uploads), so a later mount will

@@ -289,11 +289,8 @@ impl OpenFile for ObjectHandle {
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
         self.before_change().await?;
         let mut inner = self.lock_loaded().await?;
-        match offset.checked_add(data.len() as u64) {
-            Some(end) if end <= FILE_BYTES_MAX => {}
-            _ => return Err(too_large()),
-        }
-        let range = offset..offset + data.len() as u64;
+        let end = offset.checked_add(data.len() as u64).filter(|end| *end <= FILE_BYTES_MAX);
+        let range = offset..end.ok_or_else(too_large)?;
         self.stage_or_wait(&mut inner, range.clone(), Some(data)).await?;
         inner.touch();
         self.advance(&mut inner).await;
