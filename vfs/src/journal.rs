@@ -403,10 +403,7 @@ impl ReplayState {
                 self.silly_renamed.entry(renamed.node).or_default().push(renamed);
             }
             UNUSED => drop(self.silly_renamed.remove(&take_u64(&mut content)?)),
-            LOCKED => {
-                let locks = decode(content)?;
-                self.lock(locks);
-            }
+            LOCKED => self.lock(decode(content)?),
             DIRTY_FILE => {
                 let file: state::DirtyFile = decode(content)?;
                 self.dirty_files.insert(file.number, file);

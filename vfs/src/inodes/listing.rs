@@ -66,11 +66,6 @@ impl Entries {
             all.into_iter().map(|(_, i)| i).collect()
         })
     }
-
-    fn get(&self, i: usize) -> Entry {
-        let (middle, mut node) = self.rest(self.starts[i]);
-        unpack(&mut node, &self.base, &[&self.head, middle, &self.tail])
-    }
 }
 
 impl Listing {
@@ -134,12 +129,14 @@ impl Listing {
 
     /// Returns all entries in name order.
     pub fn entries(&self) -> impl Iterator<Item = Entry> {
-        (0..self.entries.starts.len()).map(|i| self.entries.get(i))
+        (0..self.count()).map(|i| self.get(i))
     }
 
     /// Returns the entry at `index`.
     pub fn get(&self, index: usize) -> Entry {
-        self.entries.get(index)
+        let Entries { head, tail, base, starts, .. } = &*self.entries;
+        let (middle, mut node) = self.entries.rest(starts[index]);
+        unpack(&mut node, base, &[head, middle, tail])
     }
 
     /// Returns the kind of the entry at `index`.

@@ -12,7 +12,7 @@
 pub mod activity;
 mod capacity;
 mod fetch;
-pub mod parts;
+mod parts;
 pub mod prefetch;
 pub mod source;
 pub(crate) mod traces;
@@ -426,8 +426,8 @@ impl Drop for LoadGuard {
 
 /// Fetches consecutive parts with one request, and completes each part as its data arrives.
 async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, thread: u32) {
-    let start = guard.run[0].key().1 as u64 * PART_BYTES;
-    let len: u64 = guard.run.iter().map(|p| p.len()).sum();
+    let start = guard.run[0].key.1 as u64 * PART_BYTES;
+    let len: u64 = guard.run.iter().map(|p| p.len).sum();
     let mut fetch = Fetch::new(&source, &file, start..start + len, thread);
     let mut have: Vec<Payload> = Vec::new();
     let mut have_len = 0u64;
@@ -437,12 +437,12 @@ async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, 
             Err(e) => return guard.fail(&e),
         };
         while guard.done < guard.run.len() && chunk.bytes() > 0 {
-            let want = guard.run[guard.done].len() - have_len;
+            let want = guard.run[guard.done].len - have_len;
             let take = (want as usize).min(chunk.bytes());
             have_len += take as u64;
             have.push(chunk.slice(0..take));
             chunk = chunk.slice(take..chunk.bytes());
-            if have_len == guard.run[guard.done].len() {
+            if have_len == guard.run[guard.done].len {
                 guard.run[guard.done].trace.get_or_init(|| fetch.trace.clone());
                 guard.run[guard.done].complete(std::mem::take(&mut have));
                 guard.parts.notify_loaded();

@@ -22,7 +22,7 @@ use tokio::sync::{Notify, watch};
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Identifies a part by the file version and the part's index in the file.
-pub type PartKey = (ContentId, u32);
+pub(super) type PartKey = (ContentId, u32);
 
 #[derive(Debug, Clone)]
 enum PartState {
@@ -33,9 +33,10 @@ enum PartState {
 
 /// A part of a file that is loading or loaded.
 #[derive(Debug)]
-pub struct ReadAheadPart {
-    key: PartKey,
-    len: u64,
+pub(super) struct ReadAheadPart {
+    pub(super) key: PartKey,
+    /// The length in bytes.
+    pub(super) len: u64,
     state: watch::Sender<PartState>,
     served: AtomicU64,
     /// The trace of the fetch that loaded this part.
@@ -48,7 +49,7 @@ impl ReadAheadPart {
     ///
     /// # Errors
     /// Returns the error with which the load failed.
-    pub async fn read(&self, range: Range<u64>) -> Result<Vec<Payload>> {
+    pub(super) async fn read(&self, range: Range<u64>) -> Result<Vec<Payload>> {
         let mut rx = self.state.subscribe();
         let state = rx.wait_for(|s| !matches!(s, PartState::Loading)).await;
         match state.map(|s| s.clone()) {
@@ -59,12 +60,12 @@ impl ReadAheadPart {
     }
 
     /// Returns whether the part has been loaded.
-    pub fn is_loaded(&self) -> bool {
+    pub(super) fn is_loaded(&self) -> bool {
         matches!(*self.state.borrow(), PartState::Ready(_))
     }
 
     /// Returns `range` if the part has been loaded.
-    pub fn try_read(&self, range: Range<u64>) -> Option<Vec<Payload>> {
+    pub(super) fn try_read(&self, range: Range<u64>) -> Option<Vec<Payload>> {
         match &*self.state.borrow() {
             PartState::Ready(pieces) => Some(self.slice(pieces, range)),
             _ => None,
@@ -88,34 +89,14 @@ impl ReadAheadPart {
 
     /// Stores the loaded data and wakes the readers. `pieces` must be in order and cover the part
     /// exactly.
-    pub fn complete(&self, pieces: Vec<Payload>) {
+    pub(super) fn complete(&self, pieces: Vec<Payload>) {
         debug_assert_eq!(pieces.iter().map(|p| p.bytes() as u64).sum::<u64>(), self.len);
         self.state.send_replace(PartState::Ready(Arc::new(pieces)));
     }
 
     /// Marks the load as failed and passes the error to the waiting readers.
-    pub fn fail(&self, e: &Error) {
+    pub(super) fn fail(&self, e: &Error) {
         self.state.send_replace(PartState::Failed(e.kind(), e.to_string()));
-    }
-
-    /// Returns whether as many bytes have been served as the part contains.
-    fn used_up(&self) -> bool {
-        self.served.load(Relaxed) >= self.len
-    }
-
-    /// Returns the part's key.
-    pub fn key(&self) -> PartKey {
-        self.key
-    }
-
-    /// Returns the part's length in bytes.
-    pub fn len(&self) -> u64 {
-        self.len
-    }
-
-    /// Always returns false, because a part holds at least one byte.
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
     }
 }
 
@@ -130,7 +111,7 @@ struct PartTable {
 
 /// All read-ahead parts of one source.
 #[derive(Debug)]
-pub struct Parts {
+pub(super) struct Parts {
     table: Mutex<PartTable>,
     budget: ByteBudget,
     /// Notified when a part finishes loading, which makes it evictable.
@@ -139,12 +120,12 @@ pub struct Parts {
 
 impl Parts {
     /// Creates an empty table that reserves its memory from `budget`.
-    pub fn new(budget: ByteBudget) -> Self {
+    pub(super) fn new(budget: ByteBudget) -> Self {
         Parts { table: Mutex::default(), budget, loaded: Notify::new() }
     }
 
     /// Returns the part with this key, which may still be loading.
-    pub fn get(&self, key: &PartKey) -> Option<Arc<ReadAheadPart>> {
+    pub(super) fn get(&self, key: &PartKey) -> Option<Arc<ReadAheadPart>> {
         let mut table = self.table.lock();
         table.map.get(key).cloned().inspect(|_| _ = table.idle.remove(&key.0))
     }
@@ -152,7 +133,7 @@ impl Parts {
     /// Inserts a new part. The caller must load it and then call `complete` or `fail`.
     ///
     /// Returns `None` if the part already exists, or if eviction cannot free enough of the budget.
-    pub fn try_insert(&self, key: PartKey, len: u64) -> Option<Arc<ReadAheadPart>> {
+    pub(super) fn try_insert(&self, key: PartKey, len: u64) -> Option<Arc<ReadAheadPart>> {
         let mut table = self.table.lock();
         if table.map.contains_key(&key) {
             return None;
@@ -160,11 +141,8 @@ impl Parts {
         let hold = loop {
             match self.budget.try_reserve(len) {
                 Some(hold) => break hold,
-                None => {
-                    if !table.evict_oldest() {
-                        return None;
-                    }
-                }
+                None if table.evict_oldest() => {}
+                None => return None,
             }
         };
         let state = watch::Sender::new(PartState::Loading);
@@ -183,7 +161,7 @@ impl Parts {
     }
 
     /// Removes the loaded parts of idle files, until the table is dropped.
-    pub async fn expire(parts: Weak<Parts>) {
+    pub(super) async fn expire(parts: Weak<Parts>) {
         loop {
             tokio::time::sleep(EXPIRY_INTERVAL).await;
             let Some(parts) = parts.upgrade() else { return };
@@ -197,7 +175,7 @@ impl Parts {
     /// Reserves `len` bytes of the budget for a read that does not use parts.
     ///
     /// This evicts loaded parts, oldest first, so it only waits if all memory is in use or loading.
-    pub async fn reserve(&self, len: u64) -> Reservation {
+    pub(super) async fn reserve(&self, len: u64) -> Reservation {
         loop {
             // Register before checking the budget, so that no notification is missed.
             let mut loaded = std::pin::pin!(self.loaded.notified());
@@ -218,20 +196,20 @@ impl Parts {
     }
 
     /// Wakes the readers that wait for memory. Call this after completing a part.
-    pub fn notify_loaded(&self) {
+    pub(super) fn notify_loaded(&self) {
         self.loaded.notify_waiters();
     }
 
     /// Removes `part` if it has been fully served or failed to load. Call this after each read.
-    pub fn remove_if_done(&self, part: &Arc<ReadAheadPart>) {
+    pub(super) fn remove_if_done(&self, part: &Arc<ReadAheadPart>) {
         let failed = matches!(*part.state.borrow(), PartState::Failed(..));
-        if failed || part.used_up() {
+        if failed || part.served.load(Relaxed) >= part.len {
             self.forget(part);
         }
     }
 
     /// Removes `part` from the table.
-    pub fn forget(&self, part: &Arc<ReadAheadPart>) {
+    pub(super) fn forget(&self, part: &Arc<ReadAheadPart>) {
         let mut table = self.table.lock();
         if table.map.get(&part.key).is_some_and(|p| Arc::ptr_eq(p, part)) {
             table.map.remove(&part.key);
@@ -241,16 +219,6 @@ impl Parts {
             let PartTable { map, order, .. } = &mut *table;
             order.retain(|k| map.contains_key(k));
         }
-    }
-
-    /// Returns the number of parts.
-    pub fn len(&self) -> usize {
-        self.table.lock().map.len()
-    }
-
-    /// Returns whether the table is empty.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
     }
 }
 
@@ -299,10 +267,10 @@ mod tests {
         let got = waiter.await.expect("task").expect("bytes");
         assert_eq!(got.iter().map(|b| b.bytes()).collect::<Vec<_>>(), [50, 50]);
         parts.remove_if_done(&part);
-        assert_eq!(parts.len(), 1);
+        assert!(parts.get(&key(0)).is_some());
         part.try_read(0..PART_BYTES).expect("ready");
         parts.remove_if_done(&part);
-        assert_eq!(parts.len(), 0);
+        assert!(parts.get(&key(0)).is_none());
     }
 
     #[tokio::test]
