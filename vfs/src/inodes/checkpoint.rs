@@ -102,6 +102,10 @@ impl Namespace {
             {
                 inode.set(flag);
             }
+            if nodes == InodeMode::Versions && inode.size() > 0 {
+                // The journal does not record reads.
+                inode.note_read();
+            }
             if nodes == InodeMode::Objects && !open.contains(&saved.id) {
                 // The journal follows the file id of an object only while it is open.
                 inode.set_fileid(0);

@@ -2,8 +2,8 @@
 //!
 //! On a read-only mount ([`InodeMode::Versions`]), an inode stands for one *version* of a file. A
 //! file that changes at the origin gets a new inode, as if it had been replaced by a rename. The
-//! kernel's pages therefore never mix versions and need no invalidation. An open file keeps reading
-//! its old content or gets ESTALE.
+//! kernel's pages therefore never mix versions and need no invalidation. An open file moves on to a
+//! later version only if that agrees with what it has served (see `ops/data/versions.rs`).
 //!
 //! On a read-write mount ([`InodeMode::Follow`]), an inode *follows* the file across all its names
 //! and versions. In both modes, a directory keeps its inode when its entries change.
@@ -26,6 +26,7 @@ mod dir;
 mod known;
 pub mod listing;
 mod provisional;
+pub mod served;
 mod state;
 mod table;
 #[cfg(test)]
@@ -424,8 +425,8 @@ impl Namespace {
                         self.refresh(&known, node, stamp) == Update::NewVersion
                     }
                     InodeMode::Versions => {
-                        if known.dir.is_some() || now.attr != node.attr {
-                            known.set_attr(node.attr.clone(), stamp);
+                        if known.dir.is_some() || now.attr != node.attr || stamp.outlasts(now.stamp) {
+                            known.renew(&node.version, node.attr.clone(), stamp);
                         }
                         // A successor answers GETATTR from the journal, without asking the origin.
                         if node.attr != (Attr { atime: node.attr.atime, ..now.attr.clone() }) {

@@ -5,12 +5,13 @@
 //! only I/O or hard links need is allocated on demand, in [`ActiveState`].
 
 use super::change::Changes;
+use super::served::Served;
 use super::{Dentry, Inode};
 use crate::streams::{Loading, Streams};
 use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use efc_common::id::{ContentId, SourceId};
-use efc_common::node::{Attr, Entry, Node, Time};
+use efc_common::node::{Attr, Entry, FileKind, Node, Time};
 use efc_common::packed::{base_of, pack, put_bytes, take_bytes, unpack};
 use efc_common::user::Actor;
 use parking_lot::Mutex;
@@ -138,6 +139,16 @@ pub struct ActiveState {
     pub write: Mutex<Option<PendingWrite>>,
     /// The user who has last opened the file for reading, if the origin needs to know.
     pub reader: Mutex<Option<Actor>>,
+    /// What a read-only mount has served of the file.
+    pub served: Mutex<Served>,
+    /// Held while the inode moves on to another version or file, until the kernel knows that.
+    pub following: tokio::sync::Mutex<()>,
+    /// The reads that were refused, while the kernel may have too large a size (see `pages.rs`).
+    pub refused: Mutex<Option<Vec<Range<u64>>>>,
+    /// Whether the file had a hidden name at its last close, and so is about to vanish.
+    pub is_vanishing: AtomicBool,
+    /// The name that the inode has lost last, while it has none.
+    pub(super) former: Mutex<Option<Dentry>>,
     /// The provisional locator that the inode has had.
     pub(super) born_as: Mutex<Option<Bytes>>,
     /// The server's ctime after a deferred change, and the one that programs have seen instead.
@@ -155,6 +166,8 @@ impl ActiveState {
             && self.waiting_reads.lock().is_empty()
             && self.changes.lock().can_discard()
             && self.links.lock().is_empty()
+            && self.served.try_lock().is_some_and(|served| served.is_empty())
+            && self.refused.lock().is_none()
             && self.streams.lock().are_finished(size)
     }
 }
@@ -304,6 +317,10 @@ impl InodeState {
 
     fn set_first(&mut self, first: Option<Dentry>) {
         let content = self.content();
+        if first.is_none() || self.active.is_some() {
+            let former = self.first().filter(|_| first.is_none() && content.attr.kind == FileKind::File);
+            *self.active().former.lock() = former;
+        }
         self.put(first, content.node(), content.stamp);
     }
 }

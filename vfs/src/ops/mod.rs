@@ -43,6 +43,7 @@ use data::open::OpenFiles;
 use data::pages::KernelView;
 use data::reads::Reads;
 use data::uploads::WritePath;
+use data::versions::Versions;
 use efc_common::node::Node;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -85,6 +86,7 @@ pub(crate) struct FsCore {
     silly: Arc<SillyDirs>,
     recovery: Arc<Recovery>,
     reads: Arc<Reads>,
+    versions: Arc<Versions>,
     io: Arc<FileIo>,
     edits: Arc<Edits>,
     recalls: Arc<Recalls>,

@@ -28,6 +28,7 @@ use efc_common::user::Actor;
 use efc_common::{Error, Kind};
 use std::ops::Range;
 use std::pin::pin;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -104,6 +105,16 @@ impl Vfs {
     pub fn getattr(&self, node: u64) -> Answer<AttrOut> {
         let s = &self.shared;
         s.with_inode(node, |inode| {
+            if s.meta.may_grow(&inode) {
+                return match s
+                    .leasing
+                    .guard_if_held(&inode)
+                    .filter(|_| inode.is_fresh() && !inode.pages_stale.load(SeqCst))
+                {
+                    Some(guards) => Answer::now(s.meta.attr_out(&inode, &guards), guards),
+                    None => s.dispatch("getattr", node, |s, inode| async move { s.versions.getattr(&inode).await }),
+                };
+            }
             if s.meta.attr_is_known(&inode)
                 && let Some(guards) = s.leasing.try_guard_inode(&inode)
             {

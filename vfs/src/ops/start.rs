@@ -6,6 +6,7 @@ use super::data::open::OpenFiles;
 use super::data::pages::KernelView;
 use super::data::reads::Reads;
 use super::data::uploads::WritePath;
+use super::data::versions::Versions;
 use super::leases::freshness::{LeaseContext, Leasing};
 use super::leases::recall::Recalls;
 use super::leases::renamed::RenameChannel;
@@ -121,7 +122,7 @@ impl Vfs {
                 let leases = Leases::start(master.clone(), who, Default::default(), holder, tasks, succession);
                 LeaseContext::new(leases, &base.source, config, &origin, RenameChannel::new(master, &origin))
             });
-            FsCore::new(base, leases, config, shares, tasks.clone())
+            FsCore::new(base, leases, (config, &origin), shares, tasks.clone())
         });
         shared.writes.changes.begin(Box::new(Arc::downgrade(&shared)));
         if let Some(((master, _), leasing)) =
@@ -213,7 +214,7 @@ impl FsCore {
     fn new(
         base: Base,
         mut leases: Option<LeaseContext>,
-        config: &Config,
+        (config, origin): (&Config, &Origin),
         shares: MemoryShares,
         tasks: TaskGroup,
     ) -> FsCore {
@@ -245,6 +246,8 @@ impl FsCore {
         let recovery = part!(Recovery { left: Default::default() }
             uses namespace, source, files, runtime, writes, leasing, handover, kernel);
         let reads = part!(Reads { reader, prefetcher, traces } uses files, writes, quota, kernel, meta);
+        let nas = origin.tree.clone().filter(|_| !config.workers_only);
+        let versions = part!(Versions { nas } uses source, kernel, meta, reads);
         let deferrals = part!(Deferrals { is_sync: config.is_sync }
             uses namespace, source, files, directories, writes, meta);
         let io = part!(FileIo {}
@@ -271,6 +274,7 @@ impl FsCore {
             silly,
             recovery,
             reads,
+            versions,
             io,
             edits,
             recalls,

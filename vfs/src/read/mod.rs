@@ -231,8 +231,7 @@ impl Reader {
             }
             // The local worker has evicted the data in the meantime.
             self.read_exact(&file, range.clone(), false, &mut read).await?;
-            reply_data(to, std::mem::take(&mut read.pieces))
-                .ok_or_else(|| Error::new(Kind::Io, "fetched data is missing"))
+            reply_data(to, std::mem::take(&mut read.pieces)).ok_or_else(missing)
         };
         let used = inode.active();
         let second = used.streams.lock().is_retry();
@@ -260,6 +259,13 @@ impl Reader {
         }
         self.source.activity.waited(call, inode, range, read.slowest);
         outcome
+    }
+
+    /// Returns a copy of `range`, for which no program waits. Fails like [`Reader::read`].
+    pub(crate) async fn copy(&self, file: &FileRef, range: Range<u64>) -> Result<Bytes> {
+        let mut read = PartialRead { thread: 0, pieces: Vec::new(), slowest: None };
+        self.read_exact(file, range, false, &mut read).await?;
+        Ok(reply_data(Buffers, read.pieces).ok_or_else(missing)?.concat().into())
     }
 
     /// Fetches exactly `range`. With `may_defer`, the data may stay in a local worker's memory.
@@ -373,6 +379,10 @@ impl Reader {
         let _entered = self.runtime.enter();
         self.tasks.spawn(load_run(source, file, guard, thread));
     }
+}
+
+fn missing() -> Error {
+    Error::new(Kind::Io, "fetched data is missing")
 }
 
 /// Tells the stream at `offset` how long the origin took, so that it can size its window.

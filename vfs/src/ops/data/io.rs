@@ -11,11 +11,11 @@ use super::locks::Locks;
 use super::open::{Handle, OpenFiles, Opening};
 use super::pages::KernelView;
 use super::uploads::WritePath;
-use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite};
+use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite, is_provisional};
 use crate::ops::dispatch::log;
 use crate::ops::leases::freshness::{Leasing, RequestGuards};
 use crate::ops::meta::Metadata;
-use crate::ops::meta::replaced::{gone, is_other_file};
+use crate::ops::meta::replaced::{gone, is_gone, is_other_file};
 use crate::ops::names::defer::Deferrals;
 use crate::ops::names::quota::Quota;
 use crate::ops::names::removed::remove_silly_renamed;
@@ -91,7 +91,11 @@ impl FileIo {
     /// The kernel may have found the inode under a name that is outdated. ESTALE makes it look the
     /// name up again, and then open or create the right file.
     pub(crate) async fn open(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
-        self.open_inode(inode, how).await.map_err(|e| match e.kind() {
+        let opened = match self.open_inode(inode, how).await {
+            Err(e) if is_gone(&e) && !how.writes() => Box::pin(self.open_newer(inode, how)).await.map_err(|_| e),
+            opened => opened,
+        };
+        opened.map_err(|e| match e.kind() {
             Kind::NotFound if self.writes.quirks.identifies_by_key => {
                 Error::new(Kind::Stale, "the file was removed since it was looked up").caused_by(e)
             }
@@ -100,6 +104,26 @@ impl FileIo {
             }
             _ => e,
         })
+    }
+
+    /// Opens the file that has taken the name of `inode` since the kernel's lookup.
+    async fn open_newer(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
+        let (Some(at), active, old) = (inode.last_dentry(), inode.active(), inode.current()) else { return gone() };
+        let guards = self.meta.guard_open_at(&at).await?;
+        let _alone = active.following.lock().await;
+        if !self.files.is_open(inode.id) {
+            inode.pages_stale.store(true, SeqCst);
+            inode.forget_reads();
+        }
+        let file = match self.files.any(inode.id).filter(|_| inode.attr().fileid != old.attr.fileid) {
+            Some(file) => file,
+            None => self.meta.turn_into_newer(inode).await?,
+        };
+        self.kernel.invalidate_size(inode).await;
+        self.source.users().check(inode, Right::Read).await?;
+        // The kernel still has the former file's size, which direct reads ignore.
+        let how = Opening { direct: self.kernel.maps_direct_files(), ..how };
+        Ok((self.register_handle(inode, how, file), guards))
     }
 
     async fn open_inode(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
@@ -120,9 +144,10 @@ impl FileIo {
         }
         // Readers can keep a former writer's file open, whose attributes may be outdated by now.
         let must_reload = write && self.writes.quirks.refreshes_on_open && self.files.direct(inode).is_none();
+        let locator = inode.locator();
         let file = match self.files.share(inode.id, write).filter(|_| !must_reload) {
             Some(file) => file,
-            None => self.writes.tree()?.open(&inode.locator(), write).await?,
+            None => self.writes.tree()?.open(&locator, write).await?,
         };
         if how.appends() {
             file.expect_appends().await;
@@ -134,6 +159,13 @@ impl FileIo {
         // A local directory opens whatever the path holds now, which must match the cached pages.
         let is_by_path = !self.writes.quirks.identifies_by_key && self.source.path_locators();
         if is_by_path && !write && inode.was_read() && is_other_file(inode, &file.attr().await?) {
+            return gone();
+        }
+        // This also waits for another open that is turning the inode into a newer file.
+        let active = inode.active();
+        let _alone = active.following.lock().await;
+        let is_vanishing = !write && !self.files.is_open(inode.id) && active.is_vanishing.swap(false, SeqCst);
+        if is_vanishing || !self.source.path_locators() && !is_provisional(&locator) && locator != inode.locator() {
             return gone();
         }
         if inode.pages_stale.load(Ordering::Acquire) && !self.files.is_open(inode.id) {
@@ -317,9 +349,11 @@ impl FileIo {
         // Deferred writes would fail once the hidden name is gone.
         if let Ok(handle) = self.files.get(fh)
             && self.files.hidden_names(handle.inode.id) > 0
-            && let Err(e) = self.deferrals.flush(Some(&handle.inode), true).await
         {
-            log("release", &handle.inode, &e);
+            handle.inode.active().is_vanishing.store(true, SeqCst);
+            if let Err(e) = self.deferrals.flush(Some(&handle.inode), true).await {
+                log("release", &handle.inode, &e);
+            }
         }
         let (handle, left) = self.files.remove(fh);
         let (Some(handle), Ok(tree)) = (handle, self.writes.tree()) else { return };

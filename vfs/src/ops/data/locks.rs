@@ -90,6 +90,8 @@ impl Locks {
         wait: bool,
     ) -> Result<LockResult<()>> {
         let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
+        // A file that has been locked must not turn into another.
+        inode.note_read();
         let mut by = self.requester(inode, owner, fh, range.pid).await?;
         if range.kind == libc::F_UNLCK {
             self.losses_of(fh).into_iter().for_each(|lost| leasing.leases.locks().forget_loss(lost));

@@ -7,3 +7,4 @@ pub(super) mod pages;
 pub(super) mod reads;
 pub(super) mod set_id;
 pub(super) mod uploads;
+pub(super) mod versions;

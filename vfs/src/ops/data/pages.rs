@@ -84,6 +84,56 @@ impl KernelView {
         }
     }
 
+    /// Tells the kernel about a file that had `old_size` when it sent a READ that is still waiting.
+    /// The caller holds [`ActiveState::following`](crate::inodes::ActiveState::following).
+    pub(crate) async fn change_under_read(&self, inode: &Inode, old_size: u64) {
+        let (Some(notifier), active, size) = (self.notifier(), inode.active(), inode.size()) else { return };
+        if size < old_size || active.refused.lock().is_some() {
+            *active.refused.lock() = Some(Vec::new());
+        }
+        self.invalidate_size(inode).await;
+        if size > old_size && !inode.was_read() {
+            // The size changes at once. The notification may then wait for the page of that READ.
+            drop(notifier.notify(Notification::RaiseSize { node: inode.id, size }, CLEAN_INVALIDATION_TIME).await);
+        }
+    }
+
+    /// Returns whether a READ that fills the pages of `range` must fail, so that it is sent again.
+    ///
+    /// Only a short reply lowers the kernel's size while those pages are locked. The kernel ignores
+    /// that reply's size, and shows zeros, if the attributes were invalidated after it had sent the
+    /// request (`fuse_read_update_size`). It repeats a failed read-ahead without telling anybody.
+    pub(crate) async fn must_repeat(&self, inode: &Inode, range: Range<u64>) -> bool {
+        let active = inode.active();
+        if active.refused.lock().is_none() || range.end < inode.size() {
+            return false;
+        }
+        let _invalidated = active.following.lock().await;
+        let (size, mut refused) = (inode.size(), active.refused.lock());
+        let Some(ranges) = &mut *refused else { return false };
+        if !ranges.iter().any(|earlier| earlier.contains(&range.start)) {
+            ranges.push(range);
+            return true;
+        }
+        refused.take_if(|_| range.start <= size);
+        false
+    }
+
+    /// Raises the kernel's size of a read-only file. Its pages go first, because the last one has
+    /// zeros in place of the new bytes.
+    pub(crate) async fn show_growth(&self, inode: &Inode) {
+        let (node, size) = (inode.id, inode.size());
+        for what in
+            [Notification::InvalidateInode { node, offset: 0, length: 0 }, Notification::RaiseSize { node, size }]
+        {
+            let Some(notifier) = self.notifier() else { break };
+            if let Err(e) = notifier.notify(what, KERNEL_TIMEOUT).await {
+                return debug!(path = inode.path(), error = %e, "cannot raise the kernel's file size");
+            }
+        }
+        inode.pages_stale.store(inode.size() != size, SeqCst);
+    }
+
     /// Returns the downstream, or `None` if it has no cache to notify.
     pub(crate) fn notifier(&self) -> Option<&dyn Downstream> {
         self.downstream.abilities().map(|_| &*self.downstream)

@@ -7,13 +7,14 @@ use super::io::VERSIONS_MAX;
 use super::open::OpenFiles;
 use super::pages::KernelView;
 use super::uploads::WritePath;
+use super::versions::CHANGES_MAX;
 use crate::ReadAt;
 use crate::inodes::Inode;
 use crate::ops::FsCore;
 use crate::ops::answer::{Answer, Held};
 use crate::ops::leases::freshness::RequestGuards;
 use crate::ops::meta::Metadata;
-use crate::ops::meta::replaced::{gone, is_other_file};
+use crate::ops::meta::replaced::{gone, is_gone, is_other_file, unless_gone};
 use crate::ops::names::quota::Quota;
 use crate::read::activity::ReadCall;
 use crate::read::prefetch::Prefetcher;
@@ -44,7 +45,45 @@ pub(crate) struct Reads {
 impl Reads {
     /// Handles READ for an inode that follows its file. `for_cache` means that the kernel has
     /// locked pages for this read.
+    ///
+    /// If the file is gone and nobody has read it, the one that has its name takes its place.
+    /// Otherwise the caches may still have its last version.
     async fn read_following<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Arc<Inode>,
+        fh: u64,
+        range: Range<u64>,
+        for_cache: bool,
+    ) -> Result<(R::Data, RequestGuards)> {
+        let active = inode.active();
+        for _ in 0..CHANGES_MAX {
+            let (old, was_read) = (inode.current(), inode.was_read());
+            let lost = match self.read_leased(call, inode, fh, range.clone(), for_cache).await {
+                Ok(read) if inode.note_read_of(old.attr.fileid) => return Ok(read),
+                Err(e) if !is_gone(&e) || self.files.has_writer(inode.id) => return Err(e),
+                other => other.err(),
+            };
+            let alone = active.following.lock().await;
+            if let Some(e) = lost.filter(|_| inode.attr().fileid == old.attr.fileid)
+                && unless_gone(Box::pin(self.meta.turn_into_newer(inode)).await)?.is_none()
+            {
+                drop(alone);
+                if self.writes.changes.is_placeholder(&inode.current().version) {
+                    return Err(e);
+                }
+                inode.note_read();
+                let data = self.read_cached(call, inode, range.start..range.end.min(inode.size()), None).await?;
+                return Ok((data, RequestGuards::none()));
+            }
+            if !was_read {
+                self.kernel.change_under_read(inode, old.attr.size).await;
+            }
+        }
+        gone()
+    }
+
+    async fn read_leased<R: ReadTarget>(
         &self,
         call: (ReadCall, R),
         inode: &Arc<Inode>,
@@ -73,7 +112,6 @@ impl Reads {
         let direct = self.files.get(fh).is_ok_and(|h| h.opening.direct);
         let _whole = if direct { Some(active.content.read().await) } else { None };
         let data = self.read_now(call, inode, fh, range, guards.freshness).await?;
-        inode.note_read();
         Ok((data, guards))
     }
 
@@ -96,19 +134,7 @@ impl Reads {
                     break;
                 }
             }
-            let end = range.end.min(inode.size());
-            if range.start >= end {
-                return Ok(R::copied(Vec::new()));
-            }
-            let fileid = inode.current().attr.fileid;
-            let (ready, plan) = self.try_read(call, inode, range.start..end);
-            let outcome = match ready {
-                Some(data) => Ok(data),
-                None => self.fetch(call, inode, range.start..end, plan).await,
-            };
-            match outcome {
-                // A concurrent read has made the inode another file (see `replaced.rs`).
-                Ok(_) if inode.current().attr.fileid != fileid => {}
+            match self.read_cached(call, inode, range.start..range.end.min(inode.size()), None).await {
                 Err(e) if e.is(Kind::Stale) && !inode.is_stale() => self.meta.refresh(inode, freshness).await?,
                 other => return other,
             }
@@ -157,14 +183,21 @@ impl Reads {
             .try_read(call, inode, range.clone(), readahead, |fetch| self.prefetcher.read(call.0, inode, range, fetch))
     }
 
-    /// Reads through the caches.
-    pub(crate) async fn fetch<R: ReadTarget>(
+    /// Reads through the caches. `plan` is that of an attempt which has just missed.
+    pub(crate) async fn read_cached<R: ReadTarget>(
         &self,
         call: (ReadCall, R),
         inode: &Inode,
         range: Range<u64>,
-        plan: ReadPlan,
+        plan: Option<ReadPlan>,
     ) -> Result<R::Data> {
+        if range.is_empty() {
+            return Ok(R::copied(Vec::new()));
+        }
+        let plan = match plan.map_or_else(|| self.try_read(call, inode, range.clone()), |plan| (None, plan)) {
+            (Some(data), _) => return Ok(data),
+            (None, plan) => plan,
+        };
         self.reader
             .read(call, inode, range.clone(), plan, |fetch| self.prefetcher.read(call.0, inode, range, fetch))
             .await
@@ -181,14 +214,15 @@ impl Reads {
         if self.uncached(inode).is_some() || self.is_behind(inode) {
             return None;
         }
-        let end = range.end.min(inode.size());
-        if range.start >= end {
+        let now = inode.current();
+        let end = range.end.min(now.attr.size);
+        if range.start >= end || inode.active().refused.lock().is_some() {
             return None;
         }
         if for_cache {
             self.kernel.filling_pages(inode, &range);
         }
-        self.try_read(call, inode, range.start..end).0.inspect(|_| inode.note_read())
+        self.try_read(call, inode, range.start..end).0.filter(|_| inode.note_read_of(now.attr.fileid))
     }
 }
 
@@ -203,7 +237,7 @@ impl FsCore {
     ) -> Answer<R::Data> {
         let range = at.offset..at.offset + at.size as u64;
         if !self.namespace.follows() {
-            return self.read_version(call, inode, range);
+            return self.read_version(call, inode, range, at.for_cache);
         }
         if let Some(guards) = self.leasing.try_guard_inode(&inode)
             && self.locks.check_locks(fh).is_ok()
@@ -215,6 +249,9 @@ impl FsCore {
             let read = s.reads.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
             let read = read.and_then(|read| s.locks.check_locks(fh).map(|()| read));
             let (value, guards) = read.inspect_err(|e| s.report_failure("read", call.0.thread, &inode, e))?;
+            if at.for_cache && s.kernel.must_repeat(&inode, range.clone()).await {
+                return gone();
+            }
             trace!(path = inode.path(), ?range, size = inode.size(), "read");
             // A read that ran during a recall must not leave its data cached. Even a direct I/O
             // handle fills the page cache if the file is memory-mapped. `guards` delays the release
@@ -224,28 +261,28 @@ impl FsCore {
         })
     }
 
-    /// Handles READ for an inode that stands for one immutable version of a file.
+    /// Handles READ on a read-only mount.
     fn read_version<R: ReadTarget>(
         self: &Arc<Self>,
         call: (ReadCall, R),
         inode: Arc<Inode>,
-        range: Range<u64>,
+        wanted: Range<u64>,
+        for_cache: bool,
     ) -> Answer<R::Data> {
-        let range = range.start..range.end.min(inode.size());
-        if range.is_empty() {
-            return Answer::unguarded(R::copied(Vec::new()));
-        }
-        let (ready, plan) = self.reads.try_read(call, &inode, range.clone());
-        if let Some(data) = ready {
-            return Answer::unguarded(data);
+        let (now, mut plan) = (inode.current(), None);
+        let range = wanted.start..wanted.end.min(now.attr.size);
+        if !range.is_empty() && inode.active().refused.lock().is_none() {
+            match self.reads.try_read(call, &inode, range.clone()) {
+                (Some(data), _) if inode.note_served(&now, &range) => return Answer::unguarded(data),
+                (_, missed) => plan = Some(missed),
+            }
         }
         Answer::later(self, |s| async move {
-            let data = s.reads.fetch(call, &inode, range, plan).await.inspect_err(|e| {
-                s.report_failure("read", call.0.thread, &inode, e);
-                if e.is(Kind::Stale) {
-                    s.meta.expire_stale_inode(&inode);
-                }
-            })?;
+            let read = s.versions.read(call, &inode, wanted.clone(), plan).await;
+            let data = read.inspect_err(|e| s.report_failure("read", call.0.thread, &inode, e))?;
+            if for_cache && s.kernel.must_repeat(&inode, wanted).await {
+                return gone();
+            }
             Ok(Held::new(data, RequestGuards::none()))
         })
     }

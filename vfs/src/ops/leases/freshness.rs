@@ -136,7 +136,7 @@ impl LeaseContext {
     /// Returns the shared open lease for a file. Returns `None` if the file has no name or the
     /// origin needs no open leases.
     pub(crate) fn open_lease(&self, namespace: &Namespace, inode: &Inode) -> Option<LeaseSpec> {
-        let d = inode.dentry()?;
+        let d = if inode.is_lost() { inode.last_dentry() } else { inode.dentry() }?;
         self.open_lease_at(namespace, &d.parent, &d.name)
     }
 

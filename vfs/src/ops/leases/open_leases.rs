@@ -11,6 +11,8 @@
 
 use super::freshness::{LeaseContext, Leasing, RequestGuards};
 use crate::inodes::Inode;
+use crate::lease::LeaseGuard;
+use efc_common::Result;
 use efc_common::lease::{LeaseSpec, Mode, Scope};
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,10 +52,34 @@ impl Leasing {
         };
         tokio::select! {
             biased;
-            guard = leasing.leases.guard(wants) => guard.into_iter().for_each(|guard| guards.keep(guard)),
+            guard = held(leasing, wants) => guard.into_iter().for_each(|guard| guards.keep(guard)),
             _ = timeout(limit, without_session) => {}
         }
         guards
+    }
+
+    /// Guards `want`, and the `open` lease if there is one. A reader may bypass the recall of the
+    /// first. It waits for the second, because that recall has already preserved the open files.
+    pub(crate) async fn wait_with_open_lease(
+        &self,
+        leasing: &LeaseContext,
+        want: LeaseSpec,
+        open: Option<LeaseSpec>,
+    ) -> Result<RequestGuards> {
+        let begun = Instant::now();
+        loop {
+            let guards =
+                self.wait_for_leases(leasing, [want.clone()].into_iter().chain(open.clone()).collect()).await?;
+            let Some(open) = open.as_ref().filter(|_| guards.bypassing && begun.elapsed() < LEASE_TIMEOUT) else {
+                return Ok(guards);
+            };
+            if let Some(guard) = leasing.leases.try_guard(open) {
+                guards.keep(guard);
+                return Ok(guards);
+            }
+            drop(guards);
+            drop(timeout(LEASE_TIMEOUT, held(leasing, vec![open.clone()])).await);
+        }
     }
 
     /// Marks the open leases as in use so that they are not released as idle, and reacquires lost
@@ -86,13 +112,18 @@ impl Leasing {
     }
 }
 
-/// Acquires a shared lease, and returns `false` on timeout. A guard alone is not enough, because
-/// readers get one without the lease while a session starts or a recall runs.
+/// Acquires a shared lease, and returns `false` on timeout.
 async fn hold(leasing: &LeaseContext, want: LeaseSpec) -> bool {
-    let held = async {
-        while leasing.leases.guard(vec![want.clone()]).await.is_ok_and(|g| g.is_uncached()) {
-            sleep(RETRY_PAUSE).await;
+    timeout(LEASE_TIMEOUT, held(leasing, vec![want])).await.is_ok()
+}
+
+/// Waits until leases are held. Readers get a guard without them while a session starts or a recall
+/// runs.
+async fn held(leasing: &LeaseContext, wants: Vec<LeaseSpec>) -> Result<LeaseGuard> {
+    loop {
+        if let Some(guard) = Some(leasing.leases.guard(wants.clone()).await?).filter(|guard| !guard.is_uncached()) {
+            return Ok(guard);
         }
-    };
-    timeout(LEASE_TIMEOUT, held).await.is_ok()
+        sleep(RETRY_PAUSE).await;
+    }
 }

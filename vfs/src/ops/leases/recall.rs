@@ -2,7 +2,7 @@
 //!
 //! A lease is a mount's right to cache or change part of the file system. The masters recall it
 //! when another mount needs it. The lease driver, which manages this mount's leases, calls
-//! a handler on a recall, and when the mount loses its session with the masters. The
+//! the handler in this module on a recall, and when the mount loses its session. The
 //! handler flushes pending writes to the origin, and invalidates the caches of both this process
 //! and the kernel. A lease's *scope* is the directory, file or subtree that it covers.
 //!
@@ -252,9 +252,8 @@ impl Recalls {
     fn invalidate_inode(&self, inode: Arc<Inode>, was_valid: bool, invalidations: &mut Invalidations) {
         self.meta.invalidate(&inode, Outdated::Identity);
         if !self.namespace.follows() && inode.dir.is_none() {
-            // The inode stands for one version, so its pages stay valid. An object's attributes can
-            // still change, and the kernel ignores those of a lookup that overlaps another reply.
-            invalidations.attributes.extend((was_valid && self.source.shared_listing()).then_some(inode));
+            // The inode stands for one version, so its pages stay valid. An open file may grow.
+            invalidations.attributes.extend(was_valid.then_some(inode));
             return;
         }
         // A read-only mount gets no OPEN requests, so any file that was read may be open.
@@ -320,10 +319,13 @@ impl Recalls {
     pub(crate) async fn preserve_open_files(&self, leasing: &LeaseContext, scope: &Scope) {
         let Ok(tree) = self.writes.tree() else { return };
         for dir in leasing.nodes(&self.namespace, &leasing.regular_key(scope.dir())) {
-            let open = match scope {
-                Scope::File(_, file) => self.find_open_file(&dir, file.as_bytes()).await.into_iter().collect(),
-                _ => self.namespace.children(&dir),
+            let (mut open, name) = match scope {
+                Scope::File(_, file) => {
+                    (Vec::from_iter(self.namespace.child(&dir, file.as_bytes())), Some(file.as_bytes()))
+                }
+                _ => (self.namespace.children(&dir), None),
             };
+            open.extend(self.find_lost_files(&dir, name).await);
             for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
                 let actor =
                     if self.source.users().limits_root() { self.files.opener(inode.id) } else { Default::default() };
@@ -336,23 +338,24 @@ impl Recalls {
         self.handover.commit_journal();
     }
 
-    /// Returns the open file that `name` in `dir` refers to.
-    async fn find_open_file(&self, dir: &Inode, name: &[u8]) -> Option<Arc<Inode>> {
-        let known = self.namespace.child(dir, name);
-        if known.as_ref().is_some_and(|i| self.files.is_open(i.id)) {
-            return known;
+    /// Returns the lost open files that have `name` in `dir`, or else their last name there.
+    async fn find_lost_files(&self, dir: &Inode, name: Option<&Bytes>) -> Vec<Arc<Inode>> {
+        let mut found = Vec::new();
+        for inode in self.files.inodes().into_iter().filter(|inode| inode.is_lost()) {
+            let last = inode.last_dentry().filter(|d| d.parent.id == dir.id).map(|d| d.name);
+            // An object is preserved by its key, which is that of its last name.
+            let is_other_key = self.writes.quirks.identifies_by_key && name.is_some() && name != last.as_ref();
+            let Some(name) = name.or(last.as_ref()).filter(|_| !is_other_key) else { continue };
+            if let Ok(node) = self.source.lookup(&dir.locator(), name).await {
+                self.writes.overlay.iter().for_each(|overlay| overlay.forget_attributes(&node));
+                found.extend(self.namespace.is_same_file(&inode, &node).then_some(inode));
+            }
         }
-        // Other mounts may have renamed a file since it was opened here.
-        let lost: Vec<_> = self.files.inodes().into_iter().filter(|i| i.is_lost()).collect();
-        if lost.is_empty() {
-            return None;
-        }
-        let node = self.source.lookup(&dir.locator(), name).await.ok()?;
-        lost.into_iter().find(|i| self.namespace.is_same_file(i, &node))
+        found
     }
 
     async fn preserve_open_file(&self, tree: &DynTree, dir: &Arc<Inode>, inode: &Arc<Inode>) -> Result<()> {
-        let Some(name) = inode.dentry().map(|d| d.name) else { return Ok(()) };
+        let Some(name) = inode.last_dentry().map(|d| d.name) else { return Ok(()) };
         if self.writes.changes.detach_file(&dir.locator(), &name).await? {
             match self.leasing.strict {
                 // The kernel caches no names, and the directory's lease is recalled too.

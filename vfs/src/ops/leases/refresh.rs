@@ -143,7 +143,7 @@ impl Recalls {
                 names.extend(dir.absent().into_iter().map(|name| (node.id, name)));
             }
             self.meta.invalidate(node, Outdated::Names);
-            if self.namespace.follows() {
+            if self.namespace.follows() || node.dir.is_none() {
                 self.meta.invalidate(node, Outdated::Attributes);
             } else if node.id == ROOT_ID && self.meta.bucket_dir(node).is_some() && !node.locator().is_empty() {
                 // No lookup ever renews the attributes of the root.

@@ -4,11 +4,11 @@
 //! which lease covers it, and only that lease makes them reliable.
 
 use super::Metadata;
-use crate::inodes::Inode;
+use crate::inodes::{Dentry, Inode};
 use crate::ops::leases::freshness::{LeaseContext, LeaseTarget, Needs, RequestGuards};
 use crate::validity::Freshness;
 use bytes::Bytes;
-use efc_common::lease::{LeaseSpec, Mode};
+use efc_common::lease::{FileKey, LeaseSpec, Mode};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,6 +93,16 @@ impl Metadata {
         self.guard_inode_with(inode, Mode::Shared, |b| b.open_lease(&self.namespace, inode)).await
     }
 
+    /// Like [`Metadata::guard_open`], for whatever file has the name `at`.
+    pub(crate) async fn guard_open_at(&self, at: &Dentry) -> Result<RequestGuards> {
+        let open = |b: &LeaseContext| b.open_lease_at(&self.namespace, &at.parent, &at.name);
+        let Some(leasing) = &self.leasing.strict else {
+            return Ok(self.leasing.ttl_with_open_leases(|b| Vec::from_iter(open(b))).await);
+        };
+        let file = LeaseSpec::read_file(leasing.dir(&self.namespace, &at.parent)?, FileKey::new(at.name.clone())?);
+        self.leasing.wait_with_open_lease(leasing, file, open(leasing)).await
+    }
+
     async fn guard_inode_with(
         &self,
         inode: &Arc<Inode>,
@@ -106,9 +116,7 @@ impl Metadata {
         for _ in 0..ATTEMPTS {
             let target = leasing.target(&self.namespace, inode)?;
             let guards = match target.spec(mode) {
-                Some(want) => {
-                    self.leasing.wait_for_leases(leasing, std::iter::once(want).chain(more(leasing)).collect()).await?
-                }
+                Some(want) => self.leasing.wait_with_open_lease(leasing, want, more(leasing)).await?,
                 None if target == LeaseTarget::Lost => RequestGuards::bypassing(),
                 None => self.leasing.ttl_only(),
             };

@@ -35,8 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The attribute TTL for an inode that stands for one version of a NAS file. It can be long,
-/// because those attributes never change.
+/// The attribute TTL on a read-only mount for what cannot grow, because nothing else changes there.
 const FILE_ATTR_TTL: Duration = Duration::from_secs(30 * 86400);
 /// How long to hold the leases while the kernel repeats a lookup. If another mount changes the name
 /// again before that lookup, the application gets ESTALE.
@@ -214,6 +213,7 @@ impl Metadata {
             (true, _) => now.stamp.remaining(),
             // An object's attributes can change while its version stays the same.
             (false, _) if self.source.shared_listing() && self.leasing.needs_name_check(inode) => Duration::ZERO,
+            (false, _) if self.may_grow(inode) => now.stamp.remaining(),
             (false, _) if self.source.shared_listing() => dir_ttl,
             (false, FileKind::Directory) => dir_ttl.min(self.leasing.usual.stamp().of(&now.attr).ttl()),
             (false, _) => FILE_ATTR_TTL,
@@ -258,6 +258,11 @@ impl Metadata {
         }
     }
 
+    /// Returns whether the inode is a live file of a read-only mount (see `data/versions.rs`).
+    pub(crate) fn may_grow(&self, inode: &Inode) -> bool {
+        !self.namespace.follows() && inode.kind == FileKind::File && !self.source.is_index()
+    }
+
     /// Returns whether GETATTR can be answered without a request to the origin.
     pub(crate) fn attr_is_known(&self, inode: &Inode) -> bool {
         self.has_stored_attr(inode) && !self.needs_comparing(inode) && !self.kernel.may_lose_size(inode)
@@ -281,29 +286,34 @@ impl Metadata {
             attr = self.attributes_without_lease(inode) => return Ok((attr, RequestGuards::none())),
         };
         let guards = match guards {
+            Ok(guards) if self.leasing.strict.is_none() && self.namespace.follows() && !inode.is_fresh() => {
+                self.refresh(inode, guards.freshness).await.map(|()| guards)
+            }
+            guards => guards,
+        };
+        let guards = match guards {
             // Another client removed the file after the lookup. Report a link count of zero, as
             // other file systems do for an unlinked file.
             Err(e)
                 if matches!(e.kind(), Kind::NotFound | Kind::Stale)
-                    && self.leasing.strict.is_some()
+                    && (self.leasing.strict.is_some() || self.files.is_open(inode.id))
                     && inode.id != ROOT_ID =>
             {
+                if self.leasing.strict.is_none() {
+                    self.give_up_name(inode);
+                }
                 let attr = Attr { nlink: 0, ..inode.attr() };
                 let gone = AttrOut { attr: self.node_attr(inode, &attr), ttl: Duration::ZERO };
                 return Ok((gone, RequestGuards::none()));
             }
             guards => guards?,
         };
-        if self.has_stored_attr(inode) {
-            // Only the time of a directory can be outdated.
-        } else if !self.namespace.follows() {
+        if !self.namespace.follows() && !self.has_stored_attr(inode) {
             let stamp = guards.freshness.stamp();
             let fresh = self.source.getattr(&inode.locator()).await?;
             if fresh.attr.kind == FileKind::Directory {
                 inode.set_attr(fresh.attr, stamp);
             }
-        } else if self.leasing.strict.is_none() {
-            self.refresh(inode, guards.freshness).await?;
         }
         self.compare_names(inode, &guards).await;
         if self.kernel.may_lose_size(inode) {

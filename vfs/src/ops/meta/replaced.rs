@@ -11,12 +11,14 @@ use super::Metadata;
 use super::invalidate::Outdated;
 use crate::Notification;
 use crate::inodes::Inode;
+use crate::ops::data::versions::CHANGES_MAX;
 use crate::pending::implied_id;
 use crate::validity::Stamp;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::{Allocate, Change, OpenFile};
-use efc_common::node::{Attr, Node};
+use efc_common::acl::Acls;
+use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
@@ -50,6 +52,65 @@ impl Metadata {
         }
         self.give_up_name(inode);
         true
+    }
+
+    /// Makes an inode that nobody has read stand for the file that has taken its name, and returns
+    /// that file. The kernel repeats an `open` only once, and a `read` never.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] or [`Kind::NotFound`] if that cannot be, or the origin's error.
+    pub(crate) async fn turn_into_newer(&self, inode: &Arc<Inode>) -> Result<Arc<dyn OpenFile>> {
+        let Some(at) = inode.last_dentry().filter(|_| !inode.was_read()) else { return gone() };
+        let mut attempts = 0..CHANGES_MAX;
+        let (node, file) = loop {
+            let node = self.source.lookup(&at.parent.locator(), &at.name).await?;
+            self.writes.overlay.iter().for_each(|overlay| overlay.forget_attributes(&node));
+            let may_show = unless_gone(self.may_show(inode, &node).await)?;
+            if may_show == Some(false) || self.writes.changes.is_placeholder(&node.version) || attempts.next().is_none()
+            {
+                return gone();
+            }
+            if let Some(file) =
+                may_show.and(unless_gone(self.writes.tree()?.hold(&node.locator, &node.attr, false).await)?)
+            {
+                break (node, file);
+            }
+        };
+        // A cached listing would give the name back to the former file.
+        self.invalidate(&at.parent, Outdated::Names);
+        if self.files.has_writer(inode.id) || !self.namespace.turn_into(inode, at, node) {
+            return gone();
+        }
+        inode.invalidate();
+        self.files.replace(inode.id, file.clone());
+        self.handover.commit_journal();
+        self.leasing.hold_open_lease_later(inode);
+        Ok(file)
+    }
+
+    /// Returns whether programs see the same mode and owners for both.
+    pub(crate) fn shows_alike(&self, one: &Attr, other: &Attr) -> bool {
+        let shown = |a| (self.ownership.permissions(a), self.ownership.uid(a), self.ownership.gid(a));
+        shown(one) == shown(other)
+    }
+
+    /// Returns whether the kernel's checks of `inode` also hold for the file `new`.
+    pub(crate) async fn may_show(&self, inode: &Inode, new: &Node) -> Result<bool> {
+        let (old, attr) = (inode.attr(), &new.attr);
+        let is_alike = match self.source.shared_listing() {
+            true => self.shows_alike(&old, attr),
+            false => (old.mode, old.uid, old.gid) == (attr.mode, attr.uid, attr.gid),
+        };
+        let is_public = attr.mode.is_none_or(|mode| mode & 0o444 == 0o444);
+        // The server may have judged the former file by more than the kernel knows.
+        let is_judged = is_public || self.source.users().keeps_permissions() || !self.source.users().may_refuse();
+        let is_public = is_public && self.writes.tree.is_none();
+        if attr.kind != FileKind::File || !(is_alike && is_judged || is_public) {
+            return Ok(false);
+        }
+        let has_acls = self.acls.is_on && self.may_have_xattrs(new);
+        let acls = if has_acls { self.source.acls(&new.locator).await? } else { Acls::default() };
+        Ok(is_public && acls.access.is_none() || is_alike && self.cached_acls(inode).unwrap_or_default() == acls)
     }
 
     /// Returns whether an outdated reply has another file in place of a known one. It must not take
@@ -109,6 +170,14 @@ impl LostFile {
         let attr = Attr { nlink: 0, ..now.attr.clone() };
         LostFile(Some(Node { locator: now.locator.clone(), version: now.version.clone(), attr }))
     }
+}
+
+pub(crate) fn is_gone(e: &Error) -> bool {
+    matches!(e.kind(), Kind::NotFound | Kind::Stale)
+}
+
+pub(crate) fn unless_gone<T>(found: Result<T>) -> Result<Option<T>> {
+    found.map(Some).or_else(|e| if is_gone(&e) { Ok(None) } else { Err(e) })
 }
 
 pub(crate) fn gone<T>() -> Result<T> {

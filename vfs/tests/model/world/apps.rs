@@ -105,7 +105,7 @@ impl World {
             pause(&[0, 100, 3_000]).await;
             let begun = moment();
             let second = mount.kernel.read(&file).await;
-            // A descriptor follows changes in place, except on a read-only mount.
+            // A descriptor follows changes in place. On a read-only mount, it follows only appends.
             let follows = self.history.borrow().allowed(at, mount.number, opened).is_one_file();
             let since = if follows && mount.config.read_write { begun } else { opened };
             let since = if second.is_ok() { since } else { opened };
@@ -114,7 +114,7 @@ impl World {
                     let is_same_file = first.is_empty() || self.history.borrow().is_same_file(&first, second);
                     is_same_file && allowed.any(|c| c.data == second)
                 }
-                false => *second == first,
+                false => second.starts_with(&first) && allowed.any(|c| c.data == second),
             });
         }
         mount.kernel.close(file).await.expect("close");

@@ -1,0 +1,300 @@
+//! Keeps a file of a read-only mount readable when its version is gone (decision 0002).
+//!
+//! The inode *advances* to the origin's version if that has the bytes which it has served, because
+//! its readers then see exactly that version. This covers a file that nobody has read yet, a change
+//! of its attributes, and an append. A rewrite fails the comparison, and uncached reads get ESTALE.
+//!
+//! An inode that has advanced gives up its name, so the next `open` owes nothing to a comparison.
+
+use super::pages::KernelView;
+use super::reads::Reads;
+use crate::AttrOut;
+use crate::inodes::served::{SEGMENT, Witness};
+use crate::inodes::{Content, Inode};
+use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
+use crate::ops::meta::Metadata;
+use crate::ops::meta::replaced::{gone, unless_gone};
+use crate::read::ReadTarget;
+use crate::read::activity::ReadCall;
+use crate::read::source::DataSource;
+use crate::streams::ReadPlan;
+use crate::validity::{Freshness, Stamp};
+use bytes::Bytes;
+use efc_backend::tree::DynTree;
+use efc_catalog::WHOLE_MAX;
+use efc_client::peers::FileRef;
+use efc_common::id::ContentId;
+use efc_common::lease::Mode;
+use efc_common::node::{Attr, FileKind, Node, Time};
+use efc_common::{Kind, Result};
+use futures::{StreamExt, TryStreamExt, stream};
+use std::future::ready;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// How often a request starts again because its file has changed once more.
+pub(crate) const CHANGES_MAX: usize = 64;
+/// How many segments are compared when a file grows for the first time.
+const FIRST_GROWTH_SAMPLE: usize = 256;
+/// How many are compared when it grows again, or when its size and mtime have stayed.
+const SAMPLE: usize = 16;
+const CONCURRENT_SEGMENTS: usize = 8;
+/// How long GETATTR waits for the origin without leases. Cached data must outlast an outage.
+const STAT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A file that has been written within this time may be a log.
+const LOG_AGE_SECS_MAX: i64 = 86400;
+/// A shorter ETag is no hash of the content, so two different objects can share it.
+const HASH_BYTES_MIN: usize = 32;
+const RECALL_POLL: Duration = Duration::from_millis(5);
+
+/// Serves the files of a read-only mount.
+pub(crate) struct Versions {
+    /// Reads a NAS without regard to versions. A busy log keeps none for as long as a read takes.
+    pub(crate) nas: Option<DynTree>,
+    pub(crate) source: Arc<DataSource>,
+    pub(crate) kernel: Arc<KernelView>,
+    pub(crate) meta: Arc<Metadata>,
+    pub(crate) reads: Arc<Reads>,
+}
+
+impl Versions {
+    /// Handles a READ that has to wait. `plan` is that of an attempt which has just missed.
+    pub(crate) async fn read<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Arc<Inode>,
+        wanted: Range<u64>,
+        mut plan: Option<ReadPlan>,
+    ) -> Result<R::Data> {
+        let (active, mut _guards) = (inode.active(), None);
+        for attempt in 0..CHANGES_MAX {
+            let old = inode.current();
+            let range = wanted.start..wanted.end.min(old.attr.size);
+            match self.reads.read_cached(call, inode, range.clone(), plan.take()).await {
+                Ok(data) if range.is_empty() || inode.note_served(&old, &range) => return Ok(data),
+                Err(e) if inode.is_still(&old) && (!e.is(Kind::Stale) || self.source.is_index()) => return Err(e),
+                _ => _guards = None,
+            }
+            let _alone = active.following.lock().await;
+            if !inode.is_still(&old) {
+                continue;
+            }
+            self.meta.expire_stale_inode(inode);
+            // The lease keeps other mounts from changing the file again before it has been read.
+            _guards = Some(self.guard(inode).await?);
+            let is_log = attempt > 0 || active.served.lock().is_log;
+            if let Some(data) = Box::pin(self.catch_up(inode, &old, is_log.then_some(&wanted))).await? {
+                return Ok(R::copied(vec![data]));
+            }
+        }
+        gone()
+    }
+
+    /// Tries once to advance an inode whose version `old` is gone. If the file has grown, this may
+    /// also return the data that is `wanted`.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if another attempt is futile.
+    async fn catch_up(&self, inode: &Arc<Inode>, old: &Content, wanted: Option<&Range<u64>>) -> Result<Option<Bytes>> {
+        let Some(new) = self.successor(inode, old).await? else { return gone() };
+        let has_grown = self.nas.is_some() && new.attr.fileid == old.attr.fileid && new.attr.size > old.attr.size;
+        let wanted = wanted.filter(|_| has_grown).map_or(0..0, |r| r.start..r.end.min(new.attr.size));
+        let whole = wanted.start / SEGMENT * SEGMENT..wanted.end.next_multiple_of(SEGMENT).min(new.attr.size);
+        // The data comes first, so that the comparison vouches for it.
+        let data = if whole.is_empty() { None } else { unless_gone(self.fetch(inode, &new, whole.clone()).await)? };
+        match unless_gone(self.advance(inode, &new, Freshness::NONE.stamp()).await)? {
+            Some(true) => self.kernel.change_under_read(inode, old.attr.size).await,
+            Some(false) => return gone(),
+            None => return Ok(None),
+        }
+        Ok(data.map(|data| {
+            let starts = whole.clone().step_by(SEGMENT as usize);
+            let hash = |(at, bytes): (u64, &[u8])| (at, (at + bytes.len() as u64, Witness::Hash(xxh3_64(bytes))));
+            inode.active().served.lock().witnesses.extend(starts.zip(data.chunks(SEGMENT as usize)).map(hash));
+            inode.note_read();
+            data.slice((wanted.start - whole.start) as usize..(wanted.end - whole.start) as usize)
+        }))
+    }
+
+    /// Handles GETATTR, which the kernel also sends for a read at the end of the file.
+    pub(crate) async fn getattr(&self, inode: &Arc<Inode>) -> Result<(AttrOut, RequestGuards)> {
+        let active = inode.active();
+        let alone = active.following.lock().await;
+        let guards = self.guard(inode).await?;
+        if (guards.is_uncached() || !inode.is_fresh()) && active.refused.lock().is_none() {
+            match self.look_for_growth(inode, guards.freshness.stamp()).await {
+                Err(e) if self.meta.leasing.strict.is_some() && !e.is(Kind::PermissionDenied) => return Err(e),
+                Err(e) => debug!(path = inode.path(), error = %e, "cannot tell whether a file has grown"),
+                Ok(()) => {}
+            }
+        }
+        // A read that has locked a page may be waiting for either.
+        drop(alone);
+        if inode.pages_stale.load(SeqCst) {
+            drop(guards);
+            self.kernel.show_growth(inode).await;
+            return Ok((self.meta.attr_out(inode, &RequestGuards::none()), RequestGuards::none()));
+        }
+        Ok((self.meta.attr_out(inode, &guards), guards))
+    }
+
+    async fn look_for_growth(&self, inode: &Arc<Inode>, stamp: Stamp) -> Result<()> {
+        let (old, is_strict) = (inode.current(), self.meta.leasing.strict.is_some());
+        // A recall finds only the inode that has the name.
+        let nameless = if is_strict { stamp.expired() } else { stamp };
+        let patience = if is_strict { Duration::MAX } else { STAT_TIMEOUT };
+        let (mut attr, mut is_current) = (old.attr.clone(), false);
+        for _ in 0..CHANGES_MAX {
+            let Ok(found) = timeout(patience, self.source.getattr(&old.locator)).await else { break };
+            let Some(new) = unless_gone(found)?.filter(|new| is_same_file(&old, new)) else { break };
+            if new.attr.size > old.attr.size {
+                self.meta.expire_stale_inode(inode);
+                match unless_gone(self.advance(inode, &new, nameless).await)? {
+                    Some(true) => return Ok(()),
+                    Some(false) => break,
+                    None => continue,
+                }
+            }
+            if !self.source.shared_listing() {
+                attr = Attr { size: attr.size, mtime: attr.mtime, ..new.attr.clone() };
+            }
+            is_current = new.version == old.version && self.meta.shows_alike(&old.attr, &new.attr);
+            drop(timeout(STAT_TIMEOUT, self.remember_end(inode)).await);
+            break;
+        }
+        let named = inode.dentry().and_then(|d| self.meta.namespace.child(&d.parent, &d.name));
+        let has_name = is_current && !inode.is_stale() && named.is_some_and(|named| named.id == inode.id);
+        inode.renew(&old.version, attr, if has_name { stamp } else { nameless });
+        Ok(())
+    }
+
+    /// Hashes the end of what may be a log, because the workers evict it while its reader waits.
+    async fn remember_end(&self, inode: &Inode) -> Result<()> {
+        if Time::now().secs.saturating_sub(inode.attr().mtime.secs) < LOG_AGE_SECS_MAX
+            && let Some((range, witness)) = inode.witnesses(self.source.file(inode)).pop()
+            && range.end == inode.size()
+        {
+            self.served_hash(inode, &range, witness).await?;
+        }
+        Ok(())
+    }
+
+    /// Guards the file's lease, which makes other mounts flush it. No recall of a read-only mount
+    /// waits for pages, so this need not bypass one.
+    async fn guard(&self, inode: &Inode) -> Result<RequestGuards> {
+        let needs = |b: &LeaseContext| Ok(Vec::from_iter(b.target(&self.meta.namespace, inode)?.spec(Mode::Shared)));
+        for _ in 1..CHANGES_MAX {
+            if let Some(guards) = Some(self.meta.acquire(&[], &needs).await?).filter(|guards| !guards.bypassing) {
+                return Ok(guards);
+            }
+            sleep(RECALL_POLL).await;
+        }
+        self.meta.acquire(&[], &needs).await
+    }
+
+    /// Finds the file that was `old`. If nobody has read it, the one that has its name will do.
+    async fn successor(&self, inode: &Inode, old: &Content) -> Result<Option<Node>> {
+        let Some(d) = inode.dentry() else { return unless_gone(self.source.getattr(&old.locator).await) };
+        let (there, dir) = (unless_gone(self.source.getattr(&old.locator).await)?, d.parent.locator());
+        if !self.source.path_locators() {
+            // The next file can get the same file id, so only its handle tells it apart.
+            return if there.is_some() || inode.was_read() {
+                Ok(there)
+            } else {
+                unless_gone(self.source.lookup(&dir, &d.name).await)
+            };
+        }
+        let may_go_on = |new: &Node| is_same_file(old, new) && new.attr.size >= old.attr.size;
+        if there.as_ref().is_some_and(|new| !inode.was_read() || may_go_on(new)) {
+            return Ok(there);
+        }
+        // Logs and checkpoints are rotated within their directory.
+        let is_it = |node: &Node| match old.attr.fileid {
+            0 => node.version == old.version && node.version.len() >= HASH_BYTES_MIN,
+            id => node.attr.fileid == id,
+        };
+        let listing = self.source.list(&dir, Freshness::NONE, Duration::ZERO, None, WHOLE_MAX).await.ok();
+        let moved = listing.and_then(|listing| listing.entries().map(|entry| entry.node).find(is_it));
+        Ok(moved.map(|node| if old.attr.fileid == 0 { Node { attr: old.attr.clone(), ..node } } else { node }))
+    }
+
+    /// Advances an inode to `new` if its readers may see that, and returns whether it did.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if `new` is gone too, or the origin's error.
+    async fn advance(&self, inode: &Inode, new: &Node, stamp: Stamp) -> Result<bool> {
+        let (old, active) = (inode.current(), inode.active());
+        let is_same = is_same_file(&old, new) && (self.source.path_locators() || old.locator == new.locator);
+        let is_nas_file = is_same && old.attr.fileid != 0;
+        let is_unwritten = (old.attr.size, old.attr.mtime) == (new.attr.size, new.attr.mtime);
+        let is_untouched = is_nas_file && is_unwritten || old.version == new.version;
+        let has_right = is_untouched || is_nas_file && inode.was_read() || self.meta.may_show(inode, new).await?;
+        if !has_right || active.served.lock().rejected.as_ref() == Some(&new.version) {
+            return Ok(false);
+        }
+        let has_grown = new.attr.size > old.attr.size;
+        let sample = match has_grown {
+            true if active.served.lock().is_log => SAMPLE,
+            true => FIRST_GROWTH_SAMPLE,
+            false if is_untouched => SAMPLE,
+            false => usize::MAX,
+        };
+        let all = inode.witnesses(self.source.file(inode));
+        let (count, may_match) = (all.len(), is_same && new.attr.size >= old.attr.size);
+        let chosen = all.into_iter().enumerate().filter(|(n, _)| n % count.div_ceil(sample) == 0 || n + 1 == count);
+        let checks = Vec::from_iter(chosen.map(|(n, (range, witness))| async move {
+            Ok::<_, efc_common::Error>(match self.served_hash(inode, &range, witness).await? {
+                Some(hash) => hash == xxh3_64(&self.fetch(inode, new, range).await?),
+                None => is_untouched || has_grown && n + 1 < count,
+            })
+        }));
+        if count > 0 && !(may_match && stream::iter(checks).buffered(CONCURRENT_SEGMENTS).try_all(ready).await?) {
+            active.served.lock().rejected = Some(new.version.clone());
+            return Ok(false);
+        }
+        inode.pages_stale.fetch_or(has_grown && count > 0, SeqCst);
+        if !self.meta.namespace.advance(inode, new.clone(), stamp) {
+            return gone();
+        }
+        inode.set_name_verified(false);
+        active.served.lock().is_log |= has_grown && count > 0;
+        self.meta.handover.commit_journal();
+        Ok(true)
+    }
+
+    /// Returns the hash of a segment as it was served, unless those bytes are lost.
+    async fn served_hash(&self, inode: &Inode, range: &Range<u64>, witness: Witness) -> Result<Option<u64>> {
+        let hash = match witness {
+            Witness::Version(file) => unless_gone(self.reads.reader.copy(&file, range.clone()).await)?,
+            Witness::Hash(hash) => return Ok(Some(hash)),
+            Witness::Lost => return Ok(None),
+        }
+        .map(|bytes| xxh3_64(&bytes));
+        let known = (range.end, hash.map_or(Witness::Lost, Witness::Hash));
+        inode.active().served.lock().witnesses.insert(range.start, known);
+        Ok(hash)
+    }
+
+    /// Reads a range of `new`. A NAS returns what the file holds by now.
+    async fn fetch(&self, inode: &Inode, new: &Node, range: Range<u64>) -> Result<Bytes> {
+        let (Node { locator, version, attr }, length) = (new.clone(), range.end - range.start);
+        let reader = self.source.users().reader(&attr, Some(inode));
+        if let Some(nas) = &self.nas {
+            let data = reader.run(async { nas.hold(&locator, &attr, false).await?.read(range).await }).await?;
+            return if data.len() as u64 == length { Ok(data) } else { gone() };
+        }
+        let content = ContentId::new(self.source.id(), &locator, &version, attr.size);
+        let file = FileRef { content, locator, version, size: attr.size, reader, ..self.source.file(inode) };
+        self.reads.reader.copy(&file, range).await
+    }
+}
+
+/// An object has no file id here, so whatever has its key may be the same file.
+fn is_same_file(old: &Content, new: &Node) -> bool {
+    new.attr.kind == FileKind::File && new.attr.fileid == old.attr.fileid
+}
