@@ -296,6 +296,13 @@ impl LockTracker {
         self.inner.lock().owners.is_empty()
     }
 
+    /// Returns each handle through which a lock is held, with the file that the masters know.
+    pub(crate) fn holders(&self) -> Vec<(u64, LockFile)> {
+        let inner = self.inner.lock();
+        let holding = inner.owners.iter().filter(|(_, owner)| !owner.held.is_empty());
+        holding.flat_map(|((file, _), owner)| owner.handles.iter().map(|fh| (*fh, file.clone()))).collect()
+    }
+
     /// Sends a lease request. A reclaim reports the held leases to a new leader, and its first
     /// message also carries all lock states. The mutex stays locked during the send, so that a
     /// newer lock state cannot overtake that message.

@@ -376,6 +376,9 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     /// the origin whether that is true. If so, redirects the open files below it and returns true.
     async fn follow_rename(&self, locators: [&Bytes; 3], moved: Option<&Inode>) -> Result<bool>;
 
+    /// Redirects the open file at `from`, which another mount has renamed.
+    async fn follow_file(&self, from: &Bytes, to: &Bytes);
+
     /// Returns the time at which `dir` was replaced, if any. Older listings of it are entirely
     /// invalid.
     fn replaced(&self, dir: &Bytes) -> Option<Instant>;

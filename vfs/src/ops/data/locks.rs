@@ -31,13 +31,18 @@ pub(crate) struct Locks {
 
 impl Locks {
     /// Returns the identity of a file for locking. The origin's file id is preferred, because it
-    /// survives renames. An object uses its key, because other programs drop its id.
+    /// survives renames. An object uses its key, because other programs drop its id. It keeps
+    /// that key for as long as it is locked, or the lock could never be released after a rename.
     fn lock_file(&self, inode: &Inode) -> Result<LockFile> {
         let now = inode.current();
         let source = self.source.id();
         match now.attr.fileid {
             id if id != 0 && !self.writes.quirks.identifies_by_key => LockFile::new(source, &id.to_be_bytes()),
-            _ => LockFile::new(source, &now.locator),
+            _ => {
+                let mut holders = self.leasing.strict.iter().flat_map(|b| b.leases.locks().holders());
+                let own = holders.find(|(fh, _)| self.files.get(*fh).is_ok_and(|h| h.inode.id == inode.id));
+                own.map_or_else(|| LockFile::new(source, &now.locator), |(_, file)| Ok(file))
+            }
         }
     }
 

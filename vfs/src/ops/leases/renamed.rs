@@ -1,5 +1,5 @@
 //! Propagates directory renames between mounts. A process whose working directory is renamed by
-//! another mount can keep using it, and `getcwd` returns the new name.
+//! another mount can keep using it, and `getcwd` returns the new name. An open object follows too.
 //!
 //! A locator is the address of a file at the origin. If locators are paths (`file`, object stores),
 //! a rename invalidates every locator below the directory. The renaming mount therefore notifies
@@ -10,10 +10,12 @@
 //! Any client can send such a message, also one without rights at the origin. A mount therefore
 //! follows a rename only after the origin has confirmed it.
 
+use super::freshness::LeaseContext;
 use super::recall::Recalls;
 use crate::Origin;
 use crate::inodes::{Inode, ROOT_ID};
-use crate::pending::has_moved;
+use crate::ops::meta::replaced::unless_gone;
+use crate::pending::{has_moved, split};
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::objects::DynObjects;
@@ -21,6 +23,7 @@ use efc_client::master::MasterClient;
 use efc_common::Result;
 use efc_common::access::may_climb;
 use efc_common::hint::Renamed;
+use efc_common::node::Node;
 use efc_common::user::Actor;
 use parking_lot::Mutex;
 use std::ffi::OsStr;
@@ -54,6 +57,9 @@ impl Recalls {
         if renamed.source != self.source.id() || renamed.by == leasing.others.me || !self.stays_inside(renamed) {
             return;
         }
+        if self.source.shared_listing() && !renamed.from.ends_with(b"/") {
+            return self.follow_object(leasing, renamed).await.unwrap_or_default();
+        }
         let (via, to) = (&renamed.from, &renamed.to);
         let known_at = |locator: &Bytes| leasing.dir_at(&self.namespace, locator).filter(|dir| dir.id != ROOT_ID);
         let earlier = leasing.others.unconfirmed.lock().take_if(|(_, end)| *end == *via);
@@ -84,6 +90,40 @@ impl Recalls {
             };
             self.kernel.downstream.follow_rename(path, Box::new(rename));
         }
+    }
+
+    /// Lets an open object follow its rename, if its file id has moved from one key to the other.
+    async fn follow_object(&self, leasing: &LeaseContext, renamed: &Renamed) -> Option<()> {
+        let (overlay, Renamed { from: via, to, dir, name, .. }) = (self.writes.overlay.as_ref()?, renamed);
+        let open_at = |key: &Bytes| {
+            let (dir, name) = split(key);
+            let known = self.namespace.child(&*leasing.dir_at(&self.namespace, &dir)?, &name);
+            known.filter(|known| self.files.any(known.id).is_some_and(|file| file.is_clean()))
+        };
+        let earlier = leasing.others.unconfirmed.lock().take_if(|(_, end)| *end == *via);
+        let inode = open_at(via).or_else(|| open_at(&earlier?.0))?;
+        let (old, at) = (inode.current(), inode.dentry()?);
+        let is_it = |node: &Node| inode.has_same_fileid(node) && self.meta.shows_alike(&old.attr, &node.attr);
+        let find = async |key: &Bytes| {
+            let found = unless_gone(self.source.getattr(key).await);
+            found.map(|node| node.inspect(|node| overlay.forget_attributes(node)).filter(is_it))
+        };
+        let (Ok(None), Ok(Some(node))) = futures::join!(find(&old.locator), find(to)) else {
+            *leasing.others.unconfirmed.lock() = Some((old.locator.clone(), to.clone()));
+            return None;
+        };
+        overlay.follow_file(&old.locator, to).await;
+        match leasing.dir_at(&self.namespace, dir) {
+            Some(parent) => self.meta.renamed((&at.parent, &at.name), (&parent, name), &node),
+            None => {
+                self.namespace.relocate(&inode, to.clone());
+                self.namespace.detach_name(&inode);
+            }
+        }
+        inode.invalidate();
+        self.handover.commit_journal();
+        self.leasing.hold_open_lease_later(&inode);
+        Some(())
     }
 
     /// Returns whether a file system has the directory `moved` under its announced name.

@@ -450,6 +450,7 @@ impl Edits {
             self.handover.keep_file(t.id);
         }
         let moved = self.namespace.child(&from.dir, &from.name).filter(|i| i.dir.is_some()).map(|i| i.locator());
+        let announced = moved.clone().or_else(|| self.object_open_elsewhere(&from));
         let tree = self.begin_rename(&request, (&from, &to), mode)?;
         let deferred = guards.while_valid(self.deferrals.rename((&from, &to), mode, !request.is_in_doubt())).await?;
         self.directories.will_change(&from.dir, None);
@@ -516,7 +517,7 @@ impl Edits {
         if mode == RenameMode::Exchange {
             let back = self.source.lookup(&from_dir, &from.name).await?;
             self.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator.clone()));
-        } else if let Some(moved) = moved {
+        } else if let Some(moved) = announced {
             self.announce_rename(moved, node.locator.clone(), (&to.dir, &to.name)).await;
         }
         self.invalidate_renamed(target, (&to, node), &guards);

@@ -75,7 +75,14 @@ impl Edits {
         }
     }
 
-    /// Notifies other mounts that the directory with locator `from` is now `name` in `dir`, with
+    /// Returns the locator of the object `at`, if another mount may have it open.
+    pub(crate) fn object_open_elsewhere(&self, at: &NameInDir) -> Option<Bytes> {
+        let leasing = self.leasing.strict.as_ref().filter(|_| self.writes.quirks.identifies_by_key)?;
+        let alone = leasing.leases.try_guard(&leasing.unlink_lease(&self.namespace, &at.dir, &at.name)?);
+        self.namespace.child(&at.dir, &at.name).filter(|_| alone.is_none()).map(|file| file.locator())
+    }
+
+    /// Notifies other mounts that the node with locator `from` is now `name` in `dir`, with
     /// locator `to`.
     pub(crate) async fn announce_rename(&self, from: Bytes, to: Bytes, (dir, name): (&Inode, &Bytes)) {
         let Some(leasing) = &self.leasing.strict else { return };
@@ -83,9 +90,9 @@ impl Edits {
         let renamed = Renamed { source, by, from, to, dir: dir.locator(), name: name.clone() };
         let hints = [Hint { renamed: Some(renamed), ..Hint::default() }];
         match tokio::time::timeout(ANNOUNCE_TIMEOUT, leasing.others.master.hint(&hints)).await {
-            Ok(Ok(sessions)) => debug!(sessions, "notified other mounts of a directory rename"),
-            Ok(Err(e)) => debug!(error = %e, "cannot notify other mounts of a directory rename"),
-            Err(_) => debug!("timed out notifying other mounts of a directory rename"),
+            Ok(Ok(sessions)) => debug!(sessions, "notified other mounts of a rename"),
+            Ok(Err(e)) => debug!(error = %e, "cannot notify other mounts of a rename"),
+            Err(_) => debug!("timed out notifying other mounts of a rename"),
         }
     }
 }

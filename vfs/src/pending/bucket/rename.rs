@@ -11,7 +11,7 @@ use super::file::{FileInner, FileState, ObjectHandle};
 use super::journal::DEAD_AFTER;
 use super::rename_gate::RenameGuard;
 use super::rename_journal::{CONCURRENT_KEYS, Originals, RenameJournal, Stamp, marked_directory, moved_key};
-use super::{Core, absent_is_none, directory, meta};
+use super::{Core, absent_is_none, directory, meta, split};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, MARK, NativeRename};
 use efc_common::node::Node;
@@ -180,14 +180,17 @@ impl Core {
         Ok(true)
     }
 
-    /// Updates the keys of an open or dirty file after its directory was renamed.
-    fn follow(&self, file: &Arc<FileState>, inner: &mut FileInner, source: &Bytes, target: &Bytes) {
+    /// Updates the keys of an open or dirty file after it or its directory was renamed.
+    pub(super) fn follow(&self, file: &Arc<FileState>, inner: &mut FileInner, source: &Bytes, target: &Bytes) {
         if inner.removed || !inner.locator.starts_with(source) {
             return;
         }
         let was = inner.locator.clone();
         inner.locator = moved_key(&was, source, target);
-        inner.dir = moved_key(&inner.dir, source, target);
+        match was == source {
+            true => (inner.dir, inner.name) = split(target),
+            false => inner.dir = moved_key(&inner.dir, source, target),
+        }
         let now = inner.locator.clone();
         inner.base.iter_mut().for_each(|base| base.locator = now.clone());
         // A clean file reloads the copy's metadata on its next use.

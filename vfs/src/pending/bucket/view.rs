@@ -140,6 +140,12 @@ impl Overlay for ObjectTree {
         Ok(is_true)
     }
 
+    async fn follow_file(&self, from: &Bytes, to: &Bytes) {
+        if let Some(file) = self.core.file(from) {
+            self.core.follow(&file, &mut *file.inner.lock().await, from, to);
+        }
+    }
+
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {
         self.core.entries.names.floor(dir)
     }
