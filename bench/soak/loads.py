@@ -95,7 +95,7 @@ class Loads:
         self.free = {name: [Slot(name, rng) for _ in range(24)] for name in WRITABLE}
         self.retired = {name: [] for name in WRITABLE}
         self.counter = {name: dict(acknowledged={0}, floor=0, ceiling=0) for name in WRITABLE}
-        self.latest = {name: dict(floor=0, doubtful=set(), renames=0) for name in WRITABLE}
+        self.latest = {name: dict(floor=0, doubtful=set()) for name in WRITABLE}
 
     def count(self, what, amount=1):
         """Adds to a total of the report."""
@@ -236,11 +236,7 @@ class Loads:
         with self.operation(rng.choice(self.world.hosts), dataset, "publish", version) as root:
             write(f"{root}/shared/next{version}", os.O_CREAT, content("latest", version, 200 * KiB))
             latest["doubtful"].add(version)
-            latest["renames"] += 1  # This is odd during a rename.
-            try:
-                os.rename(f"{root}/shared/next{version}", f"{root}/shared/latest")
-            finally:
-                latest["renames"] += 1
+            os.rename(f"{root}/shared/next{version}", f"{root}/shared/latest")
             latest["floor"] = version
             latest["doubtful"].remove(version)
 
@@ -254,21 +250,12 @@ class Loads:
 
     def follow(self, host, dataset, rng):
         """Reads `latest` slowly. The open file must keep working when another host replaces it."""
-        latest = self.latest[dataset]
-        floor, before, opened = latest["floor"], latest["renames"], None
+        floor = self.latest[dataset]["floor"]
         with self.operation(host, dataset, "follow", "shared/latest") as root:
-            try:
-                with open(f"{root}/shared/latest", "rb") as file:
-                    opened = latest["renames"]
-                    head = file.read(rng.choice((0, 100)))
-                    time.sleep(rng.random() / 2)
-                    self.check_latest(dataset, floor, head + file.read())
-            except OSError as error:
-                # "A file that is opened at the very moment of its removal can still fail."
-                raced = before % 2 or before != (latest["renames"] if opened is None else opened)
-                if error.errno != errno.ESTALE or not raced:
-                    raise
-                self.count(f"{dataset} follow: ESTALE, opened during its replacement")
+            with open(f"{root}/shared/latest", "rb") as file:
+                head = file.read(rng.choice((0, 100)))
+                time.sleep(rng.random() / 2)
+                self.check_latest(dataset, floor, head + file.read())
 
     def repeat(self, load, host, dataset, pause):
         """Runs one load until the end. `pause` is the mean time between its operations."""

@@ -418,7 +418,7 @@ fn a_working_directory_follows_renames_over_s3() {
 }
 
 /// A change by one mount is visible to the other's next access, even if the kernel had cached the
-/// old state. On a read-only mount, an open file returns either its original content or ESTALE.
+/// old state. On a read-only mount, a file that was begun returns its first content or ESTALE.
 #[test]
 fn a_reader_sees_what_a_writer_changes() {
     let dir = scratch("leases").expect("scratch");
@@ -431,6 +431,7 @@ fn a_reader_sees_what_a_writer_changes() {
     within(TIMEOUT, move || {
         fs::write(w.join("f"), b"0000").expect("write");
         let open = fs::File::open(r.join("f")).expect("open");
+        open.read_exact_at(&mut [0], 0).expect("read");
         for n in 1..50u32 {
             let text = format!("{n:04}");
             fs::write(w.join("f"), &text).expect("write");

@@ -10,6 +10,7 @@ mod cluster;
 mod conformance;
 mod consistency;
 mod containers;
+mod contract;
 mod crash;
 mod dashboard;
 mod efc_runtime;

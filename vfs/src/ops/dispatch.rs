@@ -32,7 +32,7 @@ impl FsCore {
                     }
                     Err(e) => {
                         s.report_failure(operation, 0, &inode, &e);
-                        if e.is(Kind::Stale) && s.namespace.follows() {
+                        if e.is(Kind::Stale) && !s.source.is_index() {
                             s.meta.invalidate_path(&inode);
                         }
                         Err(e)

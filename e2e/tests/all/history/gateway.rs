@@ -5,10 +5,7 @@ use super::work::{FileOp, LOGS, NAMES, RECORD_BYTES, SWAPPED, name, parse_log, p
 use anyhow::{Context, Error, Result};
 use efc_testkit::http::{HttpResponse, request_with};
 use rand::Rng;
-use std::io::ErrorKind::StaleNetworkFileHandle;
 use std::path::Path;
-
-const STALE_MAX: usize = 5;
 
 /// Returns whether a request has succeeded. It may only fail with the status `refusal`.
 fn succeeded(answer: HttpResponse, refusal: u16) -> Result<bool> {
@@ -65,11 +62,7 @@ pub(super) fn act(address: &str, choice: u32, unique: u64, rng: &mut impl Rng) -
 pub(super) fn act_beside(root: &Path, choice: u32, unique: u64) -> Result<FileOp> {
     let (register, new) = (root.join(format!("reg{SWAPPED}")), root.join(format!("new{unique}")));
     if choice >= 12 {
-        // An open that coincides with the replacement can end in ESTALE (see
-        // docs/reference/semantics.md).
-        let reads = std::iter::repeat_with(|| std::fs::read(&register)).take(STALE_MAX);
-        let mut others = reads.filter(|read| !read.as_ref().is_err_and(|e| e.kind() == StaleNetworkFileHandle));
-        let bytes = others.next().context("the file stays stale")??;
+        let bytes = std::fs::read(&register)?;
         return Ok(FileOp::Register(SWAPPED, parse_value(&bytes).map_err(Error::msg)?));
     }
     std::fs::write(&new, value(unique))?;

@@ -1,0 +1,201 @@
+//! Tests the first three rules of docs/reference/semantics.md: an `open` that succeeds can be read,
+//! an open file stays that file, and an open log grows.
+
+use efc_e2e::{Source, sized, wait_for, within};
+use std::fs::{self, File, Permissions};
+use std::io::{ErrorKind, Read, Write};
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const KINDS: [&str; 3] = ["nfs", "s3", "file"];
+const LARGE: usize = 6 << 20;
+
+/// Runs `test` with a directory on a strict writer and on each of the `readers`.
+fn with_readers(kind: &str, readers: &[&str], test: impl Fn(&Path, &Path) + Copy + Send + 'static) {
+    let source = Source::new(kind);
+    let writer = source.mount(&["rw"]);
+    for (n, options) in readers.iter().enumerate() {
+        println!("{kind}, {options}");
+        let there = writer.path.join(n.to_string());
+        let there = within(TIMEOUT, move || fs::create_dir(&there).map(|()| there)).expect("mkdir");
+        let reader = source.mount(&[options, "prefetch=off"]);
+        let here = reader.path.join(n.to_string());
+        within(TIMEOUT * sized(30, 1), move || test(&there, &here));
+        reader.finish(&[]).expect("log");
+    }
+    writer.finish(&[]).expect("log");
+}
+
+fn replace(path: &Path, content: &[u8]) {
+    let new = path.with_extension("new");
+    fs::write(&new, content).and_then(|()| fs::rename(&new, path)).expect("replace");
+}
+
+fn byte_at(file: &File, at: usize) -> Result<u8, ErrorKind> {
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, at as u64).map(|()| byte[0]).map_err(|e| e.kind())
+}
+
+#[test]
+fn a_file_that_was_replaced_after_its_lookup_is_read_whole() {
+    for kind in KINDS {
+        let source = Source::new(kind);
+        for (n, options) in ["ro", "ro,baseline_kernel", "rw", "rw,consistency=ttl=60"].into_iter().enumerate() {
+            println!("{kind}, {options}");
+            // A mount with a cluster of its own gives no notice, and fills no shared cache.
+            let ((url, own), target) = (source.address(), source.target().unwrap_or_default());
+            let own = Vec::from_iter(own.iter().map(String::as_str).chain(["rw", "cache_memory=64MiB"]));
+            let outside = efc_e2e::Mount::start(&url, &own, &target.env()).expect("mount");
+            let sizes = [(4, 6), (6, 4), (8192, 4096), (5, 0), (300_000, 5), (5, 300_000), (3 << 20, 2_000_001)];
+            let name = move |at: usize| format!("{n}-{at}");
+            let there = outside.path.clone();
+            let there = within(TIMEOUT, move || {
+                (0..sizes.len()).for_each(|at| replace(&there.join(name(at)), &vec![b'o'; sizes[at].0]));
+                there
+            });
+            let reader = source.mount(&[options, "prefetch=off"]);
+            let here = reader.path.clone();
+            within(TIMEOUT, move || {
+                for (at, (old, new)) in sizes.into_iter().enumerate() {
+                    assert_eq!(fs::metadata(here.join(name(at))).expect("stat").len(), old as u64);
+                    replace(&there.join(name(at)), &vec![b'n'; new]);
+                    let read = fs::read(here.join(name(at))).expect("read");
+                    assert!(read == vec![b'n'; new], "{} bytes after a change from {old} to {new}", read.len());
+                }
+            });
+            [reader, outside].into_iter().for_each(|mount| mount.finish(&[]).expect("log"));
+        }
+    }
+}
+
+#[test]
+fn a_descriptor_does_not_lead_to_a_private_file_that_takes_its_name() {
+    for kind in KINDS {
+        with_readers(kind, &["ro"], |there, here| {
+            fs::write(there.join("f"), "public").expect("write");
+            let open = File::open(here.join("f")).expect("open");
+            fs::write(there.join("new"), "secret").expect("write");
+            fs::set_permissions(there.join("new"), Permissions::from_mode(0o600)).expect("chmod");
+            fs::rename(there.join("new"), there.join("f")).expect("rename");
+            assert!(matches!(byte_at(&open, 0), Ok(b'p') | Err(ErrorKind::StaleNetworkFileHandle)));
+        });
+    }
+}
+
+fn replace_under_readers(kind: &str) {
+    with_readers(
+        kind,
+        &["ro,consistency=ttl=0", "ro,consistency=strict", "rw,consistency=ttl=1", "rw"],
+        |there, here| {
+            let version = |byte: u8| vec![byte; 1 + usize::from(byte) * 7919 % 40_000];
+            replace(&there.join("f"), &version(1));
+            std::thread::scope(|scope| {
+                let each = move |n: u32| replace(&there.join("f"), &version((n % 255) as u8 + 1));
+                let writer = scope.spawn(move || (0..sized(5000, 60)).for_each(each));
+                while !writer.is_finished() {
+                    let mut read = Vec::new();
+                    File::open(here.join("f")).expect("open").read_to_end(&mut read).expect("read");
+                    assert!(read == version(read[0]), "{} bytes from {} to {:?}", read.len(), read[0], read.last());
+                }
+            });
+        },
+    );
+}
+
+#[test]
+fn no_read_fails_while_a_file_is_replaced_over_nfs() {
+    replace_under_readers("nfs");
+}
+
+#[test]
+fn no_read_fails_while_a_file_is_replaced_over_s3() {
+    replace_under_readers("s3");
+}
+
+#[test]
+fn a_reader_outlasts_every_change_but_a_rewrite() {
+    for kind in ["nfs", "file"] {
+        with_readers(kind, &["ro,readahead=0", "ro,readahead=0,consistency=strict"], |there, here| {
+            let writer = |path: &Path| File::options().write(true).open(path).expect("open");
+            let after = |name: &str, change: &dyn Fn(&Path) -> std::io::Result<()>| {
+                fs::write(there.join(name), vec![b'o'; LARGE]).expect("write");
+                let open = File::open(here.join(name)).expect("open");
+                assert_eq!(byte_at(&open, 0), Ok(b'o'));
+                change(&there.join(name)).expect(name);
+                byte_at(&open, LARGE - 1)
+            };
+            assert_eq!(after("chmod", &|path| fs::set_permissions(path, Permissions::from_mode(0o600))), Ok(b'o'));
+            assert_eq!(after("touch", &|path| writer(path).set_modified(SystemTime::now())), Ok(b'o'));
+            assert_eq!(after("link", &|path| fs::hard_link(path, path.with_extension("2"))), Ok(b'o'));
+            assert_eq!(after("rename", &|path| fs::rename(path, path.with_extension("2"))), Ok(b'o'));
+            let stale = Err(ErrorKind::StaleNetworkFileHandle);
+            assert_eq!(after("longer", &|path| fs::write(path, vec![b'n'; LARGE + 1])), stale);
+            let disguise = |path: &Path| {
+                let time = fs::metadata(path)?.modified()?;
+                fs::write(path, vec![b'n'; LARGE]).and_then(|()| writer(path).set_modified(time))
+            };
+            assert_eq!(after("disguised", &disguise), stale);
+        });
+    }
+}
+
+#[test]
+fn an_open_log_grows_on_a_read_only_mount_and_a_rewritten_file_does_not() {
+    for kind in KINDS {
+        with_readers(kind, &["ro,consistency=strict", "ro,consistency=ttl=0"], |there, here| {
+            let mut log = File::options().create(true).append(true).open(there.join("log")).expect("open");
+            log.sync_all().expect("fsync");
+            let reader = File::open(here.join("log")).expect("open");
+            for line in ["one\n".to_string(), "two\n".into(), "long".repeat(100_000), "end\n".into()] {
+                log.write_all(line.as_bytes()).and_then(|()| log.sync_all()).expect("append");
+                // A new reader gets another inode, which must not cut the first one off.
+                assert!(fs::read_to_string(here.join("log")).expect("read").ends_with(&line));
+                assert!(std::io::read_to_string(&reader).expect("read") == line);
+            }
+            drop(log);
+            fs::write(there.join("log"), vec![b'n'; 1 << 20]).expect("rewrite");
+            assert_eq!(std::io::read_to_string(&reader).expect("read").len(), 0);
+        });
+    }
+}
+
+#[test]
+fn a_log_is_followed_although_it_never_stops_growing() {
+    let source = Source::new("file");
+    let mut log = File::create(source.dir.path().join("log")).expect("create");
+    let mount = source.mount(&["ro,consistency=ttl=0"]);
+    let path = mount.path.join("log");
+    let reader = std::thread::spawn(move || {
+        let (mut file, mut seen) = (File::open(path).expect("open"), Vec::new());
+        let more = || Ok((&mut file).take(5000).read_to_end(&mut seen).expect("read") > 0 && seen.len() > 100_000);
+        wait_for("the lines", TIMEOUT, more).expect("growth");
+        seen
+    });
+    while !reader.is_finished() {
+        log.write_all(b"0123456789").expect("append");
+        std::thread::sleep(Duration::from_micros(100));
+    }
+    assert!(reader.join().expect("reader").iter().zip(b"0123456789".iter().cycle()).all(|(seen, due)| seen == due));
+    mount.finish(&[]).expect("log");
+}
+
+#[test]
+fn an_open_object_follows_its_renames_by_another_mount() {
+    with_readers("s3", &["rw"], |there, here| {
+        let mut log = File::options().create(true).read(true).append(true).open(here.join("log")).expect("open");
+        log.lock().expect("lock");
+        fs::create_dir(there.join("old")).expect("mkdir");
+        for (from, to) in [("log", "log.1"), ("log.1", "old/log")] {
+            log.write_all(b"a").expect("write");
+            fs::rename(there.join(from), there.join(to)).expect("rename");
+            fs::write(there.join(from), "next").expect("write");
+        }
+        log.write_all(b"b").and_then(|()| log.sync_all()).and_then(|()| log.unlock()).expect("write");
+        assert_eq!(byte_at(&log, 2), Ok(b'b'));
+        let read = |name| fs::read_to_string(there.join(name)).expect("read");
+        assert_eq!(["log", "log.1", "old/log"].map(read), ["next", "next", "aab"]);
+        File::open(there.join("log")).expect("open").try_lock().expect("the lock has ended");
+    });
+}
