@@ -9,6 +9,7 @@
 //! a worker does not call MOUNT to serve a cache miss.
 //!
 //! - `rpc` multiplexes calls over several TCP connections.
+//! - `turns` shares the room for calls between files.
 //! - `protocol` defines the calls that `v3` and `v4` implement.
 //! - `status` maps NFS status codes to errors.
 //! - `tree` and `open` implement the write interface and open files.
@@ -23,6 +24,7 @@ mod protocol;
 mod rpc;
 mod status;
 mod tree;
+mod turns;
 mod v3;
 mod v4;
 mod xdr;
@@ -41,8 +43,8 @@ use parking_lot::Mutex;
 use protocol::{DirCursor, IoSizes, LookupReply, Protocol, Stat};
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use v3::Nfs3;
@@ -86,7 +88,7 @@ struct NfsState {
     v4: Nfs4,
     /// This is known once the root is.
     has_xattrs: AtomicBool,
-    io_sizes: OnceCell<IoSizes>,
+    io_sizes: OnceLock<IoSizes>,
     /// The id of the file system at the top of the export. It is known once the root is.
     top_fsid: OnceCell<u64>,
     /// See [`crate::tree::Tree::changed_dir`].
@@ -119,7 +121,7 @@ impl Nfs {
                 v3: Nfs3::new(&spec.endpoint, connections, timeout),
                 v4: Nfs4::new(&spec.endpoint, connections, timeout, minors),
                 has_xattrs: AtomicBool::new(false),
-                io_sizes: OnceCell::new(),
+                io_sizes: OnceLock::new(),
                 top_fsid: OnceCell::new(),
                 changed_dirs: Mutex::default(),
             }),
@@ -372,12 +374,13 @@ impl NfsState {
 
     /// Returns the READ and WRITE sizes, querying the server on first use.
     async fn io_sizes(&self, handle: &[u8]) -> Result<IoSizes> {
-        let query = || async {
-            let info = self.of(handle).io_sizes(handle).await?;
-            let unit = |max: u32| max.clamp(4096, UNIT_BYTES_MAX);
-            Ok(IoSizes { read: unit(info.read), write: unit(info.write) })
-        };
-        self.io_sizes.get_or_try_init(query).await.copied()
+        if let Some(known) = self.io_sizes.get() {
+            return Ok(*known);
+        }
+        // Nobody waits for another caller's query, because that one's file may be stuck.
+        let info = self.of(handle).io_sizes(handle).await?;
+        let unit = |max: u32| max.clamp(4096, UNIT_BYTES_MAX);
+        Ok(*self.io_sizes.get_or_init(|| IoSizes { read: unit(info.read), write: unit(info.write) }))
     }
 
     /// Returns the attributes from a reply, or fetches them if the server has left them out.

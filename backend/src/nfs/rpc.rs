@@ -45,7 +45,7 @@ use tokio::time::{Instant, timeout};
 /// The maximum size of a reply: the largest READ (1 MiB) or directory page, plus headers.
 pub(super) const REPLY_BYTES_MAX: usize = 1024 * 1024 + 64 * 1024;
 /// The maximum number of calls in flight on one connection.
-const CALLS_MAX: usize = 64;
+pub(super) const CALLS_MAX: usize = 64;
 /// The size of the general receive buffer. It holds about 60 small replies, and limits how much of
 /// a large reply is copied.
 const SCRATCH_BYTES: usize = 8 * 1024;
@@ -158,6 +158,11 @@ impl RpcClient {
         &self.address
     }
 
+    /// Returns how long a call may normally stall.
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
     /// Calls `procedure` and returns a reader positioned at its results.
     ///
     /// # Errors
@@ -167,11 +172,11 @@ impl RpcClient {
     /// - [`Kind::Unsupported`] if the program or procedure is unknown.
     /// - [`Kind::Corrupt`] if the reply is malformed.
     pub(super) async fn call(&self, procedure: u32, arguments: &impl Pack) -> Result<Reader> {
-        self.call_with(procedure, arguments, Bytes::new(), &[]).await
+        self.call_with(procedure, arguments, Bytes::new(), &[], self.timeout).await
     }
 
     /// Like [`Self::call`], but sends `payload` after `arguments`, which must end with the
-    /// payload's length. `tail` has any further arguments.
+    /// payload's length. `tail` has any further arguments. The call may stall for `patience`.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::call`].
@@ -181,16 +186,17 @@ impl RpcClient {
         arguments: &impl Pack,
         payload: Bytes,
         tail: &[u8],
+        patience: Duration,
     ) -> Result<Reader> {
         let (slot, queue) = &self.slots[self.next_slot.fetch_add(1, Relaxed) % self.slots.len()];
         let xid = self.xid.fetch_add(1, Relaxed);
         let frame = self.encode(xid, procedure, arguments, payload.len() + tail.len())?;
         let _forget = WaitingGuard(slot, xid);
         let answer =
-            while_sending(self.timeout, || slot.delivered(xid), exchange(slot, queue, xid, frame, payload, tail)).await;
+            while_sending(patience, || slot.delivered(xid), exchange(slot, queue, xid, frame, payload, tail)).await;
         let Some(answer) = answer else {
             slot.close_if_silent(xid);
-            let text = format!("{} at {} did not answer within {:?}", self.program.name, self.address, self.timeout);
+            let text = format!("{} at {} did not answer within {patience:?}", self.program.name, self.address);
             return Err(Error::new(Kind::Timeout, text));
         };
         accepted(answer?, self.program).map_err(|e| e.with("server", &self.address))

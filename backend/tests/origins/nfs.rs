@@ -16,6 +16,7 @@ use efc_testkit::{Ganesha, assert_in_time, scratch};
 use futures::TryStreamExt;
 use futures::future::join_all;
 use std::collections::BTreeMap;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
@@ -325,5 +326,54 @@ async fn an_export_that_demands_kerberos_says_so() {
     for version in ["3", "4"] {
         let e = rig.source("", &[("vers", version)]).await.root().await.expect_err("no ticket");
         assert!(e.is(Kind::PermissionDenied) && e.to_string().contains("Kerberos"), "{version}: {e}");
+    }
+}
+
+/// Takes a lease as Samba does. The server cannot open the file for 45 s, or until it is closed.
+fn lease(path: &std::path::Path) -> std::fs::File {
+    let file = std::fs::File::open(path).expect("open");
+    // SAFETY: Neither call takes a pointer, and nothing else in this process uses SIGIO.
+    let status = unsafe {
+        libc::signal(libc::SIGIO, libc::SIG_IGN);
+        libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_WRLCK)
+    };
+    assert_eq!(status, 0, "{}", std::io::Error::last_os_error());
+    file
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stuck_calls_hold_up_no_other_file() {
+    // With version 4, there are more calls than slots.
+    for (version, calls) in [("4.1", 40), ("3", 2)] {
+        let rig = NfsFixture::start();
+        let paths = ["read", "written"].map(|name| rig.dir.path().join(name));
+        paths.iter().for_each(|path| std::fs::write(path, "old").expect("a file"));
+        let origin = connected(&rig.server, &[("vers", version), ("timeout", "2s")]).await;
+        let (root, tree) = (origin.backend.root().await.expect("root"), origin.tree.expect("a tree"));
+        let read = tree.open(&find(&origin.backend, "read").await.locator, false).await.expect("open");
+        let written = tree.open(&find(&origin.backend, "written").await.locator, true).await.expect("open");
+        let other = find(&origin.backend, "sub/file").await;
+        assert!(rig.read(&origin.backend, &other).await.expect("read") == rig.data);
+        let leases = paths.each_ref().map(|path| lease(path));
+        let reads = join_all((0..calls).map(|_| read.read(0..3)));
+        let writes = join_all((0..calls).map(|_| written.write(0, "new".into())));
+        let mut stuck = std::pin::pin!(futures::future::join(reads, writes));
+        let others = async {
+            while origin.counters.stats().retries < 4 {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            let new = NewNode { kind: NewKind::File, mode: 0o644, uid: 0, gid: 0 };
+            let made = tree.create(&root.locator, b"new", &new).await.expect("create");
+            tree.open(&made.locator, true).await.expect("open").write(0, "x".into()).await.expect("write");
+            assert!(rig.read(&origin.backend, &other).await.expect("read") == rig.data);
+        };
+        tokio::select! {
+            _ = &mut stuck => panic!("{version}: the other files have waited"),
+            () = others => {}
+        }
+        assert_eq!(std::io::read_to_string(&leases[1]).expect("read"), "old", "{version}");
+        drop(leases);
+        let (reads, writes) = stuck.await;
+        assert!(reads.iter().all(Result::is_ok) && writes.iter().all(Result::is_ok), "{reads:?} {writes:?}");
     }
 }

@@ -8,8 +8,9 @@ use super::protocol::{
     CreateReply, DirCursor, IoSizes, LookupReply, PAGE_BYTES, Protocol, ReadReply, ReaddirReply, Stat, Verifier,
     WriteReply, link_target, major_and_minor, stable_how,
 };
-use super::rpc::{Program, RpcClient};
+use super::rpc::{CALLS_MAX, Program, RpcClient};
 use super::status::check;
+use super::turns::{Subject, Turns};
 use super::xdr::{Encoder, Reader};
 use crate::FsStats;
 use crate::tree::{Change, NewKind};
@@ -52,12 +53,17 @@ enum Procedure {
     Commit = 21,
 }
 
-/// A client of one server, with its connections for NFS and for NFSACL.
-pub(super) struct Nfs3(RpcClient, RpcClient);
+/// A client of one server, with its connections for NFS and for NFSACL. Only reads and writes
+/// take turns, because one file has few other calls in flight.
+pub(super) struct Nfs3(RpcClient, RpcClient, Turns);
 
 impl Nfs3 {
     pub(super) fn new(address: &str, connections: usize, timeout: Duration) -> Nfs3 {
-        Nfs3(RpcClient::new(NFS, address, connections, timeout), RpcClient::new(acl::NFSACL, address, 1, timeout))
+        Nfs3(
+            RpcClient::new(NFS, address, connections, timeout),
+            RpcClient::new(acl::NFSACL, address, 1, timeout),
+            Turns::new(connections * CALLS_MAX, timeout),
+        )
     }
 
     /// Returns whether the server speaks this version.
@@ -93,6 +99,7 @@ impl Protocol for Nfs3 {
     }
 
     async fn read(&self, file: &[u8], offset: u64, count: u32) -> Result<ReadReply> {
+        let _turn = self.2.take(vec![Subject::file(file)]).await?;
         decode_read(self.call(Procedure::Read, READ3args { file: fh(file)?, offset, count }).await?, count)
     }
 
@@ -176,10 +183,11 @@ impl Protocol for Nfs3 {
     }
 
     async fn write(&self, file: &[u8], offset: u64, data: Bytes, stable: bool) -> Result<WriteReply> {
+        let _turn = self.2.take(vec![Subject::file(file)]).await?;
         let (mut head, len) = (Encoder::default(), data.len());
         // The length appears twice, as the count and as the data's length prefix.
         head.opaque(fh(file)?.data.as_ref()).u64(offset).words(&[len as u32, stable_how(stable), len as u32]);
-        let mut r = self.0.call_with(Procedure::Write as u32, &head, data, &[]).await?;
+        let mut r = self.0.call_with(Procedure::Write as u32, &head, data, &[], self.0.timeout()).await?;
         check(r.u32()?, 3, Procedure::Write)?;
         let attributes = after_change(&mut r)?;
         Ok(WriteReply { attributes, ..WriteReply::decode(&mut r, len, stable)? })

@@ -3,6 +3,7 @@
 //! The server runs the operations in order, and stops at the first that fails.
 
 use crate::nfs::status::check;
+use crate::nfs::turns::Subject;
 use crate::nfs::xdr::{Encoder, Reader, garbled};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
@@ -49,6 +50,7 @@ pub(super) enum Op {
 /// A list of operations.
 #[derive(Default)]
 pub(super) struct Compound {
+    pub(super) subjects: Vec<Subject>,
     pub(super) count: u32,
     pub(super) head: Encoder,
     /// The data of a WRITE, which is not copied. Later operations go to `tail`.
@@ -59,8 +61,13 @@ pub(super) struct Compound {
 impl Compound {
     /// Starts a list of operations on the file at `locator`.
     pub(super) fn on(locator: &[u8]) -> Result<Compound> {
-        let mut compound = Compound::default();
+        let mut compound = Compound { subjects: vec![Subject::file(locator)], ..Compound::default() };
         compound.go_to(locator).map(|()| compound)
+    }
+
+    /// Starts a list of operations on a directory that are about only one of its names.
+    pub(super) fn at(dir: &[u8], name: &[u8]) -> Result<Compound> {
+        Ok(Compound { subjects: vec![Subject::name((dir, name))], ..Compound::on(dir)? })
     }
 
     /// Makes the next operations apply to the file at `locator`.

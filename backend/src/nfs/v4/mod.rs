@@ -15,6 +15,7 @@ use super::protocol::{
     CreateReply, DirCursor, IoSizes, LookupReply, PAGE_BYTES, Protocol, ReadReply, ReaddirEntry, ReaddirReply, Stat,
     Verifier, WriteReply, link_target, major_and_minor, stable_how,
 };
+use super::turns::Subject;
 use super::xdr::{Encoder, Reader, garbled};
 use crate::FsStats;
 use crate::tree::{Change, NewKind};
@@ -151,11 +152,11 @@ fn stat(results: &mut Results) -> Option<Stat> {
     results.of(Op::Getattr).and_then(Values::decode).and_then(Values::stat).ok()
 }
 
-/// Starts a call with two files, for an operation such as RENAME.
-fn from_to(from: &[u8], to: &[u8]) -> Result<Compound> {
-    let mut c = Compound::on(from)?;
+/// Gives a call a second directory and name, for an operation such as RENAME.
+fn from_to(mut c: Compound, to: (&[u8], &[u8])) -> Result<Compound> {
+    c.subjects.push(Subject::name(to));
     c.add(Op::Savefh);
-    c.go_to(to).map(|()| c)
+    c.go_to(to.0).map(|()| c)
 }
 
 /// Skips the result of an OPEN.
@@ -178,7 +179,7 @@ impl Protocol for Nfs4 {
     }
 
     async fn lookup(&self, dir: &[u8], name: &[u8]) -> Result<LookupReply> {
-        let (mut c, is_parent) = (Compound::on(dir)?, name == b"..");
+        let (mut c, is_parent) = (Compound::at(dir, name)?, name == b"..");
         let op = if is_parent { Op::Lookupp } else { Op::Lookup };
         let arguments = c.add(op);
         if !is_parent {
@@ -249,7 +250,7 @@ impl Protocol for Nfs4 {
     }
 
     async fn create(&self, at: (&[u8], &[u8]), kind: &NewKind, with: &Change) -> Result<CreateReply> {
-        let (mut c, is_file) = (Compound::on(at.0)?, *kind == NewKind::File);
+        let (mut c, is_file) = (Compound::at(at.0, at.1)?, *kind == NewKind::File);
         let w = c.add(if is_file { Op::Open } else { Op::Create });
         let w = match kind {
             NewKind::File => {
@@ -293,7 +294,7 @@ impl Protocol for Nfs4 {
 
     async fn remove(&self, dir: &[u8], name: &[u8], directory: bool) -> Result<Option<Stat>> {
         // REMOVE takes any type, so `rmdir` could delete a file that has just taken the name.
-        let mut c = Compound::on(dir)?;
+        let mut c = Compound::at(dir, name)?;
         c.add(Op::Lookup).opaque(name);
         let is_directory = c.add(if directory { Op::Verify } else { Op::Nverify });
         write_bitmap(is_directory, attributes::TYPE).opaque(&type_of(FileKind::Directory).to_be_bytes());
@@ -308,14 +309,14 @@ impl Protocol for Nfs4 {
     }
 
     async fn rename(&self, from: (&[u8], &[u8]), to: (&[u8], &[u8])) -> Result<Option<Stat>> {
-        let mut c = from_to(from.0, to.0)?;
+        let mut c = from_to(Compound::at(from.0, from.1)?, to)?;
         c.add(Op::Rename).opaque(from.1).opaque(to.1);
         let mut results = self.call_and_stat(c).await?;
         results.of(Op::Rename)?.skip(2 * CHANGE_INFO_BYTES).map(|()| stat(&mut results))
     }
 
     async fn link(&self, file: &[u8], dir: &[u8], name: &[u8]) -> Result<Option<Stat>> {
-        let mut c = from_to(file, dir)?;
+        let mut c = from_to(Compound::on(file)?, (dir, name))?;
         c.add(Op::Link).opaque(name);
         c.go_to(file)?;
         let mut results = self.call_and_stat(c).await?;

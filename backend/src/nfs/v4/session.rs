@@ -6,22 +6,27 @@
 //!
 //! After a call without a reply, we cannot know whether the server has seen its number. Another
 //! call under that number might get the first call's reply. The slot therefore repeats the number
-//! with an empty call, after which the server has seen it either way. No other call starts before
-//! that, because a delayed change could otherwise run after its retry and undo later changes.
+//! with an empty call, after which the server has seen it either way. That happens in the
+//! background, and lasts as long as the server works on the first call. Calls about the same file
+//! or name wait for it, because a delayed change could otherwise run after its retry.
 
 use super::compound::{Compound, Op, Results};
 use crate::nfs::rpc::{Program, REPLY_BYTES_MAX, RpcClient};
+use crate::nfs::turns::{Turn, Turns};
 use crate::nfs::xdr::{Encoder, garbled};
-use crate::tree::unsent;
+use crate::tree::{in_doubt, unsent};
+use efc_common::backoff::Backoff;
+use efc_common::task::TaskGroup;
 use efc_common::user::Actor;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, Retry};
+use futures::StreamExt;
+use futures::channel::mpsc;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 const NFS: Program = Program { number: 100_003, version: 4, name: "NFSv4" };
 const COMPOUND: u32 = 1;
@@ -31,6 +36,10 @@ const OPERATIONS_MAX: u32 = 8;
 /// The room in a call or a reply for everything but the data of a READ or WRITE.
 const OVERHEAD_BYTES: u32 = 1024;
 const EXCHGID4_FLAG_USE_NON_PNFS: u32 = 0x1_0000;
+/// The pauses between the attempts to settle a slot.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// The longest wait for one such attempt, as a multiple of the usual timeout.
+const PATIENCE_MAX: u32 = 64;
 
 const MINOR_VERS_MISMATCH: u32 = 10021;
 /// RETRY_UNCACHED_REP and SEQ_FALSE_RETRY, which say that the server has seen a slot's number.
@@ -40,7 +49,10 @@ const SESSION_IS_LOST: [u32; 7] = [10011, 10022, 10052, 10053, 10063, 10077, 100
 
 /// The connections to a server, and the current session with it.
 pub(super) struct Channel {
-    rpc: RpcClient,
+    rpc: Arc<RpcClient>,
+    /// The number of slots bounds this queue.
+    doubts: mpsc::UnboundedSender<Doubt>,
+    tasks: TaskGroup,
     minor_versions: RangeInclusive<u32>,
     /// Tells this client from all others. The server drops our old session when we open a new one.
     owner: String,
@@ -54,12 +66,9 @@ pub(super) struct SlotTable {
     /// The most data that fits in a call and in a reply.
     pub(super) data_bytes_max: u32,
     highest_slot: u32,
-    /// Has a permit for each slot in `free`.
-    permits: Semaphore,
-    /// The slots that are in doubt come first.
+    /// Has room for as many calls as there are slots.
+    turns: Turns,
     free: Mutex<VecDeque<SlotState>>,
-    /// Held while a call looks for a slot.
-    turn: tokio::sync::Mutex<()>,
     is_lost: AtomicBool,
 }
 
@@ -71,30 +80,118 @@ struct SlotState {
     is_in_doubt: bool,
 }
 
-/// A slot in use. It becomes free on drop, also if its caller is cancelled.
+/// A slot in use. On drop it becomes free or a [`Doubt`], also if its caller is cancelled.
 struct BusySlot<'a> {
-    session: &'a SlotTable,
+    channel: &'a Channel,
+    session: &'a Arc<SlotTable>,
     state: SlotState,
-    _permit: SemaphorePermit<'a>,
+    turn: Turn,
 }
 
 impl Drop for BusySlot<'_> {
     fn drop(&mut self) {
-        let mut free = self.session.free.lock();
-        if self.state.is_in_doubt { free.push_front(self.state) } else { free.push_back(self.state) }
+        if self.state.is_in_doubt {
+            self.turn.doubt();
+            let (session, turn) = (self.session.clone(), std::mem::take(&mut self.turn));
+            // This fails only while the runtime stops.
+            _ = self.channel.doubts.unbounded_send(Doubt { session, state: self.state, turn });
+        } else {
+            self.session.free.lock().push_back(self.state);
+        }
+    }
+}
+
+/// A slot whose last call may still run.
+struct Doubt {
+    session: Arc<SlotTable>,
+    state: SlotState,
+    turn: Turn,
+}
+
+impl Doubt {
+    /// Frees the slot once its call has ended, or can no longer start.
+    async fn settle(mut self, rpc: Arc<RpcClient>) {
+        let (mut pauses, mut patience, empty) = (PAUSES, rpc.timeout(), Compound::default());
+        while !self.session.is_lost.load(Relaxed) {
+            match self.session.call_on(&rpc, &mut self.state, &empty, patience).await {
+                Ok(_) => break,
+                // The next caller opens a session, and so learns what is wrong.
+                Err(e) if e.retry() == Retry::Never => self.session.is_lost.store(true, Relaxed),
+                // With NFS-Ganesha, each attempt occupies a thread until the first call has ended.
+                Err(e) if e.is(Kind::Timeout) => patience = (patience * 2).min(rpc.timeout() * PATIENCE_MAX),
+                Err(_) => {}
+            }
+            tokio::time::sleep(pauses.pause()).await;
+        }
+        if !self.state.is_in_doubt {
+            self.session.free.lock().push_back(self.state);
+        }
+        drop(self.turn);
+    }
+}
+
+impl SlotTable {
+    /// Returns `None` if the session is lost. The call has not run then.
+    async fn call_on(
+        &self,
+        rpc: &RpcClient,
+        slot: &mut SlotState,
+        compound: &Compound,
+        patience: Duration,
+    ) -> Result<Option<Results>> {
+        let SlotState { index, sequence, is_in_doubt } = *slot;
+        let mut first = Compound::default();
+        // The last word declines the server's cache of replies, because `retry` settles lost ones.
+        first.add(Op::Sequence).raw(&self.id).words(&[sequence, index, self.highest_slot, 0]);
+        slot.is_in_doubt = true;
+        let mut results = match send(rpc, self.minor_version, &first, compound, patience).await {
+            // There was no connection, so the server has not seen this call.
+            Err(e) if e.retry() == Retry::Later && !in_doubt(&e) => {
+                slot.is_in_doubt = is_in_doubt;
+                return Err(e);
+            }
+            results => results?,
+        };
+        // The result repeats the arguments, and adds hints about slots and state that we lack.
+        match results.of(Op::Sequence).and_then(|r| r.skip(36)) {
+            Ok(()) => {}
+            Err(_) if is_in_doubt && ALREADY_SEEN.contains(&results.status) => {}
+            Err(_) if SESSION_IS_LOST.contains(&results.status) => {
+                self.is_lost.store(true, Relaxed);
+                return Ok(None);
+            }
+            Err(e) => return Err(e),
+        }
+        *slot = SlotState { index, sequence: sequence.wrapping_add(1), is_in_doubt: false };
+        Ok(Some(results))
+    }
+}
+
+async fn send(rpc: &RpcClient, minor: u32, first: &Compound, rest: &Compound, patience: Duration) -> Result<Results> {
+    let mut head = Encoder::default();
+    head.opaque(b"").words(&[minor, first.count + rest.count]).raw(&first.head.0).raw(&rest.head.0);
+    Results::new(rpc.call_with(COMPOUND, &head, rest.payload.clone(), &rest.tail.0, patience).await?)
+}
+
+impl Drop for Channel {
+    fn drop(&mut self) {
+        self.tasks.cancel();
     }
 }
 
 impl Channel {
     pub(super) fn new(address: &str, connections: usize, timeout: Duration, minors: RangeInclusive<u32>) -> Channel {
-        let (rpc, owner) = (RpcClient::new(NFS, address, connections, timeout), rand::random::<u128>());
-        Channel { rpc, minor_versions: minors, owner: format!("efc-{owner:x}"), session: Default::default() }
+        let rpc = Arc::new(RpcClient::new(NFS, address, connections, timeout));
+        let ((doubts, unsettled), tasks, shared) = (mpsc::unbounded::<Doubt>(), TaskGroup::new(), rpc.clone());
+        tasks.spawn(unsettled.for_each_concurrent(None, move |doubt| doubt.settle(shared.clone())));
+        let owner = format!("efc-{:x}", rand::random::<u128>());
+        Channel { rpc, doubts, tasks, minor_versions: minors, owner, session: Default::default() }
     }
 
     /// Runs `compound` at most once.
     pub(super) async fn call(&self, compound: &Compound) -> Result<Results> {
         for _ in 0..2 {
-            if let Some(results) = self.call_in(&*self.session().await?, compound).await? {
+            if let Some(results) = self.call_in(&self.session().await?, compound).await? {
                 return Ok(results);
             }
         }
@@ -106,7 +203,7 @@ impl Channel {
         let mut current = self.session.lock().await;
         match current.as_ref().filter(|session| !session.is_lost.load(Relaxed)) {
             Some(session) => Ok(session.clone()),
-            None => Ok(current.insert(Arc::new(Actor::default().run(self.open()).await.map_err(unsent)?)).clone()),
+            None => Ok(current.insert(Actor::default().run(self.open()).await.map_err(unsent)?).clone()),
         }
     }
 
@@ -115,46 +212,18 @@ impl Channel {
     }
 
     /// Returns `None` if the session is lost. The call has not run then.
-    async fn call_in(&self, session: &SlotTable, compound: &Compound) -> Result<Option<Results>> {
-        let turn = session.turn.lock().await;
-        while !session.is_lost.load(Relaxed) {
-            let Ok(permit) = session.permits.acquire().await else { break };
-            let Some(state) = session.free.lock().pop_front() else { break };
-            let mut slot = BusySlot { session, state, _permit: permit };
-            if !state.is_in_doubt {
-                drop(turn);
-                return self.call_on(&mut slot, compound).await;
-            }
-            self.call_on(&mut slot, &Compound::default()).await.map_err(unsent)?;
+    async fn call_in(&self, session: &Arc<SlotTable>, compound: &Compound) -> Result<Option<Results>> {
+        let turn = session.turns.take(compound.subjects.clone()).await?;
+        if session.is_lost.load(Relaxed) {
+            return Ok(None);
         }
-        Ok(None)
+        let Some(state) = session.free.lock().pop_front() else { return Ok(None) };
+        let mut slot = BusySlot { channel: self, session, state, turn };
+        session.call_on(&self.rpc, &mut slot.state, compound, self.rpc.timeout()).await
     }
 
-    async fn call_on(&self, slot: &mut BusySlot<'_>, compound: &Compound) -> Result<Option<Results>> {
-        let (session, SlotState { index, sequence, is_in_doubt }) = (slot.session, slot.state);
-        let mut first = Compound::default();
-        // The last word declines the server's cache of replies, because `retry` settles lost ones.
-        first.add(Op::Sequence).raw(&session.id).words(&[sequence, index, session.highest_slot, 0]);
-        slot.state.is_in_doubt = true;
-        let mut results = self.send(session.minor_version, &first, compound).await?;
-        // The result repeats the arguments, and adds hints about slots and state that we lack.
-        match results.of(Op::Sequence).and_then(|r| r.skip(36)) {
-            Ok(()) => {}
-            Err(_) if is_in_doubt && ALREADY_SEEN.contains(&results.status) => {}
-            Err(_) if SESSION_IS_LOST.contains(&results.status) => {
-                session.is_lost.store(true, Relaxed);
-                return Ok(None);
-            }
-            Err(e) => return Err(e),
-        }
-        slot.state = SlotState { index, sequence: sequence.wrapping_add(1), is_in_doubt: false };
-        Ok(Some(results))
-    }
-
-    async fn send(&self, minor_version: u32, first: &Compound, rest: &Compound) -> Result<Results> {
-        let mut head = Encoder::default();
-        head.opaque(b"").words(&[minor_version, first.count + rest.count]).raw(&first.head.0).raw(&rest.head.0);
-        Results::new(self.rpc.call_with(COMPOUND, &head, rest.payload.clone(), &rest.tail.0).await?)
+    async fn call_without_session(&self, minor_version: u32, compound: &Compound) -> Result<Results> {
+        send(&self.rpc, minor_version, compound, &Compound::default(), self.rpc.timeout()).await
     }
 
     /// Returns the highest common minor version, our client id and the number for CREATE_SESSION.
@@ -164,7 +233,7 @@ impl Channel {
         // No protection of state, and no name of the implementation.
         c.head.words(&[EXCHGID4_FLAG_USE_NON_PNFS, 0, 0]);
         for minor_version in self.minor_versions.clone().rev() {
-            let mut results = self.send(minor_version, &c, &Compound::default()).await?;
+            let mut results = self.call_without_session(minor_version, &c).await?;
             if results.status != MINOR_VERS_MISMATCH {
                 let r = results.of(Op::ExchangeId)?;
                 return Ok((minor_version, r.u64()?, r.u32()?));
@@ -174,7 +243,7 @@ impl Channel {
         Err(Error::new(Kind::Unsupported, format!("{server} does not speak NFSv4.{least}; try another `vers`")))
     }
 
-    async fn open(&self) -> Result<SlotTable> {
+    async fn open(&self) -> Result<Arc<SlotTable>> {
         let (minor_version, client, sequence) = self.introduce().await?;
         let limits = |bytes, operations, slots| [0, bytes, bytes, OVERHEAD_BYTES, operations, slots, 0];
         let mut c = Compound::default();
@@ -182,22 +251,21 @@ impl Channel {
         w.words(&limits(REPLY_BYTES_MAX as u32, OPERATIONS_MAX, SLOTS_MAX));
         // We take no callbacks, but must state their limits, program and one flavor, AUTH_NONE.
         w.words(&limits(4096, 2, 1)).words(&[0x4000_0000, 1, 0]);
-        let mut results = self.send(minor_version, &c, &Compound::default()).await?;
+        let mut results = self.call_without_session(minor_version, &c).await?;
         let r = results.of(Op::CreateSession)?;
         let id = r.array()?;
         r.skip(12)?;
         let (bytes, _cached, _operations, slots) =
             (r.u32()?.min(r.u32()?), r.u32()?, r.u32()?, r.u32()?.min(SLOTS_MAX));
-        let session = SlotTable {
+        let session = Arc::new(SlotTable {
             id,
             minor_version,
             data_bytes_max: 1 << bytes.saturating_sub(OVERHEAD_BYTES).max(1).ilog2(),
             highest_slot: slots.checked_sub(1).ok_or_else(|| garbled("a session without slots"))?,
-            permits: Semaphore::new(slots as usize),
+            turns: Turns::new(slots as usize, self.rpc.timeout()),
             free: Mutex::new((0..slots).map(|index| SlotState { index, sequence: 1, is_in_doubt: false }).collect()),
-            turn: Default::default(),
             is_lost: AtomicBool::new(false),
-        };
+        });
         // The server refuses OPEN until we have said that we reclaim nothing.
         let mut c = Compound::default();
         c.add(Op::ReclaimComplete).words(&[0]);
