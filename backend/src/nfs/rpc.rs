@@ -52,6 +52,9 @@ const SCRATCH_BYTES: usize = 8 * 1024;
 /// The size at which the writer stops adding calls to a batch.
 const BATCH_BYTES: usize = 64 * 1024;
 
+/// The `accept_stat` in the error of a call that the server could not decode.
+pub(super) const GARBAGE_ARGS: &str = "GARBAGE_ARGS";
+
 /// Identifies an RPC program.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Program {
@@ -341,7 +344,7 @@ pub(super) fn accepted(frame: Bytes, program: Program) -> Result<Reader> {
         1 => refused(Kind::Unsupported, "is not available at this address; check the port"),
         2 => refused(Kind::Unsupported, "is only available in other versions"),
         3 => refused(Kind::Unsupported, "does not support the procedure"),
-        4 => refused(Kind::Io, "could not decode our call"),
+        4 => refused(Kind::Io, "could not decode our call").map_err(|e: Error| e.with("accept_stat", GARBAGE_ARGS)),
         5 => refused(Kind::Unavailable, "reported a temporary system error"),
         other => Err(garbled(&format!("accept_stat {other}"))),
     }

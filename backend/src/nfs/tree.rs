@@ -22,7 +22,7 @@ use super::{Nfs, NfsState, check_name};
 use crate::tree::{Change, NewKind, NewNode, OpenFile, RenameMode, Tree};
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::acl::{self, Acl};
+use efc_common::acl::{self, Acl, Whom};
 use efc_common::node::{FileKind, Node, SET_ID};
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result, Retry};
@@ -153,14 +153,16 @@ impl NfsState {
         let (mut acls, stat) = futures::try_join!(nfs.acls(object), nfs.getattr(object))?;
         let mode = stat.attr.mode.unwrap_or(0);
         acls.access = acls.access.map(|acl| acl.with_mode(mode));
-        let removes_default = name == acl::DEFAULT && to.is_none();
         *(if name == acl::ACCESS { &mut acls.access } else { &mut acls.default }) = to;
         let (access, is_dir) =
             (acls.access.unwrap_or_else(|| Acl::of_mode(mode)), stat.attr.kind == FileKind::Directory);
         nfs.set_acls(object, is_dir, &access, acls.default.as_ref()).await?;
-        // Some versions of Linux's server ignore this over NFSv4.
-        if removes_default && nfs.acls(object).await?.default.is_some() {
-            return Err(unsupported("removing a default ACL from this server"));
+        // NFS-Ganesha accepts lists that it does not keep. Over NFSv4, some versions of Linux's
+        // server ignore the removal of a default ACL.
+        let kept = nfs.acls(object).await?;
+        let names_somebody = access.rules().iter().any(|(whom, _)| matches!(whom, Whom::User(_) | Whom::Group(_)));
+        if names_somebody && kept.access.is_none() || kept.default.is_some() != acls.default.is_some() {
+            return Err(unsupported("this change to an ACL on this server"));
         }
         Ok(())
     }

@@ -241,6 +241,19 @@ fn acls_work_as_on_a_local_file_system() {
 }
 
 #[test]
+fn setfacl_says_that_a_server_keeps_no_acls() {
+    for kind in ["nfs", "nfs4"] {
+        let source = Source::new(kind);
+        let m = source.mount(&["rw"]);
+        for script in ["echo x >f; setfacl -m u:1000:- f", "mkdir d; setfacl -m d:u:1000:- d"] {
+            let said = run_as(ROOT, &m.path, script);
+            assert!(said.ends_with("Operation not supported"), "{kind}: {script}: {said}");
+        }
+        m.finish(&[]).expect("unmount");
+    }
+}
+
+#[test]
 fn a_bucket_keeps_extended_attributes_and_others_pay_nothing() {
     let source = Source::new("s3");
     let (m, other) = (source.mount(&["rw"]), source.mount(&["rw"]));

@@ -2,8 +2,9 @@
 //! Linux's fs/nfs_common/nfsacl.c shows how it is used.
 
 use super::codec::{attributes, fh};
-use crate::nfs::rpc::{Program, RpcClient};
+use crate::nfs::rpc::{GARBAGE_ARGS, Program, RpcClient};
 use crate::nfs::status::check;
+use crate::nfs::tree::unsupported;
 use crate::nfs::xdr::{Encoder, Reader, garbled};
 use efc_common::Result;
 use efc_common::acl::{Acl, Acls, RULES_MAX, Whom};
@@ -56,7 +57,13 @@ pub(super) async fn set(
             w.words(&[tag | flag, if id == u32::MAX { 0 } else { id }, bits]);
         }
     }
-    call(rpc, AclProcedure::Setacl, &w).await.map(drop)
+    match call(rpc, AclProcedure::Setacl, &w).await {
+        // NFS-Ganesha answers GETACL even if it keeps no ACLs, but cannot decode an empty list.
+        Err(e) if e.context("accept_stat") == Some(GARBAGE_ARGS) => {
+            Err(unsupported("setting this ACL on this server").caused_by(e))
+        }
+        reply => reply.map(drop),
+    }
 }
 
 pub(in crate::nfs) fn decode(r: &mut Reader) -> Result<Option<Acl>> {
