@@ -156,6 +156,12 @@ pub trait Tree: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether the origin may keep and report holes. If not, nothing is worth sending to it
+    /// ahead of [`OpenFile::seek`] or [`OpenFile::allocate`].
+    fn has_holes(&self) -> bool {
+        false
+    }
+
     /// Returns the locator of `name` in `dir`, or `None` if locators are not paths. This lets the
     /// caller reach a hard-linked file through another name after one name is removed.
     fn child(&self, dir: &Bytes, name: &[u8]) -> Option<Bytes> {

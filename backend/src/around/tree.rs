@@ -13,6 +13,10 @@ use std::sync::Arc;
 
 #[async_trait]
 impl<P: Around> Tree for Decorated<dyn Tree, P> {
+    fn has_holes(&self) -> bool {
+        self.inner.has_holes()
+    }
+
     fn keeps_removed(&self) -> bool {
         self.inner.keeps_removed()
     }

@@ -28,6 +28,10 @@ use std::sync::Arc;
 
 #[async_trait]
 impl Tree for File {
+    fn has_holes(&self) -> bool {
+        true
+    }
+
     fn keeps_removed(&self) -> bool {
         true
     }

@@ -88,6 +88,8 @@ struct NfsState {
     v4: Nfs4,
     /// This is known once the root is.
     has_xattrs: AtomicBool,
+    /// Whether the version is 4.2. This is known once the root is.
+    has_holes: AtomicBool,
     io_sizes: OnceLock<IoSizes>,
     /// The id of the file system at the top of the export. It is known once the root is.
     top_fsid: OnceCell<u64>,
@@ -121,6 +123,7 @@ impl Nfs {
                 v3: Nfs3::new(&spec.endpoint, connections, timeout),
                 v4: Nfs4::new(&spec.endpoint, connections, timeout, minors),
                 has_xattrs: AtomicBool::new(false),
+                has_holes: AtomicBool::new(false),
                 io_sizes: OnceLock::new(),
                 top_fsid: OnceCell::new(),
                 changed_dirs: Mutex::default(),
@@ -176,6 +179,7 @@ impl Nfs {
 
     async fn mount_v4(&self) -> Result<Bytes> {
         let handle = self.descend(self.shared.v4.top().await?, &self.path).await?;
+        self.shared.has_holes.store(self.shared.v4.has_holes().await?, Relaxed);
         self.shared.has_xattrs.store(self.shared.v4.has_xattrs(&handle).await?, Relaxed);
         Ok(handle)
     }
@@ -334,6 +338,12 @@ impl NfsState {
     fn with_xattrs(&self) -> Result<&Nfs4> {
         let lacking = || Error::new(Kind::Unsupported, "extended attributes need -o vers=4.2 and a server with them");
         self.has_xattrs.load(Relaxed).then_some(&self.v4).ok_or_else(lacking)
+    }
+
+    /// Returns the client that allocates space and finds holes, if the version can.
+    fn with_holes(&self) -> Result<&Nfs4> {
+        let lacking = || Error::new(Kind::Unsupported, "allocating space and finding holes need -o vers=4.2");
+        self.has_holes.load(Relaxed).then_some(&self.v4).ok_or_else(lacking)
     }
 
     /// Returns the version of NFS to which `handle` belongs.

@@ -17,7 +17,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::metrics::counter;
 use efc_common::node::Node;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, Retry};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::any::Any;
 use std::ops::Range;
@@ -141,16 +141,22 @@ impl OpenFile for NfsFile {
         self.shared.change(&self.file, change).await
     }
 
-    async fn allocate(&self, _range: Range<u64>, _how: Allocate) -> Result<Node> {
-        Err(unsupported("space allocation"))
+    async fn allocate(&self, range: Range<u64>, how: Allocate) -> Result<Node> {
+        let attributes = self.shared.with_holes()?.allocate(&self.file, range, how).await?;
+        self.shared.fresh(&self.file, attributes).await
     }
 
     async fn copy(&self, _source: &dyn OpenFile, _from: Range<u64>, _offset: u64) -> Result<(u64, Node)> {
         Err(unsupported("server-side copy"))
     }
 
-    async fn seek(&self, _offset: u64, _hole: bool) -> Result<u64> {
-        Err(unsupported("searching for holes"))
+    async fn seek(&self, offset: u64, hole: bool) -> Result<u64> {
+        match self.shared.with_holes()?.seek(&self.file, offset, hole).await {
+            Ok(found) => found.ok_or_else(|| Error::new(Kind::NotFound, "there is nothing to find after this offset")),
+            Err(e) if e.retry() == Retry::Later || e.is(Kind::Stale) => Err(e),
+            // A user who may only write is refused, for example. It is always safe to see no holes.
+            Err(e) => Err(unsupported("searching this file for holes").caused_by(e)),
+        }
     }
 
     fn as_any(&self) -> &dyn Any {

@@ -12,7 +12,7 @@
 //! - RENAME always replaces its target. [`RenameMode::NoReplace`] looks up the target first, and
 //!   the caller's lease (its exclusive right to change the directory) stops other EFC clients from
 //!   creating the target in between.
-//! - There is no exchange operation. Extended attributes need version 4.2.
+//! - There is no exchange operation. Extended attributes and holes need version 4.2.
 //! - Opening sends no request, so removing a file's last name breaks its open handles. The file
 //!   system moves such a file to a hidden name instead (a silly rename).
 
@@ -27,12 +27,17 @@ use efc_common::node::{FileKind, Node, SET_ID};
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result, Retry};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// Nobody asks for the directories that background work has changed, so their number needs a limit.
 const CHANGED_DIRS_MAX: usize = 1024;
 
 #[async_trait]
 impl Tree for Nfs {
+    fn has_holes(&self) -> bool {
+        self.shared.has_holes.load(Relaxed)
+    }
+
     fn changed_dir(&self, dir: &Bytes) -> Option<Node> {
         let attributes = self.shared.changed_dirs.lock().remove(dir)?;
         Some(self.shared.node(dir.clone(), &attributes))

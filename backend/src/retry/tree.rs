@@ -138,6 +138,10 @@ impl RetryTree {
 
 #[async_trait]
 impl Tree for RetryTree {
+    fn has_holes(&self) -> bool {
+        self.inner.has_holes()
+    }
+
     fn keeps_removed(&self) -> bool {
         self.inner.keeps_removed()
     }

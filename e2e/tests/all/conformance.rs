@@ -97,14 +97,19 @@ fn suite(origin: &str, list: &str) {
 fn fsx(origin: &str, seed: u32) {
     let r = rig(origin);
     let path = r.mount.path.join("fsx");
+    let config = r.mount.path.with_extension("fsx.toml");
+    let weights = if origin.starts_with("nfs4") { "[weights]\nposix_fallocate = 1.0\npunch_hole = 1.0\n" } else { "" };
+    std::fs::write(&config, weights).expect("config");
     // The long run does a million operations. They are split into runs of 10,000, because fsx leaks
     // the mappings that it reads through.
     let (runs, operations) = sized((100, "10000"), (1, "3000"));
     for seed in seed..seed + runs {
-        let path = path.clone();
+        let (path, config) = (path.clone(), config.clone());
         let out = within(TIMEOUT, move || {
             Command::new(tool("fsx"))
                 .args(["-N", operations, "-S", &seed.to_string()])
+                .arg("-f")
+                .arg(&config)
                 .arg(&path)
                 .output()
                 .expect("fsx")

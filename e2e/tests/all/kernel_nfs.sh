@@ -42,6 +42,13 @@ for path in /run/export /; do
     [ "$(getfattr -d ours/d/file | xargs)" = '# file: ours/d/file user.ours=1 user.theirs=2' ]
     setfattr -x user.theirs ours/d/file
     [ "$(getfattr -d export/d/file | xargs)" = '# file: export/d/file user.ours=1' ]
+    cp data ours/d/sparse
+    fallocate -p -l 1M ours/d/sparse
+    fallocate -o 3M -l 1M ours/d/sparse
+    cp ours/d/sparse copy
+    cmp copy export/d/sparse
+    cmp -n 1M copy /dev/zero
+    [ "$(stat -c %s copy)" = 4194304 ]
     # The restart ends the session, and begins a grace period.
     { cat data; rpc.nfsd 0; serve; cat data; } >ours/d/across
     cmp export/d/across <(cat data data)

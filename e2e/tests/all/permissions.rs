@@ -180,6 +180,35 @@ fn with_root_squash_users_own_what_they_make() {
     }
 }
 
+/// Changes a private file in the current mount. Descriptor 3 is the top of a second mount.
+const HOLES: &str = "
+import ctypes, mmap, os
+M = 1 << 20
+f = os.open('home/f', os.O_RDWR | os.O_CREAT, 0o600)
+other = os.open('home/f', os.O_RDONLY, dir_fd=3)
+os.pwrite(f, b'x', 16 * M)
+print(os.lseek(f, 0, os.SEEK_DATA) // M)
+os.pwrite(f, b'x', 12 * M)
+print(os.lseek(other, 0, os.SEEK_DATA) // M)
+with mmap.mmap(f, 1, offset=8 * M) as mapped:
+    mapped[0] = 1
+    print(os.lseek(f, 0, os.SEEK_DATA) // M)
+os.pwrite(f, b'x' * 3 * M, 0)
+for mode, offset in (3, M), (0, 19 * M):
+    print(ctypes.CDLL(None).fallocate(f, mode, ctypes.c_long(offset), ctypes.c_long(M)))
+print(os.lseek(f, 0, os.SEEK_HOLE) // M, os.pread(other, 2, M - 1).hex(), os.fstat(other).st_size // M)
+";
+
+#[test]
+fn nfs42_makes_and_finds_holes_as_the_user_and_after_unsent_writes() {
+    let source = squashing(true);
+    let (m, other) = (source.mount(&["rw", "writeback"]), source.mount(&["rw"]));
+    let alice = "setpriv --reuid=1000 --regid=1000 --clear-groups";
+    let script = format!("exec 3<{}; {alice} /usr/bin/python3 -ISc \"{HOLES}\"", other.path.display());
+    assert_eq!(run_as(ROOT, &m.path, &script), "16\n12\n8\n0\n0\n1 7800 20");
+    [m, other].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
+}
+
 #[test]
 fn a_successor_goes_on_as_the_user_who_opened_a_file() {
     let source = squashing(false);

@@ -12,7 +12,7 @@ use efc_common::{Error, Kind, Result};
 pub(in crate::nfs) const LOCATOR_PREFIX: &[u8] = b"\xffnfs4";
 const HANDLE_BYTES_MAX: usize = 128;
 
-/// The operations of RFC 8881 section 18 and RFC 8276 that we use.
+/// The operations of RFC 8881 section 18, RFC 7862 and RFC 8276 that we use.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Op {
     Access = 3,
@@ -41,6 +41,9 @@ pub(super) enum Op {
     CreateSession = 43,
     Sequence = 53,
     ReclaimComplete = 58,
+    Allocate = 59,
+    Deallocate = 62,
+    Seek = 69,
     Getxattr = 72,
     Setxattr = 73,
     Listxattrs = 74,

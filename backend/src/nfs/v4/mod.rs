@@ -7,6 +7,7 @@
 mod acl;
 mod attributes;
 mod compound;
+mod holes;
 mod session;
 
 pub(super) use compound::LOCATOR_PREFIX;
@@ -354,5 +355,6 @@ impl Protocol for Nfs4 {
 #[cfg(test)]
 pub(super) fn decode_as_everything(reply: impl Fn() -> Reader) {
     _ = (acl::decode(&mut reply()), attributes::Values::decode(&mut reply()), skip_opened(&mut reply()));
+    _ = Results::new(reply()).and_then(|results| holes::position(results, 1, false));
     _ = compound::Results::new(reply()).and_then(|mut results| compound::locator(results.of(Op::Getfh)?));
 }

@@ -132,12 +132,13 @@ impl Suite<'_> {
         let data = content(4, 1 << 20);
         let node = self.file(&dir, "file", &data).await;
         let open = self.open(&node).await;
-        let reserved = match open.allocate(0..3 << 20, Allocate::Reserve { keep_size: true }).await {
-            Ok(node) => node,
-            Err(e) => return assert!(e.is(Kind::Unsupported), "{e:?}"),
-        };
-        assert_eq!(reserved.attr.size, 1 << 20);
-        assert!(reserved.attr.used.expect("used") >= 3 << 20);
+        match open.allocate(0..3 << 20, Allocate::Reserve { keep_size: true }).await {
+            Ok(node) => assert!(node.attr.size == 1 << 20 && node.attr.used >= Some(3 << 20), "{node:?}"),
+            Err(e) => assert!(e.is(Kind::Unsupported), "{e:?}"),
+        }
+        if !self.tree.has_holes() {
+            return;
+        }
         let grown = open.allocate(0..2 << 20, Allocate::Reserve { keep_size: false }).await.expect("reserve");
         assert_eq!(grown.attr.size, 2 << 20);
         let punched = open.allocate(65_536..131_072, Allocate::PunchHole).await.expect("punch");

@@ -9,7 +9,7 @@
 
 use super::locks::Locks;
 use super::open::{Handle, OpenFiles, Opening};
-use super::pages::KernelView;
+use super::pages::{KERNEL_TIMEOUT, KernelView};
 use super::uploads::WritePath;
 use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite, is_provisional};
 use crate::ops::dispatch::log;
@@ -389,7 +389,7 @@ impl FileIo {
         let reservation =
             self.quota.reserve_growth(&handle.inode, handle.inode.size(), if grows { range.end } else { 0 }).await?;
         let change = handle.inode.begin_change();
-        let node = handle.file.allocate(range, how).await?;
+        let node = handle.actor.clone().run(handle.file.allocate(range, how)).await?;
         reservation.commit(&node);
         change.finish(node, freshness.ttl);
         Ok(())
@@ -417,15 +417,29 @@ impl FileIo {
 
     /// Handles LSEEK with SEEK_DATA or SEEK_HOLE.
     pub(crate) async fn seek(&self, handle: &Handle, offset: u64, hole: bool) -> Result<Option<u64>> {
-        match handle.file.seek(offset, hole).await {
-            Ok(at) => Ok(Some(at)),
-            Err(e) if e.is(Kind::NotFound) => Ok(None),
-            Err(e) if e.is(Kind::Unsupported) => {
-                // The cached size may be from before a recall or a takeover.
-                Ok(seek_by_size(self.meta.getattr(&handle.inode).await?.0.attr.size, offset, hole))
+        if self.writes.tree().is_ok_and(|tree| tree.has_holes()) && self.collect_writes(&handle.inode).await {
+            match handle.actor.clone().run(handle.file.seek(offset, hole)).await {
+                Err(e) if e.is(Kind::NotFound) => return Ok(None),
+                Err(e) if e.is(Kind::Unsupported) => {}
+                found => return found.map(Some),
             }
-            Err(e) => Err(e),
         }
+        // The cached size may be from before a recall or a takeover.
+        Ok(seek_by_size(self.meta.getattr(&handle.inode).await?.0.attr.size, offset, hole))
+    }
+
+    /// Makes mappings and other mounts hand over their writes, which would otherwise pass for
+    /// holes. Returns whether they have.
+    async fn collect_writes(&self, inode: &Arc<Inode>) -> bool {
+        if self.files.has_writer(inode.id)
+            && let Some(notifier) = self.kernel.notifier()
+        {
+            let pages = Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 };
+            if notifier.notify(pages, KERNEL_TIMEOUT).await.is_err() {
+                return false;
+            }
+        }
+        self.meta.guard_without_pages(inode).await.is_ok_and(|guards| !guards.bypassing)
     }
 
     /// Acquires the guards for an application's write of `range`, and runs `write`, which returns

@@ -69,6 +69,10 @@ impl NasLog {
 
 #[async_trait]
 impl Tree for NasLog {
+    fn has_holes(&self) -> bool {
+        self.tree.has_holes()
+    }
+
     fn keeps_removed(&self) -> bool {
         self.tree.keeps_removed()
     }

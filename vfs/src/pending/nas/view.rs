@@ -351,16 +351,21 @@ impl OpenFile for LoggedFile {
         self.flushed().await?.set_attr(change).await
     }
 
-    async fn allocate(&self, _range: Range<u64>, _how: Allocate) -> Result<Node> {
-        Err(Error::new(Kind::Unsupported, "space allocation is not supported over NFS"))
+    async fn allocate(&self, range: Range<u64>, how: Allocate) -> Result<Node> {
+        if !self.log.tree.has_holes() {
+            return Err(Error::new(Kind::Unsupported, "allocating space needs -o vers=4.2"));
+        }
+        self.flushed().await?.allocate(range, how).await
     }
 
     async fn copy(&self, _source: &dyn OpenFile, _from: Range<u64>, _offset: u64) -> Result<(u64, Node)> {
         Err(Error::new(Kind::Unsupported, "server-side copy is not supported over NFS"))
     }
 
-    async fn seek(&self, _offset: u64, _hole: bool) -> Result<u64> {
-        Err(Error::new(Kind::Unsupported, "searching for holes is not supported over NFS"))
+    async fn seek(&self, offset: u64, hole: bool) -> Result<u64> {
+        let unknown = |e: Error| Error::new(Kind::Unsupported, "unsent data would pass for a hole").caused_by(e);
+        self.log.shared.flush_node(&self.locator).await.map_err(unknown)?;
+        self.at_server(false).await?.seek(offset, hole).await
     }
 
     fn as_any(&self) -> &dyn std::any::Any {
