@@ -33,6 +33,8 @@ pub struct GaneshaOptions {
     pub has_grace: bool,
     /// Whether the export demands Kerberos.
     pub kerberos: bool,
+    /// Whether NFSv4 names owners, in the domain `efc.test`, and refuses numbers.
+    pub names_owners: bool,
 }
 
 /// A running nfs-ganesha server. It stops on drop.
@@ -186,6 +188,7 @@ fn config(export: &Path, state: &Path, ports: [&Port; 4], options: &GaneshaOptio
     let squash = if options.root_squash { "Root_Squash" } else { "No_Root_Squash" };
     let (protocols, graceless) = (if options.only_v4 { "4" } else { "3, 4" }, !options.has_grace);
     let security = if options.kerberos { "krb5" } else { "sys" };
+    let (named, numeric) = (options.names_owners, !options.names_owners);
     let bind = if options.everywhere { "0.0.0.0" } else { "127.0.0.1" };
     let (export, state) = (export.display(), state.display());
     format!(
@@ -200,7 +203,8 @@ NFSv4 {{
   RecoveryBackend = fs; RecoveryRoot = "{state}/recov";
   Minor_Versions = 0, 1, 2;
   Grace_Period = 5; Lease_Lifetime = 20; Graceless = {graceless};
-  Only_Numeric_Owners = true; Allow_Numeric_Owners = true;
+  Only_Numeric_Owners = {numeric}; Allow_Numeric_Owners = {numeric};
+  UseGetpwnam = {named}; DomainName = "efc.test";
 }}
 MDCACHE {{ Entries_HWMark = 200000; }}
 EXPORT {{

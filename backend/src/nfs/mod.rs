@@ -121,7 +121,7 @@ impl Nfs {
             shared: Arc::new(NfsState {
                 address: spec.endpoint.clone(),
                 v3: Nfs3::new(&spec.endpoint, connections, timeout),
-                v4: Nfs4::new(&spec.endpoint, connections, timeout, minors),
+                v4: Nfs4::new(&spec.endpoint, connections, timeout, minors, spec.option("nfs_domain")),
                 has_xattrs: AtomicBool::new(false),
                 has_holes: AtomicBool::new(false),
                 io_sizes: OnceLock::new(),

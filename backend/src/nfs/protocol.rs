@@ -77,7 +77,7 @@ impl ReaddirReply {
 
 /// The result of a read.
 pub(super) struct ReadReply {
-    /// The attributes after the read.
+    /// The attributes after the read. Owners that have names are not mapped.
     pub(super) attributes: Option<Stat>,
     /// A slice of the reply frame.
     pub(super) data: Bytes,

@@ -51,7 +51,7 @@ fn meaning(status: u32) -> (&'static str, Kind, Retry) {
         10027 => ("NOT_SAME", Kind::Stale, Never),
         10029 => ("SYMLINK", Kind::NotADirectory, Never),
         10032 => ("ATTRNOTSUPP", Kind::Unsupported, Never),
-        10039 => ("BADOWNER: let the server accept numeric owners, or use -o vers=3", Kind::Io, Never),
+        10039 => ("BADOWNER: the server does not know the user or group; check -o nfs_domain", Kind::Io, Never),
         10040 => ("BADCHAR", Kind::Invalid, Never),
         10041 => ("BADNAME", Kind::Invalid, Never),
         10046 => ("FILE_OPEN", Kind::Busy, Never),

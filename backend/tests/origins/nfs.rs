@@ -4,7 +4,7 @@
 use crate::suite::content;
 use bytes::Bytes;
 use efc_backend::connect::{Connected, connect_counted};
-use efc_backend::tree::{NewKind, NewNode};
+use efc_backend::tree::{Change, NewKind, NewNode};
 use efc_backend::{DynBackend, connect};
 use efc_common::node::Node;
 use efc_common::source::{SecretRef, SourceSpec};
@@ -17,6 +17,7 @@ use futures::TryStreamExt;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
@@ -376,4 +377,24 @@ async fn stuck_calls_hold_up_no_other_file() {
         let (reads, writes) = stuck.await;
         assert!(reads.iter().all(Result::is_ok) && writes.iter().all(Result::is_ok), "{reads:?} {writes:?}");
     }
+}
+
+/// Debian has users and groups with the ids 1 to 4. The two with the id 4 have different names.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nfs4_maps_the_named_owners_of_its_own_domain() {
+    let rig = NfsFixture::with(&GaneshaOptions { only_v4: true, names_owners: true, ..GaneshaOptions::default() });
+    let path = rig.dir.path().join("sub/file");
+    std::os::unix::fs::chown(&path, Some(1), Some(4)).expect("chown");
+    let origin = connected(&rig.server, &[("nfs_domain", "efc.test")]).await;
+    let (dir, tree) = (find(&origin.backend, "sub").await, origin.tree.expect("a tree"));
+    let file = origin.backend.list(&dir.locator, None).await.expect("list").entries.remove(0).node;
+    assert_eq!([dir.attr.uid, file.attr.uid, file.attr.gid], [0, 1, 4].map(Some));
+    let change = Change { uid: Some(4), gid: Some(2), ..Change::default() };
+    let changed = tree.set_attr(&file.locator, &change).await.expect("chown").attr;
+    let stored = std::fs::metadata(&path).expect("stat");
+    assert_eq!((changed.uid, changed.gid, stored.uid(), stored.gid()), (Some(4), Some(2), 4, 2));
+    let new = NewNode { kind: NewKind::File, mode: 0o600, uid: 3, gid: 4 };
+    assert_eq!(tree.create(&dir.locator, b"new", &new).await.expect("create").attr.uid, Some(3));
+    let foreign = rig.source("", &[("nfs_domain", "other.test")]).await;
+    assert_eq!(find(&foreign, "sub").await.attr.uid, Some(u32::MAX - 1));
 }

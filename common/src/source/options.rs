@@ -99,6 +99,11 @@ pub const OPTIONS: &[SourceOption] = &[
         kinds: &[Nfs],
         help: "NFS version: 3, 4.1, 4.2, or 4 for the newer of those (default: 3 if the export has it, else 4)",
     },
+    SourceOption {
+        name: "nfs_domain",
+        kinds: &[Nfs],
+        help: "NFSv4 domain of this host's users (default: from /etc/idmapd.conf or the host name)",
+    },
     SourceOption { name: "nfs_port", kinds: &[Nfs], help: "port of the NFS service (default 2049)" },
     SourceOption {
         name: "mount_port",

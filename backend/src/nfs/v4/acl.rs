@@ -4,8 +4,9 @@
 //! An NFSv4 list allows and denies single rights, and the first entry that mentions a right
 //! decides. A server that stores POSIX ACLs maps them in the same way, so nothing is lost there
 //! except for the bits that the mask hides. Richer lists are approximated. Entries for names that
-//! are not numbers are left out.
+//! have no id on this host are left out.
 
+use super::owners::{Ids, Names, Table};
 use crate::nfs::xdr::{Encoder, Reader, garbled};
 use efc_common::Result;
 use efc_common::acl::{Acl, Acls, RULES_MAX, Whom};
@@ -34,15 +35,17 @@ struct Ace {
 }
 
 /// Decodes the attribute `acl`. Also returns whether no entry was left out.
-pub(super) fn decode(r: &mut Reader) -> Result<(Acls, bool)> {
+pub(super) fn decode(r: &mut Reader, ids: &Ids) -> Result<(Acls, bool)> {
     let (count, mut aces) = (r.u32()? as usize, Vec::new());
     if count > 4 * RULES_MAX {
         return Err(garbled("an ACL is too long"));
     }
     for _ in 0..count {
         let (kind, flags, rights, name) = (r.u32()?, r.u32()?, r.u32()?, r.opaque(usize::MAX)?);
-        let number = || str::from_utf8(&name).ok()?.parse().ok();
-        let named = || number().map(if flags & IS_GROUP == 0 { Whom::User } else { Whom::Group });
+        let named = || match flags & IS_GROUP {
+            0 => ids.of(Table::Users, &name).map(Whom::User),
+            _ => ids.of(Table::Groups, &name).map(Whom::Group),
+        };
         let whom = SPECIAL.iter().find(|(_, text)| name == text.as_bytes()).map(|(whom, _)| *whom).or_else(named);
         aces.extend(whom.filter(|_| kind <= DENY).map(|whom| Ace { kind, flags, rights, whom }));
     }
@@ -68,15 +71,29 @@ fn evaluate(aces: &[&Ace]) -> Result<Acl> {
     Acl::new(rules).map_err(|_| garbled("an ACL is too long"))
 }
 
+fn id_of(whom: Whom) -> Option<(Table, u32)> {
+    match whom {
+        Whom::User(id) => Some((Table::Users, id)),
+        Whom::Group(id) => Some((Table::Groups, id)),
+        _ => None,
+    }
+}
+
+/// Returns the users and groups that the lists name.
+pub(super) fn ids_in(access: &Acl, default: Option<&Acl>) -> Vec<(Table, u32)> {
+    default.into_iter().chain([access]).flat_map(Acl::rules).filter_map(|(whom, _)| id_of(*whom)).collect()
+}
+
 /// Encodes the attribute `acl`.
-pub(super) fn encode(w: &mut Encoder, access: &Acl, default: Option<&Acl>) {
+pub(super) fn encode(w: &mut Encoder, access: &Acl, default: Option<&Acl>, names: &Names) {
     let inherited = default.map_or(Vec::new(), |acl| aces_of(acl, INHERITED | INHERIT_ONLY));
     let all = Vec::from_iter(aces_of(access, 0).into_iter().chain(inherited));
     w.words(&[all.len() as u32]);
     for Ace { kind, flags, rights, whom } in all {
         let special = SPECIAL.iter().find(|(special, _)| *special == whom).map(|(_, text)| text.to_string());
         let flags = flags | if matches!(whom, Whom::Group(_)) { IS_GROUP } else { 0 };
-        w.words(&[kind, flags, rights]).opaque(special.unwrap_or_else(|| whom.numbers().1.to_string()).as_bytes());
+        let name = id_of(whom).map(|(table, id)| names.of(table, id)).or(special);
+        w.words(&[kind, flags, rights]).opaque(name.unwrap_or_default().as_bytes());
     }
 }
 
@@ -114,8 +131,8 @@ mod tests {
             let mask = (Whom::Mask, bits[1] | bits[2] | bits[3]);
             let acl = Acl::new(all.into_iter().zip(bits).chain([mask]).collect()).expect("a list");
             let mut w = Encoder::default();
-            encode(&mut w, &acl, Some(&Acl::of_mode(mode)));
-            let back = decode(&mut Reader(w.0.into())).expect("two lists");
+            encode(&mut w, &acl, Some(&Acl::of_mode(mode)), &Names::default());
+            let back = decode(&mut Reader(w.0.into()), &Ids::default()).expect("two lists");
             prop_assert_eq!(back, (Acls::new(Some(acl), Some(Acl::of_mode(mode))), true));
         }
     }

@@ -2,6 +2,7 @@
 //! section 5).
 
 use super::compound::locator;
+use super::owners::{Ids, Names, Table};
 use crate::FsStats;
 use crate::nfs::protocol::{IoSizes, Stat, device};
 use crate::nfs::xdr::{Encoder, Reader, garbled};
@@ -57,7 +58,7 @@ const KINDS: [FileKind; 7] = [
     FileKind::Socket,
     FileKind::Fifo,
 ];
-/// The id of every owner that is not a number. No process has it, whereas many run as `nobody`.
+/// The id of every owner that we cannot map. No process has it, whereas many run as `nobody`.
 const UNMAPPED: u32 = u32::MAX - 1;
 
 /// The attributes in one reply. Those that it lacks have neutral values.
@@ -75,7 +76,7 @@ pub(super) struct Values {
 }
 
 impl Values {
-    pub(super) fn decode(r: &mut Reader) -> Result<Values> {
+    pub(super) fn decode(r: &mut Reader, ids: &Ids) -> Result<Values> {
         let (present, r) = (read_bitmap(r)?, &mut Reader(r.opaque(usize::MAX)?));
         let stat = Stat { attr: Attr { partial: false, ..Attr::object(0, Time { secs: 0, nanos: 0 }) }, fsid: 0 };
         let io_sizes = IoSizes { read: u32::MAX, write: u32::MAX };
@@ -88,7 +89,7 @@ impl Values {
                 SIZE => attr.size = r.u64()?,
                 FSID => v.stat.fsid = r.u64()?.rotate_left(32) ^ r.u64()?,
                 RDATTR_ERROR => r.skip(4)?,
-                ACL => v.acls = Some(super::acl::decode(r)?),
+                ACL => v.acls = Some(super::acl::decode(r, ids)?),
                 ACL_SUPPORT => v.has_acls = r.u32()? & 3 == 3,
                 FILEHANDLE => v.handle = Some(locator(r)?),
                 FILEID => attr.fileid = r.u64()?,
@@ -98,8 +99,8 @@ impl Values {
                 MAXWRITE => v.io_sizes.write = r.u64()?.try_into().unwrap_or(u32::MAX),
                 MODE => attr.mode = Some(r.u32()? & 0o7777),
                 NUMLINKS => attr.nlink = r.u32()?,
-                OWNER => attr.uid = Some(id_of(&r.opaque(usize::MAX)?)),
-                OWNER_GROUP => attr.gid = Some(id_of(&r.opaque(usize::MAX)?)),
+                OWNER => attr.uid = Some(ids.of(Table::Users, &r.opaque(usize::MAX)?).unwrap_or(UNMAPPED)),
+                OWNER_GROUP => attr.gid = Some(ids.of(Table::Groups, &r.opaque(usize::MAX)?).unwrap_or(UNMAPPED)),
                 RAWDEV => attr.rdev = device([r.u32()?, r.u32()?]),
                 SPACE_AVAIL => v.usage.available_bytes = r.u64()?,
                 SPACE_FREE => v.usage.free_bytes = r.u64()?,
@@ -131,11 +132,9 @@ fn time(r: &mut Reader) -> Result<Time> {
     Ok(Time { secs: r.u64()? as i64, nanos: r.u32()?.min(999_999_999) })
 }
 
-/// Converts an owner or a group. With AUTH_SYS, servers send numbers unless they are set
-/// up to map names.
-fn id_of(name: &[u8]) -> u32 {
-    let number = str::from_utf8(name).ok().and_then(|text| text.parse().ok());
-    number.unwrap_or(if name.starts_with(b"root@") { 0 } else { UNMAPPED })
+/// Returns the owner and the group that `change` sets.
+pub(super) fn ids_in(change: &Change) -> Vec<(Table, u32)> {
+    change.uid.map(|id| (Table::Users, id)).into_iter().chain(change.gid.map(|id| (Table::Groups, id))).collect()
 }
 
 /// Returns the `nfs_ftype4` of `kind`.
@@ -157,7 +156,7 @@ pub(super) fn write_bitmap(w: &mut Encoder, bits: u128) -> &mut Encoder {
 }
 
 /// Encodes the attributes to set.
-pub(super) fn write_change(w: &mut Encoder, change: &Change) {
+pub(super) fn write_change(w: &mut Encoder, change: &Change, names: &Names) {
     let (mut bits, mut values) = (0, Encoder::default());
     if let Some(size) = change.size {
         bits |= SIZE;
@@ -167,10 +166,10 @@ pub(super) fn write_change(w: &mut Encoder, change: &Change) {
         bits |= MODE;
         values.words(&[mode & 0o7777]);
     }
-    for (bit, id) in [(OWNER, change.uid), (OWNER_GROUP, change.gid)] {
+    for (bit, table, id) in [(OWNER, Table::Users, change.uid), (OWNER_GROUP, Table::Groups, change.gid)] {
         let Some(id) = id else { continue };
         bits |= bit;
-        values.opaque(id.to_string().as_bytes());
+        values.opaque(names.of(table, id).as_bytes());
     }
     for (bit, time) in [(TIME_ACCESS_SET, change.atime), (TIME_MODIFY_SET, change.mtime)] {
         match time {
@@ -190,13 +189,8 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn an_unknown_name_owns_nothing() {
-        assert_eq!(["1000", "root@a.b", "rooter@a.b", ""].map(|n| id_of(n.as_bytes())), [1000, 0, UNMAPPED, UNMAPPED]);
-    }
-
-    #[test]
     fn a_file_without_a_version_is_refused() {
-        let values = Values::decode(&mut words(&[1, TYPE as u32, 4, 1])).expect("a type");
+        let values = Values::decode(&mut words(&[1, TYPE as u32, 4, 1]), &Ids::default()).expect("a type");
         assert!(values.stat().is_err_and(|e| e.is(Kind::Unsupported)));
     }
 
@@ -208,8 +202,8 @@ mod tests {
         ) {
             let mut w = Encoder::default();
             write_bitmap(&mut w, bits & (ENTRY | USAGE | IO_SIZES | ACLS)).opaque(&words(&list).0);
-            let _ = Values::decode(&mut Reader(w.0.into()));
-            let _ = Values::decode(&mut words(&list));
+            let _ = Values::decode(&mut Reader(w.0.into()), &Ids::default());
+            let _ = Values::decode(&mut words(&list), &Ids::default());
         }
     }
 }

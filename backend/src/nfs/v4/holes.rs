@@ -1,7 +1,7 @@
 //! Reserves space, punches holes and finds them, with version 4.2 (RFC 7862).
 
 use super::compound::{Compound, Op, Results};
-use super::{ANONYMOUS_STATEID, Nfs4, stat};
+use super::{ANONYMOUS_STATEID, Nfs4};
 use crate::nfs::protocol::{Stat, Verifier};
 use crate::nfs::tree::unsupported;
 use crate::nfs::xdr::garbled;
@@ -33,7 +33,7 @@ impl Nfs4 {
         let mut results = self.call_and_stat(c).await?;
         results.of(op)?;
         results.of(Op::Commit)?.skip(size_of::<Verifier>())?;
-        Ok(stat(&mut results))
+        Ok(self.stat(&mut results).await)
     }
 
     /// Finds the next hole, or the next data, from `offset` on.

@@ -8,6 +8,7 @@ mod acl;
 mod attributes;
 mod compound;
 mod holes;
+mod owners;
 mod session;
 
 pub(super) use compound::LOCATOR_PREFIX;
@@ -28,6 +29,7 @@ use efc_common::acl::{Acl, Acls};
 use efc_common::node::FileKind;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
+use owners::{Ids, Names, Owners, Table};
 use session::Channel;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -38,6 +40,7 @@ const CURRENT_STATEID: [u32; 4] = [1, 0, 0, 0];
 /// OPEN4_SHARE_ACCESS_BOTH and OPEN4_SHARE_ACCESS_WANT_NO_DELEG.
 const ACCESS_WITHOUT_DELEGATION: u32 = 0x403;
 const CHANGE_INFO_BYTES: usize = 20;
+const BADOWNER: u32 = 10039;
 /// The statuses of a failed NVERIFY and VERIFY.
 const SAME: u32 = 10009;
 const NOT_SAME: u32 = 10027;
@@ -53,12 +56,18 @@ const XATTRS_BYTES_MAX: usize = 4 << 20;
 const XATTR_FETCHES: usize = 8;
 
 /// A client of one server.
-pub(super) struct Nfs4(Channel);
+pub(super) struct Nfs4(Channel, Owners);
 
 impl Nfs4 {
     /// Creates a client that speaks the highest of the minor versions `minors` that the server has.
-    pub(super) fn new(address: &str, connections: usize, timeout: Duration, minors: RangeInclusive<u32>) -> Nfs4 {
-        Nfs4(Channel::new(address, connections, timeout, minors))
+    pub(super) fn new(
+        address: &str,
+        connections: usize,
+        timeout: Duration,
+        minors: RangeInclusive<u32>,
+        domain: Option<&str>,
+    ) -> Nfs4 {
+        Nfs4(Channel::new(address, connections, timeout, minors), Owners::new(domain))
     }
 
     /// Returns the directory above all of the server's exports.
@@ -72,12 +81,31 @@ impl Nfs4 {
     async fn values(&self, object: &[u8], wanted: u128) -> Result<Values> {
         let mut c = Compound::on(object)?;
         write_bitmap(c.add(Op::Getattr), wanted);
-        Values::decode(self.0.call(&c).await?.of(Op::Getattr)?)
+        let mut results = self.0.call(&c).await?;
+        self.1.decode(results.of(Op::Getattr)?, Values::decode).await
     }
 
-    /// Runs `c`, followed by a GETATTR for [`stat`].
+    /// Runs `c`, followed by a GETATTR for [`Self::stat`].
     async fn call_and_stat(&self, mut c: Compound) -> Result<Results> {
         write_bitmap(c.add(Op::Getattr), STAT);
+        self.0.call(&c).await
+    }
+
+    /// Decodes the next GETATTR. Its failure must not pass for that of a change before it.
+    async fn stat(&self, results: &mut Results) -> Option<Stat> {
+        self.1.decode(results.of(Op::Getattr).ok()?, Values::decode).await.and_then(Values::stat).ok()
+    }
+
+    /// Runs a call that mentions the users and groups `ids`, in the form that the server takes.
+    async fn call_naming(&self, ids: &[(Table, u32)], build: impl Fn(&Names) -> Result<Compound>) -> Result<Results> {
+        let names = self.1.names(ids, false).await?;
+        let c = build(&names)?;
+        let results = self.0.call(&c).await?;
+        if results.status != BADOWNER {
+            return Ok(results);
+        }
+        let names = self.1.names(ids, true).await?;
+        let c = build(&names)?;
         self.0.call(&c).await
     }
 
@@ -148,16 +176,43 @@ impl Nfs4 {
     }
 }
 
-/// Decodes the next GETATTR. Its failure must not pass for that of a change before it.
-fn stat(results: &mut Results) -> Option<Stat> {
-    results.of(Op::Getattr).and_then(Values::decode).and_then(Values::stat).ok()
-}
-
 /// Gives a call a second directory and name, for an operation such as RENAME.
 fn from_to(mut c: Compound, to: (&[u8], &[u8])) -> Result<Compound> {
     c.subjects.push(Subject::name(to));
     c.add(Op::Savefh);
     c.go_to(to.0).map(|()| c)
+}
+
+/// Builds the call that creates a node, and gets its attributes and those of its directory.
+fn creation(at: (&[u8], &[u8]), kind: &NewKind, with: &Change, names: &Names) -> Result<Compound> {
+    let (mut c, is_file) = (Compound::at(at.0, at.1)?, *kind == NewKind::File);
+    let w = c.add(if is_file { Op::Open } else { Op::Create });
+    let w = match kind {
+        NewKind::File => {
+            // A session ignores the sequence number and the client id. Nobody is denied access.
+            w.words(&[0, ACCESS_WITHOUT_DELEGATION, 0]).u64(0).opaque(b"efc");
+            // OPEN4_CREATE with GUARDED4, and then CLAIM_NULL.
+            write_change(w.words(&[1, 1]), with, names);
+            w.words(&[0])
+        }
+        NewKind::Directory => w.words(&[type_of(FileKind::Directory)]),
+        NewKind::Symlink(target) => w.words(&[type_of(FileKind::Symlink)]).opaque(target),
+        NewKind::Fifo => w.words(&[type_of(FileKind::Fifo)]),
+        NewKind::Socket => w.words(&[type_of(FileKind::Socket)]),
+        NewKind::CharDevice(n) => w.words(&[type_of(FileKind::CharDevice)]).words(&major_and_minor(*n)),
+        NewKind::BlockDevice(n) => w.words(&[type_of(FileKind::BlockDevice)]).words(&major_and_minor(*n)),
+    };
+    w.opaque(at.1);
+    if is_file {
+        c.add(Op::Close).words(&[0]).words(&CURRENT_STATEID);
+    } else {
+        write_change(w, with, names);
+    }
+    c.add(Op::Getfh);
+    write_bitmap(c.add(Op::Getattr), STAT);
+    c.go_to(at.0)?;
+    write_bitmap(c.add(Op::Getattr), STAT);
+    Ok(c)
 }
 
 /// Skips the result of an OPEN.
@@ -189,7 +244,7 @@ impl Protocol for Nfs4 {
         c.add(Op::Getfh);
         let mut results = self.call_and_stat(c).await?;
         results.of(op)?;
-        Ok(LookupReply { handle: locator(results.of(Op::Getfh)?)?, attributes: stat(&mut results) })
+        Ok(LookupReply { handle: locator(results.of(Op::Getfh)?)?, attributes: self.stat(&mut results).await })
     }
 
     async fn readlink(&self, link: &[u8]) -> Result<Bytes> {
@@ -203,17 +258,24 @@ impl Protocol for Nfs4 {
         c.add(Op::Read).words(&ANONYMOUS_STATEID).u64(offset).words(&[count]);
         let mut results = self.call_and_stat(c).await?;
         let r = results.of(Op::Read)?;
-        Ok(ReadReply { eof: r.bool()?, data: r.opaque(count as usize)?, attributes: stat(&mut results) })
+        let (eof, data) = (r.bool()?, r.opaque(count as usize)?);
+        // Only the version matters here, so a read never waits for the user database.
+        let values = results.of(Op::Getattr).and_then(|r| Values::decode(r, &Ids::default()));
+        Ok(ReadReply { eof, data, attributes: values.and_then(Values::stat).ok() })
     }
 
     async fn list(&self, dir: &[u8], cursor: DirCursor) -> Result<ReaddirReply> {
         let (mut c, most) = (Compound::on(dir)?, self.0.session().await?.data_bytes_max);
         let w = c.add(Op::Readdir).u64(cursor.cookie).raw(&cursor.verifier);
         write_bitmap(w.words(&[PAGE_BYTES.0.min(most), PAGE_BYTES.1.min(most)]), attributes::ENTRY);
-        ReaddirReply::decode(self.0.call(&c).await?.of(Op::Readdir)?, cursor, |r| {
-            let (cookie, name, mut values) = (r.u64()?, r.opaque(usize::MAX)?, Values::decode(r)?);
-            Ok((cookie, ReaddirEntry { name, handle: values.handle.take(), attributes: values.stat().ok() }))
-        })
+        let mut results = self.0.call(&c).await?;
+        let page = self.1.decode(results.of(Op::Readdir)?, |r, ids| {
+            ReaddirReply::decode(r, cursor, |r| {
+                let (cookie, name, mut values) = (r.u64()?, r.opaque(usize::MAX)?, Values::decode(r, ids)?);
+                Ok((cookie, ReaddirEntry { name, handle: values.handle.take(), attributes: values.stat().ok() }))
+            })
+        });
+        page.await
     }
 
     async fn statfs(&self, object: &[u8]) -> Result<FsStats> {
@@ -244,41 +306,18 @@ impl Protocol for Nfs4 {
         if self.values(object, attributes::ACL).await?.acls.is_some_and(|(_, is_whole)| !is_whole) {
             return Err(Error::new(Kind::Unsupported, "the server's ACL has entries that a POSIX ACL would lose"));
         }
-        let (mut c, mut value) = (Compound::on(object)?, Encoder::default());
-        acl::encode(&mut value, access, default);
-        write_bitmap(c.add(Op::Setattr).words(&ANONYMOUS_STATEID), attributes::ACL).opaque(&value.0);
-        self.0.call(&c).await?.of(Op::Setattr).map(drop)
+        let build = |names: &Names| -> Result<Compound> {
+            let (mut c, mut value) = (Compound::on(object)?, Encoder::default());
+            acl::encode(&mut value, access, default, names);
+            write_bitmap(c.add(Op::Setattr).words(&ANONYMOUS_STATEID), attributes::ACL).opaque(&value.0);
+            Ok(c)
+        };
+        self.call_naming(&acl::ids_in(access, default), build).await?.of(Op::Setattr).map(drop)
     }
 
     async fn create(&self, at: (&[u8], &[u8]), kind: &NewKind, with: &Change) -> Result<CreateReply> {
-        let (mut c, is_file) = (Compound::at(at.0, at.1)?, *kind == NewKind::File);
-        let w = c.add(if is_file { Op::Open } else { Op::Create });
-        let w = match kind {
-            NewKind::File => {
-                // A session ignores the sequence number and the client id. Nobody is denied access.
-                w.words(&[0, ACCESS_WITHOUT_DELEGATION, 0]).u64(0).opaque(b"efc");
-                // OPEN4_CREATE with GUARDED4, and then CLAIM_NULL.
-                write_change(w.words(&[1, 1]), with);
-                w.words(&[0])
-            }
-            NewKind::Directory => w.words(&[type_of(FileKind::Directory)]),
-            NewKind::Symlink(target) => w.words(&[type_of(FileKind::Symlink)]).opaque(target),
-            NewKind::Fifo => w.words(&[type_of(FileKind::Fifo)]),
-            NewKind::Socket => w.words(&[type_of(FileKind::Socket)]),
-            NewKind::CharDevice(n) => w.words(&[type_of(FileKind::CharDevice)]).words(&major_and_minor(*n)),
-            NewKind::BlockDevice(n) => w.words(&[type_of(FileKind::BlockDevice)]).words(&major_and_minor(*n)),
-        };
-        w.opaque(at.1);
-        if is_file {
-            c.add(Op::Close).words(&[0]).words(&CURRENT_STATEID);
-        } else {
-            write_change(w, with);
-        }
-        c.add(Op::Getfh);
-        write_bitmap(c.add(Op::Getattr), STAT);
-        c.go_to(at.0)?;
-        let mut results = self.call_and_stat(c).await?;
-        let rest = if is_file {
+        let mut results = self.call_naming(&attributes::ids_in(with), |names| creation(at, kind, with, names)).await?;
+        let rest = if *kind == NewKind::File {
             if NOT_A_FILE.contains(&results.status) {
                 return Err(Error::new(Kind::AlreadyExists, "OPEN: the name exists, and is not a regular file"));
             }
@@ -289,8 +328,9 @@ impl Protocol for Nfs4 {
             r.skip(CHANGE_INFO_BYTES).and_then(|()| read_bitmap(r)).map(drop)
         };
         let handle = rest.and_then(|()| locator(results.of(Op::Getfh)?)).ok();
-        let attributes = handle.as_ref().and_then(|_| stat(&mut results));
-        Ok(CreateReply { parent_attributes: attributes.as_ref().and_then(|_| stat(&mut results)), handle, attributes })
+        let attributes = if handle.is_some() { self.stat(&mut results).await } else { None };
+        let parent_attributes = if attributes.is_some() { self.stat(&mut results).await } else { None };
+        Ok(CreateReply { parent_attributes, handle, attributes })
     }
 
     async fn remove(&self, dir: &[u8], name: &[u8], directory: bool) -> Result<Option<Stat>> {
@@ -305,7 +345,10 @@ impl Protocol for Nfs4 {
         match results.status {
             SAME => Err(Error::new(Kind::IsADirectory, "REMOVE: the name is a directory")),
             NOT_SAME => Err(Error::new(Kind::NotADirectory, "REMOVE: the name is not a directory")),
-            _ => results.of(Op::Remove)?.skip(CHANGE_INFO_BYTES).map(|()| stat(&mut results)),
+            _ => {
+                results.of(Op::Remove)?.skip(CHANGE_INFO_BYTES)?;
+                Ok(self.stat(&mut results).await)
+            }
         }
     }
 
@@ -313,7 +356,8 @@ impl Protocol for Nfs4 {
         let mut c = from_to(Compound::at(from.0, from.1)?, to)?;
         c.add(Op::Rename).opaque(from.1).opaque(to.1);
         let mut results = self.call_and_stat(c).await?;
-        results.of(Op::Rename)?.skip(2 * CHANGE_INFO_BYTES).map(|()| stat(&mut results))
+        results.of(Op::Rename)?.skip(2 * CHANGE_INFO_BYTES)?;
+        Ok(self.stat(&mut results).await)
     }
 
     async fn link(&self, file: &[u8], dir: &[u8], name: &[u8]) -> Result<Option<Stat>> {
@@ -322,15 +366,19 @@ impl Protocol for Nfs4 {
         c.go_to(file)?;
         let mut results = self.call_and_stat(c).await?;
         results.of(Op::Link)?.skip(CHANGE_INFO_BYTES)?;
-        Ok(stat(&mut results))
+        Ok(self.stat(&mut results).await)
     }
 
     async fn setattr(&self, object: &[u8], change: &Change) -> Result<Option<Stat>> {
-        let mut c = Compound::on(object)?;
-        write_change(c.add(Op::Setattr).words(&ANONYMOUS_STATEID), change);
-        let mut results = self.call_and_stat(c).await?;
+        let build = |names: &Names| -> Result<Compound> {
+            let mut c = Compound::on(object)?;
+            write_change(c.add(Op::Setattr).words(&ANONYMOUS_STATEID), change, names);
+            write_bitmap(c.add(Op::Getattr), STAT);
+            Ok(c)
+        };
+        let mut results = self.call_naming(&attributes::ids_in(change), build).await?;
         read_bitmap(results.of(Op::Setattr)?)?;
-        Ok(stat(&mut results))
+        Ok(self.stat(&mut results).await)
     }
 
     async fn write(&self, file: &[u8], offset: u64, data: Bytes, stable: bool) -> Result<WriteReply> {
@@ -339,7 +387,7 @@ impl Protocol for Nfs4 {
         c.payload = data;
         let mut results = self.call_and_stat(c).await?;
         let written = WriteReply::decode(results.of(Op::Write)?, len, stable)?;
-        Ok(WriteReply { attributes: stat(&mut results), ..written })
+        Ok(WriteReply { attributes: self.stat(&mut results).await, ..written })
     }
 
     async fn commit(&self, file: &[u8]) -> Result<(Option<Stat>, Verifier)> {
@@ -347,14 +395,15 @@ impl Protocol for Nfs4 {
         c.add(Op::Commit).u64(0).words(&[0]);
         let mut results = self.call_and_stat(c).await?;
         let verifier = results.of(Op::Commit)?.array()?;
-        Ok((stat(&mut results), verifier))
+        Ok((self.stat(&mut results).await, verifier))
     }
 }
 
 /// Runs each decoder of this module on a copy of a reply.
 #[cfg(test)]
 pub(super) fn decode_as_everything(reply: impl Fn() -> Reader) {
-    _ = (acl::decode(&mut reply()), attributes::Values::decode(&mut reply()), skip_opened(&mut reply()));
+    let ids = Ids::default();
+    _ = (acl::decode(&mut reply(), &ids), Values::decode(&mut reply(), &ids), skip_opened(&mut reply()));
     _ = Results::new(reply()).and_then(|results| holes::position(results, 1, false));
     _ = compound::Results::new(reply()).and_then(|mut results| compound::locator(results.of(Op::Getfh)?));
 }
