@@ -52,13 +52,6 @@ pub fn mark_of(secret: &[u8]) -> String {
 /// [`Metadata::signals_attributes`].
 pub const ATTRIBUTES_FLAG: &str = "efc-attributes";
 
-/// The start of the name of a recorded trace. Such an object can name the files of private
-/// directories, so it is listed with mode 0600 even where attributes are not fetched.
-pub const TRACE_PREFIX: &str = ".efc-trace-";
-
-/// The directory that holds the indexes of snapshots. Its objects are listed like traces.
-pub const INDEX_DIR: &str = ".efc-index";
-
 /// Returns the locator of a directory's marker, the empty object that represents the directory. The
 /// root of a bucket has no key, so it uses the marker of EFC's internal `.efc/` directory.
 pub fn marker_of(dir: &Bytes) -> Bytes {

@@ -6,11 +6,11 @@
 
 use crate::{Walker, target::WarmTarget};
 use bytes::Bytes;
-use efc_backend::objects::TRACE_PREFIX;
 use efc_client::peers::{FileRef, ReadFlags, concat};
 use efc_common::block::{BLOCK_BYTES, FILE_BYTES_MAX, SEGMENT_BYTES, segments, split_blocks};
 use efc_common::checksum::crc32c;
 use efc_common::node::FileKind;
+use efc_common::own_names::TRACE_PREFIX;
 use efc_common::{Error, Kind, Result};
 use futures::StreamExt;
 use indexmap::{IndexMap, IndexSet};

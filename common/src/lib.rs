@@ -26,6 +26,7 @@ pub mod log;
 pub mod metrics;
 pub mod node;
 pub mod order;
+pub mod own_names;
 pub mod packed;
 pub mod parent;
 pub mod policy;

@@ -114,7 +114,7 @@ mod tests {
             let text = String::from_utf8_lossy(bytes);
             _ = (parse(&text), crate::files::begun_at(&text));
             for name in crate::files::path::parse(&text).unwrap_or_default() {
-                assert!(!["", ".", ".."].contains(&&*name) && !name.contains(['/', '\0']) && !name.starts_with(".efc"));
+                assert!(!["", ".", ".."].contains(&&*name) && !name.contains(['/', '\0']) && name != ".efc");
             }
         });
     }

@@ -3,14 +3,15 @@
 use crate::rights::fill_in;
 use crate::side::new_directory;
 use crate::transfer::sums_of;
-use crate::{OWNER_FILE, SyncAction, SyncRun, TEMPORARY_PREFIX, Transfer, attributes};
+use crate::{SyncAction, SyncRun, Transfer, attributes};
 use bytes::Bytes;
-use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, DynObjects, INDEX_DIR, marker_of};
+use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, DynObjects, marker_of};
 use efc_backend::pages;
 use efc_backend::tree::{Change, DynTree};
 use efc_catalog::Catalog;
 use efc_common::error::Context as _;
-use efc_common::node::{Entry, FileKind, HIDDEN_PREFIX, Node, Time};
+use efc_common::node::{Entry, FileKind, Node, Time};
+use efc_common::own_names::{OWNER_FILE, is_own_name, is_sync_draft};
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
 use futures::stream::{self, FuturesUnordered};
@@ -48,13 +49,6 @@ struct Later {
     /// The original and the copy of each directory of a file system that needs its attributes,
     /// by path. Every change in a directory sets its time, and its mode may forbid changes.
     dirs: BTreeMap<Vec<u8>, (Node, Node)>,
-}
-
-/// Returns whether EFC itself uses the path, in a tree that is in a bucket or is to go there.
-fn is_internal(path: &[u8], name: &[u8], has_bucket: bool) -> bool {
-    let is_own = name.starts_with(TEMPORARY_PREFIX.as_bytes()) || name.starts_with(HIDDEN_PREFIX);
-    let is_reserved = name == INDEX_DIR.as_bytes() || name == OWNER_FILE;
-    is_own || is_reserved || has_bucket && (path == b"/.efc" || path.starts_with(b"/.efc-"))
 }
 
 impl SyncRun<'_> {
@@ -199,9 +193,7 @@ impl SyncRun<'_> {
 
     /// Returns whether the run looks at `path`, on either side.
     pub(crate) fn admits(&self, path: &[u8], entry: &Entry) -> bool {
-        let has_bucket = self.from.spec.kind.is_object_store() || self.to.spec.kind.is_object_store();
-        !is_internal(path, &entry.name, has_bucket)
-            && self.options.filter.admits(path, entry.node.attr.kind == FileKind::Directory)
+        !is_own_name(&entry.name) && self.options.filter.admits(path, entry.node.attr.kind == FileKind::Directory)
     }
 
     pub(crate) async fn list_destination(&self, dir: &Bytes) -> Result<HashMap<Bytes, Node>> {
@@ -250,12 +242,8 @@ impl SyncRun<'_> {
         }
         for (name, node) in there {
             let extra = Extra { path: path_of(&name), dir: dir.clone(), entry: Entry { name, node } };
-            if let Some(tree) = self
-                .to
-                .origin
-                .tree
-                .as_ref()
-                .filter(|_| extra.entry.name.starts_with(TEMPORARY_PREFIX.as_bytes()) && !self.options.dry_run)
+            if let Some(tree) =
+                self.to.origin.tree.as_ref().filter(|_| is_sync_draft(&extra.entry.name) && !self.options.dry_run)
             {
                 is_changed |= tree.remove(dir, &extra.entry.name, false).await.is_ok();
             } else if self.options.delete && self.admits(&extra.path, &extra.entry) {

@@ -4,8 +4,9 @@
 //! bucket. No identity holds across all such routes, so the source is also recognised by its files.
 
 use crate::compare::Extra;
-use crate::{SyncAction, SyncRun, TEMPORARY_PREFIX};
+use crate::{SyncAction, SyncRun};
 use efc_common::node::{Entry, FileKind, Node};
+use efc_common::own_names::is_disposable;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
 use std::collections::{HashMap, HashSet};
@@ -74,7 +75,7 @@ impl SyncRun<'_> {
             let Extra { path, entry: entry @ Entry { name, node }, .. } = &extra;
             // The copies in a mirror have no path that a filter could match.
             let is_admitted = self.admits(path, entry) || !path.starts_with(b"/");
-            if node.attr.kind != FileKind::Directory && (is_admitted || name.starts_with(TEMPORARY_PREFIX.as_bytes())) {
+            if node.attr.kind != FileKind::Directory && (is_admitted || is_disposable(name)) {
                 files.push(extra);
             } else if !is_admitted {
                 add_parents(&mut kept, path);

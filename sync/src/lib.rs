@@ -36,10 +36,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Marks a directory as a mirror, and names its owner. If it is empty, anybody may claim it.
-const OWNER_FILE: &[u8] = b".efc-mirror";
-/// Starts the name of a copy that is not complete.
-const TEMPORARY_PREFIX: &str = ".efc-sync-";
 /// How long the workers may take to drop their listings of the destination.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
 

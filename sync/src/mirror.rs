@@ -4,7 +4,7 @@
 //! bucket can have many addresses and serve many clusters. The mirror itself therefore names it.
 
 use crate::compare::Extra;
-use crate::{OWNER_FILE, SyncAction, SyncRun, Transfer};
+use crate::{SyncAction, SyncRun, Transfer};
 use bytes::Bytes;
 use efc_backend::mirror::name_of;
 use efc_backend::objects::{Condition, Metadata};
@@ -12,6 +12,7 @@ use efc_backend::{DynBackend, pages};
 use efc_catalog::{Catalog, Walker};
 use efc_common::error::Context as _;
 use efc_common::node::{Entry, FileKind, Node};
+use efc_common::own_names::{OWNER_FILE, is_own_name};
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
@@ -38,7 +39,7 @@ impl SyncRun<'_> {
         let refusal = |text: &str| Error::new(Kind::Invalid, format!("the mirror {} {text}", self.to.spec.url()));
         let objects = self.to.origin.objects.as_ref().ok_or_else(|| refusal("is not a bucket"))?;
         let (key, found) = (objects.child(dir, OWNER_FILE, false)?, there.get(OWNER_FILE));
-        if found.is_none() && there.keys().any(|name| !name.starts_with(b".efc")) {
+        if found.is_none() && there.keys().any(|name| !is_own_name(name)) {
             return Err(refusal("holds other data; give the dataset an empty prefix"));
         }
         let marker = match found.filter(|marker| marker.attr.size > 0) {

@@ -3,7 +3,7 @@
 //! The file moves in chunks, each with an MD5. A store that answers with the same MD5 as its ETag
 //! has those bytes. Every other copy is read back, on a file system before it gets its name.
 
-use crate::{TEMPORARY_PREFIX, attributes};
+use crate::attributes;
 use bytes::Bytes;
 use efc_backend::connect::Connected;
 use efc_backend::object::etag_of;
@@ -13,6 +13,7 @@ use efc_backend::upload::{PART_BYTES_MIN, Parts, Upload};
 use efc_common::id::hex;
 use efc_common::limit::ByteBudget;
 use efc_common::node::{FileKind, Node};
+use efc_common::own_names::SYNC_PREFIX;
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert::{node_from_wire, node_to_wire, valid_name};
@@ -80,7 +81,7 @@ pub(crate) async fn sums_of(from: &Connected, file: &Node) -> Result<Vec<String>
 }
 
 fn temporary_name() -> Bytes {
-    format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()).into()
+    format!("{SYNC_PREFIX}{:016x}", rand::random::<u64>()).into()
 }
 
 impl Transfer {

@@ -15,10 +15,10 @@
 
 use super::list::{ListResponse, Object, marker_token};
 use super::version::{Version, file_locator};
-use crate::objects::{INDEX_DIR, TRACE_PREFIX};
 use crate::{ListPage, names};
 use bytes::Bytes;
 use efc_common::node::{Attr, Entry, LOCATOR_BYTES_MAX, Node, Time};
+use efc_common::own_names::{INDEX_DIR, TRACE_PREFIX};
 use efc_common::{Error, Kind, Result};
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -97,6 +97,7 @@ pub(crate) fn file_node(object: Object) -> Node {
     let version = object.version.encode();
     let mtime = Time { secs: object.version.mtime_secs, nanos: 0 };
     let mut names = object.key.rsplit(|byte| *byte == b'/');
+    // Traces and indexes can name the files of private directories.
     let is_private = names.next().is_some_and(|name| name.starts_with(TRACE_PREFIX.as_bytes()))
         || names.next() == Some(INDEX_DIR.as_bytes());
     let attr = Attr { mode: is_private.then_some(0o600), ..Attr::object(object.version.size, mtime) };

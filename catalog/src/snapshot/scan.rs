@@ -13,11 +13,12 @@ use super::split::Alphabet;
 use bytes::Bytes;
 use efc_backend::connect::Connected;
 use efc_backend::object::cursor_after;
-use efc_backend::objects::{INDEX_DIR, marker_of, with_private_mode};
+use efc_backend::objects::{marker_of, with_private_mode};
 use efc_backend::{ListPage, names};
 use efc_client::peers::Peers;
 use efc_common::error::Context as _;
-use efc_common::node::{Attr, FileKind, HIDDEN_PREFIX, Node, Time, split_prefix};
+use efc_common::node::{Attr, FileKind, Node, Time, split_prefix};
+use efc_common::own_names::is_own_name;
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use futures::future::try_join_all;
@@ -31,8 +32,11 @@ pub(super) const CONCURRENT_REQUESTS: usize = 64;
 const RUN_BYTES: usize = 32 << 20;
 /// The context of the error with which a scan of keys gives up.
 const UNORDERED: &str = "unordered";
-/// EFC's own names start with this.
-const RESERVED: &[u8] = b".efc";
+
+/// Returns whether `path` is one of EFC's own files, or below one.
+fn is_reserved(path: &[u8]) -> bool {
+    path.split(|byte| *byte == b'/').any(is_own_name)
+}
 
 /// One page to request, which starts at the cursor `from`.
 enum Task {
@@ -183,15 +187,6 @@ impl Scanner {
         Ok(page)
     }
 
-    /// Returns whether `path` is one of EFC's own files, or below one.
-    fn is_reserved(&self, path: &[u8]) -> bool {
-        let in_bucket = self.source.kind.is_object_store() && path.get(1..).is_some_and(|p| p.starts_with(RESERVED));
-        in_bucket
-            || path
-                .split(|byte| *byte == b'/')
-                .any(|name| name.starts_with(HIDDEN_PREFIX) || name == INDEX_DIR.as_bytes())
-    }
-
     /// Records the node at `path`, and returns whether the index can hold it.
     fn add(&self, found: &mut Found, path: &[u8], node: &Node) -> bool {
         let (key, is_file) = (key_of(path), node.attr.kind == FileKind::File);
@@ -210,7 +205,7 @@ impl Scanner {
         let mut found = Found { hidden: page.hidden.len() as u64, ..Found::default() };
         for entry in page.entries {
             let path = [&path[..], b"/", &entry.name].concat();
-            if !self.is_reserved(&path)
+            if !is_reserved(&path)
                 && self.add(&mut found, &path, &entry.node)
                 && entry.node.attr.kind == FileKind::Directory
             {
@@ -253,7 +248,7 @@ impl Scanner {
             }
             if let Some(path) = dir.1.as_ref().filter(|_| key != dir.0 || entry.node.attr.size > 0) {
                 let path = [&path[..], b"/", &entry.name].concat();
-                _ = !self.is_reserved(&path) && self.add(&mut found, &path, &entry.node);
+                _ = !is_reserved(&path) && self.add(&mut found, &path, &entry.node);
             }
         }
         for pairs in try_join_all(markers.into_iter().map(|(path, prefix)| self.read_marker(path, prefix))).await? {
@@ -274,7 +269,7 @@ impl Scanner {
             path.extend_from_slice(&names::encode(&segment[..segment.len() - 1], false));
             end += segment.len();
             let is_known = previous.starts_with(&prefix[..end]) && path.len() < names::NAME_BYTES_MAX;
-            if self.is_reserved(&path) || !is_known && !self.add(found, &path, &prefix_node(prefix.slice(..end))) {
+            if is_reserved(&path) || !is_known && !self.add(found, &path, &prefix_node(prefix.slice(..end))) {
                 return None;
             }
         }

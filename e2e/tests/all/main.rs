@@ -29,6 +29,7 @@ mod locks;
 mod masters;
 mod memory;
 mod mount_errors;
+mod names;
 mod node;
 mod oddities;
 mod others;

@@ -134,7 +134,10 @@ fn an_empty_or_unreadable_source_deletes_nothing() -> Result<()> {
 fn deletion_spares_the_source_and_what_filters_protect() -> Result<()> {
     let (dir, store) = (scratch("sync")?, s3_with_bucket());
     let [s, d] = ["s", "d"].map(|name| dir.path().join(name).display().to_string());
-    shell(dir.path(), "mkdir -p s/notes d/x d/empty; touch s/x s/1.jpg d/notes d/x/a.log d/x/.efc-sync-1");
+    shell(
+        dir.path(),
+        "mkdir -p s/notes d/x d/empty; touch s/x s/1.jpg d/notes d/x/a.log d/x/.efc-sync-0123456789abcdef",
+    );
     assert_fails(sync(&[&s, &d, "--delete", "--include", "*.jpg"]), "a filter protects it");
     shell(dir.path(), "rm d/notes");
     sync(&[&s, &d, "--delete", "--include", "*.jpg"])?;

@@ -4,7 +4,7 @@ use crate::jobs::{MIB, TIMEOUT, write};
 use anyhow::{Result, ensure};
 use efc_e2e::{Mount, Source, program, run, wait_for, within};
 use std::fs;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 const SMALL: u64 = 3000;
@@ -133,7 +133,7 @@ fn a_replay_does_not_evict_its_own_data() -> Result<()> {
 }
 
 #[test]
-fn a_trace_is_private_on_mounts_of_a_parent_too() -> Result<()> {
+fn a_trace_is_hidden_on_mounts_of_a_parent_too() -> Result<()> {
     let source = start("s3")?;
     let ((url, options), keys) = (source.address(), source.target().expect("a bucket"));
     let options = [&options[0], &options[1], &source.cluster.option(), "record=job"];
@@ -144,7 +144,7 @@ fn a_trace_is_private_on_mounts_of_a_parent_too() -> Result<()> {
     for (option, dir) in [("rw", "d"), ("ro", "d"), ("ro", "unmarked")] {
         let mount = source.mount(&[option]);
         let trace = mount.path.join(dir).join(".efc-trace-job");
-        assert_eq!(within(TIMEOUT, || fs::metadata(trace))?.mode() & 0o777, 0o600, "{option}, {dir}");
+        assert!(!within(TIMEOUT, || fs::exists(trace))?, "{option}, {dir}");
         mount.finish(&[])?;
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! Paths from the network, checked so that none can leave its dataset.
 
 use efc_common::access::may_climb;
+use efc_common::own_names::is_own_name;
 use efc_common::{Error, Kind, Result};
 
 /// The names from the top of a dataset, or of one of its sources, to a file.
@@ -8,11 +9,12 @@ pub(crate) type Names = [String];
 
 /// Returns whether a client may see and use a name.
 ///
-/// Names that start with `.efc` are EFC's own, and those with `%efc-` stand for keys such as `..`.
+/// EFC's own names are hidden, and those with `%efc-` stand for keys such as `..`.
 /// Some stores and proxies also find `..` behind backslashes or further percent-encoding.
 pub(crate) fn is_public(name: &str) -> bool {
-    let is_own =
-        name.as_bytes().get(..4).is_some_and(|start| start.eq_ignore_ascii_case(b".efc")) || name.contains("%efc-");
+    // A NAS may ignore case, and a proxy may find a slash in a backslash or in `%2f`.
+    let first = name.split(['\\', '%']).next().unwrap_or(name).to_ascii_lowercase();
+    let is_own = is_own_name(first.as_bytes()) || name.contains("%efc-");
     !is_own && !matches!(name, "" | "." | "..") && !name.contains('\0') && !may_climb(name.as_bytes())
 }
 
@@ -28,7 +30,7 @@ pub(crate) fn parse(path: &str) -> Result<Vec<String>> {
         true => Ok(name.to_string()),
         false => Err(Error::new(
             Kind::Invalid,
-            "a path cannot have `//`, `.`, `..`, `%efc-` or a name that starts with `.efc`",
+            "a path cannot have `//`, `.`, `..`, `%efc-` or one of EFC's own names, such as `.efc-index`",
         )),
     };
     path.split_terminator('/').map(check).collect()
@@ -45,11 +47,11 @@ mod tests {
 
     #[test]
     fn only_plain_names_pass() {
-        for good in ["", "a", "a/b c/", "...", "..a/%41", ".hidden/a\\b"] {
+        for good in ["", "a", "a/b c/", "...", ".efcrc", "..a/%41", ".hidden/a\\b"] {
             assert_eq!(parse(good).expect(good).join("/"), good.trim_end_matches('/'));
         }
         let climbing = ["..", "a/../b", "./a", "/a", "a//b", "/", "%2e%2e/a", "a/..\\b", "%252e%252e", "%efc-dotdot"];
-        for bad in climbing.into_iter().chain([".efc-index/x", "a/.EFC-removed-1", "a\0"]) {
+        for bad in climbing.into_iter().chain([".efc-index/x", ".efc%2fx", "a/.EFC-removed-1", "a\0"]) {
             assert!(parse(bad).is_err(), "{bad}");
         }
     }

@@ -10,6 +10,7 @@
 use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_common::node::{Entry, FileKind};
+use efc_common::own_names::is_own_name;
 use efc_common::packed::{base_of, pack, peek, put_bytes, take_bytes, unpack};
 use std::sync::{Arc, OnceLock};
 
@@ -40,7 +41,7 @@ struct Entries {
     subdirs: Box<[u32]>,
     /// The entry indexes sorted by name hash. Built on first use.
     by_position: OnceLock<Box<[u32]>>,
-    /// A hash of all names. Computed on first use.
+    /// A hash of the visible names. Computed on first use.
     digest: OnceLock<u64>,
 }
 
@@ -122,9 +123,10 @@ impl Listing {
         self.entries.starts.iter().map(|start| self.entries.name(*start))
     }
 
-    /// Returns a hash of the names, which is the same for all listings with these names.
+    /// Returns a hash of the visible names, which is the same for all listings with these names.
     pub fn digest(&self) -> u64 {
-        *self.entries.digest.get_or_init(|| self.names().fold(0, |sum, name| sum.wrapping_add(position_of(&name))))
+        let visible = self.names().filter(|name| !is_own_name(name));
+        *self.entries.digest.get_or_init(|| visible.fold(0, |sum, name| sum.wrapping_add(position_of(&name))))
     }
 
     /// Returns all entries in name order.

@@ -13,7 +13,8 @@ use crate::{DirPage, EntryOut, NodeAttr, OpenOut, attr};
 use bytes::Bytes;
 use efc_catalog::WHOLE_MAX;
 use efc_common::Result;
-use efc_common::node::{FileKind, HIDDEN_PREFIX};
+use efc_common::node::FileKind;
+use efc_common::own_names::is_own_name;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -89,7 +90,7 @@ impl FsCore {
         loop {
             let stamp = freshness.stamp();
             let (mut entries, next) = self.source.list_page(&dir.locator(), from).await?;
-            entries.retain(|e| !e.name.starts_with(HIDDEN_PREFIX) && !self.directories.is_internal(dir, &e.name));
+            entries.retain(|e| !is_own_name(&e.name));
             let open = OpenDir { listing: Arc::new(Listing::new(entries, 0, stamp)), start, next };
             if open.next.is_none() && open.end() - STREAM_START < WHOLE_MAX.into() {
                 dir.dir.iter().for_each(|shrunk| shrunk.entries_min.store(0, Ordering::Relaxed));
@@ -141,7 +142,7 @@ impl FsCore {
         let mut name = Vec::new();
         for (next, index) in listing.after(open.position(offset) - open.start, self.namespace.follows()) {
             let (kind, size, partial) = listing.peek(index, &mut name);
-            if name.starts_with(HIDDEN_PREFIX) && !(page.shows_uploads() && is_upload(&name)) {
+            if is_own_name(&name) && !(page.shows_uploads() && is_upload(&name)) {
                 continue;
             }
             // Check for space first, because a lookup must be counted only if the entry is sent.

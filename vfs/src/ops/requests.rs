@@ -10,6 +10,7 @@ use super::data::open::Opening;
 use super::dispatch::log;
 use super::leases::freshness::RequestGuards;
 use super::names::change::NameInDir;
+use super::names::reserved::is_reserved;
 use super::readdir::OpenDir;
 use crate::inodes::ROOT_ID;
 use crate::pending::Ahead;
@@ -44,6 +45,10 @@ impl Vfs {
             Ok(_) => return Answer::failed(Error::new(Kind::NotADirectory, "not a directory")),
             Err(e) => return Answer::failed(e),
         };
+        // The image of an older snapshot must still find all that its index has.
+        if is_reserved(name) && !s.source.is_index() {
+            return Answer::unguarded(EntryOut::default());
+        }
         let name = Bytes::copy_from_slice(name);
         let is_guarded = s.meta.is_guarded(&dir, &name);
         if let Some(guards) =

@@ -13,7 +13,7 @@ mod nas;
 mod slots;
 mod staged_file;
 
-pub(crate) use bucket::{Replication, has_moved, implied_id, is_reserved, is_upload, split};
+pub(crate) use bucket::{Replication, has_moved, implied_id, is_upload, split};
 pub(crate) use log::{
     Ahead, ChangeLog, Content, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
 };
@@ -109,6 +109,13 @@ fn false_announcement(dir: &[u8]) -> Error {
 fn edition() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Relaxed)
+}
+
+/// Returns the error for a directory that only looks empty, and logs what an errno cannot say.
+pub(crate) fn kept_by(hidden: &[u8]) -> Error {
+    tracing::info!(hidden = %hidden.escape_ascii(), "a hidden entry keeps its directory from being removed; \
+        use `efc snapshot delete` for an index, or remove the entry at the source");
+    Error::new(Kind::NotEmpty, "the directory holds a hidden entry")
 }
 
 /// Returns a name of at most `bytes_max` bytes for a copy of the file `name`. Its end is random,

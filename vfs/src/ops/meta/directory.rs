@@ -15,9 +15,9 @@
 use super::list_ahead::ListAhead;
 use super::listing_cache::ListingCache;
 use crate::inodes::listing::Listing;
-use crate::inodes::{DirState, Inode, ROOT_ID};
+use crate::inodes::{DirState, Inode};
 use crate::ops::leases::freshness::Leasing;
-use crate::pending::{Overlay, is_reserved};
+use crate::pending::Overlay;
 use crate::read::prefetch::Surroundings;
 use crate::read::source::DataSource;
 use crate::validity::{Floor, Floors, Freshness, Stamp};
@@ -117,21 +117,15 @@ impl Directories {
         own.max(self.refreshed.lock().of(locator))
     }
 
-    /// Returns whether `name` is internal to EFC and must be hidden.
-    pub(crate) fn is_internal(&self, dir: &Inode, name: &[u8]) -> bool {
-        dir.id == ROOT_ID && is_reserved(name) && self.source.shared_listing()
-    }
-
-    /// Applies this mount's own changes to a listing and removes internal names.
+    /// Applies this mount's own changes to a listing.
     fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
         let asked = listing.stamp().asked;
         let changes = self.overlay.as_ref().map_or(Vec::new(), |o| o.overlay(&dir.locator(), asked));
-        let has_own = dir.id == ROOT_ID && listing.names().any(|name| self.is_internal(dir, &name));
-        if changes.is_empty() && !has_own {
+        if changes.is_empty() {
             return listing;
         }
         let changes: BTreeMap<Bytes, Option<Node>> = changes.into_iter().collect();
-        let kept = |e: &Entry| !changes.contains_key(&e.name) && !self.is_internal(dir, &e.name);
+        let kept = |e: &Entry| !changes.contains_key(&e.name);
         let mut entries: Vec<Entry> = listing.entries().filter(kept).collect();
         entries.extend(changes.into_iter().filter_map(|(name, ours)| {
             Some(Entry { node: self.owner_of_name(ours?, listing.find(&name).map(|e| e.node), asked), name })
@@ -146,7 +140,7 @@ impl Directories {
             Some(ours) => ours.map(|ours| self.owner_of_name(ours, listed, stamp.asked)),
             None => listed,
         };
-        LookupResult { node: node.filter(|_| !self.is_internal(dir, name)), stamp }
+        LookupResult { node, stamp }
     }
 
     /// Chooses between this mount's entry and the one in a listing that was requested at `asked`.
@@ -388,9 +382,6 @@ impl Directories {
     pub(crate) async fn find_at_origin(&self, dir: &Inode, name: &[u8], freshness: Freshness) -> Result<LookupResult> {
         let stamp = freshness.stamp();
         match self.source.lookup(&dir.locator(), name).await {
-            Ok(_) if self.source.shared_listing() && self.is_internal(dir, name) => {
-                Ok(LookupResult { node: None, stamp })
-            }
             Ok(node) => Ok(LookupResult { node: Some(node), stamp }),
             Err(e) if e.is(Kind::NotFound) => Ok(LookupResult { node: None, stamp }),
             Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => Ok(LookupResult { node: None, stamp }),

@@ -91,6 +91,7 @@ impl Edits {
         (mut new, umask): (NewNode, u32),
         request: TrackedRequest,
     ) -> Result<(EntryOut, RequestGuards)> {
+        at.check_not_reserved()?;
         self.writes.upload_ahead(Ahead::Large, None).await?;
         self.ensure_root(&at.dir).await?;
         let guards = self.guard_new_name(&at).await?;
@@ -236,6 +237,7 @@ impl Edits {
         how: Opening,
         request: TrackedRequest,
     ) -> Result<(CreateOut, RequestGuards)> {
+        at.check_not_reserved()?;
         self.ensure_root(&at.dir).await?;
         let guards = self.guard_create(&at).await?;
         let must_be_new = how.flags & libc::O_EXCL != 0;
@@ -317,6 +319,7 @@ impl Edits {
             wants.push(self.leasing.names_lease(b, &at.dir)?);
             Ok(wants)
         };
+        at.check_not_reserved()?;
         self.quota.check_same_volume(inode, &at.dir)?;
         let guards = self.meta.acquire(std::slice::from_ref(inode), &needs).await?;
         let change = inode.begin_change();
@@ -368,6 +371,7 @@ impl Edits {
         let is_deferred = guards.while_valid(offer).await?;
         let removed = match open {
             _ if is_deferred => Ok(()),
+            _ if directory => guards.while_valid(self.remove_dir(&tree, &at)).await,
             Some(inode) if !tree.keeps_removed() && inode.attr().nlink < 2 => {
                 self.source.users().housekeeper().run(self.silly.silly_rename(&tree, &guards, &at, inode)).await
             }
@@ -430,6 +434,7 @@ impl Edits {
             self.dir_changed(&to.dir, &Ok(()), &RequestGuards::none());
             return Ok(((), guards));
         }
+        to.check_not_reserved()?;
         self.quota.check_one_volume(&from, &to)?;
         let _prepared = self.prepare_rename(&from, &to).await;
         let (guards, has_parents) = match self.guard_subtrees(&from, &to).await? {

@@ -7,4 +7,5 @@ pub(super) mod kinds;
 pub(super) mod moves;
 pub(super) mod quota;
 pub(super) mod removed;
+pub(super) mod reserved;
 pub(super) mod set_attr;

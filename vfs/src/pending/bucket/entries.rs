@@ -6,16 +6,19 @@ use super::file::FileInner;
 use super::meta::{self, MetadataCache};
 use super::names::ChangedNames;
 use super::removals::Removals;
+use super::rename_journal::marked_directory;
 use super::staging::StagingSpace;
 use super::store::{Store, check_deleted};
 use super::xattrs::XattrChange;
 use super::{absent_is_none, directory, not_supported, split};
 use crate::attribute_cache::AttributeCache;
+use crate::pending::kept_by;
 use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, NativeRename, is_forbidden, marker_of};
 use efc_backend::pages;
 use efc_backend::tree::{Change, NewKind, NewNode};
 use efc_common::node::Node;
+use efc_common::own_names::{JOURNAL_DIR, is_disposable, is_own_name};
 use efc_common::{Error, Kind, Result};
 use futures::TryStreamExt;
 use std::sync::Arc;
@@ -221,26 +224,47 @@ impl Entries {
 
     /// Returns whether `dir` has neither local dirty files nor entries at the store.
     pub(super) async fn is_empty(&self, dir: &Bytes) -> Result<bool> {
+        Ok(self.count_own_names(dir).await? == Some(0))
+    }
+
+    /// Returns the number of EFC's own entries in `dir`, or `None` if it has any other.
+    async fn count_own_names(&self, dir: &Bytes) -> Result<Option<usize>> {
         if !self.names.dirty_files_in(dir, None).is_empty() {
-            return Ok(false);
+            return Ok(None);
         }
-        let mut pages = pages(&self.store.backend, dir);
+        let (mut pages, mut count) = (pages(&self.store.backend, dir), 0);
         loop {
             let asked = Instant::now();
-            let Some(page) = absent_is_none(pages.try_next().await)?.flatten() else { return Ok(true) };
-            if page.entries.iter().any(|e| self.find(dir, &e.name, asked) != Some(None)) || !page.hidden.is_empty() {
-                return Ok(false);
+            let Some(mut page) = absent_is_none(pages.try_next().await)?.flatten() else { return Ok(Some(count)) };
+            page.entries.retain(|e| self.find(dir, &e.name, asked) != Some(None));
+            if page.entries.iter().any(|e| !is_own_name(&e.name)) || !page.hidden.is_empty() {
+                return Ok(None);
             }
+            count += page.entries.len();
         }
     }
 
-    pub(super) async fn check_empty(&self, dir: &Bytes) -> Result<()> {
-        if self.is_empty(dir).await? { Ok(()) } else { Err(Error::new(Kind::NotEmpty, "the directory is not empty")) }
+    /// Deletes what EFC has left in a directory that is about to be removed. Fails with
+    /// [`Kind::NotEmpty`], and deletes nothing, if it holds anything else.
+    pub(super) async fn clear_for_removal(&self, dir: &Bytes) -> Result<()> {
+        match self.count_own_names(dir).await? {
+            None => return Err(Error::new(Kind::NotEmpty, "the directory is not empty")),
+            Some(0) => return Ok(()),
+            Some(_) => self.finish_removals().await?,
+        }
+        let mut nodes = self.store.nodes_below(dir).await?;
+        nodes.retain(|node| marked_directory(node).as_ref() != Some(dir));
+        if let Some(kept) = nodes.iter().find(|node| !is_leftover(dir, node)) {
+            return Err(kept_by(&kept.locator));
+        }
+        self.keep_dir(dir).await?;
+        let keys: Vec<Bytes> = nodes.into_iter().map(|node| node.locator).collect();
+        check_deleted(self.store.objects.delete(&keys).await?)
     }
 
     pub(super) async fn remove_directory(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
         let locator = self.store.objects.child(dir, name, true)?;
-        self.check_empty(&locator).await?;
+        self.clear_for_removal(&locator).await?;
         self.remove_one(dir, &locator).await?;
         self.names.invalidate_subtree(&locator);
         self.names.set_removed(dir, &Bytes::copy_from_slice(name));
@@ -310,6 +334,16 @@ impl Entries {
         self.metadata_cache.insert(&directory(locator), &metadata, there);
         Ok(meta::apply(directory(locator), &metadata))
     }
+}
+
+/// Returns whether an object below `dir` is EFC's own, and may go with that directory. A journal
+/// can only describe keys below `dir`, and a live mount writes its ledger again.
+fn is_leftover(dir: &Bytes, node: &Node) -> bool {
+    let mut names = node.locator.strip_prefix(&dir[..]).unwrap_or_default().splitn(2, |byte| *byte == b'/');
+    let top = names.next().unwrap_or_default();
+    let Some(rest) = names.next() else { return is_disposable(top) };
+    let is_journal = ["rename-", "uploads-", "probe-", "worker-"].iter().any(|kind| rest.starts_with(kind.as_bytes()));
+    is_own_name(top) && marked_directory(node).is_some() || top == JOURNAL_DIR.as_bytes() && is_journal
 }
 
 /// Applies set-group-id inheritance from the parent's metadata `dir`. If the parent has that bit,

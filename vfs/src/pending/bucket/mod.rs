@@ -95,11 +95,6 @@ use stream::Uploads;
 use tokio::sync::Notify;
 use writeback::WritebackQueue;
 
-/// Returns whether a name in the root of a bucket's mount is reserved for EFC, and out of reach.
-pub(crate) fn is_reserved(name: &[u8]) -> bool {
-    name.starts_with(b".efc") && !is_upload(name)
-}
-
 pub(crate) fn is_upload(name: &[u8]) -> bool {
     name.starts_with(crate::UPLOAD_PREFIX.as_bytes())
 }

@@ -140,7 +140,7 @@ impl Core {
             return Ok(false);
         }
         if is_dir {
-            entries.check_empty(&node.locator).await?;
+            entries.clear_for_removal(&node.locator).await?;
             entries.names.invalidate_subtree(&node.locator);
         }
         let (number, locator) = (self.next_number.fetch_add(1, Relaxed), node.locator.clone());

@@ -3,7 +3,7 @@
 use super::conflicts::is_below;
 use super::file::FileState;
 use super::xattrs::{self, XattrChange};
-use super::{Ahead, ObjectTree, absent_is_none, directory, is_dirty_version, is_reserved, not_supported, split};
+use super::{Ahead, ObjectTree, absent_is_none, directory, is_dirty_version, not_supported, split};
 use super::{ChangeLog, Content, Overlay, Pending, Proposal, Quirks, Rename, entries, prepared};
 use crate::users::Users;
 use async_trait::async_trait;
@@ -19,14 +19,6 @@ impl ObjectTree {
     /// Keeps a rename or a link from standing in for a marker that would be held back.
     fn check_announcement(&self, dir: &[u8]) -> Result<()> {
         if self.core.writeback.writes_back { self.core.conflicts.check_announcement(dir) } else { Ok(()) }
-    }
-
-    fn check_not_reserved(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
-        if *dir == self.core.store.root && is_reserved(name) {
-            let text = "names that begin with .efc are reserved at the root of a mount";
-            return Err(Error::new(Kind::NotPermitted, text));
-        }
-        Ok(())
     }
 
     async fn is_at_store(&self, dir: &Bytes, name: &[u8]) -> Result<bool> {
@@ -100,7 +92,6 @@ impl Tree for ObjectTree {
     }
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
-        self.check_not_reserved(dir, name)?;
         let ([dir], guard) = self.core.rename_gate.enter([dir.clone()]).await;
         let dir = &dir;
         let marker = self.core.entries.visible_marker(dir).await?;
@@ -250,7 +241,6 @@ impl ChangeLog for ObjectTree {
         if mode == RenameMode::Exchange {
             return Err(Error::new(Kind::Unsupported, "object stores cannot swap two names"));
         }
-        self.check_not_reserved(to.0, to.1)?;
         self.check_announcement(to.0)?;
         self.core.entries.finish_removals().await?;
         self.core.flush_copies(from.0, from.1).await?;

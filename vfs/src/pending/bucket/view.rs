@@ -4,7 +4,7 @@
 //! symbolic links and uncommitted local changes. Metadata requests wait for any directory rename
 //! that affects their key.
 
-use super::{ObjectTree, Overlay, directory, has_moved, is_dirty_version, is_reserved, meta};
+use super::{ObjectTree, Overlay, directory, has_moved, is_dirty_version, meta};
 use crate::inodes::Inode;
 use crate::validity::Stamp;
 use async_trait::async_trait;
@@ -42,9 +42,6 @@ impl Backend for ObjectTree {
 
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let absent = || Error::new(Kind::NotFound, "no such name in this directory");
-        if *dir == self.core.store.root && is_reserved(name) {
-            return Err(absent());
-        }
         let dir = &self.core.rename_gate.resolve(dir).await;
         match self.find_overlay(dir, name, Instant::now()) {
             Some(node) => node.ok_or_else(absent),

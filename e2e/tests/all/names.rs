@@ -1,0 +1,75 @@
+//! Tests which names a mount shows, and what EFC leaves at the origin.
+
+use anyhow::Result;
+use efc_e2e::{Mount, Source, program, within};
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs a script in the mount, with `efc` as `$0`, and returns all that it prints.
+fn sh(mount: &Mount, script: &str) -> String {
+    let mut command = Command::new("sh");
+    command.arg("-ec").arg(format!("exec 2>&1; umask 022; cd \"$1\"; {script}"));
+    command.arg(program("efc").expect("efc")).arg(&mount.path).env("LC_ALL", "C");
+    String::from_utf8_lossy(&within(TIMEOUT, move || command.output()).expect("sh").stdout).trim().into()
+}
+
+fn source_with(kind: &str, paths: &[&str]) -> Result<Source> {
+    let source = Source::new(kind);
+    for path in paths {
+        if let Some(store) = &source.s3 {
+            store.put("b", path, "x");
+        } else {
+            let file = source.dir.path().join(path);
+            fs::create_dir_all(file.parent().expect("a parent"))?;
+            fs::write(file, "x")?;
+        }
+    }
+    Ok(source)
+}
+
+fn is_stored(source: &Source, path: &str) -> bool {
+    source.s3.as_ref().map_or_else(|| source.dir.path().join(path).exists(), |store| store.get("b", path).is_some())
+}
+
+#[test]
+fn own_names_are_hidden_and_reserved_at_every_depth() -> Result<()> {
+    let paths = [".efcrc", ".efc-trace-a", "d/f.efc-conflict-1", "d/.efc-index/p", "d/.efc/probe-1", "d/.efc-mirror"];
+    for kind in ["nfs", "s3"] {
+        let source = source_with(kind, &paths)?;
+        let (reader, writer) = (source.mount(&["ro"]), source.mount(&["rw"]));
+        for mount in [&reader, &writer] {
+            let shown = sh(mount, "test ! -e d/.efc-index; find . | sort | xargs");
+            assert_eq!(shown, ". ./.efcrc ./d ./d/f.efc-conflict-1", "{kind}");
+        }
+        for make in ["mkdir", "ln -s x", "ln .efcrc", "cp .efcrc", "mv .efcrc"] {
+            let said = sh(&writer, &format!("{make} d/.efc-trace-b"));
+            assert!(said.ends_with("Operation not permitted"), "{kind}, {make}: {said}");
+        }
+        let said = sh(&writer, r#""$0" sync "$1/d" "$1/copy"; ls -A copy"#);
+        assert!(is_stored(&source, "copy/f.efc-conflict-1"), "{kind}: {said}");
+        reader.finish(&[])?;
+        writer.finish(&[])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_removed_directory_takes_its_traces_along_but_no_index() -> Result<()> {
+    for (kind, option) in [("file", "rw"), ("nfs", "writeback"), ("s3", "rw"), ("s3", "writeback")] {
+        let source = source_with(kind, &["a/f", "a/.efc-trace-t", "b/.efc-trace-t", "b/.efc-index/p"])?;
+        source.s3.iter().for_each(|store| store.put("b", "a/.efc/uploads-1", "x"));
+        let mount = source.mount(&["rw", option]);
+        for script in ["rmdir a", "rm -r b"] {
+            assert!(sh(&mount, script).ends_with("Directory not empty"), "{kind}: {script}");
+        }
+        assert!(is_stored(&source, "a/.efc-trace-t"));
+        assert_eq!(sh(&mount, "rm -r a; mv b c; ls -A"), "c", "{kind}");
+        mount.finish(&[])?;
+        let stored = ["a/.efc-trace-t", "c/.efc-trace-t", "c/.efc-index/p"].map(|path| is_stored(&source, path));
+        assert_eq!(stored, [false, true, true], "{kind}");
+    }
+    Ok(())
+}

@@ -1,0 +1,67 @@
+//! Keeps EFC's own names out of the reach of programs (decision 0049).
+
+use super::change::{Edits, NameInDir};
+use crate::pending::{is_upload, kept_by};
+use bytes::Bytes;
+use efc_backend::tree::DynTree;
+use efc_common::node::{FileKind, HIDDEN_PREFIX};
+use efc_common::own_names::{is_disposable, is_own_name, is_sync_draft};
+use efc_common::{Error, Kind, Result};
+
+/// Returns whether `name` can be neither looked up nor created. The unfinished files of gateways
+/// and of `efc sync` are only left out of listings, because they are written through a mount.
+pub(crate) fn is_reserved(name: &[u8]) -> bool {
+    is_own_name(name) && !is_upload(name) && !is_sync_draft(name)
+}
+
+impl NameInDir {
+    /// Refuses a new name under which its file would vanish.
+    pub(crate) fn check_not_reserved(&self) -> Result<()> {
+        if is_reserved(&self.name) {
+            let text = format!("EFC uses the name `{}` itself; choose another", self.name.escape_ascii());
+            return Err(Error::new(Kind::NotPermitted, text));
+        }
+        Ok(())
+    }
+}
+
+impl Edits {
+    /// Removes a directory, with what EFC has left in it. The tree of a bucket does that itself.
+    pub(crate) async fn remove_dir(&self, tree: &DynTree, at: &NameInDir) -> Result<()> {
+        let parent = at.dir.locator();
+        let refusal = match tree.remove(&parent, &at.name, true).await {
+            Err(e) if e.is(Kind::NotEmpty) && !self.source.shared_listing() => e,
+            removed => return removed,
+        };
+        match self.remove_leftovers(tree, &parent, &at.name).await {
+            Ok(true) => tree.remove(&parent, &at.name, true).await,
+            _ => Err(refusal),
+        }
+    }
+
+    /// Clears a directory that looks empty, and returns whether it has removed anything.
+    async fn remove_leftovers(&self, tree: &DynTree, parent: &Bytes, name: &[u8]) -> Result<bool> {
+        let dir = self.source.lookup(parent, name).await?.locator;
+        let (mut entries, mut next) = self.source.list_page(&dir, None).await?;
+        while next.is_some() && entries.iter().all(|entry| is_own_name(&entry.name)) {
+            let (more, after) = self.source.list_page(&dir, next).await?;
+            entries.extend(more);
+            next = after;
+        }
+        if !entries.iter().all(|entry| is_own_name(&entry.name)) {
+            return Ok(false);
+        }
+        // These are still in use, and `removed.rs` moves them away.
+        entries.retain(|entry| !entry.name.starts_with(HIDDEN_PREFIX));
+        // Whatever can keep the directory comes first, so that its traces then stay too.
+        entries.sort_by_key(|entry| is_disposable(&entry.name));
+        for entry in &entries {
+            let is_dir = entry.node.attr.kind == FileKind::Directory;
+            let may_go = is_dir || is_disposable(&entry.name);
+            if !may_go || tree.remove(&dir, &entry.name, is_dir).await.is_err() {
+                return Err(kept_by(&[name, &entry.name[..]].join(&b'/')));
+            }
+        }
+        Ok(!entries.is_empty())
+    }
+}
