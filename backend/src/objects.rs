@@ -385,6 +385,22 @@ pub fn is_forbidden(e: &Error) -> bool {
     }
 }
 
+/// Checks that a temporary object could be removed again, before one is written. No request tells
+/// that, so this deletes the key `unused`.
+///
+/// # Errors
+/// Returns [`Kind::PermissionDenied`] if the store refuses, or the error of an outage.
+pub async fn check_deletable(objects: &dyn Objects, unused: &Bytes) -> Result<()> {
+    let Some((_, e)) = objects.delete(std::slice::from_ref(unused)).await?.pop() else { return Ok(()) };
+    match e.kind() {
+        Kind::PermissionDenied | Kind::NotPermitted | Kind::Unsupported => {
+            Err(Error::new(Kind::PermissionDenied, "a temporary object could not be deleted again").caused_by(e))
+        }
+        Kind::Timeout | Kind::Unavailable => Err(e),
+        _ => Ok(()),
+    }
+}
+
 /// Returns `node` with a mode that admits only the mount's owner, for an object whose attributes
 /// the store refuses to show. The refusal may pass, and the default mode would then expose the
 /// content of a private file.

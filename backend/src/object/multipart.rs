@@ -158,8 +158,8 @@ impl ObjectBackend {
         parts: &[UploadedPart],
         condition: &Condition,
     ) -> Result<Node> {
-        let headers = self.condition(locator, condition).await?;
-        let done = self.complete_raw(locator, upload, parts, headers).await;
+        let complete = |headers: Headers| self.complete_raw(locator, upload, parts, headers);
+        let done = self.conditionally(locator, condition, complete).await;
         let etag = done.map_err(|e| match e.context("code") {
             // Another client wrote the key while S3 was assembling the parts. A retry cannot
             // succeed, because S3 requires a new upload.

@@ -11,13 +11,13 @@
 //! The probe runs once, when a conditional change, a copy or `limits` first needs its result. It
 //! uses a temporary key and removes it afterwards. Amazon's own endpoints enforce everything and
 //! are not probed. If the server rejects a header, that precondition counts as unsupported. If we
-//! may not write the key, all preconditions do.
+//! may not write or delete the key, all preconditions do.
 
 use super::client::{Dialect, StoreRequest};
 use super::put::{Headers, if_match, map_condition_error};
 use super::version::Version;
 use super::{ObjectBackend, document};
-use crate::objects::{Condition, Metadata, NativeRename, ObjectLimits, UploadId};
+use crate::objects::{Condition, Metadata, NativeRename, ObjectLimits, UploadId, is_forbidden};
 use crate::outgoing::{AFTER_BREAK, is_break};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result, Retry};
@@ -40,6 +40,8 @@ pub(super) struct Conditions {
     pub(super) append: bool,
     /// What the store renames itself.
     pub(super) rename: NativeRename,
+    /// Whether the probe was left out, so that the store may enforce more than this says.
+    pub(super) is_untested: bool,
 }
 
 /// The content of the temporary object.
@@ -82,6 +84,14 @@ impl ObjectBackend {
         let mut key = self.path.to_vec();
         key.extend_from_slice(format!(".efc/probe-{:016x}", rand::random::<u64>()).as_bytes());
         let locator = Bytes::from(key);
+        match resent(|| self.delete_one(&locator)).await {
+            Err(e) if e.retry() == Retry::Later => return Err(e),
+            Err(e) if is_forbidden(&e) || e.is(Kind::NotPermitted) || e.is(Kind::Unsupported) => {
+                tracing::info!(error = %e, "not probing conditional writes, because the probe's objects would stay");
+                return Ok(Conditions { is_untested: true, ..Conditions::default() });
+            }
+            _ => {}
+        }
         let mut uploads = Vec::new();
         let (found, rename) = join!(self.try_conditions(&locator, &mut uploads), self.probe_rename(&locator));
         let found = found.and_then(|found| Ok(Conditions { rename: rename?, ..found }));

@@ -134,15 +134,9 @@ impl ObjectBackend {
         condition: &Condition,
     ) -> Result<Node> {
         let key = key_of(locator)?;
-        let mut headers = self.client.metadata_headers(locator, m)?;
-        headers.extend(self.condition(locator, condition).await?);
-        let answer = match self.client.tags(key, m).await? {
-            None => self.client.put_raw(key, headers, &body).await,
-            Some(tags) => match self.client.put_raw(key, [headers.clone(), vec![tags]].concat(), &body).await {
-                Err(e) if loses_tags(&e) => self.client.put_raw(key, headers, &body).await,
-                answer => answer,
-            },
-        };
+        let (headers, tags) = (self.client.metadata_headers(locator, m)?, self.client.tags(key, m).await?);
+        let put = |more: Headers| self.put_tagged(key, [headers.clone(), more].concat(), tags.clone(), &body);
+        let answer = self.conditionally(locator, condition, put).await;
         let answer = answer.map_err(|e| map_condition_error(e, condition))?;
         let drops_metadata = answer.get(header::SERVER).is_some_and(|name| name.as_bytes().starts_with(b"SeaweedFS"));
         if drops_metadata
@@ -154,9 +148,58 @@ impl ObjectBackend {
         self.written(locator, &answer, None, body_bytes(&body)).await
     }
 
+    async fn put_tagged(
+        &self,
+        key: &[u8],
+        headers: Headers,
+        tags: Option<(HeaderName, HeaderValue)>,
+        body: &[Bytes],
+    ) -> Result<HeaderMap> {
+        if let Some(tags) = tags {
+            match self.client.put_raw(key, [headers.clone(), vec![tags]].concat(), body).await {
+                Err(e) if loses_tags(&e) => {}
+                answer => return answer,
+            }
+        }
+        self.client.put_raw(key, headers, body).await
+    }
+
+    /// Calls `send` with the headers that enforce `condition`.
+    ///
+    /// A HEAD misses concurrent writers, so a store that could not be probed gets the header too.
+    /// If it refuses, another HEAD tells whether it meant the condition or the header itself.
+    pub(super) async fn conditionally<T, C: Future<Output = Result<T>>>(
+        &self,
+        locator: &Bytes,
+        condition: &Condition,
+        send: impl Fn(Headers) -> C,
+    ) -> Result<T> {
+        let headers = self.condition(locator, condition).await?;
+        if let Some(untested) = self.untested_header(condition)? {
+            match send(vec![untested]).await {
+                Err(e) if matches!(e.kind(), Kind::Stale | Kind::Unsupported | Kind::Invalid) => {}
+                answer => return answer,
+            }
+            self.check(locator, condition).await?;
+        }
+        send(headers).await
+    }
+
+    fn untested_header(&self, condition: &Condition) -> Result<Option<(HeaderName, HeaderValue)>> {
+        let is_untested = self.conditions.get().is_some_and(|known| known.is_untested);
+        match condition {
+            Condition::Absent if is_untested => Ok(Some(self.client.absent_header())),
+            Condition::Version(version) if is_untested && self.client.dialect == Dialect::S3 => {
+                let etag = Version::decode(version)?.etag;
+                if etag.is_empty() { Ok(None) } else { if_match(header::IF_MATCH, &etag).map(Some) }
+            }
+            _ => Ok(None),
+        }
+    }
+
     /// Returns the headers that make the store enforce `condition`. If the store cannot, checks the
     /// condition now with HEAD and returns no headers.
-    pub(super) async fn condition(&self, locator: &Bytes, condition: &Condition) -> Result<Headers> {
+    async fn condition(&self, locator: &Bytes, condition: &Condition) -> Result<Headers> {
         match condition {
             Condition::Any => Ok(Vec::new()),
             Condition::Absent if self.conditions().await?.absent => Ok(vec![self.client.absent_header()]),

@@ -362,6 +362,23 @@ async fn conditional_writes_work_if_the_probe_is_denied() {
 }
 
 #[tokio::test]
+async fn conditions_hold_without_a_probe_if_deleting_is_denied() {
+    let r = rig(OssOptions::s3(), &[]).await;
+    let (server, none) = (&r.server, Metadata::default());
+    let refuse = |op: &str, status: u16, code: &str| Fault::on(op, Action::Status { status, code: code.into() });
+    server.fault(refuse("delete", 403, "AccessDenied"));
+    let fresh = connect_counted(&spec("s3://bucket", &server.endpoint(), &[]), Some(&keys())).await.expect("connect");
+    let objects = fresh.objects.expect("objects");
+    // The store rejects the header itself.
+    server.fault(refuse("put", 501, "NotImplemented").times(1));
+    objects.put(&key("f"), body("one"), &none, &Condition::Absent).await.expect("put");
+    // The other writer comes after the HEAD.
+    server.fault(refuse("head", 404, "NoSuchKey").times(1));
+    assert_kind(objects.put(&key("f"), body("two"), &none, &Condition::Absent).await, Kind::Conflict);
+    assert_eq!(server.keys("bucket").len(), 1);
+}
+
+#[tokio::test]
 async fn delete_reports_failures_per_key_and_retries_lost_batches() {
     for r in both().await {
         let names: Vec<String> = (0..2300).map(|i| format!("d/{i:04}")).collect();

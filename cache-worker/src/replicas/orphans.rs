@@ -13,7 +13,7 @@ use crate::store::blocking;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
-use efc_backend::objects::{Condition, DynObjects, MARK, Metadata, UploadId, mark_of};
+use efc_backend::objects::{Condition, DynObjects, MARK, Metadata, UploadId, check_deletable, mark_of};
 use efc_backend::upload::{PART_BYTES_MIN, Parts, Upload};
 use efc_client::master::MasterClient;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
@@ -190,7 +190,12 @@ impl SetUpload {
     /// The file matters more than its note, so the upload goes on without one.
     async fn write_note(&self, file: &Replica, id: &UploadId) {
         let marked = Metadata { other: [(MARK.into(), mark_of(id.0.as_bytes()))].into(), ..Metadata::default() };
-        if let Err(e) = self.objects.put(&self.note_of(file), Vec::new(), &marked, &Condition::Any).await {
+        let note = self.note_of(file);
+        let write = async {
+            check_deletable(&*self.objects, &note).await?;
+            self.objects.put(&note, Vec::new(), &marked, &Condition::Any).await
+        };
+        if let Err(e) = write.await {
             tracing::info!(error = %e, "cannot record an upload below .efc/, so its parts stay if this worker dies");
         }
     }

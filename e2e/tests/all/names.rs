@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use efc_e2e::{Mount, Source, program, within};
+use efc_testkit::{Action, Fault};
 use std::fs;
 use std::process::Command;
 use std::time::Duration;
@@ -71,5 +72,20 @@ fn a_removed_directory_takes_its_traces_along_but_no_index() -> Result<()> {
         let stored = ["a/.efc-trace-t", "c/.efc-trace-t", "c/.efc-index/p"].map(|path| is_stored(&source, path));
         assert_eq!(stored, [false, true, true], "{kind}");
     }
+    Ok(())
+}
+
+#[test]
+fn keys_that_may_not_delete_leave_nothing_behind() -> Result<()> {
+    let source = source_with("s3", &["d/f"])?;
+    let store = source.s3.as_ref().expect("a store");
+    for op in ["delete", "delete_many"] {
+        store.fault(Fault::on(op, Action::Status { status: 403, code: "AccessDenied".into() }));
+    }
+    let mount = source.mount(&["rw"]);
+    assert_eq!(sh(&mount, "echo x >short; head -c 17M /dev/zero >long"), "");
+    assert!(sh(&mount, "mv d e").ends_with("Permission denied"));
+    mount.finish(&["refuses access"])?;
+    assert_eq!(String::from_utf8(store.keys("b").join(&b' '))?, "d/f long short");
     Ok(())
 }

@@ -38,7 +38,10 @@ impl Store {
             return Ok(None);
         }
         // If this mount dies, `sweep_probes` deletes objects with this prefix.
-        let locator = self.new_journal(&self.root, TEMPORARY);
+        let locator = match self.removable_journal(&self.root, TEMPORARY).await {
+            Err(e) if e.is(Kind::PermissionDenied) => return Ok(None),
+            locator => locator?,
+        };
         let body = zeros(longest).collect();
         match self.objects.put(&locator, body, &Metadata::default(), &Condition::Any).await {
             Err(e) if e.is(Kind::PermissionDenied) => Ok(None),

@@ -72,7 +72,7 @@ impl<'a> Expiry<'a> {
 
     /// The `Date` header would be cheaper, but it may come from a proxy with yet another clock.
     async fn read_clock(&self) -> Result<Time> {
-        let (objects, locator) = (&self.store.objects, self.store.new_journal(self.home, TEMPORARY));
+        let (objects, locator) = (&self.store.objects, self.store.removable_journal(self.home, TEMPORARY).await?);
         objects.put(&locator, Vec::new(), &Metadata::default(), &Condition::Any).await?;
         let found = objects.head(&locator).await;
         check_deleted(objects.delete(&[locator]).await?)?;

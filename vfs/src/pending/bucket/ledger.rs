@@ -10,7 +10,7 @@
 //! If the mount was only suspended, its uploads are aborted too, but no data is lost. The data
 //! stays staged until the file is committed, and is uploaded again.
 //!
-//! A mount whose credentials do not allow writing below `.efc/` uploads without a ledger.
+//! A mount whose credentials may not write or delete below `.efc/` uploads without a ledger.
 
 use super::ObjectTree;
 use super::journal::{Expiry, JournalStatus, TEMPORARY};
@@ -160,9 +160,10 @@ impl Ledger {
             (open.entries.values().cloned().collect(), open.tickets)
         };
         let record = LedgerRecord { uploads, beat: rand::random() };
+        let unused = self.store.removable_journal(&self.store.root, KIND).await?;
         let fresh = || (self.store.new_journal(&self.store.root, KIND), Condition::Absent);
         let ours = written.at.clone().map(|(locator, version)| (locator, Condition::Version(version)));
-        let (mut locator, condition) = ours.unwrap_or_else(fresh);
+        let (mut locator, condition) = ours.unwrap_or((unused, Condition::Absent));
         let version = match self.store.put_journal(&locator, &record, &condition).await {
             Err(e) if e.is(Kind::Conflict) => {
                 tracing::warn!(error = %e, "another mount assumed that this one had died; uploads in flight \

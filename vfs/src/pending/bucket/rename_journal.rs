@@ -208,7 +208,8 @@ impl<'a> RenameJournal<'a> {
         let id = u64::from(rand::random::<u32>()) << 32 | u64::from(route(source, target));
         let (source, target) = (source.to_vec(), target.to_vec());
         let record = RenameRecord { source, target, phase: Phase::Copy, id, replaces, beat: 0 };
-        RenameJournal::claim(renames, renames.store.new_journal(home, KIND), record, Condition::Absent).await
+        let locator = renames.store.removable_journal(home, KIND).await?;
+        RenameJournal::claim(renames, locator, record, Condition::Absent).await
     }
 
     async fn claim(renames: &'a Renames, locator: Bytes, record: RenameRecord, condition: Condition) -> Result<Self> {

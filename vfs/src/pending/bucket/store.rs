@@ -1,8 +1,9 @@
 //! The object store as one mount uses it.
 
+use super::journal::TEMPORARY;
 use bytes::Bytes;
 use efc_backend::DynBackend;
-use efc_backend::objects::{Condition, DynObjects, Metadata, ObjectLimits};
+use efc_backend::objects::{Condition, DynObjects, Metadata, ObjectLimits, check_deletable};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use serde::Serialize;
@@ -16,15 +17,29 @@ pub(super) struct Store {
     /// A random id of the mount, which is preserved across takeovers.
     pub(super) owner: u64,
     limits: OnceCell<ObjectLimits>,
+    /// Set once the store has accepted a deletion among the journals of the root.
+    may_delete: OnceCell<()>,
 }
 
 impl Store {
     pub(super) fn new((objects, backend): (DynObjects, DynBackend), root: Bytes, owner: u64) -> Store {
-        Store { objects, backend, root, owner, limits: OnceCell::new() }
+        Store { objects, backend, root, owner, limits: OnceCell::new(), may_delete: OnceCell::new() }
     }
 
     pub(super) async fn limits(&self) -> Result<ObjectLimits> {
         self.limits.get_or_try_init(|| self.objects.limits()).await.copied()
+    }
+
+    /// Like [`Store::new_journal`], but fails with [`Kind::PermissionDenied`] if the credentials
+    /// could not delete that object again.
+    pub(super) async fn removable_journal(&self, home: &Bytes, kind: &str) -> Result<Bytes> {
+        let unused = self.new_journal(home, TEMPORARY);
+        if *home == self.root {
+            self.may_delete.get_or_try_init(|| check_deletable(&*self.objects, &unused)).await?;
+        } else {
+            check_deletable(&*self.objects, &unused).await?;
+        }
+        Ok(self.new_journal(home, kind))
     }
 
     /// Returns a unique key that starts with [`Store::own_journals`].

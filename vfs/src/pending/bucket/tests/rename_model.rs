@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 const SEEDS: u64 = 2000;
 /// More than the number of requests of an undisturbed rename.
-const REQUESTS: u64 = 48;
+const REQUESTS: u64 = 49;
 const PAGE_KEYS: usize = 3;
 /// The names that exist below the source at the start. Other clients also write `new`.
 const NAMES: [&str; 7] = ["", "a", "b", "c", "sub/", "sub/d", "sub/e"];
