@@ -1,5 +1,4 @@
-//! Maps object key segments to POSIX file names and back. The `object` module is the only caller,
-//! and this module does no I/O.
+//! Maps object key segments to POSIX file names and back. This module does no I/O.
 //!
 //! Listing a directory (prefix `d/`, delimiter `/`) yields *segments*. Here, a segment is the part
 //! of a key between the prefix and the next `/`. A segment that is a valid POSIX name is shown
@@ -24,6 +23,7 @@
 //! These hold because a literal `%efc-` in a segment is always escaped with `lit-`, and because two
 //! occurrences of `%efc-` cannot overlap (`%` appears only at the start).
 
+use crate::object::KEY_BYTES_MAX;
 use std::borrow::Cow;
 
 /// The maximum length of a name in bytes. This is the kernel's `FUSE_NAME_MAX`.
@@ -62,6 +62,12 @@ pub fn encode(segment: &[u8], beside_directory: bool) -> Cow<'_, [u8]> {
         name.to_mut().extend_from_slice(FILE);
     }
     name
+}
+
+/// Returns whether `name` is short enough for a new object in the directory `prefix`.
+pub fn fits(prefix: &[u8], name: &[u8]) -> bool {
+    let segment_bytes = decode(name).map_or(name.len(), |segment| segment.bytes.len());
+    name.len() <= NAME_BYTES_MAX && prefix.len() + segment_bytes <= KEY_BYTES_MAX
 }
 
 fn is_plain(segment: &[u8]) -> bool {

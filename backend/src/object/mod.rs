@@ -58,6 +58,7 @@ pub use copy::by_parts as copy_by_parts;
 pub use credentials::{AssumedRole, Signer, WebIdentity};
 pub use directory::cursor_after;
 pub use environment::{options_from_env, signing_keys_from_env};
+pub(crate) use version::KEY_BYTES_MAX;
 pub use version::etag_of;
 
 use crate::objects::{is_forbidden, with_private_mode};
@@ -185,7 +186,10 @@ impl Backend for ObjectBackend {
         let segment = names::decode(name).ok_or_else(absent)?;
         let key = [prefix, &segment.bytes].concat();
         let below = [&key[..], b"/"].concat();
-        let listing = self.list_from_key(&key).await?;
+        let listing = match self.list_from_key(&key).await {
+            Err(e) if e.is(Kind::Invalid) && key.len() > KEY_BYTES_MAX => return Err(absent()),
+            listing => listing?,
+        };
         let mut is_directory = listing.prefixes.contains(&below);
         if !is_directory && listing.next.is_some() {
             // `key-x` sorts before `key/`, so the directory may be beyond this page.

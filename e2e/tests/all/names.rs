@@ -89,3 +89,17 @@ fn keys_that_may_not_delete_leave_nothing_behind() -> Result<()> {
     assert_eq!(String::from_utf8(store.keys("b").join(&b' '))?, "d/f long short");
     Ok(())
 }
+
+#[test]
+fn a_name_that_cannot_exist_is_too_long() -> Result<()> {
+    for (kind, access, longest) in [("s3", "ro", 1022), ("s3", "rw", 1022), ("file", "ro", 255)] {
+        let source = source_with(kind, &["d/f"])?;
+        let mount = source.mount(&[access]);
+        for (length, error) in [(longest, "No such file or directory"), (longest + 1, "File name too long")] {
+            let said = sh(&mount, &format!("ls d; stat d/{}", "n".repeat(length)));
+            assert!(said.ends_with(error), "{kind}, {access}: {said}");
+        }
+        mount.finish(&[])?;
+    }
+    Ok(())
+}

@@ -60,6 +60,7 @@ impl Vfs {
                 return Answer::now(entry, guards);
             }
             if let Some(found) = s.directories.find_cached(&dir, &name)
+                && s.directories.check_length(&dir, &name, &found).is_ok()
                 && s.leasing.is_newest(&dir, &name, found.stamp.grants)
                 && !found.node.as_ref().is_some_and(|node| s.meta.lacks_target(node))
             {
@@ -84,6 +85,7 @@ impl Vfs {
                 }
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
+            s.directories.check_length(&dir, &name, &found)?;
             Ok((s.meta.lookup_reply(&guards, &dir, &name, found), guards))
         })
     }

@@ -23,6 +23,7 @@ use crate::read::source::DataSource;
 use crate::validity::{Floor, Floors, Freshness, Stamp};
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_backend::names;
 use efc_catalog::{ENTRIES_MAX, PAGE_ENTRIES, WHOLE_MAX};
 use efc_client::peers::ListAhead as Wanted;
 use efc_common::lease::{FileKey, LeaseSpec};
@@ -165,6 +166,16 @@ impl Directories {
         let (node, stamp) = self.complete_now(node, found.stamp)?;
         let is_too_recent = stamp.is_fresh() && !stamp.of(&node.attr).is_fresh();
         (!is_too_recent).then_some(LookupResult { node: Some(node), stamp })
+    }
+
+    /// Fails if a name was not `found` and is too long to exist, which a listing does not tell.
+    pub(crate) fn check_length(&self, dir: &Inode, name: &[u8], found: &LookupResult) -> Result<()> {
+        let fits = match found.node {
+            Some(_) => true,
+            None if self.source.shared_listing() => names::fits(&dir.locator(), name),
+            None => name.len() <= libc::NAME_MAX as usize,
+        };
+        if fits { Ok(()) } else { Err(Error::new(Kind::NameTooLong, "the name is too long for the source")) }
     }
 
     /// Returns the cached listing with the overlay applied, if it is still valid.
