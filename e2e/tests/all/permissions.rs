@@ -283,6 +283,24 @@ fn setfacl_says_that_a_server_keeps_no_acls() {
 }
 
 #[test]
+fn setfacl_clears_set_group_id_only_for_strangers_to_the_group() {
+    for kind in ["file", "s3"] {
+        let source = Source::new(kind);
+        assert_eq!(run_as(ROOT, source.dir.path(), "chmod 755 ."), "");
+        let m = source.mount(&["rw"]);
+        for (user, want) in [(ROOT, "2775"), ((1000, "3000,"), "2775"), (ALICE, "775")] {
+            for rule in ["g::rwx", "u:7:rwx"] {
+                let prepare = "rm -rf f d; touch f; mkdir d; chown 1000:3000 f d; chmod 2755 f d";
+                assert_eq!(run_as(ROOT, &m.path, prepare), "");
+                let script = format!("setfacl -m {rule} f d; stat -c %a f d | uniq");
+                assert_eq!(run_as(user, &m.path, &script), want, "{kind}, {user:?}, {rule}");
+            }
+        }
+        m.finish(&[]).expect("unmount");
+    }
+}
+
+#[test]
 fn a_bucket_keeps_extended_attributes_and_others_pay_nothing() {
     let source = Source::new("s3");
     let (m, other) = (source.mount(&["rw"]), source.mount(&["rw"]));

@@ -5,8 +5,8 @@ use super::leases::freshness::RequestGuards;
 use super::meta::invalidate::Outdated;
 use super::meta::replaced::gone;
 use super::{FsCore, Vfs};
-use crate::Caller;
 use crate::inodes::Inode;
+use crate::{Caller, Standing};
 use bytes::Bytes;
 use efc_backend::Right;
 use efc_backend::tree::Change;
@@ -85,7 +85,7 @@ impl Vfs {
             (Bytes::copy_from_slice(name), to.map(|(value, flags)| (Bytes::copy_from_slice(value), flags)));
         let thread = by.pid;
         self.shared.change_once(by, "setxattr", node, move |s, inode, request| async move {
-            if let Some(change) = s.as_mode(&inode, &name, to.as_ref().map(|(value, _)| value)).await? {
+            if let Some(change) = s.as_mode(&inode, thread, &name, to.as_ref().map(|(value, _)| value)).await? {
                 return Ok(((), s.edits.set_attr((&inode, thread), change, None, request).await?.1));
             }
             if s.has_lost_locator(&inode) {
@@ -96,8 +96,9 @@ impl Vfs {
             let (tree, locator) = (request.begin(&s.handover, None)?, inode.locator());
             // An unfinished change expires the attributes, and outdates the replies in flight.
             let change = inode.begin_change();
+            let sets_mode = name == acl::ACCESS && to.is_some();
             if let Some(mode) =
-                inode.attr().mode.filter(|mode| name == acl::ACCESS && s.kept_bits(&inode) != mode & 0o7000)
+                inode.attr().mode.filter(|mode| sets_mode && s.kept_bits(&inode, thread) != mode & 0o7000)
             {
                 let narrowed = Change { mode: Some(mode & !libc::S_ISGID), ..Change::default() };
                 guards.while_valid(tree.set_attr(&locator, &narrowed)).await?;
@@ -119,11 +120,18 @@ impl FsCore {
         inode.is_nameless() && self.source.path_locators()
     }
 
-    /// Returns the bits above the permissions that a node keeps when it gets an ACL. A file may
-    /// stay set-group-id only for a member of its group, and only an NFS server knows the caller.
-    fn kept_bits(&self, inode: &Inode) -> u32 {
-        let is_checked = inode.dir.is_some() || self.source.users().acts_for_callers();
-        inode.current().attr.mode.unwrap_or(0) & if is_checked { 0o7000 } else { 0o5000 }
+    /// Returns the bits above the permissions that a node keeps when `thread` gives it an ACL. It
+    /// stays set-group-id only for a member of its group or a privileged caller.
+    fn kept_bits(&self, inode: &Inode, thread: u32) -> u32 {
+        let attr = inode.attr();
+        let bits = attr.mode.unwrap_or(0) & 0o7000;
+        // An NFS server decides by itself. The bit of a directory runs no program, so a caller
+        // that cannot be inspected keeps it.
+        let keeps_all = bits & libc::S_ISGID == 0
+            || self.source.users().acts_for_callers()
+            || thread == 0 && inode.dir.is_some()
+            || self.kernel.downstream.standing(thread, self.meta.ownership.gid(&attr)) != Standing::Stranger;
+        if keeps_all { bits } else { bits & !libc::S_ISGID }
     }
 
     async fn acls(&self, inode: &Arc<Inode>) -> Result<(Acls, RequestGuards)> {
@@ -157,12 +165,18 @@ impl FsCore {
 
     /// Returns the change of mode that does the same as giving the ACL `name` a `value`, if there
     /// is one. `cp -p` sets every mode in this way.
-    async fn as_mode(&self, inode: &Arc<Inode>, name: &[u8], value: Option<&Bytes>) -> Result<Option<Change>> {
+    async fn as_mode(
+        &self,
+        inode: &Arc<Inode>,
+        thread: u32,
+        name: &[u8],
+        value: Option<&Bytes>,
+    ) -> Result<Option<Change>> {
         if !acl::is_acl(name) {
             return Ok(None);
         }
         let (new, old) = (value.map(|value| Acl::decode(value)).transpose()?, self.acls(inode).await?.0);
-        let special = self.kept_bits(inode);
+        let special = self.kept_bits(inode, thread);
         Ok(match new {
             _ if pick(old.xattrs(), name).is_some() => None,
             None => Some(Change::default()),
