@@ -379,7 +379,7 @@ pub type DynObjects = Arc<dyn Objects>;
 /// object may belong to another account, or need an encryption key that we lack.
 pub fn is_forbidden(e: &Error) -> bool {
     match e.context("code") {
-        Some("InvalidRequest") => e.reason() == Some(Reason::CustomerKey),
+        _ if e.reason() == Some(Reason::CustomerKey) => true,
         Some(code) if code != "AccessDenied" && !code.starts_with("KMS") => false,
         _ => e.is(Kind::PermissionDenied) && e.context("status").is_some(),
     }

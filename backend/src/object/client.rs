@@ -34,6 +34,7 @@ use crate::objects::body_bytes;
 use crate::outgoing::{Pools, RequestBody, invalid, request_timeout};
 use crate::progress::{self, SendMeter};
 use bytes::Bytes;
+use efc_common::error::Reason;
 use efc_common::node::Time;
 use efc_common::source::{SourceKind, SourceSpec};
 use efc_common::{Error, Kind, Result, Retry};
@@ -229,7 +230,13 @@ impl BucketClient {
             // Even if the error body is cut short, the status is still usable.
             None => self.collect(body, ERROR_BYTES_MAX).await.unwrap_or_default(),
         };
-        let (error, document) = error::refused(&self.about, head.status, &head.headers, &body);
+        let (mut error, document) = error::refused(&self.about, head.status, &head.headers, &body);
+        // Each store has its own words for this, but the only argument that a HEAD can lack is the
+        // object's encryption key. Without credentials, we have not asked for the code.
+        let lacks_argument = held.is_none() || matches!(document.code.as_str(), "InvalidRequest" | "InvalidArgument");
+        if call.method == Method::HEAD && head.status == StatusCode::BAD_REQUEST && lacks_argument {
+            error = error.because(Reason::CustomerKey);
+        }
         let renewed = match &held {
             Some(held) if document.wants_fresh_credentials() => credentials.refused(held, document.has_expired()),
             _ => false,

@@ -103,3 +103,16 @@ fn a_name_that_cannot_exist_is_too_long() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn an_object_with_a_customer_key_is_listed_and_removed() -> Result<()> {
+    let source = source_with("s3", &["d/a", "d/theirs"])?;
+    let store = source.s3.as_ref().expect("a store");
+    for op in ["head", "get"] {
+        store.fault(Fault::on(op, Action::Status { status: 400, code: "InvalidRequest".into() }).keys("d/theirs"));
+    }
+    let mount = source.mount(&["rw"]);
+    assert_eq!(sh(&mount, "ls -l d >/dev/null; du d >/dev/null; stat -c %a d/theirs; rm -r d"), "600");
+    assert!(!is_stored(&source, "d/theirs"));
+    mount.finish(&[])
+}
