@@ -4,6 +4,7 @@ use anyhow::Result;
 use efc_e2e::{Mount, Source, program, within};
 use efc_testkit::{Action, Fault};
 use std::fs;
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::process::Command;
 use std::time::Duration;
 
@@ -114,5 +115,25 @@ fn an_object_with_a_customer_key_is_listed_and_removed() -> Result<()> {
     let mount = source.mount(&["rw"]);
     assert_eq!(sh(&mount, "ls -l d >/dev/null; du d >/dev/null; stat -c %a d/theirs; rm -r d"), "600");
     assert!(!is_stored(&source, "d/theirs"));
+    mount.finish(&[])
+}
+
+#[test]
+fn a_listing_has_the_inode_numbers_of_stat_without_a_request_for_each() -> Result<()> {
+    let source = Source::new("s3");
+    let store = source.s3.as_ref().expect("a store");
+    (0..300).for_each(|n| store.put("b", format!("d/{n}"), "x"));
+    let mount = source.mount(&["rw"]);
+    let list = |stats: bool| {
+        let dir = mount.path.join("d");
+        let number = move |entry: fs::DirEntry| if stats { entry.metadata().expect("stat").ino() } else { entry.ino() };
+        within(TIMEOUT, move || Vec::from_iter(fs::read_dir(dir).expect("list").map(|e| number(e.expect("an entry")))))
+    };
+    store.reset_stats();
+    let first = list(false);
+    assert!(first.len() == 300 && store.stats().of("head") < 10, "{:?}", store.stats());
+    for stats in [false, true, false] {
+        assert_eq!(list(stats), first);
+    }
     mount.finish(&[])
 }

@@ -274,6 +274,7 @@ pub struct Namespace {
     in_use: Mutex<VecDeque<Arc<Inode>>>,
     next_id: AtomicU64,
     count: AtomicU64,
+    promises: AtomicU64,
     journal: Option<Arc<Journal>>,
 }
 
@@ -295,6 +296,7 @@ impl Namespace {
             in_use: Mutex::default(),
             next_id: AtomicU64::new(next_id),
             count: AtomicU64::new(0),
+            promises: AtomicU64::new(0),
             journal: None,
         }
     }
@@ -460,7 +462,7 @@ impl Namespace {
             self.record(&other);
             return (other, moved);
         }
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.new_id(&mut children, name);
         let dentry = Dentry { parent: dir.clone(), name: name.clone() };
         let inode = Arc::new(Inode::new(id, Some(dentry), node.clone(), stamp, 1));
         self.insert(inode.clone());
@@ -573,6 +575,7 @@ impl Namespace {
                 dir.children.lock().remove_node(&d.name, id);
             }
         }
+        self.trim_promises(&inode, None);
         if !self.linked.lock().is_empty() {
             let fileid = inode.current().attr.fileid;
             let mut linked = self.linked.lock();

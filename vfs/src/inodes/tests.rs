@@ -25,6 +25,20 @@ pub(crate) fn dir(locator: &str) -> Node {
 }
 
 #[test]
+fn a_promised_number_is_used_once_and_goes_with_its_directory() {
+    let ns = Namespace::new(dir(""), InodeMode::Objects);
+    let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
+    let (f, g) = (ns.promise_number(&d, b"f"), ns.promise_number(&d, b"g"));
+    let id = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), stamp()).0.id;
+    assert!(f == Some(id) && f != g);
+    ns.forget(id, 1);
+    assert_ne!(ns.promise_number(&d, b"f"), f);
+    assert_eq!(ns.promise_count(), 2);
+    ns.forget(d.id, 1);
+    assert_eq!(ns.promise_count(), 0);
+}
+
+#[test]
 fn the_same_version_keeps_its_node_and_a_new_one_gets_another() {
     let ns = Namespace::new(dir(""), InodeMode::Versions);
     let root = ns.root();

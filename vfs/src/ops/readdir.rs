@@ -21,8 +21,8 @@ use std::sync::atomic::Ordering;
 /// The number of directory offsets that `.` and `..` occupy before the entries (see
 /// [`Listing::after`]).
 const DOTS: u64 = 2;
-/// The inode number of a listed name that has no inode yet. A later lookup returns the real one. It
-/// has 32 bits, because 32-bit programs fail with EOVERFLOW at a larger one.
+/// The inode number of a streamed name that has no inode yet, for which a promise would take too
+/// much memory. It has 32 bits, because 32-bit programs fail with EOVERFLOW at a larger one.
 const UNKNOWN_INO: u64 = u32::MAX as u64;
 
 /// The position before the first entry of a stream. A successor can then tell from an offset how
@@ -133,9 +133,16 @@ impl FsCore {
             }
             page.add(name, i as u64 + 1, &dot(id));
         }
+        let promises = is_whole && page.plus() && !self.namespace.shows_fileids();
+        if promises && offset == 0 {
+            self.namespace.trim_promises(dir, Some(listing));
+        }
         let hint = |name: &[u8], index, mode| {
             let listed = || self.namespace.shows_fileids().then(|| listing.get(index).node.attr.fileid);
-            let ino = self.namespace.child(dir, name).map(|known| known.number()).or_else(listed);
+            let ino = match promises {
+                true => self.namespace.promise_number(dir, name),
+                false => self.namespace.child(dir, name).map(|known| known.number()).or_else(listed),
+            };
             let ino = ino.filter(|ino| *ino != 0).unwrap_or(UNKNOWN_INO);
             EntryOut { attr: NodeAttr { ino, mode, ..NodeAttr::default() }, ..EntryOut::default() }
         };
