@@ -249,3 +249,48 @@ fn nothing_overtakes_a_checkpoint_that_a_full_server_refuses() {
     assert_eq!(fs::metadata(there.join("d/new")).expect("stat").size(), 3_000_000);
     m.finish(&FULL).expect("unmount");
 }
+
+/// The file is too small to be sent before its close, so its writer gets no error.
+const SAVE: &str = "dd if=/dev/zero of=d/new bs=3M count=1 status=none";
+
+/// Returns a command that succeeds if `script` fails for lack of space.
+fn refused(script: &str) -> String {
+    format!("(export LC_ALL=C; {script}) 2>&1 | grep 'No space' >/dev/null")
+}
+
+#[test]
+fn a_user_who_has_learnt_that_the_server_is_full_can_make_room() {
+    for (sync, make_room) in [("sync d/new", "rm filler"), ("sync d", ": >filler"), ("sync d/new", "rm filler <filler")]
+    {
+        let export = SmallExport::new();
+        let (m, there) = (export.0.mount(&["rw", "writeback"]), &export.1);
+        sh(&m.path, &format!("mkdir d other; {SAVE}"));
+        // This waits for the refusal, but says nothing about the file.
+        sh(&m.path, &refused("mkdir d/sub"));
+        sh(&m.path, &refused(make_room));
+        sh(&m.path, "mkdir other/sub; chmod 700 other/sub; mktemp -p other; sync other");
+        assert_eq!(fs::metadata(there.join("filler")).expect("stat").size(), 6 << 20, "{make_room}");
+        sh(&m.path, &refused(sync));
+        sh(&m.path, &refused("touch d/done"));
+        sh(&m.path, &refused("mv d published"));
+        sh(&m.path, make_room);
+        // The last close of a removed file frees its space in the background.
+        wait_for("room", TIMEOUT, || Ok(sh(&m.path, "sync d/new || echo full").is_empty())).expect("room");
+        assert_eq!(sh(there, "stat -c '%n %s' d/*"), format!("d/new {}\n", 3 << 20));
+        m.finish(&FULL).expect("unmount");
+    }
+}
+
+#[test]
+fn a_refused_file_can_be_saved_again_with_less_data() {
+    let (export, staging) = (SmallExport::new(), efc_testkit::scratch("staging").expect("scratch"));
+    let m = export.0.mount(&["rw", "writeback", &format!("staging={}", staging.path().display())]);
+    sh(&m.path, "mkdir -m 777 d");
+    for first in ["true", "rm d/new"] {
+        sh(&m.path, &format!("setpriv --reuid 1000 {SAVE}"));
+        sh(&m.path, &refused("sync d"));
+        sh(&m.path, &format!("{first}; echo less >d/new; sync d/new"));
+        assert_eq!(sh(&export.1, "cat d/new"), "less\n");
+    }
+    m.finish(&FULL).expect("unmount");
+}

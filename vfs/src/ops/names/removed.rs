@@ -413,4 +413,5 @@ async fn move_aside(tree: &DynTree, from: (&Bytes, &Bytes), to: (&Bytes, &Bytes)
 /// work.
 fn is_destination_error(e: &Error) -> bool {
     matches!(e.kind(), Kind::CrossDevice | Kind::Stale | Kind::NotFound | Kind::PermissionDenied | Kind::NotPermitted)
+        || matches!(e.kind(), Kind::NoSpace | Kind::NoQuota)
 }

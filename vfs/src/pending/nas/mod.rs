@@ -8,6 +8,7 @@
 //! - `op` describes a change, and `records` keeps it for a successor.
 //! - `state` collects the changes of each node, and `queue` puts them in order.
 //! - `send` takes them to the server, and `unsent` saves those that it refuses.
+//! - `stall` lets other changes pass the refused ones.
 //! - `view` applies them to what the server says, and `tree` takes the changes that wait.
 //!
 //! A file that the server has not created yet has a *provisional* locator. Directories are always
@@ -20,6 +21,7 @@ mod queue;
 mod records;
 mod rules;
 mod send;
+mod stall;
 mod state;
 mod tree;
 mod unsent;
@@ -44,6 +46,7 @@ use parking_lot::Mutex;
 use queue::Key;
 use records::Records;
 use rules::{Deferral, Rules};
+use stall::Direct;
 use state::LogState;
 use std::collections::HashSet;
 use std::fs::File;
@@ -141,22 +144,38 @@ impl LogCore {
     /// # Errors
     /// Returns the error of a step that stands in the way.
     async fn wait(self: &Arc<Self>, select: impl FnOnce(&mut LogState) -> Vec<Key>) -> Result<()> {
-        let (needs, end) = {
+        self.wait_as(None, select).await
+    }
+
+    /// Like `wait`, but leaves out the stalled steps that `call` may pass.
+    async fn wait_as(
+        self: &Arc<Self>,
+        call: Option<Direct>,
+        select: impl FnOnce(&mut LogState) -> Vec<Key>,
+    ) -> Result<()> {
+        let (needs, end, was_healthy) = {
             let mut state = self.state.lock();
             let needs = select(&mut state);
-            if state.queue.is_held(state.queue.end, &needs).is_err() {
-                state.queue.retry(None);
-            }
             self.start_steps(&mut state);
-            (needs, state.queue.end)
+            (needs, state.queue.end, state.queue.refused == 0)
         };
-        self.wait_until(end, needs).await
+        let outcome = self.wait_until(end, &needs, call.as_ref()).await;
+        if outcome.is_ok() || was_healthy {
+            return outcome;
+        }
+        // The failed attempt may have begun before somebody made room.
+        {
+            let mut state = self.state.lock();
+            state.queue.retry(None);
+            self.start_steps(&mut state);
+        }
+        self.wait_until(end, &needs, call.as_ref()).await
     }
 
     /// Waits for the steps before `end` that hold any of the keys `needs`, unless one has failed.
-    async fn wait_until(&self, end: u64, needs: Vec<Key>) -> Result<()> {
+    async fn wait_until(&self, end: u64, needs: &[Key], call: Option<&Direct>) -> Result<()> {
         let mut progress = self.progress.subscribe();
-        while self.state.lock().queue.is_held(end, &needs)? {
+        while self.is_held(end, needs, call)? {
             // The sender lives as long as `self`.
             let _ = progress.changed().await;
         }
@@ -354,8 +373,13 @@ impl LogCore {
             return Ok(None);
         }
         // A writer must learn that the server refuses its data, or it would go on for hours.
-        if self.has_failed(&known.locator) {
-            self.flush_node(&known.locator).await?;
+        if self.has_failed(&known.locator)
+            && let Err(e) = self.flush_node(&known.locator).await
+        {
+            if matches!(change, Deferral::Write { .. }) {
+                self.reported(&known.locator);
+            }
+            return Err(e);
         }
         // Another file's failure is no reason to refuse this change.
         if self.make_room().await.is_err() {

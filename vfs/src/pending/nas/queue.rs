@@ -6,13 +6,14 @@
 //!
 //! Keys express both what the server requires and, with `writeback`, the order that protects
 //! markers and renames (see [`efc_common::order`]). That order holds for each user, so that
-//! one user's exhausted quota does not stop the others.
+//! one user's exhausted quota does not stop the others. `stall` has its exceptions.
 
 use super::op::{Effect, Operation, Place};
-use efc_common::Error;
+use super::stall::{Act, Passer};
 use efc_common::node::FileKind;
 use efc_common::order::Class;
 use efc_common::user::Actor;
+use efc_common::{Error, Kind};
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher;
 use tokio::time::Instant;
@@ -20,16 +21,21 @@ use tokio::time::Instant;
 /// The most steps that run at the same time.
 const RUNNING_MAX: usize = 64;
 
-/// The hash of something that steps contend for. A collision only makes a step wait.
+/// The hash of something that steps contend for. A collision only makes a step wait. The lowest
+/// bit is set if the key stands only for the order of `writeback`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Key(u64);
 
 impl Key {
     /// Every step holds it.
-    pub(super) const ANY: Key = Key(0);
+    pub(super) const ANY: Key = Key(1);
 
     fn of(what: impl std::hash::Hash) -> Key {
-        Key(foldhash::fast::FixedState::default().hash_one(what))
+        Key(foldhash::fast::FixedState::default().hash_one(what) << 1)
+    }
+
+    fn is_order(self) -> bool {
+        self.0 & 1 == 1
     }
 
     /// The steps of the node with this id in the log hold it.
@@ -63,7 +69,7 @@ impl Key {
 
     /// The steps of one user that are of this class hold it.
     pub(super) fn class(actor: &Actor, class: Class) -> Key {
-        Key::of((5u8, actor.ids().uid, class))
+        Key(Key::of((5u8, actor.ids().uid, class)).0 | 1)
     }
 
     /// Returns what a change of this class needs, for the order of `writeback`.
@@ -98,6 +104,13 @@ pub(super) struct Step {
     pub(super) failures: u32,
     /// Whether the first operation may have run already, or its names may refer to other files.
     pub(super) is_in_doubt: bool,
+    pub(super) passer: Passer,
+    /// The log's last number when a program first got an error for this step.
+    pub(super) reported_at: Option<u64>,
+    /// Whether its last failure was the server's answer. An outage is no reason to leave the order.
+    is_rejected: bool,
+    /// Whether it is rejected, or waits for a step that is.
+    is_stalled: bool,
 }
 
 impl Step {
@@ -108,23 +121,47 @@ impl Step {
             holds.extend([Key::name(at), Key::inside(&at.dir)]);
             needs.extend(Key::for_name(at));
         }
+        let mut passer = Passer { act: Act::Edit, number: 0, dirs: Vec::new() };
         if let Some((first, last)) = operations.first().zip(operations.last()) {
             if first.node.attr.kind == FileKind::Directory {
                 holds.push(Key::dir(&first.node.locator));
                 needs.push(Key::inside(&first.node.locator));
             }
             // A file counts as large only once it is closed.
-            let class = match first.effect {
-                Effect::Remove(_) => Class::Removal,
-                Effect::Rename { .. } => Class::Marker,
-                Effect::Create { .. } if last.node.attr.size == 0 => Class::Marker,
-                _ => Class::Small,
+            let (class, act) = match first.effect {
+                Effect::Remove(_) => (Class::Removal, Act::Destroy),
+                Effect::Rename { .. } => (Class::Marker, Act::Publish),
+                Effect::Create { .. } if last.node.attr.size == 0 => (Class::Marker, Act::Publish),
+                _ => (Class::Small, Act::Edit),
             };
+            (passer.act, passer.number) = (act, first.number);
             holds.push(Key::class(&last.actor, class));
             needs.extend(Key::ahead_of(&last.actor, class).filter(|_| is_ordered));
         }
         let operations = operations.into();
-        Step { id, operations, holds, needs, progress: StepState::Waiting, failures: 0, is_in_doubt: false }
+        Step {
+            id,
+            operations,
+            holds,
+            needs,
+            progress: StepState::Waiting,
+            failures: 0,
+            is_in_doubt: false,
+            passer,
+            reported_at: None,
+            is_rejected: false,
+            is_stalled: false,
+        }
+    }
+
+    /// Returns whether a later change with these `needs` must wait for this step.
+    fn blocks(&self, needs: &[Key], passer: Option<&Passer>) -> bool {
+        let is_passed = || self.is_stalled && passer.is_some_and(|passer| passer.may_pass(self));
+        self.holds.iter().filter(|key| needs.contains(key)).any(|key| !key.is_order() || !is_passed())
+    }
+
+    fn waits_for(&self, earlier: &Step) -> bool {
+        matches!(self.progress, StepState::Waiting) && earlier.blocks(&self.needs, Some(&self.passer))
     }
 
     pub(super) fn error(&self) -> Option<&Error> {
@@ -164,18 +201,40 @@ impl StepQueue {
     /// Marks the steps that may start as running, and returns their numbers.
     pub(super) fn start(&mut self) -> Vec<u64> {
         let (mut held, mut started) = (foldhash::HashSet::default(), Vec::new());
+        let mut stalled: Vec<&Step> = Vec::new();
         for (number, step) in &mut self.steps {
-            if self.running >= RUNNING_MAX {
+            let is_busy = self.running >= RUNNING_MAX;
+            if is_busy && self.refused == 0 {
                 break;
             }
-            if matches!(step.progress, StepState::Waiting) && !step.needs.iter().any(|key| held.contains(key)) {
+            let is_behind = stalled.iter().any(|earlier| step.waits_for(earlier));
+            step.is_stalled = step.is_rejected || is_behind;
+            let is_due = matches!(step.progress, StepState::Waiting) && !is_busy && !is_behind;
+            if is_due && !step.needs.iter().any(|key| held.contains(key)) {
                 step.progress = StepState::Running;
                 self.running += 1;
                 started.push(*number);
             }
-            held.extend(step.holds.iter().copied());
+            if step.is_stalled {
+                stalled.push(step);
+            } else {
+                held.extend(step.holds.iter().copied());
+            }
         }
         started
+    }
+
+    /// Returns whether a step of the node `id` is running.
+    pub(super) fn is_sending(&self, id: u64) -> bool {
+        self.steps.values().any(|step| step.id == id && step.is_running())
+    }
+
+    /// Returns whether a step of another node waits for one of the node `id`.
+    pub(super) fn holds_up_others(&self, id: u64) -> bool {
+        self.steps
+            .iter()
+            .filter(|(_, step)| step.id == id)
+            .any(|(number, own)| self.steps.range(*number..).any(|(_, later)| later.id != id && later.waits_for(own)))
     }
 
     /// Stops a running step until `retry_at`.
@@ -183,6 +242,7 @@ impl StepQueue {
         let Some(step) = self.steps.get_mut(&number) else { return };
         self.running -= 1;
         self.refused += usize::from(step.failures == 0);
+        step.is_rejected = !matches!(error.kind(), Kind::Timeout | Kind::Unavailable);
         (step.progress, step.is_in_doubt) = (StepState::Failed { error, retry_at }, true);
         step.failures += 1;
     }
@@ -197,24 +257,27 @@ impl StepQueue {
         }
     }
 
-    /// Returns whether a step before `end` holds one of the keys `needs`.
+    /// Returns whether a step before `end` holds one of the keys `needs`, unless `passer` may pass.
     ///
     /// # Errors
     /// Returns the error of a failed step that such a step is, or waits for.
-    pub(super) fn is_held(&self, end: u64, needs: &[Key]) -> Result<bool, Error> {
-        let (mut needs, mut is_held) = (foldhash::HashSet::from_iter(needs.iter().copied()), false);
+    pub(super) fn is_held(&self, end: u64, needs: &[Key], passer: Option<&Passer>) -> Result<bool, Error> {
+        let mut keys = foldhash::HashSet::from_iter(needs.iter().copied());
+        let mut awaited: Vec<&Step> = Vec::new();
         for step in self.steps.range(..end).map(|(_, step)| step).rev() {
-            if !step.holds.iter().any(|key| needs.contains(key)) {
+            let is_awaited = step.holds.iter().any(|key| keys.contains(key))
+                && (step.blocks(needs, passer) || awaited.iter().any(|later| later.waits_for(step)));
+            if !is_awaited {
                 continue;
             }
             match step.error() {
                 Some(error) => return Err(error.share()),
                 None if self.refused == 0 => return Ok(true),
-                None => needs.extend(step.needs.iter().copied()),
+                None => keys.extend(step.needs.iter().copied()),
             }
-            is_held = true;
+            awaited.push(step);
         }
-        Ok(is_held)
+        Ok(!awaited.is_empty())
     }
 }
 
@@ -223,7 +286,6 @@ mod tests {
     use super::*;
     use crate::inodes::tests::{dir, file};
     use efc_backend::tree::Change;
-    use efc_common::Kind;
     use efc_common::node::Node;
 
     fn at(name: &str) -> Place {
@@ -279,8 +341,8 @@ mod tests {
         [create(1, 5), create(2, 0), create(3, 5)].into_iter().for_each(|step| queue.push(step));
         assert_eq!(queue.start(), [0, 2]);
         queue.fail(0, Error::new(Kind::NoSpace, "full"), Instant::now());
-        assert!(queue.is_held(3, &[Key::node(2)]).is_err_and(|e| e.is(Kind::NoSpace)));
-        assert_eq!((queue.is_held(3, &[Key::node(3)]).ok(), queue.start()), (Some(true), vec![]));
+        assert!(queue.is_held(3, &[Key::node(2)], None).is_err_and(|e| e.is(Kind::NoSpace)));
+        assert_eq!((queue.is_held(3, &[Key::node(3)], None).ok(), queue.start()), (Some(true), vec![]));
         queue.retry(None);
         assert_eq!(queue.start(), [0]);
     }

@@ -5,19 +5,20 @@
 
 use super::op::{Operation, Place};
 use super::queue::{Key, Step};
+use super::stall::{Act, Direct};
 use super::state::LogState;
 use super::view::LoggedFile;
 use super::{NasLog, bytes_max};
 use crate::inodes::Inode;
 use crate::journal::Journal;
 use crate::pending::{Ahead, ChangeLog, Content, Lifecycle, LogOwner, Pending, Proposal, Quirks, Rename};
-use crate::pending::{FINAL_FLUSH_TIMEOUT, RESUME_TIMEOUT, flush_patiently};
+use crate::pending::{FINAL_FLUSH_TIMEOUT, RESUME_TIMEOUT, flush_patiently, is_upload};
 use crate::users::Users;
 use crate::{Keeper, MemoryShares, SourceItem};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree};
-use efc_common::node::{Node, Time};
+use efc_common::node::{HIDDEN_PREFIX, Node, Time};
 use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::Checkpoint;
@@ -28,9 +29,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tracing::warn;
 
+/// Returns what a rename or a link to `name` does. Hiding an open file is a part of its removal.
+fn naming(name: &[u8]) -> Act {
+    if name.starts_with(HIDDEN_PREFIX) && !is_upload(name) { Act::Destroy } else { Act::Publish }
+}
+
 impl NasLog {
-    /// Waits for what a change of this class to these names must not overtake.
-    async fn wait_for_names(&self, names: &[(&Bytes, &[u8])], class: Class) -> Result<()> {
+    /// Waits for what a change to these names must not overtake.
+    async fn wait_for_names(&self, names: &[(&Bytes, &[u8])], act: Act) -> Result<()> {
+        let class = match act {
+            Act::Destroy => Class::Removal,
+            Act::Publish | Act::Vouch => Class::Marker,
+            Act::Edit => Class::Small,
+        };
+        let dirs: Vec<Bytes> = names.iter().map(|(dir, _)| Bytes::clone(dir)).collect();
         let select = |state: &mut LogState| {
             state.release_all(|node| node.is_closed);
             let mut needs = state.ahead_of(class);
@@ -40,7 +52,7 @@ impl NasLog {
             }
             needs
         };
-        self.shared.wait(select).await
+        self.shared.wait_as(Some(Direct::InDirs(act, dirs)), select).await
     }
 
     /// Fails once if another client has taken this name from a new file. Its creator would
@@ -86,11 +98,14 @@ impl Tree for NasLog {
     }
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
-        // A file is empty at first, so it could pass for a marker.
-        let is_link = matches!(new.kind, NewKind::Symlink(_));
-        let class = if is_link || new.kind == NewKind::File { Class::Marker } else { Class::Small };
-        self.wait_for_names(&[(dir, name)], class).await?;
-        if is_link {
+        let act = match new.kind {
+            NewKind::Symlink(_) => Act::Publish,
+            // A file is empty at first, so it could pass for a marker.
+            NewKind::File => Act::Vouch,
+            _ => Act::Edit,
+        };
+        self.wait_for_names(&[(dir, name)], act).await?;
+        if act == Act::Publish {
             self.shared.check_announcement(&Place::new(dir, name), Time::now())?;
         }
         self.tree.create(dir, name, new).await
@@ -98,19 +113,19 @@ impl Tree for NasLog {
 
     async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let file = self.shared.flushed(file).await?;
-        self.wait_for_names(&[(dir, name)], Class::Marker).await?;
+        self.wait_for_names(&[(dir, name)], naming(name)).await?;
         self.shared.check_announcement(&Place::new(dir, name), Time::now())?;
         self.tree.link(&file, dir, name).await
     }
 
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
-        self.wait_for_names(&[(dir, name)], Class::Removal).await?;
+        self.wait_for_names(&[(dir, name)], Act::Destroy).await?;
         self.check_not_taken((dir, name))?;
         self.tree.remove(dir, name, directory).await
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
-        self.wait_for_names(&[from, to], Class::Marker).await?;
+        self.wait_for_names(&[from, to], naming(to.1)).await?;
         self.check_not_taken(from)?;
         self.shared.check_announcement(&Place::new(to.0, to.1), Time::now())?;
         let node = self.tree.rename(from, to, mode).await?;
@@ -119,17 +134,17 @@ impl Tree for NasLog {
     }
 
     async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node> {
-        self.shared.wait_for_change(locator).await?;
+        self.shared.wait_for_change(locator, change.size).await?;
         self.tree.set_attr(&self.shared.real(locator)?, change).await
     }
 
     async fn set_xattr(&self, locator: &Bytes, name: &[u8], value: &[u8], flags: i32) -> Result<()> {
-        self.shared.wait_for_change(locator).await?;
+        self.shared.wait_for_change(locator, None).await?;
         self.tree.set_xattr(&self.shared.real(locator)?, name, value, flags).await
     }
 
     async fn remove_xattr(&self, locator: &Bytes, name: &[u8]) -> Result<()> {
-        self.shared.wait_for_change(locator).await?;
+        self.shared.wait_for_change(locator, None).await?;
         self.tree.remove_xattr(&self.shared.real(locator)?, name).await
     }
 
@@ -154,6 +169,13 @@ impl ChangeLog for NasLog {
     }
 
     async fn offer(&self, change: Proposal<'_>, users: &Users) -> Result<Option<Node>> {
+        // The tree gets only a locator, but needs the path to tell what the change may pass.
+        if let Proposal::SetAttr { inode, .. } = &change
+            && !self.shared.is_healthy()
+        {
+            let locator = inode.locator();
+            self.shared.state.lock().track(&locator).1.inode = inode.id;
+        }
         match self.shared.rules.admit(change, users, self.shared.is_healthy()).await? {
             Some((inode, known, change)) => self.shared.defer(inode, known, change).await,
             None => Ok(None),
@@ -179,10 +201,11 @@ impl ChangeLog for NasLog {
         let failed = {
             let state = self.shared.state.lock();
             let is_last_name = is_doomed && state.view(locator).is_some_and(|view| view.attr.nlink <= 1);
-            state.id_of(locator).filter(|id| is_last_name && state.failure(*id).is_some())
+            let doomed = state.id_of(locator).filter(|_| is_last_name).map(|id| (id, state.is_reported(id)));
+            doomed.filter(|(id, is_reported)| *is_reported || state.failure(*id).is_some())
         };
         match (flushed, failed) {
-            (Err(e), Some(id)) => self.shared.give_up(id, e).await,
+            (Err(e), Some((id, is_reported))) => self.shared.give_up(id, e, is_reported).await,
             (flushed, _) => flushed,
         }
     }
@@ -217,7 +240,7 @@ impl ChangeLog for NasLog {
         // One file's failure must not keep the others from being waited for.
         let (mut failed, mut outcome) = (Vec::new(), Ok(()));
         for (id, last) in due {
-            if let Err(e) = self.shared.wait_until(last + 1, vec![Key::node(id)]).await {
+            if let Err(e) = self.shared.wait_until(last + 1, &[Key::node(id)], None).await {
                 failed.push(id);
                 outcome = Err(e);
             }
@@ -228,16 +251,19 @@ impl ChangeLog for NasLog {
         outcome
     }
 
-    /// The tree keeps the order by itself, so this waits only for `sync`.
+    /// The tree keeps the order by itself, so this waits only for `sync`. That covers all users.
     async fn flush_ahead(&self, ahead: Ahead<'_>, own: Option<(Bytes, &[u8])>) -> Result<()> {
         if ahead == Ahead::Large || own.is_some() {
             return Ok(());
         }
         let select = |state: &mut LogState| {
             state.release_all(|node| node.batch.first().is_some_and(Operation::creates));
-            state.ahead_of(Class::Marker)
+            Vec::from_iter(state.is_ordered.then_some(Key::ANY))
         };
-        self.shared.wait(select).await
+        let Ahead::Below(dir) = ahead else { return self.shared.wait(select).await };
+        let dir = Bytes::copy_from_slice(dir);
+        let call = Direct::InDirs(Act::Vouch, vec![dir.clone()]);
+        self.shared.wait_as(Some(call), select).await.inspect_err(|_| self.shared.reported_in(&dir))
     }
 
     fn pending(&self) -> Vec<Pending> {
@@ -252,11 +278,7 @@ impl ChangeLog for NasLog {
         let is_it = |id: &u64| self.shared.path(&self.shared.state.lock(), *id).as_bytes().get(1..) == Some(path);
         let none = || Error::new(Kind::NotFound, "no file of this name has pending changes");
         let id = self.changed_ids().into_iter().find(is_it).ok_or_else(none)?;
-        let was_refused = self.shared.state.lock().refusal.is_some();
-        self.shared.give_up(id, Error::new(Kind::Io, "an operator has discarded the changes")).await?;
-        // The operator knows, so only a program that has the file open must be told.
-        self.shared.state.lock().refusal.take_if(|_| !was_refused);
-        Ok(())
+        self.shared.give_up(id, Error::new(Kind::Io, "an operator has discarded the changes"), true).await
     }
 
     fn lose_leases(&self) {
@@ -318,7 +340,7 @@ impl Lifecycle for NasLog {
             let queued = Vec::from_iter(self.shared.state.lock().queue.steps.values().rev().map(|step| step.id));
             for id in queued.into_iter().filter(|id| self.changed_ids().contains(id)) {
                 // One that is being sent ends in the next round.
-                let _ = self.shared.give_up(id, e.share()).await;
+                let _ = self.shared.give_up(id, e.share(), false).await;
             }
             outcome = if self.shared.writes_back { Err(e) } else { Ok(()) };
         }

@@ -85,7 +85,8 @@ impl LogCore {
     /// Returns whether the server has refused a change to the node at `locator`.
     pub(super) fn has_failed(&self, locator: &Bytes) -> bool {
         let state = self.state.lock();
-        state.id_of(locator).is_some_and(|id| state.failure(id).is_some())
+        let id = state.id_of(locator).filter(|_| state.queue.refused > 0);
+        id.is_some_and(|id| state.queue.steps.values().any(|step| step.id == id && step.failures > 0))
     }
 
     /// Arranges for somebody to get the error `e` about the node `id`.
@@ -157,17 +158,20 @@ impl LogCore {
         let _ = tokio::task::spawn_blocking(work).await;
     }
 
-    /// Gives up the operations of the node `id`.
+    /// Gives up the operations of the node `id`. If their loss `is_known`, only a program that has
+    /// the file open is told.
     ///
     /// # Errors
     /// Returns [`Kind::Busy`] if one of them is being sent.
-    pub(super) async fn give_up(self: &Arc<Self>, id: u64, why: Error) -> Result<()> {
+    pub(super) async fn give_up(self: &Arc<Self>, id: u64, why: Error, is_known: bool) -> Result<()> {
         let abandoned = {
             let mut state = self.state.lock();
-            if state.queue.steps.values().any(|step| step.id == id && step.is_running()) {
+            if state.queue.is_sending(id) {
                 return Err(Error::new(Kind::Busy, "the changes to the file are being sent; try again"));
             }
+            let was_refused = state.refusal.is_some();
             self.report(&mut state, id, &why);
+            state.refusal.take_if(|_| is_known && !was_refused);
             let abandoned = self.abandon(&mut state, id);
             self.start_steps(&mut state);
             abandoned
@@ -188,7 +192,7 @@ impl LogCore {
         };
         for (id, e) in failed {
             // If it has started again, it ends by itself or comes back here.
-            let _ = self.give_up(id, e).await;
+            let _ = self.give_up(id, e, true).await;
         }
     }
 }

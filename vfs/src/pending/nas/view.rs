@@ -6,6 +6,7 @@
 
 use super::op::{Effect, Operation, Place};
 use super::queue::Key;
+use super::stall::{Act, Direct};
 use super::state::LogState;
 use super::{LogCore, NasLog};
 use crate::inodes::is_provisional;
@@ -168,8 +169,10 @@ impl Backend for NasLog {
 
     async fn allows(&self, locator: &Bytes, right: Right) -> Result<bool> {
         let log = &self.shared;
-        let changes_rights =
-            |operation: &Operation| matches!(operation.effect, Effect::Create { .. } | Effect::SetAttr(_));
+        let changes_rights = |operation: &Operation| match operation.effect {
+            Effect::SetAttr(Change { mode, uid, gid, .. }) => mode.or(uid).or(gid).is_some(),
+            _ => operation.creates(),
+        };
         let is_outdated = {
             let state = log.state.lock();
             state.id_of(locator).is_some_and(|id| state.operations(id).any(changes_rights))
@@ -207,9 +210,9 @@ impl LoggedFile {
         self.log.tree.open(&self.log.shared.real(&self.locator)?, write).await
     }
 
-    /// Like `at_server`, after the server has got all changes.
-    async fn flushed(&self) -> Result<Arc<dyn OpenFile>> {
-        self.log.shared.wait_for_change(&self.locator).await?;
+    /// Like `at_server`, after the server has got all changes. `size` is that of a truncation.
+    async fn flushed(&self, size: Option<u64>) -> Result<Arc<dyn OpenFile>> {
+        self.log.shared.wait_for_change(&self.locator, size).await?;
         self.check_not_lost()?;
         self.at_server(true).await
     }
@@ -303,7 +306,8 @@ impl OpenFile for LoggedFile {
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
-        self.flushed().await?.write_durably(&[(offset, data)]).await
+        let file = self.flushed(None).await.inspect_err(|_| self.log.shared.reported(&self.locator))?;
+        file.write_durably(&[(offset, data)]).await
     }
 
     async fn sync(&self, _data_only: bool) -> Result<Node> {
@@ -319,11 +323,15 @@ impl OpenFile for LoggedFile {
     }
 
     async fn secure(&self, data_only: bool) -> Result<Node> {
-        let node = self.sync(data_only).await?;
+        let node = self.sync(data_only).await.inspect_err(|_| self.log.shared.reported(&self.locator))?;
         self.log.take_refusal(Ahead::All).map(|()| node)
     }
 
     async fn close(&self) -> Result<Option<Node>> {
+        self.release().await.inspect_err(|_| self.log.shared.reported(&self.locator))
+    }
+
+    async fn release(&self) -> Result<Option<Node>> {
         let log = &self.log.shared;
         if log.writes_back && !log.has_failed(&self.locator) {
             self.close_behind();
@@ -348,7 +356,7 @@ impl OpenFile for LoggedFile {
     }
 
     async fn set_attr(&self, change: &Change) -> Result<Node> {
-        self.flushed().await?.set_attr(change).await
+        self.flushed(change.size).await?.set_attr(change).await
     }
 
     async fn allocate(&self, range: Range<u64>, how: Allocate) -> Result<Node> {
@@ -374,14 +382,23 @@ impl OpenFile for LoggedFile {
 }
 
 impl LogCore {
-    /// Waits for whatever a change to the node at `locator` must not overtake.
-    pub(super) async fn wait_for_change(self: &Arc<Self>, locator: &Bytes) -> Result<()> {
-        self.flush_node(locator).await?;
+    /// Waits for whatever a change to the node at `locator` must not overtake. `size` is that of a
+    /// truncation.
+    pub(super) async fn wait_for_change(self: &Arc<Self>, locator: &Bytes, size: Option<u64>) -> Result<()> {
+        let refusal = match self.flush_node(locator).await {
+            Err(e) if size.is_none() => return Err(e),
+            flushed => flushed.err(),
+        };
         let select = |state: &mut LogState| {
             let node = state.id_of(locator).and_then(|id| state.nodes.get_mut(&id));
             node.into_iter().for_each(|node| node.direct_changes += 1);
             Key::ahead_of(&Actor::current(), Class::Small).collect()
         };
-        self.wait(select).await
+        let act = if size.is_some() { Act::Destroy } else { Act::Edit };
+        self.wait_as(Some(Direct::OnNode(act, locator.clone())), select).await?;
+        match size.zip(refusal) {
+            Some((size, refusal)) => self.cut_off(locator, size, refusal).await,
+            None => Ok(()),
+        }
     }
 }
