@@ -177,7 +177,7 @@ impl Vfs {
         peers.report_reads();
         let flushed = shared.writes.changes.flush_before_exit().await;
         if let Some(tree) = shared.writes.tree.as_ref().filter(|_| shared.writes.needs_silly_rename()) {
-            drop(tokio::time::timeout(TIDYING_TIMEOUT, shared.silly.remove_empty_silly_dirs(tree)).await);
+            drop(tokio::time::timeout(TIDYING_TIMEOUT, shared.silly.tidy_up(tree)).await);
         }
         if let Some(leasing) = shared.leasing.any() {
             leasing.leases.close(LEASE_TIMEOUT).await;

@@ -16,7 +16,7 @@ use efc_common::user::{Actor, User};
 use efc_common::{Error, Kind, Result};
 use efc_proto::{convert, state};
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -283,11 +283,15 @@ impl OpenFiles {
     }
 
     /// Returns the locators of the silly-rename directories that may contain this mount's open
-    /// files.
-    pub(crate) fn silly_dirs(&self) -> BTreeSet<Bytes> {
+    /// files, each with its user.
+    pub(crate) fn silly_dirs(&self) -> HashMap<Bytes, Option<User>> {
         let t = self.tables.lock();
         let hidden = t.nodes.values().flat_map(|n| n.hidden.iter().chain(&n.maybe_hidden));
-        hidden.chain(t.moving.iter().map(|(_, p)| p)).filter(|p| p.is_in_silly_dir()).map(|p| p.dir.clone()).collect()
+        hidden
+            .chain(t.moving.iter().map(|(_, p)| p))
+            .filter(|p| p.is_in_silly_dir())
+            .map(|p| (p.dir.clone(), p.user.clone()))
+            .collect()
     }
 
     /// Returns all open inodes.

@@ -8,6 +8,10 @@
 //! A mount touches its silly-rename directory regularly as a heartbeat. If the heartbeat stops, any
 //! other mount removes the directory.
 //!
+//! If the server maps root, only a user can move that user's files. Each user then has a private
+//! *area* in place of [`SILLY_ROOT`]. For a user who may not create one, the file is hidden in its
+//! own directory, and ends when that is removed.
+//!
 //! Another mount may also unlink a file that is open here. It first recalls this mount's open lease
 //! (see `open_leases.rs`), and this module preserves the file before the lease is released.
 
@@ -18,12 +22,13 @@ use crate::ops::data::open::{OpenFiles, SillyRenamed};
 use crate::ops::data::uploads::WritePath;
 use crate::ops::leases::freshness::RequestGuards;
 use crate::ops::takeover::failover::Handover;
+use crate::pending::is_upload;
 use crate::read::source::DataSource;
 use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, RenameMode, SetTime};
 use efc_catalog::ENTRIES_MAX;
-use efc_common::node::{HIDDEN_PREFIX, Time};
+use efc_common::node::{FileKind, HIDDEN_PREFIX, Node, Time};
 use efc_common::user::{Actor, User};
 use efc_common::{Error, Kind, Result};
 use std::collections::HashMap;
@@ -46,16 +51,26 @@ const CHECK_GAP_MAX: Duration = Duration::from_secs(25);
 /// The number of fallback locations: a new silly-rename directory, then the file's own directory.
 const FALLBACKS_MAX: usize = 2;
 
-fn directory() -> NewNode {
-    NewNode { kind: NewKind::Directory, mode: 0o700, uid: User::own().uid, gid: User::own().gid }
+fn current_uid() -> u32 {
+    Actor::current().ids().uid
 }
 
-/// Creates a directory unless it exists, and returns its locator.
-async fn ensure_directory(tree: &DynTree, source: &DataSource, dir: &Bytes, name: &[u8]) -> Result<Bytes> {
+fn directory() -> NewNode {
+    NewNode { kind: NewKind::Directory, mode: 0o700, uid: current_uid(), gid: Actor::current().ids().gid }
+}
+
+/// Creates a directory unless it exists.
+async fn ensure_directory(tree: &DynTree, source: &DataSource, dir: &Bytes, name: &[u8]) -> Result<Node> {
     match tree.create(dir, name, &directory()).await {
-        Err(e) if e.is(Kind::AlreadyExists) => Ok(source.lookup(dir, name).await?.locator),
-        made => Ok(made?.locator),
+        Err(e) if e.is(Kind::AlreadyExists) => source.lookup(dir, name).await,
+        made => made,
     }
+}
+
+/// Whoever may change the root can give a user's directory the name of an area. Its content must
+/// not pass for that of a dead mount.
+fn is_silly_dir_name(name: &[u8]) -> bool {
+    name.len() == 16 && name.iter().all(u8::is_ascii_hexdigit)
 }
 
 /// Removes a hidden name. A concurrent close or a previous mount process may already have removed
@@ -75,9 +90,14 @@ impl SillyRenamed {
     }
 }
 
-/// The silly-rename directories that this mount knows.
+/// The areas that this mount looks after, by user id.
 #[derive(Default)]
-pub(crate) struct SillyState {
+pub(crate) struct SillyState(parking_lot::Mutex<HashMap<u32, Arc<Area>>>);
+
+/// The silly-rename directories that this mount knows in one area.
+#[derive(Default)]
+struct Area {
+    actor: Actor,
     /// The name and locator of this mount's directory, once it has been created.
     own: Mutex<Option<(Bytes, Bytes)>>,
     /// For each directory of another mount, its mtime and the local times when that mtime was first
@@ -99,28 +119,82 @@ pub(crate) struct SillyDirs {
 }
 
 impl SillyDirs {
+    fn area(&self, actor: Actor) -> Arc<Area> {
+        let uid = actor.ids().uid;
+        self.state.0.lock().entry(uid).or_insert_with(|| Arc::new(Area { actor, ..Area::default() })).clone()
+    }
+
+    /// Returns the areas that need care, including those of inherited files.
+    fn areas(&self) -> Vec<Arc<Area>> {
+        if !self.source.users().limits_root() {
+            return vec![self.area(Actor::default())];
+        }
+        self.files.silly_dirs().into_values().for_each(|user| drop(self.area(user.into())));
+        let mut areas = self.state.0.lock();
+        areas.retain(|_, area| {
+            Arc::strong_count(area) > 1 || !area.is_clean.load(Relaxed) || !area.others.lock().is_empty()
+        });
+        areas.values().cloned().collect()
+    }
+
+    /// Returns the name of the current actor's area.
+    fn area_name(&self) -> Vec<u8> {
+        let suffix = if self.source.users().limits_root() { format!("-{}", current_uid()) } else { String::new() };
+        [SILLY_ROOT, suffix.as_bytes()].concat()
+    }
+
+    /// Returns the locator of an area, unless another user has made it or could look into it.
+    fn check_area(&self, Node { locator, attr, .. }: Node) -> Result<Bytes> {
+        let is_private = attr.kind == FileKind::Directory
+            && attr.uid == Some(current_uid())
+            && attr.mode.is_some_and(|mode| mode & 0o077 == 0);
+        if self.source.users().limits_root() && !is_private {
+            return Err(Error::new(Kind::PermissionDenied, "the directory for removed open files is not private"));
+        }
+        Ok(locator)
+    }
+
+    async fn find_area(&self) -> Result<Bytes> {
+        self.check_area(self.source.lookup(&self.namespace.root().locator(), &self.area_name()).await?)
+    }
+
+    async fn ensure_area(&self, tree: &DynTree) -> Result<Bytes> {
+        let (root, name) = (self.namespace.root().locator(), self.area_name());
+        let area = self.check_area(ensure_directory(tree, &self.source, &root, &name).await?);
+        if area.is_err() {
+            // The server may have given our new directory to an anonymous user.
+            let _ = tree.remove(&root, &name, true).await;
+        }
+        area
+    }
+
+    /// Returns the directories in the current actor's area that hold this mount's open files.
+    fn used_dirs(&self) -> Vec<Bytes> {
+        let is_own = |user: Option<User>| Actor::from(user).ids().uid == current_uid();
+        self.files.silly_dirs().into_iter().filter_map(|(dir, user)| is_own(user).then_some(dir)).collect()
+    }
+
     /// Returns this mount's silly-rename directory, creating it if necessary. Returns `None` if
     /// that fails, in which case files are hidden in their own directories.
     async fn silly_dir(&self, tree: &DynTree) -> Option<Bytes> {
-        // No single user may both change the file's directory and use this one.
-        if self.source.users().limits_root() {
-            return None;
-        }
-        let mut own = self.state.own.lock().await;
+        let area = self.area(Actor::current());
+        let mut own = area.own.lock().await;
         if let Some((_, locator)) = &*own {
             return Some(locator.clone());
         }
         let name = Bytes::from(format!("{:016x}", rand::random::<u64>()));
         let made = async {
-            let all = ensure_directory(tree, &self.source, &self.namespace.root().locator(), SILLY_ROOT).await?;
+            let all = self.ensure_area(tree).await?;
             ensure_directory(tree, &self.source, &all, &name).await
         };
-        self.state.is_clean.store(false, Relaxed);
+        area.is_clean.store(false, Relaxed);
         match made.await {
-            Ok(locator) => {
+            Ok(Node { locator, .. }) => {
                 *own = Some((name, locator.clone()));
                 Some(locator)
             }
+            // Few users may change the top of an export.
+            Err(e) if e.is(Kind::PermissionDenied) && self.source.users().limits_root() => None,
             Err(e) => {
                 info!(error = %e, "cannot create a silly-rename directory; unlinked open files stay in their \
                     directories until they are closed");
@@ -154,7 +228,7 @@ impl SillyDirs {
     /// `None`, which selects the file's own directory.
     async fn replace_silly_dir(&self, tree: &DynTree, old: Option<Bytes>) -> Option<Bytes> {
         let gone = self.source.getattr(&old?).await.is_err();
-        self.state.own.lock().await.take_if(|_| gone)?;
+        self.area(Actor::current()).own.lock().await.take_if(|_| gone)?;
         self.silly_dir(tree).await
     }
 
@@ -243,21 +317,21 @@ impl SillyDirs {
         }
     }
 
-    /// If a directory contains only hidden names, empties it by moving them elsewhere. Returns true
-    /// if a failed RMDIR should be retried.
+    /// Empties a directory that contains only hidden names. Returns true if a failed RMDIR should
+    /// be retried.
     pub(crate) async fn clear_hidden(&self, tree: &DynTree, at: &NameInDir) -> Result<bool> {
         let dir = self.source.lookup(&at.dir.locator(), &at.name).await?.locator;
         let names = self.names_in(&dir).await?;
-        if self.source.users().limits_root()
-            || names.is_empty()
-            || !names.iter().all(|name| name.starts_with(HIDDEN_PREFIX))
-        {
+        if names.is_empty() || !names.iter().all(|name| name.starts_with(HIDDEN_PREFIX)) {
             return Ok(false);
         }
-        let all = ensure_directory(tree, &self.source, &self.namespace.root().locator(), SILLY_ROOT).await?;
+        if self.source.users().limits_root() {
+            return self.remove_hidden(tree, &dir, names).await;
+        }
+        let all = self.ensure_area(tree).await?;
         for name in names {
             // Moving is safe, because open files are accessed by their NFS file handles.
-            if name == SILLY_ROOT {
+            if name.starts_with(SILLY_ROOT) {
                 let inner = self.source.lookup(&dir, &name).await?.locator;
                 for silly_dir in self.names_in(&inner).await? {
                     move_aside(tree, (&inner, &silly_dir), (&all, &silly_dir)).await?;
@@ -267,11 +341,39 @@ impl SillyDirs {
                 // The new silly-rename directory gets no heartbeat, so it is removed with the file
                 // after a minute or two.
                 let silly_dir = Bytes::from(format!("{:016x}", rand::random::<u64>()));
-                let silly_dir = ensure_directory(tree, &self.source, &all, &silly_dir).await?;
+                let silly_dir = ensure_directory(tree, &self.source, &all, &silly_dir).await?.locator;
                 move_aside(tree, (&dir, &name), (&silly_dir, &name)).await?;
             }
         }
         Ok(true)
+    }
+
+    /// Removes hidden names whose mounts have found no better place for them. Their readers get
+    /// ESTALE, as they do when a kernel's client removes a file.
+    async fn remove_hidden(&self, tree: &DynTree, dir: &Bytes, names: Vec<Bytes>) -> Result<bool> {
+        // Nobody has removed a gateway's unfinished upload.
+        if names.iter().any(|name| is_upload(name)) {
+            return Ok(false);
+        }
+        for name in names {
+            if name.starts_with(SILLY_ROOT) {
+                let inner = self.source.lookup(dir, &name).await?.locator;
+                for silly_dir in self.silly_dirs_in(&inner).await? {
+                    self.remove_silly_dir(tree, &inner, &silly_dir).await?;
+                }
+                tree.remove(dir, &name, true).await?;
+            } else {
+                let user = Actor::current().user().cloned();
+                remove_silly_renamed(tree, &SillyRenamed { dir: dir.clone(), name, user }).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    async fn silly_dirs_in(&self, area: &Bytes) -> Result<Vec<Bytes>> {
+        let mut names = self.names_in(area).await?;
+        names.retain(|name| is_silly_dir_name(name));
+        Ok(names)
     }
 
     async fn names_in(&self, dir: &Bytes) -> Result<Vec<Bytes>> {
@@ -279,37 +381,44 @@ impl SillyDirs {
         Ok(listing.names().collect())
     }
 
-    async fn heartbeat(&self) -> Result<()> {
+    async fn heartbeat(&self, area: &Area) -> Result<()> {
         let tree = self.writes.tree()?;
-        for silly_dir in self.files.silly_dirs() {
+        for silly_dir in self.used_dirs() {
             touch(tree, &silly_dir).await?;
         }
-        self.remove_own_silly_dir(tree).await;
-        self.remove_dead_silly_dirs(tree).await
+        self.remove_own_silly_dir(tree, area).await;
+        self.remove_dead_silly_dirs(tree, area).await
     }
 
     /// Removes this mount's silly-rename directory once it is empty.
-    async fn remove_own_silly_dir(&self, tree: &DynTree) {
-        let mut own = self.state.own.lock().await;
-        if self.files.silly_dirs().is_empty() && !self.state.is_clean.swap(true, Relaxed) {
+    async fn remove_own_silly_dir(&self, tree: &DynTree, area: &Area) {
+        let mut own = area.own.lock().await;
+        if self.used_dirs().is_empty() && !area.is_clean.swap(true, Relaxed) {
             *own = None;
             self.remove_empty_silly_dirs(tree).await;
         }
     }
 
+    /// Removes the empty directories of all areas.
+    pub(crate) async fn tidy_up(&self, tree: &DynTree) {
+        for area in self.areas() {
+            area.actor.clone().run(self.remove_empty_silly_dirs(tree)).await;
+        }
+    }
+
     /// Removes all empty silly-rename directories, including those of previous mount processes. If
     /// a live mount loses its directory this way, its next silly rename creates another.
-    pub(crate) async fn remove_empty_silly_dirs(&self, tree: &DynTree) {
+    async fn remove_empty_silly_dirs(&self, tree: &DynTree) {
         let root = self.namespace.root().locator();
         let removed = async {
-            let all = self.source.lookup(&root, SILLY_ROOT).await?.locator;
-            for name in self.names_in(&all).await? {
+            let all = self.find_area().await?;
+            for name in self.silly_dirs_in(&all).await? {
                 match tree.remove(&all, &name, true).await {
                     Err(e) if !matches!(e.kind(), Kind::NotEmpty | Kind::NotFound) => return Err(e),
                     _ => {}
                 }
             }
-            tree.remove(&root, SILLY_ROOT, true).await
+            tree.remove(&root, &self.area_name(), true).await
         };
         if let Err(e) = removed.await
             && !matches!(e.kind(), Kind::NotEmpty | Kind::NotFound | Kind::Stale)
@@ -318,14 +427,18 @@ impl SillyDirs {
         }
     }
 
-    async fn remove_dead_silly_dirs(&self, tree: &DynTree) -> Result<()> {
-        let all = match self.source.lookup(&self.namespace.root().locator(), SILLY_ROOT).await {
-            Err(e) if e.is(Kind::NotFound) => return Ok(()),
-            found => found?.locator,
+    async fn remove_dead_silly_dirs(&self, tree: &DynTree, area: &Area) -> Result<()> {
+        let all = match self.find_area().await {
+            Err(e) if e.is(Kind::NotFound) => {
+                area.others.lock().clear();
+                return Ok(());
+            }
+            found => found?,
         };
         let listing = self.source.list(&all, Freshness::NONE, Duration::ZERO, None, ENTRIES_MAX).await?;
-        let mine = self.files.silly_dirs();
-        let others = Vec::from_iter(listing.entries().filter(|e| !mine.contains(&e.node.locator)));
+        let mine = self.used_dirs();
+        let others =
+            Vec::from_iter(listing.entries().filter(|e| is_silly_dir_name(&e.name) && !mine.contains(&e.node.locator)));
         // Silence counts only while the server takes heartbeats. In its grace period, it may list
         // directories and still refuse those.
         if !others.is_empty() {
@@ -333,7 +446,7 @@ impl SillyDirs {
         }
         let (mut dead, now) = (Vec::new(), Instant::now());
         {
-            let mut known = self.state.others.lock();
+            let mut known = area.others.lock();
             let before = std::mem::take(&mut *known);
             for entry in others {
                 let touched = entry.node.attr.mtime;
@@ -355,7 +468,7 @@ impl SillyDirs {
         }
         if is_last {
             // This fails harmlessly if another mount has just created its directory.
-            let _ = tree.remove(&self.namespace.root().locator(), SILLY_ROOT, true).await;
+            let _ = tree.remove(&self.namespace.root().locator(), &self.area_name(), true).await;
         }
         Ok(())
     }
@@ -363,7 +476,8 @@ impl SillyDirs {
     async fn remove_silly_dir(&self, tree: &DynTree, all: &Bytes, name: &Bytes) -> Result<()> {
         let silly_dir = self.source.lookup(all, name).await?.locator;
         for file in self.names_in(&silly_dir).await? {
-            remove_silly_renamed(tree, &SillyRenamed { dir: silly_dir.clone(), name: file, user: None }).await?;
+            let user = Actor::current().user().cloned();
+            remove_silly_renamed(tree, &SillyRenamed { dir: silly_dir.clone(), name: file, user }).await?;
         }
         tree.remove(all, name, true).await
     }
@@ -375,11 +489,13 @@ impl FsCore {
         // The leases must not wait for the heartbeat, which waits for a server that is down.
         let leases = repeat(&this, |shared| async move { shared.leasing.hold_open_leases(None).await });
         let heartbeats = repeat(&this, |shared| async move {
-            if shared.writes.needs_silly_rename()
-                && !shared.source.users().limits_root()
-                && let Err(e) = shared.silly.heartbeat().await
-            {
-                debug!(error = %e, "cannot maintain the silly-rename directories");
+            if !shared.writes.needs_silly_rename() {
+                return;
+            }
+            for area in shared.silly.areas() {
+                if let Err(e) = area.actor.clone().run(shared.silly.heartbeat(&area)).await {
+                    debug!(error = %e, "cannot maintain the silly-rename directories");
+                }
             }
         });
         futures::join!(leases, heartbeats);

@@ -133,6 +133,8 @@ impl Rules {
                 let Some(gone) = at.holder.as_ref().filter(|gone| gone.dir.is_some() == is_dir) else {
                     return Ok(None);
                 };
+                // Another mount may have had to hide an open file there.
+                let is_empty = is_empty && !users.limits_root();
                 (may_change(users, &at).await? && if is_dir { is_empty } else { is_last_name(gone) })
                     .then(|| of(gone, Deferral::Remove(place(&at))))
             }
