@@ -31,6 +31,7 @@
 //! 15   (none)                               this file is obsolete; a newer one replaced it
 //! 16   efc.state.Deferred                   a change that the NAS may lack, or its new state
 //! 17   number u64                           the NAS has that change, or it was given up
+//! 129  efc.state.Name                       the kernel may cache this name as absent
 //! ```
 //! Integers are little-endian. An incomplete last frame is ignored, because the process died while
 //! writing it and sent no reply that depends on it.
@@ -43,7 +44,7 @@ use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
@@ -73,6 +74,7 @@ const DEFERRED: u8 = 16;
 const SENT: u8 = 17;
 /// The first record kind that a reader may skip if it does not know the kind.
 const OPTIONAL: u8 = 128;
+const ABSENT: u8 = 129;
 /// The journal is replaced once it exceeds both this many bytes and three times the size of its
 /// snapshot.
 const LENGTH_MIN: u64 = 4 << 20;
@@ -204,6 +206,11 @@ impl Journal {
     /// Records another lookup of an inode.
     pub fn seen(&self, id: u64) {
         self.log.lock().numbers(SEEN, &[id]);
+    }
+
+    /// Records that the kernel may cache a name as absent.
+    pub fn absent(&self, name: &state::Name) {
+        self.log.lock().message(ABSENT, name);
     }
 
     /// Records that a file was opened.
@@ -357,6 +364,7 @@ struct ReplayState {
     locks: BTreeMap<(Vec<u8>, u64), state::Locks>,
     dirty_files: BTreeMap<u64, state::DirtyFile>,
     deferred: BTreeMap<u64, state::Deferred>,
+    absent: BTreeSet<(u64, Bytes)>,
     owner: u64,
     staging_secret: Bytes,
 }
@@ -372,6 +380,7 @@ impl ReplayState {
                 c.silly_renamed.into_iter().for_each(|p| self.silly_renamed.entry(p.node).or_default().push(p));
                 c.locks.into_iter().for_each(|l| self.lock(l));
                 self.dirty_files.extend(c.dirty_files.into_iter().map(|d| (d.number, d)));
+                self.absent.extend(c.absent.into_iter().map(|at| (at.parent, at.name)));
                 (self.owner, self.staging_secret) = (c.owner, c.staging_secret);
             }
             NODE => {
@@ -421,6 +430,10 @@ impl ReplayState {
                 self.deferred.insert(change.number, change);
             }
             SENT => drop(self.deferred.remove(&take_u64(&mut content)?)),
+            ABSENT => {
+                let at: state::Name = decode(content)?;
+                self.absent.insert((at.parent, at.name));
+            }
             SUPERSEDED => return Err(corrupt("it continues in another file, which is lost")),
             OPTIONAL.. => {}
             _ => return Err(corrupt("unknown record")),
@@ -455,6 +468,7 @@ impl ReplayState {
             locks: self.locks.into_values().collect(),
             dirty_files: self.dirty_files.into_values().collect(),
             deferred: self.deferred.into_values().collect(),
+            absent: self.absent.into_iter().map(|(parent, name)| state::Name { parent, name }).collect(),
             owner: self.owner,
             staging_secret: self.staging_secret,
         })
@@ -690,6 +704,15 @@ mod tests {
         let whole = state::Checkpoint { inodes: ns.checkpoint().inodes, ..c.clone() };
         journal.renew(|| Snapshot { whole, nodes: Box::new(std::iter::empty()) }).expect("renew");
         assert_eq!(parse(&contents(&kept)).expect("parse"), c);
+    }
+
+    #[test]
+    fn absent_names_survive_a_renewal() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        let (root, name) = (ns.root(), Bytes::from_static(b"missing"));
+        root.dir.as_ref().expect("a directory").inherit_absent(&name, std::time::Duration::from_secs(60));
+        journal.renew(|| ns.snapshot()).expect("renew");
+        assert_eq!(parse(&contents(&kept)).expect("parse").absent, [state::Name { parent: root.id, name }]);
     }
 
     #[test]

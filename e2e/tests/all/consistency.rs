@@ -192,6 +192,25 @@ fn refresh_expires_absent_names_after_the_directory_has_changed() {
 }
 
 #[test]
+fn refresh_expires_absent_names_from_before_a_takeover() {
+    let s = s3_with_bucket();
+    s.put("b", "d/f", "one");
+    let m = mount(&s, "ttl=3600");
+    let exists = |name: &str| {
+        let path = m.path.join(name);
+        within(TIMEOUT, move || path.exists())
+    };
+    assert!(!exists("d/late"));
+    m.kill_server();
+    assert!(!exists("d/other"), "the successor answers");
+    s.put("b", "d/late", "two");
+    let program = efc_e2e::program("efc").expect("built");
+    efc_e2e::run(std::process::Command::new(program).arg("refresh").arg(m.path.join("d")));
+    assert!(exists("d/late"));
+    m.finish(&["the mount process is gone"]).expect("unmount");
+}
+
+#[test]
 fn refresh_shows_a_new_mode_of_unchanged_content() {
     let s = s3_with_bucket();
     s.put("b", "d/f", "same");

@@ -28,6 +28,9 @@ pub struct Checkpoint {
     /// Sorted by number.
     #[prost(message, repeated, tag = "10")]
     pub deferred: ::prost::alloc::vec::Vec<Deferred>,
+    /// The names that the kernel may have cached as absent.
+    #[prost(message, repeated, tag = "11")]
+    pub absent: ::prost::alloc::vec::Vec<Name>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Inode {

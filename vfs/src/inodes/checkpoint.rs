@@ -45,6 +45,12 @@ pub(super) fn wire_new(id: u64, parent: u64, name: &Bytes, node: &Node) -> state
     state::Inode { id, parent, name, node, lookups: 1, ..state::Inode::default() }
 }
 
+/// Returns the names in `nodes` that the kernel may have cached as absent.
+fn absent_names(nodes: &[Arc<Inode>]) -> Vec<state::Name> {
+    let dirs = nodes.iter().filter_map(|inode| Some((inode.id, inode.dir.as_ref()?.absent())));
+    dirs.flat_map(|(parent, names)| names.into_iter().map(move |name| state::Name { parent, name })).collect()
+}
+
 fn corrupt(what: &'static str) -> Error {
     Error::new(Kind::Corrupt, format!("invalid checkpoint from the previous mount process: {what}"))
 }
@@ -54,6 +60,13 @@ impl Namespace {
     pub fn record_identity(&self, inode: &Inode) {
         let _changing = self.changing();
         self.record(inode);
+    }
+
+    /// Journals a name that `dir` has cached as absent, so that a successor can expire it.
+    pub fn record_absent(&self, dir: &Inode, name: &Bytes) {
+        if let Some(journal) = &self.journal {
+            journal.absent(&state::Name { parent: dir.id, name: name.clone() });
+        }
     }
 
     /// Returns a checkpoint of all inodes. The namespace must not change during the call.
@@ -66,7 +79,9 @@ impl Namespace {
     pub fn snapshot(&self) -> Snapshot {
         let often = |i: &Arc<Inode>| i.lookups.load(Ordering::Acquire) > LOOKUPS_FEW;
         let (often, seldom): (Vec<_>, Vec<_>) = self.all().into_iter().partition(often);
-        Snapshot { whole: self.checkpoint_of(&often), nodes: Box::new(seldom.into_iter().map(|i| wire(&i))) }
+        let mut whole = self.checkpoint_of(&often);
+        whole.absent.extend(absent_names(&seldom));
+        Snapshot { whole, nodes: Box::new(seldom.into_iter().map(|i| wire(&i))) }
     }
 
     fn checkpoint_of(&self, nodes: &[Arc<Inode>]) -> state::Checkpoint {
@@ -74,6 +89,7 @@ impl Namespace {
             format: FORMAT,
             next_id: self.next_id.load(Ordering::Relaxed),
             inodes: nodes.iter().map(|i| wire(i)).collect(),
+            absent: absent_names(nodes),
             ..state::Checkpoint::default()
         }
     }

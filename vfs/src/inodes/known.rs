@@ -78,6 +78,11 @@ impl AllNames {
 }
 
 impl KnownNames {
+    fn add_negative(&mut self, name: &Bytes, ttl: Duration) {
+        self.negative.insert(name.clone());
+        self.negative_until = self.negative_until.max(Some(Instant::now() + ttl));
+    }
+
     /// Returns the negative dentries, after discarding them if all have timed out.
     fn live_negative(&mut self) -> &HashSet<Bytes> {
         if self.negative_until.take_if(|until| until.elapsed() > REPLY_DELAY_MAX).is_some() {
@@ -201,9 +206,13 @@ impl super::DirState {
         if kernel_ttl.is_zero() || known.live_negative().len() >= ABSENT_MAX {
             return Duration::ZERO;
         }
-        known.negative.insert(name.clone());
-        known.negative_until = known.negative_until.max(Some(Instant::now() + kernel_ttl));
+        known.add_negative(name, kernel_ttl);
         kernel_ttl
+    }
+
+    /// Records that a predecessor has let the kernel cache `name` as absent, for at most `ttl`.
+    pub fn inherit_absent(&self, name: &Bytes, ttl: Duration) {
+        self.known.lock().add_negative(name, ttl);
     }
 
     /// Records that the kernel is about to renew a name.

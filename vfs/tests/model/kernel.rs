@@ -273,10 +273,6 @@ impl Kernel {
             self.names.lock().retain(|_, name| name.node.as_ref().is_some_and(|node| Arc::strong_count(node) > 1));
         }
     }
-
-    pub(crate) fn forget_absent_names(&self) {
-        self.names.lock().retain(|_, name| name.node.is_some());
-    }
 }
 
 /// System calls.

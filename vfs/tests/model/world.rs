@@ -246,10 +246,8 @@ impl World {
         event!("m{} dies", mount.number);
         let keeper = mount.kernel.process.send_replace(None).expect("a process").kill();
         pause(&[1, 50, 500]).await;
-        // A known gap: a successor does not know the absent names, so it cannot invalidate them.
-        mount.kernel.forget_absent_names();
         self.start_process(mount, keeper).await;
-        // Another one: until it has a session, it misses the names that others have not flushed.
+        // A known gap: until it has a session, it misses the names that others have not flushed.
         self.history.borrow_mut().mounts[mount.number].resumes_until = moment() + Duration::from_millis(100);
         event!("a successor takes over m{}", mount.number);
     }

@@ -253,6 +253,9 @@ impl Metadata {
                 let (asked, ours) = (stamp.asked, stamp.ttl());
                 let names = dir.dir.as_ref().filter(|_| !guards.is_uncached() && !self.is_close_to_open);
                 let entry_ttl = names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, ours, kernels));
+                if !entry_ttl.is_zero() {
+                    self.namespace.record_absent(dir, name);
+                }
                 EntryOut { entry_ttl, ..EntryOut::default() }
             }
         }

@@ -81,6 +81,10 @@ impl Recovery {
     pub(crate) async fn restore(&self, state: state::Checkpoint, files: HashMap<u64, OwnedFd>) -> Result<()> {
         let Some(failover) = &self.handover.failover else { return Ok(()) };
         self.namespace.root().dir.iter().for_each(|root| root.note_renewal());
+        for at in &state.absent {
+            let Some(parent) = self.namespace.get(at.parent) else { continue };
+            parent.dir.iter().for_each(|dir| dir.inherit_absent(&at.name, self.leasing.usual.ttl));
+        }
         // `forget_lost_nodes` later removes the inodes that the kernel does not hold. Exempt the
         // inodes in recorded replies, because the kernel may be about to receive them.
         let to_give = failover.keeper.promised_nodes();
