@@ -34,7 +34,13 @@ impl User {
     }
 }
 
-type LazyUser = LazyLock<Option<User>, Box<dyn FnOnce() -> Option<User> + Send>>;
+type Lazy<T> = LazyLock<T, Box<dyn FnOnce() -> T + Send>>;
+
+#[derive(Debug)]
+struct LazyUser {
+    user: Lazy<Option<User>>,
+    is_capable: Lazy<bool>,
+}
 
 tokio::task_local! {
     static CURRENT: Actor;
@@ -46,8 +52,14 @@ pub struct Actor(Option<Arc<LazyUser>>);
 
 impl Actor {
     /// Returns the actor that `find` will name, or this process if it returns `None`.
-    pub fn lazy(find: impl FnOnce() -> Option<User> + Send + 'static) -> Actor {
-        Actor(Some(Arc::new(LazyLock::new(Box::new(find)))))
+    /// `is_capable` tells whether a capability lets it pass the kernel's checks of modes.
+    pub fn lazy(
+        find: impl FnOnce() -> Option<User> + Send + 'static,
+        is_capable: impl FnOnce() -> bool + Send + 'static,
+    ) -> Actor {
+        let user: Lazy<Option<User>> = LazyLock::new(Box::new(find));
+        let is_capable: Lazy<bool> = LazyLock::new(Box::new(is_capable));
+        Actor(Some(Arc::new(LazyUser { user, is_capable })))
     }
 
     /// Returns the owner of a file, whom a server admits even if it maps this process to nobody.
@@ -70,7 +82,12 @@ impl Actor {
 
     /// Returns the user, or `None` for this process.
     pub fn user(&self) -> Option<&User> {
-        LazyLock::force(self.0.as_deref()?).as_ref()
+        LazyLock::force(&self.0.as_deref()?.user).as_ref()
+    }
+
+    /// Returns whether the kernel may let this actor pass where modes and ACLs forbid it.
+    pub fn overrides_modes(&self) -> bool {
+        self.ids().uid == 0 || self.0.as_deref().is_some_and(|lazy| *lazy.is_capable)
     }
 
     /// Returns the ids that the origin sees.
@@ -86,6 +103,6 @@ impl Actor {
 
 impl From<Option<User>> for Actor {
     fn from(user: Option<User>) -> Actor {
-        user.map_or_else(Actor::default, |user| Actor::lazy(|| Some(user)))
+        user.map_or_else(Actor::default, |user| Actor::lazy(|| Some(user), || false))
     }
 }

@@ -5,6 +5,9 @@
 //! else we ask the server, once for each user and each combination of owner, group and mode. A
 //! refusal is never cached.
 //!
+//! A capability such as `CAP_DAC_READ_SEARCH` makes its holder like root. The kernel's cache of
+//! names serves all users, so it gets no files below a directory that is closed to some.
+//!
 //! Options such as `fs_group` hide the real modes and ACLs from the kernel. Its checks then prove
 //! nothing, so we treat every user like root, and ask about each node and each directory above it.
 
@@ -143,7 +146,15 @@ impl Users {
 
     /// Returns whether the kernel would show the names in `dir` to a user whom the origin refuses.
     pub(crate) fn guards_names(&self, dir: &Arc<Inode>) -> bool {
-        !self.keeps_permissions && self.is_closed(Some(dir.clone()))
+        self.is_closed(Some(dir.clone()))
+    }
+
+    /// Checks that the current actor may look up names in `dir`.
+    ///
+    /// # Errors
+    /// Returns [`Kind::PermissionDenied`], or the origin's error.
+    pub(crate) async fn check_lookup(&self, dir: &Inode) -> Result<()> {
+        if self.is_checked_by_kernel() { Ok(()) } else { self.check(dir, Right::Search).await }
     }
 
     /// Returns whether the origin may keep a user from entering `dir`.
@@ -157,7 +168,7 @@ impl Users {
 
     /// Returns whether the kernel has applied the origin's modes and ACLs to the current actor.
     fn is_checked_by_kernel(&self) -> bool {
-        self.keeps_permissions && Actor::current().ids().uid != 0
+        self.keeps_permissions && !Actor::current().overrides_modes()
     }
 
     /// Returns whether the server lets the current actor do everything.

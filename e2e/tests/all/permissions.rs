@@ -57,6 +57,24 @@ fn with_root_squash_each_user_reads_only_what_the_server_allows() {
 }
 
 #[test]
+fn no_privilege_opens_the_cached_names_of_a_closed_directory() {
+    let source = squashing(false);
+    assert_eq!(run_as(ALICE, source.dir.path(), "ln -s open/f home/link; chmod 666 home/open/f"), "");
+    let capable = "setpriv --reuid=1001 --inh-caps=+dac_read_search --ambient-caps=+dac_read_search";
+    let scripts =
+        ["stat home/private", "readlink -v home/link", "cat home/open/f", "ls home/open", "truncate -cs0 home/open/f"];
+    for options in ["ro", "rw", "rw,consistency=ttl=60"] {
+        let m = source.mount(&[options]);
+        for (who, script) in ["", capable].into_iter().flat_map(|who| scripts.map(|script| (who, script))) {
+            assert_eq!(run_as(ALICE, &m.path, "ls -lR home >/dev/null; cat home/link"), "open");
+            let said = run_as(ROOT, &m.path, &format!("{who} {script}"));
+            assert!(said.ends_with(DENIED), "{options}: {who} {script}: {said:.80}");
+        }
+        m.finish(&[]).expect("unmount");
+    }
+}
+
+#[test]
 fn options_that_open_the_modes_do_not_open_the_cache() {
     let source = squashing(false);
     assert_eq!(run_as(ALICE, source.dir.path(), "ln -s private home/link"), "");

@@ -55,14 +55,22 @@ pub(super) fn has_mapped(thread: u32, ino: u64) -> bool {
 /// Returns how a thread stands to a file of the group `gid`. Capabilities in another user namespace
 /// do not count.
 pub(super) fn standing(thread: u32, gid: u32) -> Standing {
-    let has_capability = status_field(thread, "CapEff:")
-        .and_then(|set| u64::from_str_radix(&set, 16).ok())
-        .is_some_and(|set| set & CapabilitySet::FSETID.bits() != 0);
-    if has_capability && namespace(&thread.to_string()) == namespace("self") {
+    if has_any(thread, CapabilitySet::FSETID) && namespace(&thread.to_string()) == namespace("self") {
         return Standing::Privileged;
     }
     let is_member = user_of(thread, None).is_some_and(|user| user.gid == gid || user.groups.contains(&gid));
     if is_member { Standing::Member } else { Standing::Stranger }
+}
+
+/// Returns whether a capability may let a thread pass the kernel's checks of modes. One in another
+/// user namespace does that for the files of the users who are mapped there.
+pub(super) fn overrides_modes(thread: u32) -> bool {
+    has_any(thread, CapabilitySet::DAC_OVERRIDE | CapabilitySet::DAC_READ_SEARCH)
+}
+
+fn has_any(thread: u32, capabilities: CapabilitySet) -> bool {
+    let set = status_field(thread, "CapEff:").and_then(|set| u64::from_str_radix(&set, 16).ok());
+    set.is_some_and(|set| set & capabilities.bits() != 0)
 }
 
 fn namespace(process: &str) -> Option<PathBuf> {
@@ -129,7 +137,9 @@ fn process_of(thread: u32) -> Option<u32> {
 }
 
 fn status_field(thread: u32, name: &str) -> Option<String> {
-    let status = fs_err::read_to_string(format!("/proc/{thread}/status")).ok()?;
+    // A thread chooses its own name, which need not be UTF-8.
+    let status = fs_err::read(format!("/proc/{thread}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
     Some(status.lines().find_map(|line| line.strip_prefix(name))?.trim().into())
 }
 

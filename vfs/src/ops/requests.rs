@@ -51,27 +51,16 @@ impl Vfs {
         }
         let name = Bytes::copy_from_slice(name);
         let is_guarded = s.meta.is_guarded(&dir, &name);
-        if let Some(guards) =
-            s.leasing.try_guard_lookup(&dir, &name).filter(|_| !s.meta.is_close_to_open && !is_guarded)
-        {
-            if let Some((entry, own)) = s.meta.lookup_cached(&dir, &name) {
-                own.into_iter().for_each(|own| guards.keep_with(own));
-                s.handover.commit_journal();
-                return Answer::now(entry, guards);
-            }
-            if let Some(found) = s.directories.find_cached(&dir, &name)
-                && s.directories.check_length(&dir, &name, &found).is_ok()
-                && s.leasing.is_newest(&dir, &name, found.stamp.grants)
-                && !found.node.as_ref().is_some_and(|node| s.meta.lacks_target(node))
-            {
-                let entry = s.meta.lookup_reply(&guards, &dir, &name, found);
-                s.handover.commit_journal();
-                return Answer::now(entry, guards);
-            }
+        if !is_guarded && let Some((entry, guards)) = s.meta.look_up_now(&dir, &name) {
+            s.handover.commit_journal();
+            return Answer::now(entry, guards);
         }
         s.dispatch("lookup", parent, move |s, dir| async move {
             if is_guarded {
-                s.source.users().check(&dir, Right::Search).await?;
+                s.source.users().check_lookup(&dir).await?;
+                if let Some(cached) = s.meta.look_up_now(&dir, &name) {
+                    return Ok(cached);
+                }
             }
             let guards = s.meta.guard_lookup(&dir, &name).await?;
             let mut found = s.meta.look_up(&dir, &name, &guards).await?;

@@ -6,6 +6,7 @@
 
 use super::Metadata;
 use super::directory::LookupResult;
+use crate::EntryOut;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
 use crate::ops::leases::freshness::RequestGuards;
@@ -51,6 +52,20 @@ impl Metadata {
     /// work or have mounts there. What it holds is still guarded.
     pub(crate) fn is_guarded(&self, dir: &Arc<Inode>, name: &Bytes) -> bool {
         self.source.users().guards_names(dir) && self.namespace.child(dir, name).is_none_or(|known| known.dir.is_none())
+    }
+
+    /// Answers a lookup from the caches, if it can. The caller must commit the journal.
+    pub(crate) fn look_up_now(&self, dir: &Arc<Inode>, name: &Bytes) -> Option<(EntryOut, RequestGuards)> {
+        let guards = self.leasing.try_guard_lookup(dir, name).filter(|_| !self.is_close_to_open)?;
+        if let Some((entry, own)) = self.lookup_cached(dir, name) {
+            own.into_iter().for_each(|own| guards.keep_with(own));
+            return Some((entry, guards));
+        }
+        let found = self.directories.find_cached(dir, name).filter(|found| {
+            self.leasing.is_newest(dir, name, found.stamp.grants)
+                && !found.node.as_ref().is_some_and(|node| self.lacks_target(node))
+        })?;
+        Some((self.lookup_reply(&guards, dir, name, found), guards))
     }
 
     /// Looks up a name for the kernel, under `guards`. Adds the guards for whatever else it caches.
