@@ -63,6 +63,7 @@ impl Metadata {
         }
         let found = self.directories.find_cached(dir, name).filter(|found| {
             self.leasing.is_newest(dir, name, found.stamp.grants)
+                && self.directories.check_length(dir, name, found).is_ok()
                 && !found.node.as_ref().is_some_and(|node| self.lacks_target(node))
         })?;
         Some((self.lookup_reply(&guards, dir, name, found), guards))
