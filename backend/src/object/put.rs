@@ -18,7 +18,7 @@ use super::{ObjectBackend, document, google, head_version, last_modified, sign};
 use crate::objects::{Body, Condition, Metadata, TAGS_OF, body_bytes};
 use bytes::Bytes;
 use efc_common::node::{Node, Time};
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, Retry};
 use http::header::{self, HeaderName, HeaderValue};
 use http::{HeaderMap, Method};
 use percent_encoding::percent_decode_str;
@@ -177,6 +177,8 @@ impl ObjectBackend {
         let headers = self.condition(locator, condition).await?;
         if let Some(untested) = self.untested_header(condition)? {
             match send(vec![untested]).await {
+                // A demand for a checksum, for example, says nothing about the header.
+                Err(e) if e.retry() == Retry::Later => return Err(e),
                 Err(e) if matches!(e.kind(), Kind::Stale | Kind::Unsupported | Kind::Invalid) => {}
                 answer => return answer,
             }

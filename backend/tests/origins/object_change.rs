@@ -375,6 +375,10 @@ async fn conditions_hold_without_a_probe_if_deleting_is_denied() {
     // The other writer comes after the HEAD.
     server.fault(refuse("head", 404, "NoSuchKey").times(1));
     assert_kind(objects.put(&key("f"), body("two"), &none, &Condition::Absent).await, Kind::Conflict);
+    // With Object Lock, the first upload is refused for another reason.
+    server.fault(refuse("put", 400, "MissingContentMD5").times(1));
+    server.fault(refuse("head", 404, "NoSuchKey").times(2));
+    assert_kind(objects.put(&key("f"), body("three"), &none, &Condition::Absent).await, Kind::Conflict);
     assert_eq!(server.keys("bucket").len(), 1);
 }
 
