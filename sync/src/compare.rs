@@ -198,11 +198,24 @@ impl SyncRun<'_> {
 
     pub(crate) async fn list_destination(&self, dir: &Bytes) -> Result<HashMap<Bytes, Node>> {
         let page = Catalog::at_origin(self.to.origin.backend.clone()).list_at_origin(dir, u32::MAX).await?;
-        if self.options.delete && page.entries.iter().any(|entry| entry.name == OWNER_FILE) {
+        let is_listed = page.entries.iter().any(|entry| entry.name == OWNER_FILE);
+        if self.options.delete && (is_listed || self.has_unlisted_marker(dir).await?) {
             let text = "this is the mirror of a dataset, which --delete would destroy; leave it out with --exclude";
             return Err(Error::new(Kind::NotPermitted, text));
         }
         Ok(page.entries.into_iter().map(|entry| (entry.name, entry.node)).collect())
+    }
+
+    /// A local destination may be an EFC mount, which finds a mirror's marker but does not list it.
+    async fn has_unlisted_marker(&self, dir: &Bytes) -> Result<bool> {
+        if !self.to.spec.kind.is_local() {
+            return Ok(false);
+        }
+        match self.to.origin.backend.lookup(dir, OWNER_FILE).await {
+            // Nothing can be deleted in a directory that may not be searched.
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NameTooLong | Kind::PermissionDenied) => Ok(false),
+            found => found.map(|_| true),
+        }
     }
 
     /// Copies the files of one directory, and returns its subdirectories.

@@ -77,6 +77,18 @@ fn a_removed_directory_takes_its_traces_along_but_no_index() -> Result<()> {
 }
 
 #[test]
+fn a_sync_through_a_mount_deletes_nothing_in_a_mirror() -> Result<()> {
+    let source = source_with("s3", &["from/f", "near/a/.efc-mirror", "near/a/copy"])?;
+    let mount = source.mount(&["rw"]);
+    for to in ["near", "near/a"] {
+        let said = sh(&mount, &format!(r#""$0" sync "$1/from" "$1/{to}" --delete"#));
+        assert!(said.contains("mirror of a dataset") && is_stored(&source, "near/a/copy"), "{to}: {said}");
+    }
+    assert_eq!(sh(&mount, "rm near/a/.efc-mirror; rm -r near; ls"), "from");
+    mount.finish(&[])
+}
+
+#[test]
 fn keys_that_may_not_delete_leave_nothing_behind() -> Result<()> {
     let source = source_with("s3", &["d/f"])?;
     let store = source.s3.as_ref().expect("a store");

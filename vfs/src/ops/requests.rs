@@ -10,7 +10,7 @@ use super::data::open::Opening;
 use super::dispatch::log;
 use super::leases::freshness::RequestGuards;
 use super::names::change::NameInDir;
-use super::names::reserved::is_reserved;
+use super::names::reserved::is_out_of_reach;
 use super::readdir::OpenDir;
 use crate::inodes::ROOT_ID;
 use crate::pending::Ahead;
@@ -46,7 +46,7 @@ impl Vfs {
             Err(e) => return Answer::failed(e),
         };
         // The image of an older snapshot must still find all that its index has.
-        if is_reserved(name) && !s.source.is_index() {
+        if is_out_of_reach(name) && !s.source.is_index() {
             return Answer::unguarded(EntryOut::default());
         }
         let name = Bytes::copy_from_slice(name);

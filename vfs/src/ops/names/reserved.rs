@@ -5,13 +5,19 @@ use crate::pending::{is_upload, kept_by};
 use bytes::Bytes;
 use efc_backend::tree::DynTree;
 use efc_common::node::{FileKind, HIDDEN_PREFIX};
-use efc_common::own_names::{is_disposable, is_own_name, is_sync_draft};
+use efc_common::own_names::{OWNER_FILE, is_disposable, is_own_name, is_sync_draft};
 use efc_common::{Error, Kind, Result};
 
-/// Returns whether `name` can be neither looked up nor created. The unfinished files of gateways
-/// and of `efc sync` are only left out of listings, because they are written through a mount.
-pub(crate) fn is_reserved(name: &[u8]) -> bool {
+/// Returns whether `name` cannot be created. The unfinished files of gateways and of `efc sync`
+/// are only left out of listings, because they are written through a mount.
+fn is_reserved(name: &[u8]) -> bool {
     is_own_name(name) && !is_upload(name) && !is_sync_draft(name)
+}
+
+/// Returns whether no lookup finds `name`. A mirror's marker must stop `efc sync --delete` in a
+/// mount too.
+pub(crate) fn is_out_of_reach(name: &[u8]) -> bool {
+    is_reserved(name) && name != OWNER_FILE
 }
 
 impl NameInDir {
