@@ -268,10 +268,11 @@ fn a_user_who_has_learnt_that_the_server_is_full_can_make_room() {
         // This waits for the refusal, but says nothing about the file.
         sh(&m.path, &refused("mkdir d/sub"));
         sh(&m.path, &refused(make_room));
-        sh(&m.path, "mkdir other/sub; chmod 700 other/sub; mktemp -p other; sync other");
+        sh(&m.path, "sync other");
         assert_eq!(fs::metadata(there.join("filler")).expect("stat").size(), 6 << 20, "{make_room}");
         sh(&m.path, &refused(sync));
         sh(&m.path, &refused("touch d/done"));
+        sh(&m.path, &refused("touch other/done"));
         sh(&m.path, &refused("mv d published"));
         sh(&m.path, make_room);
         // The last close of a removed file frees its space in the background.

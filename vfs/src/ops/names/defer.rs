@@ -77,8 +77,6 @@ impl Deferrals {
         if let Some(node) = self.offer(write, !must_send).await? {
             return Ok(node);
         }
-        // The log needs the file's path to tell which refused changes this write may pass.
-        self.writes.changes.follow(&handle.inode);
         let node = handle.file.write(offset, data).await?;
         // The kernel leaves this to us for a file that bypasses its page cache.
         let flags = handle.opening.flags;

@@ -8,7 +8,7 @@
 //! - `op` describes a change, and `records` keeps it for a successor.
 //! - `state` collects the changes of each node, and `queue` puts them in order.
 //! - `send` takes them to the server, and `unsent` saves those that it refuses.
-//! - `stall` lets other changes pass the refused ones.
+//! - `stall` lets a user make room for the refused ones.
 //! - `view` applies them to what the server says, and `tree` takes the changes that wait.
 //!
 //! A file that the server has not created yet has a *provisional* locator. Directories are always
@@ -38,6 +38,7 @@ use efc_backend::DynBackend;
 use efc_backend::tree::{Change, DynTree, SetTime};
 use efc_common::Result;
 use efc_common::node::{Attr, FileKind, Node, Time};
+use efc_common::order::Class;
 use efc_common::task::TaskGroup;
 use efc_common::user::Actor;
 use efc_proto::state::{Checkpoint, deferred};
@@ -46,7 +47,6 @@ use parking_lot::Mutex;
 use queue::Key;
 use records::Records;
 use rules::{Deferral, Rules};
-use stall::Direct;
 use state::LogState;
 use std::collections::HashSet;
 use std::fs::File;
@@ -144,22 +144,19 @@ impl LogCore {
     /// # Errors
     /// Returns the error of a step that stands in the way.
     async fn wait(self: &Arc<Self>, select: impl FnOnce(&mut LogState) -> Vec<Key>) -> Result<()> {
-        self.wait_as(None, select).await
+        self.wait_as(false, select).await
     }
 
-    /// Like `wait`, but leaves out the stalled steps that `call` may pass.
-    async fn wait_as(
-        self: &Arc<Self>,
-        call: Option<Direct>,
-        select: impl FnOnce(&mut LogState) -> Vec<Key>,
-    ) -> Result<()> {
+    /// Like `wait`, but a call that `makes_room` passes the large files that have been reported.
+    async fn wait_as(self: &Arc<Self>, makes_room: bool, select: impl FnOnce(&mut LogState) -> Vec<Key>) -> Result<()> {
         let (needs, end, was_healthy) = {
             let mut state = self.state.lock();
             let needs = select(&mut state);
             self.start_steps(&mut state);
             (needs, state.queue.end, state.queue.refused == 0)
         };
-        let outcome = self.wait_until(end, &needs, call.as_ref()).await;
+        let waived = makes_room.then(|| Key::class(&Actor::current(), Class::Large));
+        let outcome = self.wait_until(end, &needs, waived).await;
         if outcome.is_ok() || was_healthy {
             return outcome;
         }
@@ -169,13 +166,13 @@ impl LogCore {
             state.queue.retry(None);
             self.start_steps(&mut state);
         }
-        self.wait_until(end, &needs, call.as_ref()).await
+        self.wait_until(end, &needs, waived).await
     }
 
     /// Waits for the steps before `end` that hold any of the keys `needs`, unless one has failed.
-    async fn wait_until(&self, end: u64, needs: &[Key], call: Option<&Direct>) -> Result<()> {
+    async fn wait_until(&self, end: u64, needs: &[Key], waived: Option<Key>) -> Result<()> {
         let mut progress = self.progress.subscribe();
-        while self.is_held(end, needs, call)? {
+        while self.state.lock().queue.is_held(end, needs, waived)? {
             // The sender lives as long as `self`.
             let _ = progress.changed().await;
         }

@@ -6,10 +6,9 @@
 //!
 //! Keys express both what the server requires and, with `writeback`, the order that protects
 //! markers and renames (see [`efc_common::order`]). That order holds for each user, so that
-//! one user's exhausted quota does not stop the others. `stall` has its exceptions.
+//! one user's exhausted quota does not stop the others. `stall` has its one exception.
 
 use super::op::{Effect, Operation, Place};
-use super::stall::{Act, Passer};
 use efc_common::node::FileKind;
 use efc_common::order::Class;
 use efc_common::user::Actor;
@@ -21,21 +20,16 @@ use tokio::time::Instant;
 /// The most steps that run at the same time.
 const RUNNING_MAX: usize = 64;
 
-/// The hash of something that steps contend for. A collision only makes a step wait. The lowest
-/// bit is set if the key stands only for the order of `writeback`.
+/// The hash of something that steps contend for. A collision only makes a step wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Key(u64);
 
 impl Key {
     /// Every step holds it.
-    pub(super) const ANY: Key = Key(1);
+    pub(super) const ANY: Key = Key(0);
 
     fn of(what: impl std::hash::Hash) -> Key {
-        Key(foldhash::fast::FixedState::default().hash_one(what) << 1)
-    }
-
-    fn is_order(self) -> bool {
-        self.0 & 1 == 1
+        Key(foldhash::fast::FixedState::default().hash_one(what))
     }
 
     /// The steps of the node with this id in the log hold it.
@@ -69,7 +63,7 @@ impl Key {
 
     /// The steps of one user that are of this class hold it.
     pub(super) fn class(actor: &Actor, class: Class) -> Key {
-        Key(Key::of((5u8, actor.ids().uid, class)).0 | 1)
+        Key::of((5u8, actor.ids().uid, class))
     }
 
     /// Returns what a change of this class needs, for the order of `writeback`.
@@ -104,13 +98,10 @@ pub(super) struct Step {
     pub(super) failures: u32,
     /// Whether the first operation may have run already, or its names may refer to other files.
     pub(super) is_in_doubt: bool,
-    pub(super) passer: Passer,
-    /// The log's last number when a program first got an error for this step.
-    pub(super) reported_at: Option<u64>,
+    /// Whether a program has got an error for this step.
+    pub(super) is_reported: bool,
     /// Whether its last failure was the server's answer. An outage is no reason to leave the order.
     is_rejected: bool,
-    /// Whether it is rejected, or waits for a step that is.
-    is_stalled: bool,
 }
 
 impl Step {
@@ -121,20 +112,18 @@ impl Step {
             holds.extend([Key::name(at), Key::inside(&at.dir)]);
             needs.extend(Key::for_name(at));
         }
-        let mut passer = Passer { act: Act::Edit, number: 0, dirs: Vec::new() };
         if let Some((first, last)) = operations.first().zip(operations.last()) {
             if first.node.attr.kind == FileKind::Directory {
                 holds.push(Key::dir(&first.node.locator));
                 needs.push(Key::inside(&first.node.locator));
             }
             // A file counts as large only once it is closed.
-            let (class, act) = match first.effect {
-                Effect::Remove(_) => (Class::Removal, Act::Destroy),
-                Effect::Rename { .. } => (Class::Marker, Act::Publish),
-                Effect::Create { .. } if last.node.attr.size == 0 => (Class::Marker, Act::Publish),
-                _ => (Class::Small, Act::Edit),
+            let class = match first.effect {
+                Effect::Remove(_) => Class::Removal,
+                Effect::Rename { .. } => Class::Marker,
+                Effect::Create { .. } if last.node.attr.size == 0 => Class::Marker,
+                _ => Class::Small,
             };
-            (passer.act, passer.number) = (act, first.number);
             holds.push(Key::class(&last.actor, class));
             needs.extend(Key::ahead_of(&last.actor, class).filter(|_| is_ordered));
         }
@@ -147,21 +136,9 @@ impl Step {
             progress: StepState::Waiting,
             failures: 0,
             is_in_doubt: false,
-            passer,
-            reported_at: None,
+            is_reported: false,
             is_rejected: false,
-            is_stalled: false,
         }
-    }
-
-    /// Returns whether a later change with these `needs` must wait for this step.
-    fn blocks(&self, needs: &[Key], passer: Option<&Passer>) -> bool {
-        let is_passed = || self.is_stalled && passer.is_some_and(|passer| passer.may_pass(self));
-        self.holds.iter().filter(|key| needs.contains(key)).any(|key| !key.is_order() || !is_passed())
-    }
-
-    fn waits_for(&self, earlier: &Step) -> bool {
-        matches!(self.progress, StepState::Waiting) && earlier.blocks(&self.needs, Some(&self.passer))
     }
 
     pub(super) fn error(&self) -> Option<&Error> {
@@ -201,25 +178,16 @@ impl StepQueue {
     /// Marks the steps that may start as running, and returns their numbers.
     pub(super) fn start(&mut self) -> Vec<u64> {
         let (mut held, mut started) = (foldhash::HashSet::default(), Vec::new());
-        let mut stalled: Vec<&Step> = Vec::new();
         for (number, step) in &mut self.steps {
-            let is_busy = self.running >= RUNNING_MAX;
-            if is_busy && self.refused == 0 {
+            if self.running >= RUNNING_MAX {
                 break;
             }
-            let is_behind = stalled.iter().any(|earlier| step.waits_for(earlier));
-            step.is_stalled = step.is_rejected || is_behind;
-            let is_due = matches!(step.progress, StepState::Waiting) && !is_busy && !is_behind;
-            if is_due && !step.needs.iter().any(|key| held.contains(key)) {
+            if matches!(step.progress, StepState::Waiting) && !step.needs.iter().any(|key| held.contains(key)) {
                 step.progress = StepState::Running;
                 self.running += 1;
                 started.push(*number);
             }
-            if step.is_stalled {
-                stalled.push(step);
-            } else {
-                held.extend(step.holds.iter().copied());
-            }
+            held.extend(step.holds.iter().copied());
         }
         started
     }
@@ -229,12 +197,17 @@ impl StepQueue {
         self.steps.values().any(|step| step.id == id && step.is_running())
     }
 
-    /// Returns whether a step of another node waits for one of the node `id`.
-    pub(super) fn holds_up_others(&self, id: u64) -> bool {
-        self.steps
-            .iter()
-            .filter(|(_, step)| step.id == id)
-            .any(|(number, own)| self.steps.range(*number..).any(|(_, later)| later.id != id && later.waits_for(own)))
+    /// Returns whether a step of another node that is `wanted` waits for one of the node `id`.
+    pub(super) fn holds_up(&self, id: u64, wanted: impl Fn(&Step) -> bool) -> bool {
+        let mut held = foldhash::HashSet::<Key>::default();
+        for step in self.steps.values() {
+            if step.id == id {
+                held.extend(step.holds.iter().copied());
+            } else if step.failures == 0 && wanted(step) && step.needs.iter().any(|key| held.contains(key)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Stops a running step until `retry_at`.
@@ -257,27 +230,29 @@ impl StepQueue {
         }
     }
 
-    /// Returns whether a step before `end` holds one of the keys `needs`, unless `passer` may pass.
+    /// Returns whether a step before `end` holds one of the keys `needs`. While the server rejects
+    /// a step, the key `waived` does not count for the steps that have been reported.
     ///
     /// # Errors
     /// Returns the error of a failed step that such a step is, or waits for.
-    pub(super) fn is_held(&self, end: u64, needs: &[Key], passer: Option<&Passer>) -> Result<bool, Error> {
-        let mut keys = foldhash::HashSet::from_iter(needs.iter().copied());
-        let mut awaited: Vec<&Step> = Vec::new();
+    pub(super) fn is_held(&self, end: u64, needs: &[Key], waived: Option<Key>) -> Result<bool, Error> {
+        let mut waived = waived.filter(|_| self.refused > 0 && self.steps.values().any(|step| step.is_rejected));
+        let (mut needs, mut is_held) = (foldhash::HashSet::from_iter(needs.iter().copied()), false);
         for step in self.steps.range(..end).map(|(_, step)| step).rev() {
-            let is_awaited = step.holds.iter().any(|key| keys.contains(key))
-                && (step.blocks(needs, passer) || awaited.iter().any(|later| later.waits_for(step)));
-            if !is_awaited {
+            let passed = waived.filter(|_| step.is_reported);
+            if !step.holds.iter().any(|key| needs.contains(key) && Some(*key) != passed) {
                 continue;
             }
             match step.error() {
                 Some(error) => return Err(error.share()),
                 None if self.refused == 0 => return Ok(true),
-                None => keys.extend(step.needs.iter().copied()),
+                None => needs.extend(step.needs.iter().copied()),
             }
-            awaited.push(step);
+            // This step waives nothing, so the call now waits for all that the step needs.
+            waived = waived.filter(|key| !step.needs.contains(key));
+            is_held = true;
         }
-        Ok(!awaited.is_empty())
+        Ok(is_held)
     }
 }
 

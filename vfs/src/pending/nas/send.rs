@@ -177,7 +177,6 @@ impl LogCore {
         if !owner.has_leases() {
             state.lose_leases(|_, _| true);
         }
-        self.locate_steps(state);
         state.queue.start().into_iter().for_each(|number| self.tasks.spawn(self.clone().run(number)));
     }
 

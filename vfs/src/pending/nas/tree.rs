@@ -5,7 +5,6 @@
 
 use super::op::{Operation, Place};
 use super::queue::{Key, Step};
-use super::stall::{Act, Direct};
 use super::state::LogState;
 use super::view::LoggedFile;
 use super::{NasLog, bytes_max};
@@ -29,20 +28,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tracing::warn;
 
-/// Returns what a rename or a link to `name` does. Hiding an open file is a part of its removal.
-fn naming(name: &[u8]) -> Act {
-    if name.starts_with(HIDDEN_PREFIX) && !is_upload(name) { Act::Destroy } else { Act::Publish }
+/// Returns the class of a rename or a link to `name`. Hiding an open file is a part of its removal.
+fn naming(name: &[u8]) -> Class {
+    if name.starts_with(HIDDEN_PREFIX) && !is_upload(name) { Class::Removal } else { Class::Marker }
 }
 
 impl NasLog {
-    /// Waits for what a change to these names must not overtake.
-    async fn wait_for_names(&self, names: &[(&Bytes, &[u8])], act: Act) -> Result<()> {
-        let class = match act {
-            Act::Destroy => Class::Removal,
-            Act::Publish | Act::Vouch => Class::Marker,
-            Act::Edit => Class::Small,
-        };
-        let dirs: Vec<Bytes> = names.iter().map(|(dir, _)| Bytes::clone(dir)).collect();
+    /// Waits for what a change of this class to these names must not overtake.
+    async fn wait_for_names(&self, names: &[(&Bytes, &[u8])], class: Class) -> Result<()> {
         let select = |state: &mut LogState| {
             state.release_all(|node| node.is_closed);
             let mut needs = state.ahead_of(class);
@@ -52,7 +45,7 @@ impl NasLog {
             }
             needs
         };
-        self.shared.wait_as(Some(Direct::InDirs(act, dirs)), select).await
+        self.shared.wait_as(class == Class::Removal, select).await
     }
 
     /// Fails once if another client has taken this name from a new file. Its creator would
@@ -98,14 +91,11 @@ impl Tree for NasLog {
     }
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
-        let act = match new.kind {
-            NewKind::Symlink(_) => Act::Publish,
-            // A file is empty at first, so it could pass for a marker.
-            NewKind::File => Act::Vouch,
-            _ => Act::Edit,
-        };
-        self.wait_for_names(&[(dir, name)], act).await?;
-        if act == Act::Publish {
+        // A file is empty at first, so it could pass for a marker.
+        let is_link = matches!(new.kind, NewKind::Symlink(_));
+        let class = if is_link || new.kind == NewKind::File { Class::Marker } else { Class::Small };
+        self.wait_for_names(&[(dir, name)], class).await?;
+        if is_link {
             self.shared.check_announcement(&Place::new(dir, name), Time::now())?;
         }
         self.tree.create(dir, name, new).await
@@ -119,7 +109,7 @@ impl Tree for NasLog {
     }
 
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
-        self.wait_for_names(&[(dir, name)], Act::Destroy).await?;
+        self.wait_for_names(&[(dir, name)], Class::Removal).await?;
         self.check_not_taken((dir, name))?;
         self.tree.remove(dir, name, directory).await
     }
@@ -169,13 +159,6 @@ impl ChangeLog for NasLog {
     }
 
     async fn offer(&self, change: Proposal<'_>, users: &Users) -> Result<Option<Node>> {
-        // The tree gets only a locator, but needs the path to tell what the change may pass.
-        if let Proposal::SetAttr { inode, .. } = &change
-            && !self.shared.is_healthy()
-        {
-            let locator = inode.locator();
-            self.shared.state.lock().track(&locator).1.inode = inode.id;
-        }
         match self.shared.rules.admit(change, users, self.shared.is_healthy()).await? {
             Some((inode, known, change)) => self.shared.defer(inode, known, change).await,
             None => Ok(None),
@@ -260,10 +243,11 @@ impl ChangeLog for NasLog {
             state.release_all(|node| node.batch.first().is_some_and(Operation::creates));
             Vec::from_iter(state.is_ordered.then_some(Key::ANY))
         };
-        let Ahead::Below(dir) = ahead else { return self.shared.wait(select).await };
-        let dir = Bytes::copy_from_slice(dir);
-        let call = Direct::InDirs(Act::Vouch, vec![dir.clone()]);
-        self.shared.wait_as(Some(call), select).await.inspect_err(|_| self.shared.reported_in(&dir))
+        match (self.shared.wait(select).await, ahead) {
+            // The refused file may be elsewhere.
+            (Err(_), Ahead::Below(dir)) => self.shared.sync_below(&Bytes::copy_from_slice(dir)).await,
+            (outcome, _) => outcome,
+        }
     }
 
     fn pending(&self) -> Vec<Pending> {

@@ -6,7 +6,6 @@
 
 use super::op::{Effect, Operation, Place};
 use super::queue::Key;
-use super::stall::{Act, Direct};
 use super::state::LogState;
 use super::{LogCore, NasLog};
 use crate::inodes::is_provisional;
@@ -363,7 +362,7 @@ impl OpenFile for LoggedFile {
         if !self.log.tree.has_holes() {
             return Err(Error::new(Kind::Unsupported, "allocating space needs -o vers=4.2"));
         }
-        self.flushed().await?.allocate(range, how).await
+        self.flushed(None).await?.allocate(range, how).await
     }
 
     async fn copy(&self, _source: &dyn OpenFile, _from: Range<u64>, _offset: u64) -> Result<(u64, Node)> {
@@ -394,8 +393,7 @@ impl LogCore {
             node.into_iter().for_each(|node| node.direct_changes += 1);
             Key::ahead_of(&Actor::current(), Class::Small).collect()
         };
-        let act = if size.is_some() { Act::Destroy } else { Act::Edit };
-        self.wait_as(Some(Direct::OnNode(act, locator.clone())), select).await?;
+        self.wait_as(size.is_some(), select).await?;
         match size.zip(refusal) {
             Some((size, refusal)) => self.cut_off(locator, size, refusal).await,
             None => Ok(()),
