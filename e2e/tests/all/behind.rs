@@ -240,6 +240,7 @@ fn nothing_overtakes_a_checkpoint_that_a_full_server_refuses() {
     let export = SmallExport::new();
     let (m, there) = (export.0.mount(&["rw", "writeback", "fault=latency=200ms"]), &export.1);
     sh(&m.path, &format!("chmod 777 .; {PRIME}; head -c 3000000 /dev/zero >d/new; : >d/done; rm d/old1; ! sync d"));
+    sh(&m.path, &refused("rm d/new"));
     assert_eq!(sh(there, "ls d | xargs"), "new old1 old2 old3\n");
     let dirty = run(Command::new(program("efc").expect("efc")).arg("dirty").arg(&m.path)).stdout;
     assert!(String::from_utf8_lossy(&dirty).lines().any(|line| line.contains("d/new") && line.contains("NOSPC")));
@@ -293,5 +294,15 @@ fn a_refused_file_can_be_saved_again_with_less_data() {
         sh(&m.path, &format!("{first}; echo less >d/new; sync d/new"));
         assert_eq!(sh(&export.1, "cat d/new"), "less\n");
     }
+    m.finish(&FULL).expect("unmount");
+}
+
+#[test]
+fn the_removal_of_an_open_file_keeps_the_order_of_its_user() {
+    let export = SmallExport::new();
+    let m = export.0.mount(&["rw", "writeback"]);
+    sh(&m.path, &format!("mkdir -m 777 d; echo old >d/old; sync d; setpriv --reuid 1000 {SAVE}"));
+    sh(&m.path, &refused("setpriv --reuid 1000 rm -f d/old <d/old"));
+    assert_eq!(sh(&m.path, "rm filler; sync d; ls d | xargs"), "new old\n");
     m.finish(&FULL).expect("unmount");
 }

@@ -202,7 +202,8 @@ pub(crate) trait ChangeLog: Lifecycle {
     }
 
     /// Waits for the offered changes to a node, and to its names if it is a directory. If the node
-    /// `is_doomed` to lose a name, changes that the origin refuses are given up.
+    /// `is_doomed` to lose a name, changes that the origin refuses are given up unless others rely
+    /// on them. It then also waits for what a removal must not overtake.
     async fn flush_node(&self, _locator: &Bytes, _is_doomed: bool) -> Result<()> {
         Ok(())
     }

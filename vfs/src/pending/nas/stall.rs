@@ -11,6 +11,7 @@ use super::queue::{Key, Step};
 use super::state::LogState;
 use bytes::Bytes;
 use efc_backend::tree::Change;
+use efc_common::order::Class;
 use efc_common::{Error, Result};
 use std::sync::Arc;
 
@@ -26,6 +27,16 @@ impl LogState {
     pub(super) fn is_reported(&self, id: u64) -> bool {
         self.nodes.get(&id).is_some_and(|node| node.steps > 0 && node.batch.is_empty())
             && self.queue.steps.values().all(|step| step.id != id || step.is_reported)
+    }
+
+    /// Returns whether a marker or a removal waits for the node `id`. Without the node, it would go
+    /// ahead as if the data had arrived.
+    pub(super) fn is_relied_on(&self, id: u64) -> bool {
+        self.queue.holds_up(id, |step| {
+            let is =
+                |class| step.operations.back().is_some_and(|last| step.holds.contains(&Key::class(&last.actor, class)));
+            is(Class::Marker) || is(Class::Removal)
+        })
     }
 
     /// Returns whether a truncation to `size` may drop the operations of the node `id`. A marker or

@@ -184,13 +184,16 @@ impl ChangeLog for NasLog {
         let failed = {
             let state = self.shared.state.lock();
             let is_last_name = is_doomed && state.view(locator).is_some_and(|view| view.attr.nlink <= 1);
-            let doomed = state.id_of(locator).filter(|_| is_last_name).map(|id| (id, state.is_reported(id)));
+            let doomed = state.id_of(locator).filter(|id| is_last_name && !state.is_relied_on(*id));
+            let doomed = doomed.map(|id| (id, state.is_reported(id)));
             doomed.filter(|(id, is_reported)| *is_reported || state.failure(*id).is_some())
         };
         match (flushed, failed) {
-            (Err(e), Some((id, is_reported))) => self.shared.give_up(id, e, is_reported).await,
-            (flushed, _) => flushed,
+            (Err(e), Some((id, is_reported))) => self.shared.give_up(id, e, is_reported).await?,
+            (flushed, _) => flushed?,
         }
+        // The mount may hide an open file as itself, which keeps only its own order.
+        if is_doomed { self.wait_for_names(&[], Class::Removal).await } else { Ok(()) }
     }
 
     async fn rename_then(&self, rename: Rename<'_>, then: &(dyn for<'n> Fn(&'n Node) + Send + Sync)) -> Result<Node> {
