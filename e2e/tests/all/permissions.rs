@@ -231,26 +231,27 @@ fn nfs42_makes_and_finds_holes_as_the_user_and_after_unsent_writes() {
 fn with_root_squash_a_reader_does_not_keep_a_folder() {
     let source = squashing(false);
     let (m, other) = (source.mount(&["rw", "writeback"]), source.mount(&["rw"]));
-    let remove_while_read = |then: &str| {
-        [&m, &other].map(|reader| {
-            let script = format!(
-                "mkdir home/d; echo kept >home/d/f; sync home/d; exec 3<{}/home/d/f; \
-                rm -r home/d; sync home; cd {}; {then}",
-                reader.path.display(),
-                source.dir.path().display()
-            );
-            run_as(ALICE, &m.path, &script)
-        })
+    let remove_while_read = |reader: &Mount, then: &str| {
+        let script = format!(
+            "mkdir home/d; echo kept >home/d/f; sync home/d; exec 3<{}/home/d/f; \
+            rm -r home/d; sync home; cd {}; {then}",
+            reader.path.display(),
+            source.dir.path().display()
+        );
+        run_as(ALICE, &m.path, &script)
     };
-    assert_eq!(remove_while_read("ls -A home | xargs"), ["open private"; 2]);
+    assert_eq!(remove_while_read(&other, "ls -A home | xargs"), "open private");
+    // With no other place for it, a file that is open on the same mount does keep its folder.
+    let own = "mkdir tmp/d; echo kept >tmp/d/f; exec 3<tmp/d/f; rm -r tmp/d 2>/dev/null || cat <&3";
+    assert_eq!(run_as(ALICE, &m.path, own), "kept");
     // A directory that another user has prepared gets no file.
     assert_eq!(run_as(ROOT, source.dir.path(), "chmod 1777 .; mkdir -m 777 .efc-removed-open-1000"), "");
-    assert_eq!(remove_while_read("ls -A .efc-removed-open-1000"), [""; 2]);
+    assert_eq!(remove_while_read(&other, "ls -A .efc-removed-open-1000"), "");
     assert_eq!(run_as(ROOT, source.dir.path(), "chown 1000 .efc-*; chmod 700 .efc-*"), "");
-    assert_eq!(
-        remove_while_read("ls -A home | xargs; stat -c '%u %a' .efc-*; cat <&3"),
-        ["open private\n1000 700\nkept"; 2]
-    );
+    for reader in [&m, &other] {
+        let said = remove_while_read(reader, "ls -A home | xargs; stat -c '%u %a' .efc-*; cat <&3");
+        assert_eq!(said, "open private\n1000 700\nkept");
+    }
     [m, other].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
 }
 

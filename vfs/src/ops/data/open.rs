@@ -294,6 +294,11 @@ impl OpenFiles {
             .collect()
     }
 
+    /// Returns whether an open file has a hidden name in `dir`.
+    pub(crate) fn hides_in(&self, dir: &Bytes) -> bool {
+        self.tables.lock().nodes.values().flat_map(|n| n.hidden.iter().chain(&n.maybe_hidden)).any(|p| p.dir == *dir)
+    }
+
     /// Returns all open inodes.
     pub(crate) fn inodes(&self) -> Vec<Arc<Inode>> {
         let t = self.tables.lock();

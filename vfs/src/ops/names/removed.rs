@@ -10,7 +10,7 @@
 //!
 //! If the server maps root, only a user can move that user's files. Each user then has a private
 //! *area* in place of [`SILLY_ROOT`]. For a user who may not create one, the file is hidden in its
-//! own directory, and ends when that is removed.
+//! own directory, and ends when another mount removes that.
 //!
 //! Another mount may also unlink a file that is open here. It first recalls this mount's open lease
 //! (see `open_leases.rs`), and this module preserves the file before the lease is released.
@@ -351,8 +351,8 @@ impl SillyDirs {
     /// Removes hidden names whose mounts have found no better place for them. Their readers get
     /// ESTALE, as they do when a kernel's client removes a file.
     async fn remove_hidden(&self, tree: &DynTree, dir: &Bytes, names: Vec<Bytes>) -> Result<bool> {
-        // Nobody has removed a gateway's unfinished upload.
-        if names.iter().any(|name| is_upload(name)) {
+        // Nobody has removed a gateway's unfinished upload. A kernel's client keeps its own files.
+        if names.iter().any(|name| is_upload(name)) || self.files.hides_in(dir) {
             return Ok(false);
         }
         for name in names {
