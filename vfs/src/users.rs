@@ -234,7 +234,9 @@ impl Users {
         if !self.asks() || is_public(&node.attr, right) || self.is_privileged() {
             return Ok(true);
         }
-        self.ask(node, right, self.is_checked_by_kernel()).await
+        // No ACL changes the owner's rights, so a rootless container need not ask for each file.
+        let is_owner = node.attr.uid.is_some_and(|uid| uid != 0 && uid == Actor::current().ids().uid);
+        self.ask(node, right, self.keeps_permissions && is_owner || self.is_checked_by_kernel()).await
     }
 
     /// Returns whether the server gives the current actor a right that the node's mode denies. It

@@ -20,7 +20,7 @@ fn sh(dir: &Path, script: &str) -> String {
 }
 
 /// Leaves out the kind `other`, which includes opens. Those never reach an NFS server.
-fn requests(mount: &Mount) -> u64 {
+pub(crate) fn requests(mount: &Mount) -> u64 {
     let stats = mount.stats().expect("stats");
     let counts = stats["origin_requests"].as_object().expect("counts");
     counts.iter().filter(|(kind, _)| *kind != "other").filter_map(|(_, n)| n.as_u64()).sum()

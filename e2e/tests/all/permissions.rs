@@ -75,6 +75,22 @@ fn no_privilege_opens_the_cached_names_of_a_closed_directory() {
 }
 
 #[test]
+fn a_warm_file_in_a_closed_directory_costs_no_round_trip() {
+    let source = squashing(false);
+    // Each new name outdates the listing, which would otherwise answer the lookups.
+    let m = source.mount(&["rw", "consistency=ttl=60", "acregmin=60"]);
+    let [with, without] = [("a", "test -s home/private"), ("b", "true")].map(|(name, then)| {
+        assert_eq!(run_as(ALICE, &m.path, "test -s home/private"), "");
+        let before = crate::behind::requests(&m);
+        let script = format!("for i in $(seq 50); do mkdir home/{name}$i; {then}; done");
+        assert_eq!(run_as(ALICE, &m.path, &script), "");
+        crate::behind::requests(&m) - before
+    });
+    assert!(with < without + 25, "{with} requests with the file, and {without} without");
+    m.finish(&[]).expect("unmount");
+}
+
+#[test]
 fn options_that_open_the_modes_do_not_open_the_cache() {
     let source = squashing(false);
     assert_eq!(run_as(ALICE, source.dir.path(), "ln -s private home/link"), "");

@@ -11,7 +11,7 @@
 //! A read-write mount with leases therefore does not let the kernel cache names. This cache answers
 //! the resulting lookups without a request to the origin. Read-only mounts and mounts without
 //! leases do let the kernel cache names, and expire them one by one. This cache tells those mounts
-//! which absent names to expire.
+//! which absent names to expire, and holds the names that not every user may see (see `users.rs`).
 //!
 //! The kernel *renews* a name that it already knows without the directory's lock, whenever the
 //! calling thread next runs (`fuse_dentry_revalidate` in `fs/fuse/dir.c`). That can undo an expiry

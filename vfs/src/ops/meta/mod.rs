@@ -125,16 +125,16 @@ impl Metadata {
         let holds = cacheable || inode.dir.is_some() || self.namespace.follows();
         let of_name = stamp.of(&dir.current().attr);
         let of_name = if self.leasing.is_version(&inode) { of_name.of(&node.attr) } else { of_name };
+        let differs_by_user = self.source.users().acts_for_callers() && self.is_guarded(dir, name);
         if holds
             && !guards.is_uncached()
-            && self.remembers_names()
+            && (self.remembers_names() || differs_by_user && self.remembers_guarded_names())
             && let Some(state) = &dir.dir
         {
             state.note_name(name, true);
             state.cache_present(&inode, stamp.asked, of_name.ttl());
         }
         let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), of_name);
-        let differs_by_user = self.source.users().acts_for_callers() && self.is_guarded(dir, name);
         if !holds || differs_by_user || self.is_close_to_open && inode.dir.is_none() {
             entry.entry_ttl = Duration::ZERO;
         }
@@ -178,13 +178,23 @@ impl Metadata {
         self.leasing.strict.is_some() && !self.source.shared_listing()
     }
 
-    /// Answers a lookup from the names cached under the lease on `dir`. The caller must hold the
-    /// returned guards until the reply is written.
+    /// Returns whether the names that the kernel must not cache are cached here, even without a
+    /// lease. Each use of such a file would otherwise cost a round trip.
+    fn remembers_guarded_names(&self) -> bool {
+        self.source.users().limits_root() && self.source.users().has_server()
+    }
+
+    /// Answers a lookup from the names cached in `dir`. The caller must hold the returned guards
+    /// until the reply is written.
     pub(crate) fn lookup_cached(&self, dir: &Inode, name: &[u8]) -> Option<(EntryOut, Option<RequestGuards>)> {
-        if !self.remembers_names() {
+        if !self.remembers_names() && !self.remembers_guarded_names() {
             return None;
         }
-        let is_ready = |inode: &Inode| inode.kind != FileKind::Symlink || !self.lacks_target(&inode.current().node());
+        let is_ready = |inode: &Inode| {
+            // Without a lease, the lookup of one hard link must not vouch for another.
+            (self.remembers_names() || inode.is_fresh() && inode.dentries().len() == 1)
+                && (inode.kind != FileKind::Symlink || !self.lacks_target(&inode.current().node()))
+        };
         if let Some(inode) = self.namespace.find_known(dir, name, self.ttl, is_ready) {
             let guards = self.leasing.guard_if_held(&inode);
             let entry = self.entry_out(&inode, guards.is_some(), inode.current().stamp);
