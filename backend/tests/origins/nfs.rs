@@ -396,5 +396,6 @@ async fn nfs4_maps_the_named_owners_of_its_own_domain() {
     let new = NewNode { kind: NewKind::File, mode: 0o600, uid: 3, gid: 4 };
     assert_eq!(tree.create(&dir.locator, b"new", &new).await.expect("create").attr.uid, Some(3));
     let foreign = rig.source("", &[("nfs_domain", "other.test")]).await;
-    assert_eq!(find(&foreign, "sub").await.attr.uid, Some(u32::MAX - 1));
+    assert_eq!(find(&foreign, "sub").await.attr.uid, Some(0));
+    assert_eq!(find(&foreign, "sub/file").await.attr.uid, Some(u32::MAX - 1));
 }

@@ -99,8 +99,8 @@ impl Values {
                 MAXWRITE => v.io_sizes.write = r.u64()?.try_into().unwrap_or(u32::MAX),
                 MODE => attr.mode = Some(r.u32()? & 0o7777),
                 NUMLINKS => attr.nlink = r.u32()?,
-                OWNER => attr.uid = Some(ids.of(Table::Users, &r.opaque(usize::MAX)?).unwrap_or(UNMAPPED)),
-                OWNER_GROUP => attr.gid = Some(ids.of(Table::Groups, &r.opaque(usize::MAX)?).unwrap_or(UNMAPPED)),
+                OWNER => attr.uid = Some(id_of(ids, Table::Users, &r.opaque(usize::MAX)?)),
+                OWNER_GROUP => attr.gid = Some(id_of(ids, Table::Groups, &r.opaque(usize::MAX)?)),
                 RAWDEV => attr.rdev = device([r.u32()?, r.u32()?]),
                 SPACE_AVAIL => v.usage.available_bytes = r.u64()?,
                 SPACE_FREE => v.usage.free_bytes = r.u64()?,
@@ -130,6 +130,12 @@ impl Values {
 
 fn time(r: &mut Reader) -> Result<Time> {
     Ok(Time { secs: r.u64()? as i64, nanos: r.u32()?.min(999_999_999) })
+}
+
+/// Converts an owner or a group. Root is the same in every domain, because hosts that nobody has
+/// configured seldom agree on one, and a container may have no user database.
+fn id_of(ids: &Ids, table: Table, name: &[u8]) -> u32 {
+    ids.of(table, name).unwrap_or(if name.starts_with(b"root@") { 0 } else { UNMAPPED })
 }
 
 /// Returns the owner and the group that `change` sets.

@@ -115,10 +115,13 @@ impl Owners {
             return Ok(None);
         };
         if !theirs.eq_ignore_ascii_case(&self.domain) {
-            self.warning.call_once(|| {
-                let ours = self.domain.as_str();
-                tracing::warn!(theirs, ours, "owners of another NFSv4 domain are not mapped; see -o nfs_domain");
-            });
+            // Root's files keep their owner anyway.
+            if local != "root" {
+                self.warning.call_once(|| {
+                    let ours = self.domain.as_str();
+                    tracing::warn!(theirs, ours, "owners of another NFSv4 domain are not mapped; see -o nfs_domain");
+                });
+            }
             return Ok(None);
         }
         if let Some(known) = self.ids.get(name) {
