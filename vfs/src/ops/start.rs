@@ -241,8 +241,8 @@ impl FsCore {
         let links = Links::new(for_links);
         let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links }
             uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
-        let silly = part!(SillyDirs { state: Default::default() }
-            uses namespace, source, files, ttl, writes, handover);
+        let silly = part!(SillyDirs { state: Default::default(), unordered: origin.tree.clone() }
+            uses namespace, source, files, ttl, handover);
         let recovery = part!(Recovery { left: Default::default() }
             uses namespace, source, files, runtime, writes, leasing, handover, kernel);
         let reads = part!(Reads { reader, prefetcher, traces } uses files, writes, quota, kernel, meta);

@@ -19,7 +19,6 @@ use super::change::NameInDir;
 use crate::inodes::{Inode, Namespace};
 use crate::ops::FsCore;
 use crate::ops::data::open::{OpenFiles, SillyRenamed};
-use crate::ops::data::uploads::WritePath;
 use crate::ops::leases::freshness::RequestGuards;
 use crate::ops::takeover::failover::Handover;
 use crate::pending::is_upload;
@@ -110,11 +109,13 @@ struct Area {
 /// Manages the silly-rename directories of this mount, and watches those of other mounts.
 pub(crate) struct SillyDirs {
     pub(crate) state: SillyState,
+    /// The origin's tree. Heartbeats must not wait behind a refused file in the order of
+    /// `writeback`, or other mounts would take this one for dead.
+    pub(crate) unordered: Option<DynTree>,
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) source: Arc<DataSource>,
     pub(crate) files: Arc<OpenFiles>,
     pub(crate) ttl: Duration,
-    pub(crate) writes: Arc<WritePath>,
     pub(crate) handover: Arc<Handover>,
 }
 
@@ -382,7 +383,7 @@ impl SillyDirs {
     }
 
     async fn heartbeat(&self, area: &Area) -> Result<()> {
-        let tree = self.writes.tree()?;
+        let Some(tree) = &self.unordered else { return Ok(()) };
         for silly_dir in self.used_dirs() {
             touch(tree, &silly_dir).await?;
         }
