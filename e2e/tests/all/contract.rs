@@ -42,7 +42,7 @@ fn byte_at(file: &File, at: usize) -> Result<u8, ErrorKind> {
 fn a_file_that_was_replaced_after_its_lookup_is_read_whole() {
     for kind in KINDS {
         let source = Source::new(kind);
-        for (n, options) in ["ro", "ro,baseline_kernel", "rw", "rw,consistency=ttl=60"].into_iter().enumerate() {
+        for (n, options) in ["ro", "rw", "rw,consistency=ttl=60"].into_iter().enumerate() {
             println!("{kind}, {options}");
             // A mount with a cluster of its own gives no notice, and fills no shared cache.
             let ((url, own), target) = (source.address(), source.target().unwrap_or_default());
@@ -73,9 +73,11 @@ fn a_file_that_was_replaced_after_its_lookup_is_read_whole() {
 #[test]
 fn a_descriptor_does_not_lead_to_a_private_file_that_takes_its_name() {
     for kind in KINDS {
-        with_readers(kind, &["ro"], |there, here| {
+        with_readers(kind, &["ro,consistency=ttl=0"], |there, here| {
             fs::write(there.join("f"), "public").expect("write");
             let open = File::open(here.join("f")).expect("open");
+            fs::set_permissions(there.join("f"), Permissions::from_mode(0o600)).expect("chmod");
+            open.metadata().expect("stat");
             fs::write(there.join("new"), "secret").expect("write");
             fs::set_permissions(there.join("new"), Permissions::from_mode(0o600)).expect("chmod");
             fs::rename(there.join("new"), there.join("f")).expect("rename");

@@ -91,6 +91,7 @@ impl ChangeGuard {
                 if !alone && node.attr.ctime < before.attr.ctime {
                     node = before.node();
                 }
+                self.inode.note_rights(&before.attr, &node.attr);
                 // Keep the inode's locator, because a concurrent rename may have updated it.
                 state.set(
                     before.with_identity(node),
@@ -186,6 +187,7 @@ impl Inode {
         let moved = now.version != node.version;
         let same = !moved && now.attr == node.attr && now.locator == node.locator;
         if !same || stamp.outlasts(now.stamp) {
+            self.note_rights(&now.attr, &node.attr);
             state.set(now.with_identity(node.clone()), stamp);
         }
         if moved { Update::NewVersion } else { Update::SameVersion }

@@ -101,6 +101,8 @@ pub struct Inode {
     flags: AtomicU8,
     /// Whether the kernel may hold pages of an older version, which the next open must invalidate.
     pub pages_stale: AtomicBool,
+    /// Whether the mode or an owner has changed, so that a descriptor may rest on former ones.
+    has_new_rights: AtomicBool,
     /// The generation of the parent's name cache in which this inode was last seen (see
     /// `known.rs`).
     name_generation: AtomicU32,
@@ -135,6 +137,7 @@ impl Inode {
             lookups: AtomicU64::new(lookups),
             flags,
             pages_stale: AtomicBool::new(false),
+            has_new_rights: AtomicBool::new(false),
             name_generation: AtomicU32::new(0),
             dir: (kind == FileKind::Directory).then(Box::default),
         }
@@ -173,8 +176,9 @@ impl Inode {
     /// Replaces the attributes and their stamp.
     pub fn set_attr(&self, attr: Attr, stamp: Stamp) {
         let mut state = self.state.write();
-        let node = Node { attr, ..state.content().node() };
-        state.set(node, stamp);
+        let now = state.content();
+        self.note_rights(&now.attr, &attr);
+        state.set(Node { attr, ..now.node() }, stamp);
     }
 
     /// Returns all names of the inode.

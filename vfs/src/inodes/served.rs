@@ -12,7 +12,7 @@ use efc_common::node::{Attr, Node};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::AcqRel;
+use std::sync::atomic::Ordering::{AcqRel, Acquire};
 
 /// The unit in which reads are remembered. The workers cache the same unit.
 pub const SEGMENT: u64 = SEGMENT_BYTES as u64;
@@ -41,7 +41,9 @@ pub struct Served {
     pub witnesses: BTreeMap<u64, (u64, Witness)>,
     /// Whether the file has grown under its readers before.
     pub is_log: bool,
-    /// The last version that differed from what was served.
+    /// Where the file has ended for the kernel, if it has grown since.
+    pub former_end: Option<u64>,
+    /// The last version that was searched for in vain, or that differed from what was served.
     pub rejected: Option<Bytes>,
 }
 
@@ -59,6 +61,13 @@ impl Served {
         if self.witnesses.is_empty() && self.recent_count == size.div_ceil(SEGMENT) {
             (self.recent, self.recent_count) = Default::default();
         }
+    }
+}
+
+impl Content {
+    /// Returns whether both have the same file id and locator. Origins reuse either of them.
+    pub fn is_same_file(&self, other: &Content) -> bool {
+        self.attr.fileid == other.attr.fileid && self.locator == other.locator
     }
 }
 
@@ -84,13 +93,14 @@ impl Inode {
         true
     }
 
-    /// Like [`Inode::note_read`], but returns false if the inode is no longer the file `fileid`.
-    pub fn note_read_of(&self, fileid: u64) -> bool {
+    /// Like [`Inode::note_read`], but returns false if the inode may no longer be that `file`.
+    pub fn note_read_of(&self, file: &Content) -> bool {
         let state = self.state.read();
-        state.content().attr.fileid == fileid && {
+        let is_same = state.content().is_same_file(file);
+        if is_same {
             self.note_read();
-            true
         }
+        is_same
     }
 
     /// Returns all served segments in order. `file` is the current version.
@@ -120,8 +130,19 @@ impl Inode {
         let mut state = self.state.write();
         let now = state.content();
         if now.version == version {
+            self.note_rights(&now.attr, &attr);
             state.set(Node { attr, ..now.node() }, stamp);
         }
+    }
+
+    pub(super) fn note_rights(&self, old: &Attr, new: &Attr) {
+        self.has_new_rights
+            .fetch_or(!old.partial && (old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid), AcqRel);
+    }
+
+    /// Returns whether the mode or an owner has changed since the inode was made.
+    pub fn has_new_rights(&self) -> bool {
+        self.has_new_rights.load(Acquire)
     }
 
     /// Returns the inode's name, or the last one that it had.
@@ -139,6 +160,7 @@ impl Namespace {
         if !served.recent.is_empty() || served.is_empty() && inode.was_read() {
             return false;
         }
+        inode.note_rights(&inode.attr(), &node.attr);
         inode.state.write().set(node, stamp);
         self.record(inode);
         true

@@ -235,8 +235,11 @@ impl FsCore {
         let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);
         let locks = part!(Locks {} uses source, files, writes, leasing, kernel);
         let is_close_to_open = matches!(config.consistency, Consistency::CloseToOpen(_));
-        let acls =
-            AclCache { is_on: config.uses_acls && config.keeps_permissions() && source.has_acls(), cache: attributes };
+        let acls = AclCache {
+            is_on: config.uses_acls && config.keeps_permissions() && source.has_acls(),
+            has_seen_any: false.into(),
+            cache: attributes,
+        };
         let (.., for_links) = shares.split_attributes();
         let links = Links::new(for_links);
         let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links }

@@ -112,10 +112,12 @@ impl FileIo {
         let guards = self.meta.guard_open_at(&at).await?;
         let _alone = active.following.lock().await;
         if !self.files.is_open(inode.id) {
-            inode.pages_stale.store(true, SeqCst);
+            if let Some(notifier) = self.kernel.notifier() {
+                self.kernel.invalidate_all_pages(notifier, inode).await?;
+            }
             inode.forget_reads();
         }
-        let file = match self.files.any(inode.id).filter(|_| inode.attr().fileid != old.attr.fileid) {
+        let file = match self.files.any(inode.id).filter(|_| !inode.current().is_same_file(&old)) {
             Some(file) => file,
             None => self.meta.turn_into_newer(inode).await?,
         };
@@ -144,10 +146,10 @@ impl FileIo {
         }
         // Readers can keep a former writer's file open, whose attributes may be outdated by now.
         let must_reload = write && self.writes.quirks.refreshes_on_open && self.files.direct(inode).is_none();
-        let locator = inode.locator();
+        let checked = inode.current();
         let file = match self.files.share(inode.id, write).filter(|_| !must_reload) {
             Some(file) => file,
-            None => self.writes.tree()?.open(&locator, write).await?,
+            None => self.writes.tree()?.open(&checked.locator, write).await?,
         };
         if how.appends() {
             file.expect_appends().await;
@@ -165,7 +167,11 @@ impl FileIo {
         let active = inode.active();
         let _alone = active.following.lock().await;
         let is_vanishing = !write && !self.files.is_open(inode.id) && active.is_vanishing.swap(false, SeqCst);
-        if is_vanishing || !self.source.path_locators() && !is_provisional(&locator) && locator != inode.locator() {
+        let has_turned = match self.source.path_locators() {
+            true => is_by_path && checked.attr.fileid != inode.attr().fileid,
+            false => !is_provisional(&checked.locator) && checked.locator != inode.locator(),
+        };
+        if is_vanishing || has_turned {
             return gone();
         }
         if inode.pages_stale.load(Ordering::Acquire) && !self.files.is_open(inode.id) {

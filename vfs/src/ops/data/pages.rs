@@ -84,13 +84,25 @@ impl KernelView {
         }
     }
 
+    /// Prepares for an inode to get a new size while READs are waiting.
+    pub(crate) fn will_resize(&self, inode: &Inode, old_size: u64, size: u64) {
+        let active = inode.active();
+        let mut refused = active.refused.lock();
+        if self.notifier().is_some() && (size < old_size || refused.is_some()) {
+            *refused = Some(Vec::new());
+        }
+    }
+
+    /// Returns whether [`KernelView::must_repeat`] forbids any invalidation for now.
+    pub(crate) fn awaits_repetition(&self, inode: &Inode) -> bool {
+        inode.active().refused.lock().as_ref().is_some_and(|ranges| !ranges.is_empty())
+    }
+
     /// Tells the kernel about a file that had `old_size` when it sent a READ that is still waiting.
     /// The caller holds [`ActiveState::following`](crate::inodes::ActiveState::following).
     pub(crate) async fn change_under_read(&self, inode: &Inode, old_size: u64) {
-        let (Some(notifier), active, size) = (self.notifier(), inode.active(), inode.size()) else { return };
-        if size < old_size || active.refused.lock().is_some() {
-            *active.refused.lock() = Some(Vec::new());
-        }
+        let (Some(notifier), size) = (self.notifier(), inode.size()) else { return };
+        self.will_resize(inode, old_size, size);
         self.invalidate_size(inode).await;
         if size > old_size && !inode.was_read() {
             // The size changes at once. The notification may then wait for the page of that READ.
@@ -105,7 +117,7 @@ impl KernelView {
     /// request (`fuse_read_update_size`). It repeats a failed read-ahead without telling anybody.
     pub(crate) async fn must_repeat(&self, inode: &Inode, range: Range<u64>) -> bool {
         let active = inode.active();
-        if active.refused.lock().is_none() || range.end < inode.size() {
+        if active.refused.lock().is_none() || range.end <= inode.size() {
             return false;
         }
         let _invalidated = active.following.lock().await;
@@ -119,19 +131,22 @@ impl KernelView {
         false
     }
 
-    /// Raises the kernel's size of a read-only file. Its pages go first, because the last one has
+    /// Raises the kernel's size of a read-only file. Its last page goes first, because that has
     /// zeros in place of the new bytes.
     pub(crate) async fn show_growth(&self, inode: &Inode) {
-        let (node, size) = (inode.id, inode.size());
-        for what in
-            [Notification::InvalidateInode { node, offset: 0, length: 0 }, Notification::RaiseSize { node, size }]
+        let (node, size, active) = (inode.id, inode.size(), inode.active());
+        let offset = active.served.lock().former_end.unwrap_or(0) as i64;
+        for what in [Notification::InvalidateInode { node, offset, length: 0 }, Notification::RaiseSize { node, size }]
         {
             let Some(notifier) = self.notifier() else { break };
             if let Err(e) = notifier.notify(what, KERNEL_TIMEOUT).await {
                 return debug!(path = inode.path(), error = %e, "cannot raise the kernel's file size");
             }
         }
-        inode.pages_stale.store(inode.size() != size, SeqCst);
+        let _no_growth = active.following.lock().await;
+        let has_grown = inode.size() != size;
+        active.served.lock().former_end = has_grown.then_some(size);
+        inode.pages_stale.store(has_grown, SeqCst);
     }
 
     /// Returns the downstream, or `None` if it has no cache to notify.

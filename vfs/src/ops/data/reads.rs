@@ -60,12 +60,12 @@ impl Reads {
         for _ in 0..CHANGES_MAX {
             let (old, was_read) = (inode.current(), inode.was_read());
             let lost = match self.read_leased(call, inode, fh, range.clone(), for_cache).await {
-                Ok(read) if inode.note_read_of(old.attr.fileid) => return Ok(read),
+                Ok(read) if inode.note_read_of(&old) => return Ok(read),
                 Err(e) if !is_gone(&e) || self.files.has_writer(inode.id) => return Err(e),
                 other => other.err(),
             };
             let alone = active.following.lock().await;
-            if let Some(e) = lost.filter(|_| inode.attr().fileid == old.attr.fileid)
+            if let Some(e) = lost.filter(|_| inode.current().is_same_file(&old))
                 && unless_gone(Box::pin(self.meta.turn_into_newer(inode)).await)?.is_none()
             {
                 drop(alone);
@@ -222,7 +222,7 @@ impl Reads {
         if for_cache {
             self.kernel.filling_pages(inode, &range);
         }
-        self.try_read(call, inode, range.start..end).0.filter(|_| inode.note_read_of(now.attr.fileid))
+        self.try_read(call, inode, range.start..end).0.filter(|_| inode.note_read_of(&now))
     }
 }
 
@@ -253,11 +253,12 @@ impl FsCore {
                 return gone();
             }
             trace!(path = inode.path(), ?range, size = inode.size(), "read");
+            let must_drop = guards.bypassing && !s.kernel.awaits_repetition(&inode);
             // A read that ran during a recall must not leave its data cached. Even a direct I/O
             // handle fills the page cache if the file is memory-mapped. `guards` delays the release
             // of the lease until this invalidation ends.
             let invalidate = || async move { s.kernel.invalidate_bypassed_pages(&inode, range).await }.boxed();
-            Ok(Held { value, afterwards: guards.bypassing.then(invalidate), guards })
+            Ok(Held { value, afterwards: must_drop.then(invalidate), guards })
         })
     }
 

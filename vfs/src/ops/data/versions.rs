@@ -39,9 +39,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// How often a request starts again because its file has changed once more.
 pub(crate) const CHANGES_MAX: usize = 64;
-/// How many segments are compared when a file grows for the first time.
-const FIRST_GROWTH_SAMPLE: usize = 256;
-/// How many are compared when it grows again, or when its size and mtime have stayed.
+/// How many segments are compared if a file keeps growing, or if its size and mtime have stayed.
 const SAMPLE: usize = 16;
 const CONCURRENT_SEGMENTS: usize = 8;
 /// How long GETATTR waits for the origin without leases. Cached data must outlast an outage.
@@ -126,7 +124,7 @@ impl Versions {
         let active = inode.active();
         let alone = active.following.lock().await;
         let guards = self.guard(inode).await?;
-        if (guards.is_uncached() || !inode.is_fresh()) && active.refused.lock().is_none() {
+        if (guards.is_uncached() || !inode.is_fresh()) && !self.kernel.awaits_repetition(inode) {
             match self.look_for_growth(inode, guards.freshness.stamp()).await {
                 Err(e) if self.meta.leasing.strict.is_some() && !e.is(Kind::PermissionDenied) => return Err(e),
                 Err(e) => debug!(path = inode.path(), error = %e, "cannot tell whether a file has grown"),
@@ -164,7 +162,7 @@ impl Versions {
                 attr = Attr { size: attr.size, mtime: attr.mtime, ..new.attr.clone() };
             }
             is_current = new.version == old.version && self.meta.shows_alike(&old.attr, &new.attr);
-            drop(timeout(STAT_TIMEOUT, self.remember_end(inode)).await);
+            drop(timeout(STAT_TIMEOUT, self.remember_ends(inode, &old)).await);
             break;
         }
         let named = inode.dentry().and_then(|d| self.meta.namespace.child(&d.parent, &d.name));
@@ -173,13 +171,16 @@ impl Versions {
         Ok(())
     }
 
-    /// Hashes the end of what may be a log, because the workers evict it while its reader waits.
-    async fn remember_end(&self, inode: &Inode) -> Result<()> {
-        if Time::now().secs.saturating_sub(inode.attr().mtime.secs) < LOG_AGE_SECS_MAX
-            && let Some((range, witness)) = inode.witnesses(self.source.file(inode)).pop()
-            && range.end == inode.size()
-        {
-            self.served_hash(inode, &range, witness).await?;
+    /// Hashes both ends of what may be a log whose reader has waited for a whole TTL, before the
+    /// workers evict them.
+    async fn remember_ends(&self, inode: &Inode, now: &Content) -> Result<()> {
+        if !now.stamp.ttl().is_zero() && Time::now().secs.saturating_sub(now.attr.mtime.secs) < LOG_AGE_SECS_MAX {
+            let mut all = inode.witnesses(self.source.file(inode)).into_iter();
+            if let Some(last) = all.next_back().filter(|(range, _)| range.end == now.attr.size) {
+                for (range, witness) in all.take(1).chain([last]) {
+                    self.served_hash(inode, &range, witness).await?;
+                }
+            }
         }
         Ok(())
     }
@@ -213,6 +214,9 @@ impl Versions {
         if there.as_ref().is_some_and(|new| !inode.was_read() || may_go_on(new)) {
             return Ok(there);
         }
+        if inode.active().served.lock().rejected.as_ref() == Some(&old.version) {
+            return Ok(None);
+        }
         // Logs and checkpoints are rotated within their directory.
         let is_it = |node: &Node| match old.attr.fileid {
             0 => node.version == old.version && node.version.len() >= HASH_BYTES_MIN,
@@ -220,6 +224,7 @@ impl Versions {
         };
         let listing = self.source.list(&dir, Freshness::NONE, Duration::ZERO, None, WHOLE_MAX).await.ok();
         let moved = listing.and_then(|listing| listing.entries().map(|entry| entry.node).find(is_it));
+        inode.active().served.lock().rejected = moved.is_none().then(|| old.version.clone());
         Ok(moved.map(|node| if old.attr.fileid == 0 { Node { attr: old.attr.clone(), ..node } } else { node }))
     }
 
@@ -238,26 +243,25 @@ impl Versions {
             return Ok(false);
         }
         let has_grown = new.attr.size > old.attr.size;
-        let sample = match has_grown {
-            true if active.served.lock().is_log => SAMPLE,
-            true => FIRST_GROWTH_SAMPLE,
-            false if is_untouched => SAMPLE,
-            false => usize::MAX,
-        };
+        let sample = if is_untouched || has_grown && active.served.lock().is_log { SAMPLE } else { usize::MAX };
         let all = inode.witnesses(self.source.file(inode));
         let (count, may_match) = (all.len(), is_same && new.attr.size >= old.attr.size);
         let chosen = all.into_iter().enumerate().filter(|(n, _)| n % count.div_ceil(sample) == 0 || n + 1 == count);
         let checks = Vec::from_iter(chosen.map(|(n, (range, witness))| async move {
             Ok::<_, efc_common::Error>(match self.served_hash(inode, &range, witness).await? {
                 Some(hash) => hash == xxh3_64(&self.fetch(inode, new, range).await?),
-                None => is_untouched || has_grown && n + 1 < count,
+                None => is_untouched || has_grown && n > 0 && n + 1 < count,
             })
         }));
         if count > 0 && !(may_match && stream::iter(checks).buffered(CONCURRENT_SEGMENTS).try_all(ready).await?) {
             active.served.lock().rejected = Some(new.version.clone());
             return Ok(false);
         }
-        inode.pages_stale.fetch_or(has_grown && count > 0, SeqCst);
+        if has_grown && count > 0 {
+            active.served.lock().former_end.get_or_insert(old.attr.size);
+            inode.pages_stale.store(true, SeqCst);
+        }
+        self.kernel.will_resize(inode, old.attr.size, new.attr.size);
         if !self.meta.namespace.advance(inode, new.clone(), stamp) {
             return gone();
         }

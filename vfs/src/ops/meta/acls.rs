@@ -19,6 +19,7 @@ use efc_common::Result;
 use efc_common::acl::Acls;
 use efc_common::node::{Entry, FileKind, Node, Time};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 struct CachedAcls {
     acls: Acls,
@@ -42,6 +43,8 @@ fn identity(node: &Node) -> (u64, Time, Bytes) {
 pub(crate) struct AclCache {
     /// Whether the source has ACLs and the mount enforces them.
     pub(crate) is_on: bool,
+    /// Whether any file has had an ACL, which the kernel may remember for longer than the cache.
+    pub(crate) has_seen_any: AtomicBool,
     pub(crate) cache: Arc<AttributeCache>,
 }
 
@@ -62,6 +65,7 @@ impl AclCache {
     /// Caches the lists that `node` had when they were requested at `stamp`.
     pub(crate) fn insert(&self, node: &Node, inode: Option<u64>, acls: Acls, stamp: Stamp) {
         if self.is_on {
+            self.has_seen_any.fetch_or(acls.access.is_some() && node.attr.kind == FileKind::File, Relaxed);
             let owner = inode.map(|inode| (inode, node.attr.mode));
             self.cache.insert(&node.locator, CachedAcls { acls, of: identity(node), owner }, stamp);
         }

@@ -22,6 +22,7 @@ use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// Returns whether `node` is another file than the one that `inode` last stood for. A file id
 /// of zero is unknown.
@@ -78,6 +79,7 @@ impl Metadata {
         };
         // A cached listing would give the name back to the former file.
         self.invalidate(&at.parent, Outdated::Names);
+        self.kernel.will_resize(inode, inode.size(), node.attr.size);
         if self.files.has_writer(inode.id) || !self.namespace.turn_into(inode, at, node) {
             return gone();
         }
@@ -88,29 +90,43 @@ impl Metadata {
         Ok(file)
     }
 
-    /// Returns whether programs see the same mode and owners for both.
+    /// Returns whether both have the same mode and owners. An object has those that it shows.
     pub(crate) fn shows_alike(&self, one: &Attr, other: &Attr) -> bool {
         let shown = |a| (self.ownership.permissions(a), self.ownership.uid(a), self.ownership.gid(a));
-        shown(one) == shown(other)
+        match self.source.shared_listing() {
+            true => shown(one) == shown(other),
+            false => (one.mode, one.uid, one.gid) == (other.mode, other.uid, other.gid),
+        }
     }
 
-    /// Returns whether the kernel's checks of `inode` also hold for the file `new`.
+    /// Returns whether the kernel can be given the file `new` for `inode`. Whoever has passed its
+    /// checks of the inode and the path must also have the right to read `new`.
     pub(crate) async fn may_show(&self, inode: &Inode, new: &Node) -> Result<bool> {
-        let (old, attr) = (inode.attr(), &new.attr);
-        let is_alike = match self.source.shared_listing() {
-            true => self.shows_alike(&old, attr),
-            false => (old.mode, old.uid, old.gid) == (attr.mode, attr.uid, attr.gid),
-        };
-        let is_public = attr.mode.is_none_or(|mode| mode & 0o444 == 0o444);
-        // The server may have judged the former file by more than the kernel knows.
-        let is_judged = is_public || self.source.users().keeps_permissions() || !self.source.users().may_refuse();
-        let is_public = is_public && self.writes.tree.is_none();
-        if attr.kind != FileKind::File || !(is_alike && is_judged || is_public) {
+        // Before Linux 6.3, a short read does not lower the size reliably. No flag marks that fix,
+        // so one of Linux 6.6 stands for it.
+        if new.attr.kind != FileKind::File || new.attr.size < inode.size() && !self.kernel.maps_direct_files() {
             return Ok(false);
+        }
+        let grants = |attr: &Attr, bits| attr.mode.is_none_or(|mode| mode & bits == bits);
+        let is_as_checked = |inode: &Inode, now: &Attr| !inode.has_new_rights() && self.shows_alike(&inode.attr(), now);
+        let mut above = inode.last_dentry();
+        while let Some(dir) = above.map(|d| d.parent) {
+            let now = if dir.is_fresh() { dir.attr() } else { self.source.getattr(&dir.locator()).await?.attr };
+            if !grants(&now, 0o111) && !is_as_checked(&dir, &now) {
+                return Ok(false);
+            }
+            above = dir.dentry();
         }
         let has_acls = self.acls.is_on && self.may_have_xattrs(new);
         let acls = if has_acls { self.source.acls(&new.locator).await? } else { Acls::default() };
-        Ok(is_public && acls.access.is_none() || is_alike && self.cached_acls(inode).unwrap_or_default() == acls)
+        if grants(&new.attr, 0o444) && acls.access.is_none() {
+            // A change whose check has already passed must not gain any right either.
+            return Ok(self.writes.tree.is_none() || self.shows_alike(&inode.attr(), &new.attr));
+        }
+        let checked = self.cached_acls(inode).or_else(|| (!self.acls.has_seen_any.load(Relaxed)).then(Acls::default));
+        // The server may have judged the former file by more than the kernel knows.
+        let is_judged = self.source.users().keeps_permissions() || !self.source.users().may_refuse();
+        Ok(is_judged && is_as_checked(inode, &new.attr) && checked == Some(acls))
     }
 
     /// Returns whether an outdated reply has another file in place of a known one. It must not take
