@@ -89,3 +89,27 @@ for path in /run/export /; do
   efc umount ours
   rm -r export/{home,local}
 done
+
+# Rules 1 to 3 of docs/reference/semantics.md. Each scenario prints what the reader at $1 has seen.
+exportfs -i -o rw,no_root_squash,no_subtree_check,fsid=0 127.0.0.1:/run/export
+exportfs -f
+replaced() { echo old >"$2"; stat "$1" >/dev/null; echo newer >"$2.new"; mv "$2.new" "$2"; cat "$1"; }
+changed() { cp data "$2"; { head -c 10; eval "$3"; cat; } <"$1" | cmp - data && echo whole; }
+grown() { echo one >"$2"; { cat; echo two >>"$2"; sleep 3; cat; } <"$1" | xargs; }
+rules() {
+  local n=0 change
+  replaced {"$1",export}/"$2-replaced"
+  for change in 'chmod 664 $2' 'chown 1:1 $2' 'touch $2' 'ln $2 $2.new' 'mv $2 $2.new'; do
+    n=$((n + 1))
+    changed {"$1",export}/"$2-$n" "$change"
+  done
+  grown {"$1",export}/"$2-log"
+}
+theirs=$(rules kernel kernel | xargs)
+[ "$theirs" = 'newer whole whole whole whole whole one two' ]
+for mode in ro rw; do
+  efc mount nfs://127.0.0.1/ ours -o "$mode,consistency=ttl=2,readahead=0,prefetch=off,cache_memory=64MiB,data_dir=$(mktemp -d /run/stateXXX)"
+  rm export/*-[1-5]*
+  diff <(rules ours $mode | xargs) - <<<"$theirs"
+  efc umount ours
+done
