@@ -13,7 +13,7 @@ EXCUSES = [
     # "If the origin has not confirmed a change when the lease ends, the call fails."
     ("cut_host|cut_from_masters", "TARGET", "nfs|s3", CHANGES, "EIO|HTTP 50[03]"),
     ("stall_gateway", "TARGET", "nfs|s3", "gateway (put|delete)", "HTTP 50[03]"),
-    # "If a process has lost a lock, its reads, writes, truncations and fsync fail with EIO."
+    # A disconnected mount loses its locks. "The holder's uncached I/O then fails with EIO."
     ("cut_host|cut_from_masters", "TARGET", "nfs|s3", "increment", "EIO"),
     # "If someone else has changed the object, the flush fails with ESTALE": the next lock holder.
     ("cut_host|cut_from_masters", "TARGET", "s3", "increment", "ESTALE"),
