@@ -1,7 +1,7 @@
 //! Tests the first three rules of docs/reference/semantics.md: an `open` that succeeds can be read,
 //! an open file stays that file, and an open log grows.
 
-use efc_e2e::{Source, sized, wait_for, within};
+use efc_e2e::{Mount, Source, sized, wait_for, within};
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -28,6 +28,13 @@ fn with_readers(kind: &str, readers: &[&str], test: impl Fn(&Path, &Path) + Copy
     writer.finish(&[]).expect("log");
 }
 
+/// Returns a writer with a cluster of its own, which gives no notice and fills no shared cache.
+fn outsider(source: &Source) -> Mount {
+    let ((url, own), target) = (source.address(), source.target().unwrap_or_default());
+    let own = Vec::from_iter(own.iter().map(String::as_str).chain(["rw", "cache_memory=64MiB"]));
+    Mount::start(&url, &own, &target.env()).expect("mount")
+}
+
 fn replace(path: &Path, content: &[u8]) {
     let new = path.with_extension("new");
     fs::write(&new, content).and_then(|()| fs::rename(&new, path)).expect("replace");
@@ -44,10 +51,7 @@ fn a_file_that_was_replaced_after_its_lookup_is_read_whole() {
         let source = Source::new(kind);
         for (n, options) in ["ro", "rw", "rw,consistency=ttl=60"].into_iter().enumerate() {
             println!("{kind}, {options}");
-            // A mount with a cluster of its own gives no notice, and fills no shared cache.
-            let ((url, own), target) = (source.address(), source.target().unwrap_or_default());
-            let own = Vec::from_iter(own.iter().map(String::as_str).chain(["rw", "cache_memory=64MiB"]));
-            let outside = efc_e2e::Mount::start(&url, &own, &target.env()).expect("mount");
+            let outside = outsider(&source);
             let sizes = [(4, 6), (6, 4), (8192, 4096), (5, 0), (300_000, 5), (5, 300_000), (3 << 20, 2_000_001)];
             let name = move |at: usize| format!("{n}-{at}");
             let there = outside.path.clone();
@@ -84,6 +88,22 @@ fn a_descriptor_does_not_lead_to_a_private_file_that_takes_its_name() {
             assert!(matches!(byte_at(&open, 0), Ok(b'p') | Err(ErrorKind::StaleNetworkFileHandle)));
         });
     }
+}
+
+#[test]
+fn an_open_object_does_not_lead_to_a_private_upload() {
+    let source = Source::new("s3");
+    let (reader, outside) = (source.mount(&["rw,consistency=ttl=0"]), outsider(&source));
+    let (here, there) = (reader.path.join("f"), outside.path.join("f"));
+    within(TIMEOUT, move || {
+        fs::write(&there, "public").expect("write");
+        let open = File::open(&here).expect("open");
+        replace(&there, b"secret");
+        fs::set_permissions(&there, Permissions::from_mode(0o600)).expect("chmod");
+        fs::metadata(&here).expect("stat");
+        assert_eq!(byte_at(&open, 0), Err(ErrorKind::StaleNetworkFileHandle));
+    });
+    [reader, outside].into_iter().for_each(|mount| mount.finish(&[]).expect("log"));
 }
 
 fn replace_under_readers(kind: &str) {

@@ -289,7 +289,7 @@ impl Versions {
         let (Node { locator, version, attr }, length) = (new.clone(), range.end - range.start);
         let reader = self.source.users().reader(&attr, Some(inode));
         if let Some(nas) = &self.nas {
-            let data = reader.run(async { nas.hold(&locator, &attr, false).await?.read(range).await }).await?;
+            let data = reader.run(async { self.meta.open_node(nas, new).await?.read(range).await }).await?;
             return if data.len() as u64 == length { Ok(data) } else { gone() };
         }
         let content = ContentId::new(self.source.id(), &locator, &version, attr.size);

@@ -16,7 +16,7 @@ use crate::pending::implied_id;
 use crate::validity::Stamp;
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_backend::tree::{Allocate, Change, OpenFile};
+use efc_backend::tree::{Allocate, Change, DynTree, OpenFile};
 use efc_common::acl::Acls;
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Error, Kind, Result};
@@ -39,11 +39,21 @@ impl Metadata {
     /// whether it did so.
     ///
     /// An inode whose content nobody has seen becomes the new file instead. Its readers opened it
-    /// through an outdated listing, and must not fail for that.
+    /// through an outdated listing, and must not fail for that. Unless that file is public, this
+    /// is left to their first read, which checks their rights.
     pub(crate) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
         let is_replaced = self.writes.quirks.identifies_by_key && is_other_file(inode, node);
         let Some(file) = self.files.any(inode.id).filter(|_| is_replaced) else { return false };
-        if !inode.was_read() && inode.kind == node.attr.kind && self.files.direct(inode).is_none() && file.is_clean() {
+        let mut above = std::iter::successors(inode.dentry(), |d| d.parent.dentry());
+        let is_public = node.attr.mode.is_none_or(|mode| mode & 0o444 == 0o444)
+            && !node.attr.has_xattrs
+            && !above.any(|d| d.parent.has_new_rights());
+        if is_public
+            && !inode.was_read()
+            && inode.kind == node.attr.kind
+            && self.files.direct(inode).is_none()
+            && file.is_clean()
+        {
             self.invalidate_path(inode);
             return false;
         }
@@ -71,9 +81,7 @@ impl Metadata {
             {
                 return gone();
             }
-            if let Some(file) =
-                may_show.and(unless_gone(self.writes.tree()?.hold(&node.locator, &node.attr, false).await)?)
-            {
+            if let Some(file) = may_show.and(unless_gone(self.open_node(self.writes.tree()?, &node).await)?) {
                 break (node, file);
             }
         };
@@ -88,6 +96,13 @@ impl Metadata {
         self.handover.commit_journal();
         self.leasing.hold_open_lease_later(inode);
         Ok(file)
+    }
+
+    /// Opens `node` for reading. A path in a local directory may lead to another file by now.
+    pub(crate) async fn open_node(&self, tree: &DynTree, node: &Node) -> Result<Arc<dyn OpenFile>> {
+        let file = tree.open(&node.locator, false).await?;
+        let is_by_path = self.source.path_locators() && !self.source.shared_listing();
+        if is_by_path && file.attr().await?.attr.fileid != node.attr.fileid { gone() } else { Ok(file) }
     }
 
     /// Returns whether both have the same mode and owners. An object has those that it shows.

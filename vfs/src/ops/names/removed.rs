@@ -313,7 +313,7 @@ impl SillyDirs {
         let _ = self.finish_silly_rename(tree, target, &hidden, false).await;
         match e.kind() {
             // Directories cannot be hard-linked, and a file that is already gone needs no link.
-            Kind::NotPermitted | Kind::IsADirectory | Kind::NotFound | Kind::Unsupported => Ok(None),
+            Kind::NotPermitted | Kind::IsADirectory | Kind::NotFound | Kind::Stale | Kind::Unsupported => Ok(None),
             _ => Err(e),
         }
     }
