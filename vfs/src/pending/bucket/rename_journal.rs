@@ -226,6 +226,10 @@ impl<'a> RenameJournal<'a> {
             is_open: AtomicBool::new(true),
         };
         journal.write(None).await?;
+        // No heartbeat runs yet, so a very late reply would hide that another mount has taken over.
+        if journal.stored.lock().await.sent.elapsed() >= SILENCE_MAX {
+            journal.write(None).await?;
+        }
         Ok(journal)
     }
 
