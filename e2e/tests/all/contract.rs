@@ -208,7 +208,8 @@ fn an_open_object_follows_its_renames_by_another_mount() {
     with_readers("s3", &["rw"], |there, here| {
         let mut log = File::options().create(true).read(true).append(true).open(here.join("log")).expect("open");
         log.lock().expect("lock");
-        fs::create_dir(there.join("old")).expect("mkdir");
+        // Without an inode of the new directory, the writer would take no lease there.
+        fs::create_dir(here.join("old")).and_then(|()| fs::read_dir(here.join("old"))).expect("mkdir");
         for (from, to) in [("log", "log.1"), ("log.1", "old/log")] {
             log.write_all(b"a").expect("write");
             fs::rename(there.join(from), there.join(to)).expect("rename");

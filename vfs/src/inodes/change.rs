@@ -198,7 +198,7 @@ impl Inode {
     /// File system clocks are coarse, so two changes within one tick can produce the same version.
     /// Content must not be cached by version until the tick has passed.
     pub fn is_racy(&self, pause: Duration) -> bool {
-        self.state.read().changes().1.age() < pause
+        self.has(CHANGED) && self.state.read().changes().1.age() < pause
     }
 
     /// Returns whether the inode has the same type and nonzero file id as `node`.

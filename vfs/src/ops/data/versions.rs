@@ -100,7 +100,7 @@ impl Versions {
     /// Returns [`Kind::Stale`] if another attempt is futile.
     async fn catch_up(&self, inode: &Arc<Inode>, old: &Content, wanted: Option<&Range<u64>>) -> Result<Option<Bytes>> {
         let Some(new) = self.successor(inode, old).await? else { return gone() };
-        let has_grown = self.nas.is_some() && new.attr.fileid == old.attr.fileid && new.attr.size > old.attr.size;
+        let has_grown = self.nas.is_some() && self.is_same_file(old, &new) && new.attr.size > old.attr.size;
         let wanted = wanted.filter(|_| has_grown).map_or(0..0, |r| r.start..r.end.min(new.attr.size));
         let whole = wanted.start / SEGMENT * SEGMENT..wanted.end.next_multiple_of(SEGMENT).min(new.attr.size);
         // The data comes first, so that the comparison vouches for it.
@@ -149,7 +149,7 @@ impl Versions {
         let (mut attr, mut is_current) = (old.attr.clone(), false);
         for _ in 0..CHANGES_MAX {
             let Ok(found) = timeout(patience, self.source.getattr(&old.locator)).await else { break };
-            let Some(new) = unless_gone(found)?.filter(|new| is_same_file(&old, new)) else { break };
+            let Some(new) = unless_gone(found)?.filter(|new| self.is_same_file(&old, new)) else { break };
             if new.attr.size > old.attr.size {
                 self.meta.expire_stale_inode(inode);
                 match unless_gone(self.advance(inode, &new, nameless).await)? {
@@ -203,14 +203,13 @@ impl Versions {
         let Some(d) = inode.dentry() else { return unless_gone(self.source.getattr(&old.locator).await) };
         let (there, dir) = (unless_gone(self.source.getattr(&old.locator).await)?, d.parent.locator());
         if !self.source.path_locators() {
-            // The next file can get the same file id, so only its handle tells it apart.
             return if there.is_some() || inode.was_read() {
                 Ok(there)
             } else {
-                unless_gone(self.source.lookup(&dir, &d.name).await)
+                unless_gone(self.meta.find_newer(&d).await)
             };
         }
-        let may_go_on = |new: &Node| is_same_file(old, new) && new.attr.size >= old.attr.size;
+        let may_go_on = |new: &Node| self.is_same_file(old, new) && new.attr.size >= old.attr.size;
         if there.as_ref().is_some_and(|new| !inode.was_read() || may_go_on(new)) {
             return Ok(there);
         }
@@ -234,7 +233,7 @@ impl Versions {
     /// Returns [`Kind::Stale`] if `new` is gone too, or the origin's error.
     async fn advance(&self, inode: &Inode, new: &Node, stamp: Stamp) -> Result<bool> {
         let (old, active) = (inode.current(), inode.active());
-        let is_same = is_same_file(&old, new) && (self.source.path_locators() || old.locator == new.locator);
+        let is_same = self.is_same_file(&old, new);
         let is_nas_file = is_same && old.attr.fileid != 0;
         let is_unwritten = (old.attr.size, old.attr.mtime) == (new.attr.size, new.attr.mtime);
         let is_untouched = is_nas_file && is_unwritten || old.version == new.version;
@@ -296,9 +295,12 @@ impl Versions {
         let file = FileRef { content, locator, version, size: attr.size, reader, ..self.source.file(inode) };
         self.reads.reader.copy(&file, range).await
     }
-}
 
-/// An object has no file id here, so whatever has its key may be the same file.
-fn is_same_file(old: &Content, new: &Node) -> bool {
-    new.attr.kind == FileKind::File && new.attr.fileid == old.attr.fileid
+    /// An object has no file id here, so whatever has its key may be the same file. A NAS gives an
+    /// id to the next file at once, and only the handles differ.
+    fn is_same_file(&self, old: &Content, new: &Node) -> bool {
+        new.attr.kind == FileKind::File
+            && new.attr.fileid == old.attr.fileid
+            && (self.source.path_locators() || old.locator == new.locator)
+    }
 }

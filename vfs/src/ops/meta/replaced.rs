@@ -10,7 +10,8 @@
 use super::Metadata;
 use super::invalidate::Outdated;
 use crate::Notification;
-use crate::inodes::Inode;
+use crate::inodes::{Dentry, Inode};
+use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::versions::CHANGES_MAX;
 use crate::pending::implied_id;
 use crate::validity::Stamp;
@@ -74,7 +75,7 @@ impl Metadata {
         let Some(at) = inode.last_dentry().filter(|_| !inode.was_read()) else { return gone() };
         let mut attempts = 0..CHANGES_MAX;
         let (node, file) = loop {
-            let node = self.source.lookup(&at.parent.locator(), &at.name).await?;
+            let node = self.find_newer(&at).await?;
             self.writes.overlay.iter().for_each(|overlay| overlay.forget_attributes(&node));
             let may_show = unless_gone(self.may_show(inode, &node).await)?;
             if may_show == Some(false) || self.writes.changes.is_placeholder(&node.version) || attempts.next().is_none()
@@ -96,6 +97,17 @@ impl Metadata {
         self.handover.commit_journal();
         self.leasing.hold_open_lease_later(inode);
         Ok(file)
+    }
+
+    /// Looks a name up at the origin. A NAS can lose the file before it has sent the attributes.
+    pub(crate) async fn find_newer(&self, at: &Dentry) -> Result<Node> {
+        for _ in 0..VERSIONS_MAX {
+            match self.source.lookup(&at.parent.locator(), &at.name).await {
+                Err(e) if e.is(Kind::Stale) => {}
+                found => return found,
+            }
+        }
+        gone()
     }
 
     /// Opens `node` for reading. A path in a local directory may lead to another file by now.
