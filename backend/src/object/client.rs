@@ -232,8 +232,10 @@ impl BucketClient {
         };
         let (mut error, document) = error::refused(&self.about, head.status, &head.headers, &body);
         // Each store has its own words for this, but the only argument that a HEAD can lack is the
-        // object's encryption key. Without credentials, we have not asked for the code.
-        let lacks_argument = held.is_none() || matches!(document.code.as_str(), "InvalidRequest" | "InvalidArgument");
+        // object's encryption key. Without credentials, we have not asked for the code. Stores use
+        // the same words for a key that is not UTF-8.
+        let lacks_argument = str::from_utf8(call.key).is_ok()
+            && (held.is_none() || matches!(document.code.as_str(), "InvalidRequest" | "InvalidArgument"));
         if call.method == Method::HEAD && head.status == StatusCode::BAD_REQUEST && lacks_argument {
             error = error.because(Reason::CustomerKey);
         }
