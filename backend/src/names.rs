@@ -23,9 +23,10 @@
 //! These hold because a literal `%efc-` in a segment is always escaped with `lit-`, and because two
 //! occurrences of `%efc-` cannot overlap (`%` appears only at the start).
 
-use crate::object::KEY_BYTES_MAX;
 use std::borrow::Cow;
 
+/// The maximum length of a key in S3. OSS allows one byte less.
+pub(crate) const KEY_BYTES_MAX: usize = 1024;
 /// The maximum length of a name in bytes. This is the kernel's `FUSE_NAME_MAX`.
 pub const NAME_BYTES_MAX: usize = 1024;
 

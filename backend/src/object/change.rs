@@ -4,8 +4,9 @@
 //! not retried here. Some stores list one ETag but expect another in requests, in which case a copy
 //! is repeated once (see `listed`).
 
-use super::version::{KEY_BYTES_MAX, ParsedLocator, file_locator, parse_locator};
+use super::version::{ParsedLocator, file_locator, parse_locator};
 use super::{Cursor, ObjectBackend, PAGE_KEYS, copy, directory, not_a_directory};
+use crate::names::KEY_BYTES_MAX;
 use crate::objects::{Body, Condition, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart};
 use crate::{ListPage, names};
 use async_trait::async_trait;

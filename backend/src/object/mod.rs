@@ -58,7 +58,6 @@ pub use copy::by_parts as copy_by_parts;
 pub use credentials::{AssumedRole, Signer, WebIdentity};
 pub use directory::cursor_after;
 pub use environment::{options_from_env, signing_keys_from_env};
-pub(crate) use version::KEY_BYTES_MAX;
 pub use version::etag_of;
 
 use crate::objects::{is_forbidden, with_private_mode};
@@ -187,7 +186,7 @@ impl Backend for ObjectBackend {
         let key = [prefix, &segment.bytes].concat();
         let below = [&key[..], b"/"].concat();
         let listing = match self.list_from_key(&key).await {
-            Err(e) if e.is(Kind::Invalid) && key.len() > KEY_BYTES_MAX => return Err(absent()),
+            Err(e) if e.is(Kind::Invalid) && key.len() > names::KEY_BYTES_MAX => return Err(absent()),
             listing => listing?,
         };
         let mut is_directory = listing.prefixes.contains(&below);

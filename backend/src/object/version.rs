@@ -21,6 +21,7 @@
 //! key. If that key ends in `/` (a directory marker with content) or in NUL, a NUL is appended to
 //! keep the locator unambiguous.
 
+use crate::names::KEY_BYTES_MAX;
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
 
@@ -29,9 +30,6 @@ const HEAD_BYTES: usize = 17;
 
 /// The maximum length of an ETag in a version.
 pub(crate) const ETAG_BYTES_MAX: usize = 200;
-
-/// The maximum length of a key in S3. OSS allows one byte less.
-pub(crate) const KEY_BYTES_MAX: usize = 1024;
 
 /// The decoded form of an object's version.
 #[derive(Debug, Clone, PartialEq, Eq)]

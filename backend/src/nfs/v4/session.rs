@@ -111,14 +111,15 @@ struct Doubt {
 impl Doubt {
     /// Frees the slot once its call has ended, or can no longer start.
     async fn settle(mut self, rpc: Arc<RpcClient>) {
-        let (mut pauses, mut patience, empty) = (PAUSES, rpc.timeout(), Compound::default());
+        let (mut pauses, mut timeouts, empty) = (PAUSES, 0, Compound::default());
         while !self.session.is_lost.load(Relaxed) {
+            let patience = Backoff::new(rpc.timeout(), rpc.timeout() * PATIENCE_MAX).after(timeouts);
             match self.session.call_on(&rpc, &mut self.state, &empty, patience).await {
                 Ok(_) => break,
                 // The next caller opens a session, and so learns what is wrong.
                 Err(e) if e.retry() == Retry::Never => self.session.is_lost.store(true, Relaxed),
                 // With NFS-Ganesha, each attempt occupies a thread until the first call has ended.
-                Err(e) if e.is(Kind::Timeout) => patience = (patience * 2).min(rpc.timeout() * PATIENCE_MAX),
+                Err(e) if e.is(Kind::Timeout) => timeouts += 1,
                 Err(_) => {}
             }
             tokio::time::sleep(pauses.pause()).await;
