@@ -3,8 +3,8 @@
 use super::answer::Answer;
 use super::leases::freshness::RequestGuards;
 use super::meta::invalidate::Outdated;
-use super::meta::replaced::gone;
 use super::{FsCore, Vfs};
+use crate::errors::gone;
 use crate::inodes::Inode;
 use crate::{Caller, Standing};
 use bytes::Bytes;

@@ -9,11 +9,11 @@
 use super::pages::KernelView;
 use super::reads::Reads;
 use crate::AttrOut;
+use crate::errors::{gone, unless_gone};
 use crate::inodes::served::{SEGMENT, Witness};
 use crate::inodes::{Content, Inode};
 use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
 use crate::ops::meta::Metadata;
-use crate::ops::meta::replaced::{gone, unless_gone};
 use crate::read::ReadTarget;
 use crate::read::activity::ReadCall;
 use crate::read::source::DataSource;

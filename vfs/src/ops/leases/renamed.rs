@@ -13,8 +13,8 @@
 use super::freshness::LeaseContext;
 use super::recall::Recalls;
 use crate::Origin;
+use crate::errors::unless_gone;
 use crate::inodes::{Inode, ROOT_ID};
-use crate::ops::meta::replaced::unless_gone;
 use crate::pending::{has_moved, split};
 use bytes::Bytes;
 use efc_backend::DynBackend;

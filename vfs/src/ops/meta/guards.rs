@@ -4,6 +4,7 @@
 //! which lease covers it, and only that lease makes them reliable.
 
 use super::Metadata;
+use crate::errors::unless_gone;
 use crate::inodes::{Dentry, Inode};
 use crate::ops::leases::freshness::{LeaseContext, LeaseTarget, Needs, RequestGuards};
 use crate::validity::Freshness;
@@ -46,10 +47,7 @@ impl Metadata {
             let wants = needs(leasing)?;
             let guards = self.leasing.wait_for_leases(leasing, wants.clone()).await?;
             for inode in changed.iter().filter(|i| self.leasing.needs_name_check(i)) {
-                match self.refresh(inode, guards.freshness).await {
-                    Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
-                    _ => {}
-                }
+                unless_gone(self.refresh(inode, guards.freshness).await)?;
             }
             if needs(leasing)? == wants {
                 return Ok(guards);

@@ -11,6 +11,7 @@ pub(super) mod lookup;
 pub(super) mod replaced;
 pub(super) mod times;
 
+use crate::errors::is_gone;
 use crate::inodes::change::Update;
 use crate::inodes::{Dentry, Inode, Namespace, ROOT_ID};
 use crate::ops::data::io::VERSIONS_MAX;
@@ -308,7 +309,7 @@ impl Metadata {
             // Another client removed the file after the lookup. Report a link count of zero, as
             // other file systems do for an unlinked file.
             Err(e)
-                if matches!(e.kind(), Kind::NotFound | Kind::Stale)
+                if is_gone(&e)
                     && (self.leasing.strict.is_some() || self.files.is_open(inode.id))
                     && inode.id != ROOT_ID =>
             {
@@ -440,7 +441,7 @@ impl Metadata {
                     Some(file) => file.attr().await?,
                     None => return Err(Error::new(Kind::Stale, "the file has been replaced by another file")),
                 },
-                Err(e) if e.is(Kind::NotFound) || e.is(Kind::Stale) => match self.files.any(inode.id) {
+                Err(e) if is_gone(&e) => match self.files.any(inode.id) {
                     // Another client removed the file, but it is still open here.
                     Some(file) => file.attr().await?,
                     None => return Err(e),

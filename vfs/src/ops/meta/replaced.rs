@@ -10,6 +10,7 @@
 use super::Metadata;
 use super::invalidate::Outdated;
 use crate::Notification;
+use crate::errors::{gone, unless_gone};
 use crate::inodes::{Dentry, Inode};
 use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::versions::CHANGES_MAX;
@@ -20,7 +21,7 @@ use bytes::Bytes;
 use efc_backend::tree::{Allocate, Change, DynTree, OpenFile};
 use efc_common::acl::Acls;
 use efc_common::node::{Attr, FileKind, Node};
-use efc_common::{Error, Kind, Result};
+use efc_common::{Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -213,18 +214,6 @@ impl LostFile {
         let attr = Attr { nlink: 0, ..now.attr.clone() };
         LostFile(Some(Node { locator: now.locator.clone(), version: now.version.clone(), attr }))
     }
-}
-
-pub(crate) fn is_gone(e: &Error) -> bool {
-    matches!(e.kind(), Kind::NotFound | Kind::Stale)
-}
-
-pub(crate) fn unless_gone<T>(found: Result<T>) -> Result<Option<T>> {
-    found.map(Some).or_else(|e| if is_gone(&e) { Ok(None) } else { Err(e) })
-}
-
-pub(crate) fn gone<T>() -> Result<T> {
-    Err(Error::new(Kind::Stale, "the file was removed or replaced while it was open"))
 }
 
 #[async_trait]

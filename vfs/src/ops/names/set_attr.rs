@@ -2,10 +2,11 @@
 
 use super::change::Edits;
 use crate::AttrOut;
+use crate::errors::gone;
 use crate::inodes::Inode;
 use crate::ops::data::set_id::Editor;
 use crate::ops::leases::freshness::RequestGuards;
-use crate::ops::meta::replaced::{gone, is_other_file};
+use crate::ops::meta::replaced::is_other_file;
 use crate::ops::takeover::failover::TrackedRequest;
 use crate::pending::Proposal;
 use efc_backend::tree::Change;

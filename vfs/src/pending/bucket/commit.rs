@@ -18,6 +18,7 @@ use super::file::{Base, FileInner, ObjectHandle};
 use super::store::check_deleted;
 use super::stream::{PUT_BYTES_MAX, PartLayout, StreamingUpload};
 use super::{Core, absent_is_none, meta};
+use crate::errors::is_gone;
 use crate::pending::copy_name;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, UploadedPart};
@@ -245,8 +246,8 @@ impl Core {
             }
             _ => self.upload(inner, condition).await,
         };
-        let gone = |e: &Error| e.is(Kind::Stale) || e.is(Kind::NotFound);
-        outcome.map_err(|e| if gone(&e) { Error::new(Kind::Conflict, "the file was changed").caused_by(e) } else { e })
+        outcome
+            .map_err(|e| if is_gone(&e) { Error::new(Kind::Conflict, "the file was changed").caused_by(e) } else { e })
     }
 
     /// Returns the metadata for a new attempt, and journals its mark in case this process crashes.
