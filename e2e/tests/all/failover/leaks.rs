@@ -107,10 +107,7 @@ fn takeovers(origin: &str) {
         assert!(is.fds <= was.fds + 4, "descriptors: {was:?}, {is:?}");
         assert!(is.threads <= was.threads + 4, "threads: {was:?}, {is:?}");
     }
-    // A new mount process drops the inodes that the kernel no longer holds, except those in replies
-    // that it may have to resend. If the crash lost the FORGET for such an inode, the inode stays
-    // until the next takeover. Each of the three workload threads can leave one.
-    assert!(after.inodes <= before.inodes + 3, "{} inodes, {} after", before.inodes, after.inodes);
+    assert_eq!(after.inodes, before.inodes, "inodes");
     r.unmount(&["the mount process is gone"]);
 }
 

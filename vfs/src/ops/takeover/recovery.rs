@@ -38,9 +38,8 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to let the origin finish the predecessor's in-flight requests before checking or
 /// repeating them. This is nearly always enough.
 const ORIGIN_DRAIN_DELAY: Duration = Duration::from_millis(100);
-/// How long to wait after a FORGET before checking whether the kernel still holds the inode. A
-/// lookup may just have been answered, and the kernel only creates its inode once the calling
-/// thread is scheduled again.
+/// How long to wait before checking whether the kernel holds an inode that it may be about to get.
+/// It only creates the inode once the thread that has got the reply is scheduled again.
 const PROBE_DELAY: Duration = Duration::from_secs(5);
 
 /// What the predecessor left unfinished.
@@ -51,12 +50,12 @@ pub(crate) struct Unfinished {
     /// The node id of each unfinished append, by request id.
     appends: Mutex<BTreeMap<u64, u64>>,
     appended: Notify,
-    /// The id and lookup count of each inherited inode.
-    nodes: Mutex<Vec<(u64, u64)>>,
+    /// The id and lookup count of each inherited inode, and whether a recorded reply has it.
+    nodes: Mutex<Vec<(u64, u64, bool)>>,
     /// The highest id of an inherited inode. Newer inodes have exact lookup counts.
     last_inherited: AtomicU64,
-    /// The time of the latest FORGET for each inode that [`Recovery::forget`] is about to probe.
-    partly_forgotten: Mutex<HashMap<u64, Instant>>,
+    /// When each inode's latest call of [`Recovery::probe_later`] was made.
+    probes: Mutex<HashMap<u64, Instant>>,
 }
 
 /// Finishes the work that the predecessor left.
@@ -85,11 +84,8 @@ impl Recovery {
             let Some(parent) = self.namespace.get(at.parent) else { continue };
             parent.dir.iter().for_each(|dir| dir.inherit_absent(&at.name, self.leasing.usual.ttl));
         }
-        // `forget_lost_nodes` later removes the inodes that the kernel does not hold. Exempt the
-        // inodes in recorded replies, because the kernel may be about to receive them.
-        let to_give = failover.keeper.promised_nodes();
-        let held = state.inodes.iter().filter(|i| !to_give.contains(&i.id));
-        *self.left.nodes.lock() = held.map(|i| (i.id, i.lookups)).collect();
+        let promised = failover.keeper.promised_nodes();
+        *self.left.nodes.lock() = state.inodes.iter().map(|i| (i.id, i.lookups, promised.contains(&i.id))).collect();
         let last = state.inodes.iter().map(|inode| inode.id).max();
         self.left.last_inherited.store(last.unwrap_or(0), Relaxed);
         let begun = failover.keeper.unfinished();
@@ -113,9 +109,8 @@ impl Recovery {
     /// Removes the inherited inodes that the kernel no longer holds. The kernel does not resend a
     /// FORGET that the predecessor read but did not journal.
     ///
-    /// This never removes a live inode. [`Recovery::restore`] left out the inodes that the kernel
-    /// is about to receive in a recorded reply. An inode that was looked up since the takeover has
-    /// a different lookup count, and also stays.
+    /// This never removes a live inode. One in a recorded reply is probed only after the kernel has
+    /// resent its requests. One that was looked up since the takeover has another lookup count.
     pub(crate) fn forget_lost_nodes(self: &Arc<Self>) {
         let nodes = std::mem::take(&mut *self.left.nodes.lock());
         if nodes.is_empty() {
@@ -125,10 +120,11 @@ impl Recovery {
         let look = move || {
             let count = nodes.len();
             let mut forgotten = 0;
-            for (id, lookups) in nodes {
+            for (id, lookups, is_promised) in nodes {
                 let Some(notifier) = this.kernel.notifier() else { return };
                 match notifier.holds(id) {
                     Ok(true) => {}
+                    Ok(false) if is_promised => this.probe_later(id, lookups),
                     Ok(false) => forgotten += usize::from(this.namespace.forget_all(id, lookups)),
                     Err(e) => return debug!(error = %e, "cannot query which inodes the kernel holds"),
                 }
@@ -145,21 +141,26 @@ impl Recovery {
     /// survives a FORGET, this function therefore probes whether the kernel still holds it.
     pub(crate) fn forget(self: &Arc<Self>, id: u64, count: u64) {
         let left = self.namespace.forget(id, count);
-        if left == 0 || id > self.left.last_inherited.load(Relaxed) {
-            return;
+        if left > 0 && id <= self.left.last_inherited.load(Relaxed) {
+            self.probe_later(id, left);
         }
-        let (core, forgotten_at) = (Arc::downgrade(self), Instant::now());
-        self.left.partly_forgotten.lock().insert(id, forgotten_at);
+    }
+
+    /// Removes an inode after [`PROBE_DELAY`], if the kernel does not hold it then and it still has
+    /// that many `lookups`.
+    fn probe_later(self: &Arc<Self>, id: u64, lookups: u64) {
+        let (core, asked) = (Arc::downgrade(self), Instant::now());
+        self.left.probes.lock().insert(id, asked);
         self.runtime.spawn(async move {
             tokio::time::sleep(PROBE_DELAY).await;
             let Some(core) = core.upgrade() else { return };
             let is_gone = core.kernel.notifier().is_some_and(|notifier| notifier.holds(id).is_ok_and(|held| !held));
-            let mut pending = core.left.partly_forgotten.lock();
-            // A later FORGET has its own probe, which replaces this one.
-            if pending.get(&id) == Some(&forgotten_at) {
+            let mut pending = core.left.probes.lock();
+            // A later probe replaces this one.
+            if pending.get(&id) == Some(&asked) {
                 pending.remove(&id);
                 if is_gone {
-                    core.namespace.forget_all(id, left);
+                    core.namespace.forget_all(id, lookups);
                 }
             }
         });
