@@ -5,7 +5,7 @@ use efc_testkit::Ganesha;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -151,17 +151,23 @@ fn a_name_that_another_client_has_taken_is_reported_and_both_files_stay() {
     let source = Source::new("nfs");
     let (m, other) = (source.mount(&["rw", "writeback"]), source.mount(&["rw", "consistency=ttl=0"]));
     sh(&m.path, PRIME);
-    let (here, there) = (m.path.join("d"), other.path.join("d"));
+    let (here, there, stored) = (m.path.join("d"), other.path.join("d"), source.dir.path().to_owned());
     within(TIMEOUT, move || {
         assert!(!here.join("f").exists());
         fs::write(there.join("f"), "theirs").expect("write");
         fs::write(here.join("f"), "ours").expect("the mount takes the name for free");
         fs::write(here.join("done"), "").expect("a marker");
+        sh(&stored, "until test -s d/f.efc-conflict-*; do sleep 0.05; done");
+        // The log takes no file with this mode by itself.
+        let create = |name| File::options().write(true).create_new(true).mode(0o4644).open(here.join(name));
+        create("late").expect("a marker after the conflict");
+        create("data").and_then(|mut file| file.write_all(b"no marker")).expect("write");
+        assert_eq!(create("f").expect_err("theirs").raw_os_error(), Some(libc::EEXIST));
         let refusal = File::open(&here).and_then(|dir| dir.sync_all()).expect_err("a conflict");
         assert_eq!(refusal.raw_os_error(), Some(libc::ESTALE));
     });
     assert_eq!(sh(&m.path, "! mv d/f d/published && cat d/f d/f.efc-conflict-*"), "theirsours");
-    sh(source.dir.path(), "test ! -e d/done; test -e d/done.efc-unordered-*");
+    sh(source.dir.path(), "for f in done late; do test ! -e d/$f; test -e d/$f.efc-unordered-*; done; test -s d/data");
     sh(&m.path, "echo ours >d/t; ! test -e d/u");
     sh(&other.path, "printf theirs >d/u");
     assert_eq!(sh(&m.path, "mv -n d/t d/u || true; ! touch d/$(printf %0256d 0) && sync d && cat d/u"), "theirs");

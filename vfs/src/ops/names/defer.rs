@@ -2,7 +2,7 @@
 
 use super::change::NameInDir;
 use crate::Notification;
-use crate::inodes::{Inode, Namespace};
+use crate::inodes::{Inode, Namespace, is_provisional};
 use crate::ops::FsCore;
 use crate::ops::data::open::{Handle, OpenFiles};
 use crate::ops::data::uploads::WritePath;
@@ -100,8 +100,11 @@ impl Deferrals {
             return Ok((node, true));
         }
         let node = tree.create(&at.dir.locator(), &at.name, new).await?;
-        self.writes.changes.note_created(&at.dir, new, &node);
-        Ok((node, false))
+        let is_deferred = is_provisional(&node.locator);
+        if !is_deferred {
+            self.writes.changes.note_created(&at.dir, new, &node);
+        }
+        Ok((node, is_deferred))
     }
 
     /// Tries to defer the removal of a name, which a lookup may just have `found`. If it returns

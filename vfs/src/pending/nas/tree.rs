@@ -5,9 +5,11 @@
 
 use super::op::{Operation, Place};
 use super::queue::{Key, Step};
+use super::rules::Deferral;
 use super::state::LogState;
 use super::view::LoggedFile;
 use super::{NasLog, bytes_max};
+use crate::errors::absent_is_none;
 use crate::inodes::Inode;
 use crate::journal::Journal;
 use crate::pending::{Ahead, ChangeLog, Content, Lifecycle, LogOwner, Pending, Proposal, Quirks, Rename};
@@ -17,8 +19,10 @@ use crate::{Keeper, MemoryShares, SourceItem};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree};
+use efc_backend::{Backend, Right};
 use efc_common::node::{HIDDEN_PREFIX, Node, Time};
 use efc_common::order::Class;
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::Checkpoint;
 use std::collections::{BTreeMap, HashMap};
@@ -58,6 +62,18 @@ impl NasLog {
         }
     }
 
+    /// Defers a new file that could announce one which has lost its name. Only its close shows
+    /// whether it is such a marker. The server is asked what its create would have shown.
+    async fn hold_back(&self, at: Place, new: &NewNode) -> Result<Node> {
+        let (holder, may_write, dir) =
+            futures::join!(self.lookup(&at.dir, &at.name), self.allows(&at.dir, Right::Write), self.getattr(&at.dir));
+        if absent_is_none(holder)?.is_some() || !may_write? {
+            return self.tree.create(&at.dir, &at.name, new).await;
+        }
+        self.shared.make_room().await?;
+        self.shared.add(Actor::kept(), 0, dir?, Deferral::Create { at, new })
+    }
+
     /// Waits until the server has every change, also those of open files.
     async fn flush_all(&self) -> Result<()> {
         let select = |state: &mut LogState| {
@@ -95,10 +111,12 @@ impl Tree for NasLog {
         let is_link = matches!(new.kind, NewKind::Symlink(_));
         let class = if is_link || new.kind == NewKind::File { Class::Marker } else { Class::Small };
         self.wait_for_names(&[(dir, name)], class).await?;
-        if is_link {
-            self.shared.check_announcement(&Place::new(dir, name), Time::now())?;
+        let at = Place::new(dir, name);
+        match self.shared.check_announcement(&at, Time::now()) {
+            Err(e) if is_link => Err(e),
+            Err(_) if new.kind == NewKind::File => self.hold_back(at, new).await,
+            _ => self.tree.create(dir, name, new).await,
         }
-        self.tree.create(dir, name, new).await
     }
 
     async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
