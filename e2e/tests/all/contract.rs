@@ -222,3 +222,30 @@ fn an_open_object_follows_its_renames_by_another_mount() {
         File::open(there.join("log")).expect("open").try_lock().expect("the lock has ended");
     });
 }
+
+#[test]
+fn a_lock_stays_with_its_object_through_renames() {
+    let source = Source::new("s3");
+    let store = source.s3.as_ref().expect("a store");
+    ["up/lock", "up/twin"].into_iter().for_each(|key| store.put("b", key, ""));
+    let (holder, other) = (source.mount(&["rw"]), source.mount(&["rw"]));
+    let (here, there) = (holder.path.clone(), other.path.clone());
+    within(TIMEOUT, move || {
+        let is_free = |name: &str| File::open(there.join(name)).expect("open").try_lock().is_ok();
+        fs::create_dir(here.join("made")).and_then(|()| fs::write(here.join("made/lock"), "")).expect("write");
+        for (dir, renamer) in [("up", &there), ("made", &here)] {
+            let held = File::open(here.join(dir).join("lock")).expect("open");
+            held.lock().expect("lock");
+            assert!(!is_free(&format!("{dir}/lock")) && is_free("up/twin"));
+            fs::rename(renamer.join(dir).join("lock"), renamer.join(dir).join("old")).expect("rename");
+            fs::write(there.join(dir).join("lock"), "").expect("write");
+            assert!(!is_free(&format!("{dir}/old")) && is_free(&format!("{dir}/lock")));
+            fs::rename(renamer.join(dir), renamer.join("moved")).expect("rename");
+            assert!(!is_free("moved/old") && is_free("moved/lock"));
+            held.unlock().expect("unlock");
+            assert!(is_free("moved/old"));
+            fs::rename(there.join("moved"), there.join(dir)).expect("rename");
+        }
+    });
+    [holder, other].into_iter().for_each(|mount| mount.finish(&[]).expect("log"));
+}

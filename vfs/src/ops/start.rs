@@ -233,7 +233,6 @@ impl FsCore {
         let quota = part!(Quota { volumes } uses namespace, leasing);
         let handover = part!(Handover { failover } uses namespace, files, writes, leasing);
         let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);
-        let locks = part!(Locks {} uses source, files, writes, leasing, kernel);
         let is_close_to_open = matches!(config.consistency, Consistency::CloseToOpen(_));
         let acls = AclCache {
             is_on: config.uses_acls && config.keeps_permissions() && source.has_acls(),
@@ -244,6 +243,7 @@ impl FsCore {
         let links = Links::new(for_links);
         let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links }
             uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
+        let locks = part!(Locks {} uses source, files, writes, leasing, kernel, meta);
         let silly = part!(SillyDirs { state: Default::default(), unordered: origin.tree.clone() }
             uses namespace, source, files, ttl, handover);
         let recovery = part!(Recovery { left: Default::default() }

@@ -380,6 +380,10 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     /// Redirects the open file at `from`, which another mount has renamed.
     async fn follow_file(&self, from: &Bytes, to: &Bytes);
 
+    /// Returns what identifies an open file for advisory locks, on every mount and under all its
+    /// later names. Fails with [`Kind::Stale`] if the file is gone.
+    async fn lock_id(&self, file: &dyn OpenFile) -> Result<u64>;
+
     /// Returns the time at which `dir` was replaced, if any. Older listings of it are entirely
     /// invalid.
     fn replaced(&self, dir: &Bytes) -> Option<Instant>;

@@ -11,9 +11,11 @@
 use super::open::OpenFiles;
 use super::pages::KernelView;
 use super::uploads::WritePath;
+use crate::errors::{gone, unless_gone};
 use crate::inodes::{Inode, is_provisional};
 use crate::lock::Requester;
 use crate::ops::leases::freshness::Leasing;
+use crate::ops::meta::Metadata;
 use crate::read::source::DataSource;
 use crate::{Caller, LockRange, LockRefusal, LockResult, Locking};
 use efc_common::lock::{Lock, LockFile, LockOwner, Verdict, WaitMode};
@@ -27,53 +29,62 @@ pub(crate) struct Locks {
     pub(crate) writes: Arc<WritePath>,
     pub(crate) leasing: Arc<Leasing>,
     pub(crate) kernel: Arc<KernelView>,
+    pub(crate) meta: Arc<Metadata>,
 }
 
 impl Locks {
-    /// Returns the identity of a file for locking. The origin's file id is preferred, because it
-    /// survives renames. An object uses its key, because other programs drop its id. It keeps
-    /// that key for as long as it is locked, or the lock could never be released after a rename.
-    fn lock_file(&self, inode: &Inode) -> Result<LockFile> {
-        let now = inode.current();
-        let source = self.source.id();
-        match now.attr.fileid {
-            id if id != 0 && !self.writes.quirks.identifies_by_key => LockFile::new(source, &id.to_be_bytes()),
-            _ => {
-                let mut holders = self.leasing.strict.iter().flat_map(|b| b.leases.locks().holders());
-                let own = holders.find(|(fh, _)| self.files.get(*fh).is_ok_and(|h| h.inode.id == inode.id));
-                own.map_or_else(|| LockFile::new(source, &now.locator), |(_, file)| Ok(file))
-            }
-        }
-    }
-
-    async fn requester(&self, inode: &Inode, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
+    /// Finds the identity of a file for locking, which survives its renames.
+    async fn identify(&self, inode: &Arc<Inode>, fh: u64) -> Result<LockFile> {
+        // A file that has been locked must not turn into another.
+        inode.note_read();
         // Other mounts know a new file only by the identity that the server gives it.
         if is_provisional(&inode.locator()) {
             self.writes.changes.flush_node(&inode.locator(), false).await?;
         }
-        Ok(Requester {
-            file: self.lock_file(inode)?,
-            owner: LockOwner(owner),
-            handle,
-            pid,
-            watched: None,
-            release_first: false,
+        let id = match &self.writes.overlay {
+            Some(overlay) => {
+                // The lease comes after the news of a rename. Without it, the lock has to wait too.
+                let _guards = self.meta.guard_without_pages(inode).await;
+                unless_gone(overlay.lock_id(&*self.files.get(fh)?.file).await)?
+            }
+            None => Some(inode.attr().fileid).filter(|id| *id != 0),
+        };
+        let name = id.map_or_else(|| inode.locator().to_vec(), |id| id.to_be_bytes().to_vec());
+        LockFile::new(self.source.id(), &name)
+    }
+
+    /// Returns the identity under which a file may be locked, by this process or its predecessor.
+    fn lock_file(&self, inode: &Inode) -> Option<LockFile> {
+        self.files.lock_file(inode.id, None).or_else(|| {
+            let mut holders = self.leasing.strict.iter().flat_map(|b| b.leases.locks().holders());
+            let own = holders.find(|(fh, _)| self.files.get(*fh).is_ok_and(|h| h.inode.id == inode.id))?;
+            self.files.lock_file(inode.id, Some(own.1))
         })
+    }
+
+    async fn requester(&self, inode: &Arc<Inode>, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
+        let file = match self.lock_file(inode) {
+            Some(file) => file,
+            None => self.files.lock_file(inode.id, Some(self.identify(inode, handle).await?)).map_or_else(gone, Ok)?,
+        };
+        Ok(Requester { file, owner: LockOwner(owner), handle, pid, watched: None, release_first: false })
     }
 
     /// Handles GETLK. Returns a lock that conflicts with `range`, or F_UNLCK if there is none.
     pub(crate) async fn test_lock(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         fh: u64,
         owner: u64,
         range: LockRange,
     ) -> Result<LockResult<LockRange>> {
         let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
         let lock = lock_from_range(range);
-        let by = self.requester(inode, owner, fh, range.pid).await?;
-        let asked = tokio::time::timeout(leasing.timeout, leasing.leases.locks().lock(&by, lock, WaitMode::Test)).await;
-        Ok(match asked {
+        let ask = async {
+            let by = self.requester(inode, owner, fh, range.pid).await?;
+            leasing.leases.locks().lock(&by, lock, WaitMode::Test).await
+        };
+        Ok(match tokio::time::timeout(leasing.timeout, ask).await {
             Err(_) | Ok(Ok(Verdict::TooMany | Verdict::Deadlock)) => Err(LockRefusal::Unavailable),
             Ok(Err(e)) => return Err(e),
             Ok(Ok(Verdict::Granted)) => Ok(LockRange { kind: libc::F_UNLCK, ..range }),
@@ -88,34 +99,35 @@ impl Locks {
     pub(crate) async fn set_lock(
         &self,
         caller: Caller,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         fh: u64,
         owner: u64,
         range: LockRange,
         wait: bool,
     ) -> Result<LockResult<()>> {
         let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
-        // A file that has been locked must not turn into another.
-        inode.note_read();
-        let mut by = self.requester(inode, owner, fh, range.pid).await?;
         if range.kind == libc::F_UNLCK {
             self.losses_of(fh).into_iter().for_each(|lost| leasing.leases.locks().forget_loss(lost));
-            leasing.leases.locks().unlock(&by.file, by.owner, range.start, range.end).await;
+            if let Some(file) = self.lock_file(inode) {
+                leasing.leases.locks().unlock(&file, LockOwner(owner), range.start, range.end).await;
+            }
             return Ok(Ok(()));
         }
-        let lock = lock_from_range(range);
-        // Finding the kind of lock requires reading `/proc`, so do it only when it matters.
-        let skips_flush = self.files.get(fh).is_ok_and(|handle| !handle.opening.needs_flush());
-        if skips_flush || leasing.leases.locks().is_upgrade(&by, &lock) {
-            match self.kernel.downstream.locking(caller.pid).await {
-                Some(Locking::Process(descriptor)) => by.watched = Some(descriptor).filter(|_| skips_flush),
-                Some(Locking::Flock) => by.release_first = leasing.leases.locks().is_upgrade(&by, &lock),
-                Some(Locking::OpenFile) | None => {}
+        let ask = async {
+            let (mut by, lock) = (self.requester(inode, owner, fh, range.pid).await?, lock_from_range(range));
+            // Finding the kind of lock requires reading `/proc`, so do it only when it matters.
+            let skips_flush = self.files.get(fh).is_ok_and(|handle| !handle.opening.needs_flush());
+            if skips_flush || leasing.leases.locks().is_upgrade(&by, &lock) {
+                match self.kernel.downstream.locking(caller.pid).await {
+                    Some(Locking::Process(descriptor)) => by.watched = Some(descriptor).filter(|_| skips_flush),
+                    Some(Locking::Flock) => by.release_first = leasing.leases.locks().is_upgrade(&by, &lock),
+                    Some(Locking::OpenFile) | None => {}
+                }
             }
-        }
-        let wait_mode = if wait { WaitMode::Wait } else { WaitMode::Try };
+            leasing.leases.locks().lock(&by, lock, if wait { WaitMode::Wait } else { WaitMode::Try }).await
+        };
         let verdict = tokio::select! {
-            verdict = leasing.leases.locks().lock(&by, lock, wait_mode) => verdict?,
+            verdict = ask => verdict?,
             () = tokio::time::sleep(leasing.timeout), if !wait => return Ok(Err(LockRefusal::Unavailable)),
         };
         Ok(match verdict {
@@ -155,7 +167,7 @@ impl Locks {
     /// Releases a process's POSIX locks on a file when FLUSH reports a close.
     pub(crate) async fn unlock_owner(&self, inode: &Inode, owner: u64) {
         let Some(leasing) = self.leasing.strict.as_ref().filter(|b| !b.leases.locks().is_empty()) else { return };
-        if let Ok(file) = self.lock_file(inode) {
+        if let Some(file) = self.lock_file(inode) {
             leasing.leases.locks().unlock(&file, LockOwner(owner), 0, u64::MAX).await;
         }
     }
@@ -166,7 +178,7 @@ impl Locks {
         leasing.leases.locks().forget_loss(fh);
         if !leasing.leases.locks().is_empty()
             && let Ok(handle) = self.files.get(fh)
-            && let Ok(file) = self.lock_file(&handle.inode)
+            && let Some(file) = self.lock_file(&handle.inode)
         {
             leasing.leases.locks().close(&file, fh).await;
         }

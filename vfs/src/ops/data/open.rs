@@ -12,6 +12,7 @@ use crate::inodes::Inode;
 use crate::journal::Journal;
 use bytes::Bytes;
 use efc_backend::tree::OpenFile;
+use efc_common::lock::LockFile;
 use efc_common::user::{Actor, User};
 use efc_common::{Error, Kind, Result};
 use efc_proto::{convert, state};
@@ -117,6 +118,8 @@ struct OpenNode {
     /// Whether the supervisor (the process that restarts the mount process) holds a descriptor of
     /// the file for a successor.
     kept: bool,
+    /// How the masters know the file, once a lock on it has been asked for.
+    lock_file: Option<LockFile>,
 }
 
 #[derive(Default)]
@@ -146,6 +149,7 @@ impl Tables {
             hidden: Vec::new(),
             maybe_hidden: Vec::new(),
             kept: false,
+            lock_file: None,
         });
         node.handles += 1;
         node.uses_pages |= !handle.opening.direct;
@@ -309,6 +313,14 @@ impl OpenFiles {
     /// Returns the inode's open file, regardless of its access mode.
     pub(crate) fn any(&self, node: u64) -> Option<Arc<dyn OpenFile>> {
         self.tables.lock().nodes.get(&node).map(|n| n.file.clone())
+    }
+
+    /// Returns how the masters know an open file. The first `found` stays until the last close.
+    pub(crate) fn lock_file(&self, node: u64, found: Option<LockFile>) -> Option<LockFile> {
+        let mut t = self.tables.lock();
+        let known = &mut t.nodes.get_mut(&node)?.lock_file;
+        *known = known.take().or(found);
+        known.clone()
     }
 
     /// Returns one of the users who have the inode open.

@@ -12,10 +12,13 @@ use efc_backend::tree::{Change, SetTime};
 use efc_common::node::{FileKind, Node, Time};
 use std::sync::Arc;
 use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The metadata key of a file's id. Changes in place and renames keep the id, so an object with
 /// another id is another file.
 const FILE_ID: &str = "efc-file";
+/// The metadata key that makes up for renames in a [`lock_id`].
+const LOCK_OFFSET: &str = "efc-lock";
 
 /// The cache entry for one file or directory.
 #[derive(Debug, Clone)]
@@ -78,13 +81,21 @@ pub(super) fn now() -> Time {
 
 /// Returns `node` with the attributes from `m`.
 pub(super) fn apply(mut node: Node, m: &Metadata) -> Node {
-    node.attr.fileid = m.other.get(FILE_ID).and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or(0);
+    node.attr.fileid = number(m, FILE_ID);
     m.apply(node)
+}
+
+fn number(m: &Metadata, key: &str) -> u64 {
+    m.other.get(key).and_then(|text| u64::from_str_radix(text, 16).ok()).unwrap_or(0)
+}
+
+fn set_number(m: &mut Metadata, key: &str, number: u64) {
+    m.other.insert(key.into(), format!("{number:016x}"));
 }
 
 /// Returns `m` with the id of a new file.
 pub(super) fn with_new_id(mut m: Metadata) -> Metadata {
-    m.other.insert(FILE_ID.into(), format!("{:016x}", rand::random::<u64>()));
+    set_number(&mut m, FILE_ID, rand::random());
     m
 }
 
@@ -95,14 +106,34 @@ pub(super) fn is_same_file(one: &Metadata, other: &Metadata) -> bool {
 
 /// Returns the id of an object that another program has stored. All mounts derive the same one.
 pub(crate) fn implied_id(version: &[u8]) -> u64 {
-    xxhash_rust::xxh3::xxh3_64(version)
+    xxh3_64(version)
 }
 
 /// Gives an object its [`implied_id`] if it has none. The first change in place stores it.
 pub(super) fn ensure_id(node: &Node, m: &mut Metadata) {
-    if node.attr.kind != FileKind::Directory {
-        m.other.entry(FILE_ID.into()).or_insert_with(|| format!("{:016x}", implied_id(&node.version)));
+    if node.attr.kind != FileKind::Directory && !m.other.contains_key(FILE_ID) {
+        set_number(m, FILE_ID, implied_id(&node.version));
     }
+}
+
+/// Returns what identifies the object at `locator` for advisory locks.
+///
+/// The file id would not do. Objects with the same content share an implied one, and other programs
+/// copy a stored one. The key tells those apart, and [`move_lock`] undoes its change in a rename.
+pub(super) fn lock_id(locator: &[u8], m: &Metadata) -> u64 {
+    number(m, FILE_ID) ^ xxh3_64(locator) ^ number(m, LOCK_OFFSET)
+}
+
+/// Keeps the [`lock_id`] of a file that moves from one locator to another.
+pub(super) fn move_lock(m: &mut Metadata, from: &[u8], to: &[u8]) {
+    set_number(m, LOCK_OFFSET, number(m, LOCK_OFFSET) ^ xxh3_64(from) ^ xxh3_64(to));
+}
+
+/// Returns the metadata `m` of the object `original` for its copy at `target`, in a rename.
+pub(super) fn renamed(original: &Node, mut m: Metadata, target: &[u8]) -> Metadata {
+    ensure_id(original, &mut m);
+    move_lock(&mut m, &original.locator, target);
+    m
 }
 
 /// Returns whether `change` sets attributes that a listing of the store does not include. Read-only

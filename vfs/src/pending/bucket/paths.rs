@@ -252,6 +252,7 @@ impl Core {
     ) -> Result<()> {
         let Some(base) = inner.base.clone() else {
             self.uploads.abort(inner).await;
+            meta::move_lock(&mut inner.metadata, &inner.locator, target);
             inner.condition = condition;
             inner.locator = target.clone();
             return Ok(());
@@ -264,15 +265,20 @@ impl Core {
             inner.changed = Some(meta::now());
             return Ok(());
         }
-        let copied = self.prepared.copy_renamed(from, target, is_current.then_some(&inner.metadata), &condition).await;
-        let node = match copied.map_err(conflict_is_exists) {
+        let original = Node { locator: base.locator.clone(), version: base.version.clone(), ..inner.node(self) };
+        let current = is_current.then_some(&inner.metadata);
+        let copied = self.prepared.copy_renamed(&original, target, current, &condition).await;
+        let (node, has_ours) = match copied.map_err(conflict_is_exists) {
             Err(e) if is_in_doubt && e.is(Kind::AlreadyExists) => {
                 let there = absent_is_none(self.store.objects.head(target).await)?.map(|(node, _)| node);
-                there.filter(|node| node.version == base.version).ok_or(e)?
+                (there.filter(|node| node.version == base.version).ok_or(e)?, true)
             }
             other => other?,
         };
         self.entries.delete_one(&inner.dir.clone(), &inner.locator.clone()).await?;
+        if has_ours {
+            inner.metadata = meta::renamed(&original, inner.metadata.clone(), target);
+        }
         inner.locator = target.clone();
         open.committed(inner, &node);
         inner.changed = Some(meta::now());

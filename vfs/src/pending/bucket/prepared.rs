@@ -5,10 +5,11 @@
 //! they can be copied without any lease. The rename then only completes the upload. If the file
 //! has changed meanwhile, the rename copies it as usual.
 
-use super::absent_is_none;
 use super::ledger::Upload;
 use super::store::Store;
 use super::stream::Uploads;
+use super::{absent_is_none, meta};
+use crate::errors::gone_is_stale;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, NativeRename, UploadedPart};
 use efc_common::node::Node;
@@ -86,7 +87,7 @@ impl PreparedCopies {
             return Ok(None);
         }
         let original = self.store.objects.head(source).await?;
-        let mut metadata = original.1.clone();
+        let mut metadata = meta::renamed(&original.0, original.1.clone(), &target);
         metadata.keep_tags_of(source);
         let upload = self.uploads.ledger.begin(&target, &metadata).await?;
         let prepared = PreparedRename { all: self.clone(), target: target.clone(), upload: upload.clone() };
@@ -105,31 +106,34 @@ impl PreparedCopies {
     }
 
     /// Copies a file that is being renamed, by completing its prepared upload if there is one.
-    /// The object's `current` metadata saves a request.
+    /// The object's `current` metadata saves a request. Also returns whether the copy has got the
+    /// metadata of [`meta::renamed`].
     pub(super) async fn copy_renamed(
         &self,
-        from: (&Bytes, &Bytes),
+        node: &Node,
         target: &Bytes,
         current: Option<&Metadata>,
         condition: &Condition,
-    ) -> Result<Node> {
-        let prepared = self.copies.lock().remove(target);
+    ) -> Result<(Node, bool)> {
+        let (prepared, from) = (self.copies.lock().remove(target), (&node.locator, &node.version));
+        let now = match current.filter(|_| prepared.is_none()) {
+            Some(metadata) => (node.clone(), metadata.clone()),
+            None => self.store.objects.head(from.0).await.map_err(gone_is_stale)?,
+        };
         if let Some(PreparedCopy { original, upload, parts }) = prepared
             && (&original.0.locator, &original.0.version) == from
-            && self.store.objects.head(from.0).await? == original
+            && now == original
         {
             let node = self.store.objects.complete(target, &upload.id, &parts, condition).await?;
             self.uploads.ledger.forget(&upload);
-            return Ok(node);
+            return Ok((node, true));
         }
-        if let Some(mut metadata) = current.cloned() {
-            metadata.keep_tags_of(from.0);
-            match self.store.objects.copy(from, target, Some(&metadata), condition).await {
-                // The object's metadata may leave no room for the file's id.
-                Err(e) if e.is(Kind::Invalid) => {}
-                copied => return copied,
-            }
+        let mut metadata = meta::renamed(node, now.1, target);
+        metadata.keep_tags_of(from.0);
+        match self.store.objects.copy(from, target, Some(&metadata), condition).await {
+            // The object's metadata may leave no room for ours.
+            Err(e) if e.is(Kind::Invalid) => Ok((self.store.objects.copy(from, target, None, condition).await?, false)),
+            copied => Ok((copied?, true)),
         }
-        self.store.objects.copy(from, target, None, condition).await
     }
 }

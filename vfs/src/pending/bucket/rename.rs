@@ -320,7 +320,7 @@ impl RenameJournal<'_> {
         if let Some(dir) = marked_directory(node) {
             return self.copy_marker(&dir, Stamp::of(node)).await;
         }
-        let mut metadata = self.renames.store.objects.head(from.0).await?.1;
+        let mut metadata = meta::renamed(node, self.renames.store.objects.head(from.0).await?.1, &to);
         metadata.other.insert(MARK.into(), self.mark(Stamp::of(node)));
         metadata.keep_tags_of(from.0);
         let copied = match self.renames.store.objects.copy(from, &to, Some(&metadata), &Condition::Absent).await {

@@ -4,7 +4,9 @@
 //! symbolic links and uncommitted local changes. Metadata requests wait for any directory rename
 //! that affects their key.
 
+use super::file::ObjectHandle;
 use super::{ObjectTree, Overlay, directory, has_moved, is_dirty_version, meta};
+use crate::errors::gone;
 use crate::inodes::Inode;
 use crate::validity::Stamp;
 use async_trait::async_trait;
@@ -141,6 +143,11 @@ impl Overlay for ObjectTree {
         if let Some(file) = self.core.file(from) {
             self.core.follow(&file, &mut *file.inner.lock().await, from, to);
         }
+    }
+
+    async fn lock_id(&self, file: &dyn OpenFile) -> Result<u64> {
+        let Some(file) = file.as_any().downcast_ref::<ObjectHandle>() else { return gone() };
+        file.lock_loaded().await.map(|inner| meta::lock_id(&inner.locator, &inner.metadata))
     }
 
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {
