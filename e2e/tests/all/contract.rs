@@ -208,18 +208,24 @@ fn an_open_object_follows_its_renames_by_another_mount() {
     with_readers("s3", &["rw"], |there, here| {
         let mut log = File::options().create(true).read(true).append(true).open(here.join("log")).expect("open");
         log.lock().expect("lock");
-        // Without an inode of the new directory, the writer would take no lease there.
-        fs::create_dir(here.join("old")).and_then(|()| fs::read_dir(here.join("old"))).expect("mkdir");
-        for (from, to) in [("log", "log.1"), ("log.1", "old/log")] {
+        fs::create_dir_all(there.join("never/seen")).and_then(|()| fs::create_dir(there.join("old"))).expect("mkdir");
+        for (from, to) in [("log", "log.1"), ("log.1", "never/seen/log"), ("never/seen/log", "old/log")] {
             log.write_all(b"a").expect("write");
             fs::rename(there.join(from), there.join(to)).expect("rename");
             fs::write(there.join(from), "next").expect("write");
         }
-        log.write_all(b"b").and_then(|()| log.sync_all()).and_then(|()| log.unlock()).expect("write");
-        assert_eq!(byte_at(&log, 2), Ok(b'b'));
+        log.write_all(b"b").and_then(|()| log.unlock()).expect("write");
+        assert_eq!(byte_at(&log, 3), Ok(b'b'));
         let read = |name| fs::read_to_string(there.join(name)).expect("read");
-        assert_eq!(["log", "log.1", "old/log"].map(read), ["next", "next", "aab"]);
+        assert_eq!(["log", "log.1", "old/log"].map(read), ["next", "next", "aaab"]);
         File::open(there.join("log")).expect("open").try_lock().expect("the lock has ended");
+        for size in [5, 6] {
+            log.write_all(b"c").expect("write");
+            assert_eq!(fs::metadata(here.join("old/log")).expect("stat").len(), size);
+        }
+        fs::rename(there.join("old/log"), there.join("never/seen/last")).expect("rename");
+        fs::remove_file(there.join("never/seen/last")).expect("unlink");
+        assert_eq!(byte_at(&log, 5), Ok(b'c'));
     });
 }
 

@@ -16,6 +16,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// An upper bound on how long a reply from the origin can take.
@@ -261,11 +262,28 @@ impl Namespace {
         let fileid = inode.attr().fileid;
         if inode.is_nameless() {
             inode.set(LOST);
-            if fileid != 0 && self.mode != InodeMode::Objects {
+            if fileid != 0 {
                 self.linked.lock().insert(fileid, inode.id);
             }
         }
         self.record(inode);
+    }
+
+    /// Gives the name `at`, where a lookup has found `node`, to the lost inode of that object if it
+    /// is `wanted`.
+    pub fn rejoin(&self, (dir, name): (&Arc<Inode>, &Bytes), node: &Node, wanted: impl Fn(&Inode) -> bool) {
+        let id = self.linked.lock().get(&node.attr.fileid).copied();
+        let is_it = |i: &Arc<Inode>| i.is_lost() && !i.is_stale() && self.is_same_file(i, node) && wanted(i);
+        let Some((inode, state)) = id.and_then(|id| self.get(id)).filter(is_it).zip(dir.dir.as_ref()) else { return };
+        let _changing = self.changing();
+        let mut children = state.children.lock();
+        if children.get(name).is_none() {
+            children.insert(name, inode.id);
+            inode.state.write().add_name(Dentry { parent: dir.clone(), name: name.clone() });
+            inode.flags.fetch_and(!LOST, Ordering::AcqRel);
+            self.linked.lock().remove(&node.attr.fileid);
+            self.record(&inode);
+        }
     }
 
     /// Returns the existing inode of `node` if it is known under another hard link, or if it lost

@@ -17,6 +17,7 @@ use super::renamed::RenameChannel;
 use crate::inodes::{Inode, Namespace};
 use crate::lease::{GrantCount, LeaseGuard, Leases};
 use crate::ops::data::open::OpenFiles;
+use crate::pending::split;
 use crate::read::source::DataSource;
 use crate::validity::Freshness;
 use crate::{Config, Origin};
@@ -50,6 +51,8 @@ pub(crate) struct LeaseContext {
     pub(crate) bucket: Option<String>,
     /// Whether the origin's locators are paths.
     paths: bool,
+    /// Whether they are the keys of a bucket.
+    has_objects: bool,
     /// How long an operation waits for a lease.
     pub(crate) timeout: Duration,
     pub(crate) others: RenameChannel,
@@ -73,7 +76,7 @@ pub(crate) enum LeaseTarget {
     InDir(DirKey, FileKey),
     /// This mount removed the file's last name. No other mount can reach it, so it needs no lease.
     Nameless,
-    /// Another client moved the file to an unknown location, so it cannot be leased or cached.
+    /// Another client moved the file to an unknown location, so it cannot be cached.
     Lost,
 }
 
@@ -101,8 +104,8 @@ impl LeaseContext {
         let links = SourceId::of(&[b"links", &source.0]);
         let opens = config.needs_open_leases(origin).then(|| SourceId::of(&[b"opens", &source.0]));
         let nodes = Mutex::new(KeyIndex { by_key: HashMap::new(), sweep_at: KEYS_MIN });
-        let started = Instant::now();
-        LeaseContext { leases, source, links, opens, bucket, paths, timeout, others, started, nodes }
+        let (started, has_objects) = (Instant::now(), origin.objects.is_some());
+        LeaseContext { leases, source, links, opens, bucket, paths, has_objects, timeout, others, started, nodes }
     }
 
     pub(crate) fn key_of(&self, locator: &[u8]) -> Result<DirKey> {
@@ -136,8 +139,18 @@ impl LeaseContext {
     /// Returns the shared open lease for a file. Returns `None` if the file has no name or the
     /// origin needs no open leases.
     pub(crate) fn open_lease(&self, namespace: &Namespace, inode: &Inode) -> Option<LeaseSpec> {
+        if let Some((dir, file)) = self.place_of_lost(inode) {
+            return Some(LeaseSpec::read_file(dir.in_source(self.opens?), file));
+        }
         let d = if inode.is_lost() { inode.last_dentry() } else { inode.dentry() }?;
         self.open_lease_at(namespace, &d.parent, &d.name)
+    }
+
+    /// Returns the directory and the name of a lost object. Its key says where it is, even if the
+    /// kernel has never seen that directory.
+    pub(crate) fn place_of_lost(&self, inode: &Inode) -> Option<(DirKey, FileKey)> {
+        let (dir, name) = (inode.is_lost() && self.has_objects).then(|| split(&inode.locator()))?;
+        self.key_of(&dir).ok().zip(FileKey::new(name).ok())
     }
 
     /// Returns the shared open lease for `name` in `dir`.

@@ -45,6 +45,7 @@ const FLUSH_PAUSE: Duration = Duration::from_millis(500);
 /// a different timestamp, and therefore a different version.
 const CLOCK_TICK: Duration = Duration::from_millis(12);
 const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
+const UNPRESERVED: &str = "cannot preserve an open file that another mount is removing; its readers may lose access";
 
 /// The reference is weak, because the file system owns the leases.
 #[async_trait]
@@ -330,24 +331,29 @@ impl Recalls {
                 let actor =
                     if self.source.users().limits_root() { self.files.opener(inode.id) } else { Default::default() };
                 if let Err(e) = actor.run(self.preserve_open_file(tree, &dir, &inode)).await {
-                    warn!(path = inode.path(), error = %e, "cannot preserve an open file that another mount is \
-                        removing; its readers may lose access");
+                    warn!(path = inode.path(), error = %e, "{UNPRESERVED}");
                 }
+            }
+        }
+        for (dir, file) in self.files.inodes().iter().filter_map(|inode| leasing.place_of_lost(inode)) {
+            let is_other = matches!(scope, Scope::File(_, recalled) if *recalled != file);
+            if dir == leasing.regular_key(scope.dir())
+                && !is_other
+                && let Err(e) = self.writes.changes.detach_file(&dir.key(), file.as_bytes()).await
+            {
+                warn!(name = %file.as_bytes().escape_ascii(), error = %e, "{UNPRESERVED}");
             }
         }
         self.handover.commit_journal();
     }
 
-    /// Returns the lost open files that have `name` in `dir`, or else their last name there.
+    /// Returns the lost open files of a NAS that have `name` in `dir`, or else their last name there.
     async fn find_lost_files(&self, dir: &Inode, name: Option<&Bytes>) -> Vec<Arc<Inode>> {
         let mut found = Vec::new();
-        for inode in self.files.inodes().into_iter().filter(|inode| inode.is_lost()) {
+        for inode in self.files.inodes().into_iter().filter(|i| i.is_lost() && !self.writes.quirks.identifies_by_key) {
             let last = inode.last_dentry().filter(|d| d.parent.id == dir.id).map(|d| d.name);
-            // An object is preserved by its key, which is that of its last name.
-            let is_other_key = self.writes.quirks.identifies_by_key && name.is_some() && name != last.as_ref();
-            let Some(name) = name.or(last.as_ref()).filter(|_| !is_other_key) else { continue };
+            let Some(name) = name.or(last.as_ref()) else { continue };
             if let Ok(node) = self.source.lookup(&dir.locator(), name).await {
-                self.writes.overlay.iter().for_each(|overlay| overlay.forget_attributes(&node));
                 found.extend(self.namespace.is_same_file(&inode, &node).then_some(inode));
             }
         }

@@ -97,12 +97,13 @@ impl Recalls {
         let (overlay, Renamed { from: via, to, dir, name, .. }) = (self.writes.overlay.as_ref()?, renamed);
         let open_at = |key: &Bytes| {
             let (dir, name) = split(key);
-            let known = self.namespace.child(&*leasing.dir_at(&self.namespace, &dir)?, &name);
-            known.filter(|known| self.files.any(known.id).is_some_and(|file| file.is_clean()))
+            let named = leasing.dir_at(&self.namespace, &dir).and_then(|dir| self.namespace.child(&dir, &name));
+            let lost = || self.files.inodes().into_iter().find(|inode| inode.is_lost() && inode.locator() == key);
+            named.or_else(lost).filter(|known| self.files.any(known.id).is_some_and(|file| file.is_clean()))
         };
         let earlier = leasing.others.unconfirmed.lock().take_if(|(_, end)| *end == *via);
         let inode = open_at(via).or_else(|| open_at(&earlier?.0))?;
-        let (old, at) = (inode.current(), inode.dentry()?);
+        let old = inode.current();
         let is_it = |node: &Node| inode.has_same_fileid(node) && self.meta.shows_alike(&old.attr, &node.attr);
         let find = async |key: &Bytes| {
             let found = unless_gone(self.source.getattr(key).await);
@@ -113,8 +114,8 @@ impl Recalls {
             return None;
         };
         overlay.follow_file(&old.locator, to).await;
-        match leasing.dir_at(&self.namespace, dir) {
-            Some(parent) => self.meta.renamed((&at.parent, &at.name), (&parent, name), &node),
+        match inode.dentry().zip(leasing.dir_at(&self.namespace, dir)) {
+            Some((at, parent)) => self.meta.renamed((&at.parent, &at.name), (&parent, name), &node),
             None => {
                 self.namespace.relocate(&inode, to.clone());
                 self.namespace.detach_name(&inode);

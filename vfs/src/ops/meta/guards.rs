@@ -9,7 +9,7 @@ use crate::inodes::{Dentry, Inode};
 use crate::ops::leases::freshness::{LeaseContext, LeaseTarget, Needs, RequestGuards};
 use crate::validity::Freshness;
 use bytes::Bytes;
-use efc_common::lease::{FileKey, LeaseSpec, Mode};
+use efc_common::lease::{FileKey, LeaseSpec, Mode, Scope};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,12 +112,17 @@ impl Metadata {
         };
         let fresh = |freshness: Freshness| !freshness.ttl.is_zero() && inode.is_fresh();
         for _ in 0..ATTEMPTS {
-            let target = leasing.target(&self.namespace, inode)?;
+            let (target, place) = (leasing.target(&self.namespace, inode)?, leasing.place_of_lost(inode));
             let guards = match target.spec(mode) {
                 Some(want) => self.leasing.wait_with_open_lease(leasing, want, more(leasing)).await?,
                 None if target == LeaseTarget::Lost => RequestGuards::bypassing(),
                 None => self.leasing.ttl_only(),
             };
+            // No recall would find this inode, but the lease still orders the object's writers.
+            if let Some((dir, file)) = place.clone() {
+                let want = LeaseSpec { scope: Scope::File(dir, file), mode };
+                guards.keep_with(self.leasing.wait_for_leases(leasing, vec![want]).await?);
+            }
             let needs_refresh = match mode {
                 Mode::Shared => !fresh(guards.freshness),
                 Mode::Exclusive => {
@@ -128,7 +133,7 @@ impl Metadata {
             if needs_refresh {
                 self.refresh(inode, guards.freshness).await?;
             }
-            if leasing.target(&self.namespace, inode)? == target {
+            if leasing.target(&self.namespace, inode)? == target && leasing.place_of_lost(inode) == place {
                 return Ok(guards);
             }
         }

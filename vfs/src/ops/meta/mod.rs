@@ -109,6 +109,12 @@ impl Metadata {
         {
             self.notice_replacement(&known, node);
         }
+        if self.writes.quirks.identifies_by_key && cacheable {
+            let is_there = |file: Node| file.attr.nlink > 0 && file.locator == node.locator;
+            let is_open =
+                |lost: &Inode| self.files.any(lost.id).and_then(|file| file.staged_node()).is_some_and(is_there);
+            self.namespace.rejoin((dir, name), node, is_open);
+        }
         let (inode, moved) = self.namespace.intern(dir, name, node, of_attr);
         if moved {
             self.kernel.mark_pages_stale(&inode);
