@@ -164,6 +164,33 @@ fn a_reader_outlasts_every_change_but_a_rewrite() {
 }
 
 #[test]
+fn a_reader_on_a_read_only_mount_finds_its_renamed_file() {
+    for kind in KINDS {
+        with_readers(kind, &["ro,readahead=0", "ro,readahead=0,consistency=strict"], |there, here| {
+            // An upload in parts has another ETag than its copy.
+            const SIZE: usize = 20 << 20;
+            let moves = [("0/d/f", "0/d/best"), ("1/d/f", "1/other/f"), ("2/d", "2/done")];
+            for (n, byte) in (b'a'..).take(moves.len()).enumerate() {
+                ["d", "other"]
+                    .map(|dir| there.join(format!("{n}/{dir}")))
+                    .iter()
+                    .try_for_each(fs::create_dir_all)
+                    .expect("mkdir");
+                fs::write(there.join(format!("{n}/d/f")), vec![byte; SIZE]).expect("write");
+            }
+            for (n, ((from, to), byte)) in moves.into_iter().zip(b'a'..).enumerate() {
+                let open = File::open(here.join(format!("{n}/d/f"))).expect("open");
+                assert_eq!(byte_at(&open, 0), Ok(byte));
+                fs::rename(there.join(from), there.join(to)).expect("rename");
+                fs::create_dir_all(there.join(format!("{n}/d"))).expect("mkdir");
+                fs::write(there.join(format!("{n}/d/f")), vec![b'n'; SIZE]).expect("write");
+                assert_eq!(byte_at(&open, SIZE - 1), Ok(byte), "{from} to {to}");
+            }
+        });
+    }
+}
+
+#[test]
 fn an_open_log_grows_on_a_read_only_mount_and_a_rewritten_file_does_not() {
     for kind in KINDS {
         with_readers(kind, &["ro,consistency=strict", "ro,consistency=ttl=0"], |there, here| {

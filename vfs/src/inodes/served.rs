@@ -43,8 +43,10 @@ pub struct Served {
     pub is_log: bool,
     /// Where the file has ended for the kernel, if it has grown since.
     pub former_end: Option<u64>,
-    /// The last version that was searched for in vain, or that differed from what was served.
+    /// The last version that differed from what was served.
     pub rejected: Option<Bytes>,
+    /// The last version that was searched for in vain.
+    pub missing: Option<Bytes>,
 }
 
 impl Served {

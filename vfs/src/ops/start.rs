@@ -249,8 +249,9 @@ impl FsCore {
         let recovery = part!(Recovery { left: Default::default() }
             uses namespace, source, files, runtime, writes, leasing, handover, kernel);
         let reads = part!(Reads { reader, prefetcher, traces } uses files, writes, quota, kernel, meta);
-        let nas = origin.tree.clone().filter(|_| !config.workers_only);
-        let versions = part!(Versions { nas } uses source, kernel, meta, reads);
+        let direct = Some(origin).filter(|_| !config.workers_only);
+        let (nas, objects) = (direct.and_then(|o| o.tree.clone()), direct.and_then(|o| o.objects.clone()));
+        let versions = part!(Versions { nas, objects } uses source, kernel, meta, reads);
         let deferrals = part!(Deferrals { is_sync: config.is_sync }
             uses namespace, source, files, directories, writes, meta);
         let io = part!(FileIo {}

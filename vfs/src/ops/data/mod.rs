@@ -2,6 +2,7 @@
 
 pub(super) mod io;
 pub(super) mod locks;
+mod moved;
 pub(super) mod open;
 pub(super) mod pages;
 pub(super) mod reads;

@@ -20,8 +20,8 @@ use crate::read::source::DataSource;
 use crate::streams::ReadPlan;
 use crate::validity::{Freshness, Stamp};
 use bytes::Bytes;
+use efc_backend::objects::DynObjects;
 use efc_backend::tree::DynTree;
-use efc_catalog::WHOLE_MAX;
 use efc_client::peers::FileRef;
 use efc_common::id::ContentId;
 use efc_common::lease::Mode;
@@ -46,14 +46,14 @@ const CONCURRENT_SEGMENTS: usize = 8;
 const STAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A file that has been written within this time may be a log.
 const LOG_AGE_SECS_MAX: i64 = 86400;
-/// A shorter ETag is no hash of the content, so two different objects can share it.
-const HASH_BYTES_MIN: usize = 32;
 const RECALL_POLL: Duration = Duration::from_millis(5);
 
 /// Serves the files of a read-only mount.
 pub(crate) struct Versions {
     /// Reads a NAS without regard to versions. A busy log keeps none for as long as a read takes.
     pub(crate) nas: Option<DynTree>,
+    /// Searches a bucket for a renamed file.
+    pub(crate) objects: Option<DynObjects>,
     pub(crate) source: Arc<DataSource>,
     pub(crate) kernel: Arc<KernelView>,
     pub(crate) meta: Arc<Metadata>,
@@ -99,13 +99,29 @@ impl Versions {
     /// # Errors
     /// Returns [`Kind::Stale`] if another attempt is futile.
     async fn catch_up(&self, inode: &Arc<Inode>, old: &Content, wanted: Option<&Range<u64>>) -> Result<Option<Bytes>> {
-        let Some(new) = self.successor(inode, old).await? else { return gone() };
+        if let Some(new) = self.successor(inode, old).await?
+            && let Some(data) = unless_gone(self.go_on_with(inode, old, (new, false), wanted).await)?
+        {
+            return Ok(data);
+        }
+        let Some(moved) = self.find_moved(inode, old).await else { return gone() };
+        self.go_on_with(inode, old, (moved, old.attr.fileid == 0), wanted).await
+    }
+
+    /// Does the work of `catch_up` with the file `new`, which may be known as a copy of `old`.
+    async fn go_on_with(
+        &self,
+        inode: &Arc<Inode>,
+        old: &Content,
+        (new, is_copy): (Node, bool),
+        wanted: Option<&Range<u64>>,
+    ) -> Result<Option<Bytes>> {
         let has_grown = self.nas.is_some() && self.is_same_file(old, &new) && new.attr.size > old.attr.size;
         let wanted = wanted.filter(|_| has_grown).map_or(0..0, |r| r.start..r.end.min(new.attr.size));
         let whole = wanted.start / SEGMENT * SEGMENT..wanted.end.next_multiple_of(SEGMENT).min(new.attr.size);
         // The data comes first, so that the comparison vouches for it.
         let data = if whole.is_empty() { None } else { unless_gone(self.fetch(inode, &new, whole.clone()).await)? };
-        match unless_gone(self.advance(inode, &new, Freshness::NONE.stamp()).await)? {
+        match unless_gone(self.advance(inode, (&new, is_copy), Freshness::NONE.stamp()).await)? {
             Some(true) => self.kernel.change_under_read(inode, old.attr.size).await,
             Some(false) => return gone(),
             None => return Ok(None),
@@ -152,7 +168,7 @@ impl Versions {
             let Some(new) = unless_gone(found)?.filter(|new| self.is_same_file(&old, new)) else { break };
             if new.attr.size > old.attr.size {
                 self.meta.expire_stale_inode(inode);
-                match unless_gone(self.advance(inode, &new, nameless).await)? {
+                match unless_gone(self.advance(inode, (&new, false), nameless).await)? {
                     Some(true) => return Ok(()),
                     Some(false) => break,
                     None => continue,
@@ -198,45 +214,28 @@ impl Versions {
         self.meta.acquire(&[], &needs).await
     }
 
-    /// Finds the file that was `old`. If nobody has read it, the one that has its name will do.
+    /// Returns the file at the locator of `old`. If that is gone and nobody has read it, the one
+    /// that has its name will do.
     async fn successor(&self, inode: &Inode, old: &Content) -> Result<Option<Node>> {
-        let Some(d) = inode.dentry() else { return unless_gone(self.source.getattr(&old.locator).await) };
-        let (there, dir) = (unless_gone(self.source.getattr(&old.locator).await)?, d.parent.locator());
-        if !self.source.path_locators() {
-            return if there.is_some() || inode.was_read() {
-                Ok(there)
-            } else {
+        let there = unless_gone(self.source.getattr(&old.locator).await)?;
+        match inode.dentry() {
+            Some(d) if there.is_none() && !inode.was_read() && !self.source.path_locators() => {
                 unless_gone(self.meta.find_newer(&d).await)
-            };
+            }
+            _ => Ok(there),
         }
-        let may_go_on = |new: &Node| self.is_same_file(old, new) && new.attr.size >= old.attr.size;
-        if there.as_ref().is_some_and(|new| !inode.was_read() || may_go_on(new)) {
-            return Ok(there);
-        }
-        if inode.active().served.lock().rejected.as_ref() == Some(&old.version) {
-            return Ok(None);
-        }
-        // Logs and checkpoints are rotated within their directory.
-        let is_it = |node: &Node| match old.attr.fileid {
-            0 => node.version == old.version && node.version.len() >= HASH_BYTES_MIN,
-            id => node.attr.fileid == id,
-        };
-        let listing = self.source.list(&dir, Freshness::NONE, Duration::ZERO, None, WHOLE_MAX).await.ok();
-        let moved = listing.and_then(|listing| listing.entries().map(|entry| entry.node).find(is_it));
-        inode.active().served.lock().rejected = moved.is_none().then(|| old.version.clone());
-        Ok(moved.map(|node| if old.attr.fileid == 0 { Node { attr: old.attr.clone(), ..node } } else { node }))
     }
 
     /// Advances an inode to `new` if its readers may see that, and returns whether it did.
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if `new` is gone too, or the origin's error.
-    async fn advance(&self, inode: &Inode, new: &Node, stamp: Stamp) -> Result<bool> {
+    async fn advance(&self, inode: &Inode, (new, is_copy): (&Node, bool), stamp: Stamp) -> Result<bool> {
         let (old, active) = (inode.current(), inode.active());
         let is_same = self.is_same_file(&old, new);
         let is_nas_file = is_same && old.attr.fileid != 0;
         let is_unwritten = (old.attr.size, old.attr.mtime) == (new.attr.size, new.attr.mtime);
-        let is_untouched = is_nas_file && is_unwritten || old.version == new.version;
+        let is_untouched = is_nas_file && is_unwritten || is_copy || old.version == new.version;
         let has_right = is_untouched || is_nas_file && inode.was_read() || self.meta.may_show(inode, new).await?;
         if !has_right || active.served.lock().rejected.as_ref() == Some(&new.version) {
             return Ok(false);
