@@ -35,7 +35,7 @@ fn class(attr: &Attr) -> Class {
 }
 
 /// Returns whether the mode gives a right to everybody.
-fn is_public(attr: &Attr, right: Right) -> bool {
+pub(crate) fn is_public(attr: &Attr, right: Right) -> bool {
     let bits = match right {
         Right::Read => 0o444,
         Right::Search => 0o111,

@@ -15,9 +15,11 @@ use crate::inodes::{Dentry, Inode};
 use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::versions::CHANGES_MAX;
 use crate::pending::implied_id;
+use crate::users::is_public;
 use crate::validity::Stamp;
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_backend::Right;
 use efc_backend::tree::{Allocate, Change, DynTree, OpenFile};
 use efc_common::acl::Acls;
 use efc_common::node::{Attr, FileKind, Node};
@@ -47,12 +49,11 @@ impl Metadata {
         let is_replaced = self.writes.quirks.identifies_by_key && is_other_file(inode, node);
         let Some(file) = self.files.any(inode.id).filter(|_| is_replaced) else { return false };
         let mut above = std::iter::successors(inode.dentry(), |d| d.parent.dentry());
-        let is_public = node.attr.mode.is_none_or(|mode| mode & 0o444 == 0o444)
+        if is_public(&node.attr, Right::Read)
             && !node.attr.has_xattrs
-            && !above.any(|d| d.parent.has_new_rights());
-        if is_public
+            && !above.any(|d| d.parent.has_new_rights())
             && !inode.was_read()
-            && inode.kind == node.attr.kind
+            && self.fits_inode(inode, node)
             && self.files.direct(inode).is_none()
             && file.is_clean()
         {
@@ -127,27 +128,31 @@ impl Metadata {
         }
     }
 
+    /// Returns whether the kernel can take the kind and the size of `new` for an open inode.
+    fn fits_inode(&self, inode: &Inode, new: &Node) -> bool {
+        // Before Linux 6.3, a short read does not lower the size reliably. No flag marks that fix,
+        // so one of Linux 6.6 stands for it.
+        new.attr.kind == FileKind::File && (new.attr.size >= inode.size() || self.kernel.maps_direct_files())
+    }
+
     /// Returns whether the kernel can be given the file `new` for `inode`. Whoever has passed its
     /// checks of the inode and the path must also have the right to read `new`.
     pub(crate) async fn may_show(&self, inode: &Inode, new: &Node) -> Result<bool> {
-        // Before Linux 6.3, a short read does not lower the size reliably. No flag marks that fix,
-        // so one of Linux 6.6 stands for it.
-        if new.attr.kind != FileKind::File || new.attr.size < inode.size() && !self.kernel.maps_direct_files() {
+        if !self.fits_inode(inode, new) {
             return Ok(false);
         }
-        let grants = |attr: &Attr, bits| attr.mode.is_none_or(|mode| mode & bits == bits);
         let is_as_checked = |inode: &Inode, now: &Attr| !inode.has_new_rights() && self.shows_alike(&inode.attr(), now);
         let mut above = inode.last_dentry();
         while let Some(dir) = above.map(|d| d.parent) {
             let now = if dir.is_fresh() { dir.attr() } else { self.source.getattr(&dir.locator()).await?.attr };
-            if !grants(&now, 0o111) && !is_as_checked(&dir, &now) {
+            if !is_public(&now, Right::Search) && !is_as_checked(&dir, &now) {
                 return Ok(false);
             }
             above = dir.dentry();
         }
         let has_acls = self.acls.is_on && self.may_have_xattrs(new);
         let acls = if has_acls { self.source.acls(&new.locator).await? } else { Acls::default() };
-        if grants(&new.attr, 0o444) && acls.access.is_none() {
+        if is_public(&new.attr, Right::Read) && acls.access.is_none() {
             // A change whose check has already passed must not gain any right either.
             return Ok(self.writes.tree.is_none() || self.shows_alike(&inode.attr(), &new.attr));
         }
