@@ -13,7 +13,7 @@ use crate::store::blocking;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
-use efc_backend::objects::{Condition, DynObjects, MARK, Metadata, UploadId, check_deletable, mark_of};
+use efc_backend::objects::{Condition, DynObjects, Metadata, UploadId, check_deletable, mark_of};
 use efc_backend::upload::{PART_BYTES_MIN, Parts, Upload};
 use efc_client::master::MasterClient;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
@@ -25,12 +25,13 @@ use efc_common::{Error, Kind, Result, Retry};
 use efc_proto::control::check_replicas_request::{Outcome, Set};
 use efc_proto::control::{CheckReplicasReply, CheckReplicasRequest};
 use efc_proto::data::Replica;
+use futures::future::OptionFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
@@ -124,9 +125,15 @@ impl Executor {
                 sleep(CONFIRM_EVERY).await;
             }
         };
+        let upload = OnceLock::new();
         let uploaded = tokio::select! {
-            uploaded = self.upload(id) => uploaded,
-            () = turn_ends, if is_known => return Ok(()),
+            uploaded = self.upload(id, &upload) => Some(uploaded),
+            () = turn_ends, if is_known => None,
+        };
+        let Some(uploaded) = uploaded else {
+            // The next worker may have looked for leftovers before these uploads began.
+            OptionFuture::from(upload.get().map(SetUpload::abort_own)).await;
+            return Ok(());
         };
         let outcome = match &uploaded {
             Ok(true) => Outcome::Uploaded,
@@ -140,8 +147,8 @@ impl Executor {
         if reported.is_ok() { self.delete(id).await } else { Ok(()) }
     }
 
-    /// Returns `false` if this worker does not hold the set.
-    async fn upload(&self, id: u64) -> Result<bool> {
+    /// Returns `false` if this worker does not hold the set. `state` outlives a cancellation.
+    async fn upload(&self, id: u64, state: &OnceLock<SetUpload>) -> Result<bool> {
         let replicas = self.replicas.clone();
         let found = blocking(move || {
             let is_held = replicas.held.lock().sets.contains_key(&id);
@@ -154,8 +161,9 @@ impl Executor {
         let origin = connect_counted(&spec, crate::source::parse_keys(&source.keys_json)?.as_ref()).await?;
         let objects =
             origin.objects.ok_or_else(|| Error::new(Kind::Invalid, "the source of a replica is not a bucket"))?;
-        let (replicas, backend, lost) = (self.replicas.clone(), origin.backend, Mutex::default());
-        let upload = &SetUpload { replicas, set: id, dir, root: spec.path.clone(), objects, backend, lost };
+        let (replicas, backend, root) = (self.replicas.clone(), origin.backend, spec.path.clone());
+        let (lost, open) = Default::default();
+        let upload = state.get_or_init(|| SetUpload { replicas, set: id, dir, root, objects, backend, lost, open });
         upload.abort_former(&files).await;
         let may_overtake = |a: &Replica, b: &Replica| !Class::of_file(b.size).waits_for(Class::of_file(a.size));
         for run in Vec::from_iter(files.chunk_by(may_overtake)) {
@@ -178,43 +186,61 @@ struct SetUpload {
     backend: DynBackend,
     /// The keys that other writers have taken from the files so far.
     lost: Mutex<Vec<Bytes>>,
+    /// The key and the id of each multipart upload that is running, by the number of its file.
+    open: Mutex<HashMap<u64, (Bytes, UploadId)>>,
 }
 
 impl SetUpload {
-    /// Returns the key of the *note* that tells a worker's upload of `file` from a stranger's. It
-    /// is an empty object, whose write mark is a hash of the upload's id.
-    fn note_of(&self, file: &Replica) -> Bytes {
-        format!("{}.efc/worker-{}-{}", self.root, self.set, file.number).into()
+    /// Returns the key of the *note*, an empty object that tells a worker's upload from a
+    /// stranger's. Each upload has its own, because two workers' turns can overlap.
+    fn note_of(&self, id: &UploadId) -> Bytes {
+        format!("{}.efc/worker-{}", self.root, mark_of(id.0.as_bytes())).into()
     }
 
     /// The file matters more than its note, so the upload goes on without one.
-    async fn write_note(&self, file: &Replica, id: &UploadId) {
-        let marked = Metadata { other: [(MARK.into(), mark_of(id.0.as_bytes()))].into(), ..Metadata::default() };
-        let note = self.note_of(file);
+    async fn write_note(&self, id: &UploadId) {
+        let note = self.note_of(id);
         let write = async {
             check_deletable(&*self.objects, &note).await?;
-            self.objects.put(&note, Vec::new(), &marked, &Condition::Any).await
+            self.objects.put(&note, Vec::new(), &Metadata::default(), &Condition::Any).await
         };
         if let Err(e) = write.await {
             tracing::info!(error = %e, "cannot record an upload below .efc/, so its parts stay if this worker dies");
         }
     }
 
+    async fn abort(&self, locator: &Bytes, id: &UploadId) -> Result<()> {
+        self.objects.abort(locator, id).await?;
+        self.objects.delete(&[self.note_of(id)]).await.map(drop)
+    }
+
     /// Aborts the uploads of `files` that a dead worker has left.
     async fn abort_former(&self, files: &[Replica]) {
         let in_parts = files.iter().filter(|file| file.size > PART_BYTES_MIN);
-        let keys: HashMap<_, _> = in_parts.flat_map(|f| [(&f.locator, f), (&f.conflict_locator, f)]).collect();
+        let keys: HashSet<_> = in_parts.flat_map(|file| [&file.locator, &file.conflict_locator]).collect();
         let abort = async {
-            for left in if keys.is_empty() { Vec::new() } else { self.objects.open_uploads().await? } {
-                let Some(file) = keys.get(&left.locator) else { continue };
-                if self.objects.made_by(&self.note_of(file), &[mark_of(left.id.0.as_bytes())]).await?.is_some() {
-                    self.objects.abort(&left.locator, &left.id).await?;
+            let all = if keys.is_empty() { Vec::new() } else { self.objects.open_uploads().await? };
+            for left in all.iter().filter(|left| keys.contains(&left.locator)) {
+                match self.objects.head(&self.note_of(&left.id)).await {
+                    Err(e) if e.is(Kind::NotFound) => continue,
+                    noted => drop(noted?),
                 }
+                self.abort(&left.locator, &left.id).await?;
             }
             Ok::<_, Error>(())
         };
         if let Err(e) = abort.await {
             tracing::info!(error = %e, "cannot abort the uploads that another worker may have left");
+        }
+    }
+
+    /// Aborts the uploads that a cancellation has interrupted.
+    async fn abort_own(&self) {
+        let open = std::mem::take(&mut *self.open.lock());
+        for (locator, id) in open.into_values() {
+            if let Err(e) = self.abort(&locator, &id).await {
+                return tracing::info!(error = %e, "cannot abort an upload after another worker has taken it over");
+            }
         }
     }
 
@@ -287,15 +313,20 @@ impl SetUpload {
         }
         let noted = &OnceCell::new();
         let send = |id, number, range| async move {
-            noted.get_or_init(|| self.write_note(file, &id)).await;
+            self.open.lock().entry(file.number).or_insert_with(|| (locator.clone(), UploadId::clone(&id)));
+            noted.get_or_init(|| self.write_note(&id)).await;
             objects.part(locator, &id, number, self.read(file, range).await?).await
         };
         let (parts, concurrency) = (Parts::new(file.size, PART_BYTES_MIN), CONCURRENT_PARTS);
         let stored = Upload { objects, locator, metadata, condition, parts, concurrency }.run(send).await;
         // After an outage the upload may still be open, and the next attempt needs the note.
-        if !stored.as_ref().is_err_and(|e| e.is(Kind::Timeout)) {
-            _ = objects.delete(&[self.note_of(file)]).await;
+        let id = self.open.lock().get(&file.number).map(|(_, id)| id.clone());
+        if let Some(id) = id.filter(|_| !stored.as_ref().is_err_and(|e| e.is(Kind::Timeout))) {
+            _ = objects.delete(&[self.note_of(&id)]).await;
         }
-        stored.map(drop)
+        self.open.lock().remove(&file.number);
+        // Another worker has taken the turn and aborted this upload. That is no conflict.
+        let aborted = |e| Error::new(Kind::Unavailable, "the upload was aborted").with_retry(Retry::Later).caused_by(e);
+        stored.map(drop).map_err(|e| if e.context("code") == Some("NoSuchUpload") { aborted(e) } else { e })
     }
 }

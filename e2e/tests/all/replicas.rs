@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use efc_backend::objects::Objects;
 use efc_common::source::{SecretRef, SourceSpec, StaticKeys};
-use efc_e2e::{Cluster, Mount, WorkerSpec, sized, wait_for, within};
+use efc_e2e::{Cluster, Mount, Worker, WorkerSpec, sized, wait_for, within};
 use efc_testkit::{Action, Fault, OssOptions, OssServer, data};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
@@ -181,7 +181,7 @@ fn a_worker_recognizes_what_the_mount_has_stored_at_a_later_attempt() -> Result<
     f.server.put("data", "job/out-same", "ours");
     f.server.put("data", "job/out-other", "OURS");
     f.server.clear_faults();
-    let holds_nothing = |worker: &efc_e2e::Worker| worker.metric("efc_cache_replica_bytes", "").is_ok_and(|n| n == 0.0);
+    let holds_nothing = |worker: &Worker| worker.metric("efc_cache_replica_bytes", "").is_ok_and(|n| n == 0.0);
     wait_for("the upload", TIMEOUT, || Ok(f.cluster.workers.iter().any(holds_nothing)))?;
     let keys = Vec::from_iter(f.server.keys("data").into_iter().filter(|key| key.starts_with(b"job/out-")));
     let has = |prefix: &str| keys.iter().any(|key| key.starts_with(prefix.as_bytes()));
@@ -191,7 +191,7 @@ fn a_worker_recognizes_what_the_mount_has_stored_at_a_later_attempt() -> Result<
 }
 
 #[test]
-fn a_worker_that_dies_during_an_upload_leaves_no_parts() -> Result<()> {
+fn a_worker_that_dies_or_loses_its_turn_during_an_upload_leaves_no_parts() -> Result<()> {
     let mut f = ReplicaFixture::start(&["256MiB", "256MiB"])?;
     let mut mount = f.mount("writer", "job", REPLICATED)?;
     f.block("job");
@@ -199,17 +199,32 @@ fn a_worker_that_dies_during_an_upload_leaves_no_parts() -> Result<()> {
     within(TIMEOUT, move || fs::write(path, content("job", "out-shard", 20 << 20)))?;
     mount.kill();
     f.server.clear_faults();
-    f.server.fault(Fault::on("complete", Action::Status { status: 503, code: String::new() }));
-    wait_for("the parts", TIMEOUT, || Ok(f.server.open_parts("data") >= 3))?;
-    f.cluster.workers.iter_mut().for_each(efc_e2e::Worker::kill);
-    f.server.clear_faults();
-    ensure!(f.server.open_uploads("data") > 0, "the worker must die in the middle of its upload");
+    f.server.fault(Fault::on("complete", Action::Status { status: 503, code: String::new() }).keys("job/out-"));
+    // A worker probes the store with uploads of its own, just before its first completion.
+    let next_completion = |server: &OssServer| {
+        let before = server.stats().of("complete");
+        let is_past_probe = || server.stats().of("complete") > before + 2 && server.open_parts("data") == 3;
+        wait_for("an upload that is complete but for its last request", TIMEOUT, || Ok(is_past_probe()))
+    };
+    next_completion(&f.server)?;
     f.begin_upload("job/out-shard")?;
-    f.cluster.workers.iter_mut().try_for_each(|worker| worker.start())?;
+    // The mount's last request may have arrived late, and begun an upload too.
+    let others = f.server.open_uploads("data") - 1;
+    let has_sent =
+        |worker: &Worker| worker.metric("efc_origin_requests_total", r#"kind="part""#).is_ok_and(|n| n >= 3.0);
+    let first = usize::from(has_sent(&f.cluster.workers[1]));
+    f.cluster.workers[first].kill();
+    wait_for("the second turn", TIMEOUT, || Ok(has_sent(&f.cluster.workers[1 - first])))?;
+    next_completion(&f.server)?;
+    f.cluster.workers[first].start()?;
+    wait_for("the turn to go back", TIMEOUT, || Ok(has_sent(&f.cluster.workers[first])))?;
+    f.server.clear_faults();
     wait_for("the upload", TIMEOUT, || Ok(f.server.get("data", "job/out-shard").is_some()))?;
-    assert_eq!((f.server.open_uploads("data"), f.server.open_parts("data")), (1, 0), "only the stranger's stays");
+    let open = || (f.server.open_uploads("data"), f.server.open_parts("data"));
+    wait_for("only the others' uploads to stay", TIMEOUT, || Ok(open() == (others, 0)))?;
     let has_note = || f.server.keys("data").iter().any(|key| key.starts_with(b"job/.efc/worker-"));
-    wait_for("the removal of the note", TIMEOUT, || Ok(!has_note()))?;
+    wait_for("the removal of the notes", TIMEOUT, || Ok(!has_note()))?;
+    assert_eq!(f.server.keys("data").iter().filter(|key| key.starts_with(b"job/out-")).count(), 1, "a conflict file");
     Ok(())
 }
 
