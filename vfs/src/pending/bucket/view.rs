@@ -24,6 +24,19 @@ use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 
+impl ObjectTree {
+    /// Fetches a file's node for its inode. The open file must not stay behind that inode, because
+    /// it answers for it once the object is gone.
+    async fn fetch_node(&self, locator: &Bytes) -> Result<Node> {
+        let node = self.core.entries.head(locator).await.map(|(node, metadata)| meta::apply(node, &metadata))?;
+        let is_earlier = |known: Node| known.attr.fileid == node.attr.fileid && known.version != node.version;
+        if let Some(file) = self.core.file(locator).filter(|file| !file.is_dirty() && is_earlier(file.node())) {
+            file.invalidate().await;
+        }
+        Ok(node)
+    }
+}
+
 #[async_trait]
 impl Backend for ObjectTree {
     fn source_id(&self) -> SourceId {
@@ -57,9 +70,9 @@ impl Backend for ObjectTree {
             return Ok(file.node());
         }
         if !locator.is_empty() && !locator.ends_with(b"/") {
-            match self.core.entries.head(locator).await {
+            match self.fetch_node(locator).await {
                 Err(e) if is_forbidden(&e) => {}
-                found => return found.map(|(node, metadata)| meta::apply(node, &metadata)),
+                found => return found,
             }
         } else if let Some(metadata) = self.core.entries.visible_marker(locator).await? {
             return Ok(meta::apply(directory(locator), &metadata));
@@ -179,10 +192,10 @@ impl Overlay for ObjectTree {
                 marker => Ok(meta::apply(node, &marker?.unwrap_or_default())),
             };
         }
-        match self.core.entries.head(&node.locator).await {
+        match self.fetch_node(&node.locator).await {
             // The listing is all that we may know about this object.
             Err(e) if is_forbidden(&e) => Ok(with_private_mode(node)),
-            found => found.map(|(node, metadata)| meta::apply(node, &metadata)),
+            found => found,
         }
     }
 

@@ -156,3 +156,19 @@ fn a_recall_that_overtakes_a_first_lookup_leaves_no_old_size() {
         assert_eq!(reader.fstat(&file).await.expect("fstat").size, 5);
     });
 }
+
+#[test]
+fn a_removed_object_does_not_go_back_to_what_its_last_writer_saw() {
+    play(BUCKET, (Ttl(TTL), true), async |world, writer, reader| {
+        let created = reader.create(FILE, 0o644).await.expect("create");
+        let file = reader.open(FILE, libc::O_RDONLY).await.expect("open");
+        reader.close(created).await.expect("close");
+        let other = writer.open(FILE, libc::O_RDWR).await.expect("open");
+        writer.write(&other, 0, "new".into()).await.and(writer.close(other).await).expect("write");
+        sleep(TTL * 2).await;
+        assert_eq!(reader.fstat(&file).await.expect("fstat").size, 3);
+        world.store.lock().keys.remove(&key_of(FILE));
+        sleep(TTL * 2).await;
+        assert_eq!(reader.fstat(&file).await.expect("fstat").size, 3);
+    });
+}
