@@ -75,6 +75,22 @@ fn a_file_that_was_replaced_after_its_lookup_is_read_whole() {
 }
 
 #[test]
+fn a_file_that_another_mount_has_shortened_shows_no_zeros() {
+    with_readers("nfs", &["rw", "rw,consistency=ttl=60", "ro"], |there, here| {
+        let sizes = Vec::from_iter((0..8).map(|n| n * 300_007));
+        let old = |n: usize| vec![b'o'; (3 << 20) + n % 3 * 4096];
+        sizes.iter().try_for_each(|size| fs::write(there.join(size.to_string()), old(*size))).expect("write");
+        for (name, size) in sizes.into_iter().map(|size| (size.to_string(), size)) {
+            let mut open = File::open(here.join(&name)).expect("open");
+            fs::write(there.join(&name), vec![b'n'; size]).expect("rewrite");
+            let mut read = Vec::new();
+            open.read_to_end(&mut read).expect("read");
+            assert!(read == vec![b'n'; size], "{} bytes instead of {size}", read.len());
+        }
+    });
+}
+
+#[test]
 fn a_descriptor_does_not_lead_to_a_private_file_that_takes_its_name() {
     for kind in KINDS {
         with_readers(kind, &["ro,consistency=ttl=0"], |there, here| {

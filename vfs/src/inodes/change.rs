@@ -186,6 +186,9 @@ impl Inode {
         }
         let stamp = if state.changes().0 > 0 { stamp.expired() } else { stamp };
         let moved = now.version != node.version;
+        if let Some(active) = state.active.as_ref().filter(|_| moved) {
+            active.has_shrunk.store(node.attr.size < now.attr.size, Ordering::SeqCst);
+        }
         let same = !moved && now.attr == node.attr && now.locator == node.locator;
         if !same || stamp.outlasts(now.stamp) {
             self.note_rights(&now.attr, &node.attr);

@@ -44,7 +44,7 @@ use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 pub use provisional::{PROVISIONAL_PREFIX, is_provisional};
 use state::InodeState;
-pub use state::{ActiveState, Content, PendingWrite};
+pub use state::{ActiveState, Content, PendingWrite, Shrink};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};

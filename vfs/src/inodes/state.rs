@@ -110,6 +110,19 @@ pub struct PendingWrite {
     pub refilled: Option<Range<u64>>,
 }
 
+/// How far the kernel has been told that a file has become shorter.
+#[derive(Debug, Default)]
+pub struct Shrink {
+    /// Whether its attributes have been invalidated.
+    pub is_announced: bool,
+    /// The reads that were refused since.
+    pub refused: Vec<Range<u64>>,
+    /// Raised at each refusal.
+    pub last_refusal: Floor,
+    /// Raised when a read past the end is answered.
+    pub lowered: Floor,
+}
+
 /// The state that an inode needs only while it is in use or has several names.
 #[derive(Debug, Default)]
 pub struct ActiveState {
@@ -143,8 +156,10 @@ pub struct ActiveState {
     pub served: Mutex<Served>,
     /// Held while the inode moves on to another version or file, until the kernel knows that.
     pub following: tokio::sync::Mutex<()>,
-    /// The reads that were refused, while the kernel may have too large a size (see `pages.rs`).
-    pub refused: Mutex<Option<Vec<Range<u64>>>>,
+    /// Set while the kernel may have too large a size (see `pages.rs`).
+    pub shrink: Mutex<Option<Shrink>>,
+    /// Whether the latest version from the origin is shorter than the one before.
+    pub has_shrunk: AtomicBool,
     /// Whether the file had a hidden name at its last close, and so is about to vanish.
     pub is_vanishing: AtomicBool,
     /// The name that the inode has lost last, while it has none.
@@ -167,7 +182,7 @@ impl ActiveState {
             && self.changes.lock().can_discard()
             && self.links.lock().is_empty()
             && self.served.try_lock().is_some_and(|served| served.is_empty())
-            && self.refused.lock().is_none()
+            && self.shrink.lock().is_none()
             && self.streams.lock().are_finished(size)
     }
 }

@@ -15,7 +15,7 @@
 
 use super::open::{OpenFiles, Opening};
 use super::uploads::WritePath;
-use crate::inodes::Inode;
+use crate::inodes::{Inode, Shrink};
 use crate::ops::leases::freshness::Leasing;
 use crate::{Downstream, Notification};
 use efc_common::{Kind, Result};
@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{self, SeqCst};
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tracing::{debug, warn};
 
 /// How long to wait for the kernel to process one invalidation.
@@ -36,6 +37,8 @@ const CLEAN_INVALIDATION_TIME: Duration = Duration::from_millis(50);
 const BYPASS_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long to wait for the kernel to invalidate a file's size. This invalidation takes no lock.
 const SIZE_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the kernel may take to repeat a refused READ. It repeats none that no program needs.
+const REPETITION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps the kernel's caches in line with this file system.
 pub(crate) struct KernelView {
@@ -72,7 +75,19 @@ impl KernelView {
     /// the notification is late or lost.
     pub(crate) fn mark_pages_stale(&self, inode: &Inode) {
         inode.pages_stale.store(true, Ordering::Release);
-        self.notify(Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 });
+        let pages = Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 };
+        if self.files.uses_pages(inode.id) {
+            if self.awaits_repetition(inode) {
+                // It would overtake that READ, and a second refusal would reach the program.
+                let downstream = self.downstream.clone();
+                return self.leasing.tasks.spawn(async move {
+                    tokio::time::sleep(REPETITION_TIMEOUT).await;
+                    drop(downstream.notify(pages, KERNEL_TIMEOUT).await);
+                });
+            }
+            self.will_resize(inode, inode.active().has_shrunk.swap(false, SeqCst));
+        }
+        self.notify(pages);
     }
 
     /// Invalidates the kernel's cached attributes, so that it requests the file size again.
@@ -84,50 +99,71 @@ impl KernelView {
         }
     }
 
-    /// Prepares for an inode to get a new size while READs are waiting.
-    pub(crate) fn will_resize(&self, inode: &Inode, old_size: u64, size: u64) {
+    /// Prepares for the invalidation of an inode that gets a new size while READs may be waiting.
+    pub(crate) fn will_resize(&self, inode: &Inode, is_shorter: bool) {
         let active = inode.active();
-        let mut refused = active.refused.lock();
-        if self.notifier().is_some() && (size < old_size || refused.is_some()) {
-            *refused = Some(Vec::new());
+        let mut shrink = active.shrink.lock();
+        if self.notifier().is_some() && (is_shorter || shrink.is_some()) {
+            *shrink = Some(Shrink::default());
         }
     }
 
     /// Returns whether [`KernelView::must_repeat`] forbids any invalidation for now.
     pub(crate) fn awaits_repetition(&self, inode: &Inode) -> bool {
-        inode.active().refused.lock().as_ref().is_some_and(|ranges| !ranges.is_empty())
+        inode.active().shrink.lock().as_ref().is_some_and(|shrink| shrink.last_refusal.age() < REPETITION_TIMEOUT)
     }
 
     /// Tells the kernel about a file that had `old_size` when it sent a READ that is still waiting.
     /// The caller holds [`ActiveState::following`](crate::inodes::ActiveState::following).
     pub(crate) async fn change_under_read(&self, inode: &Inode, old_size: u64) {
         let (Some(notifier), size) = (self.notifier(), inode.size()) else { return };
-        self.will_resize(inode, old_size, size);
-        self.invalidate_size(inode).await;
+        if !self.announce_shrink(inode).await && size >= old_size {
+            self.invalidate_size(inode).await;
+        }
         if size > old_size && !inode.was_read() {
             // The size changes at once. The notification may then wait for the page of that READ.
             drop(notifier.notify(Notification::RaiseSize { node: inode.id, size }, CLEAN_INVALIDATION_TIME).await);
         }
     }
 
+    /// Invalidates the size once for each shrink, because a later invalidation could overtake a
+    /// repeated READ. Those that are still queued go first. Returns false if there is no shrink.
+    async fn announce_shrink(&self, inode: &Inode) -> bool {
+        let was_announced = inode.active().shrink.lock().as_mut().map(|s| std::mem::replace(&mut s.is_announced, true));
+        if was_announced == Some(false) {
+            self.invalidate_size(inode).await;
+        }
+        was_announced.is_some()
+    }
+
     /// Returns whether a READ that fills the pages of `range` must fail, so that it is sent again.
+    /// It has arrived at `begun`.
     ///
     /// Only a short reply lowers the kernel's size while those pages are locked. The kernel ignores
-    /// that reply's size, and shows zeros, if the attributes were invalidated after it had sent the
-    /// request (`fuse_read_update_size`). It repeats a failed read-ahead without telling anybody.
-    pub(crate) async fn must_repeat(&self, inode: &Inode, range: Range<u64>) -> bool {
-        let active = inode.active();
-        if active.refused.lock().is_none() || range.end <= inode.size() {
+    /// that reply's size, and shows zeros, if the attributes have changed since it sent the request
+    /// (`fuse_read_update_size`). An invalidation changes them, and so does the reply to a READ
+    /// further on. The kernel repeats a failed read-ahead page by page, without telling anybody.
+    pub(crate) async fn must_repeat(&self, inode: &Inode, range: Range<u64>, begun: Instant) -> bool {
+        let (active, Some(can)) = (inode.active(), self.downstream.abilities()) else { return false };
+        if range.start > inode.size() {
+            active.shrink.lock().get_or_insert_with(|| Shrink { is_announced: true, ..Shrink::default() });
+        }
+        if active.shrink.lock().is_none() || range.end <= inode.size() {
             return false;
         }
-        let _invalidated = active.following.lock().await;
-        let (size, mut refused) = (inode.size(), active.refused.lock());
-        let Some(ranges) = &mut *refused else { return false };
-        if !ranges.iter().any(|earlier| earlier.contains(&range.start)) {
-            ranges.push(range);
+        let _alone = active.following.lock().await;
+        self.announce_shrink(inode).await;
+        let (is_past_end, mut state) = (range.start > inode.size(), active.shrink.lock());
+        let is_read_ahead = range.end - range.start > can.page_bytes.into();
+        let Some(shrink) = &mut *state else { return is_past_end && is_read_ahead };
+        let is_first = !shrink.refused.iter().any(|earlier| earlier.start <= range.start && range.end <= earlier.end);
+        if is_first || is_past_end && is_read_ahead || !is_past_end && !shrink.lowered.admits(begun) {
+            shrink.refused.extend(is_first.then_some(range));
+            shrink.last_refusal.raise();
             return true;
         }
-        refused.take_if(|_| range.start <= size);
+        shrink.lowered.raise();
+        state.take_if(|_| !is_past_end);
         false
     }
 

@@ -217,7 +217,7 @@ impl Reads {
         }
         let now = inode.current();
         let end = range.end.min(now.attr.size);
-        if range.start >= end || inode.active().refused.lock().is_some() {
+        if range.start >= end || end < range.end && inode.active().shrink.lock().is_some() {
             return None;
         }
         if for_cache {
@@ -250,7 +250,7 @@ impl FsCore {
             let read = s.reads.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
             let read = read.and_then(|read| s.locks.check_locks(fh).map(|()| read));
             let (value, guards) = read.inspect_err(|e| s.report_failure("read", call.0.thread, &inode, e))?;
-            if at.for_cache && s.kernel.must_repeat(&inode, range.clone()).await {
+            if at.for_cache && s.kernel.must_repeat(&inode, range.clone(), call.0.begun).await {
                 return gone();
             }
             trace!(path = inode.path(), ?range, size = inode.size(), "read");
@@ -273,7 +273,7 @@ impl FsCore {
     ) -> Answer<R::Data> {
         let (now, mut plan) = (inode.current(), None);
         let range = wanted.start..wanted.end.min(now.attr.size);
-        if !range.is_empty() && inode.active().refused.lock().is_none() {
+        if !range.is_empty() && (range == wanted || inode.active().shrink.lock().is_none()) {
             match self.reads.try_read(call, &inode, range.clone()) {
                 (Some(data), _) if inode.note_served(&now, &range) => return Answer::unguarded(data),
                 (_, missed) => plan = Some(missed),
@@ -282,7 +282,7 @@ impl FsCore {
         Answer::later(self, |s| async move {
             let read = s.versions.read(call, &inode, wanted.clone(), plan).await;
             let data = read.inspect_err(|e| s.report_failure("read", call.0.thread, &inode, e))?;
-            if for_cache && s.kernel.must_repeat(&inode, wanted).await {
+            if for_cache && s.kernel.must_repeat(&inode, wanted, call.0.begun).await {
                 return gone();
             }
             Ok(Held::new(data, RequestGuards::none()))

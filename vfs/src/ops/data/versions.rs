@@ -259,7 +259,7 @@ impl Versions {
             active.served.lock().former_end.get_or_insert(old.attr.size);
             inode.pages_stale.store(true, SeqCst);
         }
-        self.kernel.will_resize(inode, old.attr.size, new.attr.size);
+        self.kernel.will_resize(inode, new.attr.size < old.attr.size);
         if !self.meta.namespace.advance(inode, new.clone(), stamp) {
             return gone();
         }

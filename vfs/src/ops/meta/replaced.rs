@@ -90,7 +90,7 @@ impl Metadata {
         };
         // A cached listing would give the name back to the former file.
         self.invalidate(&at.parent, Outdated::Names);
-        self.kernel.will_resize(inode, inode.size(), node.attr.size);
+        self.kernel.will_resize(inode, node.attr.size < inode.size());
         if self.files.has_writer(inode.id) || !self.namespace.turn_into(inode, at, node) {
             return gone();
         }
