@@ -296,10 +296,11 @@ impl LockTracker {
         self.inner.lock().owners.is_empty()
     }
 
-    /// Returns each handle through which a lock is held, with the file that the masters know.
+    /// Returns each handle through which a lock is held or awaited, with the file that the masters
+    /// know.
     pub(crate) fn holders(&self) -> Vec<(u64, LockFile)> {
         let inner = self.inner.lock();
-        let holding = inner.owners.iter().filter(|(_, owner)| !owner.held.is_empty());
+        let holding = inner.owners.iter().filter(|(_, owner)| !owner.held.is_empty() || !owner.wants.is_empty());
         holding.flat_map(|((file, _), owner)| owner.handles.iter().map(|fh| (*fh, file.clone()))).collect()
     }
 

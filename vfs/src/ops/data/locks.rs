@@ -11,7 +11,7 @@
 use super::open::OpenFiles;
 use super::pages::KernelView;
 use super::uploads::WritePath;
-use crate::errors::{gone, unless_gone};
+use crate::errors::unless_gone;
 use crate::inodes::{Inode, is_provisional};
 use crate::lock::Requester;
 use crate::ops::leases::freshness::Leasing;
@@ -41,31 +41,33 @@ impl Locks {
         if is_provisional(&inode.locator()) {
             self.writes.changes.flush_node(&inode.locator(), false).await?;
         }
-        let id = match &self.writes.overlay {
+        let (locator, id) = match &self.writes.overlay {
             Some(overlay) => {
                 // The lease comes after the news of a rename. Without it, the lock has to wait too.
                 let _guards = self.meta.guard_without_pages(inode).await;
-                unless_gone(overlay.lock_id(&*self.files.get(fh)?.file).await)?
+                (inode.locator(), unless_gone(overlay.lock_id(&*self.files.get(fh)?.file).await)?)
             }
-            None => Some(inode.attr().fileid).filter(|id| *id != 0),
+            None => (inode.locator(), Some(inode.attr().fileid).filter(|id| *id != 0)),
         };
-        let name = id.map_or_else(|| inode.locator().to_vec(), |id| id.to_be_bytes().to_vec());
-        LockFile::new(self.source.id(), &name)
+        let name = id.map_or_else(|| locator.to_vec(), |id| id.to_be_bytes().to_vec());
+        let file = LockFile::new(self.source.id(), &name)?;
+        self.files.set_lock_file(inode.id, (locator, file.clone()));
+        Ok(file)
     }
 
-    /// Returns the identity under which a file may be locked, by this process or its predecessor.
+    /// Returns the identity under which a file may be locked. A native rename changes that of an
+    /// object, but the locks that it has must still be released.
     fn lock_file(&self, inode: &Inode) -> Option<LockFile> {
-        self.files.lock_file(inode.id, None).or_else(|| {
+        self.files.lock_file(inode).or_else(|| {
             let mut holders = self.leasing.strict.iter().flat_map(|b| b.leases.locks().holders());
-            let own = holders.find(|(fh, _)| self.files.get(*fh).is_ok_and(|h| h.inode.id == inode.id))?;
-            self.files.lock_file(inode.id, Some(own.1))
+            holders.find(|(fh, _)| self.files.get(*fh).is_ok_and(|h| h.inode.id == inode.id)).map(|(_, file)| file)
         })
     }
 
     async fn requester(&self, inode: &Arc<Inode>, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
         let file = match self.lock_file(inode) {
             Some(file) => file,
-            None => self.files.lock_file(inode.id, Some(self.identify(inode, handle).await?)).map_or_else(gone, Ok)?,
+            None => self.identify(inode, handle).await?,
         };
         Ok(Requester { file, owner: LockOwner(owner), handle, pid, watched: None, release_first: false })
     }

@@ -118,8 +118,8 @@ struct OpenNode {
     /// Whether the supervisor (the process that restarts the mount process) holds a descriptor of
     /// the file for a successor.
     kept: bool,
-    /// How the masters know the file, once a lock on it has been asked for.
-    lock_file: Option<LockFile>,
+    /// How the masters know the file at this locator, once a lock on it has been asked for.
+    lock_file: Option<(Bytes, LockFile)>,
 }
 
 #[derive(Default)]
@@ -315,12 +315,17 @@ impl OpenFiles {
         self.tables.lock().nodes.get(&node).map(|n| n.file.clone())
     }
 
-    /// Returns how the masters know an open file. The first `found` stays until the last close.
-    pub(crate) fn lock_file(&self, node: u64, found: Option<LockFile>) -> Option<LockFile> {
-        let mut t = self.tables.lock();
-        let known = &mut t.nodes.get_mut(&node)?.lock_file;
-        *known = known.take().or(found);
-        known.clone()
+    /// Returns how the masters know an open file, if that was found under its current locator.
+    pub(crate) fn lock_file(&self, inode: &Inode) -> Option<LockFile> {
+        let (locator, file) = self.tables.lock().nodes.get(&inode.id)?.lock_file.clone()?;
+        (locator == inode.locator()).then_some(file)
+    }
+
+    /// Remembers the result for [`OpenFiles::lock_file`] until the last close.
+    pub(crate) fn set_lock_file(&self, node: u64, found: (Bytes, LockFile)) {
+        if let Some(open) = self.tables.lock().nodes.get_mut(&node) {
+            open.lock_file = Some(found);
+        }
     }
 
     /// Returns one of the users who have the inode open.
