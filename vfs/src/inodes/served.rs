@@ -47,6 +47,9 @@ pub struct Served {
     pub rejected: Option<Bytes>,
     /// The last version that was searched for in vain.
     pub missing: Option<Bytes>,
+    /// Whether only its content has identified the object under a new key. It may be another file,
+    /// so its readers must see no later version.
+    pub may_be_twin: bool,
 }
 
 impl Served {

@@ -22,25 +22,19 @@ const LOCAL_PAGES_MAX: usize = 1024;
 /// How many objects of the right size are examined in one listing. Those with the same name come
 /// first, and then the newest.
 const CANDIDATES_MAX: usize = 8;
+/// The same for a whole search.
+const HEADS_MAX: usize = 40;
 /// A shorter ETag is no hash of the content, so two different objects can share it.
 const HASH_BYTES_MIN: usize = 32;
 
 impl Versions {
-    /// Returns the file that was `old` under its new name. A version is searched for only once.
+    /// Returns the file that was `old` under its new name.
     pub(super) async fn find_moved(&self, inode: &Inode, old: &Content) -> Option<Node> {
-        let active = inode.active();
-        if !self.source.path_locators() || active.served.lock().missing.as_ref() == Some(&old.version) {
-            return None;
-        }
-        let moved = self.search(inode, old).await;
-        active.served.lock().missing = moved.is_none().then(|| old.version.clone());
-        moved
-    }
-
-    async fn search(&self, inode: &Inode, old: &Content) -> Option<Node> {
-        let parent = inode.dentry()?.parent;
+        let (parent, mut heads) = (inode.dentry().filter(|_| self.source.path_locators())?.parent, HEADS_MAX);
         let own = self.source.list(&parent.locator(), Freshness::NONE, Duration::ZERO, None, WHOLE_MAX).await;
-        if let Some(found) = self.pick(inode, old, own.iter().flat_map(|listing| listing.entries())).await {
+        if let Some(found) =
+            self.pick(old, own.iter().flat_map(|listing| listing.entries()), inode.was_read(), &mut heads).await
+        {
             return Some(found);
         }
         let mut pages =
@@ -56,7 +50,7 @@ impl Versions {
                 let below = below.filter(|node| self.objects.is_none() && Some(&node.locator) != searched.as_ref());
                 queue.extend(next.map(|next| (dir, Some(next))));
                 queue.extend(below.take(pages.len()).map(|node| (node.locator.clone(), None)));
-                if let Some(found) = self.pick(inode, old, entries.into_iter()).await {
+                if let Some(found) = self.pick(old, entries.into_iter(), false, &mut heads).await {
                     return Some(found);
                 }
             }
@@ -73,12 +67,19 @@ impl Versions {
         }
     }
 
-    /// Returns the entry that is the file `old`.
-    async fn pick(&self, inode: &Inode, old: &Content, entries: impl Iterator<Item = Entry>) -> Option<Node> {
+    /// Returns the entry that is the file `old`. A local one must have the same time, unless it
+    /// `may_be_written`. This sends at most `heads` requests, and subtracts them.
+    async fn pick(
+        &self,
+        old: &Content,
+        entries: impl Iterator<Item = Entry>,
+        may_be_written: bool,
+        heads: &mut usize,
+    ) -> Option<Node> {
         let mut files = entries.filter(|entry| entry.node.attr.kind == FileKind::File);
         if old.attr.fileid != 0 {
             // Some file systems reuse an id at once. Only served bytes or the time would show that.
-            let is_it = |new: &Attr| new.fileid == old.attr.fileid && (inode.was_read() || new.mtime == old.attr.mtime);
+            let is_it = |new: &Attr| new.fileid == old.attr.fileid && (may_be_written || new.mtime == old.attr.mtime);
             return files.find(|entry| is_it(&entry.node.attr)).map(|entry| entry.node);
         }
         let mut alike = Vec::from_iter(files.filter(|entry| entry.node.attr.size == old.attr.size));
@@ -89,8 +90,10 @@ impl Versions {
                 alike.retain(|entry| entry.node.locator != old.locator);
                 alike.sort_by_key(|entry| Reverse((old.locator.ends_with(&entry.name), entry.node.attr.mtime)));
                 let objects = self.objects.as_ref()?;
-                let heads = alike.iter().take(CANDIDATES_MAX).map(|entry| objects.head(&entry.node.locator));
-                let mut found = join_all(Vec::from_iter(heads)).await.into_iter().flatten();
+                alike.truncate(CANDIDATES_MAX.min(*heads));
+                *heads -= alike.len();
+                let asked = Vec::from_iter(alike.iter().map(|entry| objects.head(&entry.node.locator)));
+                let mut found = join_all(asked).await.into_iter().flatten();
                 found.find(|(node, m)| node.attr.size == old.attr.size && is_renamed_copy(m, &old.version))?.0
             }
         };

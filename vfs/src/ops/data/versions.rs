@@ -104,8 +104,15 @@ impl Versions {
         {
             return Ok(data);
         }
-        let Some(moved) = self.find_moved(inode, old).await else { return gone() };
-        self.go_on_with(inode, old, (moved, old.attr.fileid == 0), wanted).await
+        let active = inode.active();
+        if active.served.lock().missing.as_ref() != Some(&old.version)
+            && let Some(moved) = self.find_moved(inode, old).await
+            && let Some(data) = unless_gone(self.go_on_with(inode, old, (moved, old.attr.fileid == 0), wanted).await)?
+        {
+            return Ok(data);
+        }
+        active.served.lock().missing = Some(old.version.clone());
+        gone()
     }
 
     /// Does the work of `catch_up` with the file `new`, which may be known as a copy of `old`.
@@ -116,6 +123,7 @@ impl Versions {
         (new, is_copy): (Node, bool),
         wanted: Option<&Range<u64>>,
     ) -> Result<Option<Bytes>> {
+        inode.active().served.lock().may_be_twin |= is_copy;
         let has_grown = self.nas.is_some() && self.is_same_file(old, &new) && new.attr.size > old.attr.size;
         let wanted = wanted.filter(|_| has_grown).map_or(0..0, |r| r.start..r.end.min(new.attr.size));
         let whole = wanted.start / SEGMENT * SEGMENT..wanted.end.next_multiple_of(SEGMENT).min(new.attr.size);
@@ -236,7 +244,9 @@ impl Versions {
         let is_nas_file = is_same && old.attr.fileid != 0;
         let is_unwritten = (old.attr.size, old.attr.mtime) == (new.attr.size, new.attr.mtime);
         let is_untouched = is_nas_file && is_unwritten || is_copy || old.version == new.version;
-        let has_right = is_untouched || is_nas_file && inode.was_read() || self.meta.may_show(inode, new).await?;
+        let may_be_twin = active.served.lock().may_be_twin;
+        let has_right =
+            is_untouched || is_nas_file && inode.was_read() || !may_be_twin && self.meta.may_show(inode, new).await?;
         if !has_right || active.served.lock().rejected.as_ref() == Some(&new.version) {
             return Ok(false);
         }

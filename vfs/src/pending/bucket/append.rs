@@ -107,7 +107,9 @@ impl Core {
 
 /// Compares what this mount can change. The store adds headers of its own, such as a content type.
 fn has_same_attributes(stored: &Metadata, wanted: &Metadata) -> bool {
-    stored.attributes() == wanted.attributes() && stored.other == wanted.other
+    // A reader that looks for a renamed object also compares the size.
+    let others = stored.other.iter().filter(|(key, _)| *key != super::meta::ORIGINALS);
+    stored.attributes() == wanted.attributes() && others.eq(&wanted.other)
 }
 
 pub(super) fn is_rejection(e: &Error) -> bool {

@@ -19,9 +19,9 @@ use xxhash_rust::xxh3::xxh3_64;
 const FILE_ID: &str = "efc-file";
 /// The metadata key that makes up for renames in a [`lock_id`].
 const LOCK_OFFSET: &str = "efc-lock";
-/// The metadata key for a hash of the version that a rename has copied, because the copy can get
-/// another ETag. Like any checksum, it is dropped when the content changes.
-const ORIGINAL: &str = "efc-checksum";
+/// The metadata key for hashes of the versions that the last two renames have copied, because a
+/// copy can get another ETag. Like any checksum, it is dropped when the content changes.
+pub(super) const ORIGINALS: &str = "efc-checksum";
 
 /// The cache entry for one file or directory.
 #[derive(Debug, Clone)]
@@ -136,13 +136,14 @@ pub(super) fn move_lock(m: &mut Metadata, from: &[u8], to: &[u8]) {
 pub(super) fn renamed(original: &Node, mut m: Metadata, target: &[u8]) -> Metadata {
     ensure_id(original, &mut m);
     move_lock(&mut m, &original.locator, target);
-    set_number(&mut m, ORIGINAL, xxh3_64(&original.version));
+    let earlier = m.other.get(ORIGINALS).and_then(|hashes| hashes.get(..16)).unwrap_or_default();
+    m.other.insert(ORIGINALS.into(), format!("{:016x}{earlier}", xxh3_64(&original.version)));
     m
 }
 
 /// Returns whether a rename has made the object with the metadata `m` from `version`.
 pub(crate) fn is_renamed_copy(m: &Metadata, version: &[u8]) -> bool {
-    number(m, ORIGINAL) == xxh3_64(version)
+    m.other.get(ORIGINALS).is_some_and(|hashes| hashes.contains(&format!("{:016x}", xxh3_64(version))))
 }
 
 /// Returns whether `change` sets attributes that a listing of the store does not include. Read-only
