@@ -227,6 +227,24 @@ fn an_open_log_grows_on_a_read_only_mount_and_a_rewritten_file_does_not() {
 }
 
 #[test]
+fn a_rotated_log_grows_but_never_turns_into_its_twin() {
+    for kind in KINDS {
+        with_readers(kind, &["ro,consistency=strict", "ro,consistency=ttl=0"], move |there, here| {
+            let append = |name| File::options().append(true).open(there.join(name))?.write_all(b"two");
+            ["log", "gone", "twin"].iter().try_for_each(|name| fs::write(there.join(name), "one")).expect("write");
+            let [log, gone] = ["log", "gone"].map(|name| File::open(here.join(name)).expect("open"));
+            assert_eq!(std::io::read_to_string(&log).expect("read"), "one");
+            fs::remove_file(there.join("gone")).expect("unlink");
+            assert!(matches!(byte_at(&gone, 0), Ok(b'o') | Err(ErrorKind::StaleNetworkFileHandle)));
+            fs::rename(there.join("log"), there.join("log.1")).expect("rename");
+            ["log.1", "twin"].into_iter().try_for_each(append).expect("append");
+            assert!(byte_at(&gone, 3).is_err());
+            assert_eq!(std::io::read_to_string(&log).expect("read"), if kind == "s3" { "" } else { "two" });
+        });
+    }
+}
+
+#[test]
 fn a_log_is_followed_although_it_never_stops_growing() {
     let source = Source::new("file");
     let mut log = File::create(source.dir.path().join("log")).expect("create");

@@ -28,9 +28,19 @@ const HEADS_MAX: usize = 40;
 const HASH_BYTES_MIN: usize = 32;
 
 impl Versions {
-    /// Returns the file that was `old` under its new name.
+    /// Returns the file that was `old` under its new name. A failed search is not repeated.
     pub(super) async fn find_moved(&self, inode: &Inode, old: &Content) -> Option<Node> {
-        let (parent, mut heads) = (inode.dentry().filter(|_| self.source.path_locators())?.parent, HEADS_MAX);
+        let active = inode.active();
+        if !self.source.path_locators() || active.served.lock().missing.as_ref() == Some(&old.version) {
+            return None;
+        }
+        let moved = self.search(inode, old).await;
+        active.served.lock().missing = moved.is_none().then(|| old.version.clone());
+        moved
+    }
+
+    async fn search(&self, inode: &Inode, old: &Content) -> Option<Node> {
+        let (parent, mut heads) = (inode.dentry()?.parent, HEADS_MAX);
         let own = self.source.list(&parent.locator(), Freshness::NONE, Duration::ZERO, None, WHOLE_MAX).await;
         if let Some(found) =
             self.pick(old, own.iter().flat_map(|listing| listing.entries()), inode.was_read(), &mut heads).await

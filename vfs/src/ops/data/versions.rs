@@ -104,14 +104,12 @@ impl Versions {
         {
             return Ok(data);
         }
-        let active = inode.active();
-        if active.served.lock().missing.as_ref() != Some(&old.version)
-            && let Some(moved) = self.find_moved(inode, old).await
+        if let Some(moved) = self.find_moved(inode, old).await
             && let Some(data) = unless_gone(self.go_on_with(inode, old, (moved, old.attr.fileid == 0), wanted).await)?
         {
             return Ok(data);
         }
-        active.served.lock().missing = Some(old.version.clone());
+        inode.active().served.lock().missing = Some(old.version.clone());
         gone()
     }
 
@@ -166,14 +164,25 @@ impl Versions {
     }
 
     async fn look_for_growth(&self, inode: &Arc<Inode>, stamp: Stamp) -> Result<()> {
-        let (old, is_strict) = (inode.current(), self.meta.leasing.strict.is_some());
+        let (mut old, is_strict) = (inode.current(), self.meta.leasing.strict.is_some());
         // A recall finds only the inode that has the name.
         let nameless = if is_strict { stamp.expired() } else { stamp };
         let patience = if is_strict { Duration::MAX } else { STAT_TIMEOUT };
         let (mut attr, mut is_current) = (old.attr.clone(), false);
         for _ in 0..CHANGES_MAX {
             let Ok(found) = timeout(patience, self.source.getattr(&old.locator)).await else { break };
-            let Some(new) = unless_gone(found)?.filter(|new| self.is_same_file(&old, new)) else { break };
+            let found = match unless_gone(found)?.filter(|new| self.is_same_file(&old, new)) {
+                None if old.attr.fileid != 0 && inode.was_read() => self.find_moved(inode, &old).await,
+                found => found,
+            };
+            let Some(new) = found else { break };
+            if new.locator != old.locator {
+                self.meta.expire_stale_inode(inode);
+                // The workers have the served bytes under the former path.
+                drop(inode.witnesses(self.source.file(inode)));
+                self.meta.namespace.relocate(inode, new.locator.clone());
+                old = inode.current();
+            }
             if new.attr.size > old.attr.size {
                 self.meta.expire_stale_inode(inode);
                 match unless_gone(self.advance(inode, (&new, false), nameless).await)? {
