@@ -161,13 +161,14 @@ fn a_name_that_another_client_has_taken_is_reported_and_both_files_stay() {
         // The log takes no file with this mode by itself.
         let create = |name| File::options().write(true).create_new(true).mode(0o4644).open(here.join(name));
         create("late").expect("a marker after the conflict");
-        create("data").and_then(|mut file| file.write_all(b"no marker")).expect("write");
+        // A truncation sends the file while it is still open.
+        drop(File::create(here.join("cut")).expect("create").set_len(0));
         assert_eq!(create("f").expect_err("theirs").raw_os_error(), Some(libc::EEXIST));
         let refusal = File::open(&here).and_then(|dir| dir.sync_all()).expect_err("a conflict");
         assert_eq!(refusal.raw_os_error(), Some(libc::ESTALE));
     });
     assert_eq!(sh(&m.path, "! mv d/f d/published && cat d/f d/f.efc-conflict-*"), "theirsours");
-    sh(source.dir.path(), "for f in done late; do test ! -e d/$f; test -e d/$f.efc-unordered-*; done; test -s d/data");
+    sh(source.dir.path(), "for f in done late cut; do test ! -e d/$f; test -e d/$f.efc-unordered-*; done");
     sh(&m.path, "echo ours >d/t; ! test -e d/u");
     sh(&other.path, "printf theirs >d/u");
     assert_eq!(sh(&m.path, "mv -n d/t d/u || true; ! touch d/$(printf %0256d 0) && sync d && cat d/u"), "theirs");

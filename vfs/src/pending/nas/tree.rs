@@ -62,8 +62,8 @@ impl NasLog {
         }
     }
 
-    /// Defers a new file that could announce one which has lost its name. Only its close shows
-    /// whether it is such a marker. The server is asked what its create would have shown.
+    /// Defers a new file that could announce one which has lost its name. It is such a marker
+    /// if it is still empty when it is sent. The server is asked what its create would have shown.
     async fn hold_back(&self, at: Place, new: &NewNode) -> Result<Node> {
         let (holder, may_write, dir) =
             futures::join!(self.lookup(&at.dir, &at.name), self.allows(&at.dir, Right::Write), self.getattr(&at.dir));

@@ -109,7 +109,7 @@ impl LogCore {
     /// Returns whether the new file `id`, at `at`, may be a marker for one that another client has
     /// overtaken.
     pub(super) fn is_false_marker(&self, id: u64, at: &Place) -> bool {
-        let view = self.state.lock().nodes.get(&id).filter(|node| node.is_closed).and_then(|node| node.view.clone());
+        let view = self.state.lock().nodes.get(&id).and_then(|node| node.view.clone());
         view.is_some_and(|view| view.attr.size == 0 && self.check_announcement(at, view.attr.ctime).is_err())
     }
 
