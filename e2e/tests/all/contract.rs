@@ -316,3 +316,56 @@ fn a_lock_stays_with_its_object_through_renames() {
     });
     [holder, other].into_iter().for_each(|mount| mount.finish(&[]).expect("log"));
 }
+
+#[test]
+fn appends_never_overlap_after_another_mount_has_renamed_the_file() {
+    for kind in KINDS {
+        with_readers(kind, &["rw", "rw,writeback"][..if kind == "file" { 1 } else { 2 }], |there, here| {
+            let open = |path: &Path| File::options().create(true).append(true).open(path).expect("open");
+            fs::create_dir_all(there.join("unseen/below"))
+                .and_then(|()| fs::create_dir(there.join("d")))
+                .expect("mkdir");
+            let (mut ours, mut lines) = (open(&here.join("d/log")), String::new());
+            // Each step renames something, and names the file afterwards.
+            let steps = [
+                ("d/log", "d/log.1", "d/log.1"),
+                ("d", "e", "e/log.1"),
+                ("e/log.1", "e/log.2", "e/log.2"),
+                ("e/log.2", "unseen/below/log", "unseen/below/log"),
+                ("unseen", "moved", "moved/below/log"),
+                ("moved/below/log", "last", "last"),
+            ];
+            for (from, to, path) in steps {
+                fs::rename(there.join(from), there.join(to)).expect("rename");
+                let mut theirs = open(&there.join(path));
+                for _ in 0..3 {
+                    ours.write_all(b"ours\n").and_then(|()| theirs.write_all(b"theirs\n")).expect("append");
+                    lines += "ours\ntheirs\n";
+                }
+                ours.write_all(b"end\n").expect("append");
+                lines += "end\n";
+                assert_eq!(fs::read_to_string(there.join(path)).expect("read"), lines, "{from} to {to}");
+            }
+        });
+    }
+}
+
+#[test]
+fn an_open_file_outlasts_a_chmod_a_rename_and_a_removal_in_a_row() {
+    for kind in ["nfs", "s3"] {
+        with_readers(kind, &["rw,readahead=0", "rw,readahead=0,consistency=ttl=60"], |there, here| {
+            fs::create_dir(there.join("unseen")).expect("mkdir");
+            let moves = [("a", "a.old"), ("b", "unseen/b")];
+            moves.iter().try_for_each(|(name, _)| fs::write(there.join(name), vec![b'o'; 20 << 20])).expect("write");
+            for (from, to) in moves {
+                let open = File::open(here.join(from)).expect("open");
+                assert_eq!(byte_at(&open, 0), Ok(b'o'));
+                fs::set_permissions(there.join(from), Permissions::from_mode(0o640)).expect("chmod");
+                fs::rename(there.join(from), there.join(to))
+                    .and_then(|()| fs::remove_file(there.join(to)))
+                    .expect("mv");
+                assert_eq!(byte_at(&open, 19 << 20), Ok(b'o'), "{to}");
+            }
+        });
+    }
+}

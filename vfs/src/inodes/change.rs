@@ -12,7 +12,7 @@
 use super::state::InodeState;
 use super::{CHANGED, Children, Content, Dentry, Inode, InodeMode, LOST, Namespace, ONE_VERSION};
 use crate::validity::{Floor, Stamp};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
@@ -256,11 +256,18 @@ impl Namespace {
     /// Removes an inode's primary name after another client moved or replaced the file. If no name
     /// remains, the inode is marked as lost until a lookup finds it under its new name.
     pub fn detach_name(&self, inode: &Arc<Inode>) {
+        if inode.dentry().is_some() {
+            self.move_out_of_sight(inode, None);
+        }
+    }
+
+    /// Like [`Namespace::detach_name`], for a file whose new directory and name may be known.
+    pub fn move_out_of_sight(&self, inode: &Arc<Inode>, to: Option<(Bytes, Bytes)>) {
         let _changing = self.changing();
-        let Some(d) = inode.dentry() else { return };
-        inode.state.write().remove_name(&d.parent, &d.name);
-        if let Some(dir) = &d.parent.dir {
-            dir.children.lock().remove_node(&d.name, inode.id);
+        *inode.active().moved_to.lock() = to;
+        if let Some(d) = inode.dentry() {
+            inode.state.write().remove_name(&d.parent, &d.name);
+            d.parent.dir.iter().for_each(|dir| dir.children.lock().remove_node(&d.name, inode.id));
         }
         let fileid = inode.attr().fileid;
         if inode.is_nameless() {
@@ -413,26 +420,23 @@ impl Namespace {
             return;
         }
         inode.relocate(locator.clone());
-        if self.mode == InodeMode::Objects {
-            // A rename copies the object, which can change the ETag that its file id is made from.
-            inode.set_fileid(0);
-        }
         let Some(state) = &inode.dir else { return };
         let below = state.children.lock().ids();
         for child in below.into_iter().filter_map(|id| self.get(id)) {
-            let at = child.locator();
-            // Match whole path components, because the child's locator may be that of a hard link
-            // elsewhere.
-            let below = |rest: &&[u8]| old.ends_with(b"/") || rest.starts_with(b"/");
-            if let Some(rest) = at.strip_prefix(&old[..]).filter(below) {
-                let mut moved = BytesMut::with_capacity(locator.len() + rest.len());
-                moved.put_slice(&locator);
-                moved.put_slice(rest);
-                self.move_tree(&child, moved.freeze());
+            // The child's locator may be that of a hard link elsewhere.
+            if let Some(moved) = moved_below(&child.locator(), &old, &locator) {
+                self.move_tree(&child, moved);
                 self.record(&child);
             }
         }
     }
+}
+
+/// Returns the new path of `locator` if it is below a directory that has moved `from` one path `to`
+/// another.
+pub fn moved_below(locator: &[u8], from: &[u8], to: &[u8]) -> Option<Bytes> {
+    let rest = locator.strip_prefix(from).filter(|rest| from.ends_with(b"/") || rest.starts_with(b"/"))?;
+    Some([to, rest].concat().into())
 }
 
 #[cfg(test)]

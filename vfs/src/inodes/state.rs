@@ -164,6 +164,8 @@ pub struct ActiveState {
     pub is_vanishing: AtomicBool,
     /// The name that the inode has lost last, while it has none.
     pub(super) former: Mutex<Option<Dentry>>,
+    /// The locator of the directory and the name that another mount has given a lost inode.
+    pub moved_to: Mutex<Option<(Bytes, Bytes)>>,
     /// The provisional locator that the inode has had.
     pub(super) born_as: Mutex<Option<Bytes>>,
     /// The server's ctime after a deferred change, and the one that programs have seen instead.
@@ -183,6 +185,7 @@ impl ActiveState {
             && self.links.lock().is_empty()
             && self.served.try_lock().is_some_and(|served| served.is_empty())
             && self.shrink.lock().is_none()
+            && self.moved_to.lock().is_none()
             && self.streams.lock().are_finished(size)
     }
 }

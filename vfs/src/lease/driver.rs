@@ -55,8 +55,7 @@ pub trait LeasedCache: Send + Sync + 'static {
     async fn invalidate_bypassed(&self, _scope: &Scope) {}
     /// Invalidates the paths that an object store reports as changed.
     async fn apply_hints(&self, _hints: Vec<Hint>) {}
-    /// Applies a directory rename by another mount. Later grants wait for it, so it must need no
-    /// lease.
+    /// Applies a rename by another mount. Later grants wait for it, so it must need no lease.
     async fn renamed(&self, _renamed: &Renamed) {}
     /// Invalidates everything, because the session has ended. This is called a second time if
     /// operations of that session were still running.
@@ -294,6 +293,11 @@ impl Leases {
             self.shared.cache.invalidate_all().await;
             self.shared.link.close().await;
         }
+    }
+
+    /// Returns whether an announced rename has yet to be applied.
+    pub(crate) fn has_renames(&self) -> bool {
+        self.shared.ordered_count.load(SeqCst) > 0
     }
 }
 

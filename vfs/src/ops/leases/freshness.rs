@@ -24,7 +24,7 @@ use crate::{Config, Origin};
 use bytes::Bytes;
 use efc_common::id::SourceId;
 use efc_common::lease::{DirKey, FileKey, LeaseSpec, Mode, Scope};
-use efc_common::node::{Attr, FileKind, Node};
+use efc_common::node::{Attr, FileKind, Node, split_prefix};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -146,11 +146,25 @@ impl LeaseContext {
         self.open_lease_at(namespace, &d.parent, &d.name)
     }
 
-    /// Returns the directory and the name of a lost object. Its key says where it is, even if the
-    /// kernel has never seen that directory.
+    /// Returns where a lost file is, as far as its locator or an announcement says. The kernel may
+    /// never have seen that directory.
     pub(crate) fn place_of_lost(&self, inode: &Inode) -> Option<(DirKey, FileKey)> {
-        let (dir, name) = (inode.is_lost() && self.has_objects).then(|| split(&inode.locator()))?;
+        let locator = inode.is_lost().then(|| inode.locator())?;
+        let (dir, name) = if self.paths { self.split(&locator) } else { inode.active().moved_to.lock().clone()? };
         self.key_of(&dir).ok().zip(FileKey::new(name).ok())
+    }
+
+    /// Returns the directory and the name in a locator that is a path.
+    pub(crate) fn split(&self, locator: &Bytes) -> (Bytes, Bytes) {
+        let (dir, name) = split_prefix(locator);
+        let dir = dir.strip_suffix(b"/").filter(|dir| !dir.is_empty()).unwrap_or(dir);
+        if self.has_objects { split(locator) } else { (locator.slice_ref(dir), locator.slice_ref(name)) }
+    }
+
+    /// Returns the scope under which other mounts lease a file that is lost to this one.
+    pub(crate) fn scope_of_lost(&self, inode: &Inode) -> Option<Scope> {
+        let linked = inode.is_lost().then(|| self.link_key(&inode.current().attr).ok())??;
+        linked.map(Scope::Dir).or_else(|| self.place_of_lost(inode).map(|(dir, file)| Scope::File(dir, file)))
     }
 
     /// Returns the shared open lease for `name` in `dir`.

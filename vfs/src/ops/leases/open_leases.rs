@@ -102,12 +102,24 @@ impl Leasing {
 
     /// Acquires the open lease of a file that had to be opened without it.
     pub(crate) fn hold_open_lease_later(self: &Arc<Self>, inode: &Inode) {
+        self.hold_open_lease_with(inode, ());
+    }
+
+    /// Acquires the open leases of the objects in a directory that has just moved to `prefix`.
+    pub(crate) fn hold_open_leases_below(self: &Arc<Self>, prefix: &[u8]) {
+        let below = self.files.inodes().into_iter().filter(|inode| inode.locator().starts_with(prefix));
+        below.for_each(|inode| self.hold_open_lease_later(&inode));
+    }
+
+    /// Like [`Leasing::hold_open_lease_later`], and drops `pending` once the mount has the lease.
+    pub(crate) fn hold_open_lease_with(self: &Arc<Self>, inode: &Inode, pending: impl Send + 'static) {
         let Some(want) = self.any().and_then(|l| l.open_lease(&self.namespace, inode)) else { return };
         let this = self.clone();
         self.tasks.spawn(async move {
             if let Some(leasing) = this.any() {
                 hold(leasing, want).await;
             }
+            drop(pending);
         });
     }
 }

@@ -22,13 +22,13 @@ use crate::ops::meta::Metadata;
 use crate::ops::meta::invalidate::Outdated;
 use crate::ops::names::removed::SillyDirs;
 use crate::ops::takeover::failover::Handover;
-use crate::pending::Content;
+use crate::pending::{Content, split};
 use crate::read::source::DataSource;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::{DynTree, OpenFile};
 use efc_common::hint::{Hint, Renamed};
-use efc_common::lease::Scope;
+use efc_common::lease::{DirKey, FileKey, Scope};
 use efc_common::node::FileKind;
 use efc_common::{Kind, Result, Retry};
 use std::sync::atomic::Ordering;
@@ -45,7 +45,6 @@ const FLUSH_PAUSE: Duration = Duration::from_millis(500);
 /// a different timestamp, and therefore a different version.
 const CLOCK_TICK: Duration = Duration::from_millis(12);
 const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
-const UNPRESERVED: &str = "cannot preserve an open file that another mount is removing; its readers may lose access";
 
 /// The reference is weak, because the file system owns the leases.
 #[async_trait]
@@ -188,6 +187,8 @@ impl Recalls {
     fn is_in(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
         let Ok(own) = leasing.target(&self.namespace, inode) else { return false };
         match (own, scope) {
+            (LeaseTarget::Lost, Scope::Dir(key)) => leasing.scope_of_lost(inode).is_some_and(|own| own.dir() == key),
+            (LeaseTarget::Lost, _) => leasing.scope_of_lost(inode).as_ref() == Some(scope),
             (LeaseTarget::InDir(dir, file), Scope::File(in_dir, in_file)) => dir == *in_dir && file == *in_file,
             (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Dir(key)) => dir == *key,
             (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Subtree(prefix)) => dir.is_in(prefix),
@@ -319,38 +320,34 @@ impl Recalls {
     /// or replace.
     pub(crate) async fn preserve_open_files(&self, leasing: &LeaseContext, scope: &Scope) {
         let Ok(tree) = self.writes.tree() else { return };
-        for dir in leasing.nodes(&self.namespace, &leasing.regular_key(scope.dir())) {
-            let (mut open, name) = match scope {
-                Scope::File(_, file) => {
-                    (Vec::from_iter(self.namespace.child(&dir, file.as_bytes())), Some(file.as_bytes()))
-                }
-                _ => (self.namespace.children(&dir), None),
-            };
-            open.extend(self.find_lost_files(&dir, name).await);
-            for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
-                let actor =
-                    if self.source.users().limits_root() { self.files.opener(inode.id) } else { Default::default() };
-                if let Err(e) = actor.run(self.preserve_open_file(tree, &dir, &inode)).await {
-                    warn!(path = inode.path(), error = %e, "{UNPRESERVED}");
-                }
+        leasing.finish_following().await;
+        let (key, mut open) = (leasing.regular_key(scope.dir()), Vec::new());
+        let name = if let Scope::File(_, file) = scope { Some(file.as_bytes()) } else { None };
+        for dir in leasing.nodes(&self.namespace, &key) {
+            match name {
+                Some(name) => open.extend(self.namespace.child(&dir, name)),
+                None => open.extend(self.namespace.children(&dir)),
             }
+            open.extend(self.find_lost_files(leasing, &dir, name).await);
         }
-        for (dir, file) in self.files.inodes().iter().filter_map(|inode| leasing.place_of_lost(inode)) {
-            let is_other = matches!(scope, Scope::File(_, recalled) if *recalled != file);
-            if dir == leasing.regular_key(scope.dir())
-                && !is_other
-                && let Err(e) = self.writes.changes.detach_file(&dir.key(), file.as_bytes()).await
-            {
-                warn!(name = %file.as_bytes().escape_ascii(), error = %e, "{UNPRESERVED}");
+        let is_there = |(dir, file): (DirKey, FileKey)| dir == key && name.is_none_or(|name| name == file.as_bytes());
+        open.extend(self.files.inodes().into_iter().filter(|lost| leasing.place_of_lost(lost).is_some_and(is_there)));
+        for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
+            let actor =
+                if self.source.users().limits_root() { self.files.opener(inode.id) } else { Default::default() };
+            if let Err(e) = actor.run(self.preserve_open_file(tree, &key.key(), &inode)).await {
+                warn!(path = inode.path(), error = %e, "cannot preserve an open file that another mount is \
+                    removing; its readers may lose access");
             }
         }
         self.handover.commit_journal();
     }
 
-    /// Returns the lost open files of a NAS that have `name` in `dir`, or else their last name there.
-    async fn find_lost_files(&self, dir: &Inode, name: Option<&Bytes>) -> Vec<Arc<Inode>> {
+    /// Returns the open files whose place is unknown, and that have `name` in `dir`, or else their
+    /// last name there.
+    async fn find_lost_files(&self, leasing: &LeaseContext, dir: &Inode, name: Option<&Bytes>) -> Vec<Arc<Inode>> {
         let mut found = Vec::new();
-        for inode in self.files.inodes().into_iter().filter(|i| i.is_lost() && !self.writes.quirks.identifies_by_key) {
+        for inode in self.files.inodes().into_iter().filter(|i| i.is_lost() && leasing.place_of_lost(i).is_none()) {
             let last = inode.last_dentry().filter(|d| d.parent.id == dir.id).map(|d| d.name);
             let Some(name) = name.or(last.as_ref()) else { continue };
             if let Ok(node) = self.source.lookup(&dir.locator(), name).await {
@@ -360,20 +357,22 @@ impl Recalls {
         found
     }
 
-    async fn preserve_open_file(&self, tree: &DynTree, dir: &Arc<Inode>, inode: &Arc<Inode>) -> Result<()> {
-        let Some(name) = inode.last_dentry().map(|d| d.name) else { return Ok(()) };
-        if self.writes.changes.detach_file(&dir.locator(), &name).await? {
-            match self.leasing.strict {
+    async fn preserve_open_file(&self, tree: &DynTree, dir: &Bytes, inode: &Arc<Inode>) -> Result<()> {
+        let at = inode.dentry();
+        let name = at.as_ref().map_or_else(|| split(&inode.locator()).1, |d| d.name.clone());
+        if self.writes.changes.detach_file(dir, &name).await? {
+            match (&self.leasing.strict, at) {
                 // The kernel caches no names, and the directory's lease is recalled too.
-                Some(_) => drop(self.namespace.removed(dir, &name, |_, _| None)),
-                None => self.meta.give_up_name(inode),
+                (Some(_), Some(d)) => drop(self.namespace.removed(&d.parent, &name, |_, _| None)),
+                (Some(_), None) => {}
+                (None, _) => self.meta.give_up_name(inode),
             }
             return Ok(());
         }
         if self.files.hidden_names(inode.id) > 0 {
             return Ok(());
         }
-        if let Some(hidden) = self.silly.keep_replaced(tree, &RequestGuards::none(), inode, &dir.locator()).await? {
+        if let Some(hidden) = self.silly.keep_replaced(tree, &RequestGuards::none(), inode, dir).await? {
             self.silly.finish_silly_rename(tree, inode, &hidden, true).await?;
         }
         self.meta.invalidate(inode, Outdated::Identity);

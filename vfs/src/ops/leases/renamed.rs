@@ -1,5 +1,6 @@
-//! Propagates directory renames between mounts. A process whose working directory is renamed by
-//! another mount can keep using it, and `getcwd` returns the new name. An open object follows too.
+//! Propagates renames between mounts. A process whose working directory is renamed by another mount
+//! can keep using it, and `getcwd` returns the new name. An open file follows too, because all its
+//! leases go by its name.
 //!
 //! A locator is the address of a file at the origin. If locators are paths (`file`, object stores),
 //! a rename invalidates every locator below the directory. The renaming mount therefore notifies
@@ -12,10 +13,13 @@
 
 use super::freshness::LeaseContext;
 use super::recall::Recalls;
-use crate::Origin;
 use crate::errors::unless_gone;
+use crate::inodes::change::moved_below;
 use crate::inodes::{Inode, ROOT_ID};
-use crate::pending::{has_moved, split};
+use crate::ops::meta::invalidate::Outdated;
+use crate::pending::{Overlay, has_moved, implied_id, was_first_at};
+use crate::validity::Floor;
+use crate::{Notification, Origin};
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::objects::DynObjects;
@@ -29,7 +33,15 @@ use parking_lot::Mutex;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 use tracing::info;
+
+/// How long a rename and a recall wait for open files to follow. A flood of messages must not make
+/// this mount miss its recalls.
+pub(crate) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
+const FOLLOW_POLL: Duration = Duration::from_millis(1);
 
 /// The state for exchanging rename messages with the other mounts of a source.
 pub(crate) struct RenameChannel {
@@ -41,26 +53,46 @@ pub(crate) struct RenameChannel {
     /// The locators of the last rename that the origin has not confirmed. The directory may have
     /// moved on before the check, and the next message then says where.
     unconfirmed: Mutex<Option<(Bytes, Bytes)>>,
+    /// Each file that has followed a rename holds a clone, until it has its new open lease.
+    following: Arc<()>,
+    /// Raised when a directory of a bucket moves. The open leases below it take a moment to follow.
+    pub(crate) directory_moved: Mutex<Floor>,
 }
 
 impl RenameChannel {
     pub(crate) fn new(master: MasterClient, origin: &Origin) -> RenameChannel {
         let bucket = origin.objects.clone().map(|objects| (objects, origin.backend.clone()));
-        RenameChannel { master, me: rand::random(), bucket, unconfirmed: Mutex::default() }
+        let (unconfirmed, following, directory_moved) = Default::default();
+        RenameChannel { master, me: rand::random(), bucket, unconfirmed, following, directory_moved }
+    }
+}
+
+impl LeaseContext {
+    /// Waits until the open files have followed the renames that were announced so far.
+    pub(crate) async fn finish_following(&self) {
+        let begun = Instant::now();
+        let is_following = || self.leases.has_renames() || Arc::strong_count(&self.others.following) > 1;
+        while is_following() && begun.elapsed() < FOLLOW_TIMEOUT {
+            sleep(FOLLOW_POLL).await;
+        }
     }
 }
 
 impl Recalls {
-    /// Applies a directory rename that another mount has announced, if the origin confirms it.
+    /// Applies a rename that another mount has announced, if the origin confirms it.
     pub(crate) async fn apply_remote_rename(&self, renamed: &Renamed) {
-        let Some(leasing) = &self.leasing.strict else { return };
+        let Some(leasing) = self.leasing.any() else { return };
         if renamed.source != self.source.id() || renamed.by == leasing.others.me || !self.stays_inside(renamed) {
             return;
         }
-        if self.source.shared_listing() && !renamed.from.ends_with(b"/") {
-            return self.follow_object(leasing, renamed).await.unwrap_or_default();
+        let is_object = self.source.shared_listing() && !renamed.from.ends_with(b"/");
+        if self.follow_files(leasing, renamed).await || is_object || self.leasing.strict.is_none() {
+            return;
         }
         let (via, to) = (&renamed.from, &renamed.to);
+        if self.source.shared_listing() {
+            leasing.others.directory_moved.lock().raise();
+        }
         let known_at = |locator: &Bytes| leasing.dir_at(&self.namespace, locator).filter(|dir| dir.id != ROOT_ID);
         let earlier = leasing.others.unconfirmed.lock().take_if(|(_, end)| *end == *via);
         let from = &earlier.filter(|_| known_at(via).is_none()).map_or(via.clone(), |(start, _)| start);
@@ -80,6 +112,7 @@ impl Recalls {
             return info!(path = moved.path(), ?is_true, "the origin does not confirm an announced rename");
         }
         self.namespace.moved_away(&moved, renamed.to.clone());
+        self.leasing.hold_open_leases_below(to);
         if let Some(above) = self.path_of(&renamed.dir) {
             let path = above.join(OsStr::from_bytes(&renamed.name));
             let (namespace, renamed) = (self.namespace.clone(), renamed.clone());
@@ -92,39 +125,87 @@ impl Recalls {
         }
     }
 
-    /// Lets an open object follow its rename, if its file id has moved from one key to the other.
-    async fn follow_object(&self, leasing: &LeaseContext, renamed: &Renamed) -> Option<()> {
-        let (overlay, Renamed { from: via, to, dir, name, .. }) = (self.writes.overlay.as_ref()?, renamed);
-        let open_at = |key: &Bytes| {
-            let (dir, name) = split(key);
-            let named = leasing.dir_at(&self.namespace, &dir).and_then(|dir| self.namespace.child(&dir, &name));
-            let lost = || self.files.inodes().into_iter().find(|inode| inode.is_lost() && inode.locator() == key);
-            named.or_else(lost).filter(|known| self.files.any(known.id).is_some_and(|file| file.is_clean()))
+    /// Lets the open files follow that a rename has moved, unless a known directory takes them
+    /// along. Returns whether one of them was renamed itself.
+    async fn follow_files(&self, leasing: &LeaseContext, Renamed { from: via, to, dir, name, .. }: &Renamed) -> bool {
+        let earlier = leasing.others.unconfirmed.lock().clone().filter(|(_, end)| end == via).map(|(start, _)| start);
+        let mut is_file = false;
+        for inode in self.files.inodes().into_iter().filter(|inode| !inode.is_stale()) {
+            let was = inode.locator();
+            if was == via || Some(&was) == earlier.as_ref() {
+                is_file = true;
+                if !self.follow_file(leasing, &inode, to, (dir, name)).await {
+                    *leasing.others.unconfirmed.lock() = Some((was, to.clone()));
+                }
+            } else if let Some(to) =
+                moved_below(&was, via, to).filter(|_| inode.is_lost() && self.source.path_locators())
+            {
+                let (dir, name) = leasing.split(&to);
+                self.follow_file(leasing, &inode, &to, (&dir, &name)).await;
+            }
+        }
+        is_file
+    }
+
+    /// Lets an open file follow to the locator `to`, if the origin has it there as `name` in `dir`.
+    async fn follow_file(
+        &self,
+        leasing: &LeaseContext,
+        inode: &Arc<Inode>,
+        to: &Bytes,
+        (dir, name): (&Bytes, &Bytes),
+    ) -> bool {
+        let found = match &self.writes.overlay {
+            Some(overlay) => self.follow_object(leasing, &**overlay, inode, to).await,
+            None => {
+                let found = self.meta.name_checker(inode).run(self.source.lookup(dir, name)).await;
+                found.ok().filter(|node| node.locator == to && inode.has_same_fileid(node))
+            }
         };
-        let earlier = leasing.others.unconfirmed.lock().take_if(|(_, end)| *end == *via);
-        let inode = open_at(via).or_else(|| open_at(&earlier?.0))?;
-        let old = inode.current();
-        let is_it = |node: &Node| inode.has_same_fileid(node) && self.meta.shows_alike(&old.attr, &node.attr);
-        let find = async |key: &Bytes| {
-            let found = unless_gone(self.source.getattr(key).await);
-            found.map(|node| node.inspect(|node| overlay.forget_attributes(node)).filter(is_it))
-        };
-        let (Ok(None), Ok(Some(node))) = futures::join!(find(&old.locator), find(to)) else {
-            *leasing.others.unconfirmed.lock() = Some((old.locator.clone(), to.clone()));
-            return None;
-        };
-        overlay.follow_file(&old.locator, to).await;
-        match inode.dentry().zip(leasing.dir_at(&self.namespace, dir)) {
+        let Some(node) = found else { return false };
+        let former = inode.dentry();
+        match former.clone().zip(leasing.dir_at(&self.namespace, dir)) {
             Some((at, parent)) => self.meta.renamed((&at.parent, &at.name), (&parent, name), &node),
             None => {
-                self.namespace.relocate(&inode, to.clone());
-                self.namespace.detach_name(&inode);
+                self.namespace.relocate(inode, to.clone());
+                self.namespace.move_out_of_sight(inode, Some((dir.clone(), name.clone())));
             }
         }
         inode.invalidate();
+        // No recall has ended the old name, and a new writer there must not get this file.
+        if let Some(at) = former.filter(|_| self.leasing.strict.is_none()) {
+            self.meta.invalidate(&at.parent, Outdated::Names);
+            self.meta.invalidate_path(inode);
+            self.kernel.notify(Notification::ExpireEntry { parent: at.parent.id, name: at.name });
+        }
         self.handover.commit_journal();
-        self.leasing.hold_open_lease_later(&inode);
-        Some(())
+        self.leasing.hold_open_lease_with(inode, leasing.others.following.clone());
+        true
+    }
+
+    /// Redirects an open object if its file id has moved to the key `to`, and returns its node.
+    async fn follow_object(
+        &self,
+        leasing: &LeaseContext,
+        overlay: &dyn Overlay,
+        inode: &Inode,
+        to: &Bytes,
+    ) -> Option<Node> {
+        let old = self.files.any(inode.id).filter(|file| file.is_clean()).map(|_| inode.current())?;
+        let find = async |key: &Bytes| {
+            let found = unless_gone(self.source.getattr(key).await);
+            found.map(|node| {
+                node.inspect(|node| overlay.forget_attributes(node)).filter(|node| inode.has_same_fileid(node))
+            })
+        };
+        let (Ok(None), Ok(Some(node))) = futures::join!(find(&old.locator), find(to)) else { return None };
+        // Identical uploads share an id, and one with other rights must not pass for this file.
+        if old.attr.fileid == implied_id(&old.version) && !self.meta.shows_alike(&old.attr, &node.attr) {
+            let (_, metadata) = leasing.others.bucket.as_ref()?.0.head(to).await.ok()?;
+            was_first_at(&metadata, to, &old.locator).then_some(())?;
+        }
+        overlay.follow_file(&old.locator, to).await;
+        Some(node)
     }
 
     /// Returns whether a file system has the directory `moved` under its announced name.

@@ -9,7 +9,7 @@ use crate::inodes::{Dentry, Inode};
 use crate::ops::leases::freshness::{LeaseContext, LeaseTarget, Needs, RequestGuards};
 use crate::validity::Freshness;
 use bytes::Bytes;
-use efc_common::lease::{FileKey, LeaseSpec, Mode, Scope};
+use efc_common::lease::{FileKey, LeaseSpec, Mode};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +52,7 @@ impl Metadata {
             if needs(leasing)? == wants {
                 return Ok(guards);
             }
+            changed.iter().for_each(|inode| inode.invalidate());
         }
         Err(Error::new(Kind::Unavailable, "cannot acquire a lease because the file keeps being moved"))
     }
@@ -112,16 +113,15 @@ impl Metadata {
         };
         let fresh = |freshness: Freshness| !freshness.ttl.is_zero() && inode.is_fresh();
         for _ in 0..ATTEMPTS {
-            let (target, place) = (leasing.target(&self.namespace, inode)?, leasing.place_of_lost(inode));
+            let (target, place) = (leasing.target(&self.namespace, inode)?, leasing.scope_of_lost(inode));
             let guards = match target.spec(mode) {
                 Some(want) => self.leasing.wait_with_open_lease(leasing, want, more(leasing)).await?,
                 None if target == LeaseTarget::Lost => RequestGuards::bypassing(),
                 None => self.leasing.ttl_only(),
             };
-            // No recall would find this inode, but the lease still orders the object's writers.
-            if let Some((dir, file)) = place.clone() {
-                let want = LeaseSpec { scope: Scope::File(dir, file), mode };
-                guards.keep_with(self.leasing.wait_for_leases(leasing, vec![want]).await?);
+            // No recall would find this inode, but the lease still orders the file's writers.
+            if let Some(scope) = place.clone() {
+                guards.keep_with(self.leasing.wait_for_leases(leasing, vec![LeaseSpec { scope, mode }]).await?);
             }
             let needs_refresh = match mode {
                 Mode::Shared => !fresh(guards.freshness),
@@ -133,9 +133,11 @@ impl Metadata {
             if needs_refresh {
                 self.refresh(inode, guards.freshness).await?;
             }
-            if leasing.target(&self.namespace, inode)? == target && leasing.place_of_lost(inode) == place {
+            if leasing.target(&self.namespace, inode)? == target && leasing.scope_of_lost(inode) == place {
                 return Ok(guards);
             }
+            // The former lease does not vouch for what has just been fetched.
+            inode.invalidate();
         }
         Err(Error::new(Kind::Unavailable, "cannot acquire a lease because the file keeps being moved")
             .with("path", inode.path()))

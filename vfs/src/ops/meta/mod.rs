@@ -527,7 +527,7 @@ impl Metadata {
     }
 
     /// Returns as whom to look up a known file. Whoever has opened it could reach it then.
-    fn name_checker(&self, inode: &Inode) -> Actor {
+    pub(crate) fn name_checker(&self, inode: &Inode) -> Actor {
         let users = self.source.users();
         if users.limits_root() && self.files.is_open(inode.id) {
             self.files.opener(inode.id)

@@ -11,6 +11,7 @@ use super::Metadata;
 use super::invalidate::Outdated;
 use crate::Notification;
 use crate::errors::{gone, unless_gone};
+use crate::inodes::change::moved_below;
 use crate::inodes::{Dentry, Inode};
 use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::versions::CHANGES_MAX;
@@ -183,13 +184,20 @@ impl Metadata {
         }
     }
 
-    /// Moves a name. An object keeps its file id if the copy, `node`, has the same id or version.
+    /// Moves a name, whose entry is now `node`. A directory takes the lost files below it along.
     pub(crate) fn renamed(&self, from: (&Arc<Inode>, &Bytes), to: (&Arc<Inode>, &Bytes), node: &Node) {
-        let moved = self.namespace.child(from.0, from.1).filter(|_| self.writes.quirks.identifies_by_key);
-        let kept = moved.filter(|inode| inode.has_same_fileid(node) || inode.current().version == node.version);
+        let moved = self.namespace.child(from.0, from.1);
+        if let Some(dir) = moved.as_ref().filter(|moved| moved.dir.is_some() && self.source.path_locators()) {
+            for lost in self.files.inodes().into_iter().filter(|inode| inode.is_lost()) {
+                let now = moved_below(&lost.locator(), &dir.locator(), &node.locator);
+                now.into_iter().for_each(|now| self.namespace.relocate(&lost, now));
+            }
+        }
         self.namespace.renamed((from.0, from.1), (to.0, to.1), node.locator.clone());
-        if let Some(inode) = kept {
-            inode.set_fileid(node.attr.fileid);
+        if let Some(inode) = moved.filter(|_| self.writes.quirks.identifies_by_key) {
+            // If the name had another file by now, the next reply shows which.
+            let is_same = inode.has_same_fileid(node) || inode.current().version == node.version;
+            inode.set_fileid(if is_same { node.attr.fileid } else { 0 });
             self.namespace.record_identity(&inode);
         }
     }

@@ -455,9 +455,11 @@ impl Edits {
             self.handover.keep_file(t.id);
         }
         let moved = self.namespace.child(&from.dir, &from.name).filter(|i| i.dir.is_some()).map(|i| i.locator());
-        let announced = moved.clone().or_else(|| self.object_open_elsewhere(&from));
+        let announced = moved.clone().or_else(|| self.file_open_elsewhere(&from));
         let tree = self.begin_rename(&request, (&from, &to), mode)?;
-        let deferred = guards.while_valid(self.deferrals.rename((&from, &to), mode, !request.is_in_doubt())).await?;
+        // Other mounts ask the origin before they follow.
+        let may_defer = !request.is_in_doubt() && announced.is_none();
+        let deferred = guards.while_valid(self.deferrals.rename((&from, &to), mode, may_defer)).await?;
         self.directories.will_change(&from.dir, None);
         self.directories.will_change(&to.dir, Some(&to.name));
         let kept = match &target {
@@ -522,10 +524,15 @@ impl Edits {
         if mode == RenameMode::Exchange {
             let back = self.source.lookup(&from_dir, &from.name).await?;
             self.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator.clone()));
-        } else if let Some(moved) = announced {
+        } else if let Some(moved) = announced.clone() {
             self.announce_rename(moved, node.locator.clone(), (&to.dir, &to.name)).await;
         }
         self.invalidate_renamed(target, (&to, node), &guards);
+        if announced.is_some() && !is_dir && mode != RenameMode::Exchange {
+            drop(guards);
+            self.await_followers(&from).await;
+            return Ok(((), RequestGuards::none()));
+        }
         Ok(((), guards))
     }
 

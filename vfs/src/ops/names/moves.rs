@@ -1,15 +1,17 @@
-//! Takes the leases for the rename of a directory, and announces it (see `leases/renamed.rs`).
+//! Takes the leases for the rename of a directory, and announces renames (see `leases/renamed.rs`).
 //!
 //! An object store renames by copying, which can take minutes. Other mounts must be able to use the
 //! parent directories meanwhile, so the rename holds their leases only at its start and its end.
 
 use super::change::{Edits, NameInDir};
-use crate::inodes::Inode;
+use crate::inodes::{Inode, is_provisional};
 use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
+use crate::ops::leases::renamed::FOLLOW_TIMEOUT;
 use bytes::Bytes;
 use efc_common::Result;
 use efc_common::hint::{Hint, Renamed};
 use efc_common::lease::LeaseSpec;
+use efc_common::node::FileKind;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -75,17 +77,31 @@ impl Edits {
         }
     }
 
-    /// Returns the locator of the object `at`, if another mount may have it open.
-    pub(crate) fn object_open_elsewhere(&self, at: &NameInDir) -> Option<Bytes> {
-        let leasing = self.leasing.strict.as_ref().filter(|_| self.writes.quirks.identifies_by_key)?;
-        let alone = leasing.leases.try_guard(&leasing.unlink_lease(&self.namespace, &at.dir, &at.name)?);
-        self.namespace.child(&at.dir, &at.name).filter(|_| alone.is_none()).map(|file| file.locator())
+    /// Returns the locator of the file `at`, if another mount may have it open.
+    pub(crate) fn file_open_elsewhere(&self, at: &NameInDir) -> Option<Bytes> {
+        let leasing = self.leasing.strict.as_ref()?;
+        let alone =
+            leasing.unlink_lease(&self.namespace, &at.dir, &at.name).and_then(|all| leasing.leases.try_guard(&all));
+        let is_alone = alone.is_some() && leasing.others.directory_moved.lock().age() > FOLLOW_TIMEOUT;
+        let file = self.namespace.child(&at.dir, &at.name).filter(|file| !is_alone && file.kind == FileKind::File);
+        file.map(|file| file.locator()).filter(|locator| !is_provisional(locator))
+    }
+
+    /// Waits until the mounts that have a file open have followed its rename `from` that name, so
+    /// that they hear of its removal. They give up the open lease of the old name only then.
+    pub(crate) async fn await_followers(&self, from: &NameInDir) {
+        let needs = |b: &LeaseContext| Ok(Vec::from_iter(b.unlink_lease(&self.namespace, &from.dir, &from.name)));
+        drop(tokio::time::timeout(FOLLOW_TIMEOUT, self.meta.acquire(&[], &needs)).await);
     }
 
     /// Notifies other mounts that the node with locator `from` is now `name` in `dir`, with
     /// locator `to`.
     pub(crate) async fn announce_rename(&self, from: Bytes, to: Bytes, (dir, name): (&Inode, &Bytes)) {
         let Some(leasing) = &self.leasing.strict else { return };
+        if self.writes.quirks.identifies_by_key && to.ends_with(b"/") {
+            leasing.others.directory_moved.lock().raise();
+            self.leasing.hold_open_leases_below(&to);
+        }
         let (source, by) = (self.source.id(), leasing.others.me);
         let renamed = Renamed { source, by, from, to, dir: dir.locator(), name: name.clone() };
         let hints = [Hint { renamed: Some(renamed), ..Hint::default() }];

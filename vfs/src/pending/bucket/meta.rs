@@ -132,6 +132,11 @@ pub(super) fn move_lock(m: &mut Metadata, from: &[u8], to: &[u8]) {
     set_number(m, LOCK_OFFSET, number(m, LOCK_OFFSET) ^ xxh3_64(from) ^ xxh3_64(to));
 }
 
+/// Returns whether renames have brought the object with the metadata `m` from `first` to `now`.
+pub(crate) fn was_first_at(m: &Metadata, now: &[u8], first: &[u8]) -> bool {
+    number(m, LOCK_OFFSET) == xxh3_64(now) ^ xxh3_64(first)
+}
+
 /// Returns the metadata `m` of the object `original` for its copy at `target`, in a rename.
 pub(super) fn renamed(original: &Node, mut m: Metadata, target: &[u8]) -> Metadata {
     ensure_id(original, &mut m);
