@@ -89,8 +89,10 @@ impl Recovery {
         let last = state.inodes.iter().map(|inode| inode.id).max();
         self.left.last_inherited.store(last.unwrap_or(0), Relaxed);
         let begun = failover.keeper.unfinished();
-        let new = state.inodes.iter().filter(|i| i.node.as_ref().is_some_and(|n| is_provisional(&n.locator)));
-        new.filter_map(|i| self.namespace.get(i.id)).for_each(|inode| self.writes.changes.follow(&inode));
+        let behind = HashSet::<&Bytes>::from_iter(state.deferred.iter().flat_map(|d| &d.node).map(|n| &n.locator));
+        let is_changed = |locator: &Bytes| is_provisional(locator) || behind.contains(locator);
+        let changed = state.inodes.iter().filter(|i| i.node.as_ref().is_some_and(|n| is_changed(&n.locator)));
+        changed.filter_map(|i| self.namespace.get(i.id)).for_each(|inode| self.writes.changes.follow(&inode));
         if self.writes.quirks.is_remote && !(begun.is_empty() && state.deferred.is_empty()) {
             tokio::time::sleep(ORIGIN_DRAIN_DELAY).await;
         }

@@ -383,7 +383,8 @@ impl LogCore {
         let is_clean = next.is_none() && state.finish(number, outcome.as_ref(), &self.records);
         if let Some(owner) = self.owner.get() {
             outcome.inspect(|outcome| owner.stored(inode, outcome, is_clean));
-            if is_unleased {
+            // A predecessor does not record whether its leases had ended.
+            if is_unleased || turn.is_in_doubt {
                 owner.recall(inode, &Operation::dirs(&turn.operations));
             }
             if was_displaced && turn.operations.iter().any(Operation::creates) {
