@@ -164,7 +164,11 @@ fn unescape(field: &[u8]) -> Vec<u8> {
     out
 }
 
-fn abort(connection: u64) -> Result<()> {
+/// Aborts a FUSE connection by its number, if it exists.
+///
+/// # Errors
+/// Fails if the control file system cannot be mounted or written.
+pub fn abort(connection: u64) -> Result<()> {
     let control = Path::new(CONNECTIONS);
     let has_entries = fs::read_dir(control).is_ok_and(|mut d| d.next().is_some());
     if !has_entries {

@@ -213,7 +213,7 @@ fn a_shared_mount_is_not_duplicated_and_does_not_block_new_users() {
         let device = fs::read_to_string("/proc/self/mountinfo").expect("mounts");
         let device = device.lines().find(|l| l.contains(dead.to_str().expect("utf8"))).expect("mounted");
         let number = device.split([' ', ':']).nth(3).expect("minor number");
-        fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").expect("abort");
+        efc_testkit::fuse::abort(number.parse().expect("a number")).expect("abort");
         std::thread::sleep(Duration::from_millis(i as u64));
         assert_success(&node.mount("/", next, "ro"));
         read(next);
