@@ -164,6 +164,8 @@ pub struct ActiveState {
     pub is_vanishing: AtomicBool,
     /// The name that the inode has lost last, while it has none.
     pub(super) former: Mutex<Option<Dentry>>,
+    /// Whether the file's latest announced rename has not been confirmed.
+    pub has_missed_rename: AtomicBool,
     /// The locator of the directory and the name that another mount has given a lost inode.
     pub moved_to: Mutex<Option<(Bytes, Bytes)>>,
     /// The provisional locator that the inode has had.

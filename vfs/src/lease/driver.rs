@@ -419,7 +419,7 @@ impl LeaseDriver {
     }
 
     /// Handles a message, unless it has to wait for a rename. A grant could let an operation use a
-    /// directory's former locator. Renewals and recalls never wait.
+    /// directory's former locator. Renewals and recalls pass.
     fn receive(self: &Arc<Self>, news: LinkEvent) {
         let is_ordered = match &news {
             LinkEvent::Hint(hint) => hint.renamed.is_some(),
@@ -541,6 +541,15 @@ impl LeaseGuard {
                 return;
             }
             tokio::time::sleep_until(self.shared.base + until).await;
+        }
+    }
+
+    /// Of several leases, stops guarding those that are `unneeded`.
+    pub fn narrow(&self, unneeded: impl Fn(&Scope) -> bool) {
+        if let GuardKind::Op(op) = self.kind {
+            let (mut inner, mut effects) = (self.shared.inner.lock(), Vec::new());
+            inner.table.narrow(self.shared.now(), op, unneeded, &mut effects);
+            self.shared.apply_effects(&mut inner, effects);
         }
     }
 

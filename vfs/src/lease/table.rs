@@ -267,6 +267,13 @@ impl LeaseTable {
         valid
     }
 
+    /// Releases those guards of the running operation `id` whose scope is `unneeded`.
+    pub(super) fn narrow(&mut self, now: Moment, id: OpId, unneeded: impl Fn(&Scope) -> bool, out: &mut Vec<Effect>) {
+        let Some(op) = self.ops.get_mut(&id) else { return };
+        let guards = op.guards.extract_if(.., |guard| unneeded(&guard.want.scope)).collect();
+        self.release_guards(now, guards, out);
+    }
+
     fn release_guard(&mut self, now: Moment, guard: LeaseUse, out: &mut Vec<Effect>) -> bool {
         if guard.generation != self.generation {
             self.running_old = self.running_old.saturating_sub(1);

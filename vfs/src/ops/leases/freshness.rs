@@ -289,6 +289,11 @@ impl RequestGuards {
         self.entries.lock().extend(other.lease);
     }
 
+    /// See [`LeaseGuard::narrow`].
+    pub(crate) fn narrow(&self, unneeded: impl Fn(&Scope) -> bool) {
+        self.lease.iter().for_each(|lease| lease.narrow(&unneeded));
+    }
+
     /// Runs a change at the origin, and cancels it if the lease expires first.
     ///
     /// Neither a NAS nor an object store can reject a client that has lost its lease. The mount

@@ -15,7 +15,7 @@ use super::freshness::LeaseContext;
 use super::recall::Recalls;
 use crate::errors::unless_gone;
 use crate::inodes::change::moved_below;
-use crate::inodes::{Inode, ROOT_ID};
+use crate::inodes::{Dentry, Inode, ROOT_ID};
 use crate::ops::meta::invalidate::Outdated;
 use crate::pending::{Overlay, has_moved, implied_id, was_first_at};
 use crate::validity::Floor;
@@ -34,6 +34,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::info;
@@ -134,7 +135,11 @@ impl Recalls {
             let was = inode.locator();
             if was == via || Some(&was) == earlier.as_ref() {
                 is_file = true;
-                if !self.follow_file(leasing, &inode, to, (dir, name)).await {
+                let active = inode.active();
+                active.has_missed_rename.store(true, SeqCst);
+                if self.follow_file(leasing, &inode, to, (dir, name)).await {
+                    active.has_missed_rename.store(false, SeqCst);
+                } else {
                     *leasing.others.unconfirmed.lock() = Some((was, to.clone()));
                 }
             } else if let Some(to) =
@@ -156,14 +161,12 @@ impl Recalls {
         (dir, name): (&Bytes, &Bytes),
     ) -> bool {
         let found = match &self.writes.overlay {
-            Some(overlay) => self.follow_object(leasing, &**overlay, inode, to).await,
-            None => {
-                let found = self.meta.name_checker(inode).run(self.source.lookup(dir, name)).await;
-                found.ok().filter(|node| node.locator == to && inode.has_same_fileid(node))
+            Some(overlay) => {
+                self.follow_object(leasing, &**overlay, inode, to).await.map(|node| (inode.dentry(), node))
             }
+            None => self.meta.name_checker(inode).run(self.confirm_move(inode, to, (dir, name))).await,
         };
-        let Some(node) = found else { return false };
-        let former = inode.dentry();
+        let Some((former, node)) = found else { return false };
         match former.clone().zip(leasing.dir_at(&self.namespace, dir)) {
             Some((at, parent)) => self.meta.renamed((&at.parent, &at.name), (&parent, name), &node),
             None => {
@@ -181,6 +184,30 @@ impl Recalls {
         self.handover.commit_journal();
         self.leasing.hold_open_lease_with(inode, leasing.others.following.clone());
         true
+    }
+
+    /// Checks that a file system has a file at its new place. Returns its node there, and the name
+    /// that it has lost if it had any.
+    async fn confirm_move(
+        &self,
+        inode: &Inode,
+        to: &Bytes,
+        (dir, name): (&Bytes, &Bytes),
+    ) -> Option<(Option<Dentry>, Node)> {
+        let node = self
+            .source
+            .lookup(dir, name)
+            .await
+            .ok()
+            .filter(|node| node.locator == to && inode.has_same_fileid(node))?;
+        // The message may be about another hard link, or name the same place in another way.
+        for at in inode.dentries() {
+            let there = unless_gone(self.source.lookup(&at.parent.locator(), &at.name).await).ok()?;
+            if there.is_none_or(|node| !inode.has_same_fileid(&node)) {
+                return Some((Some(at), node));
+            }
+        }
+        inode.is_nameless().then_some((None, node))
     }
 
     /// Redirects an open object if its file id has moved to the key `to`, and returns its node.

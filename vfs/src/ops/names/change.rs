@@ -524,15 +524,13 @@ impl Edits {
         if mode == RenameMode::Exchange {
             let back = self.source.lookup(&from_dir, &from.name).await?;
             self.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator.clone()));
-        } else if let Some(moved) = announced.clone() {
-            self.announce_rename(moved, node.locator.clone(), (&to.dir, &to.name)).await;
+        } else if let Some(moved) = announced
+            && self.announce_rename(moved, node.locator.clone(), (&to.dir, &to.name)).await
+            && !is_dir
+        {
+            self.await_followers(&from, &guards).await;
         }
         self.invalidate_renamed(target, (&to, node), &guards);
-        if announced.is_some() && !is_dir && mode != RenameMode::Exchange {
-            drop(guards);
-            self.await_followers(&from).await;
-            return Ok(((), RequestGuards::none()));
-        }
         Ok(((), guards))
     }
 

@@ -89,15 +89,19 @@ impl Edits {
 
     /// Waits until the mounts that have a file open have followed its rename `from` that name, so
     /// that they hear of its removal. They give up the open lease of the old name only then.
-    pub(crate) async fn await_followers(&self, from: &NameInDir) {
-        let needs = |b: &LeaseContext| Ok(Vec::from_iter(b.unlink_lease(&self.namespace, &from.dir, &from.name)));
-        drop(tokio::time::timeout(FOLLOW_TIMEOUT, self.meta.acquire(&[], &needs)).await);
+    ///
+    /// That recall looks like a removal, so the rename's `guards` must keep the name free.
+    pub(crate) async fn await_followers(&self, from: &NameInDir, guards: &RequestGuards) {
+        let Some(leasing) = &self.leasing.strict else { return };
+        guards.narrow(|scope| leasing.is_open_lease(scope));
+        let old = Vec::from_iter(leasing.unlink_lease(&self.namespace, &from.dir, &from.name));
+        drop(tokio::time::timeout(FOLLOW_TIMEOUT, self.leasing.wait_for_leases(leasing, old)).await);
     }
 
     /// Notifies other mounts that the node with locator `from` is now `name` in `dir`, with
-    /// locator `to`.
-    pub(crate) async fn announce_rename(&self, from: Bytes, to: Bytes, (dir, name): (&Inode, &Bytes)) {
-        let Some(leasing) = &self.leasing.strict else { return };
+    /// locator `to`. Returns whether the masters have passed that on.
+    pub(crate) async fn announce_rename(&self, from: Bytes, to: Bytes, (dir, name): (&Inode, &Bytes)) -> bool {
+        let Some(leasing) = &self.leasing.strict else { return false };
         if self.writes.quirks.identifies_by_key && to.ends_with(b"/") {
             leasing.others.directory_moved.lock().raise();
             self.leasing.hold_open_leases_below(&to);
@@ -105,10 +109,12 @@ impl Edits {
         let (source, by) = (self.source.id(), leasing.others.me);
         let renamed = Renamed { source, by, from, to, dir: dir.locator(), name: name.clone() };
         let hints = [Hint { renamed: Some(renamed), ..Hint::default() }];
-        match tokio::time::timeout(ANNOUNCE_TIMEOUT, leasing.others.master.hint(&hints)).await {
+        let sent = tokio::time::timeout(ANNOUNCE_TIMEOUT, leasing.others.master.hint(&hints)).await;
+        match &sent {
             Ok(Ok(sessions)) => debug!(sessions, "notified other mounts of a rename"),
             Ok(Err(e)) => debug!(error = %e, "cannot notify other mounts of a rename"),
             Err(_) => debug!("timed out notifying other mounts of a rename"),
         }
+        matches!(sent, Ok(Ok(_)))
     }
 }

@@ -38,12 +38,22 @@ async fn append(kernel: &Arc<Kernel>, at: Place) {
     kernel.write(&file, 3, "er".into()).await.and(kernel.close(file).await).expect("append");
 }
 
+/// Renames a file after a recall, but without the message that would let other mounts follow it.
+async fn rename_unannounced(world: &World, from: Place, to: Place) {
+    world.mounts[0].kernel.chmod(from, 0o644).await.expect("chmod");
+    let file = world.store.lock().keys.remove(&key_of(from)).expect("a file");
+    world.store.lock().keys.insert(key_of(to), file);
+    for at in [from, to] {
+        world.refresh(&world.mounts[0], at).await;
+    }
+}
+
 #[test]
 fn a_moved_file_is_not_cached_under_the_lease_of_its_former_name() {
-    play(NAS, (Strict(TTL), true), async |_, writer, reader| {
+    play(NAS, (Strict(TTL), true), async |world, writer, reader| {
         create(writer, FILE).await;
         let file = reader.open(FILE, libc::O_RDONLY).await.expect("open");
-        writer.rename(FILE, ("", "a")).await.expect("rename");
+        rename_unannounced(world, FILE, ("", "a")).await;
         assert_eq!(reader.fstat(&file).await.expect("fstat").size, 3);
         append(writer, ("", "a")).await;
         assert_eq!(reader.fstat(&file).await.expect("fstat").size, 5);
@@ -52,12 +62,12 @@ fn a_moved_file_is_not_cached_under_the_lease_of_its_former_name() {
 
 #[test]
 fn attributes_that_were_fetched_without_a_lease_are_not_kept() {
-    play(BUCKET, (Strict(TTL), true), async |_, writer, reader| {
+    play(BUCKET, (Strict(TTL), true), async |world, writer, reader| {
         create(writer, FILE).await;
         let file = reader.open(FILE, libc::O_RDONLY).await.expect("open");
         // The reader loses track of the file, and from then on asks for it without a lease.
         for (from, to) in [(FILE, ("d", "b")), (("d", "b"), FILE)] {
-            writer.rename(from, to).await.expect("rename");
+            rename_unannounced(world, from, to).await;
             // Idle leases end, so that no recall will clear the reader's cache.
             sleep(TTL * 3).await;
             reader.fstat(&file).await.expect("fstat");
