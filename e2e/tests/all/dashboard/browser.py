@@ -145,11 +145,19 @@ def looks(page, mount_url):
         click(page, "Theme", "button")
 
 
+def note_error(message):
+    url = message.location["url"]
+    # A dataset's page goes on refreshing itself until the reply to Delete has replaced it.
+    is_deleted_page = "status of 404" in message.text and "/datasets?id=archive" in url
+    if message.type == "error" and not is_deleted_page:
+        errors.append(f"{url}: {message.text}")
+
+
 with sync_playwright() as playwright:
     browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
     page = browser.new_page(base_url=SETTING["url"], color_scheme="light")
     errors = []
-    page.on("console", lambda message: message.type == "error" and errors.append(message.text))
+    page.on("console", note_error)
     page.on("pageerror", lambda error: errors.append(error))
     page.on("dialog", lambda dialog: dialog.accept())
     try:
