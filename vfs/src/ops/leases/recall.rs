@@ -333,7 +333,7 @@ impl Recalls {
         let is_there = |(dir, file): (DirKey, FileKey)| dir == key && name.is_none_or(|name| name == file.as_bytes());
         open.extend(self.files.inodes().into_iter().filter(|lost| leasing.place_of_lost(lost).is_some_and(is_there)));
         for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
-            // This recall follows a rename. An object that passed for removed would drop its writes.
+            // This recall follows a rename. An object that passed for removed would lose writes.
             if self.writes.quirks.identifies_by_key && inode.active().has_missed_rename.swap(false, Ordering::SeqCst) {
                 continue;
             }
