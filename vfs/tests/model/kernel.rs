@@ -447,6 +447,12 @@ impl Kernel {
         .await
     }
 
+    /// Sends the RMDIR of a thread that has looked the name up earlier.
+    pub(crate) async fn late_rmdir(self: &Arc<Self>, (dir, name): Place) -> Result<()> {
+        let id = self.dir(dir, false).await?.id;
+        self.request(|vfs, by| vfs.remove(by, id, name.as_bytes(), true), |_, (), _| ()).await
+    }
+
     pub(crate) async fn rename(self: &Arc<Self>, from: Place, to: Place) -> Result<()> {
         system_call(async |force| {
             let (old, new) = (self.dir(from.0, force).await?, self.dir(to.0, force).await?);

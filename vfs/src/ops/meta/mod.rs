@@ -217,6 +217,12 @@ impl Metadata {
         state.is_absent(name, self.ttl) || is_valid && state.lacks(Some(name)) && self.directories.is_filling()
     }
 
+    /// Returns whether `name` is cached under the lease on `dir` as `holder`, or else as absent.
+    pub(crate) fn is_known_holder(&self, dir: &Inode, name: &[u8], holder: Option<&Inode>) -> bool {
+        let Some(holder) = holder else { return self.is_known_absent(dir, name) };
+        dir.dir.as_ref().is_some_and(|state| state.is_known(holder, self.ttl))
+    }
+
     /// Returns the attributes for the kernel and how long it may cache them. On a read-only mount,
     /// `dir_ttl` applies to directories and to everything in an object store.
     fn attr_and_ttl(&self, inode: &Inode, dir_ttl: Duration) -> (NodeAttr, Duration) {

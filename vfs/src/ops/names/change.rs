@@ -346,7 +346,8 @@ impl Edits {
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
         self.writes.upload_ahead(Ahead::Large, Some((&at.dir, &at.name))).await?;
-        let guards = if directory { self.guard_name_change(&at).await? } else { self.guard_unlink(&at).await? };
+        let (guards, is_known) =
+            if directory { self.guard_rmdir(&at).await? } else { (self.guard_unlink(&at).await?, true) };
         let found = self.look_first(&at, &guards, &request).await?;
         if found.as_ref().is_some_and(|found| found.node.is_none()) {
             return Err(Error::new(Kind::NotFound, "the name no longer exists"));
@@ -367,7 +368,7 @@ impl Edits {
         let tree = request.begin(&self.handover, None)?;
         self.directories.will_change(&at.dir, None);
         let found = found.and_then(|found| found.node);
-        let offer = self.deferrals.remove((&at, directory), found.as_ref(), !request.is_in_doubt());
+        let offer = self.deferrals.remove((&at, directory), found.as_ref(), is_known && !request.is_in_doubt());
         let is_deferred = guards.while_valid(offer).await?;
         let removed = match open {
             _ if is_deferred => Ok(()),

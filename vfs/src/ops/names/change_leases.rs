@@ -1,9 +1,11 @@
 //! Acquires the leases for a change to names. `docs/design/leases.md` lists them.
 
 use super::change::{Edits, NameInDir};
-use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
+use crate::errors::unless_gone;
+use crate::ops::leases::freshness::{LeaseContext, Needs, RequestGuards};
 use bytes::Bytes;
 use efc_common::lease::LeaseSpec;
+use efc_common::node::FileKind;
 use efc_common::{Error, Kind, Result};
 
 impl Edits {
@@ -14,8 +16,38 @@ impl Edits {
         Ok(wants)
     }
 
-    pub(crate) async fn guard_name_change(&self, at: &NameInDir) -> Result<RequestGuards> {
-        self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &|b| self.entry_leases(b, at)).await
+    /// Acquires `needs`, which must cover the name `at`, and the lease of the directory that has
+    /// this name now. Also returns whether the name refers to what the kernel has looked up.
+    ///
+    /// On NFS, a directory's lease goes by its handle. Another mount may have made a new directory
+    /// under the name meanwhile, and may have deferred changes in it.
+    async fn guard_with_holder(&self, at: &NameInDir, needs: &Needs<'_>) -> Result<(RequestGuards, bool)> {
+        let mut newer: Option<Bytes> = None;
+        loop {
+            let all = |b: &LeaseContext| {
+                let key = newer.as_ref().map(|locator| b.key_of(locator)).transpose()?;
+                Ok(needs(b)?.into_iter().chain(key.map(LeaseSpec::change)).collect())
+            };
+            let guards = self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &all).await?;
+            let known = self.namespace.child(&at.dir, &at.name);
+            let goes_by_handle = self.leasing.strict.is_some() && !self.source.path_locators();
+            if !goes_by_handle || self.meta.is_known_holder(&at.dir, &at.name, known.as_deref()) {
+                return Ok((guards, true));
+            }
+            let found = unless_gone(self.directories.find(&at.dir, &at.name, guards.freshness).await)?;
+            let found = found.and_then(|found| found.node).filter(|node| node.attr.kind == FileKind::Directory);
+            let found = found.map(|dir| dir.locator);
+            let is_same = found == known.map(|inode| inode.locator());
+            if is_same || found.is_none() || found == newer {
+                return Ok((guards, is_same));
+            }
+            newer = found;
+        }
+    }
+
+    /// Acquires the guards for removing a directory, and returns whether it is the known one.
+    pub(crate) async fn guard_rmdir(&self, at: &NameInDir) -> Result<(RequestGuards, bool)> {
+        self.guard_with_holder(at, &|b| self.entry_leases(b, at)).await
     }
 
     /// Acquires the guards for adding a name.
@@ -64,6 +96,9 @@ impl Edits {
             wants.extend(b.unlink_lease(&self.namespace, &to.dir, &to.name));
             Ok(wants)
         };
+        if self.namespace.child(&from.dir, &from.name).is_some_and(|moved| moved.dir.is_some()) {
+            return Ok(self.guard_with_holder(to, &needs).await?.0);
+        }
         let mut files = self.leasing.file_at(&from.dir, &from.name);
         files.extend(self.leasing.file_at(&to.dir, &to.name));
         self.meta.acquire(&files, &needs).await

@@ -3,6 +3,7 @@
 use super::{World, any_config, key_of};
 use crate::chance::simulate;
 use crate::kernel::{Kernel, Place};
+use efc_backend::tree::NewKind;
 use efc_common::policy::Consistency::{self, Strict, Ttl};
 use efc_vfs::Config;
 use std::sync::Arc;
@@ -154,6 +155,27 @@ fn a_late_renewal_does_not_bring_a_removed_name_back() {
         sleep(TTL * 2).await;
         reader.stall_after_lookup(FILE, async { writer.remove(FILE, false).await.expect("remove") }).await;
         reader.stat(FILE).await.expect_err("the file is gone");
+    });
+}
+
+#[test]
+fn two_mounts_do_not_both_remove_a_directory_that_has_just_been_made_again() {
+    simulate(0, async || {
+        let config = || (Config { consistency: Strict(TTL), writeback: true, ..any_config(true, true) }, true);
+        let world = World::empty(NAS, vec![config(), config()]);
+        world.start().await;
+        let (maker, other, at) = (&world.mounts[0].kernel, &world.mounts[1].kernel, ("", "d"));
+        let remake = async {
+            maker.remove(at, true).await.expect("rmdir");
+            // This takes the lease of the name, so that `maker` gets no recall for it later.
+            other.late_rmdir(at).await.expect_err("the first directory is gone");
+            maker.make(at, NewKind::Directory, 0o755).await.expect("mkdir");
+            sleep(Duration::from_secs(5)).await;
+            maker.stat(at).await.and(maker.list("d").await).expect("list");
+        };
+        let _old = other.stall_after_lookup(at, remake).await;
+        let _new = maker.stall_after_lookup(at, async { other.late_rmdir(at).await.expect("rmdir") }).await;
+        maker.late_rmdir(at).await.expect_err("the directory is gone");
     });
 }
 
