@@ -23,7 +23,9 @@ fn with_readers(kind: &str, readers: &[&str], test: impl Fn(&Path, &Path) + Copy
         let reader = source.mount(&[options, "prefetch=off"]);
         let here = reader.path.join(n.to_string());
         within(TIMEOUT * sized(30, 1), move || test(&there, &here));
-        reader.finish(&[]).expect("log");
+        // Ganesha drops a call without a reply if it gets ENOMEM for the call's handle, which
+        // happens now and then while files are replaced. The mount then sends the call again.
+        reader.finish(if kind == "nfs" { &["did not answer within"] } else { &[] }).expect("log");
     }
     writer.finish(&[]).expect("log");
 }
