@@ -146,7 +146,7 @@ impl SyncRun<'_> {
         to.clone_from(&dir);
         let Some(Node { locator, attr, .. }) = dir else { return Ok((Bytes::new(), is_right)) };
         let is_root = User::own().uid == 0;
-        if *is_new && is_root && self.from.has_claimed_rights && from.uid.or(from.gid).is_some() {
+        if *is_new && is_root && self.has_claimed_rights() && from.uid.or(from.gid).is_some() {
             // The run after an interruption could not set the owner. The end of this one retries.
             let owner = Change { uid: from.uid, gid: from.gid, ..Change::default() };
             _ = async { tree.hold(&locator, &attr, false).await?.set_attr(&owner).await }.await;

@@ -9,25 +9,12 @@ use bytes::Bytes;
 use efc_common::Result;
 use efc_common::acl::is_acl;
 use efc_common::node::{Attr, FileKind, Node, SET_ID};
-use efc_common::source::SourceSpec;
 use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use std::sync::Once;
+use std::sync::atomic::Ordering::SeqCst;
 
 const STICKY: u32 = 0o1000;
 const FUSE_SUPER_MAGIC: FsWord = 0x6573_5546;
-
-/// Returns whether the set-id programs of a source are what their owners have made them.
-pub(crate) fn has_true_programs(spec: &SourceSpec) -> bool {
-    // A mount of a bucket is `nosuid`, and a writer of a mirror decides what its files hold.
-    let is_nosuid = || statvfs(&spec.path).is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::NOSUID));
-    spec.mirror.is_none() && (spec.kind.is_nas() || spec.kind.is_local() && !is_nosuid())
-}
-
-/// Returns whether the owners and modes of a source may be only claims of its writers.
-pub(crate) fn has_claimed_rights(spec: &SourceSpec) -> bool {
-    // A FUSE mount does not say whether a bucket is behind it.
-    spec.kind.takes_keys() || spec.kind.is_local() && statfs(&spec.path).is_ok_and(|fs| fs.f_type == FUSE_SUPER_MAGIC)
-}
 
 /// Gives `attr` the owner and the mode of `there`, as far as it has none.
 pub(crate) fn fill_in(attr: &mut Attr, there: &Attr) {
@@ -35,18 +22,34 @@ pub(crate) fn fill_in(attr: &mut Attr, there: &Attr) {
 }
 
 impl SyncRun<'_> {
+    /// Returns whether the owners and modes of the source may be only claims of its writers.
+    pub(crate) fn has_claimed_rights(&self) -> bool {
+        self.from.spec.kind.takes_keys() || self.from.has_met_fuse.load(SeqCst)
+    }
+
+    /// Returns whether a set-id program of the source is what its owner has made it.
+    fn is_true_program(&self, file: &Node) -> bool {
+        // A mount of a bucket is `nosuid`, and a writer of a mirror decides what its files hold.
+        let is_suid = || statvfs(&file.locator[..]).is_ok_and(|fs| !fs.f_flag.contains(StatVfsMountFlags::NOSUID));
+        let spec = &self.from.spec;
+        spec.mirror.is_none() && (spec.kind.is_nas() || spec.kind.is_local() && is_suid())
+    }
+
     /// Returns a node of the source, with the attributes that a new copy of it gets.
     pub(crate) async fn original(&self, node: Node) -> Result<Node> {
         let mut node = self.from.complete(node).await?;
-        let keeps_set_id = match node.attr.kind {
-            FileKind::Directory => !self.from.has_claimed_rights,
-            _ => self.from.has_true_programs,
-        };
-        if let Some(mode) = node.attr.mode.as_mut().filter(|mode| **mode & SET_ID != 0 && !keeps_set_id) {
+        let is_dir = node.attr.kind == FileKind::Directory;
+        // A FUSE mount does not say whether a bucket is behind it, and it can appear at any depth.
+        let is_fuse = || statfs(&node.locator[..]).is_ok_and(|fs| fs.f_type == FUSE_SUPER_MAGIC);
+        if is_dir && self.from.spec.kind.is_local() && !self.has_claimed_rights() && is_fuse() {
+            self.from.has_met_fuse.store(true, SeqCst);
+        }
+        let keeps_set_id = || if is_dir { !self.has_claimed_rights() } else { self.is_true_program(&node) };
+        if let Some(mode) = node.attr.mode.filter(|mode| mode & SET_ID != 0 && !keeps_set_id()) {
             static WARNING: Once = Once::new();
             WARNING
                 .call_once(|| tracing::warn!("set-id bits are not copied from a bucket, a mirror or a nosuid mount"));
-            *mode &= !SET_ID;
+            node.attr.mode = Some(mode & !SET_ID);
         }
         Ok(node)
     }
@@ -58,14 +61,14 @@ impl SyncRun<'_> {
     pub(crate) fn first_mode(&self, from: &Attr) -> u32 {
         match from.mode {
             None => 0o755,
-            Some(mode) if self.from.has_claimed_rights && !from.has_xattrs => mode | 0o700,
+            Some(mode) if self.has_claimed_rights() && !from.has_xattrs => mode | 0o700,
             Some(_) => 0o700,
         }
     }
 
     /// Returns the part of `from` that may be applied to what is `there`. `None` changes nothing.
     fn narrowed(&self, from: &Attr, there: &Attr) -> Attr {
-        let Some(old) = there.mode.filter(|_| self.from.has_claimed_rights) else { return from.clone() };
+        let Some(old) = there.mode.filter(|_| self.has_claimed_rights()) else { return from.clone() };
         let kept = if there.kind == FileKind::Directory { SET_ID | STICKY } else { 0 };
         // Linux ignores an ACL whose mask is empty, so whom it has denied would count as others.
         let closed = |mode: u32| if mode & 0o070 == 0 && old & 0o070 != 0 { mode & !0o007 } else { mode };
@@ -78,7 +81,7 @@ impl SyncRun<'_> {
         let mut allowed = self.narrowed(from, there);
         // A mount shows this mode for a directory that has none.
         let is_default = self.from.spec.kind.is_local() && from.mode == Some(0o755);
-        if (is_top || is_default) && self.from.has_claimed_rights && there.mode.is_some() {
+        if (is_top || is_default) && self.has_claimed_rights() && there.mode.is_some() {
             allowed.mode = None;
         }
         if !reaches(&allowed, there, from) {
@@ -115,7 +118,7 @@ impl SyncRun<'_> {
 
     /// Returns the ACLs of the destination's node that its new version must keep.
     pub(crate) async fn acls_to_keep(&self, there: &Node) -> Result<Vec<(Bytes, Bytes)>> {
-        if !self.from.has_claimed_rights {
+        if !self.has_claimed_rights() {
             return Ok(Vec::new());
         }
         let all = attributes::extended(&self.to.origin, there).await?;

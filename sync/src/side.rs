@@ -4,7 +4,6 @@
 //! within it. Such a path is therefore looked up name by name, and never becomes part of a URL that
 //! a kernel or a NAS would resolve.
 
-use crate::rights::{has_claimed_rights, has_true_programs};
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::tree::{NewKind, NewNode};
 use efc_client::peers::Peers;
@@ -12,6 +11,7 @@ use efc_common::node::{FileKind, Node};
 use efc_common::source::SourceSpec;
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
+use std::sync::atomic::AtomicBool;
 
 /// The mode of a directory that is created only to hold the destination.
 const PARENT_MODE: u32 = 0o755;
@@ -26,8 +26,8 @@ pub struct SyncSide {
     pub workers: Option<Peers>,
     /// The names that lead from the top of `spec` to the tree.
     below: Vec<String>,
-    pub(crate) has_true_programs: bool,
-    pub(crate) has_claimed_rights: bool,
+    /// Whether a directory of a local tree has been on a FUSE mount.
+    pub(crate) has_met_fuse: AtomicBool,
 }
 
 pub(crate) fn new_directory(mode: u32) -> NewNode {
@@ -45,15 +45,8 @@ impl SyncSide {
             // No store follows links, and a prefix need not exist.
             spec.path.extend(below.drain(..).map(|name| name + "/"));
         }
-        let (origin, has_true_programs) = (connect_counted(&spec, None).await?, has_true_programs(&spec));
-        Ok(SyncSide {
-            has_claimed_rights: has_claimed_rights(&spec),
-            spec,
-            origin,
-            workers: None,
-            below,
-            has_true_programs,
-        })
+        let origin = connect_counted(&spec, None).await?;
+        Ok(SyncSide { spec, origin, workers: None, below, has_met_fuse: AtomicBool::new(false) })
     }
 
     /// Returns where the tree is, for messages and comparisons.

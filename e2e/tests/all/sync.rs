@@ -240,6 +240,15 @@ fn a_writer_of_a_bucket_gains_no_rights_at_the_destination() -> Result<()> {
     }
     // A planted file with the right size and time must not get those bits.
     shell(out.as_ref(), "test ! -u tool || cmp tool ../in/tool");
+    // Neither is a mount below the source.
+    let script = format!(
+        "mkdir -p top/below again/below; mkdir -m 700 again/below/private
+        unshare -m sh -ec 'mount --bind {} top/below; {} sync top again' >/dev/null 2>&1
+        cd again/below; stat -c '%a %u' private tool",
+        mount.path.display(),
+        efc_e2e::program("efc")?.display()
+    );
+    assert_eq!(shell(dir.path(), &script), "700 0\n755 0\n");
     mount.unmount()
 }
 
