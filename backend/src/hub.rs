@@ -161,8 +161,7 @@ impl Hub {
     }
 
     /// Sends one GET. No error may quote `url`, because a URL on the CDN holds a signature.
-    async fn send(&self, url: &Url, range: Option<&Range<u64>>) -> Result<Response<Incoming>> {
-        let host = self.pools.redirected(&self.home, url.scheme(), authority(url))?;
+    async fn send(&self, host: &Host, url: &Url, range: Option<&Range<u64>>) -> Result<Response<Incoming>> {
         let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
         let mut request = Request::get(format!("{}://{}{}{query}", url.scheme(), authority(url), url.path()))
             .header(HOST, &host.name)
@@ -184,8 +183,10 @@ impl Hub {
 
     /// Follows redirects from `url`. Returns a successful response, and the URL that gave it.
     async fn get(&self, mut url: Url, range: Option<&Range<u64>>) -> Result<(Response<Incoming>, Url)> {
+        let mut host = self.home.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.send(&url, range).await?;
+            host = self.pools.redirected(&host, url.scheme(), authority(&url))?;
+            let response = self.send(&host, &url, range).await?;
             let Some(location) = response.headers().get(LOCATION).filter(|_| response.status().is_redirection()) else {
                 return Ok((self.successful(response)?, url));
             };

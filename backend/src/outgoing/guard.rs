@@ -17,9 +17,13 @@ use tokio::net::lookup_host;
 
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The metadata services that are not link-local: those of Alibaba Cloud, Volcengine, Azure,
-/// Oracle, AWS (two), Google, Oracle, Akamai and Scaleway.
-const METADATA_SERVICES: [IpAddr; 10] = [
+/// The metadata services that no name may lead to: the common one, and those of AWS (two), Tencent,
+/// Alibaba Cloud, Volcengine, Azure, Oracle, AWS (two), Google, Oracle, Akamai and Scaleway.
+const METADATA_SERVICES: [IpAddr; 14] = [
+    IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254)),
+    IpAddr::V4(Ipv4Addr::new(169, 254, 170, 2)),
+    IpAddr::V4(Ipv4Addr::new(169, 254, 170, 23)),
+    IpAddr::V4(Ipv4Addr::new(169, 254, 0, 23)),
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V4(Ipv4Addr::new(100, 96, 0, 96)),
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
@@ -164,6 +168,7 @@ mod tests {
         assert_eq!(allowed(&remote, "store", &["127.0.0.1", "10.0.0.5"]), [false, true]);
         assert_eq!(allowed(&remote, "store", &["127.0.0.1"]), [false]);
         assert_eq!(allowed(&remote, "other", &["0.0.0.0", "::", "::1", "::ffff:127.0.0.2"]), [false; 4]);
-        assert_eq!(allowed(&remote, "b.cos.ap-beijing.myqcloud.com", &["169.254.0.47"]), [true]);
+        let link_local = ["169.254.0.47", "169.254.0.23", "169.254.169.254"];
+        assert_eq!(allowed(&remote, "b.cos.ap-beijing.myqcloud.com", &link_local), [true, false, false]);
     }
 }
