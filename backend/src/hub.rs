@@ -176,7 +176,7 @@ impl Hub {
         if let Some(range) = range {
             request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
         }
-        let request = request.body(RequestBody::new(&[])).map_err(|_| self.malformed("a malformed address"))?;
+        let request = request.body(RequestBody::default()).map_err(|_| self.malformed("a malformed address"))?;
         let response = tokio::time::timeout(self.timeout, host.engine().request(request)).await;
         response.map_err(|e| self.broken(e))?.map_err(|e| self.broken(e))
     }

@@ -26,6 +26,7 @@ mod nfs;
 pub mod object;
 pub mod objects;
 pub mod outgoing;
+pub mod payload;
 pub mod progress;
 mod retry;
 pub mod tree;

@@ -11,6 +11,7 @@
 //! Errors are final unless they are marked [`efc_common::Retry::Later`].
 //! [`efc_common::Kind::Conflict`] means that a condition failed and nothing was changed.
 
+use crate::payload::Payload;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::error::Reason;
@@ -267,7 +268,7 @@ pub trait Objects: Send + Sync + 'static {
     async fn begin(&self, locator: &Bytes, metadata: &Metadata) -> Result<UploadId>;
 
     /// Uploads a part, replacing any earlier part with the same number.
-    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart>;
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Payload) -> Result<UploadedPart>;
 
     /// Creates a part by copying `range` from `source`, which is a locator and a version.
     async fn part_copy(

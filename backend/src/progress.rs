@@ -84,11 +84,14 @@ pub(crate) async fn while_sending<T>(
     }
 }
 
-/// Waits for one of our own rate limits. The origin is not to blame, so this counts as progress.
-pub(crate) async fn throttled(wait: impl Future<Output = ()>) {
+/// Waits for our own limits or work. The origin is not to blame, so this counts as progress.
+pub(crate) async fn throttled<T>(wait: impl Future<Output = T>) -> T {
     let mut wait = pin!(wait);
-    while timeout(SAMPLE_EVERY, &mut wait).await.is_err() {
-        report();
+    loop {
+        match timeout(SAMPLE_EVERY, &mut wait).await {
+            Ok(done) => return done,
+            Err(_) => report(),
+        }
     }
 }
 

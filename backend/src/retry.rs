@@ -16,6 +16,7 @@
 
 pub(crate) mod objects;
 pub(crate) mod tree;
+mod window;
 
 use crate::around::{Around, Call, Request};
 use crate::count::Counters;

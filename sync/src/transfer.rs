@@ -242,7 +242,8 @@ impl Transfer {
         let (parts, sums) = (Parts::new(self.file.attr.size, CHUNK_BYTES), &Mutex::new(BTreeMap::new()));
         let send = |id, number, range: Range<u64>| async move {
             let bytes = range.end - range.start;
-            let (sum, part) = with_chunk(from, &self.file, range, |body| objects.part(key, &id, number, body)).await?;
+            let (sum, part) =
+                with_chunk(from, &self.file, range, |body| objects.part(key, &id, number, body.into())).await?;
             sums.lock().insert(number, sum);
             progress(bytes);
             Ok(part)

@@ -10,6 +10,7 @@ use crate::object::multipart::{COMPLETE_EXTRA_TIMEOUT, copy_extra_timeout};
 use crate::objects::{
     Body, Condition, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
 };
+use crate::payload::Payload;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::Node;
@@ -49,8 +50,8 @@ impl<P: Around> Objects for Decorated<dyn Objects, P> {
         self.policy.around_objects(Request::Other, up_to(1), || self.inner.begin(locator, metadata)).await
     }
 
-    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
-        let effort = Effort { bytes: body_bytes(&body), ..up_to(1) };
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Payload) -> Result<UploadedPart> {
+        let effort = Effort { bytes: body.bytes(), ..up_to(1) };
         self.policy
             .around_objects(Request::Part, effort, || self.inner.part(locator, upload, number, body.clone()))
             .await

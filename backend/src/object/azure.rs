@@ -17,6 +17,7 @@ use crate::objects::{
     new_mark,
 };
 use crate::outgoing::RequestBody;
+use crate::payload::Payload;
 use crate::{Backend, ListPage, progress};
 use async_trait::async_trait;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -207,13 +208,13 @@ impl Objects for Blobs {
         Ok(UploadId(format!("{} {}", new_mark(), serde_json::json!(metadata))))
     }
 
-    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Payload) -> Result<UploadedPart> {
         let id = block_id(upload, number);
         let query: &[(_, &[u8])] = &[("comp", b"block"), ("blockid", id.as_bytes())];
-        let call = StoreRequest { query, body: &body, ..StoreRequest::new(Method::PUT, key_of(locator)?) };
+        let call = StoreRequest { query, body, ..StoreRequest::new(Method::PUT, key_of(locator)?) };
         self.0.client.change(&call).await?;
         // `complete` needs the sizes, and no ETags.
-        Ok(UploadedPart { number, etag: body_bytes(&body).to_string().into() })
+        Ok(UploadedPart { number, etag: call.body.bytes().to_string().into() })
     }
 
     /// Azure's own call needs a second authorization for the source, so the bytes pass through
@@ -227,7 +228,7 @@ impl Objects for Blobs {
         range: Range<u64>,
     ) -> Result<UploadedPart> {
         let body = self.0.read(source.0, source.1, range).await?.inspect_ok(|_| progress::report());
-        self.part(locator, upload, number, body.try_collect().await?).await
+        self.part(locator, upload, number, body.try_collect::<Body>().await?.into()).await
     }
 
     async fn complete(
@@ -246,7 +247,8 @@ impl Objects for Blobs {
         let call = StoreRequest {
             query: &[("comp", b"blocklist")],
             headers: self.headers(locator, &metadata, condition)?,
-            body: &[format!("<?xml version=\"1.0\" encoding=\"utf-8\"?><BlockList>{blocks}</BlockList>").into()],
+            body: vec![format!("<?xml version=\"1.0\" encoding=\"utf-8\"?><BlockList>{blocks}</BlockList>").into()]
+                .into(),
             extra_timeout: COMPLETE_EXTRA_TIMEOUT,
             ..StoreRequest::new(Method::PUT, key_of(locator)?)
         };

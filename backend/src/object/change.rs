@@ -8,6 +8,7 @@ use super::version::{ParsedLocator, file_locator, parse_locator};
 use super::{Cursor, ObjectBackend, PAGE_KEYS, copy, directory, not_a_directory};
 use crate::names::KEY_BYTES_MAX;
 use crate::objects::{Body, Condition, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart};
+use crate::payload::Payload;
 use crate::{ListPage, names};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -33,8 +34,8 @@ impl Objects for ObjectBackend {
         self.begin_upload(locator, metadata).await
     }
 
-    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
-        self.upload_part(locator, upload, number, &body).await
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Payload) -> Result<UploadedPart> {
+        self.upload_part(locator, upload, number, body).await
     }
 
     async fn part_copy(

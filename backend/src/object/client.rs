@@ -30,8 +30,8 @@ use super::route::Route;
 use super::settings::{check_bucket, defaults, flag, host_name, path_style, signature, split_endpoint};
 use super::sign::{self, RequestSigner, Target};
 use super::{azure, google};
-use crate::objects::body_bytes;
 use crate::outgoing::{Pools, RequestBody, invalid, request_timeout};
+use crate::payload::Payload;
 use crate::progress::{self, SendMeter};
 use bytes::Bytes;
 use efc_common::error::Reason;
@@ -96,8 +96,8 @@ pub(crate) struct StoreRequest<'a> {
     pub(crate) query: &'a [(&'static str, &'a [u8])],
     /// The request-specific headers.
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
-    /// The chunks of the body.
-    pub(crate) body: &'a [Bytes],
+    /// The body.
+    pub(crate) body: Payload,
     /// The time that the store may take to respond in addition to `timeout`.
     pub(crate) extra_timeout: Duration,
 }
@@ -105,7 +105,14 @@ pub(crate) struct StoreRequest<'a> {
 impl<'a> StoreRequest<'a> {
     /// Creates a request with no parameters, headers or body.
     pub(crate) fn new(method: Method, key: &'a [u8]) -> StoreRequest<'a> {
-        StoreRequest { method, key, query: &[], headers: Vec::new(), body: &[], extra_timeout: Duration::ZERO }
+        StoreRequest {
+            method,
+            key,
+            query: &[],
+            headers: Vec::new(),
+            body: Payload::default(),
+            extra_timeout: Duration::ZERO,
+        }
     }
 }
 
@@ -263,11 +270,11 @@ impl BucketClient {
     /// Signs and sends a request, follows redirects, and waits for the response headers.
     async fn exchange(&self, call: &StoreRequest<'_>, held: Option<&LoadedKeys>) -> Result<Response<Incoming>> {
         let payload = match held {
-            Some(_) => self.payload(call.body).await?,
+            Some(_) => self.payload(&call.body).await?,
             None => "".into(),
         };
         let md5 = match call.method {
-            Method::PUT if self.wants_md5.load(Relaxed) => Some(hashed(call.body, sign::md5).await?),
+            Method::PUT if self.wants_md5.load(Relaxed) => Some(hashed(&call.body, sign::md5).await?),
             _ => None,
         };
         let mut route = Cow::Borrowed(&self.route);
@@ -317,7 +324,7 @@ impl BucketClient {
         trace!(request = %call, status = status.as_u16(), "received response from the store");
         // A store that refuses a request may leave its body unread and close the connection without
         // notice, as MinIO does after a failed precondition. The next request must not use it.
-        if (status == StatusCode::PRECONDITION_FAILED || !status.is_success() && !call.body.is_empty())
+        if (status == StatusCode::PRECONDITION_FAILED || !status.is_success() && call.body.bytes() > 0)
             && let Some(connection) = connection.connection_metadata().as_ref()
         {
             connection.poison();
@@ -344,8 +351,8 @@ impl BucketClient {
     }
 
     /// Returns the payload hash to sign. The module documentation explains the policy.
-    async fn payload(&self, body: &[Bytes]) -> Result<Cow<'static, str>> {
-        let size = body_bytes(body);
+    async fn payload(&self, body: &Payload) -> Result<Cow<'static, str>> {
+        let size = body.bytes();
         match self.dialect {
             Dialect::S3 if size == 0 => Ok(sign::EMPTY_SHA256.into()),
             Dialect::S3 if size > HASH_ALWAYS_BYTES && !self.hash_payload => Ok(sign::UNSIGNED.into()),
@@ -436,7 +443,7 @@ impl BucketClient {
         headers.insert(USER_AGENT, HeaderValue::from_static(concat!("efc/", env!("CARGO_PKG_VERSION"))));
         if matches!(call.method, Method::PUT | Method::POST) {
             // hyper omits this header for an empty body, but stores answer 411 if it is missing.
-            headers.insert(CONTENT_LENGTH, HeaderValue::from(body_bytes(call.body)));
+            headers.insert(CONTENT_LENGTH, HeaderValue::from(call.body.bytes()));
         }
         if !query.is_empty() {
             path.extend(["?", &sign::query(&query, false)]);
@@ -447,7 +454,7 @@ impl BucketClient {
         let mut request = http::Request::builder()
             .method(call.method.clone())
             .uri(uri)
-            .body(RequestBody::new(call.body))
+            .body(RequestBody::new(call.body.clone()))
             .map_err(too_long)?;
         *request.headers_mut() = headers;
         match (self.dialect, held.map(|held| &held.keys)) {
@@ -460,13 +467,13 @@ impl BucketClient {
 }
 
 /// Hashes a body, on a blocking thread if it is large.
-async fn hashed(body: &[Bytes], hash: fn(&[Bytes]) -> String) -> Result<String> {
-    if body_bytes(body) < HASH_BLOCKING_BYTES {
-        return Ok(hash(body));
+async fn hashed(body: &Payload, hash: fn(Payload) -> Result<String>) -> Result<String> {
+    let body = body.clone();
+    if body.bytes() < HASH_BLOCKING_BYTES && !body.is_local() {
+        return hash(body);
     }
-    let body = body.to_vec();
-    let hashed = tokio::task::spawn_blocking(move || hash(&body)).await;
-    hashed.map_err(|e| Error::new(Kind::Cancelled, "the process is stopping").caused_by(e))
+    let hashed = progress::throttled(tokio::task::spawn_blocking(move || hash(body))).await;
+    hashed.map_err(|e| Error::new(Kind::Cancelled, "the process is stopping").caused_by(e))?
 }
 
 #[cfg(test)]

@@ -122,7 +122,7 @@ impl ObjectBackend {
         xml.push_str("</Delete>");
         let body = [Bytes::from(xml)];
         let headers = vec![
-            (sign::CONTENT_MD5, sign::header_value(&sign::md5(&body))?),
+            (sign::CONTENT_MD5, sign::header_value(&sign::md5(body.to_vec().into())?)?),
             (header::CONTENT_TYPE, HeaderValue::from_static("application/xml")),
         ];
         // Only OSS can URL-encode the keys in its response.
@@ -130,7 +130,7 @@ impl ObjectBackend {
             Dialect::Oss => &[("delete", b""), ("encoding-type", b"url")],
             _ => &[("delete", b"")],
         };
-        let call = StoreRequest { query, headers, body: &body, ..StoreRequest::new(Method::POST, b"") };
+        let call = StoreRequest { query, headers, body: body.to_vec().into(), ..StoreRequest::new(Method::POST, b"") };
         let answer = self.client.send(&call).await?;
         let mut reader = DeleteResultParser::default();
         document::elements(&self.client, answer, "DeleteResult", |path, value| reader.end(path, value)).await?;

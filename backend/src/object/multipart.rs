@@ -10,6 +10,7 @@ use super::list::decode_key;
 use super::put::{Headers, if_match, loses_tags, map_condition_error};
 use super::version::{Version, bare_etag, key_of};
 use crate::objects::{Condition, Metadata, OpenUpload, UploadId, UploadedPart};
+use crate::payload::Payload;
 use bytes::Bytes;
 use efc_common::node::{Node, Time};
 use efc_common::{Error, Kind, Result, Retry};
@@ -54,7 +55,7 @@ impl ObjectBackend {
         locator: &Bytes,
         upload: &UploadId,
         number: u32,
-        body: &[Bytes],
+        body: Payload,
     ) -> Result<UploadedPart> {
         let text = number.to_string();
         let query = part_query(&text, upload);
@@ -200,7 +201,7 @@ impl ObjectBackend {
         let call = StoreRequest {
             query: &[("uploadId", upload.0.as_bytes())],
             headers,
-            body: &[xml.into()],
+            body: vec![xml.into()].into(),
             extra_timeout: COMPLETE_EXTRA_TIMEOUT,
             ..StoreRequest::new(Method::POST, key_of(locator)?)
         };

@@ -135,7 +135,8 @@ impl ObjectBackend {
 
         let version = Version { size: BODY.len() as u64, mtime_secs: 0, etag: OTHER_ETAG.to_vec() };
         let copied = resent(|| self.copy_part_raw(locator, &ids[0], 1, (locator, &version), 0..version.size));
-        let parts = try_join_all(ids[1..].iter().map(|id| resent(|| self.upload_part(locator, id, 1, &body))));
+        let parts =
+            try_join_all(ids[1..].iter().map(|id| resent(|| self.upload_part(locator, id, 1, body.to_vec().into()))));
         let (copied, parts) = join!(copied, parts);
         let (source, parts) = (refuses(copied, &other)?, parts?);
 

@@ -54,7 +54,7 @@ impl BucketClient {
     /// Sends one PUT and returns the response headers.
     pub(super) async fn put_raw(&self, key: &[u8], headers: Headers, body: &[Bytes]) -> Result<HeaderMap> {
         let headers = self.with_defaults(key, headers);
-        self.change(&StoreRequest { headers, body, ..StoreRequest::new(Method::PUT, key) }).await
+        self.change(&StoreRequest { headers, body: body.to_vec().into(), ..StoreRequest::new(Method::PUT, key) }).await
     }
 
     /// Sends a request whose response has no content, and returns the response's headers.
@@ -269,8 +269,8 @@ impl ObjectBackend {
         };
         let at = position.to_string();
         let query: &[(&'static str, &[u8])] = &[("append", b""), ("position", at.as_bytes())];
-        let call = StoreRequest { query, headers, body: &body, ..StoreRequest::new(Method::POST, key) };
-        self.written(locator, &self.client.change(&call).await?, None, position + body_bytes(&body)).await
+        let call = StoreRequest { query, headers, body: body.into(), ..StoreRequest::new(Method::POST, key) };
+        self.written(locator, &self.client.change(&call).await?, None, position + call.body.bytes()).await
     }
 
     /// See [`crate::objects::Objects::head`].

@@ -13,9 +13,9 @@
 //! - Alibaba Cloud OSS, "Include a V1 signature in the Authorization header" and "Include a V4
 //!   signature in the Authorization header".
 
+use crate::payload::Payload;
 use aws_lc_rs::{digest, hmac};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use bytes::Bytes;
 use efc_common::id::hex;
 use efc_common::source::StaticKeys;
 use efc_common::{Error, Kind, Result};
@@ -72,17 +72,17 @@ pub(crate) fn encode_query(bytes: &[u8]) -> String {
 }
 
 /// Returns the SHA-256 of a body in hexadecimal.
-pub(crate) fn hash(pieces: &[Bytes]) -> String {
+pub(crate) fn hash(mut body: Payload) -> Result<String> {
     let mut context = digest::Context::new(&digest::SHA256);
-    pieces.iter().for_each(|p| context.update(p));
-    hex(context.finish().as_ref())
+    body.try_for_each(|chunk| chunk.map(|chunk| context.update(&chunk)))?;
+    Ok(hex(context.finish().as_ref()))
 }
 
 /// Returns the MD5 of a body in Base64, as Content-MD5 requires.
-pub(crate) fn md5(pieces: &[Bytes]) -> String {
+pub(crate) fn md5(mut body: Payload) -> Result<String> {
     let mut context = Md5::new();
-    pieces.iter().for_each(|p| context.update(p));
-    BASE64_STANDARD.encode(context.finalize())
+    body.try_for_each(|chunk| chunk.map(|chunk| context.update(&chunk)))?;
+    Ok(BASE64_STANDARD.encode(context.finalize()))
 }
 
 /// A signature algorithm and, for V4, its signing region.

@@ -3,38 +3,42 @@
 //! Only the kernel and TLS may copy the payload. The sockets support vectored writes, so hyper
 //! passes our chunks to `writev` unchanged. The test in this file verifies that.
 
-use crate::objects::body_bytes;
+use crate::payload::Payload;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use std::collections::VecDeque;
-use std::convert::Infallible;
+use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use tokio::task::{JoinHandle, spawn_blocking};
 
 /// A request body that sends its chunks in order without concatenating them.
+#[derive(Default)]
 pub(crate) struct RequestBody {
-    pieces: VecDeque<Bytes>,
+    rest: Payload,
+    reading: Option<JoinHandle<io::Result<Bytes>>>,
     left: u64,
 }
 
 impl RequestBody {
-    /// Creates a body without copying `pieces`.
-    pub(crate) fn new(pieces: &[Bytes]) -> RequestBody {
-        RequestBody { left: body_bytes(pieces), pieces: pieces.iter().filter(|p| !p.is_empty()).cloned().collect() }
+    pub(crate) fn new(payload: Payload) -> RequestBody {
+        RequestBody { left: payload.bytes(), rest: payload, reading: None }
     }
 }
 
 impl Body for RequestBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = io::Error;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _cx: &mut Context<'_>,
-    ) -> Poll<Option<std::result::Result<Frame<Bytes>, Infallible>>> {
-        let Some(front) = self.pieces.pop_front() else { return Poll::Ready(None) };
-        self.left -= front.len() as u64;
-        Poll::Ready(Some(Ok(Frame::data(front))))
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        if self.reading.is_none() {
+            self.reading = self.rest.next_read().map(spawn_blocking);
+        }
+        let chunk = match &mut self.reading {
+            Some(reading) => Some(ready!(Pin::new(reading).poll(cx))?),
+            None => self.rest.next(),
+        };
+        self.reading = None;
+        Poll::Ready(chunk.map(|chunk| chunk.inspect(|chunk| self.left -= chunk.len() as u64).map(Frame::data)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -49,6 +53,7 @@ impl Body for RequestBody {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::body_bytes;
     use hyper_util::rt::TokioIo;
     use parking_lot::Mutex;
     use std::io::{IoSlice, Result};
@@ -117,7 +122,7 @@ mod tests {
         let written = WrittenRanges::default();
         let io = Recorder { written: Arc::clone(&written), expect: size as usize, responded: false };
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await.expect("connect");
-        let request = http::Request::put("/k").body(RequestBody::new(&pieces)).expect("request");
+        let request = http::Request::put("/k").body(RequestBody::new(pieces.to_vec().into())).expect("request");
         tokio::select! {
             answer = sender.send_request(request) => assert_eq!(answer.expect("answer").status(), 200),
             _ = connection => panic!("the connection ended"),

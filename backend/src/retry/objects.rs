@@ -24,6 +24,7 @@
 //! completion is lost, the caller gets the store's error and must check the object itself. A lost
 //! reply to `begin` leaves an upload behind, which the cleanup of abandoned uploads removes.
 
+use super::window::Window;
 use super::{Outage, Policy};
 use crate::around::{Around, Call, Request};
 use crate::object::copy;
@@ -33,7 +34,8 @@ use crate::objects::{
     Body, Condition, DynObjects, MARK, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
     new_mark,
 };
-use crate::{DynBackend, ListPage};
+use crate::payload::Payload;
+use crate::{DynBackend, ListPage, progress};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::Node;
@@ -58,11 +60,12 @@ pub(crate) struct Retry {
     policy: Arc<Policy>,
     /// The marks of unfinished uploads.
     marks: Mutex<HashMap<UploadId, String>>,
+    window: Window,
 }
 
 impl Retry {
     pub(crate) fn new(inner: DynObjects, backend: DynBackend, policy: Arc<Policy>) -> Retry {
-        Retry { inner, backend, policy, marks: Mutex::default() }
+        Retry { inner, backend, policy, marks: Mutex::default(), window: Window::default() }
     }
 
     /// Retries a call that must not take effect twice. If a retry fails permanently, `done` checks
@@ -191,8 +194,18 @@ impl Objects for Retry {
         Ok(id)
     }
 
-    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Body) -> Result<UploadedPart> {
-        self.policy.around(Request::Part, || self.inner.part(locator, upload, number, body.clone())).await
+    async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Payload) -> Result<UploadedPart> {
+        let place = progress::throttled(self.window.enter()).await;
+        let attempt = || async {
+            let sent = self.inner.part(locator, upload, number, body.clone()).await;
+            match &sent {
+                Ok(_) => place.succeeded(),
+                Err(e) if e.retry() == Verdict::Later => place.failed(),
+                Err(_) => {}
+            }
+            sent
+        };
+        self.policy.around(Request::Part, attempt).await
     }
 
     async fn part_copy(

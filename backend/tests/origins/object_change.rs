@@ -114,7 +114,7 @@ async fn a_completion_with_a_lost_response_is_applied_once() {
         for condition in [Condition::Absent, Condition::Any] {
             let f = key("f");
             let upload = r.objects.begin(&f, &Metadata::default()).await.expect("begin");
-            let part = r.objects.part(&f, &upload, 1, body("bytes")).await.expect("part");
+            let part = r.objects.part(&f, &upload, 1, body("bytes").into()).await.expect("part");
             r.lose("complete");
             let made = r.objects.complete(&f, &upload, &[part], &condition).await.expect("retry succeeds");
             r.assert_is(&made, "bytes").await;
@@ -125,7 +125,7 @@ async fn a_completion_with_a_lost_response_is_applied_once() {
         // its result.
         let f = key("f");
         let upload = r.objects.begin(&f, &Metadata::default()).await.expect("begin");
-        let part = r.objects.part(&f, &upload, 1, body("late")).await.expect("part");
+        let part = r.objects.part(&f, &upload, 1, body("late").into()).await.expect("part");
         r.objects.abort(&f, &upload).await.expect("abort");
         r.refuse("complete");
         assert_kind(r.objects.complete(&f, &upload, &[part], &Condition::Any).await, Kind::NotFound);
@@ -193,7 +193,7 @@ async fn content_md5_is_sent_once_the_bucket_requires_it() {
     r.assert_is(&made, "one").await;
     let (f, none) = (key("parts"), Metadata::default());
     let upload = r.objects.begin(&f, &none).await.expect("begin");
-    let part = r.objects.part(&f, &upload, 1, body("bytes")).await.expect("part");
+    let part = r.objects.part(&f, &upload, 1, body("bytes").into()).await.expect("part");
     let made = r.objects.complete(&f, &upload, &[part], &Condition::Any).await.expect("complete");
     r.assert_is(&made, "bytes").await;
     assert_eq!((r.server.stats().of("put"), r.server.stats().of("part")), (2, 1), "only one PUT is rejected");
@@ -262,7 +262,7 @@ async fn storage_settings_and_tags_survive_copies_and_overwrites() {
         r.objects.put(&f, body("other"), &wanted, &any).await.expect("put");
         assert_kept("f", "other content").await;
         let upload = r.objects.begin(&f, &wanted).await.expect("begin");
-        let part = r.objects.part(&f, &upload, 1, body("more")).await.expect("part");
+        let part = r.objects.part(&f, &upload, 1, body("more").into()).await.expect("part");
         r.objects.complete(&f, &upload, &[part], &any).await.expect("complete");
         assert_kept("f", "content in parts").await;
     }

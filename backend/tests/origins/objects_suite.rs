@@ -254,9 +254,9 @@ impl ObjectsSuite<'_> {
         let source = self.put(&self.file("parts", "source"), &content(9, min + 5000)).await;
         let locator = self.file("parts", "f");
         let id = self.objects.begin(&locator, &metadata()).await.expect("begin");
-        let second = self.objects.part(&locator, &id, 2, cut(&two, &[17, 70_000])).await.expect("part 2");
-        self.objects.part(&locator, &id, 1, whole(&two)).await.expect("part 1, wrong");
-        let first = self.objects.part(&locator, &id, 1, whole(&one)).await.expect("part 1");
+        let second = self.objects.part(&locator, &id, 2, cut(&two, &[17, 70_000]).into()).await.expect("part 2");
+        self.objects.part(&locator, &id, 1, whole(&two).into()).await.expect("part 1, wrong");
+        let first = self.objects.part(&locator, &id, 1, whole(&one).into()).await.expect("part 1");
         let mut parts = vec![first, second];
         let mut data = [&one[..], &two].concat();
         if self.limits.compose {
@@ -265,7 +265,7 @@ impl ObjectsSuite<'_> {
             parts.push(self.objects.part_copy(&locator, &id, 3, from, range).await.expect("part 3"));
             data.extend_from_slice(&content(9, min + 5000)[4000..min + 4500]);
         }
-        parts.push(self.objects.part(&locator, &id, 4, whole(&three)).await.expect("part 4"));
+        parts.push(self.objects.part(&locator, &id, 4, whole(&three).into()).await.expect("part 4"));
         data.extend_from_slice(&three);
         let open = self.objects.open_uploads().await.expect("uploads");
         let is_listed = open.iter().any(|u| u.locator == locator && u.id == id && u.begun.secs > 1_000_000_000);
@@ -277,7 +277,7 @@ impl ObjectsSuite<'_> {
         assert_eq!((kept.mode, kept.other.len()), (Some(0o100_640), 1), "{kept:?}");
         // This upload loses a race and is then aborted.
         let id = self.objects.begin(&locator, &Metadata::default()).await.expect("begin");
-        let part = self.objects.part(&locator, &id, 1, whole(b"late")).await.expect("part");
+        let part = self.objects.part(&locator, &id, 1, whole(b"late").into()).await.expect("part");
         let parts = [part];
         assert_kind(self.objects.complete(&locator, &id, &parts, &Condition::Absent).await, Kind::Conflict);
         let stale = Condition::Version(source.version.clone());
@@ -289,10 +289,10 @@ impl ObjectsSuite<'_> {
         let open = self.objects.open_uploads().await.expect("uploads");
         assert!(!open.iter().any(|u| u.id == id), "{open:?}");
         if !self.quirks.breaks_on_lost_uploads && !self.quirks.has_blocks {
-            assert_kind(self.objects.part(&locator, &id, 1, whole(b"x")).await, Kind::NotFound);
+            assert_kind(self.objects.part(&locator, &id, 1, whole(b"x").into()).await, Kind::NotFound);
         }
         let id = self.objects.begin(&locator, &Metadata::default()).await.expect("begin");
-        let part = self.objects.part(&locator, &id, 1, whole(b"next")).await.expect("part");
+        let part = self.objects.part(&locator, &id, 1, whole(b"next").into()).await.expect("part");
         let known = Condition::Version(node.version);
         let node = self.objects.complete(&locator, &id, &[part], &known).await.expect("the known version");
         self.assert_written(&node, b"next").await;

@@ -168,7 +168,7 @@ async fn uploads_that_share_a_slow_line_are_sent_once() {
     // Each body fits in its socket's buffer, and takes longer than both timeouts to leave it.
     let (data, none, parted) = (Bytes::from(content(1, 1 << 20)), Metadata::default(), key("parted"));
     let upload = objects.begin(&parted, &none).await.expect("begin");
-    let parts = try_join_all((1..=5).map(|number| objects.part(&parted, &upload, number, vec![data.clone()])));
+    let parts = try_join_all((1..=5).map(|number| objects.part(&parted, &upload, number, vec![data.clone()].into())));
     let whole = key("whole");
     tokio::try_join!(parts, objects.put(&whole, vec![data.clone()], &none, &Condition::Any)).expect("uploads");
     assert!(store.get("bucket", "whole") == Some(data));

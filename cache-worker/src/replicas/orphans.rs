@@ -315,7 +315,7 @@ impl SetUpload {
         let send = |id, number, range| async move {
             self.open.lock().entry(file.number).or_insert_with(|| (locator.clone(), UploadId::clone(&id)));
             noted.get_or_init(|| self.write_note(&id)).await;
-            objects.part(locator, &id, number, self.read(file, range).await?).await
+            objects.part(locator, &id, number, self.read(file, range).await?.into()).await
         };
         let (parts, concurrency) = (Parts::new(file.size, PART_BYTES_MIN), CONCURRENT_PARTS);
         let stored = Upload { objects, locator, metadata, condition, parts, concurrency }.run(send).await;

@@ -7,6 +7,7 @@ use efc_backend::ListPage;
 use efc_backend::objects::{
     Body, Condition, MARK, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart,
 };
+use efc_backend::payload::Payload;
 use efc_common::node::{Entry, Node};
 use efc_common::{Error, Kind, Result};
 use std::ops::Range;
@@ -111,7 +112,7 @@ impl Objects for StoreLink {
         unreachable!()
     }
 
-    async fn part(&self, _: &Bytes, _: &UploadId, _: u32, _: Body) -> Result<UploadedPart> {
+    async fn part(&self, _: &Bytes, _: &UploadId, _: u32, _: Payload) -> Result<UploadedPart> {
         unreachable!()
     }
 

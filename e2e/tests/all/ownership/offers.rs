@@ -46,7 +46,7 @@ async fn poison(cluster: &Cluster, store: &OssServer, key: Bytes, genuine: Bytes
     } else {
         let upload = objects.begin(&key, &metadata).await?;
         for (body, number) in genuine.chunks(PART_BYTES).zip(1..) {
-            let part = objects.part(&key, &upload, number, vec![genuine.slice_ref(body)]).await?;
+            let part = objects.part(&key, &upload, number, vec![genuine.slice_ref(body)].into()).await?;
             parts.push(data::Part { bytes: body.len() as u64, etag: part.etag.clone().into() });
             sent.push(part);
         }

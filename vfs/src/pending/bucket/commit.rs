@@ -391,6 +391,6 @@ impl Core {
         }
         let _permit = if is_hole { None } else { Some(self.uploads.permit(len).await?) };
         let body = inner.content(self, range).await?;
-        self.store.objects.part(&inner.locator, upload, number, body).await
+        self.store.objects.part(&inner.locator, upload, number, body.into()).await
     }
 }

@@ -208,7 +208,7 @@ impl ObjectHandle {
                 (core.store.objects.clone(), inner.locator.clone(), stream.upload.id.clone());
             let send = async move {
                 let _permit = permit;
-                objects.part(&locator, &upload, next, data).await
+                objects.part(&locator, &upload, next, data.into()).await
             };
             stream.sent.insert(next, SentPart { task: tokio::spawn(send), valid: true });
             stream.next = next + 1;

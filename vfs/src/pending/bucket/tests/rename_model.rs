@@ -8,6 +8,7 @@ use super::*;
 use crate::pending::bucket::journal::DEAD_AFTER;
 use efc_backend::objects::ObjectLimits;
 use efc_backend::objects::{Body, MARK, Objects, OpenUpload, UploadId, UploadedPart};
+use efc_backend::payload::Payload;
 use efc_backend::{ByteStream, Capabilities, FsStats, ListPage};
 use efc_common::id::SourceId;
 use efc_common::node::{Attr, Entry, Time};
@@ -270,7 +271,7 @@ impl Objects for ModelConnection {
         unreachable!()
     }
 
-    async fn part(&self, _: &Bytes, _: &UploadId, _: u32, _: Body) -> Result<UploadedPart> {
+    async fn part(&self, _: &Bytes, _: &UploadId, _: u32, _: Payload) -> Result<UploadedPart> {
         unreachable!()
     }
 
