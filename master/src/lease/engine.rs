@@ -17,8 +17,8 @@ use super::subtree::{Subtree, SubtreeState};
 use super::table::{Dir, Hold, Split};
 use efc_common::id::{Incarnation, SessionId};
 use efc_common::lease::{
-    DirKey, FileKey, GrantNumber, LeaseNotice, LeaseRequest, LeaseSpec, LeaseTimings, Moment, RefusalReason, RequestId,
-    Scope,
+    DirKey, FileKey, GrantNumber, LeaseNotice, LeaseRequest, LeaseSpec, LeaseTimings, Mode, Moment, RefusalReason,
+    RequestId, Scope,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,10 +71,12 @@ pub enum Event {
     },
     /// Raft has committed a new incarnation of a session.
     ///
-    /// The new incarnation inherits no leases, but it may keep the session's advisory locks. After
-    /// a leader change, the engine waits for each session to report its leases and locks. If the
-    /// old incarnation had not reported yet, the engine waits for the new one, which may still hold
-    /// locks.
+    /// The new incarnation inherits the exclusive leases of directories and files, because it may
+    /// have inherited their unflushed changes. It learns of them only by asking, or by a recall.
+    ///
+    /// After a leader change, the engine waits for each session to report its leases and locks. If
+    /// the old incarnation had not reported yet, the engine waits for the new one, which may still
+    /// hold locks.
     SessionUp {
         /// The session that has started.
         session: SessionId,
@@ -342,15 +344,19 @@ impl Engine {
     }
 
     fn session_up(&mut self, t: &mut EventContext<'_>, session: SessionId, incarnation: Incarnation) {
-        if let Some(known) = self.sessions.get(&session) {
-            if known.incarnation >= incarnation {
-                return;
-            }
-            self.remove_session(t, session);
-            // The new incarnation numbers its requests from the start.
-            self.pending_reclaims.entry(session).and_modify(|claims| *claims = Default::default());
+        if self.sessions.get(&session).is_some_and(|known| known.incarnation >= incarnation) {
+            return;
         }
+        let is_sound = self.sessions.get(&session).is_some_and(|known| !known.ending);
+        let (kept, ended) = self.take_holds(t, session).into_iter().partition(|(_, scope)| {
+            let is_exclusive = self.hold(session, scope).is_some_and(|hold| hold.mode == Mode::Exclusive);
+            is_sound && is_exclusive && !matches!(scope, Scope::Subtree(_))
+        });
+        // The new incarnation numbers its requests from the start.
+        self.pending_reclaims.entry(session).and_modify(|claims| *claims = Default::default());
         self.insert_session(t.now, session, incarnation);
+        self.sessions.entry(session).and_modify(|new| new.holds = kept);
+        self.end_holds(t, session, ended);
     }
 
     /// Returns whether this incarnation is current and may hold leases and locks.
@@ -427,19 +433,24 @@ impl Engine {
     }
 
     fn end(&mut self, t: &mut EventContext<'_>, session: SessionId) {
-        self.remove_session(t, session);
+        let holds = self.take_holds(t, session);
+        self.end_holds(t, session, holds);
         self.pending_reclaims.remove(&session);
         self.close_claims_if_complete(t);
     }
 
-    /// Removes a session with all its leases and requests, and serves the waiters that this
-    /// unblocks.
-    fn remove_session(&mut self, t: &mut EventContext<'_>, session: SessionId) {
+    /// Removes a session with its requests, and returns its leases.
+    fn take_holds(&mut self, t: &mut EventContext<'_>, session: SessionId) -> BTreeMap<GrantNumber, Scope> {
         self.drop_waits(t, session);
-        let Some(ended) = self.sessions.remove(&session) else { return };
+        let Some(ended) = self.sessions.remove(&session) else { return BTreeMap::new() };
         self.ending -= usize::from(ended.ending);
+        ended.holds
+    }
+
+    /// Ends leases, and serves the waiters that this unblocks.
+    fn end_holds(&mut self, t: &mut EventContext<'_>, session: SessionId, holds: BTreeMap<GrantNumber, Scope>) {
         let mut touched = BTreeSet::new();
-        for (number, scope) in ended.holds {
+        for (number, scope) in holds {
             self.grants.remove(&number);
             self.remove_hold(session, &scope);
             match scope {

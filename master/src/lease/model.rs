@@ -135,7 +135,10 @@ impl Model {
 
     fn up(&mut self, s: u64) {
         let client = self.clients.entry(s).or_default();
-        *client = ModelClient { incarnation: Incarnation(client.incarnation.0 + 1), ..ModelClient::default() };
+        let (mut leases, is_up) =
+            (std::mem::take(&mut client.leases), self.engine.is_up(SessionId(s), client.incarnation));
+        leases.retain(|scope, lease| is_up && lease.mode == Mode::Exclusive && !matches!(scope, Scope::Subtree(_)));
+        *client = ModelClient { incarnation: Incarnation(client.incarnation.0 + 1), leases, ..ModelClient::default() };
         let incarnation = client.incarnation;
         self.waiting.retain(|w| w.0 != s);
         self.on(Event::SessionUp { session: SessionId(s), incarnation });

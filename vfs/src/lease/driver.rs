@@ -20,6 +20,7 @@ use efc_common::id::{Incarnation, SessionId};
 use efc_common::lease::{LeaseNotice, LeaseRequest, LeaseSpec, Moment, RequestId, Scope};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
+use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -70,6 +71,9 @@ struct DriverState {
     /// The session, if there is one, and the incarnation (one lifetime of it) that messages name.
     session: Option<(SessionId, Incarnation)>,
     closed: bool,
+    /// The scopes that were recalled before this process had asked for the leases that it has
+    /// inherited, each with whether it has been flushed. `None` once it has them all.
+    inherited: Option<HashMap<Scope, bool>>,
 }
 
 /// Carries the session and its locks from one mount process to the next.
@@ -154,7 +158,8 @@ impl Leases {
         let (link, news) = LeaseLink::start(master, who, last, tasks);
         let link = Arc::new(link);
         let table = LeaseTable::new(config);
-        let inner = DriverState { table, waiters: HashMap::new(), ops: 0, session: None, closed: false };
+        let inner =
+            DriverState { table, waiters: HashMap::new(), ops: 0, session: None, closed: false, inherited: None };
         let ((hints, hinted), (ordered, in_order)) = (mpsc::channel(HINT_QUEUE_LEN), mpsc::channel(HINT_QUEUE_LEN));
         let shared = Arc::new(LeaseDriver {
             base: Instant::now(),
@@ -182,8 +187,18 @@ impl Leases {
     ///
     /// If this process replaced an earlier mount process, all caches are invalidated first. The
     /// kernel still caches data under the leases of the previous process. Reopening the session
-    /// ends those leases, and other mounts may then change the data.
-    pub fn begin(&self) {
+    /// ends the shared ones, and other mounts may then change the data. The masters keep the
+    /// exclusive ones, and `unflushed` says which of those cover inherited changes.
+    pub fn begin(&self, unflushed: Vec<LeaseSpec>) {
+        if !unflushed.is_empty() {
+            self.shared.inner.lock().inherited = Some(HashMap::new());
+            let leases = self.clone();
+            self.shared.tasks.spawn(async move {
+                let take = async |need| drop(leases.guard(vec![need]).await);
+                stream::iter(unflushed).for_each_concurrent(CONCURRENT_RECALLS, take).await;
+                leases.shared.inner.lock().inherited = None;
+            });
+        }
         match self.shared.last {
             None => self.shared.link.open(),
             Some((_, incarnation)) => self.shared.feed(&mut self.shared.inner.lock(), Event::Inherited { incarnation }),
@@ -422,6 +437,7 @@ impl LeaseDriver {
     /// directory's former locator. Renewals and recalls pass.
     fn receive(self: &Arc<Self>, news: LinkEvent) {
         let is_ordered = match &news {
+            LinkEvent::Lease { notice: LeaseNotice::Recall { scope, .. }, .. } if !self.may_recall(scope) => return,
             LinkEvent::Hint(hint) => hint.renamed.is_some(),
             LinkEvent::Lease { notice: LeaseNotice::Grant { .. }, .. } => self.ordered_count.load(SeqCst) > 0,
             _ => false,
@@ -434,6 +450,26 @@ impl LeaseDriver {
             self.ordered_count.fetch_add(1, SeqCst);
             place.send(news);
         }
+    }
+
+    /// Returns whether the table may see a recall. It would give up an inherited lease that it does
+    /// not know yet without a flush, so that comes first. The masters repeat the recall meanwhile.
+    fn may_recall(self: &Arc<Self>, scope: &Scope) -> bool {
+        let inner = &mut *self.inner.lock();
+        let Some(recalled) = &mut inner.inherited else { return true };
+        match recalled.get(scope) {
+            Some(true) => return true,
+            Some(false) => self.apply_effects(inner, vec![Effect::Send(LeaseRequest::Delay { scope: scope.clone() })]),
+            None => {
+                recalled.insert(scope.clone(), false);
+                let (shared, scope) = (self.clone(), scope.clone());
+                self.tasks.spawn(async move {
+                    shared.cache.flush(&scope).await;
+                    shared.inner.lock().inherited.as_mut().map(|recalled| recalled.insert(scope, true));
+                });
+            }
+        }
+        false
     }
 
     fn on_message(self: &Arc<Self>, news: LinkEvent) {

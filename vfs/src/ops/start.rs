@@ -147,7 +147,7 @@ impl Vfs {
         let _entered = shared.runtime.enter();
         shared.tasks.spawn(budget::keep_within_budget(Arc::downgrade(shared)));
         if let Some(leasing) = shared.leasing.any() {
-            leasing.leases.begin();
+            leasing.leases.begin(shared.recovery.unflushed_leases());
         }
         if !self.is_read_only() {
             shared.tasks.spawn(FsCore::maintain_open_files(Arc::downgrade(shared)));

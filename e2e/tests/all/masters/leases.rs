@@ -389,7 +389,7 @@ impl LeasingMount {
         let (tasks, holder) = (TaskGroup::new(), Arc::<CountingHolder>::default());
         let who = SessionIdentity { client: "host:1:/mnt".into(), dataset: "d".into() };
         let leases = Leases::start(master, who, Default::default(), holder.clone(), &tasks, None);
-        leases.begin();
+        leases.begin(Vec::new());
         LeasingMount { leases, holder, tasks }
     }
 

@@ -10,10 +10,12 @@ use crate::ops::data::uploads::WritePath;
 use crate::ops::leases::freshness::Leasing;
 use crate::ops::meta::replaced::{LostFile, is_other_file};
 use crate::ops::names::removed::remove_silly_renamed;
+use crate::pending::Pending;
 use crate::read::source::DataSource;
 use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::tree::OpenFile;
+use efc_common::lease::{FileKey, LeaseSpec};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert;
@@ -106,6 +108,19 @@ impl Recovery {
         self.restore_files(state, files).await;
         self.writes.changes.finish_resume(self.leasing.strict.is_some()).await;
         Ok(())
+    }
+
+    /// Returns the leases that cover the dirty files of a bucket, which only a takeover brings.
+    pub(crate) fn unflushed_leases(&self) -> Vec<LeaseSpec> {
+        let Some(leasing) = self.leasing.strict.as_ref().filter(|_| self.writes.overlay.is_some()) else {
+            return Vec::new();
+        };
+        let root = self.namespace.root().locator();
+        let lease = |file: Pending| {
+            let (dir, name) = leasing.split(&[&root[..], &file.path].concat().into());
+            Some(LeaseSpec::change_file(leasing.key_of(&dir).ok()?, FileKey::new(name).ok()?))
+        };
+        self.writes.changes.pending().into_iter().filter_map(lease).collect()
     }
 
     /// Removes the inherited inodes that the kernel no longer holds. The kernel does not resend a
