@@ -31,7 +31,9 @@
 //! 15   (none)                               this file is obsolete; a newer one replaced it
 //! 16   efc.state.Deferred                   a change that the NAS may lack, or its new state
 //! 17   number u64                           the NAS has that change, or it was given up
+//! 18   number, start, end u64               only the dirty file's upload has this range
 //! 129  efc.state.Name                       the kernel may cache this name as absent
+//! 130  efc.state.DirtyFile.Part             the store has a part of a dirty file, or no longer
 //! ```
 //! Integers are little-endian. An incomplete last frame is ignored, because the process died while
 //! writing it and sent no reply that depends on it.
@@ -72,9 +74,11 @@ const CLEAN: u8 = 14;
 const SUPERSEDED: u8 = 15;
 const DEFERRED: u8 = 16;
 const SENT: u8 = 17;
+const RELEASED: u8 = 18;
 /// The first record kind that a reader may skip if it does not know the kind.
 const OPTIONAL: u8 = 128;
 const ABSENT: u8 = 129;
+const PART: u8 = 130;
 /// The journal is replaced once it exceeds both this many bytes and three times the size of its
 /// snapshot.
 const LENGTH_MIN: u64 = 4 << 20;
@@ -135,6 +139,9 @@ impl Log {
         log.message(SNAPSHOT, snapshot);
         // A program that does not know these must fail, but would skip them within the snapshot.
         snapshot.deferred.iter().for_each(|change| log.message(DEFERRED, change));
+        for file in &snapshot.dirty_files {
+            file.released.first_chunk().inspect(|[start, end]| log.numbers(RELEASED, &[file.number, *start, *end]));
+        }
         for node in nodes {
             log.message(NODE, &node);
             (1..node.lookups).for_each(|_| log.numbers(SEEN, &[node.id]));
@@ -247,6 +254,16 @@ impl Journal {
     pub fn wrote(&self, number: u64, range: &Range<u64>, time: Time) {
         let numbers = [number, range.start, range.end, time.secs.cast_unsigned(), time.nanos.into()];
         self.log.lock().numbers(WROTE, &numbers);
+    }
+
+    /// Records the store's receipt for a part of a dirty file.
+    pub fn part(&self, part: &state::dirty_file::Part) {
+        self.log.lock().message(PART, part);
+    }
+
+    /// Records that `range` of the dirty file `number` has left staging.
+    pub fn released(&self, number: u64, range: &Range<u64>) {
+        self.log.lock().numbers(RELEASED, &[number, range.start, range.end]);
     }
 
     /// Records that the dirty file `number` was flushed or is no longer needed.
@@ -418,11 +435,18 @@ impl ReplayState {
                 self.dirty_files.insert(file.number, file);
             }
             WROTE => {
-                let file =
-                    self.dirty_files.get_mut(&take_u64(&mut content)?).ok_or_else(|| corrupt("unknown dirty file"))?;
+                let file = self.dirty_file(take_u64(&mut content)?)?;
                 let (start, end) = (take_u64(&mut content)?, take_u64(&mut content)?);
                 let (secs, nanos) = (take_u64(&mut content)?.cast_signed(), take_u64(&mut content)? as u32);
                 apply_write(file, &(start..end), Time { secs, nanos });
+            }
+            RELEASED => {
+                let file = self.dirty_file(take_u64(&mut content)?)?;
+                file.released.extend([take_u64(&mut content)?, take_u64(&mut content)?]);
+            }
+            PART => {
+                let part: state::dirty_file::Part = decode(content)?;
+                self.dirty_file(part.file)?.upload.as_mut().ok_or_else(|| corrupt("unknown upload"))?.parts.push(part);
             }
             CLEAN => drop(self.dirty_files.remove(&take_u64(&mut content)?)),
             DEFERRED => {
@@ -443,6 +467,10 @@ impl ReplayState {
 
     fn known(&mut self, id: u64) -> Result<&mut (state::Inode, i128)> {
         self.nodes.get_mut(&id).ok_or_else(|| corrupt("unknown node"))
+    }
+
+    fn dirty_file(&mut self, number: u64) -> Result<&mut state::DirtyFile> {
+        self.dirty_files.get_mut(&number).ok_or_else(|| corrupt("unknown dirty file"))
     }
 
     fn lock(&mut self, locks: state::Locks) {

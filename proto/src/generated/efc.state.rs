@@ -214,9 +214,45 @@ pub struct DirtyFile {
     /// Why the file has lost its name, until its writer has been told. It may be clean by then.
     #[prost(string, optional, tag = "18")]
     pub set_aside: ::core::option::Option<::prost::alloc::string::String>,
+    /// The multipart upload in progress.
+    #[prost(message, optional, tag = "19")]
+    pub upload: ::core::option::Option<dirty_file::Upload>,
+    /// The ranges that only the parts of `upload` hold, as pairs. They override `extents`.
+    #[prost(uint64, repeated, tag = "20")]
+    pub released: ::prost::alloc::vec::Vec<u64>,
 }
 /// Nested message and enum types in `DirtyFile`.
 pub mod dirty_file {
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Upload {
+        #[prost(string, tag = "1")]
+        pub id: ::prost::alloc::string::String,
+        #[prost(bytes = "bytes", tag = "2")]
+        pub locator: ::prost::bytes::Bytes,
+        /// What the object will have, with the mark of this attempt.
+        #[prost(message, optional, tag = "3")]
+        pub metadata: ::core::option::Option<super::Metadata>,
+        /// The length of the first parts.
+        #[prost(uint64, tag = "4")]
+        pub part_bytes: u64,
+        /// Whether later parts are longer, once that is decided.
+        #[prost(bool, optional, tag = "5")]
+        pub grows: ::core::option::Option<bool>,
+        /// Of several with one number, the last counts.
+        #[prost(message, repeated, tag = "6")]
+        pub parts: ::prost::alloc::vec::Vec<Part>,
+    }
+    /// The store's receipt for a part. It has no ETag if the file has changed there since.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Part {
+        /// The `number` of the dirty file.
+        #[prost(uint64, tag = "1")]
+        pub file: u64,
+        #[prost(uint32, tag = "2")]
+        pub number: u32,
+        #[prost(bytes = "bytes", tag = "3")]
+        pub etag: ::prost::bytes::Bytes,
+    }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Base {
         #[prost(bytes = "bytes", tag = "1")]

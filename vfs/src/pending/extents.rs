@@ -1,7 +1,8 @@
 //! Tracks which byte ranges of a dirty file differ from its *base*, the object that the changes
 //! apply to. This module does no I/O, and the data itself is stored in `staging`.
 //!
-//! A byte inside an extent is *staged*. Any other byte comes from the base if its offset is below
+//! A byte inside an extent is *staged*, and one that has moved from there into an open upload is
+//! *released*. Any other byte comes from the base if its offset is below
 //! `base_len`, and is zero otherwise. `base_len` is the smallest size that the file has had since
 //! the base version.
 
@@ -15,6 +16,8 @@ pub(super) enum ContentRange {
     Staged(Range<u64>),
     /// The bytes are in the base object, at the same offsets.
     Base(Range<u64>),
+    /// The bytes are only in the parts of an open upload, which cannot be read.
+    Released(Range<u64>),
     /// The range is a hole.
     Zero(Range<u64>),
 }
@@ -24,14 +27,50 @@ pub(super) enum ContentRange {
 pub(super) struct DirtyExtents {
     size: u64,
     base_len: u64,
-    /// Maps each extent's start to its end. Extents never touch or overlap.
-    extents: BTreeMap<u64, u64>,
+    extents: Ranges,
+    released: Ranges,
+}
+
+/// A set of ranges that never touch or overlap, as a map from each start to its end.
+#[derive(Debug, Clone, Default)]
+struct Ranges(BTreeMap<u64, u64>);
+
+impl Ranges {
+    fn insert(&mut self, Range { mut start, mut end }: Range<u64>) {
+        while let Some((s, e)) = self.0.range(..=end).next_back().map(|(s, e)| (*s, *e)).filter(|(_, e)| *e >= start) {
+            (start, end) = (start.min(s), end.max(e));
+            self.0.remove(&s);
+        }
+        self.0.insert(start, end);
+    }
+
+    /// Returns the number of bytes that were in the set.
+    fn remove(&mut self, range: &Range<u64>) -> u64 {
+        let mut removed = 0;
+        while let Some((s, e)) = self.0.range(..range.end).next_back().map(|(s, e)| (*s, *e)) {
+            if e <= range.start {
+                break;
+            }
+            removed += e.min(range.end) - s.max(range.start);
+            self.0.remove(&s);
+            self.0.extend([(s, range.start), (range.end, e)].into_iter().filter(|(start, end)| start < end));
+        }
+        removed
+    }
+
+    /// Returns what the set has of `range`, in order.
+    fn within(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        let first = self.0.range(..=range.start).next_back().map_or(range.start, |(s, _)| *s);
+        let clipped =
+            self.0.range(first..range.end.max(first)).map(move |(s, e)| range.start.max(*s)..range.end.min(*e));
+        clipped.filter(|part| !part.is_empty())
+    }
 }
 
 impl DirtyExtents {
     /// Creates the map for an unchanged file of `size` bytes.
     pub(super) fn new(size: u64) -> DirtyExtents {
-        DirtyExtents { size, base_len: size, extents: BTreeMap::new() }
+        DirtyExtents { size, base_len: size, ..DirtyExtents::default() }
     }
 
     /// Returns the current file size.
@@ -51,63 +90,59 @@ impl DirtyExtents {
 
     /// Returns the start and end of each staged extent, in order.
     pub(super) fn extents(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.extents.iter().map(|(start, end)| (*start, *end))
+        self.extents.0.iter().map(|(start, end)| (*start, *end))
     }
 
-    /// Returns the length of the contiguous staged range at the start of the file.
-    pub(super) fn staged_to(&self) -> u64 {
-        self.extents.get(&0).copied().unwrap_or(0)
+    /// Returns the start and end of each released range, in order.
+    pub(super) fn released(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.released.0.iter().map(|(start, end)| (*start, *end))
+    }
+
+    pub(super) fn has_released(&self) -> bool {
+        !self.released.0.is_empty()
+    }
+
+    /// Returns whether the extent that holds `range` has at least `bytes`.
+    pub(super) fn has_extent_of(&self, range: &Range<u64>, bytes: u64) -> bool {
+        self.extents.0.range(..=range.start).next_back().is_some_and(|(start, end)| end - start >= bytes)
     }
 
     /// Returns the number of bytes in `range` that are not staged yet.
     pub(super) fn growth(&self, range: &Range<u64>) -> u64 {
-        let before = self.extents.range(..range.end).rev();
-        let covered: u64 = before
-            .take_while(|(_, end)| **end > range.start)
-            .map(|(start, end)| (*end).min(range.end) - (*start).max(range.start))
-            .sum();
-        (range.end - range.start).saturating_sub(covered)
+        range.end - range.start - self.extents.within(range.clone()).map(|part| part.end - part.start).sum::<u64>()
     }
 
     /// Marks `range` as staged, and extends the file if necessary.
     pub(super) fn write(&mut self, range: Range<u64>) {
-        if range.is_empty() {
-            return;
+        if !range.is_empty() {
+            self.size = self.size.max(range.end);
+            self.released.remove(&range);
+            self.extents.insert(range);
         }
-        let Range { mut start, mut end } = range;
-        while let Some((s, e)) = self.extents.range(..=end).next_back().map(|(s, e)| (*s, *e)) {
-            if e < start {
-                break;
-            }
-            (start, end) = (start.min(s), end.max(e));
-            self.extents.remove(&s);
-        }
-        self.extents.insert(start, end);
-        self.size = self.size.max(end);
+    }
+
+    /// Marks `range` as released. Returns the number of staged bytes that it had.
+    pub(super) fn release(&mut self, range: Range<u64>) -> u64 {
+        self.released.insert(range.clone());
+        self.extents.remove(&range)
+    }
+
+    /// Takes the released ranges from the base, which must be the object that their upload made.
+    pub(super) fn find_released_in_base(&mut self) {
+        self.base_len = std::mem::take(&mut self.released).0.into_values().fold(self.base_len, u64::max);
     }
 
     /// Shrinks or extends the file. Returns the number of staged bytes that were cut off.
     pub(super) fn truncate(&mut self, size: u64) -> u64 {
-        let mut freed = 0;
-        while let Some((start, end)) = self.extents.range(..).next_back().map(|(s, e)| (*s, *e)) {
-            if end <= size {
-                break;
-            }
-            freed += end - start.max(size);
-            if start < size {
-                self.extents.insert(start, size);
-            } else {
-                self.extents.remove(&start);
-            }
-        }
-        self.size = size;
-        self.base_len = self.base_len.min(size);
-        freed
+        (self.size, self.base_len) = (size, self.base_len.min(size));
+        self.released.remove(&(size..u64::MAX));
+        self.extents.remove(&(size..u64::MAX))
     }
 
     /// Returns whether all of `range` comes from the base.
     pub(super) fn is_base(&self, range: &Range<u64>) -> bool {
-        range.end <= self.base_len && self.extents.range(..range.end).next_back().is_none_or(|(_, e)| *e <= range.start)
+        let lacks = |ranges: &Ranges| ranges.within(range.clone()).next().is_none();
+        range.end <= self.base_len && lacks(&self.extents) && lacks(&self.released)
     }
 
     /// Returns whether all of `range` is a hole.
@@ -122,23 +157,17 @@ impl DirtyExtents {
 
     /// Clamps `range` to the file size and splits it by the source of its bytes, in order.
     pub(super) fn pieces(&self, range: Range<u64>) -> Vec<ContentRange> {
-        let end = range.end.min(self.size);
-        let mut at = range.start;
-        let mut out = Vec::new();
-        if at >= end {
-            return out;
-        }
-        let first = self.extents.range(..=at).next_back().map_or(at, |(s, _)| *s);
-        for (&s, &e) in self.extents.range(first..end) {
-            if e <= at {
-                continue;
+        let (Range { start: mut at, end }, mut out) = (range.start..range.end.min(self.size), Vec::new());
+        for staged in self.extents.within(at..end).chain(std::iter::once(end..end)) {
+            for released in self.released.within(at..staged.start) {
+                self.gap(at..released.start, &mut out);
+                at = released.end;
+                out.push(ContentRange::Released(released));
             }
-            self.gap(at..s.min(end), &mut out);
-            let from = s.max(at);
-            at = e.min(end);
-            out.push(ContentRange::Staged(from..at));
+            self.gap(at..staged.start, &mut out);
+            at = staged.end;
+            out.extend((!staged.is_empty()).then_some(ContentRange::Staged(staged)));
         }
-        self.gap(at..end, &mut out);
         out
     }
 
@@ -165,11 +194,16 @@ mod tests {
     #[derive(Debug, Clone)]
     enum ExtentOp {
         Write(u64, u64),
+        Release(u64, u64),
         Truncate(u64),
     }
 
     fn op() -> impl Strategy<Value = ExtentOp> {
-        prop_oneof![3 => (0u64..60, 1u64..20).prop_map(|(at, n)| ExtentOp::Write(at, n)), 1 => (0u64..80).prop_map(ExtentOp::Truncate)]
+        prop_oneof![
+            3 => (0u64..60, 1u64..20).prop_map(|(at, n)| ExtentOp::Write(at, n)),
+            1 => (0u64..60, 1u64..20).prop_map(|(at, n)| ExtentOp::Release(at, n)),
+            1 => (0u64..80).prop_map(ExtentOp::Truncate),
+        ]
     }
 
     proptest! {
@@ -190,6 +224,11 @@ mod tests {
                         model.resize(model.len().max(end), '0');
                         model[at as usize..end].fill('s');
                     }
+                    ExtentOp::Release(at, n) if at + n > extents.size() => {}
+                    ExtentOp::Release(at, n) => {
+                        staged -= extents.release(at..at + n);
+                        model[at as usize..(at + n) as usize].fill('r');
+                    }
                     ExtentOp::Truncate(size) => {
                         staged -= extents.truncate(size);
                         model.resize(size as usize, '0');
@@ -203,6 +242,7 @@ mod tests {
                 let (c, r) = match piece {
                     ContentRange::Staged(r) => ('s', r),
                     ContentRange::Base(r) => ('b', r),
+                    ContentRange::Released(r) => ('r', r),
                     ContentRange::Zero(r) => ('0', r),
                 };
                 prop_assert_eq!(r.start, from + shown.len() as u64);

@@ -58,8 +58,9 @@ impl StagedFile {
     pub(super) fn read(&self, range: Range<u64>) -> Result<Bytes> {
         let first = range.start / BLOCK;
         let from = (range.start - first * BLOCK) as usize;
-        let _unchanged = self.changing.read();
+        let unchanged = self.changing.read();
         let mut data = read_whole(&self.file, first * BLOCK..range.end.next_multiple_of(BLOCK))?;
+        drop(unchanged);
         self.blocks.decrypt(first, &mut data);
         Ok(Bytes::from(data).slice(from..from + (range.end - range.start) as usize))
     }
@@ -67,6 +68,11 @@ impl StagedFile {
     /// Writes encrypted zeros. A hole would not decrypt to them.
     pub(super) fn zero(&self, range: Range<u64>) -> Result<()> {
         write_zeros(range, |zeros, at| self.write(zeros, at))
+    }
+
+    /// Releases the space of `range`, which must consist of whole blocks.
+    pub(super) fn discard(&self, range: Range<u64>) -> Result<()> {
+        punch_hole(&self.file, &range)
     }
 
     /// Truncates the file to release its space.
@@ -103,11 +109,11 @@ pub(super) fn read_whole(file: &File, range: Range<u64>) -> Result<Vec<u8>> {
 
 /// Zeroes `range` by punching a hole, or by writing zeros if that fails.
 pub(super) fn zero_file(file: &File, range: Range<u64>) -> Result<()> {
-    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    if fallocate(file, punch, range.start, range.end - range.start).is_ok() {
-        return Ok(());
-    }
-    write_zeros(range, |zeros, at| file.write_all_at(zeros, at))
+    punch_hole(file, &range).or_else(|_| write_zeros(range, |zeros, at| file.write_all_at(zeros, at)))
+}
+
+fn punch_hole(file: &File, range: &Range<u64>) -> Result<()> {
+    Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, range.start, range.end - range.start)?)
 }
 
 fn write_zeros(Range { start, end }: Range<u64>, write: impl Fn(&[u8], u64) -> Result<()>) -> Result<()> {

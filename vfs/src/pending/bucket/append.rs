@@ -8,7 +8,7 @@
 //! of its bytes instead, which can be compared with the object after a crash.
 
 use super::file::FileInner;
-use super::stream::PUT_BYTES_MAX;
+use super::layout::PUT_BYTES_MAX;
 use super::{Core, absent_is_none, meta};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata};
@@ -55,7 +55,7 @@ impl Core {
         }
         let mut metadata = Metadata { mtime: None, ..inner.metadata.clone() };
         metadata.forget_content(false);
-        let _permit = self.uploads.permit(range.end - range.start).await?;
+        let _permit = self.reserve_upload(range.end - range.start).await;
         // The store checks only the position.
         match (absent_is_none(self.store.objects.head(&inner.locator).await)?, condition) {
             (None, Condition::Absent) => {}

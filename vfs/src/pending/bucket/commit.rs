@@ -7,22 +7,25 @@
 //! Every commit is conditional on the base version. If another writer replaced the object first,
 //! the local content is saved as `NAME.efc-conflict-HOST-SECONDS-ID` and the caller gets
 //! [`Kind::Conflict`]. Open descriptors then refer to that conflict copy. Any other failure leaves
-//! the file dirty for the next attempt.
+//! the file dirty for the next attempt. An upload that holds released parts (see `stream`) cannot
+//! change its key, so the other writer's object gets that name instead.
 //!
 //! A commit can succeed even though its reply is lost. The retry then finds a new object version,
 //! which looks like a conflict. To recognize its own object, each attempt puts a unique *mark* in
 //! the object's metadata.
 
 use super::append::is_rejection;
-use super::file::{Base, FileInner, ObjectHandle};
+use super::file::{Base, FileInner, ObjectHandle, parts_lost};
+use super::layout::{PUT_BYTES_MAX, PartLayout};
 use super::store::check_deleted;
-use super::stream::{PUT_BYTES_MAX, PartLayout, StreamingUpload};
+use super::stream::StreamingUpload;
 use super::{Core, absent_is_none, meta};
 use crate::errors::is_gone;
 use crate::pending::copy_name;
 use bytes::Bytes;
-use efc_backend::objects::{Condition, Metadata, UploadedPart};
+use efc_backend::objects::{Condition, MARK, Metadata, UploadedPart};
 use efc_common::events::{self, EventKind};
+use efc_common::limit::Reservation;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Part;
@@ -30,10 +33,15 @@ use futures::future::OptionFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 
-/// The number of parts that one commit uploads concurrently.
+/// The number of parts that one commit copies or assembles concurrently.
 const CONCURRENT_PARTS: usize = 8;
 /// How often a conflict copy is tried while others keep replacing the object that it builds on.
 const COPIES_MAX: usize = 8;
+
+/// Returns whether the store says that an upload has been completed or aborted.
+pub(super) fn is_upload_gone(e: &Error) -> bool {
+    e.context("code") == Some("NoSuchUpload")
+}
 
 impl ObjectHandle {
     /// Uploads all changes to the store. Does nothing if the file is clean.
@@ -57,7 +65,7 @@ impl ObjectHandle {
             std::mem::replace(&mut *self.state.failed.lock(), stored.as_ref().err().map(ToString::to_string)).is_some();
         match stored {
             Ok(None) => {
-                self.core.uploads.abort(inner).await;
+                self.core.abort_upload(inner).await;
                 self.follow_store(inner).await?;
                 self.core.release_replicas(inner).await;
                 Ok(())
@@ -154,22 +162,15 @@ impl ObjectHandle {
     /// file then stands for the copy.
     pub(super) async fn save_copy(&self, inner: &mut FileInner, reason: &str) -> Result<Bytes> {
         let name = copy_name(&inner.name, reason, efc_backend::names::NAME_BYTES_MAX);
+        if inner.extents.has_released() {
+            return self.displace(inner, &name).await.map(|()| inner.name.clone());
+        }
+        self.core.abort_upload(inner).await;
         let before = (inner.locator.clone(), inner.name.clone(), inner.base.clone());
         let stored = async {
             inner.locator = self.core.store.objects.child(&inner.dir, &name, false)?;
             let theirs = absent_is_none(self.core.entries.head(&before.0).await)?;
-            if inner.copied.is_some() {
-                // This file is an uncommitted copy. Its base is the object being copied, which the
-                // conflict does not affect.
-            } else if inner.extents.needs_base() {
-                // The base may no longer exist, so take unchanged ranges from the current object.
-                let now = theirs.as_ref().map(|(node, _)| node.clone());
-                inner.extents.rebase(now.as_ref().map_or(0, |n| n.attr.size));
-                inner.base = now.map(|n| Base { locator: n.locator, version: n.version, mtime: n.attr.mtime });
-            } else {
-                inner.extents.rebase(0);
-                inner.base = None;
-            }
+            inner.build_on(theirs.as_ref().map(|(node, _)| node));
             (inner.data_dirty, inner.is_saving_copy) = (true, true);
             Ok((self.core.store_at(inner, &Condition::Absent).await?, theirs))
         };
@@ -196,9 +197,54 @@ impl ObjectHandle {
             }
         }
     }
+
+    /// Saves the object that has the file's key as `name`, and stores the file in its place.
+    async fn displace(&self, inner: &mut FileInner, name: &Bytes) -> Result<()> {
+        let (core, objects) = (&self.core, &self.core.store.objects);
+        let theirs = absent_is_none(core.entries.head(&inner.locator).await)?;
+        if let Some((node, metadata)) = &theirs {
+            let (from, to) = ((&node.locator, &node.version), objects.child(&inner.dir, name, false)?);
+            let copy = objects.copy(from, &to, None, &Condition::Absent).await.map_err(gone_is_conflict)?;
+            core.entries.names.set_present(&inner.dir, name, meta::apply(copy, metadata));
+            tracing::warn!(key = %inner.locator.escape_ascii(), name = %name.escape_ascii(), "a file that did not fit \
+                into staging keeps its name; the version that it replaces was saved under another");
+        }
+        let (theirs, before) = (theirs.map(|(node, _)| node), inner.base.clone());
+        inner.build_on(theirs.as_ref());
+        let stored = core.store_at(inner, &theirs.map_or(Condition::Absent, |n| Condition::Version(n.version))).await;
+        match &stored {
+            Ok(node) => self.committed(inner, node),
+            // The next attempt must meet the conflict again.
+            Err(_) if inner.extents.has_released() => inner.base = before,
+            Err(_) => {}
+        }
+        self.state.publish(core, inner);
+        stored.map(drop)
+    }
+}
+
+fn gone_is_conflict(e: Error) -> Error {
+    if is_gone(&e) { Error::new(Kind::Conflict, "the file was changed").caused_by(e) } else { e }
+}
+
+impl FileInner {
+    /// Takes the unchanged ranges from another writer's object, because the base may be gone.
+    fn build_on(&mut self, theirs: Option<&Node>) {
+        // The base of a pending copy is another file, which the conflict does not affect.
+        if self.copied.is_none() {
+            let theirs = theirs.filter(|_| self.extents.needs_base());
+            self.extents.rebase(theirs.map_or(0, |node| node.attr.size));
+            self.base = theirs.map(Base::of);
+        }
+    }
 }
 
 impl Core {
+    /// Waits for the memory that a body of `bytes` takes.
+    pub(super) async fn reserve_upload(&self, bytes: u64) -> Reservation {
+        self.space.for_uploads(bytes).reserve(bytes).await
+    }
+
     /// Checks whether an earlier, unconfirmed commit actually succeeded. If so, its object becomes
     /// the file's base.
     pub(super) async fn resolve_attempts(&self, inner: &mut FileInner) -> Result<()> {
@@ -218,7 +264,7 @@ impl Core {
         };
         let Some(node) = made else { return Ok(false) };
         tracing::info!(key = %inner.locator.escape_ascii(), "an earlier commit of this file had succeeded");
-        inner.base = Some(Base { locator: node.locator, version: node.version, mtime: node.attr.mtime });
+        inner.base = Some(Base::of(&node));
         inner.copied = None;
         Ok(true)
     }
@@ -239,15 +285,17 @@ impl Core {
             Some(base) if !inner.data_dirty || inner.is_copy() => {
                 self.copy_from(inner, (&base.locator, &base.version), condition).await
             }
-            _ if inner.extents.size() <= PUT_BYTES_MAX && self.layout_of_growth(inner).await?.is_none() => {
-                self.uploads.abort(inner).await;
+            _ if inner.extents.size() <= PUT_BYTES_MAX
+                && !inner.stream.as_ref().is_some_and(StreamingUpload::is_of_use)
+                && self.layout_of_growth(inner).await?.is_none() =>
+            {
+                self.abort_upload(inner).await;
                 let metadata = self.mark(inner);
                 self.put(inner, &metadata, condition).await
             }
             _ => self.upload(inner, condition).await,
         };
-        outcome
-            .map_err(|e| if is_gone(&e) { Error::new(Kind::Conflict, "the file was changed").caused_by(e) } else { e })
+        outcome.map_err(gone_is_conflict)
     }
 
     /// Returns the metadata for a new attempt, and journals its mark in case this process crashes.
@@ -270,18 +318,41 @@ impl Core {
 
     async fn put(&self, inner: &FileInner, metadata: &Metadata, condition: &Condition) -> Result<Node> {
         let size = inner.extents.size();
-        let _permit = self.uploads.permit(size).await?;
+        let _permit = self.reserve_upload(size).await;
         let body = if size > 0 { inner.content(self, 0..size).await? } else { Vec::new() };
         self.store.objects.put(&inner.locator, body, metadata, condition).await
     }
 
     async fn upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
-        let mut outcome = self.upload_once(inner, condition).await;
-        if outcome.as_ref().is_err_and(|e| e.context("code") == Some("NoSuchUpload")) {
-            // Another mount assumed that this one had died and aborted the upload.
-            outcome = self.upload_once(inner, condition).await;
-        }
-        let (node, given) = outcome?;
+        let (mut condition, mut may_repeat) = (condition.clone(), true);
+        let node = loop {
+            let layout = if inner.stream.is_none() { self.layout_of_growth(inner).await? } else { None };
+            self.open_upload(inner, layout, true).await?;
+            let e = match self.complete_upload(inner, &condition).await {
+                Ok(node) => break node,
+                Err(e) => e,
+            };
+            let is_gone = is_upload_gone(&e);
+            let made = if is_gone || e.is(Kind::Conflict) { self.made_by_upload(inner).await? } else { None };
+            match made {
+                Some((node, true)) => break node,
+                Some((node, false)) => {
+                    self.end_upload(inner, &node);
+                    condition = Condition::Version(node.version);
+                }
+                None if is_gone && inner.extents.has_released() => return Err(parts_lost().caused_by(e)),
+                None => {
+                    self.restart_upload(inner).await;
+                    // Another mount may have taken this one for dead, and aborted the upload.
+                    if !is_gone || !std::mem::take(&mut may_repeat) {
+                        return Err(e);
+                    }
+                }
+            }
+        };
+        inner.metadata.forget_content(!inner.extents.needs_base());
+        let mut given = self.end_upload(inner, &node);
+        given.other.remove(MARK);
         let wanted = inner.metadata.clone();
         let late = Metadata { mtime: wanted.mtime, ..given.clone() };
         if given.mtime.is_none() && wanted.mtime == inner.changed && late == wanted {
@@ -306,63 +377,61 @@ impl Core {
         Ok((limits.append && limits.compose && kept >= limits.part_bytes_min).then_some(layout))
     }
 
-    async fn upload_once(&self, inner: &mut FileInner, condition: &Condition) -> Result<(Node, Metadata)> {
-        self.uploads.abort_outgrown(inner).await;
-        if inner.stream.is_none() {
-            let layout = self.layout_of_growth(inner).await?;
-            let metadata = inner.begin_attempt();
-            let upload = self.uploads.ledger.begin(&inner.locator, &metadata).await?;
-            let stream =
-                inner.stream.insert(StreamingUpload::new(upload, inner.metadata.clone(), inner.extents.size()));
-            stream.layout = layout.unwrap_or(stream.layout);
-        }
-        self.record_now(inner);
-        let outcome = self.upload_parts(inner, condition).await;
-        match &outcome {
-            Ok(_) => drop(inner.stream.take().map(|s| self.uploads.ledger.forget(&s.upload))),
-            Err(_) => self.uploads.abort(inner).await,
-        }
-        outcome
+    /// Returns the object that the file's upload has made, if an earlier attempt has completed it.
+    /// Also returns whether the file is still the same.
+    async fn made_by_upload(&self, inner: &FileInner) -> Result<Option<(Node, bool)>> {
+        let Some(stream) = &inner.stream else { return Ok(None) };
+        let (size, mark) = (inner.extents.size(), Vec::from_iter(stream.metadata.other.get(MARK).cloned()));
+        let is_whole = stream.layout.parts(size).all(|(number, _)| stream.has(number));
+        let made = self.store.objects.made_by(&inner.locator, &mark).await?;
+        Ok(made.map(|(node, _)| (node.clone(), is_whole && node.attr.size == size)))
     }
 
-    async fn upload_parts(&self, inner: &mut FileInner, condition: &Condition) -> Result<(Node, Metadata)> {
+    /// Makes `node`, which the file's upload has made, its base. Returns the upload's metadata.
+    fn end_upload(&self, inner: &mut FileInner, node: &Node) -> Metadata {
+        (inner.base, inner.copied) = (Some(Base::of(node)), None);
+        inner.extents.find_released_in_base();
+        let stream = inner.stream.take().inspect(|stream| self.ledger.forget(&stream.upload));
+        stream.map(|stream| stream.metadata.clone()).unwrap_or_default()
+    }
+
+    /// Sends the parts that the store lacks, and completes the upload.
+    async fn complete_upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         let limits = self.store.limits().await?;
-        let Some(mut upload) = inner.stream.take() else {
-            return Err(Error::new(Kind::Io, "no upload is in progress"));
-        };
-        let mut done = Vec::new();
-        let mut open = Vec::new();
-        let mut failed = None;
-        for (number, range) in upload.layout.parts(inner.extents.size()) {
-            match upload.part(number).await {
-                Ok(Some(part)) => done.push(part),
-                Ok(None) => open.push((number, range)),
-                Err(e) => failed = Some(e),
+        let size = inner.extents.size();
+        let layout = inner.stream.as_ref().ok_or_else(parts_lost)?.layout;
+        let (mut sending, mut others) = (Vec::new(), Vec::new());
+        for (number, range) in layout.parts(size) {
+            match self.send_part(inner, number, range.clone()).await {
+                true => sending.push(number),
+                false => others.push((number, range)),
             }
         }
-        let id = upload.upload.id.clone();
-        let (given, layout) = (upload.metadata.clone(), upload.layout);
-        inner.stream = Some(upload);
-        if let Some(e) = failed {
-            return Err(e);
-        }
-        let shared = &*inner;
-        let zeros = self.store.upload_zero_object(&shared.extents, &open).await?;
-        let sent = open.into_iter().map(|(number, range)| {
+        let (shared, stream) = (&*inner, inner.stream.as_ref().ok_or_else(parts_lost)?);
+        let zeros = self.store.upload_zero_object(&shared.extents, &others).await?;
+        let sent = others.into_iter().map(|(number, range)| {
             let compose = limits.compose && (range.end - range.start >= limits.part_bytes_min);
-            self.part(shared, &id, number, range, compose, zeros.as_ref())
+            self.part(shared, &stream.upload.id, number, range, compose, zeros.as_ref())
         });
         let sent: Result<Vec<UploadedPart>> = stream::iter(sent).buffered(CONCURRENT_PARTS).try_collect().await;
         if let Some(zeros) = zeros {
             check_deleted(self.store.objects.delete(&[zeros.locator]).await?)?;
         }
-        done.extend(sent?);
-        done.sort_by_key(|part| part.number);
+        sent?.into_iter().for_each(|part| stream.add(part));
+        let stream = inner.stream.as_mut().ok_or_else(parts_lost)?;
+        for number in sending {
+            stream.wait_for(number).await?;
+        }
+        let (id, done) = (stream.upload.id.clone(), stream.receipts());
+        if !done.iter().map(|part| part.number).eq(layout.parts(size).map(|(number, _)| number)) {
+            return Err(Error::new(Kind::Cancelled, "an upload lacks parts"));
+        }
+        self.record_now(inner);
         let node = self.store.objects.complete(&inner.locator, &id, &done, condition).await?;
-        let parts = layout.parts(inner.extents.size()).zip(done);
+        let parts = layout.parts(size).zip(done);
         inner.parts =
             parts.map(|((_, range), part)| Part { bytes: range.end - range.start, etag: part.etag.into() }).collect();
-        Ok((node, given))
+        Ok(node)
     }
 
     async fn part(
@@ -389,7 +458,7 @@ impl Core {
         {
             return Ok(part);
         }
-        let _permit = if is_hole { None } else { Some(self.uploads.permit(len).await?) };
+        let _permit = if is_hole { None } else { Some(self.reserve_upload(len).await) };
         let body = inner.content(self, range).await?;
         self.store.objects.part(&inner.locator, upload, number, body.into()).await
     }

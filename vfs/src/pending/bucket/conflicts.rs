@@ -19,7 +19,8 @@ use std::sync::{Arc, OnceLock};
 
 /// Further conflicts share one entry without a key, which concerns every directory.
 const CONFLICTS_MAX: usize = 1024;
-const TEXT: &str = "another writer has taken the name of a closed file; our content is in a conflict file beside it";
+const TEXT: &str =
+    "another writer has taken the name of a closed file; a conflict file beside it has one of the versions";
 
 /// The conflicts that no program knows of.
 #[derive(Default)]

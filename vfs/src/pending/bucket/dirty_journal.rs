@@ -9,19 +9,22 @@
 //! and freed only after [`DirtyJournal::commit`] has published the removal of its record. The
 //! exception is a file that can no longer be restored anyway.
 
-use super::file::{Base, FileInner};
+use super::file::{Base, FILE_BYTES_MAX, FileInner};
+use super::layout::PartLayout;
 use super::removals::Removal;
 use super::staging::{StagedLocation, Staging};
+use super::stream::StreamingUpload;
 use super::{Core, split};
 use crate::journal::{self, Journal};
 use crate::pending::edition;
 use crate::pending::extents::DirtyExtents;
-use efc_backend::objects::{Condition, Metadata};
+use bytes::Bytes;
+use efc_backend::objects::{Condition, Metadata, UploadId, UploadedPart};
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::{self, dirty_file::condition};
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -63,6 +66,8 @@ impl DirtyJournal {
 
     /// Records the full state of a file.
     pub(super) fn record(&self, inner: &FileInner) {
+        // A receipt that arrived between these two steps would be lost.
+        let _no_receipts = inner.stream.as_ref().map(StreamingUpload::hold_receipts);
         self.insert(JournaledFile { header: head(inner), extents: inner.extents.clone() });
     }
 
@@ -105,12 +110,49 @@ impl DirtyJournal {
         let _changing = self.journal.changing();
         let mut all = self.all.lock();
         let slot = inner.staging.slot();
-        let Some(written) = all.records.get_mut(&inner.number).filter(|w| w.header.slot == slot) else { return false };
+        // Replay lets released ranges override all writes, and only a removed file has both.
+        let is_simple = |w: &&mut JournaledFile| w.header.slot == slot && !(inner.removed && w.extents.has_released());
+        let Some(written) = all.records.get_mut(&inner.number).filter(is_simple) else { return false };
         self.journal.wrote(inner.number, range, time);
         journal::apply_write(&mut written.header, range, time);
         written.header.extents.clear();
         written.extents.write(range.clone());
         true
+    }
+
+    /// Records the `etag` of a part of the upload `id`, and commits the journal. An empty one voids
+    /// the part.
+    pub(super) fn record_part(&self, file: u64, id: &UploadId, number: u32, etag: Bytes) {
+        self.change(file, |written| {
+            if let Some(upload) = written.header.upload.as_mut().filter(|upload| upload.id == id.0) {
+                self.journal.part(upload.parts.push_mut(state::dirty_file::Part { file, number, etag }));
+            }
+        });
+    }
+
+    /// Records that only the file's upload has `range`. Its space may be freed once this returns.
+    pub(super) fn record_release(&self, number: u64, range: &Range<u64>) {
+        self.change(number, |written| {
+            written.extents.release(range.clone());
+            self.journal.released(number, range);
+        });
+    }
+
+    /// Records that a file's upload must not be continued.
+    pub(super) fn forget_upload(&self, number: u64) {
+        self.change(number, |written| {
+            written.header.upload = None;
+            self.journal.dirty_file(&written.to_record());
+        });
+    }
+
+    /// Changes a file's record, if it has one, and commits the journal.
+    fn change(&self, number: u64, change: impl FnOnce(&mut JournaledFile)) {
+        {
+            let _changing = self.journal.changing();
+            self.all.lock().records.get_mut(&number).map(change);
+        }
+        self.commit();
     }
 
     /// Records that a file's data has moved from its memory slot to `file`. The slot may be freed
@@ -120,16 +162,11 @@ impl DirtyJournal {
     /// Fails if the descriptor cannot be sent to the supervisor.
     pub(super) fn record_move(&self, number: u64, file: BorrowedFd<'_>) -> Result<()> {
         (self.keep_file)(number, Some(file))?;
-        {
-            let _changing = self.journal.changing();
-            let mut all = self.all.lock();
-            all.files.insert(number);
-            if let Some(written) = all.records.get_mut(&number) {
-                written.header.slot = None;
-                self.journal.dirty_file(&written.to_record());
-            }
-        }
-        self.commit();
+        self.all.lock().files.insert(number);
+        self.change(number, |written| {
+            written.header.slot = None;
+            self.journal.dirty_file(&written.to_record());
+        });
         Ok(())
     }
 
@@ -175,6 +212,7 @@ impl JournaledFile {
         let extents = self.extents.extents().flat_map(|(start, end)| [start, end]).collect();
         state::DirtyFile {
             extents,
+            released: self.extents.released().flat_map(|(start, end)| [start, end]).collect(),
             size: self.extents.size(),
             base_len: self.extents.base_len(),
             ..self.header.clone()
@@ -215,13 +253,13 @@ impl FileInner {
             // which changes with each write. The journal stores neither, so assume that the copy
             // was modified and use 0, which is never an edition.
             copied: base(record).filter(|b| b.locator != record.locator).map(|_| 0),
-            metadata: metadata(record),
+            metadata: metadata(&record.metadata),
             changed: time(record.changed),
             extents: map,
             staging,
             data_dirty: record.data_dirty,
             meta_dirty: record.meta_dirty,
-            stream: None,
+            stream: upload(core, record)?,
             attempts: record.attempts.clone(),
             secrets: rand::random(),
             parts: Vec::new(),
@@ -275,6 +313,7 @@ fn head(inner: &FileInner) -> state::DirtyFile {
         set_aside: inner.set_aside.clone(),
         attempts: inner.attempts.clone(),
         slot: inner.staging.slot(),
+        upload: inner.stream.as_ref().map(|stream| wire_upload(inner.number, stream)),
         ..state::DirtyFile::default()
     }
 }
@@ -301,18 +340,42 @@ fn condition(record: &state::DirtyFile) -> Condition {
 fn map(record: &state::DirtyFile) -> Result<DirtyExtents> {
     let mut map = DirtyExtents::new(record.base_len);
     map.truncate(record.size);
-    for pair in record.extents.chunks(2) {
-        let &[start, end] = pair else { return Err(Error::new(Kind::Corrupt, "a journaled extent has no end")) };
-        if start >= end || end > record.size {
-            return Err(Error::new(Kind::Corrupt, "a journaled extent is empty or out of range"));
-        }
-        map.write(start..end);
-    }
+    let range = |pair: &[u64]| match *pair {
+        [start, end] if start < end && end <= record.size => Ok(start..end),
+        _ => Err(Error::new(Kind::Corrupt, "a journaled extent is incomplete, empty or out of range")),
+    };
+    record.extents.chunks(2).try_for_each(|pair| range(pair).map(|range| map.write(range)))?;
+    record.released.chunks(2).try_for_each(|pair| range(pair).map(|range| _ = map.release(range)))?;
     Ok(map)
 }
 
-fn metadata(record: &state::DirtyFile) -> Metadata {
-    let m = record.metadata.clone().unwrap_or_default();
+/// Continues the upload of a file, if it has one.
+fn upload(core: &Core, record: &state::DirtyFile) -> Result<Option<StreamingUpload>> {
+    let Some(upload) = record.upload.as_ref().filter(|_| !record.removed) else { return Ok(None) };
+    if !(1..=FILE_BYTES_MAX).contains(&upload.part_bytes) {
+        return Err(Error::new(Kind::Corrupt, "a journaled upload has parts of an impossible length"));
+    }
+    let mut parts = BTreeMap::from_iter(upload.parts.iter().map(|part| (part.number, Some(part.etag.clone()))));
+    parts.retain(|_, etag| *etag != Some(Bytes::new()));
+    let open = core.ledger.resume(&upload.locator, UploadId(upload.id.clone()), !record.released.is_empty());
+    let shape = (metadata(&upload.metadata), PartLayout { part_bytes: upload.part_bytes, grows: upload.grows });
+    Ok(Some(StreamingUpload::new((core, record.number), open, shape, parts)))
+}
+
+fn wire_upload(file: u64, stream: &StreamingUpload) -> state::dirty_file::Upload {
+    let part = |part: UploadedPart| state::dirty_file::Part { file, number: part.number, etag: part.etag.into() };
+    state::dirty_file::Upload {
+        id: stream.upload.id.0.clone(),
+        locator: stream.upload.locator.clone(),
+        metadata: Some(wire_metadata(&stream.metadata)),
+        part_bytes: stream.layout.part_bytes,
+        grows: stream.layout.grows,
+        parts: stream.receipts().into_iter().map(part).collect(),
+    }
+}
+
+fn metadata(wire: &Option<state::Metadata>) -> Metadata {
+    let m = wire.clone().unwrap_or_default();
     Metadata {
         mode: m.mode,
         uid: m.uid,

@@ -7,7 +7,7 @@ use super::meta::{self, MetadataCache};
 use super::names::ChangedNames;
 use super::removals::Removals;
 use super::rename_journal::marked_directory;
-use super::staging::StagingSpace;
+use super::space::StagingSpace;
 use super::store::{Store, check_deleted};
 use super::xattrs::XattrChange;
 use super::{absent_is_none, directory, not_supported, split};

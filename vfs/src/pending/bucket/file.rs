@@ -14,24 +14,23 @@ pub(super) use handle::ObjectHandle;
 use super::holes::zeros;
 use super::meta::{self, now};
 use super::staging::Staging;
-use super::stream::{PART_BYTES_MAX, StreamingUpload};
+use super::stream::{Spare, StreamingUpload};
 use super::{Core, split};
 use crate::errors::gone_is_stale;
 use crate::pending::edition;
 use crate::pending::extents::{ContentRange, DirtyExtents};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, MARK, Metadata, mark_of};
-use efc_backend::upload::PARTS_MAX;
 use efc_common::node::{Attr, Node, Time};
 use efc_common::{Error, Kind, Result};
 use futures::TryStreamExt;
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
-/// The maximum file size, which is 625 GiB.
-pub(super) const FILE_BYTES_MAX: u64 = PARTS_MAX * PART_BYTES_MAX;
+/// The maximum file size, which is the lowest limit among the stores.
+pub(super) const FILE_BYTES_MAX: u64 = 5 << 40;
 
 /// How many commit attempts with an unknown result are remembered.
 const ATTEMPTS_MAX: usize = 8;
@@ -42,6 +41,12 @@ pub(super) struct Base {
     pub(super) locator: Bytes,
     pub(super) version: Bytes,
     pub(super) mtime: Time,
+}
+
+impl Base {
+    pub(super) fn of(node: &Node) -> Base {
+        Base { locator: node.locator.clone(), version: node.version.clone(), mtime: node.attr.mtime }
+    }
 }
 
 /// The mutable state of a file, protected by its async lock.
@@ -116,6 +121,8 @@ pub(super) struct FileState {
     pub(super) failed: Mutex<Option<String>>,
     /// The staging space that this file uses, in bytes.
     pub(super) staged: Arc<AtomicU64>,
+    /// The most expendable [`Spare`] parts that the file may have, or 0.
+    pub(super) spare: AtomicU8,
 }
 
 impl FileState {
@@ -172,6 +179,7 @@ impl FileState {
             is_suspect: AtomicBool::new(false),
             number: inner.number,
             staged: inner.staging.used().clone(),
+            spare: AtomicU8::new(Spare::Whole as u8),
             inner: tokio::sync::Mutex::new(inner),
             snapshot: Mutex::new(shown),
             opens: AtomicUsize::new(0),
@@ -294,10 +302,11 @@ impl FileInner {
 
     /// Discards all staged data and makes `node` the base of a clean file.
     pub(super) fn reset_to(&mut self, node: &Node, metadata: Metadata) {
-        self.base = Some(Base { locator: node.locator.clone(), version: node.version.clone(), mtime: node.attr.mtime });
+        self.base = Some(Base::of(node));
         self.extents = DirtyExtents::new(node.attr.size);
         self.staging.clear();
         self.attempts.clear();
+        self.stream = None;
         self.copied = None;
         (self.metadata, self.loaded, self.data_dirty, self.meta_dirty) = (metadata, true, false, false);
     }
@@ -352,6 +361,7 @@ impl FileInner {
             match piece {
                 ContentRange::Staged(r) => out.extend(self.staging.pieces(r).await?),
                 ContentRange::Zero(r) => out.extend(zeros(r.end - r.start)),
+                ContentRange::Released(_) => return Err(parts_lost()),
                 ContentRange::Base(r) => {
                     let Some(base) = &self.base else {
                         return Err(Error::new(Kind::Stale, "the base object of the file is gone"));
@@ -367,12 +377,11 @@ impl FileInner {
     /// Stages `data` in `range`, or zeros if `data` is `None`, and records the extent.
     pub(super) async fn stage(&mut self, range: Range<u64>, data: Option<Bytes>) -> Result<()> {
         let grown = self.extents.growth(&range);
+        // A hole in front of the range lengthens the last part.
+        self.stream.as_ref().inspect(|stream| stream.invalidate(range.start.min(self.extents.size())..range.end));
         match data {
             Some(data) => self.staging.write(range.start, data, grown).await?,
             None => self.staging.zero(range.clone(), grown).await?,
-        }
-        if let Some(stream) = &mut self.stream {
-            stream.invalidate(&range);
         }
         self.extents.write(range);
         Ok(())
@@ -382,11 +391,14 @@ impl FileInner {
         let old = self.extents.size();
         let freed = self.extents.truncate(size);
         self.staging.free(freed);
-        if let Some(stream) = &mut self.stream {
-            stream.invalidate(&(old.min(size)..u64::MAX));
-        }
+        self.stream.as_ref().inspect(|stream| stream.invalidate(old.min(size)..old.max(size)));
         self.touch();
     }
+}
+
+pub(super) fn parts_lost() -> Error {
+    let text = "the file did not fit into `staging_size`, and the upload that held the rest is gone; write it again";
+    Error::new(Kind::Io, text)
 }
 
 pub(super) fn too_large() -> Error {

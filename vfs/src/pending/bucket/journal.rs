@@ -19,7 +19,6 @@ use efc_backend::objects::{Condition, Metadata};
 use efc_common::node::Time;
 use efc_common::task::TaskGroup;
 use efc_common::{Kind, Result};
-use futures::TryStreamExt;
 use std::time::Duration;
 use tokio::sync::{OnceCell, oneshot};
 
@@ -86,8 +85,7 @@ impl<'a> Expiry<'a> {
         if !self.has_passed(node.attr.mtime).await? {
             return Ok(JournalStatus::Alive);
         }
-        let read = self.store.backend.read(locator, &node.version, 0..node.attr.size).await?;
-        let text = read.try_collect::<Vec<_>>().await?.concat();
+        let text = self.store.read_journal(&node).await?;
         Ok(JournalStatus::Dead { version: node.version, written: node.attr.mtime.secs, text })
     }
 }

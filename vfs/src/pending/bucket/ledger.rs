@@ -7,17 +7,19 @@
 //! previous version. If the heartbeat stops, another mount claims the ledger with the same
 //! conditional write and aborts its uploads.
 //!
-//! If the mount was only suspended, its uploads are aborted too, but no data is lost. The data
-//! stays staged until the file is committed, and is uploaded again.
+//! If the mount was only suspended or cut off, it uploads its staged data again. That is impossible
+//! once an upload has the only copy of some bytes, so such a ledger gets an hour instead of a minute.
+//! An upload that another ledger names is never aborted, because a successor may have continued it.
 //!
 //! A mount whose credentials may not write or delete below `.efc/` uploads without a ledger.
 
 use super::ObjectTree;
 use super::journal::{Expiry, JournalStatus, TEMPORARY};
 use super::store::{Store, check_deleted, journals};
+use crate::errors::unless_gone;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, UploadId};
-use efc_common::node::Node;
+use efc_common::node::{Node, Time};
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -29,11 +31,21 @@ use std::time::Duration;
 const KIND: &str = "uploads-";
 /// How often the ledger is rewritten, or deleted if it is empty.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// How much longer a ledger must be silent if an upload has the only copy of some bytes.
+const ONLY_COPY_SECS: i64 = 3600;
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct LedgerEntry {
     key: Vec<u8>,
     upload: Option<String>,
+    #[serde(default)]
+    has_only_copy: bool,
+    /// Whether a stored ledger says so.
+    #[serde(skip)]
+    is_protected: bool,
+    /// Whether another mount may have aborted the upload.
+    #[serde(skip)]
+    is_in_doubt: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -41,6 +53,9 @@ pub(super) struct LedgerRecord {
     uploads: Vec<LedgerEntry>,
     /// A random value, so that every write produces a new object version.
     beat: u64,
+    /// The time of the owner's last write, once another mount has claimed the ledger.
+    #[serde(default)]
+    abandoned: Option<i64>,
 }
 
 impl LedgerRecord {
@@ -83,6 +98,7 @@ pub(super) struct Ledger {
 /// An open multipart upload that is recorded in the ledger.
 #[derive(Debug, Clone)]
 pub(super) struct Upload {
+    pub(super) locator: Bytes,
     pub(super) id: UploadId,
     ticket: u64,
 }
@@ -94,13 +110,7 @@ impl Ledger {
 
     /// Records `locator` in the ledger, then starts a multipart upload.
     pub(super) async fn begin(&self, locator: &Bytes, metadata: &Metadata) -> Result<Upload> {
-        let ticket = {
-            let mut open = self.open.lock();
-            open.tickets += 1;
-            let ticket = open.tickets;
-            open.entries.insert(ticket, LedgerEntry { key: locator.to_vec(), upload: None });
-            ticket
-        };
+        let ticket = self.insert(LedgerEntry { key: locator.to_vec(), ..LedgerEntry::default() });
         let begun = async {
             let mut written = self.written.lock().await;
             // Another task may have stored a ledger with this entry during the wait for the lock.
@@ -115,7 +125,7 @@ impl Ledger {
                 if let Some(entry) = self.open.lock().entries.get_mut(&ticket) {
                     entry.upload = Some(id.0.clone());
                 }
-                Ok(Upload { id, ticket })
+                Ok(Upload { locator: locator.clone(), id, ticket })
             }
             Err(e) => {
                 // If the upload may have started despite the error, keep the entry so that a later
@@ -127,6 +137,42 @@ impl Ledger {
                 Err(e)
             }
         }
+    }
+
+    fn insert(&self, entry: LedgerEntry) -> u64 {
+        let open = &mut *self.open.lock();
+        open.tickets += 1;
+        open.entries.insert(open.tickets, entry);
+        open.tickets
+    }
+
+    /// Takes over an upload of the previous mount process. The next heartbeat records it.
+    pub(super) fn resume(&self, locator: &Bytes, id: UploadId, has_only_copy: bool) -> Upload {
+        let entry =
+            LedgerEntry { key: locator.to_vec(), upload: Some(id.0.clone()), has_only_copy, ..Default::default() };
+        Upload { locator: locator.clone(), id, ticket: self.insert(entry) }
+    }
+
+    /// Records that an upload is about to have the only copy of some bytes.
+    ///
+    /// # Errors
+    /// Returns the store's error. Its code is `NoSuchUpload` if the upload may have been aborted,
+    /// and can still be begun again.
+    pub(super) async fn protect(&self, upload: &Upload) -> Result<()> {
+        let change =
+            |change: fn(&mut LedgerEntry) -> bool| self.open.lock().entries.get_mut(&upload.ticket).is_some_and(change);
+        if change(|entry| entry.is_protected) {
+            return Ok(());
+        }
+        let had_only_copy = change(|entry| std::mem::replace(&mut entry.has_only_copy, true));
+        self.beat().await?;
+        if !had_only_copy && change(|entry| entry.is_in_doubt) {
+            return Err(
+                Error::new(Kind::NotFound, "another mount has taken this one for dead").with("code", "NoSuchUpload")
+            );
+        }
+        change(|entry| std::mem::replace(&mut entry.is_protected, true));
+        Ok(())
     }
 
     /// Removes a completed or aborted upload from the ledger.
@@ -159,7 +205,7 @@ impl Ledger {
             let open = self.open.lock();
             (open.entries.values().cloned().collect(), open.tickets)
         };
-        let record = LedgerRecord { uploads, beat: rand::random() };
+        let record = LedgerRecord { uploads, beat: rand::random(), abandoned: None };
         let unused = self.store.removable_journal(&self.store.root, KIND).await?;
         let fresh = || (self.store.new_journal(&self.store.root, KIND), Condition::Absent);
         let ours = written.at.clone().map(|(locator, version)| (locator, Condition::Version(version)));
@@ -168,6 +214,7 @@ impl Ledger {
             Err(e) if e.is(Kind::Conflict) => {
                 tracing::warn!(error = %e, "another mount assumed that this one had died; uploads in flight \
                     will be sent again");
+                self.open.lock().entries.values_mut().for_each(|entry| entry.is_in_doubt = true);
                 let condition;
                 (locator, condition) = fresh();
                 self.store.put_journal(&locator, &record, &condition).await?
@@ -217,6 +264,21 @@ impl Ledger {
         Ok(())
     }
 
+    /// Returns the entries of all ledgers that nobody has claimed, or `None` if one is changing.
+    async fn unclaimed_entries(&self) -> Result<Option<Vec<LedgerEntry>>> {
+        let (store, mut all) = (&self.store, Vec::from_iter(self.open.lock().entries.values().cloned()));
+        let ours = self.written.lock().await.at.as_ref().map(|(locator, _)| locator.clone());
+        let is_other = |node: &Node| {
+            node.locator.starts_with(&journals(&store.root, KIND)) && Some(&node.locator) != ours.as_ref()
+        };
+        for node in store.nodes_below(&journals(&store.root, "")).await?.into_iter().filter(is_other) {
+            let Some(text) = unless_gone(store.read_journal(&node).await)? else { return Ok(None) };
+            let record = LedgerRecord::parse(&text, &store.root).ok().filter(|record| record.abandoned.is_none());
+            all.extend(record.into_iter().flat_map(|record| record.uploads));
+        }
+        Ok(Some(all))
+    }
+
     /// Aborts the uploads in an abandoned ledger and deletes it. Returns false if another mount
     /// still appears to own it.
     async fn sweep(&self, locator: &Bytes, expiry: &Expiry<'_>) -> Result<bool> {
@@ -226,31 +288,36 @@ impl Ledger {
             JournalStatus::Dead { version, written, text } => (version, written, text),
         };
         let mut record = LedgerRecord::parse(&text, &self.store.root)?;
+        let is_own = locator.starts_with(&self.store.own_journals(&self.store.root, KIND));
+        let is_precious = !is_own && record.abandoned.is_none() && record.uploads.iter().any(|u| u.has_only_copy);
+        if is_precious && !expiry.has_passed(Time { secs: written.saturating_add(ONLY_COPY_SECS), nanos: 0 }).await? {
+            return Ok(false);
+        }
         record.beat = rand::random();
+        // An upload without a recorded id has started during or after the owner's last write.
+        let from = record.abandoned.get_or_insert(written).saturating_sub(HEARTBEAT_INTERVAL.as_secs() as i64);
         match self.store.put_journal(locator, &record, &Condition::Version(version)).await {
             // Another mount claimed the ledger first, or its owner is alive.
             Err(e) if e.is(Kind::Conflict) => return Ok(false),
             taken => drop(taken?),
         }
-        let mut aborted = 0;
-        let (known, unknown): (Vec<LedgerEntry>, Vec<LedgerEntry>) =
-            record.uploads.into_iter().partition(|u| u.upload.is_some());
-        for entry in known {
-            let id = UploadId(entry.upload.unwrap_or_default());
-            self.store.objects.abort(&entry.key.into(), &id).await?;
-            aborted += 1;
+        let (known, unknown): (Vec<_>, Vec<_>) = record.uploads.into_iter().partition(|u| u.upload.is_some());
+        let mut doomed = Vec::from_iter(known.into_iter().map(|u| (Bytes::from(u.key), u.upload.unwrap_or_default())));
+        let keys = BTreeSet::from_iter(unknown.into_iter().map(|u| u.key));
+        if !keys.is_empty() {
+            let open = self.store.objects.open_uploads().await?.into_iter();
+            let open = open.filter(|open| keys.contains(&open.locator[..]) && open.begun.secs >= from);
+            doomed.extend(open.map(|open| (open.locator, open.id.0)));
         }
-        if !unknown.is_empty() {
-            // An upload without a recorded id can only have started during or after the last write
-            // of the ledger.
-            let from = written - HEARTBEAT_INTERVAL.as_secs() as i64;
-            let keys: BTreeSet<Vec<u8>> = unknown.into_iter().map(|u| u.key).collect();
-            for open in self.store.objects.open_uploads().await? {
-                if keys.contains(&open.locator[..]) && open.begun.secs >= from {
-                    self.store.objects.abort(&open.locator, &open.id).await?;
-                    aborted += 1;
-                }
-            }
+        // A restarted job writes the same keys. Its mount has recorded them before it began.
+        let others = if doomed.is_empty() { Some(Vec::new()) } else { self.unclaimed_entries().await? };
+        let Some(others) = others.filter(|all| !all.iter().any(|u| u.upload.is_none() && keys.contains(&u.key))) else {
+            return Ok(false);
+        };
+        doomed.retain(|(_, id)| !others.iter().any(|u| u.upload.as_ref() == Some(id)));
+        let aborted = doomed.len();
+        for (key, id) in doomed {
+            self.store.objects.abort(&key, &UploadId(id)).await?;
         }
         if aborted > 0 {
             tracing::info!(aborted, "aborted the uploads of a dead mount");
@@ -267,7 +334,7 @@ impl ObjectTree {
     /// # Errors
     /// Returns the store's error, or [`Kind::Corrupt`] for an invalid ledger.
     pub(super) async fn sweep_uploads(&self, dead_after: Duration) -> Result<usize> {
-        let (store, ledger) = (&*self.core.store, &self.core.uploads.ledger);
+        let (store, ledger) = (&*self.core.store, &self.core.ledger);
         let ours = ledger.written.lock().await.at.as_ref().map(|(locator, _)| locator.clone());
         let own = store.nodes_below(&journals(&store.root, "")).await?;
         let expiry = Expiry::new(store, &store.root, dead_after);
@@ -281,10 +348,10 @@ impl ObjectTree {
 
     pub(super) async fn run_ledger_heartbeat(self) {
         loop {
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            if let Err(e) = self.core.uploads.ledger.beat().await {
+            if let Err(e) = self.core.ledger.beat().await {
                 tracing::warn!(error = %e, "the ledger of open uploads cannot be written");
             }
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
 }

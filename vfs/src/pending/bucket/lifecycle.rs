@@ -3,17 +3,19 @@
 use super::dirty_journal::{self, DirtyJournal};
 use super::file::{FileInner, FileState};
 use super::offers::Offers;
-use super::staging::{StagedLocation, StagingSpace};
+use super::space::StagingSpace;
+use super::staging::StagedLocation;
 use super::{Ahead, ChangeLog, Lifecycle, ObjectTree, Replication};
 use crate::attribute_cache::AttributeCache;
 use crate::journal::Journal;
-use crate::pending::{FINAL_FLUSH_TIMEOUT, RESUME_TIMEOUT, flush_patiently};
+use crate::pending::{FINAL_FLUSH_TIMEOUT, flush_patiently};
 use crate::{Config, Keeper, MemoryShares, Origin, SourceItem};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::tree::OpenFile;
 use efc_client::peers::Peers;
+use efc_common::order::Class;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::Checkpoint;
@@ -26,6 +28,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+/// How long a new mount process waits for inherited small files to be committed. It keeps their
+/// leases, so the commits only matter if the leader changes at the same time.
+pub(super) const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an unmount waits for the upload ledger to be deleted.
 const LEDGER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long shutdown may take to report the last changes to the workers.
@@ -112,7 +117,7 @@ impl ObjectTree {
         rest.retain(|file| closed.is_ok() || !self.core.writeback.order.is_blocked(file));
         closed.and(self.core.commit_all(rest).await)?;
         // If the ledger cannot be deleted now, the next mount cleans it up.
-        let _ = tokio::time::timeout(LEDGER_CLEANUP_TIMEOUT, self.core.uploads.ledger.beat()).await;
+        let _ = tokio::time::timeout(LEDGER_CLEANUP_TIMEOUT, self.core.ledger.beat()).await;
         Ok(())
     }
 }
@@ -177,7 +182,12 @@ impl Lifecycle for ObjectTree {
         let dirty: Vec<_> = inherited.into_values().filter(|f| f.is_dirty()).collect();
         self.core.start_removing();
         self.core.requeue(dirty.clone());
-        let (now, later): (Vec<_>, Vec<_>) = dirty.into_iter().partition(|_| all);
+        // A large file would hold everything up, and must not show half written.
+        let is_quick = |file: &Arc<FileState>| {
+            let is_small = Class::of_file(file.node().attr.size) != Class::Large || file.has_only_attributes();
+            is_small && !self.core.writeback.order.is_behind_large(file)
+        };
+        let (now, later): (Vec<_>, Vec<_>) = dirty.into_iter().partition(|file| all && is_quick(file));
         for file in &later {
             // Without write-back, dirty content stays staged until the file is opened again, as it
             // would have without the takeover.
@@ -197,11 +207,7 @@ impl Lifecycle for ObjectTree {
         match tokio::time::timeout(RESUME_TIMEOUT, flushed).await {
             Ok(Ok(())) => tracing::info!(files, "committed the inherited dirty files"),
             Ok(Err(e)) => tracing::warn!(error = %e, "an inherited dirty file is not at the store yet"),
-            Err(_) => tracing::warn!(
-                files,
-                "files that were being written are slow to upload; other mounts may change them before they are \
-                 committed"
-            ),
+            Err(_) => tracing::info!(files, "the inherited dirty files are still being committed"),
         }
     }
 

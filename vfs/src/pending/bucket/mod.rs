@@ -7,12 +7,13 @@
 //!
 //! - `tree` takes the changes.
 //! - `file` implements the operations on a file, and `staging` stores the bytes that have
-//!   changed. `pressure` frees staging space when it runs out.
+//!   changed. They share a `space`, which `pressure` frees when it runs out.
 //! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background,
 //!   and `order` keeps later changes from overtaking it. `removals` deletes in the background.
 //! - `conflicts` remembers the closed files that have lost their names to other writers.
 //! - `replicas` lets workers stand in for the store until then, and `offers` fills their caches.
-//! - `stream` uploads large files while they are written, and `ledger` records open uploads.
+//! - `stream` uploads large files while they are written, in the parts of their `layout`. `ledger`
+//!   records open uploads.
 //! - `append` uploads only the end of a file that has grown.
 //! - `holes` and `copies` use server-side copies for sparse files and for whole-file copies.
 //! - `names` tracks local changes that listings may not show yet, and `meta` caches modes, owners
@@ -39,6 +40,7 @@ mod entries;
 mod file;
 mod holes;
 mod journal;
+mod layout;
 mod ledger;
 mod lifecycle;
 mod meta;
@@ -53,6 +55,7 @@ mod rename;
 mod rename_gate;
 mod rename_journal;
 mod replicas;
+mod space;
 mod staging;
 mod store;
 mod stream;
@@ -81,17 +84,17 @@ use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind};
 use entries::Entries;
 use file::{FileInner, FileState, ObjectHandle};
+use ledger::Ledger;
 use parking_lot::Mutex;
 use prepared::PreparedCopies;
 use rename_gate::RenameGate;
 use rename_journal::Renames;
-use staging::StagingSpace;
+use space::StagingSpace;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use store::Store;
-use stream::Uploads;
 use tokio::sync::Notify;
 use writeback::WritebackQueue;
 
@@ -103,7 +106,7 @@ pub(crate) fn is_upload(name: &[u8]) -> bool {
 struct Core {
     store: Arc<Store>,
     entries: Arc<Entries>,
-    uploads: Arc<Uploads>,
+    ledger: Arc<Ledger>,
     renames: Renames,
     prepared: Arc<PreparedCopies>,
     /// The files that are open or dirty, by key.
@@ -147,14 +150,14 @@ impl ObjectTree {
         owner: u64,
     ) -> ObjectTree {
         let store = Arc::new(Store::new(interfaces, root, owner));
-        let (entries, uploads) =
-            (Arc::new(Entries::new(store.clone(), cache, space.clone())), Arc::new(Uploads::new(store.clone())));
+        let (entries, ledger) =
+            (Arc::new(Entries::new(store.clone(), cache, space.clone())), Arc::new(Ledger::new(store.clone())));
         let core = Core {
             renames: Renames { store: store.clone(), entries: entries.clone(), abandoned: Notify::new() },
-            prepared: Arc::new(PreparedCopies::new(store.clone(), uploads.clone(), tasks.clone())),
+            prepared: Arc::new(PreparedCopies::new(store.clone(), ledger.clone(), tasks.clone())),
             store,
             entries,
-            uploads,
+            ledger,
             files: Mutex::default(),
             rename_gate: RenameGate::default(),
             space,

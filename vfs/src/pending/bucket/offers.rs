@@ -6,7 +6,8 @@
 
 use super::Core;
 use super::file::FileInner;
-use super::staging::{StagedData, StagingSpace};
+use super::space::StagingSpace;
+use super::staging::StagedData;
 use efc_client::peers::{FileRef, Peers};
 use efc_common::block::{segment_range, segments};
 use efc_common::node::Node;

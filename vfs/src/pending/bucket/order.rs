@@ -149,6 +149,12 @@ impl CloseOrder {
         }
     }
 
+    /// Returns whether a large file must be committed before `file`.
+    pub(super) fn is_behind_large(&self, file: &FileState) -> bool {
+        let queue = self.0.lock();
+        queue.ahead(queue.place(file).map_or(queue.next, |(ticket, _)| ticket), Ahead::Large).next().is_some()
+    }
+
     /// Waits until a file may be committed, and returns its ticket. Returns `None` if it has none.
     pub(super) async fn turn(&self, file: &FileState) -> Option<u64> {
         loop {

@@ -79,9 +79,13 @@ impl Core {
 
     /// Prepares a file for the deletion of its object, so that open descriptors keep working.
     async fn detach(&self, open: &ObjectHandle, inner: &mut FileInner) -> Result<()> {
-        self.uploads.abort(inner).await;
+        self.restart_upload(inner).await;
         if !open.state.is_shared() {
             return Ok(());
+        }
+        // Released parts can only come back through the store, if there is room for them.
+        if inner.extents.has_released() && inner.extents.size() <= self.space.disk_bytes() / 2 {
+            open.commit(inner).await?;
         }
         if !inner.loaded {
             match open.load(inner).await {
@@ -161,6 +165,7 @@ impl Core {
                 }
                 self.mark_removed(&open, &mut inner);
                 self.entries.names.set_removed(dir, &known);
+                self.abort_upload(&mut inner).await;
                 self.release_replicas(&inner).await;
                 return Ok(());
             }
@@ -212,7 +217,7 @@ impl Core {
         self.resolve_attempts(&mut inner).await?;
         // After a failed upload, the replicas could not follow the file to its new name.
         let is_stuck = !inner.attempts.is_empty() && self.mark_of_replica(&inner).is_some();
-        if inner.base.is_some() || hides_object(&inner) || is_stuck {
+        if inner.base.is_some() || hides_object(&inner) || is_stuck || inner.extents.has_released() {
             moved.commit(&mut inner).await?;
         }
         self.detach(&replaced, &mut old).await?;
@@ -234,6 +239,7 @@ impl Core {
         if !inner.is_dirty() {
             self.entries.names.set_present(&inner.dir, &inner.name, inner.node(self));
         }
+        self.abort_upload(&mut old).await;
         self.release_replicas(&old).await;
         moved.rename_replicas(&mut inner).await;
         Ok((inner.node(self), None))
@@ -251,7 +257,7 @@ impl Core {
         is_in_doubt: bool,
     ) -> Result<()> {
         let Some(base) = inner.base.clone() else {
-            self.uploads.abort(inner).await;
+            self.abort_upload(inner).await;
             meta::move_lock(&mut inner.metadata, &inner.locator, target);
             inner.condition = condition;
             inner.locator = target.clone();

@@ -5,9 +5,8 @@
 //! they can be copied without any lease. The rename then only completes the upload. If the file
 //! has changed meanwhile, the rename copies it as usual.
 
-use super::ledger::Upload;
+use super::ledger::{Ledger, Upload};
 use super::store::Store;
-use super::stream::Uploads;
 use super::{absent_is_none, meta};
 use crate::errors::gone_is_stale;
 use bytes::Bytes;
@@ -42,11 +41,11 @@ impl Drop for PreparedRename {
     fn drop(&mut self) {
         let (all, target, upload) = (self.all.clone(), self.target.clone(), self.upload.clone());
         all.copies.lock().retain(|_, copy| copy.upload.id != upload.id);
-        if all.uploads.ledger.is_open(&upload) {
+        if all.ledger.is_open(&upload) {
             // After a failure, the upload stays in the ledger, and a later mount aborts it.
             self.all.tasks.spawn(async move {
                 if all.store.objects.abort(&target, &upload.id).await.is_ok() {
-                    all.uploads.ledger.forget(&upload);
+                    all.ledger.forget(&upload);
                 }
             });
         }
@@ -56,15 +55,15 @@ impl Drop for PreparedRename {
 /// The large files that are about to be renamed.
 pub(super) struct PreparedCopies {
     store: Arc<Store>,
-    uploads: Arc<Uploads>,
+    ledger: Arc<Ledger>,
     tasks: TaskGroup,
     /// The copies by their new key.
     copies: Mutex<HashMap<Bytes, PreparedCopy>>,
 }
 
 impl PreparedCopies {
-    pub(super) fn new(store: Arc<Store>, uploads: Arc<Uploads>, tasks: TaskGroup) -> PreparedCopies {
-        PreparedCopies { store, uploads, tasks, copies: Mutex::default() }
+    pub(super) fn new(store: Arc<Store>, ledger: Arc<Ledger>, tasks: TaskGroup) -> PreparedCopies {
+        PreparedCopies { store, ledger, tasks, copies: Mutex::default() }
     }
 
     /// Copies the object at `source` into an upload to `target`. Returns `None` if the file is
@@ -89,7 +88,7 @@ impl PreparedCopies {
         let original = self.store.objects.head(source).await?;
         let mut metadata = meta::renamed(&original.0, original.1.clone(), &target);
         metadata.keep_tags_of(source);
-        let upload = self.uploads.ledger.begin(&target, &metadata).await?;
+        let upload = self.ledger.begin(&target, &metadata).await?;
         let prepared = PreparedRename { all: self.clone(), target: target.clone(), upload: upload.clone() };
         let size = original.0.attr.size;
         let length = PART_BYTES.max(size.div_ceil(limits.parts_max.into()));
@@ -125,7 +124,7 @@ impl PreparedCopies {
             && now == original
         {
             let node = self.store.objects.complete(target, &upload.id, &parts, condition).await?;
-            self.uploads.ledger.forget(&upload);
+            self.ledger.forget(&upload);
             return Ok((node, true));
         }
         let mut metadata = meta::renamed(node, now.1, target);

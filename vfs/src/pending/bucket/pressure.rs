@@ -1,52 +1,69 @@
 //! Frees staging space (the local storage for unflushed writes) when it runs out.
 //!
-//! Space is freed by committing (uploading) dirty files before they are closed, largest first. A
-//! writer whose own file is the largest commits that file. Any other writer waits briefly for
-//! space, and then commits the largest file that is not locked. This module never waits for another
-//! file's lock, so writers cannot deadlock.
+//! A writer first waits for closed files, or releases parts that the store has (see `stream`). Only
+//! if neither helps is a file committed before it is closed, because that shows it half written.
+//! The largest file goes first each time. This module never waits for another file's lock, so
+//! writers cannot deadlock.
 
 use super::Core;
 use super::file::{FileInner, FileState, ObjectHandle};
+use super::stream::Spare;
 use bytes::Bytes;
+use efc_backend::upload::PART_BYTES_MIN;
 use efc_common::{Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-/// How long a writer waits for space before it commits another writer's file.
+/// How long a writer waits for space before it looks at the other files again.
 const PAUSE: Duration = Duration::from_millis(100);
 /// A write fails with ENOSPC if nothing is uploaded and no space is freed for this long.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The outcome of a search for space that publishes nothing.
+#[derive(PartialEq, Eq)]
+enum Room {
+    Freed,
+    /// Other tasks will free some.
+    Coming,
+    None,
+}
+
 impl ObjectHandle {
     /// Stages `data` in `range`, or zeros if `data` is `None`. Frees or waits for space if
-    /// necessary.
+    /// necessary, but releases no part of `busy`.
     pub(super) async fn stage_or_wait(
         &self,
         inner: &mut FileInner,
-        range: Range<u64>,
+        (range, busy): (Range<u64>, &Range<u64>),
         data: Option<Bytes>,
     ) -> Result<()> {
         let mut freed = self.core.space.freed();
         let mut since = Instant::now();
         while let Err(e) = inner.stage(range.clone(), data.clone()).await {
-            let largest = self.core.staged(&self.state).first().map_or(0, |(held, _)| *held);
-            let own = inner.staging.used().load(Relaxed);
             if !e.is(Kind::NoSpace) || since.elapsed() > SPACE_TIMEOUT {
                 return Err(e);
             }
+            let room = self.find_room(inner, busy).await?;
+            if room == Room::Freed || freed.has_changed().unwrap_or(false) {
+                freed.mark_unchanged();
+                since = Instant::now();
+                continue;
+            }
+            let largest = self.core.staged(&self.state).first().map_or(0, |(held, _)| *held);
+            let own = inner.staging.used().load(Relaxed);
             // The upload that this file must not overtake will free space too.
-            let is_blocked = self.core.writeback.order.is_blocked(&self.state);
-            if own > 0 && own >= largest && inner.is_dirty() && !is_blocked {
+            let must_wait = room == Room::Coming || self.core.writeback.order.is_blocked(&self.state);
+            if own > 0 && own >= largest && inner.is_dirty() && !must_wait {
                 tracing::info!(key = %inner.locator.escape_ascii(), error = %e, "staging is full; committing a \
                     file before it is closed");
                 self.commit(inner).await?;
-            } else if largest == 0 && !is_blocked && !freed.has_changed().unwrap_or(false) {
+            } else if largest == 0 && !must_wait {
                 return Err(e);
-            } else if tokio::time::timeout(PAUSE, freed.changed()).await.is_err()
-                && !self.core.commit_largest(&self.state).await
+            } else if timeout(PAUSE, freed.changed()).await.is_err()
+                && (room == Room::Coming || !self.core.commit_largest(&self.state).await)
                 && !self.core.is_uploading()
             {
                 continue;
@@ -55,12 +72,40 @@ impl ObjectHandle {
         }
         Ok(())
     }
+
+    async fn find_room(&self, inner: &mut FileInner, busy: &Range<u64>) -> Result<Room> {
+        let core = &self.core;
+        for spare in [Spare::Whole, Spare::Any] {
+            let is_closed = |(_, file): &(u64, Arc<FileState>)| core.writeback.order.ticket(file).is_some();
+            let (closed, mut open): (Vec<_>, Vec<_>) = core.staged(&self.state).into_iter().partition(is_closed);
+            open.retain(|(held, file)| *held >= PART_BYTES_MIN && file.spare.load(Relaxed) >= spare as u8);
+            let others =
+                closed.iter().map(|(held, _)| *held).sum::<u64>().max(open.first().map_or(0, |(held, _)| *held));
+            let is_first = inner.extents.has_released() || inner.staging.used().load(Relaxed) >= others;
+            if is_first && self.release_parts(inner, spare, busy).await? {
+                return Ok(Room::Freed);
+            }
+            for (_, file) in &open {
+                let Ok(mut other) = file.inner.try_lock() else { continue };
+                match core.open_again(file).release_parts(&mut other, spare, &(0..0)).await {
+                    Ok(true) => return Ok(Room::Freed),
+                    Ok(false) => {}
+                    Err(e) => *file.failed.lock() = Some(e.to_string()),
+                }
+            }
+            // A file that is locked will run out of space itself, or be free at the next look.
+            if others > 0 {
+                return Ok(Room::Coming);
+            }
+        }
+        Ok(Room::None)
+    }
 }
 
 impl Core {
     /// Returns whether content is on its way to the store, and no commit is failing.
     fn is_uploading(&self) -> bool {
-        self.uploads.is_busy() && self.files.lock().values().all(|file| file.failed.lock().is_none())
+        self.space.is_uploading() && self.files.lock().values().all(|file| file.failed.lock().is_none())
     }
 
     /// Returns the other dirty files and their staged sizes, largest first. Files whose last commit

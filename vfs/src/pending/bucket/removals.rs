@@ -12,7 +12,7 @@
 //! when the mount has to give up a lease, because another mount may then write the same bytes.
 
 use super::entries::Entries;
-use super::staging::StagingSpace;
+use super::space::StagingSpace;
 use super::{Core, Pending, directory, split};
 use bytes::Bytes;
 use efc_backend::objects::is_forbidden;

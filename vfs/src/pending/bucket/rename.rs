@@ -182,7 +182,8 @@ impl Core {
 
     /// Updates the keys of an open or dirty file after it or its directory was renamed.
     pub(super) fn follow(&self, file: &Arc<FileState>, inner: &mut FileInner, source: &Bytes, target: &Bytes) {
-        if inner.removed || !inner.locator.starts_with(source) {
+        // An upload cannot move to another key.
+        if inner.removed || !inner.locator.starts_with(source) || inner.extents.has_released() {
             return;
         }
         let was = inner.locator.clone();

@@ -3,10 +3,6 @@
 //! A small file is staged in a slot of memory. A larger file is staged in its own unlinked sparse
 //! file in the staging directory.
 //!
-//! All files share a memory quota and a disk quota. When the memory quota is exhausted, files move
-//! to disk. When the disk quota is exhausted, the `pressure` module commits (uploads) files before
-//! they are closed. If the disk itself is full, files are staged in memory.
-//!
 //! Staged data survives a crash of the mount process if a supervisor holds the descriptors (see
 //! `dirty_journal`). It never survives a host crash, so data is only durable once `close(2)` or
 //! `fsync(2)` has committed it.
@@ -14,175 +10,21 @@
 //! While memory is plentiful, the buffers of the latest sequential writes are also retained, so
 //! that a streaming upload does not have to read them back from disk.
 
-use super::dirty_journal::DirtyJournal;
-use crate::pending::slots::{SLOT_BYTES, Slots, slot_offset};
-use crate::pending::staged_file::{StagedFile, read_whole, zero_file};
+use super::space::{Quota, StagingSpace};
+use crate::pending::slots::{SLOT_BYTES, slot_offset};
+use crate::pending::staged_file::{StagedFile, zero_file};
 use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
-use efc_proto::state;
-use efc_trust::at_rest::Secret;
-use fs_err::os::unix::fs::OpenOptionsExt;
-use parking_lot::Mutex;
-use rustix::fs::{MemfdFlags, memfd_create};
 use std::collections::VecDeque;
-use std::fs::File;
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The limit on retained write buffers per file, which equals two upload parts.
 const RECENT_BYTES_MAX: u64 = 16 << 20;
-/// A disk that was full is tried again after this time.
-const FULL_PAUSE: Duration = Duration::from_secs(1);
-
-/// The memory and disk space that all dirty files of a source share.
-pub(super) struct StagingSpace {
-    dir: PathBuf,
-    /// The secret that encrypts staging files. The next mount process inherits it.
-    secret: Secret,
-    memory: Quota,
-    disk: Quota,
-    slots: Slots,
-    /// When a write last failed because the disk itself was full.
-    full: Mutex<Option<Instant>>,
-    freed: watch::Sender<()>,
-    /// The journal of dirty files, if failover is enabled.
-    journal: OnceLock<Arc<DirtyJournal>>,
-}
-
-struct Quota {
-    used: AtomicU64,
-    total: AtomicU64,
-}
-
-impl Quota {
-    fn take(&self, bytes: u64) -> bool {
-        let fits = |used: u64| used.checked_add(bytes).filter(|n| *n <= self.total.load(Relaxed));
-        self.used.fetch_update(Relaxed, Relaxed, fits).is_ok()
-    }
-
-    fn release(&self, bytes: u64) {
-        self.used.fetch_sub(bytes, Relaxed);
-    }
-}
-
-impl StagingSpace {
-    /// Creates a space of `memory` bytes in memory and `disk` bytes in `dir`. The directory is
-    /// created on first use.
-    ///
-    /// # Errors
-    /// Fails if the memfd cannot be created.
-    pub(super) fn new(dir: PathBuf, memory: u64, disk: u64) -> Result<Arc<StagingSpace>> {
-        Ok(Arc::new(StagingSpace::with(dir, memory, disk, Slots::new()?, Secret::random())))
-    }
-
-    /// Like [`Self::new`], but resumes from the previous mount process's memfd and checkpoint.
-    ///
-    /// # Errors
-    /// Fails if the checkpoint's secret is invalid or the memfd cannot be resized.
-    pub(super) fn inherited(
-        dir: PathBuf,
-        memory: u64,
-        disk: u64,
-        file: File,
-        state: &state::Checkpoint,
-    ) -> Result<Arc<StagingSpace>> {
-        let used = state.dirty_files.iter().filter_map(|d| d.slot).collect();
-        let secret = Secret::from_bytes(&state.staging_secret)?;
-        Ok(Arc::new(StagingSpace::with(dir, memory, disk, Slots::inherited(file, &used)?, secret)))
-    }
-
-    fn with(dir: PathBuf, memory: u64, disk: u64, slots: Slots, secret: Secret) -> StagingSpace {
-        let quota = |total| Quota { used: AtomicU64::new(0), total: AtomicU64::new(total) };
-        StagingSpace {
-            dir,
-            secret,
-            memory: quota(memory),
-            disk: quota(disk),
-            slots,
-            full: Mutex::default(),
-            freed: watch::Sender::new(()),
-            journal: OnceLock::new(),
-        }
-    }
-
-    /// Changes the quotas, in bytes. Data that is already staged stays until it is committed.
-    pub(super) fn resize(&self, memory: u64, disk: u64) {
-        self.memory.total.store(memory, Relaxed);
-        self.disk.total.store(disk, Relaxed);
-        self.freed.send_replace(());
-    }
-
-    /// Returns a receiver that is notified when space becomes available.
-    pub(super) fn freed(&self) -> watch::Receiver<()> {
-        self.freed.subscribe()
-    }
-
-    /// Returns the secret that the next mount process needs to decrypt the staging files.
-    pub(super) fn secret(&self) -> &Secret {
-        &self.secret
-    }
-
-    /// Returns the memfd, for the supervisor to keep.
-    pub(super) fn fd(&self) -> BorrowedFd<'_> {
-        self.slots.file.as_fd()
-    }
-
-    /// Starts recording staging changes in `journal`.
-    pub(super) fn set_journal(&self, journal: Arc<DirtyJournal>) {
-        // This is only called once, at mount time.
-        let _ = self.journal.set(journal);
-    }
-
-    /// Returns the journal of dirty files, if failover is enabled.
-    pub(super) fn journal(&self) -> Option<&Arc<DirtyJournal>> {
-        self.journal.get()
-    }
-
-    /// Returns whether more than half of the memory quota is used.
-    pub(super) fn is_scarce(&self) -> bool {
-        self.memory.used.load(Relaxed) > self.memory.total.load(Relaxed) / 2
-    }
-
-    /// Returns the unused part of the disk quota, in bytes.
-    pub(super) fn free_bytes(&self) -> u64 {
-        self.disk.total.load(Relaxed).saturating_sub(self.disk.used.load(Relaxed))
-    }
-
-    /// Returns whether the disk itself was recently full, regardless of the quota.
-    fn is_disk_full(&self) -> bool {
-        self.full.lock().is_some_and(|at| at.elapsed() < FULL_PAUSE)
-    }
-
-    fn read_slot(&self, slot: u32, range: Range<u64>) -> Result<Bytes> {
-        let at = slot_offset(slot);
-        Ok(read_whole(&self.slots.file, at + range.start..at + range.end)?.into())
-    }
-
-    /// Creates an anonymous staging file for the dirty file `number`.
-    fn file(&self, in_memory: bool, number: u64) -> Result<StagedFile> {
-        let encrypted = |file| StagedFile::new(file, &self.secret, number);
-        if in_memory {
-            let file = memfd_create("efc-dirty", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
-            return Ok(encrypted(file.into()));
-        }
-        let create = || {
-            fs_err::create_dir_all(&self.dir)?;
-            let path = self.dir.join(format!("dirty-{:016x}", rand::random::<u64>()));
-            let file =
-                fs_err::File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?.into_file();
-            fs_err::remove_file(&path)?;
-            Ok::<_, std::io::Error>(file)
-        };
-        create().map(encrypted).map_err(|e| Error::from(e).with("staging", self.dir.display()))
-    }
-}
 
 enum Backing {
     /// Nothing is staged.
@@ -334,6 +176,27 @@ impl Staging {
     /// Returns whether the data is in its own staging file.
     pub(super) fn has_file(&self) -> bool {
         matches!(self.store, Backing::File { .. })
+    }
+
+    /// Returns that file.
+    pub(super) fn file(&self) -> Option<Arc<StagedFile>> {
+        if let Backing::File { file, .. } = &self.store { Some(file.clone()) } else { None }
+    }
+
+    /// Returns `range` if the retained write buffers cover all of it.
+    pub(super) fn recent(&self, range: &Range<u64>) -> Option<Vec<Bytes>> {
+        self.recent.get(range)
+    }
+
+    /// Gives up `range` of the staging file, which has `freed` staged bytes.
+    pub(super) async fn release(&mut self, range: Range<u64>, freed: u64) {
+        let Some(file) = self.file() else { return };
+        self.store.quota(&self.space).release(freed);
+        self.used.fetch_sub(freed, Relaxed);
+        if let Err(e) = blocking(move || Ok(file.discard(range)?)).await {
+            tracing::debug!(error = %e, "cannot punch a hole into a staging file; its space stays in use");
+        }
+        self.space.freed.send_replace(());
     }
 
     /// Stages `data` at `offset`. `grown` is the number of those bytes that were not staged before.

@@ -6,6 +6,7 @@ use efc_backend::DynBackend;
 use efc_backend::objects::{Condition, DynObjects, Metadata, ObjectLimits, check_deletable};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
+use futures::TryStreamExt;
 use serde::Serialize;
 use tokio::sync::OnceCell;
 
@@ -65,6 +66,12 @@ impl Store {
         let text = serde_json::to_vec(record)
             .map_err(|e| Error::new(Kind::Corrupt, "a journal cannot be written").caused_by(e))?;
         Ok(self.objects.put(locator, vec![text.into()], &Metadata::default(), condition).await?.version)
+    }
+
+    /// Returns the content of a journal.
+    pub(super) async fn read_journal(&self, node: &Node) -> Result<Vec<u8>> {
+        let read = self.backend.read(&node.locator, &node.version, 0..node.attr.size).await?;
+        Ok(read.try_collect::<Vec<_>>().await?.concat())
     }
 
     /// Lists all objects below a directory, recursively.

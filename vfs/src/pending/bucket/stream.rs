@@ -1,236 +1,384 @@
-//! Uploads a large file while it is still being written.
+//! Uploads the parts of a large file before its commit.
 //!
-//! If a file is written sequentially from the start, each full part of a multipart upload is sent
-//! while the next one is written. The commit on `close` or `fsync` then only sends the rest.
-//!
-//! Uploaded data stays in local staging until that commit, so a part that is overwritten later is
+//! Each part is sent as soon as it has been written, and the commit then only sends the rest. The
+//! store shows nothing until then. A part stays in staging too, so one that is overwritten is
 //! simply sent again.
 //!
-//! Some stores (Cloudflare R2) demand one length for all parts but the last. An upload therefore
-//! chooses its length when it begins, from the file's size at that time. If the file outgrows the
-//! 10,000 parts that stores allow, the upload begins again with longer parts.
+//! When staging space runs out, uploaded parts are *released* from it. No store lets us read the
+//! parts of an open upload, so whatever needs such bytes must commit the file first. The journal
+//! has each part's *receipt*, which lets the next mount process continue the upload.
 
-use super::file::{FILE_BYTES_MAX, FileInner, ObjectHandle};
-use super::ledger::{Ledger, Upload};
-use super::store::Store;
-use efc_backend::objects::{Metadata, UploadedPart};
-use efc_backend::upload::{PART_BYTES_MIN, PARTS_MAX, Parts};
+use super::Core;
+use super::dirty_journal::DirtyJournal;
+use super::file::{FileInner, ObjectHandle};
+use super::layout::{PUT_BYTES_MAX, PartLayout};
+use super::ledger::Upload;
+use crate::pending::extents::ContentRange;
+use bytes::{Bytes, BytesMut};
+use efc_backend::objects::{Metadata, UploadId, UploadedPart};
+use efc_backend::payload::{Payload, SENDING_BYTES};
+use efc_backend::upload::PART_BYTES_MIN;
 use efc_common::{Error, Kind, Result};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinHandle;
 
-/// Files up to this size are uploaded with a single PUT.
-pub(super) const PUT_BYTES_MAX: u64 = 16 << 20;
-/// Each part costs a request, so a file that would need more parts gets longer ones.
-const PARTS_WANTED: u64 = 1000;
-/// The largest base that is copied as one part.
-const COPIED_PART_BYTES_MAX: u64 = 1 << 30;
-/// The number of bytes in flight that one permit of [`Uploads`] allows.
-const UPLOAD_UNIT: u64 = 1 << 20;
-/// The number of upload permits, which allows 64 MiB in flight.
-const UPLOAD_UNITS: usize = 64;
-/// A part is held in memory while it is sent, so it must fit in the budget for uploads.
-pub(super) const PART_BYTES_MAX: u64 = UPLOAD_UNITS as u64 * UPLOAD_UNIT;
+/// A smaller file takes little longer to PUT than a multipart upload takes to complete.
+const AHEAD_BYTES_MIN: u64 = 4 << 20;
+/// One release frees about 1/N of a file's staged data. The rest can still be read and changed.
+const RELEASED_SHARE: u64 = 8;
 
-/// The division of a file into parts of one length.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct PartLayout {
-    part_bytes: u64,
+/// Which parts of a file may be released, from the most expendable on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Spare {
+    /// Those that have been written whole, except the first. Many formats patch their header last.
+    Whole = 2,
+    /// Also the first part, and those with holes.
+    Any = 1,
 }
 
-impl PartLayout {
-    fn for_size(size: u64) -> PartLayout {
-        PartLayout { part_bytes: size.div_ceil(PARTS_WANTED).next_power_of_two().clamp(PART_BYTES_MIN, PART_BYTES_MAX) }
-    }
-
-    /// Returns a layout whose first part is the base, and whose second part is the `added` range.
-    /// Returns `None` if the second part would be the longer one, or if either is too long.
-    pub(super) fn for_growth(added: Range<u64>) -> Option<PartLayout> {
-        let fits = added.start <= COPIED_PART_BYTES_MAX && added.end - added.start <= added.start.min(PUT_BYTES_MAX);
-        (fits && !added.is_empty()).then_some(PartLayout { part_bytes: added.start })
-    }
-
-    fn holds(self, size: u64) -> bool {
-        size <= self.part_bytes * PARTS_MAX
-    }
-
-    /// Returns the byte range of a part. Part numbers start at 1.
-    fn range(self, number: u32) -> Range<u64> {
-        let end = u64::from(number) * self.part_bytes;
-        end - self.part_bytes..end
-    }
-
-    /// Returns the number and range of each part of a file of `size` bytes.
-    pub(super) fn parts(self, size: u64) -> impl Iterator<Item = (u32, Range<u64>)> {
-        Parts::new(size, self.part_bytes).iter()
-    }
-}
-
-struct SentPart {
-    task: JoinHandle<Result<UploadedPart>>,
-    /// False if the part's range has been modified since it was sent.
-    valid: bool,
+/// What the store has of an upload. The tasks that send its parts share this.
+struct Receipts {
+    /// The file's number.
+    file: u64,
+    upload: UploadId,
+    journal: Option<Arc<DirtyJournal>>,
+    /// The parts whose bytes have not changed since they were sent, with the ETag once it is known.
+    parts: Mutex<BTreeMap<u32, Option<Bytes>>>,
+    /// Held while a receipt or the whole file is journaled, so that neither undoes the other.
+    recording: Mutex<()>,
+    /// Lets one part at a time wait for memory, so that other files get their turn.
+    queue: tokio::sync::Mutex<()>,
 }
 
 /// A multipart upload in progress.
 pub(super) struct StreamingUpload {
     pub(super) upload: Upload,
-    /// The metadata that the finished object will have. It is fixed when the upload starts.
+    /// The metadata that the finished object will have, with its mark.
     pub(super) metadata: Metadata,
     pub(super) layout: PartLayout,
-    sent: BTreeMap<u32, SentPart>,
-    next: u32,
+    receipts: Arc<Receipts>,
+    /// The latest task that has sent each part. A part must not be sent again while it runs.
+    tasks: BTreeMap<u32, JoinHandle<Result<()>>>,
+}
+
+impl Drop for StreamingUpload {
+    fn drop(&mut self) {
+        self.tasks.values().for_each(JoinHandle::abort);
+    }
 }
 
 impl StreamingUpload {
-    /// Creates the state of an upload for a file that has `size` bytes so far.
-    pub(super) fn new(upload: Upload, metadata: Metadata, size: u64) -> StreamingUpload {
-        StreamingUpload { upload, metadata, layout: PartLayout::for_size(size), sent: BTreeMap::new(), next: 1 }
+    /// Creates the state of an upload of the file `number`. The store already has the `parts`.
+    pub(super) fn new(
+        (core, number): (&Core, u64),
+        upload: Upload,
+        (metadata, layout): (Metadata, PartLayout),
+        parts: BTreeMap<u32, Option<Bytes>>,
+    ) -> StreamingUpload {
+        let (journal, parts, (recording, queue)) = (core.space.journal().cloned(), parts.into(), Default::default());
+        let receipts = Arc::new(Receipts { file: number, upload: upload.id.clone(), journal, parts, recording, queue });
+        StreamingUpload { upload, metadata, layout, receipts, tasks: BTreeMap::new() }
     }
 
-    /// Invalidates the sent parts that overlap `range`.
-    pub(super) fn invalidate(&mut self, range: &Range<u64>) {
-        for (number, sent) in &mut self.sent {
-            let part = self.layout.range(*number);
-            sent.valid &= range.end <= part.start || part.end <= range.start;
+    /// Returns the receipts of the parts that the store has.
+    pub(super) fn receipts(&self) -> Vec<UploadedPart> {
+        let receipt = |(number, etag): (&u32, &Option<Bytes>)| {
+            Some(UploadedPart { number: *number, etag: etag.as_ref()?.to_vec() })
+        };
+        self.receipts.parts.lock().iter().filter_map(receipt).collect()
+    }
+
+    /// Keeps receipts from arriving while the guard lives.
+    pub(super) fn hold_receipts(&self) -> MutexGuard<'_, ()> {
+        self.receipts.recording.lock()
+    }
+
+    /// Records a part that the caller has sent by itself.
+    pub(super) fn add(&self, part: UploadedPart) {
+        self.receipts.parts.lock().insert(part.number, Some(part.etag.into()));
+    }
+
+    /// Returns whether the store has a part.
+    pub(super) fn has(&self, number: u32) -> bool {
+        self.receipts.parts.lock().get(&number).is_some_and(Option::is_some)
+    }
+
+    /// Returns whether the store has a part, or it is on its way.
+    fn expects(&self, number: u32) -> bool {
+        let is_running = self.tasks.get(&number).is_some_and(|task| !task.is_finished());
+        self.receipts.parts.lock().get(&number).is_some_and(|etag| etag.is_some() || is_running)
+    }
+
+    /// Returns whether the store has any of the file's present bytes, or will soon.
+    pub(super) fn is_of_use(&self) -> bool {
+        !self.receipts.parts.lock().is_empty()
+    }
+
+    /// Voids the parts that overlap `range`.
+    pub(super) fn invalidate(&self, range: Range<u64>) {
+        let Receipts { file, upload, journal, parts, .. } = &*self.receipts;
+        let mut parts = parts.lock();
+        for (number, _) in self.layout.overlapping(range) {
+            if let (Some(Some(_)), Some(journal)) = (parts.remove(&number), journal) {
+                journal.record_part(*file, upload, number, Bytes::new());
+            }
         }
     }
 
-    /// Waits for the upload of a part. Returns `None` if it was never sent or has been invalidated.
-    ///
-    /// An invalidated part is awaited too, so that it cannot arrive after its replacement.
-    pub(super) async fn part(&mut self, number: u32) -> Result<Option<UploadedPart>> {
-        let Some(sent) = self.sent.remove(&number) else { return Ok(None) };
-        let outcome = sent.task.await;
-        match (sent.valid, outcome) {
-            (false, _) => Ok(None),
-            (true, Ok(part)) => part.map(Some),
-            (true, Err(e)) => Err(Error::new(Kind::Cancelled, "an upload was interrupted").caused_by(e)),
-        }
+    /// Waits until a part is no longer on its way, and returns the outcome once.
+    pub(super) async fn wait_for(&mut self, number: u32) -> Result<()> {
+        let Some(task) = self.tasks.get_mut(&number) else { return Ok(()) };
+        let outcome = task.await;
+        self.tasks.remove(&number);
+        outcome.map_err(|e| Error::new(Kind::Cancelled, "an upload was interrupted").caused_by(e))?
     }
 }
 
-/// The uploads of one mount.
-pub(super) struct Uploads {
-    store: Arc<Store>,
-    pub(super) ledger: Ledger,
-    permits: Arc<Semaphore>,
+impl FileInner {
+    /// Returns whether the store would have to show the file before `range` can be read or changed.
+    pub(super) fn needs_commit_for(&self, range: Range<u64>) -> bool {
+        let Some(stream) = self.stream.as_ref().filter(|_| self.extents.has_released() && !self.removed) else {
+            return false;
+        };
+        let is_released = |piece: &ContentRange| matches!(piece, ContentRange::Released(_));
+        !stream.layout.holds(range.end) || self.extents.pieces(range).iter().any(is_released)
+    }
+
+    /// Like [`FileInner::needs_commit_for`], for a truncation to `size`. Whole parts can be cut off.
+    pub(super) fn needs_commit_to_cut(&self, size: u64) -> bool {
+        let part = self.stream.as_ref().and_then(|stream| stream.layout.overlapping(size..size + 1).next());
+        self.needs_commit_for(part.map_or(size, |(_, part)| part.start)..size)
+    }
+
+    /// Returns the content of `range`, if it has staged bytes and needs nothing from the store.
+    fn local_content(&self, range: Range<u64>) -> Option<Payload> {
+        let (file, mut holes) = (self.staging.file()?, Vec::new());
+        for piece in self.extents.pieces(range.clone()) {
+            match piece {
+                ContentRange::Staged(_) => {}
+                ContentRange::Zero(hole) if hole != range => holes.push(hole),
+                _ => return None,
+            }
+        }
+        Some(Payload::local(range, move |chunk| {
+            let mut data = BytesMut::from(file.read(chunk.clone())?);
+            let at = |offset: u64| (offset.clamp(chunk.start, chunk.end) - chunk.start) as usize;
+            holes.iter().for_each(|hole| data[at(hole.start)..at(hole.end)].fill(0));
+            Ok(data.freeze())
+        }))
+    }
 }
 
-impl Uploads {
-    pub(super) fn new(store: Arc<Store>) -> Uploads {
-        Uploads { ledger: Ledger::new(store.clone()), store, permits: Arc::new(Semaphore::new(UPLOAD_UNITS)) }
+impl Core {
+    /// Makes sure that the file has an upload whose parts suffice for its size. A new one gets
+    /// `layout`, if there is one. `is_written` says that no further writes are expected.
+    pub(super) async fn open_upload(
+        &self,
+        inner: &mut FileInner,
+        layout: Option<PartLayout>,
+        is_written: bool,
+    ) -> Result<()> {
+        let size = inner.extents.size();
+        if inner.stream.as_ref().is_some_and(|s| !s.layout.holds(size) || s.upload.locator != inner.locator) {
+            self.restart_upload(inner).await;
+        }
+        match &mut inner.stream {
+            Some(stream) if stream.upload.locator == inner.locator && stream.layout.holds(size) => {
+                if !stream.layout.is_undecided(size) {
+                    return Ok(());
+                }
+                stream.layout.grows = Some(self.store.takes_longer_parts().await?);
+            }
+            None if !inner.extents.has_released() => {
+                let mut metadata = inner.begin_attempt();
+                // Without the final modification time, the store's own is the closest.
+                metadata.mtime = metadata.mtime.filter(|_| is_written);
+                let upload = self.ledger.begin(&inner.locator, &metadata).await?;
+                let shape = (metadata, layout.unwrap_or(PartLayout::for_size(size)));
+                inner.stream = Some(StreamingUpload::new((self, inner.number), upload, shape, BTreeMap::new()));
+            }
+            _ => return Err(super::file::parts_lost()),
+        }
+        self.record_now(inner);
+        Ok(())
     }
 
-    /// Returns whether content is on its way to the store.
-    pub(super) fn is_busy(&self) -> bool {
-        self.permits.available_permits() < UPLOAD_UNITS
-    }
-
-    /// Waits until the limit on in-flight uploads has room for another `bytes` bytes.
-    pub(super) async fn permit(&self, bytes: u64) -> Result<OwnedSemaphorePermit> {
-        let units = bytes.div_ceil(UPLOAD_UNIT).clamp(1, UPLOAD_UNITS as u64) as u32;
-        let permit = self.permits.clone().acquire_many_owned(units).await;
-        permit.map_err(|e| Error::new(Kind::Cancelled, "the mount is stopping").caused_by(e))
-    }
-
-    /// Aborts the file's multipart upload if its parts are too short for the file's size.
-    pub(super) async fn abort_outgrown(&self, inner: &mut FileInner) {
-        if inner.stream.as_ref().is_some_and(|s| !s.layout.holds(inner.extents.size())) {
-            self.abort(inner).await;
+    /// Aborts the file's upload, unless that has the only copy of some bytes.
+    pub(super) async fn restart_upload(&self, inner: &mut FileInner) {
+        if !inner.extents.has_released() {
+            self.abort_upload(inner).await;
         }
     }
 
-    /// Aborts the file's multipart upload, if it has one.
-    pub(super) async fn abort(&self, inner: &mut FileInner) {
-        let Some(stream) = inner.stream.take() else { return };
-        for sent in stream.sent.into_values() {
-            sent.task.abort();
-            // The result does not matter, because the upload is being aborted.
-            let _ = sent.task.await;
+    /// Aborts the file's upload, if it has one.
+    pub(super) async fn abort_upload(&self, inner: &mut FileInner) {
+        let Some(mut stream) = inner.stream.take() else { return };
+        self.space.journal().inspect(|journal| journal.forget_upload(inner.number));
+        stream.tasks.values().for_each(JoinHandle::abort);
+        for task in std::mem::take(&mut stream.tasks).into_values() {
+            _ = task.await;
         }
-        match self.store.objects.abort(&inner.locator, &stream.upload.id).await {
+        match self.store.objects.abort(&stream.upload.locator, &stream.upload.id).await {
             Ok(()) => self.ledger.forget(&stream.upload),
-            // The upload stays in the ledger (the record of open uploads), so a later mount will
-            // abort it.
+            // The upload stays in the ledger, so a later mount will abort it.
             Err(e) => tracing::debug!(error = %e, "cannot abort an upload"),
         }
+    }
+
+    /// Starts to send a part, unless the store has it or soon will. Returns false if the part needs
+    /// more than staging holds.
+    pub(super) async fn send_part(&self, inner: &mut FileInner, number: u32, range: Range<u64>) -> bool {
+        let Some(stream) = &mut inner.stream else { return false };
+        if stream.expects(number) {
+            return true;
+        }
+        // An outdated part must not arrive after its replacement. Its failure no longer matters.
+        _ = stream.wait_for(number).await;
+        let Some(local) = inner.local_content(range.clone()) else { return false };
+        // The buffers of the latest writes spare us reading and decrypting, while memory allows.
+        let (budget, bytes) = (self.space.for_uploads(PART_BYTES_MIN).clone(), range.end - range.start);
+        let recent = inner.staging.recent(&range).filter(|_| 2 * (budget.used() + bytes) <= budget.total());
+        let recent = recent.and_then(|pieces| Some((pieces.into(), budget.try_reserve(bytes)?)));
+        let Some(stream) = &mut inner.stream else { return false };
+        let (objects, locator) = (self.store.objects.clone(), stream.upload.locator.clone());
+        let receipts = stream.receipts.clone();
+        receipts.parts.lock().insert(number, None);
+        let send = async move {
+            let Receipts { file, upload, journal, parts, recording, queue } = &*receipts;
+            let (body, _memory) = match recent {
+                Some(recent) => recent,
+                None => {
+                    let _first = queue.lock().await;
+                    (local, budget.reserve(SENDING_BYTES).await)
+                }
+            };
+            let etag = Bytes::from(objects.part(&locator, upload, number, body).await?.etag);
+            let _recording = recording.lock();
+            if let Some(receipt) = parts.lock().get_mut(&number) {
+                journal.as_ref().inspect(|journal| journal.record_part(*file, upload, number, etag.clone()));
+                *receipt = Some(etag);
+            }
+            Ok(())
+        };
+        stream.tasks.insert(number, tokio::spawn(send));
+        true
+    }
+
+    /// Returns whether the file may have an upload before its commit.
+    async fn may_stream(&self, inner: &FileInner) -> Result<bool> {
+        // A gateway's upload gets its real key before it is committed.
+        let is_possible = inner.is_dirty() && inner.staging.has_file() && !super::is_upload(&inner.name);
+        Ok(is_possible && self.store.limits().await?.part_bytes_min <= PART_BYTES_MIN)
     }
 }
 
 impl ObjectHandle {
-    /// Starts uploading the full parts of a sequentially written file. An error does not fail the
-    /// write, because the later commit either sends the data again or reports the error.
-    pub(super) async fn advance(&self, inner: &mut FileInner) {
-        let staged = inner.extents.staged_to();
-        if inner.removed || inner.extents.needs_base() || staged <= PUT_BYTES_MAX || staged > FILE_BYTES_MAX {
-            return;
-        }
-        // The file gets its real key before it is committed.
-        if super::is_upload(&inner.name) {
-            return;
-        }
+    /// Starts to send the parts that a write to `range` has filled. An error does not fail the
+    /// write, because the commit sends whatever is missing.
+    pub(super) async fn advance(&self, inner: &mut FileInner, range: Range<u64>) {
+        let staged = inner.staging.used().load(Relaxed);
+        self.state.spare.store(Spare::Whole as u8, Relaxed);
         // A stream would make the writer wait for the store, which replicas are there to avoid.
         let may_replicate = || self.core.replicas.get().is_some_and(|replicas| replicas.is_ready());
-        if inner.stream.is_none() && staged < self.core.space.free_bytes() && may_replicate() {
-            return;
-        }
-        if let Err(e) = self.send_full(inner, staged).await {
-            tracing::info!(error = %e, "streaming upload failed; the commit will upload the whole file");
-            self.core.uploads.abort(inner).await;
+        let range = match inner.stream {
+            Some(_) => range,
+            None if staged <= PUT_BYTES_MAX || staged < self.core.space.free_bytes() && may_replicate() => return,
+            // Scattered writes fill no part, and are not worth a search of the whole file.
+            None if !inner.extents.has_extent_of(&range, PART_BYTES_MIN) => return,
+            None => 0..inner.extents.size(),
+        };
+        if let Err(e) = self.send_filled(inner, range).await {
+            tracing::info!(error = %e, "cannot upload a file while it is written; its commit will try again");
         }
     }
 
-    async fn send_full(&self, inner: &mut FileInner, staged: u64) -> Result<()> {
-        let core = &self.core;
-        core.uploads.abort_outgrown(inner).await;
-        if inner.stream.is_none() {
-            if PART_BYTES_MIN < core.store.limits().await?.part_bytes_min {
-                return Ok(());
-            }
-            // The final modification time is not known yet, so rely on the store's timestamp.
-            let marked = Metadata { mtime: None, ..inner.begin_attempt() };
-            let upload = core.uploads.ledger.begin(&inner.locator, &marked).await?;
-            let metadata = Metadata { mtime: None, ..inner.metadata.clone() };
-            inner.stream = Some(StreamingUpload::new(upload, metadata, inner.extents.size()));
+    async fn send_filled(&self, inner: &mut FileInner, range: Range<u64>) -> Result<()> {
+        if !self.core.may_stream(inner).await? {
+            return Ok(());
         }
-        while let Some((next, range)) = inner.stream.as_ref().map(|s| (s.next, s.layout.range(s.next))) {
-            if range.end > staged {
-                break;
+        self.core.open_upload(inner, None, false).await?;
+        let Some(layout) = inner.stream.as_ref().map(|stream| stream.layout) else { return Ok(()) };
+        for (number, part) in layout.overlapping(range) {
+            // A part that changes again is left to the commit, or each write would send it.
+            let is_new = inner.stream.as_ref().is_some_and(|stream| !stream.tasks.contains_key(&number));
+            if is_new && inner.extents.growth(&part) == 0 {
+                self.core.send_part(inner, number, part).await;
             }
-            let permit = core.uploads.permit(range.end - range.start).await?;
-            let data = inner.staging.pieces(range).await?;
-            let Some(stream) = &mut inner.stream else { break };
-            let (objects, locator, upload) =
-                (core.store.objects.clone(), inner.locator.clone(), stream.upload.id.clone());
-            let send = async move {
-                let _permit = permit;
-                objects.part(&locator, &upload, next, data.into()).await
-            };
-            stream.sent.insert(next, SentPart { task: tokio::spawn(send), valid: true });
-            stream.next = next + 1;
         }
         Ok(())
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    proptest::proptest! {
-        #[test]
-        fn every_size_has_parts_of_one_length(size in 1u64..=FILE_BYTES_MAX, shift in 0u32..16) {
-            for size in [(size >> shift).max(1), FILE_BYTES_MAX] {
-                let layout = PartLayout::for_size(size);
-                let lengths: Vec<u64> = layout.parts(size).map(|(_, range)| range.end - range.start).collect();
-                let (last, most) = lengths.split_last().expect("a part");
-                assert!(layout.holds(size) && lengths.len() <= 10_000 && lengths.iter().sum::<u64>() == size);
-                assert!(most.iter().all(|length| *length == most[0] && length >= last));
-            }
+    /// Starts to send the parts of a closed file whose commit must wait for others.
+    pub(super) async fn send_ahead(&self) -> Result<()> {
+        let inner = &mut *self.state.inner.lock().await;
+        if inner.staging.used().load(Relaxed) < AHEAD_BYTES_MIN && inner.stream.is_none() {
+            return Ok(());
         }
+        if self.core.is_replicated(&self.state) || !self.core.may_stream(inner).await? {
+            return Ok(());
+        }
+        self.core.open_upload(inner, None, true).await?;
+        let Some(layout) = inner.stream.as_ref().map(|stream| stream.layout) else { return Ok(()) };
+        for (number, range) in layout.parts(inner.extents.size()) {
+            self.core.send_part(inner, number, range).await;
+        }
+        Ok(())
+    }
+
+    /// Uploads the file's first `spare` parts outside `busy`, and releases them from staging.
+    /// Returns false if it has none.
+    ///
+    /// # Errors
+    /// Fails if the store does not take such a part. Nothing is lost then.
+    pub(super) async fn release_parts(&self, inner: &mut FileInner, spare: Spare, busy: &Range<u64>) -> Result<bool> {
+        let (core, size) = (&self.core, inner.extents.size());
+        let select = |inner: &FileInner| {
+            let layout = inner.stream.as_ref().map(|stream| stream.layout).filter(|layout| layout.holds(size));
+            let is_spare = |(number, part): &(u32, Range<u64>)| {
+                let is_whole = *number > 1 && inner.extents.growth(part) == 0;
+                let is_free = part.end <= size && (part.end <= busy.start || busy.end <= part.start);
+                is_free && (is_whole || spare == Spare::Any && inner.local_content(part.clone()).is_some())
+            };
+            Vec::from_iter(layout.unwrap_or(PartLayout::for_size(size)).overlapping(0..size).filter(is_spare))
+        };
+        if select(inner).is_empty() || !core.may_stream(inner).await? {
+            self.state.spare.fetch_min(spare as u8 - 1, Relaxed);
+            return Ok(false);
+        }
+        core.open_upload(inner, None, false).await?;
+        let (parts, mut wanted) = (select(inner), inner.staging.used().load(Relaxed).div_ceil(RELEASED_SHARE));
+        for (number, part) in parts.clone() {
+            core.send_part(inner, number, part).await;
+        }
+        let Some(stream) = &mut inner.stream else { return Ok(false) };
+        let arrived = async {
+            if let Some((first, _)) = parts.first() {
+                stream.wait_for(*first).await?;
+            }
+            core.ledger.protect(&stream.upload).await
+        };
+        match arrived.await {
+            Err(e) if super::commit::is_upload_gone(&e) && !inner.extents.has_released() => {
+                core.abort_upload(inner).await;
+                return Ok(true);
+            }
+            Err(e) if super::commit::is_upload_gone(&e) => return Err(super::file::parts_lost().caused_by(e)),
+            arrived => arrived?,
+        }
+        for (number, part) in parts {
+            let Some(stream) = inner.stream.as_mut().filter(|stream| wanted > 0 && stream.has(number)) else {
+                continue;
+            };
+            stream.tasks.remove(&number);
+            let freed = inner.extents.release(part.clone());
+            core.space.journal().inspect(|journal| journal.record_release(inner.number, &part));
+            inner.staging.release(part, freed).await;
+            wanted = wanted.saturating_sub(freed);
+        }
+        Ok(true)
     }
 }

@@ -534,7 +534,7 @@ async fn sweep_aborts_only_the_uploads_of_dead_mounts() {
     for begun in [true, false] {
         let rig = rig(true).await;
         let key = Bytes::from_static(b"m/big");
-        ledger::leave_open(&rig.tree.core.uploads.ledger, &key, begun).await;
+        ledger::leave_open(&rig.tree.core.ledger, &key, begun).await;
         // Start an unrelated upload, and one that belongs to the sweeping mount.
         let theirs = rig
             .tree
@@ -546,8 +546,7 @@ async fn sweep_aborts_only_the_uploads_of_dead_mounts() {
             .expect("begin");
         let space = StagingSpace::new("/nonexistent".into(), 1 << 20, 0).expect("space");
         let next = tree(&rig.server, true, &OssOptions::s3().region, space).await;
-        let own =
-            next.core.uploads.ledger.begin(&Bytes::from_static(b"m/own"), &Metadata::default()).await.expect("begin");
+        let own = next.core.ledger.begin(&Bytes::from_static(b"m/own"), &Metadata::default()).await.expect("begin");
         assert_eq!(
             next.sweep_uploads(super::journal::DEAD_AFTER).await.expect("sweep"),
             1,
@@ -563,14 +562,14 @@ async fn sweep_aborts_only_the_uploads_of_dead_mounts() {
         assert_eq!(left, wanted, "begun: {begun}");
         // The first mount was only suspended. It notices the sweep and starts a new ledger (its
         // record of open uploads).
-        rig.tree.core.uploads.ledger.beat().await.expect("beat");
+        rig.tree.core.ledger.beat().await.expect("beat");
         let file = rig.create("big", &vec![7; 30 << 20]).await;
         let open = rig.tree.core.store.objects.open_uploads().await.expect("list");
         let upload = open.into_iter().find(|u| u.locator == key).expect("the upload should start before close").id;
         rig.tree.core.store.objects.abort(&key, &upload).await.expect("abort");
         file.close().await.expect("close should upload the file again");
         assert!(rig.stored("big").is_some_and(|b| b == vec![7; 30 << 20]));
-        next.core.uploads.ledger.forget(&own);
+        next.core.ledger.forget(&own);
         next.flush_all().await.expect("end");
         rig.tree.flush_all().await.expect("end");
         let journals = rig.server.keys("b").into_iter().filter(|k| k.starts_with(b"m/.efc/")).count();

@@ -191,6 +191,12 @@ async fn commit_in_turn(core: &Arc<Core>, state: &Arc<FileState>) -> Result<()> 
         let _permit = queue.permits.acquire().await;
         return core.open_again(state).sync(false).await.map(drop);
     }
+    if queue.order.is_blocked(state) {
+        let _permit = queue.permits.acquire().await;
+        if let Err(e) = core.open_again(state).send_ahead().await {
+            tracing::debug!(error = %e, "cannot send a file ahead of its commit");
+        }
+    }
     while let Some(ticket) = queue.order.turn(state).await {
         let _permit = queue.permits.acquire().await;
         core.open_again(state).commit_ticket(ticket).await?;

@@ -67,7 +67,7 @@ impl ObjectHandle {
     /// exists.
     pub(in crate::pending::bucket) async fn discard(&self) -> Result<bool> {
         let mut inner = self.state.inner.lock().await;
-        self.core.uploads.abort(&mut inner).await;
+        self.core.abort_upload(&mut inner).await;
         self.core.release_replicas(&inner).await;
         tracing::warn!(key = %inner.locator.escape_ascii(), "discarding the changes of a file");
         if inner.base.is_some() && absent_is_none(self.load(&mut inner).await)?.is_some() {
@@ -119,6 +119,20 @@ impl ObjectHandle {
         Ok(inner)
     }
 
+    /// Like `lock_loaded`, but commits the file first for as long as it `needs` that.
+    async fn lock_whole(&self, needs: impl Fn(&FileInner) -> bool) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
+        loop {
+            let inner = self.lock_loaded().await?;
+            if !needs(&inner) {
+                return Ok(inner);
+            }
+            tracing::info!(key = %inner.locator.escape_ascii(), "a program needs bytes that have left staging; \
+                committing a file before it is closed");
+            drop(inner);
+            Box::pin(self.store()).await?;
+        }
+    }
+
     /// Locks the file for a commit, after committing the closed files that it must not overtake.
     async fn lock_in_order(&self) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
         loop {
@@ -162,16 +176,17 @@ impl ObjectHandle {
         if change.size.is_some() {
             self.before_change().await?;
         }
-        let mut inner = self.lock_loaded().await?;
+        if change.size.is_some_and(|size| size > FILE_BYTES_MAX) {
+            return Err(too_large());
+        }
+        let mut inner =
+            self.lock_whole(|inner| change.size.is_some_and(|size| inner.needs_commit_to_cut(size))).await?;
         let defer_to_close = inner.is_dirty() || (!by_path && change.size.is_some());
         let may_delay = meta::sets_only_times(change)
             && xattr.is_none()
             && !inner.data_dirty
             && self.core.entries.has_written(&inner);
         if let Some(size) = change.size {
-            if size > FILE_BYTES_MAX {
-                return Err(too_large());
-            }
             if size != inner.extents.size() || size == 0 && inner.base.is_none() {
                 inner.resize(size);
             } else {
@@ -273,8 +288,9 @@ impl Drop for ObjectHandle {
 #[async_trait]
 impl OpenFile for ObjectHandle {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
-        let mut inner = self.lock_loaded().await?;
-        let range = range.start..range.end.min(inner.extents.size());
+        let within = |inner: &FileInner| range.start..range.end.min(inner.extents.size());
+        let mut inner = self.lock_whole(|inner| inner.needs_commit_for(within(inner))).await?;
+        let range = within(&inner);
         if range.is_empty() {
             return Ok(Bytes::new());
         }
@@ -288,12 +304,12 @@ impl OpenFile for ObjectHandle {
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
         self.before_change().await?;
-        let mut inner = self.lock_loaded().await?;
         let end = offset.checked_add(data.len() as u64).filter(|end| *end <= FILE_BYTES_MAX);
         let range = offset..end.ok_or_else(too_large)?;
-        self.stage_or_wait(&mut inner, range.clone(), Some(data)).await?;
+        let mut inner = self.lock_whole(|inner| inner.needs_commit_for(range.clone())).await?;
+        self.stage_or_wait(&mut inner, (range.clone(), &range), Some(data)).await?;
         inner.touch();
-        self.advance(&mut inner).await;
+        self.advance(&mut inner, range.clone()).await;
         Ok(self.state.publish_write(&self.core, &inner, &range))
     }
 
@@ -367,7 +383,8 @@ impl OpenFile for ObjectHandle {
             return Err(too_large());
         }
         self.before_change().await?;
-        let mut inner = self.lock_loaded().await?;
+        let changed = if matches!(how, Allocate::Reserve { .. }) { range.end..range.end } else { range.clone() };
+        let mut inner = self.lock_whole(|inner| inner.needs_commit_for(changed.clone())).await?;
         let size = inner.extents.size();
         let (zeros, new_size) = match how {
             Allocate::Reserve { keep_size: true } => return Ok(self.state.publish(&self.core, &inner)),
@@ -381,8 +398,11 @@ impl OpenFile for ObjectHandle {
             inner.resize(size);
         } else if zeros.start < zeros.end {
             for piece in inner.extents.pieces(zeros) {
-                let (ContentRange::Staged(range) | ContentRange::Base(range)) = piece else { continue };
-                self.stage_or_wait(&mut inner, range, None).await?;
+                let (ContentRange::Staged(range) | ContentRange::Base(range) | ContentRange::Released(range)) = piece
+                else {
+                    continue;
+                };
+                self.stage_or_wait(&mut inner, (range, &changed), None).await?;
                 inner.touch();
             }
         }

@@ -96,7 +96,7 @@ async fn a_slow_commit_outlasts_the_takeover() {
     let process = FakeMountProcess::first(&rig).await;
     let file = rig.create_in(&process.tree, "f", b"content").await;
     let next = process.die(&rig, vec![file]).await;
-    let ms = crate::pending::RESUME_TIMEOUT.as_millis() as u64 + 200;
+    let ms = super::lifecycle::RESUME_TIMEOUT.as_millis() as u64 + 200;
     rig.server.fault(Fault::on("put", Action::Latency { ms }).keys("m/f"));
     next.tree.finish_resume(true).await;
     let committed = async {
