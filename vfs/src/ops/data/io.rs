@@ -14,7 +14,7 @@ use super::uploads::WritePath;
 use crate::errors::{gone, is_gone};
 use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite, is_provisional};
 use crate::ops::dispatch::log;
-use crate::ops::leases::freshness::{Leasing, RequestGuards};
+use crate::ops::leases::freshness::{LeaseContext, Leasing, RequestGuards};
 use crate::ops::meta::Metadata;
 use crate::ops::meta::replaced::is_other_file;
 use crate::ops::names::defer::Deferrals;
@@ -299,10 +299,12 @@ impl FileIo {
     async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
         let (inode, active) = (&handle.inode, handle.inode.active());
         if active.may_be_unlisted.load(Ordering::SeqCst) {
-            // If another mount recalls the directory again, that flushes the file.
-            self.meta
-                .acquire(&[], &|b| inode.dentry().iter().map(|d| self.leasing.names_lease(b, &d.parent)).collect())
-                .await?;
+            // If another mount recalls one of these again, that flushes the file.
+            let needs = |b: &LeaseContext| {
+                let names = inode.dentry().map(|d| self.leasing.names_lease(b, &d.parent)).transpose()?;
+                Ok(names.into_iter().chain(self.leasing.inode_leases(b, inode)?).collect())
+            };
+            self.meta.acquire(&[], &needs).await?;
             active.may_be_unlisted.store(false, Ordering::SeqCst);
         }
         if self.writes.is_dirty(&*handle.file) {

@@ -273,7 +273,10 @@ impl Recalls {
     async fn invalidate_everything(&self) {
         self.writes.changes.lose_leases();
         for (inode, file) in self.files.writers() {
-            inode.active().may_be_unlisted.fetch_or(self.writes.is_dirty(&*file), Ordering::SeqCst);
+            inode
+                .active()
+                .may_be_unlisted
+                .fetch_or(self.writes.changes.content(&*file) != Content::Clean, Ordering::SeqCst);
         }
         let mut invalidations = Invalidations::default();
         for inode in self.namespace.all() {

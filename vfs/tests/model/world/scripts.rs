@@ -120,7 +120,6 @@ fn a_write_that_outlasts_its_session_reaches_the_other_mounts() {
         assert_eq!(reader.stat(FILE).await.expect("stat").size, 3);
         world.store.lock().stalled.clear();
         writer.close(file).await.expect("close");
-        sleep(TTL / 10).await;
         assert_eq!(reader.stat(FILE).await.expect("stat").size, 5);
     });
 }
