@@ -198,14 +198,11 @@ impl Core {
         if source == target {
             return Ok((self.open_handle(&source).refresh().await?, None));
         }
-        let (moved, replaced) = (self.open_handle(&source), self.open_handle(&target));
-        let is_current = match moved.ensure_loaded().await {
-            Err(e) if e.is(Kind::NotFound) => {
-                drop((moved, replaced));
-                return self.rename_directory(from, to, no_replace, shown).await;
-            }
+        let (moved, is_current) = match self.open_handle(&source).into_current().await {
+            Err(e) if e.is(Kind::NotFound) => return self.rename_directory(from, to, no_replace, shown).await,
             other => other?,
         };
+        let replaced = self.open_handle(&target);
         // Lock both files in key order to avoid deadlocks.
         let (mut inner, mut old) = if source < target {
             let first = moved.state.inner.lock().await;

@@ -49,6 +49,29 @@ impl ObjectHandle {
         if inner.loaded { Ok(false) } else { self.load(&mut inner).await.map(|()| true) }
     }
 
+    /// Returns a handle to the file that has this one's key now, and whether it has been fetched.
+    /// An open file whose key another program has given to another file counts as removed.
+    pub(in crate::pending::bucket) async fn into_current(self) -> Result<(ObjectHandle, bool)> {
+        if self.ensure_loaded().await? {
+            return Ok((self, true));
+        }
+        let mut inner = self.state.inner.lock().await;
+        let is_clean = !inner.is_dirty() && !inner.removed;
+        if is_clean {
+            let (node, metadata) = self.core.entries.head(&inner.locator).await?;
+            let is_same = inner.base.as_ref().is_some_and(|base| base.version == node.version);
+            if !is_same && !meta::is_same_file(&inner.metadata, &metadata) {
+                self.core.mark_removed(&self, &mut inner);
+                let new = self.core.open_handle(&inner.locator);
+                drop(inner);
+                return new.ensure_loaded().await.map(|is_fetched| (new, is_fetched));
+            }
+            self.adopt(&mut inner, &node, metadata);
+        }
+        drop(inner);
+        Ok((self, is_clean))
+    }
+
     /// Reloads the file's metadata unless the file is dirty or removed, and returns its node.
     pub(in crate::pending::bucket) async fn refresh(&self) -> Result<Node> {
         self.refresh_locked(&mut *self.state.inner.lock().await).await

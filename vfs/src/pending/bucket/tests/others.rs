@@ -234,3 +234,14 @@ async fn a_refresh_reaches_an_open_file_but_never_turns_it_into_another() {
     assert!(open.sync(false).await.is_err_and(|e| e.is(Kind::Conflict)));
     assert_eq!(rig.stored("f").expect("their file"), "theirs");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rename_moves_the_object_that_has_replaced_an_open_file() {
+    let rig = rig(true).await;
+    let open = rig.create("f", b"ours").await;
+    open.sync(false).await.expect("sync");
+    rig.server.put("b", "m/f", "theirs");
+    rig.tree.rename((&rig.root, b"f"), (&rig.root, b"g"), RenameMode::Replace).await.expect("rename");
+    assert_eq!((rig.stored("f"), rig.stored("g")), (None, Some("theirs".into())));
+    assert!(open.read(0..4).await.is_err_and(|e| e.is(Kind::Stale)));
+}
