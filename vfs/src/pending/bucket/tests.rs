@@ -3,6 +3,7 @@
 mod directories;
 mod others;
 mod rename_model;
+mod streams;
 
 use super::dirty_journal::DirtyJournal;
 use super::*;
@@ -85,6 +86,11 @@ impl FakeMountProcess {
     /// Simulates a crash just after a reply, when the journal has been committed. Returns the
     /// successor.
     async fn die(self, rig: &TreeFixture, files: Vec<Arc<dyn OpenFile>>) -> FakeMountProcess {
+        // Its tasks die with it.
+        let all = Vec::from_iter(self.tree.core.files.lock().values().cloned());
+        for file in all {
+            file.inner.lock().await.stream = None;
+        }
         self.tree.core.space.journal().expect("journal").commit();
         let state = self.supervisor.read_journal();
         let next = self.start_successor(rig, &state).await;
@@ -295,9 +301,11 @@ async fn run(rig: &TreeFixture, name: &str, ops: Vec<FileOp>) -> std::result::Re
 #[test]
 fn random_operations_match_a_byte_vector_model() {
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
-    // Three cases: little memory; enough memory to retain recent writes; and so little disk space
-    // that files are committed before they are closed.
-    for (s3, memory, disk) in [(true, 1 << 20, 1 << 30), (false, 64 << 20, 1 << 30), (true, 64 << 20, 6 << 20)] {
+    // Little memory; enough memory to retain recent writes; so little disk space that parts are
+    // released; and so little that files are committed before they are closed.
+    let cases =
+        [(true, 1 << 20, 1 << 30), (false, 64 << 20, 1 << 30), (true, 64 << 20, 12 << 20), (true, 64 << 20, 6 << 20)];
+    for (s3, memory, disk) in cases {
         let rig = runtime.block_on(rig_with(s3, memory, disk));
         let mut runner = TestRunner::new(Config::with_cases(30));
         let outcome = runner.run(&vec(op(), 1..20), |ops| {
@@ -487,94 +495,6 @@ async fn a_directory_that_others_have_removed_does_not_come_back() {
         other.remove(dir, name.as_bytes(), directory).await.expect("repeated remove");
     }
     assert_eq!(rig.server.keys("b"), Vec::<Vec<u8>>::new());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_idle_file_is_committed_when_writers_need_staging_space() {
-    const PIECE: usize = 1 << 19;
-    let rig = rig_with(true, 1 << 20, 8 << 20).await;
-    let held = rig.create("held", &vec![9; 8 << 20]).await;
-    let write = async |n: u8| {
-        let file = rig.create(&format!("f{n}"), b"").await;
-        for i in 0..12 {
-            file.write(i * PIECE as u64, vec![n; PIECE].into()).await.expect("write");
-        }
-        file.close().await.expect("close");
-    };
-    futures::future::join_all((0..6).map(write)).await;
-    for n in 0..6 {
-        assert!(rig.stored(&format!("f{n}")).is_some_and(|b| b == vec![n; 12 * PIECE]), "f{n}");
-    }
-    held.write(8 << 20, Bytes::from_static(b"end")).await.expect("write after the commit");
-    held.close().await.expect("close");
-    let whole = [&vec![9; 8 << 20][..], b"end"].concat();
-    assert!(rig.stored("held").is_some_and(|b| b == whole));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_large_hole_uploads_only_one_part() {
-    for s3 in [true, false] {
-        let rig = rig(s3).await;
-        let file = rig.create("f", b"begin").await;
-        // Probe the store's limits now, because the probe uploads parts too.
-        rig.tree.core.store.limits().await.expect("limits");
-        rig.server.reset_stats();
-        file.set_attr(&Change { size: Some(100 << 20), ..Change::default() }).await.expect("truncate");
-        file.close().await.expect("close");
-        let behind = rig.stored("f").expect("stored object");
-        assert!(behind.len() == 100 << 20 && behind.starts_with(b"begin") && behind[5..].iter().all(|b| *b == 0));
-        let stats = rig.server.stats();
-        assert_eq!((stats.of("part"), stats.of("part_copy")), (1, 12), "{stats:?}");
-        assert!(!rig.server.keys("b").iter().any(|k| k.windows(6).any(|w| w == b"probe-")));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn sweep_aborts_only_the_uploads_of_dead_mounts() {
-    for begun in [true, false] {
-        let rig = rig(true).await;
-        let key = Bytes::from_static(b"m/big");
-        ledger::leave_open(&rig.tree.core.ledger, &key, begun).await;
-        // Start an unrelated upload, and one that belongs to the sweeping mount.
-        let theirs = rig
-            .tree
-            .core
-            .store
-            .objects
-            .begin(&Bytes::from_static(b"m/theirs"), &Metadata::default())
-            .await
-            .expect("begin");
-        let space = StagingSpace::new("/nonexistent".into(), 1 << 20, 0).expect("space");
-        let next = tree(&rig.server, true, &OssOptions::s3().region, space).await;
-        let own = next.core.ledger.begin(&Bytes::from_static(b"m/own"), &Metadata::default()).await.expect("begin");
-        assert_eq!(
-            next.sweep_uploads(super::journal::DEAD_AFTER).await.expect("sweep"),
-            1,
-            "a recent ledger should be kept"
-        );
-        assert_eq!(next.core.store.objects.open_uploads().await.expect("list").len(), 3);
-        assert_eq!(next.sweep_uploads(Duration::ZERO).await.expect("sweep"), 0);
-        let mut left: Vec<_> =
-            next.core.store.objects.open_uploads().await.expect("list").into_iter().map(|u| u.id).collect();
-        let mut wanted = vec![theirs, own.id.clone()];
-        left.sort_by(|a, b| a.0.cmp(&b.0));
-        wanted.sort_by(|a, b| a.0.cmp(&b.0));
-        assert_eq!(left, wanted, "begun: {begun}");
-        // The first mount was only suspended. It notices the sweep and starts a new ledger (its
-        // record of open uploads).
-        rig.tree.core.ledger.beat().await.expect("beat");
-        let file = rig.create("big", &vec![7; 30 << 20]).await;
-        let open = rig.tree.core.store.objects.open_uploads().await.expect("list");
-        let upload = open.into_iter().find(|u| u.locator == key).expect("the upload should start before close").id;
-        rig.tree.core.store.objects.abort(&key, &upload).await.expect("abort");
-        file.close().await.expect("close should upload the file again");
-        assert!(rig.stored("big").is_some_and(|b| b == vec![7; 30 << 20]));
-        next.core.ledger.forget(&own);
-        next.flush_all().await.expect("end");
-        rig.tree.flush_all().await.expect("end");
-        let journals = rig.server.keys("b").into_iter().filter(|k| k.starts_with(b"m/.efc/")).count();
-        assert_eq!(journals, 1, "only the first mount's ledger, with the aborted upload, should remain");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
