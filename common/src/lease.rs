@@ -250,6 +250,8 @@ pub struct Claim {
     pub number: GrantNumber,
     /// For a directory lease, the files that it does not cover.
     pub exceptions: Vec<FileKey>,
+    /// For a file's lease, whether the session has reported the file as unflushed.
+    pub is_unflushed: bool,
 }
 
 /// A message from a session to the leader. Messages may be resent, duplicated, delayed or
@@ -276,6 +278,15 @@ pub enum LeaseRequest {
         number: GrantNumber,
         /// Whether the session keeps a shared lease.
         keep_shared: bool,
+        /// For a directory, the files that the session has split off instead of flushing them. The
+        /// origin may lack their names.
+        unflushed: Vec<FileKey>,
+    },
+    /// Asks for a separate lease on a file that the session's directory lease covers, so that the
+    /// file does not delay the release of the directory. The reply is a grant, or nothing.
+    Split {
+        /// The file.
+        scope: Scope,
     },
     /// Answers a recall that must wait for a long operation or flush. The leader then restarts
     /// [`LeaseTimings::recall_timeout`], because the session is not ignoring the recall.
@@ -335,6 +346,9 @@ pub enum LeaseNotice {
         number: GrantNumber,
         /// For a directory lease, the split-off files that it does not cover.
         exceptions: Vec<FileKey>,
+        /// The files in `scope` that were reported as unflushed, and whose leases have not been
+        /// given up since.
+        unflushed: Vec<FileKey>,
     },
     /// Asks the session to release all grants for a scope up to and including `number`. A single
     /// file may be recalled from a directory lease.

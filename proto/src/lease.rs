@@ -169,14 +169,18 @@ fn files_out(files: &[FileKey]) -> Vec<Bytes> {
     files.iter().map(|f| f.as_bytes().clone()).collect()
 }
 
-fn files_in(files: Vec<Bytes>, scope: &Scope) -> Result<Vec<FileKey>> {
+fn files_in(files: Vec<Bytes>) -> Result<Vec<FileKey>> {
     if files.len() > EXCEPTIONS_MAX {
         return corrupt("too many exceptions in one lease");
     }
+    files.into_iter().map(|file| FileKey::new(detached(&file))).collect()
+}
+
+fn exceptions_in(files: Vec<Bytes>, scope: &Scope) -> Result<Vec<FileKey>> {
     if !files.is_empty() && !matches!(scope, Scope::Dir(_)) {
         return corrupt("only a directory lease can have exceptions");
     }
-    files.into_iter().map(|file| FileKey::new(detached(&file))).collect()
+    files_in(files)
 }
 
 fn claim_out(c: &Claim) -> control::LeaseClaim {
@@ -185,13 +189,14 @@ fn claim_out(c: &Claim) -> control::LeaseClaim {
         exclusive: c.mode == Mode::Exclusive,
         number: c.number.0,
         exceptions: files_out(&c.exceptions),
+        unflushed: c.is_unflushed,
     }
 }
 
 fn claim_in(c: control::LeaseClaim) -> Result<Claim> {
     let scope = scope_in(c.scope)?;
-    let exceptions = files_in(c.exceptions, &scope)?;
-    Ok(Claim { scope, mode: mode(c.exclusive), number: GrantNumber(c.number), exceptions })
+    let exceptions = exceptions_in(c.exceptions, &scope)?;
+    Ok(Claim { scope, mode: mode(c.exclusive), number: GrantNumber(c.number), exceptions, is_unflushed: c.unflushed })
 }
 
 fn reason_out(r: RefusalReason) -> i32 {
@@ -232,16 +237,19 @@ pub fn up_to_wire(up: &ClientMessage) -> control::LeaseClientMessage {
         ClientMessage::Lease(LeaseRequest::Cancel { wants }) => {
             ClientMessageKind::Cancel(control::LeaseCancel { requests: wants.iter().map(spec_out).collect() })
         }
-        ClientMessage::Lease(LeaseRequest::Release { scope, number, keep_shared }) => {
+        ClientMessage::Lease(LeaseRequest::Release { scope, number, keep_shared, unflushed }) => {
             ClientMessageKind::Release(control::LeaseRelease {
                 scope: scope_out(scope),
                 number: number.0,
                 keep_shared: *keep_shared,
+                unflushed: files_out(unflushed),
+                split: false,
             })
         }
-        // No grant has the number 0, so a master that does not know this message releases nothing.
-        ClientMessage::Lease(LeaseRequest::Delay { scope }) => {
-            ClientMessageKind::Release(control::LeaseRelease { scope: scope_out(scope), number: 0, keep_shared: false })
+        // No grant has the number 0, so a master that does not know these messages releases nothing.
+        ClientMessage::Lease(ask @ (LeaseRequest::Delay { scope } | LeaseRequest::Split { scope })) => {
+            let split = matches!(ask, LeaseRequest::Split { .. });
+            ClientMessageKind::Release(control::LeaseRelease { scope: scope_out(scope), split, ..Default::default() })
         }
         ClientMessage::Locks(state) => ClientMessageKind::Locks(lock::state_out(state)),
         ClientMessage::Lease(LeaseRequest::Reclaim { request, term, claims, part, parts, locks }) => {
@@ -274,12 +282,14 @@ pub fn up_from_wire(message: control::LeaseClientMessage) -> Result<ClientMessag
         }
         ClientMessageKind::Cancel(c) => ClientMessage::Lease(LeaseRequest::Cancel { wants: specs_in(c.requests)? }),
         ClientMessageKind::Release(r) if r.number == 0 => {
-            ClientMessage::Lease(LeaseRequest::Delay { scope: scope_in(r.scope)? })
+            let scope = scope_in(r.scope)?;
+            ClientMessage::Lease(if r.split { LeaseRequest::Split { scope } } else { LeaseRequest::Delay { scope } })
         }
         ClientMessageKind::Release(r) => ClientMessage::Lease(LeaseRequest::Release {
             scope: scope_in(r.scope)?,
             number: GrantNumber(r.number),
             keep_shared: r.keep_shared,
+            unflushed: files_in(r.unflushed)?,
         }),
         ClientMessageKind::Reclaim(r) => {
             if r.claims.len() > LIST_MAX || r.part >= r.parts {
@@ -343,16 +353,23 @@ pub fn down_to_wire(down: &ServerMessage) -> control::LeaseServerMessage {
         ServerMessage::NotRenewed { renewal, reason } => {
             ServerMessageKind::NotRenewed(control::LeaseNotRenewed { renewal: *renewal, reason: reason_out(*reason) })
         }
-        ServerMessage::Lease(LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions }) => {
-            ServerMessageKind::Grant(control::LeaseGrant {
-                request: request.0,
-                requested: scope_out(asked),
-                scope: scope_out(scope),
-                exclusive: *mode == Mode::Exclusive,
-                number: number.0,
-                exceptions: files_out(exceptions),
-            })
-        }
+        ServerMessage::Lease(LeaseNotice::Grant {
+            request,
+            requested: asked,
+            scope,
+            mode,
+            number,
+            exceptions,
+            unflushed,
+        }) => ServerMessageKind::Grant(control::LeaseGrant {
+            request: request.0,
+            requested: scope_out(asked),
+            scope: scope_out(scope),
+            exclusive: *mode == Mode::Exclusive,
+            number: number.0,
+            exceptions: files_out(exceptions),
+            unflushed: files_out(unflushed),
+        }),
         ServerMessage::Lease(LeaseNotice::Recall { scope, number, keep_shared }) => {
             ServerMessageKind::Recall(control::LeaseRecall {
                 scope: scope_out(scope),
@@ -390,7 +407,8 @@ pub fn down_from_wire(message: control::LeaseServerMessage) -> Result<ServerMess
             ServerMessage::Lease(LeaseNotice::Grant {
                 request: RequestId(g.request),
                 requested: scope_in(g.requested)?,
-                exceptions: files_in(g.exceptions, &scope)?,
+                exceptions: exceptions_in(g.exceptions, &scope)?,
+                unflushed: files_in(g.unflushed)?,
                 scope,
                 mode: mode(g.exclusive),
                 number: GrantNumber(g.number),
@@ -454,6 +472,7 @@ mod tests {
             mode: mode(x),
             number: GrantNumber(n),
             exceptions,
+            is_unflushed: n % 2 == 0,
         })
     }
 
@@ -466,8 +485,9 @@ mod tests {
                 .prop_map(|(r, wants)| ClientMessage::Lease(LeaseRequest::Acquire { request: RequestId(r), wants })),
             vec(want(), 0..5).prop_map(|wants| ClientMessage::Lease(LeaseRequest::Cancel { wants })),
             scope().prop_map(|scope| ClientMessage::Lease(LeaseRequest::Delay { scope })),
-            (scope(), 1..u64::MAX, any::<bool>()).prop_map(|(scope, n, keep_shared)| {
-                ClientMessage::Lease(LeaseRequest::Release { scope, number: GrantNumber(n), keep_shared })
+            scope().prop_map(|scope| ClientMessage::Lease(LeaseRequest::Split { scope })),
+            (held(), 1..u64::MAX, any::<bool>()).prop_map(|((scope, unflushed), n, keep_shared)| {
+                ClientMessage::Lease(LeaseRequest::Release { scope, number: GrantNumber(n), keep_shared, unflushed })
             }),
             (any::<u64>(), any::<u64>(), vec(claim(), 0..4), 0usize..5, 1usize..5).prop_map(
                 |(r, term, claims, part, more)| {
@@ -509,7 +529,16 @@ mod tests {
             (any::<u64>(), reason()).prop_map(|(renewal, reason)| ServerMessage::NotRenewed { renewal, reason }),
             (any::<(u64, u64, bool)>(), scope(), held()).prop_map(|((r, n, x), asked, (scope, exceptions))| {
                 let (request, number, mode) = (RequestId(r), GrantNumber(n), mode(x));
-                ServerMessage::Lease(LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions })
+                let unflushed = Vec::from_iter(exceptions.first().cloned());
+                ServerMessage::Lease(LeaseNotice::Grant {
+                    request,
+                    requested: asked,
+                    scope,
+                    mode,
+                    number,
+                    exceptions,
+                    unflushed,
+                })
             }),
             (scope(), any::<u64>(), any::<bool>()).prop_map(|(scope, n, keep_shared)| {
                 ServerMessage::Lease(LeaseNotice::Recall { scope, number: GrantNumber(n), keep_shared })
@@ -565,7 +594,7 @@ mod tests {
     #[test]
     fn bounds_are_checked() {
         let release = |scope| {
-            let r = control::LeaseRelease { scope, number: 1, keep_shared: false };
+            let r = control::LeaseRelease { scope, number: 1, ..Default::default() };
             up_from_wire(control::LeaseClientMessage { kind: Some(ClientMessageKind::Release(r)) })
         };
         assert!(

@@ -179,7 +179,10 @@ impl Holder<'_> {
                 self.link.open();
             }
             LinkEvent::Lease { notice: LeaseNotice::Grant { scope, mode, number, exceptions, .. }, .. } => {
-                let is_new = self.held.insert(scope.clone(), Claim { scope, mode, number, exceptions }).is_none();
+                let is_new = self
+                    .held
+                    .insert(scope.clone(), Claim { scope, mode, number, exceptions, is_unflushed: false })
+                    .is_none();
                 self.crowd.granted.fetch_add(is_new.into(), Relaxed);
                 self.crowd.mounts_up.fetch_add((!std::mem::replace(&mut self.is_up, true)).into(), Relaxed);
                 if self.unconfirmed().next().is_none() {

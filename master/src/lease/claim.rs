@@ -39,6 +39,9 @@ impl Engine {
             }
             let scope = claim.scope.clone();
             self.grant(t, session, request, scope.clone(), scope, claim.mode);
+            if let Some(hold) = self.hold_mut(session, &claim.scope) {
+                hold.is_unflushed = claim.is_unflushed && matches!(claim.scope, Scope::File(..));
+            }
             if let Scope::Dir(key) = &claim.scope {
                 self.add_implied_holds(session, key, &claim.exceptions);
             }

@@ -116,6 +116,7 @@ pub enum Event {
 
 /// An action that the engine's caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "nearly all effects are notices")]
 pub enum Effect {
     /// Send a notice to a session.
     Notify {
@@ -413,15 +414,17 @@ impl Engine {
                 wants.into_iter().for_each(|w| self.acquire(t, session, request, w));
             }
             (LeaseRequest::Cancel { wants }, None) => self.cancel(t, session, &wants),
+            (LeaseRequest::Split { scope }, None) => self.split_for(t, session, scope),
             (LeaseRequest::Delay { scope }, None) => {
                 if let Some(recall) = self.hold_mut(session, &scope).and_then(|h| h.recall.as_mut()) {
                     recall.unanswered_since = t.now;
                 }
             }
             // Accept releases even from a session that is about to be fenced.
-            (LeaseRequest::Release { scope, number, keep_shared }, None | Some(RefusalReason::Fenced))
+            (LeaseRequest::Release { scope, number, keep_shared, unflushed }, None | Some(RefusalReason::Fenced))
                 if self.sessions.get(&session).is_some_and(|s| s.incarnation == incarnation) =>
             {
+                self.note_unflushed(session, &scope, number, &unflushed);
                 self.release(t, session, &scope, number, keep_shared);
             }
             (LeaseRequest::Reclaim { request, term, claims, part, parts, .. }, None) if term == self.term => {

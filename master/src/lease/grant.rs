@@ -13,6 +13,9 @@
 //! the front of the queue and conflicts with a holder, the file is *split off*. The file then has
 //! its own holders and queue, so it no longer blocks the directory. The directory's holders keep an
 //! *implied* hold on the file until they release either the file or the directory.
+//!
+//! A holder can also ask for a split, so that a busy file does not delay a recall of its directory.
+//! If the file is still *unflushed* then, later grants of the directory say so.
 
 use super::engine::{Due, Engine, EventContext};
 use super::table::{Hold, Queue, Recall, Waiter, conflicting_holders, forbids};
@@ -145,6 +148,33 @@ impl Engine {
         waits
     }
 
+    /// Gives a session its own lease on a file that it holds through the directory.
+    pub(super) fn split_for(&mut self, t: &mut EventContext<'_>, session: SessionId, scope: Scope) {
+        let (Scope::File(key, file), true) = (&scope, self.serves()) else { return };
+        let Some(dir) = self.dirs.get_mut(key).filter(|dir| dir.holders.contains_key(&session)) else { return };
+        if !dir.files.contains_key(file) && dir.files.len() < self.bounds.splits {
+            dir.split(file);
+        }
+        // A hold that is not implied is granted again, because its first grant may be lost.
+        let Some(mode) = self.hold(session, &scope).map(|hold| hold.mode) else { return };
+        self.grant(t, session, RequestId(0), scope.clone(), scope.clone(), mode);
+        self.queue_mut(&scope).recalled_for = None;
+        self.advance(t, &scope);
+    }
+
+    /// Records which of its files a session leaves unflushed, as it stops changing their directory.
+    pub(super) fn note_unflushed(&mut self, session: SessionId, scope: &Scope, number: GrantNumber, files: &[FileKey]) {
+        let is_ending = self.hold(session, scope).is_some_and(|h| h.number <= number && h.mode == Mode::Exclusive);
+        let Some(dir) = self.dirs.get_mut(scope.dir()).filter(|_| is_ending && matches!(scope, Scope::Dir(_))) else {
+            return;
+        };
+        for (file, split) in &mut dir.files {
+            if let Some(hold) = split.holders.get_mut(&session) {
+                hold.is_unflushed = !hold.implied && hold.mode == Mode::Exclusive && files.contains(file);
+            }
+        }
+    }
+
     pub(super) fn release(
         &mut self,
         t: &mut EventContext<'_>,
@@ -158,7 +188,7 @@ impl Engine {
             if hold.implied || matches!(scope, Scope::Subtree(_)) {
                 return;
             }
-            hold.mode = Mode::Shared;
+            (hold.mode, hold.is_unflushed) = (Mode::Shared, false);
             hold.recall.take_if(|r| r.keep_shared);
             self.weaken_implied(session, scope);
         } else {
@@ -320,7 +350,7 @@ impl Engine {
         mode: Mode,
     ) {
         let old = self.hold(session, &scope).cloned();
-        let (mut mode, mut since) = (mode, t.now);
+        let (mut mode, mut since, is_unflushed) = (mode, t.now, old.as_ref().is_some_and(|old| old.is_unflushed));
         if let Some(old) = old {
             if !old.implied {
                 self.forget(session, old.number);
@@ -334,17 +364,18 @@ impl Engine {
         }
         self.number = self.number.next();
         let number = self.number;
-        let hold = Hold { mode, number, since, implied: false, recall: None };
-        let mut exceptions = Vec::new();
+        let hold = Hold { mode, number, since, implied: false, recall: None, is_unflushed };
+        let (mut exceptions, mut unflushed) = (Vec::new(), Vec::new());
         match &scope {
             Scope::Dir(key) => {
                 let dir = self.dirs.entry(key.clone()).or_default();
                 dir.holders.insert(session, hold);
-                exceptions = dir.exceptions();
+                (exceptions, unflushed) = (dir.exceptions(), dir.unflushed(session));
             }
             Scope::File(key, file) => {
                 let files = &mut self.dirs.entry(key.clone()).or_default().files;
                 files.entry(file.clone()).or_default().holders.insert(session, hold);
+                unflushed.extend(is_unflushed.then(|| file.clone()));
             }
             Scope::Subtree(prefix) => self.hold_subtree(session, prefix, hold),
         }
@@ -355,7 +386,7 @@ impl Engine {
         self.notify(
             t,
             session,
-            LeaseNotice::Grant { request, requested, scope: scope.clone(), mode, number, exceptions },
+            LeaseNotice::Grant { request, requested, scope: scope.clone(), mode, number, exceptions, unflushed },
         );
         self.shed_oldest(t, session);
         if self.is_wanted_by_subtree(session, &scope) {

@@ -190,7 +190,7 @@ impl Model {
 
     fn receive(&mut self, s: u64, notice: LeaseNotice) {
         match notice {
-            LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions } => {
+            LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions, .. } => {
                 assert!(number > self.last, "grant numbers must increase");
                 self.last = number;
                 let at = self.waiting.iter().position(|w| w.0 == s && w.1 == request.0 && w.2.scope == asked);
@@ -314,7 +314,7 @@ impl Model {
             number = number.max(lease.number);
             lease.exceptions.insert(f.clone());
         }
-        self.send(s, LeaseRequest::Release { scope, number, keep_shared: keep });
+        self.send(s, LeaseRequest::Release { scope, number, keep_shared: keep, unflushed: vec![] });
     }
 
     /// Lets all clients renew and respond to recalls, and asserts that every request then
@@ -348,7 +348,7 @@ proptest! {
         for step in steps {
             model.step(step);
             while let Some((s, scope, number)) = model.lost.pop() {
-                model.send(s, LeaseRequest::Release { scope, number, keep_shared: false });
+                model.send(s, LeaseRequest::Release { scope, number, keep_shared: false, unflushed: vec![] });
             }
             model.check_no_needless_waits();
         }

@@ -28,6 +28,8 @@ pub(super) struct Hold {
     /// with that lease.
     pub(super) implied: bool,
     pub(super) recall: Option<Recall>,
+    /// Whether the session has given up the directory without flushing this file.
+    pub(super) is_unflushed: bool,
 }
 
 pub(super) type Holders = BTreeMap<SessionId, Hold>;
@@ -107,6 +109,13 @@ impl Dir {
 
     pub(super) fn exceptions(&self) -> Vec<FileKey> {
         self.files.keys().cloned().collect()
+    }
+
+    /// Returns the files that others than `session` have not flushed.
+    pub(super) fn unflushed(&self, session: SessionId) -> Vec<FileKey> {
+        let is_unflushed =
+            |split: &Split| split.holders.iter().next().is_some_and(|(s, h)| *s != session && h.is_unflushed);
+        self.files.iter().filter(|(_, split)| is_unflushed(split)).map(|(file, _)| file.clone()).collect()
     }
 
     /// Splits off a file. Each holder of the directory gets an implied hold on it.

@@ -98,7 +98,10 @@ impl Scene {
     }
 
     fn release(&mut self, session: u64, scope: Scope, keep_shared: bool) -> String {
-        self.send(session, LeaseRequest::Release { scope, number: GrantNumber(u64::MAX), keep_shared })
+        self.send(
+            session,
+            LeaseRequest::Release { scope, number: GrantNumber(u64::MAX), keep_shared, unflushed: vec![] },
+        )
     }
 
     fn pass(&mut self, ms: u64) -> String {
@@ -255,8 +258,13 @@ fn a_new_leader_collects_claims_before_it_grants() {
     let mut s = Scene::new();
     let sessions = (1..=2).map(|i| (SessionId(i), Incarnation(1))).collect();
     assert_eq!(s.on(Event::EpochStarted { term: 2, sessions }), "");
-    let claim =
-        |scope: Scope, mode: Mode| Claim { scope, mode, number: GrantNumber::before(1).next(), exceptions: vec![] };
+    let claim = |scope: Scope, mode: Mode| Claim {
+        scope,
+        mode,
+        number: GrantNumber::before(1).next(),
+        exceptions: vec![],
+        is_unflushed: false,
+    };
     let reclaim = |claims: Vec<Claim>, part: usize| LeaseRequest::Reclaim {
         request: RequestId(9),
         term: 2,
@@ -285,7 +293,8 @@ fn a_duplicate_claim_does_not_restore_a_released_lease() {
     });
     let scope = Scope::Dir(dir("a/"));
     let number = GrantNumber::before(1).next();
-    let claims = vec![Claim { scope: scope.clone(), mode: Mode::Exclusive, number, exceptions: vec![] }];
+    let claims =
+        vec![Claim { scope: scope.clone(), mode: Mode::Exclusive, number, exceptions: vec![], is_unflushed: false }];
     let claim = LeaseRequest::Reclaim { request: RequestId(9), term: 2, claims, part: 0, parts: 1, locks: vec![] };
     assert_eq!(s.send(1, claim.clone()), "1:wa/");
     assert_eq!(
@@ -338,7 +347,10 @@ fn releasing_an_older_grant_keeps_the_newer_one() {
     s.acquire(1, LeaseSpec::change(a.clone()));
     let old = s.numbers[&(1, Scope::Dir(a.clone()))];
     s.acquire(1, LeaseSpec::change(a.clone()));
-    s.send(1, LeaseRequest::Release { scope: Scope::Dir(a.clone()), number: old, keep_shared: false });
+    s.send(
+        1,
+        LeaseRequest::Release { scope: Scope::Dir(a.clone()), number: old, keep_shared: false, unflushed: vec![] },
+    );
     s.pass(10);
     assert_eq!(s.acquire(2, LeaseSpec::read(a)), "1?ra/");
 }

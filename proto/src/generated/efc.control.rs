@@ -54,10 +54,17 @@ pub struct LeaseCancel {
 pub struct LeaseRelease {
     #[prost(message, optional, tag = "1")]
     pub scope: ::core::option::Option<LeaseScope>,
+    /// 0 releases nothing, and asks for more time or for a split.
     #[prost(uint64, tag = "2")]
     pub number: u64,
     #[prost(bool, tag = "3")]
     pub keep_shared: bool,
+    /// The split files whose names the origin may lack.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub unflushed: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Asks for a separate lease on the file in `scope`.
+    #[prost(bool, tag = "5")]
+    pub split: bool,
 }
 /// Reports the session's leases to a new leader, in one or more parts.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -105,6 +112,8 @@ pub struct LeaseClaim {
     pub number: u64,
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub exceptions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bool, tag = "5")]
+    pub unflushed: bool,
 }
 /// A message from the lease server to a mount.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -276,6 +285,8 @@ pub struct LeaseGrant {
     pub number: u64,
     #[prost(bytes = "bytes", repeated, tag = "6")]
     pub exceptions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    pub unflushed: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseRecall {

@@ -115,6 +115,9 @@ impl LeaseTable {
         let Some(dir_leases) = self.dirs.get(key) else { return false };
         let dropped = |s: &Scope| dir_leases.lease(s).and_then(|l| l.recall.as_ref()).is_some_and(|r| r.invalidated);
         let mut recalled = needs.iter().flat_map(|n| dir_leases.recalled_scopes(n)).peekable();
-        recalled.peek().is_some() && !recalled.any(|s| dropped(&s))
+        // The origin cannot answer for a file that another mount has yet to flush.
+        let is_awaited =
+            |need: &LeaseSpec| matches!(&need.scope, Scope::File(_, f) if dir_leases.announced.get(f) == Some(&false));
+        recalled.peek().is_some() && !recalled.any(|s| dropped(&s)) && !needs.iter().any(is_awaited)
     }
 }

@@ -73,6 +73,8 @@ pub(super) struct Lease {
     pub(super) running: Running,
     /// When a file's lease was last granted or used. A directory has [`DirLeases::used`] instead.
     pub(super) used: Moment,
+    /// Whether this mount has released the file's directory without flushing the file.
+    pub(super) is_unflushed: bool,
 }
 
 impl Lease {
@@ -103,15 +105,6 @@ pub(super) struct PendingRequest {
     pub(super) next: Moment,
 }
 
-/// The lease that covers a required scope.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cover {
-    /// The scope's own lease.
-    Own,
-    /// The lease of the file's directory.
-    Dir,
-}
-
 /// The key of a [`DirLeases`] entry. A subtree has a separate entry, which sorts before the entries
 /// of all its directories.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -139,6 +132,9 @@ pub(super) struct DirLeases {
     /// The files excluded from the directory's lease. Each exclusion applies to grants up to the
     /// given number.
     pub(super) excluded: BTreeMap<FileKey, GrantNumber>,
+    /// The files that other mounts had not flushed when the directory's lease was granted, each
+    /// with whether this mount has had its lease since.
+    pub(super) announced: BTreeMap<FileKey, bool>,
     pub(super) pending: BTreeMap<LeaseSpec, PendingRequest>,
     pub(super) waiters: VecDeque<OpId>,
     /// When an operation was last admitted.
@@ -154,19 +150,30 @@ impl DirLeases {
         self.lease.held.is_some() && !self.excluded.contains_key(file)
     }
 
-    /// Returns which lease covers `want` and since when, or `None` if no usable lease does.
-    pub(super) fn cover(&self, want: &LeaseSpec) -> Option<(Cover, GrantCount)> {
-        let Scope::File(_, file) = &want.scope else {
-            return self.lease.serves(want.mode).map(|n| (Cover::Own, n));
-        };
+    /// Returns since when a usable lease covers `want`, if one does.
+    pub(super) fn cover(&self, want: &LeaseSpec) -> Option<GrantCount> {
+        let Scope::File(_, file) = &want.scope else { return self.lease.serves(want.mode) };
         let own = self.files.get(file);
         if own.is_some_and(|l| l.refuses(want.mode)) {
             return None;
         }
-        if let Some(since) = own.and_then(|l| l.serves(want.mode)) {
-            return Some((Cover::Own, since));
+        own.and_then(|l| l.serves(want.mode)).or_else(|| self.lease.serves(want.mode).filter(|_| self.has_file(file)))
+    }
+
+    /// Returns the files whose guards rely on the directory's lease.
+    pub(super) fn busy_files(&self) -> impl Iterator<Item = (&FileKey, Running)> {
+        let relying = self.files.iter().filter(|(_, l)| l.held.is_none() && l.running.shared + l.running.exclusive > 0);
+        relying.map(|(file, lease)| (file, lease.running))
+    }
+
+    /// Returns the guards that a recall of `scope` must wait for.
+    pub(super) fn running(&self, scope: &Scope) -> Running {
+        let add =
+            |a: Running, b: Running| Running { shared: a.shared + b.shared, exclusive: a.exclusive + b.exclusive };
+        match scope {
+            Scope::File(..) => self.lease(scope).map(|lease| lease.running).unwrap_or_default(),
+            _ => self.busy_files().map(|(_, running)| running).fold(self.lease.running, add),
         }
-        self.lease.serves(want.mode).filter(|_| self.has_file(file)).map(|n| (Cover::Dir, n))
     }
 
     /// Returns the scopes of the leases that would cover `want` but are being recalled.
@@ -193,7 +200,7 @@ impl DirLeases {
     }
 
     /// Increments the guard counts if `entered` is true, and decrements them otherwise.
-    pub(super) fn count(&mut self, now: Moment, want: &LeaseSpec, cover: Cover, entered: bool) {
+    pub(super) fn count(&mut self, now: Moment, want: &LeaseSpec, entered: bool) {
         let mode = want.mode;
         let change = |r: &mut Running| {
             let n = r.of(mode);
@@ -205,9 +212,6 @@ impl DirLeases {
         lease.used = now;
         if lease.is_idle() {
             self.files.remove(file);
-        }
-        if cover == Cover::Dir {
-            change(&mut self.lease.running);
         }
     }
 

@@ -8,6 +8,10 @@
 //! and none of them blocks. Flushes and invalidations run as separate tasks, with at most one for
 //! each recalled lease and a limit on overall concurrency.
 
+mod guard;
+
+pub use guard::LeaseGuard;
+
 use super::event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
 use super::table::{Counts, LeaseTable, LeaseUse, TableConfig};
 use crate::journal::Journal;
@@ -17,10 +21,11 @@ use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity};
 use efc_client::master::MasterClient;
 use efc_common::hint::{Hint, Renamed};
 use efc_common::id::{Incarnation, SessionId};
-use efc_common::lease::{LeaseNotice, LeaseRequest, LeaseSpec, Moment, RequestId, Scope};
+use efc_common::lease::{DirKey, FileKey, LeaseNotice, LeaseRequest, LeaseSpec, Mode, Moment, RequestId, Scope};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
+use guard::{GuardKind, GuardState, LeaseWaiter};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,6 +41,8 @@ const HINT_QUEUE_LEN: usize = 1024;
 const HINT_BATCH_DELAY: Duration = Duration::from_millis(100);
 /// How long a rename may hold up the grants behind it.
 const RENAME_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a recall waits for a file to be split off, before it flushes the file instead.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent flushes and invalidations.
 const CONCURRENT_RECALLS: usize = 64;
 
@@ -43,7 +50,7 @@ const CONCURRENT_RECALLS: usize = 64;
 #[async_trait]
 pub trait LeasedCache: Send + Sync + 'static {
     /// Flushes all changes in `scope`, or gives up on them. No such change may reach the origin
-    /// after this returns.
+    /// after this returns, except under a guard or a file's own lease.
     async fn flush(&self, scope: &Scope);
     /// Invalidates the names, attributes and pages in `scope`.
     async fn invalidate(&self, scope: &Scope);
@@ -114,30 +121,6 @@ struct LeaseDriver {
 #[derive(Clone)]
 pub struct Leases {
     shared: Arc<LeaseDriver>,
-}
-
-/// Whether a guard came from the fast path or from a queued operation.
-enum GuardKind {
-    Quick(Option<LeaseUse>),
-    Op(OpId),
-}
-
-/// The state that a waiting operation receives when it is admitted.
-struct GuardState {
-    how: Admission,
-    generation: u64,
-    grants: GrantCount,
-}
-
-/// An operation's permission to run. Recalls wait until the guard is dropped.
-#[must_use = "the lease can be released as soon as the guard is dropped"]
-pub struct LeaseGuard {
-    shared: Arc<LeaseDriver>,
-    kind: GuardKind,
-    how: Admission,
-    /// The value of `LeaseTable::generation` when the guard was issued.
-    generation: u64,
-    grants: GrantCount,
 }
 
 impl Leases {
@@ -251,14 +234,53 @@ impl Leases {
         if inner.closed {
             return None;
         }
-        let guard = inner.table.try_admit(self.shared.now(), need)?;
-        let (how, known) =
-            (Admission::Leased { until: inner.table.valid_until() }, since.is_none_or(|n| guard.since <= n));
-        let (generation, grants) = (inner.table.generation, inner.table.grants);
+        let lease = inner.table.try_admit(self.shared.now(), need)?;
+        let (is_known, guard) = (since.is_none_or(|n| lease.since <= n), self.quick_guard(&inner, lease));
         drop(inner);
-        let guard =
-            LeaseGuard { shared: self.shared.clone(), kind: GuardKind::Quick(Some(guard)), how, generation, grants };
-        known.then_some(guard)
+        is_known.then_some(guard)
+    }
+
+    fn quick_guard(&self, DriverState { table, .. }: &DriverState, lease: LeaseUse) -> LeaseGuard {
+        let (how, kind) = (Admission::Leased { until: table.valid_until() }, GuardKind::Quick(Some(lease)));
+        LeaseGuard { shared: self.shared.clone(), kind, how, generation: table.generation, grants: table.grants }
+    }
+
+    /// Returns a guard under which the flush of a `file` may outlast [`LeasedCache::flush`] of its
+    /// directory. Returns `None` if the mount lacks the file's exclusive lease.
+    pub(crate) fn guard_flush(&self, file: &Scope) -> Option<LeaseGuard> {
+        let inner = &mut *self.shared.inner.lock();
+        let lease = inner.table.guard_flush(self.shared.now(), file)?;
+        Some(self.quick_guard(inner, lease))
+    }
+
+    /// Splits off a `file` that has such a guard. Returns whether it may stay unflushed.
+    pub(crate) async fn split(&self, file: &Scope) -> bool {
+        {
+            let (inner, mut effects) = (&mut *self.shared.inner.lock(), Vec::new());
+            if !inner.table.split(file, &mut effects) {
+                return false;
+            }
+            self.shared.apply_effects(inner, effects);
+        }
+        let own = self.guard(vec![LeaseSpec { scope: file.clone(), mode: Mode::Exclusive }]);
+        matches!(tokio::time::timeout(SPLIT_TIMEOUT, own).await, Ok(Ok(_)))
+    }
+
+    /// Records which `files` the flush of their directory has not waited for.
+    pub(crate) fn leave_unflushed(&self, dir: &DirKey, files: &[FileKey]) {
+        self.shared.inner.lock().table.leave_unflushed(dir, files);
+    }
+
+    /// Returns the files in `dir` that other mounts have announced, because the origin may lack
+    /// them. Those that have been flushed since are left out unless `all` is set.
+    pub(crate) fn announced(&self, dir: &DirKey, all: bool) -> Vec<FileKey> {
+        let inner = self.shared.inner.lock();
+        inner
+            .table
+            .announced(dir)
+            .filter(|(_, is_flushed)| all || !**is_flushed)
+            .map(|(file, _)| file.clone())
+            .collect()
     }
 
     /// Returns when the held leases expire. A time in the past means that none is valid.
@@ -318,29 +340,6 @@ impl Leases {
 
 fn closed() -> Error {
     Error::new(Kind::Cancelled, "the mount is shutting down")
-}
-
-/// Cancels a waiting operation if its future is dropped before the reply arrives.
-struct LeaseWaiter {
-    shared: Arc<LeaseDriver>,
-    op: OpId,
-    reply: oneshot::Receiver<Result<GuardState>>,
-    finished: bool,
-}
-
-impl Drop for LeaseWaiter {
-    fn drop(&mut self) {
-        if self.finished {
-            return;
-        }
-        let mut inner = self.shared.inner.lock();
-        let event = match inner.waiters.remove(&self.op) {
-            Some(_) => Event::GiveUp { op: self.op },
-            // The reply raced with the cancellation. `Done` is harmless if the operation failed.
-            None => Event::Done { op: self.op },
-        };
-        self.shared.feed(&mut inner, event);
-    }
 }
 
 impl LeaseDriver {
@@ -551,75 +550,6 @@ async fn listen(shared: Arc<LeaseDriver>, mut news: mpsc::Receiver<LinkEvent>) {
                 shared.locks.tick();
                 shared.feed(&mut shared.inner.lock(), Event::Tick);
             }
-        }
-    }
-}
-
-impl LeaseGuard {
-    /// Returns whether the operation must read from the origin and must not cache the result.
-    /// Otherwise it runs under leases, and its changes must finish before they expire.
-    pub fn is_uncached(&self) -> bool {
-        self.how == Admission::Uncached
-    }
-
-    /// Waits until the guard's leases expire or the session is lost. Never returns for an uncached
-    /// operation.
-    pub async fn expired(&self) {
-        if self.is_uncached() {
-            return std::future::pending().await;
-        }
-        loop {
-            let until = {
-                let inner = self.shared.inner.lock();
-                if inner.table.generation == self.generation { inner.table.valid_until() } else { Moment::ZERO }
-            };
-            if until <= self.shared.now() {
-                return;
-            }
-            tokio::time::sleep_until(self.shared.base + until).await;
-        }
-    }
-
-    /// Of several leases, stops guarding those that are `unneeded`.
-    pub fn narrow(&self, unneeded: impl Fn(&Scope) -> bool) {
-        if let GuardKind::Op(op) = self.kind {
-            let (mut inner, mut effects) = (self.shared.inner.lock(), Vec::new());
-            inner.table.narrow(self.shared.now(), op, unneeded, &mut effects);
-            self.shared.apply_effects(&mut inner, effects);
-        }
-    }
-
-    /// Returns the mount's grant count at the time when the guard was issued.
-    pub fn grants(&self) -> GrantCount {
-        self.grants
-    }
-
-    /// Returns whether the guard's leases are still valid, so that data read under them may be
-    /// cached. Cache the data before dropping the guard.
-    pub fn holds(&self) -> bool {
-        if self.is_uncached() {
-            return false;
-        }
-        let inner = self.shared.inner.lock();
-        inner.table.generation == self.generation && self.shared.now() < inner.table.valid_until()
-    }
-}
-
-impl Drop for LeaseGuard {
-    fn drop(&mut self) {
-        let mut inner = self.shared.inner.lock();
-        match &mut self.kind {
-            GuardKind::Quick(guard) => {
-                let mut effects = Vec::new();
-                if let Some(guard) = guard.take() {
-                    inner.table.done(self.shared.now(), guard, &mut effects);
-                }
-                self.shared.apply_effects(&mut inner, effects);
-            }
-            GuardKind::Op(op) => self.shared.feed(&mut inner, Event::Done { op: *op }),
-        }
-        if inner.closed {
-            self.shared.idle.notify_one();
         }
     }
 }

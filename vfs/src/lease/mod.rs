@@ -14,6 +14,7 @@
 //! - `directory` holds the state of one directory.
 //! - `recall` handles grants and recalls.
 //! - `bypass` lets readers run uncached during a recall.
+//! - `split` keeps one busy file from delaying the recall of its directory.
 //! - `session` handles renewals, leader changes and timers.
 //!
 //! The driver locks the table for one call at a time. On the fast path, an operation calls
@@ -38,6 +39,7 @@ mod driver;
 mod event;
 mod recall;
 mod session;
+mod split;
 mod table;
 
 pub use driver::{LeaseGuard, LeasedCache, Leases, Succession};

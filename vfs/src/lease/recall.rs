@@ -32,6 +32,7 @@ struct Grant {
     mode: Mode,
     number: GrantNumber,
     exceptions: Vec<FileKey>,
+    unflushed: Vec<FileKey>,
     /// Whether the grant matches a request that was still pending.
     requested: bool,
 }
@@ -39,12 +40,12 @@ struct Grant {
 impl LeaseTable {
     pub(super) fn on_notice(&mut self, now: Moment, notice: LeaseNotice, out: &mut Vec<Effect>) {
         match notice {
-            LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions }
+            LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions, unflushed }
                 if number.term() == self.term =>
             {
                 let key = DirLeasesKey::of(&scope);
                 let requested = self.resolve_requests(request, &asked);
-                self.on_grant(now, Grant { scope, mode, number, exceptions, requested }, out);
+                self.on_grant(now, Grant { scope, mode, number, exceptions, unflushed, requested }, out);
                 self.confirm();
                 self.wake(now, &key, out);
                 self.enforce_lease_limit(now, out);
@@ -71,7 +72,7 @@ impl LeaseTable {
     }
 
     fn on_grant(&mut self, now: Moment, grant: Grant, out: &mut Vec<Effect>) {
-        let Grant { scope, mode, number, exceptions, requested: answers } = grant;
+        let Grant { scope, mode, number, exceptions, unflushed, requested: answers } = grant;
         let key = DirLeasesKey::of(&scope);
         let dir_leases = self.dirs.entry(key.clone()).or_default();
         let over = dir_leases.obsolete_up_to(&scope);
@@ -83,7 +84,7 @@ impl LeaseTable {
             // The lease is no longer wanted. Record its number, because an older grant may still be
             // in flight.
             let number = dir_leases.mark_released(&scope, number);
-            out.push(Effect::Send(LeaseRequest::Release { scope, number, keep_shared: false }));
+            self.send_release(&scope, number, false, out);
             return self.tidy(&key);
         }
         self.grants.0 += 1;
@@ -99,6 +100,16 @@ impl LeaseTable {
             let scope = Scope::File(scope.dir().clone(), file);
             self.begin_release(now, &scope, number, false, out);
         }
+        self.note_unflushed(now, &scope, unflushed, out);
+    }
+
+    fn send_release(&self, scope: &Scope, number: GrantNumber, keep_shared: bool, out: &mut Vec<Effect>) {
+        let files =
+            self.dirs.get(&DirLeasesKey::of(scope)).filter(|_| matches!(scope, Scope::Dir(_))).map(|d| &d.files);
+        let unflushed =
+            files.into_iter().flatten().filter(|(_, lease)| lease.is_unflushed).map(|(file, _)| file.clone());
+        let (scope, unflushed) = (scope.clone(), unflushed.collect());
+        out.push(Effect::Send(LeaseRequest::Release { scope, number, keep_shared, unflushed }));
     }
 
     fn on_recall(&mut self, now: Moment, scope: Scope, number: GrantNumber, keep_shared: bool, out: &mut Vec<Effect>) {
@@ -113,6 +124,7 @@ impl LeaseTable {
                 let recall = self.dirs.get(&key).and_then(|r| r.lease(&scope)).and_then(|l| l.recall.as_ref());
                 if recall.is_some_and(|r| !r.invalidating || r.invalidated || self.preparing > 0) {
                     out.push(Effect::Send(LeaseRequest::Delay { scope: scope.clone() }));
+                    self.split_busy_files(&scope, out);
                 }
                 self.begin_release(now, &scope, number, keep_shared, out);
                 if let Some(recall) = self.current_recall(&scope) {
@@ -121,7 +133,7 @@ impl LeaseTable {
             }
             None => {
                 let number = self.dirs.get_mut(&key).map_or(number, |d| d.mark_released(&scope, number));
-                out.push(Effect::Send(LeaseRequest::Release { scope, number, keep_shared: false }));
+                self.send_release(&scope, number, false, out);
                 self.tidy(&key);
             }
         }
@@ -196,14 +208,14 @@ impl LeaseTable {
     /// Starts the next step of the recall of `scope`, if that step is ready.
     pub(super) fn advance(&mut self, now: Moment, scope: &Scope, out: &mut Vec<Effect>) {
         let Some(dir_leases) = self.dirs.get_mut(&DirLeasesKey::of(scope)) else { return };
-        if dir_leases.lease(scope).is_none() {
+        if dir_leases.lease(scope).is_none_or(|lease| lease.recall.is_none()) {
             return;
         }
         // The directory's lease may have been released during a file's recall. The file then has no
         // effective lease, and that release has already flushed it.
         let changes = dir_leases.effective_lease(scope).is_some_and(|h| h.mode == Mode::Exclusive);
+        let running = dir_leases.running(scope);
         let lease = dir_leases.lease_mut(scope);
-        let running = lease.running;
         let Some(recall) = lease.recall.as_mut() else { return };
         let id = recall.id;
         if running.exclusive > 0 {
@@ -228,12 +240,14 @@ impl LeaseTable {
     fn downgraded(&mut self, now: Moment, scope: &Scope, number: GrantNumber, out: &mut Vec<Effect>) {
         let key = DirLeasesKey::of(scope);
         let Some(dir_leases) = self.dirs.get_mut(&key) else { return };
-        if let Some(held) = &mut dir_leases.lease_mut(scope).held {
+        let lease = dir_leases.lease_mut(scope);
+        lease.is_unflushed = false;
+        if let Some(held) = &mut lease.held {
             // The recall may have overtaken the exclusive grant that it refers to. Adopt the
             // recall's number, so that the late grant is ignored and cannot undo the downgrade.
             let number = held.number.max(number);
             *held = HeldLease { mode: Mode::Shared, number, ..*held };
-            out.push(Effect::Send(LeaseRequest::Release { scope: scope.clone(), number, keep_shared: true }));
+            self.send_release(scope, number, true, out);
         }
         self.wake(now, &key, out);
     }
@@ -260,12 +274,12 @@ impl LeaseTable {
         let Some(dir_leases) = self.dirs.get_mut(&key) else { return };
         let held = dir_leases.effective_lease(scope);
         let lease = dir_leases.lease_mut(scope);
-        lease.recall = None;
+        (lease.recall, lease.is_unflushed) = (None, false);
         if lease.held.take().is_some() {
             self.leases -= 1;
         }
         let number = dir_leases.mark_released(scope, held.map_or(number, |h| h.number.max(number)));
-        out.push(Effect::Send(LeaseRequest::Release { scope: scope.clone(), number, keep_shared: false }));
+        self.send_release(scope, number, false, out);
         self.unconfirmed.remove(scope);
         self.confirm();
         self.wake(now, &key, out);
@@ -342,6 +356,7 @@ impl DirLeases {
                 *known
             }
             _ => {
+                self.announced.clear();
                 self.lease.floor = self.lease.floor.max(number);
                 let floor = self.lease.floor;
                 self.excluded.retain(|_, n| *n > floor);

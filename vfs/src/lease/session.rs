@@ -81,12 +81,12 @@ impl LeaseTable {
     /// claimed too.
     fn claim_of(&self, scope: &Scope) -> Option<Claim> {
         let dir_leases = self.dirs.get(&DirLeasesKey::of(scope))?;
-        let held = dir_leases.lease(scope)?.held?;
+        let (held, is_unflushed) = dir_leases.lease(scope).and_then(|lease| Some((lease.held?, lease.is_unflushed)))?;
         let exceptions = match scope {
             Scope::Dir(_) => dir_leases.excluded.keys().cloned().collect(),
             Scope::File(..) | Scope::Subtree(_) => Vec::new(),
         };
-        Some(Claim { scope: scope.clone(), mode: held.mode, number: held.number, exceptions })
+        Some(Claim { scope: scope.clone(), mode: held.mode, number: held.number, exceptions, is_unflushed })
     }
 
     /// Stops applying the old leader's expiry time once every lease has been confirmed or released.

@@ -13,7 +13,7 @@
 //! next directory. Without pinning, two mounts that rename between directories A and B could starve
 //! each other. Each would lose A while it waits for B, and then lose B while it waits for A.
 
-use super::directory::{Cover, DirLeases, DirLeasesKey, PendingRequest};
+use super::directory::{DirLeases, DirLeasesKey, PendingRequest};
 use super::event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
 use efc_common::id::Incarnation;
 use efc_common::lease::{LeaseRequest, LeaseSpec, LeaseTimings, Mode, Moment, RequestId, Scope};
@@ -56,7 +56,6 @@ impl Default for TableConfig {
 #[must_use = "a guard that is not passed to `done` blocks recalls"]
 pub struct LeaseUse {
     want: LeaseSpec,
-    cover: Cover,
     /// The grant count at which the lease began. No other mount can have changed the scope since.
     pub(super) since: GrantCount,
     generation: u64,
@@ -246,12 +245,17 @@ impl LeaseTable {
         if now >= self.valid_until() || (need.mode == Mode::Exclusive && self.expires_soon(now)) {
             return None;
         }
+        let since = self.dirs.get(&DirLeasesKey::of(&need.scope))?.cover(need)?;
+        self.use_lease(now, need, since)
+    }
+
+    /// Returns a guard for `need` without checking that a lease covers it.
+    pub(super) fn use_lease(&mut self, now: Moment, need: &LeaseSpec, since: GrantCount) -> Option<LeaseUse> {
         let dir_leases = self.dirs.get_mut(&DirLeasesKey::of(&need.scope))?;
-        let (cover, since) = dir_leases.cover(need)?;
-        dir_leases.count(now, need, cover, true);
+        dir_leases.count(now, need, true);
         dir_leases.used = now;
         self.running += 1;
-        Some(LeaseUse { want: need.clone(), cover, since, generation: self.generation })
+        Some(LeaseUse { want: need.clone(), since, generation: self.generation })
     }
 
     /// Releases a guard. Returns false if its lease has expired, in which case data read under it
@@ -283,7 +287,7 @@ impl LeaseTable {
         self.running = self.running.saturating_sub(1);
         let key = DirLeasesKey::of(&guard.want.scope);
         let Some(dir_leases) = self.dirs.get_mut(&key) else { return false };
-        dir_leases.count(now, &guard.want, guard.cover, false);
+        dir_leases.count(now, &guard.want, false);
         if dir_leases.lease.recall.is_some() {
             self.advance(now, &key.scope(), out);
         }
@@ -351,15 +355,9 @@ impl LeaseTable {
             return None;
         }
         let dir_leases = self.dirs.get_mut(key)?;
-        let covers: Option<Vec<(Cover, GrantCount)>> = needs.iter().map(|n| dir_leases.cover(n)).collect();
+        let covers: Option<Vec<GrantCount>> = needs.iter().map(|n| dir_leases.cover(n)).collect();
         dir_leases.used = now;
-        let guards = needs.iter().zip(covers?).map(|(need, (cover, since))| {
-            dir_leases.count(now, need, cover, true);
-            LeaseUse { want: need.clone(), cover, since, generation: self.generation }
-        });
-        let guards: Vec<LeaseUse> = guards.collect();
-        self.running += guards.len();
-        Some(guards)
+        needs.iter().zip(covers?).map(|(need, since)| self.use_lease(now, need, since)).collect()
     }
 
     /// Queues an operation at the first directory where it lacks a lease, and requests all its

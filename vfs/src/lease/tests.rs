@@ -58,6 +58,7 @@ impl TableFixture {
         let exceptions = exceptions.iter().map(|f| file(f)).collect();
         let asked = scope.clone();
         self.notify(LeaseNotice::Grant {
+            unflushed: vec![],
             request: RequestId(request),
             requested: asked,
             scope,
@@ -134,7 +135,10 @@ fn a_recall_waits_for_guards_then_flushes_invalidates_and_releases() {
     let target = InvalidationTarget::Bypassed(scope.clone());
     assert_eq!(s.on(Event::Done { op: OpId(2) }), [Effect::Invalidate { recall, target: target.clone() }]);
     let released = s.on(Event::Invalidated { recall, target });
-    assert_eq!(released[0], Effect::Send(LeaseRequest::Release { scope, number: number(1), keep_shared: false }));
+    assert_eq!(
+        released[0],
+        Effect::Send(LeaseRequest::Release { scope, number: number(1), keep_shared: false, unflushed: vec![] })
+    );
     let asks = |e: &Effect| matches!(e, Effect::Send(LeaseRequest::Acquire { .. }));
     assert!(released.len() == 3 && released[1..].iter().all(asks), "expected two Acquires: {released:?}");
 }
@@ -165,7 +169,10 @@ fn a_downgrade_keeps_the_shared_lease() {
     assert!(s.table.try_admit(s.now, &LeaseSpec::change(a.clone())).is_none());
     assert!(s.table.try_admit(s.now, &LeaseSpec::read(a.clone())).is_some(), "reads should still be admitted");
     let out = s.on(Event::Flushed { recall, scope: scope.clone() });
-    assert_eq!(out, [Effect::Send(LeaseRequest::Release { scope, number: number(1), keep_shared: true })]);
+    assert_eq!(
+        out,
+        [Effect::Send(LeaseRequest::Release { scope, number: number(1), keep_shared: true, unflushed: vec![] })]
+    );
     assert!(s.table.try_admit(s.now, &LeaseSpec::change(a)).is_none());
     assert!(s.table.done(s.now, reader, &mut Vec::new()));
 }
@@ -180,7 +187,10 @@ fn one_file_can_be_recalled_from_a_directory_lease() {
     assert!(s.table.try_admit(s.now, &LeaseSpec::change_file(a.clone(), file("y"))).is_some());
     s.on(Event::Flushed { recall, scope: x.clone() });
     let out = s.on(Event::Invalidated { recall, target: InvalidationTarget::Scope(x.clone()) });
-    assert_eq!(out, [Effect::Send(LeaseRequest::Release { scope: x, number: number(1), keep_shared: false })]);
+    assert_eq!(
+        out,
+        [Effect::Send(LeaseRequest::Release { scope: x, number: number(1), keep_shared: false, unflushed: vec![] })]
+    );
     assert!(s.table.try_admit(s.now, &LeaseSpec::read_file(a.clone(), file("x"))).is_none());
     s.grant(9, Scope::Dir(a.clone()), Mode::Exclusive, 2, &[]);
     assert!(s.table.try_admit(s.now, &LeaseSpec::read_file(a, file("x"))).is_some(), "x should be covered again");
@@ -194,7 +204,12 @@ fn a_grant_that_arrives_after_its_recall_is_ignored() {
     let out = s.recall(scope.clone(), 5, false);
     assert_eq!(
         out,
-        [Effect::Send(LeaseRequest::Release { scope: scope.clone(), number: number(5), keep_shared: false })]
+        [Effect::Send(LeaseRequest::Release {
+            scope: scope.clone(),
+            number: number(5),
+            keep_shared: false,
+            unflushed: vec![]
+        })]
     );
     let again = s.grant(1, scope.clone(), Mode::Shared, 5, &[]);
     assert!(matches!(&again[..], [Effect::Send(LeaseRequest::Acquire { .. })]), "expected another Acquire: {again:?}");
@@ -250,6 +265,7 @@ fn leases_keep_their_old_expiry_until_a_new_leader_confirms_them() {
     let number = GrantNumber::before(2).next();
     let asked = scope.clone();
     s.notify(LeaseNotice::Grant {
+        unflushed: vec![],
         request,
         requested: asked,
         scope,
@@ -351,7 +367,15 @@ fn an_unused_file_is_released_although_its_directory_is_in_use() {
     }
     let [Effect::Invalidate { recall, .. }] = out[..] else { panic!("{out:?}") };
     let out = s.on(Event::Invalidated { recall, target: InvalidationTarget::Scope(gone.scope.clone()) });
-    assert_eq!(out, [Effect::Send(LeaseRequest::Release { scope: gone.scope, number: number(1), keep_shared: false })]);
+    assert_eq!(
+        out,
+        [Effect::Send(LeaseRequest::Release {
+            scope: gone.scope,
+            number: number(1),
+            keep_shared: false,
+            unflushed: vec![]
+        })]
+    );
     assert_eq!(s.table.counts().leases, 1);
 }
 

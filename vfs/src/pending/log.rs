@@ -171,9 +171,8 @@ pub(crate) trait ChangeLog: Lifecycle {
         None
     }
 
-    /// Flushes the dirty files in `dir`, or only the file `name`, so that other mounts can see the
-    /// changes.
-    async fn flush(&self, _dir: &Bytes, _name: Option<&[u8]>) -> Result<()> {
+    /// Flushes the `wanted` dirty files in `dir`, so that other mounts can see the changes.
+    async fn flush(&self, _dir: &Bytes, _wanted: NameFilter<'_>) -> Result<()> {
         Ok(())
     }
 
@@ -357,6 +356,9 @@ pub(crate) trait Lifecycle: Send + Sync + 'static {
     async fn report_before_exit(&self, _peers: &Peers) {}
 }
 
+/// Selects files by their names.
+pub(crate) type NameFilter<'a> = &'a (dyn Fn(&[u8]) -> bool + Sync);
+
 /// Corrects and completes what the origin says about names and attributes.
 #[async_trait]
 pub(crate) trait Overlay: Send + Sync + 'static {
@@ -364,6 +366,9 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     /// when that listing was requested. Each name maps to its current node, or to `None` if it has
     /// been removed.
     fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)>;
+
+    /// Returns the name and the size of each dirty file in `dir`.
+    fn dirty_files(&self, dir: &Bytes) -> Vec<(Bytes, u64)>;
 
     /// Like [`Overlay::overlay`], but for one name. The outer `None` means that the origin's reply
     /// needs no correction.

@@ -115,14 +115,20 @@ impl ManualSession {
     }
 
     fn release(&self, key: &str, number: GrantNumber) {
-        let request = LeaseRequest::Release { scope: Scope::Dir(dir(key)), number, keep_shared: false };
+        let request =
+            LeaseRequest::Release { scope: Scope::Dir(dir(key)), number, keep_shared: false, unflushed: vec![] };
         assert!(self.link.send(self.incarnation, request));
     }
 
     fn claim(&mut self, held: Option<(&str, GrantNumber)>) {
         self.requests += 1;
-        let claim =
-            |(key, number)| Claim { scope: Scope::Dir(dir(key)), mode: Mode::Exclusive, number, exceptions: vec![] };
+        let claim = |(key, number)| Claim {
+            scope: Scope::Dir(dir(key)),
+            mode: Mode::Exclusive,
+            number,
+            exceptions: vec![],
+            is_unflushed: false,
+        };
         let claims = held.map(claim).into_iter().collect();
         let request = LeaseRequest::Reclaim {
             request: RequestId(self.requests),

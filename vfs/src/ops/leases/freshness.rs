@@ -178,6 +178,14 @@ impl LeaseContext {
         Some(LeaseSpec { mode: Mode::Exclusive, ..self.open_lease_at(namespace, dir, name)? })
     }
 
+    /// Returns the leases that make other mounts flush the files which they have announced in `dir`,
+    /// or only the one with this `name`.
+    pub(crate) fn announced(&self, dir: DirKey, name: Option<&Bytes>) -> Vec<LeaseSpec> {
+        let files = self.leases.announced(&dir, false).into_iter();
+        let files = files.filter(|file| name.is_none_or(|name| name == file.as_bytes()));
+        files.map(|file| LeaseSpec::read_file(dir.clone(), file)).collect()
+    }
+
     /// Returns whether `scope` belongs to an open lease, which covers no cached data.
     pub(crate) fn is_open_lease(&self, scope: &Scope) -> bool {
         Some(scope.dir().source()) == self.opens
@@ -391,10 +399,11 @@ impl Leasing {
     /// Returns the file lease that a lookup needs in addition to the directory's lease.
     ///
     /// On a read-only mount, each version of a file has its own inode. A write by another mount
-    /// then changes the result of the lookup, although that mount leases only the file.
+    /// then changes the result of the lookup, although that mount leases only the file. On any
+    /// mount, the same holds for the flush of an announced file.
     pub(crate) fn version_lease(&self, leasing: &LeaseContext, dir: &Inode, name: &Bytes) -> Result<Option<LeaseSpec>> {
         if self.namespace.follows() {
-            return Ok(None);
+            return Ok(leasing.announced(leasing.dir(&self.namespace, dir)?, Some(name)).pop());
         }
         let dir = leasing.dir(&self.namespace, dir)?;
         Ok(Some(LeaseSpec::read_file(dir, FileKey::new(name.clone())?)))
@@ -516,7 +525,9 @@ impl Leasing {
         if let Some(child) = self.namespace.child(dir, name)
             && let LeaseTarget::Key(key) = b.target(&self.namespace, &child)?
         {
-            wants.push(LeaseSpec::change(key));
+            wants.push(LeaseSpec::change(key.clone()));
+            // A directory is not empty while another mount has a file there.
+            wants.extend(b.announced(key, None));
         }
         Ok(wants)
     }

@@ -1,5 +1,6 @@
 //! Decides which leases a request needs, and reacts when others want them or report a change.
 
+mod flush;
 pub(super) mod freshness;
 pub(super) mod open_leases;
 pub(super) mod recall;

@@ -26,25 +26,14 @@ use crate::pending::{Content, split};
 use crate::read::source::DataSource;
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_backend::tree::{DynTree, OpenFile};
+use efc_backend::tree::DynTree;
 use efc_common::hint::{Hint, Renamed};
 use efc_common::lease::{DirKey, FileKey, Scope};
 use efc_common::node::FileKind;
-use efc_common::{Kind, Result, Retry};
+use efc_common::{Kind, Result};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
-use tokio::time::Instant;
 use tracing::warn;
-
-/// How long to retry a flush while the origin does not respond. The masters end the session of a
-/// mount that does not release a recalled lease within 30 s.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
-const FLUSH_PAUSE: Duration = Duration::from_millis(500);
-/// A delay longer than one tick of a server's clock. It ensures that the next writer's change gets
-/// a different timestamp, and therefore a different version.
-const CLOCK_TICK: Duration = Duration::from_millis(12);
-const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
 
 /// The reference is weak, because the file system owns the leases.
 #[async_trait]
@@ -52,7 +41,7 @@ impl LeasedCache for Weak<FsCore> {
     async fn flush(&self, scope: &Scope) {
         let Some(shared) = self.upgrade() else { return };
         if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
-            shared.recalls.flush(leasing, scope).await;
+            shared.flush(leasing, scope).await;
         }
     }
 
@@ -105,7 +94,7 @@ impl LeasedCache for Weak<FsCore> {
 
 /// Returns the locator of a scope's directory in a bucket, and the name of its file. This needs no
 /// inode, because dirty files and cached metadata outlive the inodes that the kernel forgets.
-fn location(scope: &Scope) -> Option<(Bytes, Option<&[u8]>)> {
+pub(super) fn location(scope: &Scope) -> Option<(Bytes, Option<&[u8]>)> {
     match scope {
         Scope::File(dir, file) => Some((dir.key(), Some(file.as_bytes()))),
         Scope::Dir(dir) => Some((dir.key(), None)),
@@ -136,66 +125,6 @@ pub(crate) struct Recalls {
 }
 
 impl Recalls {
-    async fn flush(&self, leasing: &LeaseContext, scope: &Scope) {
-        let begun = Instant::now();
-        let mut changed = false;
-        if !matches!(tokio::time::timeout(FLUSH_TIMEOUT, self.writes.changes.flush_removals()).await, Ok(Ok(()))) {
-            self.writes.changes.lose_leases();
-        }
-        for (inode, file) in self.files.writers() {
-            if !self.is_in(leasing, &inode, scope) {
-                continue;
-            }
-            changed |= inode.is_racy(CLOCK_TICK);
-            while let Err(e) = self.flush_file(&inode, &*file).await {
-                if !self.files.is_open(inode.id) {
-                    // The file was either closed, which reported the outcome, or removed, which
-                    // makes a flush unnecessary.
-                    break;
-                }
-                if e.retry() != Retry::Later || begun.elapsed() > FLUSH_TIMEOUT {
-                    // The data stays with the open file. The next fsync or close reports the error.
-                    warn!(path = inode.path(), error = %e, "{UNFLUSHED}");
-                    break;
-                }
-                tokio::time::sleep(FLUSH_PAUSE).await;
-            }
-        }
-        if let Some((dir, name)) = location(scope)
-            && let Err(e) = self.writes.changes.flush(&dir, name).await
-        {
-            warn!(error = %e, "{UNFLUSHED}");
-        }
-        changed = changed || self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
-        if changed && !self.writes.quirks.has_exact_versions {
-            tokio::time::sleep(CLOCK_TICK).await;
-        }
-    }
-
-    async fn flush_file(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
-        if self.writes.changes.content(file) == Content::Clean {
-            return Ok(());
-        }
-        let change = inode.begin_change();
-        // Do not cache the attributes, because they may depend on a lease other than the recalled
-        // one, and that lease may be gone by now.
-        change.finish(file.sync(true).await?, Duration::ZERO);
-        Ok(())
-    }
-
-    /// Returns whether an inode is within `scope`.
-    fn is_in(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
-        let Ok(own) = leasing.target(&self.namespace, inode) else { return false };
-        match (own, scope) {
-            (LeaseTarget::Lost, Scope::Dir(key)) => leasing.scope_of_lost(inode).is_some_and(|own| own.dir() == key),
-            (LeaseTarget::Lost, _) => leasing.scope_of_lost(inode).as_ref() == Some(scope),
-            (LeaseTarget::InDir(dir, file), Scope::File(in_dir, in_file)) => dir == *in_dir && file == *in_file,
-            (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Dir(key)) => dir == *key,
-            (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Subtree(prefix)) => dir.is_in(prefix),
-            _ => false,
-        }
-    }
-
     /// Returns whether a file is covered by the directory lease `scope` and has no separate lease.
     fn is_covered(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
         let Ok(LeaseTarget::InDir(dir, file)) = leasing.target(&self.namespace, inode) else { return false };
@@ -204,7 +133,7 @@ impl Recalls {
     }
 
     /// Returns the inodes whose attributes a scope covers.
-    fn nodes_in(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<Arc<Inode>> {
+    pub(super) fn nodes_in(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<Arc<Inode>> {
         let namespace = &self.namespace;
         let of_key = leasing.nodes(namespace, scope.dir());
         match scope {

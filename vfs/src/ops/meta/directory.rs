@@ -27,7 +27,7 @@ use efc_backend::names;
 use efc_catalog::{ENTRIES_MAX, PAGE_ENTRIES, WHOLE_MAX};
 use efc_client::peers::ListAhead as Wanted;
 use efc_common::lease::{FileKey, LeaseSpec};
-use efc_common::node::{Entry, FileKind, Node};
+use efc_common::node::{Attr, Entry, FileKind, Node, Time};
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -118,14 +118,22 @@ impl Directories {
         own.max(self.refreshed.lock().of(locator))
     }
 
-    /// Applies this mount's own changes to a listing.
+    /// Applies this mount's own changes to a listing, and adds the files that others have announced.
     fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
         let asked = listing.stamp().asked;
         let changes = self.overlay.as_ref().map_or(Vec::new(), |o| o.overlay(&dir.locator(), asked));
-        if changes.is_empty() {
+        let key = self.leasing.strict.as_ref().and_then(|b| Some((b, b.dir(&self.leasing.namespace, dir).ok()?)));
+        let mut announced = key.map_or(Vec::new(), |(b, key)| b.leases.announced(&key, true));
+        announced.retain(|file| listing.find(file.as_bytes()).is_none());
+        if changes.is_empty() && announced.is_empty() {
             return listing;
         }
-        let changes: BTreeMap<Bytes, Option<Node>> = changes.into_iter().collect();
+        // Only a lookup gets their attributes. The size says that they are no symbolic links.
+        let attr = Attr { partial: true, ..Attr::object(u32::MAX.into(), Time::default()) };
+        let node = Node { locator: Bytes::new(), version: Bytes::new(), attr };
+        let changes =
+            changes.into_iter().chain(announced.iter().map(|file| (file.as_bytes().clone(), Some(node.clone()))));
+        let changes: BTreeMap<Bytes, Option<Node>> = changes.collect();
         let kept = |e: &Entry| !changes.contains_key(&e.name);
         let mut entries: Vec<Entry> = listing.entries().filter(kept).collect();
         entries.extend(changes.into_iter().filter_map(|(name, ours)| {
@@ -204,6 +212,7 @@ impl Directories {
     /// Returns the node with all its attributes, or `None` if they have to be fetched by a lookup.
     fn complete_now(&self, node: &Node, stamp: Stamp) -> Option<(Node, Stamp)> {
         match &self.overlay {
+            Some(_) if node.locator.is_empty() && node.attr.partial => None,
             Some(overlay) => overlay.complete_now(node, stamp),
             None => (!node.attr.partial).then(|| (node.clone(), stamp)),
         }

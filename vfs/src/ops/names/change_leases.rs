@@ -52,7 +52,11 @@ impl Edits {
 
     /// Acquires the guards for adding a name.
     pub(crate) async fn guard_new_name(&self, at: &NameInDir) -> Result<RequestGuards> {
-        self.meta.acquire(&[], &|b| Ok(vec![self.leasing.names_lease(b, &at.dir)?])).await
+        let needs = |b: &LeaseContext| {
+            let names = self.leasing.names_lease(b, &at.dir)?;
+            Ok([b.announced(names.scope.dir().clone(), Some(&at.name)), vec![names]].concat())
+        };
+        self.meta.acquire(&[], &needs).await
     }
 
     /// Acquires the guards for creating and opening a file.

@@ -229,7 +229,7 @@ impl Entries {
 
     /// Returns the number of EFC's own entries in `dir`, or `None` if it has any other.
     async fn count_own_names(&self, dir: &Bytes) -> Result<Option<usize>> {
-        if !self.names.dirty_files_in(dir, None).is_empty() {
+        if !self.names.dirty_files_in(dir).is_empty() {
             return Ok(None);
         }
         let (mut pages, mut count) = (pages(&self.store.backend, dir), 0);

@@ -127,12 +127,15 @@ impl ChangedNames {
     }
 
     /// Returns the dirty files directly in `dir`, or only the one called `name` if that is given.
-    pub(super) fn dirty_files_in(&self, dir: &[u8], name: Option<&[u8]>) -> Vec<Arc<FileState>> {
+    pub(super) fn dirty_files_in(&self, dir: &[u8]) -> Vec<(Bytes, Arc<FileState>)> {
         let inner = self.inner.lock();
         let names = inner.dirs.get(dir).into_iter().flatten();
-        let matching = names.filter(|(n, _)| name.is_none_or(|name| name == &n[..]));
-        matching
-            .filter_map(|(_, c)| if let NameState::Dirty(file) = &c.state { Some(file.clone()) } else { None })
+        names
+            .filter_map(
+                |(name, c)| {
+                    if let NameState::Dirty(file) = &c.state { Some((name.clone(), file.clone())) } else { None }
+                },
+            )
             .collect()
     }
 

@@ -5,6 +5,7 @@ use super::file::FileState;
 use super::xattrs::{self, XattrChange};
 use super::{Ahead, ObjectTree, absent_is_none, directory, is_dirty_version, not_supported, split};
 use super::{ChangeLog, Content, Overlay, Pending, Proposal, Quirks, Rename, entries, prepared};
+use crate::pending::log::NameFilter;
 use crate::users::Users;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -260,8 +261,9 @@ impl ChangeLog for ObjectTree {
         Ok(node)
     }
 
-    async fn flush(&self, dir: &Bytes, name: Option<&[u8]>) -> Result<()> {
-        self.core.commit_all(self.core.entries.names.dirty_files_in(dir, name)).await
+    async fn flush(&self, dir: &Bytes, wanted: NameFilter<'_>) -> Result<()> {
+        let dirty = self.core.entries.names.dirty_files_in(dir).into_iter();
+        self.core.commit_all(dirty.filter(|(name, _)| wanted(name)).map(|(_, file)| file).collect()).await
     }
 
     fn pending(&self) -> Vec<Pending> {

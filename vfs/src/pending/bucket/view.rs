@@ -126,6 +126,16 @@ impl Overlay for ObjectTree {
         removed.chain(self.core.entries.names.all(dir, requested_at)).collect::<BTreeMap<_, _>>().into_iter().collect()
     }
 
+    fn dirty_files(&self, dir: &Bytes) -> Vec<(Bytes, u64)> {
+        self.core
+            .entries
+            .names
+            .dirty_files_in(dir)
+            .into_iter()
+            .map(|(name, file)| (name, file.node().attr.size))
+            .collect()
+    }
+
     fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
         self.core.entries.find(dir, name, requested_at)
     }
@@ -220,7 +230,12 @@ impl Overlay for ObjectTree {
         }
         let files: Vec<_> = self.core.files.lock().iter().map(|(key, file)| (key.clone(), file.clone())).collect();
         for (_, file) in files.iter().filter(|(key, _)| only.as_ref().map_or(key.starts_with(dir), |o| o == key)) {
-            file.invalidate().await;
+            // An upload holds the lock, and must not hold up the file's neighbours.
+            if only.is_none() && file.is_dirty() {
+                file.is_suspect.store(true, Relaxed)
+            } else {
+                file.invalidate().await
+            }
         }
     }
 }

@@ -12,6 +12,7 @@ use super::{NasLog, bytes_max};
 use crate::errors::absent_is_none;
 use crate::inodes::Inode;
 use crate::journal::Journal;
+use crate::pending::log::NameFilter;
 use crate::pending::{Ahead, ChangeLog, Content, Lifecycle, LogOwner, Pending, Proposal, Quirks, Rename};
 use crate::pending::{FINAL_FLUSH_TIMEOUT, RESUME_TIMEOUT, flush_patiently, is_upload};
 use crate::users::Users;
@@ -230,7 +231,7 @@ impl ChangeLog for NasLog {
 
     /// Waits for all closed files and all names, because the log does not know every file's
     /// directory. The caller flushes the open files.
-    async fn flush(&self, _dir: &Bytes, _name: Option<&[u8]>) -> Result<()> {
+    async fn flush(&self, _dir: &Bytes, _wanted: NameFilter<'_>) -> Result<()> {
         let due = {
             let state = self.shared.state.lock();
             let is_due = |step: &&Step| {

@@ -59,8 +59,7 @@ impl ObjectHandle {
         let is_clean = !inner.is_dirty() && !inner.removed;
         if is_clean {
             let (node, metadata) = self.core.entries.head(&inner.locator).await?;
-            let is_same = inner.base.as_ref().is_some_and(|base| base.version == node.version);
-            if !is_same && !meta::is_same_file(&inner.metadata, &metadata) {
+            if meta::apply(node.clone(), &metadata).attr.fileid != inner.node(&self.core).attr.fileid {
                 self.core.mark_removed(&self, &mut inner);
                 let new = self.core.open_handle(&inner.locator);
                 drop(inner);

@@ -68,7 +68,7 @@ async fn pending_timestamps_are_discarded_if_the_file_is_replaced() {
         } else {
             rig.server.remove("b", "m/removed");
         }
-        let refused = rig.tree.flush(&rig.root, Some(name.as_bytes())).await.expect_err("flush should fail");
+        let refused = rig.tree.flush(&rig.root, &|file| file == name.as_bytes()).await.expect_err("flush should fail");
         assert!(refused.is(Kind::Conflict), "{refused}");
         assert_eq!(rig.tree.pending().len(), 0);
     }

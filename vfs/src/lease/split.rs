@@ -1,0 +1,84 @@
+//! Keeps one busy file from delaying the recall of its directory.
+//!
+//! A directory's lease covers its files, so its recall waits for their guards and their flushes. If
+//! that takes long, the mount has those files *split off*. Their guards then rely on their own
+//! leases, and the directory is released without them.
+//!
+//! The origin may lack the name of a file that is left *unflushed*. The release therefore names
+//! it, and later grants of the directory *announce* it to the other mounts. They list the name, and
+//! need the file's lease to use it. Once they get that, the file has been flushed, and they give up
+//! the directory's lease to forget what they have cached without it.
+
+use super::directory::DirLeasesKey;
+use super::event::Effect;
+use super::table::{LeaseTable, LeaseUse};
+use efc_common::lease::{DirKey, FileKey, LeaseRequest, LeaseSpec, Mode, Moment, Scope};
+
+impl LeaseTable {
+    /// Asks for the leases of the files whose guards delay the recall of `scope`.
+    pub(super) fn split_busy_files(&self, scope: &Scope, out: &mut Vec<Effect>) {
+        let (Scope::Dir(dir), Some(leases)) = (scope, self.dirs.get(&DirLeasesKey::of(scope))) else { return };
+        let only_changes = leases.lease.recall.as_ref().is_some_and(|recall| recall.keep_shared);
+        for (file, _) in leases.busy_files().filter(|(_, running)| running.exclusive > 0 || !only_changes) {
+            out.push(Effect::Send(LeaseRequest::Split { scope: Scope::File(dir.clone(), file.clone()) }));
+        }
+    }
+
+    /// Returns an exclusive guard for the flush of a file, although its lease may be recalled.
+    /// Returns `None` if the mount lacks that lease.
+    pub(super) fn guard_flush(&mut self, now: Moment, file: &Scope) -> Option<LeaseUse> {
+        let held = self.dirs.get(&DirLeasesKey::of(file))?.effective_lease(file)?;
+        let need = (held.mode == Mode::Exclusive).then(|| LeaseSpec { scope: file.clone(), mode: held.mode })?;
+        self.use_lease(now, &need, held.since)
+    }
+
+    /// Asks for a file's own lease, unless the mount has it. Returns false if the file is recalled.
+    pub(super) fn split(&self, file: &Scope, out: &mut Vec<Effect>) -> bool {
+        let lease = self.dirs.get(&DirLeasesKey::of(file)).and_then(|leases| leases.lease(file));
+        let Some(lease) = lease.filter(|lease| lease.recall.is_none()) else { return false };
+        out.extend(lease.held.is_none().then(|| Effect::Send(LeaseRequest::Split { scope: file.clone() })));
+        true
+    }
+
+    /// Records which files the flush of the directory `dir` has not waited for.
+    pub(super) fn leave_unflushed(&mut self, dir: &DirKey, files: &[FileKey]) {
+        let Some(leases) = self.dirs.get_mut(&DirLeasesKey::of(&Scope::Dir(dir.clone()))) else { return };
+        leases.files.iter_mut().for_each(|(file, lease)| lease.is_unflushed = files.contains(file));
+    }
+
+    /// Returns the files in `dir` that others have announced, each with whether it has been flushed
+    /// since.
+    pub(super) fn announced(&self, dir: &DirKey) -> impl Iterator<Item = (&FileKey, &bool)> {
+        self.dirs.get(&DirLeasesKey::of(&Scope::Dir(dir.clone()))).into_iter().flat_map(|leases| &leases.announced)
+    }
+
+    /// Takes in an accepted grant of `scope`, which names these `unflushed` files.
+    pub(super) fn note_unflushed(
+        &mut self,
+        now: Moment,
+        scope: &Scope,
+        unflushed: Vec<FileKey>,
+        out: &mut Vec<Effect>,
+    ) {
+        let key = DirLeasesKey::of(scope);
+        let Some(leases) = self.dirs.get_mut(&key) else { return };
+        let of = |file: &FileKey| Scope::File(scope.dir().clone(), file.clone());
+        for file in unflushed {
+            match scope {
+                // This process has inherited the file.
+                Scope::File(..) => leases.lease_mut(scope).is_unflushed = true,
+                _ if leases.effective_lease(&of(&file)).is_none() => _ = leases.announced.entry(file).or_default(),
+                _ => {}
+            }
+        }
+        let awaited = leases.announced.iter().filter(|(_, is_flushed)| !**is_flushed).map(|(file, _)| file.clone());
+        let flushed = Vec::from_iter(awaited.filter(|file| leases.effective_lease(&of(file)).is_some()));
+        let outdated = leases.lease.held.filter(|_| !flushed.is_empty());
+        leases.announced.extend(flushed.into_iter().map(|file| (file, true)));
+        match outdated {
+            Some(held) => self.begin_release(now, &key.scope(), held.number, false, out),
+            // The guards of a file that has got its own lease no longer delay the directory.
+            None => self.advance(now, &key.scope(), out),
+        }
+    }
+}

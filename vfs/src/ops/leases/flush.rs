@@ -1,0 +1,150 @@
+//! Flushes the changes that a recalled lease covers.
+//!
+//! Other mounts want a directory's lease to list it, or to use any of its names. They must not wait
+//! for a checkpoint or for a file that is stuck. Each file is therefore flushed by a task of its
+//! own, which goes on under the file's lease if it is slow. A large file is not flushed at all,
+//! because that would show it half written. See `lease/split.rs`.
+
+use super::freshness::{LeaseContext, LeaseTarget};
+use super::recall::{Recalls, location};
+use crate::inodes::Inode;
+use crate::lease::LeaseGuard;
+use crate::ops::FsCore;
+use crate::pending::Content;
+use efc_backend::tree::OpenFile;
+use efc_common::lease::{DirKey, FileKey, Scope};
+use efc_common::order::Class;
+use efc_common::{Result, Retry};
+use futures::future::join_all;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
+
+/// How long the recall of a directory waits for the flush of one file.
+const SLOW_FLUSH: Duration = Duration::from_millis(500);
+/// A directory with more dirty files is flushed as a whole. They are mostly small ones.
+const SEPARATE_FILES_MAX: usize = 128;
+/// How long to retry a flush while the origin does not respond. The masters end the session of a
+/// mount that does not release a recalled lease within 30 s.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
+const FLUSH_PAUSE: Duration = Duration::from_millis(500);
+/// A delay longer than one tick of a server's clock. It ensures that the next writer's change gets
+/// a different timestamp, and therefore a different version.
+const CLOCK_TICK: Duration = Duration::from_millis(12);
+const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
+
+impl FsCore {
+    /// Does the work of [`crate::lease::LeasedCache::flush`].
+    pub(super) async fn flush(self: &Arc<Self>, leasing: &LeaseContext, scope: &Scope) {
+        if !matches!(timeout(FLUSH_TIMEOUT, self.writes.changes.flush_removals()).await, Ok(Ok(()))) {
+            self.writes.changes.lose_leases();
+        }
+        let Scope::Dir(dir) = scope else { return self.recalls.flush(leasing, scope, &[]).await };
+        let dirty = Some(self.recalls.dirty_files(leasing, dir)).filter(|all| all.len() <= SEPARATE_FILES_MAX);
+        let guard = |(file, size): (FileKey, u64)| {
+            Some((leasing.leases.guard_flush(&Scope::File(dir.clone(), file.clone()))?, file, size))
+        };
+        let guarded = Vec::from_iter(dirty.into_iter().flatten().filter_map(guard));
+        let separate = Vec::from_iter(guarded.iter().map(|(_, file, _)| file.clone()));
+        let flushes = guarded.into_iter().map(|(guard, file, size)| async move {
+            let (scope, is_large) = (Scope::File(dir.clone(), file.clone()), Class::of_file(size) == Class::Large);
+            let is_kept = is_large && leasing.leases.split(&scope).await;
+            (is_kept || !self.flush_briefly(scope, guard).await).then_some(file)
+        });
+        let (unflushed, ()) = futures::join!(join_all(flushes), self.recalls.flush(leasing, scope, &separate));
+        leasing.leases.leave_unflushed(dir, &Vec::from_iter(unflushed.into_iter().flatten()));
+    }
+
+    /// Flushes a file in the background. Returns false if that is slow.
+    async fn flush_briefly(self: &Arc<Self>, file: Scope, guard: LeaseGuard) -> bool {
+        let (shared, (running, ended)) = (self.clone(), oneshot::channel::<()>());
+        self.tasks.spawn(async move {
+            if let Some(leasing) = &shared.leasing.strict {
+                shared.recalls.flush(leasing, &file, &[]).await;
+            }
+            drop((guard, running));
+        });
+        timeout(SLOW_FLUSH, ended).await.is_ok()
+    }
+}
+
+impl Recalls {
+    /// Returns the name and the size of each dirty file in `dir`. Of a NAS, only open ones count.
+    fn dirty_files(&self, leasing: &LeaseContext, dir: &DirKey) -> BTreeMap<FileKey, u64> {
+        let closed = self.writes.overlay.iter().flat_map(|overlay| overlay.dirty_files(&dir.key()));
+        let mut all = BTreeMap::from_iter(closed.filter_map(|(name, size)| Some((FileKey::new(name).ok()?, size))));
+        for (inode, file) in self.files.writers() {
+            if let Ok(LeaseTarget::InDir(parent, name)) = leasing.target(&self.namespace, &inode)
+                && parent == *dir
+                && self.writes.changes.content(&*file) != Content::Clean
+            {
+                all.entry(name).or_insert(inode.size());
+            }
+        }
+        all
+    }
+
+    /// Flushes all changes in `scope`, except those to the files `apart`.
+    async fn flush(&self, leasing: &LeaseContext, scope: &Scope, apart: &[FileKey]) {
+        let is_apart = |inode: &Inode| matches!(leasing.target(&self.namespace, inode), Ok(LeaseTarget::InDir(_, file)) if apart.contains(&file));
+        let (begun, mut changed) = (Instant::now(), false);
+        for (inode, file) in self.files.writers() {
+            if !self.is_in(leasing, &inode, scope) || is_apart(&inode) {
+                continue;
+            }
+            changed |= inode.is_racy(CLOCK_TICK);
+            while let Err(e) = self.flush_file(&inode, &*file).await {
+                if !self.files.is_open(inode.id) {
+                    // The file was either closed, which reported the outcome, or removed, which
+                    // makes a flush unnecessary.
+                    break;
+                }
+                if e.retry() != Retry::Later || begun.elapsed() > FLUSH_TIMEOUT {
+                    // The data stays with the open file. The next fsync or close reports the error.
+                    warn!(path = inode.path(), error = %e, "{UNFLUSHED}");
+                    break;
+                }
+                tokio::time::sleep(FLUSH_PAUSE).await;
+            }
+        }
+        let wanted = |own: Option<&[u8]>, name: &[u8]| {
+            own.is_none_or(|own| own == name) && !apart.iter().any(|file| file.as_bytes() == name)
+        };
+        if let Some((dir, own)) = location(scope)
+            && let Err(e) = self.writes.changes.flush(&dir, &|name| wanted(own, name)).await
+        {
+            warn!(error = %e, "{UNFLUSHED}");
+        }
+        changed = changed || self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
+        if changed && !self.writes.quirks.has_exact_versions {
+            tokio::time::sleep(CLOCK_TICK).await;
+        }
+    }
+
+    async fn flush_file(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
+        if self.writes.changes.content(file) == Content::Clean {
+            return Ok(());
+        }
+        let change = inode.begin_change();
+        // Do not cache the attributes, because they may depend on a lease other than the recalled
+        // one, and that lease may be gone by now.
+        change.finish(file.sync(true).await?, Duration::ZERO);
+        Ok(())
+    }
+
+    /// Returns whether an inode is within `scope`.
+    fn is_in(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
+        let Ok(own) = leasing.target(&self.namespace, inode) else { return false };
+        match (own, scope) {
+            (LeaseTarget::Lost, Scope::Dir(key)) => leasing.scope_of_lost(inode).is_some_and(|own| own.dir() == key),
+            (LeaseTarget::Lost, _) => leasing.scope_of_lost(inode).as_ref() == Some(scope),
+            (LeaseTarget::InDir(dir, file), Scope::File(in_dir, in_file)) => dir == *in_dir && file == *in_file,
+            (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Dir(key)) => dir == *key,
+            (LeaseTarget::InDir(dir, _) | LeaseTarget::Key(dir), Scope::Subtree(prefix)) => dir.is_in(prefix),
+            _ => false,
+        }
+    }
+}
