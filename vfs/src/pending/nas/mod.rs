@@ -189,19 +189,23 @@ impl LogCore {
         self.wait(select).await
     }
 
-    /// Waits until there is room for another operation.
-    async fn make_room(self: &Arc<Self>) -> Result<()> {
+    /// Waits until there is room for another operation on the node at `locator`. One file may take
+    /// only three quarters of the memory, because it could be stuck at the server.
+    async fn make_room(self: &Arc<Self>, locator: &Bytes) -> Result<()> {
         loop {
             let oldest = {
-                let mut state = self.state.lock();
-                if state.bytes < self.bytes_max.load(Relaxed) && state.queue.steps.len() < STEPS_MAX {
+                let (mut state, most) = (self.state.lock(), self.bytes_max.load(Relaxed));
+                let own = (state.bytes >= most / 4 * 3).then(|| state.oldest_step_of(locator)).flatten();
+                let is_greedy = own.is_some_and(|(_, bytes)| bytes >= most / 4 * 3);
+                if state.bytes < most && state.queue.steps.len() < STEPS_MAX && !is_greedy {
                     return Ok(());
                 }
                 if state.queue.steps.len() <= state.queue.refused {
                     state.release_all(|_| true);
                 }
                 let mut steps = state.queue.steps.iter();
-                steps.clone().find(|(_, step)| step.failures == 0).or_else(|| steps.next()).map(|(number, _)| *number)
+                let any = steps.clone().find(|(_, step)| step.failures == 0).or_else(|| steps.next());
+                own.map(|(number, _)| number).or(any.map(|(number, _)| *number))
             };
             let Some(oldest) = oldest else { return Ok(()) };
             self.wait(|_| vec![Key::step(oldest)]).await?;
@@ -379,7 +383,7 @@ impl LogCore {
             return Err(e);
         }
         // Another file's failure is no reason to refuse this change.
-        if self.make_room().await.is_err() {
+        if self.make_room(&known.locator).await.is_err() {
             return Ok(None);
         }
         self.add(Actor::kept(), inode, known, change).map(Some)

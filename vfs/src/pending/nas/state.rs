@@ -297,6 +297,15 @@ impl LogState {
         self.bytes -= operation.bytes();
     }
 
+    /// Returns the number of a node's first step, and the bytes of all its operations.
+    pub(super) fn oldest_step_of(&self, locator: &Bytes) -> Option<(u64, u64)> {
+        let id = self.id_of(locator)?;
+        let node = self.nodes.get(&id).filter(|node| node.steps > 0)?;
+        let mut own = self.queue.steps.iter().filter(|(_, step)| step.id == id);
+        let queued: u64 = own.clone().flat_map(|(_, step)| &step.operations).map(Operation::bytes).sum();
+        Some((*own.next()?.0, queued + node.batch_bytes()))
+    }
+
     /// Records that the server has created a file as `made`. The record `number` says so.
     pub(super) fn created(&mut self, id: u64, made: &Node, number: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };

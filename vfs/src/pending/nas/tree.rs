@@ -71,7 +71,7 @@ impl NasLog {
         if absent_is_none(holder)?.is_some() || !may_write? {
             return self.tree.create(&at.dir, &at.name, new).await;
         }
-        self.shared.make_room().await?;
+        self.shared.make_room(&at.dir).await?;
         self.shared.add(Actor::kept(), 0, dir?, Deferral::Create { at, new })
     }
 
