@@ -101,6 +101,8 @@ pub struct ObjectLimits {
     pub conditional: bool,
     /// Like `conditional`, but for [`Condition::Version`] (`If-Match`). Always false for OSS.
     pub conditional_version: bool,
+    /// Whether the store is known to let these credentials delete.
+    pub has_deleted: bool,
     /// The most bytes in the keys and values of an object's user metadata.
     pub metadata_bytes_max: usize,
 }

@@ -171,6 +171,7 @@ impl Blobs {
 impl Objects for Blobs {
     async fn limits(&self) -> Result<ObjectLimits> {
         Ok(ObjectLimits {
+            has_deleted: false,
             part_bytes_min: 1 << 20,
             parts_max: 50_000,
             copy_bytes_max: u64::MAX,

@@ -61,6 +61,7 @@ impl ObjectBackend {
             append: conditions.append,
             rename: conditions.rename,
             compose: conditions.source,
+            has_deleted: !conditions.is_untested && !self.client.is_amazon(),
             conditional: conditions.absent,
             conditional_version: conditions.version,
         })

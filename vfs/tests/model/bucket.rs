@@ -24,6 +24,7 @@ fn check(store: &Store, key: &Bytes, condition: &Condition) -> Result<()> {
 impl Objects for StoreLink {
     async fn limits(&self) -> Result<ObjectLimits> {
         Ok(ObjectLimits {
+            has_deleted: true,
             copy_bytes_max: u64::MAX,
             metadata_bytes_max: 2048,
             part_bytes_min: 5 << 20,

@@ -507,6 +507,8 @@ impl Edits {
         for dir in [&from.dir, &to.dir].into_iter().skip(usize::from(from.dir.id == to.dir.id)) {
             self.deferrals.dir_changed(dir, outcome, guards.freshness.ttl);
         }
+        // A bucket may have replaced the target before it failed.
+        target.iter().filter(|_| renamed.is_err()).for_each(|t| self.meta.invalidate(t, Outdated::Identity));
         let node = match (renamed, kept, &target) {
             (Ok(node), Some(hidden), Some(t)) => {
                 self.silly.finish_silly_rename(&tree, t, &hidden, true).await?;

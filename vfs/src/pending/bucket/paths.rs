@@ -9,7 +9,7 @@
 use super::entries::{conflict_is_exists, exists};
 use super::file::{FileInner, FileState, ObjectHandle};
 use super::rename_gate::RenameGuard;
-use super::{Core, Rename, Replaces, absent_is_none, meta};
+use super::{Core, Rename, Replaces, absent_is_none, meta, split};
 use bytes::Bytes;
 use efc_backend::objects::Metadata;
 use efc_backend::objects::{Condition, is_forbidden};
@@ -268,6 +268,7 @@ impl Core {
             inner.changed = Some(meta::now());
             return Ok(());
         }
+        self.store.check_renamable(&inner.dir).await?;
         let original = Node { locator: base.locator.clone(), version: base.version.clone(), ..inner.node(self) };
         let current = is_current.then_some(&inner.metadata);
         let copied = self.prepared.copy_renamed(&original, target, current, &condition).await;
@@ -278,7 +279,13 @@ impl Core {
             }
             other => other?,
         };
-        self.entries.delete_one(&inner.dir.clone(), &inner.locator.clone()).await?;
+        if let Err(e) = self.entries.delete_one(&inner.dir.clone(), &inner.locator.clone()).await {
+            // The copy stays, and other mounts will see it.
+            let (dir, name) = split(target);
+            self.entries.metadata_cache.invalidate(target);
+            self.entries.names.set_present(&dir, &name, node);
+            return Err(e);
+        }
         if has_ours {
             inner.metadata = meta::renamed(&original, inner.metadata.clone(), target);
         }

@@ -20,11 +20,21 @@ pub(super) struct Store {
     limits: OnceCell<ObjectLimits>,
     /// Set once the store has accepted a deletion among the journals of the root.
     may_delete: OnceCell<()>,
+    /// The same for a deletion beside a file.
+    may_rename: OnceCell<()>,
 }
 
 impl Store {
     pub(super) fn new((objects, backend): (DynObjects, DynBackend), root: Bytes, owner: u64) -> Store {
-        Store { objects, backend, root, owner, limits: OnceCell::new(), may_delete: OnceCell::new() }
+        Store {
+            objects,
+            backend,
+            root,
+            owner,
+            limits: OnceCell::new(),
+            may_delete: OnceCell::new(),
+            may_rename: OnceCell::new(),
+        }
     }
 
     pub(super) async fn limits(&self) -> Result<ObjectLimits> {
@@ -41,6 +51,16 @@ impl Store {
             check_deletable(&*self.objects, &unused).await?;
         }
         Ok(self.new_journal(home, kind))
+    }
+
+    /// Fails with [`Kind::PermissionDenied`] if the credentials could not finish a rename out of
+    /// `dir`. Its copy would already have replaced the target by then.
+    pub(super) async fn check_renamable(&self, dir: &Bytes) -> Result<()> {
+        if !self.limits().await?.has_deleted {
+            let unused = self.new_journal(dir, TEMPORARY);
+            self.may_rename.get_or_try_init(|| check_deletable(&*self.objects, &unused)).await?;
+        }
+        Ok(())
     }
 
     /// Returns a unique key that starts with [`Store::own_journals`].

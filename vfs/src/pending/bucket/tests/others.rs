@@ -245,3 +245,16 @@ async fn a_rename_moves_the_object_that_has_replaced_an_open_file() {
     assert_eq!((rig.stored("f"), rig.stored("g")), (None, Some("theirs".into())));
     assert!(open.read(0..4).await.is_err_and(|e| e.is(Kind::Stale)));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rename_that_could_not_delete_leaves_its_target() {
+    let rig = rig(true).await;
+    rig.server.put("b", "m/new", "draft");
+    rig.server.put("b", "m/old", "precious");
+    for what in ["delete", "delete_many"] {
+        rig.server.fault(Fault::on(what, Action::Status { status: 403, code: "AccessDenied".into() }));
+    }
+    let renamed = rig.tree.rename((&rig.root, b"new"), (&rig.root, b"old"), RenameMode::Replace).await;
+    assert!(renamed.is_err_and(|e| e.is(Kind::PermissionDenied)));
+    assert_eq!(rig.stored("old").expect("the target"), "precious");
+}

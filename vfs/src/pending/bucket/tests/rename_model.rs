@@ -192,6 +192,7 @@ impl Objects for ModelConnection {
         let (part_bytes_min, parts_max) = (1, 1);
         let (append, compose, conditional_version) = (false, false, conditional);
         Ok(ObjectLimits {
+            has_deleted: true,
             copy_bytes_max: u64::MAX,
             metadata_bytes_max: 2048,
             part_bytes_min,
