@@ -17,6 +17,7 @@ use super::{ObjectBackend, has_marker, head_version, metadata};
 use crate::ListPage;
 use crate::objects::{Metadata, marker_of};
 use bytes::Bytes;
+use efc_common::error::Reason;
 use efc_common::id::ContentId;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Kind, Result};
@@ -148,6 +149,7 @@ impl ObjectBackend {
         match self.fetch_attributes(marker).await {
             Ok((_, metadata)) => Ok(metadata.signals_attributes()),
             Err(e) if e.is(Kind::NotFound) => Ok(false),
+            Err(e) if e.reason() == Some(Reason::CustomerKey) => Ok(true),
             // Some policies make the store refuse missing keys too, so only a listing can tell.
             Err(e) if e.is(Kind::PermissionDenied) => match self.list_from_key(marker).await {
                 Err(e) if e.is(Kind::PermissionDenied) => Ok(false),

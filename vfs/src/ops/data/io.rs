@@ -28,6 +28,7 @@ use crate::validity::Freshness;
 use crate::{Notification, OpenOut, WriteAt};
 use bytes::Bytes;
 use efc_backend::Right;
+use efc_backend::objects::is_forbidden;
 use efc_backend::tree::{Allocate, OpenFile};
 use efc_common::node::{FileKind, Node};
 use efc_common::user::Actor;
@@ -100,6 +101,7 @@ impl FileIo {
             Kind::NotFound if self.writes.quirks.identifies_by_key => {
                 Error::new(Kind::Stale, "the file was removed since it was looked up").caused_by(e)
             }
+            _ if is_forbidden(&e) => Error::new(Kind::PermissionDenied, "the store refuses this object").caused_by(e),
             Kind::IsADirectory | Kind::Invalid if inode.kind == FileKind::File && self.source.path_locators() => {
                 Error::new(Kind::Stale, "the name no longer belongs to a regular file").caused_by(e)
             }
