@@ -6,6 +6,7 @@
 mod admin;
 mod behind;
 mod changes;
+mod checkpoints;
 mod cluster;
 mod conformance;
 mod consistency;

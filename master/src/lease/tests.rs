@@ -370,3 +370,25 @@ fn limits_are_enforced() {
     assert_eq!(s.acquire(2, LeaseSpec::subtree(dir("z/"))), "2:wz/*");
     assert_eq!(s.acquire(1, LeaseSpec::subtree(dir("y/"))), "1!QueueFull");
 }
+
+#[test]
+fn a_holder_keeps_a_busy_file_and_later_grants_announce_it() {
+    let mut s = Scene::new();
+    let (a, x) = (Scope::Dir(dir("a/")), Scope::File(dir("a/"), file("x")));
+    s.acquire(1, LeaseSpec::change(dir("a/")));
+    s.pass(100);
+    assert_eq!(s.acquire(2, LeaseSpec::read(dir("a/"))), "1?ra/");
+    assert_eq!(s.send(3, LeaseRequest::Split { scope: x.clone() }), "", "only a holder may jump the queue");
+    assert_eq!(s.send(1, LeaseRequest::Split { scope: x.clone() }), "1:wa/x");
+    let (number, unflushed) = (s.numbers[&(1, a.clone())], vec![file("x")]);
+    assert_eq!(s.send(1, LeaseRequest::Release { scope: a, number, keep_shared: true, unflushed }), "2:ra/-x");
+    let announced = |s: &Scene| [1, 2].map(|to| s.engine.dirs[&dir("a/")].unflushed(SessionId(to)).len());
+    assert_eq!(announced(&s), [0, 1]);
+    // A successor inherits the file, but not the shared lease.
+    s.on(Event::SessionUp { session: SessionId(1), incarnation: Incarnation(2) });
+    assert_eq!((announced(&s), s.engine.counts().leases), ([0, 1], 2));
+    let message =
+        LeaseRequest::Release { scope: x, number: GrantNumber(u64::MAX), keep_shared: true, unflushed: vec![] };
+    s.on(Event::Received { session: SessionId(1), incarnation: Incarnation(2), message });
+    assert_eq!(announced(&s), [0, 0]);
+}

@@ -138,7 +138,7 @@ fn memory_staging_and_cache_sizes_can_be_changed_at_runtime() {
     set(&m, &["memory=64MiB"]);
     assert_eq!(number(&m, "/budget/1"), 18 * MIB);
     read_all();
-    // When the staging space runs out, a file is uploaded before it is closed.
+    // If the staging space cannot hold one part, a file is uploaded before it is closed.
     let early = |name: &str| {
         let (path, before) = (m.path.join(name), m.log().expect("log").matches("before it is closed").count());
         within(TIMEOUT, move || write_backwards(&path, 64)).expect("write");
@@ -147,7 +147,7 @@ fn memory_staging_and_cache_sizes_can_be_changed_at_runtime() {
         m.log().expect("log").matches("before it is closed").count() > before
     };
     assert!(!early("one"));
-    set(&m, &["staging_size=24MiB"]);
+    set(&m, &["staging_size=7MiB"]);
     assert!(early("two"));
     set(&m, &["staging_size=1GiB"]);
     assert!(!early("three"));

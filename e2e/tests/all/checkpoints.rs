@@ -1,0 +1,182 @@
+//! Tests files that are large, or slow to reach a bucket.
+
+use efc_e2e::{Mount, Source, program, run_to_end, sized, wait_for, within};
+use efc_testkit::oss::{Action, Fault, OssServer};
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// A call that waited for a stuck file would take the minute of `retry_timeout`.
+const PROMPTLY: Duration = Duration::from_secs(30);
+const MIB: usize = 1 << 20;
+
+fn store(source: &Source) -> &OssServer {
+    source.s3.as_ref().expect("a bucket")
+}
+
+/// Lets the store refuse a request for now, so that the mount keeps trying it.
+fn hold(source: &Source, request: &str, keys: &str) {
+    store(source).fault(Fault::on(request, Action::Status { status: 503, code: "SlowDown".into() }).keys(keys));
+}
+
+/// Mounts the source for writing, and gets the probe's uploads out of the way.
+fn writer(source: &Source, options: &[&str]) -> Mount {
+    let mount = source.mount(&[&["rw", "payload_hash=false"], options].concat());
+    let path = mount.path.join("run");
+    within(TIMEOUT, move || {
+        fs::create_dir_all(&path)?;
+        fs::write(path.join("config"), "config")?;
+        File::open(path)?.sync_all()
+    })
+    .expect("a first file");
+    store(source).reset_stats();
+    mount
+}
+
+fn content(mibs: usize) -> Vec<u8> {
+    Vec::from_iter((0..mibs).map(|n| vec![n as u8; MIB])).concat()
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let name = |entry: std::io::Result<fs::DirEntry>| entry.expect("entry").file_name().to_string_lossy().into();
+    let mut names = Vec::from_iter(fs::read_dir(dir).expect("list").map(name));
+    names.sort();
+    names
+}
+
+#[test]
+fn one_writer_has_dozens_of_parts_in_flight() {
+    let source = Source::new("s3");
+    let mount = writer(&source, &["memory=1GiB"]);
+    store(&source).fault(Fault::on("part", Action::Latency { ms: 600_000 }));
+    let (path, (done, has_counted)) = (mount.path.join("run/model"), std::sync::mpsc::channel::<()>());
+    let save = std::thread::spawn(move || {
+        let mut file = File::create(&path)?;
+        (0..32 * 8).try_for_each(|_| file.write_all(&[7; MIB]))?;
+        _ = has_counted.recv();
+        fs::remove_file(path)
+    });
+    wait_for("32 parts at once", TIMEOUT, || Ok(store(&source).stats().in_flight_max >= 32)).expect("parts");
+    drop(done);
+    within(TIMEOUT, move || save.join().expect("the writer")).expect("write and remove");
+    assert_eq!((store(&source).get("b", "run/model"), store(&source).open_uploads("b")), (None, 0));
+    mount.unmount().expect("unmount");
+}
+
+#[test]
+fn closed_files_travel_side_by_side_and_appear_in_order() {
+    let source = Source::new("s3");
+    let mount = writer(&source, &["writeback"]);
+    hold(&source, "put", "run/0");
+    let dir = mount.path.join("run");
+    let save = move || {
+        (0..4).try_for_each(|rank| fs::write(dir.join(rank.to_string()), content(10)))?;
+        fs::write(dir.join("done"), "")
+    };
+    within(TIMEOUT, save).expect("save");
+    wait_for("the parts of three files", TIMEOUT, || Ok(store(&source).stats().of("part") >= 6)).expect("parts");
+    assert_eq!(
+        ["0", "1", "2", "3", "done"].map(|name| store(&source).get("b", format!("run/{name}"))),
+        [const { None }; 5]
+    );
+    store(&source).clear_faults();
+    wait_for("the marker", TIMEOUT, || Ok(store(&source).get("b", "run/done").is_some())).expect("marker");
+    assert!((0..4).all(|rank| store(&source).get("b", format!("run/{rank}")).is_some_and(|got| got == content(10))));
+    assert_eq!(store(&source).stats().of("part"), 6);
+    mount.unmount().expect("unmount");
+}
+
+#[test]
+fn an_upload_holds_up_only_its_own_file() {
+    for (options, mibs) in [(&["writeback"][..], 2), (&[], 2), (&[], 0)] {
+        let source = Source::new("s3");
+        let (saver, other, reader) =
+            (writer(&source, options), source.mount(&["rw"]), source.mount(&["consistency=strict"]));
+        let [here, there, shown] = [&saver, &other, &reader].map(|mount| mount.path.join("run"));
+        hold(&source, "put", "run/model");
+        let (path, data) = (here.join("model"), [&b"model"[..], &content(mibs)].concat());
+        let expected = data.clone();
+        let save = std::thread::spawn(move || fs::write(path, data));
+        wait_for("the upload", TIMEOUT, || Ok(store(&source).stats().faults > 0)).expect("an upload");
+        let dirs = [there.clone(), shown.clone()];
+        within(PROMPTLY, move || {
+            for dir in &dirs {
+                assert_eq!(fs::read(dir.join("config")).expect("read"), b"config");
+                assert_eq!(names(dir), ["config", "model"]);
+            }
+            fs::write(dirs[0].join("new"), "new").expect("create");
+            fs::remove_file(dirs[0].join("config")).expect("remove");
+            fs::remove_file(dirs[0].join("new")).expect("remove");
+            assert_eq!(names(&here), ["model"]);
+        });
+        // Whatever needs the file waits for it.
+        let reads = [&there, &shown].map(|dir| dir.join("model")).map(|path| std::thread::spawn(|| fs::read(path)));
+        let removal = std::thread::spawn(|| fs::remove_dir(there));
+        store(&source).clear_faults();
+        within(TIMEOUT, move || {
+            save.join().expect("the writer").expect("write");
+            assert!(reads.into_iter().all(|read| read.join().expect("a reader").expect("read") == expected));
+            assert_eq!(removal.join().expect("rmdir").map_err(|e| e.kind()), Err(ErrorKind::DirectoryNotEmpty));
+        });
+        [saver, other, reader].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+    }
+}
+
+#[test]
+fn a_stuck_read_holds_up_no_change_beside_it() {
+    let source = Source::new("s3");
+    let (changer, reader) = (writer(&source, &[]), source.mount(&["rw", "prefetch=off"]));
+    store(&source).put("b", "data/stuck", "stuck");
+    hold(&source, "get", "data/stuck");
+    let (path, new) = (reader.path.join("data/stuck"), changer.path.join("data/new"));
+    let read = std::thread::spawn(|| fs::read(path));
+    wait_for("the read", TIMEOUT, || Ok(store(&source).stats().faults > 0)).expect("a read");
+    within(PROMPTLY, move || fs::write(new, "new")).expect("create");
+    store(&source).clear_faults();
+    assert_eq!(within(TIMEOUT, move || read.join().expect("the reader")).expect("read"), b"stuck");
+    [changer, reader].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+}
+
+#[test]
+fn a_file_of_ten_times_the_staging_space_outlasts_kills_and_upgrades() {
+    let (source, (kills, upgrades)) = (Source::new("s3"), sized((30, 5), (4, 2)));
+    let (saver, other) = (writer(&source, &["staging_size=20MiB"]), source.mount(&["rw"]));
+    let path = saver.path.join("run/model");
+    let file = std::sync::Arc::new(within(TIMEOUT, move || File::create(path)).expect("create"));
+    let (steps, mibs) = (kills + upgrades, 200);
+    for step in 0..steps {
+        let (file, dir) = (file.clone(), other.path.join("run"));
+        let write = std::thread::spawn(move || {
+            (step * mibs / steps..(step + 1) * mibs / steps)
+                .try_for_each(|n| file.write_all_at(&[n as u8; MIB], (n * MIB) as u64))
+        });
+        if step % (steps / upgrades) == 1 {
+            let mut upgrade = Command::new(program("efc").expect("built"));
+            upgrade.arg("upgrade").arg(&saver.path);
+            run_to_end("efc upgrade", upgrade, TIMEOUT).expect("upgrade");
+        } else {
+            std::thread::sleep(Duration::from_millis(step as u64 * 37 % 100));
+            saver.kill_server();
+        }
+        wait_for("a successor", TIMEOUT, || Ok(saver.stats().is_ok_and(|s| s["takeovers"] == step + 1)))
+            .expect("takeover");
+        within(TIMEOUT, move || write.join().expect("the writer")).expect("write");
+        saver.wait_until_stable().expect("a successor");
+        // Another rank saves into the same folder.
+        within(TIMEOUT, move || {
+            fs::write(dir.join("config"), "again").expect("write");
+            assert_eq!(names(&dir), ["config", "model"]);
+        });
+        assert_eq!(store(&source).get("b", "run/model"), None, "step {step}");
+    }
+    within(TIMEOUT, move || file.write_all_at(b"header", 0).and_then(|()| file.sync_all())).expect("fsync");
+    let stored = store(&source).get("b", "run/model").expect("the object");
+    assert!(stored.starts_with(b"header") && stored[6..] == content(mibs)[6..]);
+    let stats = store(&source).stats();
+    assert_eq!(stats.of("copy"), 0, "{stats:?}");
+    [saver, other].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+}
