@@ -1,7 +1,8 @@
 //! Tests files that are large, or slow to reach a bucket.
 
-use efc_e2e::{Mount, Source, program, run_to_end, sized, wait_for, within};
+use efc_e2e::{Mount, Source, program, sized, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssServer};
+use efc_testkit::process::run_to_end;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
@@ -79,10 +80,7 @@ fn closed_files_travel_side_by_side_and_appear_in_order() {
     };
     within(TIMEOUT, save).expect("save");
     wait_for("the parts of three files", TIMEOUT, || Ok(store(&source).stats().of("part") >= 6)).expect("parts");
-    assert_eq!(
-        ["0", "1", "2", "3", "done"].map(|name| store(&source).get("b", format!("run/{name}"))),
-        [const { None }; 5]
-    );
+    assert!(["0", "1", "2", "3", "done"].iter().all(|name| store(&source).get("b", format!("run/{name}")).is_none()));
     store(&source).clear_faults();
     wait_for("the marker", TIMEOUT, || Ok(store(&source).get("b", "run/done").is_some())).expect("marker");
     assert!((0..4).all(|rank| store(&source).get("b", format!("run/{rank}")).is_some_and(|got| got == content(10))));
@@ -129,8 +127,8 @@ fn an_upload_holds_up_only_its_own_file() {
 #[test]
 fn a_stuck_read_holds_up_no_change_beside_it() {
     let source = Source::new("s3");
-    let (changer, reader) = (writer(&source, &[]), source.mount(&["rw", "prefetch=off"]));
     store(&source).put("b", "data/stuck", "stuck");
+    let (changer, reader) = (writer(&source, &[]), source.mount(&["rw", "prefetch=off"]));
     hold(&source, "get", "data/stuck");
     let (path, new) = (reader.path.join("data/stuck"), changer.path.join("data/new"));
     let read = std::thread::spawn(|| fs::read(path));
@@ -146,7 +144,13 @@ fn a_file_of_ten_times_the_staging_space_outlasts_kills_and_upgrades() {
     let (source, (kills, upgrades)) = (Source::new("s3"), sized((30, 5), (4, 2)));
     let (saver, other) = (writer(&source, &["staging_size=20MiB"]), source.mount(&["rw"]));
     let path = saver.path.join("run/model");
-    let file = std::sync::Arc::new(within(TIMEOUT, move || File::create(path)).expect("create"));
+    // A takeover flushes a file while it is small. A child's close does so once its opener is gone.
+    let ((opened, is_open), (_done, is_done)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
+    std::thread::spawn(move || {
+        _ = opened.send(File::create(path).and_then(|file| file.write_all_at(&content(2), 0).map(|()| file)));
+        is_done.recv()
+    });
+    let file = std::sync::Arc::new(is_open.recv_timeout(TIMEOUT).expect("in time").expect("create"));
     let (steps, mibs) = (kills + upgrades, 200);
     for step in 0..steps {
         let (file, dir) = (file.clone(), other.path.join("run"));
@@ -171,7 +175,7 @@ fn a_file_of_ten_times_the_staging_space_outlasts_kills_and_upgrades() {
             fs::write(dir.join("config"), "again").expect("write");
             assert_eq!(names(&dir), ["config", "model"]);
         });
-        assert_eq!(store(&source).get("b", "run/model"), None, "step {step}");
+        assert!(store(&source).get("b", "run/model").is_none(), "the file was published in step {step}");
     }
     within(TIMEOUT, move || file.write_all_at(b"header", 0).and_then(|()| file.sync_all())).expect("fsync");
     let stored = store(&source).get("b", "run/model").expect("the object");
