@@ -171,8 +171,13 @@ pub(crate) trait ChangeLog: Lifecycle {
         None
     }
 
+    /// Returns the files with pending changes that may be in `dir`, each with its size.
+    fn unflushed(&self, _dir: &Bytes) -> Vec<(Unflushed, u64)> {
+        Vec::new()
+    }
+
     /// Flushes the `wanted` dirty files in `dir`, so that other mounts can see the changes.
-    async fn flush(&self, _dir: &Bytes, _wanted: NameFilter<'_>) -> Result<()> {
+    async fn flush(&self, _dir: &Bytes, _wanted: Wanted<'_>) -> Result<()> {
         Ok(())
     }
 
@@ -356,8 +361,16 @@ pub(crate) trait Lifecycle: Send + Sync + 'static {
     async fn report_before_exit(&self, _peers: &Peers) {}
 }
 
-/// Selects files by their names.
-pub(crate) type NameFilter<'a> = &'a (dyn Fn(&[u8]) -> bool + Sync);
+/// A file with pending changes, as its log knows it.
+pub(crate) enum Unflushed {
+    /// By its name in the directory at hand.
+    Name(Bytes),
+    /// By its node id, which is 0 if the log does not know it.
+    Inode(u64),
+}
+
+/// Selects some of those files.
+pub(crate) type Wanted<'a> = &'a (dyn Fn(Unflushed) -> bool + Sync);
 
 /// Corrects and completes what the origin says about names and attributes.
 #[async_trait]
@@ -366,9 +379,6 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     /// when that listing was requested. Each name maps to its current node, or to `None` if it has
     /// been removed.
     fn overlay(&self, dir: &Bytes, requested_at: Instant) -> Vec<(Bytes, Option<Node>)>;
-
-    /// Returns the name and the size of each dirty file in `dir`.
-    fn dirty_files(&self, dir: &Bytes) -> Vec<(Bytes, u64)>;
 
     /// Like [`Overlay::overlay`], but for one name. The outer `None` means that the origin's reply
     /// needs no correction.

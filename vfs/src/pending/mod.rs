@@ -16,6 +16,7 @@ mod staged_file;
 pub(crate) use bucket::{Replication, has_moved, implied_id, is_renamed_copy, is_upload, split, was_first_at};
 pub(crate) use log::{
     Ahead, ChangeLog, Content, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
+    Unflushed, Wanted,
 };
 
 use crate::attribute_cache::AttributeCache;

@@ -10,7 +10,7 @@ use super::recall::{Recalls, location};
 use crate::inodes::Inode;
 use crate::lease::LeaseGuard;
 use crate::ops::FsCore;
-use crate::pending::Content;
+use crate::pending::{Content, Unflushed};
 use efc_backend::tree::OpenFile;
 use efc_common::lease::{DirKey, FileKey, Scope};
 use efc_common::order::Class;
@@ -72,19 +72,21 @@ impl FsCore {
 }
 
 impl Recalls {
-    /// Returns the name and the size of each dirty file in `dir`. Of a NAS, only open ones count.
+    /// Returns the name and the size of each dirty file in `dir`.
     fn dirty_files(&self, leasing: &LeaseContext, dir: &DirKey) -> BTreeMap<FileKey, u64> {
-        let closed = self.writes.overlay.iter().flat_map(|overlay| overlay.dirty_files(&dir.key()));
-        let mut all = BTreeMap::from_iter(closed.filter_map(|(name, size)| Some((FileKey::new(name).ok()?, size))));
-        for (inode, file) in self.files.writers() {
-            if let Ok(LeaseTarget::InDir(parent, name)) = leasing.target(&self.namespace, &inode)
-                && parent == *dir
-                && self.writes.changes.content(&*file) != Content::Clean
-            {
-                all.entry(name).or_insert(inode.size());
-            }
-        }
-        all
+        let name = |file| match file {
+            Unflushed::Name(name) => FileKey::new(name).ok(),
+            Unflushed::Inode(id) => match leasing.target(&self.namespace, &*self.namespace.get(id)?) {
+                Ok(LeaseTarget::InDir(parent, name)) if parent == *dir => Some(name),
+                _ => None,
+            },
+        };
+        self.writes
+            .changes
+            .unflushed(&dir.key())
+            .into_iter()
+            .filter_map(|(file, size)| Some((name(file)?, size)))
+            .collect()
     }
 
     /// Flushes all changes in `scope`, except those to the files `apart`.
@@ -110,11 +112,17 @@ impl Recalls {
                 tokio::time::sleep(FLUSH_PAUSE).await;
             }
         }
-        let wanted = |own: Option<&[u8]>, name: &[u8]| {
-            own.is_none_or(|own| own == name) && !apart.iter().any(|file| file.as_bytes() == name)
+        let wanted = |own: Option<&[u8]>, file| match file {
+            Unflushed::Name(name) => {
+                own.is_none_or(|own| own == name) && !apart.iter().any(|file| *file.as_bytes() == name)
+            }
+            // A file whose place is unknown may be anywhere.
+            Unflushed::Inode(id) => self.namespace.get(id).is_none_or(|inode| {
+                inode.is_lost() || inode.is_nameless() || self.is_in(leasing, &inode, scope) && !is_apart(&inode)
+            }),
         };
         if let Some((dir, own)) = location(scope)
-            && let Err(e) = self.writes.changes.flush(&dir, &|name| wanted(own, name)).await
+            && let Err(e) = self.writes.changes.flush(&dir, &|file| wanted(own, file)).await
         {
             warn!(error = %e, "{UNFLUSHED}");
         }

@@ -5,7 +5,7 @@ use super::file::FileState;
 use super::xattrs::{self, XattrChange};
 use super::{Ahead, ObjectTree, absent_is_none, directory, is_dirty_version, not_supported, split};
 use super::{ChangeLog, Content, Overlay, Pending, Proposal, Quirks, Rename, entries, prepared};
-use crate::pending::log::NameFilter;
+use crate::pending::{Unflushed, Wanted};
 use crate::users::Users;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -261,9 +261,16 @@ impl ChangeLog for ObjectTree {
         Ok(node)
     }
 
-    async fn flush(&self, dir: &Bytes, wanted: NameFilter<'_>) -> Result<()> {
+    fn unflushed(&self, dir: &Bytes) -> Vec<(Unflushed, u64)> {
         let dirty = self.core.entries.names.dirty_files_in(dir).into_iter();
-        self.core.commit_all(dirty.filter(|(name, _)| wanted(name)).map(|(_, file)| file).collect()).await
+        dirty.map(|(name, file)| (Unflushed::Name(name), file.node().attr.size)).collect()
+    }
+
+    async fn flush(&self, dir: &Bytes, wanted: Wanted<'_>) -> Result<()> {
+        let dirty = self.core.entries.names.dirty_files_in(dir).into_iter();
+        self.core
+            .commit_all(dirty.filter(|(name, _)| wanted(Unflushed::Name(name.clone()))).map(|(_, file)| file).collect())
+            .await
     }
 
     fn pending(&self) -> Vec<Pending> {

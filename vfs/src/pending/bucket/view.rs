@@ -126,16 +126,6 @@ impl Overlay for ObjectTree {
         removed.chain(self.core.entries.names.all(dir, requested_at)).collect::<BTreeMap<_, _>>().into_iter().collect()
     }
 
-    fn dirty_files(&self, dir: &Bytes) -> Vec<(Bytes, u64)> {
-        self.core
-            .entries
-            .names
-            .dirty_files_in(dir)
-            .into_iter()
-            .map(|(name, file)| (name, file.node().attr.size))
-            .collect()
-    }
-
     fn find_overlay(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
         self.core.entries.find(dir, name, requested_at)
     }

@@ -12,9 +12,9 @@ use super::{NasLog, bytes_max};
 use crate::errors::absent_is_none;
 use crate::inodes::Inode;
 use crate::journal::Journal;
-use crate::pending::log::NameFilter;
 use crate::pending::{Ahead, ChangeLog, Content, Lifecycle, LogOwner, Pending, Proposal, Quirks, Rename};
 use crate::pending::{FINAL_FLUSH_TIMEOUT, RESUME_TIMEOUT, flush_patiently, is_upload};
+use crate::pending::{Unflushed, Wanted};
 use crate::users::Users;
 use crate::{Keeper, MemoryShares, SourceItem};
 use async_trait::async_trait;
@@ -229,19 +229,31 @@ impl ChangeLog for NasLog {
         crate::pending::is_dirty_version(version)
     }
 
-    /// Waits for all closed files and all names, because the log does not know every file's
-    /// directory. The caller flushes the open files.
-    async fn flush(&self, _dir: &Bytes, _wanted: NameFilter<'_>) -> Result<()> {
-        let due = {
+    fn unflushed(&self, _dir: &Bytes) -> Vec<(Unflushed, u64)> {
+        let state = self.shared.state.lock();
+        state
+            .nodes
+            .values()
+            .filter_map(|node| Some((Unflushed::Inode(node.inode), node.view.as_ref()?.attr.size)))
+            .collect()
+    }
+
+    /// Waits for closed files and for names. The caller flushes the open files.
+    async fn flush(&self, dir: &Bytes, wanted: Wanted<'_>) -> Result<()> {
+        let steps = {
             let state = self.shared.state.lock();
-            let is_due = |step: &&Step| {
-                let has_names = step.operations.iter().any(|operation| !operation.names().is_empty());
-                has_names || state.nodes.get(&step.id).is_some_and(|node| node.is_closed)
+            let describe = |(number, step): (&u64, &Step)| {
+                let names = Vec::from_iter(step.operations.iter().flat_map(|op| op.names()).map(|(at, _)| at.clone()));
+                let node = state.nodes.get(&step.id).filter(|node| node.is_closed || !names.is_empty())?;
+                Some((step.id, *number, node.inode, names))
             };
-            BTreeMap::from_iter(
-                state.queue.steps.iter().filter(|(_, step)| is_due(step)).map(|(n, step)| (step.id, *n)),
-            )
+            Vec::from_iter(state.queue.steps.iter().filter_map(describe))
         };
+        let is_due = |(_, _, inode, names): &(u64, u64, u64, Vec<Place>)| {
+            let is_wanted = |at: &Place| at.dir == *dir && wanted(Unflushed::Name(at.name.clone()));
+            wanted(Unflushed::Inode(*inode)) || names.iter().any(is_wanted)
+        };
+        let due = BTreeMap::from_iter(steps.into_iter().filter(is_due).map(|(id, number, ..)| (id, number)));
         // One file's failure must not keep the others from being waited for.
         let (mut failed, mut outcome) = (Vec::new(), Ok(()));
         for (id, last) in due {

@@ -68,7 +68,11 @@ async fn pending_timestamps_are_discarded_if_the_file_is_replaced() {
         } else {
             rig.server.remove("b", "m/removed");
         }
-        let refused = rig.tree.flush(&rig.root, &|file| file == name.as_bytes()).await.expect_err("flush should fail");
+        let refused = rig
+            .tree
+            .flush(&rig.root, &|file| matches!(file, crate::pending::Unflushed::Name(file) if file == name))
+            .await
+            .expect_err("flush should fail");
         assert!(refused.is(Kind::Conflict), "{refused}");
         assert_eq!(rig.tree.pending().len(), 0);
     }
