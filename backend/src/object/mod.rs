@@ -213,7 +213,7 @@ impl Backend for ObjectBackend {
                 if !prefix.is_empty() {
                     match self.node_with_attributes(locator).await {
                         Err(e) if e.is(Kind::NotFound) => {}
-                        Err(e) if e.is(Kind::PermissionDenied) => is_refused = true,
+                        Err(e) if e.is(Kind::PermissionDenied) || is_forbidden(&e) => is_refused = true,
                         other => return other,
                     }
                 }
