@@ -29,6 +29,7 @@ use efc_client::peers::ListAhead as Wanted;
 use efc_common::lease::{FileKey, LeaseSpec};
 use efc_common::node::{Attr, Entry, FileKind, Node, Time};
 use efc_common::{Error, Kind, Result};
+use efc_proto::convert::valid_name;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -124,7 +125,9 @@ impl Directories {
         let changes = self.overlay.as_ref().map_or(Vec::new(), |o| o.overlay(&dir.locator(), asked));
         let key = self.leasing.strict.as_ref().and_then(|b| Some((b, b.dir(&self.leasing.namespace, dir).ok()?)));
         let mut announced = key.map_or(Vec::new(), |(b, key)| b.leases.announced(&key, true));
-        announced.retain(|file| listing.find(file.as_bytes()).is_none());
+        // Any client can announce a name.
+        let is_possible = |name: &Bytes| valid_name(name) && name.len() <= names::NAME_BYTES_MAX;
+        announced.retain(|file| is_possible(file.as_bytes()) && listing.find(file.as_bytes()).is_none());
         if changes.is_empty() && announced.is_empty() {
             return listing;
         }
