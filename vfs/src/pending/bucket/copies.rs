@@ -52,6 +52,7 @@ impl ObjectHandle {
         if from.end < size || inner.extents.size() > 0 || inner.removed {
             return Err(unsupported());
         }
+        self.core.abort_upload(&mut inner).await;
         let condition = inner.base.as_ref().map_or(inner.condition.clone(), |b| Condition::Version(b.version.clone()));
         if !self.core.writeback.writes_back && !source.state.is_shared() {
             (inner.condition, inner.base, inner.extents) = (condition, Some(base), DirtyExtents::new(size));

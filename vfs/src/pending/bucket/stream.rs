@@ -369,6 +369,7 @@ impl ObjectHandle {
             Err(e) if super::commit::is_upload_gone(&e) => return Err(super::file::parts_lost().caused_by(e)),
             arrived => arrived?,
         }
+        *self.state.failed.lock() = None;
         for (number, part) in parts {
             let Some(stream) = inner.stream.as_mut().filter(|stream| wanted > 0 && stream.has(number)) else {
                 continue;
