@@ -140,9 +140,19 @@ fn a_stuck_read_holds_up_no_change_beside_it() {
 }
 
 #[test]
-fn a_file_of_ten_times_the_staging_space_outlasts_kills_and_upgrades() {
+fn a_huge_file_outlasts_kills_and_upgrades() {
+    kill_and_upgrade_while_writing(&[]);
+}
+
+#[test]
+fn a_huge_file_outlasts_kills_and_upgrades_with_writeback() {
+    kill_and_upgrade_while_writing(&["writeback"]);
+}
+
+/// The file has ten times the staging space, and must be published once.
+fn kill_and_upgrade_while_writing(options: &[&str]) {
     let (source, (kills, upgrades)) = (Source::new("s3"), sized((30, 5), (4, 2)));
-    let (saver, other) = (writer(&source, &["staging_size=20MiB"]), source.mount(&["rw"]));
+    let (saver, other) = (writer(&source, &[options, &["staging_size=20MiB"]].concat()), source.mount(&["rw"]));
     let path = saver.path.join("run/model");
     // A takeover flushes a file while it is small. A child's close does so once its opener is gone.
     let ((opened, is_open), (_done, is_done)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());

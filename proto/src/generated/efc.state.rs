@@ -220,6 +220,9 @@ pub struct DirtyFile {
     /// The ranges that only the parts of `upload` hold, as pairs. They override `extents`.
     #[prost(uint64, repeated, tag = "20")]
     pub released: ::prost::alloc::vec::Vec<u64>,
+    /// The file has not been closed since it grew beyond 1 MiB.
+    #[prost(bool, tag = "21")]
+    pub unclosed: bool,
 }
 /// Nested message and enum types in `DirtyFile`.
 pub mod dirty_file {
@@ -241,6 +244,9 @@ pub mod dirty_file {
         /// Of several with one number, the last counts.
         #[prost(message, repeated, tag = "6")]
         pub parts: ::prost::alloc::vec::Vec<Part>,
+        /// Its completion has been sent, and the outcome is unknown.
+        #[prost(bool, tag = "7")]
+        pub may_be_complete: bool,
     }
     /// The store's receipt for a part. It has no ETag if the file has changed there since.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -70,9 +70,9 @@ impl StagedFile {
         write_zeros(range, |zeros, at| self.write(zeros, at))
     }
 
-    /// Releases the space of `range`, which must consist of whole blocks.
+    /// Releases the space of the blocks that lie within `range`.
     pub(super) fn discard(&self, range: Range<u64>) -> Result<()> {
-        punch_hole(&self.file, &range)
+        punch_hole(&self.file, &(range.start.next_multiple_of(BLOCK)..range.end - range.end % BLOCK))
     }
 
     /// Truncates the file to release its space.

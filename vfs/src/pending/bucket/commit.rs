@@ -202,9 +202,11 @@ impl ObjectHandle {
     async fn displace(&self, inner: &mut FileInner, name: &Bytes) -> Result<()> {
         let (core, objects) = (&self.core, &self.core.store.objects);
         let theirs = absent_is_none(core.entries.head(&inner.locator).await)?;
-        if let Some((node, metadata)) = &theirs {
+        let saved = inner.stream.as_ref().and_then(|stream| stream.displaced.clone());
+        if let Some((node, metadata)) = theirs.as_ref().filter(|(node, _)| saved.as_ref() != Some(&node.version)) {
             let (from, to) = ((&node.locator, &node.version), objects.child(&inner.dir, name, false)?);
             let copy = objects.copy(from, &to, None, &Condition::Absent).await.map_err(gone_is_conflict)?;
+            inner.stream.iter_mut().for_each(|stream| stream.displaced = Some(node.version.clone()));
             core.entries.names.set_present(&inner.dir, name, meta::apply(copy, metadata));
             tracing::warn!(key = %inner.locator.escape_ascii(), name = %name.escape_ascii(), "a file that did not fit \
                 into staging keeps its name; the version that it replaces was saved under another");
@@ -325,23 +327,25 @@ impl Core {
 
     async fn upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         let (mut condition, mut may_repeat) = (condition.clone(), true);
-        let node = loop {
-            let layout = if inner.stream.is_none() { self.layout_of_growth(inner).await? } else { None };
-            self.open_upload(inner, layout, true).await?;
-            let e = match self.complete_upload(inner, &condition).await {
-                Ok(node) => break node,
-                Err(e) => e,
-            };
-            let is_gone = is_upload_gone(&e);
-            let made = if is_gone || e.is(Kind::Conflict) { self.made_by_upload(inner).await? } else { None };
-            match made {
-                Some((node, true)) => break node,
-                Some((node, false)) => {
-                    self.end_upload(inner, &node);
-                    condition = Condition::Version(node.version);
+        let is_all_new = !inner.extents.needs_base();
+        let (mut given, node) = loop {
+            let mut failed = None;
+            if !inner.may_be_complete() {
+                let layout = if inner.stream.is_none() { self.layout_of_growth(inner).await? } else { None };
+                self.open_upload(inner, layout, true).await?;
+                match self.complete_upload(inner, &condition).await {
+                    Ok(node) => break (self.end_upload(inner, &node), node),
+                    Err(e) => failed = Some(e),
                 }
-                None if is_gone && inner.extents.has_released() => return Err(parts_lost().caused_by(e)),
-                None => {
+            }
+            let is_gone = failed.as_ref().is_some_and(is_upload_gone);
+            let is_in_doubt = is_gone || failed.as_ref().is_none_or(|e| e.is(Kind::Conflict));
+            match (if is_in_doubt { self.find_completion(inner).await? } else { None }, failed) {
+                (Some((node, Some(given))), _) => break (given, node),
+                (Some((node, None)), _) => condition = Condition::Version(node.version),
+                (None, None) => {}
+                (None, Some(e)) if is_gone && inner.extents.has_released() => return Err(parts_lost().caused_by(e)),
+                (None, Some(e)) => {
                     self.restart_upload(inner).await;
                     // Another mount may have taken this one for dead, and aborted the upload.
                     if !is_gone || !std::mem::take(&mut may_repeat) {
@@ -350,8 +354,7 @@ impl Core {
                 }
             }
         };
-        inner.metadata.forget_content(!inner.extents.needs_base());
-        let mut given = self.end_upload(inner, &node);
+        inner.metadata.forget_content(is_all_new);
         given.other.remove(MARK);
         let wanted = inner.metadata.clone();
         let late = Metadata { mtime: wanted.mtime, ..given.clone() };
@@ -377,14 +380,19 @@ impl Core {
         Ok((limits.append && limits.compose && kept >= limits.part_bytes_min).then_some(layout))
     }
 
-    /// Returns the object that the file's upload has made, if an earlier attempt has completed it.
-    /// Also returns whether the file is still the same.
-    async fn made_by_upload(&self, inner: &FileInner) -> Result<Option<(Node, bool)>> {
-        let Some(stream) = &inner.stream else { return Ok(None) };
+    /// Ends the file's upload if an earlier attempt has completed it, and returns its object. Also
+    /// returns the object's metadata, unless the file has changed since.
+    pub(super) async fn find_completion(&self, inner: &mut FileInner) -> Result<Option<(Node, Option<Metadata>)>> {
+        let Some(stream) = &mut inner.stream else { return Ok(None) };
         let (size, mark) = (inner.extents.size(), Vec::from_iter(stream.metadata.other.get(MARK).cloned()));
-        let is_whole = stream.layout.parts(size).all(|(number, _)| stream.has(number));
-        let made = self.store.objects.made_by(&inner.locator, &mark).await?;
-        Ok(made.map(|(node, _)| (node.clone(), is_whole && node.attr.size == size)))
+        let Some((node, _)) = self.store.objects.made_by(&inner.locator, &mark).await? else {
+            stream.may_be_complete = false;
+            return Ok(None);
+        };
+        let is_same = node.attr.size == size && stream.layout.parts(size).all(|(number, _)| stream.has(number));
+        let given = self.end_upload(inner, &node);
+        self.record_now(inner);
+        Ok(Some((node, is_same.then_some(given))))
     }
 
     /// Makes `node`, which the file's upload has made, its base. Returns the upload's metadata.
@@ -426,6 +434,7 @@ impl Core {
         if !done.iter().map(|part| part.number).eq(layout.parts(size).map(|(number, _)| number)) {
             return Err(Error::new(Kind::Cancelled, "an upload lacks parts"));
         }
+        stream.may_be_complete = true;
         self.record_now(inner);
         let node = self.store.objects.complete(&inner.locator, &id, &done, condition).await?;
         let parts = layout.parts(size).zip(done);

@@ -71,9 +71,24 @@ impl DirtyJournal {
         self.insert(JournaledFile { header: head(inner), extents: inner.extents.clone() });
     }
 
-    fn insert(&self, file: JournaledFile) {
+    /// Records that a large file has been closed, so that a successor queues it.
+    pub(super) fn record_close(&self, number: u64) {
+        self.change(number, |written| {
+            if std::mem::take(&mut written.header.unclosed) {
+                self.journal.dirty_file(&written.to_record());
+            }
+        });
+    }
+
+    /// Returns whether a large file has not been closed since it became dirty.
+    pub(super) fn is_unclosed(&self, number: u64) -> bool {
+        self.all.lock().records.get(&number).is_some_and(|written| written.header.unclosed)
+    }
+
+    fn insert(&self, mut file: JournaledFile) {
         let _changing = self.journal.changing();
         let mut all = self.all.lock();
+        file.header.unclosed = all.records.get(&file.header.number).is_none_or(|known| known.header.unclosed);
         self.journal.dirty_file(&file.to_record());
         all.records.insert(file.header.number, file);
     }
@@ -96,9 +111,9 @@ impl DirtyJournal {
     }
 
     /// Starts tracking an inherited file, whose record is already in the journal.
-    pub(super) fn inherit(&self, inner: &FileInner) {
-        let mut all = self.all.lock();
-        all.records.insert(inner.number, JournaledFile { header: head(inner), extents: inner.extents.clone() });
+    pub(super) fn inherit(&self, inner: &FileInner, unclosed: bool) {
+        let (header, mut all) = (state::DirtyFile { unclosed, ..head(inner) }, self.all.lock());
+        all.records.insert(inner.number, JournaledFile { header, extents: inner.extents.clone() });
         if inner.staging.has_file() {
             all.files.insert(inner.number);
         }
@@ -271,7 +286,7 @@ impl FileInner {
             edition: edition(),
         };
         if let Some(journal) = core.space.journal() {
-            journal.inherit(&inner);
+            journal.inherit(&inner, record.unclosed);
         }
         Ok(inner)
     }
@@ -359,7 +374,9 @@ fn upload(core: &Core, record: &state::DirtyFile) -> Result<Option<StreamingUplo
     parts.retain(|_, etag| *etag != Some(Bytes::new()));
     let open = core.ledger.resume(&upload.locator, UploadId(upload.id.clone()), !record.released.is_empty());
     let shape = (metadata(&upload.metadata), PartLayout { part_bytes: upload.part_bytes, grows: upload.grows });
-    Ok(Some(StreamingUpload::new((core, record.number), open, shape, parts)))
+    let mut stream = StreamingUpload::new((core, record.number), open, shape, parts);
+    stream.may_be_complete = upload.may_be_complete;
+    Ok(Some(stream))
 }
 
 fn wire_upload(file: u64, stream: &StreamingUpload) -> state::dirty_file::Upload {
@@ -370,6 +387,7 @@ fn wire_upload(file: u64, stream: &StreamingUpload) -> state::dirty_file::Upload
         metadata: Some(wire_metadata(&stream.metadata)),
         part_bytes: stream.layout.part_bytes,
         grows: stream.layout.grows,
+        may_be_complete: stream.may_be_complete,
         parts: stream.receipts().into_iter().map(part).collect(),
     }
 }

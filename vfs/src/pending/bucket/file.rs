@@ -220,6 +220,11 @@ impl FileState {
         shown.source.as_ref().is_some_and(|s| s == locator || locator.ends_with(b"/") && s.starts_with(locator))
     }
 
+    /// Returns whether the file has a handle.
+    pub(super) fn is_open(&self) -> bool {
+        self.opens.load(Relaxed) > 0
+    }
+
     /// Returns whether the file has more than one handle.
     pub(super) fn is_shared(&self) -> bool {
         self.opens.load(Relaxed) > 1

@@ -153,18 +153,18 @@ impl Ledger {
         Upload { locator: locator.clone(), id, ticket: self.insert(entry) }
     }
 
-    /// Records that an upload is about to have the only copy of some bytes.
+    /// Records that an upload is about to have the only copy of some bytes, or `had_only_copy`.
     ///
     /// # Errors
     /// Returns the store's error. Its code is `NoSuchUpload` if the upload may have been aborted,
     /// and can still be begun again.
-    pub(super) async fn protect(&self, upload: &Upload) -> Result<()> {
+    pub(super) async fn protect(&self, upload: &Upload, had_only_copy: bool) -> Result<()> {
         let change =
             |change: fn(&mut LedgerEntry) -> bool| self.open.lock().entries.get_mut(&upload.ticket).is_some_and(change);
         if change(|entry| entry.is_protected) {
             return Ok(());
         }
-        let had_only_copy = change(|entry| std::mem::replace(&mut entry.has_only_copy, true));
+        change(|entry| std::mem::replace(&mut entry.has_only_copy, true));
         self.beat().await?;
         if !had_only_copy && change(|entry| entry.is_in_doubt) {
             return Err(

@@ -9,6 +9,7 @@
 //! has each part's *receipt*, which lets the next mount process continue the upload.
 
 use super::Core;
+use super::commit::is_upload_gone;
 use super::dirty_journal::DirtyJournal;
 use super::file::{FileInner, ObjectHandle};
 use super::layout::{PUT_BYTES_MAX, PartLayout};
@@ -60,6 +61,10 @@ pub(super) struct StreamingUpload {
     /// The metadata that the finished object will have, with its mark.
     pub(super) metadata: Metadata,
     pub(super) layout: PartLayout,
+    /// Whether the upload's completion has been sent. No part follows until the outcome is known.
+    pub(super) may_be_complete: bool,
+    /// The version of another writer's object that has been saved to make way for this upload.
+    pub(super) displaced: Option<Bytes>,
     receipts: Arc<Receipts>,
     /// The latest task that has sent each part. A part must not be sent again while it runs.
     tasks: BTreeMap<u32, JoinHandle<Result<()>>>,
@@ -81,7 +86,15 @@ impl StreamingUpload {
     ) -> StreamingUpload {
         let (journal, parts, (recording, queue)) = (core.space.journal().cloned(), parts.into(), Default::default());
         let receipts = Arc::new(Receipts { file: number, upload: upload.id.clone(), journal, parts, recording, queue });
-        StreamingUpload { upload, metadata, layout, receipts, tasks: BTreeMap::new() }
+        StreamingUpload {
+            upload,
+            metadata,
+            layout,
+            may_be_complete: false,
+            displaced: None,
+            receipts,
+            tasks: BTreeMap::new(),
+        }
     }
 
     /// Returns the receipts of the parts that the store has.
@@ -139,6 +152,11 @@ impl StreamingUpload {
 }
 
 impl FileInner {
+    /// See [`StreamingUpload::may_be_complete`].
+    pub(super) fn may_be_complete(&self) -> bool {
+        self.stream.as_ref().is_some_and(|stream| stream.may_be_complete)
+    }
+
     /// Returns whether the store would have to show the file before `range` can be read or changed.
     pub(super) fn needs_commit_for(&self, range: Range<u64>) -> bool {
         let Some(stream) = self.stream.as_ref().filter(|_| self.extents.has_released() && !self.removed) else {
@@ -297,7 +315,7 @@ impl ObjectHandle {
     }
 
     async fn send_filled(&self, inner: &mut FileInner, range: Range<u64>) -> Result<()> {
-        if !self.core.may_stream(inner).await? {
+        if inner.may_be_complete() || !self.core.may_stream(inner).await? {
             return Ok(());
         }
         self.core.open_upload(inner, None, false).await?;
@@ -318,7 +336,7 @@ impl ObjectHandle {
         if inner.staging.used().load(Relaxed) < AHEAD_BYTES_MIN && inner.stream.is_none() {
             return Ok(());
         }
-        if self.core.is_replicated(&self.state) || !self.core.may_stream(inner).await? {
+        if inner.may_be_complete() || self.core.is_replicated(&self.state) || !self.core.may_stream(inner).await? {
             return Ok(());
         }
         self.core.open_upload(inner, None, true).await?;
@@ -336,6 +354,9 @@ impl ObjectHandle {
     /// Fails if the store does not take such a part. Nothing is lost then.
     pub(super) async fn release_parts(&self, inner: &mut FileInner, spare: Spare, busy: &Range<u64>) -> Result<bool> {
         let (core, size) = (&self.core, inner.extents.size());
+        if inner.may_be_complete() {
+            core.find_completion(inner).await?;
+        }
         let select = |inner: &FileInner| {
             let layout = inner.stream.as_ref().map(|stream| stream.layout).filter(|layout| layout.holds(size));
             let is_spare = |(number, part): &(u32, Range<u64>)| {
@@ -343,7 +364,9 @@ impl ObjectHandle {
                 let is_free = part.end <= size && (part.end <= busy.start || busy.end <= part.start);
                 is_free && (is_whole || spare == Spare::Any && inner.local_content(part.clone()).is_some())
             };
-            Vec::from_iter(layout.unwrap_or(PartLayout::for_size(size)).overlapping(0..size).filter(is_spare))
+            // Once a part is released, the layout must last.
+            let layout = Some(layout.unwrap_or(PartLayout::for_size(size))).filter(|layout| layout.holds(busy.end));
+            Vec::from_iter(layout.into_iter().flat_map(|layout| layout.overlapping(0..size)).filter(is_spare))
         };
         if select(inner).is_empty() || !core.may_stream(inner).await? {
             self.state.spare.fetch_min(spare as u8 - 1, Relaxed);
@@ -354,19 +377,21 @@ impl ObjectHandle {
         for (number, part) in parts.clone() {
             core.send_part(inner, number, part).await;
         }
+        let has_released = inner.extents.has_released();
         let Some(stream) = &mut inner.stream else { return Ok(false) };
         let arrived = async {
             if let Some((first, _)) = parts.first() {
                 stream.wait_for(*first).await?;
             }
-            core.ledger.protect(&stream.upload).await
+            core.ledger.protect(&stream.upload, has_released).await
         };
         match arrived.await {
-            Err(e) if super::commit::is_upload_gone(&e) && !inner.extents.has_released() => {
+            Err(e) if is_upload_gone(&e) && core.find_completion(inner).await?.is_some() => return Ok(true),
+            Err(e) if is_upload_gone(&e) && !has_released => {
                 core.abort_upload(inner).await;
                 return Ok(true);
             }
-            Err(e) if super::commit::is_upload_gone(&e) => return Err(super::file::parts_lost().caused_by(e)),
+            Err(e) if is_upload_gone(&e) => return Err(super::file::parts_lost().caused_by(e)),
             arrived => arrived?,
         }
         *self.state.failed.lock() = None;

@@ -75,7 +75,7 @@ impl ObjectTree {
                 match open.save_copy(&mut inner, "unordered").await {
                     Ok(name) => {
                         let name = name.escape_ascii();
-                        tracing::error!(key, %name, "an earlier file cannot be stored, so this one got another name");
+                        tracing::error!(key, %name, "an earlier file cannot be stored, so this one was stored out of order");
                         continue;
                     }
                     Err(e) => is_reachable = e.is(Kind::PermissionDenied),
@@ -96,6 +96,9 @@ impl Core {
         // Queue the file even without room. If the caller's commit fails, later changes must still
         // wait for the file.
         let has_room = self.has_room();
+        if let Some(journal) = self.space.journal().filter(|_| Class::of_file(state.node().attr.size) == Class::Large) {
+            journal.record_close(state.number);
+        }
         self.writeback.order.closed(state);
         self.enqueue(state, RENAME_DELAY);
         has_room
@@ -106,6 +109,11 @@ impl Core {
     /// The journal does not say when they were closed. It is safe to put the large files first and
     /// the empty ones last. Within each group, the time of the last change decides.
     pub(super) fn requeue(self: &Arc<Self>, mut files: Vec<Arc<FileState>>) {
+        // A large file that is still being written must not show yet. Its close will queue it.
+        files.retain(|file| {
+            let is_unclosed = self.space.journal().is_some_and(|journal| journal.is_unclosed(file.number));
+            !(is_unclosed && file.is_open() && Class::of_file(file.node().attr.size) == Class::Large)
+        });
         files.sort_by_cached_key(|file| {
             let attr = file.node().attr;
             (Class::of_file(attr.size), attr.ctime.secs, attr.ctime.nanos)
