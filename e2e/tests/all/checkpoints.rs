@@ -113,6 +113,12 @@ fn an_upload_holds_up_only_its_own_file() {
         });
         // Whatever needs the file waits for it.
         let reads = [&there, &shown].map(|dir| dir.join("model")).map(|path| std::thread::spawn(|| fs::read(path)));
+        let later = there.join("later");
+        within(PROMPTLY, move || {
+            std::thread::sleep(Duration::from_millis(300));
+            (0..4).try_for_each(|_| fs::write(&later, "later").and_then(|()| fs::remove_file(&later)))
+        })
+        .expect("a change beside the waiting readers");
         let removal = std::thread::spawn(|| fs::remove_dir(there));
         store(&source).clear_faults();
         within(TIMEOUT, move || {

@@ -196,6 +196,12 @@ impl KernelView {
             && self.downstream.abilities().is_some_and(|can| can.expires_names)
     }
 
+    /// Like [`KernelView::can_expire_names`], for the names in `dir`. The lookup of an announced
+    /// file can hold the directory's lock for as long as an upload takes.
+    pub(crate) fn can_expire_names_in(&self, dir: &Inode) -> bool {
+        self.can_expire_names() && self.leasing.announced(dir).is_empty()
+    }
+
     /// Sends a notification to the kernel without waiting for it.
     pub(crate) fn notify(&self, what: Notification) {
         if let Some(notifier) = self.notifier()

@@ -385,6 +385,12 @@ impl Leasing {
         Some(guards).filter(|guards| !guards.is_uncached())
     }
 
+    /// Returns all files that other mounts have announced in `dir` under its present lease.
+    pub(crate) fn announced(&self, dir: &Inode) -> Vec<FileKey> {
+        let of = |b: &LeaseContext| Some(b.leases.announced(&b.dir(&self.namespace, dir).ok()?, true));
+        self.strict.as_ref().and_then(of).unwrap_or_default()
+    }
+
     /// Tries to guard a lookup without waiting.
     pub(crate) fn try_guard_lookup(&self, dir: &Inode, name: &Bytes) -> Option<RequestGuards> {
         let guards = self.try_guard_names(dir)?;

@@ -152,6 +152,7 @@ impl Recalls {
         let mut invalidations = Invalidations::default();
         for dir in leasing.nodes(&self.namespace, scope.dir()) {
             match scope {
+                Scope::File(..) if !self.kernel.can_expire_names_in(&dir) => {}
                 Scope::File(_, file) => invalidations.names.push((dir.id, file.as_bytes().clone())),
                 _ => self.forget_names(&dir, &mut invalidations),
             }
@@ -173,7 +174,7 @@ impl Recalls {
     }
 
     fn forget_names(&self, dir: &Inode, invalidations: &mut Invalidations) {
-        if self.kernel.can_expire_names() {
+        if self.kernel.can_expire_names_in(dir) {
             invalidations.names.extend(self.namespace.names(dir).into_iter().map(|name| (dir.id, name)));
         }
         self.meta.invalidate(dir, Outdated::Names);

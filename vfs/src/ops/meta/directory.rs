@@ -123,8 +123,7 @@ impl Directories {
     fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
         let asked = listing.stamp().asked;
         let changes = self.overlay.as_ref().map_or(Vec::new(), |o| o.overlay(&dir.locator(), asked));
-        let key = self.leasing.strict.as_ref().and_then(|b| Some((b, b.dir(&self.leasing.namespace, dir).ok()?)));
-        let mut announced = key.map_or(Vec::new(), |(b, key)| b.leases.announced(&key, true));
+        let mut announced = self.leasing.announced(dir);
         // Any client can announce a name.
         let is_possible = |name: &Bytes| valid_name(name) && name.len() <= names::NAME_BYTES_MAX;
         announced.retain(|file| is_possible(file.as_bytes()) && listing.find(file.as_bytes()).is_none());

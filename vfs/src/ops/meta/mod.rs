@@ -141,7 +141,7 @@ impl Metadata {
             state.note_name(name, true);
             state.cache_present(&inode, stamp.asked, of_name.ttl());
         }
-        let mut entry = self.entry_out(&inode, cacheable || self.guard_cached_attr(guards, &inode), of_name);
+        let mut entry = self.entry_out((dir, &inode), cacheable || self.guard_cached_attr(guards, &inode), of_name);
         if !holds || differs_by_user || self.is_close_to_open && inode.dir.is_none() {
             entry.entry_ttl = Duration::ZERO;
         }
@@ -164,15 +164,15 @@ impl Metadata {
         self.leasing.guard_if_held(inode).map(|own| guards.keep_with(own)).is_some()
     }
 
-    fn entry_out(&self, inode: &Inode, cacheable: bool, stamp: Stamp) -> EntryOut {
+    fn entry_out(&self, (dir, inode): (&Inode, &Inode), cacheable: bool, stamp: Stamp) -> EntryOut {
         let (attr, attr_ttl) = self.attr_and_ttl(inode, stamp.remaining());
         let attr_ttl = if cacheable { attr_ttl } else { Duration::ZERO };
-        EntryOut { node: inode.id, attr, entry_ttl: self.name_ttl(stamp), attr_ttl }
+        EntryOut { node: inode.id, attr, entry_ttl: self.name_ttl(dir, stamp), attr_ttl }
     }
 
     /// Returns how long the kernel may cache a name. `inodes/known.rs` explains the cases.
-    fn name_ttl(&self, stamp: Stamp) -> Duration {
-        match (&self.leasing.strict, self.kernel.can_expire_names()) {
+    fn name_ttl(&self, dir: &Inode, stamp: Stamp) -> Duration {
+        match (&self.leasing.strict, self.kernel.can_expire_names_in(dir)) {
             (_, true) => stamp.remaining(),
             (Some(_), false) => Duration::ZERO,
             (None, false) => stamp.remaining().min(FALLBACK_NAME_TTL),
@@ -204,7 +204,7 @@ impl Metadata {
         };
         if let Some(inode) = self.namespace.find_known(dir, name, self.ttl, is_ready) {
             let guards = self.leasing.guard_if_held(&inode);
-            let entry = self.entry_out(&inode, guards.is_some(), inode.current().stamp);
+            let entry = self.entry_out((dir, &inode), guards.is_some(), inode.current().stamp);
             return Some((EntryOut { entry_ttl: Duration::ZERO, ..entry }, guards));
         }
         self.is_known_absent(dir, name).then(|| (EntryOut::default(), None))
@@ -272,7 +272,7 @@ impl Metadata {
             None => {
                 let stamp = found.stamp.of(&dir.current().attr);
                 // A successor could not take the absence back when it moves to a newer snapshot.
-                let kernels = if self.source.is_index() { Duration::ZERO } else { self.name_ttl(stamp) };
+                let kernels = if self.source.is_index() { Duration::ZERO } else { self.name_ttl(dir, stamp) };
                 let (asked, ours) = (stamp.asked, stamp.ttl());
                 let names = dir.dir.as_ref().filter(|_| !guards.is_uncached() && !self.is_close_to_open);
                 let entry_ttl = names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, ours, kernels));
