@@ -131,6 +131,25 @@ fn an_upload_holds_up_only_its_own_file() {
 }
 
 #[test]
+fn a_successor_announces_the_closed_file_of_a_shared_folder() {
+    let source = Source::new("s3");
+    let (saver, other) = (writer(&source, &["writeback"]), source.mount(&["rw"]));
+    hold(&source, "put", "run/model");
+    let (path, [before, dir]) = (saver.path.join("run/model"), [0, 1].map(|_| other.path.join("run")));
+    within(TIMEOUT, move || {
+        assert_eq!(names(&before), ["config"]);
+        fs::write(path, content(2)).expect("write");
+    });
+    saver.kill_server();
+    wait_for("a successor", TIMEOUT, || Ok(saver.stats().is_ok_and(|s| s["takeovers"] == 1))).expect("takeover");
+    saver.wait_until_stable().expect("a successor");
+    assert_eq!(within(PROMPTLY, move || names(&dir)), ["config", "model"]);
+    store(&source).clear_faults();
+    [saver, other].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+    assert!(store(&source).get("b", "run/model").is_some_and(|stored| stored == content(2)));
+}
+
+#[test]
 fn a_stuck_read_holds_up_no_change_beside_it() {
     let source = Source::new("s3");
     store(&source).put("b", "data/stuck", "stuck");

@@ -164,10 +164,10 @@ impl Engine {
 
     /// Records which of its files a session leaves unflushed, as it stops changing their directory.
     pub(super) fn note_unflushed(&mut self, session: SessionId, scope: &Scope, number: GrantNumber, files: &[FileKey]) {
-        let is_ending = self.hold(session, scope).is_some_and(|h| h.number <= number && h.mode == Mode::Exclusive);
-        let Some(dir) = self.dirs.get_mut(scope.dir()).filter(|_| is_ending && matches!(scope, Scope::Dir(_))) else {
-            return;
-        };
+        let is_ending = self.hold(session, scope).map(|h| h.number <= number && h.mode == Mode::Exclusive);
+        // A new leader may have got the files' claims, but not that of the directory.
+        let is_news = matches!(scope, Scope::Dir(_)) && is_ending.unwrap_or(!files.is_empty());
+        let Some(dir) = self.dirs.get_mut(scope.dir()).filter(|_| is_news) else { return };
         for (file, split) in &mut dir.files {
             if let Some(hold) = split.holders.get_mut(&session) {
                 hold.is_unflushed = !hold.implied && hold.mode == Mode::Exclusive && files.contains(file);

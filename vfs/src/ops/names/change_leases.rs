@@ -26,7 +26,8 @@ impl Edits {
         loop {
             let all = |b: &LeaseContext| {
                 let key = newer.as_ref().map(|locator| b.key_of(locator)).transpose()?;
-                Ok(needs(b)?.into_iter().chain(key.map(LeaseSpec::change)).collect())
+                let announced = key.clone().map(|key| b.announced(key, None)).unwrap_or_default();
+                Ok(needs(b)?.into_iter().chain(key.map(LeaseSpec::change)).chain(announced).collect())
             };
             let guards = self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &all).await?;
             let known = self.namespace.child(&at.dir, &at.name);

@@ -22,7 +22,7 @@ use efc_proto::convert;
 use efc_proto::state::{self, attempt};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -118,9 +118,11 @@ impl Recovery {
         let root = self.namespace.root().locator();
         let lease = |file: Pending| {
             let (dir, name) = leasing.split(&[&root[..], &file.path].concat().into());
-            Some(LeaseSpec::change_file(leasing.key_of(&dir).ok()?, FileKey::new(name).ok()?))
+            let dir = leasing.key_of(&dir).ok()?;
+            // The directory's lease covers a name that the store lacks.
+            Some([LeaseSpec::change(dir.clone()), LeaseSpec::change_file(dir, FileKey::new(name).ok()?)])
         };
-        self.writes.changes.pending().into_iter().filter_map(lease).collect()
+        Vec::from_iter(BTreeSet::from_iter(self.writes.changes.pending().into_iter().filter_map(lease).flatten()))
     }
 
     /// Removes the inherited inodes that the kernel no longer holds. The kernel does not resend a
