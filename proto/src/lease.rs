@@ -246,7 +246,7 @@ pub fn up_to_wire(up: &ClientMessage) -> control::LeaseClientMessage {
                 split: false,
             })
         }
-        // No grant has the number 0, so a master that does not know these messages releases nothing.
+        // No grant has the number 0, so a master without these messages releases nothing.
         ClientMessage::Lease(ask @ (LeaseRequest::Delay { scope } | LeaseRequest::Split { scope })) => {
             let split = matches!(ask, LeaseRequest::Split { .. });
             ClientMessageKind::Release(control::LeaseRelease { scope: scope_out(scope), split, ..Default::default() })

@@ -195,12 +195,12 @@ impl Objects for Retry {
     }
 
     async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Payload) -> Result<UploadedPart> {
-        let place = progress::throttled(self.window.enter()).await;
+        let slot = progress::throttled(self.window.enter()).await;
         let attempt = || async {
             let sent = self.inner.part(locator, upload, number, body.clone()).await;
             match &sent {
-                Ok(_) => place.succeeded(),
-                Err(e) if e.retry() == Verdict::Later => place.failed(),
+                Ok(_) => slot.succeeded(),
+                Err(e) if e.retry() == Verdict::Later => slot.failed(),
                 Err(_) => {}
             }
             sent

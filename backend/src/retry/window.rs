@@ -12,7 +12,7 @@ const START: f64 = 64.0;
 const LEAST: f64 = 2.0;
 const MOST: f64 = 512.0;
 
-struct State {
+struct WindowState {
     limit: f64,
     in_flight: u32,
     /// How often the limit has been halved.
@@ -21,36 +21,39 @@ struct State {
 
 /// The limit of one store.
 pub(super) struct Window {
-    state: watch::Sender<State>,
+    state: watch::Sender<WindowState>,
     /// Lets the parts enter in the order of their arrival.
     queue: Mutex<()>,
 }
 
-/// One part's place in the window.
-pub(super) struct Place<'a> {
+/// One part's slot in the window.
+pub(super) struct WindowSlot<'a> {
     window: &'a Window,
-    /// The value of [`State::cuts`] when the part's latest attempt began.
+    /// The value of [`WindowState::cuts`] when the part's latest attempt began.
     cuts: AtomicU64,
 }
 
 impl Default for Window {
     fn default() -> Window {
-        Window { state: watch::Sender::new(State { limit: START, in_flight: 0, cuts: 0 }), queue: Mutex::default() }
+        Window {
+            state: watch::Sender::new(WindowState { limit: START, in_flight: 0, cuts: 0 }),
+            queue: Mutex::default(),
+        }
     }
 }
 
 impl Window {
     /// Waits until another part may be sent.
-    pub(super) async fn enter(&self) -> Place<'_> {
+    pub(super) async fn enter(&self) -> WindowSlot<'_> {
         let _first = self.queue.lock().await;
         // The sender lives as long as `self`.
         drop(self.state.subscribe().wait_for(|state| f64::from(state.in_flight + 1) <= state.limit).await);
         self.state.send_modify(|state| state.in_flight += 1);
-        Place { window: self, cuts: self.state.borrow().cuts.into() }
+        WindowSlot { window: self, cuts: self.state.borrow().cuts.into() }
     }
 }
 
-impl Place<'_> {
+impl WindowSlot<'_> {
     /// Records that the store has taken the part.
     pub(super) fn succeeded(&self) {
         self.window.state.send_modify(|state| {
@@ -72,7 +75,7 @@ impl Place<'_> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for WindowSlot<'_> {
     fn drop(&mut self) {
         self.window.state.send_modify(|state| {
             state.in_flight -= 1;
@@ -89,28 +92,28 @@ mod tests {
     use super::*;
     use futures::FutureExt;
 
-    fn fill(window: &Window) -> Vec<Place<'_>> {
+    fn fill(window: &Window) -> Vec<WindowSlot<'_>> {
         Vec::from_iter(std::iter::from_fn(|| tokio::task::unconstrained(window.enter()).now_or_never()))
     }
 
     #[tokio::test]
     async fn the_window_doubles_until_a_round_fails_and_then_grows_slowly() {
         let window = Window::default();
-        let mut places = fill(&window);
-        assert_eq!(places.len(), 64);
-        places.iter().for_each(Place::succeeded);
-        places.extend(fill(&window));
-        assert_eq!(places.len(), 128);
-        places.iter().for_each(Place::failed);
-        places.truncate(1);
-        places.extend(fill(&window));
-        assert_eq!(places.len(), 64, "the failures of one round should count once");
-        places.iter().chain(&places[..2]).for_each(Place::succeeded);
+        let mut slots = fill(&window);
+        assert_eq!(slots.len(), 64);
+        slots.iter().for_each(WindowSlot::succeeded);
+        slots.extend(fill(&window));
+        assert_eq!(slots.len(), 128);
+        slots.iter().for_each(WindowSlot::failed);
+        slots.truncate(1);
+        slots.extend(fill(&window));
+        assert_eq!(slots.len(), 64, "the failures of one round should count once");
+        slots.iter().chain(&slots[..2]).for_each(WindowSlot::succeeded);
         assert_eq!(fill(&window).len(), 1);
-        (0..10).for_each(|_| places[0].failed());
-        places.truncate(1);
+        (0..10).for_each(|_| slots[0].failed());
+        slots.truncate(1);
         assert_eq!(fill(&window).len(), 1);
-        drop(places);
+        drop(slots);
         assert_eq!(fill(&window).len(), 4, "an idle window should recover");
     }
 }

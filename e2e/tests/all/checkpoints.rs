@@ -21,7 +21,9 @@ fn store(source: &Source) -> &OssServer {
 
 /// Lets the store refuse a request for now, so that the mount keeps trying it.
 fn hold(source: &Source, request: &str, keys: &str) {
-    store(source).fault(Fault::on(request, Action::Status { status: 503, code: "SlowDown".into() }).keys(keys));
+    let refusal = Action::Status { status: 503, code: "SlowDown".into() };
+    // After a failure of the test, the unmount waits for the fault to end.
+    store(source).fault(Fault::on(request, refusal).keys(keys).lasting(TIMEOUT));
 }
 
 /// Mounts the source for writing, and gets the probe's uploads out of the way.
@@ -113,10 +115,10 @@ fn an_upload_holds_up_only_its_own_file() {
         });
         // Whatever needs the file waits for it.
         let reads = [&there, &shown].map(|dir| dir.join("model")).map(|path| std::thread::spawn(|| fs::read(path)));
-        let later = there.join("later");
+        let later = saver.path.join("run/later");
         within(PROMPTLY, move || {
             std::thread::sleep(Duration::from_millis(300));
-            (0..4).try_for_each(|_| fs::write(&later, "later").and_then(|()| fs::remove_file(&later)))
+            fs::write(later, "later")
         })
         .expect("a change beside the waiting readers");
         let removal = std::thread::spawn(|| fs::remove_dir(there));

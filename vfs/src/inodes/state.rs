@@ -146,7 +146,7 @@ pub struct ActiveState {
     pub invalidating: AtomicUsize,
     /// Whether the kernel has cached no data since its pages were last invalidated.
     pub has_no_pages: AtomicBool,
-    /// Whether the file had pending changes when its leases ended, so that others may not know them.
+    /// Whether the file had pending changes when its leases ended. Others may not know them.
     pub may_be_unlisted: AtomicBool,
     /// The write in progress, on mounts with leases.
     pub write: Mutex<Option<PendingWrite>>,

@@ -178,8 +178,8 @@ impl LeaseContext {
         Some(LeaseSpec { mode: Mode::Exclusive, ..self.open_lease_at(namespace, dir, name)? })
     }
 
-    /// Returns the leases that make other mounts flush the files which they have announced in `dir`,
-    /// or only the one with this `name`.
+    /// Returns the leases that make other mounts flush the files which they have announced in
+    /// `dir`, or only the one with this `name`.
     pub(crate) fn announced(&self, dir: DirKey, name: Option<&Bytes>) -> Vec<LeaseSpec> {
         let files = self.leases.announced(&dir, false).into_iter();
         let files = files.filter(|file| name.is_none_or(|name| name == file.as_bytes()));

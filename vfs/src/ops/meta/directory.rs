@@ -119,7 +119,7 @@ impl Directories {
         own.max(self.refreshed.lock().of(locator))
     }
 
-    /// Applies this mount's own changes to a listing, and adds the files that others have announced.
+    /// Applies this mount's own changes to a listing, and adds what others have announced.
     fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
         let asked = listing.stamp().asked;
         let changes = self.overlay.as_ref().map_or(Vec::new(), |o| o.overlay(&dir.locator(), asked));

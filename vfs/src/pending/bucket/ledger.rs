@@ -8,7 +8,7 @@
 //! conditional write and aborts its uploads.
 //!
 //! If the mount was only suspended or cut off, it uploads its staged data again. That is impossible
-//! once an upload has the only copy of some bytes, so such a ledger gets an hour instead of a minute.
+//! once an upload has the only copy of some bytes, so such a ledger gets an hour more.
 //! An upload that another ledger names is never aborted, because a successor may have continued it.
 //!
 //! A mount whose credentials may not write or delete below `.efc/` uploads without a ledger.

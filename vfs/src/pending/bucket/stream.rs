@@ -166,7 +166,7 @@ impl FileInner {
         !stream.layout.holds(range.end) || self.extents.pieces(range).iter().any(is_released)
     }
 
-    /// Like [`FileInner::needs_commit_for`], for a truncation to `size`. Whole parts can be cut off.
+    /// Like [`FileInner::needs_commit_for`], for a truncation. Whole parts can be cut off.
     pub(super) fn needs_commit_to_cut(&self, size: u64) -> bool {
         let part = self.stream.as_ref().and_then(|stream| stream.layout.overlapping(size..size + 1).next());
         self.needs_commit_for(part.map_or(size, |(_, part)| part.start)..size)
