@@ -41,17 +41,15 @@ pub(crate) async fn extended(from: &Connected, node: &Node) -> Result<Vec<(Bytes
     Ok(all)
 }
 
-/// Gives the node at `locator` the attributes that `node` has, and the `kept_acls`. Fails if it is
-/// no longer the node that had the attributes `seen`.
+/// Gives the node at `locator` the attributes `attr` and `extended`. Fails if it is no longer the
+/// node that had the attributes `seen`.
 pub(crate) async fn apply(
-    from: &Connected,
-    node: &Node,
-    kept_acls: &[(Bytes, Bytes)],
+    attr: &Attr,
+    extended: &[(Bytes, Bytes)],
     tree: &DynTree,
     (locator, seen): (&Bytes, &Attr),
 ) -> Result<()> {
     let held = tree.hold(locator, seen, false).await?;
-    let extended = [&extended(from, node).await?, kept_acls].concat();
     let (acls, plain): (Vec<_>, Vec<_>) = extended.iter().partition(|(name, _)| is_acl(name));
     for (name, value) in plain.into_iter().chain(acls) {
         match held.set_xattr(name, value).await {
@@ -63,7 +61,6 @@ pub(crate) async fn apply(
             set => set.map_err(|e| e.with("attribute", name.escape_ascii()))?,
         }
     }
-    let attr = &node.attr;
     let mode = attr.mode.filter(|_| attr.kind != FileKind::Symlink);
     let all = Change { mode, uid: attr.uid, gid: attr.gid, mtime: time_of(attr).map(SetTime::At), ..Change::default() };
     if all == Change::default() {
@@ -79,11 +76,11 @@ pub(crate) async fn apply(
     }
 }
 
-/// Returns the metadata for an object that is a copy of `node`, and has the `kept_acls`.
+/// Returns the metadata for an object that is a copy of `node`, with the attributes `extended`.
 pub(crate) async fn metadata(
     from: &Connected,
     node: &Node,
-    kept_acls: &[(Bytes, Bytes)],
+    extended: &[(Bytes, Bytes)],
     to: &DynObjects,
 ) -> Result<Metadata> {
     let attr = &node.attr;
@@ -93,9 +90,8 @@ pub(crate) async fn metadata(
     };
     kept.headers.retain(|name, _| !name.starts_with("x-"));
     kept.other.retain(|name, _| !name.starts_with("efc-"));
-    let extended = [&extended(from, node).await?, kept_acls].concat();
     // Asking for the limit makes each process probe the bucket with writes.
-    kept.set_xattrs(&extended, if extended.is_empty() { usize::MAX } else { to.limits().await?.metadata_bytes_max })?;
+    kept.set_xattrs(extended, if extended.is_empty() { usize::MAX } else { to.limits().await?.metadata_bytes_max })?;
     let kind = match attr.kind {
         FileKind::Directory => 0o040_000,
         FileKind::Symlink => 0o120_000,

@@ -74,7 +74,7 @@ impl SyncRun<'_> {
         }
         if let Some(tree) = &self.to.origin.tree {
             for (path, (from, to)) in later.dirs.iter().rev() {
-                self.note(path, attributes::apply(&self.from.origin, from, &[], tree, (&to.locator, &to.attr)).await);
+                self.note(path, self.update_in_tree(tree, from, to).await);
             }
         }
         self.finish().await;
@@ -182,7 +182,10 @@ impl SyncRun<'_> {
         let write = async {
             let kept_acls = if let Some(there) = &there { self.acls_to_keep(there).await? } else { Vec::new() };
             let mut metadata = match has_attributes {
-                true => attributes::metadata(&self.from.origin, from, &kept_acls, objects).await?,
+                true => {
+                    let extended = [self.allowed_xattrs(from).await?, kept_acls].concat();
+                    attributes::metadata(&self.from.origin, from, &extended, objects).await?
+                }
                 false => Default::default(),
             };
             metadata.other.insert(ATTRIBUTES_FLAG.into(), "1".into());
@@ -319,12 +322,16 @@ impl SyncRun<'_> {
     async fn update(&self, mut node: Node, to: &Node) -> Result<()> {
         if let Some(objects) = &self.to.origin.objects {
             fill_in(&mut node.attr, &to.attr);
-            let kept_acls = self.acls_to_keep(to).await?;
-            let metadata = attributes::metadata(&self.from.origin, &node, &kept_acls, objects).await?;
+            let extended = [self.allowed_xattrs(&node).await?, self.acls_to_keep(to).await?].concat();
+            let metadata = attributes::metadata(&self.from.origin, &node, &extended, objects).await?;
             objects.copy((&to.locator, &to.version), &to.locator, Some(&metadata), &Condition::Any).await?;
         }
         let Some(tree) = &self.to.origin.tree else { return Ok(()) };
-        attributes::apply(&self.from.origin, &node, &[], tree, (&to.locator, &to.attr)).await
+        self.update_in_tree(tree, &node, to).await
+    }
+
+    async fn update_in_tree(&self, tree: &DynTree, from: &Node, to: &Node) -> Result<()> {
+        attributes::apply(&from.attr, &self.allowed_xattrs(from).await?, tree, (&to.locator, &to.attr)).await
     }
 
     async fn has_same_content(&self, from: &Node, to: &Node) -> Result<bool> {

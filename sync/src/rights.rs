@@ -44,6 +44,11 @@ impl SyncRun<'_> {
         if is_dir && self.from.spec.kind.is_local() && !self.has_claimed_rights() && is_fuse() {
             self.from.has_met_fuse.store(true, SeqCst);
         }
+        if self.from.origin.backend.capabilities().posix_attr {
+            // A file system does not tell. The truth is worth a call only where it limits the copy.
+            node.attr.has_xattrs =
+                !self.has_claimed_rights() || !attributes::extended(&self.from.origin, &node).await?.is_empty();
+        }
         let keeps_set_id = || if is_dir { !self.has_claimed_rights() } else { self.is_true_program(&node) };
         if let Some(mode) = node.attr.mode.filter(|mode| mode & SET_ID != 0 && !keeps_set_id()) {
             static WARNING: Once = Once::new();
@@ -114,6 +119,11 @@ impl SyncRun<'_> {
             fill_in(from, &Attr { mode: former.attr.mode.map(|mode| mode & !SET_ID), ..former.attr.clone() });
         }
         self.acls_to_keep(&former).await
+    }
+
+    /// Returns the extended attributes of an original, unless its limits have taken them away.
+    pub(crate) async fn allowed_xattrs(&self, from: &Node) -> Result<Vec<(Bytes, Bytes)>> {
+        if from.attr.has_xattrs { attributes::extended(&self.from.origin, from).await } else { Ok(Vec::new()) }
     }
 
     /// Returns the ACLs of the destination's node that its new version must keep.

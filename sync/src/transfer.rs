@@ -181,7 +181,8 @@ impl Transfer {
         }
         let mut file = self.file.clone();
         file.attr.mode.get_or_insert(0o644);
-        attributes::apply(from, &file, &self.kept_acls, tree, (&copy.locator, &copy.attr)).await?;
+        let extended = [attributes::extended(from, &file).await?, self.kept_acls.clone()].concat();
+        attributes::apply(&file.attr, &extended, tree, (&copy.locator, &copy.attr)).await?;
         tree.rename((&self.dir, &self.temporary), (&self.dir, &self.name), RenameMode::Replace).await.map(drop)
     }
 
@@ -195,7 +196,8 @@ impl Transfer {
         let metadata = &if self.is_bare {
             Metadata::default()
         } else {
-            attributes::metadata(from, &self.file, &self.kept_acls, objects).await?
+            let extended = [attributes::extended(from, &self.file).await?, self.kept_acls.clone()].concat();
+            attributes::metadata(from, &self.file, &extended, objects).await?
         };
         let (copy, sums, etags) = match self.file.attr.kind {
             FileKind::Symlink => {

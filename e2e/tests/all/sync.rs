@@ -249,6 +249,10 @@ fn a_writer_of_a_bucket_gains_no_rights_at_the_destination() -> Result<()> {
         efc_e2e::program("efc")?.display()
     );
     assert_eq!(shell(dir.path(), &script), "700 0\n755 0\n");
+    // The ACL of a forged file must not open the one that it resembles.
+    shell(out.as_ref(), "setfacl -b acl; echo secret >acl; touch -d @2 acl; chmod 660 acl");
+    sync(&[&mount.path.display().to_string(), &out, "--include", "acl"])?;
+    assert_eq!(shell(out.as_ref(), "cat acl"), "forged\n");
     mount.unmount()
 }
 
