@@ -203,10 +203,8 @@ impl Recalls {
     async fn invalidate_everything(&self) {
         self.writes.changes.lose_leases();
         for (inode, file) in self.files.writers() {
-            inode
-                .active()
-                .may_be_unlisted
-                .fetch_or(self.writes.changes.content(&*file) != Content::Clean, Ordering::SeqCst);
+            let is_pending = matches!(self.writes.changes.content(&*file), Content::Dirty | Content::Behind);
+            inode.active().may_be_unlisted.fetch_or(is_pending, Ordering::SeqCst);
         }
         let mut invalidations = Invalidations::default();
         for inode in self.namespace.all() {
