@@ -9,7 +9,7 @@
 //! append, but cannot copy the result, so such files could not be renamed.
 //!
 //! The probe runs once, when a conditional change, a copy or `limits` first needs its result. It
-//! uses a temporary key and removes it afterwards. Amazon's own endpoints enforce everything and
+//! uses temporary keys and removes them afterwards. Amazon's own endpoints enforce everything and
 //! are not probed. If the server rejects a header, that precondition counts as unsupported. If we
 //! may not write or delete the key, all preconditions do.
 
@@ -85,7 +85,12 @@ impl ObjectBackend {
         let mut key = self.path.to_vec();
         key.extend_from_slice(format!(".efc/probe-{:016x}", rand::random::<u64>()).as_bytes());
         let locator = Bytes::from(key);
-        match resent(|| self.delete_one(&locator)).await {
+        let removed = Bytes::from([&locator[..], b"-removed"].concat());
+        let delete_both = || async {
+            let (one, other) = join!(resent(|| self.delete_one(&locator)), resent(|| self.delete_one(&removed)));
+            one.and(other)
+        };
+        match delete_both().await {
             Err(e) if e.retry() == Retry::Later => return Err(e),
             Err(e) if is_forbidden(&e) || e.is(Kind::NotPermitted) || e.is(Kind::Unsupported) => {
                 tracing::info!(error = %e, "not probing conditional writes, because the probe's objects would stay");
@@ -94,12 +99,13 @@ impl ObjectBackend {
             _ => {}
         }
         let mut uploads = Vec::new();
-        let (found, rename) = join!(self.try_conditions(&locator, &mut uploads), self.probe_rename(&locator));
+        let (found, rename) =
+            join!(self.try_conditions([&locator, &removed], &mut uploads), self.probe_rename(&locator));
         let found = found.and_then(|found| Ok(Conditions { rename: rename?, ..found }));
         // Clean up regardless of the result. A failed cleanup leaves only a few bytes, so a warning
         // is enough.
         let aborts = join_all(uploads.iter().map(|upload| resent(|| self.abort_upload(&locator, upload))));
-        if let (_, Err(e)) = join!(aborts, resent(|| self.delete_one(&locator))) {
+        if let (_, Err(e)) = join!(aborts, delete_both()) {
             tracing::warn!(key = %locator.escape_ascii(), error = %e, "failed to remove the object used to \
                 probe conditional writes");
         }
@@ -118,28 +124,27 @@ impl ObjectBackend {
 
     /// A mount's first change waits for the probe, so requests that cannot disturb each other are
     /// sent together.
-    async fn try_conditions(&self, locator: &Bytes, uploads: &mut Vec<UploadId>) -> Result<Conditions> {
+    async fn try_conditions(&self, [locator, removed]: [&Bytes; 2], uploads: &mut Vec<UploadId>) -> Result<Conditions> {
         let (body, metadata) = ([Bytes::from_static(BODY)], Metadata::default());
         let (is_s3, other) = (self.client.dialect == Dialect::S3, Condition::Version(Bytes::new()));
         let put = |headers: Headers| {
             let body = &body;
             resent(move || self.client.put_raw(locator, headers.clone(), body))
         };
-        let first = put(Vec::new()).await?;
+        let begin = |_| resent(|| self.begin_upload(locator, &metadata));
+        let (first, begun) = join!(put(Vec::new()), join_all((0..2 + usize::from(is_s3)).map(begin)));
+        uploads.extend(begun.iter().flatten().cloned());
+        let (first, ids) = (first?, begun.into_iter().collect::<Result<Vec<_>>>()?);
         let known: Headers = first.get(header::ETAG).map(|etag| (header::IF_MATCH, etag.clone())).into_iter().collect();
         // A store that also rejects the correct ETag does not support the precondition.
         let accepts_known = async { Ok::<_, Error>(is_s3 && !refuses(put(known.clone()).await, &other)?) };
-        let begin = |_| resent(|| self.begin_upload(locator, &metadata));
-        let (accepts_known, begun) = join!(accepts_known, join_all((0..2 + usize::from(is_s3)).map(begin)));
-        uploads.extend(begun.iter().flatten().cloned());
-        let (accepts_known, ids) = (accepts_known?, begun.into_iter().collect::<Result<Vec<_>>>()?);
 
         let version = Version { size: BODY.len() as u64, mtime_secs: 0, etag: OTHER_ETAG.to_vec() };
         let copied = resent(|| self.copy_part_raw(locator, &ids[0], 1, (locator, &version), 0..version.size));
         let parts =
             try_join_all(ids[1..].iter().map(|id| resent(|| self.upload_part(locator, id, 1, body.to_vec().into()))));
-        let (copied, parts) = join!(copied, parts);
-        let (source, parts) = (refuses(copied, &other)?, parts?);
+        let (accepts_known, copied, parts) = join!(accepts_known, copied, parts);
+        let (accepts_known, source, parts) = (accepts_known?, refuses(copied, &other)?, parts?);
 
         let enforces = |n: usize, header: (HeaderName, HeaderValue), condition: Condition| {
             let (id, parts, put) = (&ids[n + 1], &parts[n..=n], &put);
@@ -151,11 +156,12 @@ impl ObjectBackend {
         };
         let wrong = if_match(header::IF_MATCH, OTHER_ETAG)?;
         let version = async { Ok::<_, Error>(accepts_known && enforces(1, wrong, other.clone()).await?) };
-        let (absent, version) = join!(enforces(0, self.client.absent_header(), Condition::Absent), version);
+        let revive = || self.client.put_raw(removed, known.clone(), &body);
+        let removal = async { Ok::<_, Error>(accepts_known && refuses(resent(revive).await, &other)?) };
+        let absent = enforces(0, self.client.absent_header(), Condition::Absent);
+        let (absent, version, removal) = join!(absent, version, removal);
         let mut found = Conditions { absent: absent?, version: version?, source, ..Conditions::default() };
-        if found.version && resent(|| self.delete_one(locator)).await.is_ok() {
-            found.removal = refuses(put(known).await, &other)?;
-        }
+        found.removal = found.version && removal?;
         if !is_s3 && found.absent {
             found.append = match self.try_append(locator).await {
                 Err(e) if e.retry() == Retry::Never => false,

@@ -9,6 +9,7 @@ use crate::ops::leases::freshness::RequestGuards;
 use efc_backend::tree::RenameMode;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
+use futures::future::OptionFuture;
 
 /// Fails if an entry was `found` that a change for a directory, or for anything else, cannot take.
 pub(crate) fn check_kind(found: Option<&Node>, is_dir: bool) -> Result<()> {
@@ -46,10 +47,11 @@ impl Edits {
         let is_dir = self.namespace.child(&from.dir, &from.name).is_some_and(|moved| moved.dir.is_some());
         // The kind of the source has decided which leases the rename holds.
         let is_uncertain = is_leased || is_dir;
-        if is_uncertain && check_kind(find(from).await?.as_ref(), is_dir).is_err() {
+        let (moved, replaced) = futures::join!(OptionFuture::from(is_uncertain.then(|| find(from))), find(to));
+        if check_kind(moved.transpose()?.flatten().as_ref(), is_dir).is_err() {
             return Err(self.meta.retry_lookup(&from.dir, RequestGuards::none()));
         }
-        check_kind(find(to).await?.as_ref(), is_dir)
+        check_kind(replaced?.as_ref(), is_dir)
             .map_err(|e| self.refuse(to, if mode == RenameMode::NoReplace { already_exists() } else { e }))
     }
 }

@@ -25,7 +25,9 @@ const CONCURRENT_PARTS: usize = 8;
 
 /// An upload to the new name that has all its parts.
 struct PreparedCopy {
-    original: (Node, Metadata),
+    original: Node,
+    /// What the object will get.
+    metadata: Metadata,
     upload: Upload,
     parts: Vec<UploadedPart>,
 }
@@ -61,6 +63,12 @@ pub(super) struct PreparedCopies {
     copies: Mutex<HashMap<Bytes, PreparedCopy>>,
 }
 
+fn for_copy(original: &Node, metadata: Metadata, target: &Bytes) -> Metadata {
+    let mut metadata = meta::renamed(original, metadata, target);
+    metadata.keep_tags_of(&original.locator);
+    metadata
+}
+
 impl PreparedCopies {
     pub(super) fn new(store: Arc<Store>, ledger: Arc<Ledger>, tasks: TaskGroup) -> PreparedCopies {
         PreparedCopies { store, ledger, tasks, copies: Mutex::default() }
@@ -85,22 +93,21 @@ impl PreparedCopies {
         if moves_natively {
             return Ok(None);
         }
-        let original = self.store.objects.head(source).await?;
-        let mut metadata = meta::renamed(&original.0, original.1.clone(), &target);
-        metadata.keep_tags_of(source);
+        let (original, metadata) = self.store.objects.head(source).await?;
+        let metadata = for_copy(&original, metadata, &target);
         let upload = self.ledger.begin(&target, &metadata).await?;
         let prepared = PreparedRename { all: self.clone(), target: target.clone(), upload: upload.clone() };
-        let size = original.0.attr.size;
+        let size = original.attr.size;
         let length = PART_BYTES.max(size.div_ceil(limits.parts_max.into()));
         let copy = |number: u32| {
             let start = u64::from(number - 1) * length;
-            let from = (source, &original.0.version);
+            let from = (source, &original.version);
             self.store.objects.part_copy(&target, &upload.id, number, from, start..size.min(start + length))
         };
         let copies: Vec<_> =
             (1..=limits.parts_max).take_while(|n| u64::from(n - 1) * length < size).map(copy).collect();
         let parts = stream::iter(copies).buffered(CONCURRENT_PARTS).try_collect().await?;
-        self.copies.lock().insert(target, PreparedCopy { original, upload, parts });
+        self.copies.lock().insert(target, PreparedCopy { original, metadata, upload, parts });
         Ok(Some(prepared))
     }
 
@@ -115,20 +122,20 @@ impl PreparedCopies {
         condition: &Condition,
     ) -> Result<(Node, bool)> {
         let (prepared, from) = (self.copies.lock().remove(target), (&node.locator, &node.version));
-        let now = match current.filter(|_| prepared.is_none()) {
-            Some(metadata) => (node.clone(), metadata.clone()),
-            None => self.store.objects.head(from.0).await.map_err(gone_is_stale)?,
+        let now = match current {
+            Some(metadata) => metadata.clone(),
+            None => self.store.objects.head(from.0).await.map_err(gone_is_stale)?.1,
         };
-        if let Some(PreparedCopy { original, upload, parts }) = prepared
-            && (&original.0.locator, &original.0.version) == from
-            && now == original
+        let metadata = for_copy(node, now, target);
+        // The access time in `current` may be only a local one.
+        if let Some(PreparedCopy { original, metadata: given, upload, parts }) = prepared
+            && (&original.locator, &original.version) == from
+            && metadata == (Metadata { atime: metadata.atime, ..given })
         {
             let node = self.store.objects.complete(target, &upload.id, &parts, condition).await?;
             self.ledger.forget(&upload);
             return Ok((node, true));
         }
-        let mut metadata = meta::renamed(node, now.1, target);
-        metadata.keep_tags_of(from.0);
         match self.store.objects.copy(from, target, Some(&metadata), condition).await {
             // The object's metadata may leave no room for ours.
             Err(e) if e.is(Kind::Invalid) => Ok((self.store.objects.copy(from, target, None, condition).await?, false)),

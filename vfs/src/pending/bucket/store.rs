@@ -45,10 +45,10 @@ impl Store {
     /// could not delete that object again.
     pub(super) async fn removable_journal(&self, home: &Bytes, kind: &str) -> Result<Bytes> {
         let unused = self.new_journal(home, TEMPORARY);
-        if *home == self.root {
-            self.may_delete.get_or_try_init(|| check_deletable(&*self.objects, &unused)).await?;
-        } else {
+        if *home != self.root {
             check_deletable(&*self.objects, &unused).await?;
+        } else if !self.limits().await?.has_deleted {
+            self.may_delete.get_or_try_init(|| check_deletable(&*self.objects, &unused)).await?;
         }
         Ok(self.new_journal(home, kind))
     }
