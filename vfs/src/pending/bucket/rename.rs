@@ -6,7 +6,7 @@
 //! it writes below the source, its keys stay there. `rename_journal` explains how a rename that
 //! breaks off leaves either the old tree or the new one.
 
-use super::entries::exists;
+use super::entries::{exists, for_rewrite};
 use super::file::{FileInner, FileState, ObjectHandle};
 use super::journal::DEAD_AFTER;
 use super::rename_gate::RenameGuard;
@@ -50,17 +50,23 @@ impl Core {
         if target.starts_with(&source) {
             return Err(Error::new(Kind::Invalid, "a directory cannot be moved below itself"));
         }
-        let mut replaces = absent_is_none(self.store.backend.getattr(&target).await)?.is_some();
-        let mut is_empty = self.entries.is_empty(&target).await?;
+        let examine = || async {
+            let (at_source, at_target, is_empty) = futures::join!(
+                self.store.backend.getattr(&source),
+                self.store.backend.getattr(&target),
+                self.entries.is_empty(&target)
+            );
+            Ok::<_, Error>((at_source, absent_is_none(at_target)?.is_some(), is_empty?))
+        };
+        let (mut at_source, mut replaces, mut is_empty) = examine().await?;
         if !is_empty {
             // The target may only hold the copies of an earlier attempt that broke off.
             if let Err(e) = self.renames.recover_between(from.0, to.0, Some(DEAD_AFTER)).await {
                 tracing::warn!(error = %e, "cannot recover an interrupted rename");
             }
-            replaces = absent_is_none(self.store.backend.getattr(&target).await)?.is_some();
-            is_empty = self.entries.is_empty(&target).await?;
+            (at_source, replaces, is_empty) = examine().await?;
         }
-        self.store.backend.getattr(&source).await?;
+        at_source?;
         if no_replace && replaces {
             return Err(exists());
         }
@@ -69,6 +75,7 @@ impl Core {
         }
         self.commit_all(self.entries.names.dirty_files_below(&source)).await?;
         self.entries.keep_dir(from.0).await?;
+        let marker = self.entries.marker(&source).await?.unwrap_or_default();
         let moved = if replaces { None } else { self.move_natively(from.0, &source, &target).await? };
         let closed = match moved {
             Some(closed) => closed,
@@ -81,7 +88,6 @@ impl Core {
                 self.move_keys(&journal).await?
             }
         };
-        let marker = self.entries.marker(&target).await?.unwrap_or_default();
         let node = meta::apply(directory(&target), &marker);
         self.entries.names.set_removed(from.0, &Bytes::copy_from_slice(from.1));
         self.entries.names.set_present(to.0, &Bytes::copy_from_slice(to.1), node.clone());
@@ -244,7 +250,7 @@ impl RenameJournal<'_> {
 
     /// SeaweedFS cannot copy markers, so this writes a new one.
     async fn copy_marker(&self, dir: &Bytes, original: Stamp) -> Result<()> {
-        let mut metadata = self.renames.entries.marker(dir).await?.unwrap_or_default();
+        let mut metadata = for_rewrite(self.renames.entries.marker(dir).await?.unwrap_or_default());
         metadata.other.insert(MARK.into(), self.mark(original));
         self.renames.store.objects.put(&self.copy_of(dir), Vec::new(), &metadata, &Condition::Any).await.map(drop)
     }
