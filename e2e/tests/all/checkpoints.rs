@@ -3,9 +3,10 @@
 use efc_e2e::{Mount, Source, program, sized, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssServer};
 use efc_testkit::process::run_to_end;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -220,4 +221,45 @@ fn kill_and_upgrade_while_writing(options: &[&str]) {
     let stats = store(&source).stats();
     assert_eq!(stats.of("copy"), 0, "{stats:?}");
     [saver, other].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+}
+
+#[test]
+fn readers_fetch_attributes_only_in_folders_that_have_unusual_ones() {
+    let source = Source::new("s3");
+    let writer = writer(&source, &[]);
+    let dir = writer.path.join("run");
+    within(TIMEOUT, move || (0..40).try_for_each(|n| fs::write(dir.join(n.to_string()), "x"))).expect("write");
+    let modes = || {
+        let reader = source.mount(&["ro"]);
+        let dir = reader.path.join("run");
+        let modes = within(TIMEOUT, move || {
+            let mode = |name| fs::metadata(dir.join(name)).expect("stat").mode() & 0o777;
+            BTreeSet::from_iter(names(&dir).into_iter().map(mode))
+        });
+        reader.unmount().expect("unmount");
+        Vec::from_iter(modes)
+    };
+    writer.unmount().expect("unmount");
+    store(&source).reset_stats();
+    assert_eq!(modes(), [0o644]);
+    assert!(store(&source).stats().of("head") < 10, "{:?}", store(&source).stats());
+    let writer = source.mount(&["rw"]);
+    let private = writer.path.join("run/7");
+    within(TIMEOUT, move || fs::set_permissions(private, PermissionsExt::from_mode(0o600))).expect("chmod");
+    writer.unmount().expect("unmount");
+    assert_eq!(modes(), [0o600, 0o644]);
+}
+
+#[test]
+fn with_writeback_only_a_large_file_is_copied_at_the_store() {
+    let source = Source::new("s3");
+    store(&source).put("b", "run/large", content(2));
+    let mount = writer(&source, &["writeback"]);
+    for (name, copies) in [("config", 0), ("large", 1)] {
+        let (from, to) = (mount.path.join("run").join(name), mount.path.join("run/copy"));
+        within(TIMEOUT, move || fs::copy(from, &to).and_then(|_| File::open(to)?.sync_all())).expect("copy");
+        assert_eq!(store(&source).get("b", "run/copy"), store(&source).get("b", &format!("run/{name}")));
+        assert_eq!(store(&source).stats().of("copy").min(1), copies, "{name}");
+    }
+    mount.unmount().expect("unmount");
 }

@@ -36,6 +36,8 @@ pub(crate) struct Quirks {
     pub has_exact_versions: bool,
     /// Opening a file for writing fetches its attributes from the origin.
     pub refreshes_on_open: bool,
+    /// Writing a small file needs no wait, unlike its copy at the origin.
+    pub defers_small_files: bool,
     /// A request may take effect after the process that sent it has died.
     pub is_remote: bool,
 }

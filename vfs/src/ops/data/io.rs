@@ -31,6 +31,7 @@ use efc_backend::Right;
 use efc_backend::objects::is_forbidden;
 use efc_backend::tree::{Allocate, OpenFile};
 use efc_common::node::{FileKind, Node};
+use efc_common::order::Class;
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::attempt;
@@ -414,6 +415,9 @@ impl FileIo {
         length: u64,
         freshness: Freshness,
     ) -> Result<u32> {
+        if self.writes.quirks.defers_small_files && Class::of_file(from.0.inode.size()) != Class::Large {
+            return Err(Error::new(Kind::Unsupported, "the kernel copies a small file faster"));
+        }
         let length = length.min(COPY_BYTES_MAX);
         let _content_lock = self.lock_content(&to.0.inode).await;
         let range = from.1..from.1 + length.min(from.0.inode.size().saturating_sub(from.1));

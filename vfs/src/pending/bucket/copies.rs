@@ -7,6 +7,7 @@
 //! first, the close fails with ESTALE.
 //!
 //! With write-back, the commit may happen long after the close, so the copy is made immediately.
+//! A small file is read and written instead, because the program then waits for no change.
 
 use super::Core;
 use super::file::{FileInner, ObjectHandle};

@@ -190,6 +190,7 @@ impl ChangeLog for ObjectTree {
             implies_directories: true,
             has_exact_versions: true,
             refreshes_on_open: true,
+            defers_small_files: self.core.writeback.writes_back,
             is_remote: true,
         }
     }
