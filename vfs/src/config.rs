@@ -181,8 +181,8 @@ impl Cluster {
 pub struct MemoryShares {
     /// For directory listings.
     pub listings: u64,
-    /// For the inodes and dentries that the kernel knows. They may also use memory that listings
-    /// and reads leave unused.
+    /// For the inodes and dentries that the kernel knows, and for the names that this mount has
+    /// changed in a bucket. Inodes may also use memory that listings and reads leave unused.
     pub names: u64,
     /// For objects' metadata and for ACLs. Half of it is for the cache of the origin's client.
     pub attributes: u64,

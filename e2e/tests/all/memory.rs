@@ -6,7 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 use efc_e2e::reader::{FileList, check_all};
-use efc_e2e::{Cluster, Mount, WorkerSpec, run_in, sized, wait_for, within};
+use efc_e2e::{Cluster, Mount, Source, WorkerSpec, run_in, sized, wait_for, within};
 use efc_testkit::process::{peak_rss, proc_bytes, scratch};
 use efc_testkit::{OssOptions, OssServer, S3Ro};
 use std::fs::File;
@@ -266,4 +266,62 @@ fn names_are_part_of_the_budget() -> Result<()> {
     assert_eq!(stat_all(&m.path, 0..DIRS)?, DIRS * PER_DIR, "evicted names must be found again");
     m.finish(&[])?;
     c.check_logs(&[])
+}
+
+/// Creates, lists and removes more files than the budget has room for.
+fn churn(kind: &str) -> Result<()> {
+    /// What the sizing guide allows beside the budget.
+    const FIXED: u64 = 32 << 20;
+    let (files, budget) = (sized(300_000, 12_000), sized(64u64, 32) << 20);
+    let source = Source::new(kind);
+    let m = source.mount(&["rw", "writeback", &format!("memory={budget}")]);
+    let (root, pid) = (m.path.clone(), m.pid());
+    let peak = within(sized(20, 2) * TIMEOUT, move || -> Result<u64> {
+        // Half of the files share one directory.
+        let dir = |n: u64| root.join(if n < files / 2 { "flat".into() } else { format!("d{}", n / 100) });
+        let path = |n: u64| dir(n).join(format!("sample-{n:08}-with-a-name-of-usual-length.jpg"));
+        let mut peak = 0;
+        let mut each = |what: &str, work: &dyn Fn(u64) -> Result<()>| {
+            for hundred in (0..files).step_by(100) {
+                (hundred..hundred + 100).try_for_each(|n| work(n).with_context(|| format!("{what} {n}")))?;
+                peak = peak.max(anonymous(pid)?);
+            }
+            println!("{what}: {} MiB at most", peak >> 20);
+            anyhow::Ok(())
+        };
+        each("create", &|n| {
+            if n % 100 == 0 {
+                std::fs::create_dir_all(dir(n))?;
+            }
+            Ok(std::fs::write(path(n), "x")?)
+        })?;
+        each("list", &|n| {
+            if n == 0 || n >= files / 2 && n % 100 == 0 {
+                let count = std::fs::read_dir(dir(n))?.count() as u64;
+                ensure!(count == if n == 0 { files / 2 } else { 100 }, "{count} names");
+            }
+            Ok(())
+        })?;
+        each("remove", &|n| {
+            std::fs::remove_file(path(n))?;
+            if n + 1 >= files / 2 && n % 100 == 99 {
+                std::fs::remove_dir(dir(n))?;
+            }
+            Ok(())
+        })?;
+        Ok(peak)
+    })?;
+    let can_forget = !m.log()?.contains("this kernel has no PRUNE");
+    assert!(peak <= budget + FIXED || !can_forget, "the mount took {} MiB", peak >> 20);
+    m.finish(&[])
+}
+
+#[test]
+fn churn_on_nfs_stays_within_the_budget() -> Result<()> {
+    churn("nfs")
+}
+
+#[test]
+fn churn_on_a_bucket_stays_within_the_budget() -> Result<()> {
+    churn("s3")
 }

@@ -56,6 +56,12 @@ pub const ROOT_ID: u64 = 1;
 const SHARDS: u64 = 32;
 /// The maximum number of inodes that stay unpacked.
 const UNPACKED_MAX: usize = 1024;
+/// The memory of a packed inode with its name, in bytes. `e2e/tests/all/memory.rs` checks it.
+const NAME_BYTES: u64 = 300;
+/// The memory of a listed name that has only an inode number, in bytes.
+const PROMISE_BYTES: u64 = 30;
+/// The memory that a typical [`ActiveState`] points to, in bytes.
+const ACTIVE_HEAP_BYTES: usize = 256;
 
 /// Selects what the inode of a file stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -278,6 +284,9 @@ pub struct Namespace {
     in_use: Mutex<VecDeque<Arc<Inode>>>,
     next_id: AtomicU64,
     count: AtomicU64,
+    directories: AtomicU64,
+    /// Each [`ActiveState`] of a packed inode has a clone.
+    active: Arc<()>,
     promises: AtomicU64,
     journal: Option<Arc<Journal>>,
 }
@@ -300,6 +309,8 @@ impl Namespace {
             in_use: Mutex::default(),
             next_id: AtomicU64::new(next_id),
             count: AtomicU64::new(0),
+            directories: AtomicU64::new(0),
+            active: Arc::default(),
             promises: AtomicU64::new(0),
             journal: None,
         }
@@ -338,6 +349,7 @@ impl Namespace {
         } else if self.mode == InodeMode::Objects && inode.kind == FileKind::Symlink {
             inode.set(ONE_VERSION);
         }
+        self.directories.fetch_add(inode.dir.is_some().into(), Ordering::Relaxed);
         let (shard, number) = self.shard(inode.id);
         shard.write().insert(number, inode);
         self.count.fetch_add(1, Ordering::Relaxed);
@@ -359,7 +371,7 @@ impl Namespace {
             let last = if in_use.len() > UNPACKED_MAX { in_use.pop_front() } else { None };
             drop(in_use);
             if let Some(last) = last {
-                last.state.write().pack();
+                last.state.write().pack(&self.active);
             }
         }
         Some(inode)
@@ -387,6 +399,13 @@ impl Namespace {
     /// Returns the number of inodes.
     pub fn len(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
+    }
+
+    /// Returns the memory that the inodes and the promised numbers take, in bytes.
+    pub fn bytes(&self) -> u64 {
+        let active = (Arc::strong_count(&self.active) - 1) * (size_of::<ActiveState>() + ACTIVE_HEAP_BYTES);
+        let directories = self.directories.load(Ordering::Relaxed) * size_of::<DirState>() as u64;
+        self.len() * NAME_BYTES + self.promise_count() * PROMISE_BYTES + active as u64 + directories
     }
 
     /// Always returns false, because the root is never removed.
@@ -590,6 +609,7 @@ impl Namespace {
         let (shard, number) = self.shard(id);
         if shard.write().remove(number) {
             self.count.fetch_sub(1, Ordering::Relaxed);
+            self.directories.fetch_sub(inode.dir.is_some().into(), Ordering::Relaxed);
         }
         Some(0)
     }

@@ -174,6 +174,8 @@ pub struct ActiveState {
     pub(super) shown_ctime: Mutex<Option<(Time, Time)>>,
     /// The inode's names other than the primary one.
     links: Mutex<Vec<Dentry>>,
+    /// Lets the namespace count the states that outlast the use of their inodes.
+    counted: OnceLock<Arc<()>>,
 }
 
 impl ActiveState {
@@ -258,13 +260,15 @@ impl InodeState {
         matches!(self.form, Form::Unpacked(_))
     }
 
-    /// Packs the state, and frees the [`ActiveState`] if it is no longer needed.
-    pub(super) fn pack(&mut self) {
+    /// Packs the state, and frees the [`ActiveState`]. One that is still needed gets a clone of
+    /// `counter`.
+    pub(super) fn pack(&mut self, counter: &Arc<()>) {
         let content = self.content();
         self.form = Form::Packed(self.packed(&content.name, &content.node(), content.stamp));
         if self.active.as_ref().is_some_and(|u| u.can_discard(content.attr.size)) {
             self.active = None;
         }
+        self.active.iter().for_each(|active| _ = active.counted.set(counter.clone()));
     }
 
     pub(super) fn active(&mut self) -> Arc<ActiveState> {

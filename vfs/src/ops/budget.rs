@@ -14,10 +14,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// The memory used per name, in bytes. `e2e/tests/all/memory.rs` checks it.
-const NAME_BYTES: u64 = 300;
-/// The memory used per listed name that has only an inode number, in bytes.
-const PROMISE_BYTES: u64 = 30;
 /// How often the names are counted.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay after a full pass over all inodes. Any that remain are probably in use.
@@ -31,9 +27,10 @@ impl FsCore {
     fn surplus(&self) -> u64 {
         let (reads, directories) = (self.reads.reader.budget(), &self.directories);
         let free = reads.total().saturating_sub(reads.used()) + directories.cache.free_bytes();
-        let promised = self.namespace.promise_count() * PROMISE_BYTES;
-        let most = (self.names_bytes.load(Relaxed) + free).saturating_sub(promised) / NAME_BYTES;
-        self.namespace.len().saturating_sub(most)
+        let (bytes, changes) = (self.namespace.bytes(), self.writes.overlay.as_ref().map_or(0, |o| o.bytes()));
+        (bytes + changes)
+            .saturating_sub(self.names_bytes.load(Relaxed) + free)
+            .div_ceil(bytes / self.namespace.len().max(1))
     }
 }
 

@@ -401,9 +401,12 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     /// later names. Fails with [`Kind::Stale`] if the file is gone.
     async fn lock_id(&self, file: &dyn OpenFile) -> Result<u64>;
 
-    /// Returns the time at which `dir` was replaced, if any. Older listings of it are entirely
-    /// invalid.
+    /// Returns the time before which listings of `dir` are entirely invalid, because it was
+    /// replaced or the overlay has no room for its changes.
     fn replaced(&self, dir: &Bytes) -> Option<Instant>;
+
+    /// Returns about how much memory the overlay takes, in bytes.
+    fn bytes(&self) -> u64;
 
     /// Returns whether a listing that was requested at `requested_at` may show the directory `dir`
     /// although it has been removed or renamed.

@@ -340,7 +340,11 @@ impl Directories {
             Err(e) if e.is(Kind::Stale) && self.is_removed(dir).await => {
                 Err(Error::new(Kind::NotFound, "another client has removed the directory").caused_by(e))
             }
-            listing => listing.inspect(|_| state.entries_min.store(0, Relaxed)),
+            listing => listing.inspect(|listing| {
+                // Each lookup would fetch a listing again that the cache cannot hold.
+                let fits = listing.bytes() <= self.cache.capacity();
+                state.entries_min.store(if fits { 0 } else { u32::MAX }, Relaxed);
+            }),
         }
     }
 

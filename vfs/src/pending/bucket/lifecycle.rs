@@ -60,6 +60,7 @@ pub(crate) fn open(
     let (stores, root) = ((objects, origin.backend.clone()), origin.root.locator.clone());
     let cache = (attributes.clone(), config.consistency.ttl());
     let tree = ObjectTree::new(stores, root, space, cache, tasks, config.writeback, owner);
+    tree.core.entries.names.resize(config.shares(origin).names);
     Ok((Arc::new(tree.clone()), Arc::new(tree)))
 }
 
@@ -214,6 +215,7 @@ impl Lifecycle for ObjectTree {
     fn resize(&self, memory_bytes: u64, staging_bytes: u64) -> MemoryShares {
         let shares = MemoryShares::of(memory_bytes, true);
         self.core.space.resize(shares.staged, staging_bytes);
+        self.core.entries.names.resize(shares.names);
         shares
     }
 

@@ -6,12 +6,15 @@
 //! cached. Each such change has a timestamp, and overrides only the listings that were requested
 //! earlier.
 //!
+//! If the changes outgrow their memory, the overlay outdates the listings of their directories, and
+//! then drops them early.
+//!
 //! A lease recall must not clear the overlay, because a listing that is still in flight may need
 //! it. Other mounts change the directory only after that listing has finished. Their changes are
 //! in later listings, which the overlay does not override.
 
 use super::file::FileState;
-use crate::validity::Floors;
+use crate::validity::{Floor, Floors};
 use bytes::Bytes;
 use efc_common::node::Node;
 use parking_lot::Mutex;
@@ -22,6 +25,10 @@ use tokio::time::Instant;
 
 /// Expired entries are purged after this many changes.
 const SWEEP_EVERY: usize = 1024;
+/// How long a change outlasts the listings that lack it. A lookup may just have chosen one.
+const GRACE: Duration = Duration::from_secs(1);
+/// The memory that one change takes, in bytes.
+const CHANGE_BYTES: u64 = 640;
 
 enum NameState {
     Dirty(Arc<FileState>),
@@ -38,6 +45,13 @@ struct OverlayState {
     dirs: HashMap<Bytes, BTreeMap<Bytes, NameChange>>,
     /// The subtrees whose older listings are stale.
     replaced: Floors,
+    /// The directories whose older listings are stale, because their changes take too much memory.
+    crowded: HashMap<Bytes, Floor>,
+    /// The time of the latest change that has been dropped.
+    forgotten: Floor,
+    /// The memory that the changes took in the last sweep, and the most that they may, in bytes.
+    bytes: u64,
+    capacity: u64,
     /// The changed directories that have not been reported to the workers. The flag is true if the
     /// whole subtree changed.
     unreported: HashMap<Bytes, (Instant, bool)>,
@@ -54,10 +68,21 @@ pub(super) struct ChangedNames {
 impl ChangedNames {
     /// Creates an overlay for listings that are cached for `ttl`.
     pub(super) fn new(ttl: Duration) -> ChangedNames {
-        let ttl = ttl + Duration::from_secs(1);
-        let replaced = Floors::new(ttl, usize::MAX);
-        let state = OverlayState { dirs: HashMap::new(), replaced, unreported: HashMap::new(), changes: 0 };
+        let ttl = ttl + GRACE;
+        let (replaced, capacity) = (Floors::new(ttl, usize::MAX), u64::MAX);
+        let (dirs, crowded, forgotten, bytes, unreported, changes) = Default::default();
+        let state = OverlayState { dirs, replaced, crowded, forgotten, bytes, capacity, unreported, changes };
         ChangedNames { inner: Mutex::new(state), ttl }
+    }
+
+    /// Sets the capacity in bytes.
+    pub(super) fn resize(&self, bytes: u64) {
+        self.inner.lock().capacity = bytes;
+    }
+
+    /// Returns about how much memory the changes take, in bytes.
+    pub(super) fn bytes(&self) -> u64 {
+        self.inner.lock().bytes
     }
 
     /// Records that `name` is a dirty file.
@@ -97,13 +122,7 @@ impl ChangedNames {
         inner.dirs.entry(dir.clone()).or_default().insert(name.clone(), entry);
         inner.changes += 1;
         if inner.changes >= SWEEP_EVERY {
-            inner.changes = 0;
-            let old = |at: Instant| at.elapsed() > self.ttl;
-            for names in inner.dirs.values_mut() {
-                names.retain(|_, c| matches!(c.state, NameState::Dirty(_)) || !old(c.at));
-            }
-            inner.dirs.retain(|_, names| !names.is_empty());
-            inner.replaced.sweep();
+            inner.sweep(self.ttl);
         }
     }
 
@@ -172,13 +191,13 @@ impl ChangedNames {
     }
 
     /// Returns the keys below `prefix` that were created or committed at or after `since`. Returns
-    /// `None` if there were no changes of any kind.
+    /// `None` if there were certainly no changes of any kind.
     pub(super) fn changed_below(&self, prefix: &[u8], since: Instant) -> Option<HashSet<Bytes>> {
         let inner = self.inner.lock();
-        let was_replaced = !inner.replaced.within(prefix).admits(since);
+        let is_unknown = !inner.replaced.within(prefix).max(inner.forgotten).admits(since);
         let below = inner.dirs.iter().filter(|(dir, _)| dir.starts_with(prefix)).flat_map(|(_, names)| names.values());
         let mut changed = below.filter(|c| c.at >= since).peekable();
-        (was_replaced || changed.peek().is_some()).then(|| {
+        (is_unknown || changed.peek().is_some()).then(|| {
             changed
                 .filter_map(|c| if let NameState::Present(node) = &c.state { Some(node.locator.clone()) } else { None })
                 .collect()
@@ -190,6 +209,40 @@ impl ChangedNames {
     pub(super) fn floor(&self, dir: &[u8]) -> Option<Instant> {
         self.inner.lock().replaced.of(dir).raised()
     }
+
+    /// Like `floor`, but also covers the listings of `dir` for which changes may have been dropped.
+    pub(super) fn listing_floor(&self, dir: &[u8]) -> Option<Instant> {
+        let inner = self.inner.lock();
+        inner.replaced.of(dir).max(inner.crowded.get(dir).copied().unwrap_or_default()).raised()
+    }
+}
+
+impl OverlayState {
+    /// Drops the changes that no valid listing lacks, and keeps the others within the capacity.
+    fn sweep(&mut self, ttl: Duration) {
+        let (now, mut kept, mut needed) = (Instant::now(), 0, Vec::new());
+        for (dir, names) in &mut self.dirs {
+            let (floor, mut count) = (self.crowded.get(dir).copied().unwrap_or_default(), 0);
+            let is_settled = floor.age() > GRACE;
+            names.retain(|_, NameChange { state, at }| {
+                let is_dirty = matches!(state, NameState::Dirty(_));
+                let is_kept = is_dirty || now - *at <= ttl && (floor.admits(*at) || !is_settled);
+                count += u64::from(is_kept && !is_dirty && floor.admits(*at));
+                self.forgotten = self.forgotten.max(Floor::from((!is_kept).then_some(*at)));
+                is_kept
+            });
+            kept += names.len() as u64;
+            needed.extend((count > 0 && is_settled).then(|| (dir.clone(), count)));
+        }
+        // The other half is for the changes that come during the grace period.
+        if needed.iter().map(|(_, count)| count * CHANGE_BYTES).sum::<u64>() > self.capacity / 2 {
+            needed.into_iter().for_each(|(dir, _)| self.crowded.entry(dir).or_default().raise());
+        }
+        (self.changes, self.bytes) = (0, kept * CHANGE_BYTES);
+        self.dirs.retain(|_, names| !names.is_empty());
+        self.crowded.retain(|_, floor| floor.age() <= ttl);
+        self.replaced.sweep();
+    }
 }
 
 impl NameChange {
@@ -200,5 +253,28 @@ impl NameChange {
             NameState::Present(node) => Some(Some(node.clone())),
             NameState::Removed => Some(None),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_overlay_outdates_the_listings_before_it_drops_their_changes() {
+        let (names, dir) = (ChangedNames::new(Duration::from_secs(3600)), Bytes::from("d/"));
+        let capacity = 4 * SWEEP_EVERY as u64 * CHANGE_BYTES;
+        names.resize(capacity);
+        let mut changes = Vec::new();
+        for n in 0..20 * SWEEP_EVERY {
+            changes.push((Bytes::from(n.to_string()), Instant::now()));
+            names.set_removed(&dir, &changes[n].0);
+            tokio::time::advance(Duration::from_millis(2)).await;
+            assert!(names.bytes() <= capacity);
+        }
+        let floor = Floor::from(names.listing_floor(&dir));
+        assert!(changes.iter().all(|(name, at)| names.find(&dir, name, *at).is_some() || !floor.admits(*at)));
+        assert!(names.floor(&dir).is_none() && names.listing_floor(b"other/").is_none());
+        assert!(names.changed_below(b"other/", changes[0].1).is_some(), "a long rename must list again");
     }
 }

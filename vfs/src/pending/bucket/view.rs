@@ -164,12 +164,17 @@ impl Overlay for ObjectTree {
     }
 
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {
-        self.core.entries.names.floor(dir)
+        self.core.entries.names.listing_floor(dir)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.core.entries.names.bytes()
     }
 
     fn has_removed(&self, dir: &Bytes, requested_at: Instant) -> bool {
         // The queue comes first, because a removal that ends moves from there to the floors.
-        self.core.entries.removals.find(dir).is_some() || self.replaced(dir).is_some_and(|at| at >= requested_at)
+        let entries = &self.core.entries;
+        entries.removals.find(dir).is_some() || entries.names.floor(dir).is_some_and(|at| at >= requested_at)
     }
 
     fn complete_now(&self, node: &Node, stamp: Stamp) -> Option<(Node, Stamp)> {

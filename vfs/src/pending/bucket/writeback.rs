@@ -32,6 +32,8 @@ use tracing::warn;
 pub(super) const CONCURRENT_COMMITS: usize = 64;
 /// The number of queued files at which `close` starts to wait.
 const WAITING_MAX: usize = 10_000;
+/// The memory of a queued file's state, of its task and of the rest of its last page.
+const WAITING_BYTES: u64 = 8 << 10;
 /// How long a timestamp change waits for the next step of a copying tool.
 const TIMESTAMP_DELAY: Duration = Duration::from_secs(1);
 /// How long a closed file waits for its upload. Programs rename or remove a temporary file at once,
@@ -142,6 +144,7 @@ impl Core {
         state.closes.fetch_add(1, SeqCst);
         if !state.queued.swap(true, SeqCst) {
             queue.waiting.fetch_add(1, Relaxed);
+            self.space.memory.used.fetch_add(WAITING_BYTES, Relaxed);
             queue.tasks.spawn(commit_in_background(self.clone(), state.clone(), delay));
         }
     }
@@ -190,8 +193,10 @@ async fn commit_in_background(core: Arc<Core>, state: Arc<FileState>, delay: Dur
         tokio::time::sleep(backoff.pause()).await;
     }
     queue.waiting.fetch_sub(1, Relaxed);
+    core.space.memory.release(WAITING_BYTES);
 }
 
+/// The futures of commits are large, so a file that only waits does not allocate them.
 async fn commit_in_turn(core: &Arc<Core>, state: &Arc<FileState>) -> Result<()> {
     let queue = &core.writeback;
     if !queue.writes_back {
@@ -201,13 +206,13 @@ async fn commit_in_turn(core: &Arc<Core>, state: &Arc<FileState>) -> Result<()> 
     }
     if queue.order.is_blocked(state) {
         let _permit = queue.permits.acquire().await;
-        if let Err(e) = core.open_again(state).send_ahead().await {
+        if let Err(e) = Box::pin(core.open_again(state).send_ahead()).await {
             tracing::debug!(error = %e, "cannot send a file ahead of its commit");
         }
     }
     while let Some(ticket) = queue.order.turn(state).await {
         let _permit = queue.permits.acquire().await;
-        core.open_again(state).commit_ticket(ticket).await?;
+        Box::pin(core.open_again(state).commit_ticket(ticket)).await?;
     }
     Ok(())
 }
