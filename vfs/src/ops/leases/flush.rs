@@ -12,7 +12,7 @@ use crate::lease::LeaseGuard;
 use crate::ops::FsCore;
 use crate::pending::{Content, Unflushed};
 use efc_backend::tree::OpenFile;
-use efc_common::lease::{DirKey, FileKey, Scope};
+use efc_common::lease::{DirKey, FileKey, Mode, Scope};
 use efc_common::order::Class;
 use efc_common::{Result, Retry};
 use futures::future::join_all;
@@ -37,6 +37,16 @@ const CLOCK_TICK: Duration = Duration::from_millis(12);
 const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
 
 impl FsCore {
+    /// Uses the leases of large dirty files. After a writer's pause, their release would otherwise
+    /// show the files half written.
+    pub(crate) fn keep_leases_of_writers(&self) {
+        for (inode, file) in self.files.writers() {
+            if self.writes.is_dirty(&*file) && Class::of_file(inode.size()) == Class::Large {
+                drop(self.leasing.try_guard(|b| Ok(b.target(&self.namespace, &inode)?.spec(Mode::Exclusive))));
+            }
+        }
+    }
+
     /// Does the work of [`crate::lease::LeasedCache::flush`].
     pub(super) async fn flush(self: &Arc<Self>, leasing: &LeaseContext, scope: &Scope) {
         if !matches!(timeout(FLUSH_TIMEOUT, self.writes.changes.flush_removals()).await, Ok(Ok(()))) {

@@ -488,7 +488,10 @@ impl FsCore {
     /// Maintains the open leases, sends heartbeats and cleans up after dead mounts until shutdown.
     pub(crate) async fn maintain_open_files(this: Weak<FsCore>) {
         // The leases must not wait for the heartbeat, which waits for a server that is down.
-        let leases = repeat(&this, |shared| async move { shared.leasing.hold_open_leases(None).await });
+        let leases = repeat(&this, |shared| async move {
+            shared.keep_leases_of_writers();
+            shared.leasing.hold_open_leases(None).await;
+        });
         let heartbeats = repeat(&this, |shared| async move {
             if !shared.writes.needs_silly_rename() {
                 return;

@@ -125,6 +125,18 @@ fn a_write_that_outlasts_its_session_reaches_the_other_mounts() {
 }
 
 #[test]
+fn a_pause_does_not_publish_a_large_file() {
+    play(BUCKET, (Strict(TTL), true), async |world, writer, _| {
+        let file = writer.create(FILE, 0o644).await.expect("create");
+        writer.write(&file, 1 << 20, "#".into()).await.expect("write");
+        sleep(10 * TTL).await;
+        assert!(world.store.lock().file(&key_of(FILE)).is_err());
+        writer.close(file).await.expect("close");
+        assert!(world.store.lock().file(&key_of(FILE)).is_ok());
+    });
+}
+
+#[test]
 fn two_losers_keep_their_data_and_are_told_after_a_takeover() {
     play(BUCKET, (Ttl(TTL), true), async |world, one, other| {
         create(one, FILE).await;
