@@ -17,6 +17,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
+/// How much is copied, encrypted and written at a time, so that it stays in the CPU's cache.
+const PIECE_BYTES: usize = 128 << 10;
 /// How many zeros are written at a time.
 const ZEROS_BYTES: u64 = 1 << 20;
 
@@ -37,12 +39,22 @@ impl StagedFile {
     }
 
     pub(super) fn write(&self, data: &[u8], offset: u64) -> Result<()> {
+        let _alone = self.changing.write();
+        let (head, rest) = data.split_at(data.len().min(PIECE_BYTES - offset as usize % PIECE_BYTES));
+        let (mut at, mut sealed) = (offset, Vec::with_capacity(data.len().min(PIECE_BYTES) + 2 * BLOCK_BYTES));
+        for piece in [head].into_iter().chain(rest.chunks(PIECE_BYTES)) {
+            self.write_piece(piece, at, &mut sealed)?;
+            at += piece.len() as u64;
+        }
+        Ok(())
+    }
+
+    fn write_piece(&self, data: &[u8], offset: u64, sealed: &mut Vec<u8>) -> Result<()> {
         let end = offset + data.len() as u64;
         let first = offset / BLOCK;
         // The offsets at which the data starts in the first block and ends in the last block.
         let (before, used) = ((offset % BLOCK) as usize, (end % BLOCK) as usize);
-        let _alone = self.changing.write();
-        let mut sealed = Vec::with_capacity(data.len() + 2 * BLOCK_BYTES);
+        sealed.clear();
         if before > 0 {
             sealed.extend_from_slice(&self.block(first)?[..before]);
         }
@@ -50,8 +62,8 @@ impl StagedFile {
         if used > 0 {
             sealed.extend_from_slice(&self.block(end / BLOCK)?[used..]);
         }
-        self.blocks.encrypt(first, &mut sealed);
-        self.file.write_all_at(&sealed, first * BLOCK)
+        self.blocks.encrypt(first, sealed);
+        self.file.write_all_at(sealed, first * BLOCK)
     }
 
     /// Reads and decrypts `range`.
