@@ -1,4 +1,4 @@
-//! A TCP relay that makes a server on this machine look distant. `bench/jobs.py` uses it.
+//! A TCP relay that makes a server on this machine look distant. The Python benchmarks use it.
 //!
 //! Every byte is delayed by half a round trip in each direction, so concurrent requests overlap as
 //! they do on a real link.
@@ -6,20 +6,22 @@
 use clap::Parser;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
 use std::sync::mpsc::sync_channel;
 use std::sync::{Mutex, PoisonError};
 use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
-/// What an object store gives one connection.
-const BYTES_PER_SECOND: f64 = 80e6;
+/// What an object store gives one connection, in MB/s.
+const CONNECTION_MB: f64 = 80.0;
+/// How far a sender may get ahead. It would take a longer wait for a store that does not answer.
+const BACKLOG_MAX: Duration = Duration::from_millis(200);
 const METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 
 /// The requests by method, and the bytes by direction.
 static COUNTS: Mutex<BTreeMap<&str, usize>> = Mutex::new(BTreeMap::new());
 
-/// Relay connections on loopback with a delay.
+/// Relay connections to a server on loopback, with a delay.
 #[derive(Parser)]
 struct Args {
     /// The port to listen on.
@@ -30,6 +32,12 @@ struct Args {
     round_trip_ms: u64,
     /// A port that answers each connection with the counters, as one line of JSON.
     counters: Option<u16>,
+    /// The address to listen on.
+    #[arg(long, default_value = "127.0.0.1")]
+    listen: IpAddr,
+    /// What one connection can send to the server, in MB/s.
+    #[arg(long, default_value_t = CONNECTION_MB)]
+    upload_mb: f64,
 }
 
 fn count(name: &'static str, amount: usize) {
@@ -45,26 +53,26 @@ fn request_in(chunk: &[u8]) -> Option<&'static str> {
     Some(if is_list { "LIST" } else { method })
 }
 
-fn relay(mut from: TcpStream, mut to: TcpStream, delay: Duration, direction: &'static str) {
+fn relay(mut from: TcpStream, mut to: TcpStream, (delay, mb_per_second): (Duration, f64), direction: &'static str) {
     let (queue, arrivals) = sync_channel::<(Instant, Vec<u8>)>(256);
     spawn(move || {
-        let mut free_at = Instant::now();
         for (due, chunk) in arrivals {
-            free_at = free_at.max(due) + Duration::from_secs_f64(chunk.len() as f64 / BYTES_PER_SECOND);
-            sleep(free_at.saturating_duration_since(Instant::now()));
+            sleep(due.saturating_duration_since(Instant::now()));
             if to.write_all(&chunk).is_err() {
                 return drop(to.shutdown(Shutdown::Both));
             }
         }
         drop(to.shutdown(Shutdown::Write));
     });
-    let mut buffer = vec![0; 256 << 10];
+    let (mut buffer, mut free_at) = (vec![0; 256 << 10], Instant::now());
     while let Ok(length @ 1..) = from.read(&mut buffer) {
         count(direction, length);
         request_in(&buffer[..length]).filter(|_| direction == "up").into_iter().for_each(|kind| count(kind, 1));
-        if queue.send((Instant::now() + delay, buffer[..length].to_vec())).is_err() {
+        free_at = free_at.max(Instant::now()) + Duration::from_secs_f64(length as f64 / 1e6 / mb_per_second);
+        if queue.send((free_at + delay, buffer[..length].to_vec())).is_err() {
             return drop(from.shutdown(Shutdown::Both));
         }
+        sleep(free_at.saturating_duration_since(Instant::now() + BACKLOG_MAX));
     }
 }
 
@@ -80,13 +88,13 @@ fn main() -> std::io::Result<()> {
             }
         });
     }
-    for client in TcpListener::bind(("127.0.0.1", args.port))?.incoming().flatten() {
+    for client in TcpListener::bind((args.listen, args.port))?.incoming().flatten() {
         let Ok(server) = TcpStream::connect(("127.0.0.1", args.server)) else { continue };
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
         let (to_client, from_server) = (client.try_clone()?, server.try_clone()?);
-        spawn(move || relay(client, server, delay, "up"));
-        spawn(move || relay(from_server, to_client, delay, "down"));
+        spawn(move || relay(client, server, (delay, args.upload_mb), "up"));
+        spawn(move || relay(from_server, to_client, (delay, CONNECTION_MB), "down"));
     }
     Ok(())
 }
