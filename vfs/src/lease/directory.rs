@@ -135,6 +135,8 @@ pub(super) struct DirLeases {
     /// The files that other mounts had not flushed when the directory's lease was granted, each
     /// with whether this mount has had its lease since.
     pub(super) announced: BTreeMap<FileKey, bool>,
+    /// Whether a refresh has put them in doubt. One may have been flushed, and then removed.
+    pub(super) doubts_announced: bool,
     pub(super) pending: BTreeMap<LeaseSpec, PendingRequest>,
     pub(super) waiters: VecDeque<OpId>,
     /// When an operation was last admitted.

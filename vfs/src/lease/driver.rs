@@ -271,6 +271,16 @@ impl Leases {
         self.shared.inner.lock().table.leave_unflushed(dir, files);
     }
 
+    /// Puts all announcements in doubt, because their files may have been removed at the origin.
+    pub(crate) fn doubt_announced(&self) {
+        self.shared.inner.lock().table.doubt_announced();
+    }
+
+    /// Returns whether the files that are announced in `dir` must be leased before it is listed.
+    pub(crate) fn doubts_announced(&self, dir: &DirKey) -> bool {
+        self.shared.inner.lock().table.doubts_announced(dir)
+    }
+
     /// Returns the files in `dir` that other mounts have announced, because the origin may lack
     /// them. Those that have been flushed since are left out unless `all` is set.
     pub(crate) fn announced(&self, dir: &DirKey, all: bool) -> Vec<FileKey> {

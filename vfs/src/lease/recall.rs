@@ -357,6 +357,7 @@ impl DirLeases {
             }
             _ => {
                 self.announced.clear();
+                self.doubts_announced = false;
                 self.lease.floor = self.lease.floor.max(number);
                 let floor = self.lease.floor;
                 self.excluded.retain(|_, n| *n > floor);

@@ -52,6 +52,16 @@ impl LeaseTable {
         self.dirs.get(&DirLeasesKey::of(&Scope::Dir(dir.clone()))).into_iter().flat_map(|leases| &leases.announced)
     }
 
+    /// Puts all announcements in doubt.
+    pub(super) fn doubt_announced(&mut self) {
+        self.dirs.values_mut().for_each(|leases| leases.doubts_announced = !leases.announced.is_empty());
+    }
+
+    /// Returns whether the announcements in `dir` are in doubt.
+    pub(super) fn doubts_announced(&self, dir: &DirKey) -> bool {
+        self.dirs.get(&DirLeasesKey::of(&Scope::Dir(dir.clone()))).is_some_and(|leases| leases.doubts_announced)
+    }
+
     /// Takes in an accepted grant of `scope`, which names these `unflushed` files.
     pub(super) fn note_unflushed(
         &mut self,

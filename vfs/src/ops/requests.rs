@@ -216,6 +216,7 @@ impl Vfs {
         let s = &self.shared;
         s.with_inode(node, |dir| {
             if !s.source.users().needs_check(&dir, Right::Read)
+                && s.leasing.doubted(&dir).is_none()
                 && let Some(guards) = s.leasing.try_guard_names(&dir)
                 && let Some(listing) = s.directories.snapshot(&dir)
             {

@@ -94,7 +94,7 @@ fn mounts_keep_their_promises_whatever_happens() {
 /// Longer runs have found faults with these. A change of timing can make a seed miss its race.
 #[test]
 fn the_seeds_of_former_faults_pass() {
-    for seed in [1136, 1435, 2037, 2691, 3812, 3907, 6466, 10493, 10808, 10996, 15314] {
+    for seed in [1136, 1435, 2037, 2691, 3812, 3907, 3919, 4106, 6466, 10493, 10808, 10996, 15314] {
         assert!(events_of(seed).contains("origin:"));
     }
 }

@@ -391,6 +391,14 @@ impl Leasing {
         self.strict.as_ref().and_then(of).unwrap_or_default()
     }
 
+    /// Returns the leases that settle whether the files announced in `dir` still exist, if a
+    /// refresh has put that in doubt.
+    pub(crate) fn doubted(&self, dir: &Inode) -> Option<(&LeaseContext, Vec<LeaseSpec>)> {
+        let b = self.strict.as_ref()?;
+        let key = b.dir(&self.namespace, dir).ok().filter(|key| b.leases.doubts_announced(key))?;
+        Some((b, b.announced(key, None)))
+    }
+
     /// Tries to guard a lookup without waiting.
     pub(crate) fn try_guard_lookup(&self, dir: &Inode, name: &Bytes) -> Option<RequestGuards> {
         let guards = self.try_guard_names(dir)?;

@@ -70,6 +70,8 @@ impl Metadata {
         let own = &self.ownership;
         let has_hidden = attr.kind == FileKind::File && self.writes.tree.is_some();
         let hidden = if has_hidden { self.files.hidden_names(inode.id) } else { 0 };
+        // No reply can update the attributes of an object that another has replaced.
+        let is_replaced = self.writes.quirks.identifies_by_key && inode.is_stale() && inode.is_nameless();
         NodeAttr {
             ino: inode.number(),
             size: attr.size,
@@ -78,7 +80,7 @@ impl Metadata {
             mtime: attr.mtime,
             ctime: inode.shown_ctime(attr.ctime),
             mode: attr::type_bits(attr.kind) | own.permissions(attr),
-            nlink: attr.nlink.saturating_sub(hidden),
+            nlink: if is_replaced { 0 } else { attr.nlink.saturating_sub(hidden) },
             uid: own.uid(attr),
             gid: own.gid(attr),
             rdev: attr.rdev,
