@@ -52,8 +52,6 @@ pub fn mark_of(secret: &[u8]) -> String {
 /// The metadata key that flags a directory whose objects have POSIX attributes. See
 /// [`Metadata::signals_attributes`].
 pub const ATTRIBUTES_FLAG: &str = "efc-attributes";
-/// The value of that flag while the objects have only the default ones.
-pub const NO_ATTRIBUTES: &str = "0";
 
 /// Returns the locator of a directory's marker, the empty object that represents the directory. The
 /// root of a bucket has no key, so it uses the marker of EFC's internal `.efc/` directory.
@@ -149,23 +147,17 @@ impl Metadata {
     /// Listings do not include attributes, and one HEAD per object is expensive, so readers fetch
     /// attributes only if this is true. Writers flag the marker before they store non-default
     /// attributes. Other programs that store attributes also set them on markers, so any attribute
-    /// on a marker without the flag counts as one.
+    /// on the marker counts as a flag.
     pub fn signals_attributes(&self) -> bool {
-        self.other.get(ATTRIBUTES_FLAG).map_or_else(|| self.has_attributes(), |flag| flag != NO_ATTRIBUTES)
-    }
-
-    /// Returns whether this holds a mode, an owner or a time.
-    pub fn has_attributes(&self) -> bool {
-        [self.mtime, self.atime, self.ctime].iter().any(Option::is_some)
-            || self.mode.or(self.uid).or(self.gid).is_some()
+        let times = [self.mtime, self.atime, self.ctime].iter().any(Option::is_some);
+        times || self.mode.or(self.uid).or(self.gid).is_some() || self.other.contains_key(ATTRIBUTES_FLAG)
     }
 
     /// Returns a copy with only as much as [`Metadata::apply`] and
     /// [`Metadata::signals_attributes`] need.
     pub fn attributes(&self) -> Metadata {
-        let flag = self.other.get(ATTRIBUTES_FLAG).map(|flag| (ATTRIBUTES_FLAG.into(), flag.clone()));
-        let xattrs = self.other.contains_key(XATTR_KEY).then(|| (XATTR_KEY.into(), String::new()));
-        let other = flag.into_iter().chain(xattrs).collect();
+        let kept = [ATTRIBUTES_FLAG, XATTR_KEY].into_iter().filter(|key| self.other.contains_key(*key));
+        let other = kept.map(|key| (key.into(), String::new())).collect();
         let Metadata { mode, uid, gid, mtime, atime, ctime, .. } = *self;
         Metadata { mode, uid, gid, mtime, atime, ctime, other, ..Metadata::default() }
     }

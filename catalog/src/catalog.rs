@@ -43,6 +43,7 @@ impl Catalog {
 
     /// Returns the workers' listing of `dir`, which is at most `max_age` old. It has no entries if
     /// its version is still `known`. Returns `None` if the caller must ask the origin instead.
+    /// If it `is_brief`, the workers fetch no attributes that the origin's listing lacks.
     ///
     /// # Errors
     /// Returns [`Kind::TooLarge`] if more than about `max` entries would have to be fetched, or the
@@ -52,10 +53,10 @@ impl Catalog {
         dir: &Bytes,
         max_age: Duration,
         known: u64,
-        max: u32,
+        (max, is_brief): (u32, bool),
     ) -> Result<Option<SharedListing>> {
         let Some(workers) = &self.workers else { return Ok(None) };
-        match workers.list_within(dir, max_age, known, max).await {
+        match workers.list_within(dir, max_age, known, (max, is_brief)).await {
             Ok(listing) => Ok(Some(listing)),
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotADirectory | Kind::TooLarge) => Err(e),
             Err(e) if self.workers_only => Err(e),
@@ -104,7 +105,7 @@ impl Catalog {
     /// # Errors
     /// Fails like [`Catalog::list_at_workers`].
     pub async fn list_if_small(&self, dir: &Bytes, max_age: Duration, max: u32) -> Result<Option<SharedListing>> {
-        self.list_at_workers(dir, max_age, 0, max)
+        self.list_at_workers(dir, max_age, 0, (max, false))
             .await
             .or_else(|e| if e.is(Kind::TooLarge) { Ok(None) } else { Err(e) })
     }

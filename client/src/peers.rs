@@ -325,11 +325,11 @@ impl Peers {
     /// # Errors
     /// Returns [`Kind::Unavailable`] if no worker is available, or the origin's error.
     pub async fn list(&self, dir: &Bytes, max_age: Duration, known: u64) -> Result<SharedListing> {
-        self.list_within(dir, max_age, known, 0).await
+        self.list_within(dir, max_age, known, (0, false)).await
     }
 
     /// Like [`Peers::list`], but a worker fetches at most about `whole_max` entries, unless that
-    /// is 0.
+    /// is 0. If the listing `is_brief`, it goes without [`PeersOptions::attributes`].
     ///
     /// # Errors
     /// Also returns [`Kind::TooLarge`].
@@ -338,9 +338,10 @@ impl Peers {
         dir: &Bytes,
         max_age: Duration,
         known: u64,
-        whole_max: u32,
+        (whole_max, is_brief): (u32, bool),
     ) -> Result<SharedListing> {
-        self.request_listing(dir, max_age, data::List { known, whole_max, ..Default::default() }).await
+        let attributes = self.inner.options.attributes && !is_brief;
+        self.request_listing(dir, max_age, data::List { known, whole_max, attributes, ..Default::default() }).await
     }
 
     /// Lets any worker fetch one page of `dir` from the origin, or of all keys below it if `flat`
@@ -362,14 +363,13 @@ impl Peers {
             ListAhead::UpTo(entries_max) => data::List { entries_max, ..Default::default() },
             ListAhead::Subtree => data::List { subtree: true, ..Default::default() },
         };
-        self.request_listing(dir, max_age, request).await
+        self.request_listing(dir, max_age, data::List { attributes: self.inner.options.attributes, ..request }).await
     }
 
     async fn request_listing(&self, dir: &Bytes, max_age: Duration, request: data::List) -> Result<SharedListing> {
         let key = if request.subtree { self.subtrees_key() } else { RingKey::directory(self.inner.source, dir) };
         let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
-        let attributes = self.inner.options.attributes;
-        let message = data::List { slot: pool::SLOT, dir: dir.clone(), max_age_ms, attributes, ..request };
+        let message = data::List { slot: pool::SLOT, dir: dir.clone(), max_age_ms, ..request };
         self.fetch_listing(key, message.into()).await
     }
 

@@ -165,20 +165,16 @@ impl SyncRun<'_> {
         let Pair { path, from, at, to, .. } = pair;
         let locator = to.as_ref().map_or_else(|| objects.child(&at.0, &at.1, true), |to| Ok(to.locator.clone()))?;
         let (marker, has_attributes) = (marker_of(&locator), !locator.is_empty());
-        let (mut there, mut is_flagged) = (None, false);
+        let mut there = None;
         if to.is_some() {
-            match objects.head(&marker).await {
-                Err(e) if e.is(Kind::NotFound) => {}
-                found => {
-                    let (node, metadata) = found?;
-                    is_flagged = metadata.signals_attributes();
-                    there = (is_flagged || metadata.has_attributes()).then(|| metadata.apply(node));
-                }
-            }
+            there = match objects.head(&marker).await {
+                Err(e) if e.is(Kind::NotFound) => None,
+                found => found.map(|(node, metadata)| metadata.signals_attributes().then(|| metadata.apply(node)))?,
+            };
         }
         if let Some(there) = &there {
             self.limit_directory(&mut from.attr, &there.attr, path.is_empty());
-            if is_flagged && (!has_attributes || attributes::agree(&from.attr, &there.attr)) {
+            if !has_attributes || attributes::agree(&from.attr, &there.attr) {
                 return Ok(locator);
             }
             fill_in(&mut from.attr, &there.attr);

@@ -3,7 +3,6 @@
 use efc_e2e::{Mount, Source, program, sized, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssServer};
 use efc_testkit::process::run_to_end;
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -224,30 +223,25 @@ fn kill_and_upgrade_while_writing(options: &[&str]) {
 }
 
 #[test]
-fn readers_fetch_attributes_only_in_folders_that_have_unusual_ones() {
+fn a_reader_fetches_attributes_only_when_it_needs_one() {
     let source = Source::new("s3");
     let writer = writer(&source, &[]);
     let dir = writer.path.join("run");
-    within(TIMEOUT, move || (0..40).try_for_each(|n| fs::write(dir.join(n.to_string()), "x"))).expect("write");
-    let modes = || {
-        let reader = source.mount(&["ro"]);
-        let dir = reader.path.join("run");
-        let modes = within(TIMEOUT, move || {
-            let mode = |name| fs::metadata(dir.join(name)).expect("stat").mode() & 0o777;
-            BTreeSet::from_iter(names(&dir).into_iter().map(mode))
-        });
-        reader.unmount().expect("unmount");
-        Vec::from_iter(modes)
-    };
+    within(TIMEOUT, move || {
+        (0..40).try_for_each(|n| fs::write(dir.join(n.to_string()), "x"))?;
+        fs::set_permissions(dir.join("7"), PermissionsExt::from_mode(0o600))
+    })
+    .expect("write");
     writer.unmount().expect("unmount");
+    let reader = source.mount(&["ro"]);
     store(&source).reset_stats();
-    assert_eq!(modes(), [0o644]);
+    let [listed, dir] = [(); 2].map(|()| reader.path.join("run"));
+    let all = within(TIMEOUT, move || names(&listed));
     assert!(store(&source).stats().of("head") < 10, "{:?}", store(&source).stats());
-    let writer = source.mount(&["rw"]);
-    let private = writer.path.join("run/7");
-    within(TIMEOUT, move || fs::set_permissions(private, PermissionsExt::from_mode(0o600))).expect("chmod");
-    writer.unmount().expect("unmount");
-    assert_eq!(modes(), [0o600, 0o644]);
+    let is_private = move |name: &String| fs::metadata(dir.join(name)).expect("stat").mode() & 0o777 == 0o600;
+    assert_eq!(within(TIMEOUT, move || Vec::from_iter(all.into_iter().filter(is_private))), ["7"]);
+    assert!(store(&source).stats().of("list") <= 4, "{:?}", store(&source).stats());
+    reader.unmount().expect("unmount");
 }
 
 #[test]

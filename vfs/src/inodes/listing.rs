@@ -20,6 +20,8 @@ pub struct Listing {
     entries: Arc<Entries>,
     /// The version that the worker assigned, or 0 if the listing came directly from the origin.
     pub version: u64,
+    /// Whether the workers were told not to fetch the attributes that a bucket's listing lacks.
+    pub is_brief: bool,
     stamp: Stamp,
 }
 
@@ -92,12 +94,12 @@ impl Listing {
             by_position: OnceLock::new(),
             digest: OnceLock::new(),
         };
-        Listing { entries: Arc::new(entries), version, stamp }
+        Listing { entries: Arc::new(entries), version, is_brief: false, stamp }
     }
 
     /// Returns the same entries with a new validity period, after the origin has confirmed them.
     pub fn renewed(&self, stamp: Stamp) -> Self {
-        Listing { entries: self.entries.clone(), version: self.version, stamp }
+        Listing { entries: self.entries.clone(), stamp, ..*self }
     }
 
     /// Returns the entry with the given name.

@@ -405,6 +405,9 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     /// replaced or the overlay has no room for its changes.
     fn replaced(&self, dir: &Bytes) -> Option<Instant>;
 
+    /// Keeps a lack of room from outdating a listing of `dir` for as long as the result lives.
+    fn keep_changes(&self, dir: &Bytes) -> Arc<()>;
+
     /// Returns about how much memory the overlay takes, in bytes.
     fn bytes(&self) -> u64;
 

@@ -166,7 +166,7 @@ impl DataSource {
     ///
     /// A worker may return a cached listing that is up to `max_age` old. The TTL in `freshness`
     /// counts from the time when the origin was queried. `known` is the caller's previous listing,
-    /// which is reused if the directory has not changed.
+    /// which is reused if the directory has not changed. See [`Listing::is_brief`] for `is_brief`.
     ///
     /// # Errors
     /// Returns [`Kind::TooLarge`] if more than about `max` entries would have to be fetched, or the
@@ -177,19 +177,21 @@ impl DataSource {
         freshness: Freshness,
         max_age: Duration,
         known: Option<&Listing>,
-        max: u32,
+        (max, is_brief): (u32, bool),
     ) -> Result<Listing> {
-        let stamp = freshness.stamp();
-        if let Some(reply) = self.catalog.list_at_workers(dir, max_age, known.map_or(0, |k| k.version), max).await? {
+        let (stamp, version) = (freshness.stamp(), known.map_or(0, |k| k.version));
+        if let Some(reply) = self.catalog.list_at_workers(dir, max_age, version, (max, is_brief)).await? {
             // Backdate the listing by its age. The reported age includes the time that the worker
             // spent on this request, so it can exceed `max_age`. Capping it is safe, because the
             // listing was at most `max_age` old when the request arrived.
             let stamp = stamp.backdated(reply.age.min(max_age));
             report_hidden(&reply.hidden);
-            return Ok(match known {
+            let mut listing = match known {
                 Some(known) if reply.unchanged => known.renewed(stamp),
                 _ => Listing::new(reply.entries, reply.version, stamp),
-            });
+            };
+            listing.is_brief = is_brief;
+            return Ok(listing);
         }
         let stamp = freshness.stamp();
         let all = self.catalog.list_at_origin(dir, max).await?;

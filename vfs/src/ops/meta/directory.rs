@@ -10,7 +10,8 @@
 //!
 //! Object listings can lack modes, owners and symbolic link types. The mount fetches the missing
 //! attributes of an entry when its name is looked up. For read-only mounts, the workers have
-//! already fetched these attributes for most entries.
+//! already fetched these attributes for most entries. A listing for READDIR is *brief* and goes
+//! without them, until a lookup needs one.
 
 use super::list_ahead::ListAhead;
 use super::listing_cache::ListingCache;
@@ -244,7 +245,7 @@ impl Directories {
     /// Returns the error of the worker or origin, or [`Kind::TooLarge`] if the directory is too
     /// large to list.
     pub(crate) async fn list(&self, dir: &Inode, freshness: Freshness) -> Result<Arc<Listing>> {
-        let listing = self.get_or_fetch(dir, freshness, None).await?;
+        let listing = self.get_or_fetch(dir, freshness, None, true).await?;
         Ok(self.with_overlay(dir, listing))
     }
 
@@ -256,13 +257,19 @@ impl Directories {
         freshness: Freshness,
         max: u32,
     ) -> Result<Option<Arc<Listing>>> {
-        Ok(self.get_within(dir, freshness, max).await?.map(|listing| self.with_overlay(dir, listing)))
+        Ok(self.get_within(dir, freshness, max, true).await?.map(|listing| self.with_overlay(dir, listing)))
     }
 
-    async fn get_within(&self, dir: &Inode, freshness: Freshness, max: u32) -> Result<Option<Arc<Listing>>> {
+    async fn get_within(
+        &self,
+        dir: &Inode,
+        freshness: Freshness,
+        max: u32,
+        is_brief: bool,
+    ) -> Result<Option<Arc<Listing>>> {
         // A directory that has been listed before is worth that again.
         let max = if self.cache.get(&dir.locator()).is_some() { ENTRIES_MAX } else { max };
-        match self.get_or_fetch(dir, freshness, Some(max)).await {
+        match self.get_or_fetch(dir, freshness, Some(max), is_brief).await {
             Err(e) if e.is(Kind::TooLarge) => Ok(None),
             listing => listing.map(Some),
         }
@@ -272,16 +279,22 @@ impl Directories {
     pub(crate) async fn get_for_lookup(&self, dir: &Inode, freshness: Freshness) -> Result<Option<Arc<Listing>>> {
         let lookups = dir.dir.as_ref().map_or(0, |state| state.count_lookup());
         let worth = BUCKET_ENTRIES.iter().rfind(|(from, _)| lookups >= *from);
-        self.get_within(dir, freshness, worth.map_or(0, |(_, entries)| *entries)).await
+        self.get_within(dir, freshness, worth.map_or(0, |(_, entries)| *entries), false).await
     }
 
     /// Returns a fresh listing. A `limit` that has failed before is not tried again.
-    async fn get_or_fetch(&self, dir: &Inode, freshness: Freshness, limit: Option<u32>) -> Result<Arc<Listing>> {
+    async fn get_or_fetch(
+        &self,
+        dir: &Inode,
+        freshness: Freshness,
+        limit: Option<u32>,
+        is_brief: bool,
+    ) -> Result<Arc<Listing>> {
         let Some(state) = &dir.dir else {
             return Err(Error::new(Kind::NotADirectory, "not a directory").with("path", dir.path()));
         };
         let leased = dir.locator();
-        let cached = || self.cached(dir).filter(|_| !freshness.ttl.is_zero());
+        let cached = || self.cached(dir).filter(|listing| !freshness.ttl.is_zero() && (is_brief || !listing.is_brief));
         if let Some(l) = cached() {
             return Ok(l);
         }
@@ -295,6 +308,7 @@ impl Directories {
             return Ok(l);
         }
         check_size()?;
+        let _kept = self.overlay.as_ref().map(|overlay| overlay.keep_changes(&leased));
         // A rename of this directory or an ancestor deletes the old keys before it updates the
         // locator. The listing is therefore valid only if no such rename overlapped it.
         loop {
@@ -310,7 +324,7 @@ impl Directories {
                 return Ok(listing);
             }
             let is_walking = may_cache && self.ahead.miss(dir);
-            let listing = self.fetch((dir, state), &locator, freshness, limit.unwrap_or(ENTRIES_MAX)).await;
+            let listing = self.fetch((dir, state), &locator, freshness, (limit.unwrap_or(ENTRIES_MAX), is_brief)).await;
             if self.overlay.as_ref().and_then(|o| o.replaced(&locator)).is_none_or(|at| at < begun) {
                 let listing = Arc::new(listing?);
                 if may_cache {
@@ -328,11 +342,15 @@ impl Directories {
         (dir, state): (&Inode, &DirState),
         locator: &Bytes,
         freshness: Freshness,
-        max: u32,
+        (max, is_brief): (u32, bool),
     ) -> Result<Listing> {
         let known = self.listing(locator);
         let max_age = freshness.max_age.min(self.floor(state, locator).age());
-        match self.source.list(locator, freshness, max_age, known.as_deref(), max).await {
+        match self
+            .source
+            .list(locator, freshness, max_age, known.as_deref(), (max, is_brief && self.overlay.is_none()))
+            .await
+        {
             Err(e) if e.is(Kind::TooLarge) => {
                 state.entries_min.fetch_max(max, Relaxed);
                 Err(e)

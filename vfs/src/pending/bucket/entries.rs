@@ -14,9 +14,7 @@ use super::{absent_is_none, directory, not_supported, split};
 use crate::attribute_cache::AttributeCache;
 use crate::pending::kept_by;
 use bytes::Bytes;
-use efc_backend::objects::{
-    ATTRIBUTES_FLAG, Condition, Metadata, NO_ATTRIBUTES, NativeRename, is_forbidden, marker_of,
-};
+use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, NativeRename, is_forbidden, marker_of};
 use efc_backend::pages;
 use efc_backend::tree::{Change, NewKind, NewNode};
 use efc_common::node::Node;
@@ -324,7 +322,6 @@ impl Entries {
                 if (meta::sets_custom_attributes(change) || xattr.is_some()) && dir.len() >= self.store.root.len() {
                     self.mark_dir(&dir).await?;
                 }
-                metadata = for_rewrite(metadata);
                 self.store.objects.put(locator, Vec::new(), &metadata, &Condition::Any).await?;
                 self.names.set_present(&dir, &name, meta::apply(directory(locator), &metadata));
             } else if change.mode.is_some() || change.uid.is_some() || change.gid.is_some() {
@@ -375,17 +372,7 @@ pub(super) fn has_default_attributes(new: &NewNode) -> bool {
     new.mode & 0o7777 == mode && (new.uid, new.gid) == ours
 }
 
-/// Returns the metadata for writing a cached marker again. Another mount may have flagged it since.
-pub(super) fn for_rewrite(mut marker: Metadata) -> Metadata {
-    marker.other.retain(|key, value| key != ATTRIBUTES_FLAG || value != NO_ATTRIBUTES);
-    marker
-}
-
-pub(super) fn metadata(new: &NewNode, kind: u32, mut inherited: Metadata) -> Metadata {
-    // Any other directory will probably get entries that need the flag.
-    if new.kind == NewKind::Directory && has_default_attributes(new) && inherited.other.is_empty() {
-        inherited.other.insert(ATTRIBUTES_FLAG.into(), NO_ATTRIBUTES.into());
-    }
+pub(super) fn metadata(new: &NewNode, kind: u32, inherited: Metadata) -> Metadata {
     Metadata {
         mode: Some(kind | new.mode & 0o7777),
         uid: Some(new.uid),

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use efc_common::node::Node;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -47,8 +47,8 @@ struct OverlayState {
     replaced: Floors,
     /// The directories whose older listings are stale, because their changes take too much memory.
     crowded: HashMap<Bytes, Floor>,
-    /// The time of the latest change that has been dropped.
-    forgotten: Floor,
+    /// The subtrees whose changes somebody needs, since when, and for how long.
+    needed: Vec<(Bytes, Instant, Weak<()>)>,
     /// The memory that the changes took in the last sweep, and the most that they may, in bytes.
     bytes: u64,
     capacity: u64,
@@ -70,8 +70,8 @@ impl ChangedNames {
     pub(super) fn new(ttl: Duration) -> ChangedNames {
         let ttl = ttl + GRACE;
         let (replaced, capacity) = (Floors::new(ttl, usize::MAX), u64::MAX);
-        let (dirs, crowded, forgotten, bytes, unreported, changes) = Default::default();
-        let state = OverlayState { dirs, replaced, crowded, forgotten, bytes, capacity, unreported, changes };
+        let (dirs, crowded, needed, bytes, unreported, changes) = Default::default();
+        let state = OverlayState { dirs, replaced, crowded, needed, bytes, capacity, unreported, changes };
         ChangedNames { inner: Mutex::new(state), ttl }
     }
 
@@ -83,6 +83,14 @@ impl ChangedNames {
     /// Returns about how much memory the changes take, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.inner.lock().bytes
+    }
+
+    /// Keeps all further changes below `prefix` for as long as the result lives.
+    pub(super) fn keep(&self, prefix: &Bytes) -> Arc<()> {
+        let (guard, needed) = (Arc::new(()), &mut self.inner.lock().needed);
+        needed.retain(|(.., guard)| guard.strong_count() > 0);
+        needed.push((prefix.clone(), Instant::now(), Arc::downgrade(&guard)));
+        guard
     }
 
     /// Records that `name` is a dirty file.
@@ -191,13 +199,13 @@ impl ChangedNames {
     }
 
     /// Returns the keys below `prefix` that were created or committed at or after `since`. Returns
-    /// `None` if there were certainly no changes of any kind.
+    /// `None` if there were no changes of any kind.
     pub(super) fn changed_below(&self, prefix: &[u8], since: Instant) -> Option<HashSet<Bytes>> {
         let inner = self.inner.lock();
-        let is_unknown = !inner.replaced.within(prefix).max(inner.forgotten).admits(since);
+        let was_replaced = !inner.replaced.within(prefix).admits(since);
         let below = inner.dirs.iter().filter(|(dir, _)| dir.starts_with(prefix)).flat_map(|(_, names)| names.values());
         let mut changed = below.filter(|c| c.at >= since).peekable();
-        (is_unknown || changed.peek().is_some()).then(|| {
+        (was_replaced || changed.peek().is_some()).then(|| {
             changed
                 .filter_map(|c| if let NameState::Present(node) = &c.state { Some(node.locator.clone()) } else { None })
                 .collect()
@@ -220,23 +228,24 @@ impl ChangedNames {
 impl OverlayState {
     /// Drops the changes that no valid listing lacks, and keeps the others within the capacity.
     fn sweep(&mut self, ttl: Duration) {
-        let (now, mut kept, mut needed) = (Instant::now(), 0, Vec::new());
+        let (now, mut kept, mut droppable) = (Instant::now(), 0, Vec::new());
+        self.needed.retain(|(.., guard)| guard.strong_count() > 0);
         for (dir, names) in &mut self.dirs {
-            let (floor, mut count) = (self.crowded.get(dir).copied().unwrap_or_default(), 0);
-            let is_settled = floor.age() > GRACE;
+            let needed = self.needed.iter().find(|(prefix, ..)| dir.starts_with(prefix)).map(|(_, since, _)| *since);
+            let floor = self.crowded.get(dir).copied().unwrap_or_default();
+            let (is_settled, mut count) = (floor.age() > GRACE, 0);
             names.retain(|_, NameChange { state, at }| {
-                let is_dirty = matches!(state, NameState::Dirty(_));
-                let is_kept = is_dirty || now - *at <= ttl && (floor.admits(*at) || !is_settled);
-                count += u64::from(is_kept && !is_dirty && floor.admits(*at));
-                self.forgotten = self.forgotten.max(Floor::from((!is_kept).then_some(*at)));
+                let must_stay = matches!(state, NameState::Dirty(_)) || needed.is_some_and(|since| *at >= since);
+                let is_kept = must_stay || now - *at <= ttl && (floor.admits(*at) || !is_settled);
+                count += u64::from(is_kept && !must_stay);
                 is_kept
             });
             kept += names.len() as u64;
-            needed.extend((count > 0 && is_settled).then(|| (dir.clone(), count)));
+            droppable.extend((count > 0 && is_settled && needed.is_none()).then(|| (dir.clone(), count)));
         }
         // The other half is for the changes that come during the grace period.
-        if needed.iter().map(|(_, count)| count * CHANGE_BYTES).sum::<u64>() > self.capacity / 2 {
-            needed.into_iter().for_each(|(dir, _)| self.crowded.entry(dir).or_default().raise());
+        if droppable.iter().map(|(_, count)| count * CHANGE_BYTES).sum::<u64>() > self.capacity / 2 {
+            droppable.into_iter().for_each(|(dir, _)| self.crowded.entry(dir).or_default().raise());
         }
         (self.changes, self.bytes) = (0, kept * CHANGE_BYTES);
         self.dirs.retain(|_, names| !names.is_empty());
@@ -275,6 +284,12 @@ mod tests {
         let floor = Floor::from(names.listing_floor(&dir));
         assert!(changes.iter().all(|(name, at)| names.find(&dir, name, *at).is_some() || !floor.admits(*at)));
         assert!(names.floor(&dir).is_none() && names.listing_floor(b"other/").is_none());
-        assert!(names.changed_below(b"other/", changes[0].1).is_some(), "a long rename must list again");
+        // A listing or a rename that is in flight keeps the changes, even beyond the TTL.
+        let (_kept, begun) = (names.keep(&dir), Instant::now());
+        for (name, _) in &changes {
+            names.set_removed(&dir, name);
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert_eq!((names.all(&dir, begun).len(), names.listing_floor(&dir)), (changes.len(), None));
     }
 }

@@ -6,7 +6,7 @@
 //! it writes below the source, its keys stay there. `rename_journal` explains how a rename that
 //! breaks off leaves either the old tree or the new one.
 
-use super::entries::{exists, for_rewrite};
+use super::entries::exists;
 use super::file::{FileInner, FileState, ObjectHandle};
 use super::journal::DEAD_AFTER;
 use super::rename_gate::RenameGuard;
@@ -142,6 +142,7 @@ impl Core {
     /// directory is then blocked, and a second pass copies the keys that changed in the meantime.
     async fn copy_and_follow(self: &Arc<Self>, journal: &RenameJournal<'_>) -> Result<(RenameGuard<'_>, Originals)> {
         let (source, target) = (&journal.source, &journal.target);
+        let _kept = self.entries.names.keep(source);
         let (begun, mut copied) = (Instant::now(), Originals::new());
         let is_whole = journal.while_showing(journal.copy_below(&mut copied, &HashSet::new())).await?;
         let closed = self.rename_gate.close(source, target).await;
@@ -250,7 +251,7 @@ impl RenameJournal<'_> {
 
     /// SeaweedFS cannot copy markers, so this writes a new one.
     async fn copy_marker(&self, dir: &Bytes, original: Stamp) -> Result<()> {
-        let mut metadata = for_rewrite(self.renames.entries.marker(dir).await?.unwrap_or_default());
+        let mut metadata = self.renames.entries.marker(dir).await?.unwrap_or_default();
         metadata.other.insert(MARK.into(), self.mark(original));
         self.renames.store.objects.put(&self.copy_of(dir), Vec::new(), &metadata, &Condition::Any).await.map(drop)
     }

@@ -21,6 +21,7 @@ use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 
@@ -165,6 +166,10 @@ impl Overlay for ObjectTree {
 
     fn replaced(&self, dir: &Bytes) -> Option<Instant> {
         self.core.entries.names.listing_floor(dir)
+    }
+
+    fn keep_changes(&self, dir: &Bytes) -> Arc<()> {
+        self.core.entries.names.keep(dir)
     }
 
     fn bytes(&self) -> u64 {
