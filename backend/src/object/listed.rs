@@ -16,6 +16,7 @@ use http::header::{self, HeaderValue};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tokio::sync::OnceCell;
 
 /// The maximum number of cached mappings. The cache is cleared when it is full.
 const KNOWN_MAX: usize = 16_384;
@@ -25,6 +26,8 @@ const KNOWN_MAX: usize = 16_384;
 pub(super) struct EtagMap {
     /// Whether the two ETags have been compared for at least one object.
     is_checked: AtomicBool,
+    /// Set once the first attempt to compare them has ended.
+    first_check: OnceCell<()>,
     /// Whether a mismatch has been seen.
     has_mismatch: AtomicBool,
     /// Maps a locator and its listed version to the version that GET expects.
@@ -77,8 +80,20 @@ impl ObjectBackend {
     }
 
     /// Translates a version from HEAD into the version that the listing shows. The first call
-    /// compares the two for one object to learn whether they differ.
+    /// compares the two for one object to learn whether they differ, and concurrent ones wait.
     pub(super) async fn as_listed(&self, locator: &Bytes, from_head: Version) -> Version {
+        let mut first = None;
+        self.listed
+            .first_check
+            .get_or_init(|| async { first = Some(self.translate(locator, from_head.clone()).await) })
+            .await;
+        match first {
+            Some(version) => version,
+            None => self.translate(locator, from_head).await,
+        }
+    }
+
+    async fn translate(&self, locator: &Bytes, from_head: Version) -> Version {
         let knows_enough = self.listed.is_checked.load(Relaxed) && !self.listed.has_mismatch.load(Relaxed);
         if knows_enough || self.client.is_original() {
             return from_head;
