@@ -15,7 +15,7 @@
 //! the object's metadata.
 
 use super::append::is_rejection;
-use super::file::{Base, FileInner, ObjectHandle, parts_lost};
+use super::file::{Base, FileInner, ObjectHandle, parts_lost, torn};
 use super::layout::{PUT_BYTES_MAX, PartLayout};
 use super::store::check_deleted;
 use super::stream::StreamingUpload;
@@ -48,6 +48,10 @@ impl ObjectHandle {
     pub(super) async fn commit(&self, inner: &mut FileInner) -> Result<()> {
         if !inner.is_dirty() {
             return Ok(());
+        }
+        if self.is_torn() {
+            *self.state.failed.lock() = Some(torn().to_string());
+            return Err(torn());
         }
         if self.core.conflicts.is_announced_by(inner) {
             return Err(self.set_aside(inner, "unordered", "a file that was closed earlier has lost its name").await);
@@ -345,6 +349,13 @@ impl Core {
                 (Some((node, None)), _) => condition = Condition::Version(node.version),
                 (None, None) => {}
                 (None, Some(e)) if is_gone && inner.extents.has_released() => return Err(parts_lost().caused_by(e)),
+                // A part that an earlier attempt had sent has arrived after its replacement.
+                (None, Some(e)) if e.context("code") == Some("InvalidPart") && inner.extents.has_released() => {
+                    if !std::mem::take(&mut may_repeat) {
+                        return Err(parts_lost().caused_by(e));
+                    }
+                    inner.doubt_staged_parts();
+                }
                 (None, Some(e)) => {
                     self.restart_upload(inner).await;
                     // Another mount may have taken this one for dead, and aborted the upload.

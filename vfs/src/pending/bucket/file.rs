@@ -115,6 +115,9 @@ pub(super) struct FileState {
     pub(super) queued: AtomicBool,
     /// Whether a refresh has asked for the object to be examined before the file's next use.
     pub(super) is_suspect: AtomicBool,
+    /// Whether this is a large file whose last write has failed. Its program has not written all
+    /// that it wanted, so only `fsync` may publish it.
+    pub(super) is_torn: AtomicBool,
     /// How many times a background commit has been requested.
     pub(super) closes: AtomicUsize,
     /// The error of the last commit, if it failed.
@@ -177,6 +180,7 @@ impl FileState {
         core.copies.fetch_add(usize::from(shown.source.is_some()), Relaxed);
         Arc::new(FileState {
             is_suspect: AtomicBool::new(false),
+            is_torn: AtomicBool::new(false),
             number: inner.number,
             staged: inner.staging.used().clone(),
             spare: AtomicU8::new(Spare::Whole as u8),
@@ -402,8 +406,12 @@ impl FileInner {
 }
 
 pub(super) fn parts_lost() -> Error {
-    let text = "the file did not fit into `staging_size`, and the upload that held the rest is gone; write it again";
+    let text = "the file did not fit into `staging_size`, and the upload that held the rest is gone; remove it and write it again";
     Error::new(Kind::Io, text)
+}
+
+pub(super) fn torn() -> Error {
+    Error::new(Kind::Io, "the last write to the file has failed, so it is not stored; write it again")
 }
 
 pub(super) fn too_large() -> Error {

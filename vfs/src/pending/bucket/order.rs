@@ -89,8 +89,13 @@ impl Queue {
 
     /// Returns whether anything may be waiting for the file with `ticket`.
     fn is_awaited(&self, ticket: u64) -> bool {
+        self.callers > 0 || self.is_blocker(ticket)
+    }
+
+    /// Returns whether a later file waits for the one with `ticket`.
+    fn is_blocker(&self, ticket: u64) -> bool {
         let blocks_all = self.large.contains(&ticket) && self.places.range(ticket + 1..).next().is_some();
-        self.callers > 0 || blocks_all || self.empty.range(ticket + 1..).next().is_some()
+        blocks_all || self.empty.range(ticket + 1..).next().is_some()
     }
 
     /// Returns the files to commit next for `wait`. The result is empty when the wait is over.
@@ -138,6 +143,18 @@ impl CloseOrder {
 
     pub(super) fn ticket(&self, file: &FileState) -> Option<u64> {
         self.0.lock().place(file).map(|(ticket, _)| ticket)
+    }
+
+    /// Returns whether a file is being written again, and no other file waits for it. A commit
+    /// would show it half written, and its next close asks for one anyway.
+    pub(super) fn is_reopened(&self, file: &FileState) -> bool {
+        let queue = self.0.lock();
+        file.is_open() && queue.place(file).is_some_and(|(ticket, place)| place.is_changed && !queue.is_blocker(ticket))
+    }
+
+    /// Returns whether a file will be committed without a further call.
+    pub(super) fn is_due(&self, file: &FileState) -> bool {
+        self.ticket(file).is_some() && !self.is_reopened(file)
     }
 
     /// Returns whether committing a file now would overtake another.

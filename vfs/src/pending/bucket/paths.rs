@@ -84,7 +84,8 @@ impl Core {
             return Ok(());
         }
         // Released parts can only come back through the store, if there is room for them.
-        if inner.extents.has_released() && inner.extents.size() <= self.space.disk_bytes() / 2 {
+        let fits = inner.extents.size() <= self.space.disk_bytes() / 4 * 3;
+        if inner.extents.has_released() && fits && !open.is_torn() {
             open.commit(inner).await?;
         }
         if !inner.loaded {

@@ -76,7 +76,7 @@ impl ObjectHandle {
     async fn find_room(&self, inner: &mut FileInner, busy: &Range<u64>) -> Result<Room> {
         let core = &self.core;
         for spare in [Spare::Whole, Spare::Any] {
-            let is_closed = |(_, file): &(u64, Arc<FileState>)| core.writeback.order.ticket(file).is_some();
+            let is_closed = |(_, file): &(u64, Arc<FileState>)| core.writeback.order.is_due(file);
             let (closed, mut open): (Vec<_>, Vec<_>) = core.staged(&self.state).into_iter().partition(is_closed);
             open.retain(|(held, file)| *held >= PART_BYTES_MIN && file.spare.load(Relaxed) >= spare as u8);
             let others =

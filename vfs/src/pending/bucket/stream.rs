@@ -172,6 +172,18 @@ impl FileInner {
         self.needs_commit_for(part.map_or(size, |(_, part)| part.start)..size)
     }
 
+    /// Voids the receipts of all parts that can be sent again, after the store has refused one.
+    pub(super) fn doubt_staged_parts(&mut self) {
+        let Some(stream) = &mut self.stream else { return };
+        stream.may_be_complete = false;
+        let is_released = |piece: &ContentRange| matches!(piece, ContentRange::Released(_));
+        for (_, part) in stream.layout.parts(self.extents.size()) {
+            if !self.extents.pieces(part.clone()).iter().any(is_released) {
+                stream.invalidate(part);
+            }
+        }
+    }
+
     /// Returns the content of `range`, if it has staged bytes and needs nothing from the store.
     fn local_content(&self, range: Range<u64>) -> Option<Payload> {
         let (file, mut holes) = (self.staging.file()?, Vec::new());

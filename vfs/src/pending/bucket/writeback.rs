@@ -211,6 +211,10 @@ async fn commit_in_turn(core: &Arc<Core>, state: &Arc<FileState>) -> Result<()> 
         }
     }
     while let Some(ticket) = queue.order.turn(state).await {
+        if queue.order.is_reopened(state) {
+            tokio::time::sleep(RENAME_DELAY).await;
+            continue;
+        }
         let _permit = queue.permits.acquire().await;
         Box::pin(core.open_again(state).commit_ticket(ticket)).await?;
     }

@@ -1,6 +1,6 @@
 //! Implements the operations on an open object store file. The parent module holds its state.
 
-use super::{FILE_BYTES_MAX, FileInner, FileState, gone_is_stale, join, too_large};
+use super::{FILE_BYTES_MAX, FileInner, FileState, gone_is_stale, join, too_large, torn};
 use crate::pending::bucket::meta::{self, now};
 use crate::pending::bucket::xattrs::XattrChange;
 use crate::pending::bucket::{Core, absent_is_none};
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use efc_backend::objects::Metadata;
 use efc_backend::tree::{Allocate, Change, OpenFile};
 use efc_common::node::Node;
+use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
 use futures::future::try_join_all;
 use std::any::Any;
@@ -85,20 +86,24 @@ impl ObjectHandle {
         Ok(inner.node(&self.core))
     }
 
-    /// Discards all local changes. Returns true if the file had no object and therefore no longer
-    /// exists.
-    pub(in crate::pending::bucket) async fn discard(&self) -> Result<bool> {
+    /// See [`FileState::is_torn`].
+    pub(in crate::pending::bucket) fn is_torn(&self) -> bool {
+        self.state.is_torn.load(Relaxed) && self.state.is_dirty()
+    }
+
+    /// Discards all local changes. A file that has no object then no longer exists.
+    pub(in crate::pending::bucket) async fn discard(&self) -> Result<()> {
         let mut inner = self.state.inner.lock().await;
         self.core.abort_upload(&mut inner).await;
         self.core.release_replicas(&inner).await;
         tracing::warn!(key = %inner.locator.escape_ascii(), "discarding the changes of a file");
-        if inner.base.is_some() && absent_is_none(self.load(&mut inner).await)?.is_some() {
-            return Ok(false);
+        if inner.base.is_none() || absent_is_none(self.load(&mut inner).await)?.is_none() {
+            inner.staging.clear();
+            self.core.mark_removed(self, &mut inner);
+            self.core.entries.names.set_removed(&inner.dir, &inner.name);
         }
-        inner.staging.clear();
-        inner.removed = true;
-        self.state.publish(&self.core, &inner);
-        Ok(true)
+        self.state.is_torn.store(false, Relaxed);
+        Ok(())
     }
 
     /// Resets the file to the store's current object, which discards any local changes.
@@ -196,6 +201,7 @@ impl ObjectHandle {
         by_path: bool,
     ) -> Result<Node> {
         if change.size.is_some() {
+            self.state.is_torn.store(false, Relaxed);
             self.before_change().await?;
         }
         if change.size.is_some_and(|size| size > FILE_BYTES_MAX) {
@@ -325,11 +331,18 @@ impl OpenFile for ObjectHandle {
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
+        self.state.is_torn.store(false, Relaxed);
         self.before_change().await?;
         let end = offset.checked_add(data.len() as u64).filter(|end| *end <= FILE_BYTES_MAX);
         let range = offset..end.ok_or_else(too_large)?;
         let mut inner = self.lock_whole(|inner| inner.needs_commit_for(range.clone())).await?;
-        self.stage_or_wait(&mut inner, (range.clone(), &range), Some(data)).await?;
+        if let Err(e) = self.stage_or_wait(&mut inner, (range.clone(), &range), Some(data)).await {
+            let is_new = inner.data_dirty
+                && !inner.extents.needs_base()
+                && self.core.writeback.order.ticket(&self.state).is_none();
+            self.state.is_torn.store(is_new && Class::of_file(inner.extents.size()) == Class::Large, Relaxed);
+            return Err(e);
+        }
         inner.touch();
         self.advance(&mut inner, range.clone()).await;
         Ok(self.state.publish_write(&self.core, &inner, &range))
@@ -340,6 +353,7 @@ impl OpenFile for ObjectHandle {
     }
 
     async fn secure(&self, _data_only: bool) -> Result<Node> {
+        self.state.is_torn.store(false, Relaxed);
         let secured = match self.core.replicas.get() {
             None => self.or_conflict(self.store().await).await,
             Some(_) => self.close().await.map(|node| node.unwrap_or_else(|| self.state.node())),
@@ -351,10 +365,18 @@ impl OpenFile for ObjectHandle {
     }
 
     async fn close(&self) -> Result<Option<Node>> {
-        self.or_conflict(self.release().await).await
+        // Another descriptor may yet repeat the write.
+        let outcome = if self.is_torn() { Err(torn()) } else { self.release().await };
+        self.or_conflict(outcome).await
     }
 
     async fn release(&self) -> Result<Option<Node>> {
+        if self.is_torn() {
+            if !self.state.is_shared() {
+                self.discard().await?;
+            }
+            return Err(torn());
+        }
         if let Some(replicas) = self.core.replicas.get().filter(|_| self.state.is_dirty()) {
             return self.outlive_host(replicas).await;
         }

@@ -135,18 +135,44 @@ async fn a_completion_whose_reply_was_lost_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_part_fails_the_write_and_loses_nothing() {
-    let (rig, _process, file) = written().await;
-    rig.server.fault(Fault::on("part", status(403, "AccessDenied")));
-    let mut size = SIZE;
-    while file.write((size * MIB) as u64, vec![size as u8; MIB].into()).await.is_ok() {
-        size += 1;
-        assert!(size < 2 * SIZE, "staging should have run out");
+async fn after_a_failed_write_only_a_repetition_or_fsync_publishes_the_file() {
+    for next in ["write", "fsync", "release"] {
+        let (rig, process, file) = written().await;
+        rig.server.fault(Fault::on("part", status(403, "AccessDenied")));
+        let mut size = SIZE;
+        while file.write((size * MIB) as u64, vec![size as u8; MIB].into()).await.is_ok() {
+            size += 1;
+            assert!(size < 2 * SIZE, "staging should have run out");
+        }
+        rig.server.clear_faults();
+        assert!(file.close().await.is_err() && process.tree.flush_all().await.is_err() && rig.stored("f").is_none());
+        let stored = match next {
+            "write" => {
+                write(&*file, size..size + 1).await;
+                file.close().await.map(|_| size + 1)
+            }
+            "fsync" => file.secure(false).await.map(|_| size),
+            _ => file.release().await.map(|_| 0),
+        };
+        process.tree.flush_all().await.expect(next);
+        assert_eq!((stored.is_ok(), rig.server.open_uploads("b")), (next != "release", 0), "{next}");
+        assert!(rig.stored("f").map(|stored| stored.to_vec()) == stored.ok().map(content), "{next}");
     }
-    assert!(file.sync(false).await.is_err() && rig.stored("f").is_none());
-    rig.server.clear_faults();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_part_that_arrives_after_its_replacement_is_replaced_again() {
+    let (rig, process, file) = written().await;
+    let state = process.tree.core.file(&Bytes::from_static(b"m/f")).expect("an open file");
+    {
+        let mut inner = state.inner.lock().await;
+        let stream = inner.stream.as_mut().expect("an upload");
+        stream.wait_for(1).await.expect("a part");
+        let late = vec![Bytes::from(vec![7; 8 * MIB])].into();
+        process.tree.core.store.objects.part(&stream.upload.locator, &stream.upload.id, 1, late).await.expect("a part");
+    }
     file.close().await.expect("close");
-    assert!(rig.stored("f").is_some_and(|stored| stored == content(size)));
+    assert!(rig.stored("f").is_some_and(|stored| stored == content(SIZE)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
