@@ -152,6 +152,67 @@ fn a_successor_announces_the_closed_file_of_a_shared_folder() {
 }
 
 #[test]
+fn a_marker_waits_for_the_closed_files_of_other_mounts_but_not_for_open_ones() {
+    let steps: [fn(&Path) -> std::io::Result<()>; 3] = [
+        |dir| File::create(dir.join("done")).map(drop),
+        |dir| fs::rename(dir.join("config"), dir.join("latest")),
+        |dir| fs::remove_file(dir.join("config")),
+    ];
+    for step in steps {
+        let source = Source::new("s3");
+        let (saver, other) = (writer(&source, &["writeback"]), source.mount(&["rw", "writeback"]));
+        let [here, there] = [&saver, &other].map(|mount| mount.path.join("run"));
+        hold(&source, "put", "run/closed");
+        let dir = there.clone();
+        let open = within(PROMPTLY, move || {
+            let [closed, open] = ["closed", "open"].map(|name| File::create(here.join(name)).expect("create"));
+            [&closed, &open].into_iter().for_each(|file| file.write_all_at(&content(2), 0).expect("write"));
+            // The other mount first hears of both files while they are open.
+            assert_eq!(names(&dir), ["closed", "config", "open"]);
+            drop(closed);
+            assert_eq!(names(&dir), ["closed", "config", "open"]);
+            open
+        });
+        let (stepped, has_stepped) = std::sync::mpsc::channel();
+        std::thread::spawn(move || stepped.send(step(&there)));
+        assert!(has_stepped.recv_timeout(Duration::from_secs(2)).is_err(), "a closed file was overtaken");
+        store(&source).clear_faults();
+        has_stepped.recv_timeout(TIMEOUT).expect("in time").expect("the step");
+        assert_eq!(["run/closed", "run/open"].map(|key| store(&source).get("b", key).is_some()), [true, false]);
+        within(TIMEOUT, move || drop(open));
+        [saver, other].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+    }
+}
+
+#[test]
+fn an_unfinished_file_stays_unpublished_in_a_crowded_folder_and_when_it_is_rewritten() {
+    let source = Source::new("s3");
+    let (saver, other) = (writer(&source, &["writeback"]), source.mount(&["rw"]));
+    let [here, there] = [&saver, &other].map(|mount| mount.path.join("run"));
+    hold(&source, "put", "run/first");
+    let dir = here.clone();
+    let latest = within(TIMEOUT, move || {
+        ["first", "latest"].iter().try_for_each(|name| fs::write(dir.join(name), content(2)))?;
+        File::create(dir.join("latest")).and_then(|file| file.write_all_at(&content(3), 0).map(|()| file))
+    })
+    .expect("write");
+    store(&source).clear_faults();
+    wait_for("the first file", TIMEOUT, || Ok(store(&source).get("b", "run/first").is_some())).expect("an upload");
+    std::thread::sleep(Duration::from_millis(500));
+    assert!(store(&source).get("b", "run/latest").is_none(), "a file was published while it was rewritten");
+    let open = within(TIMEOUT, move || {
+        latest.sync_all().expect("fsync");
+        let files = Vec::from_iter((0..130).map(|n| File::create(here.join(n.to_string())).expect("create")));
+        files[0].write_all_at(&content(2), 0).expect("write");
+        assert_eq!(names(&there).len(), 133);
+        files
+    });
+    assert!(store(&source).get("b", "run/0").is_none(), "a listing has published an open file");
+    within(TIMEOUT, move || drop(open));
+    [saver, other].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+}
+
+#[test]
 fn a_stuck_read_holds_up_no_change_beside_it() {
     let source = Source::new("s3");
     store(&source).put("b", "data/stuck", "stuck");
@@ -252,7 +313,7 @@ fn with_writeback_only_a_large_file_is_copied_at_the_store() {
     for (name, copies) in [("config", 0), ("large", 1)] {
         let (from, to) = (mount.path.join("run").join(name), mount.path.join("run/copy"));
         within(TIMEOUT, move || fs::copy(from, &to).and_then(|_| File::open(to)?.sync_all())).expect("copy");
-        assert_eq!(store(&source).get("b", "run/copy"), store(&source).get("b", &format!("run/{name}")));
+        assert_eq!(store(&source).get("b", "run/copy"), store(&source).get("b", format!("run/{name}")));
         assert_eq!(store(&source).stats().of("copy").min(1), copies, "{name}");
     }
     mount.unmount().expect("unmount");

@@ -173,9 +173,16 @@ pub(crate) trait ChangeLog: Lifecycle {
         None
     }
 
-    /// Returns the files with pending changes that may be in `dir`, each with its size.
+    /// Returns the files with pending changes that may be in `dir`, each with its size. They
+    /// include [`ChangeLog::order_name`] if a large one has been closed.
     fn unflushed(&self, _dir: &Bytes) -> Vec<(Unflushed, u64)> {
         Vec::new()
+    }
+
+    /// Returns the name whose lease stands for this mount's closed files in a directory, if it
+    /// keeps them in order with those of other mounts. See `ops/leases/flush.rs`.
+    fn order_name(&self) -> Option<Bytes> {
+        None
     }
 
     /// Flushes the `wanted` dirty files in `dir`, so that other mounts can see the changes.

@@ -45,6 +45,8 @@ const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The prefix of a dirty file's version. No store produces versions that start with it.
 const DIRTY_VERSION_PREFIX: &[u8] = b"\xffdraft-";
+/// Starts each [`ChangeLog::order_name`]. No file can have such a name, so no listing shows it.
+pub(crate) const ORDER_PREFIX: &str = "/closed-";
 
 /// Returns the log that suits `origin`, and a backend whose reads include the log's changes. After
 /// a takeover, `before` holds the predecessor's staging memory and its checkpoint.

@@ -287,11 +287,24 @@ impl FileIo {
 
     /// Handles FSYNC.
     pub(crate) async fn sync(&self, handle: &Handle, data_only: bool) -> Result<((), RequestGuards)> {
+        self.hold_back_marker(handle).await?;
         let guards = self.guard_flush(handle).await?;
         self.locks.check_locks(handle.fh)?;
         let change = handle.inode.begin_change();
         change.finish(handle.file.secure(data_only).await?, guards.freshness.ttl);
         Ok(((), guards))
+    }
+
+    /// Returns the directory of a file that is dirty and of this class.
+    fn dir_if_dirty(&self, handle: &Handle, class: Class) -> Option<Arc<Inode>> {
+        let is_dirty = Class::of_file(handle.inode.size()) == class && self.writes.is_dirty(&*handle.file);
+        Some(handle.inode.dentry().filter(|_| is_dirty)?.parent)
+    }
+
+    /// Keeps an empty file behind the files that other mounts have closed beside it.
+    async fn hold_back_marker(&self, handle: &Handle) -> Result<()> {
+        let Some(dir) = self.dir_if_dirty(handle, Class::Marker) else { return Ok(()) };
+        self.meta.await_closed_elsewhere(&dir).await
     }
 
     /// Acquires the guards for a flush.
@@ -339,13 +352,16 @@ impl FileIo {
         if !handle.writes() {
             return Ok(((), RequestGuards::none()));
         }
+        self.hold_back_marker(handle).await?;
         let guards = self.guard_flush(handle).await?;
         let change = handle.inode.begin_change();
         match closing.await? {
             Some(node) => change.finish(node, guards.freshness.ttl),
             None => change.finish_unchanged(),
         }
-        Ok(((), guards))
+        let Some(dir) = self.dir_if_dirty(handle, Class::Large) else { return Ok(((), guards)) };
+        drop(guards);
+        self.meta.note_closed(&dir).await.map(|()| ((), RequestGuards::none()))
     }
 
     /// Handles RELEASE. The last handle of an unlinked file also removes its hidden names.

@@ -4,18 +4,25 @@
 //! for a checkpoint or for a file that is stuck. Each file is therefore flushed by a task of its
 //! own, which goes on under the file's lease if it is slow. A large file is not flushed at all,
 //! because that would show it half written. See `lease/split.rs`.
+//!
+//! With `writeback`, one rank's marker must not overtake the files that other ranks have closed. It
+//! cannot take those files' leases, because that would flush the open ones too. A mount with such
+//! files therefore announces one more name, its *order name*. The recall of that name's lease
+//! flushes only the closed files.
 
 use super::freshness::{LeaseContext, LeaseTarget};
 use super::recall::{Recalls, location};
 use crate::inodes::Inode;
 use crate::lease::LeaseGuard;
 use crate::ops::FsCore;
-use crate::pending::{Content, Unflushed};
+use crate::ops::meta::Metadata;
+use crate::pending::{Ahead, Content, ORDER_PREFIX, Unflushed};
 use efc_backend::tree::OpenFile;
-use efc_common::lease::{DirKey, FileKey, Mode, Scope};
+use efc_common::lease::{DirKey, FileKey, LeaseSpec, Mode, Scope};
 use efc_common::order::Class;
 use efc_common::{Result, Retry};
 use futures::future::join_all;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +32,7 @@ use tracing::warn;
 
 /// How long the recall of a directory waits for the flush of one file.
 const SLOW_FLUSH: Duration = Duration::from_millis(500);
-/// A directory with more dirty files is flushed as a whole. They are mostly small ones.
+/// Only this many of a directory's dirty files can stay unflushed, beginning with the largest.
 const SEPARATE_FILES_MAX: usize = 128;
 /// How long to retry a flush while the origin does not respond. The masters end the session of a
 /// mount that does not release a recalled lease within 30 s.
@@ -52,12 +59,23 @@ impl FsCore {
         if !matches!(timeout(FLUSH_TIMEOUT, self.writes.changes.flush_removals()).await, Ok(Ok(()))) {
             self.writes.changes.lose_leases();
         }
+        if let Some((dir, Some(name))) = location(scope)
+            && self.writes.changes.order_name().is_some_and(|own| own == name)
+        {
+            let flushed = self.writes.changes.flush_ahead(Ahead::Below(&dir), None).await;
+            return flushed.unwrap_or_else(|e| warn!(error = %e, "{UNFLUSHED}"));
+        }
         let Scope::Dir(dir) = scope else { return self.recalls.flush(leasing, scope, &[]).await };
-        let dirty = Some(self.recalls.dirty_files(leasing, dir)).filter(|all| all.len() <= SEPARATE_FILES_MAX);
+        let mut dirty = Vec::from_iter(self.recalls.dirty_files(leasing, dir));
+        if dirty.len() > SEPARATE_FILES_MAX {
+            dirty.retain(|(_, size)| Class::of_file(*size) == Class::Large);
+            dirty.sort_by_key(|(_, size)| Reverse(*size));
+            dirty.truncate(SEPARATE_FILES_MAX);
+        }
         let guard = |(file, size): (FileKey, u64)| {
             Some((leasing.leases.guard_flush(&Scope::File(dir.clone(), file.clone()))?, file, size))
         };
-        let guarded = Vec::from_iter(dirty.into_iter().flatten().filter_map(guard));
+        let guarded = Vec::from_iter(dirty.into_iter().filter_map(guard));
         let separate = Vec::from_iter(guarded.iter().map(|(_, file, _)| file.clone()));
         let flushes = guarded.into_iter().map(|(guard, file, size)| async move {
             let (scope, is_large) = (Scope::File(dir.clone(), file.clone()), Class::of_file(size) == Class::Large);
@@ -78,6 +96,35 @@ impl FsCore {
             drop((guard, running));
         });
         timeout(SLOW_FLUSH, ended).await.is_ok()
+    }
+}
+
+impl Metadata {
+    /// Makes the next recall of `dir` announce the order name, after a large file was closed there.
+    pub(crate) async fn note_closed(&self, dir: &Inode) -> Result<()> {
+        let Some(name) = self.writes.changes.order_name().filter(|_| self.leasing.strict.is_some()) else {
+            return Ok(());
+        };
+        let needs = |b: &LeaseContext| {
+            let key = b.dir(&self.namespace, dir)?;
+            Ok(vec![LeaseSpec::change(key.clone()), LeaseSpec::change_file(key, FileKey::new(name.clone())?)])
+        };
+        self.acquire(&[], &needs).await.map(drop)
+    }
+
+    /// Waits until the origin has the large files that other mounts have closed in `dir`. The
+    /// caller must hold no guards.
+    pub(crate) async fn await_closed_elsewhere(&self, dir: &Inode) -> Result<()> {
+        let Some(leasing) = self.leasing.strict.as_ref().filter(|_| self.writes.changes.order_name().is_some()) else {
+            return Ok(());
+        };
+        let names = self.acquire(&[], &|b| Ok(vec![self.leasing.names_lease(b, dir)?])).await?;
+        let mut wants = leasing.announced(leasing.dir(&self.namespace, dir)?, None);
+        drop(names);
+        wants.retain(
+            |want| matches!(&want.scope, Scope::File(_, file) if file.as_bytes().starts_with(ORDER_PREFIX.as_bytes())),
+        );
+        self.leasing.wait_for_leases(leasing, wants).await.map(drop)
     }
 }
 

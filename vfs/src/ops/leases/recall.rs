@@ -87,7 +87,15 @@ impl LeasedCache for Weak<FsCore> {
 
     async fn invalidate_all(&self) {
         if let Some(shared) = self.upgrade().filter(|shared| shared.leasing.strict.is_some()) {
+            // Until the next session has these, other mounts can cache what lacks the dirty files.
+            let (needs, leasing) = (shared.recovery.unflushed_leases(), shared.leasing.clone());
             shared.recalls.invalidate_everything().await;
+            shared.tasks.spawn(async move {
+                let Some(leasing) = &leasing.strict else { return };
+                for need in needs {
+                    drop(leasing.leases.guard(vec![need]).await);
+                }
+            });
         }
     }
 }

@@ -346,6 +346,7 @@ impl Edits {
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
         self.writes.upload_ahead(Ahead::Large, Some((&at.dir, &at.name))).await?;
+        self.meta.await_closed_elsewhere(&at.dir).await?;
         let (guards, is_known) =
             if directory { self.guard_rmdir(&at).await? } else { (self.guard_unlink(&at).await?, true) };
         let found = self.look_first(&at, &guards, &request).await?;
@@ -428,6 +429,7 @@ impl Edits {
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
         self.writes.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
+        self.meta.await_closed_elsewhere(&to.dir).await?;
         if self.recovery.was_renamed(&request) {
             let guards = self.guard_rename(&from, &to).await?;
             self.directories.will_change(&to.dir, Some(&to.name));

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use efc_backend::tree::OpenFile;
 use efc_common::lease::{FileKey, LeaseSpec};
 use efc_common::node::Node;
+use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert;
 use efc_proto::state::{self, attempt};
@@ -110,7 +111,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Returns the leases that cover the dirty files of a bucket, which only a takeover brings.
+    /// Returns the leases that a bucket's dirty files need after a takeover or a lost session.
     pub(crate) fn unflushed_leases(&self) -> Vec<LeaseSpec> {
         let Some(leasing) = self.leasing.strict.as_ref().filter(|_| self.writes.overlay.is_some()) else {
             return Vec::new();
@@ -120,7 +121,10 @@ impl Recovery {
             let (dir, name) = leasing.split(&[&root[..], &file.path].concat().into());
             let dir = leasing.key_of(&dir).ok()?;
             // The directory's lease covers a name that the store lacks.
-            Some([LeaseSpec::change(dir.clone()), LeaseSpec::change_file(dir, FileKey::new(name).ok()?)])
+            let order = self.writes.changes.order_name().filter(|_| Class::of_file(file.bytes) == Class::Large);
+            let files = [name].into_iter().chain(order).flat_map(FileKey::new);
+            let files = files.map(|file| LeaseSpec::change_file(dir.clone(), file));
+            Some(Vec::from_iter(files.chain([LeaseSpec::change(dir.clone())])))
         };
         Vec::from_iter(BTreeSet::from_iter(self.writes.changes.pending().into_iter().filter_map(lease).flatten()))
     }

@@ -5,13 +5,14 @@ use super::file::FileState;
 use super::xattrs::{self, XattrChange};
 use super::{Ahead, ObjectTree, absent_is_none, directory, is_dirty_version, not_supported, split};
 use super::{ChangeLog, Content, Overlay, Pending, Proposal, Quirks, Rename, entries, prepared};
-use crate::pending::{Unflushed, Wanted};
+use crate::pending::{ORDER_PREFIX, Unflushed, Wanted};
 use crate::users::Users;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::Backend as _;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree};
 use efc_common::node::{FileKind, Node};
+use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use tracing::warn;
@@ -263,8 +264,15 @@ impl ChangeLog for ObjectTree {
     }
 
     fn unflushed(&self, dir: &Bytes) -> Vec<(Unflushed, u64)> {
-        let dirty = self.core.entries.names.dirty_files_in(dir).into_iter();
-        dirty.map(|(name, file)| (Unflushed::Name(name), file.node().attr.size)).collect()
+        let dirty = self.core.entries.names.dirty_files_in(dir);
+        let closed = dirty.iter().filter(|(_, file)| self.core.writeback.order.is_due(file));
+        let large = closed.map(|(_, file)| file.node().attr.size).find(|size| Class::of_file(*size) == Class::Large);
+        let files = dirty.into_iter().map(|(name, file)| (name, file.node().attr.size));
+        files.chain(self.order_name().zip(large)).map(|(name, size)| (Unflushed::Name(name), size)).collect()
+    }
+
+    fn order_name(&self) -> Option<Bytes> {
+        self.core.writeback.writes_back.then(|| format!("{ORDER_PREFIX}{:016x}", self.core.store.owner).into())
     }
 
     async fn flush(&self, dir: &Bytes, wanted: Wanted<'_>) -> Result<()> {
@@ -292,12 +300,7 @@ impl ChangeLog for ObjectTree {
             return Ok(());
         }
         let file = file.ok_or_else(|| Error::new(Kind::NotFound, "no file of this name has pending changes"))?;
-        let (dir, name) = split(&file.node().locator);
-        if self.core.open_again(&file).discard().await? {
-            self.core.files.lock().remove(&key[..]);
-            self.core.entries.names.set_removed(&dir, &name);
-        }
-        Ok(())
+        self.core.open_again(&file).discard().await
     }
 
     async fn detach_file(&self, dir: &Bytes, name: &[u8]) -> Result<bool> {
