@@ -82,6 +82,9 @@ impl ObjectBackend {
     /// Translates a version from HEAD into the version that the listing shows. The first call
     /// compares the two for one object to learn whether they differ, and concurrent ones wait.
     pub(super) async fn as_listed(&self, locator: &Bytes, from_head: Version) -> Version {
+        if !matches!(parse_locator(locator), ParsedLocator::File(_)) {
+            return from_head;
+        }
         let mut first = None;
         self.listed
             .first_check
