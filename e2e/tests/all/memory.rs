@@ -219,7 +219,8 @@ fn listings_in_flight_are_part_of_the_budget() -> Result<()> {
     let (before, root) = (anonymous(m.pid())?, m.path.clone());
     within(TIMEOUT, move || run_in(&root, "find", &["-size", "+1"]));
     let each = (anonymous(m.pid())? - before) / ((DIRS - 1) * PER_DIR);
-    assert!(m.stats()?["listings_ahead"]["used"].as_u64() > Some(DIRS / 2));
+    let ahead = m.stats()?["listings_ahead"].take();
+    assert!(ahead["used"].as_u64() > Some(DIRS / 2), "{ahead}");
     assert!(each <= 400, "{each} bytes for each name");
     m.finish(&[])
 }

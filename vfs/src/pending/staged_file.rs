@@ -170,7 +170,9 @@ mod tests {
             let on_disk = read_whole(&raw, 0..20_000).expect("read the encrypted bytes");
             for at in (0..20_000).filter(|at| is_written[*at]) {
                 let block = at / BLOCK_BYTES * BLOCK_BYTES..(at / BLOCK_BYTES + 1) * BLOCK_BYTES;
-                prop_assert!(read[at] == model[at] && on_disk[block.clone()] != model[block], "at {}", at);
+                // One written byte of a block can by chance equal what a hole decrypts to.
+                let is_plain = !is_written[block.clone()].contains(&false) && on_disk[block.clone()] == model[block];
+                prop_assert!(read[at] == model[at] && !is_plain, "at {}", at);
             }
         }
     }
