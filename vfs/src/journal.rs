@@ -5,8 +5,11 @@
 //! The journal is an in-memory file (memfd). The supervisor, which restarts the mount process,
 //! keeps it open. The file system must call [`Journal::commit`] before it sends a reply that
 //! reveals new state to the kernel. FORGET has no reply, so its records may stay buffered.
-//! When the file grows to several times the size of its snapshot, it is replaced by a file that
-//! starts with a new snapshot.
+//!
+//! When the file has grown to several times the size of the state, it is *compacted* into a new
+//! file. Copying millions of inodes at once would stop the mount for seconds, so each commit copies
+//! one *batch* of them. Until the last batch, records about inodes that the new file already has go
+//! to both files. A snapshot of all other state then completes the new file.
 //!
 //! ```text
 //! file     "EFCN", format u32, frames
@@ -14,8 +17,8 @@
 //! record   kind u8, length u32, content
 //!
 //! kind content                              meaning
-//! 1    efc.state.Checkpoint                 snapshot of all earlier state
-//! 2    efc.state.Inode                      new inode with a lookup count of 1
+//! 1    efc.state.Checkpoint                 the snapshot; only inodes may precede it
+//! 2    efc.state.Inode                      a new inode
 //! 3    id u64                               the inode was looked up again
 //! 4    id u64, count u64                    the kernel forgot `count` lookups
 //! 5    id u64                               the origin no longer has this version
@@ -41,6 +44,8 @@
 //! Later versions can extend the format. Readers ignore extra bytes at the end of a record and skip
 //! unknown kinds from 128 up. Any other unknown kind is an error.
 
+use crate::inodes::Namespace;
+use crate::inodes::checkpoint::batch_of;
 use bytes::Bytes;
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
@@ -49,13 +54,13 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 
 const MAGIC: &[u8; 4] = b"EFCN";
 /// The format version of the journal, its records and the staging files. A program with a different
 /// format cannot take the mount over.
-pub const FORMAT: u32 = 6;
+pub const FORMAT: u32 = 7;
 const HEAD_BYTES: u64 = 8;
 const SNAPSHOT: u8 = 1;
 const NODE: u8 = 2;
@@ -79,11 +84,8 @@ const RELEASED: u8 = 18;
 const OPTIONAL: u8 = 128;
 const ABSENT: u8 = 129;
 const PART: u8 = 130;
-/// The journal is replaced once it exceeds both this many bytes and three times the size of its
-/// snapshot.
+/// A file is compacted once it exceeds both this many bytes and three times its first length.
 const LENGTH_MIN: u64 = 4 << 20;
-/// The inodes of a snapshot are written in frames of about this many bytes.
-const FRAME_BYTES: usize = 64 << 10;
 /// FORGET records are written once more than this many bytes are buffered, which limits how many a
 /// crash can lose.
 const WAITING_MAX: usize = 256;
@@ -91,20 +93,11 @@ const WAITING_MAX: usize = 256;
 /// A callback that passes a new journal file to the supervisor, replacing the previous one.
 pub type KeepJournalFn = Box<dyn Fn(BorrowedFd<'_>) -> Result<()> + Send + Sync>;
 
-/// The state with which a new journal file starts.
-pub struct Snapshot {
-    /// All state except the inodes in `nodes`.
-    pub whole: state::Checkpoint,
-    /// Further inodes. There can be millions, so they are streamed rather than collected. An inode
-    /// with a lookup count of N takes N records.
-    pub nodes: Box<dyn Iterator<Item = state::Inode>>,
-}
-
 /// The writer of a journal. Records are buffered until [`Journal::commit`].
 pub struct Journal {
     keep: KeepJournalFn,
     log: Mutex<Log>,
-    /// Locked for reading while journaled state changes, and for writing while a snapshot is taken.
+    /// Locked for reading while journaled state changes, and for writing while it is copied.
     gate: RwLock<()>,
 }
 
@@ -117,42 +110,52 @@ impl std::fmt::Debug for Journal {
 struct Log {
     file: File,
     end: u64,
-    /// The length of the file when it contained only the snapshot.
+    /// The length of the file with its snapshot.
     snapshot_end: u64,
     /// Records that are not in the file yet.
     waiting: Vec<u8>,
+    compaction: Option<Box<Compaction>>,
+}
+
+/// The next file, and the batches of inodes that it still lacks.
+struct Compaction {
+    next: Log,
+    batches: BTreeSet<u64>,
 }
 
 impl Log {
-    /// Creates a file that starts with `snapshot` and `nodes`, and passes it to `keep`.
-    fn begin(
-        snapshot: &state::Checkpoint,
-        nodes: impl Iterator<Item = state::Inode>,
-        keep: &KeepJournalFn,
-    ) -> Result<Log> {
-        use std::os::fd::AsFd;
+    fn create() -> Result<Log> {
         let fd =
             rustix::fs::memfd_create("efc-nodes", rustix::fs::MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
         let file = File::from(fd);
         file.write_all_at(&[&MAGIC[..], &FORMAT.to_le_bytes()].concat(), 0)?;
-        let mut log = Log { file, end: HEAD_BYTES, snapshot_end: 0, waiting: Vec::new() };
-        log.message(SNAPSHOT, snapshot);
+        Ok(Log { file, end: HEAD_BYTES, snapshot_end: 0, waiting: Vec::new(), compaction: None })
+    }
+
+    /// Completes a new file with `snapshot`, and passes it to `keep`.
+    fn complete(mut self, snapshot: &state::Checkpoint, keep: &KeepJournalFn) -> Result<Log> {
+        self.message(SNAPSHOT, snapshot);
         // A program that does not know these must fail, but would skip them within the snapshot.
-        snapshot.deferred.iter().for_each(|change| log.message(DEFERRED, change));
+        snapshot.deferred.iter().for_each(|change| self.message(DEFERRED, change));
         for file in &snapshot.dirty_files {
-            file.released.first_chunk().inspect(|[start, end]| log.numbers(RELEASED, &[file.number, *start, *end]));
+            file.released.first_chunk().inspect(|[start, end]| self.numbers(RELEASED, &[file.number, *start, *end]));
         }
-        for node in nodes {
-            log.message(NODE, &node);
-            (1..node.lookups).for_each(|_| log.numbers(SEEN, &[node.id]));
-            if log.waiting.len() > FRAME_BYTES {
-                log.write()?;
-            }
+        self.write()?;
+        (self.snapshot_end, self.waiting) = (self.end, Vec::new());
+        keep(self.file.as_fd())?;
+        Ok(self)
+    }
+
+    fn needs_compaction(&self) -> bool {
+        self.compaction.is_some() || self.end > LENGTH_MIN.max(3 * self.snapshot_end)
+    }
+
+    /// Adds a record about the inode `id` to each file that needs it.
+    fn about(&mut self, id: u64, add: impl Fn(&mut Log)) {
+        add(self);
+        if let Some(compaction) = self.compaction.as_mut().filter(|c| !c.batches.contains(&batch_of(id))) {
+            add(&mut compaction.next);
         }
-        log.write()?;
-        log.snapshot_end = log.end;
-        keep(log.file.as_fd())?;
-        Ok(log)
     }
 
     fn message(&mut self, kind: u8, message: &impl prost::Message) {
@@ -190,34 +193,34 @@ impl Journal {
     /// # Errors
     /// Fails if there is no memory for the file or if `keep` fails.
     pub fn new(snapshot: &state::Checkpoint, keep: KeepJournalFn) -> Result<Journal> {
-        let log = Log::begin(snapshot, std::iter::empty(), &keep)?;
+        let log = Log::create()?.complete(snapshot, &keep)?;
         Ok(Journal { keep, log: Mutex::new(log), gate: RwLock::default() })
     }
 
-    /// Returns a guard that blocks snapshots. Hold it while changing state and recording the
+    /// Returns a guard that blocks compactions. Hold it while changing state and recording the
     /// change.
     pub fn changing(&self) -> RwLockReadGuard<'_, ()> {
-        self.gate.read()
+        self.gate.read_recursive()
     }
 
     /// Records that an inode was returned to the kernel for the first time.
     pub fn node(&self, node: &state::Inode) {
-        self.log.lock().message(NODE, node);
+        self.log.lock().about(node.id, |log| log.message(NODE, node));
     }
 
     /// Records the new state of a known inode. Its lookup count stays the same.
     pub fn moved(&self, node: &state::Inode) {
-        self.log.lock().message(MOVED, node);
+        self.log.lock().about(node.id, |log| log.message(MOVED, node));
     }
 
     /// Records another lookup of an inode.
     pub fn seen(&self, id: u64) {
-        self.log.lock().numbers(SEEN, &[id]);
+        self.log.lock().about(id, |log| log.numbers(SEEN, &[id]));
     }
 
     /// Records that the kernel may cache a name as absent.
     pub fn absent(&self, name: &state::Name) {
-        self.log.lock().message(ABSENT, name);
+        self.log.lock().about(name.parent, |log| log.message(ABSENT, name));
     }
 
     /// Records that a file was opened.
@@ -284,7 +287,7 @@ impl Journal {
     /// Records that the kernel forgot `count` lookups of an inode.
     pub fn forgotten(&self, id: u64, count: u64) {
         let mut log = self.log.lock();
-        log.numbers(FORGOTTEN, &[id, count]);
+        log.about(id, |log| log.numbers(FORGOTTEN, &[id, count]));
         if log.waiting.len() > WAITING_MAX
             && let Err(e) = log.write()
         {
@@ -294,33 +297,51 @@ impl Journal {
 
     /// Records that the origin now has a different version of an inode.
     pub fn stale(&self, id: u64) {
-        self.log.lock().numbers(STALE, &[id]);
+        self.log.lock().about(id, |log| log.numbers(STALE, &[id]));
     }
 
     /// Writes all buffered records to the file. Call this before sending a reply that depends on
-    /// them. Returns `true` if the file has grown enough to need [`Journal::renew`].
+    /// them. Returns `true` if the file has grown enough to need [`Journal::compact`].
     ///
     /// # Errors
     /// Fails if there is no memory to extend the file.
     pub fn commit(&self) -> Result<bool> {
         let mut log = self.log.lock();
         log.write()?;
-        Ok(log.end > LENGTH_MIN.max(3 * log.snapshot_end))
+        Ok(log.needs_compaction())
     }
 
-    /// Switches to a new file that starts with a snapshot, and marks the old file as obsolete.
+    /// Copies one batch of `namespace` to the next file. After the last one, this adds the `rest` of
+    /// the state, switches to that file and marks the old one as obsolete.
     ///
     /// # Errors
-    /// Fails for the same reasons as [`Journal::new`]. If the new file cannot be set up, the old
-    /// one stays in use.
-    pub fn renew(&self, snapshot: impl FnOnce() -> Snapshot) -> Result<()> {
-        let _alone = self.gate.write();
+    /// Fails for the same reasons as [`Journal::new`]. The old file then stays in use.
+    pub fn compact(&self, namespace: &Namespace, rest: impl FnOnce() -> state::Checkpoint) -> Result<()> {
+        let alone = self.gate.write();
         let mut log = self.log.lock();
-        let Snapshot { whole, nodes } = snapshot();
-        let next = Log::begin(&whole, nodes, &self.keep)?;
-        let mut before = std::mem::replace(&mut *log, next);
+        let mut compaction = match log.compaction.take() {
+            Some(compaction) => compaction,
+            None if log.needs_compaction() => {
+                Box::new(Compaction { next: Log::create()?, batches: namespace.batches() })
+            }
+            None => return Ok(()),
+        };
+        if let Some(batch) = compaction.batches.pop_first() {
+            let state::Checkpoint { inodes, absent, .. } = namespace.checkpoint_batch(batch);
+            inodes.iter().for_each(|inode| compaction.next.message(NODE, inode));
+            absent.iter().for_each(|name| compaction.next.message(ABSENT, name));
+            compaction.next.write()?;
+        }
+        if !compaction.batches.is_empty() {
+            log.compaction = Some(compaction);
+            return Ok(());
+        }
+        let mut before = std::mem::replace(&mut *log, compaction.next.complete(&rest(), &self.keep)?);
         before.numbers(SUPERSEDED, &[]);
-        before.write()
+        let marked = before.write();
+        // Closing a large file takes a while.
+        drop((log, alone));
+        marked
     }
 }
 
@@ -404,17 +425,18 @@ impl ReplayState {
                 let node: state::Inode = decode(content)?;
                 self.next_id =
                     self.next_id.max(node.id.checked_add(1).ok_or_else(|| corrupt("node id is out of range"))?);
-                self.nodes.insert(node.id, (node, 1));
+                let lookups = node.lookups.into();
+                self.nodes.insert(node.id, (node, lookups));
             }
             SEEN => self.known(take_u64(&mut content)?)?.1 += 1,
             FORGOTTEN => {
                 let (id, count) = (take_u64(&mut content)?, take_u64(&mut content)?);
                 self.known(id)?.1 -= i128::from(count);
             }
-            STALE => self.known(take_u64(&mut content)?)?.0.stale = true,
+            // An operation can still update an inode that the kernel has already forgotten.
+            STALE => self.nodes.get_mut(&take_u64(&mut content)?).into_iter().for_each(|(node, _)| node.stale = true),
             MOVED => {
                 let node: state::Inode = decode(content)?;
-                // An operation can still update an inode that the kernel has already forgotten.
                 if let Some((known, _)) = self.nodes.get_mut(&node.id) {
                     *known = node;
                 }
@@ -535,8 +557,9 @@ fn take_u64(rest: &mut &[u8]) -> Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::inodes::InodeMode;
+    use crate::inodes::checkpoint::BATCH_IDS;
     use crate::inodes::tests::{dir, file, stamp};
-    use crate::inodes::{InodeMode, Namespace};
     use bytes::Bytes;
     use proptest::prelude::*;
     use std::sync::Arc;
@@ -563,6 +586,16 @@ mod tests {
         (ns, journal, kept)
     }
 
+    /// Begins a compaction, or takes its next step.
+    fn compact(journal: &Journal, ns: &Namespace) {
+        let mut log = journal.log.lock();
+        if log.compaction.is_none() {
+            log.compaction = Some(Box::new(Compaction { next: Log::create().expect("file"), batches: ns.batches() }));
+        }
+        drop(log);
+        journal.compact(ns, || ns.empty_checkpoint()).expect("compact");
+    }
+
     fn contents(kept: &Mutex<Option<File>>) -> Vec<u8> {
         let file = kept.lock();
         let file = file.as_ref().expect("journal file");
@@ -572,8 +605,8 @@ mod tests {
     }
 
     proptest! {
-        /// After any sequence of lookups and forgets, a replay restores the namespace. A truncated
-        /// last frame is ignored.
+        /// After any sequence of lookups, forgets and steps of compactions, a replay restores the
+        /// namespace. A truncated last frame is ignored.
         #[test]
         fn replay_restores_the_namespace(
             ops in proptest::collection::vec((0u8..6, 0u8..3, 0u8..4, any::<bool>()), 0..120),
@@ -582,18 +615,22 @@ mod tests {
             let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
             let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
             let mut held = std::collections::BTreeMap::from([(d.id, 1u64)]);
-            for (n, version, what, renew) in ops {
+            let mut forgotten = Vec::new();
+            for (n, version, what, compacts) in ops {
+                // Promises use up ids, which spreads the inodes over many batches.
+                (0..BATCH_IDS / 4).for_each(|i| _ = ns.promise_number(&d, &i.to_le_bytes()));
+                ns.trim_promises(&d, None);
                 match what {
                     0 => {
-                        if let Some((&id, &count)) = held.iter().next_back() {
+                        if let Some((&id, &count)) = held.iter().nth_back(n.into()) {
+                            forgotten.extend(ns.get(id));
                             ns.forget(id, count);
                             held.remove(&id);
                         }
                     }
                     1 => {
-                        if let Some(i) = held.keys().next_back().and_then(|id| ns.get(*id)) {
-                            ns.mark_stale(&i);
-                        }
+                        let known = held.keys().nth_back(n.into()).and_then(|id| ns.get(*id));
+                        known.into_iter().chain(forgotten.pop()).for_each(|inode| _ = ns.mark_stale(&inode));
                     }
                     _ => {
                         let parent = if what == 2 { ns.root() } else { d.clone() };
@@ -602,8 +639,8 @@ mod tests {
                         *held.entry(i.id).or_default() += 1;
                     }
                 }
-                if renew {
-                    journal.renew(|| ns.snapshot()).expect("renew");
+                if compacts {
+                    compact(&journal, &ns);
                 }
             }
             journal.commit().expect("commit");
@@ -627,7 +664,7 @@ mod tests {
     /// Parses a journal that consists of a snapshot followed by `records`.
     fn with_records(records: &[u8]) -> Result<state::Checkpoint> {
         let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
-        journal.renew(|| ns.snapshot()).expect("renew");
+        compact(&journal, &ns);
         let length = records.len() as u32;
         parse(&[&contents(&kept), &length.to_le_bytes()[..], records, &(!length).to_le_bytes()].concat())
     }
@@ -644,16 +681,31 @@ mod tests {
     }
 
     #[test]
-    fn a_renewed_journal_supersedes_the_old_file() {
+    fn a_compacted_journal_supersedes_the_old_file() {
         let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
         let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
         journal.commit().expect("commit");
         let old = kept.lock().take();
-        journal.renew(|| ns.snapshot()).expect("renew");
+        compact(&journal, &ns);
         assert!(read(&old.expect("journal file")).is_err_and(|e| e.to_string().contains("another file")));
         ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), stamp());
         journal.commit().expect("commit");
         assert_eq!(parse(&contents(&kept)).expect("parse").inodes, ns.checkpoint().inodes);
+    }
+
+    #[test]
+    fn a_commit_copies_only_one_batch() {
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        let look_up = |n: u64| ns.intern(&ns.root(), &n.to_string().into(), &file(&"f".repeat(999), "1"), stamp());
+        (0..3 * BATCH_IDS).for_each(|n| drop(look_up(n)));
+        let mut steps = 0;
+        while journal.commit().expect("commit") {
+            journal.compact(&ns, || ns.empty_checkpoint()).expect("compact");
+            [0, 2 * BATCH_IDS, 9 * BATCH_IDS + steps].into_iter().for_each(|n| drop(look_up(n)));
+            steps += 1;
+        }
+        assert_eq!(steps, 4);
+        assert!(parse(&contents(&kept)).expect("parse").inodes == ns.checkpoint().inodes);
     }
 
     #[test]
@@ -729,17 +781,17 @@ mod tests {
         let c = parse(&contents(&kept)).expect("parse");
         assert_eq!(c.handles, [handle(1), handle(3)]);
         assert_eq!((c.silly_renamed.clone(), c.locks.clone()), (vec![renamed(6)], vec![locks(2, 1)]));
-        let whole = state::Checkpoint { inodes: ns.checkpoint().inodes, ..c.clone() };
-        journal.renew(|| Snapshot { whole, nodes: Box::new(std::iter::empty()) }).expect("renew");
+        journal.log.lock().end += LENGTH_MIN;
+        journal.compact(&ns, || state::Checkpoint { inodes: Vec::new(), ..c.clone() }).expect("compact");
         assert_eq!(parse(&contents(&kept)).expect("parse"), c);
     }
 
     #[test]
-    fn absent_names_survive_a_renewal() {
+    fn absent_names_survive_a_compaction() {
         let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
         let (root, name) = (ns.root(), Bytes::from_static(b"missing"));
         root.dir.as_ref().expect("a directory").inherit_absent(&name, std::time::Duration::from_secs(60));
-        journal.renew(|| ns.snapshot()).expect("renew");
+        compact(&journal, &ns);
         assert_eq!(parse(&contents(&kept)).expect("parse").absent, [state::Name { parent: root.id, name }]);
     }
 

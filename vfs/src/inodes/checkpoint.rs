@@ -3,22 +3,26 @@
 //! The kernel keeps using its node ids, so each id must refer to the same file in the new process.
 //! `proto/efc/state.proto` defines the format.
 
-use super::{Dentry, Inode, InodeMode, LOST, Namespace, OWN_NUMBER, ROOT_ID, STALE};
-use crate::journal::Snapshot;
+use super::table::PAGE_SLOTS;
+use super::{Dentry, Inode, InodeMode, LOST, Namespace, OWN_NUMBER, ROOT_ID, SHARDS, STALE};
 use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use efc_proto::{convert, state};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const FORMAT: u32 = 2;
-/// A snapshot streams the inodes whose lookup count is at most this value. Streaming saves memory
-/// but costs one journal record per lookup, so the other inodes are encoded up front.
-const LOOKUPS_FEW: u64 = 4;
+/// The number of consecutive node ids in a batch, which is one page of each shard.
+pub(crate) const BATCH_IDS: u64 = SHARDS * PAGE_SLOTS;
+
+/// Returns the batch in which a compaction of the journal copies the inode `id`.
+pub(crate) fn batch_of(id: u64) -> u64 {
+    id / BATCH_IDS
+}
 
 /// Returns the journal record of an inode.
 pub(super) fn wire(inode: &Inode) -> state::Inode {
@@ -74,14 +78,21 @@ impl Namespace {
         self.checkpoint_of(&self.all())
     }
 
-    /// Like [`Namespace::checkpoint`], but uses less memory. Only inodes with a high lookup count
-    /// are encoded immediately, and the rest come from an iterator.
-    pub fn snapshot(&self) -> Snapshot {
-        let often = |i: &Arc<Inode>| i.lookups.load(Ordering::Acquire) > LOOKUPS_FEW;
-        let (often, seldom): (Vec<_>, Vec<_>) = self.all().into_iter().partition(often);
-        let mut whole = self.checkpoint_of(&often);
-        whole.absent.extend(absent_names(&seldom));
-        Snapshot { whole, nodes: Box::new(seldom.into_iter().map(|i| wire(&i))) }
+    /// Returns the batches that have inodes.
+    pub(crate) fn batches(&self) -> BTreeSet<u64> {
+        let mut batches = BTreeSet::new();
+        self.shards.iter().for_each(|shard| batches.extend(shard.read().pages()));
+        batches
+    }
+
+    /// Like [`Namespace::checkpoint`], with only the inodes of one batch.
+    pub(crate) fn checkpoint_batch(&self, batch: u64) -> state::Checkpoint {
+        self.checkpoint_of(&Vec::from_iter((0..BATCH_IDS).filter_map(|i| self.get(batch * BATCH_IDS + i))))
+    }
+
+    /// Like [`Namespace::checkpoint`], without any inodes.
+    pub(crate) fn empty_checkpoint(&self) -> state::Checkpoint {
+        self.checkpoint_of(&[])
     }
 
     fn checkpoint_of(&self, nodes: &[Arc<Inode>]) -> state::Checkpoint {

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 /// The number of slots in a page.
-const PAGE_SLOTS: u64 = 64;
+pub(super) const PAGE_SLOTS: u64 = 64;
 
 #[derive(Debug)]
 struct InodePage {
@@ -41,6 +41,11 @@ impl InodeTable {
             self.0.remove(&(number / PAGE_SLOTS));
         }
         was_there
+    }
+
+    /// Returns the numbers of the pages that have inodes.
+    pub(super) fn pages(&self) -> impl Iterator<Item = u64> {
+        self.0.keys().copied()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Inode>> {

@@ -11,7 +11,7 @@
 //! attempt created (see [`efc_backend::tree::Tree::in_doubt`]).
 
 use crate::inodes::Namespace;
-use crate::journal::{Journal, Snapshot};
+use crate::journal::Journal;
 use crate::lease::Succession;
 use crate::lock::InheritedLocks;
 use crate::ops::data::open::OpenFiles;
@@ -157,13 +157,12 @@ impl Handover {
         TrackedRequest { unique: by.unique, prior_attempt: failover.and_then(|f| f.keeper.begun_before(by.unique)) }
     }
 
-    /// Returns a snapshot of all journaled state.
-    pub(crate) fn snapshot(&self) -> Snapshot {
+    /// Returns all journaled state except the inodes.
+    fn snapshot(&self) -> state::Checkpoint {
         let (handles, hidden) = self.files.checkpoint();
         let locks = self.leasing.strict.as_ref().map(|b| b.leases.locks().checkpoint()).unwrap_or_default();
-        let Snapshot { whole, nodes } = self.namespace.snapshot();
-        let whole = state::Checkpoint { handles, silly_renamed: hidden, locks, ..whole };
-        Snapshot { whole: self.writes.changes.checkpoint(whole), nodes }
+        let empty = self.namespace.empty_checkpoint();
+        self.writes.changes.checkpoint(state::Checkpoint { handles, silly_renamed: hidden, locks, ..empty })
     }
 
     /// Commits the journal, and compacts it if necessary. Call this before a reply, so that a
@@ -171,7 +170,7 @@ impl Handover {
     pub(crate) fn commit_journal(&self) {
         let Some(failover) = &self.failover else { return };
         let written = match failover.journal.commit() {
-            Ok(true) => failover.journal.renew(|| self.snapshot()),
+            Ok(true) => failover.journal.compact(&self.namespace, || self.snapshot()),
             other => other.map(drop),
         };
         if let Err(e) = written {
