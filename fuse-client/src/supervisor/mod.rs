@@ -493,9 +493,9 @@ impl Supervisor {
         let handing_over = self.is_ready && self.trial.is_some();
         let late = match &self.watch {
             _ if handing_over => self.idle_since.is_some_and(|t| t.elapsed() > HANDOVER_TIMEOUT),
-            Some(watch) if self.is_ready => watch.hung_for(pid) > HANG_AFTER,
+            Some(watch) if self.is_ready => watch::is_overdue(pid, watch.hung_for(pid), HANG_AFTER),
             _ if self.trial.is_some() => begun.elapsed() > TRIAL_TIMEOUT,
-            _ => !self.is_ready && begun.elapsed() > TAKEOVER_TIMEOUT,
+            _ => !self.is_ready && watch::is_overdue(pid, begun.elapsed(), TAKEOVER_TIMEOUT),
         };
         if late && !run.killed && self.can_resume() && run.bye.is_none() {
             run.killed = true;

@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 
 /// The delay between two probes.
 const PAUSE: Duration = Duration::from_secs(1);
+/// A process that is computing or waiting for a CPU gets this multiple of its time limit.
+const BUSY_FACTOR: u32 = 10;
 
 pub(super) struct Watchdog {
     base: Instant,
@@ -111,8 +113,19 @@ fn stacks(pid: u32) -> String {
 ///
 /// A thread that still runs may be receiving or answering a request, so a successor waits for it.
 pub(super) fn is_dying(pid: u32) -> bool {
-    let threads = || fs_err::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    is_in('Z', format!("/proc/{pid}").into()) && !threads().any(|thread| is_in('R', thread.path()))
+    is_in('Z', format!("/proc/{pid}").into()) && !is_running(pid)
+}
+
+/// Returns whether a process that has taken `time` should be replaced. That does not help one that
+/// is only slow, because its successor has more to do.
+pub(super) fn is_overdue(pid: u32, time: Duration, limit: Duration) -> bool {
+    time > limit && (time > limit * BUSY_FACTOR || !is_running(pid))
+}
+
+/// Returns whether a thread of the process is running or waiting for a CPU.
+fn is_running(pid: u32) -> bool {
+    let mut threads = fs_err::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.any(|thread| is_in('R', thread.path()))
 }
 
 /// Returns whether the thread with this directory in /proc is in `state`.
@@ -125,6 +138,7 @@ fn is_in(state: char, thread: PathBuf) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::process::{Pid, Signal, kill_process};
 
     #[test]
     fn a_responsive_file_system_does_not_count_as_hung() {
@@ -134,6 +148,20 @@ mod tests {
             watch.probe_start.load(SeqCst) == 0 && watch.pending_for().is_zero()
         };
         assert!((0..50).any(is_answered), "the probe stays pending");
+    }
+
+    #[test]
+    fn a_busy_process_gets_more_time_than_a_blocked_one() {
+        let overdue = |pid| [1, 2, BUSY_FACTOR + 1].map(|times| is_overdue(pid, PAUSE * times, PAUSE));
+        assert_eq!(overdue(std::process::id()), [false, false, true]);
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("sleep");
+        kill_process(Pid::from_child(&child), Signal::STOP).expect("stop the child");
+        while !is_in('T', format!("/proc/{}", child.id()).into()) {
+            std::thread::yield_now();
+        }
+        let blocked = overdue(child.id());
+        child.kill().and_then(|()| child.wait()).expect("end the child");
+        assert_eq!(blocked, [false, true, true]);
     }
 
     #[test]
