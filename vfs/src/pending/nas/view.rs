@@ -18,17 +18,15 @@ use efc_common::acl::Acls;
 use efc_common::id::SourceId;
 use efc_common::node::{Entry, Node};
 use efc_common::order::Class;
+use efc_common::packed::{put_bytes, take_bytes};
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 /// How often a read is tried while the writes that it merges keep leaving the log.
 const MERGES_MAX: u32 = 4;
-
-/// The most entries of a directory with changed names. They are all listed at once.
-const ENTRIES_MAX: usize = 1 << 22;
 
 impl LogState {
     /// Returns the node at `locator` if it has changes, or has had any since there were `count`
@@ -76,26 +74,37 @@ impl LogCore {
         self.state.lock().view(locator).cloned()
     }
 
-    /// Lists all of a directory, with the names that the log has changed.
-    async fn list_changed(&self, dir: &Bytes) -> Result<ListPage> {
-        let changed: BTreeMap<Bytes, Option<Node>> = {
-            let state = self.state.lock();
-            let names = state.names.get(dir).into_iter().flat_map(BTreeMap::keys);
-            names.filter_map(|name| Some((name.clone(), state.find(&Place::new(dir, name))?))).collect()
-        };
-        let mut all = self.backend.list(dir, None).await?;
-        while !changed.is_empty() && all.next.is_some() {
-            let page = self.backend.list(dir, all.next).await?;
-            all.entries.extend(page.entries);
-            all.hidden.extend(page.hidden);
-            all.next = page.next;
-            if all.entries.len() > ENTRIES_MAX {
-                return Err(Error::new(Kind::Exhausted, "directory has too many entries to list"));
+    /// Lists a page of a directory. The first one has the names that the log has changed. They can
+    /// reach the server before the last one, so the cursor lists them after the server's own.
+    async fn list_changed(&self, dir: &Bytes, from: Option<&Bytes>) -> Result<ListPage> {
+        let (mut changed, mut entries) = (BTreeSet::new(), Vec::new());
+        let from = match from {
+            Some(cursor) => {
+                let mut rest = &cursor[..];
+                let mut fields = std::iter::from_fn(|| (!rest.is_empty()).then(|| take_bytes(&mut rest)));
+                let from = fields.next().map(Bytes::copy_from_slice);
+                changed.extend(fields.map(|name| cursor.slice_ref(name)));
+                from
             }
-        }
-        all.entries.retain(|entry| !changed.contains_key(&entry.name));
-        all.entries.extend(changed.into_iter().filter_map(|(name, node)| Some(Entry { name, node: node? })));
-        Ok(all)
+            None => {
+                let state = self.state.lock();
+                for name in state.names.get(dir).into_iter().flat_map(BTreeMap::keys) {
+                    let Some(node) = state.find(&Place::new(dir, name)) else { continue };
+                    changed.insert(name.clone());
+                    entries.extend(node.map(|node| Entry { name: name.clone(), node }));
+                }
+                None
+            }
+        };
+        let mut page = self.backend.list(dir, from).await?;
+        page.entries.retain(|entry| !changed.contains(&entry.name));
+        page.entries.extend(entries);
+        page.next = page.next.map(|next| {
+            let mut cursor = Vec::new();
+            [&next].into_iter().chain(&changed).for_each(|field| put_bytes(&mut cursor, field));
+            cursor.into()
+        });
+        Ok(page)
     }
 }
 
@@ -138,9 +147,7 @@ impl Backend for NasLog {
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         let log = &self.shared;
-        let list = || async {
-            if from.is_none() { log.list_changed(dir).await } else { log.backend.list(dir, from.clone()).await }
-        };
+        let list = || log.list_changed(dir, from.as_ref());
         log.corrected(list, |page| page.entries.iter_mut().map(|entry| &mut entry.node).collect()).await
     }
 
