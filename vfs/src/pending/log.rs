@@ -173,8 +173,7 @@ pub(crate) trait ChangeLog: Lifecycle {
         None
     }
 
-    /// Returns the files with pending changes that may be in `dir`, each with its size. They
-    /// include [`ChangeLog::order_name`] if a large one has been closed.
+    /// Returns the files with pending changes that may be in `dir`, each with its size.
     fn unflushed(&self, _dir: &Bytes) -> Vec<(Unflushed, u64)> {
         Vec::new()
     }
@@ -183,6 +182,11 @@ pub(crate) trait ChangeLog: Lifecycle {
     /// keeps them in order with those of other mounts. See `ops/leases/flush.rs`.
     fn order_name(&self) -> Option<Bytes> {
         None
+    }
+
+    /// Returns whether the order name stands for any file in `dir`.
+    fn has_closed(&self, _dir: &Bytes) -> bool {
+        false
     }
 
     /// Flushes the `wanted` dirty files in `dir`, so that other mounts can see the changes.

@@ -295,15 +295,16 @@ impl FileIo {
         Ok(((), guards))
     }
 
-    /// Returns the directory of a file that is dirty and of this class.
-    fn dir_if_dirty(&self, handle: &Handle, class: Class) -> Option<Arc<Inode>> {
-        let is_dirty = Class::of_file(handle.inode.size()) == class && self.writes.is_dirty(&*handle.file);
+    /// Returns the directory of a dirty file, if the file is empty or not as `is_marker` says.
+    fn dir_if_dirty(&self, handle: &Handle, is_marker: bool) -> Option<Arc<Inode>> {
+        let class = Class::of_file(handle.inode.size());
+        let is_dirty = (class == Class::Marker) == is_marker && self.writes.is_dirty(&*handle.file);
         Some(handle.inode.dentry().filter(|_| is_dirty)?.parent)
     }
 
     /// Keeps an empty file behind the files that other mounts have closed beside it.
     async fn hold_back_marker(&self, handle: &Handle) -> Result<()> {
-        let Some(dir) = self.dir_if_dirty(handle, Class::Marker) else { return Ok(()) };
+        let Some(dir) = self.dir_if_dirty(handle, true) else { return Ok(()) };
         self.meta.await_closed_elsewhere(&dir).await
     }
 
@@ -359,7 +360,9 @@ impl FileIo {
             Some(node) => change.finish(node, guards.freshness.ttl),
             None => change.finish_unchanged(),
         }
-        let Some(dir) = self.dir_if_dirty(handle, Class::Large) else { return Ok(((), guards)) };
+        let Some(dir) = self.dir_if_dirty(handle, false).filter(|_| self.writes.changes.order_name().is_some()) else {
+            return Ok(((), guards));
+        };
         drop(guards);
         self.meta.note_closed(&dir).await.map(|()| ((), RequestGuards::none()))
     }

@@ -83,7 +83,17 @@ impl FsCore {
             (is_kept || !self.flush_briefly(scope, guard).await).then_some(file)
         });
         let (unflushed, ()) = futures::join!(join_all(flushes), self.recalls.flush(leasing, scope, &separate));
-        leasing.leases.leave_unflushed(dir, &Vec::from_iter(unflushed.into_iter().flatten()));
+        let order = self.keep_order_name(leasing, dir).await;
+        leasing.leases.leave_unflushed(dir, &Vec::from_iter(unflushed.into_iter().flatten().chain(order)));
+    }
+
+    /// Splits off the order name and returns it, if the origin still lacks a closed file in `dir`.
+    async fn keep_order_name(&self, leasing: &LeaseContext, dir: &DirKey) -> Option<FileKey> {
+        let changes = &self.writes.changes;
+        let name = FileKey::new(changes.order_name().filter(|_| changes.has_closed(&dir.key()))?).ok()?;
+        let scope = Scope::File(dir.clone(), name.clone());
+        let _guard = leasing.leases.guard_flush(&scope)?;
+        leasing.leases.split(&scope).await.then_some(name)
     }
 
     /// Flushes a file in the background. Returns false if that is slow.
@@ -100,7 +110,7 @@ impl FsCore {
 }
 
 impl Metadata {
-    /// Makes the next recall of `dir` announce the order name, after a large file was closed there.
+    /// Makes the next recall of `dir` announce the order name, after a file was closed there.
     pub(crate) async fn note_closed(&self, dir: &Inode) -> Result<()> {
         let Some(name) = self.writes.changes.order_name().filter(|_| self.leasing.strict.is_some()) else {
             return Ok(());
@@ -112,7 +122,7 @@ impl Metadata {
         self.acquire(&[], &needs).await.map(drop)
     }
 
-    /// Waits until the origin has the large files that other mounts have closed in `dir`. The
+    /// Waits until the origin has the files that other mounts have closed in `dir`. The
     /// caller must hold no guards.
     pub(crate) async fn await_closed_elsewhere(&self, dir: &Inode) -> Result<()> {
         let Some(leasing) = self.leasing.strict.as_ref().filter(|_| self.writes.changes.order_name().is_some()) else {

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use efc_backend::tree::OpenFile;
 use efc_common::lease::{FileKey, LeaseSpec};
 use efc_common::node::Node;
-use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert;
 use efc_proto::state::{self, attempt};
@@ -120,10 +119,9 @@ impl Recovery {
         let lease = |file: Pending| {
             let (dir, name) = leasing.split(&[&root[..], &file.path].concat().into());
             let dir = leasing.key_of(&dir).ok()?;
-            // The directory's lease covers a name that the store lacks.
-            let order = self.writes.changes.order_name().filter(|_| Class::of_file(file.bytes) == Class::Large);
-            let files = [name].into_iter().chain(order).flat_map(FileKey::new);
+            let files = [name].into_iter().chain(self.writes.changes.order_name()).flat_map(FileKey::new);
             let files = files.map(|file| LeaseSpec::change_file(dir.clone(), file));
+            // The directory's lease covers a name that the store lacks.
             Some(Vec::from_iter(files.chain([LeaseSpec::change(dir.clone())])))
         };
         Vec::from_iter(BTreeSet::from_iter(self.writes.changes.pending().into_iter().filter_map(lease).flatten()))

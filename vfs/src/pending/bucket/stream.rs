@@ -55,6 +55,10 @@ struct Receipts {
     queue: tokio::sync::Mutex<()>,
 }
 
+fn is_released(piece: &ContentRange) -> bool {
+    matches!(piece, ContentRange::Released(_))
+}
+
 /// A multipart upload in progress.
 pub(super) struct StreamingUpload {
     pub(super) upload: Upload,
@@ -162,7 +166,6 @@ impl FileInner {
         let Some(stream) = self.stream.as_ref().filter(|_| self.extents.has_released() && !self.removed) else {
             return false;
         };
-        let is_released = |piece: &ContentRange| matches!(piece, ContentRange::Released(_));
         !stream.layout.holds(range.end) || self.extents.pieces(range).iter().any(is_released)
     }
 
@@ -176,7 +179,6 @@ impl FileInner {
     pub(super) fn doubt_staged_parts(&mut self) {
         let Some(stream) = &mut self.stream else { return };
         stream.may_be_complete = false;
-        let is_released = |piece: &ContentRange| matches!(piece, ContentRange::Released(_));
         for (_, part) in stream.layout.parts(self.extents.size()) {
             if !self.extents.pieces(part.clone()).iter().any(is_released) {
                 stream.invalidate(part);

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use efc_backend::Backend as _;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree};
 use efc_common::node::{FileKind, Node};
-use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use tracing::warn;
@@ -265,10 +264,11 @@ impl ChangeLog for ObjectTree {
 
     fn unflushed(&self, dir: &Bytes) -> Vec<(Unflushed, u64)> {
         let dirty = self.core.entries.names.dirty_files_in(dir);
-        let closed = dirty.iter().filter(|(_, file)| self.core.writeback.order.is_due(file));
-        let large = closed.map(|(_, file)| file.node().attr.size).find(|size| Class::of_file(*size) == Class::Large);
-        let files = dirty.into_iter().map(|(name, file)| (name, file.node().attr.size));
-        files.chain(self.order_name().zip(large)).map(|(name, size)| (Unflushed::Name(name), size)).collect()
+        dirty.into_iter().map(|(name, file)| (Unflushed::Name(name), file.node().attr.size)).collect()
+    }
+
+    fn has_closed(&self, dir: &Bytes) -> bool {
+        self.core.entries.names.dirty_files_in(dir).iter().any(|(_, file)| self.core.writeback.order.is_due(file))
     }
 
     fn order_name(&self) -> Option<Bytes> {
