@@ -121,6 +121,11 @@ pub trait Downstream: Send + Sync + 'static {
     /// looks the path up.
     fn follow_rename(&self, _path: PathBuf, _rename: Box<dyn FnOnce() + Send>) {}
 
+    /// Returns the process of a calling thread, or `None` if that is unknown.
+    fn process_of(&self, _thread: u32) -> Option<u32> {
+        None
+    }
+
     /// Returns whether two calling threads belong to one process, or `None` if that is unknown.
     fn is_same_process(&self, _one: u32, _other: u32) -> Option<bool> {
         None

@@ -185,6 +185,33 @@ fn a_marker_waits_for_the_closed_files_of_other_mounts_but_not_for_open_ones() {
 }
 
 #[test]
+fn a_marker_waits_for_a_small_file_and_for_a_crowd_of_large_ones() {
+    for (bytes, crowd) in [(1, 0), (MIB + 1, 128)] {
+        let source = Source::new("s3");
+        let (saver, other) = (writer(&source, &["writeback"]), source.mount(&["rw", "writeback"]));
+        let [here, there] = [&saver, &other].map(|mount| mount.path.join("run"));
+        let dir = there.clone();
+        let (closed, open) = within(TIMEOUT, move || {
+            let closed = File::create(here.join("closed")).expect("create");
+            names(&dir);
+            let open = Vec::from_iter((0..crowd).map(|n| File::create(here.join(n.to_string())).expect("create")));
+            open.iter().for_each(|file| file.write_all_at(b"end", 2 * MIB as u64).expect("write"));
+            (closed, open)
+        });
+        hold(&source, "put", "run/closed");
+        within(PROMPTLY, move || closed.write_all_at(&vec![1; bytes], 0)).expect("write");
+        let (marked, has_marked) = std::sync::mpsc::channel();
+        std::thread::spawn(move || marked.send(File::create(there.join("done")).map(drop)));
+        assert!(has_marked.recv_timeout(Duration::from_secs(3)).is_err(), "a file of {bytes} bytes was overtaken");
+        store(&source).clear_faults();
+        has_marked.recv_timeout(TIMEOUT).expect("in time").expect("the marker");
+        assert_eq!(store(&source).get("b", "run/closed").map(|stored| stored.len()), Some(bytes));
+        within(TIMEOUT, move || open.iter().try_for_each(|file| file.set_len(1))).expect("truncate");
+        [saver, other].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+    }
+}
+
+#[test]
 fn an_unfinished_file_stays_unpublished_in_a_crowded_folder_and_when_it_is_rewritten() {
     let source = Source::new("s3");
     let (saver, other) = (writer(&source, &["writeback"]), source.mount(&["rw"]));
@@ -242,13 +269,9 @@ fn kill_and_upgrade_while_writing(options: &[&str]) {
     let (source, (kills, upgrades)) = (Source::new("s3"), sized((30, 5), (4, 2)));
     let (saver, other) = (writer(&source, &[options, &["staging_size=20MiB"]].concat()), source.mount(&["rw"]));
     let path = saver.path.join("run/model");
-    // A takeover flushes a file while it is small. A child's close does so once its opener is gone.
-    let ((opened, is_open), (_done, is_done)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
-    std::thread::spawn(move || {
-        _ = opened.send(File::create(path).and_then(|file| file.write_all_at(&content(2), 0).map(|()| file)));
-        is_done.recv()
-    });
-    let file = std::sync::Arc::new(is_open.recv_timeout(TIMEOUT).expect("in time").expect("create"));
+    // A takeover flushes a file while it is small.
+    let file = within(TIMEOUT, || File::create(path).and_then(|file| file.write_all_at(&content(2), 0).map(|()| file)));
+    let file = std::sync::Arc::new(file.expect("create"));
     let (steps, mibs) = (kills + upgrades, 200);
     for step in 0..steps {
         let (file, dir) = (file.clone(), other.path.join("run"));

@@ -523,7 +523,8 @@ fn s3_objects_that_are_refused_for_a_moment_stay_private() {
 /// the very last close do.
 fn closed_by_children(m: &Path, behind: &OriginView) {
     let path = m.join("parent");
-    let mut f = File::create(&path).expect("create");
+    // The thread that has opened the file does not last.
+    let mut f = std::thread::spawn(|| File::create(path)).join().expect("the opener").expect("create");
     f.write_all(b"half").expect("write");
     // The child closes its copy of the descriptor when it execs `true`.
     assert!(Command::new("true").status().expect("true").success());

@@ -132,7 +132,7 @@ fn has_idmapped_mount(theirs: &str, ours: &str) -> bool {
     })
 }
 
-fn process_of(thread: u32) -> Option<u32> {
+pub(super) fn process_of(thread: u32) -> Option<u32> {
     status_field(thread, "Tgid:")?.parse().ok()
 }
 

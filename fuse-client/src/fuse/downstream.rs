@@ -76,6 +76,10 @@ impl Downstream for KernelCache {
         }
     }
 
+    fn process_of(&self, thread: u32) -> Option<u32> {
+        callers::process_of(thread)
+    }
+
     fn is_same_process(&self, one: u32, other: u32) -> Option<bool> {
         callers::is_same_process(one, other)
     }

@@ -277,11 +277,19 @@ impl Vfs {
 
 /// File handles. A read-only file system needs none, and ignores the `fh` of a read.
 impl Vfs {
+    fn opening(&self, by: &Caller, flags: i32) -> Opening {
+        let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
+        // A close asks whether it comes from the opener's process, which may outlive the thread.
+        let is_staged = how.writes() && self.shared.writes.quirks.identifies_by_key;
+        let process = is_staged.then(|| self.shared.kernel.downstream.process_of(by.pid)).flatten();
+        Opening { by: process.unwrap_or(by.pid), ..how }
+    }
+
     /// Creates a file and opens it with the `flags` of `open(2)`. The entry counts as a lookup. If
     /// the name exists and `O_EXCL` is not set, [`Kind::Stale`] asks for a new lookup.
     pub fn create(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode, flags: i32) -> Answer<CreateOut> {
         let (name, umask) = (Bytes::copy_from_slice(name), by.umask);
-        let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
+        let how = self.opening(by, flags);
         self.shared.change_once(by, "create", parent, move |s, dir, request| async move {
             s.edits.create(NameInDir { dir, name }, (new, umask), how, request).await
         })
@@ -301,7 +309,7 @@ impl Vfs {
                 }),
             });
         }
-        let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
+        let how = self.opening(by, flags);
         self.shared.dispatch("open", node, move |s, inode| async move { s.io.open(&inode, how).await })
     }
 

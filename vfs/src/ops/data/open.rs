@@ -27,7 +27,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub(crate) struct Opening {
     /// `open(2)` flags.
     pub(crate) flags: i32,
-    /// The id of the opening thread, or 0 if it is not visible in the mount's pid namespace.
+    /// The id of the opening thread or its process, or 0 if the mount's pid namespace lacks it.
     pub(crate) by: u32,
     /// Whether I/O bypasses the kernel's page cache.
     pub(crate) direct: bool,
