@@ -9,6 +9,8 @@ use efc_client::peers::{ListAhead, Peers, SharedListing};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use futures::TryStreamExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use tracing::info;
 
@@ -27,18 +29,34 @@ pub struct Catalog {
     /// The workers, if they share this source's listings.
     workers: Option<Peers>,
     workers_only: bool,
+    in_flight: Arc<AtomicUsize>,
+}
+
+/// The bytes that one listing has added to [`Catalog::bytes_in_flight`].
+struct Counted<'a>(&'a AtomicUsize, usize);
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Relaxed);
+    }
 }
 
 impl Catalog {
     /// Creates a catalog that always asks the origin.
     pub fn at_origin(backend: DynBackend) -> Catalog {
-        Catalog { backend, workers: None, workers_only: false }
+        Catalog { backend, workers: None, workers_only: false, in_flight: Arc::default() }
     }
 
     /// Creates a catalog that asks `peers`, if workers share listings of this kind of origin.
     /// `workers_only` disables the fallback to the origin.
     pub fn shared(backend: DynBackend, peers: &Peers, workers_only: bool) -> Catalog {
-        Catalog { workers: backend.capabilities().shared_listing.then(|| peers.clone()), backend, workers_only }
+        let workers = backend.capabilities().shared_listing.then(|| peers.clone());
+        Catalog { workers, workers_only, ..Catalog::at_origin(backend) }
+    }
+
+    /// Returns the memory of the listings that are arriving from the origin.
+    pub fn bytes_in_flight(&self) -> u64 {
+        self.in_flight.load(Relaxed) as u64
     }
 
     /// Returns the workers' listing of `dir`, which is at most `max_age` old. It has no entries if
@@ -67,15 +85,18 @@ impl Catalog {
         }
     }
 
-    /// Returns the origin's listing of `dir` as a single page.
+    /// Returns the origin's listing of `dir`, which has no version.
     ///
     /// # Errors
     /// Returns [`Kind::TooLarge`] if it has more than about `max` entries, or the origin's error.
-    pub async fn list_at_origin(&self, dir: &Bytes, max: u32) -> Result<ListPage> {
-        let (mut all, mut pages) = (ListPage::default(), pages(&self.backend, dir));
+    pub async fn list_at_origin(&self, dir: &Bytes, max: u32) -> Result<SharedListing> {
+        let (mut all, mut pages) = (SharedListing::default(), pages(&self.backend, dir));
+        let mut _counted;
         while let Some(page) = pages.try_next().await? {
             all.entries.extend(page.entries);
-            all.hidden.extend(page.hidden);
+            self.in_flight.fetch_add(all.entries.bytes(), Relaxed);
+            _counted = Counted(&self.in_flight, all.entries.bytes());
+            all.hidden.extend(page.hidden.into_iter().map(|(name, reason)| (name, reason.into())));
             if page.next.is_some() && all.entries.len() >= max.min(ENTRIES_MAX) as usize {
                 return Err(Error::new(Kind::TooLarge, "directory has too many entries to list").with("max", max));
             }
@@ -92,11 +113,7 @@ impl Catalog {
         match (&self.workers, what) {
             (Some(workers), _) => workers.list_ahead(dir, max_age, what).await,
             (None, ListAhead::Subtree) => Ok(SharedListing::default()),
-            (None, ListAhead::UpTo(max)) => {
-                let ListPage { entries, hidden, .. } = self.list_at_origin(dir, max).await?;
-                let hidden = hidden.into_iter().map(|(name, reason)| (name, reason.into())).collect();
-                Ok(SharedListing { entries, hidden, ..SharedListing::default() })
-            }
+            (None, ListAhead::UpTo(max)) => self.list_at_origin(dir, max).await,
         }
     }
 
@@ -119,7 +136,7 @@ impl Catalog {
         if from.is_none()
             && let Some(listing) = self.list_if_small(dir, max_age, WHOLE_MAX).await?
         {
-            return Ok(ListPage { entries: listing.entries, ..ListPage::default() });
+            return Ok(ListPage { entries: listing.entries.iter().collect(), ..ListPage::default() });
         }
         self.backend.list(dir, from).await
     }
@@ -134,7 +151,7 @@ impl Catalog {
         let Some(listing) = self.list_if_small(dir, Duration::ZERO, PAGE_ENTRIES).await? else {
             return self.backend.lookup(dir, name).await;
         };
-        let found = listing.entries.into_iter().find(|entry| entry.name == name);
+        let found = listing.entries.iter().find(|entry| entry.name == name);
         found.map(|entry| entry.node).ok_or_else(|| Error::new(Kind::NotFound, "no such file or directory"))
     }
 }

@@ -44,10 +44,11 @@ use crate::wire::{Identity, unexpected};
 use bytes::{Bytes, BytesMut};
 use efc_common::block::block_of;
 use efc_common::checksum::crc32c;
+use efc_common::entries::Entries;
 use efc_common::hedge::HedgeBudget;
 use efc_common::id::{ContentId, SourceId, WorkerId};
 use efc_common::metrics::counter;
-use efc_common::node::{Entry, Node};
+use efc_common::node::Node;
 use efc_common::policy::CachePolicy;
 use efc_common::ring::{Member, Ring, RingKey};
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
@@ -172,11 +173,11 @@ pub struct SharedListing {
     /// Whether this request caused the worker to list the origin.
     pub from_origin: bool,
     /// All entries, in the origin's order.
-    pub entries: Vec<Entry>,
+    pub entries: Entries,
     /// Names at the origin that cannot be shown as files, each with the reason.
     pub hidden: Vec<(Bytes, String)>,
     /// For [`ListAhead::Subtree`], the locator and all entries of each listed directory.
-    pub below: Vec<(Bytes, Vec<Entry>)>,
+    pub below: Vec<(Bytes, Entries)>,
     /// For [`Peers::scan`], the cursor of the next page.
     pub next: Option<Bytes>,
 }
@@ -512,9 +513,8 @@ fn add_listing(listing: &mut SharedListing, frame: Frame) -> Result<()> {
     let part =
         data::Entries::decode(frame.bulk).map_err(|e| Error::new(Kind::Corrupt, "malformed listing").caused_by(e))?;
     listing.next = part.next;
-    listing.entries.reserve(part.entries.len());
     for e in part.entries {
-        listing.entries.push(entry_from_wire(e)?);
+        listing.entries.push(&entry_from_wire(e)?);
     }
     listing.hidden.extend(part.hidden.into_iter().map(|h| (h.name, h.reason)));
     for data::Directory { dir, entries } in part.below {

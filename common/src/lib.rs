@@ -14,6 +14,7 @@ pub mod backoff;
 pub mod block;
 pub mod checksum;
 pub mod cli;
+pub mod entries;
 pub mod error;
 pub mod events;
 pub mod hedge;

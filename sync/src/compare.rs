@@ -206,7 +206,7 @@ impl SyncRun<'_> {
             let text = "this is the mirror of a dataset, which --delete would destroy; leave it out with --exclude";
             return Err(Error::new(Kind::NotPermitted, text));
         }
-        Ok(page.entries.into_iter().map(|entry| (entry.name, entry.node)).collect())
+        Ok(page.entries.iter().map(|entry| (entry.name, entry.node)).collect())
     }
 
     /// A local destination may be an EFC mount, which finds a mirror's marker but does not list it.

@@ -421,7 +421,7 @@ async fn directory_is_listed_once_per_freshness_window() {
     let hour = Duration::from_secs(3600);
     let lists = clients.iter().map(|p| p.list(&dir, hour, 0));
     let got = futures::future::try_join_all(lists).await.expect("list");
-    assert!(got.iter().all(|l| l.entries == all && l.version == got[0].version));
+    assert!(got.iter().all(|l| l.entries.iter().eq(all.clone()) && l.version == got[0].version));
     let assert_pages_listed = |n| assert_eq!(origin.lists.load(std::sync::atomic::Ordering::SeqCst), n);
     assert_pages_listed(20);
     let known = clients[0].list(&dir, hour, got[0].version).await.expect("known");
@@ -435,7 +435,7 @@ async fn directory_is_listed_once_per_freshness_window() {
     changed[7][7].node.version = "2".into();
     origin.put_dir("d/", changed.clone());
     let new = clients[1].list(&dir, Duration::ZERO, got[0].version).await.expect("new");
-    assert!(!new.unchanged && new.version != got[0].version && new.entries == changed.concat());
+    assert!(!new.unchanged && new.version != got[0].version && new.entries.iter().eq(changed.concat()));
     assert!(clients[0].list(&"nowhere/".into(), hour, 0).await.is_err_and(|e| e.is(Kind::NotFound)));
     origin.put_dir("empty/", vec![vec![]]);
     assert!(clients[0].list(&"empty/".into(), hour, 0).await.expect("empty").entries.is_empty());

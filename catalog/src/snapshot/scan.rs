@@ -172,7 +172,7 @@ impl Scanner {
             match workers.scan(dir, from.clone(), is_flat).await {
                 Ok(listing) => {
                     let hidden = listing.hidden.into_iter().map(|(name, _)| (name, "")).collect();
-                    return Ok(ListPage { entries: listing.entries, next: listing.next, hidden });
+                    return Ok(ListPage { entries: listing.entries.iter().collect(), next: listing.next, hidden });
                 }
                 Err(e) => refusal = Some(e),
             }

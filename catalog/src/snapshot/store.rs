@@ -165,7 +165,7 @@ impl IndexStore {
         };
         match list.await {
             Err(e) if e.is(Kind::NotFound) && e.context("code") != Some("NoSuchBucket") => Ok(Vec::new()),
-            listed => Ok(listed.context(format!("cannot list {}", self.url()))?.entries),
+            listed => Ok(listed.context(format!("cannot list {}", self.url()))?.entries.iter().collect()),
         }
     }
 

@@ -135,7 +135,7 @@ impl DatasetTree {
                 let node = origin.backend.lookup(&dir, name).await.map_err(|e| lookup_error(e, below))?;
                 return Ok((origin, node));
             };
-            let nodes = listing.entries.into_iter().map(|e| (e.name, e.node)).collect();
+            let nodes = listing.entries.iter().map(|e| (e.name, e.node)).collect();
             self.last = Some(CachedListing { key: (at, parent.to_vec()), nodes });
         }
         let node = self.last.as_ref().and_then(|l| l.nodes.get(name.as_slice())).cloned();

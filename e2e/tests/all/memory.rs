@@ -326,3 +326,28 @@ fn churn_on_nfs_stays_within_the_budget() -> Result<()> {
 fn churn_on_a_bucket_stays_within_the_budget() -> Result<()> {
     churn("s3")
 }
+
+#[test]
+fn filling_a_large_nfs_directory_does_not_list_it_again_and_again() -> Result<()> {
+    const OLD: usize = 10_000;
+    let source = Source::new("nfs");
+    (0..OLD).try_for_each(|n| File::create(source.dir.path().join(format!("old-{n}"))).map(drop))?;
+    let m = source.mount(&["rw", "writeback"]);
+    let readdirs = || m.stats()?["origin_requests"]["readdir"].as_u64().context("readdir");
+    let root = m.path.clone();
+    let open = within(TIMEOUT, move || {
+        for n in 0..5 * 140 {
+            // After a pause, the mount counts its lookups anew.
+            std::thread::sleep(Duration::from_millis(if n % 140 == 0 { 1100 } else { 0 }));
+            std::fs::write(root.join(format!("new-{n}")), "x")?;
+        }
+        File::create(root.join("open"))
+    })?;
+    let (guessed, root) = (readdirs()?, m.path.clone());
+    // The server lacks the open file, which must be on exactly one page.
+    assert_eq!(within(TIMEOUT, move || std::fs::read_dir(root).map(Iterator::count))?, OLD + 5 * 140 + 1);
+    let listed = readdirs()? - guessed;
+    assert!(guessed <= 4 * listed, "guesses took {guessed} requests, and a listing takes {listed}");
+    within(TIMEOUT, move || drop(open));
+    m.finish(&[])
+}

@@ -9,15 +9,15 @@
 
 use crate::validity::Stamp;
 use bytes::Bytes;
+use efc_common::entries::Entries;
 use efc_common::node::{Entry, FileKind};
 use efc_common::own_names::is_own_name;
-use efc_common::packed::{base_of, pack, peek, put_bytes, take_bytes, unpack};
 use std::sync::{Arc, OnceLock};
 
 /// A snapshot of a directory.
 #[derive(Debug)]
 pub struct Listing {
-    entries: Arc<Entries>,
+    entries: Arc<Sorted>,
     /// The version that the worker assigned, or 0 if the listing came directly from the origin.
     pub version: u64,
     /// Whether the workers were told not to fetch the attributes that a bucket's listing lacks.
@@ -25,20 +25,10 @@ pub struct Listing {
     stamp: Stamp,
 }
 
-/// The entries in name order, encoded with [`efc_common::packed`].
+/// The entries in name order, and what is derived from them.
 #[derive(Debug)]
-struct Entries {
-    /// The common prefix of all names. Entries store only the part between `head` and `tail`.
-    head: Bytes,
-    /// The common suffix of all names.
-    tail: Bytes,
-    /// The common prefix of the entries' locators (their keys or paths at the origin). Packed
-    /// entries omit it.
-    base: Bytes,
-    packed: Box<[u8]>,
-    /// The offset of each entry in `packed`. `u32` is enough, because a listing has at most two
-    /// million entries of under 2 KiB each.
-    starts: Box<[u32]>,
+struct Sorted {
+    all: Entries,
     /// The indexes of the directories.
     subdirs: Box<[u32]>,
     /// The entry indexes sorted by name hash. Built on first use.
@@ -47,54 +37,36 @@ struct Entries {
     digest: OnceLock<u64>,
 }
 
-impl Entries {
-    /// Splits the entry at offset `start` into the stored part of its name and its packed node.
-    fn rest(&self, start: u32) -> (&[u8], &[u8]) {
-        let mut from = &self.packed[start as usize..];
-        (take_bytes(&mut from), from)
-    }
-
-    fn name(&self, start: u32) -> Bytes {
-        [&self.head[..], self.rest(start).0, &self.tail[..]].concat().into()
-    }
-
+impl Sorted {
     fn position(&self, i: u32) -> u64 {
-        position_of(&self.name(self.starts[i as usize]))
+        position_of(&self.all.name(i as usize).concat())
     }
 
     fn by_position(&self) -> &[u32] {
         self.by_position.get_or_init(|| {
-            let mut all: Vec<_> = (0..self.starts.len() as u32).map(|i| (self.position(i), i)).collect();
+            let mut all: Vec<_> = (0..self.all.len() as u32).map(|i| (self.position(i), i)).collect();
             all.sort_unstable();
-            all.into_iter().map(|(_, i)| i).collect()
+            all.iter().map(|(_, i)| *i).collect()
         })
     }
 }
 
 impl Listing {
-    /// Creates a listing. The entries may be in any order, but their names must be unique.
-    pub fn new(mut entries: Vec<Entry>, version: u64, stamp: Stamp) -> Self {
-        entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        let base = entries.first().map_or(&[][..], |e| base_of(&e.node.locator, &e.name));
-        let (head, tail) = common_affixes(&entries);
-        let (mut packed, mut starts) = (Vec::new(), Vec::with_capacity(entries.len()));
-        for e in &entries {
-            starts.push(packed.len() as u32);
-            put_bytes(&mut packed, &e.name[head.len()..e.name.len() - tail.len()]);
-            pack(&mut packed, base, &e.name, &e.node);
-        }
-        let subdirs = (0..).zip(&entries).filter(|(_, e)| e.node.attr.kind == FileKind::Directory);
-        let entries = Entries {
-            subdirs: subdirs.map(|(index, _)| index).collect(),
-            head,
-            tail,
-            base: Bytes::copy_from_slice(base),
-            packed: packed.into(),
-            starts: starts.into(),
-            by_position: OnceLock::new(),
-            digest: OnceLock::new(),
-        };
+    /// Creates a listing from entries in any order.
+    pub fn new(mut all: Entries, version: u64, stamp: Stamp) -> Self {
+        all.sort();
+        let subdirs = (0..all.len() as u32).filter(|i| all.peek(*i as usize).0 == FileKind::Directory).collect();
+        let entries = Sorted { all, subdirs, by_position: OnceLock::new(), digest: OnceLock::new() };
         Listing { entries: Arc::new(entries), version, is_brief: false, stamp }
+    }
+
+    /// Returns this listing without the names that are `gone`, and with the `new` entries in place
+    /// of any with their names. Both listings share the memory of the others.
+    pub fn changed<'a>(&self, gone: impl Iterator<Item = &'a [u8]>, new: impl Iterator<Item = Entry>) -> Self {
+        let mut all = self.entries.all.clone();
+        all.remove(gone);
+        all.extend(new);
+        Listing::new(all, self.version, self.stamp)
     }
 
     /// Returns the same entries with a new validity period, after the origin has confirmed them.
@@ -109,20 +81,17 @@ impl Listing {
 
     /// Returns the number of entries.
     pub fn count(&self) -> usize {
-        self.entries.starts.len()
+        self.entries.all.len()
     }
 
     /// Returns the index of the entry with the given name.
     pub fn index_of(&self, wanted: &[u8]) -> Option<usize> {
-        let Entries { head, tail, starts, .. } = &*self.entries;
-        let wanted = wanted.strip_prefix(&head[..])?.strip_suffix(&tail[..])?;
-        let order = |start: &u32| self.entries.rest(*start).0.iter().chain(tail).cmp(wanted.iter().chain(tail));
-        starts.binary_search_by(order).ok()
+        self.entries.all.index_of(wanted)
     }
 
     /// Returns all names in sorted order.
     pub fn names(&self) -> impl Iterator<Item = Bytes> {
-        self.entries.starts.iter().map(|start| self.entries.name(*start))
+        (0..self.count()).map(|index| self.entries.all.name(index).concat().into())
     }
 
     /// Returns a hash of the visible names, which is the same for all listings with these names.
@@ -133,19 +102,17 @@ impl Listing {
 
     /// Returns all entries in name order.
     pub fn entries(&self) -> impl Iterator<Item = Entry> {
-        (0..self.count()).map(|i| self.get(i))
+        self.entries.all.iter()
     }
 
     /// Returns the entry at `index`.
     pub fn get(&self, index: usize) -> Entry {
-        let Entries { head, tail, base, starts, .. } = &*self.entries;
-        let (middle, mut node) = self.entries.rest(starts[index]);
-        unpack(&mut node, base, &[head, middle, tail])
+        self.entries.all.get(index)
     }
 
     /// Returns the kind of the entry at `index`.
     pub fn kind(&self, index: usize) -> FileKind {
-        peek(self.entries.rest(self.entries.starts[index]).1).0
+        self.entries.all.peek(index).0
     }
 
     /// Returns the indexes of the entries that are directories.
@@ -161,11 +128,9 @@ impl Listing {
     /// Returns an entry's kind, size and [`efc_common::node::Attr::partial`] flag, and writes its
     /// name to `name`. This is much faster than [`Listing::get`].
     pub fn peek(&self, index: usize, name: &mut Vec<u8>) -> (FileKind, u64, bool) {
-        let Entries { head, tail, starts, .. } = &*self.entries;
-        let (middle, node) = self.entries.rest(starts[index]);
         name.clear();
-        [head, middle, tail].into_iter().for_each(|part| name.extend(part));
-        peek(node)
+        self.entries.all.name(index).into_iter().for_each(|part| name.extend(part));
+        self.entries.all.peek(index)
     }
 
     /// Returns the position and index of each entry after `position`. Pass 0 to start at the
@@ -177,7 +142,7 @@ impl Listing {
         let entries = &*self.entries;
         if !by_name {
             let first = usize::try_from(position).unwrap_or(usize::MAX);
-            return Box::new((first..entries.starts.len()).map(|i| (i as u64 + 1, i)));
+            return Box::new((first..self.count()).map(|i| (i as u64 + 1, i)));
         }
         let order = entries.by_position();
         let first = order.partition_point(|i| entries.position(*i) <= position);
@@ -199,20 +164,8 @@ impl Listing {
 
     /// Returns the approximate heap usage in bytes.
     pub fn bytes(&self) -> u64 {
-        (self.entries.packed.len() + 2 * size_of_val(&*self.entries.starts) + size_of_val(self.subdirs())) as u64
+        (self.entries.all.bytes() + self.count() * size_of::<u32>() + size_of_val(self.subdirs())) as u64
     }
-}
-
-/// Returns the common prefix and suffix of all names. `entries` must be sorted.
-fn common_affixes(entries: &[Entry]) -> (Bytes, Bytes) {
-    let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Default::default() };
-    let alike = |a: &mut dyn Iterator<Item = (&u8, &u8)>| a.take_while(|(a, b)| a == b).count();
-    let head = alike(&mut first.name.iter().zip(&last.name));
-    let shortest = entries.iter().map(|e| e.name.len()).min().unwrap_or_default();
-    let same = |e: &Entry| alike(&mut first.name.iter().rev().zip(e.name.iter().rev()));
-    let tail = entries.iter().map(same).min().unwrap_or_default().min(shortest - head);
-    // Copy the bytes, because a slice could keep a large reply buffer alive.
-    (Bytes::copy_from_slice(&first.name[..head]), Bytes::copy_from_slice(&first.name[first.name.len() - tail..]))
 }
 
 /// Hashes a name to a position from 1 to 2^62, which leaves space to add the offsets of `.` and
@@ -233,11 +186,11 @@ mod tests {
     fn a_listing_finds_entries_by_name_and_expires() {
         let entry =
             |n: &'static str| Entry { name: Bytes::from_static(n.as_bytes()), node: super::super::tests::file(n, "1") };
-        let l = Listing::new(vec![entry("b"), entry("a"), entry("c-d")], 1, Stamp::now(Duration::from_secs(60)));
+        let l = Listing::new(Entries::from_iter(["b", "a", "c-d"].map(entry)), 1, Stamp::now(Duration::from_secs(60)));
         assert!(l.find(b"a").is_some() && l.find(b"c-d").is_some() && l.find(b"c").is_none());
         assert_eq!(l.names().collect::<Vec<_>>(), ["a", "b", "c-d"]);
         assert!(l.entries().all(|e| e.node.locator == e.name));
-        let nested = ["a", "aa", "aab", "aaba"].map(entry).to_vec();
+        let nested = Entries::from_iter(["a", "aa", "aab", "aaba"].map(entry));
         let nested = Listing::new(nested, 1, l.stamp());
         assert!(["a", "aa", "aab", "aaba"].iter().all(|n| nested.find(n.as_bytes()).is_some_and(|e| e.name == *n)));
         assert!(["", "b", "aaa", "aabaa"].iter().all(|n| nested.find(n.as_bytes()).is_none()));

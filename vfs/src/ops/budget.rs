@@ -27,6 +27,7 @@ impl FsCore {
     fn surplus(&self) -> u64 {
         let (reads, directories) = (self.reads.reader.budget(), &self.directories);
         let free = reads.total().saturating_sub(reads.used()) + directories.cache.free_bytes();
+        let free = free.saturating_sub(self.source.catalog().bytes_in_flight());
         let (bytes, changes) = (self.namespace.bytes(), self.writes.overlay.as_ref().map_or(0, |o| o.bytes()));
         (bytes + changes)
             .saturating_sub(self.names_bytes.load(Relaxed) + free)

@@ -89,8 +89,8 @@ impl FsCore {
         let (mut start, mut from) = earlier.map_or((STREAM_START, None), |open| (open.end(), open.next));
         loop {
             let stamp = freshness.stamp();
-            let (mut entries, next) = self.source.list_page(&dir.locator(), from).await?;
-            entries.retain(|e| !is_own_name(&e.name));
+            let (entries, next) = self.source.list_page(&dir.locator(), from).await?;
+            let entries = entries.into_iter().filter(|e| !is_own_name(&e.name)).collect();
             let open = OpenDir { listing: Arc::new(Listing::new(entries, 0, stamp)), start, next };
             if open.next.is_none() && open.end() - STREAM_START < WHOLE_MAX.into() {
                 dir.dir.iter().for_each(|shrunk| shrunk.entries_min.store(0, Ordering::Relaxed));

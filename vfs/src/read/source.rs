@@ -29,6 +29,24 @@ use tracing::{debug, info, warn};
 /// How many hidden names are logged per listing. The rest are only counted.
 const HIDDEN_LOGGED_MAX: usize = 10;
 
+/// How a directory may be listed.
+#[derive(Debug, Clone, Copy)]
+pub struct ListLimits {
+    /// The most entries that are worth fetching.
+    pub max: u32,
+    /// The most entries to take from a worker, whose reply arrives all at once. The origin lists a
+    /// larger directory page by page, unless only the workers may.
+    pub shared_max: u32,
+    /// See [`Listing::is_brief`].
+    pub is_brief: bool,
+}
+
+impl From<u32> for ListLimits {
+    fn from(max: u32) -> ListLimits {
+        ListLimits { max, shared_max: max, is_brief: false }
+    }
+}
+
 /// Provides the metadata and file data of one source.
 pub struct DataSource {
     pub(super) backend: DynBackend,
@@ -166,7 +184,7 @@ impl DataSource {
     ///
     /// A worker may return a cached listing that is up to `max_age` old. The TTL in `freshness`
     /// counts from the time when the origin was queried. `known` is the caller's previous listing,
-    /// which is reused if the directory has not changed. See [`Listing::is_brief`] for `is_brief`.
+    /// which is reused if the directory has not changed.
     ///
     /// # Errors
     /// Returns [`Kind::TooLarge`] if more than about `max` entries would have to be fetched, or the
@@ -177,10 +195,19 @@ impl DataSource {
         freshness: Freshness,
         max_age: Duration,
         known: Option<&Listing>,
-        (max, is_brief): (u32, bool),
+        ListLimits { max, shared_max, is_brief }: ListLimits,
     ) -> Result<Listing> {
         let (stamp, version) = (freshness.stamp(), known.map_or(0, |k| k.version));
-        if let Some(reply) = self.catalog.list_at_workers(dir, max_age, version, (max, is_brief)).await? {
+        let shared_max = if self.workers_only { max } else { shared_max.min(max) };
+        let reply = if shared_max < max && known.is_some_and(|known| known.count() > shared_max as usize) {
+            None
+        } else {
+            match self.catalog.list_at_workers(dir, max_age, version, (shared_max, is_brief)).await {
+                Err(e) if e.is(Kind::TooLarge) && shared_max < max => None,
+                reply => reply?,
+            }
+        };
+        if let Some(reply) = reply {
             // Backdate the listing by its age. The reported age includes the time that the worker
             // spent on this request, so it can exceed `max_age`. Capping it is safe, because the
             // listing was at most `max_age` old when the request arrived.

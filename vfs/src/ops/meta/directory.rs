@@ -20,7 +20,7 @@ use crate::inodes::{DirState, Inode};
 use crate::ops::leases::freshness::Leasing;
 use crate::pending::Overlay;
 use crate::read::prefetch::Surroundings;
-use crate::read::source::DataSource;
+use crate::read::source::{DataSource, ListLimits};
 use crate::validity::{Floor, Floors, Freshness, Stamp};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -32,7 +32,6 @@ use efc_common::node::{Attr, Entry, FileKind, Node, Time};
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert::valid_name;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -54,6 +53,12 @@ const BUCKET_ENTRIES: [(u32, u32); 4] =
 /// After this many new names with less than this time between them, the mount is filling
 /// directories.
 const FILLING: (u32, Duration) = (3, Duration::from_secs(1));
+/// The most entries that are listed on a guess while a directory is being filled. They save lookups
+/// only for a few seconds.
+const CHANGING_ENTRIES_MAX: u32 = 8192;
+/// Each entry of a worker's reply needs this much of the cache's capacity, which is about four times
+/// its size.
+const SHARED_ENTRY_BYTES: u64 = 768;
 
 /// The result of a lookup.
 pub(crate) struct LookupResult {
@@ -134,15 +139,12 @@ impl Directories {
         // Only a lookup gets their attributes. The size says that they are no symbolic links.
         let attr = Attr { partial: true, ..Attr::object(u32::MAX.into(), Time::default()) };
         let node = Node { locator: Bytes::new(), version: Bytes::new(), attr };
-        let changes =
-            changes.into_iter().chain(announced.iter().map(|file| (file.as_bytes().clone(), Some(node.clone()))));
-        let changes: BTreeMap<Bytes, Option<Node>> = changes.collect();
-        let kept = |e: &Entry| !changes.contains_key(&e.name);
-        let mut entries: Vec<Entry> = listing.entries().filter(kept).collect();
-        entries.extend(changes.into_iter().filter_map(|(name, ours)| {
-            Some(Entry { node: self.owner_of_name(ours?, listing.find(&name).map(|e| e.node), asked), name })
-        }));
-        Arc::new(Listing::new(entries, listing.version, listing.stamp()))
+        let announced = announced.iter().map(|file| Entry { name: file.as_bytes().clone(), node: node.clone() });
+        let ours = changes.iter().filter_map(|(name, ours)| {
+            let node = self.owner_of_name(ours.clone()?, listing.find(name).map(|e| e.node), asked);
+            Some(Entry { name: name.clone(), node })
+        });
+        Arc::new(listing.changed(changes.iter().map(|(name, _)| &name[..]), ours.chain(announced)))
     }
 
     /// Looks up a name in the overlay, falling back to `listing`.
@@ -346,11 +348,15 @@ impl Directories {
     ) -> Result<Listing> {
         let known = self.listing(locator);
         let max_age = freshness.max_age.min(self.floor(state, locator).age());
-        match self
-            .source
-            .list(locator, freshness, max_age, known.as_deref(), (max, is_brief && self.overlay.is_none()))
-            .await
-        {
+        // Read-only mounts come in thousands, so they always share their listings.
+        let limits = match self.overlay {
+            None => ListLimits { is_brief, ..max.into() },
+            Some(_) => {
+                let fitting = u32::try_from(self.cache.capacity() / SHARED_ENTRY_BYTES).unwrap_or(u32::MAX);
+                ListLimits { shared_max: fitting.max(PAGE_ENTRIES), ..max.into() }
+            }
+        };
+        match self.source.list(locator, freshness, max_age, known.as_deref(), limits).await {
             Err(e) if e.is(Kind::TooLarge) => {
                 state.entries_min.fetch_max(max, Relaxed);
                 Err(e)
@@ -406,8 +412,12 @@ impl Directories {
         if !self.ahead.is_enabled || lookups < least || !lookups.is_power_of_two() || entries / 2 >= ENTRIES_MAX {
             return false;
         }
-        let wanted = Wanted::UpTo(entries);
-        let listed = self.source.list_ahead(&locator, freshness, Duration::ZERO, wanted).await.pop();
+        let is_changing = state.names_floor().age() < FILLING.1;
+        if entries <= state.entries_min.load(Relaxed) || is_changing && entries > CHANGING_ENTRIES_MAX {
+            return false;
+        }
+        let listed = self.source.list_ahead(&locator, freshness, Duration::ZERO, Wanted::UpTo(entries)).await.pop();
+        state.entries_min.store(if listed.is_some() { 0 } else { entries }, Relaxed);
         listed.map(|(_, listing)| self.cache.insert(&locator, Some(dir.id), listing)).is_some()
     }
 
@@ -463,7 +473,7 @@ impl Directories {
     /// the lookup in `parent` that found its name free, and `stamp` is that of the creation.
     pub(crate) fn created(&self, (parent, absent): (&Inode, Stamp), (dir, locator): (&Inode, Bytes), stamp: Stamp) {
         if self.is_valid(parent, absent) {
-            let empty = Listing::new(Vec::new(), 0, stamp.limited_by(absent));
+            let empty = Listing::new(Default::default(), 0, stamp.limited_by(absent));
             self.cache.insert(&locator, Some(dir.id), Arc::new(empty));
         }
     }

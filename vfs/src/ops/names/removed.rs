@@ -378,7 +378,7 @@ impl SillyDirs {
     }
 
     async fn names_in(&self, dir: &Bytes) -> Result<Vec<Bytes>> {
-        let listing = self.source.list(dir, Freshness::NONE, Duration::ZERO, None, (ENTRIES_MAX, false)).await?;
+        let listing = self.source.list(dir, Freshness::NONE, Duration::ZERO, None, ENTRIES_MAX.into()).await?;
         Ok(listing.names().collect())
     }
 
@@ -436,7 +436,7 @@ impl SillyDirs {
             }
             found => found?,
         };
-        let listing = self.source.list(&all, Freshness::NONE, Duration::ZERO, None, (ENTRIES_MAX, false)).await?;
+        let listing = self.source.list(&all, Freshness::NONE, Duration::ZERO, None, ENTRIES_MAX.into()).await?;
         let mine = self.used_dirs();
         let others =
             Vec::from_iter(listing.entries().filter(|e| is_silly_dir_name(&e.name) && !mine.contains(&e.node.locator)));
