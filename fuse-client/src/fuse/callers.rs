@@ -132,20 +132,37 @@ fn has_idmapped_mount(theirs: &str, ours: &str) -> bool {
     })
 }
 
+/// Returns the process of a thread, or `None` if the thread has ended, even as a zombie.
 pub(super) fn process_of(thread: u32) -> Option<u32> {
-    status_field(thread, "Tgid:")?.parse().ok()
+    let [state, process] = status_fields(thread, ["State:", "Tgid:"]);
+    process.filter(|_| state.is_some_and(|state| !state.starts_with('Z')))?.parse().ok()
 }
 
 fn status_field(thread: u32, name: &str) -> Option<String> {
+    let [field] = status_fields(thread, [name]);
+    field
+}
+
+fn status_fields<const N: usize>(thread: u32, names: [&str; N]) -> [Option<String>; N] {
     // A thread chooses its own name, which need not be UTF-8.
-    let status = fs_err::read(format!("/proc/{thread}/status")).ok()?;
+    let status = fs_err::read(format!("/proc/{thread}/status")).unwrap_or_default();
     let status = String::from_utf8_lossy(&status);
-    Some(status.lines().find_map(|line| line.strip_prefix(name))?.trim().into())
+    names.map(|name| Some(status.lines().find_map(|line| line.strip_prefix(name))?.trim().into()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_zombie_has_no_process() {
+        let mut child = std::process::Command::new("true").spawn().expect("true");
+        while !status_field(child.id(), "State:").expect("not reaped").starts_with('Z') {
+            std::thread::yield_now();
+        }
+        assert_eq!([child.id(), std::process::id()].map(process_of), [None, Some(std::process::id())]);
+        child.wait().expect("reap");
+    }
 
     #[tokio::test]
     async fn flock_is_detected_from_the_system_call() {
