@@ -5,7 +5,7 @@ use efc_testkit::oss::{Action, Fault, OssServer};
 use efc_testkit::process::run_to_end;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -153,8 +153,10 @@ fn a_successor_announces_the_closed_file_of_a_shared_folder() {
 
 #[test]
 fn a_marker_waits_for_the_closed_files_of_other_mounts_but_not_for_open_ones() {
-    let steps: [fn(&Path) -> std::io::Result<()>; 3] = [
+    let steps: [fn(&Path) -> std::io::Result<()>; 5] = [
         |dir| File::create(dir.join("done")).map(drop),
+        |dir| File::options().read(true).custom_flags(libc::O_CREAT).open(dir.join("done")).map(drop),
+        |dir| std::os::unix::fs::symlink("closed", dir.join("latest")),
         |dir| fs::rename(dir.join("config"), dir.join("latest")),
         |dir| fs::remove_file(dir.join("config")),
     ];
@@ -176,6 +178,9 @@ fn a_marker_waits_for_the_closed_files_of_other_mounts_but_not_for_open_ones() {
         let (stepped, has_stepped) = std::sync::mpsc::channel();
         std::thread::spawn(move || stepped.send(step(&there)));
         assert!(has_stepped.recv_timeout(Duration::from_secs(2)).is_err(), "a closed file was overtaken");
+        let dir = saver.path.join("run");
+        within(PROMPTLY, move || names(&dir));
+        assert!(store(&source).get("b", "run/done").is_none(), "a listing has published the marker");
         store(&source).clear_faults();
         has_stepped.recv_timeout(TIMEOUT).expect("in time").expect("the step");
         assert_eq!(["run/closed", "run/open"].map(|key| store(&source).get("b", key).is_some()), [true, false]);

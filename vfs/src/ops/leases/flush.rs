@@ -43,6 +43,14 @@ const FLUSH_PAUSE: Duration = Duration::from_millis(500);
 const CLOCK_TICK: Duration = Duration::from_millis(12);
 const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
 
+/// Returns the leases of the order names that other mounts have announced in `dir`.
+fn order_names(leasing: &LeaseContext, dir: &DirKey) -> Vec<LeaseSpec> {
+    let is_order = |file: &FileKey| file.as_bytes().starts_with(ORDER_PREFIX.as_bytes());
+    let mut wants = leasing.announced(dir.clone(), None);
+    wants.retain(|want| matches!(&want.scope, Scope::File(_, file) if is_order(file)));
+    wants
+}
+
 impl FsCore {
     /// Uses the leases of large dirty files. After a writer's pause, their release would otherwise
     /// show the files half written.
@@ -78,8 +86,9 @@ impl FsCore {
         let guarded = Vec::from_iter(dirty.into_iter().filter_map(guard));
         let separate = Vec::from_iter(guarded.iter().map(|(_, file, _)| file.clone()));
         let flushes = guarded.into_iter().map(|(guard, file, size)| async move {
-            let (scope, is_large) = (Scope::File(dir.clone(), file.clone()), Class::of_file(size) == Class::Large);
-            let is_kept = is_large && leasing.leases.split(&scope).await;
+            let (scope, class) = (Scope::File(dir.clone(), file.clone()), Class::of_file(size));
+            let may_overtake = class == Class::Marker && !order_names(leasing, dir).is_empty();
+            let is_kept = (class == Class::Large || may_overtake) && leasing.leases.split(&scope).await;
             (is_kept || !self.flush_briefly(scope, guard).await).then_some(file)
         });
         let (unflushed, ()) = futures::join!(join_all(flushes), self.recalls.flush(leasing, scope, &separate));
@@ -129,11 +138,8 @@ impl Metadata {
             return Ok(());
         };
         let names = self.acquire(&[], &|b| Ok(vec![self.leasing.names_lease(b, dir)?])).await?;
-        let mut wants = leasing.announced(leasing.dir(&self.namespace, dir)?, None);
+        let wants = order_names(leasing, &leasing.dir(&self.namespace, dir)?);
         drop(names);
-        wants.retain(
-            |want| matches!(&want.scope, Scope::File(_, file) if file.as_bytes().starts_with(ORDER_PREFIX.as_bytes())),
-        );
         self.leasing.wait_for_leases(leasing, wants).await.map(drop)
     }
 }

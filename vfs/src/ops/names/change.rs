@@ -93,6 +93,9 @@ impl Edits {
     ) -> Result<(EntryOut, RequestGuards)> {
         at.check_not_reserved()?;
         self.writes.upload_ahead(Ahead::Large, None).await?;
+        if new.kind != NewKind::Directory {
+            self.meta.await_closed_elsewhere(&at.dir).await?;
+        }
         self.ensure_root(&at.dir).await?;
         let guards = self.guard_new_name(&at).await?;
         let found = self.look_first(&at, &guards, &request).await?;
@@ -238,6 +241,10 @@ impl Edits {
         request: TrackedRequest,
     ) -> Result<(CreateOut, RequestGuards)> {
         at.check_not_reserved()?;
+        if !how.writes() {
+            // The file stays empty, so it is a marker.
+            self.meta.await_closed_elsewhere(&at.dir).await?;
+        }
         self.ensure_root(&at.dir).await?;
         let guards = self.guard_create(&at).await?;
         let must_be_new = how.flags & libc::O_EXCL != 0;
