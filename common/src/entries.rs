@@ -15,7 +15,7 @@ use crate::packed::{base_of, pack, peek, put, put_bytes, take, take_bytes, unpac
 use bytes::Bytes;
 use std::cmp::Ordering;
 
-/// An entry starts within this many bytes of its chunk. Small chunks fit into the holes of the heap.
+/// An entry starts within this many bytes of its chunk. Small chunks fit into the heap's holes.
 const CHUNK_BYTES: usize = 1 << 15;
 
 /// The entries of a directory, up to 4 GiB of them. Clones share all but the last chunk.

@@ -311,8 +311,8 @@ impl Journal {
         Ok(log.needs_compaction())
     }
 
-    /// Copies one batch of `namespace` to the next file. After the last one, this adds the `rest` of
-    /// the state, switches to that file and marks the old one as obsolete.
+    /// Copies one batch of `namespace` to the next file. After the last one, this adds the `rest`
+    /// of the state, switches to that file and marks the old one as obsolete.
     ///
     /// # Errors
     /// Fails for the same reasons as [`Journal::new`]. The old file then stays in use.

@@ -27,7 +27,7 @@ impl FsCore {
     fn surplus(&self) -> u64 {
         let (reads, directories) = (self.reads.reader.budget(), &self.directories);
         let free = reads.total().saturating_sub(reads.used()) + directories.cache.free_bytes();
-        // The cache counts neither the listings that are arriving nor those that are too large for it.
+        // The cache counts neither arriving listings nor those that are too large for it.
         let open = self.open_dirs.lock().values().map(|open| open.listing.bytes()).max();
         let uncached = open.filter(|bytes| *bytes > directories.cache.capacity()).unwrap_or(0);
         let free = free.saturating_sub(self.source.catalog().bytes_in_flight() + uncached);

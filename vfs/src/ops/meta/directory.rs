@@ -56,8 +56,8 @@ const FILLING: (u32, Duration) = (3, Duration::from_secs(1));
 /// The most entries that are listed on a guess while a directory is being filled. They save lookups
 /// only for a few seconds.
 const CHANGING_ENTRIES_MAX: u32 = 8192;
-/// Each entry of a worker's reply needs this much of the cache's capacity, which is about four times
-/// its size.
+/// Each entry of a worker's reply needs this much of the cache's capacity, which is about four
+/// times its size.
 const SHARED_ENTRY_BYTES: u64 = 768;
 
 /// The result of a lookup.
