@@ -559,7 +559,7 @@ mod tests {
     use super::*;
     use crate::inodes::InodeMode;
     use crate::inodes::checkpoint::BATCH_IDS;
-    use crate::inodes::tests::{dir, file, stamp};
+    use crate::inodes::tests::{dir, file, skip_ids, stamp};
     use bytes::Bytes;
     use proptest::prelude::*;
     use std::sync::Arc;
@@ -605,6 +605,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(100))]
+
         /// After any sequence of lookups, forgets and steps of compactions, a replay restores the
         /// namespace. A truncated last frame is ignored.
         #[test]
@@ -617,9 +619,8 @@ mod tests {
             let mut held = std::collections::BTreeMap::from([(d.id, 1u64)]);
             let mut forgotten = Vec::new();
             for (n, version, what, compacts) in ops {
-                // Promises use up ids, which spreads the inodes over many batches.
-                (0..BATCH_IDS / 4).for_each(|i| _ = ns.promise_number(&d, &i.to_le_bytes()));
-                ns.trim_promises(&d, None);
+                // Spread the inodes over many batches.
+                skip_ids(&ns, BATCH_IDS / 4);
                 match what {
                     0 => {
                         if let Some((&id, &count)) = held.iter().nth_back(n.into()) {

@@ -251,8 +251,13 @@ impl Model {
                 let dirs = self.clients.iter().filter(|(t, _)| *t != s).filter_map(|(_, c)| c.leases.get(&whole.scope));
                 dirs.into_iter().any(|b| contradicts(&whole.scope, b, &whole))
             };
+            // If the file is split off again, such a client holds it until it answers the recall.
+            let is_implied = |c: &ModelClient| {
+                c.recalls.contains_key(&want.scope) && c.leases.contains_key(&Scope::Dir(want.scope.dir().clone()))
+            };
+            let implied = self.clients.iter().any(|(t, c)| t != s && is_implied(c));
             let ending = self.clients.values().any(|c| c.gone);
-            assert!(earlier || blocked || joined || ending, "session {s} waits for {want:?} for no reason");
+            assert!(earlier || blocked || joined || implied || ending, "session {s} waits for {want:?} for no reason");
         }
     }
 
@@ -339,19 +344,42 @@ impl Model {
     }
 }
 
+fn run(steps: Vec<ModelStep>) {
+    let mut model = Model::new();
+    for step in steps {
+        model.step(step);
+        while let Some((s, scope, number)) = model.lost.pop() {
+            model.send(s, LeaseRequest::Release { scope, number, keep_shared: false, unflushed: vec![] });
+        }
+        model.check_no_needless_waits();
+    }
+    model.drain();
+}
+
+#[test]
+fn a_file_that_is_split_off_again_waits_for_its_implied_holder() {
+    use ModelStep::{Acquire, HandleRecall, NewIncarnation, Pass, Release};
+    let (read, change) = (LeaseSpec::read_file(dir(0), file(0)), LeaseSpec::change_file(dir(0), file(0)));
+    run(vec![
+        Acquire(1, change.clone()),
+        Acquire(3, read.clone()),
+        NewIncarnation(3),
+        Acquire(1, read.clone()),
+        Acquire(1, LeaseSpec::read(dir(0))),
+        Release(1, 1),
+        Acquire(3, read),
+        Acquire(2, LeaseSpec::read(dir(0))),
+        Acquire(3, change),
+        Pass(5),
+        HandleRecall(1),
+    ]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 600, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn the_engine_matches_the_model(steps in steps()) {
-        let mut model = Model::new();
-        for step in steps {
-            model.step(step);
-            while let Some((s, scope, number)) = model.lost.pop() {
-                model.send(s, LeaseRequest::Release { scope, number, keep_shared: false, unflushed: vec![] });
-            }
-            model.check_no_needless_waits();
-        }
-        model.drain();
+        run(steps);
     }
 }

@@ -12,6 +12,10 @@ pub(crate) fn file(locator: &str, version: &str) -> Node {
     }
 }
 
+pub(crate) fn skip_ids(ns: &Namespace, count: u64) {
+    ns.next_id.fetch_add(count, std::sync::atomic::Ordering::Relaxed);
+}
+
 pub(crate) fn stamp() -> Stamp {
     Stamp::now(Duration::from_secs(1))
 }
