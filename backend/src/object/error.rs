@@ -206,6 +206,10 @@ fn by_code(about: &StoreInfo, status: StatusCode, headers: &HeaderMap, d: &Docum
         "KeyTooLongError" | "KeyTooLong" => {
             Some(Error::new(Kind::NameTooLong, format!("{endpoint} does not accept keys this long")))
         }
+        // MinIO also refuses `.`, `..` and empty parts in this way, but no file has such a name.
+        "XMinioInvalidObjectName" => {
+            Some(Error::new(Kind::NameTooLong, format!("{endpoint} accepts no name of more than 255 bytes in a key")))
+        }
         "BadDigest" | "InvalidDigest" | "XAmzContentSHA256Mismatch" => {
             let what = format!("the upload was corrupted in transit: {endpoint} received other bytes than were sent");
             Some(Error::new(Kind::Corrupt, what).with_retry(Retry::Later))
@@ -362,6 +366,7 @@ mod tests {
             (code(409, "ObjectNotAppendable"), Unsupported, Never, "appending"),
             (code(400, "EntityTooLarge"), TooLarge, Never, "this large"),
             (code(400, "KeyTooLongError"), NameTooLong, Never, "this long"),
+            (code(400, "XMinioInvalidObjectName"), NameTooLong, Never, "255 bytes"),
             (code(400, "BadDigest"), Corrupt, Later, "other bytes"),
             (error_for(507, ""), NoSpace, Never, "full"),
             (error_for(502, "<html>"), Unavailable, Later, "failed"),
