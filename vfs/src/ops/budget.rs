@@ -12,11 +12,12 @@ use efc_common::Kind;
 use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 /// How often the names are counted.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The delay after a full pass over all inodes. Any that remain are probably in use.
+/// How often a pass over all inodes may begin. Those that remain after one are probably in use.
 const FULL_PASS_DELAY: Duration = Duration::from_secs(10);
 /// The number of node ids scanned for each notification.
 pub(crate) const BATCH: u64 = 4096;
@@ -41,9 +42,9 @@ impl FsCore {
 /// Keeps the names within the budget until the kernel session ends. The oldest are pruned first.
 pub(crate) async fn keep_within_budget(shared: Weak<FsCore>) {
     let first = ROOT_ID + 1;
-    let (mut next, mut pause, mut has_logged) = (first, CHECK_INTERVAL, false);
+    let (mut next, mut pass_begun, mut has_logged) = (first, Instant::now(), false);
     loop {
-        tokio::time::sleep(std::mem::replace(&mut pause, CHECK_INTERVAL)).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(s) = shared.upgrade() else { return };
         let Some(notifier) = s.kernel.notifier() else { return };
         let mut surplus = s.surplus();
@@ -53,7 +54,10 @@ pub(crate) async fn keep_within_budget(shared: Weak<FsCore>) {
         while surplus > 0 {
             let (nodes, after) = s.namespace.ids_from(next, BATCH);
             if after == next {
-                (next, pause) = (first, FULL_PASS_DELAY);
+                // Until then, new inodes are pruned as they come.
+                if pass_begun.elapsed() >= FULL_PASS_DELAY {
+                    (next, pass_begun) = (first, Instant::now());
+                }
                 break;
             }
             next = after;
