@@ -21,13 +21,12 @@ use efc_common::id::ContentId;
 use efc_common::node::Time;
 use efc_common::source::SourceKind;
 use efc_common::{Error, Kind, Result};
-use efc_vfs::{Caller, DirPage, EntryOut, NodeAttr, UPLOAD_PREFIX, Vfs};
+use efc_vfs::{Caller, DirPage, EntryOut, LockTable, NodeAttr, UPLOAD_PREFIX, Vfs};
 use moka::sync::Cache;
 use path::{Names, is_public};
-use std::collections::{HashMap, VecDeque};
-use std::hash::Hash;
+use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::RwLock;
 
@@ -51,22 +50,6 @@ impl ClientId {
     fn call(self) -> Caller {
         static REQUESTS: AtomicU64 = AtomicU64::new(1);
         Caller { pid: self.0, unique: REQUESTS.fetch_add(1, Relaxed), ..Caller::default() }
-    }
-}
-
-/// One lock for each key that is in use.
-struct LockTable<K>(parking_lot::Mutex<HashMap<K, Weak<RwLock<()>>>>);
-
-impl<K: Hash + Eq> LockTable<K> {
-    fn of(&self, key: K) -> Arc<RwLock<()>> {
-        let mut all = self.0.lock();
-        if all.len() == all.capacity() {
-            all.retain(|_, lock| lock.strong_count() > 0);
-        }
-        let place = all.entry(key).or_default();
-        let lock = place.upgrade().unwrap_or_default();
-        *place = Arc::downgrade(&lock);
-        lock
     }
 }
 
@@ -197,9 +180,9 @@ impl FileTree {
             vfs,
             kind,
             recent: Cache::builder().max_capacity(NODES_MAX).time_to_idle(NODE_IDLE).build(),
-            files: LockTable(Default::default()),
+            files: LockTable::default(),
             removals: RwLock::default(),
-            dirs: LockTable(Default::default()),
+            dirs: LockTable::default(),
         })
     }
 
