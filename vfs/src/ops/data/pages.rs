@@ -272,7 +272,7 @@ impl KernelView {
         let held_up = async {
             tokio::time::sleep(CLEAN_INVALIDATION_TIME).await;
             drop(no_truncation);
-            self.wait_for(writing).await;
+            self.wait_for(|| writing().or_else(|| active.waiting_reads.lock().first().map(drop))).await;
         };
         tokio::select! {
             biased;

@@ -95,6 +95,7 @@ impl Reads {
         let active = inode.active();
         if for_cache {
             active.waiting_reads.lock().push(range.clone());
+            self.kernel.page_activity.notify_waiters();
         }
         let guards = match for_cache {
             true => self.meta.guard_inode(inode, Mode::Shared).await,
