@@ -1,6 +1,6 @@
 //! Keeps cached names and their inodes within the memory budget (the `memory` option).
 //!
-//! Names have their own share of the budget, and may also use any memory that reads and listings
+//! Names have their own share of the budget, and may also use most memory that reads and listings
 //! leave free. An inode can be freed only after the kernel forgets it. When there are too many, a
 //! background task therefore asks the kernel to forget unused ones. The kernel looks them up again
 //! on demand.
@@ -19,6 +19,9 @@ use tracing::{info, warn};
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a pass over all inodes may begin. Those that remain after one are probably in use.
 const FULL_PASS_DELAY: Duration = Duration::from_secs(10);
+/// Names borrow only half of the free memory up to twice this. Pruned inodes leave small holes in
+/// the heap, in which the next large listing or read would find no room.
+const UNLENT_BYTES_MAX: u64 = 16 << 20;
 /// The number of node ids scanned for each notification.
 pub(crate) const BATCH: u64 = 4096;
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,6 +31,7 @@ impl FsCore {
     fn surplus(&self) -> u64 {
         let (reads, directories) = (self.reads.reader.budget(), &self.directories);
         let free = reads.total().saturating_sub(reads.used()) + directories.cache.free_bytes();
+        let free = free - (free / 2).min(UNLENT_BYTES_MAX);
         // The cache counts neither arriving listings nor those that are too large for it.
         let open = self.open_dirs.lock().values().map(|open| open.listing.bytes()).max();
         let uncached = open.filter(|bytes| *bytes > directories.cache.capacity()).unwrap_or(0);
