@@ -17,6 +17,9 @@
 //! latest incarnation. That incarnation may belong to a predecessor, an earlier mount process that
 //! crashed. If the session has ended or is unknown, the task opens a new session.
 //!
+//! A successor can take longer than a lease to get that far. A [`StandIn`] renews the predecessor's
+//! incarnation meanwhile, so that the session and its locks survive.
+//!
 //! A mount that takes no leases needs no stream. It calls [`SessionIdentity::keep_session`].
 
 use crate::channel::error_from_status;
@@ -31,6 +34,7 @@ use efc_common::{Error, Kind, Result};
 use efc_proto::control::{LeaseClientMessage, LeaseServerMessage};
 use efc_proto::lease::{ClientMessage, LIST_MAX, ServerMessage, Welcome, down_from_wire, up_to_wire};
 use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -55,6 +59,10 @@ const UNRECORDED_MAX: u32 = 3;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a mount without leases waits before it repeats a failed session call.
 const SESSION_PAUSE: Duration = Duration::from_secs(2);
+/// The longest lease period that a [`StandIn`] assumes.
+const USUAL_LEASE: Duration = Duration::from_secs(10);
+/// How long a [`StandIn`] puts recalls off. A hung kernel must not hold up other mounts for good.
+const CLEANUP_MAX: Duration = Duration::from_secs(30);
 
 /// An event from the lease task. The mount receives events in order.
 #[derive(Debug, Clone)]
@@ -195,6 +203,16 @@ impl LeaseLink {
         last: Option<(SessionId, Incarnation)>,
         tasks: &TaskGroup,
     ) -> (LeaseLink, mpsc::Receiver<LinkEvent>) {
+        let (link, events, task) = LeaseLink::new(master, identity, last);
+        tasks.spawn(task.run());
+        (link, events)
+    }
+
+    fn new(
+        master: MasterClient,
+        identity: SessionIdentity,
+        last: Option<(SessionId, Incarnation)>,
+    ) -> (LeaseLink, mpsc::Receiver<LinkEvent>, LeaseTask) {
         let (outgoing, outgoing_rx) = mpsc::channel(UP_QUEUE);
         let (events, events_rx) = mpsc::channel(DOWN_QUEUE);
         let (control, control_rx) = watch::channel(LinkControl::default());
@@ -207,8 +225,7 @@ impl LeaseLink {
             last,
             unrecorded: last.map_or(0, |_| UNRECORDED_MAX),
         };
-        tasks.spawn(task.run());
-        (LeaseLink { outgoing, control }, events_rx)
+        (LeaseLink { outgoing, control }, events_rx, task)
     }
 
     /// Requests a new incarnation. The caller must already have invalidated everything cached under
@@ -237,6 +254,50 @@ impl LeaseLink {
     /// `false` if it could not be queued.
     pub fn send_locks(&self, incarnation: Incarnation, state: LockState) -> bool {
         self.outgoing.try_send((incarnation, ClientMessage::Locks(state))).is_ok()
+    }
+}
+
+/// Renews a predecessor's incarnation until the next one begins, or the session ends.
+///
+/// The kernel still caches data under the predecessor's leases, so none of them is released.
+#[derive(Debug)]
+pub struct StandIn {
+    cleanup_end: Arc<OnceLock<Instant>>,
+}
+
+impl StandIn {
+    /// Spawns the task that renews `last`.
+    pub fn start(
+        master: MasterClient,
+        identity: SessionIdentity,
+        (session, incarnation): (SessionId, Incarnation),
+        tasks: &TaskGroup,
+    ) -> StandIn {
+        let (link, mut events, mut task) = LeaseLink::new(master, identity, None);
+        let cleanup_end = Arc::new(OnceLock::new());
+        let end = cleanup_end.clone();
+        let put_off_recalls = async move {
+            while let Some(event) = events.recv().await {
+                if let LinkEvent::Lease { notice: LeaseNotice::Recall { scope, .. }, .. } = event
+                    && end.get().is_some_and(|end| Instant::now() < *end)
+                {
+                    link.send(incarnation, LeaseRequest::Delay { scope });
+                }
+            }
+        };
+        tasks.spawn(async move {
+            tokio::select! {
+                () = task.stay_connected(SessionIncarnation { session, incarnation, lease: USUAL_LEASE }) => {}
+                () = put_off_recalls => {}
+            }
+        });
+        StandIn { cleanup_end }
+    }
+
+    /// Makes recalls wait, because the successor has begun to invalidate the kernel's caches. Until
+    /// then it may be cut off from the origin, so a recall ends the session after a lease period.
+    pub fn begin_cleanup(&self) {
+        self.cleanup_end.get_or_init(|| Instant::now() + CLEANUP_MAX);
     }
 }
 
@@ -431,7 +492,7 @@ impl LeaseTask {
 
     /// Forwards messages in both directions and sends renewals until the stream ends.
     async fn exchange(&mut self, current: SessionIncarnation, mut s: LeaderStream) -> StreamEnd {
-        let every = current.lease / 3;
+        let every = current.lease.min(s.welcome.lease) / 3;
         let (mut number, mut next) = (0, Instant::now());
         loop {
             // After two unacknowledged renewals, assume that the leader has changed.

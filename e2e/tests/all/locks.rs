@@ -1,12 +1,14 @@
 //! Tests that advisory locks exclude other mounts, including when a mount or a master dies.
 
-use efc_e2e::{Cluster, Mount, WorkerSpec, metric, wait_for, within};
+use efc_e2e::{Cluster, Mount, Source, WorkerSpec, metric, wait_for, within};
+use efc_testkit::oss::{Action, Fault};
 use efc_testkit::{Ganesha, scratch, venv};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::JoinHandle;
@@ -344,6 +346,29 @@ fn locks_outlive_leaders_but_not_their_mounts() {
     third.finish(&[]).expect("log");
     r.mounts.remove(0);
     r.finish(&[]);
+}
+
+/// The successor cannot open its own session until it has restored its state, however long that
+/// takes.
+#[test]
+fn locks_outlive_a_takeover_that_takes_longer_than_a_lease() {
+    let source = Source::new("s3");
+    let store = source.s3.as_ref().expect("a store");
+    store.put("b", "f", "x");
+    let mounts = [source.mount(&["rw"]), source.mount(&["rw"])];
+    let paths = mounts.each_ref().map(|m| m.path.join("f"));
+    let [held, other] = within(TIMEOUT, move || paths.map(|path| open(&path)));
+    flock(&held, libc::LOCK_EX).expect("free");
+    let slow = Action::Latency { ms: 13_000 };
+    store.fault(Fault::on("head", slow).keys("f").lasting(Duration::from_secs(13)));
+    mounts[0].kill_server();
+    let killed = Instant::now();
+    within(TIMEOUT, move || {
+        held.metadata().and_then(|_| held.write_at(b"y", 0)).expect("the holder may go on");
+        assert!(killed.elapsed() > Duration::from_secs(12), "the store has not held up the takeover");
+        assert_eq!(flock(&other, libc::LOCK_EX | libc::LOCK_NB).map_err(|e| e.kind()), Err(io::ErrorKind::WouldBlock));
+    });
+    mounts.into_iter().for_each(|m| m.unmount().expect("unmount"));
 }
 
 /// SQLite takes byte-range locks for every transaction. Two mounts update one database

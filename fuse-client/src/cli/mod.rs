@@ -48,8 +48,8 @@ pub enum MountCommand {
     /// Replace a mount's executable without unmounting (applications see a short pause)
     #[command(after_help = "The new program is checked first: it must reach the source and the masters, and support \
             everything the mount was started with. Then the old one finishes its requests and exits. If the new \
-            one is not ready within 4 s, the old one continues and this command fails.\n\nExamples:\n  efc \
-            upgrade /mnt                              after the executable was replaced in place\n  efc upgrade \
+            one is not ready within 4 s (40 s if it is busy), the old one continues and this command \
+            fails.\n\nExamples:\n  efc upgrade /mnt                              after the executable was replaced in place\n  efc upgrade \
             /mnt --binary /opt/efc-1.2/efc\n  efc upgrade /mnt --option threads=8           the same program \
             with another option")]
     Upgrade(UpgradeArgs),

@@ -61,7 +61,7 @@ use watch::Watchdog;
 /// How long a mount process may take to hand over. It is then killed and replaced as after a crash.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a new program may take to become ready before the upgrade is rolled back. This must be
-/// shorter than a lease, or the mount's advisory locks would expire.
+/// shorter than a lease, or a program that hangs would cost the mount its advisory locks.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The environment variable that gives a replacement supervisor the pid of the running mount
 /// process.
@@ -494,7 +494,7 @@ impl Supervisor {
         let late = match &self.watch {
             _ if handing_over => self.idle_since.is_some_and(|t| t.elapsed() > HANDOVER_TIMEOUT),
             Some(watch) if self.is_ready => watch::is_overdue(pid, watch.hung_for(pid), HANG_AFTER),
-            _ if self.trial.is_some() => begun.elapsed() > TRIAL_TIMEOUT,
+            _ if self.trial.is_some() => watch::is_overdue(pid, begun.elapsed(), TRIAL_TIMEOUT),
             _ => !self.is_ready && watch::is_overdue(pid, begun.elapsed(), TAKEOVER_TIMEOUT),
         };
         if late && !run.killed && self.can_resume() && run.bye.is_none() {

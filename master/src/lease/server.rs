@@ -441,9 +441,15 @@ impl LeaseServer {
         for effect in effects {
             self.carry_out(epoch, effect, renewal);
         }
-        if epoch.engine.serves() && !epoch.may_hear_of_locks() {
-            epoch.unreported.clear();
-            epoch.change_locks(LockTable::open);
+        if epoch.engine.serves() {
+            let late = epoch.late_reporters();
+            if !late.is_empty() {
+                epoch.fences.extend(late);
+                self.fences.notify_one();
+            } else if !epoch.may_hear_of_locks() {
+                epoch.unreported.clear();
+                epoch.change_locks(LockTable::open);
+            }
         }
         if epoch.engine.next_due().is_some_and(|at| at < epoch.next_tick) {
             // Suppress further wake-ups until the timer task has run.
@@ -490,6 +496,13 @@ impl LeaseServer {
 impl LeaderEpoch {
     fn welcome(&self) -> Welcome {
         Welcome { term: self.number, lease: self.times.lease, margin: self.times.margin }
+    }
+
+    /// Returns the sessions that are being renewed but have not reported their locks in time, as
+    /// during a slow takeover. They must end before their locks can go to others.
+    fn late_reporters(&self) -> Vec<(SessionId, Incarnation)> {
+        let connected = self.unreported.iter().filter_map(|id| Some((*id, self.streams.get(id)?.incarnation)));
+        connected.filter(|(id, incarnation)| self.engine.is_up(*id, *incarnation) && !self.locks.awaits(*id)).collect()
     }
 
     /// Returns whether a session may still report locks from an earlier epoch. A mount keeps its

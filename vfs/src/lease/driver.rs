@@ -17,7 +17,7 @@ use super::table::{Counts, LeaseTable, LeaseUse, TableConfig};
 use crate::journal::Journal;
 use crate::lock::{InheritedLocks, LockTracker};
 use async_trait::async_trait;
-use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity};
+use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity, StandIn};
 use efc_client::master::MasterClient;
 use efc_common::hint::{Hint, Renamed};
 use efc_common::id::{Incarnation, SessionId};
@@ -87,6 +87,8 @@ struct DriverState {
 pub struct Succession {
     /// The session and last incarnation of the previous process, if there was one.
     pub last: Option<(SessionId, Incarnation)>,
+    /// Keeps that incarnation alive.
+    pub stand_in: Option<StandIn>,
     /// Saves the current session and incarnation for a successor.
     pub keep: Box<dyn Fn(SessionId, Incarnation) + Send + Sync>,
     /// The journal for advisory locks.
@@ -102,6 +104,7 @@ struct LeaseDriver {
     link: Arc<LeaseLink>,
     locks: LockTracker,
     last: Option<(SessionId, Incarnation)>,
+    stand_in: Option<StandIn>,
     keep: Option<Box<dyn Fn(SessionId, Incarnation) + Send + Sync>>,
     cache: Arc<dyn LeasedCache>,
     hints: mpsc::Sender<Hint>,
@@ -134,9 +137,9 @@ impl Leases {
         tasks: &TaskGroup,
         succession: Option<Succession>,
     ) -> Leases {
-        let (last, keep, journal, locks) = match succession {
-            Some(s) => (s.last, Some(s.keep), Some(s.journal), s.locks),
-            None => (None, None, None, Vec::new()),
+        let (last, stand_in, keep, journal, locks) = match succession {
+            Some(s) => (s.last, s.stand_in, Some(s.keep), Some(s.journal), s.locks),
+            None => (None, None, None, None, Vec::new()),
         };
         let (link, news) = LeaseLink::start(master, who, last, tasks);
         let link = Arc::new(link);
@@ -150,6 +153,7 @@ impl Leases {
             locks: LockTracker::new(link.clone(), journal, locks),
             link,
             last,
+            stand_in,
             keep,
             cache,
             hints,
@@ -182,6 +186,7 @@ impl Leases {
                 leases.shared.inner.lock().inherited = None;
             });
         }
+        self.shared.stand_in.iter().for_each(StandIn::begin_cleanup);
         match self.shared.last {
             None => self.shared.link.open(),
             Some((_, incarnation)) => self.shared.feed(&mut self.shared.inner.lock(), Event::Inherited { incarnation }),

@@ -33,6 +33,7 @@ use crate::users::Users;
 use crate::validity::Freshness;
 use crate::volumes::Volumes;
 use crate::{Cluster, Config, Downstream, Failover, Keeper, MemoryShares, Origin, SourceItem, journal, pending};
+use efc_client::lease::StandIn;
 use efc_common::limit::ByteBudget;
 use efc_common::policy::Consistency;
 use efc_common::task::TaskGroup;
@@ -64,11 +65,13 @@ impl Vfs {
         tasks: &TaskGroup,
     ) -> Result<Vfs> {
         let (keeper, mut saved) = failover.map_or_else(Default::default, |f| (Some(f.keeper), f.inherited));
-        let state = saved.nodes.as_ref().map(journal::read).transpose()?;
         let shares = config.shares(&origin);
         let masters =
             || cluster.masters.as_ref().ok_or_else(|| Error::new(Kind::Invalid, "the cluster has no masters"));
         let lessor = config.takes_leases(&origin).then(masters).transpose()?.cloned();
+        let last = saved.session.as_deref().map(session_from).transpose()?;
+        let stand_in = lessor.clone().zip(last).map(|((master, who), last)| StandIn::start(master, who, last, tasks));
+        let state = saved.nodes.as_ref().map(journal::read).transpose()?;
         let (for_attributes, for_origin, _) = shares.split_attributes();
         let attributes = AttributeCache::new(for_attributes, config.consistency.ttl());
         origin.backend.limit_cache(for_origin);
@@ -95,7 +98,6 @@ impl Vfs {
         let staged = std::mem::take(&mut saved.staged);
         let journaling = |keeper| Journaling::start(keeper, &mut namespace, &*changes, state.as_ref(), staged);
         let failover = keeper.map(journaling).transpose()?;
-        let last = saved.session.as_deref().map(session_from).transpose()?;
         if let Some(((master, _), last)) =
             lessor.as_ref().zip(last).filter(|_| config.writeback && origin.tree.is_none())
         {
@@ -113,7 +115,7 @@ impl Vfs {
         let writes =
             WritePath { tree: changes.tree(), overlay: changes.as_overlay(), quirks: changes.quirks(), changes };
         let locks = state.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
-        let succession = failover.as_ref().map(|f| f.succession(last, locks));
+        let succession = failover.as_ref().map(|f| f.succession(last, stand_in, locks));
         let base =
             Base { namespace, source, writes, volumes, failover, downstream, reader, ahead_max, traces, attributes };
         let shared = Arc::new_cyclic(|shared: &Weak<FsCore>| {

@@ -2,7 +2,7 @@
 //! docs/design/leases.md.
 
 use super::harness::{Group, TIMEOUT, eventually};
-use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity};
+use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity, StandIn};
 use efc_client::master::MasterClient;
 use efc_common::Kind;
 use efc_common::id::{Incarnation, SessionId, SourceId};
@@ -285,6 +285,29 @@ async fn a_new_leader_waits_for_the_leases_of_silent_sessions_to_expire() {
     };
     timeout(TIMEOUT, granting).await.expect("the lease should pass to b");
     assert!(silent.elapsed() >= LEASE, "{:?}", silent.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stand_in_keeps_a_recalled_lease_but_not_past_a_new_leader() {
+    let mut g = Group::start(1, &FLAGS).await;
+    let (mut a, mut b) = (ManualSession::start(g.client()).await, ManualSession::start(g.client()).await);
+    a.acquire(LeaseSpec::change(dir("x/")));
+    a.granted().await;
+    a.renewed().await;
+    assert!(a.tasks.shutdown(TIMEOUT).await);
+    let (who, tasks) = (SessionIdentity { client: "c".into(), dataset: "d".into() }, TaskGroup::new());
+    StandIn::start(g.client(), who, (a.session, a.incarnation), &tasks).begin_cleanup();
+    b.acquire(LeaseSpec::read(dir("x/")));
+    b.expect_no_grant(4 * LEASE).await;
+    // The next leader knows nothing of the session's locks, and may give them to others.
+    g.nodes[0].kill().await;
+    g.start_all().await;
+    let has_ended = async {
+        while !g.client().list_sessions().await.is_ok_and(|open| open.iter().all(|s| s.session != a.session.0)) {
+            tokio::time::sleep(LEASE / 10).await;
+        }
+    };
+    timeout(TIMEOUT, has_ended).await.expect("a session that does not report its locks should be fenced");
 }
 
 #[tokio::test(flavor = "multi_thread")]

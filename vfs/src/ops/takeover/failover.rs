@@ -20,6 +20,7 @@ use crate::ops::leases::freshness::Leasing;
 use crate::pending::ChangeLog;
 use crate::{Caller, Keeper, SourceItem};
 use efc_backend::tree::DynTree;
+use efc_client::lease::StandIn;
 use efc_client::master::MasterClient;
 use efc_common::id::{Incarnation, SessionId};
 use efc_common::{Error, Kind, Result};
@@ -99,7 +100,12 @@ impl Journaling {
     }
 
     /// Returns the state and callback that carry the lease session across takeovers.
-    pub(crate) fn succession(&self, last: Option<(SessionId, Incarnation)>, locks: Vec<InheritedLocks>) -> Succession {
+    pub(crate) fn succession(
+        &self,
+        last: Option<(SessionId, Incarnation)>,
+        stand_in: Option<StandIn>,
+        locks: Vec<InheritedLocks>,
+    ) -> Succession {
         let keeper = self.keeper.clone();
         let keep = move |session: SessionId, incarnation: Incarnation| {
             if let Err(e) = keeper.keep(SourceItem::Session, &session_text(session, incarnation), None) {
@@ -107,7 +113,7 @@ impl Journaling {
                     new one");
             }
         };
-        Succession { last, keep: Box::new(keep), journal: self.journal.clone(), locks }
+        Succession { last, stand_in, keep: Box::new(keep), journal: self.journal.clone(), locks }
     }
 }
 
