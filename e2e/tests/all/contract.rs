@@ -2,6 +2,7 @@
 //! an open file stays that file, and an open log grows.
 
 use efc_e2e::{Mount, Source, sized, wait_for, within};
+use rustix::fs::{Advice, fadvise};
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -163,6 +164,59 @@ fn no_read_fails_while_a_file_is_replaced_over_nfs() {
 #[test]
 fn no_read_fails_while_a_file_is_replaced_over_s3() {
     replace_under_readers("s3");
+}
+
+/// Both mounts open a file while both remove and replace it. Either may keep the old file for its
+/// own readers only, and either may be too late for an `open` of its own.
+fn open_while_removing(kind: &str, options: &str) {
+    const BYTES: usize = 1000;
+    let source = Source::new(kind);
+    let mounts = [source.mount(&[options]), source.mount(&[options])];
+    let files = mounts.each_ref().map(|mount| mount.path.join("f"));
+    let change = |file: &Path, byte: u8| {
+        let new = file.with_extension(byte.to_string());
+        fs::write(&new, [byte; BYTES]).expect("write");
+        if byte % 8 < 2 {
+            fs::remove_file(file).or_else(is_absent).expect("remove");
+        }
+        fs::rename(&new, file).expect("rename");
+    };
+    let read = |file: &Path, pause: u64| {
+        let file = match File::open(file) {
+            Ok(file) => file,
+            Err(e) => return is_absent(e).expect("open"),
+        };
+        let first = byte_at(&file, 0).expect("the first read");
+        std::thread::sleep(Duration::from_millis(pause));
+        fadvise(&file, 0, None, Advice::DontNeed).expect("drop the pages");
+        assert_eq!(byte_at(&file, BYTES - 1), Ok(first));
+    };
+    within(TIMEOUT * sized(30, 1), move || {
+        std::thread::scope(|scope| {
+            for (side, file) in files.iter().enumerate() {
+                let each = move |n: usize| change(file, (2 * n + side) as u8);
+                let writer = scope.spawn(move || (0..sized(5000, 100)).for_each(each));
+                scope.spawn(move || (0..8).cycle().take_while(|_| !writer.is_finished()).for_each(|ms| read(file, ms)));
+            }
+        });
+    });
+    mounts.into_iter().for_each(|mount| mount.finish(&["did not answer within"]).expect("log"));
+}
+
+fn is_absent(e: std::io::Error) -> std::io::Result<()> {
+    if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) }
+}
+
+#[test]
+fn an_open_that_races_with_a_removal_keeps_its_file_over_nfs() {
+    open_while_removing("nfs", "rw");
+    open_while_removing("nfs", "rw,writeback");
+}
+
+#[test]
+fn an_open_that_races_with_a_removal_keeps_its_file_on_other_sources() {
+    open_while_removing("s3", "rw");
+    open_while_removing("file", "rw");
 }
 
 #[test]

@@ -8,9 +8,10 @@
 //! request would deadlock if it waited for the recall. See `pages.rs` for how that is avoided.
 
 use super::locks::Locks;
-use super::open::{Handle, OpenFiles, Opening};
+use super::open::{Handle, OpenFiles, Opening, Refusals};
 use super::pages::{KERNEL_TIMEOUT, KernelView};
 use super::uploads::WritePath;
+use super::versions::CHANGES_MAX;
 use crate::errors::{gone, is_gone};
 use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite, is_provisional};
 use crate::ops::dispatch::log;
@@ -60,6 +61,7 @@ impl Drop for Registration {
 
 /// Opens, writes and closes files.
 pub(crate) struct FileIo {
+    pub(crate) refusals: Refusals,
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) source: Arc<DataSource>,
     pub(crate) files: Arc<OpenFiles>,
@@ -94,10 +96,28 @@ impl FileIo {
     /// The kernel may have found the inode under a name that is outdated. ESTALE makes it look the
     /// name up again, and then open or create the right file.
     pub(crate) async fn open(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
-        let opened = match self.open_inode(inode, how).await {
-            Err(e) if is_gone(&e) && !how.writes() => Box::pin(self.open_newer(inode, how)).await.map_err(|_| e),
-            opened => opened,
+        let refused = self.refusals.take(how.by);
+        let mut attempts = 1..CHANGES_MAX;
+        let opened = loop {
+            let old = inode.current();
+            let lost = match self.open_inode(inode, how, refused == Some(inode.id)).await {
+                Err(e) if is_gone(&e) && !how.writes() => e,
+                opened => break opened,
+            };
+            match Box::pin(self.open_newer(inode, how)).await {
+                Ok(opened) => break Ok(opened),
+                // Another open has turned the inode first.
+                Err(_) if !inode.current().is_same_file(&old) && attempts.next().is_some() => {}
+                // The kernel will not look the name up a third time.
+                Err(e) if e.is(Kind::NotFound) && how.by != 0 && refused.is_some_and(|id| id != inode.id) => {
+                    return Err(e);
+                }
+                Err(_) => break Err(lost),
+            }
         };
+        if opened.as_ref().is_err_and(is_gone) {
+            self.refusals.note(how.by, inode.id);
+        }
         opened.map_err(|e| match e.kind() {
             Kind::NotFound if self.writes.quirks.identifies_by_key => {
                 Error::new(Kind::Stale, "the file was removed since it was looked up").caused_by(e)
@@ -114,6 +134,7 @@ impl FileIo {
     async fn open_newer(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
         let (Some(at), active, old) = (inode.last_dentry(), inode.active(), inode.current()) else { return gone() };
         let guards = self.meta.guard_open_at(&at).await?;
+        let _no_removal = self.files.hold_up_removal(Some(&at)).await;
         let _alone = active.following.lock().await;
         if !self.files.is_open(inode.id) {
             if let Some(notifier) = self.kernel.notifier() {
@@ -132,7 +153,9 @@ impl FileIo {
         Ok((self.register_handle(inode, how, file), guards))
     }
 
-    async fn open_inode(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
+    /// A thread that `insists` on an inode after ESTALE has not come through its name, but through
+    /// a descriptor.
+    async fn open_inode(&self, inode: &Arc<Inode>, how: Opening, insists: bool) -> Result<(OpenOut, RequestGuards)> {
         let write = how.writes();
         let looked_up = inode.current();
         let guards = self.meta.guard_open(inode).await?;
@@ -147,6 +170,18 @@ impl FileIo {
         }
         for (_, right) in [(how.reads(), Right::Read), (write, Right::Write)].into_iter().filter(|(is, _)| *is) {
             self.source.users().check(inode, right).await?;
+        }
+        let (active, at) = (inode.active(), inode.last_dentry());
+        let _no_removal = self.files.hold_up_removal(at.as_ref()).await;
+        // A file that has lost its name lives on only until some mount closes it. Without leases, a
+        // hidden name is the only sign of that.
+        let is_named = self.leasing.strict.is_some() && !inode.is_nameless();
+        let was_hidden = !is_named && self.files.hidden_names(inode.id) > 0;
+        if !self.files.is_open(inode.id) {
+            let is_vanishing = active.is_vanishing.swap(false, SeqCst) && !is_named;
+            if is_vanishing || self.needs_name() && inode.is_nameless() && !insists {
+                return gone();
+            }
         }
         // Readers can keep a former writer's file open, whose attributes may be outdated by now.
         let must_reload = write && self.writes.quirks.refreshes_on_open && self.files.direct(inode).is_none();
@@ -168,14 +203,12 @@ impl FileIo {
             return gone();
         }
         // This also waits for another open that is turning the inode into a newer file.
-        let active = inode.active();
         let _alone = active.following.lock().await;
-        let is_vanishing = !write && !self.files.is_open(inode.id) && active.is_vanishing.swap(false, SeqCst);
         let has_turned = match self.source.path_locators() {
             true => is_by_path && checked.attr.fileid != inode.attr().fileid,
             false => !is_provisional(&checked.locator) && checked.locator != inode.locator(),
         };
-        if is_vanishing || has_turned {
+        if has_turned {
             return gone();
         }
         if inode.pages_stale.load(Ordering::Acquire) && !self.files.is_open(inode.id) {
@@ -194,12 +227,26 @@ impl FileIo {
         if guards.bypassing {
             self.leasing.hold_open_lease_later(inode);
         }
-        Ok((self.register_handle(inode, how, file), guards))
+        let opened = self.register_handle(inode, how, file);
+        // The last close may have overtaken this open, or a rename and a removal of the new name.
+        let has_moved = at.zip(inode.last_dentry()).is_some_and(|(then, now)| !then.is(&now.parent, &now.name));
+        if (was_hidden || has_moved && self.needs_name()) && self.files.hidden_names(inode.id) == 0 {
+            inode.pages_stale.fetch_or(!opened.keeps_pages, SeqCst);
+            self.release(opened.fh).await;
+            return gone();
+        }
+        Ok((opened, guards))
+    }
+
+    /// Returns whether the origin deletes a file with its last name, even if it is open.
+    fn needs_name(&self) -> bool {
+        self.writes.needs_silly_rename() || self.writes.overlay.is_some()
     }
 
     /// Registers a handle and returns it with its flags for the kernel. A resent request gets the
     /// handle that the previous mount process created for it.
     pub(crate) fn register_handle(&self, inode: &Arc<Inode>, how: Opening, file: Arc<dyn OpenFile>) -> OpenOut {
+        self.refusals.take(how.by);
         let (fh, how) = match self.files.opened_by(how.unique) {
             Some(handle) if handle.inode.id == inode.id => (handle.fh, handle.opening),
             _ => {

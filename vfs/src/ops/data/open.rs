@@ -8,7 +8,8 @@
 //! name until their last close. Handles and hidden names are journaled, so that a successor process
 //! can restore them.
 
-use crate::inodes::Inode;
+use crate::LockTable;
+use crate::inodes::{Dentry, Inode};
 use crate::journal::Journal;
 use bytes::Bytes;
 use efc_backend::tree::OpenFile;
@@ -20,7 +21,8 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
 /// How a file is opened, and by whom.
 #[derive(Debug, Clone, Copy)]
@@ -63,6 +65,27 @@ impl Opening {
     /// Returns whether reads bypass the kernel's cached pages and file size.
     pub(crate) fn reads_directly(self) -> bool {
         self.direct && self.reads()
+    }
+}
+
+/// The threads whose OPEN has just got ESTALE, each with the node id. The kernel repeats such an
+/// `open` once, with a new lookup.
+#[derive(Default)]
+pub(crate) struct Refusals(Mutex<HashMap<u32, (u64, Instant)>>);
+
+impl Refusals {
+    /// How long the lookup may take.
+    const AGE_MAX: Duration = Duration::from_secs(5);
+
+    pub(crate) fn note(&self, thread: u32, node: u64) {
+        let mut all = self.0.lock();
+        all.retain(|_, (_, at)| at.elapsed() < Self::AGE_MAX);
+        all.insert(thread, (node, Instant::now()));
+    }
+
+    /// Returns the node that `thread` has been refused, and forgets it.
+    pub(crate) fn take(&self, thread: u32) -> Option<u64> {
+        self.0.lock().remove(&thread).filter(|(_, at)| at.elapsed() < Self::AGE_MAX).map(|(node, _)| node)
     }
 }
 
@@ -175,6 +198,9 @@ pub(crate) struct Leftover {
 /// All handles of a mount.
 pub(crate) struct OpenFiles {
     tables: Mutex<Tables>,
+    /// Orders the opens and removals of each name, which goes by its parent's node id. A removal
+    /// thus knows of every handle for which it must keep the file.
+    names: LockTable<(u64, Bytes)>,
     journal: Option<Arc<Journal>>,
     /// The number of the next handle, for files and directories.
     pub(crate) next_handle: AtomicU64,
@@ -183,7 +209,18 @@ pub(crate) struct OpenFiles {
 impl OpenFiles {
     /// Creates an empty table that records its changes in `journal`.
     pub(crate) fn new(journal: Option<Arc<Journal>>) -> OpenFiles {
-        OpenFiles { tables: Mutex::default(), journal, next_handle: first_handle().into() }
+        OpenFiles { tables: Mutex::default(), names: LockTable::default(), journal, next_handle: first_handle().into() }
+    }
+
+    /// Keeps this mount from removing or replacing a name until the result is dropped. Take this
+    /// before [`ActiveState::following`](crate::inodes::ActiveState::following).
+    pub(crate) async fn hold_up_removal(&self, at: Option<&Dentry>) -> Option<OwnedRwLockReadGuard<()>> {
+        Some(self.names.of((at?.parent.id, at?.name.clone())).read_owned().await)
+    }
+
+    /// Makes the opens of `name` in `dir` wait until the result is dropped.
+    pub(crate) async fn hold_up_opens(&self, dir: &Inode, name: &Bytes) -> OwnedRwLockWriteGuard<()> {
+        self.names.of((dir.id, name.clone())).write_owned().await
     }
 
     /// Restores a handle of the previous mount process.
@@ -308,6 +345,12 @@ impl OpenFiles {
         let t = self.tables.lock();
         let mut seen = HashSet::new();
         t.handles.values().filter(|h| seen.insert(h.inode.id)).map(|h| h.inode.clone()).collect()
+    }
+
+    /// Returns the open inodes whose place is unknown.
+    pub(crate) fn lost(&self) -> Vec<Arc<Inode>> {
+        let (t, mut seen) = (self.tables.lock(), HashSet::new());
+        t.handles.values().filter(|h| h.inode.is_lost() && seen.insert(h.inode.id)).map(|h| h.inode.clone()).collect()
     }
 
     /// Returns the inode's open file, regardless of its access mode.

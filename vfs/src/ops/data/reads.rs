@@ -65,11 +65,12 @@ impl Reads {
                 Err(e) if !is_gone(&e) || self.files.has_writer(inode.id) => return Err(e),
                 other => other.err(),
             };
+            let no_removal = self.files.hold_up_removal(inode.last_dentry().as_ref()).await;
             let alone = active.following.lock().await;
             if let Some(e) = lost.filter(|_| inode.current().is_same_file(&old))
                 && unless_gone(Box::pin(self.meta.turn_into_newer(inode)).await)?.is_none()
             {
-                drop(alone);
+                drop((alone, no_removal));
                 if self.writes.changes.is_placeholder(&inode.current().version) {
                     return Err(e);
                 }

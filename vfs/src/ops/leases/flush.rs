@@ -96,6 +96,15 @@ impl FsCore {
         leasing.leases.leave_unflushed(dir, &Vec::from_iter(unflushed.into_iter().flatten().chain(order)));
     }
 
+    /// Flushes the changes to the name of an open lease. Whoever opens a file with several links
+    /// takes no other lease on its name, and a deferred removal would give no notice.
+    pub(super) async fn flush_name(&self, open: &Scope) {
+        if let Some((dir, Some(name))) = location(open).filter(|_| self.writes.needs_silly_rename()) {
+            let wanted = |file| matches!(file, Unflushed::Name(other) if other == name);
+            self.writes.changes.flush(&dir, &wanted).await.unwrap_or_else(|e| warn!(error = %e, "{UNFLUSHED}"));
+        }
+    }
+
     /// Splits off the order name and returns it, if the origin still lacks a closed file in `dir`.
     async fn keep_order_name(&self, leasing: &LeaseContext, dir: &DirKey) -> Option<FileKey> {
         let changes = &self.writes.changes;

@@ -31,17 +31,23 @@ use efc_common::hint::{Hint, Renamed};
 use efc_common::lease::{DirKey, FileKey, Scope};
 use efc_common::node::FileKind;
 use efc_common::{Kind, Result};
+use futures::future::join_all;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use tracing::warn;
+
+/// How many notifications are queued at once. On a busy host, each wait costs a time slice.
+const BATCH: usize = 256;
 
 /// The reference is weak, because the file system owns the leases.
 #[async_trait]
 impl LeasedCache for Weak<FsCore> {
     async fn flush(&self, scope: &Scope) {
         let Some(shared) = self.upgrade() else { return };
-        if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
-            shared.flush(leasing, scope).await;
+        match &shared.leasing.strict {
+            Some(leasing) if leasing.is_open_lease(scope) => shared.flush_name(scope).await,
+            Some(leasing) => shared.flush(leasing, scope).await,
+            None => {}
         }
     }
 
@@ -115,7 +121,7 @@ pub(super) fn location(scope: &Scope) -> Option<(Bytes, Option<&[u8]>)> {
 struct Invalidations {
     /// Pairs of a parent's node id and a name.
     names: Vec<(u64, Bytes)>,
-    attributes: Vec<Arc<Inode>>,
+    attributes: Vec<u64>,
     pages: Vec<Arc<Inode>>,
 }
 
@@ -193,7 +199,7 @@ impl Recalls {
         self.meta.invalidate(&inode, Outdated::Identity);
         if !self.namespace.follows() && inode.dir.is_none() {
             // The inode stands for one version, so its pages stay valid. An open file may grow.
-            invalidations.attributes.extend(was_valid.then_some(inode));
+            invalidations.attributes.extend(was_valid.then_some(inode.id));
             return;
         }
         // A read-only mount gets no OPEN requests, so any file that was read may be open.
@@ -204,7 +210,7 @@ impl Recalls {
         match inode.kind {
             _ if !was_valid => {}
             FileKind::File if may_be_open => invalidations.pages.push(inode),
-            _ => invalidations.attributes.push(inode),
+            _ => invalidations.attributes.push(inode.id),
         }
     }
 
@@ -234,17 +240,14 @@ impl Recalls {
 
     async fn invalidate_in_kernel(&self, invalidations: Invalidations) {
         let Some(notifier) = self.kernel.notifier() else { return };
-        if self.kernel.can_expire_names() {
-            for (parent, name) in invalidations.names {
-                let name = Notification::ExpireEntry { parent, name };
-                if is_unmounted(notifier.notify(name, KERNEL_TIMEOUT).await) {
-                    return;
-                }
-            }
-        }
-        for inode in &invalidations.attributes {
-            let attributes = Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 };
-            if is_unmounted(notifier.notify(attributes, KERNEL_TIMEOUT).await) {
+        let names = invalidations.names.into_iter().filter(|_| self.kernel.can_expire_names());
+        let names = names.map(|(parent, name)| Notification::ExpireEntry { parent, name });
+        let attributes = invalidations.attributes.into_iter();
+        let attributes = attributes.map(|node| Notification::InvalidateInode { node, offset: -1, length: 0 });
+        let mut all = names.chain(attributes).peekable();
+        while all.peek().is_some() {
+            let batch = join_all(all.by_ref().take(BATCH).map(|what| notifier.notify(what, KERNEL_TIMEOUT)));
+            if batch.await.into_iter().any(is_unmounted) {
                 return;
             }
         }
@@ -270,7 +273,7 @@ impl Recalls {
             open.extend(self.find_lost_files(leasing, &dir, name).await);
         }
         let is_there = |(dir, file): (DirKey, FileKey)| dir == key && name.is_none_or(|name| name == file.as_bytes());
-        open.extend(self.files.inodes().into_iter().filter(|lost| leasing.place_of_lost(lost).is_some_and(is_there)));
+        open.extend(self.files.lost().into_iter().filter(|lost| leasing.place_of_lost(lost).is_some_and(is_there)));
         for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
             // This recall follows a rename. An object that passed for removed would lose writes.
             if self.writes.quirks.identifies_by_key && inode.active().has_missed_rename.swap(false, Ordering::SeqCst) {
@@ -290,7 +293,7 @@ impl Recalls {
     /// last name there.
     async fn find_lost_files(&self, leasing: &LeaseContext, dir: &Inode, name: Option<&Bytes>) -> Vec<Arc<Inode>> {
         let mut found = Vec::new();
-        for inode in self.files.inodes().into_iter().filter(|i| i.is_lost() && leasing.place_of_lost(i).is_none()) {
+        for inode in self.files.lost().into_iter().filter(|i| leasing.place_of_lost(i).is_none()) {
             let last = inode.last_dentry().filter(|d| d.parent.id == dir.id).map(|d| d.name);
             let Some(name) = name.or(last.as_ref()) else { continue };
             if let Ok(node) = self.source.lookup(&dir.locator(), name).await {
@@ -315,9 +318,7 @@ impl Recalls {
         if self.files.hidden_names(inode.id) > 0 {
             return Ok(());
         }
-        if let Some(hidden) = self.silly.keep_replaced(tree, &RequestGuards::none(), inode, dir).await? {
-            self.silly.finish_silly_rename(tree, inode, &hidden, true).await?;
-        }
+        self.silly.keep(tree, &RequestGuards::none(), inode, dir).await?;
         self.meta.invalidate(inode, Outdated::Identity);
         Ok(())
     }

@@ -188,7 +188,7 @@ impl Metadata {
     pub(crate) fn renamed(&self, from: (&Arc<Inode>, &Bytes), to: (&Arc<Inode>, &Bytes), node: &Node) {
         let moved = self.namespace.child(from.0, from.1);
         if let Some(dir) = moved.as_ref().filter(|moved| moved.dir.is_some() && self.source.path_locators()) {
-            for lost in self.files.inodes().into_iter().filter(|inode| inode.is_lost()) {
+            for lost in self.files.lost() {
                 let now = moved_below(&lost.locator(), &dir.locator(), &node.locator);
                 now.into_iter().for_each(|now| self.namespace.relocate(&lost, now));
             }

@@ -13,7 +13,7 @@ use super::defer::{Deferrals, Outcome};
 use super::kinds::check_kind;
 use super::quota::{ONE_FILE, Quota};
 use super::removed::{SillyDirs, remove_silly_renamed};
-use crate::inodes::{Inode, Namespace, ROOT_ID};
+use crate::inodes::{Inode, Namespace};
 use crate::ops::data::io::FileIo;
 use crate::ops::data::locks::Locks;
 use crate::ops::data::open::{OpenFiles, Opening};
@@ -25,7 +25,7 @@ use crate::ops::meta::directory::{Directories, LookupResult};
 use crate::ops::meta::invalidate::Outdated;
 use crate::ops::takeover::failover::{Handover, TrackedRequest};
 use crate::ops::takeover::recovery::Recovery;
-use crate::pending::{Ahead, Rename, Replaces, split};
+use crate::pending::{Ahead, Rename, Replaces};
 use crate::read::source::DataSource;
 use crate::validity::Stamp;
 use crate::{CreateOut, EntryOut};
@@ -33,7 +33,6 @@ use bytes::Bytes;
 use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
 use efc_common::acl::Acls;
 use efc_common::amount::Amount;
-use efc_common::lease::LeaseSpec;
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::attempt;
@@ -144,38 +143,6 @@ impl Edits {
             guards.keep_with(own);
         }
         Ok((entry, guards))
-    }
-
-    /// Creates the mounted directory of a bucket if it does not exist yet.
-    ///
-    /// Creating the first file would create the directory implicitly, but mounts of its ancestors
-    /// would keep their old listings. Taking exclusive leases on the ancestors makes those mounts
-    /// invalidate their listings.
-    pub(crate) async fn ensure_root(&self, dir: &Inode) -> Result<()> {
-        let Some(leasing) =
-            self.leasing.strict.as_ref().filter(|_| dir.id == ROOT_ID && self.writes.quirks.implies_directories)
-        else {
-            return Ok(());
-        };
-        let make = async || {
-            let mut wants = Vec::new();
-            let mut below = dir.locator();
-            while !below.is_empty() {
-                let (above, name) = split(&below);
-                match self.source.lookup(&above, &name).await {
-                    Err(e) if e.is(Kind::NotFound) => wants.push(LeaseSpec::change(leasing.key_of(&above)?)),
-                    // The access key may be restricted to the mounted directory.
-                    Err(e) if !e.is(Kind::PermissionDenied) => return Err(e),
-                    _ => break,
-                }
-                below = above;
-            }
-            if wants.is_empty() {
-                return Ok(());
-            }
-            self.leasing.wait_for_leases(leasing, wants).await?.while_valid(self.writes.changes.keep_root()).await
-        };
-        self.root_exists.get_or_try_init(make).await.copied()
     }
 
     /// Returns whether a name must be looked up before it is created or removed.
@@ -368,6 +335,7 @@ impl Edits {
             self.quota.check_no_volume(&at)?;
         }
         let freed = self.quota.freed_usage_at(&at);
+        let _no_opens = self.hold_up_opens(&at, &guards).await?;
         let known = self.namespace.child(&at.dir, &at.name);
         let open = known.as_ref().filter(|i| !directory && self.files.is_open(i.id));
         if let Some(inode) = open {
@@ -381,7 +349,8 @@ impl Edits {
         let removed = match open {
             _ if is_deferred => Ok(()),
             _ if directory => guards.while_valid(self.remove_dir(&tree, &at)).await,
-            Some(inode) if !tree.keeps_removed() && inode.attr().nlink < 2 => {
+            // An unknown link may be another mount's hidden one, which lasts only until its close.
+            Some(inode) if !tree.keeps_removed() && (inode.attr().nlink < 2 || inode.dentries().len() < 2) => {
                 self.source.users().housekeeper().run(self.silly.silly_rename(&tree, &guards, &at, inode)).await
             }
             _ => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,
@@ -460,6 +429,7 @@ impl Edits {
             self.check_rename_kinds((&from, &to), mode, (&guards, has_parents)).await?;
         }
         let (from_dir, to_dir) = (from.dir.locator(), to.dir.locator());
+        let no_opens = self.hold_up_opens(&to, &guards).await?;
         let target = self.namespace.child(&to.dir, &to.name);
         if let Some(t) = target.as_ref().filter(|_| mode == RenameMode::Replace) {
             self.handover.keep_file(t.id);
@@ -532,6 +502,7 @@ impl Edits {
             }
             (outcome, ..) => outcome?,
         };
+        drop(no_opens);
         self.quota.credit_removal(&to.dir, replaced);
         if mode == RenameMode::Exchange {
             let back = self.source.lookup(&from_dir, &from.name).await?;

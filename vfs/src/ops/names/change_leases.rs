@@ -2,11 +2,14 @@
 
 use super::change::{Edits, NameInDir};
 use crate::errors::unless_gone;
+use crate::inodes::{Inode, ROOT_ID};
 use crate::ops::leases::freshness::{LeaseContext, Needs, RequestGuards};
+use crate::pending::split;
 use bytes::Bytes;
 use efc_common::lease::LeaseSpec;
 use efc_common::node::FileKind;
 use efc_common::{Error, Kind, Result};
+use tokio::sync::OwnedRwLockWriteGuard;
 
 impl Edits {
     /// Returns the leases needed to change both a name and the node that it refers to.
@@ -46,6 +49,38 @@ impl Edits {
         }
     }
 
+    /// Creates the mounted directory of a bucket if it does not exist yet.
+    ///
+    /// Creating the first file would create the directory implicitly, but mounts of its ancestors
+    /// would keep their old listings. Taking exclusive leases on the ancestors makes those mounts
+    /// invalidate their listings.
+    pub(crate) async fn ensure_root(&self, dir: &Inode) -> Result<()> {
+        let Some(leasing) =
+            self.leasing.strict.as_ref().filter(|_| dir.id == ROOT_ID && self.writes.quirks.implies_directories)
+        else {
+            return Ok(());
+        };
+        let make = async || {
+            let mut wants = Vec::new();
+            let mut below = dir.locator();
+            while !below.is_empty() {
+                let (above, name) = split(&below);
+                match self.source.lookup(&above, &name).await {
+                    Err(e) if e.is(Kind::NotFound) => wants.push(LeaseSpec::change(leasing.key_of(&above)?)),
+                    // The access key may be restricted to the mounted directory.
+                    Err(e) if !e.is(Kind::PermissionDenied) => return Err(e),
+                    _ => break,
+                }
+                below = above;
+            }
+            if wants.is_empty() {
+                return Ok(());
+            }
+            self.leasing.wait_for_leases(leasing, wants).await?.while_valid(self.writes.changes.keep_root()).await
+        };
+        self.root_exists.get_or_try_init(make).await.copied()
+    }
+
     /// Acquires the guards for removing a directory, and returns whether it is the known one.
     pub(crate) async fn guard_rmdir(&self, at: &NameInDir) -> Result<(RequestGuards, bool)> {
         self.guard_with_holder(at, &|b| self.entry_leases(b, at)).await
@@ -78,6 +113,27 @@ impl Edits {
             Ok(wants)
         };
         self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &needs).await
+    }
+
+    /// Makes opens of the file at `at` wait until the result is dropped, because it is about to be
+    /// removed or replaced. The caller holds its leases, and keeps the file if it is open.
+    ///
+    /// An inode that has turned into this file has no name (see `replaced.rs`), so it is kept here.
+    pub(crate) async fn hold_up_opens(
+        &self,
+        at: &NameInDir,
+        guards: &RequestGuards,
+    ) -> Result<OwnedRwLockWriteGuard<()>> {
+        let no_opens = self.files.hold_up_opens(&at.dir, &at.name).await;
+        let file = self.namespace.child(&at.dir, &at.name).filter(|_| self.writes.needs_silly_rename());
+        let Some(locator) = file.map(|file| file.locator()) else { return Ok(no_opens) };
+        for twin in self.files.lost() {
+            if twin.locator() == locator && self.files.hidden_names(twin.id) == 0 {
+                let (tree, dir) = (self.writes.tree()?, at.dir.locator());
+                self.source.users().housekeeper().run(self.silly.keep(tree, guards, &twin, &dir)).await?;
+            }
+        }
+        Ok(no_opens)
     }
 
     /// Checks that a name has the `expected` version, if there is one. The caller holds its leases.

@@ -288,6 +288,20 @@ impl SillyDirs {
         removed
     }
 
+    /// Keeps an open file in `dir` until its last close, whatever happens to its names.
+    pub(crate) async fn keep(
+        &self,
+        tree: &DynTree,
+        guards: &RequestGuards,
+        file: &Arc<Inode>,
+        dir: &Bytes,
+    ) -> Result<()> {
+        match self.keep_replaced(tree, guards, file, dir).await? {
+            Some(hidden) => self.finish_silly_rename(tree, file, &hidden, true).await,
+            None => Ok(()),
+        }
+    }
+
     /// Adds a hidden hard link to an open file in `dir` before the file is replaced.
     pub(crate) async fn keep_replaced(
         &self,
