@@ -14,8 +14,9 @@ use rustix::mount::{FsOpenFlags, fsconfig_create, fsconfig_set_string, fsopen};
 use serde::Serialize;
 
 use super::init::InitRecord;
-use super::mount::{max_pages_limit, open_device};
+use super::mount::open_device;
 use super::notify::PRUNE_ABI_MINOR;
+use super::settings::max_pages_limit;
 
 /// The first minor protocol version in which `fuseblk` mounts get SYNCFS.
 const SYNCFS_ABI_MINOR: u32 = 45;

@@ -8,8 +8,8 @@ use efc_common::{Error, Kind, Result};
 use fuser::InitFlags;
 use serde::{Deserialize, Serialize};
 
-use super::mount::max_pages_limit;
 use super::session::SessionConfig;
+use super::settings::max_pages_limit;
 
 /// The format version of [`InitRecord`]. Records with any other version are rejected.
 pub const INIT_RECORD_FORMAT: u32 = 1;

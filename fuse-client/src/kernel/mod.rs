@@ -35,6 +35,7 @@ mod relay;
 mod reply;
 mod requests;
 mod session;
+mod settings;
 mod splice;
 pub mod types;
 

@@ -11,7 +11,6 @@ use efc_source::options::is_efc;
 use efc_source::spec::MountSpec;
 use fs_err as fs;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,11 +23,11 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use super::mountinfo::{MountInfo, VIEW, find, image_of_view, mount_infos};
 use super::session::{Session, SessionConfig};
+use super::settings::raise_read_ahead;
 use super::{FileSystem, block, fusermount};
 
 const DEVICE: &str = "/dev/fuse";
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
-const MAX_PAGES_LIMIT: &str = "/proc/sys/fs/fuse/max_pages_limit";
 /// How long to wait when probing a mount. A closed connection fails immediately, so this can be
 /// short.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -566,53 +565,4 @@ pub(crate) fn location_on_host(path: &Path) -> Result<String> {
     })?;
     let inside = path.strip_prefix(&below.mountpoint).unwrap_or(Path::new(""));
     Ok(format!("{}:{} {}", below.device.0, below.device.1, below.root.join(inside).display()))
-}
-
-/// Raises the kernel's read-ahead for a device to at least `kib`. A failure is only logged, because
-/// it just makes large reads slower.
-fn raise_read_ahead(device: (u32, u32), kib: u32) {
-    let suffix = if device.0 == 0 { "" } else { "-fuseblk" };
-    raise(Path::new(&format!("/sys/class/bdi/{}:{}{suffix}/read_ahead_kb", device.0, device.1)), kib);
-}
-
-/// Returns the system's maximum request size in pages, or `None` if the kernel fixes it at 256.
-pub(super) fn max_pages_limit() -> Option<u32> {
-    read_number(Path::new(MAX_PAGES_LIMIT))
-}
-
-fn read_number(path: &Path) -> Option<u32> {
-    fs::read_to_string(path).ok()?.trim().parse().ok()
-}
-
-fn raise(path: &Path, value: u32) {
-    let path_bytes = String::from_utf8_lossy(path.as_os_str().as_bytes()).into_owned();
-    match read_number(path) {
-        Some(now) if now >= value => {}
-        Some(now) => match fs::write(path, value.to_string()) {
-            Ok(()) => tracing::info!(setting = path_bytes, from = now, to = value, "raised a kernel setting"),
-            Err(e) => {
-                tracing::info!(setting = path_bytes, now, wanted = value, error = %e, "cannot raise a kernel \
-                    setting; large reads will be slower")
-            }
-        },
-        None => tracing::info!(setting = path_bytes, wanted = value, "this system has no such setting"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_setting_is_raised_and_never_lowered() {
-        let dir = tempfile::tempdir().expect("dir");
-        let path = dir.path().join("setting");
-        fs::write(&path, "256\n").expect("write");
-        raise(&path, 128);
-        assert_eq!(read_number(&path), Some(256));
-        raise(&path, 1024);
-        assert_eq!(read_number(&path), Some(1024));
-        raise(&dir.path().join("absent"), 1);
-        assert!(!dir.path().join("absent").exists());
-    }
 }
