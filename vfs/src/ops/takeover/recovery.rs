@@ -130,8 +130,9 @@ impl Recovery {
     /// Removes the inherited inodes that the kernel no longer holds. The kernel does not resend a
     /// FORGET that the predecessor read but did not journal.
     ///
-    /// This never removes a live inode. One in a recorded reply is probed only after the kernel has
-    /// resent its requests. One that was looked up since the takeover has another lookup count.
+    /// This never removes a live inode. One that is open or in a recorded reply is probed again
+    /// later, because the kernel may be about to get it. One that was looked up since the takeover
+    /// has another lookup count.
     pub(crate) fn forget_lost_nodes(self: &Arc<Self>) {
         let nodes = std::mem::take(&mut *self.left.nodes.lock());
         if nodes.is_empty() {
@@ -145,7 +146,7 @@ impl Recovery {
                 let Some(notifier) = this.kernel.notifier() else { return };
                 match notifier.holds(id) {
                     Ok(true) => {}
-                    Ok(false) if is_promised => this.probe_later(id, lookups),
+                    Ok(false) if is_promised || this.files.is_open(id) => this.probe_later(id, lookups),
                     Ok(false) => forgotten += usize::from(this.namespace.forget_all(id, lookups)),
                     Err(e) => return debug!(error = %e, "cannot query which inodes the kernel holds"),
                 }
