@@ -102,7 +102,11 @@ impl ObjectBackend {
 
     async fn delete_key(&self, key: &[u8], etag: Option<&[u8]>) -> Result<()> {
         let headers = etag.map(|etag| if_match(header::IF_MATCH, etag)).into_iter().collect::<Result<_>>()?;
-        self.client.remove(&StoreRequest { headers, ..StoreRequest::new(Method::DELETE, key) }).await
+        match self.client.remove(&StoreRequest { headers, ..StoreRequest::new(Method::DELETE, key) }).await {
+            // No object can have that key, but a file that the store has refused can.
+            Err(e) if e.is(Kind::NameTooLong) => Ok(()),
+            removed => removed,
+        }
     }
 
     async fn delete_numbered(&self, i: usize, key: &[u8], etags: &[Vec<u8>]) -> (usize, Option<Error>) {
