@@ -5,7 +5,8 @@ use efc_e2e::{Mount, Source, sized, wait_for, within};
 use rustix::fs::{Advice, fadvise};
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -184,6 +185,8 @@ fn open_while_removing(kind: &str, options: &str) {
     let read = |file: &Path, pause: u64| {
         let file = match File::open(file) {
             Ok(file) => file,
+            // The kernel repeats an open only once, and the name can be removed both times.
+            Err(e) if e.kind() == ErrorKind::StaleNetworkFileHandle => return,
             Err(e) => return is_absent(e).expect("open"),
         };
         let first = byte_at(&file, 0).expect("the first read");
@@ -217,6 +220,18 @@ fn an_open_that_races_with_a_removal_keeps_its_file_over_nfs() {
 fn an_open_that_races_with_a_removal_keeps_its_file_on_other_sources() {
     open_while_removing("s3", "rw");
     open_while_removing("file", "rw");
+}
+
+#[test]
+fn a_path_descriptor_leads_to_its_file_after_another_has_taken_the_name() {
+    with_readers("nfs", &["rw"], |there, here| {
+        fs::write(there.join("f"), "old").expect("write");
+        let held = File::options().read(true).custom_flags(libc::O_PATH).open(here.join("f")).expect("look up");
+        fs::rename(there.join("f"), there.join("f.1")).expect("rename");
+        fs::write(there.join("f"), "new").expect("write");
+        assert_eq!(fs::read(here.join("f")).expect("read"), b"new");
+        assert_eq!(fs::read(format!("/proc/self/fd/{}", held.as_raw_fd())).expect("reopen"), b"old");
+    });
 }
 
 #[test]

@@ -256,8 +256,9 @@ impl FsCore {
         let versions = part!(Versions { nas, objects } uses source, kernel, meta, reads);
         let deferrals = part!(Deferrals { is_sync: config.is_sync }
             uses namespace, source, files, directories, writes, meta);
-        let io = part!(FileIo { refusals: Default::default() }
-            uses namespace, source, files, writes, quota, leasing, handover, kernel, locks, meta, recovery, deferrals);
+        let io = part!(FileIo {}
+            uses namespace, source, files, writes, quota, leasing, handover, kernel, locks, meta, silly, recovery,
+            deferrals);
         let edits = part!(Edits { root_exists: OnceCell::new() }
             uses namespace, source, files, directories, writes, quota, leasing, handover, kernel, locks, meta, silly,
             recovery, io, deferrals);

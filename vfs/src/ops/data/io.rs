@@ -8,7 +8,7 @@
 //! request would deadlock if it waited for the recall. See `pages.rs` for how that is avoided.
 
 use super::locks::Locks;
-use super::open::{Handle, OpenFiles, Opening, Refusals};
+use super::open::{Handle, OpenFiles, Opening};
 use super::pages::{KERNEL_TIMEOUT, KernelView};
 use super::uploads::WritePath;
 use super::versions::CHANGES_MAX;
@@ -17,10 +17,11 @@ use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite, is_provisional}
 use crate::ops::dispatch::log;
 use crate::ops::leases::freshness::{LeaseContext, Leasing, RequestGuards};
 use crate::ops::meta::Metadata;
+use crate::ops::meta::invalidate::Outdated;
 use crate::ops::meta::replaced::is_other_file;
 use crate::ops::names::defer::Deferrals;
 use crate::ops::names::quota::Quota;
-use crate::ops::names::removed::remove_silly_renamed;
+use crate::ops::names::removed::{SillyDirs, remove_silly_renamed};
 use crate::ops::takeover::failover::{Handover, TrackedRequest};
 use crate::ops::takeover::recovery::Recovery;
 use crate::pending::Content;
@@ -61,7 +62,6 @@ impl Drop for Registration {
 
 /// Opens, writes and closes files.
 pub(crate) struct FileIo {
-    pub(crate) refusals: Refusals,
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) source: Arc<DataSource>,
     pub(crate) files: Arc<OpenFiles>,
@@ -72,6 +72,7 @@ pub(crate) struct FileIo {
     pub(crate) kernel: Arc<KernelView>,
     pub(crate) locks: Arc<Locks>,
     pub(crate) meta: Arc<Metadata>,
+    pub(crate) silly: Arc<SillyDirs>,
     pub(crate) recovery: Arc<Recovery>,
     pub(crate) deferrals: Arc<Deferrals>,
 }
@@ -96,28 +97,19 @@ impl FileIo {
     /// The kernel may have found the inode under a name that is outdated. ESTALE makes it look the
     /// name up again, and then open or create the right file.
     pub(crate) async fn open(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
-        let refused = self.refusals.take(how.by);
         let mut attempts = 1..CHANGES_MAX;
         let opened = loop {
             let old = inode.current();
-            let lost = match self.open_inode(inode, how, refused == Some(inode.id)).await {
+            let lost = match self.open_inode(inode, how).await {
                 Err(e) if is_gone(&e) && !how.writes() => e,
                 opened => break opened,
             };
             match Box::pin(self.open_newer(inode, how)).await {
-                Ok(opened) => break Ok(opened),
                 // Another open has turned the inode first.
                 Err(_) if !inode.current().is_same_file(&old) && attempts.next().is_some() => {}
-                // The kernel will not look the name up a third time.
-                Err(e) if e.is(Kind::NotFound) && how.by != 0 && refused.is_some_and(|id| id != inode.id) => {
-                    return Err(e);
-                }
-                Err(_) => break Err(lost),
+                newer => break newer.map_err(|_| lost),
             }
         };
-        if opened.as_ref().is_err_and(is_gone) {
-            self.refusals.note(how.by, inode.id);
-        }
         opened.map_err(|e| match e.kind() {
             Kind::NotFound if self.writes.quirks.identifies_by_key => {
                 Error::new(Kind::Stale, "the file was removed since it was looked up").caused_by(e)
@@ -153,9 +145,7 @@ impl FileIo {
         Ok((self.register_handle(inode, how, file), guards))
     }
 
-    /// A thread that `insists` on an inode after ESTALE has not come through its name, but through
-    /// a descriptor.
-    async fn open_inode(&self, inode: &Arc<Inode>, how: Opening, insists: bool) -> Result<(OpenOut, RequestGuards)> {
+    async fn open_inode(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
         let write = how.writes();
         let looked_up = inode.current();
         let guards = self.meta.guard_open(inode).await?;
@@ -171,17 +161,13 @@ impl FileIo {
         for (_, right) in [(how.reads(), Right::Read), (write, Right::Write)].into_iter().filter(|(is, _)| *is) {
             self.source.users().check(inode, right).await?;
         }
-        let (active, at) = (inode.active(), inode.last_dentry());
-        let _no_removal = self.files.hold_up_removal(at.as_ref()).await;
-        // A file that has lost its name lives on only until some mount closes it. Without leases, a
-        // hidden name is the only sign of that.
-        let is_named = self.leasing.strict.is_some() && !inode.is_nameless();
-        let was_hidden = !is_named && self.files.hidden_names(inode.id) > 0;
-        if !self.files.is_open(inode.id) {
-            let is_vanishing = active.is_vanishing.swap(false, SeqCst) && !is_named;
-            if is_vanishing || self.needs_name() && inode.is_nameless() && !insists {
-                return gone();
-            }
+        let active = inode.active();
+        let _no_removal = self.files.hold_up_removal(inode.last_dentry().as_ref()).await;
+        // Whoever has the file open has kept it, if necessary under a hidden name.
+        let was_hidden = self.files.hidden_names(inode.id) > 0;
+        let is_kept = self.files.is_open(inode.id) && !was_hidden;
+        if !is_kept && inode.is_nameless() && self.writes.overlay.is_some() {
+            return gone();
         }
         // Readers can keep a former writer's file open, whose attributes may be outdated by now.
         let must_reload = write && self.writes.quirks.refreshes_on_open && self.files.direct(inode).is_none();
@@ -228,25 +214,42 @@ impl FileIo {
             self.leasing.hold_open_lease_later(inode);
         }
         let opened = self.register_handle(inode, how, file);
-        // The last close may have overtaken this open, or a rename and a removal of the new name.
-        let has_moved = at.zip(inode.last_dentry()).is_some_and(|(then, now)| !then.is(&now.parent, &now.name));
-        if (was_hidden || has_moved && self.needs_name()) && self.files.hidden_names(inode.id) == 0 {
+        // Without leases, a hidden name is the only sign that another mount has removed the file.
+        let had_hidden = (active.is_vanishing.swap(false, SeqCst) || was_hidden) && self.leasing.strict.is_none();
+        if (had_hidden || !is_kept && inode.is_nameless())
+            && let Err(e) = Box::pin(self.keep_nameless(inode)).await
+        {
             inode.pages_stale.fetch_or(!opened.keeps_pages, SeqCst);
             self.release(opened.fh).await;
-            return gone();
+            return Err(e);
         }
         Ok((opened, guards))
     }
 
-    /// Returns whether the origin deletes a file with its last name, even if it is open.
-    fn needs_name(&self) -> bool {
-        self.writes.needs_silly_rename() || self.writes.overlay.is_some()
+    /// Gives a hidden name to a file that was opened after it had lost its own. It may have moved,
+    /// but it may also last only until some mount closes it.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if the file is gone, or the origin's error.
+    async fn keep_nameless(&self, inode: &Arc<Inode>) -> Result<()> {
+        if !self.writes.needs_silly_rename() || self.files.hidden_names(inode.id) > 0 {
+            return Ok(());
+        }
+        let dir = inode.last_dentry().map_or_else(|| self.namespace.root(), |at| at.parent).locator();
+        let (tree, guards) = (self.writes.tree()?, RequestGuards::none());
+        // Not every user may link to a file that they can read.
+        let _ = self.source.users().housekeeper().run(self.silly.keep(tree, &guards, inode, &dir)).await;
+        self.meta.invalidate(inode, Outdated::Identity);
+        if self.files.hidden_names(inode.id) > 0 {
+            Ok(())
+        } else {
+            self.source.getattr(&inode.locator()).await.map(drop)
+        }
     }
 
     /// Registers a handle and returns it with its flags for the kernel. A resent request gets the
     /// handle that the previous mount process created for it.
     pub(crate) fn register_handle(&self, inode: &Arc<Inode>, how: Opening, file: Arc<dyn OpenFile>) -> OpenOut {
-        self.refusals.take(how.by);
         let (fh, how) = match self.files.opened_by(how.unique) {
             Some(handle) if handle.inode.id == inode.id => (handle.fh, handle.opening),
             _ => {

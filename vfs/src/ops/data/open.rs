@@ -21,7 +21,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
 /// How a file is opened, and by whom.
@@ -65,27 +65,6 @@ impl Opening {
     /// Returns whether reads bypass the kernel's cached pages and file size.
     pub(crate) fn reads_directly(self) -> bool {
         self.direct && self.reads()
-    }
-}
-
-/// The threads whose OPEN has just got ESTALE, each with the node id. The kernel repeats such an
-/// `open` once, with a new lookup.
-#[derive(Default)]
-pub(crate) struct Refusals(Mutex<HashMap<u32, (u64, Instant)>>);
-
-impl Refusals {
-    /// How long the lookup may take.
-    const AGE_MAX: Duration = Duration::from_secs(5);
-
-    pub(crate) fn note(&self, thread: u32, node: u64) {
-        let mut all = self.0.lock();
-        all.retain(|_, (_, at)| at.elapsed() < Self::AGE_MAX);
-        all.insert(thread, (node, Instant::now()));
-    }
-
-    /// Returns the node that `thread` has been refused, and forgets it.
-    pub(crate) fn take(&self, thread: u32) -> Option<u64> {
-        self.0.lock().remove(&thread).filter(|(_, at)| at.elapsed() < Self::AGE_MAX).map(|(node, _)| node)
     }
 }
 

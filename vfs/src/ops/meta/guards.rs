@@ -126,7 +126,7 @@ impl Metadata {
             if let Some(scope) = place.clone() {
                 guards.keep_with(self.leasing.wait_for_leases(leasing, vec![LeaseSpec { scope, mode }]).await?);
             }
-            // Whoever has removed the name may not have known of a hidden link, nor taken its lease.
+            // Whoever has removed the name may not have known of a hidden link and its lease.
             if let (LeaseTarget::Key(_), Some(open)) = (&target, more(leasing))
                 && leasing.leases.try_guard_since(&open, Some(inode.current().stamp.grants)).is_none()
             {

@@ -349,8 +349,7 @@ impl Edits {
         let removed = match open {
             _ if is_deferred => Ok(()),
             _ if directory => guards.while_valid(self.remove_dir(&tree, &at)).await,
-            // An unknown link may be another mount's hidden one, which lasts only until its close.
-            Some(inode) if !tree.keeps_removed() && (inode.attr().nlink < 2 || inode.dentries().len() < 2) => {
+            Some(inode) if !tree.keeps_removed() && self.silly.may_be_last_name(inode).await => {
                 self.source.users().housekeeper().run(self.silly.silly_rename(&tree, &guards, &at, inode)).await
             }
             _ => guards.while_valid(tree.remove(&at.dir.locator(), &at.name, directory)).await,

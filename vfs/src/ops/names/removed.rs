@@ -204,6 +204,13 @@ impl SillyDirs {
         }
     }
 
+    /// Returns whether a file may have no other name that lasts. While any mount hides files, an
+    /// unknown link could be a hidden one.
+    pub(crate) async fn may_be_last_name(&self, file: &Inode) -> bool {
+        let may_be_hidden = async { self.source.users().housekeeper().run(self.find_area()).await.is_ok() };
+        file.attr().nlink < 2 || file.dentries().len() < 2 && may_be_hidden.await
+    }
+
     /// Unlinks an open file by moving it to a hidden name, which is removed on the last close.
     pub(crate) async fn silly_rename(
         &self,
