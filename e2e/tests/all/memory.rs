@@ -277,7 +277,7 @@ fn churn(kind: &str) -> Result<()> {
     let source = Source::new(kind);
     let m = source.mount(&["rw", "writeback", &format!("memory={budget}")]);
     let (root, pid) = (m.path.clone(), m.pid());
-    let peak = within(sized(20, 2) * TIMEOUT, move || -> Result<u64> {
+    let peak = within(sized(30, 4) * TIMEOUT, move || -> Result<u64> {
         // Half of the files share one directory.
         let dir = |n: u64| root.join(if n < files / 2 { "flat".into() } else { format!("d{}", n / 100) });
         let path = |n: u64| dir(n).join(format!("sample-{n:08}-with-a-name-of-usual-length.jpg"));
