@@ -163,12 +163,11 @@ impl FileIo {
         }
         let active = inode.active();
         let _no_removal = self.files.hold_up_removal(inode.last_dentry().as_ref()).await;
-        // Whoever has the file open has kept it, if necessary under a hidden name.
-        let was_hidden = self.files.hidden_names(inode.id) > 0;
-        let is_kept = self.files.is_open(inode.id) && !was_hidden;
-        if !is_kept && inode.is_nameless() && self.writes.overlay.is_some() {
+        // An object's content outlasts its name only if it was open then.
+        if self.writes.overlay.is_some() && inode.is_nameless() && !self.files.is_open(inode.id) {
             return gone();
         }
+        let was_hidden = self.files.hidden_names(inode.id) > 0;
         // Readers can keep a former writer's file open, whose attributes may be outdated by now.
         let must_reload = write && self.writes.quirks.refreshes_on_open && self.files.direct(inode).is_none();
         let checked = inode.current();
@@ -216,7 +215,7 @@ impl FileIo {
         let opened = self.register_handle(inode, how, file);
         // Without leases, a hidden name is the only sign that another mount has removed the file.
         let had_hidden = (active.is_vanishing.swap(false, SeqCst) || was_hidden) && self.leasing.strict.is_none();
-        if (had_hidden || !is_kept && inode.is_nameless())
+        if (had_hidden || inode.is_nameless())
             && let Err(e) = Box::pin(self.keep_nameless(inode)).await
         {
             inode.pages_stale.fetch_or(!opened.keeps_pages, SeqCst);
