@@ -386,7 +386,16 @@ async fn a_commit_by_a_crashed_process_is_not_a_conflict() {
             rig.server.fault(Fault::on(what, Action::Drop).times(1));
             rig.server.fault(Fault::on(what, Action::Latency { ms: 600_000 }).after(1));
         }
-        assert!(tokio::time::timeout(Duration::from_secs(2), file.sync(false)).await.is_err());
+        let applied = async {
+            while !rig.stored("f").is_some_and(|b| b[0] == 8) {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        };
+        tokio::select! {
+            synced = file.sync(false) => panic!("the store has not answered: {synced:?}"),
+            () = applied => {}
+        }
         rig.server.clear_faults();
         assert!(rig.stored("f").is_some_and(|b| b == vec![8; len]));
         let state = process.supervisor.read_journal();
