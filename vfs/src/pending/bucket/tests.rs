@@ -387,7 +387,7 @@ async fn a_commit_by_a_crashed_process_is_not_a_conflict() {
             rig.server.fault(Fault::on(what, Action::Latency { ms: 600_000 }).after(1));
         }
         let applied = async {
-            while !rig.stored("f").is_some_and(|b| b[0] == 8) {
+            while rig.stored("f").is_none_or(|b| b[0] != 8) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
