@@ -11,6 +11,7 @@ use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::ring::RingWatch;
 use efc_common::Result;
+use efc_common::id::SourceId;
 use efc_common::node::Node;
 use efc_common::policy::Consistency;
 use efc_common::source::{SourceSpec, StaticKeys};
@@ -107,6 +108,11 @@ impl Config {
     /// Returns whether this file system could lose an open file to another mount's unlink.
     pub(crate) fn needs_open_leases(&self, origin: &Origin) -> bool {
         self.read_write && origin.tree.as_ref().is_none_or(|tree| !tree.keeps_removed())
+    }
+
+    /// Returns the key space of the open leases, if the mount needs any.
+    pub(crate) fn open_lease_space(&self, origin: &Origin, source: SourceId) -> Option<SourceId> {
+        self.needs_open_leases(origin).then(|| SourceId::of(&[b"opens", &source.0]))
     }
 
     /// Returns whether a file system of `origin` holds changes that the origin lacks.

@@ -33,7 +33,7 @@ pub(super) struct Recall {
     /// Whether the lease is only downgraded from exclusive to shared.
     pub(super) keep_shared: bool,
     /// Whether the masters demanded the whole lease, as they do for a mount that wants to change
-    /// the scope. Otherwise this mount gives the lease up by itself, or for a reader.
+    /// the scope, or may be about to. Otherwise this mount gives it up by itself, or for a reader.
     pub(super) demanded: bool,
     pub(super) flushing: bool,
     pub(super) flushed: bool,

@@ -99,6 +99,8 @@ impl LeaseTable {
         for file in losing {
             let scope = Scope::File(scope.dir().clone(), file);
             self.begin_release(now, &scope, number, false, out);
+            // The release also answers the file's recall, which this grant may have overtaken.
+            self.current_recall(&scope).into_iter().for_each(|recall| recall.demanded = true);
         }
         self.note_unflushed(now, &scope, unflushed, out);
     }
@@ -118,6 +120,8 @@ impl LeaseTable {
         match current {
             // A newer grant has replaced the recalled one.
             Some(held) if held.number > number => {}
+            // The masters recall the file again once it has its own lease, which can stay shared.
+            Some(_) if keep_shared && self.split_open_lease(&scope, out) => {}
             Some(_) => {
                 // Operations and flushes end by themselves if the origin makes no progress. Only a
                 // kernel that does not finish an invalidation is a reason to end the session.

@@ -40,6 +40,15 @@ impl LeaseTable {
         true
     }
 
+    /// Asks for a file's own open lease, and returns true, if only its directory's covers it.
+    pub(super) fn split_open_lease(&self, scope: &Scope, out: &mut Vec<Effect>) -> bool {
+        let is_open_lease = matches!(scope, Scope::File(dir, _) if Some(dir.source()) == self.config.opens);
+        let lease = self.dirs.get(&DirLeasesKey::of(scope)).and_then(|leases| leases.lease(scope));
+        let is_covered = is_open_lease && lease.is_none_or(|lease| lease.held.is_none() && lease.recall.is_none());
+        out.extend(is_covered.then(|| Effect::Send(LeaseRequest::Split { scope: scope.clone() })));
+        is_covered
+    }
+
     /// Records which files the flush of the directory `dir` has not waited for.
     pub(super) fn leave_unflushed(&mut self, dir: &DirKey, files: &[FileKey]) {
         let Some(leases) = self.dirs.get_mut(&DirLeasesKey::of(&Scope::Dir(dir.clone()))) else { return };

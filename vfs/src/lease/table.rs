@@ -16,6 +16,7 @@
 use super::directory::{DirLeases, DirLeasesKey, PendingRequest};
 use super::event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
 use efc_common::id::Incarnation;
+use efc_common::id::SourceId;
 use efc_common::lease::{LeaseRequest, LeaseSpec, LeaseTimings, Mode, Moment, RequestId, Scope};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -36,6 +37,8 @@ pub struct TableConfig {
     /// How long an operation keeps its guards in one directory while it waits for another
     /// directory.
     pub pin: Duration,
+    /// The key space of the open leases. They must have no gap, so a reader never ends one.
+    pub opens: Option<SourceId>,
 }
 
 impl Default for TableConfig {
@@ -47,6 +50,7 @@ impl Default for TableConfig {
             waiting_max: 65_536,
             claims_max: 1000,
             pin: Duration::from_secs(1),
+            opens: None,
         }
     }
 }

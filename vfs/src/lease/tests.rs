@@ -390,3 +390,27 @@ fn two_directories_are_taken_in_order_and_the_first_is_kept_for_a_while() {
     assert!(s.advance_ms(999).iter().all(|e| !matches!(e, Effect::Flush { .. })));
     assert!(s.advance_ms(1).iter().any(|e| matches!(e, Effect::Flush { .. })), "the recall should start after 1 s");
 }
+
+#[test]
+fn another_reader_causes_no_gap_in_an_open_lease() {
+    let mut s = TableFixture::holding("a/", Mode::Exclusive);
+    s.table.config.opens = Some(dir("a/").source());
+    let (scope, read) = (Scope::File(dir("a/"), file("x")), LeaseSpec::read_file(dir("a/"), file("x")));
+    assert_eq!(s.recall(scope.clone(), 1, true), [Effect::Send(LeaseRequest::Split { scope: scope.clone() })]);
+    assert_eq!(s.grant(0, scope.clone(), Mode::Exclusive, 2, &[]), []);
+    let [Effect::Flush { recall, .. }] = s.recall(scope.clone(), 2, true)[..] else { panic!("no flush") };
+    let downgrade =
+        LeaseRequest::Release { scope: scope.clone(), number: number(2), keep_shared: true, unflushed: vec![] };
+    assert_eq!(s.on(Event::Flushed { recall, scope }), [Effect::Send(downgrade)]);
+    assert!(s.table.try_admit(s.now, &read).is_some());
+}
+
+#[test]
+fn a_grant_that_overtakes_the_recall_of_a_file_counts_as_that_recall() {
+    let mut s = TableFixture::holding("a/", Mode::Shared);
+    let effects = s.grant(0, Scope::Dir(dir("a/")), Mode::Shared, 2, &["x"]);
+    let [Effect::Invalidate { recall, target: InvalidationTarget::Scope(scope) }] = &effects[..] else {
+        panic!("{effects:?}")
+    };
+    assert!(s.table.recall_mut(*recall, scope).is_some_and(|recall| recall.demanded));
+}

@@ -23,7 +23,7 @@ use super::takeover::recovery::Recovery;
 use super::{FsCore, Vfs, budget};
 use crate::attribute_cache::AttributeCache;
 use crate::inodes::{InodeMode, Namespace};
-use crate::lease::Leases;
+use crate::lease::{Leases, TableConfig};
 use crate::lock::InheritedLocks;
 use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
@@ -121,7 +121,9 @@ impl Vfs {
         let shared = Arc::new_cyclic(|shared: &Weak<FsCore>| {
             let leases = lessor.map(|(master, who)| {
                 let holder = Arc::new(shared.clone());
-                let leases = Leases::start(master.clone(), who, Default::default(), holder, tasks, succession);
+                let opens = config.open_lease_space(&origin, base.source.id());
+                let table = TableConfig { opens, ..TableConfig::default() };
+                let leases = Leases::start(master.clone(), who, table, holder, tasks, succession);
                 LeaseContext::new(leases, &base.source, config, &origin, RenameChannel::new(master, &origin))
             });
             FsCore::new(base, leases, (config, &origin), shares, tasks.clone())

@@ -102,7 +102,7 @@ impl LeaseContext {
         let (source, paths, timeout) = (data.id(), data.path_locators(), config.read_timeout);
         let bucket = Some(origin.spec.bucket.clone()).filter(|bucket| !bucket.is_empty());
         let links = SourceId::of(&[b"links", &source.0]);
-        let opens = config.needs_open_leases(origin).then(|| SourceId::of(&[b"opens", &source.0]));
+        let opens = config.open_lease_space(origin, source);
         let nodes = Mutex::new(KeyIndex { by_key: HashMap::new(), sweep_at: KEYS_MIN });
         let (started, has_objects) = (Instant::now(), origin.objects.is_some());
         LeaseContext { leases, source, links, opens, bucket, paths, has_objects, timeout, others, started, nodes }
