@@ -126,10 +126,10 @@ impl Reads {
         range: Range<u64>,
         freshness: Freshness,
     ) -> Result<R::Data> {
-        if let Some(file) = self.uncached(inode) {
-            return self.read_open::<R>(inode, &*file, range).await;
-        }
         for _ in 0..VERSIONS_MAX {
+            if let Some(file) = self.uncached(inode) {
+                return self.read_open::<R>(inode, &*file, range).await;
+            }
             if self.writes.changes.is_placeholder(&inode.current().version) {
                 // Write-back or a previous mount process has flushed the file.
                 self.meta.resolve_placeholder(inode, freshness).await?;
@@ -138,6 +138,8 @@ impl Reads {
                 }
             }
             match self.read_cached(call, inode, range.start..range.end.min(inode.size()), None).await {
+                // A removal has overtaken this read, and has preserved the content.
+                Err(e) if is_gone(&e) && self.uncached(inode).is_some() => {}
                 Err(e) if e.is(Kind::Stale) && !inode.is_stale() => self.meta.refresh(inode, freshness).await?,
                 other => return other,
             }

@@ -134,6 +134,10 @@ impl Core {
     ) -> Result<T> {
         inner.removed = true;
         self.record_now(inner);
+        // From now on, readers must use the preserved content. Those of a dirty file already do.
+        if !open.state.is_dirty() {
+            open.state.publish(self, inner);
+        }
         let taken = taking.await;
         if taken.is_err() {
             inner.removed = false;
