@@ -471,6 +471,10 @@ impl Namespace {
         if let Some(other) = self.find_by_fileid(node)
             && other.try_add_lookup()
         {
+            // The reply may be older than the removal of this name.
+            if other.is_nameless() {
+                other.invalidate();
+            }
             other.state.write().add_name(Dentry { parent: dir.clone(), name: name.clone() });
             other.flags.fetch_and(!LOST, Ordering::AcqRel);
             children.insert(name, other.id);

@@ -239,11 +239,10 @@ impl FileIo {
         // Not every user may link to a file that they can read.
         let _ = self.source.users().housekeeper().run(self.silly.keep(tree, &guards, inode, &dir)).await;
         self.meta.invalidate(inode, Outdated::Identity);
-        if self.files.hidden_names(inode.id) > 0 {
-            Ok(())
-        } else {
-            self.source.getattr(&inode.locator()).await.map(drop)
-        }
+        // A server still answers for a removed file until it closes its own descriptor.
+        let lasts =
+            self.files.hidden_names(inode.id) > 0 || self.source.getattr(&inode.locator()).await?.attr.nlink > 0;
+        if lasts { Ok(()) } else { gone() }
     }
 
     /// Registers a handle and returns it with its flags for the kernel. A resent request gets the

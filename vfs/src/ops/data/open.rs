@@ -361,6 +361,14 @@ impl OpenFiles {
         self.tables.lock().nodes.get(&node).is_some_and(|n| n.writers > 0)
     }
 
+    /// Returns whether the inode must keep standing for its present file, because that has a writer
+    /// or a hidden name. Such a name would otherwise pass for one of the next file.
+    pub(crate) fn is_bound(&self, node: u64) -> bool {
+        let t = self.tables.lock();
+        t.nodes.get(&node).is_some_and(|n| n.writers > 0 || !n.hidden.is_empty())
+            || t.moving.iter().any(|(other, _)| *other == node)
+    }
+
     /// Returns the inodes that are open for writing, with their open files.
     pub(crate) fn writers(&self) -> Vec<(Arc<Inode>, Arc<dyn OpenFile>)> {
         let t = self.tables.lock();

@@ -92,7 +92,7 @@ impl Metadata {
         // A cached listing would give the name back to the former file.
         self.invalidate(&at.parent, Outdated::Names);
         self.kernel.will_resize(inode, node.attr.size < inode.size());
-        if self.files.has_writer(inode.id) || !self.namespace.turn_into(inode, at, node) {
+        if self.files.is_bound(inode.id) || !self.namespace.turn_into(inode, at, node) {
             return gone();
         }
         inode.invalidate();

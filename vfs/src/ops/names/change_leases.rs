@@ -125,10 +125,12 @@ impl Edits {
         guards: &RequestGuards,
     ) -> Result<OwnedRwLockWriteGuard<()>> {
         let no_opens = self.files.hold_up_opens(&at.dir, &at.name).await;
-        let file = self.namespace.child(&at.dir, &at.name).filter(|_| self.writes.needs_silly_rename());
-        let Some(locator) = file.map(|file| file.locator()) else { return Ok(no_opens) };
-        for twin in self.files.lost() {
-            if twin.locator() == locator && self.files.hidden_names(twin.id) == 0 {
+        let known = self.namespace.child(&at.dir, &at.name).map(|file| file.locator());
+        for twin in if self.writes.needs_silly_rename() { self.files.lost() } else { Vec::new() } {
+            // Nobody may have looked the name up since its file changed.
+            let may_be_here =
+                Some(twin.locator()) == known || twin.last_dentry().is_some_and(|last| last.is(&at.dir, &at.name));
+            if may_be_here && self.files.hidden_names(twin.id) == 0 {
                 let (tree, dir) = (self.writes.tree()?, at.dir.locator());
                 self.source.users().housekeeper().run(self.silly.keep(tree, guards, &twin, &dir)).await?;
             }
