@@ -15,7 +15,9 @@
 //! - Of several writers of one file, none loses its data, and a loser is told.
 //! - Every call ends.
 //!
-//! It leaves out workers, the page cache, locks, quotas and hard links.
+//! A second test lets all mounts open, remove and replace one file (see `world/removals.rs`).
+//!
+//! Both leave out workers, the page cache, locks, quotas and users' hard links.
 //!
 //! A failure prints its seed. `EFC_SIM_SEED=n` replays that seed and prints its events, and
 //! `EFC_SIM_LOG=debug` adds the log. `EFC_SIM_SEEDS=n` sets the number of seeds.
@@ -35,8 +37,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 const SEEDS: u64 = 200;
-/// The test that runs a single seed if `EFC_SIM_SEED` is set.
 const MAIN_TEST: &str = "mounts_keep_their_promises_whatever_happens";
+const REMOVALS_TEST: &str = "open_files_outlast_their_removal";
 /// Events that the seeds must contain, so that the checks cannot pass for lack of trouble.
 const TROUBLE: [&str; 15] = [
     "renames the directory",
@@ -60,28 +62,30 @@ fn env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
-/// Runs a seed and returns its events. Each seed gets a process, because tokio's random choices
-/// depend on how many runtimes the process has had.
-fn events_of(seed: u64) -> String {
-    let mut test = Command::new(std::env::current_exe().expect("the test program"));
-    test.args(["--exact", MAIN_TEST, "--nocapture"]).env("EFC_SIM_SEED", seed.to_string());
-    let output = test.output().expect("run the test program");
+/// Runs a seed of a test and returns its events. Each seed gets a process, because tokio's random
+/// choices depend on how many runtimes the process has had.
+fn events_of(test: &str, seed: u64) -> String {
+    let mut run = Command::new(std::env::current_exe().expect("the test program"));
+    run.args(["--exact", test, "--nocapture"]).env("EFC_SIM_SEED", seed.to_string());
+    let output = run.output().expect("run the test program");
     assert!(output.status.success(), "EFC_SIM_SEED={seed}: {}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8_lossy(&output.stdout);
     text.lines().filter(|line| line.starts_with('@')).flat_map(|line| [line, "\n"]).collect()
 }
 
-#[test]
-fn mounts_keep_their_promises_whatever_happens() {
+/// Is the body of `test`. Runs `world` with the chosen seed, or else with many, whose events must
+/// include each `trouble`.
+fn explore(test: &str, world: impl AsyncFnOnce() + Send + 'static, trouble: &[&str]) {
     if let Some(seed) = env("EFC_SIM_SEED") {
-        return chance::simulate(seed, world::run);
+        return chance::simulate(seed, world);
     }
     let seeds = env("EFC_SIM_SEEDS").unwrap_or(SEEDS);
-    let (counts, next) = (TROUBLE.map(|event| (event, AtomicU64::new(0))), AtomicU64::new(0));
+    let (counts, next) = (Vec::from_iter(trouble.iter().map(|event| (event, AtomicU64::new(0)))), AtomicU64::new(0));
     let run_seeds = || {
-        for events in repeat_with(|| next.fetch_add(1, Relaxed)).take_while(|seed| *seed < seeds).map(events_of) {
+        for seed in repeat_with(|| next.fetch_add(1, Relaxed)).take_while(|seed| *seed < seeds) {
+            let events = events_of(test, seed);
             for (event, count) in &counts {
-                count.fetch_add(events.matches(event).count() as u64, Relaxed);
+                count.fetch_add(events.matches(*event).count() as u64, Relaxed);
             }
         }
     };
@@ -91,18 +95,31 @@ fn mounts_keep_their_promises_whatever_happens() {
     assert!(counts.iter().all(|(_, count)| count.load(Relaxed) >= seeds / 10), "{counts:?}");
 }
 
+#[test]
+fn mounts_keep_their_promises_whatever_happens() {
+    explore(MAIN_TEST, world::run, &TROUBLE);
+}
+
+#[test]
+fn open_files_outlast_their_removal() {
+    explore(REMOVALS_TEST, world::removals::run, &["has read", "has removed", "origin: link", "holds back"]);
+}
+
 /// Longer runs have found faults with these. A change of timing can make a seed miss its race.
 #[test]
 fn the_seeds_of_former_faults_pass() {
     for seed in [1136, 1435, 2037, 2691, 3812, 3907, 3919, 4106, 6466, 10493, 10808, 10996, 15314] {
-        assert!(events_of(seed).contains("origin:"));
+        assert!(events_of(MAIN_TEST, seed).contains("origin:"));
     }
 }
 
 #[test]
 fn a_seed_replays_exactly() {
     for seed in 0..10 {
-        assert!(events_of(seed) == events_of(seed), "EFC_SIM_SEED={seed} differs between two runs");
+        assert!(
+            events_of(MAIN_TEST, seed) == events_of(MAIN_TEST, seed),
+            "EFC_SIM_SEED={seed} differs between two runs"
+        );
     }
-    assert!(events_of(0) != events_of(1));
+    assert!(events_of(MAIN_TEST, 0) != events_of(MAIN_TEST, 1));
 }

@@ -1,4 +1,4 @@
-//! Changes to the origin if it is a NAS. This NAS keeps a removed file for those who have it open.
+//! Changes to the origin if it is a NAS.
 
 use crate::store::{Store, StoreLink, StoredFile, key_in, missing, part_of};
 use async_trait::async_trait;
@@ -20,7 +20,7 @@ fn apply(change: Change, file: &mut StoredFile) {
 #[async_trait]
 impl Tree for StoreLink {
     fn keeps_removed(&self) -> bool {
-        true
+        !self.store.lock().drops_removed
     }
 
     fn in_doubt(&self) -> Option<DynTree> {
@@ -45,8 +45,14 @@ impl Tree for StoreLink {
 
     async fn remove(&self, dir: &Bytes, name: &[u8], is_dir: bool) -> Result<()> {
         let (key, is_in_doubt) = (key_in(&key_in(dir, name), if is_dir { b"/" } else { b"" }), self.is_in_doubt);
-        let remove = move |s: &mut Store, key: &Bytes| (s.keys.remove(key).is_some() || is_in_doubt).then_some(());
-        self.request(("remove", &key), move |s, key| remove(s, &s.key(key)?).ok_or_else(missing)).await
+        let remove = move |s: &mut Store, key: &Bytes| {
+            let key = &s.key(key)?;
+            if is_dir && s.keys.keys().any(|other| other != key && other.starts_with(key)) {
+                return Err(Error::new(Kind::NotEmpty, "the directory has entries"));
+            }
+            (s.keys.remove(key).is_some() || is_in_doubt).then_some(()).ok_or_else(missing)
+        };
+        self.request(("remove", &key), remove).await
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), _: RenameMode) -> Result<Node> {
@@ -79,8 +85,14 @@ impl Tree for StoreLink {
         Ok(Arc::new(NasFile { link: self.clone(), number }))
     }
 
-    async fn link(&self, _: &Bytes, _: &Bytes, _: &[u8]) -> Result<Node> {
-        unreachable!()
+    async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        let file = file.clone();
+        let link = move |s: &mut Store, key: &Bytes| {
+            let (number, key) = (s.keys[&s.key(&file)?], s.key(key)?);
+            s.keys.insert(key, number);
+            Ok(s.change(number, |_| {}))
+        };
+        self.request(("link", &key_in(dir, name)), link).await
     }
 
     async fn set_xattr(&self, _: &Bytes, _: &[u8], _: &[u8], _: i32) -> Result<()> {
@@ -104,7 +116,13 @@ impl NasFile {
         effect: impl FnOnce(&mut Store, usize) -> T + Send + 'static,
     ) -> Result<T> {
         let number = self.number;
-        self.link.request((verb, &number.to_string().into()), move |s, _| Ok(effect(s, number))).await
+        let checked = move |s: &mut Store, locator: &Bytes| {
+            if s.drops_removed {
+                s.key(locator)?;
+            }
+            Ok(effect(s, number))
+        };
+        self.link.request((verb, &number.to_string().into()), checked).await
     }
 }
 

@@ -33,6 +33,8 @@ pub(crate) struct StoredFile {
 #[derive(Default)]
 pub(crate) struct Store {
     pub(crate) is_nas: bool,
+    /// Whether a NAS drops a file with its last name, as an NFSv3 server does.
+    pub(crate) drops_removed: bool,
     pub(crate) keys: BTreeMap<Bytes, usize>,
     /// All files that have ever existed.
     pub(crate) files: Vec<StoredFile>,
@@ -102,6 +104,18 @@ impl Store {
         };
         let version = format!("{number}:{}.{}", changed.secs, changed.nanos).into();
         Node { locator: number.to_string().into(), version, attr }
+    }
+
+    /// Returns whether a NAS has had a file with this content, and has dropped it.
+    pub(crate) fn has_dropped(&self, data: &Bytes) -> bool {
+        let number = self.files.iter().position(|file| self.is_nas && file.data == data);
+        number.is_some_and(|number| self.nas_node(number).attr.nlink == 0)
+    }
+
+    /// Returns a file that has lost its last name, if the server happens to still have it open.
+    fn lingering(&self, locator: &Bytes) -> Option<Node> {
+        let number = String::from_utf8_lossy(locator).parse().ok()?;
+        (self.drops_removed && rand::random()).then(|| self.nas_node(number))
     }
 
     /// Returns the key of the node at `locator`, or of a name that follows a directory's locator.
@@ -195,7 +209,7 @@ impl Backend for StoreLink {
 
     async fn getattr(&self, locator: &Bytes) -> Result<Node> {
         let getattr = |s: &mut Store, locator: &Bytes| {
-            let node = s.node(&s.key(locator)?)?;
+            let node = s.key(locator).and_then(|key| s.node(&key)).or_else(|e| s.lingering(locator).ok_or(e))?;
             Ok(s.file(locator).map_or(node.clone(), |object| object.metadata.apply(node)))
         };
         self.request(("getattr", locator), getattr).await

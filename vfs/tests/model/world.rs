@@ -3,6 +3,7 @@
 mod apps;
 mod folder;
 mod lost_session;
+pub(crate) mod removals;
 mod rivals;
 mod scripts;
 
