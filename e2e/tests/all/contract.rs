@@ -186,20 +186,24 @@ fn open_while_removing(kind: &str, options: &str) {
         let file = match File::open(file) {
             Ok(file) => file,
             // The kernel repeats an open only once, and the name can be removed both times.
-            Err(e) if e.kind() == ErrorKind::StaleNetworkFileHandle => return,
-            Err(e) => return is_absent(e).expect("open"),
+            Err(e) if e.kind() == ErrorKind::StaleNetworkFileHandle => return false,
+            Err(e) => return is_absent(e).map(|()| false).expect("open"),
         };
         let first = byte_at(&file, 0).expect("the first read");
         std::thread::sleep(Duration::from_millis(pause));
         fadvise(&file, 0, None, Advice::DontNeed).expect("drop the pages");
         assert_eq!(byte_at(&file, BYTES - 1), Ok(first));
+        true
     };
     within(TIMEOUT * sized(30, 1), move || {
         std::thread::scope(|scope| {
             for (side, file) in files.iter().enumerate() {
                 let each = move |n: usize| change(file, (2 * n + side) as u8);
                 let writer = scope.spawn(move || (0..sized(5000, 100)).for_each(each));
-                scope.spawn(move || (0..8).cycle().take_while(|_| !writer.is_finished()).for_each(|ms| read(file, ms)));
+                scope.spawn(move || {
+                    let pauses = (0..8).cycle().take_while(|_| !writer.is_finished());
+                    assert!(pauses.filter(|ms| read(file, *ms)).count() > 0, "no open has succeeded");
+                });
             }
         });
     });
@@ -232,6 +236,27 @@ fn a_path_descriptor_leads_to_its_file_after_another_has_taken_the_name() {
         assert_eq!(fs::read(here.join("f")).expect("read"), b"new");
         assert_eq!(fs::read(format!("/proc/self/fd/{}", held.as_raw_fd())).expect("reopen"), b"old");
     });
+}
+
+#[test]
+fn a_removed_file_can_be_opened_for_writing_through_a_readers_descriptor() {
+    for kind in ["s3", "nfs"] {
+        let source = Source::new(kind);
+        let mounts = [source.mount(&["rw"]), source.mount(&["rw"])];
+        for remover in &mounts {
+            let (here, there) = (mounts[0].path.join("f"), remover.path.join("f"));
+            within(TIMEOUT, move || {
+                fs::write(&here, "old").expect("write");
+                let held = File::open(&here).expect("open");
+                fs::remove_file(&there).and_then(|()| fs::write(&there, "new")).expect("replace");
+                let again = File::options().write(true).open(format!("/proc/self/fd/{}", held.as_raw_fd()));
+                again.expect("reopen").write_all_at(b"O", 0).expect("write");
+                assert_eq!(byte_at(&held, 0), Ok(b'O'));
+                assert_eq!(fs::read(&here).expect("read"), b"new");
+            });
+        }
+        mounts.into_iter().for_each(|mount| mount.finish(&[]).expect("log"));
+    }
 }
 
 #[test]

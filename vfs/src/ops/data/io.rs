@@ -171,7 +171,10 @@ impl FileIo {
         // Readers can keep a former writer's file open, whose attributes may be outdated by now.
         let must_reload = write && self.writes.quirks.refreshes_on_open && self.files.direct(inode).is_none();
         let checked = inode.current();
-        let file = match self.files.share(inode.id, write).filter(|_| !must_reload) {
+        // Only its open file has a removed object, and that file has no access mode.
+        let is_removed = |file: &Arc<dyn OpenFile>| file.staged_node().is_some_and(|node| node.attr.nlink == 0);
+        let removed = || self.files.any(inode.id).filter(|file| self.writes.overlay.is_some() && is_removed(file));
+        let file = match self.files.share(inode.id, write).filter(|_| !must_reload).or_else(removed) {
             Some(file) => file,
             None => self.writes.tree()?.open(&checked.locator, write).await?,
         };
