@@ -238,12 +238,14 @@ impl Ledger {
     }
 
     /// Deletes the temporary objects and uploads that dead mounts left behind, for example while
-    /// probing the store's features. `own` lists all objects below `.efc/`.
-    async fn sweep_probes(&self, own: &[Node], expiry: &Expiry<'_>) -> Result<()> {
-        let (prefix, mut probes) = (journals(&self.store.root, TEMPORARY), Vec::new());
-        for node in own {
-            if node.locator.starts_with(&prefix) && expiry.has_passed(node.attr.mtime).await? {
-                probes.push(node.locator.clone());
+    /// probing the store's features. `own` lists all objects below `.efc/`. Returns the number of
+    /// those that are too young to tell.
+    async fn sweep_probes(&self, own: &[Node], expiry: &Expiry<'_>) -> Result<usize> {
+        let (prefix, mut probes, mut young) = (journals(&self.store.root, TEMPORARY), Vec::new(), 0);
+        for node in own.iter().filter(|node| node.locator.starts_with(&prefix)) {
+            match expiry.has_passed(node.attr.mtime).await? {
+                true => probes.push(node.locator.clone()),
+                false => young += 1,
             }
         }
         if !probes.is_empty() {
@@ -252,16 +254,17 @@ impl Ledger {
         let open = match self.store.objects.open_uploads().await {
             Err(e) if e.is(Kind::PermissionDenied) || e.is(Kind::Unsupported) => {
                 tracing::debug!(error = %e, "open uploads cannot be listed");
-                return Ok(());
+                return Ok(young);
             }
             open => open?,
         };
-        for upload in open {
-            if upload.locator.starts_with(&prefix) && expiry.has_passed(upload.begun).await? {
-                self.store.objects.abort(&upload.locator, &upload.id).await?;
+        for upload in open.iter().filter(|upload| upload.locator.starts_with(&prefix)) {
+            match expiry.has_passed(upload.begun).await? {
+                true => self.store.objects.abort(&upload.locator, &upload.id).await?,
+                false => young += 1,
             }
         }
-        Ok(())
+        Ok(young)
     }
 
     /// Returns the entries of all ledgers that nobody has claimed, or `None` if one is changing.
@@ -329,7 +332,7 @@ impl Ledger {
 
 impl ObjectTree {
     /// Aborts the uploads of mounts that have sent no heartbeat for `dead_after`. Returns the
-    /// number of ledgers that were skipped because their owners may be alive.
+    /// number of ledgers and probes that were skipped because their owners may be alive.
     ///
     /// # Errors
     /// Returns the store's error, or [`Kind::Corrupt`] for an invalid ledger.
@@ -338,8 +341,7 @@ impl ObjectTree {
         let ours = ledger.written.lock().await.at.as_ref().map(|(locator, _)| locator.clone());
         let own = store.nodes_below(&journals(&store.root, "")).await?;
         let expiry = Expiry::new(store, &store.root, dead_after);
-        ledger.sweep_probes(&own, &expiry).await?;
-        let (ledgers, mut left) = (journals(&store.root, KIND), 0);
+        let (ledgers, mut left) = (journals(&store.root, KIND), ledger.sweep_probes(&own, &expiry).await?);
         for locator in own.iter().map(|n| &n.locator).filter(|k| k.starts_with(&ledgers) && Some(*k) != ours.as_ref()) {
             left += usize::from(!ledger.sweep(locator, &expiry).await?);
         }

@@ -1,7 +1,7 @@
 //! Uploads in parts, above all of files that are larger than the staging space.
 
 use super::*;
-use crate::pending::bucket::journal::DEAD_AFTER;
+use crate::pending::bucket::journal::{DEAD_AFTER, TEMPORARY};
 
 const MIB: usize = 1 << 20;
 const STAGING: u64 = 40 << 20;
@@ -221,6 +221,15 @@ async fn a_sweep_spares_the_upload_of_a_restarted_job() {
     assert_eq!(next.sweep_uploads(Duration::ZERO).await.expect("sweep"), 0);
     let open = next.core.store.objects.open_uploads().await.expect("list");
     assert_eq!(Vec::from_iter(open.into_iter().map(|open| open.id)), [upload.id]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sweep_comes_back_for_the_upload_of_a_probe_that_has_just_died() {
+    let rig = rig(true).await;
+    let store = &rig.tree.core.store;
+    store.objects.begin(&store.new_journal(&rig.root, TEMPORARY), &Metadata::default()).await.expect("begin");
+    assert_eq!((rig.tree.sweep_uploads(DEAD_AFTER).await.expect("sweep"), rig.server.open_uploads("b")), (1, 1));
+    assert_eq!((rig.tree.sweep_uploads(Duration::ZERO).await.expect("sweep"), rig.server.open_uploads("b")), (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
