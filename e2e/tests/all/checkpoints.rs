@@ -40,6 +40,12 @@ fn writer(source: &Source, options: &[&str]) -> Mount {
     mount
 }
 
+fn upgrade(mount: &Mount) {
+    let mut upgrade = Command::new(program("efc").expect("built"));
+    upgrade.arg("upgrade").arg(&mount.path);
+    run_to_end("efc upgrade", upgrade, TIMEOUT).expect("upgrade");
+}
+
 fn content(mibs: usize) -> Vec<u8> {
     Vec::from_iter((0..mibs).map(|n| vec![n as u8; MIB])).concat()
 }
@@ -285,9 +291,7 @@ fn kill_and_upgrade_while_writing(options: &[&str]) {
                 .try_for_each(|n| file.write_all_at(&[n as u8; MIB], (n * MIB) as u64))
         });
         if step % (steps / upgrades) == 1 {
-            let mut upgrade = Command::new(program("efc").expect("built"));
-            upgrade.arg("upgrade").arg(&saver.path);
-            run_to_end("efc upgrade", upgrade, TIMEOUT).expect("upgrade");
+            upgrade(&saver);
         } else {
             std::thread::sleep(Duration::from_millis(step as u64 * 37 % 100));
             saver.kill_server();
@@ -309,6 +313,18 @@ fn kill_and_upgrade_while_writing(options: &[&str]) {
     let stats = store(&source).stats();
     assert_eq!(stats.of("copy"), 0, "{stats:?}");
     [saver, other].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+}
+
+#[test]
+fn an_upgrade_does_not_wait_for_the_cleanup_after_other_mounts() {
+    let source = Source::new("s3");
+    let mount = writer(&source, &[]);
+    store(&source).put("b", ".efc/uploads-of-another-mount", "");
+    hold(&source, "head", ".efc/uploads-");
+    upgrade(&mount);
+    wait_for("the cleanup", TIMEOUT, || Ok(store(&source).stats().faults > 0)).expect("a request");
+    store(&source).clear_faults();
+    mount.unmount().expect("unmount");
 }
 
 #[test]

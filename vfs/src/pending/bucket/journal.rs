@@ -94,7 +94,9 @@ impl ObjectTree {
     /// Recovers abandoned renames and uploads at mount time, and starts the heartbeat of the ledger
     /// (this mount's record of open uploads). Recovery repeats in the background until no journals
     /// remain, and starts again if one of this mount's own renames breaks off.
-    pub(super) async fn recover(&self, tasks: &TaskGroup) {
+    ///
+    /// A successor does not wait for the first round, because its applications are already paused.
+    pub(super) async fn recover(&self, tasks: &TaskGroup, has_predecessor: bool) {
         tasks.spawn(self.clone().run_ledger_heartbeat());
         let (tree, (first_round, first_round_ended)) = (self.clone(), oneshot::channel::<()>());
         tasks.spawn(async move {
@@ -108,7 +110,9 @@ impl ObjectTree {
                 is_done = tree.recover_once().await;
             }
         });
-        let _ = tokio::time::timeout(RECOVERY_WAIT, first_round_ended).await;
+        if !has_predecessor {
+            let _ = tokio::time::timeout(RECOVERY_WAIT, first_round_ended).await;
+        }
     }
 
     /// Runs one round of recovery and logs failures. Returns true if nothing is left to recover.

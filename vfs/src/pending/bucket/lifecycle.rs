@@ -155,7 +155,7 @@ impl Lifecycle for ObjectTree {
 
     async fn start(&self, peers: &Peers, has_predecessor: bool, tasks: &TaskGroup) {
         _ = self.core.offers.set(Offers::new(peers.clone()));
-        self.recover(tasks).await;
+        self.recover(tasks, has_predecessor).await;
         // A predecessor may have died before it reported its changes.
         let changed = has_predecessor.then(|| self.core.store.root.clone());
         tasks.spawn(keep_reporting_changes(self.clone(), peers.clone(), changed));
