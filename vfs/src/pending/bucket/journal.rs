@@ -96,10 +96,14 @@ impl ObjectTree {
     /// remain, and starts again if one of this mount's own renames breaks off.
     ///
     /// A successor does not wait for the first round, because its applications are already paused.
+    /// That round follows the recovery of its own renames, which needs their journals for itself.
     pub(super) async fn recover(&self, tasks: &TaskGroup, has_predecessor: bool) {
         tasks.spawn(self.clone().run_ledger_heartbeat());
         let (tree, (first_round, first_round_ended)) = (self.clone(), oneshot::channel::<()>());
         tasks.spawn(async move {
+            if has_predecessor {
+                tree.core.resumed.notified().await;
+            }
             let mut is_done = tree.recover_once().await;
             drop(first_round);
             loop {

@@ -179,6 +179,7 @@ impl Lifecycle for ObjectTree {
     }
 
     async fn finish_resume(&self, all: bool) {
+        self.core.resumed.notify_one();
         let inherited = std::mem::take(&mut *self.core.inherited.lock());
         let dirty: Vec<_> = inherited.into_values().filter(|f| f.is_dirty()).collect();
         self.core.start_removing();

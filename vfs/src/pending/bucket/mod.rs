@@ -124,6 +124,8 @@ struct Core {
     next_number: AtomicU64,
     /// The predecessor's files by number, kept until its handles have been reopened.
     inherited: Mutex<HashMap<u64, Arc<FileState>>>,
+    /// Signalled once a successor has recovered its predecessor's renames and open files.
+    resumed: Notify,
 }
 
 /// A writable directory tree on an object store. Reads through it include local changes.
@@ -169,6 +171,7 @@ impl ObjectTree {
             instance: rand::random(),
             next_number: AtomicU64::new(1),
             inherited: Mutex::default(),
+            resumed: Notify::new(),
         };
         ObjectTree { core: Arc::new(core), is_in_doubt: false }
     }
