@@ -419,8 +419,8 @@ impl Engine {
     /// Starts a recall. If a downgrade is already pending and `keep_shared` is false, turns it into
     /// a full recall.
     ///
-    /// An implied hold cannot be downgraded, so its holder releases it either way. `keep_shared`
-    /// still tells the holder that the waiter only reads.
+    /// An implied hold cannot be downgraded, so its holder releases it or asks for a split.
+    /// `keep_shared` still tells the holder that the waiter only reads.
     pub(super) fn recall(&mut self, t: &mut EventContext<'_>, session: SessionId, scope: &Scope, keep_shared: bool) {
         let min_hold = self.times.min_hold;
         let Some(hold) = self.hold_mut(session, scope) else { return };

@@ -452,6 +452,14 @@ impl LeaseDriver {
     fn receive(self: &Arc<Self>, news: LinkEvent) {
         let is_ordered = match &news {
             LinkEvent::Lease { notice: LeaseNotice::Recall { scope, .. }, .. } if !self.may_recall(scope) => return,
+            // The split's grant would have to wait, and its recall would cause the next split.
+            LinkEvent::Lease { notice: LeaseNotice::Recall { scope, number, keep_shared }, .. }
+                if self.ordered_count.load(SeqCst) > 0
+                    && self.inner.lock().table.splits_on_recall(scope, *number, *keep_shared) =>
+            {
+                let delay = Effect::Send(LeaseRequest::Delay { scope: scope.clone() });
+                return self.apply_effects(&mut self.inner.lock(), vec![delay]);
+            }
             LinkEvent::Hint(hint) => hint.renamed.is_some(),
             LinkEvent::Lease { notice: LeaseNotice::Grant { .. }, .. } => self.ordered_count.load(SeqCst) > 0,
             _ => false,

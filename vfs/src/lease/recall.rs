@@ -98,6 +98,10 @@ impl LeaseTable {
         self.unconfirmed.remove(&scope);
         for file in losing {
             let scope = Scope::File(scope.dir().clone(), file);
+            // The masters still count the file as held, in the former mode.
+            if self.is_implied_open_lease(&scope) && had.is_some_and(|had| had.mode.covers(mode)) {
+                continue;
+            }
             self.begin_release(now, &scope, number, false, out);
             // The release also answers the file's recall, which this grant may have overtaken.
             self.current_recall(&scope).into_iter().for_each(|recall| recall.demanded = true);
@@ -115,13 +119,14 @@ impl LeaseTable {
     }
 
     fn on_recall(&mut self, now: Moment, scope: Scope, number: GrantNumber, keep_shared: bool, out: &mut Vec<Effect>) {
+        if self.splits_on_recall(&scope, number, keep_shared) {
+            return out.push(Effect::Send(LeaseRequest::Split { scope }));
+        }
         let key = DirLeasesKey::of(&scope);
         let current = self.dirs.get(&key).and_then(|r| r.effective_lease(&scope));
         match current {
             // A newer grant has replaced the recalled one.
             Some(held) if held.number > number => {}
-            // The masters recall the file again once it has its own lease, which can stay shared.
-            Some(_) if keep_shared && self.split_open_lease(&scope, out) => {}
             Some(_) => {
                 // Operations and flushes end by themselves if the origin makes no progress. Only a
                 // kernel that does not finish an invalidation is a reason to end the session.

@@ -12,7 +12,7 @@
 use super::directory::DirLeasesKey;
 use super::event::Effect;
 use super::table::{LeaseTable, LeaseUse};
-use efc_common::lease::{DirKey, FileKey, LeaseRequest, LeaseSpec, Mode, Moment, Scope};
+use efc_common::lease::{DirKey, FileKey, GrantNumber, LeaseRequest, LeaseSpec, Mode, Moment, Scope};
 
 impl LeaseTable {
     /// Asks for the leases of the files whose guards delay the recall of `scope`.
@@ -40,13 +40,22 @@ impl LeaseTable {
         true
     }
 
-    /// Asks for a file's own open lease, and returns true, if only its directory's covers it.
-    pub(super) fn split_open_lease(&self, scope: &Scope, out: &mut Vec<Effect>) -> bool {
-        let is_open_lease = matches!(scope, Scope::File(dir, _) if Some(dir.source()) == self.config.opens);
-        let lease = self.dirs.get(&DirLeasesKey::of(scope)).and_then(|leases| leases.lease(scope));
-        let is_covered = is_open_lease && lease.is_none_or(|lease| lease.held.is_none() && lease.recall.is_none());
-        out.extend(is_covered.then(|| Effect::Send(LeaseRequest::Split { scope: scope.clone() })));
-        is_covered
+    /// Returns whether `scope` is a file's open lease that the mount holds only through the
+    /// directory, and is not giving up.
+    pub(super) fn is_implied_open_lease(&self, scope: &Scope) -> bool {
+        let leases = self.dirs.get(&DirLeasesKey::of(scope)).filter(|leases| leases.effective_lease(scope).is_some());
+        matches!(scope, Scope::File(dir, _) if Some(dir.source()) == self.config.opens)
+            && leases.is_some_and(|leases| leases.lease(scope).is_none_or(|l| l.held.is_none() && l.recall.is_none()))
+    }
+
+    /// Returns whether a recall is answered by a request for the file's own lease, which the
+    /// masters then recall in its place.
+    ///
+    /// Only such a lease can be downgraded, and an open lease must have no gap. The recall may also
+    /// name a former grant of the directory, through which the mount still holds the file.
+    pub(super) fn splits_on_recall(&self, scope: &Scope, number: GrantNumber, keep_shared: bool) -> bool {
+        let held = || self.dirs.get(&DirLeasesKey::of(scope))?.effective_lease(scope);
+        self.is_implied_open_lease(scope) && (keep_shared || held().is_some_and(|held| held.number > number))
     }
 
     /// Records which files the flush of the directory `dir` has not waited for.

@@ -406,11 +406,13 @@ fn another_reader_causes_no_gap_in_an_open_lease() {
 }
 
 #[test]
-fn a_grant_that_overtakes_the_recall_of_a_file_counts_as_that_recall() {
+fn a_new_grant_of_the_directory_ends_an_open_lease_only_if_it_is_an_upgrade() {
     let mut s = TableFixture::holding("a/", Mode::Shared);
-    let effects = s.grant(0, Scope::Dir(dir("a/")), Mode::Shared, 2, &["x"]);
-    let [Effect::Invalidate { recall, target: InvalidationTarget::Scope(scope) }] = &effects[..] else {
-        panic!("{effects:?}")
-    };
-    assert!(s.table.recall_mut(*recall, scope).is_some_and(|recall| recall.demanded));
+    s.table.config.opens = Some(dir("a/").source());
+    let scope = Scope::File(dir("a/"), file("x"));
+    assert_eq!(s.grant(0, Scope::Dir(dir("a/")), Mode::Shared, 2, &["x"]), []);
+    assert_eq!(s.recall(scope.clone(), 1, false), [Effect::Send(LeaseRequest::Split { scope: scope.clone() })]);
+    let effects = s.grant(0, Scope::Dir(dir("a/")), Mode::Exclusive, 3, &["x"]);
+    let [Effect::Flush { recall, .. }] = effects[..] else { panic!("{effects:?}") };
+    assert!(s.table.recall_mut(recall, &scope).is_some_and(|recall| recall.demanded));
 }

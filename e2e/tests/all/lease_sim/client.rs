@@ -51,23 +51,27 @@ pub(crate) struct SimClient {
     pub(crate) memory: BTreeMap<Unit, CachedUnit>,
     pub(crate) ops: BTreeMap<OpId, PendingOp>,
     pub(crate) next_op: u64,
+    /// Whether the table treats all its leases as open leases.
+    has_open_leases: bool,
 }
 
-pub(crate) fn config(times: LeaseTimings, chance: &mut SimRng) -> TableConfig {
+pub(crate) fn config(times: LeaseTimings, has_open_leases: bool, chance: &mut SimRng) -> TableConfig {
     TableConfig {
         times,
         idle: chance.ms(500, 20_000),
         leases_max: if chance.percent(30) { 3 } else { 100 },
         claims_max: 2,
+        opens: has_open_leases.then(|| super::origin::dir("").source()),
         ..TableConfig::default()
     }
 }
 
 impl SimClient {
-    pub(crate) fn new(times: LeaseTimings, chance: &mut SimRng) -> Self {
+    pub(crate) fn new(times: LeaseTimings, has_open_leases: bool, chance: &mut SimRng) -> Self {
         SimClient {
             clock: Clock::new(chance),
-            table: Some(LeaseTable::new(config(times, chance))),
+            has_open_leases,
+            table: Some(LeaseTable::new(config(times, has_open_leases, chance))),
             boot: 0,
             paused_until: Duration::ZERO,
             leader: 0,
@@ -82,7 +86,7 @@ impl SimClient {
     }
 
     pub(crate) fn restart(&mut self, times: LeaseTimings, chance: &mut SimRng) {
-        self.table = Some(LeaseTable::new(config(times, chance)));
+        self.table = Some(LeaseTable::new(config(times, self.has_open_leases, chance)));
         self.boot += 1;
         self.up = None;
         self.memory.clear();

@@ -142,7 +142,8 @@ impl World {
     pub(crate) fn new(seed: u64, broken: Option<InjectedBug>) -> Self {
         let mut chance = SimRng::new(seed);
         let times = World::client_times(broken);
-        let clients = (0..CLIENTS).map(|_| SimClient::new(times, &mut chance)).collect();
+        let has_open_leases = broken.is_none() && seed % 2 == 1;
+        let clients = (0..CLIENTS).map(|_| SimClient::new(times, has_open_leases, &mut chance)).collect();
         let mut world = World {
             chance,
             broken,

@@ -4,7 +4,7 @@
 //! Opening a file takes the shared open lease on its name. Removing or replacing a file takes the
 //! exclusive one, so the masters first recall the shared ones. Each mount then preserves its open
 //! file (see `removed.rs`). A mount also gives up open leases for other reasons, for example
-//! because it held a whole directory exclusively. It then takes them again.
+//! because it holds too many leases. It then takes them again.
 //!
 //! A strict mount acquires open leases together with its other leases. Any other read-write mount
 //! must keep working without the masters, so it stops waiting for them and goes on unprotected.
