@@ -40,6 +40,8 @@ const APPS_PER_MOUNT: usize = 3;
 const CALLS_PER_APP: usize = 20;
 /// A run that takes this long on the paused clock has hung.
 const RUN_TIMEOUT: Duration = Duration::from_secs(900);
+/// Two rounds of a bucket's recovery.
+const SWEEP_TIME: Duration = Duration::from_secs(130);
 
 struct ModelMount {
     number: usize,
@@ -355,6 +357,10 @@ impl World {
     /// Unmounts, and checks that the origin has all changes and nothing else.
     async fn finish(&self) {
         sleep(LEASE / 2).await;
+        // A process can die with a temporary object, which a successor removes once it is old.
+        if self.store.lock().keys.keys().any(|key| key.starts_with(&key_of((".efc", "probe-")))) {
+            sleep(SWEEP_TIME).await;
+        }
         let unknown = self.history.borrow().unknown.clone();
         for mount in &self.mounts {
             let flushed = mount.kernel.serving().await.vfs.shut_down().await;
