@@ -207,8 +207,10 @@ impl SillyDirs {
     /// Returns whether a file may have no other name that lasts. While any mount hides files, an
     /// unknown link could be a hidden one.
     pub(crate) async fn may_be_last_name(&self, file: &Inode) -> bool {
-        let may_be_hidden = async { self.source.users().housekeeper().run(self.find_area()).await.is_ok() };
-        file.attr().nlink < 2 || file.dentries().len() < 2 && may_be_hidden.await
+        // No lease covers the removal of a hidden link, so the cached count may still include one.
+        let is_single = async { !self.source.getattr(&file.locator()).await.is_ok_and(|now| now.attr.nlink > 1) };
+        let may_be_hidden = async { self.find_area().await.is_ok() || is_single.await };
+        file.attr().nlink < 2 || file.dentries().len() < 2 && self.source.users().housekeeper().run(may_be_hidden).await
     }
 
     /// Unlinks an open file by moving it to a hidden name, which is removed on the last close.
