@@ -3,7 +3,6 @@
 //! A part can have gigabytes, and a fast link needs many parts in flight. Content that lies in a
 //! local file is therefore read while it is sent, and again for each retry or checksum.
 
-use crate::objects::{Body, body_bytes};
 use bytes::Bytes;
 use std::io;
 use std::ops::Range;
@@ -32,7 +31,8 @@ impl Payload {
 
     /// Returns the number of bytes.
     pub fn bytes(&self) -> u64 {
-        body_bytes(self.chunks.as_slice()) + self.local.as_ref().map_or(0, |(_, range)| range.end - range.start)
+        let in_memory: usize = self.chunks.as_slice().iter().map(Bytes::len).sum();
+        in_memory as u64 + self.local.as_ref().map_or(0, |(_, range)| range.end - range.start)
     }
 
     /// Returns the job that reads the next chunk, if that is local.
@@ -56,8 +56,8 @@ impl Iterator for Payload {
     }
 }
 
-impl From<Body> for Payload {
-    fn from(chunks: Body) -> Payload {
+impl From<Vec<Bytes>> for Payload {
+    fn from(chunks: Vec<Bytes>) -> Payload {
         Payload { chunks: chunks.into_iter(), local: None }
     }
 }

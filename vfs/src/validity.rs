@@ -10,7 +10,6 @@
 //!
 //! Removing a cached fact is never enough, because a reply in flight would bring it back.
 
-use crate::lease::GrantCount;
 use bytes::Bytes;
 use efc_common::node::{Attr, Time};
 use efc_common::packed::{put, take};
@@ -21,6 +20,14 @@ use tokio::time::Instant;
 
 /// The instant from which packed stamps are measured. It lies in the past of a paused clock too.
 static TIME_BASE: LazyLock<Instant> = LazyLock::new(|| (std::time::Instant::now() - Duration::from_secs(3600)).into());
+
+/// The number of grants that a mount has accepted across all its sessions.
+///
+/// It serves as a logical clock. Data that was cached when the count was N is still valid if its
+/// lease has been held continuously since then. The masters' grant numbers cannot be used, because
+/// they restart if the masters lose their state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct GrantCount(pub u64);
 
 /// Records when a fact was requested from the origin, and for how long it may be cached.
 #[derive(Debug, Clone, Copy)]

@@ -9,7 +9,8 @@
 //! released and records 7 in `floor`, or in `excluded` for a file. When the grant arrives, its
 //! number shows that it must be ignored.
 
-use super::event::{GrantCount, OpId, RecallId};
+use super::event::{OpId, RecallId};
+use crate::validity::GrantCount;
 use efc_common::lease::{DirKey, FileKey, GrantNumber, LeaseSpec, Mode, Moment, RequestId, Scope};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -12,10 +12,11 @@ mod guard;
 
 pub use guard::LeaseGuard;
 
-use super::event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
+use super::event::{Admission, AdmissionFailure, Effect, Event, InvalidationTarget, OpId, RecallId};
 use super::table::{Counts, LeaseTable, LeaseUse, TableConfig};
 use crate::journal::Journal;
 use crate::lock::{InheritedLocks, LockTracker};
+use crate::validity::GrantCount;
 use async_trait::async_trait;
 use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity, StandIn};
 use efc_client::master::MasterClient;

@@ -11,14 +11,6 @@ use efc_common::lease::{LeaseNotice, LeaseRequest, LeaseSpec, Moment, Scope};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// The number of grants that a mount has accepted across all its sessions.
-///
-/// It serves as a logical clock. Data that was cached when the count was N is still valid if its
-/// lease has been held continuously since then. The masters' grant numbers cannot be used, because
-/// they restart if the masters lose their state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct GrantCount(pub u64);
-
 /// Matches a flush or invalidation with the event that reports its completion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RecallId(pub u64);

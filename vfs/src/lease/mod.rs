@@ -43,7 +43,7 @@ mod split;
 mod table;
 
 pub use driver::{LeaseGuard, LeasedCache, Leases, Succession};
-pub use event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
+pub use event::{Admission, AdmissionFailure, Effect, Event, InvalidationTarget, OpId, RecallId};
 pub use table::{Counts, LeaseTable, LeaseUse, TableConfig};
 
 #[cfg(test)]

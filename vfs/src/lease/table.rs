@@ -14,9 +14,9 @@
 //! each other. Each would lose A while it waits for B, and then lose B while it waits for A.
 
 use super::directory::{DirLeases, DirLeasesKey, PendingRequest};
-use super::event::{Admission, AdmissionFailure, Effect, Event, GrantCount, InvalidationTarget, OpId, RecallId};
-use efc_common::id::Incarnation;
-use efc_common::id::SourceId;
+use super::event::{Admission, AdmissionFailure, Effect, Event, InvalidationTarget, OpId, RecallId};
+use crate::validity::GrantCount;
+use efc_common::id::{Incarnation, SourceId};
 use efc_common::lease::{LeaseRequest, LeaseSpec, LeaseTimings, Mode, Moment, RequestId, Scope};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! The guards that operations hold on leases, and their wait for one.
 
 use super::LeaseDriver;
-use crate::lease::event::{Admission, Event, GrantCount, OpId};
+use crate::lease::event::{Admission, Event, OpId};
 use crate::lease::table::LeaseUse;
+use crate::validity::GrantCount;
 use efc_common::Result;
 use efc_common::lease::{Moment, Scope};
 use std::sync::Arc;

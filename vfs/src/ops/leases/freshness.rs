@@ -15,11 +15,11 @@
 
 use super::renamed::RenameChannel;
 use crate::inodes::{Inode, Namespace};
-use crate::lease::{GrantCount, LeaseGuard, Leases};
+use crate::lease::{LeaseGuard, Leases};
 use crate::ops::data::open::OpenFiles;
 use crate::pending::split;
 use crate::read::source::DataSource;
-use crate::validity::Freshness;
+use crate::validity::{Freshness, GrantCount};
 use crate::{Config, Origin};
 use bytes::Bytes;
 use efc_common::id::SourceId;
