@@ -111,6 +111,24 @@ fn writeback_needs_no_round_trip_and_survives_the_death_of_both_sides() {
 }
 
 #[test]
+fn a_deferred_rename_moves_the_ctime_and_its_arrival_does_not() {
+    let mut source = Source::new("nfs");
+    let m = source.mount(&["rw", "writeback"]);
+    let ctime = |name: &str| sh(&m.path, &format!("stat -c %.9Z d/{name}"));
+    sh(&m.path, PRIME);
+    server(&mut source).freeze().expect("freeze");
+    sh(&m.path, "echo 1 >d/a; echo 1 >d/b");
+    let written = ctime("a");
+    sh(&m.path, "cd d; perl -e 'rename(a, unseen) and rename(b, seen) or die'");
+    let renamed = ctime("seen");
+    server(&mut source).thaw().expect("thaw");
+    sh(&m.path, "sync d");
+    assert!(ctime("unseen") > written, "the file still has the ctime of its last write");
+    assert_eq!(ctime("seen"), renamed);
+    m.finish(&[]).expect("unmount");
+}
+
+#[test]
 fn another_strict_mount_sees_deferred_changes() {
     let source = Source::new("nfs");
     let (m, other) = (source.mount(&["rw", "writeback", "fault=latency=100ms"]), source.mount(&["rw"]));

@@ -44,11 +44,18 @@ impl Inode {
 }
 
 impl Namespace {
-    /// Records that the server has `node`, after a deferred change to `inode`. If `is_clean`, it
-    /// has all of them, so its version stands for the content that the inode has shown.
+    /// Records that the server has `node`, after a deferred change to `inode`. `last_change` is
+    /// the ctime of that change if no other is left. The version of `node` then stands for the
+    /// content that the inode has shown.
     ///
     /// `is_placeholder` tells whether a version stands for local content.
-    pub fn stored(&self, inode: &Inode, node: &Node, is_clean: bool, is_placeholder: impl Fn(&Bytes) -> bool) {
+    pub fn stored(
+        &self,
+        inode: &Inode,
+        node: &Node,
+        last_change: Option<Time>,
+        is_placeholder: impl Fn(&Bytes) -> bool,
+    ) {
         let _changing = self.changing();
         let mut state = inode.state.write();
         let (now, active) = (state.content(), state.active());
@@ -58,9 +65,12 @@ impl Namespace {
             *active.born_as.lock() = Some(std::mem::replace(&mut new.locator, node.locator.clone()));
             new.attr.fileid = node.attr.fileid;
         }
-        if is_clean && changes.running == 0 && is_placeholder(&now.version) {
-            *active.shown_ctime.lock() = Some((node.attr.ctime, now.attr.ctime));
-            new = node.clone();
+        if let Some(ctime) = last_change {
+            // The inode's own ctime would not do, because a change to a name only outdates it.
+            *active.shown_ctime.lock() = Some((node.attr.ctime, ctime));
+            if changes.running == 0 && is_placeholder(&now.version) {
+                new = node.clone();
+            }
         }
         changes.ended.raise();
         inode.set(CHANGED);

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewNode, OpenFile, RenameMode};
 use efc_client::peers::Peers;
-use efc_common::node::Node;
+use efc_common::node::{Node, Time};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::Checkpoint;
@@ -294,8 +294,9 @@ pub(crate) trait LogOwner: Send + Sync {
     /// Returns whether the leases under which changes were taken still hold.
     fn has_leases(&self) -> bool;
 
-    /// Reports that the origin has `node`. `is_clean` means that it lacks no other change.
-    fn stored(&self, inode: u64, node: &Node, is_clean: bool);
+    /// Reports that the origin has `node`. If it lacks no other change, `last_change` is the ctime
+    /// that the log gave the last one.
+    fn stored(&self, inode: u64, node: &Node, last_change: Option<Time>);
 
     /// Invalidates an inode and the directories at some locators, because a change has failed.
     fn outdate(&self, inode: u64, dirs: &[Bytes]);

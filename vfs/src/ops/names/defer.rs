@@ -176,9 +176,9 @@ impl LogOwner for Weak<FsCore> {
             .is_some_and(|s| s.leasing.strict.as_ref().is_none_or(|b| b.leases.valid_until() > Instant::now()))
     }
 
-    fn stored(&self, inode: u64, node: &Node, is_clean: bool) {
+    fn stored(&self, inode: u64, node: &Node, last_change: Option<Time>) {
         if let Some((s, inode)) = self.upgrade().and_then(|s| s.namespace.get(inode).map(|inode| (s, inode))) {
-            s.namespace.stored(&inode, node, is_clean, |version| s.writes.changes.is_placeholder(version));
+            s.namespace.stored(&inode, node, last_change, |version| s.writes.changes.is_placeholder(version));
         }
     }
 

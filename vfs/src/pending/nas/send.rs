@@ -377,12 +377,12 @@ impl LogCore {
         if !keeps_base {
             node.base = outcome.as_ref().map(ContentStamp::of);
         }
-        let is_unleased = node.is_unleased;
+        let (is_unleased, ctime) = (node.is_unleased, node.view.as_ref().map(|view| view.attr.ctime));
         let (inode, was_displaced) = (node.inode, node.lost.is_some() || state.refusal.is_some());
         let next = state.next_turn(number);
         let is_clean = next.is_none() && state.finish(number, outcome.as_ref(), &self.records);
         if let Some(owner) = self.owner.get() {
-            outcome.inspect(|outcome| owner.stored(inode, outcome, is_clean));
+            outcome.inspect(|outcome| owner.stored(inode, outcome, ctime.filter(|_| is_clean)));
             // A predecessor does not record whether its leases had ended.
             if is_unleased || turn.is_in_doubt {
                 owner.recall(inode, &Operation::dirs(&turn.operations));

@@ -194,7 +194,7 @@ impl ChangeLog for NasLog {
         id.and_then(|id| state.nodes.get_mut(&id)).into_iter().for_each(|node| node.inode = inode.id);
         let stored = state.view(&now.locator).or_else(|| state.outcomes.since(0, &now.locator));
         if let Some((owner, stored)) = self.shared.owner.get().zip(stored.filter(|node| node.locator != now.locator)) {
-            owner.stored(inode.id, stored, false);
+            owner.stored(inode.id, stored, None);
         }
     }
 
