@@ -102,6 +102,36 @@ fn a_file_that_another_mount_has_shortened_shows_no_zeros() {
     });
 }
 
+/// A short write leaves a page that the kernel fills with one READ, which it never repeats.
+#[test]
+fn a_shortened_file_can_be_read_after_a_write_to_its_last_page() {
+    with_readers("file", &["rw,consistency=ttl=0", "rw,consistency=ttl=1", "rw,baseline_kernel"], |there, here| {
+        for reopens in [false, true] {
+            let (there, here) = (there.join(reopens.to_string()), here.join(reopens.to_string()));
+            fs::write(&there, "0123456789").expect("write");
+            wait_for("the file", TIMEOUT, || Ok(here.exists())).expect("created");
+            let open = || File::options().read(true).write(true).open(&here).expect("open");
+            // The mount drops pages and learns of a close in the background.
+            let settle = || std::thread::sleep(Duration::from_millis(200));
+            let file = open();
+            assert_eq!(byte_at(&file, 9), Ok(b'9'));
+            File::options().write(true).open(&there).and_then(|file| file.set_len(4)).expect("truncate");
+            wait_for("the new size", TIMEOUT, || Ok(file.metadata()?.len() == 4)).expect("shortened");
+            settle();
+            let file = if reopens {
+                drop(file);
+                open().write_all_at(b"!", 4).expect("write");
+                settle();
+                File::open(&here).expect("open")
+            } else {
+                file.write_all_at(b"!", 4).expect("write");
+                file
+            };
+            assert_eq!(byte_at(&file, 3), Ok(b'3'), "reopens: {reopens}");
+        }
+    });
+}
+
 #[test]
 fn a_descriptor_does_not_lead_to_a_private_file_that_takes_its_name() {
     for kind in KINDS {

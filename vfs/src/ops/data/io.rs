@@ -428,6 +428,13 @@ impl FileIo {
             // example through a mapping.
             log("release", &handle.inode, &e);
         }
+        // The next open must drop incomplete pages, or `must_repeat` would fail their only READ.
+        if let Ok(handle) = self.files.get(fh)
+            && self.files.writes_pages(handle.inode.id)
+            && handle.inode.active().shrink.lock().is_some()
+        {
+            handle.inode.pages_stale.store(true, SeqCst);
+        }
         // Deferred writes would fail once the hidden name is gone.
         if let Ok(handle) = self.files.get(fh)
             && self.files.hidden_names(handle.inode.id) > 0

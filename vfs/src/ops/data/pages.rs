@@ -143,18 +143,22 @@ impl KernelView {
     /// that reply's size, and shows zeros, if the attributes have changed since it sent the request
     /// (`fuse_read_update_size`). An invalidation changes them, and so does the reply to a READ
     /// further on. The kernel repeats a failed read-ahead page by page, without telling anybody.
+    /// It reads a page that a short write has left incomplete only once, so that must not fail.
     pub(crate) async fn must_repeat(&self, inode: &Inode, range: Range<u64>, begun: Instant) -> bool {
         let (active, Some(can)) = (inode.active(), self.downstream.abilities()) else { return false };
         if range.start > inode.size() {
             active.shrink.lock().get_or_insert_with(|| Shrink { is_announced: true, ..Shrink::default() });
         }
-        if active.shrink.lock().is_none() || range.end <= inode.size() {
+        let is_read_ahead = range.end - range.start > can.page_bytes.into();
+        if active.shrink.lock().is_none()
+            || range.end <= inode.size()
+            || !is_read_ahead && self.files.writes_pages(inode.id)
+        {
             return false;
         }
         let _alone = active.following.lock().await;
         self.announce_shrink(inode).await;
         let (is_past_end, mut state) = (range.start > inode.size(), active.shrink.lock());
-        let is_read_ahead = range.end - range.start > can.page_bytes.into();
         let Some(shrink) = &mut *state else { return is_past_end && is_read_ahead };
         let is_first = !shrink.refused.iter().any(|earlier| earlier.start <= range.start && range.end <= earlier.end);
         if is_first || is_past_end && is_read_ahead || !is_past_end && !shrink.lowered.admits(begun) {
