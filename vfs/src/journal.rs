@@ -18,7 +18,7 @@
 //!
 //! kind content                              meaning
 //! 1    efc.state.Checkpoint                 the snapshot; only inodes may precede it
-//! 2    efc.state.Inode                      a new inode
+//! 2    efc.state.Inode                      a new inode with a lookup count of 1
 //! 3    id u64                               the inode was looked up again
 //! 4    id u64, count u64                    the kernel forgot `count` lookups
 //! 5    id u64                               the origin no longer has this version
@@ -35,6 +35,7 @@
 //! 16   efc.state.Deferred                   a change that the NAS may lack, or its new state
 //! 17   number u64                           the NAS has that change, or it was given up
 //! 18   number, start, end u64               only the dirty file's upload has this range
+//! 19   efc.state.Inode                      an inode that a compaction has copied, with its count
 //! 129  efc.state.Name                       the kernel may cache this name as absent
 //! 130  efc.state.DirtyFile.Part             the store has a part of a dirty file, or no longer
 //! ```
@@ -60,7 +61,7 @@ use std::os::unix::fs::FileExt;
 const MAGIC: &[u8; 4] = b"EFCN";
 /// The format version of the journal, its records and the staging files. A program with a different
 /// format cannot take the mount over.
-pub const FORMAT: u32 = 7;
+pub const FORMAT: u32 = 6;
 const HEAD_BYTES: u64 = 8;
 const SNAPSHOT: u8 = 1;
 const NODE: u8 = 2;
@@ -80,6 +81,7 @@ const SUPERSEDED: u8 = 15;
 const DEFERRED: u8 = 16;
 const SENT: u8 = 17;
 const RELEASED: u8 = 18;
+const COPIED: u8 = 19;
 /// The first record kind that a reader may skip if it does not know the kind.
 const OPTIONAL: u8 = 128;
 const ABSENT: u8 = 129;
@@ -328,7 +330,7 @@ impl Journal {
         };
         if let Some(batch) = compaction.batches.pop_first() {
             let state::Checkpoint { inodes, absent, .. } = namespace.checkpoint_batch(batch);
-            inodes.iter().for_each(|inode| compaction.next.message(NODE, inode));
+            inodes.iter().for_each(|inode| compaction.next.message(COPIED, inode));
             absent.iter().for_each(|name| compaction.next.message(ABSENT, name));
             compaction.next.write()?;
         }
@@ -421,11 +423,11 @@ impl ReplayState {
                 self.absent.extend(c.absent.into_iter().map(|at| (at.parent, at.name)));
                 (self.owner, self.staging_secret) = (c.owner, c.staging_secret);
             }
-            NODE => {
+            NODE | COPIED => {
                 let node: state::Inode = decode(content)?;
                 self.next_id =
                     self.next_id.max(node.id.checked_add(1).ok_or_else(|| corrupt("node id is out of range"))?);
-                let lookups = node.lookups.into();
+                let lookups = if kind == NODE { 1 } else { node.lookups.into() };
                 self.nodes.insert(node.id, (node, lookups));
             }
             SEEN => self.known(take_u64(&mut content)?)?.1 += 1,
