@@ -132,6 +132,27 @@ fn a_shortened_file_can_be_read_after_a_write_to_its_last_page() {
     });
 }
 
+/// Telling the kernel the size of an open file leaves such a page too.
+#[test]
+fn a_shortened_file_can_be_read_after_an_open_for_appending() {
+    with_readers("file", &["rw", "rw,baseline_kernel"], |there, here| {
+        for (old, new) in [(10, 4), (10_000, 5000)] {
+            let (there, here) = (there.join(old.to_string()), here.join(old.to_string()));
+            fs::write(&there, vec![b'o'; old]).expect("write");
+            let reader = File::open(&here).expect("open");
+            assert_eq!(byte_at(&reader, old - 1), Ok(b'o'));
+            fs::write(&there, vec![b'n'; new]).expect("rewrite");
+            // The file no longer counts as contended after this.
+            std::thread::sleep(Duration::from_millis(1500));
+            let mut writer = File::options().append(true).open(&here).expect("open");
+            writer.write_all(b"!").expect("append");
+            let mut read = vec![0; old];
+            assert_eq!(reader.read_at(&mut read, 0).map_err(|e| e.kind()), Ok(new + 1));
+            assert!(read[..=new] == [vec![b'n'; new], vec![b'!']].concat());
+        }
+    });
+}
+
 #[test]
 fn a_descriptor_does_not_lead_to_a_private_file_that_takes_its_name() {
     for kind in KINDS {

@@ -115,12 +115,21 @@ pub struct PendingWrite {
 pub struct Shrink {
     /// Whether its attributes have been invalidated.
     pub is_announced: bool,
+    /// Whether no invalidation is left that could overtake a READ.
+    pub is_settled: bool,
     /// The reads that were refused since.
     pub refused: Vec<Range<u64>>,
     /// Raised at each refusal.
     pub last_refusal: Floor,
     /// Raised when a read past the end is answered.
     pub lowered: Floor,
+}
+
+impl Shrink {
+    /// Returns the state in which the kernel has processed all invalidations.
+    pub fn settled() -> Shrink {
+        Shrink { is_announced: true, is_settled: true, ..Shrink::default() }
+    }
 }
 
 /// The state that an inode needs only while it is in use or has several names.

@@ -19,6 +19,7 @@ use crate::inodes::{Inode, Shrink};
 use crate::ops::leases::freshness::Leasing;
 use crate::{Downstream, Notification};
 use efc_common::{Kind, Result};
+use futures::TryFutureExt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{self, SeqCst};
@@ -143,17 +144,17 @@ impl KernelView {
     /// that reply's size, and shows zeros, if the attributes have changed since it sent the request
     /// (`fuse_read_update_size`). An invalidation changes them, and so does the reply to a READ
     /// further on. The kernel repeats a failed read-ahead page by page, without telling anybody.
-    /// It reads a page that a short write has left incomplete only once, so that must not fail.
+    ///
+    /// It reads an *incomplete* page only once, so a failure would reach the program. Short writes
+    /// leave such pages, and so does [`KernelView::raise_size`].
     pub(crate) async fn must_repeat(&self, inode: &Inode, range: Range<u64>, begun: Instant) -> bool {
         let (active, Some(can)) = (inode.active(), self.downstream.abilities()) else { return false };
         if range.start > inode.size() {
-            active.shrink.lock().get_or_insert_with(|| Shrink { is_announced: true, ..Shrink::default() });
+            active.shrink.lock().get_or_insert_with(Shrink::settled);
         }
         let is_read_ahead = range.end - range.start > can.page_bytes.into();
-        if active.shrink.lock().is_none()
-            || range.end <= inode.size()
-            || !is_read_ahead && self.files.writes_pages(inode.id)
-        {
+        let Some(is_announced) = active.shrink.lock().as_ref().map(|shrink| shrink.is_announced) else { return false };
+        if range.end <= inode.size() || !is_read_ahead && !is_announced && self.files.writes_pages(inode.id) {
             return false;
         }
         let _alone = active.following.lock().await;
@@ -161,7 +162,11 @@ impl KernelView {
         let (is_past_end, mut state) = (range.start > inode.size(), active.shrink.lock());
         let Some(shrink) = &mut *state else { return is_past_end && is_read_ahead };
         let is_first = !shrink.refused.iter().any(|earlier| earlier.start <= range.start && range.end <= earlier.end);
-        if is_first || is_past_end && is_read_ahead || !is_past_end && !shrink.lowered.admits(begun) {
+        let may_be_incomplete = shrink.is_settled && !is_read_ahead && !is_past_end;
+        if is_first && !may_be_incomplete
+            || is_past_end && is_read_ahead
+            || !is_past_end && !shrink.lowered.admits(begun)
+        {
             shrink.refused.extend(is_first.then_some(range));
             shrink.last_refusal.raise();
             return true;
@@ -171,15 +176,24 @@ impl KernelView {
         false
     }
 
+    /// Raises the kernel's size of a file, which leaves its last page incomplete. Notifications keep
+    /// their order, so this also settles an earlier shrink.
+    async fn raise_size(notifier: &dyn Downstream, inode: &Inode, size: u64) -> Result<()> {
+        notifier.notify(Notification::RaiseSize { node: inode.id, size }, KERNEL_TIMEOUT).await?;
+        if let Some(shrink) = inode.active().shrink.lock().as_mut().filter(|_| inode.size() == size) {
+            (shrink.is_announced, shrink.is_settled) = (true, true);
+        }
+        Ok(())
+    }
+
     /// Raises the kernel's size of a read-only file. Its last page goes first, because that has
     /// zeros in place of the new bytes.
     pub(crate) async fn show_growth(&self, inode: &Inode) {
         let (node, size, active) = (inode.id, inode.size(), inode.active());
         let offset = active.served.lock().former_end.unwrap_or(0) as i64;
-        for what in [Notification::InvalidateInode { node, offset, length: 0 }, Notification::RaiseSize { node, size }]
-        {
-            let Some(notifier) = self.notifier() else { break };
-            if let Err(e) = notifier.notify(what, KERNEL_TIMEOUT).await {
+        if let Some(notifier) = self.notifier() {
+            let dropped = notifier.notify(Notification::InvalidateInode { node, offset, length: 0 }, KERNEL_TIMEOUT);
+            if let Err(e) = dropped.and_then(|()| Self::raise_size(notifier, inode, size)).await {
                 return debug!(path = inode.path(), error = %e, "cannot raise the kernel's file size");
             }
         }
@@ -271,7 +285,7 @@ impl KernelView {
         if writing().is_some() && self.files.uses_pages(inode.id) {
             return;
         }
-        let raise = notifier.notify(Notification::RaiseSize { node: inode.id, size: inode.size() }, KERNEL_TIMEOUT);
+        let raise = Self::raise_size(notifier, inode, inode.size());
         // A request that has locked the last page may be waiting for this one.
         let held_up = async {
             tokio::time::sleep(CLEAN_INVALIDATION_TIME).await;
