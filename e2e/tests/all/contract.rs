@@ -154,6 +154,26 @@ fn a_shortened_file_can_be_read_after_an_open_for_appending() {
 }
 
 #[test]
+fn a_write_does_not_vouch_for_pages_that_another_mount_has_changed() {
+    for kind in ["file", "nfs"] {
+        with_readers(kind, &["rw,consistency=ttl=1"], |there, here| {
+            fs::write(there.join("f"), [b'o'; 9000]).expect("write");
+            let file = File::options().read(true).write(true).open(here.join("f")).expect("open");
+            assert_eq!(byte_at(&file, 0), Ok(b'o'));
+            fs::write(there.join("f"), [b'n'; 9000]).expect("rewrite");
+            std::thread::sleep(Duration::from_millis(1100));
+            file.write_all_at(b"!", 8999).and_then(|()| file.sync_all()).expect("write");
+            wait_for("the new bytes", TIMEOUT / 4, || Ok(byte_at(&file, 0) == Ok(b'n'))).expect("no old page");
+            assert_eq!(byte_at(&file, 8999), Ok(b'!'));
+            // Within the TTL, only the next open can help.
+            File::options().write(true).open(there.join("f")).and_then(|mut file| file.write_all(b"x")).expect("write");
+            file.write_all_at(b"?", 8999).and_then(|()| file.sync_all()).expect("write");
+            assert_eq!(byte_at(&File::open(here.join("f")).expect("open"), 0), Ok(b'x'));
+        });
+    }
+}
+
+#[test]
 fn a_descriptor_does_not_lead_to_a_private_file_that_takes_its_name() {
     for kind in KINDS {
         with_readers(kind, &["ro,consistency=ttl=0"], |there, here| {

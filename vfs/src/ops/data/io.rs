@@ -12,7 +12,7 @@ use super::open::{Handle, OpenFiles, Opening};
 use super::pages::{KERNEL_TIMEOUT, KernelView};
 use super::uploads::WritePath;
 use super::versions::CHANGES_MAX;
-use crate::errors::{gone, is_gone};
+use crate::errors::{gone, is_gone, unless_gone};
 use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite, is_provisional};
 use crate::ops::dispatch::log;
 use crate::ops::leases::freshness::{LeaseContext, Leasing, RequestGuards};
@@ -544,6 +544,14 @@ impl FileIo {
     ) -> Result<RequestGuards> {
         if self.leasing.strict.is_none() {
             let guards = self.meta.guard_change(inode).await?;
+            // The write's new version hides others' changes to cached pages. A bucket would report
+            // a conflict instead.
+            if inode.was_read() && !self.writes.quirks.identifies_by_key {
+                if !inode.is_fresh() {
+                    unless_gone(Box::pin(self.meta.refresh(inode, guards.freshness)).await)?;
+                }
+                inode.pages_stale.store(true, SeqCst);
+            }
             return write(&guards).await.map(|_| guards);
         }
         let active = Registration(inode.active());
