@@ -176,8 +176,8 @@ impl KernelView {
         false
     }
 
-    /// Raises the kernel's size of a file, which leaves its last page incomplete. Notifications keep
-    /// their order, so this also settles an earlier shrink.
+    /// Raises the kernel's size of a file, which leaves its last page incomplete. Notifications
+    /// keep their order, so this also settles an earlier shrink.
     async fn raise_size(notifier: &dyn Downstream, inode: &Inode, size: u64) -> Result<()> {
         notifier.notify(Notification::RaiseSize { node: inode.id, size }, KERNEL_TIMEOUT).await?;
         if let Some(shrink) = inode.active().shrink.lock().as_mut().filter(|_| inode.size() == size) {
