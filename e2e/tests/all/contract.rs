@@ -174,6 +174,20 @@ fn a_write_does_not_vouch_for_pages_that_another_mount_has_changed() {
 }
 
 #[test]
+fn a_file_that_was_begun_and_closed_gives_way_to_its_successor() {
+    for kind in ["nfs", "s3"] {
+        with_readers(kind, &["rw,consistency=ttl=60"], |there, here| {
+            replace(&there.join("f"), &vec![b'o'; 8 * LARGE]);
+            assert_eq!(byte_at(&File::open(here.join("f")).expect("open"), 0), Ok(b'o'));
+            // The kernel reports the close in the background.
+            std::thread::sleep(Duration::from_millis(100));
+            replace(&there.join("f"), &vec![b'n'; LARGE]);
+            assert!(fs::read(here.join("f")).expect("read") == vec![b'n'; LARGE]);
+        });
+    }
+}
+
+#[test]
 fn a_descriptor_does_not_lead_to_a_private_file_that_takes_its_name() {
     for kind in KINDS {
         with_readers(kind, &["ro,consistency=ttl=0"], |there, here| {

@@ -115,6 +115,7 @@ impl Inode {
     }
 
     /// Returns whether the name or file id has been confirmed since the file's lease was acquired.
+    /// On a mount that is not strict, this refers to its open lease.
     pub fn is_name_verified(&self) -> bool {
         self.has(VERIFIED)
     }

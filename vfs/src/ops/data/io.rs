@@ -155,8 +155,8 @@ impl FileIo {
         }
         if write && (self.leasing.strict.is_none() || !self.writes.quirks.refreshes_on_open) {
             self.meta.check_permissions(inode, &guards).await?;
-        } else if self.leasing.strict.is_none() && !inode.is_fresh() {
-            self.meta.refresh(inode, guards.freshness).await?;
+        } else if self.leasing.strict.is_none() {
+            self.meta.check_before_open(inode, guards.freshness).await?;
         }
         for (_, right) in [(how.reads(), Right::Read), (write, Right::Write)].into_iter().filter(|(is, _)| *is) {
             self.source.users().check(inode, right).await?;
@@ -420,8 +420,8 @@ impl FileIo {
 
     /// Handles RELEASE. The last handle of an unlinked file also removes its hidden names.
     pub(crate) async fn release(&self, fh: u64) {
-        if let Ok(handle) = self.files.get(fh)
-            && self.writes.changes.content(&*handle.file) != Content::Sent
+        let Ok(handle) = self.files.get(fh) else { return };
+        if self.writes.changes.content(&*handle.file) != Content::Sent
             && let Err(e) = self.close(&handle, handle.file.release()).await
         {
             // No caller can receive this error. The data was written after the last flush, for
@@ -429,16 +429,11 @@ impl FileIo {
             log("release", &handle.inode, &e);
         }
         // The next open must drop incomplete pages, or `must_repeat` would fail their only READ.
-        if let Ok(handle) = self.files.get(fh)
-            && self.files.writes_pages(handle.inode.id)
-            && handle.inode.active().shrink.lock().is_some()
-        {
+        if self.files.writes_pages(handle.inode.id) && handle.inode.active().shrink.lock().is_some() {
             handle.inode.pages_stale.store(true, SeqCst);
         }
         // Deferred writes would fail once the hidden name is gone.
-        if let Ok(handle) = self.files.get(fh)
-            && self.files.hidden_names(handle.inode.id) > 0
-        {
+        if self.files.hidden_names(handle.inode.id) > 0 {
             handle.inode.active().is_vanishing.store(true, SeqCst);
             if let Err(e) = self.deferrals.flush(Some(&handle.inode), true).await {
                 log("release", &handle.inode, &e);

@@ -92,8 +92,12 @@ impl LeasedCache for Weak<FsCore> {
     }
 
     async fn invalidate_all(&self) {
-        if let Some(shared) = self.upgrade().filter(|shared| shared.leasing.strict.is_some()) {
-            // Until the next session has these, other mounts can cache what lacks the dirty files.
+        let Some(shared) = self.upgrade() else { return };
+        // Until the next session has these, other mounts can remove the open files without notice.
+        let leasing = shared.leasing.clone();
+        shared.tasks.spawn(async move { leasing.hold_open_leases(None).await });
+        if shared.leasing.strict.is_some() {
+            // Until it has these, they can cache what lacks the dirty files.
             let (needs, leasing) = (shared.recovery.unflushed_leases(), shared.leasing.clone());
             shared.recalls.invalidate_everything().await;
             shared.tasks.spawn(async move {
@@ -274,6 +278,9 @@ impl Recalls {
         }
         let is_there = |(dir, file): (DirKey, FileKey)| dir == key && name.is_none_or(|name| name == file.as_bytes());
         open.extend(self.files.lost().into_iter().filter(|lost| leasing.place_of_lost(lost).is_some_and(is_there)));
+        if self.leasing.strict.is_none() {
+            open.iter().for_each(|inode| inode.set_name_verified(false));
+        }
         for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
             // This recall follows a rename. An object that passed for removed would lose writes.
             if self.writes.quirks.identifies_by_key && inode.active().has_missed_rename.swap(false, Ordering::SeqCst) {

@@ -17,7 +17,7 @@ use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::versions::CHANGES_MAX;
 use crate::pending::implied_id;
 use crate::users::is_public;
-use crate::validity::Stamp;
+use crate::validity::{Freshness, Stamp};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::Right;
@@ -100,6 +100,29 @@ impl Metadata {
         self.handover.commit_journal();
         self.leasing.hold_open_lease_later(inode);
         Ok(file)
+    }
+
+    /// Fetches what a mount that is not strict must know before it opens a file for reading.
+    ///
+    /// A file that has been read cannot turn into a newer one later. Its name is therefore looked
+    /// up again if another mount has recalled the open lease since the last `open`.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if the name has another file or object, or the origin's error.
+    pub(crate) async fn check_before_open(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
+        let is_in_doubt = self.leasing.opens_only.is_some() && inode.was_read() && !inode.is_name_verified();
+        if let Some(at) = inode.dentry().filter(|_| is_in_doubt) {
+            // The inode must not follow its key here, because the kernel still trusts the old size.
+            let (node, by_key) = (self.find_newer(&at).await?, self.writes.quirks.identifies_by_key);
+            if !self.namespace.is_same_file(inode, &node) || by_key && node.version != inode.current().version {
+                return gone();
+            }
+        }
+        if !inode.is_fresh() {
+            self.refresh(inode, freshness).await?;
+        }
+        inode.set_name_verified(true);
+        Ok(())
     }
 
     /// Looks a name up at the origin. A NAS can lose the file before it has sent the attributes.
