@@ -11,8 +11,9 @@
 //! `master/src/lease` and `vfs/src/lease` implement the two sides, and
 //! docs/design/leases.md explains the design.
 
-use crate::id::SourceId;
+use crate::id::{SessionId, SourceId};
 use crate::lock::LockState;
+use crate::node::Attr;
 use crate::{Error, Kind, Result};
 use bytes::Bytes;
 use std::fmt;
@@ -311,6 +312,33 @@ pub enum LeaseRequest {
         /// All advisory locks of the session. Only part 0 carries them.
         locks: Vec<LockState>,
     },
+    /// Asks about another session's file, or answers such a question.
+    Peek(Peek),
+}
+
+/// A question to the session that holds a file exclusively. Unlike a recall, it flushes nothing.
+///
+/// The leader passes the question to the holder and the answer back, and keeps no state. The idea
+/// is that of `CB_GETATTR` (RFC 8881 section 10.4.3).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Peek {
+    /// The session that asks. The leader overwrites this in a question.
+    pub asker: SessionId,
+    /// The asker's number for the question.
+    pub request: RequestId,
+    /// The file.
+    pub scope: Scope,
+    /// `None` in a question.
+    pub answer: Option<Peeked>,
+}
+
+/// The answer to a [`Peek`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Peeked {
+    /// No other session has changes that the origin lacks.
+    Flushed,
+    /// The holder has such changes. It adds the file's attributes if they are those of an object.
+    Dirty(Option<Box<Attr>>),
 }
 
 /// The reason why a lease request or a claim was refused.
@@ -369,6 +397,8 @@ pub enum LeaseNotice {
         /// The reason for the refusal.
         reason: RefusalReason,
     },
+    /// Passes on another session's question, or the answer to this session's.
+    Peek(Peek),
 }
 
 /// The timing parameters on which masters and clients must agree.

@@ -9,7 +9,7 @@
 //! `_in` decode, and helpers that end in `_out` encode.
 
 use crate::control;
-use crate::convert::{corrupt, detached, required, valid_name};
+use crate::convert::{corrupt, detached, node_from_wire, node_to_wire, required, valid_name};
 use crate::lock;
 use bytes::Bytes;
 use control::lease_client_message::Kind as ClientMessageKind;
@@ -18,11 +18,11 @@ use efc_common::Result;
 use efc_common::hint::{HINT_KEYS_MAX, Hint, Renamed};
 use efc_common::id::{Incarnation, SessionId, SourceId};
 use efc_common::lease::{
-    Claim, DirKey, FileKey, GrantNumber, KEY_BYTES_MAX, LeaseNotice, LeaseRequest, LeaseSpec, LeaseTimings, Mode,
-    RefusalReason, RequestId, Scope,
+    Claim, DirKey, FileKey, GrantNumber, KEY_BYTES_MAX, LeaseNotice, LeaseRequest, LeaseSpec, LeaseTimings, Mode, Peek,
+    Peeked, RefusalReason, RequestId, Scope,
 };
 use efc_common::lock::{LockNotice, LockState};
-use efc_common::node::LOCATOR_BYTES_MAX;
+use efc_common::node::{LOCATOR_BYTES_MAX, Node};
 use std::time::Duration;
 
 /// The maximum number of leases requested, cancelled or reclaimed in one message.
@@ -221,6 +221,19 @@ fn reason_in(code: control::LeaseReason) -> Result<RefusalReason> {
     }
 }
 
+fn peek_out(Peek { asker, request, answer, .. }: &Peek) -> Option<control::LeasePeek> {
+    let attr = if let Some(Peeked::Dirty(attr)) = answer { attr.as_deref().cloned() } else { None };
+    let node = attr.map(|attr| node_to_wire(&Node { locator: Bytes::new(), version: Bytes::new(), attr }));
+    let is_dirty = answer.as_ref().map(|answer| *answer != Peeked::Flushed);
+    Some(control::LeasePeek { asker: asker.0, request: request.0, is_dirty, node })
+}
+
+fn peek_in(scope: Option<control::LeaseScope>, peek: control::LeasePeek) -> Result<Peek> {
+    let attr = peek.node.map(node_from_wire).transpose()?.map(|node| Box::new(node.attr));
+    let answer = peek.is_dirty.map(|is_dirty| if is_dirty { Peeked::Dirty(attr) } else { Peeked::Flushed });
+    Ok(Peek { asker: SessionId(peek.asker), request: RequestId(peek.request), scope: scope_in(scope)?, answer })
+}
+
 /// Encodes a message from a mount.
 pub fn up_to_wire(up: &ClientMessage) -> control::LeaseClientMessage {
     let ask = match up {
@@ -243,13 +256,17 @@ pub fn up_to_wire(up: &ClientMessage) -> control::LeaseClientMessage {
                 number: number.0,
                 keep_shared: *keep_shared,
                 unflushed: files_out(unflushed),
-                split: false,
+                ..Default::default()
             })
         }
         // No grant has the number 0, so a master without these messages releases nothing.
         ClientMessage::Lease(ask @ (LeaseRequest::Delay { scope } | LeaseRequest::Split { scope })) => {
             let split = matches!(ask, LeaseRequest::Split { .. });
             ClientMessageKind::Release(control::LeaseRelease { scope: scope_out(scope), split, ..Default::default() })
+        }
+        ClientMessage::Lease(LeaseRequest::Peek(peek)) => {
+            let (scope, peek) = (scope_out(&peek.scope), peek_out(peek));
+            ClientMessageKind::Release(control::LeaseRelease { scope, peek, ..Default::default() })
         }
         ClientMessage::Locks(state) => ClientMessageKind::Locks(lock::state_out(state)),
         ClientMessage::Lease(LeaseRequest::Reclaim { request, term, claims, part, parts, locks }) => {
@@ -281,6 +298,9 @@ pub fn up_from_wire(message: control::LeaseClientMessage) -> Result<ClientMessag
             ClientMessage::Lease(LeaseRequest::Acquire { request: RequestId(a.request), wants: specs_in(a.requests)? })
         }
         ClientMessageKind::Cancel(c) => ClientMessage::Lease(LeaseRequest::Cancel { wants: specs_in(c.requests)? }),
+        ClientMessageKind::Release(control::LeaseRelease { scope, peek: Some(peek), .. }) => {
+            ClientMessage::Lease(LeaseRequest::Peek(peek_in(scope, peek)?))
+        }
         ClientMessageKind::Release(r) if r.number == 0 => {
             let scope = scope_in(r.scope)?;
             ClientMessage::Lease(if r.split { LeaseRequest::Split { scope } } else { LeaseRequest::Delay { scope } })
@@ -375,7 +395,12 @@ pub fn down_to_wire(down: &ServerMessage) -> control::LeaseServerMessage {
                 scope: scope_out(scope),
                 number: number.0,
                 keep_shared: *keep_shared,
+                peek: None,
             })
+        }
+        ServerMessage::Lease(LeaseNotice::Peek(peek)) => {
+            let (scope, peek) = (scope_out(&peek.scope), peek_out(peek));
+            ServerMessageKind::Recall(control::LeaseRecall { scope, peek, ..Default::default() })
         }
         ServerMessage::Lease(LeaseNotice::Refuse { request, requested: asked, reason }) => {
             ServerMessageKind::Refuse(control::LeaseRefuse {
@@ -413,6 +438,9 @@ pub fn down_from_wire(message: control::LeaseServerMessage) -> Result<ServerMess
                 mode: mode(g.exclusive),
                 number: GrantNumber(g.number),
             })
+        }
+        ServerMessageKind::Recall(control::LeaseRecall { scope, peek: Some(peek), .. }) => {
+            ServerMessage::Lease(LeaseNotice::Peek(peek_in(scope, peek)?))
         }
         ServerMessageKind::Recall(r) => ServerMessage::Lease(LeaseNotice::Recall {
             scope: scope_in(r.scope)?,
@@ -476,8 +504,20 @@ mod tests {
         })
     }
 
+    fn peek() -> impl Strategy<Value = Peek> {
+        let attr = Box::new(efc_common::node::Attr::object(7, Default::default()));
+        let answers = vec![None, Some(Peeked::Flushed), Some(Peeked::Dirty(None)), Some(Peeked::Dirty(Some(attr)))];
+        (any::<(u64, u64)>(), scope(), proptest::sample::select(answers)).prop_map(|((s, r), scope, answer)| Peek {
+            asker: SessionId(s),
+            request: RequestId(r),
+            scope,
+            answer,
+        })
+    }
+
     fn up() -> impl Strategy<Value = ClientMessage> {
         prop_oneof![
+            peek().prop_map(|peek| ClientMessage::Lease(LeaseRequest::Peek(peek))),
             any::<(u64, u64)>()
                 .prop_map(|(s, i)| ClientMessage::Hello { session: SessionId(s), incarnation: Incarnation(i) }),
             any::<u64>().prop_map(|renewal| ClientMessage::Renew { renewal }),
@@ -546,6 +586,7 @@ mod tests {
             (any::<u64>(), scope(), reason()).prop_map(|(r, asked, reason)| {
                 ServerMessage::Lease(LeaseNotice::Refuse { request: RequestId(r), requested: asked, reason })
             }),
+            peek().prop_map(|peek| ServerMessage::Lease(LeaseNotice::Peek(peek))),
             lock::tests::notice().prop_map(ServerMessage::Lock),
             (any::<String>(), vec(vec(any::<u8>(), 0..30).prop_map(Bytes::from), 0..4))
                 .prop_map(|(bucket, keys)| ServerMessage::Hint(Hint { bucket, keys, renamed: None })),

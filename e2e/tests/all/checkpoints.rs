@@ -114,6 +114,7 @@ fn an_upload_holds_up_only_its_own_file() {
                 assert_eq!(fs::read(dir.join("config")).expect("read"), b"config");
                 assert_eq!(names(dir), ["config", "model"]);
             }
+            assert_eq!(fs::metadata(dirs[0].join("model")).expect("stat").len(), 5 + (mibs * MIB) as u64);
             fs::write(dirs[0].join("new"), "new").expect("create");
             fs::remove_file(dirs[0].join("config")).expect("remove");
             fs::remove_file(dirs[0].join("new")).expect("remove");
@@ -136,6 +137,55 @@ fn an_upload_holds_up_only_its_own_file() {
         });
         [saver, other, reader].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
     }
+}
+
+#[test]
+fn a_stat_on_another_mount_shows_an_unfinished_file_and_publishes_nothing() {
+    for options in [&["writeback"][..], &[]] {
+        let source = Source::new("s3");
+        let (saver, other) = (writer(&source, options), source.mount(&["rw"]));
+        let [here, there] = [&saver, &other].map(|mount| mount.path.join("run"));
+        // The first file is new, and the second replaces one that the other mount has read.
+        let (dir, names) = (there.clone(), ["model", "config"]);
+        let open = within(TIMEOUT, move || {
+            assert_eq!(fs::read(dir.join("config")).expect("read"), b"config");
+            let open = names.map(|name| File::create(here.join(name)).expect("create"));
+            for mibs in [2, 3, 20] {
+                open.iter().for_each(|file| file.write_all_at(&content(mibs), 0).expect("write"));
+                assert!(Command::new("ls").arg("-l").arg(&dir).output().expect("ls").status.success());
+                let sizes = names.map(|name| fs::metadata(dir.join(name)).expect("stat").len());
+                assert_eq!(sizes, [(mibs * MIB) as u64; 2]);
+            }
+            open[0].set_permissions(fs::Permissions::from_mode(0o640)).expect("chmod");
+            assert_eq!(fs::metadata(dir.join("model")).expect("stat").mode() & 0o777, 0o640);
+            open
+        });
+        let stored = |name: &str| store(&source).get("b", format!("run/{name}")).map(|content| content.len());
+        assert_eq!(names.map(stored), [None, Some(6)], "{options:?}");
+        // A reader needs the data itself.
+        within(TIMEOUT, move || {
+            assert!(names.iter().all(|name| fs::read(there.join(name)).expect("read") == content(20)));
+            drop(open);
+        });
+        [saver, other].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
+    }
+}
+
+#[test]
+fn a_new_mount_lists_no_announced_file_that_was_stored_and_removed() {
+    let source = Source::new("s3");
+    let (saver, other) = (writer(&source, &[]), source.mount(&["rw"]));
+    let [here, there] = [&saver, &other].map(|mount| mount.path.join("run"));
+    within(TIMEOUT, move || {
+        let file = File::create(here.join("model")).expect("create");
+        file.write_all_at(&content(2), 0).expect("write");
+        assert_eq!(names(&there), ["config", "model"]);
+    });
+    assert!(store(&source).remove("b", "run/model"));
+    let new = source.mount(&["rw"]);
+    let dir = new.path.join("run");
+    assert_eq!(within(TIMEOUT, move || names(&dir)), ["config"]);
+    [saver, other, new].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
 }
 
 #[test]

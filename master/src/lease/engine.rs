@@ -415,6 +415,7 @@ impl Engine {
             }
             (LeaseRequest::Cancel { wants }, None) => self.cancel(t, session, &wants),
             (LeaseRequest::Split { scope }, None) => self.split_for(t, session, scope),
+            (LeaseRequest::Peek(peek), None) if self.serves() => self.relay(t, session, peek),
             (LeaseRequest::Delay { scope }, None) => {
                 if let Some(recall) = self.hold_mut(session, &scope).and_then(|h| h.recall.as_mut()) {
                     recall.unanswered_since = t.now;

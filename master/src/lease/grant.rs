@@ -20,7 +20,9 @@
 use super::engine::{Due, Engine, EventContext};
 use super::table::{Hold, Queue, Recall, Waiter, conflicting_holders, forbids};
 use efc_common::id::SessionId;
-use efc_common::lease::{DirKey, FileKey, GrantNumber, LeaseNotice, LeaseSpec, Mode, RefusalReason, RequestId, Scope};
+use efc_common::lease::{
+    DirKey, FileKey, GrantNumber, LeaseNotice, LeaseSpec, Mode, Peek, Peeked, RefusalReason, RequestId, Scope,
+};
 
 impl Engine {
     /// Grants, queues or refuses a request for a lease.
@@ -160,6 +162,21 @@ impl Engine {
         self.grant(t, session, RequestId(0), scope.clone(), scope.clone(), mode);
         self.queue_mut(&scope).recalled_for = None;
         self.advance(t, &scope);
+    }
+
+    /// Passes a question to the exclusive holder of its file, or that holder's answer back. Whoever
+    /// does not hold the file has flushed it.
+    pub(super) fn relay(&self, t: &mut EventContext<'_>, sender: SessionId, peek: Peek) {
+        let Scope::File(key, file) = &peek.scope else { return };
+        let holders = self.dirs.get(key).map(|dir| dir.files.get(file).map_or(&dir.holders, |split| &split.holders));
+        let holder = holders.and_then(|all| all.iter().next()).filter(|(_, hold)| hold.mode == Mode::Exclusive);
+        let asker = if peek.answer.is_none() { sender } else { peek.asker };
+        let (to, answer) = match (holder.map(|(session, _)| *session), peek.answer) {
+            (Some(holder), None) if holder != sender => (holder, None),
+            (Some(holder), Some(answer)) if holder == sender => (asker, Some(answer)),
+            _ => (asker, Some(Peeked::Flushed)),
+        };
+        self.notify(t, to, LeaseNotice::Peek(Peek { asker, answer, ..peek }));
     }
 
     /// Records which of its files a session leaves unflushed, as it stops changing their directory.

@@ -190,6 +190,7 @@ impl Model {
 
     fn receive(&mut self, s: u64, notice: LeaseNotice) {
         match notice {
+            LeaseNotice::Peek(_) => unreachable!("no session of this model asks"),
             LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions, .. } => {
                 assert!(number > self.last, "grant numbers must increase");
                 self.last = number;

@@ -73,6 +73,13 @@ struct SessionStream {
     out: mpsc::Sender<OutgoingMessage>,
 }
 
+impl SessionStream {
+    /// Returns whether the queue can take messages that the session can do without.
+    fn has_room(&self) -> bool {
+        self.out.capacity() > OUT_QUEUE / 2
+    }
+}
+
 /// Identifies a connected stream in calls to the lease server.
 pub(crate) struct StreamHandle {
     pub(crate) session: SessionId,
@@ -354,9 +361,8 @@ impl LeaseServer {
     pub(crate) fn hint(&self, hints: &[Hint]) -> u64 {
         let mut inner = self.inner.lock();
         let Some(epoch) = inner.epoch.as_mut() else { return 0 };
-        let has_capacity = |s: &SessionStream| s.out.capacity() > OUT_QUEUE / 2;
         let recipients: Vec<SessionId> =
-            epoch.streams.iter().filter(|(_, s)| has_capacity(s)).map(|(id, _)| *id).collect();
+            epoch.streams.iter().filter(|(_, s)| s.has_room()).map(|(id, _)| *id).collect();
         for session in &recipients {
             hints.iter().for_each(|hint| epoch.send(*session, &ServerMessage::Hint(hint.clone())));
         }
@@ -464,7 +470,9 @@ impl LeaseServer {
                 match notice {
                     LeaseNotice::Grant { .. } => counter!("efc_master_lease_grants_total").increment(1),
                     LeaseNotice::Recall { .. } => counter!("efc_master_lease_recalls_total").increment(1),
-                    LeaseNotice::Refuse { .. } => {}
+                    // One session's flood must not close another's stream.
+                    LeaseNotice::Peek(_) if !epoch.streams.get(&session).is_some_and(SessionStream::has_room) => return,
+                    LeaseNotice::Refuse { .. } | LeaseNotice::Peek(_) => {}
                 }
                 // Discard the notice if this incarnation has no stream. This is safe, because the
                 // session resends unanswered requests and the engine resends unanswered recalls.

@@ -13,8 +13,8 @@
 use super::{Bounds, Effect, Engine, Event};
 use efc_common::id::{Incarnation, SessionId, SourceId};
 use efc_common::lease::{
-    Claim, DirKey, FileKey, GrantNumber, LeaseNotice, LeaseRequest, LeaseSpec, LeaseTimings, Mode, Moment, RequestId,
-    Scope,
+    Claim, DirKey, FileKey, GrantNumber, LeaseNotice, LeaseRequest, LeaseSpec, LeaseTimings, Mode, Moment, Peek,
+    Peeked, RequestId, Scope,
 };
 use std::time::Duration;
 
@@ -80,6 +80,9 @@ impl Scene {
             }
             Effect::Notify { session, notice: LeaseNotice::Refuse { reason, .. }, .. } => {
                 format!("{session}!{reason:?}")
+            }
+            Effect::Notify { session, notice: LeaseNotice::Peek(Peek { asker, answer, .. }), .. } => {
+                format!("{session}<{asker}:{answer:?}")
             }
             Effect::Renew { session, .. } => format!("{session}~"),
             Effect::RefuseRenewal { session, reason, .. } => format!("{session}~{reason:?}"),
@@ -391,4 +394,20 @@ fn a_holder_keeps_a_busy_file_and_later_grants_announce_it() {
         LeaseRequest::Release { scope: x, number: GrantNumber(u64::MAX), keep_shared: true, unflushed: vec![] };
     s.on(Event::Received { session: SessionId(1), incarnation: Incarnation(2), message });
     assert_eq!(announced(&s), [0, 0]);
+}
+
+#[test]
+fn only_the_exclusive_holder_can_say_that_a_file_is_dirty() {
+    let mut s = Scene::new();
+    let scope = Scope::File(dir("a/"), file("x"));
+    let peek = |asker, answer| {
+        LeaseRequest::Peek(Peek { asker: SessionId(asker), request: RequestId(1), scope: scope.clone(), answer })
+    };
+    assert_eq!(s.send(2, peek(2, None)), "2<2:Some(Flushed)");
+    s.acquire(1, LeaseSpec::change(dir("a/")));
+    assert_eq!(s.send(2, peek(3, None)), "1<2:None", "nobody can ask in another's name");
+    assert_eq!(s.send(1, peek(2, Some(Peeked::Dirty(None)))), "2<2:Some(Dirty(None))");
+    assert_eq!(s.send(3, peek(2, Some(Peeked::Dirty(None)))), "2<2:Some(Flushed)");
+    s.release(1, Scope::Dir(dir("a/")), true);
+    assert_eq!(s.send(2, peek(2, None)), "2<2:Some(Flushed)");
 }

@@ -65,6 +65,24 @@ pub struct LeaseRelease {
     /// Asks for a separate lease on the file in `scope`.
     #[prost(bool, tag = "5")]
     pub split: bool,
+    /// With the number 0, concerns the file in `scope`.
+    #[prost(message, optional, tag = "6")]
+    pub peek: ::core::option::Option<LeasePeek>,
+}
+/// Asks the holder of a file whether it has unflushed changes, or answers that question.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeasePeek {
+    /// The session that asks.
+    #[prost(uint64, tag = "1")]
+    pub asker: u64,
+    #[prost(uint64, tag = "2")]
+    pub request: u64,
+    /// Unset in a question.
+    #[prost(bool, optional, tag = "3")]
+    pub is_dirty: ::core::option::Option<bool>,
+    /// The attributes of a dirty object, without locator and version.
+    #[prost(message, optional, tag = "4")]
+    pub node: ::core::option::Option<super::data::Node>,
 }
 /// Reports the session's leases to a new leader, in one or more parts.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -296,6 +314,9 @@ pub struct LeaseRecall {
     pub number: u64,
     #[prost(bool, tag = "3")]
     pub keep_shared: bool,
+    /// With the number 0, which recalls nothing.
+    #[prost(message, optional, tag = "4")]
+    pub peek: ::core::option::Option<LeasePeek>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseRefuse {

@@ -19,6 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+/// The version of a file that another mount has only described. No store has such a version.
+pub const PEEKED: &[u8] = b"\xffpeeked";
+
 /// An upper bound on how long a reply from the origin can take.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(600);
 
@@ -173,8 +176,14 @@ impl Inode {
     ///
     /// The kernel expects that neither the kind nor the target of a link ever changes. A link in a
     /// bucket has no identity but its key, so only its version tells it from the next one.
+    ///
+    /// Another mount's word for a file's rights may be false, and the kernel may check by any reply
+    /// that it has had. The rights of an inode therefore never change by such a word, nor after it.
     pub fn can_follow(&self, now: &Content, node: &Node) -> bool {
-        self.kind == node.attr.kind && (!self.has(ONE_VERSION) || now.version == node.version)
+        let rights = |attr: &Attr| (attr.mode, attr.uid, attr.gid, attr.has_xattrs);
+        self.kind == node.attr.kind
+            && (!self.has(ONE_VERSION) || now.version == node.version)
+            && (now.version != PEEKED && node.version != PEEKED || rights(&now.attr) == rights(&node.attr))
     }
 
     /// Applies a reply from the origin, unless it is outdated or about something else.

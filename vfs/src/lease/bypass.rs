@@ -117,7 +117,7 @@ impl LeaseTable {
         let mut recalled = needs.iter().flat_map(|n| dir_leases.recalled_scopes(n)).peekable();
         // The origin cannot answer for a file that another mount has yet to flush.
         let is_awaited =
-            |need: &LeaseSpec| matches!(&need.scope, Scope::File(_, f) if dir_leases.announced.get(f) == Some(&false));
+            |need: &LeaseSpec| matches!(&need.scope, Scope::File(_, f) if dir_leases.announced.get(f) == Some(&None));
         recalled.peek().is_some() && !recalled.any(|s| dropped(&s)) && !needs.iter().any(is_awaited)
     }
 }

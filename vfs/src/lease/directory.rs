@@ -134,10 +134,8 @@ pub(super) struct DirLeases {
     /// given number.
     pub(super) excluded: BTreeMap<FileKey, GrantNumber>,
     /// The files that other mounts had not flushed when the directory's lease was granted, each
-    /// with whether this mount has had its lease since.
-    pub(super) announced: BTreeMap<FileKey, bool>,
-    /// Whether a refresh has put them in doubt. One may have been flushed, and then removed.
-    pub(super) doubts_announced: bool,
+    /// with the time at which this mount got its lease, if it has since.
+    pub(super) announced: BTreeMap<FileKey, Option<Moment>>,
     pub(super) pending: BTreeMap<LeaseSpec, PendingRequest>,
     pub(super) waiters: VecDeque<OpId>,
     /// When an operation was last admitted.

@@ -9,6 +9,7 @@
 //! each recalled lease and a limit on overall concurrency.
 
 mod guard;
+mod peek;
 
 pub use guard::LeaseGuard;
 
@@ -22,7 +23,9 @@ use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity, StandIn};
 use efc_client::master::MasterClient;
 use efc_common::hint::{Hint, Renamed};
 use efc_common::id::{Incarnation, SessionId};
-use efc_common::lease::{DirKey, FileKey, LeaseNotice, LeaseRequest, LeaseSpec, Mode, Moment, RequestId, Scope};
+use efc_common::lease::{
+    DirKey, FileKey, LeaseNotice, LeaseRequest, LeaseSpec, Mode, Moment, Peeked, RequestId, Scope,
+};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
@@ -62,6 +65,10 @@ pub trait LeasedCache: Send + Sync + 'static {
     /// Invalidates what readers loaded while they bypassed the recall of `scope`. This must not
     /// wait for the kernel.
     async fn invalidate_bypassed(&self, _scope: &Scope) {}
+    /// Tells another mount about the changes to a `file`. This must not wait.
+    fn peek(&self, _file: &Scope) -> Peeked {
+        Peeked::Flushed
+    }
     /// Invalidates the paths that an object store reports as changed.
     async fn apply_hints(&self, _hints: Vec<Hint>) {}
     /// Applies a rename by another mount. Later grants wait for it, so it must need no lease.
@@ -75,6 +82,8 @@ struct DriverState {
     table: LeaseTable,
     /// The reply channels of the operations that wait for admission.
     waiters: HashMap<OpId, oneshot::Sender<Result<GuardState>>>,
+    /// The reply channels of this mount's questions about other mounts' files.
+    peeks: HashMap<RequestId, oneshot::Sender<Peeked>>,
     ops: u64,
     /// The session, if there is one, and the incarnation (one lifetime of it) that messages name.
     session: Option<(SessionId, Incarnation)>,
@@ -145,8 +154,8 @@ impl Leases {
         let (link, news) = LeaseLink::start(master, who, last, tasks);
         let link = Arc::new(link);
         let table = LeaseTable::new(config);
-        let inner =
-            DriverState { table, waiters: HashMap::new(), ops: 0, session: None, closed: false, inherited: None };
+        let (waiters, peeks) = Default::default();
+        let inner = DriverState { table, waiters, peeks, ops: 0, session: None, closed: false, inherited: None };
         let ((hints, hinted), (ordered, in_order)) = (mpsc::channel(HINT_QUEUE_LEN), mpsc::channel(HINT_QUEUE_LEN));
         let shared = Arc::new(LeaseDriver {
             base: Instant::now(),
@@ -277,26 +286,10 @@ impl Leases {
         self.shared.inner.lock().table.leave_unflushed(dir, files);
     }
 
-    /// Puts all announcements in doubt, because their files may have been removed at the origin.
-    pub(crate) fn doubt_announced(&self) {
-        self.shared.inner.lock().table.doubt_announced();
-    }
-
-    /// Returns whether the files that are announced in `dir` must be leased before it is listed.
-    pub(crate) fn doubts_announced(&self, dir: &DirKey) -> bool {
-        self.shared.inner.lock().table.doubts_announced(dir)
-    }
-
-    /// Returns the files in `dir` that other mounts have announced, because the origin may lack
-    /// them. Those that have been flushed since are left out unless `all` is set.
-    pub(crate) fn announced(&self, dir: &DirKey, all: bool) -> Vec<FileKey> {
-        let inner = self.shared.inner.lock();
-        inner
-            .table
-            .announced(dir)
-            .filter(|(_, is_flushed)| all || !**is_flushed)
-            .map(|(file, _)| file.clone())
-            .collect()
+    /// Returns the files in `dir` that other mounts have announced, and that the origin may have
+    /// lacked `at` that time. `None` stands for any time.
+    pub(crate) fn announced(&self, dir: &DirKey, at: Option<Instant>) -> Vec<FileKey> {
+        self.shared.inner.lock().table.announced(dir, at.map_or(Moment::ZERO, |at| self.shared.moment(at)))
     }
 
     /// Returns when the held leases expire. A time in the past means that none is valid.
@@ -452,6 +445,9 @@ impl LeaseDriver {
     /// directory's former locator. Renewals and recalls pass.
     fn receive(self: &Arc<Self>, news: LinkEvent) {
         let is_ordered = match &news {
+            LinkEvent::Lease { incarnation, notice: LeaseNotice::Peek(peek) } => {
+                return self.on_peek(*incarnation, peek);
+            }
             LinkEvent::Lease { notice: LeaseNotice::Recall { scope, .. }, .. } if !self.may_recall(scope) => return,
             // The split's grant would have to wait, and its recall would cause the next split.
             LinkEvent::Lease { notice: LeaseNotice::Recall { scope, number, keep_shared }, .. }

@@ -56,7 +56,7 @@ impl LeaseTable {
             LeaseNotice::Recall { scope, number, keep_shared } if number.term() >= self.term => {
                 self.on_recall(now, scope, number, keep_shared, out);
             }
-            LeaseNotice::Recall { .. } => {}
+            LeaseNotice::Recall { .. } | LeaseNotice::Peek(_) => {}
             LeaseNotice::Refuse { request, requested: asked, reason } => {
                 self.on_refusal(now, request, asked, reason, out)
             }
@@ -366,7 +366,6 @@ impl DirLeases {
             }
             _ => {
                 self.announced.clear();
-                self.doubts_announced = false;
                 self.lease.floor = self.lease.floor.max(number);
                 let floor = self.lease.floor;
                 self.excluded.retain(|_, n| *n > floor);

@@ -64,20 +64,11 @@ impl LeaseTable {
         leases.files.iter_mut().for_each(|(file, lease)| lease.is_unflushed = files.contains(file));
     }
 
-    /// Returns the files in `dir` that others have announced, each with whether it has been flushed
-    /// since.
-    pub(super) fn announced(&self, dir: &DirKey) -> impl Iterator<Item = (&FileKey, &bool)> {
-        self.dirs.get(&DirLeasesKey::of(&Scope::Dir(dir.clone()))).into_iter().flat_map(|leases| &leases.announced)
-    }
-
-    /// Puts all announcements in doubt.
-    pub(super) fn doubt_announced(&mut self) {
-        self.dirs.values_mut().for_each(|leases| leases.doubts_announced = !leases.announced.is_empty());
-    }
-
-    /// Returns whether the announcements in `dir` are in doubt.
-    pub(super) fn doubts_announced(&self, dir: &DirKey) -> bool {
-        self.dirs.get(&DirLeasesKey::of(&Scope::Dir(dir.clone()))).is_some_and(|leases| leases.doubts_announced)
+    /// Returns the files in `dir` that others have announced, except those that were known to be
+    /// flushed by the time `at`.
+    pub(super) fn announced(&self, dir: &DirKey, at: Moment) -> Vec<FileKey> {
+        let all = self.dirs.get(&DirLeasesKey::of(&Scope::Dir(dir.clone()))).into_iter().flat_map(|l| &l.announced);
+        all.filter(|(_, flushed)| flushed.is_none_or(|flushed| flushed > at)).map(|(file, _)| file.clone()).collect()
     }
 
     /// Takes in an accepted grant of `scope`, which names these `unflushed` files.
@@ -99,10 +90,10 @@ impl LeaseTable {
                 _ => {}
             }
         }
-        let awaited = leases.announced.iter().filter(|(_, is_flushed)| !**is_flushed).map(|(file, _)| file.clone());
+        let awaited = leases.announced.iter().filter(|(_, flushed)| flushed.is_none()).map(|(file, _)| file.clone());
         let flushed = Vec::from_iter(awaited.filter(|file| leases.effective_lease(&of(file)).is_some()));
         let outdated = leases.lease.held.filter(|_| !flushed.is_empty());
-        leases.announced.extend(flushed.into_iter().map(|file| (file, true)));
+        leases.announced.extend(flushed.into_iter().map(|file| (file, Some(now))));
         match outdated {
             Some(held) => self.begin_release(now, &key.scope(), held.number, false, out),
             // The guards of a file that has got its own lease no longer delay the directory.

@@ -45,6 +45,9 @@ impl Vfs {
             }
             return s.dispatch("getxattr", node, |s, inode| async move {
                 s.source.users().check(&inode, Right::Read).await?;
+                if s.meta.peek_attr(&inode).await?.is_some() {
+                    return Ok((None, RequestGuards::none()));
+                }
                 let guards = s.meta.guard_inode(&inode, Mode::Shared).await?;
                 Ok((pick(s.plain_xattrs(&inode).await?, &name), guards))
             });
@@ -138,6 +141,9 @@ impl FsCore {
         // An unlinked file may be gone from the origin, and nobody can open it again.
         if inode.is_nameless() {
             return Ok((self.meta.cached_acls(inode).unwrap_or_default(), RequestGuards::none()));
+        }
+        if self.meta.peek_attr(inode).await?.is_some() {
+            return Ok((Acls::default(), RequestGuards::none()));
         }
         let fetch = async {
             let guards = self.meta.guard_inode(inode, Mode::Shared).await?;

@@ -62,6 +62,9 @@ impl Vfs {
                     return Ok(cached);
                 }
             }
+            if let Some(peeked) = s.meta.peek_entry(&dir, &name).await? {
+                return Ok(peeked);
+            }
             let guards = s.meta.guard_lookup(&dir, &name).await?;
             let mut found = s.meta.look_up(&dir, &name, &guards).await?;
             if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.stamp.grants) {
@@ -216,7 +219,7 @@ impl Vfs {
         let s = &self.shared;
         s.with_inode(node, |dir| {
             if !s.source.users().needs_check(&dir, Right::Read)
-                && s.leasing.doubted(&dir).is_none()
+                && s.meta.unconfirmed(&dir).is_empty()
                 && let Some(guards) = s.leasing.try_guard_names(&dir)
                 && let Some(listing) = s.directories.snapshot(&dir)
             {
@@ -224,7 +227,7 @@ impl Vfs {
             }
             s.dispatch("opendir", node, |s, dir| async move {
                 s.source.users().check(&dir, Right::Read).await?;
-                let guards = s.meta.guard_names(&dir).await?;
+                let guards = s.meta.guard_listing(&dir).await?;
                 let open = s.read_dir(&dir, 0, None, guards.freshness).await?;
                 Ok((s.open_dir(open), guards))
             })
@@ -251,7 +254,7 @@ impl Vfs {
             // The listing is outdated, used up, or was lost with the previous process.
             Answer::later(s, |s| async move {
                 let failed = |e: &Error| log("readdir", &dir, e);
-                let names = s.meta.guard_names(&dir).await.inspect_err(failed)?;
+                let names = s.meta.guard_listing(&dir).await.inspect_err(failed)?;
                 let open = s.read_dir(&dir, offset, open, names.freshness).await.inspect_err(failed)?;
                 s.open_dirs.lock().insert(fh, open.clone());
                 let guards = s.fill_page(&dir, &open, offset, &mut page);

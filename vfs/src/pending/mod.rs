@@ -24,6 +24,7 @@ use crate::errors::absent_is_none;
 use crate::{Config, Origin};
 use bytes::Bytes;
 use efc_backend::DynBackend;
+use efc_common::lease::Scope;
 use efc_common::node::Time;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -46,7 +47,12 @@ const FINAL_FLUSH_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The prefix of a dirty file's version. No store produces versions that start with it.
 const DIRTY_VERSION_PREFIX: &[u8] = b"\xffdraft-";
 /// Starts each [`ChangeLog::order_name`]. No file can have such a name, so no listing shows it.
-pub(crate) const ORDER_PREFIX: &str = "/closed-";
+const ORDER_PREFIX: &str = "/closed-";
+
+/// Returns whether `scope` is some mount's [`ChangeLog::order_name`].
+pub(crate) fn is_order_name(scope: &Scope) -> bool {
+    matches!(scope, Scope::File(_, file) if file.as_bytes().starts_with(ORDER_PREFIX.as_bytes()))
+}
 
 /// Returns the log that suits `origin`, and a backend whose reads include the log's changes. After
 /// a takeover, `before` holds the predecessor's staging memory and its checkpoint.

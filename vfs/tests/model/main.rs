@@ -40,7 +40,8 @@ const SEEDS: u64 = 200;
 const MAIN_TEST: &str = "mounts_keep_their_promises_whatever_happens";
 const REMOVALS_TEST: &str = "open_files_outlast_their_removal";
 /// Events that the seeds must contain, so that the checks cannot pass for lack of trouble.
-const TROUBLE: [&str; 15] = [
+const TROUBLE: [&str; 16] = [
+    "Dirty(Some",
     "renames the directory",
     ".efc-conflict-",
     "kind: Symlink",
@@ -108,7 +109,8 @@ fn open_files_outlast_their_removal() {
 /// Longer runs have found faults with these. A change of timing can make a seed miss its race.
 #[test]
 fn the_seeds_of_former_faults_pass() {
-    for seed in [1136, 1435, 2037, 2691, 3812, 3907, 3919, 4106, 6466, 10493, 10808, 10996, 15314] {
+    let seeds = [1136, 1435, 2037, 2691, 3812, 3907, 3919, 4106, 6466, 10056, 10493, 10808, 10996, 11906, 13144, 15314];
+    for seed in seeds {
         assert!(events_of(MAIN_TEST, seed).contains("origin:"));
     }
 }

@@ -112,6 +112,11 @@ impl Leader {
     }
 }
 
+/// Prints a message up to a file's times, whose nanoseconds differ between two runs of a seed.
+fn timeless(message: &impl std::fmt::Debug) -> String {
+    format!("{message:?}").split(", atime").take(1).collect()
+}
+
 /// One mount process's connection to the leader.
 #[derive(Clone)]
 pub(crate) struct LeaderLink {
@@ -213,7 +218,7 @@ impl LeaderLink {
         let delayed = outgoing.then(async |message| (pause(&DELAYS).await, message));
         let arriving = delayed.filter_map(move |((), message)| {
             if let (ServerMessage::Lease(notice), true) = (&message, link.is_up()) {
-                event!("    m{} gets {notice:?}", link.mount);
+                event!("    m{} gets {}", link.mount, timeless(notice));
             }
             ready(link.is_up().then(|| Ok(down_to_wire(&message))))
         });
@@ -229,7 +234,7 @@ impl LeaderLink {
                 _ if !self.is_up() || leader.welcome.term != term => {}
                 ClientMessage::Renew { renewal } => leader.feed(Event::Renewed { session, incarnation }, renewal),
                 ClientMessage::Lease(message) => {
-                    event!("    m{} sends {message:?}", self.mount);
+                    event!("    m{} sends {}", self.mount, timeless(&message));
                     leader.feed(Event::Received { session, incarnation, message }, 0);
                 }
                 _ => {}

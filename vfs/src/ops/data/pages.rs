@@ -217,7 +217,7 @@ impl KernelView {
     /// Like [`KernelView::can_expire_names`], for the names in `dir`. The lookup of an announced
     /// file can hold the directory's lock for as long as an upload takes.
     pub(crate) fn can_expire_names_in(&self, dir: &Inode) -> bool {
-        self.can_expire_names() && self.leasing.announced(dir).is_empty()
+        self.can_expire_names() && self.leasing.announced(dir, None).is_empty()
     }
 
     /// Sends a notification to the kernel without waiting for it.

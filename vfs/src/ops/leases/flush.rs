@@ -3,7 +3,8 @@
 //! Other mounts want a directory's lease to list it, or to use any of its names. They must not wait
 //! for a checkpoint or for a file that is stuck. Each file is therefore flushed by a task of its
 //! own, which goes on under the file's lease if it is slow. A large file is not flushed at all,
-//! because that would show it half written. See `lease/split.rs`.
+//! and nor is an object that is still open, because that would show it half written. See
+//! `lease/split.rs`.
 //!
 //! With `writeback`, one rank's marker must not overtake the files that other ranks have closed. It
 //! cannot take those files' leases, because that would flush the open ones too. A mount with such
@@ -16,9 +17,10 @@ use crate::inodes::Inode;
 use crate::lease::LeaseGuard;
 use crate::ops::FsCore;
 use crate::ops::meta::Metadata;
-use crate::pending::{Ahead, Content, ORDER_PREFIX, Unflushed};
+use crate::pending::{Ahead, Content, Unflushed, is_order_name};
 use efc_backend::tree::OpenFile;
 use efc_common::lease::{DirKey, FileKey, LeaseSpec, Mode, Scope};
+use efc_common::node::Attr;
 use efc_common::order::Class;
 use efc_common::{Result, Retry};
 use futures::future::join_all;
@@ -45,9 +47,8 @@ const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will c
 
 /// Returns the leases of the order names that other mounts have announced in `dir`.
 fn order_names(leasing: &LeaseContext, dir: &DirKey) -> Vec<LeaseSpec> {
-    let is_order = |file: &FileKey| file.as_bytes().starts_with(ORDER_PREFIX.as_bytes());
     let mut wants = leasing.announced(dir.clone(), None);
-    wants.retain(|want| matches!(&want.scope, Scope::File(_, file) if is_order(file)));
+    wants.retain(|want| is_order_name(&want.scope));
     wants
 }
 
@@ -88,7 +89,8 @@ impl FsCore {
         let flushes = guarded.into_iter().map(|(guard, file, size)| async move {
             let (scope, class) = (Scope::File(dir.clone(), file.clone()), Class::of_file(size));
             let may_overtake = class == Class::Marker && !order_names(leasing, dir).is_empty();
-            let is_kept = (class == Class::Large || may_overtake) && leasing.leases.split(&scope).await;
+            let is_kept = (class == Class::Large || may_overtake || self.recalls.is_unfinished(leasing, &scope))
+                && leasing.leases.split(&scope).await;
             (is_kept || !self.flush_briefly(scope, guard).await).then_some(file)
         });
         let (unflushed, ()) = futures::join!(join_all(flushes), self.recalls.flush(leasing, scope, &separate));
@@ -154,6 +156,25 @@ impl Metadata {
 }
 
 impl Recalls {
+    /// Returns whether the file `scope` is an object that is open for writing.
+    fn is_unfinished(&self, leasing: &LeaseContext, scope: &Scope) -> bool {
+        self.writes.quirks.identifies_by_key
+            && self.nodes_in(leasing, scope).iter().any(|inode| self.files.has_writer(inode.id))
+    }
+
+    /// Returns `None` unless the file `scope` is dirty. Adds the attributes of an object that is
+    /// large or unfinished. Any other may be a marker, which must be stored before it is seen.
+    pub(super) fn describe(&self, scope: &Scope) -> Option<Option<Box<Attr>>> {
+        let (Some(leasing), Scope::File(dir, file)) = (&self.leasing.strict, scope) else { return None };
+        let overlay = self.writes.overlay.as_ref().filter(|_| self.writes.quirks.identifies_by_key);
+        let node = overlay.and_then(|overlay| overlay.find_overlay(&dir.key(), file.as_bytes(), Instant::now())?);
+        let is_shown = |size| Class::of_file(size) == Class::Large || self.is_unfinished(leasing, scope);
+        match node.filter(|node| self.writes.changes.is_placeholder(&node.version) && is_shown(node.attr.size)) {
+            Some(node) => Some(Some(Box::new(node.attr))),
+            None => self.dirty_files(leasing, dir).contains_key(file).then_some(None),
+        }
+    }
+
     /// Returns the name and the size of each dirty file in `dir`.
     fn dirty_files(&self, leasing: &LeaseContext, dir: &DirKey) -> BTreeMap<FileKey, u64> {
         let name = |file| match file {

@@ -181,7 +181,7 @@ impl LeaseContext {
     /// Returns the leases that make other mounts flush the files which they have announced in
     /// `dir`, or only the one with this `name`.
     pub(crate) fn announced(&self, dir: DirKey, name: Option<&Bytes>) -> Vec<LeaseSpec> {
-        let files = self.leases.announced(&dir, false).into_iter();
+        let files = self.leases.announced(&dir, Some(Instant::now())).into_iter();
         let files = files.filter(|file| name.is_none_or(|name| name == file.as_bytes()));
         files.map(|file| LeaseSpec::read_file(dir.clone(), file)).collect()
     }
@@ -385,18 +385,11 @@ impl Leasing {
         Some(guards).filter(|guards| !guards.is_uncached())
     }
 
-    /// Returns all files that other mounts have announced in `dir` under its present lease.
-    pub(crate) fn announced(&self, dir: &Inode) -> Vec<FileKey> {
-        let of = |b: &LeaseContext| Some(b.leases.announced(&b.dir(&self.namespace, dir).ok()?, true));
+    /// Returns the files that other mounts have announced in `dir` under its present lease. See
+    /// [`Leases::announced`] for `at`.
+    pub(crate) fn announced(&self, dir: &Inode, at: Option<Instant>) -> Vec<FileKey> {
+        let of = |b: &LeaseContext| Some(b.leases.announced(&b.dir(&self.namespace, dir).ok()?, at));
         self.strict.as_ref().and_then(of).unwrap_or_default()
-    }
-
-    /// Returns the leases that settle whether the files announced in `dir` still exist, if a
-    /// refresh has put that in doubt.
-    pub(crate) fn doubted(&self, dir: &Inode) -> Option<(&LeaseContext, Vec<LeaseSpec>)> {
-        let b = self.strict.as_ref()?;
-        let key = b.dir(&self.namespace, dir).ok().filter(|key| b.leases.doubts_announced(key))?;
-        Some((b, b.announced(key, None)))
     }
 
     /// Tries to guard a lookup without waiting.

@@ -28,7 +28,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::DynTree;
 use efc_common::hint::{Hint, Renamed};
-use efc_common::lease::{DirKey, FileKey, Scope};
+use efc_common::lease::{DirKey, FileKey, Peeked, Scope};
 use efc_common::node::FileKind;
 use efc_common::{Kind, Result};
 use futures::future::join_all;
@@ -77,6 +77,10 @@ impl LeasedCache for Weak<FsCore> {
         if shared.leasing.strict.as_ref().is_some_and(|b| !b.is_open_lease(scope)) {
             shared.recalls.invalidate_tree(scope).await;
         }
+    }
+
+    fn peek(&self, file: &Scope) -> Peeked {
+        self.upgrade().and_then(|shared| shared.recalls.describe(file)).map_or(Peeked::Flushed, Peeked::Dirty)
     }
 
     async fn apply_hints(&self, hints: Vec<Hint>) {

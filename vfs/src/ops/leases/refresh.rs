@@ -96,7 +96,6 @@ impl Recalls {
     }
 
     async fn forget_below(&self, path: &[u8]) -> Result<usize> {
-        self.leasing.strict.iter().for_each(|b| b.leases.doubt_announced());
         self.invalidate_inodes(self.mark_listings_stale(path)?).await
     }
 

@@ -125,11 +125,16 @@ impl Directories {
         own.max(self.refreshed.lock().of(locator))
     }
 
+    /// Returns whether no recall or refresh has outdated what was `asked` about the names in `dir`.
+    pub(crate) fn admits(&self, dir: &Inode, asked: Instant) -> bool {
+        dir.dir.as_ref().is_some_and(|state| self.floor(state, &dir.locator()).admits(asked))
+    }
+
     /// Applies this mount's own changes to a listing, and adds what others have announced.
     fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
         let asked = listing.stamp().asked;
         let changes = self.overlay.as_ref().map_or(Vec::new(), |o| o.overlay(&dir.locator(), asked));
-        let mut announced = self.leasing.announced(dir);
+        let mut announced = self.leasing.announced(dir, Some(asked));
         // Any client can announce a name.
         let is_possible = |name: &Bytes| valid_name(name) && name.len() <= names::NAME_BYTES_MAX;
         announced.retain(|file| is_possible(file.as_bytes()) && listing.find(file.as_bytes()).is_none());

@@ -59,9 +59,6 @@ impl Metadata {
 
     /// Acquires the guards for reading a directory's names.
     pub(crate) async fn guard_names(&self, dir: &Inode) -> Result<RequestGuards> {
-        if let Some((leasing, files)) = self.leasing.doubted(dir) {
-            drop(self.leasing.wait_for_leases(leasing, files).await?);
-        }
         self.acquire(&[], &|b| Ok(vec![LeaseSpec::read(b.dir(&self.namespace, dir)?)])).await
     }
 

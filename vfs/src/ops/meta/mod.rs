@@ -8,11 +8,12 @@ pub(super) mod links;
 pub(super) mod list_ahead;
 pub(super) mod listing_cache;
 pub(super) mod lookup;
+pub(super) mod peek;
 pub(super) mod replaced;
 pub(super) mod times;
 
 use crate::errors::is_gone;
-use crate::inodes::change::Update;
+use crate::inodes::change::{PEEKED, Update};
 use crate::inodes::{Dentry, Inode, Namespace, ROOT_ID};
 use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::open::OpenFiles;
@@ -308,6 +309,9 @@ impl Metadata {
     }
 
     pub(crate) async fn getattr(&self, inode: &Arc<Inode>) -> Result<(AttrOut, RequestGuards)> {
+        if let Some(attr) = self.peek_attr(inode).await? {
+            return Ok((AttrOut { attr, ttl: Duration::ZERO }, RequestGuards::none()));
+        }
         let guards = tokio::select! {
             biased;
             guards = self.guard_without_pages(inode) => guards,
@@ -325,7 +329,8 @@ impl Metadata {
             Err(e)
                 if is_gone(&e)
                     && (self.leasing.strict.is_some() || self.files.is_open(inode.id))
-                    && inode.id != ROOT_ID =>
+                    && inode.id != ROOT_ID
+                    && inode.current().version != PEEKED =>
             {
                 if self.leasing.strict.is_none() {
                     self.give_up_name(inode);
