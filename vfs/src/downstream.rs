@@ -136,6 +136,11 @@ pub trait Downstream: Send + Sync + 'static {
         Standing::Stranger
     }
 
+    /// Returns whether `thread` is known to lack the rights of the owner `_uid`.
+    fn is_stranger_to(&self, _thread: u32, _uid: u32) -> bool {
+        false
+    }
+
     /// Returns whether the process of `thread` has mapped the file with the inode number `_ino`.
     /// This can block until that process's reads are answered.
     fn is_mapped(&self, _thread: u32, _ino: u64) -> bool {

@@ -60,7 +60,7 @@ pub struct Users {
     acts_for_callers: bool,
     /// Whether the origin refuses this process nothing.
     trusts_root: bool,
-    checks_permissions: bool,
+    pub(crate) checks_permissions: bool,
     keeps_permissions: bool,
     consents: Cache<(User, Class, FileKind, u64, Right), ()>,
     /// For each class of files, the last user who was allowed to read one.

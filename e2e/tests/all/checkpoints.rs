@@ -150,7 +150,7 @@ fn a_stat_on_another_mount_shows_an_unfinished_file_and_publishes_nothing() {
         let open = within(TIMEOUT, move || {
             assert_eq!(fs::read(dir.join("config")).expect("read"), b"config");
             let open = names.map(|name| File::create(here.join(name)).expect("create"));
-            for mibs in [2, 3, 20] {
+            for mibs in [0, 1, 3, 20] {
                 open.iter().for_each(|file| file.write_all_at(&content(mibs), 0).expect("write"));
                 assert!(Command::new("ls").arg("-l").arg(&dir).output().expect("ls").status.success());
                 let sizes = names.map(|name| fs::metadata(dir.join(name)).expect("stat").len());

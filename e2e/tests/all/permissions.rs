@@ -4,9 +4,10 @@ use efc_e2e::{Mount, Source, within};
 use efc_testkit::{Ganesha, GaneshaOptions};
 use serde_json::{Value, json};
 use std::fs;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::io::{Read, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -406,4 +407,50 @@ fn the_first_private_files_of_a_folder_are_private_at_once() {
         }
     });
     [writer, reader].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
+}
+
+#[test]
+fn rights_that_another_mount_has_taken_away_are_gone_at_once() {
+    for kind in ["s3", "file"] {
+        let source = Source::new(kind);
+        let (writer, other) = (source.mount(&["rw"]), source.mount(&["rw"]));
+        let (here, there) = (writer.path.join("d"), other.path.join("d"));
+        assert_eq!(
+            run_as(
+                ROOT,
+                &writer.path,
+                "mkdir d; cd d; for f in a b c; do echo old >$f; chown 1000 $f; done; install -do1000 e"
+            ),
+            ""
+        );
+        // The descriptors outlast the change, and the kernel checks them by its old attributes.
+        let script = "import os, sys\n\
+            held = [os.open('a', os.O_RDONLY), os.open('b', os.O_PATH), os.open('e', os.O_RDONLY)]; open('c').read()\n\
+            print(flush=True); input()\n\
+            tries = [lambda: os.chmod(held[0], 0o4777), lambda: os.utime(held[0], (1, 1)),\n\
+                lambda: os.chmod(held[2], 0o777),\n\
+                lambda: os.chmod(f'/proc/self/fd/{held[1]}', 0o4777), lambda: os.chmod('c', 0o4777),\n\
+                lambda: os.truncate(f'/proc/self/fd/{held[1]}', 0)] + [lambda: open('c').read()] * 20\n\
+            for n, attempt in enumerate(tries):\n  try: attempt(); print(n, 'passed')\n  except OSError: pass";
+        let mut alice = Command::new("setpriv");
+        alice.args(["--reuid=1000", "--regid=1000", "--clear-groups", "/usr/bin/python3", "-c", script]);
+        alice.current_dir(there).stdin(Stdio::piped()).stdout(Stdio::piped());
+        within(TIMEOUT, move || {
+            let mut alice = alice.spawn().expect("python");
+            alice.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("the files are open");
+            let open = ["a", "b", "c"].map(|name| {
+                let mut file = fs::File::create(here.join(name)).expect("rewrite");
+                std::os::unix::fs::fchown(&file, Some(0), None).expect("chown");
+                file.set_permissions(fs::Permissions::from_mode(0o600)).expect("chmod");
+                file.write_all(b"secret").map(|()| file).expect("write")
+            });
+            std::os::unix::fs::chown(here.join("e"), Some(0), None).expect("chown");
+            alice.stdin.take().expect("a pipe").write_all(b"\n").expect("go on");
+            let output = alice.wait_with_output().expect("python");
+            assert_eq!((output.status.success(), &*String::from_utf8_lossy(&output.stdout)), (true, ""), "{kind}");
+            let found = open.map(|file| file.metadata().map(|now| (now.mode() & 0o7777, now.len())).expect("stat"));
+            assert_eq!(found, [(0o600, 6); 3]);
+        });
+        [writer, other].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
+    }
 }

@@ -62,6 +62,24 @@ pub(super) fn standing(thread: u32, gid: u32) -> Standing {
     if is_member { Standing::Member } else { Standing::Stranger }
 }
 
+/// Returns whether a thread is known to lack the rights of a file's `owner`.
+///
+/// A capability in another user namespace gives them only for the users who are mapped there. The
+/// map of an idmapped mount is known only if it is that of the thread's own namespace, as in a pod.
+pub(super) fn is_stranger_to(thread: u32, owner: u32) -> bool {
+    let read = |path: String| fs_err::read_to_string(path).unwrap_or_default();
+    let is_here = namespace(&thread.to_string()) == namespace("self");
+    let is_capable = has_any(thread, CapabilitySet::FOWNER | CapabilitySet::CHOWN);
+    let may_pass =
+        match has_idmapped_mount(&read(format!("/proc/{thread}/mountinfo")), &read("/proc/self/mountinfo".into())) {
+            true => is_here || is_capable,
+            false => {
+                is_capable && (is_here || inside(&numbers(&read(format!("/proc/{thread}/uid_map"))), owner).is_some())
+            }
+        };
+    !may_pass && user_of(thread, None).is_some_and(|user| user.uid != owner && user.uid != 0)
+}
+
 /// Returns whether a capability may let a thread pass the kernel's checks of modes. One in another
 /// user namespace does that for the files of the users who are mapped there.
 pub(super) fn overrides_modes(thread: u32) -> bool {
@@ -98,8 +116,6 @@ fn user_of(thread: u32, stated: Option<(u32, u32)>) -> Option<User> {
     let read = |name: &str| {
         fs_err::read(format!("/proc/{thread}/{name}")).map(|text| String::from_utf8_lossy(&text).into_owned()).ok()
     };
-    let numbers =
-        |text: &str| Vec::from_iter(text.split_ascii_whitespace().filter_map(|word| word.parse::<u32>().ok()));
     let status = read("status")?;
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(numbers);
     // The fourth id is the one for file systems.
@@ -112,14 +128,17 @@ fn user_of(thread: u32, stated: Option<(u32, u32)>) -> Option<User> {
     }
     // A pod's idmapped mount shows the ids of its user namespace.
     let (uids, gids) = (numbers(&read("uid_map")?), numbers(&read("gid_map")?));
-    let inside = |map: &[u32], id: u32| {
-        map.as_chunks()
-            .0
-            .iter()
-            .find_map(|[to, from, count]| to.checked_add(id.checked_sub(*from).filter(|n| n < count)?))
-    };
     let groups = user.groups.iter().filter_map(|gid| inside(&gids, *gid)).collect();
     Some(User { uid: inside(&uids, user.uid)?, gid: inside(&gids, user.gid)?, groups })
+}
+
+fn numbers(text: &str) -> Vec<u32> {
+    text.split_ascii_whitespace().filter_map(|word| word.parse().ok()).collect()
+}
+
+/// Translates an id by the numbers of a user namespace's `uid_map` or `gid_map`.
+fn inside(map: &[u32], id: u32) -> Option<u32> {
+    map.as_chunks().0.iter().find_map(|[to, from, count]| to.checked_add(id.checked_sub(*from).filter(|n| n < count)?))
 }
 
 /// Returns whether the mount table `theirs` has an idmapped FUSE mount of a device in `ours`. Only

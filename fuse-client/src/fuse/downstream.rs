@@ -88,6 +88,10 @@ impl Downstream for KernelCache {
         callers::standing(thread, gid)
     }
 
+    fn is_stranger_to(&self, thread: u32, uid: u32) -> bool {
+        callers::is_stranger_to(thread, uid)
+    }
+
     fn is_mapped(&self, thread: u32, node: u64) -> bool {
         callers::has_mapped(thread, self.space.node(node))
     }

@@ -201,6 +201,7 @@ impl Inode {
         let same = !moved && now.attr == node.attr && now.locator == node.locator;
         if !same || stamp.outlasts(now.stamp) {
             self.note_rights(&now.attr, &node.attr);
+            self.note_owner(&now.attr, &node.attr);
             state.set(now.with_identity(node.clone()), stamp);
         }
         if moved { Update::NewVersion } else { Update::SameVersion }

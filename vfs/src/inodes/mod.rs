@@ -107,8 +107,9 @@ pub struct Inode {
     flags: AtomicU8,
     /// Whether the kernel may hold pages of an older version, which the next open must invalidate.
     pub pages_stale: AtomicBool,
-    /// Whether the mode or an owner has changed, so that a descriptor may rest on former ones.
-    has_new_rights: AtomicBool,
+    /// What has changed since the inode was made, so that the kernel's checks may rest on former
+    /// values. See [`Inode::has_new_rights`] and [`Inode::has_new_owner`].
+    new_rights: AtomicU8,
     /// The generation of the parent's name cache in which this inode was last seen (see
     /// `known.rs`).
     name_generation: AtomicU32,
@@ -143,7 +144,7 @@ impl Inode {
             lookups: AtomicU64::new(lookups),
             flags,
             pages_stale: AtomicBool::new(false),
-            has_new_rights: AtomicBool::new(false),
+            new_rights: AtomicU8::new(0),
             name_generation: AtomicU32::new(0),
             dir: (kind == FileKind::Directory).then(Box::default),
         }

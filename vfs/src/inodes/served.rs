@@ -18,6 +18,9 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire};
 pub const SEGMENT: u64 = SEGMENT_BYTES as u64;
 /// One version leaves at most this many segments to compare, which is all of 16 GiB.
 const WITNESSES_MAX: u64 = 1 << 16;
+/// The bits of `Inode::new_rights`.
+const ANY_RIGHT: u8 = 1;
+const OWNER: u8 = 2;
 
 /// What is known about the bytes of a segment that was served.
 #[derive(Debug, Clone)]
@@ -141,13 +144,26 @@ impl Inode {
     }
 
     pub(super) fn note_rights(&self, old: &Attr, new: &Attr) {
-        self.has_new_rights
-            .fetch_or(!old.partial && (old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid), AcqRel);
+        if !old.partial && (old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid) {
+            self.new_rights.fetch_or(ANY_RIGHT, AcqRel);
+        }
+    }
+
+    /// Records the owner in a reply from the origin.
+    pub(super) fn note_owner(&self, old: &Attr, new: &Attr) {
+        if !old.partial && old.uid != new.uid {
+            self.new_rights.fetch_or(OWNER, AcqRel);
+        }
     }
 
     /// Returns whether the mode or an owner has changed since the inode was made.
     pub fn has_new_rights(&self) -> bool {
-        self.has_new_rights.load(Acquire)
+        self.new_rights.load(Acquire) & ANY_RIGHT != 0
+    }
+
+    /// Returns whether another client has changed the owner since then.
+    pub fn has_new_owner(&self) -> bool {
+        self.new_rights.load(Acquire) & OWNER != 0
     }
 
     /// Returns the inode's name, or the last one that it had.

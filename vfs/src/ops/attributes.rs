@@ -96,6 +96,9 @@ impl Vfs {
             }
             s.edits.ensure_root(&inode).await?;
             let guards = s.meta.guard_change(&inode).await?;
+            if acl::is_acl(&name) {
+                s.edits.check_owner((&inode, thread), &guards).await?;
+            }
             let (tree, locator) = (request.begin(&s.handover, None)?, inode.locator());
             // An unfinished change expires the attributes, and outdates the replies in flight.
             let change = inode.begin_change();

@@ -9,10 +9,10 @@ use crate::ops::leases::freshness::RequestGuards;
 use crate::ops::meta::replaced::is_other_file;
 use crate::ops::takeover::failover::TrackedRequest;
 use crate::pending::Proposal;
-use efc_backend::tree::Change;
-use efc_common::Result;
+use efc_backend::tree::{Change, SetTime};
 use efc_common::node::SET_ID;
 use efc_common::user::Actor;
+use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -25,7 +25,7 @@ impl Edits {
         fh: Option<u64>,
         request: TrackedRequest,
     ) -> Result<(AttrOut, RequestGuards)> {
-        let change = self.without_setid_removal(inode, change);
+        let (asked, change) = (change, self.without_setid_removal(inode, change));
         if change == Change::default() {
             return self.meta.getattr(inode).await;
         }
@@ -37,6 +37,13 @@ impl Edits {
         active.waiting_resizes.fetch_sub(waits, SeqCst);
         let guards = guards?;
         fh.map_or(Ok(()), |fh| self.locks.check_locks(fh))?;
+        // Another file may have the path by now, and the kernel has not checked that one.
+        if inode.dir.is_none() && inode.is_nameless() && self.source.path_locators() && !self.files.is_open(inode.id) {
+            return gone();
+        }
+        if self.needs_owner(inode, &asked) {
+            self.check_owner((inode, thread), &guards).await?;
+        }
         let editor = match change {
             Change { size: Some(_), .. } => Some(Editor::OfContent(thread)),
             Change { mode: None, uid, gid, .. } => uid.or(gid).map(|_| Editor::OfOwner(thread)),
@@ -82,16 +89,50 @@ impl Edits {
         Ok((self.meta.attr_out(inode, &guards), guards))
     }
 
+    /// Returns whether only the owner may make a change. A writer may also clear set-id bits.
+    fn needs_owner(&self, inode: &Inode, change: &Change) -> bool {
+        let shown = self.meta.ownership.permissions(&inode.attr());
+        change.mode.is_some_and(|new| !clears_set_id(shown, new))
+            || change.uid.or(change.gid).is_some()
+            || [change.atime, change.mtime].iter().any(|time| matches!(time, Some(SetTime::At(_))))
+    }
+
+    /// Verifies that `thread` may act as the owner. The kernel decides that by whatever attributes
+    /// it has, even expired ones, so it can miss another mount's `chown`.
+    ///
+    /// # Errors
+    /// Returns [`Kind::NotPermitted`], or the origin's error.
+    pub(crate) async fn check_owner(&self, (inode, thread): (&Arc<Inode>, u32), guards: &RequestGuards) -> Result<()> {
+        // A server checks the calls that are made as a user.
+        if !self.source.users().checks_permissions || Actor::current().user().is_some() {
+            return Ok(());
+        }
+        // The guards have refreshed a file, but not a directory.
+        if self.leasing.strict.is_some() && inode.dir.is_some() && !inode.is_name_verified() && !inode.is_fresh() {
+            self.meta.refresh(inode, guards.freshness).await?;
+        }
+        let owner = self.meta.ownership.uid(&inode.attr());
+        if inode.has_new_owner() && self.kernel.downstream.is_stranger_to(thread, owner) {
+            return Err(Error::new(Kind::NotPermitted, "the file has another owner by now"));
+        }
+        Ok(())
+    }
+
     /// Adjusts a change whose mode only clears set-id bits, as the kernel's does before a write.
     fn without_setid_removal(&self, inode: &Inode, change: Change) -> Change {
         let attr = &inode.current().attr;
         let shown = self.meta.ownership.permissions(attr);
-        let Some(new) = change.mode.filter(|new| *new != shown && new | shown & SET_ID == shown) else { return change };
+        let Some(new) = change.mode.filter(|new| clears_set_id(shown, *new)) else { return change };
         // An NFS server refuses this to a writer who is not the owner, and clears the bits itself.
         let is_stranger = Actor::current().user().is_some_and(|user| user.uid != 0 && Some(user.uid) != attr.uid);
         // The bits that options such as `fs_group` add must not reach the origin.
         Change { mode: (!is_stranger).then(|| attr.mode.unwrap_or(shown) & !(shown ^ new)), ..change }
     }
+}
+
+/// Returns whether the mode `new` differs from `old` only in that it lacks set-id bits.
+fn clears_set_id(old: u32, new: u32) -> bool {
+    new != old && new | old & SET_ID == old
 }
 
 /// Returns whether a change must go through the open file to stay ordered with its writes.
