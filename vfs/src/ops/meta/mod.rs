@@ -452,6 +452,7 @@ impl Metadata {
         let (stamp, leased) = (freshness.stamp(), inode.dentry());
         let placed =
             if self.leasing.needs_name_check(inode) { self.verify_name(inode, freshness).await? } else { None };
+        let open = self.files.any(inode.id);
         let node = match (placed, self.files.direct(inode)) {
             (_, Some(file)) => file.attr().await?,
             (Some(node), None) => node,
@@ -474,7 +475,9 @@ impl Metadata {
             overlay.forget_attributes(&node);
         }
         // An open file has just moved on to `node`, so that reply counts even if it is outdated.
-        let counts = self.files.direct(inode).is_some() || !inode.is_outdated(stamp);
+        // That does not hold if the inode has turned into a newer file meanwhile.
+        let has_answered = self.files.direct(inode).zip(open).is_some_and(|(now, then)| Arc::ptr_eq(&now, &then));
+        let counts = has_answered || !inode.is_outdated(stamp);
         if counts && self.notice_replacement(inode, &node) {
             return Ok(Update::Ignored);
         }
