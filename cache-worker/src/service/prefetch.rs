@@ -1,8 +1,9 @@
 //! Prefetches the small files and blocks that mounts expect to read soon (decisions 0019 and 0032).
 //!
-//! Prefetching must not slow down real reads. It only uses free space in the slowest tier, three
-//! quarters of the fetch slots, and three eighths of the memory for data in flight. It is disabled
-//! for rate-limited sources, where it would compete with real reads for the limit.
+//! Prefetching must not slow down real reads. In the slowest tier, it only uses free space and that
+//! of data which nobody reads any more. It gets three quarters of the fetch slots, and three
+//! eighths of the memory for data in flight. It is disabled for rate-limited sources, where it
+//! would compete with real reads for the limit.
 //!
 //! On its way to a disk, a file passes through the memory tier like any other. The default eviction
 //! policy keeps hot data there, whereas `lru` moves it to the disk.
@@ -11,7 +12,7 @@ use super::{ReadPlan, Service};
 use crate::flight::{FileVersion, SegmentSource};
 use efc_backend::limit::Rates;
 use efc_common::block::{BLOCK_BYTES, PREFETCH_FILE_BYTES_MAX, segment_len, segments};
-use efc_common::id::ContentId;
+use efc_common::id::{ContentId, SegmentKey};
 use efc_common::limit::ByteBudget;
 use efc_common::metrics::{Total, counter};
 use efc_common::{Error, Kind, Result};
@@ -37,6 +38,13 @@ struct Unread {
     young: HashMap<UnreadKey, u32>,
     old: HashMap<UnreadKey, u32>,
     since: Instant,
+}
+
+impl Unread {
+    fn has(&self, segment: &SegmentKey) -> bool {
+        let keys = [(segment.content, segment.index), (segment.content, 0)];
+        keys.iter().any(|key| self.young.contains_key(key) || self.old.contains_key(key))
+    }
 }
 
 /// The limits and statistics of a worker's prefetches.
@@ -151,9 +159,9 @@ impl Service {
     /// `needs_memory`, free disk space is not enough.
     ///
     /// # Errors
-    /// Returns [`Kind::NoSpace`] if the cache is full, too many prefetched files are unread, or the
-    /// file would be pinned. Returns [`Kind::Busy`] if the source is rate-limited. Errors from the
-    /// origin are passed on.
+    /// Returns [`Kind::NoSpace`] if the cache is full of data in use, too many prefetched files are
+    /// unread, or the file would be pinned. Returns [`Kind::Busy`] if the source is rate-limited.
+    /// Errors from the origin are passed on.
     pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>, offset: u64, needs_memory: bool) -> Result<bool> {
         let all = &self.prefetches;
         if offset >= file.size || !offset.is_multiple_of(BLOCK_BYTES.into()) {
@@ -175,14 +183,14 @@ impl Service {
         let running = all.running_bytes.fetch_add(bytes, Relaxed) + bytes;
         let _running = RunningPrefetch(&all.running_bytes, bytes);
         let label = self.fetcher.label(file);
-        let has_space =
-            self.store.has_space(&first, label, running) && (!needs_memory || self.store.has_memory(running));
         let mut started = Vec::new();
         {
             // Start the fetch under this lock, so that any reader joining the fetch also finds the
             // data in `unread`.
             let mut unread = all.unread.lock();
-            if !has_space || unread.young.len() >= UNREAD_MAX {
+            let has_space = self.store.has_space(&first, label, running)
+                || self.store.has_abandoned(&first, (label, running), |other| unread.has(other));
+            if !has_space || needs_memory && !self.store.has_memory(running) || unread.young.len() >= UNREAD_MAX {
                 return Err(Error::new(Kind::NoSpace, "the cache is full, or too many prefetched files are unread"));
             }
             for run in missing.chunk_by(|a, b| a + 1 == *b) {

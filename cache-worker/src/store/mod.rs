@@ -61,7 +61,7 @@ use counters::{Counters, Removal};
 use efc_trust::at_rest::Secret;
 use encryption::Secrets;
 use segment::SlabEntry;
-use slab::{PutRequest, Slab, well_formed};
+use slab::{Fetched, PutRequest, Slab, well_formed};
 use writer::Writer;
 
 /// The minimum quota of a tier. It covers a few segments, the index, and removed entries that are
@@ -122,6 +122,8 @@ pub struct InsertOptions {
     pub label: u64,
     /// Whether a warm-up asked for the segment, so that the eviction policy must admit it.
     pub warmed: bool,
+    /// Whether no reader has asked for the segment yet.
+    pub guessed: bool,
     /// Set if another worker owns the segment, so that it may only use spare room.
     pub copy: Option<CopyTerms>,
 }
@@ -350,6 +352,21 @@ impl Store {
         last.map(|tier| tier.space_for(label)).is_some_and(|space| bytes + space.total_bytes / 8 <= space.free_bytes)
     }
 
+    /// Returns whether `key` with this `label` would replace a segment of the slowest tier that
+    /// nobody reads any more, and that is not `awaited`. One segment says little about the next, so
+    /// the `bytes` in flight must not exceed an eighth of the tier.
+    pub fn has_abandoned(
+        &self,
+        key: &SegmentKey,
+        (label, bytes): (u64, u64),
+        awaited: impl Fn(&SegmentKey) -> bool,
+    ) -> bool {
+        let last = self.tiers.disk_for(key).or(self.tiers.memory.as_ref());
+        last.is_some_and(|tier| {
+            bytes <= tier.space_for(label).total_bytes / 8 && tier.has_abandoned(key, label, awaited)
+        })
+    }
+
     /// Returns whether the memory tier could store `bytes` more without evicting anything.
     pub fn has_memory(&self, bytes: u64) -> bool {
         self.tiers.memory.as_ref().is_some_and(|tier| bytes <= tier.space().free_bytes)
@@ -448,6 +465,7 @@ impl Store {
             secret,
             label: options.label,
             warmed: options.warmed,
+            guessed: options.guessed,
             trial: true,
             spares_hot: false,
             copy: options.copy,
@@ -466,7 +484,7 @@ impl Store {
         let has_secret = self.tiers.secrets.as_ref().is_none_or(|secrets| secrets.has(request.secret));
         let spares_hot = copies && has_secret && !request.pinned && self.writer.backlog_bytes() > 0;
         let entry = memory.put(&PutRequest { spares_hot, ..*request }, &can_evict)?;
-        self.writer.offer(&entry);
+        self.writer.offer(&entry, if request.guessed { Fetched::OnGuess } else { Fetched::OnDemand });
         Ok(entry)
     }
 

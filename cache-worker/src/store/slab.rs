@@ -86,6 +86,13 @@ pub(super) struct Slab {
     reclaim: Mutex<()>,
 }
 
+/// Why a segment has come from the origin.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fetched {
+    OnDemand,
+    OnGuess,
+}
+
 /// A segment to store, with its metadata.
 #[derive(Clone, Copy)]
 pub(super) struct PutRequest<'a> {
@@ -101,6 +108,8 @@ pub(super) struct PutRequest<'a> {
     pub(super) label: u64,
     /// See [`Candidate::warmed`].
     pub(super) warmed: bool,
+    /// See [`Candidate::guessed`].
+    pub(super) guessed: bool,
     /// See [`Candidate::trial`].
     pub(super) trial: bool,
     /// See [`Candidate::spares_hot`].
@@ -120,8 +129,8 @@ impl PutRequest<'_> {
     }
 
     fn candidate(&self) -> Candidate {
-        let (spares_hot, warmed, trial) = (self.spares_hot, self.warmed, self.trial);
-        Candidate { spares_hot, warmed, trial, ..candidate(&self.key, self.len, self.label, self.copy) }
+        let PutRequest { spares_hot, warmed, guessed, trial, .. } = *self;
+        Candidate { spares_hot, warmed, guessed, trial, ..candidate(&self.key, self.len, self.label, self.copy) }
     }
 }
 
@@ -292,17 +301,17 @@ impl Slab {
     /// Returns whether another tier's `entry` is missing and would be admitted directly, skipping
     /// the window for provisional entries (see [`Candidate::trial`]).
     ///
-    /// If `fetched` is true, this also counts an access to the key. Hits in other tiers are counted
-    /// through `seen` instead.
-    pub(super) fn admits(&self, entry: &SlabEntry, fetched: bool) -> bool {
+    /// For an entry that has just been `fetched`, this also counts an access to the key. Hits in
+    /// other tiers are counted through `seen` instead.
+    pub(super) fn admits(&self, entry: &SlabEntry, fetched: Option<Fetched>) -> bool {
         let (mut s, key, len) = (self.state.lock(), &entry.key, entry.len);
         if self.ejected() || s.find(key).is_some_and(|e| self.is_readable(e)) {
             return false;
         }
         let full = s.resident + cost(len) > self.resident_limit(&s);
         let c = Candidate { full, promoted: self.tier() == Tier::Memory, ..entry.candidate() };
-        if fetched {
-            s.policy.seen(c);
+        if let Some(why) = fetched {
+            s.policy.seen(Candidate { guessed: why == Fetched::OnGuess, ..c });
         }
         s.policy.admit(c)
     }

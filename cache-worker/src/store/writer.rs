@@ -22,7 +22,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard, Once};
 
 use super::Tiers;
 use super::segment::{Segment, SlabEntry, Tier};
-use super::slab::{PutRequest, Slab};
+use super::slab::{Fetched, PutRequest, Slab};
 use super::table::cost;
 
 /// The maximum number of queued promotions.
@@ -111,18 +111,18 @@ impl Writer {
     pub(super) fn offer_recovered(&self) {
         self.recovered.call_once(|| {
             let keys = self.state.tiers.memory.iter().flat_map(|memory| memory.keys());
-            keys.filter_map(|key| self.state.pending(&key)).for_each(|entry| self.offer(&entry));
+            keys.filter_map(|key| self.state.pending(&key)).for_each(|entry| self.offer(&entry, Fetched::OnDemand));
         });
     }
 
     /// Queues a memory entry for writing, if it is new and the disk's policy admits it.
-    pub(super) fn offer(&self, entry: &SlabEntry) {
+    pub(super) fn offer(&self, entry: &SlabEntry, why: Fetched) {
         let tiers = &self.state.tiers;
         let Some((memory, disk)) = tiers.memory.as_ref().zip(tiers.disk_for(&entry.key)) else { return };
         if entry.offered.swap(true, Relaxed) {
             return;
         }
-        if !(disk.admits(entry, true) || entry.pinned.load(Relaxed)) {
+        if !(disk.admits(entry, Some(why)) || entry.pinned.load(Relaxed)) {
             return entry.copy_resolved.store(true, Relaxed);
         }
         let mut q = self.state.queue.lock();
@@ -158,7 +158,7 @@ impl Writer {
     /// Queues a disk entry for promotion after a repeated hit, if the memory tier admits it.
     pub(super) fn promote(&self, entry: &Arc<SlabEntry>) {
         let Some(memory) = &self.state.tiers.memory else { return };
-        if self.thread.is_none() || entry.offered.load(Relaxed) || !memory.admits(entry, false) {
+        if self.thread.is_none() || entry.offered.load(Relaxed) || !memory.admits(entry, None) {
             return;
         }
         let mut q = self.state.queue.lock();
@@ -361,7 +361,7 @@ impl WriterState {
         let promote = matches!(job, Job::Promote(_));
         let pinned = !promote && entry.pinned.load(Relaxed);
         // The target may have filled up since its policy admitted the entry, so ask it again.
-        if !(pinned || target.admits(entry, false)) {
+        if !(pinned || target.admits(entry, None)) {
             return;
         }
         let segment = Segment { entry: entry.clone() };
@@ -379,6 +379,7 @@ impl WriterState {
             secret: entry.secret,
             label: entry.label,
             warmed: false,
+            guessed: false,
             trial: false,
             spares_hot: false,
             copy: entry.copy(),

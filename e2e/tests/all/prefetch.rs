@@ -1,4 +1,4 @@
-//! Tests prefetching of small files. It must fetch each file only once and never evict other data.
+//! Tests prefetching of small files. It must fetch each file only once and never evict data in use.
 
 use anyhow::{Result, ensure};
 use efc_e2e::{Cluster, Mount, WorkerSpec, wait_for, within};
@@ -21,9 +21,21 @@ struct CachedBucket {
 impl CachedBucket {
     /// Starts a bucket and two workers with a memory tier of `memory` each.
     fn start(latency: Duration, memory: &str) -> Result<CachedBucket> {
+        Self::with_workers(latency, WorkerSpec { memory: memory.into(), ..WorkerSpec::default() })
+    }
+
+    /// Starts a cache that is full, and whose policy cannot tell which data is still in use.
+    fn without_room() -> Result<CachedBucket> {
+        let args = vec!["--policy".into(), "lru".into()];
+        let store = Self::with_workers(SLOW, WorkerSpec { memory: "4MiB".into(), args, ..WorkerSpec::default() })?;
+        store.read("s3://data", "prefetch=off", 0..480)?;
+        store.s3.reset_stats();
+        Ok(store)
+    }
+
+    fn with_workers(latency: Duration, worker: WorkerSpec) -> Result<CachedBucket> {
         let dir = scratch("prefetch")?;
         make_flat(&dir.path().join("data"), FILES, BYTES)?;
-        let worker = WorkerSpec { memory: memory.into(), ..WorkerSpec::default() };
         let s3 = S3Ro::start(dir.path(), latency)?;
         Ok(CachedBucket { cluster: Cluster::start(1, &[worker.clone(), worker])?, s3, dir })
     }
@@ -129,19 +141,38 @@ fn the_stats_of_a_mount_include_prefetched_files_that_nobody_has_read() -> Resul
 }
 
 #[test]
-fn prefetch_does_not_evict_cached_data() -> Result<()> {
+fn prefetch_does_not_evict_a_hot_set() -> Result<()> {
     let store = CachedBucket::start(SLOW, "4MiB")?;
-    store.read("s3://data", "ro", shuffled().take(40))?;
+    let read_hot = || store.read("s3://data", "prefetch=off", 0..50);
+    (0..4).try_for_each(|_| read_hot().map(drop))?;
+    store.read("s3://data", "ro", shuffled().filter(|n| *n >= 50).take(80))?;
     ensure!(store.files("fetched")? > 40);
-    assert_eq!(store.cluster.metric("efc_cache_evictions_total", "")?, 0.0);
+    assert_eq!(read_hot()?["tiers"]["origin"]["bytes"], 0);
+    Ok(())
+}
+
+#[test]
+fn an_epoch_is_prefetched_into_the_space_of_a_finished_job() -> Result<()> {
+    let store = CachedBucket::start(SLOW, "32MiB")?;
+    let dir = scratch("prefetch")?;
+    make_flat(&dir.path().join("old"), 96, 1 << 20)?;
+    let s3 = S3Ro::start(dir.path(), Duration::ZERO)?;
+    let options = [&store.cluster.option(), &format!("endpoint={}", s3.endpoint()), "prefetch=off"];
+    let earlier = Mount::start("s3://old", &options, &s3.target().env())?;
+    let files = Vec::from_iter((0..96).map(|n| earlier.path.join(format!("{n:05}.dat"))));
+    within(TIMEOUT, move || files.iter().try_for_each(|path| std::fs::read(path).map(drop)))?;
+    earlier.finish(&[])?;
+    ensure!(store.cluster.metric("efc_cache_evictions_total", "")? > 0.0, "the cache is not full");
+    store.read("s3://data", "ro", shuffled())?;
+    let used = store.files("used")?;
+    ensure!(used > FILES * 3 / 4, "only {used} files were prefetched");
+    assert_eq!(store.s3.stats().bytes, FILES * BYTES);
     Ok(())
 }
 
 #[test]
 fn a_full_cache_still_reads_ahead_in_listing_order() -> Result<()> {
-    let store = CachedBucket::start(SLOW, "4MiB")?;
-    store.read("s3://data", "prefetch=off", 0..480)?;
-    store.s3.reset_stats();
+    let store = CachedBucket::without_room()?;
     store.read("s3://data", "ro", 480..540)?;
     assert_eq!(store.files("fetched")?, 0, "the workers have no space to prefetch");
     let files = store.s3.stats().bytes / BYTES;
@@ -187,9 +218,7 @@ fn skipped_files_are_prefetched_only_while_the_cache_has_space() -> Result<()> {
     store.read("s3://data", "ro", (0..FILES).step_by(4))?;
     ensure!(store.files("used")? > FILES / 8, "one of four ranks should get a window");
 
-    let store = CachedBucket::start(SLOW, "4MiB")?;
-    store.read("s3://data", "prefetch=off", 0..480)?;
-    store.s3.reset_stats();
+    let store = CachedBucket::without_room()?;
     store.read("s3://data", "ro", (480..FILES).step_by(4))?;
     assert_eq!(store.s3.stats().bytes / BYTES, 30);
     Ok(())

@@ -17,6 +17,8 @@ pub(super) struct ListNode {
     pub(super) stamps: [u32; 2],
     /// The list that contains the entry, or [`ABSENT`].
     pub(super) list: u8,
+    /// Whether the first stamp is that of a guess, which no request has followed.
+    pub(super) is_guess: bool,
 }
 
 /// The value of `ListNode::list` for an entry that is not in any list.
@@ -68,12 +70,17 @@ impl<const N: usize> Lists<N> {
     pub(super) fn add(&mut self, id: u32, list: u8, hash: u32, cost: u32, stamps: [u32; 2]) {
         self.unlink(id);
         let at = id as usize;
-        let node = ListNode { prev: NONE, next: NONE, cost, hash, stamps, list: ABSENT };
+        let node = ListNode { prev: NONE, next: NONE, cost, hash, stamps, list: ABSENT, is_guess: false };
         if at >= self.nodes.len() {
             self.nodes.resize(at + 1, node);
         }
         self.nodes[at] = node;
         self.push(id, list);
+    }
+
+    /// Sets [`ListNode::is_guess`] until the entry is added again.
+    pub(super) fn mark_as_guess(&mut self, id: u32) {
+        self.nodes[id as usize].is_guess = true;
     }
 
     /// Moves an existing entry to the head of `list`.

@@ -50,6 +50,8 @@ pub(super) struct Candidate {
     pub(super) promoted: bool,
     /// Whether a warm-up asked for the entry. The policy must admit it.
     pub(super) warmed: bool,
+    /// Whether no reader has asked for the entry yet.
+    pub(super) guessed: bool,
     /// See [`super::InsertOptions::label`].
     pub(super) label: u64,
     /// Set if the entry is a copy, which no [`EvictionPolicy`] sees.
@@ -60,6 +62,11 @@ pub(super) struct Candidate {
 pub(super) trait EvictionPolicy: Send {
     /// Returns whether the candidate is worth storing.
     fn admit(&mut self, candidate: Candidate) -> bool;
+    /// Returns an entry that nobody reads any more, and that would give way to `_guess`, if the
+    /// policy knows that. The guess has not been seen yet.
+    fn abandoned_for(&self, _guess: Candidate) -> Option<u32> {
+        None
+    }
     /// Starts tracking the entry in slot `id`, which was just stored, recovered, unpinned or
     /// warmed up.
     fn insert(&mut self, id: u32, candidate: Candidate);

@@ -195,6 +195,18 @@ impl Partitions {
         self.parts[own].policy.admit(Candidate { full, ..c })
     }
 
+    /// Returns whether `c` would take the place of data that nobody reads any more, and that is not
+    /// `awaited`.
+    pub(in crate::store) fn has_abandoned(&self, c: Candidate, awaited: impl Fn(u32) -> bool) -> bool {
+        let own = self.part_of(c.label);
+        let donor = if self.exceeds_limit(c) { Some(own) } else { self.donors(c).first().copied() };
+        let Some(part) = donor.map(|at| &self.parts[at]) else { return false };
+        if donor != Some(own) {
+            return self.clock.now_s().saturating_sub(part.read_s) >= IDLE_S;
+        }
+        part.policy.abandoned_for(c).is_some_and(|id| !awaited(if own == 0 { id } else { part.slots[id as usize] }))
+    }
+
     /// See [`EvictionPolicy::seen`].
     pub(in crate::store) fn seen(&mut self, c: Candidate) {
         if c.copy.is_none() {

@@ -183,12 +183,18 @@ impl ScanResistant {
         if c.promoted && last == 0 {
             return None;
         }
+        self.outrun(c, tails).or_else(|| self.abandoned(tails, last, previous))
+    }
+
+    /// Returns a resident that has lost its readers, and may give way to a key with the given past
+    /// requests.
+    fn abandoned(&self, tails: &[Option<Tail>], last: u64, previous: u64) -> Option<u32> {
         // A scan repeats a few requests, which must not displace a hot set that is in use.
         let may_go = |t: &&Tail| {
             if self.is_reserved(t) { last > t.last.max(self.often_at) } else { !self.take_turns(t, last, previous) }
         };
-        let oldest = || tails.iter().flatten().filter(may_go).map(|t| (self.renewed(t), t.list, t.id)).min();
-        self.outrun(c, tails).or_else(|| oldest().filter(|(at, ..)| *at < self.marks.0[0]).map(|(.., id)| id))
+        let oldest = tails.iter().flatten().filter(may_go).map(|t| (self.renewed(t), t.list, t.id)).min();
+        oldest.filter(|(at, ..)| *at < self.marks.0[0]).map(|(.., id)| id)
     }
 
     fn choose(&self, c: Candidate, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
@@ -234,6 +240,11 @@ impl EvictionPolicy for ScanResistant {
         tails.iter().all(Option::is_none) || self.displaced(c, &tails).is_some()
     }
 
+    fn abandoned_for(&self, c: Candidate) -> Option<u32> {
+        let [last, previous, _] = self.history.get(c.hash).map(|stamp| self.time(stamp));
+        self.abandoned(&self.tails(c, &mut |_| true), last, previous)
+    }
+
     fn insert(&mut self, id: u32, c: Candidate) {
         let is_on_trial = c.trial && self.outrun(c, &self.tails(c, &mut |_| true)).is_none();
         let [last, previous, third_last] = self.history.take(c.hash);
@@ -248,6 +259,9 @@ impl EvictionPolicy for ScanResistant {
             (false, false) => (Self::list_for([last, previous]), previous),
         };
         self.lists.add(id, list, c.hash, c.cost, [self.stamp(), previous]);
+        if c.guessed {
+            self.lists.mark_as_guess(id);
+        }
         self.history.fit(self.lists.len());
         self.spill();
     }
@@ -280,7 +294,9 @@ impl EvictionPolicy for ScanResistant {
         let node = *self.lists.get(id)?;
         // The candidate's own record is still needed for its insert.
         let stamps = self.history.get(c.hash);
-        self.history.set(node.hash, [node.stamps[0], node.stamps[1], 0]);
+        // The first read of a lost guess must not pass for a repeated request.
+        let [last, previous] = node.stamps;
+        self.history.set(node.hash, if node.is_guess { [previous, 0, 0] } else { [last, previous, 0] });
         self.history.set(c.hash, stamps);
         self.lists.unlink(id).then_some(id)
     }
@@ -301,7 +317,8 @@ impl EvictionPolicy for ScanResistant {
                 self.renew(list, last.min(t.last));
             }
         }
-        self.marks.1 += u64::from(c.cost);
+        // Guesses come in bursts, during which even a busy job renews nothing.
+        self.marks.1 += if c.guessed { 0 } else { u64::from(c.cost) };
         if self.marks.1 >= (self.window_bytes() / 4).max(MARK_MISSES_MIN * u64::from(c.cost)) {
             self.marks = ([self.marks.0[1], self.now], 0);
         }

@@ -6,8 +6,9 @@ use super::super::BypassReason;
 use super::super::counters::Removal;
 use super::super::policy::{Candidate, CopyTerms, ShareTerms};
 use super::super::segment::SlabEntry;
-use super::super::table::{SlabTable, cost};
+use super::super::table::{SlabTable, candidate, cost};
 use super::{INDEX_SLACK_SLOTS, PutRequest, SLOTS_MAX, Slab};
+use efc_common::block::SEGMENT_BYTES;
 use efc_common::id::SegmentKey;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -54,6 +55,18 @@ impl Slab {
         let s = self.state.lock();
         let (all, (limit, used)) = (self.space_of(&s), s.policy.limit_of(label).unwrap_or((u64::MAX, 0)));
         Space { total_bytes: all.total_bytes.min(limit), free_bytes: all.free_bytes.min(limit.saturating_sub(used)) }
+    }
+
+    /// See [`super::super::Store::has_abandoned`].
+    pub(in super::super) fn has_abandoned(
+        &self,
+        key: &SegmentKey,
+        label: u64,
+        awaited: impl Fn(&SegmentKey) -> bool,
+    ) -> bool {
+        let s = self.state.lock();
+        let awaited = |slot: u32| s.slots[slot as usize].as_ref().is_some_and(|entry| awaited(&entry.key));
+        !self.ejected() && s.policy.has_abandoned(candidate(key, SEGMENT_BYTES, label, None), awaited)
     }
 
     /// Returns whether the tier would store a copy of `bytes`.
