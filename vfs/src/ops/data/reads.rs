@@ -27,6 +27,7 @@ use efc_backend::tree::OpenFile;
 use efc_common::lease::Mode;
 use efc_common::{Kind, Result};
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use std::ops::Range;
 use std::sync::Arc;
 use tracing::trace;
@@ -65,6 +66,10 @@ impl Reads {
                 Err(e) if !is_gone(&e) || self.files.has_writer(inode.id) => return Err(e),
                 other => other.err(),
             };
+            // Another mount may be about to remove the newer file too. Strict ones check at OPEN.
+            let at = inode.last_dentry().filter(|_| lost.is_some() && self.meta.leasing.strict.is_none());
+            let _open_lease =
+                OptionFuture::from(at.as_ref().map(|at| self.meta.guard_open_at(at))).await.transpose()?;
             let no_removal = self.files.hold_up_removal(inode.last_dentry().as_ref()).await;
             let alone = active.following.lock().await;
             if let Some(e) = lost.filter(|_| inode.current().is_same_file(&old))
