@@ -321,6 +321,7 @@ impl Store {
             t.counters.looked_up(Tier::Memory, found.is_some());
             if let Some((entry, counted)) = found {
                 if counted {
+                    entry.count_hit();
                     t.hit_on_disks(key, as_owner);
                 }
                 return Some(Segment { entry });
@@ -333,7 +334,7 @@ impl Store {
                 if counted && let Some(memory) = &t.memory {
                     memory.seen(&entry);
                 }
-                if entry.hit_before.swap(true, Relaxed) {
+                if entry.count_hit() > 0 {
                     self.writer.promote(&entry);
                 }
                 return Some(Segment { entry });
@@ -347,7 +348,7 @@ impl Store {
     /// free. Pending copies from memory count as stored. Prefetching leaves this margin for data
     /// that clients request. The limit of the share that has `label` applies too.
     pub fn has_space(&self, key: &SegmentKey, label: u64, bytes: u64) -> bool {
-        let last = self.tiers.disk_for(key).or(self.tiers.memory.as_ref());
+        let last = self.tiers.slowest_for(key);
         let bytes = bytes + self.writer.backlog_bytes() / self.tiers.disks.len().max(1) as u64;
         last.map(|tier| tier.space_for(label)).is_some_and(|space| bytes + space.total_bytes / 8 <= space.free_bytes)
     }
@@ -361,8 +362,7 @@ impl Store {
         (label, bytes): (u64, u64),
         awaited: impl Fn(&SegmentKey) -> bool,
     ) -> bool {
-        let last = self.tiers.disk_for(key).or(self.tiers.memory.as_ref());
-        last.is_some_and(|tier| {
+        self.tiers.slowest_for(key).is_some_and(|tier| {
             bytes <= tier.space_for(label).total_bytes / 8 && tier.has_abandoned(key, label, awaited)
         })
     }
@@ -466,6 +466,7 @@ impl Store {
             label: options.label,
             warmed: options.warmed,
             guessed: options.guessed,
+            hits: 0,
             trial: true,
             spares_hot: false,
             copy: options.copy,
@@ -514,6 +515,10 @@ impl Tiers {
     /// Reports a hit in memory to the disks, which would otherwise evict the hottest data first.
     fn hit_on_disks(&self, key: &SegmentKey, as_owner: bool) {
         self.disks.iter().find_map(|disk| disk.get(key, as_owner));
+    }
+
+    fn slowest_for(&self, key: &SegmentKey) -> Option<&Arc<Slab>> {
+        self.disk_for(key).or(self.memory.as_ref())
     }
 
     /// Chooses the disk for a new key by weighted rendezvous hashing over the healthy disks. When a

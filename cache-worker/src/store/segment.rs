@@ -12,7 +12,7 @@ use std::fmt;
 use std::fs::File;
 use std::ops::{Deref, Range};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -132,8 +132,8 @@ pub(super) struct SlabEntry {
     pub(super) pinned: AtomicBool,
     /// The [`CopyTerms`] of a copy, or 0. Only modified while the slab's state is locked.
     pub(super) copy: AtomicU32,
-    /// Whether this disk entry has had a hit. If so, the next hit may promote it to memory.
-    pub(super) hit_before: AtomicBool,
+    /// The number of hits, up to 255. The second one may promote a disk entry to memory.
+    hits: AtomicU8,
     /// For a memory entry, whether a disk tier has been asked to store a copy. For a disk entry,
     /// whether it is queued for promotion.
     pub(super) offered: AtomicBool,
@@ -164,7 +164,7 @@ impl SlabEntry {
             sums: r.sums,
             pinned: AtomicBool::new(r.pinned),
             copy: AtomicU32::new(copy.map_or(0, |terms| terms.0.get())),
-            hit_before: AtomicBool::new(false),
+            hits: AtomicU8::new(0),
             offered: AtomicBool::new(false),
             copy_resolved: AtomicBool::new(false),
             verified: AtomicBool::new(verified),
@@ -173,6 +173,15 @@ impl SlabEntry {
 
     pub(super) fn copy(&self) -> Option<CopyTerms> {
         std::num::NonZeroU32::new(self.copy.load(Relaxed)).map(CopyTerms)
+    }
+
+    /// Counts a hit, and returns the number of earlier ones.
+    pub(super) fn count_hit(&self) -> u8 {
+        self.hits.fetch_update(Relaxed, Relaxed, |hits| hits.checked_add(1)).unwrap_or(u8::MAX)
+    }
+
+    pub(super) fn hits(&self) -> u8 {
+        self.hits.load(Relaxed)
     }
 
     pub(super) fn sums(&self) -> &[u32] {

@@ -110,6 +110,8 @@ pub(super) struct PutRequest<'a> {
     pub(super) warmed: bool,
     /// See [`Candidate::guessed`].
     pub(super) guessed: bool,
+    /// See [`Candidate::hits`].
+    pub(super) hits: u8,
     /// See [`Candidate::trial`].
     pub(super) trial: bool,
     /// See [`Candidate::spares_hot`].
@@ -129,8 +131,8 @@ impl PutRequest<'_> {
     }
 
     fn candidate(&self) -> Candidate {
-        let PutRequest { spares_hot, warmed, guessed, trial, .. } = *self;
-        Candidate { spares_hot, warmed, guessed, trial, ..candidate(&self.key, self.len, self.label, self.copy) }
+        let PutRequest { spares_hot, warmed, guessed, hits, trial, .. } = *self;
+        Candidate { spares_hot, warmed, guessed, hits, trial, ..candidate(&self.key, self.len, self.label, self.copy) }
     }
 }
 

@@ -380,6 +380,7 @@ impl WriterState {
             label: entry.label,
             warmed: false,
             guessed: false,
+            hits: if promote { 0 } else { entry.hits() },
             trial: false,
             spares_hot: false,
             copy: entry.copy(),
@@ -406,9 +407,10 @@ impl WriterState {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Inserted;
-    use super::super::suite::{TierKind, insert, open, two_tiers};
+    use super::super::suite::{TierKind, content, insert, key, open, two_tiers};
+    use super::super::{InsertOptions, Inserted};
     use super::*;
+    use efc_common::checksum::granule_sums;
 
     #[test]
     fn a_burst_delays_writes_until_it_pauses_or_grows_too_long_or_is_flushed() {
@@ -420,6 +422,33 @@ mod tests {
         assert_eq!(burst(BURST_MAX).delayed_until(start + BURST_MAX), None);
         assert_eq!(Queue { backlog_bytes: BURST_BYTES_MAX, ..burst(short) }.delayed_until(start + short), None);
         assert_eq!(Queue { flushing: 1, ..burst(short) }.delayed_until(start + short), None);
+    }
+
+    #[test]
+    fn a_hot_set_outlasts_a_scan_although_its_hits_came_before_its_copies() {
+        let (dir, plain) = (TierKind::Disk.dir(), InsertOptions::default());
+        let store = open(two_tiers(dir.path(), 8 << 20, 32 << 20)).expect("open");
+        // This thread stands in for a writer that gets the CPU only now and then.
+        let (state, mut buffer) = (&store.writer.state, Vec::new());
+        let mut catch_up = || {
+            while let Some(job) = { state.next_write(&mut state.queue.lock()) } {
+                state.copy(&job, &store.tiers.disks[0], &mut buffer);
+                state.queue.lock().backlog_bytes -= job.finish();
+            }
+        };
+        store.writer.stop();
+        let bytes = content(1, 64 << 10);
+        let read = |n| {
+            if store.get(&key(n)).is_none() {
+                store.insert(key(n), std::slice::from_ref(&bytes), &granule_sums(&bytes), plain);
+            }
+        };
+        (0..3).for_each(|_| (0..100).for_each(read));
+        for n in 1000..2500 {
+            catch_up();
+            read(n);
+        }
+        assert_eq!((0..100).filter(|n| !store.contains(&key(*n))).count(), 0);
     }
 
     #[test]

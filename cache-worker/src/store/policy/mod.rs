@@ -52,6 +52,8 @@ pub(super) struct Candidate {
     pub(super) warmed: bool,
     /// Whether no reader has asked for the entry yet.
     pub(super) guessed: bool,
+    /// The hits that the entry had in a faster tier while it waited for this one.
+    pub(super) hits: u8,
     /// See [`super::InsertOptions::label`].
     pub(super) label: u64,
     /// Set if the entry is a copy, which no [`EvictionPolicy`] sees.

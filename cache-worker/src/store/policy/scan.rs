@@ -255,6 +255,8 @@ impl EvictionPolicy for ScanResistant {
         let (list, previous) = match (c.warmed, is_on_trial) {
             (true, _) => (WARMED, 0),
             (false, true) => (WINDOW, previous),
+            // Those hits were recent, because the entry still had to be copied.
+            (false, false) if c.hits > 0 => (if c.hits > 1 || previous != 0 { OFTEN } else { TWICE }, self.stamp()),
             (false, false) if third_last != 0 => (OFTEN, previous),
             (false, false) => (Self::list_for([last, previous]), previous),
         };
