@@ -374,11 +374,14 @@ impl OpenFiles {
     }
 
     /// Returns the inodes that are open for writing, with their open files.
-    pub(crate) fn writers(&self) -> Vec<(Arc<Inode>, Arc<dyn OpenFile>)> {
-        let t = self.tables.lock();
-        let mut seen = HashSet::new();
+    ///
+    /// Each file is looked up in its turn. A caller that waits for one file must not keep the
+    /// others beyond their close, because an open object stands for its key.
+    pub(crate) fn writers(&self) -> impl Iterator<Item = (Arc<Inode>, Arc<dyn OpenFile>)> {
+        let (t, mut seen) = (self.tables.lock(), HashSet::new());
         let writers = t.handles.values().filter(|h| h.writes() && seen.insert(h.inode.id));
-        writers.filter_map(|h| Some((h.inode.clone(), t.nodes.get(&h.inode.id)?.file.clone()))).collect()
+        let inodes = Vec::from_iter(writers.map(|h| h.inode.clone()));
+        inodes.into_iter().filter_map(|inode| self.any(inode.id).map(|file| (inode, file)))
     }
 
     /// Returns whether any handle reads the inode with direct I/O.
