@@ -91,7 +91,7 @@ impl Vfs {
             if let Some(change) = s.as_mode(&inode, thread, &name, to.as_ref().map(|(value, _)| value)).await? {
                 return Ok(((), s.edits.set_attr((&inode, thread), change, None, request).await?.1));
             }
-            if s.has_lost_locator(&inode) {
+            if s.meta.has_lost_locator(&inode) {
                 return gone();
             }
             s.edits.ensure_root(&inode).await?;
@@ -121,11 +121,6 @@ impl Vfs {
 }
 
 impl FsCore {
-    /// Returns whether the inode's locator may refer to another file by now.
-    fn has_lost_locator(&self, inode: &Inode) -> bool {
-        inode.is_nameless() && self.source.path_locators()
-    }
-
     /// Returns the bits above the permissions that a node keeps when `thread` gives it an ACL. It
     /// stays set-group-id only for a member of its group or a privileged caller.
     fn kept_bits(&self, inode: &Inode, thread: u32) -> u32 {
@@ -165,7 +160,8 @@ impl FsCore {
             self.meta.getattr(inode).await?;
         }
         let node = inode.current().node();
-        if !self.source.keeps_xattr(b"user.") || !self.meta.may_have_xattrs(&node) || self.has_lost_locator(inode) {
+        if !self.source.keeps_xattr(b"user.") || !self.meta.may_have_xattrs(&node) || self.meta.has_lost_locator(inode)
+        {
             return Ok(Vec::new());
         }
         let all = self.source.xattrs(&node.locator).await?;

@@ -19,8 +19,7 @@ use crate::ops::FsCore;
 use crate::ops::meta::Metadata;
 use crate::pending::{Ahead, Content, Unflushed, is_order_name};
 use efc_backend::tree::OpenFile;
-use efc_common::lease::{DirKey, FileKey, LeaseSpec, Mode, Scope};
-use efc_common::node::Attr;
+use efc_common::lease::{DirKey, FileKey, LeaseSpec, Mode, Peeked, Scope};
 use efc_common::order::Class;
 use efc_common::{Result, Retry};
 use futures::future::join_all;
@@ -162,16 +161,17 @@ impl Recalls {
             && self.nodes_in(leasing, scope).iter().any(|inode| self.files.has_writer(inode.id))
     }
 
-    /// Returns `None` unless the file `scope` is dirty. Adds the attributes of an object that is
-    /// large or unfinished. Any other may be a marker, which must be stored before it is seen.
-    pub(super) fn describe(&self, scope: &Scope) -> Option<Option<Box<Attr>>> {
-        let (Some(leasing), Scope::File(dir, file)) = (&self.leasing.strict, scope) else { return None };
+    /// Answers a peek at the file `scope`. Only a large or unfinished object shows its attributes.
+    /// Any other may be a marker, which must be stored before it is seen.
+    pub(super) fn describe(&self, scope: &Scope) -> Peeked {
+        let (Some(leasing), Scope::File(dir, file)) = (&self.leasing.strict, scope) else { return Peeked::Flushed };
         let overlay = self.writes.overlay.as_ref().filter(|_| self.writes.quirks.identifies_by_key);
         let node = overlay.and_then(|overlay| overlay.find_overlay(&dir.key(), file.as_bytes(), Instant::now())?);
         let is_shown = |size| Class::of_file(size) == Class::Large || self.is_unfinished(leasing, scope);
         match node.filter(|node| self.writes.changes.is_placeholder(&node.version) && is_shown(node.attr.size)) {
-            Some(node) => Some(Some(Box::new(node.attr))),
-            None => self.dirty_files(leasing, dir).contains_key(file).then_some(None),
+            Some(node) => Peeked::Dirty(Some(Box::new(node.attr))),
+            None if self.dirty_files(leasing, dir).contains_key(file) => Peeked::Dirty(None),
+            None => Peeked::Flushed,
         }
     }
 

@@ -80,7 +80,7 @@ impl LeasedCache for Weak<FsCore> {
     }
 
     fn peek(&self, file: &Scope) -> Peeked {
-        self.upgrade().and_then(|shared| shared.recalls.describe(file)).map_or(Peeked::Flushed, Peeked::Dirty)
+        self.upgrade().map_or(Peeked::Flushed, |shared| shared.recalls.describe(file))
     }
 
     async fn apply_hints(&self, hints: Vec<Hint>) {

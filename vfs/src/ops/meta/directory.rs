@@ -114,8 +114,7 @@ impl Directories {
 
     /// Returns whether a listing of `dir` has neither expired nor been invalidated.
     pub(crate) fn is_valid(&self, dir: &Inode, stamp: Stamp) -> bool {
-        stamp.of(&dir.current().attr).is_fresh()
-            && dir.dir.as_ref().is_some_and(|state| self.floor(state, &dir.locator()).admits(stamp.asked))
+        stamp.of(&dir.current().attr).is_fresh() && self.admits(dir, stamp.asked)
     }
 
     /// Returns the highest floor that applies to the listing of a directory.

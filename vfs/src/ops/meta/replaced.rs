@@ -40,6 +40,11 @@ pub(crate) fn is_other_file(inode: &Inode, node: &Node) -> bool {
 }
 
 impl Metadata {
+    /// Returns whether the inode's locator may refer to another file by now.
+    pub(crate) fn has_lost_locator(&self, inode: &Inode) -> bool {
+        inode.is_nameless() && self.source.path_locators()
+    }
+
     /// Separates an open inode from its key if the key now holds another file, `node`. Returns
     /// whether it did so.
     ///

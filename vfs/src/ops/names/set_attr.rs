@@ -38,7 +38,7 @@ impl Edits {
         let guards = guards?;
         fh.map_or(Ok(()), |fh| self.locks.check_locks(fh))?;
         // Another file may have the path by now, and the kernel has not checked that one.
-        if inode.dir.is_none() && inode.is_nameless() && self.source.path_locators() && !self.files.is_open(inode.id) {
+        if inode.dir.is_none() && self.meta.has_lost_locator(inode) && !self.files.is_open(inode.id) {
             return gone();
         }
         if self.needs_owner(inode, &asked) {
