@@ -56,7 +56,6 @@ pub(crate) enum AdminCommand {
         args: backup::RestoreArgs,
     },
     /// List the cache workers; drain, undrain or forget one
-    // Existing scripts use `nodes`, the command's name in the first release.
     #[command(alias = "nodes")]
     Workers {
         #[command(flatten)]

@@ -73,7 +73,7 @@ async fn a_user_of_a_node_reaches_nothing_of_its_volumes() {
     let (node, chmod) = (kubelet.dir.path(), |dir: &Path, mode| {
         fs::create_dir_all(dir).and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(mode))).expect("dir")
     });
-    // Kubelet closes its own directory. An earlier version of EFC has left `shared` open.
+    // Kubelet closes its own directory. Somebody has left `shared` open.
     [("", 0o755), ("pods", 0o750), ("run/shared", 0o755)].iter().for_each(|(dir, mode)| chmod(&node.join(dir), *mode));
     chmod(data.path(), 0o777);
     fs::write(data.path().join("f"), "content").expect("write");
