@@ -371,12 +371,12 @@ fn nothing_overtakes_a_large_file() {
 }
 
 #[test]
-fn only_an_empty_file_or_a_rename_waits_for_a_small_file() {
+fn only_a_marker_waits_for_a_small_file() {
     let s = s3_with_bucket();
     let m = mount(&s, &[]);
     s.fault(put_fault("part", refused()));
     assert!(shell(&m, "cd $0; echo 1 > part; echo 2 > other; sync other; mkdir d; : > _SUCCESS"));
-    assert!(!shell(&m, "mv $0/other $0/renamed"));
+    assert!(!shell(&m, "mv $0/other $0/renamed") && !shell(&m, "ln -s part $0/link"));
     await_retry(&m, &s);
     assert_eq!(names(&s), ["d/", "other"]);
     s.clear_faults();

@@ -195,7 +195,7 @@ pub(crate) trait ChangeLog: Lifecycle {
     }
 
     /// Flushes the closed files that a change must not overtake. `own` is the directory and name of
-    /// the file that the change moves or removes, which need not reach the origin under that name.
+    /// the file that the change makes, moves or removes, which need not be flushed under that name.
     async fn flush_ahead(&self, _ahead: Ahead<'_>, _own: Option<(Bytes, &[u8])>) -> Result<()> {
         Ok(())
     }

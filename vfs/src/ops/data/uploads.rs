@@ -52,7 +52,7 @@ impl WritePath {
     }
 
     /// Uploads the closed files that a change must not overtake. `own` is the directory and name of
-    /// the file that the change moves or removes.
+    /// the file that the change makes, moves or removes.
     ///
     /// Call this before acquiring leases, so that the wait does not delay a recall.
     pub(crate) async fn upload_ahead(&self, ahead: Ahead<'_>, own: Option<(&Inode, &[u8])>) -> Result<()> {

@@ -91,7 +91,10 @@ impl Edits {
         request: TrackedRequest,
     ) -> Result<(EntryOut, RequestGuards)> {
         at.check_not_reserved()?;
-        self.writes.upload_ahead(Ahead::Large, None).await?;
+        match new.kind {
+            NewKind::Symlink(_) => self.writes.upload_ahead(Ahead::All, Some((&at.dir, &at.name))).await?,
+            _ => self.writes.upload_ahead(Ahead::Large, None).await?,
+        }
         if new.kind != NewKind::Directory {
             self.meta.await_closed_elsewhere(&at.dir).await?;
         }
