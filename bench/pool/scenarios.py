@@ -148,6 +148,7 @@ def tail():
 
 
 def neighbour(tiers):
+    """On a busy machine, a mount may avoid a worker as slow. The other one then fetches its share, which counts as misses."""
     hosts, hot, scan = cluster(tiers, count=2), Store("hot", small(400, 256 * KiB)), Store("scan", small(96, 16 * MiB))
     each(lambda h: h.mount(hot) and h.mount(scan), hosts)
     for host in hosts: host.limit(400)
