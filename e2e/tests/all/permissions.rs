@@ -454,3 +454,51 @@ fn rights_that_another_mount_has_taken_away_are_gone_at_once() {
         [writer, other].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
     }
 }
+
+#[test]
+fn a_check_of_one_object_does_not_open_the_next_one_of_its_name() {
+    let source = Source::new("s3");
+    let (writer, other) = (source.mount(&["rw"]), source.mount(&["rw"]));
+    // Each attempt passes the kernel's check of the old file, and may then wait for the rename.
+    let attempts = ["read text <f; echo $text", "echo evil 1<>f", "truncate -cs1 f"];
+    let closings = ["chmod 600 new", "chmod 666 new; setfacl -m u:1000:- new"];
+    for n in 0..24 {
+        let (attempt, closing) = (attempts[n % 3], closings[n % 2]);
+        let prepare = format!("mkdir {n}; cd {n}; echo open >f; chmod 666 f; mkdir -m 700 ../t{n}; cd ../t{n}");
+        assert_eq!(run_as(ROOT, &writer.path, &format!("{prepare}; echo secret >new; {closing}")), "");
+        let (there, signs) = (other.path.join(n.to_string()), tempfile::tempdir().expect("a directory"));
+        fs::set_permissions(signs.path(), fs::Permissions::from_mode(0o777)).expect("chmod");
+        let at = signs.path().display().to_string();
+        let script =
+            format!("set +e; until [ -e {at}/stop ]; do text=; {attempt}; : >{at}/begun; done 2>/dev/null | uniq");
+        let alice = std::thread::spawn(move || run_as(ALICE, &there, &script));
+        let replace = format!("until [ -e {at}/begun ]; do sleep .01; done; mv t{n}/new {n}/f; sleep .1; : >{at}/stop");
+        assert_eq!(run_as(ROOT, &writer.path, &replace), "");
+        assert!(!alice.join().expect("her attempts").contains("secret"), "{attempt} after {closing}");
+        assert_eq!(run_as(ROOT, &writer.path, &format!("cat {n}/f")), "secret", "{attempt} after {closing}");
+    }
+    [writer, other].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
+}
+
+#[test]
+fn cached_rights_allow_no_change_to_the_next_object_of_a_name() {
+    let source = Source::new("s3");
+    let writer = source.mount(&["rw"]);
+    assert_eq!(run_as(ROOT, &writer.path, "for n in 0 1 2; do mkdir $n; echo old >$n/f; chown 1000 $n/f; done"), "");
+    assert_eq!(run_as(ROOT, &writer.path, "install -do1000 d"), "");
+    let other = source.mount(&["rw", "consistency=ttl=600"]);
+    assert_eq!(run_as(ALICE, &other.path, "stat -c %u d"), "1000");
+    assert_eq!(run_as(ROOT, &writer.path, "rmdir d; mkdir -m 700 d"), "");
+    assert!(run_as(ALICE, &other.path, "chmod 777 d").ends_with("not permitted"));
+    let python = |call: &str| format!("/usr/bin/python3 -c \"import os; os.{call}\"");
+    let attempts = ["chmod 666 f".into(), python("truncate('f', 0)"), python("setxattr('f', 'user.a', b'')")];
+    for (n, attempt) in attempts.iter().enumerate() {
+        let [here, there] = [&writer, &other].map(|m| m.path.join(n.to_string()));
+        assert_eq!(run_as(ALICE, &there, "stat -c %u f"), "1000");
+        assert_eq!(run_as(ROOT, &here, "echo secret >new; chmod 600 new; mv new f"), "");
+        let said = run_as(ALICE, &there, attempt);
+        assert!(said.contains(DENIED) || said.contains("not permitted"), "{attempt}: {said}");
+        assert_eq!(run_as(ROOT, &here, "stat -c '%a %s' f"), "600 7");
+    }
+    [writer, other].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
+}

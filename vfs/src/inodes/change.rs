@@ -251,7 +251,12 @@ impl Inode {
 impl Namespace {
     /// Applies a reply from the origin to an inode that follows its file.
     pub fn refresh(&self, inode: &Arc<Inode>, node: &Node, stamp: Stamp) -> Update {
-        let update = inode.update(node, stamp);
+        let fileid = || (self.mode == InodeMode::Objects).then(|| inode.current().attr.fileid);
+        let (before, update) = (fileid(), inode.update(node, stamp));
+        if fileid() != before {
+            // A successor tells by the id whether a key still has the same file.
+            self.record(inode);
+        }
         self.note_links(inode, &node.attr);
         update
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use efc_proto::{convert, state};
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -114,7 +114,6 @@ impl Namespace {
             return Err(corrupt("unknown format").with("format", c.format));
         }
         let mut known: HashMap<u64, Arc<Inode>> = HashMap::with_capacity(c.inodes.len());
-        let open: HashSet<u64> = c.handles.iter().map(|handle| handle.node).collect();
         let mut last = 0;
         for saved in &c.inodes {
             if saved.id <= last || saved.id >= c.next_id {
@@ -132,10 +131,6 @@ impl Namespace {
             if nodes == InodeMode::Versions && inode.size() > 0 {
                 // The journal does not record reads.
                 inode.note_read();
-            }
-            if nodes == InodeMode::Objects && !open.contains(&saved.id) {
-                // The journal follows the file id of an object only while it is open.
-                inode.set_fileid(0);
             }
             known.insert(saved.id, Arc::new(inode));
         }

@@ -74,8 +74,8 @@ pub enum InodeMode {
         /// own. Otherwise, a file has a single locator that is never reused.
         paths: bool,
     },
-    /// Like `Follow`, for the objects of a bucket. An inode follows whatever file its key holds,
-    /// unless the file system takes its name away (see `ops/meta/replaced.rs`).
+    /// Like `Follow`, for the objects of a bucket. An inode follows its key to any file with the
+    /// same rights, unless the file system takes its name away (see `ops/meta/replaced.rs`).
     Objects,
 }
 
@@ -422,7 +422,8 @@ impl Namespace {
     /// Returns whether `inode` follows the file `node`, in any version.
     pub fn is_same_file(&self, inode: &Inode, node: &Node) -> bool {
         let now = inode.current();
-        let has_id = self.mode == InodeMode::Objects || now.attr.fileid == node.attr.fileid;
+        let has_id =
+            now.attr.fileid == node.attr.fileid || self.mode == InodeMode::Objects && !inode.is_stranger(&now, node);
         inode.can_follow(&now, node) && now.locator == node.locator && has_id || inode.was_born_as(&node.locator)
     }
 

@@ -166,6 +166,24 @@ impl Inode {
         self.new_rights.load(Acquire) & OWNER != 0
     }
 
+    /// Returns whether the object `node` is another file than `now`, with rights that may differ.
+    /// The inode must not follow its key there, because a request may have passed the kernel's
+    /// check of the former file.
+    pub fn is_stranger(&self, now: &Content, node: &Node) -> bool {
+        let (old, new) = (&now.attr, &node.attr);
+        // An id of zero is unknown. A program that stores the same content again drops the id.
+        let may_be_same = [0, old.fileid].contains(&new.fileid)
+            || old.fileid == 0
+            || now.version == node.version && new.mode.is_none();
+        let mut above = std::iter::successors(self.dentry(), |d| d.parent.dentry());
+        !may_be_same
+            && ((old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid)
+                || old.has_xattrs
+                || new.has_xattrs
+                || self.has_new_rights()
+                || above.any(|d| d.parent.has_new_rights()))
+    }
+
     /// Returns the inode's name, or the last one that it had.
     pub fn last_dentry(&self) -> Option<Dentry> {
         self.dentry().or_else(|| self.active().former.lock().clone())

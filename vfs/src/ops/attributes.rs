@@ -91,11 +91,12 @@ impl Vfs {
             if let Some(change) = s.as_mode(&inode, thread, &name, to.as_ref().map(|(value, _)| value)).await? {
                 return Ok(((), s.edits.set_attr((&inode, thread), change, None, request).await?.1));
             }
+            s.edits.ensure_root(&inode).await?;
+            let guards = s.meta.guard_change(&inode).await?;
+            s.edits.check_object(&inode, false, &guards).await?;
             if s.meta.has_lost_locator(&inode) {
                 return gone();
             }
-            s.edits.ensure_root(&inode).await?;
-            let guards = s.meta.guard_change(&inode).await?;
             if acl::is_acl(&name) {
                 s.edits.check_owner((&inode, thread), &guards).await?;
             }

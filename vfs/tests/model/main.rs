@@ -109,8 +109,10 @@ fn open_files_outlast_their_removal() {
 /// Longer runs have found faults with these. A change of timing can make a seed miss its race.
 #[test]
 fn the_seeds_of_former_faults_pass() {
-    let seeds =
-        [1136, 1435, 2037, 2691, 3812, 3907, 3919, 4106, 6466, 10056, 10493, 10808, 10996, 11906, 13144, 15314, 16750];
+    let seeds = [
+        138, 1136, 1435, 2037, 2691, 3812, 3907, 3919, 4106, 6466, 10056, 10493, 10808, 10996, 11906, 13144, 15314,
+        16750,
+    ];
     for seed in seeds {
         assert!(events_of(MAIN_TEST, seed).contains("origin:"));
     }

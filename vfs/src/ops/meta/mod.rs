@@ -484,7 +484,6 @@ impl Metadata {
         let before = inode.attr().fileid;
         let update = self.namespace.refresh(inode, &node, stamp);
         if inode.attr().fileid != before && self.files.is_open(inode.id) {
-            self.namespace.record_identity(inode);
             self.handover.commit_journal();
         }
         Ok(update)
@@ -555,6 +554,10 @@ impl Metadata {
     /// Refreshes an inode from the origin. Returns false if its name no longer refers to it.
     pub(crate) async fn revalidate(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<bool> {
         if inode.dentry().is_none() || self.writes.quirks.identifies_by_key {
+            // The overlay would answer for a directory from its own cache.
+            if let Some(overlay) = self.writes.overlay.as_ref().filter(|_| inode.dir.is_some()) {
+                overlay.forget_attributes(&inode.current().node());
+            }
             self.refresh(inode, freshness).await?;
             return Ok(true);
         }

@@ -49,15 +49,13 @@ impl Metadata {
     /// whether it did so.
     ///
     /// An inode whose content nobody has seen becomes the new file instead. Its readers opened it
-    /// through an outdated listing, and must not fail for that. Unless that file is public, this
-    /// is left to their first read, which checks their rights.
+    /// through an outdated listing, and must not fail for that. Unless that file is public and has
+    /// the same rights, this is left to their first read, which checks them.
     pub(crate) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
         let is_replaced = self.writes.quirks.identifies_by_key && is_other_file(inode, node);
         let Some(file) = self.files.any(inode.id).filter(|_| is_replaced) else { return false };
-        let mut above = std::iter::successors(inode.dentry(), |d| d.parent.dentry());
         if is_public(&node.attr, Right::Read)
-            && !node.attr.has_xattrs
-            && !above.any(|d| d.parent.has_new_rights())
+            && self.namespace.is_same_file(inode, node)
             && !inode.was_read()
             && self.fits_inode(inode, node)
             && self.files.direct(inode).is_none()
@@ -199,7 +197,8 @@ impl Metadata {
         match self.writes.quirks.identifies_by_key {
             true => {
                 let Some(known) = known() else { return false };
-                if known.can_follow(&known.current(), node) {
+                let now = known.current();
+                if known.can_follow(&now, node) && !known.is_stranger(&now, node) {
                     return state.outdates(stamp) && self.files.is_open(known.id) && is_other_file(&known, node);
                 }
                 let ours = self.writes.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.asked));

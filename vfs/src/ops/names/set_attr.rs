@@ -41,6 +41,9 @@ impl Edits {
         if inode.dir.is_none() && self.meta.has_lost_locator(inode) && !self.files.is_open(inode.id) {
             return gone();
         }
+        if fh.is_none() {
+            self.check_object(inode, change.size.is_some(), &guards).await?;
+        }
         if self.needs_owner(inode, &asked) {
             self.check_owner((inode, thread), &guards).await?;
         }
@@ -87,6 +90,28 @@ impl Edits {
             state.times.lock().reset();
         }
         Ok((self.meta.attr_out(inode, &guards), guards))
+    }
+
+    /// Verifies the rights by which the kernel has allowed a change to an object's attributes, if
+    /// the mount has no leases. No server would, and the key may have another file by now.
+    /// `is_by_path` means that the change surely came without a descriptor.
+    ///
+    /// # Errors
+    /// See [`crate::ops::meta::Metadata::check_permissions`].
+    pub(crate) async fn check_object(
+        &self,
+        inode: &Arc<Inode>,
+        is_by_path: bool,
+        guards: &RequestGuards,
+    ) -> Result<()> {
+        if self.leasing.strict.is_some() || !self.writes.quirks.identifies_by_key {
+            Ok(())
+        } else if is_by_path || inode.dir.is_none() && !self.files.is_open(inode.id) {
+            self.meta.check_permissions(inode, guards).await
+        } else {
+            // The kernel would not repeat a call on a descriptor.
+            self.meta.revalidate(inode, guards.freshness).await.map(drop)
+        }
     }
 
     /// Returns whether only the owner may make a change. A writer may also clear set-id bits.
