@@ -376,7 +376,11 @@ impl FileIo {
             active.may_be_unlisted.store(false, Ordering::SeqCst);
         }
         if self.writes.is_dirty(&*handle.file) {
-            return self.meta.guard_change(inode).await;
+            let guards = self.meta.guard_change(inode).await?;
+            if self.writes.quirks.identifies_by_key && inode.is_nameless() && !inode.is_lost() {
+                self.leasing.await_removal(inode).await;
+            }
+            return Ok(guards);
         }
         Ok(self.leasing.guard_if_held(inode).unwrap_or_else(RequestGuards::none))
     }

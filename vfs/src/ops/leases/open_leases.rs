@@ -100,6 +100,16 @@ impl Leasing {
         }
     }
 
+    /// Waits until the mount that has announced the removal of an object has succeeded or failed.
+    /// A flush would otherwise take the removal for failed, and then conflict with it.
+    pub(crate) async fn await_removal(&self, inode: &Inode) {
+        let leasing = self.any().filter(|leasing| leasing.leases.valid_until() > Instant::now());
+        let Some((leasing, at)) = leasing.zip(inode.last_dentry()) else { return };
+        if let Some(want) = leasing.open_lease_at(&self.namespace, &at.parent, &at.name) {
+            hold(leasing, want).await;
+        }
+    }
+
     /// Acquires the open lease of a file that had to be opened without it.
     pub(crate) fn hold_open_lease_later(self: &Arc<Self>, inode: &Inode) {
         self.hold_open_lease_with(inode, ());

@@ -103,10 +103,18 @@ impl ObjectHandle {
 
     /// Drops the local changes, for whatever the store has under the file's key.
     async fn follow_store(&self, inner: &mut FileInner) -> Result<()> {
-        if absent_is_none(self.load(inner).await)?.is_none() {
-            inner.removed = true;
-            self.state.publish(&self.core, inner);
-            self.core.entries.names.set_removed(&inner.dir, &inner.name);
+        let names = &self.core.entries.names;
+        match absent_is_none(self.core.entries.head(&inner.locator).await)? {
+            Some((node, theirs)) if meta::is_alike(&inner.metadata, &theirs) => self.adopt(inner, &node, theirs),
+            Some((node, theirs)) => {
+                self.core.mark_removed(self, inner);
+                names.set_present(&inner.dir, &inner.name, meta::apply(node, &theirs));
+            }
+            None => {
+                inner.removed = true;
+                self.state.publish(&self.core, inner);
+                names.set_removed(&inner.dir, &inner.name);
+            }
         }
         Ok(())
     }
@@ -174,7 +182,7 @@ impl ObjectHandle {
         let stored = async {
             inner.locator = self.core.store.objects.child(&inner.dir, &name, false)?;
             let theirs = absent_is_none(self.core.entries.head(&before.0).await)?;
-            inner.build_on(theirs.as_ref().map(|(node, _)| node));
+            inner.build_on(theirs.as_ref());
             (inner.data_dirty, inner.is_saving_copy) = (true, true);
             Ok((self.core.store_at(inner, &Condition::Absent).await?, theirs))
         };
@@ -215,9 +223,10 @@ impl ObjectHandle {
             tracing::warn!(key = %inner.locator.escape_ascii(), name = %name.escape_ascii(), "a file that did not fit \
                 into staging keeps its name; the version that it replaces was saved under another");
         }
-        let (theirs, before) = (theirs.map(|(node, _)| node), inner.base.clone());
+        let before = inner.base.clone();
         inner.build_on(theirs.as_ref());
-        let stored = core.store_at(inner, &theirs.map_or(Condition::Absent, |n| Condition::Version(n.version))).await;
+        let condition = theirs.map_or(Condition::Absent, |(node, _)| Condition::Version(node.version));
+        let stored = core.store_at(inner, &condition).await;
         match &stored {
             Ok(node) => self.committed(inner, node),
             // The next attempt must meet the conflict again.
@@ -234,11 +243,13 @@ fn gone_is_conflict(e: Error) -> Error {
 }
 
 impl FileInner {
-    /// Takes the unchanged ranges from another writer's object, because the base may be gone.
-    fn build_on(&mut self, theirs: Option<&Node>) {
+    /// Takes the unchanged ranges from another writer's object, because the base may be gone. They
+    /// become zeros if that object may be private.
+    fn build_on(&mut self, theirs: Option<&(Node, Metadata)>) {
         // The base of a pending copy is another file, which the conflict does not affect.
         if self.copied.is_none() {
-            let theirs = theirs.filter(|_| self.extents.needs_base());
+            let may_read = |m: &Metadata| m.mode.is_none() || meta::is_alike(&self.metadata, m);
+            let theirs = theirs.filter(|(_, m)| self.extents.needs_base() && may_read(m)).map(|(node, _)| node);
             self.extents.rebase(theirs.map_or(0, |node| node.attr.size));
             self.base = theirs.map(Base::of);
         }

@@ -107,6 +107,13 @@ pub(super) fn is_same_file(one: &Metadata, other: &Metadata) -> bool {
     one.other.get(FILE_ID) == other.other.get(FILE_ID)
 }
 
+/// Returns whether a descriptor of the file with the metadata `ours` may reach the object that has
+/// taken its key. Nobody has checked its user's rights to a different file.
+pub(super) fn is_alike(ours: &Metadata, theirs: &Metadata) -> bool {
+    let rights = |m: &Metadata| (m.mode, m.uid, m.gid, m.xattrs());
+    is_same_file(ours, theirs) || rights(ours) == rights(theirs)
+}
+
 /// Returns the id of an object that another program has stored. All mounts derive the same one.
 pub(crate) fn implied_id(version: &[u8]) -> u64 {
     xxh3_64(version)

@@ -111,7 +111,7 @@ impl ObjectHandle {
         self.core.entries.head(&inner.locator).await.map(|(node, metadata)| self.adopt(inner, &node, metadata))
     }
 
-    fn adopt(&self, inner: &mut FileInner, node: &Node, metadata: Metadata) {
+    pub(in crate::pending::bucket) fn adopt(&self, inner: &mut FileInner, node: &Node, metadata: Metadata) {
         let same = inner.base.as_ref().is_some_and(|b| b.version == node.version);
         if !same || inner.metadata != metadata {
             inner.changed = None;

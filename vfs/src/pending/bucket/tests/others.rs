@@ -81,6 +81,28 @@ async fn pending_timestamps_are_discarded_if_the_file_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_conflict_gives_a_descriptor_no_access_to_a_private_successor() {
+    let rig = rig(true).await;
+    let private = Metadata { mode: Some(0o100600), uid: Some(7), ..Default::default() };
+    for (name, writes) in [("times", false), ("data", true)] {
+        let (file, locator) = (rig.create(name, b"public").await, Bytes::from(format!("m/{name}")));
+        file.sync(false).await.expect("sync");
+        match writes {
+            true => file.write(0, Bytes::from_static(b"P")).await.expect("write"),
+            false => file.set_attr(&Change { size: Some(6), ..Change::default() }).await.expect("truncate"),
+        };
+        rig.server.remove("b", format!("m/{name}"));
+        let (body, free) = (vec![Bytes::from_static(b"secret")], Condition::Absent);
+        rig.tree.core.store.objects.put(&locator, body, &private, &free).await.expect("put");
+        assert!(file.sync(false).await.is_err_and(|e| e.is(Kind::Conflict)), "{name}");
+        assert_eq!(file.read(0..6).await.ok().as_deref(), writes.then_some(&b"P\0\0\0\0\0"[..]), "{name}");
+        file.write(0, Bytes::from_static(b"evil")).await.expect("write");
+        file.sync(false).await.expect("sync");
+        assert_eq!(rig.stored(name).expect("the private object"), "secret");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_successor_commits_pending_timestamps() {
     let rig = rig(true).await;
     let process = FakeMountProcess::first(&rig).await;
