@@ -180,7 +180,7 @@ impl Inode {
     /// Another mount's word for a file's rights may be false, and the kernel may check by any reply
     /// that it has had. The rights of an inode therefore never change by such a word, nor after it.
     pub fn can_follow(&self, now: &Content, node: &Node) -> bool {
-        let rights = |attr: &Attr| (attr.mode, attr.uid, attr.gid, attr.has_xattrs);
+        let rights = |attr: &Attr| (super::rights(attr), attr.has_xattrs);
         self.kind == node.attr.kind
             && (!self.has(ONE_VERSION) || now.version == node.version)
             && (now.version != PEEKED && node.version != PEEKED || rights(&now.attr) == rights(&node.attr))

@@ -79,6 +79,11 @@ pub enum InodeMode {
     Objects,
 }
 
+/// Returns the stored mode, owner and group.
+pub(crate) fn rights(attr: &Attr) -> [Option<u32>; 3] {
+    [attr.mode, attr.uid, attr.gid]
+}
+
 /// A name of an inode in a directory.
 #[derive(Debug, Clone)]
 pub struct Dentry {
@@ -228,8 +233,7 @@ impl Inode {
     fn is_version(&self, now: &Content, node: &Node) -> bool {
         // An object keeps its version in a chmod. The kernel can discard the attributes that a
         // lookup returns for a known inode, so new permissions need a new one, as on a NAS.
-        let permissions = |attr: &Attr| (attr.mode, attr.uid, attr.gid);
-        let is_alike = self.dir.is_some() || permissions(&now.attr) == permissions(&node.attr);
+        let is_alike = self.dir.is_some() || rights(&now.attr) == rights(&node.attr);
         let is_same = self.kind == node.attr.kind && now.locator == node.locator && now.version == node.version;
         is_same && is_alike && !self.has(STALE)
     }

@@ -3,7 +3,7 @@
 //! The kernel serves its pages without asking, so whatever a READ has returned counts as seen. Most
 //! files are read whole or not at all, and then one flag says everything.
 
-use super::{Content, Dentry, Inode, LOST, Namespace, READ, STALE};
+use super::{Content, Dentry, Inode, LOST, Namespace, READ, STALE, rights};
 use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_client::peers::FileRef;
@@ -144,7 +144,7 @@ impl Inode {
     }
 
     pub(super) fn note_rights(&self, old: &Attr, new: &Attr) {
-        if !old.partial && (old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid) {
+        if !old.partial && rights(old) != rights(new) {
             self.new_rights.fetch_or(ANY_RIGHT, AcqRel);
         }
     }
@@ -172,16 +172,16 @@ impl Inode {
     pub fn is_stranger(&self, now: &Content, node: &Node) -> bool {
         let (old, new) = (&now.attr, &node.attr);
         // An id of zero is unknown. A program that stores the same content again drops the id.
-        let may_be_same = [0, old.fileid].contains(&new.fileid)
-            || old.fileid == 0
-            || now.version == node.version && new.mode.is_none();
+        let is_stored_again = now.version == node.version && new.mode.is_none();
+        if old.fileid == new.fileid || old.fileid == 0 || new.fileid == 0 || is_stored_again {
+            return false;
+        }
         let mut above = std::iter::successors(self.dentry(), |d| d.parent.dentry());
-        !may_be_same
-            && ((old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid)
-                || old.has_xattrs
-                || new.has_xattrs
-                || self.has_new_rights()
-                || above.any(|d| d.parent.has_new_rights()))
+        rights(old) != rights(new)
+            || old.has_xattrs
+            || new.has_xattrs
+            || self.has_new_rights()
+            || above.any(|d| d.parent.has_new_rights())
     }
 
     /// Returns the inode's name, or the last one that it had.

@@ -14,7 +14,7 @@ pub(super) mod times;
 
 use crate::errors::is_gone;
 use crate::inodes::change::{PEEKED, Update};
-use crate::inodes::{Dentry, Inode, Namespace, ROOT_ID};
+use crate::inodes::{Dentry, Inode, Namespace, ROOT_ID, rights};
 use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::open::OpenFiles;
 use crate::ops::data::pages::KernelView;
@@ -393,12 +393,8 @@ impl Metadata {
     /// # Errors
     /// Returns [`Kind::Stale`] if any of them has changed, which makes the kernel check again.
     pub(crate) async fn check_permissions(&self, inode: &Arc<Inode>, guards: &RequestGuards) -> Result<()> {
-        let permissions = || {
-            let attr = inode.attr();
-            (attr.mode, attr.uid, attr.gid)
-        };
-        let before = permissions();
-        if self.revalidate(inode, guards.freshness).await? && permissions() == before {
+        let before = rights(&inode.attr());
+        if self.revalidate(inode, guards.freshness).await? && rights(&inode.attr()) == before {
             return Ok(());
         }
         // The kernel retries only once, so a successor must not find the same difference again.

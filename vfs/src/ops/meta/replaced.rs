@@ -12,7 +12,7 @@ use super::invalidate::Outdated;
 use crate::Notification;
 use crate::errors::{gone, unless_gone};
 use crate::inodes::change::moved_below;
-use crate::inodes::{Dentry, Inode};
+use crate::inodes::{Dentry, Inode, rights};
 use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::versions::CHANGES_MAX;
 use crate::pending::implied_id;
@@ -151,7 +151,7 @@ impl Metadata {
         let shown = |a| (self.ownership.permissions(a), self.ownership.uid(a), self.ownership.gid(a));
         match self.source.shared_listing() {
             true => shown(one) == shown(other),
-            false => (one.mode, one.uid, one.gid) == (other.mode, other.uid, other.gid),
+            false => rights(one) == rights(other),
         }
     }
 
