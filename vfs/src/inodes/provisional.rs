@@ -5,7 +5,7 @@
 
 use super::{CHANGED, Inode, Namespace, OWN_NUMBER, SHOWS_FILEID};
 use bytes::Bytes;
-use efc_common::node::{Node, Time};
+use efc_common::node::{Attr, Node, Time};
 
 /// The start of a provisional locator.
 pub const PROVISIONAL_PREFIX: &[u8] = b"\xffnew-";
@@ -30,11 +30,23 @@ impl Inode {
         self.has(SHOWS_FILEID).then(|| self.current().attr.fileid).filter(|id| *id != 0).unwrap_or(self.id)
     }
 
-    /// Returns the ctime that applications see for the origin's `ctime`. Programs such as tar would
-    /// take the arrival of a deferred change at the server for another change.
-    pub fn shown_ctime(&self, ctime: Time) -> Time {
-        let shown = self.state.read().active.as_ref().and_then(|active| *active.shown_ctime.lock());
-        shown.filter(|(stored, _)| *stored == ctime).map_or(ctime, |(_, shown)| shown)
+    /// Returns the mtime and the ctime that applications see for the origin's `attr`.
+    ///
+    /// Programs such as tar would take the arrival of a deferred change at the server for another
+    /// change. A directory's times must not go back while the server lacks its latest names.
+    pub fn shown_times(&self, attr: &Attr) -> (Time, Time) {
+        let state = self.state.read();
+        let Some(active) = &state.active else { return (attr.mtime, attr.ctime) };
+        let instead = |pair: Option<(Time, Time)>, of| pair.filter(|(stored, _)| *stored == of).map(|(_, shown)| shown);
+        let ctime = instead(*active.shown_ctime.lock(), attr.ctime).unwrap_or(attr.ctime);
+        instead(*active.deferred_names.lock(), ctime).map_or((attr.mtime, ctime), |time| (time, time))
+    }
+
+    /// Records that a change to this directory's names was deferred at `time`.
+    pub fn defer_names(&self, time: Time) {
+        let ((_, shown), active) = (self.shown_times(&self.attr()), self.active());
+        let mut deferred = active.deferred_names.lock();
+        *deferred = Some((deferred.filter(|(_, last)| *last == shown).map_or(shown, |(stored, _)| stored), time));
     }
 
     /// Returns whether the inode once had the provisional `locator`.
@@ -78,6 +90,25 @@ impl Namespace {
         drop((changes, state));
         if is_born {
             self.record(inode);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::inodes::InodeMode;
+    use crate::inodes::tests::{dir, stamp};
+
+    #[test]
+    fn a_directory_keeps_the_time_of_its_deferred_names_until_the_server_has_another() {
+        let at = |secs| Attr { mtime: Time { secs, nanos: 0 }, ctime: Time { secs, nanos: 0 }, ..dir("/o").attr };
+        let root = Namespace::new(Node { attr: at(1), ..dir("/o") }, InodeMode::Versions).root();
+        let shown = |stored| <[Time; 2]>::from(root.shown_times(&at(stored))).map(|time| time.secs);
+        for secs in [5, 6] {
+            root.defer_names(at(secs).ctime);
+            root.set_attr(at(secs), stamp());
+            assert_eq!([1, secs, 7].map(shown), [[secs; 2], [secs; 2], [7; 2]]);
         }
     }
 }

@@ -181,6 +181,8 @@ pub struct ActiveState {
     pub(super) born_as: Mutex<Option<Bytes>>,
     /// The server's ctime after a deferred change, and the one that programs have seen instead.
     pub(super) shown_ctime: Mutex<Option<(Time, Time)>>,
+    /// The ctime of a directory before a deferred change to its names, and the time of that change.
+    pub(super) deferred_names: Mutex<Option<(Time, Time)>>,
     /// The inode's names other than the primary one.
     links: Mutex<Vec<Dentry>>,
     /// Lets the namespace count the states that outlast the use of their inodes.

@@ -73,13 +73,14 @@ impl Metadata {
         let hidden = if has_hidden { self.files.hidden_names(inode.id) } else { 0 };
         // No reply can update the attributes of an object that another has replaced.
         let is_replaced = self.writes.quirks.identifies_by_key && inode.is_stale() && inode.is_nameless();
+        let (mtime, ctime) = inode.shown_times(attr);
         NodeAttr {
             ino: inode.number(),
             size: attr.size,
             blocks: attr::blocks(attr),
             atime: attr.atime.unwrap_or(attr.mtime),
-            mtime: attr.mtime,
-            ctime: inode.shown_ctime(attr.ctime),
+            mtime,
+            ctime,
             mode: attr::type_bits(attr.kind) | own.permissions(attr),
             nlink: if is_replaced { 0 } else { attr.nlink.saturating_sub(hidden) },
             uid: own.uid(attr),

@@ -160,6 +160,7 @@ impl Deferrals {
                 let mut node = before.node();
                 node.attr.mtime = Time::now();
                 node.attr.ctime = node.attr.mtime;
+                dir.defer_names(node.attr.mtime);
                 dir.begin_change().finish(node, ttl.min(before.stamp.remaining()));
             }
             (Outcome::Sent, None) => {
