@@ -310,6 +310,10 @@ impl Conn {
             Message::Read(read) => service.serve_read(to, self.plan_read(&read, 0)?).await,
             Message::ReadMany(m) if !m.prefetch.is_empty() => self.prefetch(to, m.prefetch).await,
             Message::ReadMany(m) if !m.locate.is_empty() => self.locate(to, &m.locate).await,
+            Message::ReadMany(data::ReadMany { tally: Some(tally), .. }) => {
+                let total = service.prefetches.tally(&self.source(tally.slot)?.spec.url(), &tally.set, tally.amount);
+                to.message(data::Data { last: true, total, ..Default::default() }).await
+            }
             Message::ReadMany(m) => self.serve_batch(to, m.items, deadline).await,
             Message::List(l) => service.list(to, self.slot(l.slot, &l.dir)?.0, l).await,
             Message::Scan(scan) => {

@@ -306,6 +306,7 @@ mod tests {
             proptest::collection::vec(read(), 0..5).prop_map(|items| data::ReadMany {
                 prefetch: items.clone(),
                 locate: items.clone(),
+                tally: None,
                 items
             }
             .into()),

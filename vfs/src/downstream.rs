@@ -141,12 +141,6 @@ pub trait Downstream: Send + Sync + 'static {
         false
     }
 
-    /// Returns whether the process of `thread` has mapped the file with the inode number `_ino`.
-    /// This can block until that process's reads are answered.
-    fn is_mapped(&self, _thread: u32, _ino: u64) -> bool {
-        false
-    }
-
     /// Returns how `thread` has requested the lock for which it waits, or `None` if that is
     /// unknown.
     async fn locking(&self, _thread: u32) -> Option<Locking> {

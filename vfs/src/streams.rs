@@ -23,6 +23,9 @@ use tokio::time::Instant;
 pub const PART_BYTES: u64 = 1 << 20;
 /// The number of streams tracked per inode. The least recently used one is replaced.
 const STREAMS_MAX: usize = 8;
+/// Reads must return to an earlier part of a file this often before they count as scattered. Any
+/// program that follows an index or a footer does so a few times.
+const RETURNS_MIN: u64 = 5;
 /// How far a read may be from the expected offset and still belong to the stream.
 const TOLERANCE_BYTES: u64 = 2 << 20;
 /// A stream may skip this much, because it then still needs every segment from the origin.
@@ -94,6 +97,8 @@ struct WindowEstimate {
 pub struct Streams {
     list: Vec<SequentialStream>,
     clock: u64,
+    /// How many streams have started, and how many of them before most of the others.
+    starts: (u64, u64),
     /// The time of the last failed read. The next read clears it.
     failed: Option<Instant>,
 }
@@ -116,6 +121,12 @@ impl Streams {
     /// arrives twice. This returns true at most once per failure.
     pub fn is_retry(&mut self) -> bool {
         self.failed.take().is_some_and(|at| at.elapsed() < RETRY_WINDOW)
+    }
+
+    /// Returns whether the reads jump back and forth. A scan that skips data does not, even if its
+    /// threads overtake each other. In random order, half of all streams start before most others.
+    pub fn are_scattered(&self) -> bool {
+        self.starts.1 >= RETURNS_MIN.max(self.starts.0 / 4)
     }
 
     /// Records a read and returns its plan. `window_max_bytes` limits read-ahead, and 0 disables
@@ -175,6 +186,8 @@ impl Streams {
         // fetch all of it.
         let eager = read.start == 0 && (read.end >= EAGER_BYTES || file_bytes <= PART_BYTES);
         let window = if eager { WINDOW_MIN_BYTES.min(window_max_bytes) } else { 0 };
+        let is_return = 2 * self.list.iter().filter(|s| s.start > read.start).count() > self.list.len();
+        self.starts = (self.starts.0 + 1, self.starts.1 + u64::from(is_return));
         if self.list.len() == STREAMS_MAX
             && let Some(oldest) = self.list.iter().enumerate().min_by_key(|(_, s)| s.used).map(|(i, _)| i)
         {
@@ -217,57 +230,6 @@ impl Streams {
         let unit = if s.window >= BLOCK_BYTES as u64 { BLOCK_BYTES as u64 } else { PART_BYTES };
         s.ahead = (s.next + s.window).next_multiple_of(unit).max(from);
         ReadPlan::Sequential { ahead: from..s.ahead }
-    }
-}
-
-/// Decides when to prefetch all of a file that is mapped into memory.
-///
-/// A model's tensors and a library's pages are loaded in no useful order, but nearly all of them
-/// are. Requests cannot tell that from the random reads of a database, so the caller must check
-/// that the file is mapped.
-#[derive(Debug)]
-pub struct Loading {
-    read_bytes: u64,
-    /// The value of `read_bytes` at which to check for a mapping. `None` once there is one.
-    check_at: Option<u64>,
-    first_block: u64,
-    offered_blocks: u64,
-}
-
-impl Loading {
-    /// A file is being loaded once 1/N of it has been read. The kernel reads up to 2 MiB around
-    /// each page fault, so a lower threshold would mistake a few probes for that.
-    const SHARE: u64 = 16;
-
-    /// Starts counting at a read of `offset`, from where the blocks will be offered.
-    pub fn new(offset: u64, file_bytes: u64) -> Loading {
-        let (check_at, first_block) = (Some(file_bytes / Self::SHARE), offset / BLOCK_BYTES as u64);
-        Loading { read_bytes: 0, check_at, first_block, offered_blocks: 0 }
-    }
-
-    /// Records a read, and returns whether to check for a mapping now.
-    pub fn read(&mut self, bytes: u64) -> bool {
-        self.read_bytes += bytes;
-        let due = self.check_at.as_mut().filter(|at| **at <= self.read_bytes);
-        due.map(|at| *at = 2 * self.read_bytes).is_some()
-    }
-
-    /// Records that the file is mapped.
-    pub fn set_mapped(&mut self) {
-        self.check_at = None;
-    }
-
-    /// Passes the offset of each further block to `take`, until that returns false or `ahead_max`
-    /// more bytes have been offered than read.
-    pub fn offer(&mut self, file_bytes: u64, ahead_max: u64, mut take: impl FnMut(u64) -> bool) {
-        let blocks = file_bytes.div_ceil(BLOCK_BYTES as u64);
-        let allowed = blocks.min(self.read_bytes.saturating_add(ahead_max) / BLOCK_BYTES as u64);
-        while self.check_at.is_none()
-            && self.offered_blocks < allowed
-            && take((self.first_block + self.offered_blocks) % blocks * BLOCK_BYTES as u64)
-        {
-            self.offered_blocks += 1;
-        }
     }
 }
 
@@ -418,6 +380,19 @@ mod tests {
         assert_eq!(
             [4, 32, 256, 512].map(|stride| kib_until_stream(MIB, stride)),
             [Some(508), Some(512), Some(512), None]
+        );
+    }
+
+    #[test]
+    fn a_scan_of_some_columns_is_not_scattered_but_a_shuffle_is() {
+        let is_scattered = |place: fn(u64) -> u64| {
+            let mut streams = Streams::default();
+            (0..200).map(|n| place(n) * 8 * MIB).for_each(|at| _ = streams.plan(at..at + 4096, 1 << 40, MIB));
+            streams.are_scattered()
+        };
+        assert_eq!(
+            [is_scattered(|n| n), is_scattered(|n| n ^ 3), is_scattered(|n| n * 77 % 200)],
+            [false, false, true]
         );
     }
 

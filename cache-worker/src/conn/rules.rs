@@ -129,15 +129,22 @@ impl Conn {
     /// Returns the source attached under `slot`, after checking that the peer may access `locator`.
     pub(super) fn slot(&self, slot: u32, locator: &[u8]) -> Result<(Arc<AttachedSource>, InsertOptions)> {
         let slots = self.slots.lock();
-        let Some(granted) = slots.get(&slot) else {
-            return Err(Error::new(Kind::Invalid, "no source is attached under this slot").with("slot", slot));
-        };
+        let granted = slots.get(&slot).ok_or_else(|| unattached(slot))?;
         if !self.may_use(granted, locator) {
             let text = format!("`{}` is not known to be below {}", locator.escape_ascii(), granted.source.spec.url());
             return Err(Error::new(Kind::PermissionDenied, text));
         }
         Ok((granted.source.clone(), granted.keep))
     }
+
+    /// Returns the source attached under `slot`, for a request that names nothing in it.
+    pub(super) fn source(&self, slot: u32) -> Result<Arc<AttachedSource>> {
+        self.slots.lock().get(&slot).map(|granted| granted.source.clone()).ok_or_else(|| unattached(slot))
+    }
+}
+
+fn unattached(slot: u32) -> Error {
+    Error::new(Kind::Invalid, "no source is attached under this slot").with("slot", slot)
 }
 
 impl GrantedSource {

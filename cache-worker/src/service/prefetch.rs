@@ -17,6 +17,7 @@ use efc_common::limit::ByteBudget;
 use efc_common::metrics::{Total, counter};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::{FileLocation, Location, PrefetchStats};
+use moka::sync::Cache;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,6 +30,9 @@ use tokio::sync::Semaphore;
 const GENERATION: Duration = Duration::from_secs(1800);
 /// The maximum number of files tracked per generation. Tracking this many takes about 50 MiB.
 const UNREAD_MAX: usize = 1 << 20;
+/// A count of reads starts over after this long without any.
+const TALLY_IDLE: Duration = Duration::from_secs(600);
+const TALLIES_MAX: u64 = 1 << 15;
 
 /// A segment of a large file, or with index 0 a whole small file.
 type UnreadKey = (ContentId, u32);
@@ -54,6 +58,7 @@ pub(crate) struct Prefetches {
     buffers: ByteBudget,
     running_bytes: AtomicU64,
     unread: Mutex<Unread>,
+    tallies: Cache<ContentId, Arc<AtomicU64>>,
     fetched: Total,
     used: Total,
     wasted: Total,
@@ -80,6 +85,7 @@ impl Prefetches {
             buffers: ByteBudget::new(inflight_bytes / 4 * 3),
             running_bytes: 0.into(),
             unread,
+            tallies: Cache::builder().max_capacity(TALLIES_MAX).time_to_idle(TALLY_IDLE).build(),
             fetched,
             used,
             wasted,
@@ -92,6 +98,13 @@ impl Prefetches {
             used_bytes: self.used.get(),
             wasted_bytes: self.wasted.get(),
         }
+    }
+
+    /// Adds to the count of a `set`, and returns the sum. Each source `url` has its own counts, so
+    /// a tenant can neither see nor raise those of another dataset.
+    pub(crate) fn tally(&self, url: &str, set: &[u8], amount: u64) -> u64 {
+        let count = self.tallies.get_with(ContentId::of(&[url.as_bytes(), set]), Arc::default);
+        count.fetch_add(amount, Relaxed).wrapping_add(amount)
     }
 
     /// Records a read and returns whether it is the first read of a prefetched file. `still_cached`

@@ -6,11 +6,11 @@
 use super::pool::Remote;
 use super::{FileRef, Peers, ReadFlags, wire_read};
 use crate::placement;
-use efc_common::Result;
 use efc_common::block::BLOCK_BYTES;
 use efc_common::id::ContentId;
 use efc_common::ring::RingKey;
-use efc_proto::data::{Read, ReadMany};
+use efc_common::{Error, Kind, Result};
+use efc_proto::data::{Read, ReadMany, Tally};
 use efc_proto::frame::Message;
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
@@ -35,8 +35,8 @@ impl Peers {
     /// indexes of the items that were already cached or being fetched.
     ///
     /// # Errors
-    /// Returns [`efc_common::Kind::NoSpace`] if a worker's cache is full, and
-    /// [`efc_common::Kind::Busy`] if the source is rate-limited. Can also fail like a read.
+    /// Returns [`Kind::NoSpace`] if a worker's cache is full, and
+    /// [`Kind::Busy`] if the source is rate-limited. Can also fail like a read.
     pub async fn prefetch(&self, items: &[PrefetchItem]) -> Result<Vec<usize>> {
         let request = |prefetch| ReadMany { prefetch, ..ReadMany::default() };
         let sent = self.by_owner(items).map(|batch| self.send_batch(batch, request));
@@ -47,7 +47,7 @@ impl Peers {
     /// Accepts up to 128 files, and fetches nothing.
     ///
     /// # Errors
-    /// Returns [`efc_common::Kind::Invalid`] if a worker is too old. Can also fail like a read.
+    /// Returns [`Kind::Invalid`] if a worker is too old. Can also fail like a read.
     pub async fn locate(&self, files: impl Iterator<Item = FileRef>) -> Result<()> {
         let unknown = files.filter(|file| !self.inner.locations.knows(file.content));
         let items = Vec::from_iter(unknown.map(|file| PrefetchItem { file, offset: 0, needs_memory: false }));
@@ -63,6 +63,25 @@ impl Peers {
             }
         }
         try_join_all(local.into_iter().map(|batch| self.send_batch(batch, request))).await.map(drop)
+    }
+
+    /// Adds `amount` to the count of what the clients of this source have lately read of a `set`,
+    /// and returns the sum.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Invalid`] if the worker is too old. Can also fail like a read.
+    pub async fn tally(&self, set: ContentId, amount: u64) -> Result<u64> {
+        let ring = self.inner.ring.current();
+        let owner = placement::first_owner(&ring, RingKey::block(set, 0));
+        let remote = self.inner.pool.remote(&ring, owner.ok_or_else(|| Error::new(Kind::Unavailable, "no worker"))?);
+        remote.check_circuit()?;
+        let tally = Some(Tally { slot: super::pool::SLOT, set: set.0.to_vec().into(), amount });
+        let (_, frames) = self.inner.exchange(&remote, &ReadMany { tally, ..ReadMany::default() }.into(), 0).await?;
+        Ok(frames
+            .iter()
+            .map(|frame| if let Message::Data(reply) = &frame.message { reply.total } else { 0 })
+            .max()
+            .unwrap_or(0))
     }
 
     fn by_owner<'a>(&self, items: &'a [PrefetchItem]) -> impl Iterator<Item = Batch<'a>> + use<'a> {

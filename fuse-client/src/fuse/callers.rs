@@ -45,13 +45,6 @@ pub(super) fn is_same_process(one: u32, other: u32) -> Option<bool> {
     if one == other { (one != 0).then_some(true) } else { Some(process_of(one)? == process_of(other)?) }
 }
 
-/// Returns whether a thread's process has mapped a file with the inode number `ino`. A file of
-/// another file system can match too, which only costs a needless prefetch.
-pub(super) fn has_mapped(thread: u32, ino: u64) -> bool {
-    let (maps, ino) = (fs_err::read(format!("/proc/{thread}/maps")).unwrap_or_default(), ino.to_string());
-    String::from_utf8_lossy(&maps).lines().any(|line| line.split_ascii_whitespace().nth(4) == Some(&ino))
-}
-
 /// Returns how a thread stands to a file of the group `gid`. Capabilities in another user namespace
 /// do not count.
 pub(super) fn standing(thread: u32, gid: u32) -> Standing {

@@ -92,10 +92,6 @@ impl Downstream for KernelCache {
         callers::is_stranger_to(thread, uid)
     }
 
-    fn is_mapped(&self, thread: u32, node: u64) -> bool {
-        callers::has_mapped(thread, self.space.node(node))
-    }
-
     async fn locking(&self, thread: u32) -> Option<Locking> {
         callers::locking(thread).await
     }

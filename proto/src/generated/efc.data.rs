@@ -132,6 +132,21 @@ pub struct ReadMany {
     /// fetches nothing, and replies with one Data frame without a bulk.
     #[prost(message, repeated, tag = "3")]
     pub locate: ::prost::alloc::vec::Vec<Read>,
+    /// Sent instead of `items`. The worker replies with one Data frame that has `total`.
+    #[prost(message, optional, tag = "4")]
+    pub tally: ::core::option::Option<Tally>,
+}
+/// Adds to the count of what all clients have lately read of a directory, a tree or a file. Each of
+/// them reads too little of it to tell an epoch from a sample.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Tally {
+    #[prost(uint32, tag = "1")]
+    pub slot: u32,
+    /// A hash that names the data. The owner of that hash keeps the count.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub set: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "3")]
+    pub amount: u64,
 }
 /// A contiguous range of a file. The bytes are either in the frame's bulk or in shared memory.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -189,6 +204,9 @@ pub struct Data {
     /// In the reply to `Borrow`, whom to ask instead.
     #[prost(message, optional, tag = "17")]
     pub lender: ::core::option::Option<Lender>,
+    /// In the reply to `tally`, the new count.
+    #[prost(uint64, tag = "18")]
+    pub total: u64,
 }
 /// The segments of a small file in shared memory. There are none unless the request set
 /// `by_location` and the file is in memory. A prefetch must also have started the fetch, and its

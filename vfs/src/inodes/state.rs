@@ -7,7 +7,8 @@
 use super::change::Changes;
 use super::served::Served;
 use super::{Dentry, Inode};
-use crate::streams::{Loading, Streams};
+use crate::read::prefetch::Blocks;
+use crate::streams::Streams;
 use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use efc_common::id::{ContentId, SourceId};
@@ -138,7 +139,7 @@ pub struct ActiveState {
     /// The sequential read streams of the file.
     pub streams: Mutex<Streams>,
     /// The progress of prefetching the whole file, once a read has waited for the origin.
-    pub loading: Mutex<Option<Box<Loading>>>,
+    pub blocks: Mutex<Option<Box<Blocks>>>,
     /// The ranges of reads that wait for a lease. The kernel keeps empty pages locked for them.
     pub waiting_reads: Mutex<Vec<Range<u64>>>,
     /// With leases, writers lock this exclusively and direct readers share it. Readers thus see

@@ -233,7 +233,7 @@ impl FsCore {
         let (overlay, guesses) = (writes.overlay.clone(), ahead_max > 0);
         let directories =
             Arc::new(Directories::new(source.clone(), overlay, leasing.clone(), shares.listings, guesses));
-        let prefetcher = Prefetcher::start(reader.clone(), directories.clone(), downstream.clone(), ahead_max);
+        let prefetcher = Prefetcher::start(reader.clone(), directories.clone(), ahead_max);
         let quota = part!(Quota { volumes } uses namespace, leasing);
         let handover = part!(Handover { failover } uses namespace, files, writes, leasing);
         let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);

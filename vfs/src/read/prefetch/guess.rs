@@ -1,18 +1,20 @@
 //! Guesses which files of one directory will be read next. Files are identified by their index in
 //! the listing. This module does no I/O.
 //!
-//! If files are read in listing order, the guesses form a window ahead of the reader. If enough
-//! files are read in random order, the guesser assumes a shuffled training epoch and sweeps the
-//! whole directory. Only reads trigger guesses, so prefetching stops when reading stops.
+//! If files are read in listing order, the guesses form a window ahead of the reader. If they are
+//! read in random order, the guesser sweeps the directory as far as its credit goes. Only reads
+//! trigger guesses, so prefetching stops when reading stops.
+
+use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 
 /// Parallel readers finish out of order, so a read this close to the last one is still in order.
 const NEAR: usize = 16;
 /// A window needs this many reads in order.
 const ORDERED_MIN: usize = 8;
-/// An application that reads less than one in this many files is probably just sampling them.
-const SAMPLE_SHARE: usize = 80;
+/// After this many large files in order, read-ahead continues into the next ones by itself.
+const ORDERED_LARGE_MIN: usize = 3;
 /// Unless the origin has proved slow, a sweep saves less. It then needs more than this many reads,
-/// and more than one in this many files.
+/// most of which must be jumps.
 const FAST_READS_MIN: usize = 16;
 /// The number of timed reads that can prove an origin slow.
 const TIMED_MIN: u32 = 8;
@@ -82,17 +84,14 @@ impl OriginTimer {
     }
 }
 
-/// Returns whether `count` of `all` things are more than a random sample of 1% would be. The root
-/// is two standard deviations of such a sample, which matters for the small directories of a tree.
-pub(super) fn exceeds_sample(count: usize, all: usize) -> bool {
-    count > 2 + all / SAMPLE_SHARE + all.isqrt() / 5
-}
-
 /// The reads and guesses in one directory.
 #[derive(Debug, Default)]
 pub(super) struct Guesser {
     files: Vec<FileState>,
-    reads: usize,
+    pub(super) reads: usize,
+    pub(super) read_bytes: u64,
+    /// Whether the latest read was that of a large file.
+    is_large: bool,
     repeats: usize,
     /// The indexes of the latest reads, newest first.
     recent: [usize; RECENT_READS],
@@ -130,8 +129,9 @@ impl Guesser {
             FileState::Guessed => self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes),
             FileState::Cached | FileState::Untouched => {}
         }
-        self.reads += 1;
-        let is_in_order = index.abs_diff(self.recent[0]) <= NEAR;
+        (self.reads, self.read_bytes) = (self.reads + 1, self.read_bytes.saturating_add(bytes));
+        self.is_large = bytes > PREFETCH_FILE_BYTES_MAX;
+        let is_in_order = index.abs_diff(self.recent[0]) <= NEAR && !(self.is_large && index < self.recent[0]);
         self.streak = if is_in_order { WINDOW_MAX.min(self.streak + 1) } else { self.streak / 2 };
         let far = NEAR.max(self.files.len() / FAR_SHARE);
         self.jumps += usize::from(self.recent.iter().all(|other| index.abs_diff(*other) > far));
@@ -165,6 +165,9 @@ impl Guesser {
 
     /// Returns the pattern of the reads, or `None` if they do not justify any guesses.
     pub(super) fn pattern(&self, origin: OriginSpeed) -> Option<Pattern> {
+        if self.is_large && self.streak >= ORDERED_LARGE_MIN {
+            return None;
+        }
         let behind = &self.files[self.recent[0].saturating_sub(NEAR)..=self.recent[0]];
         let is_dense = || behind.iter().filter(|file| **file == FileState::Read).count() * 4 >= behind.len() * 3;
         if self.streak >= ORDERED_MIN && is_dense() {
@@ -174,10 +177,7 @@ impl Guesser {
         if self.streak >= ORDERED_MIN && origin == OriginSpeed::Slow {
             return Some(Pattern::Strided);
         }
-        let is_due = match origin {
-            OriginSpeed::Slow => exceeds_sample(self.reads, self.files.len()),
-            _ => self.reads > FAST_READS_MIN.max(self.files.len() / FAST_READS_MIN) && self.jumps * 2 > self.reads,
-        };
+        let is_due = origin == OriginSpeed::Slow || self.reads > FAST_READS_MIN && self.jumps * 2 > self.reads;
         is_due.then_some(Pattern::Shuffled)
     }
 
@@ -222,6 +222,7 @@ impl Guesser {
 
 #[cfg(test)]
 mod tests {
+    use super::super::share::{credit, share_of_files};
     use super::*;
     use std::collections::HashSet;
 
@@ -237,8 +238,11 @@ mod tests {
                 timer.record(is_slow);
             }
             guesser.read(index, 1);
-            let take = |index, ahead| (ahead < ahead_max).then(|| assert!(guessed.insert(index))).map(|()| 1);
-            match guesser.pattern(timer.speed()) {
+            let (pattern, credit) =
+                (guesser.pattern(timer.speed()), credit(guesser.read_bytes, share_of_files(guesser.read_bytes, FILES)));
+            let most = if pattern == Some(Pattern::Shuffled) { ahead_max.min(credit) } else { ahead_max };
+            let take = |index, ahead| (ahead < most).then(|| assert!(guessed.insert(index))).map(|()| 1);
+            match pattern {
                 Some(Pattern::Shuffled) => _ = guesser.sweep(&mut { GUESSES_PER_READ }, |_| true, take),
                 Some(_) => guesser.window(take),
                 None => {}
@@ -255,7 +259,7 @@ mod tests {
     fn an_epoch_is_predicted_in_any_order() {
         assert_eq!(run(0..FILES, true, u64::MAX), (ORDERED_MIN, 0));
         let (missed, wasted) = run(shuffled(), true, u64::MAX);
-        assert!(missed < FILES / 30 && wasted == 0, "{missed} missed, {wasted} wasted");
+        assert!(missed < FILES / 13 && wasted == 0, "{missed} missed, {wasted} wasted");
     }
 
     #[test]
@@ -272,7 +276,8 @@ mod tests {
 
     #[test]
     fn waste_is_bounded() {
-        assert_eq!(run(shuffled().take(FILES / 100), true, u64::MAX).1, 0);
+        assert!(run(shuffled().take(FILES / 100), true, u64::MAX).1 < FILES / 100 / 8);
+        assert!(run(shuffled().take(FILES / 20), true, u64::MAX).1 < FILES / 20 * 3);
         assert!(run(0..FILES / 2, true, u64::MAX).1 <= WINDOW_MAX);
         assert_eq!(run(shuffled().take(FILES / 2), true, 10).1, 10);
     }
@@ -280,7 +285,7 @@ mod tests {
     #[test]
     fn a_fast_origin_needs_more_evidence() {
         assert_eq!(run(0..FILES, false, u64::MAX), (ORDERED_MIN, 0));
-        assert_eq!(run(shuffled().take(FILES / 20), false, u64::MAX), (FILES / 20, 0));
+        assert_eq!(run(shuffled().take(FAST_READS_MIN), false, u64::MAX), (FAST_READS_MIN, 0));
         let (missed, wasted) = run(shuffled(), false, u64::MAX);
         assert!(missed < FILES / 10 && wasted == 0, "{missed} missed, {wasted} wasted");
     }

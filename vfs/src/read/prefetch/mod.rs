@@ -1,33 +1,39 @@
-//! Fetches data that no program has asked for yet (decisions 0019 and 0032).
+//! Fetches data that no program has asked for yet (decisions 0019, 0032 and 0052).
 //!
 //! The read path reports each read here, and three signals lead to guesses:
 //!
-//! - `guess` and `tree` predict small files from the misses in their directory and around it. Cache
-//!   hits are recorded, but cause no guesses.
+//! - `guess` and `tree` predict files from the misses in their directory and around it. Cache hits
+//!   are recorded, but cause no guesses.
+//! - `blocks` predicts the rest of a large file whose reads are scattered.
 //! - `shards` predicts the next large files of a directory, for the mount's read-ahead memory.
-//! - [`Loading`] predicts all blocks of a mapped file.
+//!
+//! `share` limits the first two by how much of the data the whole cluster is consuming.
 //!
 //! `send` asks the workers that own the guessed data to fetch it. `locate` saves the requests for
 //! small files that a worker on this host has already, and `follow` saves the round trips for those
 //! on other hosts.
 
+mod blocks;
 mod follow;
 mod guess;
 mod locate;
 mod send;
 mod shards;
+mod share;
 mod tree;
 
+pub use blocks::Blocks;
+
 use super::{CLOCK_TICK, Reader};
-use crate::Downstream;
 use crate::inodes::listing::Listing;
-use crate::inodes::{ActiveState, Dentry, Inode};
+use crate::inodes::{Dentry, Inode};
 use crate::read::activity::{FetchTrace, Miss, ReadCall};
-use crate::streams::{Loading, PART_BYTES};
+use crate::streams::PART_BYTES;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_client::peers::FileRef;
-use efc_common::block::PREFETCH_FILE_BYTES_MAX;
+use efc_common::block::{PREFETCH_FILE_BYTES_MAX, SEGMENT_BYTES};
+use efc_common::id::ContentId;
 use efc_common::node::{Entry, FileKind, Node, Time};
 use efc_common::usage::ReadTier;
 use follow::Follower;
@@ -66,35 +72,54 @@ pub trait Surroundings: Send + Sync + 'static {
     async fn prepare_lookup(&self, dir: &Bytes, entry: Entry);
 }
 
+/// Why the latest misses were not prefetched.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Obstacle {
+    /// The option `prefetch` is `off`.
+    Disabled,
+    /// The source has a rate limit.
+    RateLimited,
+    /// A worker has refused a guess with this message.
+    Refused(String),
+    /// The mount has no listing of the files' directory.
+    Unlisted,
+    /// All mounts together have read only this share of the data, from 0 to 1.
+    Sample(f64),
+}
+
 /// Prefetches for one source.
 pub struct Prefetcher {
     reader: Arc<Reader>,
     surroundings: Arc<dyn Surroundings>,
-    downstream: Arc<dyn Downstream>,
     predictor: Mutex<Predictor>,
     locator: Mutex<Locator>,
     follower: Mutex<Follower>,
     last_miss: Mutex<Instant>,
+    obstacle: Mutex<Option<Obstacle>>,
     queue: mpsc::Sender<Guess>,
     ahead_max: u64,
 }
 
 impl Prefetcher {
     /// Starts a prefetcher that fetches at most `ahead_max` unread bytes for each directory,
-    /// consumed tree or mapped file.
-    pub fn start(
-        reader: Arc<Reader>,
-        surroundings: Arc<dyn Surroundings>,
-        downstream: Arc<dyn Downstream>,
-        ahead_max: u64,
-    ) -> Arc<Prefetcher> {
+    /// tree or large file.
+    pub fn start(reader: Arc<Reader>, surroundings: Arc<dyn Surroundings>, ahead_max: u64) -> Arc<Prefetcher> {
         let ((queue, queued), last_miss) = (mpsc::channel(QUEUE_FILES), Instant::now().into());
-        let (predictor, locator, follower) = Default::default();
+        let (predictor, locator, follower, obstacle) = Default::default();
         let me =
-            Prefetcher { reader, surroundings, downstream, predictor, locator, follower, last_miss, queue, ahead_max };
+            Prefetcher { reader, surroundings, predictor, locator, follower, last_miss, obstacle, queue, ahead_max };
         let me = Arc::new(me);
         me.reader.tasks.spawn(send::send_all(Arc::downgrade(&me), queued));
         me
+    }
+
+    /// Returns why the latest misses were not prefetched, if anything is in the way.
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        match self.ahead_max {
+            0 => Some(Obstacle::Disabled),
+            _ if self.reader.source.peers().is_rate_limited() => Some(Obstacle::RateLimited),
+            _ => self.obstacle.lock().clone(),
+        }
     }
 
     /// Records that `range` of a file was read, and queues new guesses. `fetch` is what the read
@@ -105,7 +130,7 @@ impl Prefetcher {
             return;
         }
         if size > PREFETCH_FILE_BYTES_MAX {
-            self.load_if_mapped(call.thread, inode, &range, miss);
+            self.read_large(call.thread, inode, &range, miss);
             // Looking at one read for each part keeps small reads cheap.
             let parts = range.end / PART_BYTES - range.start / PART_BYTES;
             let bytes = parts * PART_BYTES + if range.end == size { size % PART_BYTES } else { 0 };
@@ -114,7 +139,10 @@ impl Prefetcher {
             }
         } else if let Some(dentry) = (range.start == 0).then(|| inode.dentry()).flatten() {
             match miss {
-                Some(fetch) => self.missed(call.thread, inode, &dentry, fetch),
+                Some(fetch) => {
+                    self.time_origin(fetch);
+                    self.missed(call.thread, inode, &dentry);
+                }
                 None => self.hit(&dentry, size),
             }
             match fetch {
@@ -186,31 +214,65 @@ impl Prefetcher {
         predictor.enter(ancestors.map(|dir| dir.locator()), &|dir| self.surroundings.listing(dir))
     }
 
-    fn missed(&self, thread: u32, inode: &Inode, dentry: &Dentry, fetch: &FetchTrace) {
-        let Some((listing, index)) = self.place(inode, dentry) else { return };
+    fn time_origin(&self, miss: &FetchTrace) {
+        if miss.miss != Some(Miss::Prefetched) {
+            self.predictor.lock().timer.record(miss.stages.origin_us >= SLOW_US);
+        }
+    }
+
+    /// Records that a file has come from the origin.
+    fn missed(self: &Arc<Self>, thread: u32, inode: &Inode, dentry: &Dentry) {
+        let Some((listing, index)) = self.place(inode, dentry) else {
+            *self.obstacle.lock() =
+                self.surroundings.listing(&dentry.parent.locator()).is_none().then_some(Obstacle::Unlisted);
+            return;
+        };
         let (reader, mut predictor) = (&self.reader, self.predictor.lock());
         if std::mem::replace(&mut *self.last_miss.lock(), Instant::now()).elapsed() > IDLE {
             predictor.forget();
-        }
-        if fetch.miss != Some(Miss::Prefetched) {
-            predictor.timer.record(fetch.stages.origin_us >= SLOW_US);
         }
         // A parallel reader may have caused a guess of this file while it was being read. Cancel
         // that guess, so that the mount does not load the file again.
         reader.guessed.lock().remove(&inode.current().id(reader.source.id()));
         let Some(scope) = self.enter(&mut predictor, dentry) else { return };
         let listings = |dir: &Bytes| self.surroundings.listing(dir);
-        predictor.read(scope, (&listing, index), &listings, &mut |file| self.queue_file(file, thread));
+        let outcome = predictor.read(scope, (&listing, index), &listings, &mut |file| self.queue_file(file, thread));
+        self.note_share(outcome.share);
+        for (dir, extent, files) in outcome.reports {
+            let (set, me) = (ContentId::of(&[&dir, &[extent as u8]]), self.clone());
+            self.report(set, files, move |total| me.predictor.lock().answered(&dir, extent, total));
+        }
     }
 
-    /// Queues a small file. See [`tree::Take`] for the result.
+    /// Notes how much has been read of the data around a miss. A refusal stays the obstacle until a
+    /// worker accepts a guess.
+    fn note_share(&self, share: Option<f64>) {
+        let mut obstacle = self.obstacle.lock();
+        if !matches!(*obstacle, Some(Obstacle::Refused(_))) || share.is_some_and(|share| share::credit(1, share) == 0) {
+            *obstacle = share.filter(|share| share::credit(1, *share) == 0).map(Obstacle::Sample);
+        }
+    }
+
+    /// Adds to the cluster's count of the reads of a `set`, and passes the sum to `answered`.
+    fn report(&self, set: ContentId, amount: u64, answered: impl FnOnce(u64) + Send + 'static) {
+        let (source, _entered) = (self.reader.source.clone(), self.reader.runtime.enter());
+        self.reader.tasks.spawn(async move {
+            match source.peers().tally(set, amount).await {
+                Ok(total) => answered(total),
+                Err(e) => tracing::debug!(error = %e, "a worker did not add up reads"),
+            }
+        });
+    }
+
+    /// Queues a file. See [`tree::Take`] for the result.
     fn queue_file(&self, candidate: Candidate, thread: u32) -> Option<u64> {
         let Candidate { dir, entry, index, pattern, of_files, ahead_bytes } = candidate;
         if pattern == Pattern::Shuffled && self.queue.capacity() <= QUEUE_FILES / 2 {
             return None;
         }
         let (slot, size) = (self.queue.try_reserve().ok()?, entry.node.attr.size);
-        if !is_small(size) || !self.is_stable(&entry.node) {
+        // A window of large files would be huge.
+        if size == 0 || !is_small(size) && pattern != Pattern::Shuffled || !self.is_stable(&entry.node) {
             return Some(0);
         }
         if ahead_bytes.saturating_add(size) > self.ahead_max {
@@ -221,7 +283,8 @@ impl Prefetcher {
             self.reader.guessed.lock().insert(file.content);
         }
         let lookup = (pattern == Pattern::Ordered || of_files <= LOOKUPS_MAX).then(|| entry.into());
-        slot.send(Guess { file, thread, reason: Reason::Neighbour { dir: dir.clone(), index, pattern, lookup } });
+        let reason = Reason::Neighbour { dir: dir.clone(), index, pattern, lookup };
+        slot.send(Guess { range: 0..size, file, thread, reason });
         Some(size)
     }
 
@@ -249,33 +312,48 @@ impl Prefetcher {
         }
     }
 
-    fn load_if_mapped(self: &Arc<Self>, thread: u32, inode: &Inode, range: &Range<u64>, miss: Option<&FetchTrace>) {
-        let active = inode.active();
-        let mut loading = active.loading.lock();
-        if miss.is_some_and(|fetch| fetch.stages.origin_us >= SLOW_US) {
-            loading.get_or_insert_with(|| Loading::new(range.start, inode.size()).into());
+    /// Records a read of a large file. It counts for its directory once half of it has been read.
+    fn read_large(self: &Arc<Self>, thread: u32, inode: &Inode, range: &Range<u64>, miss: Option<&FetchTrace>) {
+        let (active, size) = (inode.active(), inode.size());
+        let mut slot = active.blocks.lock();
+        if let Some(fetch) = miss {
+            if slot.is_none() {
+                self.time_origin(fetch);
+            }
+            slot.get_or_insert_with(|| Blocks::new(range.start).into()).is_slow |= fetch.stages.origin_us >= SLOW_US;
         }
-        let Some(must_check) = loading.as_mut().map(|loading| loading.read(range.end - range.start)) else { return };
-        drop(loading);
-        let file = self.reader.source.file(inode);
-        self.queue_blocks(&active, &file, thread);
-        if must_check {
-            let (me, node) = (self.clone(), inode.number());
-            self.reader.runtime.spawn_blocking(move || {
-                if me.downstream.is_mapped(thread, node) {
-                    active.loading.lock().iter_mut().for_each(|loading| loading.set_mapped());
-                    me.queue_blocks(&active, &file, thread);
-                }
-            });
+        let Some(blocks) = slot.as_mut() else { return };
+        let was_read = blocks.read_bytes >= size / 2;
+        blocks.read_bytes += range.end - range.start;
+        let is_read = blocks.read_bytes >= size / 2;
+        if blocks.is_slow && active.streams.lock().are_scattered() {
+            let file = self.reader.source.file(inode);
+            if let Some(bytes) = blocks.tally.take_report(blocks.read_bytes, SEGMENT_BYTES.into()) {
+                let active = active.clone();
+                let answered = move |total| active.blocks.lock().iter_mut().for_each(|b| b.tally.answered(total));
+                self.report(file.content, bytes, answered);
+            }
+            self.note_share(Some(blocks.share(size)));
+            let take = |offset| {
+                let reason = Reason::Scattered(Arc::downgrade(&active));
+                let guess = Guess { file: file.clone(), range: offset..offset + 1, thread, reason };
+                self.queue.capacity() > QUEUE_FILES / 4 && self.queue.try_send(guess).is_ok()
+            };
+            if !self.predictor.lock().is_paused_for_read() || self.fits_in_memory(size) {
+                blocks.offer(size, self.ahead_max, take);
+            }
+        }
+        slot.take_if(|blocks| blocks.read_bytes >= size);
+        drop(slot);
+        if let Some(dentry) = (is_read && !was_read).then(|| inode.dentry()).flatten() {
+            self.missed(thread, inode, &dentry);
         }
     }
 
-    fn queue_blocks(&self, active: &ActiveState, file: &FileRef, thread: u32) {
-        let take = |offset| {
-            let guess = Guess { file: file.clone(), thread, reason: Reason::Mapped(offset) };
-            self.queue.capacity() > QUEUE_FILES / 4 && self.queue.try_send(guess).is_ok()
-        };
-        active.loading.lock().iter_mut().for_each(|loading| loading.offer(file.size, self.ahead_max, take));
+    /// Returns whether guesses of this size fit in half of the memory budget for reads. Otherwise,
+    /// later ones would evict earlier ones before they are read.
+    fn fits_in_memory(&self, bytes: u64) -> bool {
+        bytes <= self.reader.budget.total() / 2
     }
 }
 

@@ -3,8 +3,9 @@
 //! A worker whose cache is full refuses to prefetch. If the application will need the refused data
 //! within moments, the mount then loads it into its own read-ahead memory.
 
-use super::Prefetcher;
 use super::guess::{Guesser, OriginSpeed, Pattern, WINDOW_MAX};
+use super::{Obstacle, Prefetcher};
+use crate::inodes::ActiveState;
 use bytes::Bytes;
 use efc_client::peers::{FileRef, PrefetchItem};
 use efc_common::block::BLOCK_BYTES;
@@ -12,6 +13,7 @@ use efc_common::node::Entry;
 use efc_common::{Kind, Result};
 use futures::future::{OptionFuture, join_all};
 use futures::{StreamExt, stream};
+use std::ops::Range;
 use std::sync::Weak;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
@@ -29,25 +31,39 @@ const LOADS_PER_BATCH: usize = 3;
 /// How long a failed batch delays the next one.
 const ERROR_PAUSE: Duration = Duration::from_secs(1);
 
-/// A small file or a block that will probably be read.
+/// Data that will probably be read.
 pub(super) struct Guess {
     pub(super) file: FileRef,
+    /// The guess covers each block that starts in this range.
+    pub(super) range: Range<u64>,
     pub(super) reason: Reason,
     /// The application thread whose read led to this guess.
     pub(super) thread: u32,
 }
 
+#[derive(Clone)]
 pub(super) enum Reason {
     /// The file is the entry `index` of the directory `dir`. `lookup` is set if its attributes are
     /// worth fetching too.
     Neighbour { dir: Bytes, index: usize, pattern: Pattern, lookup: Option<Box<Entry>> },
-    /// The block at this offset belongs to a mapped file that is being loaded.
-    Mapped(u64),
+    /// The file's own reads are scattered.
+    Scattered(Weak<ActiveState>),
 }
 
 impl Guess {
     fn pattern(&self) -> Option<Pattern> {
         if let Reason::Neighbour { pattern, .. } = self.reason { Some(pattern) } else { None }
+    }
+
+    /// Splits the guess into one for each block.
+    fn into_blocks(mut self) -> impl Iterator<Item = Guess> {
+        self.range.clone().step_by(BLOCK_BYTES as usize).map(move |start| {
+            let (range, reason) = (start..self.file.size.min(start + BLOCK_BYTES as u64), self.reason.clone());
+            if let Reason::Neighbour { lookup, .. } = &mut self.reason {
+                *lookup = None;
+            }
+            Guess { file: self.file.clone(), range, reason, thread: self.thread }
+        })
     }
 }
 
@@ -59,8 +75,8 @@ pub(super) async fn send_all(prefetcher: Weak<Prefetcher>, mut queued: mpsc::Rec
             Sender { prefetcher: &prefetcher, fast_batches }.send(batch).await;
         }
     };
-    let batches = stream::poll_fn(move |cx| queued.poll_recv(cx)).ready_chunks(BATCH_FILES);
-    batches.for_each_concurrent(CONCURRENT_BATCHES, send).await;
+    let blocks = stream::poll_fn(move |cx| queued.poll_recv(cx)).flat_map(|guess| stream::iter(guess.into_blocks()));
+    blocks.ready_chunks(BATCH_FILES).for_each_concurrent(CONCURRENT_BATCHES, send).await;
 }
 
 struct Sender<'a> {
@@ -73,13 +89,16 @@ impl Sender<'_> {
     async fn send(&self, mut batch: Vec<Guess>) {
         let lookups = batch.iter_mut().filter_map(|guess| match &mut guess.reason {
             Reason::Neighbour { dir, lookup, .. } => Some((dir.clone(), *lookup.take()?)),
-            Reason::Mapped(_) => None,
+            Reason::Scattered(_) => None,
         });
         let lookups = join_all(lookups.map(|(dir, entry)| async move {
             self.prefetcher.surroundings.prepare_lookup(&dir, entry).await;
         }));
-        let (urgent, others) =
-            batch.into_iter().partition(|guess| guess.pattern().is_none_or(|p| p == Pattern::Ordered));
+        let is_urgent = |guess: &Guess| match guess.pattern() {
+            Some(pattern) => pattern == Pattern::Ordered,
+            None => self.prefetcher.fits_in_memory(guess.file.size),
+        };
+        let (urgent, others) = batch.into_iter().partition(is_urgent);
         futures::join!(self.send_urgent(urgent), self.send_others(others), lookups);
     }
 
@@ -88,11 +107,10 @@ impl Sender<'_> {
     async fn send_urgent(&self, batch: Vec<Guess>) {
         let (reader, outcome) = (&self.prefetcher.reader, self.request(&batch).await);
         let is_full = outcome.as_ref().is_err_and(|e| e.is(Kind::NoSpace));
-        // A whole window or mapped file must fit in half of the memory budget for reads. Otherwise,
-        // later guesses would evict earlier ones before they are read.
-        let fits = |guess: &Guess| {
-            let files = if guess.pattern().is_some() { WINDOW_MAX as u64 } else { 1 };
-            guess.file.size <= reader.budget.total() / 2 / files
+        let fits = |guess: &Guess| match guess.reason {
+            Reason::Neighbour { .. } => self.prefetcher.fits_in_memory(guess.file.size * WINDOW_MAX as u64),
+            // A job can have many such files, whose blocks must not evict each other.
+            Reason::Scattered(_) => self.prefetcher.fits_in_memory(reader.budget.used()),
         };
         let (to_load, finished): (Vec<_>, Vec<_>) = batch.into_iter().partition(|guess| is_full && fits(guess));
         finished.iter().for_each(|guess| _ = reader.guessed.lock().remove(&guess.file.content));
@@ -101,7 +119,7 @@ impl Sender<'_> {
         }
         let load = |guess: Guess| async move {
             match guess.reason {
-                Reason::Mapped(offset) => reader.load(&guess.file, offset..offset + BLOCK_BYTES as u64, guess.thread),
+                Reason::Scattered(_) => reader.load(&guess.file, guess.range, guess.thread),
                 Reason::Neighbour { .. } => reader.load_guess(guess.file, guess.thread).await,
             }
         };
@@ -134,12 +152,26 @@ impl Sender<'_> {
         let _turn = OptionFuture::from((origin == OriginSpeed::Fast).then(|| self.fast_batches.acquire())).await;
         let item = |guess: &Guess| PrefetchItem {
             file: guess.file.clone(),
-            offset: if let Reason::Mapped(offset) = guess.reason { offset } else { 0 },
+            offset: guess.range.start,
             needs_memory: guess.pattern() == Some(Pattern::Shuffled) && origin != OriginSpeed::Slow,
         };
         let outcome = self.prefetcher.reader.source.peers().prefetch(&Vec::from_iter(batch.iter().map(item))).await;
-        for index in outcome.inspect_err(|e| tracing::debug!(error = %e, "a prefetch was refused"))? {
-            self.withdraw(&batch[index], Guesser::was_cached);
+        let mut obstacle = self.prefetcher.obstacle.lock();
+        match &outcome {
+            Ok(_) => _ = obstacle.take_if(|obstacle| matches!(obstacle, Obstacle::Refused(_))),
+            Err(e) if e.is(Kind::NoSpace) => *obstacle = Some(Obstacle::Refused(e.to_string())),
+            Err(_) => {}
+        }
+        drop(obstacle);
+        let cached = outcome.inspect_err(|e| tracing::debug!(error = %e, "a prefetch was refused"))?;
+        for guess in cached.into_iter().map(|index| &batch[index]) {
+            match &guess.reason {
+                Reason::Scattered(file) => {
+                    file.upgrade().inspect(|file| file.blocks.lock().iter_mut().for_each(|blocks| blocks.cached += 1));
+                }
+                _ if guess.range.end == guess.file.size => self.withdraw(guess, Guesser::was_cached),
+                _ => {}
+            }
         }
         Ok(())
     }

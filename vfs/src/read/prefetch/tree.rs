@@ -1,19 +1,23 @@
-//! Guesses which small files of a tree will be read next. This module does no I/O.
+//! Guesses which files of a tree will be read next. This module does no I/O.
 //!
-//! Each directory has a [`Guesser`] for its own files, and counts the reads below it. A subtree is
-//! being *consumed* if more than a sample of its subdirectories and of its files has been read. The
-//! reads in its busiest subdirectory do not count, because they say nothing about the others.
+//! Each directory has a [`Guesser`] for its own files, and counts the reads below it. Its files and
+//! its subtree are two sets, each with its own credit. The reads in the busiest subdirectory do not
+//! count for the subtree, because they say nothing about the others.
 //!
-//! A read in a consumed subtree sweeps its own directory first, and then ever more distant ones.
+//! A read sweeps its own directory first, and then ever more distant ones in the subtree that has
+//! the most credit.
+//!
 //! A sweep takes only the *kinds* of file that have been read. A job that reads each sample's label
 //! therefore does not fetch the images beside it or below it.
 
-use super::guess::{GUESSES_PER_READ, Guesser, OriginSpeed, OriginTimer, Pattern, exceeds_sample};
+use super::guess::{GUESSES_PER_READ, Guesser, OriginSpeed, OriginTimer, Pattern};
 use super::shards::Shards;
+use super::share::{RATIO_MAX, Tally, credit, share_of_files};
 use crate::inodes::listing::Listing;
 use bytes::Bytes;
+use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 use efc_common::checksum::crc32c;
-use efc_common::node::Entry;
+use efc_common::node::{Entry, FileKind};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -23,6 +27,14 @@ const REFUSED_READS: usize = 512;
 const VISITS_PER_READ: usize = 64;
 /// Ancestors beyond this many are ignored, and so are deeper directories in a sweep.
 const DEPTH_MAX: usize = 32;
+/// Reads in fewer subdirectories than this say nothing about the others.
+const ENTERED_MIN: usize = 3;
+/// The number of names from which the kinds of file in a directory are estimated.
+const NAMES_SAMPLED: usize = 256;
+/// A mount reports its reads of a set to the cluster in steps of at least this many. It reports
+/// none for a set that is smaller than `SHARED_FILES_MIN`, where the parent's evidence is as good.
+const REPORT_FILES: u64 = 2;
+const SHARED_FILES_MIN: usize = 64;
 /// The memory limit. A directory needs one byte for each file.
 const BYTES_MAX: usize = 16 << 20;
 
@@ -39,6 +51,23 @@ pub(super) struct Candidate<'a> {
     pub(super) of_files: usize,
     /// The unread bytes that have already been guessed for the same reason.
     pub(super) ahead_bytes: u64,
+}
+
+/// Which files of a directory form a set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    Own,
+    Subtree,
+}
+
+/// What a read has led to, apart from guesses.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// The sets whose reads the cluster should learn of, each with the number of new ones.
+    pub(super) reports: Vec<(Bytes, Extent, u64)>,
+    /// The largest share that has been read of the sets that have the file. It is `None` if the
+    /// reads are in order.
+    pub(super) share: Option<f64>,
 }
 
 /// Returns the number of bytes that it will fetch for a file, or `None` to stop guessing for now.
@@ -65,6 +94,10 @@ struct Scope {
     guesser: Guesser,
     shards: Shards,
     subdirs: usize,
+    /// An estimate of how many of the directory's own files have certain kinds, and those kinds.
+    wanted: (usize, Kinds),
+    /// One for each [`Extent`].
+    tallies: [Tally; 2],
     /// The number of subdirectories that have a scope, and the sum of their `files()`.
     known: (usize, usize),
     /// The number of subdirectories with reads.
@@ -72,6 +105,7 @@ struct Scope {
     /// The reads in the whole subtree, and those in its busiest subdirectory.
     reads: usize,
     busiest: usize,
+    read_bytes: u64,
     /// The unread guesses in the whole subtree.
     ahead_bytes: u64,
     /// The subdirectory at which the sweep started, and how many it has finished.
@@ -79,10 +113,51 @@ struct Scope {
 }
 
 impl Scope {
-    /// Estimates the number of entries in the subtree.
+    /// Estimates the number of files in the subtree whose kinds are being read.
     fn files(&self) -> usize {
         let below = self.known.1.saturating_mul(self.subdirs).checked_div(self.known.0).unwrap_or(0);
-        self.guesser.files().saturating_add(below).min(u32::MAX as usize)
+        self.wanted.0.saturating_add(below).min(u32::MAX as usize)
+    }
+
+    /// Adds `kinds` to those that count.
+    fn want(&mut self, listing: &Listing, kinds: Kinds) {
+        if kinds & !self.wanted.1 == 0 {
+            return;
+        }
+        let (kinds, count) = (kinds | self.wanted.1, listing.count());
+        // Equal steps could miss a kind, because the files of a sample follow each other.
+        let spread = |n: usize| if count > NAMES_SAMPLED { crc32c(&n.to_le_bytes()) as usize % count } else { n };
+        let sample = (0..count.min(NAMES_SAMPLED)).map(|n| listing.get(spread(n)));
+        let found = sample.filter(|e| e.node.attr.kind == FileKind::File && kinds & kind_of(self.depth, &e.name) != 0);
+        self.wanted = (found.count() * count / count.clamp(1, NAMES_SAMPLED), kinds);
+    }
+
+    /// Returns this mount's reads that are evidence for a set, their bytes, and the set's size.
+    fn evidence(&self, extent: Extent) -> (u64, u64, usize) {
+        match extent {
+            Extent::Own => (self.guesser.reads as u64, self.guesser.read_bytes, self.wanted.0),
+            Extent::Subtree if self.entered < ENTERED_MIN => (0, 0, 0),
+            Extent::Subtree => {
+                let reads = (self.reads - self.busiest) as u64;
+                (reads, self.read_bytes / self.reads as u64 * reads, self.files())
+            }
+        }
+    }
+
+    fn share(&self, extent: Extent) -> f64 {
+        let (reads, _, files) = self.evidence(extent);
+        if reads == 0 { 0.0 } else { share_of_files(reads + self.tallies[extent as usize].others, files) }
+    }
+
+    fn credit(&self, extent: Extent) -> Credit {
+        let (_, read_bytes, _) = self.evidence(extent);
+        Credit { bytes: credit(read_bytes, self.share(extent)), read_bytes }
+    }
+
+    fn take_report(&mut self, extent: Extent) -> Option<(Bytes, Extent, u64)> {
+        let (reads, _, files) = self.evidence(extent);
+        let news = (files >= SHARED_FILES_MIN).then(|| self.tallies[extent as usize].take_report(reads, REPORT_FILES));
+        Some((self.locator.clone(), extent, news??))
     }
 
     /// Continues the sweep of the directory's own files, and returns whether it is complete. With
@@ -93,6 +168,7 @@ impl Scope {
         steps: &mut usize,
         take: impl FnMut(usize, u64) -> Option<u64>,
     ) -> bool {
+        self.want(listing, kinds);
         if kinds & !self.swept_kinds != 0 {
             self.swept_kinds |= kinds;
             self.sweep = self.sweep.map(|(start, _)| (start, 0));
@@ -100,9 +176,24 @@ impl Scope {
         }
         self.guesser.sweep(steps, |index| self.swept_kinds & kind_of(self.depth, &listing.get(index).name) != 0, take)
     }
+}
 
-    fn is_consumed(&self) -> bool {
-        exceeds_sample(self.entered, self.subdirs) && exceeds_sample(self.reads - self.busiest, self.files())
+/// The bytes that a sweep may have guessed and unread, and those that have earned them.
+#[derive(Clone, Copy)]
+struct Credit {
+    bytes: u64,
+    read_bytes: u64,
+}
+
+impl Credit {
+    /// Passes a file to `take` if the credit covers it. A giant among the files is left out, so
+    /// that it does not hold up the others.
+    fn spend(self, file: Candidate, take: Take) -> Option<u64> {
+        let size = file.entry.node.attr.size;
+        match file.ahead_bytes.saturating_add(size) <= self.bytes {
+            true => take(file),
+            false => (size > PREFETCH_FILE_BYTES_MAX.max(self.read_bytes.saturating_mul(RATIO_MAX))).then_some(0),
+        }
     }
 }
 
@@ -110,8 +201,9 @@ impl Scope {
 struct Sweep<'a, 'b> {
     steps: usize,
     visits: usize,
-    /// The consumed subtree.
+    /// The subtree that pays, and its credit.
     top: usize,
+    credit: Credit,
     listings: Listings<'a>,
     take: Take<'b>,
 }
@@ -169,7 +261,11 @@ impl Predictor {
         let (files, subdirs) = (listing.count(), listing.subdirs().len());
         if self.scopes[id].guesser.files() != files {
             self.bytes = self.bytes + files - self.scopes[id].guesser.files();
-            self.change(id, |scope| (scope.guesser, scope.subdirs, scope.sweep) = (Guesser::new(files), subdirs, None));
+            self.change(id, |scope| {
+                (scope.guesser, scope.subdirs, scope.sweep) = (Guesser::new(files), subdirs, None);
+                let (_, kinds) = std::mem::take(&mut scope.wanted);
+                scope.want(listing, kinds);
+            });
         }
         id
     }
@@ -203,47 +299,80 @@ impl Predictor {
         self.paused_reads = REFUSED_READS;
     }
 
+    /// Counts a read, and returns whether guesses are paused.
+    pub(super) fn is_paused_for_read(&mut self) -> bool {
+        self.paused_reads = self.paused_reads.saturating_sub(1);
+        self.paused_reads > 0
+    }
+
+    /// Takes the cluster's answer to a report.
+    pub(super) fn answered(&mut self, dir: &Bytes, extent: Extent, total: u64) {
+        self.by_locator.get(dir).inspect(|id| self.scopes[**id].tallies[extent as usize].answered(total));
+    }
+
     /// Records that the file `index` of `listing` came from the origin, and passes new guesses to
     /// `take`. `id` is the listing's scope.
-    pub(super) fn read(&mut self, id: usize, (listing, index): (&Listing, usize), listings: Listings, take: Take) {
+    pub(super) fn read(
+        &mut self,
+        id: usize,
+        (listing, index): (&Listing, usize),
+        listings: Listings,
+        take: Take,
+    ) -> Outcome {
         let (dir, origin) = (self.scopes[id].locator.clone(), self.timer.speed());
         self.scope(&dir, None, listing);
         let Entry { name, node } = listing.get(index);
+        let kind = kind_of(self.scopes[id].depth, &name);
+        self.change(id, |scope| scope.want(listing, kind));
         if self.change(id, |scope| scope.guesser.read(index, node.attr.size)) {
-            self.count_read(id, kind_of(self.scopes[id].depth, &name));
+            self.count_read(id, kind, node.attr.size);
         }
-        self.paused_reads = self.paused_reads.saturating_sub(1);
-        let pattern = self.scopes[id].guesser.pattern(origin);
+        let (is_paused, pattern) = (self.is_paused_for_read(), self.scopes[id].guesser.pattern(origin));
         let mut steps = GUESSES_PER_READ;
-        if let Some(pattern) = pattern.filter(|pattern| *pattern == Pattern::Ordered || self.paused_reads == 0) {
-            let of_files = listing.count();
-            let take = |index, ahead_bytes| {
-                take(Candidate { dir: &dir, entry: listing.get(index), index, pattern, of_files, ahead_bytes })
+        if let Some(pattern) = pattern.filter(|pattern| *pattern == Pattern::Ordered || !is_paused) {
+            let (of_files, credit) = (listing.count(), self.scopes[id].credit(Extent::Own));
+            let file = |index, ahead_bytes| Candidate {
+                dir: &dir,
+                entry: listing.get(index),
+                index,
+                pattern,
+                of_files,
+                ahead_bytes,
             };
             self.change(id, |scope| match pattern {
-                Pattern::Shuffled => _ = scope.sweep_files((listing, scope.read_kinds), &mut steps, take),
-                _ => scope.guesser.window(take),
+                Pattern::Shuffled => {
+                    let spend = |index, ahead| credit.spend(file(index, ahead), take);
+                    scope.sweep_files((listing, scope.read_kinds), &mut steps, spend);
+                }
+                _ => scope.guesser.window(|index, ahead| take(file(index, ahead))),
             });
         }
         let path = Vec::from_iter(std::iter::successors(Some(id), |at| self.scopes[*at].parent));
-        let top = path.iter().rposition(|at| self.scopes[*at].is_consumed());
-        let Some(top) = top.filter(|_| origin == OriginSpeed::Slow && self.paused_reads == 0) else { return };
-        let mut sweep = Sweep { steps, visits: VISITS_PER_READ, top: path[top], listings, take };
-        for (level, at) in path[..=top].iter().enumerate() {
-            self.sweep(*at, level.checked_sub(1).map(|below| path[below]), &mut sweep, 0);
+        let credits = path.iter().map(|at| self.scopes[*at].credit(Extent::Subtree)).enumerate();
+        if let Some((top, credit)) = credits.max_by_key(|(_, credit)| credit.bytes)
+            && credit.bytes > 0
+            && origin == OriginSpeed::Slow
+            && !is_paused
+        {
+            let mut sweep = Sweep { steps, visits: VISITS_PER_READ, top: path[top], credit, listings, take };
+            for (level, at) in path[..=top].iter().enumerate() {
+                self.sweep(*at, level.checked_sub(1).map(|below| path[below]), &mut sweep, 0);
+            }
         }
+        let sets = Vec::from_iter(path.iter().map(|at| (*at, Extent::Subtree)).chain([(id, Extent::Own)]));
+        let share = sets.iter().map(|(at, extent)| self.scopes[*at].share(*extent)).fold(0.0, f64::max);
+        let reports = sets.iter().filter_map(|(at, extent)| self.scopes[*at].take_report(*extent)).collect();
+        Outcome { reports, share: (pattern == Some(Pattern::Shuffled)).then_some(share) }
     }
 
-    fn count_read(&mut self, mut at: usize, kind: Kinds) {
-        self.scopes[at].reads += 1;
-        self.scopes[at].read_kinds |= kind;
-        while let Scope { reads, parent: Some(parent), .. } = self.scopes[at] {
-            let above = &mut self.scopes[parent];
-            above.reads += 1;
-            above.read_kinds |= kind;
-            above.entered += usize::from(reads == 1);
-            above.busiest = above.busiest.max(reads);
-            at = parent;
+    fn count_read(&mut self, id: usize, kind: Kinds, bytes: u64) {
+        let (mut next, mut below) = (Some(id), 0);
+        while let Some(scope) = next.map(|at| &mut self.scopes[at]) {
+            (scope.reads, scope.read_bytes) = (scope.reads + 1, scope.read_bytes.saturating_add(bytes));
+            scope.read_kinds |= kind;
+            scope.entered += usize::from(below == 1);
+            scope.busiest = scope.busiest.max(below);
+            (next, below) = (scope.parent, scope.reads);
         }
     }
 
@@ -258,7 +387,8 @@ impl Predictor {
         let kinds = top.read_kinds;
         let take = |index, here| {
             let (entry, pattern) = (listing.get(index), Pattern::Shuffled);
-            (sweep.take)(Candidate { dir: &dir, entry, index, pattern, of_files, ahead_bytes: elsewhere + here })
+            let file = Candidate { dir: &dir, entry, index, pattern, of_files, ahead_bytes: elsewhere + here };
+            sweep.credit.spend(file, sweep.take)
         };
         if !self.change(id, |scope| scope.sweep_files((&listing, kinds), &mut sweep.steps, take)) {
             return false;
@@ -288,7 +418,6 @@ impl Predictor {
 mod tests {
     use super::*;
     use crate::validity::Stamp;
-    use efc_common::node::FileKind;
     use rand::rngs::StdRng;
     use rand::{SeedableRng, seq::SliceRandom};
     use std::collections::{BTreeMap, BTreeSet, HashSet};
