@@ -87,7 +87,7 @@ pub struct WorkerArgs {
     #[arg(long, default_value = "")]
     zone: String,
     /// Maximum number of concurrent range requests to origins
-    #[arg(long, default_value_t = 128)]
+    #[arg(long, default_value_t = 256)]
     fetch_concurrency: usize,
     /// Memory for data in flight from origins and disks to clients
     #[arg(long, value_name = "SIZE", default_value = "256MiB")]

@@ -137,7 +137,7 @@ impl WorkerConfig {
             http: None,
             zone: String::new(),
             store,
-            fetch_concurrency: 128,
+            fetch_concurrency: 256,
             inflight_bytes: 256 << 20,
             listing_bytes: 128 << 20,
             fetch_timeout: Duration::from_secs(90),

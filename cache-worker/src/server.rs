@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// The maximum number of concurrent requests per connection.
-pub(crate) const REQUESTS_MAX: usize = 64;
+pub(crate) const REQUESTS_MAX: usize = 128;
 
 /// Limits on data-plane connections.
 #[derive(Debug, Clone)]

@@ -31,6 +31,7 @@ pub mod own_names;
 pub mod packed;
 pub mod parent;
 pub mod policy;
+pub mod read_list;
 pub mod ring;
 pub mod snapshot;
 pub mod source;

@@ -95,6 +95,11 @@ impl ByteBudget {
         self.total().saturating_sub(self.slots.available_permits() as u64 * UNIT)
     }
 
+    /// Returns whether `other` is a clone of this budget.
+    pub fn is(&self, other: &ByteBudget) -> bool {
+        Arc::ptr_eq(&self.slots, &other.slots)
+    }
+
     /// Returns how many reservations have had to wait.
     pub fn waits(&self) -> u64 {
         self.waits.load(Relaxed)
@@ -157,6 +162,13 @@ impl RateLimit {
     /// Returns the rate in units per second. 0 means unlimited.
     pub fn rate(&self) -> u64 {
         self.rate.load(Relaxed)
+    }
+
+    /// Takes `units` without waiting. Any deficit delays later callers.
+    pub fn owe(&self, units: u64) {
+        let mut bucket = self.state.lock();
+        bucket.refill(self.rate() as f64);
+        bucket.taken += units as f64;
     }
 
     /// Takes `units`, waiting until the bucket allows them.

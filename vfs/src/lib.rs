@@ -42,6 +42,6 @@ pub use downstream::{Abilities, Downstream, Locking, Notification, Standing};
 pub use keeper::{Failover, InheritedSource, Keeper, SourceItem};
 pub use lock::Descriptor;
 pub use lock_table::LockTable;
-pub use ops::{Answer, Dirty, Image, Vfs};
+pub use ops::{Announcer, Answer, Dirty, Image, Vfs};
 pub use read::{Buffers, ReadTarget};
 pub use types::*;

@@ -56,6 +56,8 @@ const WINDOW_GAIN: f64 = 2.0;
 pub enum ReadPlan {
     /// Fetch only the requested bytes.
     Random,
+    /// The read was announced, and its data is loading. It belongs to no stream.
+    Announced,
     /// The read belongs to a stream. Load whole 1 MiB parts and read ahead.
     Sequential {
         /// The range to read ahead, which may be empty. The caller clamps it to the file size.
@@ -258,7 +260,7 @@ mod tests {
                     assert!(ahead_end <= at + step + 20 * MIB, "read-ahead is over a block beyond the window");
                     assert!(i < 200 || ahead_end >= at + step + 12 * MIB, "over a block of the window is unfilled");
                 }
-                ReadPlan::Random => panic!("read {i} of a sequential reader taken as random"),
+                other => panic!("read {i} of a sequential reader was taken as {other:?}"),
             }
         }
     }

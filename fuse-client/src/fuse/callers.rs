@@ -8,13 +8,14 @@
 
 use efc_common::user::{GROUPS_MAX, User};
 use efc_vfs::users::Users;
-use efc_vfs::{Caller, Descriptor, Locking, Standing};
+use efc_vfs::{Announcer, Caller, Descriptor, Locking, Standing};
 use rustix::thread::CapabilitySet;
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// How many times to check whether a thread has blocked after sending its request.
 const BLOCKED_POLLS_MAX: usize = 100;
+const NOBODY: u32 = 65_534;
 
 /// Determines the kind of lock from the thread's current system call. Returns `None` if that fails.
 pub(super) async fn locking(thread: u32) -> Option<Locking> {
@@ -91,8 +92,7 @@ fn namespace(process: &str) -> Option<PathBuf> {
 /// Returns the user who has made a request about a node of `group`, or `None` if the mount must act
 /// as itself. It prefers that to a user with unknown groups, unless the server limits root.
 pub(super) fn user(by: &Caller, group: Option<u32>, users: &Users) -> Option<User> {
-    let seen = (by.pid != 0).then(|| user_of(by.pid, by.ids)).flatten();
-    let Some(mut user) = seen.filter(|user| by.ids.is_none_or(|ids| ids == (user.uid, user.gid))) else {
+    let Some(mut user) = visible_user(by) else {
         let (uid, gid) = by.ids.filter(|_| users.limits_root())?;
         // If the kernel has checked the server's own mode, the user has that group or needs none.
         let groups = Vec::from_iter(group.filter(|_| uid != 0 && users.keeps_permissions()));
@@ -102,6 +102,19 @@ pub(super) fn user(by: &Caller, group: Option<u32>, users: &Users) -> Option<Use
         user.groups.swap(0, at);
     }
     Some(user)
+}
+
+/// Returns who has made an announcement. A caller of whom nothing is known counts as `nobody`.
+pub(super) fn announcer(by: &Caller) -> Announcer {
+    let (seen, (uid, gid)) = (visible_user(by), by.ids.unwrap_or((NOBODY, NOBODY)));
+    let is_here = || namespace(&by.pid.to_string()) == namespace("self");
+    let overrides_modes = if seen.is_some() { overrides_modes(by.pid) && is_here() } else { uid == 0 };
+    Announcer { has_groups: seen.is_some(), user: seen.unwrap_or(User { uid, gid, groups: Vec::new() }), overrides_modes }
+}
+
+fn visible_user(by: &Caller) -> Option<User> {
+    let seen = (by.pid != 0).then(|| user_of(by.pid, by.ids))?;
+    seen.filter(|user| by.ids.is_none_or(|ids| ids == (user.uid, user.gid)))
 }
 
 /// Reads a thread's ids, as they appear on its mount. `stated` are those in the request.

@@ -4,9 +4,9 @@
 //! stops sending a request.
 
 use super::errno::{errno_of, lock_errno};
-use super::{FuseFs, send, send_as};
+use super::{FuseFs, callers, send, send_as};
 use crate::kernel::{
-    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
+    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, IoctlOut, LockOut, LockRange,
     LseekOut, OpenOut, Owner, PipedReply, ReadAt, ReadData, ReadId, ReadReply, Reply, SetAttr, StatfsOut, WriteAt,
     WriteOut, XattrReply,
 };
@@ -189,6 +189,11 @@ impl FileSystem for FuseFs {
     fn releasedir(&self, _ctx: &Caller, _node: u64, fh: u64, reply: Reply<()>) {
         self.vfs.releasedir(fh);
         reply.ok(());
+    }
+
+    fn announce(&self, ctx: &Caller, node: u64, fh: u64, list: Bytes, reply: Reply<IoctlOut>) {
+        let answer = self.vfs.announce((ctx, callers::announcer(ctx)), node, fh, list);
+        send_as(self.by(ctx, node, answer), reply, |()| Ok(IoctlOut));
     }
 
     fn statfs(&self, _ctx: &Caller, node: u64, reply: Reply<StatfsOut>) {

@@ -25,6 +25,10 @@ use super::metrics::FuseOp;
 use super::reply::{DirReply, PendingRequest, RESENT, ReadReply, Reply, UnusedReply, XattrReply};
 use super::types::{Caller, Errno, LockRange, Owner, ReadAt, SetAttr, WriteAt};
 
+/// The `ioctl` command `_IOC(_IOC_WRITE, 0xEF, 0xC0, length)`, without the length of its list.
+const ANNOUNCE: u32 = 0x4000_efc0;
+const IOCTL_SIZE_BITS: u32 = 0x3fff << 16;
+
 /// Implements `fuser::Filesystem` on top of a [`FileSystem`].
 pub(super) struct Adapter {
     pub(super) fs: Arc<dyn FileSystem>,
@@ -485,14 +489,18 @@ impl fuser::Filesystem for Adapter {
         &self,
         req: &fuser::Request,
         ino: INodeNo,
-        _fh: FileHandle,
+        fh: FileHandle,
         _flags: fuser::IoctlFlags,
-        _cmd: u32,
-        _in_data: &[u8],
+        cmd: u32,
+        in_data: &[u8],
         _out_size: u32,
         reply: fuser::ReplyIoctl,
     ) {
-        self.run(req, FuseOp::Ioctl, ino, reply, |_, _, s| s.error(Errno::ENOTTY));
+        let list = (cmd & !IOCTL_SIZE_BITS == ANNOUNCE).then(|| Bytes::copy_from_slice(in_data));
+        self.run(req, FuseOp::Ioctl, ino, reply, move |fs, c, s| match list {
+            Some(list) => fs.announce(c, ino.0, fh.0, list, Reply::new(s)),
+            None => s.error(Errno::ENOTTY),
+        });
     }
 
     /// After ENOSYS, the kernel reports files as always ready.

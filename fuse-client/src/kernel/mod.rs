@@ -136,6 +136,11 @@ pub trait FileSystem: Send + Sync + 'static {
         reply.ok(());
     }
 
+    /// Takes a list of what the caller will read below the directory that `fh` has open.
+    fn announce(&self, ctx: &Caller, node: u64, fh: u64, list: Bytes, reply: Reply<IoctlOut>) {
+        reply.error(Errno::ENOTTY);
+    }
+
     /// Flushes a directory to stable storage. SYNCFS arrives as a flush of the root with the handle
     /// 0. The kernel treats ENOSYS as success.
     fn fsyncdir(&self, ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {

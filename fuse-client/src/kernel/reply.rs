@@ -20,7 +20,7 @@ use super::encode::{self, DIRENT_BYTES, ENTRY_BYTES, StackBuf};
 use super::metrics::FuseOp;
 use super::requests::LogSlot;
 use super::splice::{PipedReply, ReadId};
-use super::types::{AttrOut, CreateOut, EntryOut, Errno, LockOut, LseekOut, NodeSpace, OpenOut, StatfsOut, WriteOut};
+use super::types::{AttrOut, CreateOut, EntryOut, Errno, IoctlOut, LockOut, LseekOut, NodeSpace, OpenOut, StatfsOut, WriteOut};
 
 /// The bit that the kernel sets in the id of a resent request.
 pub(super) const RESENT: u64 = 1 << 63;
@@ -271,6 +271,7 @@ fixed_answers! {
     CreateOut => |out, v, space| encode::create(out, &v, space);
     StatfsOut => |out, v, _| encode::statfs(out, &v);
     LseekOut => |out, v, _| encode::lseek(out, v);
+    IoctlOut => |out, _v, _| encode::ioctl(out);
     LockOut => |out, v, _| encode::lock(out, &v);
     WriteOut => |out, v, _| encode::write(out, v);
 }

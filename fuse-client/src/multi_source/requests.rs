@@ -6,7 +6,7 @@
 use super::{MultiSourceFs, NAME_TTL, ROOT, VirtualEntry};
 use crate::fuse::{FuseFs, send, statfs_out};
 use crate::kernel::{
-    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, LockOut, LockRange,
+    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, IoctlOut, LockOut, LockRange,
     LseekOut, NodeAttr, NodeSpace, OpenOut, Owner, ReadAt, ReadReply, Reply, RoutableReply, SetAttr, StatfsOut,
     WriteAt, WriteOut, XattrReply,
 };
@@ -213,6 +213,10 @@ impl FileSystem for MultiSourceFs {
             return reply.ok(());
         }
         self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.releasedir(ctx, node, fh, reply));
+    }
+
+    fn announce(&self, ctx: &Caller, node: u64, fh: u64, list: Bytes, reply: Reply<IoctlOut>) {
+        self.route(node, Errno::ENOTTY, reply, |fs, node, reply| fs.announce(ctx, node, fh, list, reply));
     }
 
     fn statfs(&self, ctx: &Caller, node: u64, reply: Reply<StatfsOut>) {

@@ -13,6 +13,7 @@
 //!   request holds [`RequestGuards`] until its reply is written, which delays a recall of those
 //!   leases. Without leases, only the `ttl` limits caching.
 
+mod announce;
 mod answer;
 mod attributes;
 mod budget;
@@ -29,6 +30,7 @@ mod requests;
 mod start;
 mod takeover;
 
+pub use announce::Announcer;
 pub use answer::Answer;
 pub use image::Image;
 pub use leases::refresh::Dirty;

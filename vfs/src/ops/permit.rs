@@ -38,7 +38,8 @@ impl Vfs {
     /// # Errors
     /// Returns [`Kind::PermissionDenied`], or the origin's error.
     pub async fn permit(&self, node: u64, right: Right) -> Result<()> {
-        let (s, by_mode) = (&self.shared, self.mode_grants(node, right).await?);
+        let s = &self.shared;
+        let by_mode = s.source.users().ignores_modes() || self.mode_grants(node, User::own(), right).await?;
         // An open asks the origin by itself, and a change goes there.
         if by_mode && (right != Right::Search || !s.source.users().needs_check(&*s.inode(node)?, right)) {
             return Ok(());
@@ -82,11 +83,9 @@ impl Vfs {
         Ok(users.ignores_modes() || users.has_server() || self.getattr(node).await?.attr.uid == User::own().uid)
     }
 
-    async fn mode_grants(&self, node: u64, right: Right) -> Result<bool> {
-        if self.shared.source.users().ignores_modes() {
-            return Ok(true);
-        }
-        let (user, attr) = (User::own(), self.getattr(node).await?.attr);
+    /// Returns whether the mode and the ACL of `node` give `user` a right.
+    pub(super) async fn mode_grants(&self, node: u64, user: &User, right: Right) -> Result<bool> {
+        let attr = self.getattr(node).await?.attr;
         let bits = match right {
             Right::Read => 4,
             Right::Write => 2,

@@ -275,6 +275,7 @@ impl Vfs {
     /// Releases a directory handle.
     pub fn releasedir(&self, fh: u64) {
         self.shared.open_dirs.lock().remove(&fh);
+        self.shared.reads.announcements.close(fh);
     }
 }
 

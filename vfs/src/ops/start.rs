@@ -25,6 +25,7 @@ use crate::attribute_cache::AttributeCache;
 use crate::inodes::{InodeMode, Namespace};
 use crate::lease::{Leases, TableConfig};
 use crate::lock::InheritedLocks;
+use crate::read::announced::Announcements;
 use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
 use crate::read::traces::Traces;
@@ -234,6 +235,7 @@ impl FsCore {
         let directories =
             Arc::new(Directories::new(source.clone(), overlay, leasing.clone(), shares.listings, guesses));
         let prefetcher = Prefetcher::start(reader.clone(), directories.clone(), ahead_max);
+        let announcements = Announcements::new(reader.clone(), downstream.clone());
         let quota = part!(Quota { volumes } uses namespace, leasing);
         let handover = part!(Handover { failover } uses namespace, files, writes, leasing);
         let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);
@@ -252,7 +254,7 @@ impl FsCore {
             uses namespace, source, files, ttl, handover);
         let recovery = part!(Recovery { left: Default::default() }
             uses namespace, source, files, runtime, writes, leasing, handover, kernel);
-        let reads = part!(Reads { reader, prefetcher, traces } uses files, writes, quota, kernel, meta);
+        let reads = part!(Reads { reader, prefetcher, announcements, traces } uses files, writes, quota, kernel, meta);
         let direct = Some(origin).filter(|_| !config.workers_only);
         let (nas, objects) = (direct.and_then(|o| o.tree.clone()), direct.and_then(|o| o.objects.clone()));
         let versions = part!(Versions { nas, objects } uses source, kernel, meta, reads);

@@ -33,6 +33,8 @@ pub(super) struct Fetch<'a> {
     step: FetchPhase,
     /// Whether the range is a whole block, none of which was already cached or being fetched.
     is_full_miss: bool,
+    /// Whether a miss goes straight to the origin. A worker would fetch and cache whole segments.
+    pub(super) is_exact: bool,
     /// Time up to this instant has been attributed to a stage of `trace`.
     traced_until: Instant,
     pub(super) trace: FetchTrace,
@@ -44,7 +46,7 @@ impl<'a> Fetch<'a> {
         let trace = FetchTrace::new(RingKey::block(file.content, range.start));
         source.activity.fetch_begins(trace.begun);
         let (step, is_full_miss) = (FetchPhase::Start, range.end - range.start == u64::from(BLOCK_BYTES));
-        Fetch { source, file, remaining: range, thread, step, is_full_miss, traced_until: trace.begun, trace }
+        Fetch { source, file, remaining: range, thread, step, is_full_miss, is_exact: false, traced_until: trace.begun, trace }
     }
 
     /// Returns the next chunk, or `None` at the end of the range. With `may_defer`, the data may
@@ -59,7 +61,8 @@ impl<'a> Fetch<'a> {
                     self.step = FetchPhase::Origin(None);
                 }
                 FetchPhase::Start => {
-                    let chunks = self.source.peers().read(self.file, self.remaining.clone(), ReadFlags::default())?;
+                    let flags = ReadFlags { cached_only: self.is_exact };
+let chunks = self.source.peers().read(self.file, self.remaining.clone(), flags)?;
                     self.step = FetchPhase::Workers(Box::new(chunks));
                 }
                 FetchPhase::Workers(chunks) => match (chunks.next_payload(may_defer).await, chunks.failed_at()) {
@@ -139,9 +142,14 @@ impl<'a> Fetch<'a> {
 
     /// Switches to the origin after the workers failed with `e`, if that is allowed.
     fn bypass(&mut self, e: Error) -> Result<()> {
-        self.source.bypass_workers(gone_is_stale(e))?;
-        self.trace.stages.retries_us += self.lap(Instant::now());
-        self.missed(Miss::Bypassed);
+        if self.is_exact && e.is(Kind::NotFound) {
+            self.trace.stages.ring_us += self.lap(Instant::now());
+            self.missed(Miss::First);
+        } else {
+            self.source.bypass_workers(gone_is_stale(e))?;
+            self.trace.stages.retries_us += self.lap(Instant::now());
+            self.missed(Miss::Bypassed);
+        }
         self.step = FetchPhase::Origin(None);
         Ok(())
     }

@@ -10,6 +10,7 @@
 //! usually goes from there straight to the kernel (decision 0021).
 
 pub mod activity;
+pub(crate) mod announced;
 mod capacity;
 mod fetch;
 mod parts;
@@ -30,8 +31,9 @@ use efc_common::task::TaskGroup;
 use efc_common::usage::ReadTier;
 use efc_common::{Error, Kind, Result};
 use fetch::Fetch;
+use futures::FutureExt;
 use parking_lot::Mutex;
-use parts::{Parts, ReadAheadPart};
+use parts::{Claim, Parts, ReadAheadPart};
 use source::DataSource;
 use std::collections::HashSet;
 use std::ops::Range;
@@ -133,21 +135,22 @@ impl Reader {
         readahead: Option<u64>,
         on_served: impl FnOnce(Option<&FetchTrace>),
     ) -> (Option<R::Data>, ReadPlan) {
-        let size = inode.size();
-        let plan = {
-            let used = inode.active();
+        let (size, file) = (inode.size(), self.source.file(inode));
+        let first = self.parts.get(&(file.content, range.start));
+        let plan = if first.as_ref().is_some_and(|part| part.claim.is_some()) {
+            ReadPlan::Announced
+        } else {
             let readahead = readahead.unwrap_or_else(|| self.config.lock().readahead_bytes);
             // Read ahead by at most half of the budget. Otherwise, loading distant parts would
             // evict the parts that are needed next.
-            used.streams.lock().plan(range.clone(), size, readahead.min(self.budget.total() / 2))
+            inode.active().streams.lock().plan(range.clone(), size, readahead.min(self.budget.total() / 2))
         };
-        let file = self.source.file(inode);
         let bytes = range.end - range.start;
         let count = |tier| {
             self.source.activity.delivered(call.thread, tier, bytes);
             self.source.activity.answered(call, tier, bytes);
         };
-        if range.start == 0 && size <= PART_BYTES {
+        if range.start == 0 && size <= PART_BYTES && plan != ReadPlan::Announced {
             self.guessed.lock().remove(&file.content);
             // The prefetcher may have loaded this small file, and must learn that its guess was
             // used. Only `read` reports that for a part, so make the caller call `read`.
@@ -156,8 +159,7 @@ impl Reader {
             }
         }
         // The prefetcher can load parts for which no stream has asked.
-        let has_part = || self.parts.get(&(file.content, (range.start / PART_BYTES) as u32)).is_some();
-        let is_loaded = plan == ReadPlan::Random && size > PART_BYTES && has_part();
+        let is_loaded = plan == ReadPlan::Random && size > PART_BYTES && first.is_some();
         let plan = if is_loaded { ReadPlan::Sequential { ahead: 0..0 } } else { plan };
         if plan == ReadPlan::Random {
             let direct = self.source.peers().read_shared(file.content, &range, |payloads| reply_data(to, payloads));
@@ -174,11 +176,13 @@ impl Reader {
             return (Some(data), plan);
         }
         let mut pieces = Vec::new();
-        let mut parts = Vec::new();
-        for (index, inside) in split_parts(range.clone()) {
+        let (mut parts, mut left) = (Vec::new(), range.clone());
+        while !left.is_empty() {
             // Check all parts before reading any, because reading counts their bytes as served.
-            let part = self.parts.get(&(file.content, index)).filter(|part| part.is_loaded());
+            let part = self.parts.get(&(file.content, left.start)).filter(|part| part.is_loaded());
             let Some(part) = part else { return (None, plan) };
+            let inside = part.inside(&left);
+            left.start += inside.end - inside.start;
             parts.push((part, inside));
         }
         for (part, inside) in &parts {
@@ -197,7 +201,9 @@ impl Reader {
         match reply_data(to, pieces) {
             Some(data) => {
                 count(ReadTier::Client);
-                on_served(None);
+                if plan != ReadPlan::Announced {
+                    on_served(None);
+                }
                 (Some(data), plan)
             }
             // The local worker has evicted the data since it was read ahead.
@@ -206,7 +212,8 @@ impl Reader {
     }
 
     /// Reads `range`, which must be within the file. On success, calls `on_served` with the trace
-    /// of the slowest fetch, or with `None` if there was no fetch.
+    /// of the slowest fetch, or with `None` if there was no fetch. An announced read does not call
+    /// it, because that must lead to no guesses.
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if the file has changed at the origin, [`Kind::Timeout`] if the read
@@ -221,9 +228,15 @@ impl Reader {
     ) -> Result<R::Data> {
         let file = self.source.file(inode);
         let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
+        let is_announced = plan == ReadPlan::Announced;
         let work = async {
             match plan {
-                ReadPlan::Sequential { ahead } => self.read_sequential(&file, range.clone(), ahead, &mut read).await?,
+                ReadPlan::Sequential { ahead } => {
+                    // Load whole parts, because the next read will need the rest of the last one.
+                    self.load(&file, range.start..range.end.max(ahead.end), call.thread);
+                    self.read_parts(&file, range.clone(), &mut read).await?;
+                }
+                ReadPlan::Announced => self.read_parts(&file, range.clone(), &mut read).await?,
                 ReadPlan::Random => self.read_exact(&file, range.clone(), true, &mut read).await?,
             }
             if let Some(data) = reply_data(to, std::mem::take(&mut read.pieces)) {
@@ -252,7 +265,7 @@ impl Reader {
             trace.stages.retries_us = trace.latency.as_micros() as u64;
             self.source.activity.fetched(read.slowest.insert(trace).clone());
         }
-        if outcome.is_ok() {
+        if outcome.is_ok() && !is_announced {
             let miss = read.slowest.as_ref().filter(|fetch| fetch.miss.is_some());
             miss.inspect(|fetch| measure_origin(inode, range.start, fetch));
             on_served(read.slowest.as_ref());
@@ -287,53 +300,60 @@ impl Reader {
         Ok(())
     }
 
-    async fn read_sequential(
-        &self,
-        file: &FileRef,
-        range: Range<u64>,
-        ahead: Range<u64>,
-        read: &mut PartialRead,
-    ) -> Result<()> {
-        // Load whole parts, because the next read will need the rest of the last one.
-        self.load(file, range.start..range.end.max(ahead.end), read.thread);
-        for (index, inside) in split_parts(range) {
-            match self.parts.get(&(file.content, index)) {
+    async fn read_parts(&self, file: &FileRef, mut left: Range<u64>, read: &mut PartialRead) -> Result<()> {
+        while !left.is_empty() {
+            left.start = match self.parts.get(&(file.content, left.start)) {
                 Some(part) => {
-                    let bytes = part.read(inside).await;
+                    let inside = part.inside(&left);
+                    let bytes = part.read(inside.clone()).await;
                     self.parts.remove_if_done(&part);
                     read.pieces.extend(bytes?);
                     part.trace.get().inspect(|trace| read.waited_for(trace));
+                    part.key.1 + inside.end
                 }
                 // The part did not fit in the budget, or another reader consumed it. Fetch only the
                 // requested bytes.
                 None => {
-                    let start = index as u64 * PART_BYTES;
-                    self.read_exact(file, start + inside.start..start + inside.end, false, read).await?;
+                    let end = left.end.min((left.start + 1).next_multiple_of(PART_BYTES));
+                    self.read_exact(file, left.start..end, false, read).await?;
+                    end
                 }
-            }
+            };
         }
         Ok(())
     }
 
-    /// Starts loading the missing parts of `range`. Consecutive parts in the same 4 MiB block share
-    /// a request.
+    /// Starts loading the missing parts of `range`.
     fn load(&self, file: &FileRef, range: Range<u64>, thread: u32) {
-        let range = range.start..range.end.min(file.size);
         // An empty range at the end of the file would be rounded down and load the last part again.
-        if range.is_empty() {
+        if range.start >= range.end.min(file.size) {
             return;
         }
-        for block in split_blocks(range.start / PART_BYTES * PART_BYTES..range.end.next_multiple_of(PART_BYTES)) {
-            let mut run: Vec<Arc<ReadAheadPart>> = Vec::new();
-            for (index, _) in split_parts(block) {
-                let len = (file.size - (index as u64 * PART_BYTES).min(file.size)).min(PART_BYTES);
-                match (len > 0).then(|| self.parts.try_insert((file.content, index), len)).flatten() {
-                    Some(part) => run.push(part),
-                    None => self.start(file, std::mem::take(&mut run), thread),
-                }
-            }
-            self.start(file, run, thread);
+        let whole = range.start / PART_BYTES * PART_BYTES..range.end.next_multiple_of(PART_BYTES).min(file.size);
+        // This also runs on kernel request threads, which are outside the runtime.
+        let _entered = self.runtime.enter();
+        for guard in self.insert_parts(file, whole, |_| None) {
+            self.tasks.spawn(load_run(self.source.clone(), file.clone(), guard, thread).map(drop));
         }
+    }
+
+    /// Inserts the missing parts of `range`, each with the `claim` for its length. Returns the runs
+    /// of consecutive parts in the same 4 MiB block, which share a request.
+    fn insert_parts(&self, file: &FileRef, range: Range<u64>, claim: impl Fn(u64) -> Option<Claim>) -> Vec<LoadGuard> {
+        let mut runs = Vec::<LoadGuard>::new();
+        for block in split_blocks(range) {
+            let mut is_adjacent = false;
+            for Range { start, end } in split_parts(block) {
+                let part = self.parts.try_insert((file.content, start), end - start, claim(end - start));
+                match (runs.last_mut().filter(|_| is_adjacent), part.clone()) {
+                    (Some(guard), Some(part)) => guard.run.push(part),
+                    (None, Some(part)) => runs.push(LoadGuard { run: vec![part], done: 0, parts: self.parts.clone() }),
+                    (_, None) => {}
+                }
+                is_adjacent = part.is_some();
+            }
+        }
+        runs
     }
 
     /// Loads a guessed file into read-ahead memory, if it is still unread and the budget allows.
@@ -341,7 +361,7 @@ impl Reader {
         // Insert the part under the lock, so that a read either cancels the guess or finds it.
         let part = {
             let mut guessed = self.guessed.lock();
-            guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size))
+            guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size, None))
         };
         if let Some(part) = part {
             let guard = LoadGuard { run: vec![part], done: 0, parts: self.parts.clone() };
@@ -355,7 +375,7 @@ impl Reader {
         let _in_flight = self.parts.reserve(files.iter().map(|file| file.size).sum()).await;
         let take = |at: usize, chunks: Vec<Chunk>| {
             let (file, mut guessed) = (&files[at], self.guessed.lock());
-            let part = guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size));
+            let part = guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size, None));
             let Some(part) = part else { return };
             let mut fetch = Fetch::new(&self.source, file, 0..file.size, thread);
             let chunks = chunks.into_iter().flat_map(|chunk| chunk.try_map(|bytes| Ok(Payload::Buffer(bytes))));
@@ -369,16 +389,6 @@ impl Reader {
         files.iter().for_each(|file| _ = guessed.remove(&file.content));
     }
 
-    fn start(&self, file: &FileRef, run: Vec<Arc<ReadAheadPart>>, thread: u32) {
-        if run.is_empty() {
-            return;
-        }
-        let (source, parts, file) = (self.source.clone(), self.parts.clone(), file.clone());
-        let guard = LoadGuard { run, done: 0, parts };
-        // This also runs on kernel request threads, which are outside the runtime.
-        let _entered = self.runtime.enter();
-        self.tasks.spawn(load_run(source, file, guard, thread));
-    }
 }
 
 fn missing() -> Error {
@@ -434,17 +444,24 @@ impl Drop for LoadGuard {
     }
 }
 
-/// Fetches consecutive parts with one request, and completes each part as its data arrives.
-async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, thread: u32) {
-    let start = guard.run[0].key.1 as u64 * PART_BYTES;
+/// Fetches consecutive parts with one request, and completes each part as its data arrives. Returns
+/// whether all of them were loaded.
+async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, thread: u32) -> bool {
+    let (start, claim) = (guard.run[0].key.1, guard.run[0].claim.as_ref());
     let len: u64 = guard.run.iter().map(|p| p.len).sum();
     let mut fetch = Fetch::new(&source, &file, start..start + len, thread);
+    fetch.is_exact = claim.is_some_and(|claim| claim.is_exact);
+    // A window can outlast the data in the memory of a worker.
+    let may_defer = claim.is_none();
     let mut have: Vec<Payload> = Vec::new();
     let mut have_len = 0u64;
-    while let Some(chunk) = fetch.next(true).await.transpose() {
+    while let Some(chunk) = fetch.next(may_defer).await.transpose() {
         let mut chunk = match chunk {
             Ok(c) => c,
-            Err(e) => return guard.fail(&e),
+            Err(e) => {
+ guard.fail(&e);
+ return false;
+ }
         };
         while guard.done < guard.run.len() && chunk.bytes() > 0 {
             let want = guard.run[guard.done].len - have_len;
@@ -461,6 +478,7 @@ async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, 
             }
         }
     }
+    true
 }
 
 /// Turns `payloads` into the result of a read. Returns `None` if a local worker no longer has some
@@ -470,17 +488,8 @@ fn reply_data<R: ReadTarget>(to: R, payloads: Vec<Payload>) -> Option<R::Data> {
     spliced.or_else(|| payloads.into_iter().map(Payload::into_buffer).collect::<Option<_>>().map(R::copied))
 }
 
-/// Splits a range at part boundaries. Yields each part's index and the range within that part.
-fn split_parts(range: Range<u64>) -> impl Iterator<Item = (u32, Range<u64>)> {
-    let mut at = range.start;
-    std::iter::from_fn(move || {
-        if at >= range.end {
-            return None;
-        }
-        let index = at / PART_BYTES;
-        let end = ((index + 1) * PART_BYTES).min(range.end);
-        let inside = at - index * PART_BYTES..end - index * PART_BYTES;
-        at = end;
-        Some((index as u32, inside))
-    })
+/// Splits a range at the boundaries of parts.
+fn split_parts(Range { start, end }: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let indexes = start / PART_BYTES..end.div_ceil(PART_BYTES);
+    indexes.map(move |index| start.max(index * PART_BYTES)..end.min((index + 1) * PART_BYTES))
 }

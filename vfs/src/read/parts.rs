@@ -4,14 +4,17 @@
 //! part is removed as soon as all its bytes have been served, because the kernel's page cache has
 //! them by then. Unread parts are evicted, oldest first, when the budget runs out. They also expire
 //! once their file is idle, because cached names can use the memory that reads leave free.
+//!
+//! The parts of an announced range can be shorter, and start at any page. They do not expire.
 
 use super::activity::FetchTrace;
+use crate::volumes::VolumeAccount;
 use efc_client::peers::Payload;
 use efc_common::id::ContentId;
 use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
@@ -21,8 +24,18 @@ use tokio::sync::{Notify, watch};
 /// A file's parts expire if none of them has been used during a whole interval of this length.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Identifies a part by the file version and the part's index in the file.
-pub(super) type PartKey = (ContentId, u32);
+/// Identifies a part by the file version and the offset of its first byte.
+pub(super) type PartKey = (ContentId, u64);
+
+/// Makes a part belong to the window of an announcement.
+pub(super) struct Claim {
+    pub(super) window: ByteBudget,
+    pub(super) _share: Reservation,
+    /// Pays for the bytes that are never read. Reads pay for the others.
+    pub(super) volume: Option<Arc<VolumeAccount>>,
+    /// See [`super::fetch::Fetch::is_exact`].
+    pub(super) is_exact: bool,
+}
 
 #[derive(Debug, Clone)]
 enum PartState {
@@ -32,7 +45,6 @@ enum PartState {
 }
 
 /// A part of a file that is loading or loaded.
-#[derive(Debug)]
 pub(super) struct ReadAheadPart {
     pub(super) key: PartKey,
     /// The length in bytes.
@@ -41,10 +53,25 @@ pub(super) struct ReadAheadPart {
     served: AtomicU64,
     /// The trace of the fetch that loaded this part.
     pub(super) trace: OnceLock<FetchTrace>,
+    pub(super) claim: Option<Claim>,
     _reservation: Reservation,
 }
 
+impl Drop for ReadAheadPart {
+    fn drop(&mut self) {
+        if let Some(volume) = self.claim.as_ref().and_then(|claim| claim.volume.as_ref()) {
+            volume.charge(self.len.saturating_sub(self.served.load(Relaxed)));
+        }
+    }
+}
+
 impl ReadAheadPart {
+    /// Returns the bytes of the file's `range` that this part has, relative to its own start. The
+    /// range must start within the part.
+    pub(super) fn inside(&self, range: &Range<u64>) -> Range<u64> {
+        range.start - self.key.1..self.len.min(range.end - self.key.1)
+    }
+
     /// Waits for the part to load and returns `range`, which is relative to the part's start.
     ///
     /// # Errors
@@ -100,9 +127,9 @@ impl ReadAheadPart {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct PartTable {
-    map: HashMap<PartKey, Arc<ReadAheadPart>>,
+    map: BTreeMap<PartKey, Arc<ReadAheadPart>>,
     order: VecDeque<PartKey>,
     /// The files whose parts have not been used in this interval. Parts expire by file, because a
     /// slow stream takes a long time to reach the end of its window.
@@ -110,7 +137,6 @@ struct PartTable {
 }
 
 /// All read-ahead parts of one source.
-#[derive(Debug)]
 pub(super) struct Parts {
     table: Mutex<PartTable>,
     budget: ByteBudget,
@@ -124,16 +150,17 @@ impl Parts {
         Parts { table: Mutex::default(), budget, loaded: Notify::new() }
     }
 
-    /// Returns the part with this key, which may still be loading.
-    pub(super) fn get(&self, key: &PartKey) -> Option<Arc<ReadAheadPart>> {
+    /// Returns the part that has the byte at an offset of a file. It may still be loading.
+    pub(super) fn get(&self, &(content, offset): &PartKey) -> Option<Arc<ReadAheadPart>> {
         let mut table = self.table.lock();
-        table.map.get(key).cloned().inspect(|_| _ = table.idle.remove(&key.0))
+        let (_, part) = table.map.range((content, 0)..=(content, offset)).next_back()?;
+        (offset < part.key.1 + part.len).then(|| part.clone()).inspect(|_| _ = table.idle.remove(&content))
     }
 
     /// Inserts a new part. The caller must load it and then call `complete` or `fail`.
     ///
     /// Returns `None` if the part already exists, or if eviction cannot free enough of the budget.
-    pub(super) fn try_insert(&self, key: PartKey, len: u64) -> Option<Arc<ReadAheadPart>> {
+    pub(super) fn try_insert(&self, key: PartKey, len: u64, claim: Option<Claim>) -> Option<Arc<ReadAheadPart>> {
         let mut table = self.table.lock();
         if table.map.contains_key(&key) {
             return None;
@@ -152,6 +179,7 @@ impl Parts {
             state,
             served: AtomicU64::new(0),
             trace: OnceLock::new(),
+            claim,
             _reservation: hold,
         });
         table.map.insert(key, part.clone());
@@ -166,7 +194,7 @@ impl Parts {
             tokio::time::sleep(EXPIRY_INTERVAL).await;
             let Some(parts) = parts.upgrade() else { return };
             let PartTable { map, order, idle } = &mut *parts.table.lock();
-            map.retain(|(content, _), part| !(idle.contains(content) && part.is_loaded()));
+            map.retain(|(content, _), part| !(idle.contains(content) && part.is_loaded() && part.claim.is_none()));
             order.retain(|key| map.contains_key(key));
             *idle = map.keys().map(|(content, _)| *content).collect();
         }
@@ -206,6 +234,11 @@ impl Parts {
         if failed || part.served.load(Relaxed) >= part.len {
             self.forget(part);
         }
+    }
+
+    /// Removes the parts of an announcement's `window`.
+    pub(super) fn forget_claimed(&self, window: &ByteBudget) {
+        self.table.lock().map.retain(|_, part| part.claim.as_ref().is_none_or(|claim| !claim.window.is(window)));
     }
 
     /// Removes `part` from the table.
@@ -250,15 +283,15 @@ mod tests {
         Payload::Buffer(bytes.into())
     }
 
-    fn key(i: u32) -> PartKey {
-        (ContentId::of(&[b"x"]), i)
+    fn key(i: u64) -> PartKey {
+        (ContentId::of(&[b"x"]), i * PART_BYTES)
     }
 
     #[tokio::test]
     async fn waiters_get_the_data_and_a_fully_served_part_is_removed() {
         let parts = Arc::new(Parts::new(ByteBudget::new(4 << 20)));
-        let part = parts.try_insert(key(0), PART_BYTES).expect("room");
-        assert!(parts.try_insert(key(0), PART_BYTES).is_none(), "a part must not be inserted twice");
+        let part = parts.try_insert(key(0), PART_BYTES, None).expect("room");
+        assert!(parts.try_insert(key(0), PART_BYTES, None).is_none(), "a part must not be inserted twice");
         let waiter = tokio::spawn({
             let part = part.clone();
             async move { part.read(100..200).await }
@@ -276,23 +309,23 @@ mod tests {
     #[tokio::test]
     async fn a_failed_load_reaches_the_reader_and_is_not_kept() {
         let parts = Parts::new(ByteBudget::new(4 << 20));
-        let part = parts.try_insert(key(0), 10).expect("room");
+        let part = parts.try_insert(key(0), 10, None).expect("room");
         part.fail(&Error::new(Kind::Stale, "gone"));
         assert!(part.read(0..1).await.is_err_and(|e| e.is(Kind::Stale)));
         parts.remove_if_done(&part);
-        assert!(parts.try_insert(key(0), 10).is_some());
+        assert!(parts.try_insert(key(0), 10, None).is_some());
     }
 
     #[test]
     fn eviction_takes_the_oldest_loaded_part_and_skips_loading_parts() {
         let parts = Parts::new(ByteBudget::new(2 << 20));
-        let a = parts.try_insert(key(0), PART_BYTES).expect("first");
-        let _b = parts.try_insert(key(1), PART_BYTES).expect("second");
+        let a = parts.try_insert(key(0), PART_BYTES, None).expect("first");
+        let _b = parts.try_insert(key(1), PART_BYTES, None).expect("second");
         drop(a.clone());
-        assert!(parts.try_insert(key(2), PART_BYTES).is_none(), "parts that are loading must not be evicted");
+        assert!(parts.try_insert(key(2), PART_BYTES, None).is_none(), "parts that are loading must not be evicted");
         a.complete(vec![buffer(vec![0u8; PART_BYTES as usize])]);
         drop(a);
-        assert!(parts.try_insert(key(2), PART_BYTES).is_some());
+        assert!(parts.try_insert(key(2), PART_BYTES, None).is_some());
         assert!(parts.get(&key(0)).is_none() && parts.get(&key(1)).is_some());
     }
 
@@ -300,11 +333,11 @@ mod tests {
     async fn only_the_loaded_parts_of_idle_files_expire() {
         let budget = ByteBudget::new(4 << 20);
         let parts = Arc::new(Parts::new(budget.clone()));
-        let [abandoned, loading] = [0, 1].map(|index| (ContentId::of(&[b"y"]), index));
+        let [abandoned, loading] = [0, PART_BYTES].map(|start| (ContentId::of(&[b"y"]), start));
         for key in [key(0), key(1), abandoned] {
-            parts.try_insert(key, PART_BYTES).expect("room").complete(vec![buffer(vec![0; PART_BYTES as usize])]);
+            parts.try_insert(key, PART_BYTES, None).expect("room").complete(vec![buffer(vec![0; PART_BYTES as usize])]);
         }
-        parts.try_insert(loading, PART_BYTES).expect("room");
+        parts.try_insert(loading, PART_BYTES, None).expect("room");
         tokio::spawn(Parts::expire(Arc::downgrade(&parts)));
         for _ in 0..10 {
             tokio::time::sleep(EXPIRY_INTERVAL / 3).await;
@@ -319,8 +352,8 @@ mod tests {
     #[tokio::test]
     async fn reserve_evicts_unread_parts() {
         let parts = Arc::new(Parts::new(ByteBudget::new(2 << 20)));
-        let first = parts.try_insert(key(0), PART_BYTES).expect("first");
-        let second = parts.try_insert(key(1), PART_BYTES).expect("second");
+        let first = parts.try_insert(key(0), PART_BYTES, None).expect("first");
+        let second = parts.try_insert(key(1), PART_BYTES, None).expect("second");
         first.complete(vec![buffer(vec![0u8; PART_BYTES as usize])]);
         drop(first);
         let timeout = std::time::Duration::from_secs(10);

@@ -52,7 +52,7 @@ pub struct DataSource {
     pub(super) backend: DynBackend,
     catalog: Catalog,
     peers: Peers,
-    workers_only: bool,
+    pub(super) workers_only: bool,
     /// Telemetry about recent reads.
     pub activity: Activity,
     /// Whether reads currently bypass the workers. Used to log only when this changes.

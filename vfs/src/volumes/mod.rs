@@ -529,6 +529,11 @@ impl VolumeAccount {
         self.bandwidth.take(bytes).await;
     }
 
+    /// Counts `bytes` that were fetched for the volume, but that no read has counted.
+    pub fn charge(&self, bytes: u64) {
+        self.bandwidth.owe(bytes);
+    }
+
     fn try_reserve(&self, wants: Amount) -> bool {
         let mut count = self.count.lock();
         let has = count.allowance.holds(wants);

@@ -18,6 +18,7 @@ use crate::ops::meta::Metadata;
 use crate::ops::meta::replaced::is_other_file;
 use crate::ops::names::quota::Quota;
 use crate::read::activity::ReadCall;
+use crate::read::announced::Announcements;
 use crate::read::prefetch::Prefetcher;
 use crate::read::traces::Traces;
 use crate::read::{CLOCK_TICK, ReadTarget, Reader};
@@ -36,6 +37,7 @@ use tracing::trace;
 pub(crate) struct Reads {
     pub(crate) reader: Arc<Reader>,
     pub(crate) prefetcher: Arc<Prefetcher>,
+    pub(crate) announcements: Arc<Announcements>,
     pub(crate) traces: Arc<Traces>,
     pub(crate) files: Arc<OpenFiles>,
     pub(crate) writes: Arc<WritePath>,
@@ -188,6 +190,7 @@ impl Reads {
         range: Range<u64>,
     ) -> (Option<R::Data>, ReadPlan) {
         self.traces.read(inode, &range);
+        self.announcements.read(inode, &range);
         let readahead = self.quota.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
         self.reader
             .try_read(call, inode, range.clone(), readahead, |fetch| self.prefetcher.read(call.0, inode, range, fetch))

@@ -288,7 +288,8 @@ impl Prefetcher {
         Some(size)
     }
 
-    fn is_stable(&self, node: &Node) -> bool {
+    /// Returns whether `node` is a file whose data may be fetched ahead.
+    pub(crate) fn is_stable(&self, node: &Node) -> bool {
         let source = &self.reader.source;
         is_stable(node, !source.shared_listing()) && !source.is_placeholder(&node.version)
     }

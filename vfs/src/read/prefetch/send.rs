@@ -21,7 +21,7 @@ use tokio::sync::{Semaphore, mpsc};
 /// The maximum number of files per request. A connection allows only a limited number of concurrent
 /// requests, and batching leaves most of them for application reads.
 const BATCH_FILES: usize = 8;
-const CONCURRENT_BATCHES: usize = 16;
+const CONCURRENT_BATCHES: usize = 24;
 /// The limit for a fast origin, which needs few requests to stay busy. More would only spread the
 /// work over more buffers than fit in the CPU's caches. With 16 batches, the worker used
 /// an eighth more CPU time.

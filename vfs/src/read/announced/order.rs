@@ -1,0 +1,219 @@
+//! Tracks how far the readers of one announcement have come, and decides what to load next. This
+//! module does no I/O.
+//!
+//! Several processes share one order, each with its own batches, so there is no single position.
+//! Each read therefore asks for the first data after it that is not loading yet. A reader that had
+//! to wait asks for more, and so gains on those that did not. Any room that is left goes to the
+//! earliest data that no reader has passed.
+
+use efc_common::block::BLOCK_BYTES;
+use efc_common::id::ContentId;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+
+/// The kernel reads whole pages.
+pub(super) const PAGE_BYTES: u64 = 4096;
+/// The readers have passed whatever precedes all of this many of the latest reads.
+pub(super) const RECENT_READS: usize = 256;
+const WISHES_MAX: usize = 256;
+
+/// An announced range of a file, with the caller's data.
+pub(super) struct Item<T> {
+    content: ContentId,
+    /// The announced range, widened to pages.
+    pub(super) range: Range<u64>,
+    /// The first byte that is not loading yet.
+    next: u64,
+    /// The bytes that must still be read before the item counts as used.
+    unread: u64,
+    pub(super) data: T,
+}
+
+/// The items that are announced and not yet used, by their positions.
+pub(super) struct Order<T> {
+    items: BTreeMap<u64, Item<T>>,
+    by_start: BTreeMap<(ContentId, u64), u64>,
+    /// The items that have bytes left to load, and those that have begun loading.
+    waiting: BTreeSet<u64>,
+    started: BTreeSet<u64>,
+    count: u64,
+    /// The positions after which readers have asked for a load.
+    wishes: VecDeque<u64>,
+    /// The positions of the latest reads, newest first.
+    recent: VecDeque<u64>,
+}
+
+impl<T> Order<T> {
+    pub(super) fn new() -> Order<T> {
+        let (items, by_start, waiting, started, wishes) = Default::default();
+        Order { items, by_start, waiting, started, count: 0, wishes, recent: vec![0; RECENT_READS].into() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.items.len()
+    }
+
+    pub(super) fn get(&mut self, position: u64) -> Option<&mut Item<T>> {
+        self.items.get_mut(&position)
+    }
+
+    /// Appends `range` of a file of `size` bytes. A repetition is left out, because the page cache
+    /// will serve it.
+    pub(super) fn push(&mut self, (content, size): (ContentId, u64), range: Range<u64>, data: T) {
+        let wide = range.start / PAGE_BYTES * PAGE_BYTES..range.end.next_multiple_of(PAGE_BYTES).min(size);
+        if range.start >= range.end.min(size) || self.by_start.contains_key(&(content, wide.start)) {
+            return;
+        }
+        // The kernel may have a page already that the range shares with a neighbour.
+        let shared = u64::from(wide.start < range.start) + u64::from(range.end < wide.end);
+        let unread = (wide.end - wide.start).saturating_sub(shared * PAGE_BYTES);
+        self.by_start.insert((content, wide.start), self.count);
+        self.waiting.insert(self.count);
+        self.items.insert(self.count, Item { content, next: wide.start, range: wide, unread, data });
+        self.count += 1;
+    }
+
+    /// Records a read, and returns the position of the item in which it starts.
+    pub(super) fn read(&mut self, content: ContentId, read: &Range<u64>) -> Option<u64> {
+        let (_, &position) = self.by_start.range((content, 0)..=(content, read.start)).next_back()?;
+        let item = self.items.get_mut(&position).filter(|item| read.start < item.range.end)?;
+        item.unread = item.unread.saturating_sub(read.end.min(item.range.end) - read.start);
+        self.recent.pop_back();
+        self.recent.push_front(position);
+        Some(position)
+    }
+
+    /// Asks for `count` loads at or after `position`.
+    pub(super) fn wish(&mut self, position: u64, count: usize) {
+        self.wishes.extend(std::iter::repeat_n(position, count));
+        self.wishes.drain(..self.wishes.len().saturating_sub(WISHES_MAX));
+    }
+
+    /// Returns the item that most needs a load.
+    pub(super) fn most_wanted(&mut self) -> Option<u64> {
+        while let Some(wish) = self.wishes.pop_front() {
+            if let Some(position) = self.waiting.range(wish..).next() {
+                return Some(*position);
+            }
+        }
+        self.waiting.range(self.passed(RECENT_READS)..).next().copied()
+    }
+
+    /// Takes the next load of an item, which lies within one block. It skips the blocks before
+    /// `needed`, and returns `None` if all of that range is loading already.
+    pub(super) fn take_load(&mut self, position: u64, needed: &Range<u64>) -> Option<Range<u64>> {
+        let (item, block) = (self.items.get_mut(&position)?, u64::from(BLOCK_BYTES));
+        let start = Some(item.next.max(needed.start / block * block)).filter(|at| *at < needed.end.min(item.range.end))?;
+        item.next = item.range.end.min((start / block + 1) * block);
+        if item.next == item.range.end {
+            self.waiting.remove(&position);
+        }
+        self.started.insert(position);
+        Some(start..item.next)
+    }
+
+    /// Removes an item if it has been read.
+    pub(super) fn take_if_used(&mut self, position: u64) -> Option<Item<T>> {
+        (self.items.get(&position)?.unread == 0).then(|| self.remove(position))?
+    }
+
+    fn remove(&mut self, position: u64) -> Option<Item<T>> {
+        let item = self.items.remove(&position)?;
+        self.by_start.remove(&(item.content, item.range.start));
+        self.waiting.remove(&position);
+        self.started.remove(&position);
+        Some(item)
+    }
+
+    /// Returns the first position that none of the latest `reads` has passed.
+    fn passed(&self, reads: usize) -> u64 {
+        self.recent.iter().take(reads).min().copied().unwrap_or(0)
+    }
+
+    /// Calls `unload` on the loaded items that the readers have passed. The page cache has probably
+    /// served them. They stay announced, because a reader may only have been slow.
+    pub(super) fn unload_passed(&mut self, mut unload: impl FnMut(&mut T)) {
+        // Skipped items must not fill a small window.
+        let ahead = self.started.split_off(&self.passed((self.started.len() / 2).max(8)));
+        for position in std::mem::replace(&mut self.started, ahead) {
+            if let Some(item) = self.items.get_mut(&position) {
+                item.next = item.range.start;
+                self.waiting.insert(position);
+                unload(&mut item.data);
+            }
+        }
+        // Otherwise they would be the earliest data that no reader has passed.
+        let first = self.started.first().copied().unwrap_or(0).min(self.passed(8));
+        self.recent.iter_mut().for_each(|position| *position = first.max(*position));
+    }
+
+    /// Removes and returns the items that the readers have passed.
+    pub(super) fn take_passed(&mut self) -> Vec<Item<T>> {
+        let passed = Vec::from_iter(self.items.range(..self.passed(RECENT_READS)).map(|(position, _)| *position));
+        passed.into_iter().filter_map(|position| self.remove(position)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use efc_common::read_list::WHOLE;
+    use std::collections::HashSet;
+
+    const FILES: u64 = 8192;
+    const WINDOW: usize = 400;
+
+    fn id(n: u64) -> ContentId {
+        ContentId::of(&[&n.to_le_bytes()])
+    }
+
+    /// Lets eight readers take turns on batches. Returns the misses and the loads.
+    fn run(batch: u64, is_read: impl Fn(u64) -> bool) -> (u64, u64) {
+        let (mut order, mut loaded, mut misses, mut loads) = (Order::new(), HashSet::new(), 0, 0);
+        (0..FILES).for_each(|n| order.push((id(n), 100), WHOLE, n));
+        let turns = (0..FILES).map(|n| n / (8 * batch) * 8 * batch + n % 8 * batch + n / 8 % batch);
+        for n in turns.filter(|n| is_read(*n)) {
+            while let Some(next) = (loaded.len() < WINDOW).then(|| order.most_wanted()).flatten() {
+                loads += u64::from(order.take_load(next, &WHOLE).is_some() && loaded.insert(next));
+            }
+            assert_eq!(order.read(id(n), &(0..100)), Some(n));
+            let is_miss = order.take_load(n, &(0..100)).is_some();
+            if is_miss && loaded.len() >= WINDOW {
+                order.unload_passed(|n| assert!(loaded.remove(n)));
+            }
+            (misses, loads) = (misses + u64::from(is_miss), loads + u64::from(is_miss));
+            order.wish(n, if is_miss { 16 } else { 1 });
+            loaded.remove(&n);
+            assert!(order.take_if_used(n).is_some());
+        }
+        (misses, loads)
+    }
+
+    #[test]
+    fn batches_of_any_size_share_the_window() {
+        for batch in [1, 32, 256] {
+            let (misses, loads) = run(batch, |_| true);
+            assert!(misses < FILES / 40 && loads == FILES, "batches of {batch}: {misses} misses, {loads} loads");
+        }
+    }
+
+    #[test]
+    fn items_that_the_page_cache_serves_do_not_block_the_window() {
+        for is_read in [|n| n % 3 == 0, |n| n > FILES / 2] {
+            let (misses, loads) = run(32, is_read);
+            assert!(misses < FILES / 40 && loads <= FILES, "{misses} misses, {loads} loads");
+        }
+    }
+
+    #[test]
+    fn a_large_range_is_loaded_in_blocks_from_where_it_is_read() {
+        const MIB: u64 = 1 << 20;
+        let mut order = Order::new();
+        order.push((id(0), 100 * MIB), MIB + 1..13 * MIB + 1, ());
+        assert_eq!([0, MIB, 14 * MIB].map(|at| order.read(id(0), &(at..at + 1))), [None, Some(0), None]);
+        assert_eq!(order.take_load(0, &WHOLE), Some(MIB..4 * MIB));
+        assert_eq!(order.take_load(0, &(MIB..2 * MIB)), None);
+        assert_eq!(order.take_load(0, &(13 * MIB..14 * MIB)), Some(12 * MIB..13 * MIB + PAGE_BYTES));
+        assert_eq!(order.most_wanted(), None);
+    }
+}
