@@ -204,7 +204,7 @@ impl Service {
             let has_space = self.store.has_space(&first, label, running)
                 || self.store.has_abandoned(&first, (label, running), |other| unread.has(other));
             if !has_space || needs_memory && !self.store.has_memory(running) || unread.young.len() >= UNREAD_MAX {
-                return Err(Error::new(Kind::NoSpace, "the cache is full, or too many prefetched files are unread"));
+                return Err(Error::new(Kind::NoSpace, "the cache is full of data that is in use or still unread"));
             }
             for run in missing.chunk_by(|a, b| a + 1 == *b) {
                 let mut pieces = vec![None; run.len()];

@@ -10,6 +10,7 @@ use efc_common::units::show_micros;
 use efc_proto::control::WorkerInfo;
 use efc_proto::telemetry::{DepartedWorker, Diagnosis, Stages};
 use efc_vfs::read::activity::{FetchTrace, Miss};
+use efc_vfs::read::prefetch::Obstacle;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -71,10 +72,10 @@ pub(crate) fn describe(miss: Miss) -> String {
 }
 
 /// Returns the main reason why reads are slow, or `None` if they are not. `fetches` must be ordered
-/// newest first.
+/// newest first. The `obstacle` to prefetch is added if the reads wait for the origin.
 pub(crate) fn diagnose(
     dataset: &str,
-    fetches: &[FetchTrace],
+    (fetches, obstacle): (&[FetchTrace], Option<Obstacle>),
     stalled_for: Duration,
     ring: &FormerRing,
 ) -> Option<Diagnosis> {
@@ -91,7 +92,28 @@ pub(crate) fn diagnose(
         }
         None => slow_hits(fetches)?,
     };
-    Some(Diagnosis { dataset: dataset.into(), cause: cause.into(), text, cure: cure.into() })
+    let (text, cure) = match obstacle.filter(|_| matches!(cause, "cold" | "slow-origin" | "cache-too-small")) {
+        Some(obstacle) => {
+            let (why, help) = explain(obstacle);
+            (format!("{text} Prefetch is off, because {why}."), format!("{help} {cure}"))
+        }
+        None => (text, cure.into()),
+    };
+    Some(Diagnosis { dataset: dataset.into(), cause: cause.into(), text, cure })
+}
+
+/// Returns why prefetch is off, and what would help.
+fn explain(obstacle: Obstacle) -> (String, &'static str) {
+    let announce = "Let the job announce its reads, with `efc.announce` in Python.";
+    match obstacle {
+        Obstacle::Disabled => ("of the option `prefetch=off`".into(), "Remove that option from the mount or its dataset."),
+        Obstacle::RateLimited => ("the source has a rate limit".into(), announce),
+        Obstacle::Refused(message) => (format!("the workers refuse it: {message}"), announce),
+        Obstacle::Unlisted => ("the mount has not listed the files' directory".into(), announce),
+        Obstacle::Sample(share) => {
+            (format!("the reads look like a sample: they cover {:.1}% of the data so far", 100.0 * share), announce)
+        }
+    }
 }
 
 /// The id of a cause, its description, and the recommended fix.
@@ -203,7 +225,7 @@ mod tests {
                 ..FetchTrace::new(key)
             }
         };
-        diagnose("d", &(0..100).map(RingKey).map(fetch).collect::<Vec<_>>(), Duration::ZERO, &former).map(|d| d.cause)
+        diagnose("d", (&Vec::from_iter((0..100).map(RingKey).map(fetch)), None), Duration::ZERO, &former).map(|d| d.cause)
     }
 
     #[test]
@@ -222,6 +244,6 @@ mod tests {
     fn reads_that_fail_or_hang_are_not_called_healthy() {
         assert_eq!(cause(1, |_| Some(Miss::Failed(efc_common::Kind::Timeout))).as_deref(), Some("failing"));
         let ring = FormerRing::new(&Ring::default(), &[], Instant::now());
-        assert_eq!(diagnose("d", &[], STALLED, &ring).map(|d| d.cause).as_deref(), Some("stalled"));
+        assert_eq!(diagnose("d", (&[], None), STALLED, &ring).map(|d| d.cause).as_deref(), Some("stalled"));
     }
 }

@@ -37,6 +37,7 @@ pub use leases::refresh::Dirty;
 
 use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::read::Reader;
+use crate::read::prefetch::Obstacle;
 use crate::read::source::DataSource;
 use crate::{Notification, lease};
 use data::io::FileIo;
@@ -157,6 +158,11 @@ impl Vfs {
     /// Returns the reader that serves file data.
     pub fn reader(&self) -> &Reader {
         &self.shared.reads.reader
+    }
+
+    /// Returns why the latest misses were not prefetched, if anything is in the way.
+    pub fn prefetch_obstacle(&self) -> Option<Obstacle> {
+        self.shared.reads.prefetcher.obstacle()
     }
 
     /// Stores what `record` has collected so far, and logs a failure.

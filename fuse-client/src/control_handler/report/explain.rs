@@ -30,7 +30,8 @@ impl ControlHandler {
     /// Returns why a source's reads are slow. Reads that have ended get no diagnosis.
     pub(super) fn diagnosis(&self, source: &Source) -> Option<Diagnosis> {
         let activity = Some(&source.vfs.source().activity).filter(|activity| activity.is_reading())?;
-        diagnose(&source.cluster.who.dataset, &activity.fetches(), activity.stalled_for(), &self.former_ring(source))
+        let (fetches, obstacle) = (activity.fetches(), source.vfs.prefetch_obstacle());
+        diagnose(&source.cluster.who.dataset, (&fetches, obstacle), activity.stalled_for(), &self.former_ring(source))
     }
 
     /// Explains the reads of a file or a directory. `path` is relative to the root of the mount.
