@@ -20,6 +20,11 @@ pub struct WarmTarget {
 }
 
 impl WarmTarget {
+    /// Returns the path in the mount or dataset.
+    pub fn shown(&self) -> String {
+        format!("{}{}", self.at, self.path.trim_end_matches('/'))
+    }
+
     /// Resolves `path` to a node.
     ///
     /// # Errors

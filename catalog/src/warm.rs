@@ -12,8 +12,8 @@ use crate::trace::{self, Trace, TraceName};
 use bytes::Bytes;
 use efc_client::master::MasterClient;
 use efc_client::peers::{FileRef, Peers, Replicas};
-use efc_common::block::split_blocks;
 use efc_common::node::FileKind;
+use efc_common::read_list::{WHOLE, pieces};
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::manage::Action;
@@ -29,6 +29,8 @@ use tokio::sync::mpsc;
 
 /// The number of files loaded concurrently, and the number of concurrent blocks per file.
 const FILLS: usize = 16;
+/// The number of paths that are looked up at a time.
+const LOOKUPS: usize = 32;
 /// Listing may run this many files ahead of loading, so that the totals are known early.
 const QUEUE_FILES: usize = 1 << 15;
 /// Failures beyond this number are only counted.
@@ -60,6 +62,7 @@ struct Queued {
     path: String,
     peers: Peers,
     file: FileRef,
+    ranges: Vec<Range<u64>>,
 }
 
 /// The first files that a warm-up has loaded.
@@ -79,19 +82,19 @@ pub struct Lost {
 }
 
 impl Loaded {
-    /// Records a file that was loaded completely.
-    pub fn add(&self, path: &str, peers: &Peers, file: &FileRef) {
+    /// Records a file whose `ranges` were all loaded.
+    pub fn add(&self, path: &str, peers: &Peers, file: &FileRef, ranges: &[Range<u64>]) {
         let mut files = self.0.lock();
         if files.len() < CHECKED_FILES_MAX {
-            files.push(Queued { path: path.into(), peers: peers.clone(), file: file.clone() });
+            files.push(Queued { path: path.into(), peers: peers.clone(), file: file.clone(), ranges: ranges.into() });
         }
     }
 
     /// Asks the workers whether they still have the files. Returns `None` if they do.
     pub async fn check(&self) -> Option<Lost> {
         let files = std::mem::take(&mut *self.0.lock());
-        let sizes = Vec::from_iter(files.iter().map(|queued| queued.file.size));
-        let blocks = (0..files.len()).flat_map(move |n| split_blocks(0..sizes[n]).map(move |block| (n, block)));
+        let all = Vec::from_iter(files.iter().map(|queued| pieces(&queued.ranges, queued.file.size)));
+        let blocks = Vec::from_iter(all.into_iter().enumerate().flat_map(|(n, all)| all.map(move |block| (n, block))));
         let files = &files;
         let check = |(n, block): (usize, Range<u64>)| async move {
             (n, block.end - block.start, files[n].peers.is_cached(&files[n].file, block).await)
@@ -124,6 +127,8 @@ impl Loaded {
 #[derive(Default)]
 pub struct Walk {
     trace: Option<TraceName>,
+    /// The ranges to load of some files, by [`WarmTarget::shown`]. Other files are loaded whole.
+    pub ranges: HashMap<String, Vec<Range<u64>>>,
     replicas: Replicas,
     measure: bool,
     files_max: Option<u64>,
@@ -157,18 +162,16 @@ impl Walk {
         }
         let (queue, mut queued) = mpsc::channel(QUEUE_FILES);
         let list = async move {
-            for tree in trees {
-                self.list(tree, &queue).await;
-            }
+            stream::iter(trees).for_each_concurrent(LOOKUPS, |tree| self.list(tree, &queue)).await;
             let is_complete = !self.has_enough();
             self.progress.lock().all_found = is_complete;
         };
         let queued = stream::poll_fn(move |cx| queued.poll_recv(cx));
         let fill = queued.for_each_concurrent(FILLS, move |next: Queued| async move {
-            match self.visit(&next.peers, &next.file).await {
+            match self.visit(&next).await {
                 Ok(()) => {
                     if !self.measure {
-                        self.loaded.add(&next.path, &next.peers, &next.file);
+                        self.loaded.add(&next.path, &next.peers, &next.file, &next.ranges);
                     }
                     self.progress.lock().files += 1;
                 }
@@ -234,7 +237,8 @@ impl Walk {
     }
 
     async fn list(&self, tree: &WarmTarget, queue: &mpsc::Sender<Queued>) {
-        let top = format!("{}{}", tree.at, tree.path.trim_end_matches('/'));
+        let top = tree.shown();
+        let ranges = self.ranges.get(&top).cloned().unwrap_or_else(|| vec![WHOLE]);
         // The files may have just been written, so no cached listing will do.
         let walker = Walker { catalog: &tree.names, max_age: Duration::ZERO, concurrency: 1 };
         let mut names = match tree.resolve().await {
@@ -247,10 +251,10 @@ impl Walk {
             let path = format!("{top}{}", String::from_utf8_lossy(&below));
             match node {
                 Ok(node) if node.attr.kind == FileKind::File => {
-                    self.found(node.attr.size);
+                    self.found(pieces(&ranges, node.attr.size).map(|piece| piece.end - piece.start).sum());
                     let file = tree.peers.file(node, &tree.root.locator, &[tree.path.as_bytes(), &below].concat());
                     // The receiver lives until this sender is dropped.
-                    let _ = queue.send(Queued { path, peers: tree.peers.clone(), file }).await;
+                    let _ = queue.send(Queued { path, peers: tree.peers.clone(), file, ranges: ranges.clone() }).await;
                 }
                 Ok(_) => {}
                 Err(e) => self.fail(&path, &e),
@@ -264,7 +268,7 @@ impl Walk {
         progress.bytes_total += size;
     }
 
-    async fn visit(&self, peers: &Peers, file: &FileRef) -> Result<()> {
+    async fn visit(&self, Queued { peers, file, ranges, .. }: &Queued) -> Result<()> {
         if self.measure {
             // After workers join or leave, two of them may cache the same data, so the total can
             // exceed the file size.
@@ -272,7 +276,7 @@ impl Walk {
             self.progress.lock().bytes += cached;
             return Ok(());
         }
-        let blocks = stream::iter(split_blocks(0..file.size).map(Ok));
+        let blocks = stream::iter(pieces(ranges, file.size).map(Ok));
         blocks.try_for_each_concurrent(FILLS, |block| self.fill(peers, file, block)).await
     }
 

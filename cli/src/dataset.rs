@@ -33,6 +33,8 @@ pub(crate) struct DatasetPath {
     pub(crate) name: String,
     /// The components of the path. Empty for the root of the dataset.
     pub(crate) parts: Vec<Vec<u8>>,
+    /// The bytes of each file that are meant.
+    pub(crate) ranges: Vec<std::ops::Range<u64>>,
 }
 
 impl DatasetPath {
@@ -52,7 +54,7 @@ impl DatasetPath {
         if parts.iter().any(|p| p.as_slice() == b"." || p.as_slice() == b"..") {
             return invalid("has `.` or `..` in its path; use a path without them");
         }
-        Ok(Some(DatasetPath { name, parts }))
+        Ok(Some(DatasetPath { name, parts, ranges: vec![efc_common::read_list::WHOLE] }))
     }
 
     /// Like [`DatasetPath::parse`], for commands that accept only dataset paths.

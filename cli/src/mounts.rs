@@ -27,15 +27,23 @@ pub(crate) struct PathInMount {
 /// # Errors
 /// Returns [`Kind::Invalid`] if the path is not in an EFC mount or is not UTF-8.
 pub(crate) fn locate(path: &Path) -> Result<PathInMount> {
-    let table = fs_err::read("/proc/self/mountinfo").map_err(Error::from).context("/proc/self/mountinfo")?;
-    let mounts = parse_mountinfo(&table);
+    locate_in(&table()?, path)
+}
+
+/// Returns this process's mounts.
+pub(crate) fn table() -> Result<Vec<MountInfo>> {
+    Ok(parse_mountinfo(&fs_err::read("/proc/self/mountinfo").map_err(Error::from).context("/proc/self/mountinfo")?))
+}
+
+/// Like [`locate`], with a [`table`] that was read before.
+pub(crate) fn locate_in(mounts: &[MountInfo], path: &Path) -> Result<PathInMount> {
     let plain = absolute_path(path)?;
-    if let Some(found) = find(&mounts, &plain) {
+    if let Some(found) = find(mounts, &plain) {
         return found;
     }
     // A symbolic link in the path may lead into a mount.
     let real = fs_err::canonicalize(&plain).context(format!("{} cannot be found", path.display()))?;
-    find(&mounts, &real).unwrap_or_else(|| {
+    find(mounts, &real).unwrap_or_else(|| {
         let what =
             format!("{} is not inside an EFC mount; specify a path in a mount or dataset://name/path", path.display());
         Err(Error::new(Kind::Invalid, what))

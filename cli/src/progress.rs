@@ -2,7 +2,6 @@
 //!
 //! Progress goes to stderr: as a bar on a terminal, and otherwise as a periodic line of text.
 
-use efc_common::block::BLOCK_BYTES;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_proto::telemetry::JobProgress;
@@ -72,11 +71,13 @@ impl Progress {
         }
     }
 
-    /// Adds a newly found file to the totals.
-    pub(crate) fn found(&self, size: u64) {
+    /// Adds the `ranges` of a newly found file to the totals.
+    pub(crate) fn found(&self, ranges: &[std::ops::Range<u64>], size: u64) {
         self.files_total.fetch_add(1, Relaxed);
-        self.bytes_total.fetch_add(size, Relaxed);
-        self.blocks_total.fetch_add(size.div_ceil(BLOCK_BYTES as u64), Relaxed);
+        for piece in efc_common::read_list::pieces(ranges, size) {
+            self.bytes_total.fetch_add(piece.end - piece.start, Relaxed);
+            self.blocks_total.fetch_add(1, Relaxed);
+        }
     }
 
     /// Marks the totals as final, because no more files will be found.
@@ -243,6 +244,8 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use efc_common::block::BLOCK_BYTES;
+    use efc_common::read_list::WHOLE;
 
     #[test]
     fn a_single_failure_keeps_its_kind() {
@@ -251,7 +254,7 @@ mod tests {
         p.fail("dataset://x/a", &Error::new(Kind::NotFound, "gone"));
         let e = p.verdict(false, "warmed").expect_err("the command should fail");
         assert!(e.is(Kind::NotFound) && e.to_string().contains("dataset://x/a"), "{e}");
-        p.found(5);
+        p.found(&[WHOLE], 5);
         assert!(p.verdict(false, "warmed").is_err_and(|e| e.is(Kind::Io)));
         assert!(p.verdict(true, "warmed").is_err_and(|e| e.is(Kind::Cancelled)));
     }
@@ -259,7 +262,7 @@ mod tests {
     #[test]
     fn the_remaining_time_is_shown_once_the_totals_are_final() {
         let p = Progress::new();
-        p.found(BLOCK_BYTES as u64 + 1);
+        p.found(&[WHOLE], BLOCK_BYTES as u64 + 1);
         p.bytes.store(1 << 20, Relaxed);
         assert!(p.line().starts_with("0 of 1+ files, 1 MiB of 4 MiB+,") && !p.line().contains("left"), "{}", p.line());
         p.all_found();

@@ -27,7 +27,7 @@ use tracing::warn;
 /// The extension of the sockets that `efc sync` uses.
 pub(crate) const SYNC_EXTENSION: &str = "sync";
 /// Maximum length of a request line, in bytes.
-const LINE_BYTES_MAX: u64 = 4 << 20;
+const LINE_BYTES_MAX: u64 = 32 << 20;
 /// How long a client waits for each reply line.
 ///
 /// A mount that waits for uploads sends a line every minute.
@@ -99,6 +99,13 @@ pub enum Request {
         #[serde(default)]
         replicas: u32,
     },
+    /// Like `Warm`, for some ranges of each file.
+    WarmRanges {
+        /// Each path with its ranges in bytes.
+        paths: Vec<(String, Vec<std::ops::Range<u64>>)>,
+        /// How many workers should hold each block.
+        replicas: u32,
+    },
     /// Like `Warm`, for only the ranges in a trace. It is a request of its own, because an older
     /// process would ignore a new field and load everything.
     WarmTrace {
@@ -122,6 +129,10 @@ impl Request {
             Request::Why { path } => Request::Why { path: join(&path) },
             Request::Dirty { discard } => Request::Dirty { discard: discard.as_ref().map(join) },
             Request::Warm { paths, replicas } => Request::Warm { paths: paths.iter().map(join).collect(), replicas },
+            Request::WarmRanges { paths, replicas } => {
+                let paths = paths.into_iter().map(|(path, ranges)| (join(&path), ranges)).collect();
+                Request::WarmRanges { paths, replicas }
+            }
             Request::WarmTrace { trace, paths, replicas } => {
                 Request::WarmTrace { trace, paths: paths.iter().map(join).collect(), replicas }
             }

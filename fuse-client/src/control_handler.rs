@@ -285,6 +285,13 @@ impl ControlHandler {
     async fn answer(&self, request: Request, out: &mpsc::Sender<Value>) -> Result<Value> {
         Ok(match request {
             Request::Warm { paths, replicas } => self.warm(Walk::of(None, Replicas(replicas)), &paths, out).await,
+            Request::WarmRanges { paths, replicas } => {
+                let mut walk = Walk::of(None, Replicas(replicas));
+                for (path, ranges) in &paths {
+                    walk.ranges.extend(self.trees_at(path).iter().map(|tree| (tree.shown(), ranges.clone())));
+                }
+                self.warm(walk, &Vec::from_iter(paths.into_iter().map(|(path, _)| path)), out).await
+            }
             Request::WarmTrace { trace, paths, replicas } => {
                 self.warm(Walk::of(Some(trace.parse()?), Replicas(replicas)), &paths, out).await
             }

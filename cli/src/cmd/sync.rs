@@ -123,7 +123,7 @@ fn shown(path: &[u8]) -> String {
 
 impl Observer for Tally {
     fn found(&self, bytes: u64) {
-        self.progress.found(bytes);
+        self.progress.found(&[efc_common::read_list::WHOLE], bytes);
     }
 
     fn all_found(&self) {

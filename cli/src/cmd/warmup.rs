@@ -15,8 +15,8 @@ use clap::Args;
 use efc_catalog::trace::TraceName;
 use efc_catalog::warm::{Loaded, Walk, WarmTarget, part_of, track};
 use efc_client::peers::Replicas;
-use efc_common::block::split_blocks;
 use efc_common::error::Context as _;
+use efc_common::read_list::{WHOLE, parse_line, pieces};
 use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
@@ -46,8 +46,8 @@ pub(crate) struct WarmupArgs {
     /// Files or directories to load recursively: dataset://name/path, or a path in an EFC mount.
     #[arg(required_unless_present_any = ["list_from", "cancel"])]
     paths: Vec<OsString>,
-    /// Read more paths from a file (`-` for stdin), one per line; lines starting with # are
-    /// skipped.
+    /// Read more paths from a file (`-` for stdin), one per line. A tab, an offset, a tab and a
+    /// length after a path limit it to those bytes. Lines starting with # are skipped.
     #[arg(long, value_name = "FILE")]
     list_from: Option<PathBuf>,
     /// Number of 4 MiB blocks to load concurrently. Applies only to dataset:// paths.
@@ -111,8 +111,11 @@ struct WarmupReport {
 struct Targets {
     datasets: Vec<DatasetPath>,
     /// Paths in each mount, by mountpoint.
-    mounts: BTreeMap<PathBuf, Vec<String>>,
+    mounts: BTreeMap<PathBuf, RangesOf<String>>,
 }
+
+/// Paths with the ranges to load of each. Their order keeps the files of a directory together.
+type RangesOf<Path> = BTreeMap<Path, Vec<Range<u64>>>;
 
 pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
     if let Some(job) = args.cancel {
@@ -120,11 +123,9 @@ pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
             .await?;
         return context.print(&serde_json::json!({ "cancelled": job }), |_| format!("job {job} is cancelled"));
     }
-    let mut paths = args.paths.clone();
-    if let Some(file) = &args.list_from {
-        paths.extend(read_list(file)?);
-    }
-    let targets = group_paths(&paths)?;
+    let mut paths = args.list_from.as_deref().map(read_list).transpose()?.unwrap_or_default();
+    paths.extend(args.paths.iter().map(|path| (path.clone(), vec![WHOLE])));
+    let targets = group_paths(paths)?;
     let progress = Progress::new();
     let cancelled = match &args.trace {
         Some(trace) => progress.drive(replay(context, &targets, trace, args.replicas(), &progress)).await?,
@@ -160,9 +161,14 @@ async fn warm(context: &Context, targets: &Targets, args: &WarmupArgs, progress:
     for (mountpoint, paths) in &targets.mounts {
         if dry_run {
             count_mounted(mountpoint, paths, progress);
-        } else {
-            warm_mounted(mountpoint, Request::Warm { paths: paths.clone(), replicas: replicas.0 }, progress).await;
+            continue;
         }
+        // An older mount process knows no ranges.
+        let request = match paths.values().all(|ranges| ranges.contains(&WHOLE)) {
+            true => Request::Warm { paths: paths.keys().cloned().collect(), replicas: replicas.0 },
+            false => Request::WarmRanges { paths: paths.clone().into_iter().collect(), replicas: replicas.0 },
+        };
+        warm_mounted(mountpoint, request, progress).await;
     }
     Ok(())
 }
@@ -192,7 +198,11 @@ async fn replay(
         tracker.add(WarmupUpdate { counts: walk.progress(), done: true });
     }
     for (mountpoint, paths) in &targets.mounts {
-        let request = Request::WarmTrace { trace: trace.to_string(), paths: paths.clone(), replicas: replicas.0 };
+        let request = Request::WarmTrace {
+            trace: trace.to_string(),
+            paths: paths.keys().cloned().collect(),
+            replicas: replicas.0,
+        };
         warm_mounted(mountpoint, request, progress).await;
     }
     Ok(())
@@ -217,7 +227,7 @@ struct Filling {
 
 async fn fill(files: BoxStream<'static, DatasetFile>, concurrency: usize, replicas: Replicas, progress: &Progress) {
     let blocks = files.flat_map(|found| {
-        let mut ranges: Vec<Range<u64>> = split_blocks(0..found.file.size).collect();
+        let mut ranges: Vec<Range<u64>> = pieces(&found.ranges, found.file.size).collect();
         if ranges.is_empty() {
             // Give an empty file one empty range, so that `fill_block` counts it as completed.
             ranges.push(0..0);
@@ -241,7 +251,7 @@ async fn fill(files: BoxStream<'static, DatasetFile>, concurrency: usize, replic
 
 async fn fill_block(file: &Filling, range: Range<u64>, replicas: Replicas, progress: &Progress, loaded: &Loaded) {
     let bytes = range.end - range.start;
-    let DatasetFile { path, origin, file: version } = &file.found;
+    let DatasetFile { path, origin, file: version, ranges } = &file.found;
     if bytes > 0 && !file.failed.load(Ordering::Relaxed) {
         match origin.peers.fill(version, range, replicas).await {
             Ok(from_origin) => {
@@ -263,7 +273,7 @@ async fn fill_block(file: &Filling, range: Range<u64>, replicas: Replicas, progr
     {
         return progress.fail(path, &e);
     }
-    loaded.add(path, &origin.peers, version);
+    loaded.add(path, &origin.peers, version, ranges);
     progress.files.fetch_add(1, Ordering::Relaxed);
 }
 
@@ -318,15 +328,15 @@ impl WarmupTracker<'_> {
 
 /// Counts files by walking the mounted file system. This blocks the thread, which is acceptable
 /// because a dry run has no other work.
-fn count_mounted(mountpoint: &Path, paths: &[String], progress: &Progress) {
-    let mut todo: Vec<PathBuf> = paths.iter().map(|p| mountpoint.join(p)).collect();
-    while let Some(path) = todo.pop() {
+fn count_mounted(mountpoint: &Path, paths: &RangesOf<String>, progress: &Progress) {
+    let mut todo = Vec::from_iter(paths.iter().map(|(path, ranges)| (mountpoint.join(path), ranges)));
+    while let Some((path, ranges)) = todo.pop() {
         let visited = fs_err::symlink_metadata(&path).and_then(|m| {
             if m.is_file() {
-                progress.found(m.len());
+                progress.found(ranges, m.len());
             } else if m.is_dir() {
                 for entry in fs_err::read_dir(&path)? {
-                    todo.push(entry?.path());
+                    todo.push((entry?.path(), ranges));
                 }
             }
             Ok(())
@@ -338,7 +348,7 @@ fn count_mounted(mountpoint: &Path, paths: &[String], progress: &Progress) {
 }
 
 /// Reads the paths in a `--list-from` file.
-fn read_list(file: &Path) -> Result<Vec<OsString>> {
+fn read_list(file: &Path) -> Result<RangesOf<OsString>> {
     let text = if file.as_os_str() == "-" {
         let mut text = Vec::new();
         std::io::Read::read_to_end(&mut std::io::stdin(), &mut text).map(|_| text)
@@ -347,17 +357,22 @@ fn read_list(file: &Path) -> Result<Vec<OsString>> {
     };
     let text = text.map_err(Error::from).context(format!("list {} cannot be read", file.display()))?;
     let lines = text.split(|b| *b == b'\n').map(|l| l.strip_suffix(b"\r").unwrap_or(l));
-    Ok(lines.filter(|l| !l.is_empty() && !l.starts_with(b"#")).map(|l| OsStr::from_bytes(l).to_os_string()).collect())
+    let mut paths = RangesOf::new();
+    for (number, line) in (1..).zip(lines).filter(|(_, l)| !l.is_empty() && !l.starts_with(b"#")) {
+        let (path, range) = parse_line(line).context(format!("line {number} of the list {}", file.display()))?;
+        paths.entry(OsStr::from_bytes(path).into()).or_default().push(range);
+    }
+    Ok(paths)
 }
 
-fn group_paths(paths: &[OsString]) -> Result<Targets> {
-    let mut targets = Targets::default();
-    for path in paths {
-        match DatasetPath::parse(path)? {
-            Some(p) => targets.datasets.push(p),
+fn group_paths(paths: RangesOf<OsString>) -> Result<Targets> {
+    let (mut targets, table) = (Targets::default(), mounts::table()?);
+    for (path, ranges) in paths {
+        match DatasetPath::parse(&path)? {
+            Some(p) => targets.datasets.push(DatasetPath { ranges, ..p }),
             None => {
-                let at = mounts::locate(Path::new(path))?;
-                targets.mounts.entry(at.mountpoint).or_default().push(at.path);
+                let at = mounts::locate_in(&table, Path::new(&path))?;
+                targets.mounts.entry(at.mountpoint).or_default().entry(at.path).or_default().extend(ranges);
             }
         }
     }
@@ -412,12 +427,14 @@ mod tests {
     fn list_files_are_read_and_grouped() {
         let dir = tempfile::tempdir().expect("dir");
         let list = dir.path().join("list");
-        std::fs::write(&list, "# all\ndataset://x/a b\r\n\ndataset://y\n").expect("write");
-        let targets = group_paths(&read_list(&list).expect("read")).expect("group");
+        std::fs::write(&list, "# all\ndataset://x/a b\r\n\ndataset://y\t1\t2\ndataset://y\t7\t1").expect("write");
+        let whole = |paths: &[&str]| group_paths(paths.iter().map(|path| (path.into(), vec![WHOLE])).collect());
+        let targets = group_paths(read_list(&list).expect("read")).expect("group");
         let shown: Vec<String> = targets.datasets.iter().map(ToString::to_string).collect();
         assert_eq!(shown, ["dataset://x/a b", "dataset://y/"]);
-        assert!(group_paths(&[]).is_err_and(|e| e.is(Kind::Invalid)));
-        assert!(group_paths(&["/proc".into()]).is_err_and(|e| e.to_string().contains("EFC mount")));
+        assert_eq!(targets.datasets[1].ranges, [1..3, 7..8]);
+        assert!(whole(&[]).is_err_and(|e| e.is(Kind::Invalid)));
+        assert!(whole(&["/proc"]).is_err_and(|e| e.to_string().contains("EFC mount")));
         assert!(read_list(&dir.path().join("none")).is_err_and(|e| e.is(Kind::NotFound)));
     }
 
@@ -437,7 +454,7 @@ mod tests {
         std::fs::write(dir.path().join("d/a"), b"12345").expect("write");
         std::fs::write(dir.path().join("b"), b"").expect("write");
         let p = Progress::new();
-        count_mounted(dir.path(), &["d".into(), "b".into(), "none".into()], &p);
+        count_mounted(dir.path(), &["d", "b", "none"].map(|path| (path.into(), vec![WHOLE])).into(), &p);
         let r = report(&p, true, false, true);
         assert_eq!((r.files_total, r.bytes_total, r.gets_max, r.failed), (2, 5, Some(1), 1));
         assert_eq!(show(&r), "2 files, 5 B; loading them into an empty cache needs at most 1 GETs");

@@ -20,6 +20,7 @@ use futures::StreamExt;
 use futures::stream::{BoxStream, unfold};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry as Slot;
+use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -36,6 +37,8 @@ pub(crate) struct DatasetFile {
     pub(crate) origin: Arc<DatasetSource>,
     /// The file's locator, version and size.
     pub(crate) file: FileRef,
+    /// See [`DatasetPath::ranges`].
+    pub(crate) ranges: Vec<Range<u64>>,
 }
 
 /// The outputs of a walk. Files go to the queue, and `progress` counts both files and failures.
@@ -165,20 +168,26 @@ impl DatasetTree {
             .cloned()
             .collect();
         match self.resolve(&path.parts).await {
-            Ok((origin, node)) => self.visit(&origin, &path.parts, node, out).await,
+            Ok((origin, node)) => self.visit(&origin, &path.parts, (node, &path.ranges), out).await,
             Err(e) if e.is(Kind::NotFound) && !below.is_empty() => {}
             Err(e) => out.progress.fail(&self.url(&path.parts), &e),
         }
         for origin in below {
             match origin.backend.root().await {
-                Ok(node) => self.visit(&origin, &origin.path, node, out).await,
+                Ok(node) => self.visit(&origin, &origin.path, (node, &path.ranges), out).await,
                 Err(e) => out.progress.fail(&self.url(&origin.path), &e),
             }
         }
     }
 
     /// Sends the files at or under `top`, whose path is `parts`, unless a deeper mount hides them.
-    async fn visit(&self, origin: &Arc<DatasetSource>, parts: &[Vec<u8>], top: Node, out: &WalkOutput<'_>) {
+    async fn visit(
+        &self,
+        origin: &Arc<DatasetSource>,
+        parts: &[Vec<u8>],
+        (top, ranges): (Node, &[Range<u64>]),
+        out: &WalkOutput<'_>,
+    ) {
         let deeper = self.origins.iter().filter_map(|o| o.path.strip_prefix(parts));
         let hidden = Vec::from_iter(deeper.map(|below| [b"/".to_vec(), below.join(&b'/')].concat()));
         let mut names = origin.walker().walk_except(top, |path| hidden.iter().any(|mount| mount == path));
@@ -193,9 +202,10 @@ impl DatasetTree {
             match node {
                 Ok(node) if node.attr.kind == FileKind::File => {
                     let file = FileRef::new(origin.backend.source_id(), node);
-                    out.progress.found(file.size);
+                    out.progress.found(ranges, file.size);
                     // Sending fails if the receiver was dropped, and then the loop stops.
-                    let _ = out.files.send(DatasetFile { path, origin: origin.clone(), file }).await;
+                    let _ =
+                        out.files.send(DatasetFile { path, origin: origin.clone(), file, ranges: ranges.into() }).await;
                 }
                 Ok(_) => {}
                 Err(e) => out.progress.fail(&path, &e),
