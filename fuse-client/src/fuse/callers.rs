@@ -109,7 +109,11 @@ pub(super) fn announcer(by: &Caller) -> Announcer {
     let (seen, (uid, gid)) = (visible_user(by), by.ids.unwrap_or((NOBODY, NOBODY)));
     let is_here = || namespace(&by.pid.to_string()) == namespace("self");
     let overrides_modes = if seen.is_some() { overrides_modes(by.pid) && is_here() } else { uid == 0 };
-    Announcer { has_groups: seen.is_some(), user: seen.unwrap_or(User { uid, gid, groups: Vec::new() }), overrides_modes }
+    Announcer {
+        has_groups: seen.is_some(),
+        user: seen.unwrap_or(User { uid, gid, groups: Vec::new() }),
+        overrides_modes,
+    }
 }
 
 fn visible_user(by: &Caller) -> Option<User> {

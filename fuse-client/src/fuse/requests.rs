@@ -6,9 +6,9 @@
 use super::errno::{errno_of, lock_errno};
 use super::{FuseFs, callers, send, send_as};
 use crate::kernel::{
-    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, IoctlOut, LockOut, LockRange,
-    LseekOut, OpenOut, Owner, PipedReply, ReadAt, ReadData, ReadId, ReadReply, Reply, SetAttr, StatfsOut, WriteAt,
-    WriteOut, XattrReply,
+    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, IoctlOut, LockOut,
+    LockRange, LseekOut, OpenOut, Owner, PipedReply, ReadAt, ReadData, ReadId, ReadReply, Reply, SetAttr, StatfsOut,
+    WriteAt, WriteOut, XattrReply,
 };
 use bytes::Bytes;
 use efc_backend::FsStats;

@@ -20,7 +20,9 @@ use super::encode::{self, DIRENT_BYTES, ENTRY_BYTES, StackBuf};
 use super::metrics::FuseOp;
 use super::requests::LogSlot;
 use super::splice::{PipedReply, ReadId};
-use super::types::{AttrOut, CreateOut, EntryOut, Errno, IoctlOut, LockOut, LseekOut, NodeSpace, OpenOut, StatfsOut, WriteOut};
+use super::types::{
+    AttrOut, CreateOut, EntryOut, Errno, IoctlOut, LockOut, LseekOut, NodeSpace, OpenOut, StatfsOut, WriteOut,
+};
 
 /// The bit that the kernel sets in the id of a resent request.
 pub(super) const RESENT: u64 = 1 << 63;

@@ -6,9 +6,9 @@
 use super::{MultiSourceFs, NAME_TTL, ROOT, VirtualEntry};
 use crate::fuse::{FuseFs, send, statfs_out};
 use crate::kernel::{
-    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, IoctlOut, LockOut, LockRange,
-    LseekOut, NodeAttr, NodeSpace, OpenOut, Owner, ReadAt, ReadReply, Reply, RoutableReply, SetAttr, StatfsOut,
-    WriteAt, WriteOut, XattrReply,
+    AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, IoctlOut, LockOut,
+    LockRange, LseekOut, NodeAttr, NodeSpace, OpenOut, Owner, ReadAt, ReadReply, Reply, RoutableReply, SetAttr,
+    StatfsOut, WriteAt, WriteOut, XattrReply,
 };
 use bytes::Bytes;
 use efc_backend::FsStats;

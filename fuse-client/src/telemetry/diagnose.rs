@@ -106,7 +106,9 @@ pub(crate) fn diagnose(
 fn explain(obstacle: Obstacle) -> (String, &'static str) {
     let announce = "Let the job announce its reads, with `efc.announce` in Python.";
     match obstacle {
-        Obstacle::Disabled => ("of the option `prefetch=off`".into(), "Remove that option from the mount or its dataset."),
+        Obstacle::Disabled => {
+            ("of the option `prefetch=off`".into(), "Remove that option from the mount or its dataset.")
+        }
         Obstacle::RateLimited => ("the source has a rate limit".into(), announce),
         Obstacle::Refused(message) => (format!("the workers refuse it: {message}"), announce),
         Obstacle::Unlisted => ("the mount has not listed the files' directory".into(), announce),
@@ -225,7 +227,8 @@ mod tests {
                 ..FetchTrace::new(key)
             }
         };
-        diagnose("d", (&Vec::from_iter((0..100).map(RingKey).map(fetch)), None), Duration::ZERO, &former).map(|d| d.cause)
+        diagnose("d", (&Vec::from_iter((0..100).map(RingKey).map(fetch)), None), Duration::ZERO, &former)
+            .map(|d| d.cause)
     }
 
     #[test]

@@ -15,7 +15,7 @@ use efc_common::node::FileKind;
 use efc_common::read_list::parse_line;
 use efc_common::user::{Actor, User};
 use efc_common::{Error, Kind, Result};
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -85,8 +85,9 @@ impl Vfs {
                 let mut turn = announcement.turn.clone().lock_owned().await;
                 *turn = Some(s.reads.announcements.make_room(&announcement, items.len()).await?);
                 s.tasks.clone().spawn(Actor::kept().run(async move {
-                    let find = async |(path, range): (Bytes, _)| (vfs.find_readable(&dir, path, &who).await, range);
-                    let mut found = stream::iter(items).map(|item| find(item)).buffered(LOOKUPS).boxed();
+                    let find =
+                        |(path, range): (Bytes, _)| vfs.find_readable(&dir, path, &who).map(|file| (file, range));
+                    let mut found = stream::iter(items).map(find).buffered(LOOKUPS).boxed();
                     while let Some((file, range)) = found.next().await {
                         file.into_iter().for_each(|file| s.reads.announcements.add(&announcement, file, range.clone()));
                     }

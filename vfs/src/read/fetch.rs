@@ -46,7 +46,17 @@ impl<'a> Fetch<'a> {
         let trace = FetchTrace::new(RingKey::block(file.content, range.start));
         source.activity.fetch_begins(trace.begun);
         let (step, is_full_miss) = (FetchPhase::Start, range.end - range.start == u64::from(BLOCK_BYTES));
-        Fetch { source, file, remaining: range, thread, step, is_full_miss, is_exact: false, traced_until: trace.begun, trace }
+        Fetch {
+            source,
+            file,
+            remaining: range,
+            thread,
+            step,
+            is_full_miss,
+            is_exact: false,
+            traced_until: trace.begun,
+            trace,
+        }
     }
 
     /// Returns the next chunk, or `None` at the end of the range. With `may_defer`, the data may
@@ -62,7 +72,7 @@ impl<'a> Fetch<'a> {
                 }
                 FetchPhase::Start => {
                     let flags = ReadFlags { cached_only: self.is_exact };
-let chunks = self.source.peers().read(self.file, self.remaining.clone(), flags)?;
+                    let chunks = self.source.peers().read(self.file, self.remaining.clone(), flags)?;
                     self.step = FetchPhase::Workers(Box::new(chunks));
                 }
                 FetchPhase::Workers(chunks) => match (chunks.next_payload(may_defer).await, chunks.failed_at()) {

@@ -375,7 +375,8 @@ impl Reader {
         let _in_flight = self.parts.reserve(files.iter().map(|file| file.size).sum()).await;
         let take = |at: usize, chunks: Vec<Chunk>| {
             let (file, mut guessed) = (&files[at], self.guessed.lock());
-            let part = guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size, None));
+            let part =
+                guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size, None));
             let Some(part) = part else { return };
             let mut fetch = Fetch::new(&self.source, file, 0..file.size, thread);
             let chunks = chunks.into_iter().flat_map(|chunk| chunk.try_map(|bytes| Ok(Payload::Buffer(bytes))));
@@ -388,7 +389,6 @@ impl Reader {
         let mut guessed = self.guessed.lock();
         files.iter().for_each(|file| _ = guessed.remove(&file.content));
     }
-
 }
 
 fn missing() -> Error {
@@ -459,9 +459,9 @@ async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, 
         let mut chunk = match chunk {
             Ok(c) => c,
             Err(e) => {
- guard.fail(&e);
- return false;
- }
+                guard.fail(&e);
+                return false;
+            }
         };
         while guard.done < guard.run.len() && chunk.bytes() > 0 {
             let want = guard.run[guard.done].len - have_len;

@@ -76,10 +76,17 @@ pub(crate) struct Announcement {
     /// Counts the parts that are loading or unused.
     window: ByteBudget,
     progress: Mutex<Progress>,
-    /// The items that have memory reserved.
-    items: AtomicUsize,
+    /// The items that have memory reserved, here and in all announcements. They count until their
+    /// lookups have ended, which can be after the close.
+    items: (AtomicUsize, Arc<AtomicUsize>),
     /// Held while a list is being looked up, which keeps the lists in order.
     pub(crate) turn: Arc<tokio::sync::Mutex<Option<Reservation>>>,
+}
+
+impl Drop for Announcement {
+    fn drop(&mut self) {
+        self.items.1.fetch_sub(self.items.0.load(Relaxed), Relaxed);
+    }
 }
 
 /// The announcements on the directory handles of one source.
@@ -89,13 +96,21 @@ pub(crate) struct Announcements {
     all: RwLock<HashMap<u64, Arc<Announcement>>>,
     /// The length of `all`, which can be read while that is locked.
     count: AtomicUsize,
+    items: Arc<AtomicUsize>,
     page_drops: Arc<Semaphore>,
 }
 
 impl Announcements {
     pub(crate) fn new(reader: Arc<Reader>, downstream: Arc<dyn Downstream>) -> Arc<Announcements> {
         let page_drops = Arc::new(Semaphore::new(PAGE_DROPS_MAX));
-        Arc::new(Announcements { reader, downstream, all: RwLock::default(), count: 0.into(), page_drops })
+        Arc::new(Announcements {
+            reader,
+            downstream,
+            all: RwLock::default(),
+            count: 0.into(),
+            items: Arc::default(),
+            page_drops,
+        })
     }
 
     /// Returns the announcement of the handle `fh`, which `thread` starts if there is none.
@@ -105,7 +120,7 @@ impl Announcements {
             self.count.fetch_add(1, Relaxed);
             let (used, loads, is_closed, sampled) = Default::default();
             let progress = Mutex::new(Progress { order: Order::new(), used, loads, is_closed, sampled });
-            let (window, items, turn) = (ByteBudget::new(1 << 40), 0.into(), Arc::default());
+            let (window, items, turn) = (ByteBudget::new(1 << 40), (0.into(), self.items.clone()), Arc::default());
             Arc::new(Announcement { thread, window, progress, items, turn })
         });
         announcement.clone()
@@ -126,8 +141,8 @@ impl Announcements {
     /// Returns [`Kind::ValueTooLarge`] if too many items would be unused.
     pub(crate) async fn make_room(&self, announcement: &Announcement, more: usize) -> Result<Reservation> {
         let shared = (self.reader.budget.total() / ITEMS_BUDGET_SHARE / ITEM_BYTES) as usize;
-        let all: usize = self.all.read().values().map(|other| other.items.load(Relaxed)).sum();
-        let most = ITEMS_MAX.min(shared.saturating_sub(all.saturating_sub(announcement.items.load(Relaxed))));
+        let others = self.items.load(Relaxed) - announcement.items.0.load(Relaxed);
+        let most = ITEMS_MAX.min(shared.saturating_sub(others));
         let items = {
             let order = &mut announcement.progress.lock().order;
             if order.len() + more > most {
@@ -138,7 +153,8 @@ impl Announcements {
         if items > most {
             return Err(Error::new(Kind::ValueTooLarge, "too many announced items are unread").with("most", most));
         }
-        announcement.items.store(items, Relaxed);
+        self.items.fetch_add(items, Relaxed);
+        self.items.fetch_sub(announcement.items.0.swap(items, Relaxed), Relaxed);
         Ok(self.reader.parts.reserve(items as u64 * ITEM_BYTES).await)
     }
 
@@ -178,7 +194,9 @@ impl Announcements {
             }
             progress.order.wish(position, if is_miss { WISHES_OF_A_MISS } else { 1 });
             progress.used.extend(progress.order.take_if_used(position).map(|item| (inode.id, item)));
-            if let Some((node, mut item)) = (progress.used.len() > USED_ITEMS).then(|| progress.used.pop_front()).flatten() {
+            if let Some((node, mut item)) =
+                (progress.used.len() > USED_ITEMS).then(|| progress.used.pop_front()).flatten()
+            {
                 self.unload(&mut item.data);
                 if item.data.is_exact {
                     self.drop_pages(node, item.range);
@@ -212,7 +230,13 @@ impl Announcements {
 
     /// Starts to load `range` of an item. Returns false if the data is there already, or if the
     /// budget has no room for it.
-    fn load(self: &Arc<Self>, owner: &Arc<Announcement>, progress: &mut Progress, position: u64, range: Range<u64>) -> bool {
+    fn load(
+        self: &Arc<Self>,
+        owner: &Arc<Announcement>,
+        progress: &mut Progress,
+        position: u64,
+        range: Range<u64>,
+    ) -> bool {
         let Some(ItemData { of, is_exact, parts }) = progress.order.get(position).map(|item| &mut item.data) else {
             return false;
         };
@@ -254,7 +278,10 @@ impl Announcements {
         let (kernel, _entered) = (self.downstream.clone(), self.reader.runtime.enter());
         self.reader.tasks.spawn(async move {
             // Pages that stay are still valid.
-            drop((kernel.notify(Notification::InvalidateInode { node, offset, length }, PAGE_DROP_TIMEOUT).await, turn));
+            drop((
+                kernel.notify(Notification::InvalidateInode { node, offset, length }, PAGE_DROP_TIMEOUT).await,
+                turn,
+            ));
         });
     }
 }

@@ -103,7 +103,8 @@ impl<T> Order<T> {
     /// `needed`, and returns `None` if all of that range is loading already.
     pub(super) fn take_load(&mut self, position: u64, needed: &Range<u64>) -> Option<Range<u64>> {
         let (item, block) = (self.items.get_mut(&position)?, u64::from(BLOCK_BYTES));
-        let start = Some(item.next.max(needed.start / block * block)).filter(|at| *at < needed.end.min(item.range.end))?;
+        let start =
+            Some(item.next.max(needed.start / block * block)).filter(|at| *at < needed.end.min(item.range.end))?;
         item.next = item.range.end.min((start / block + 1) * block);
         if item.next == item.range.end {
             self.waiting.remove(&position);
