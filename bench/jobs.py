@@ -49,13 +49,15 @@ WRITING = {
     "remove": "rm -rf $M/doomed && ls $M | grep -c doomed; true",
 }
 JOBS = READING | WRITING
-INPUTS = ["flat", "images", "tree", "env", "model", "table", "shards"]
+INPUTS = ["flat", "images", "tree", "env", "model", "table", "shards", "filler"]
+# The size of the cache in MiB. The 640 MiB of an earlier job are read into a full one first.
+CACHES = {"empty": 2048, "full": 512}
 
-EFC = "efc mount s3://bkt {mount} -o endpoint={url},data_dir={cache}/efc,cache_memory=2GiB"
+EFC = "efc mount s3://bkt {mount} -o endpoint={url},data_dir={cache}/efc,cache_memory={mib}MiB"
 JUICEFS = "juicefs mount -d sqlite3://{work}/jfs.db {mount} --no-usage-report --no-bgjob --backup-meta 0"
-JUICEFS += " --cache-dir {cache} --log {cache}/log --bucket {url}/jfs"
+JUICEFS += " --cache-dir {cache} --cache-size {mib} --log {cache}/log --bucket {url}/jfs"
 RCLONE = "rclone mount :s3,provider=Minio,env_auth,endpoint=\\'{url}\\':bkt {mount} --daemon --read-only"
-RCLONE += " --vfs-cache-mode full --cache-dir {cache} --use-server-modtime"
+RCLONE += " --vfs-cache-mode full --cache-dir {cache} --vfs-cache-max-size {mib}M --use-server-modtime"
 S3FS = "s3fs bkt {mount} -o url={url},use_path_request_style,use_cache={cache}"
 LOCAL = "mount --bind {work}/local {mount}"
 # The commands that mount each tool for reading and for writing. None skips those jobs.
@@ -129,6 +131,7 @@ class Bench:
             shutil.rmtree(work / "partial", ignore_errors=True)
             make_data(work / "partial")
             (work / "partial").rename(self.data)
+        shell("mkdir -p $D/filler && cd $D/filler && for n in $(seq 10); do [ -e $n ] || head -c 64M /dev/urandom >$n; done")
         log = open(work / "minio.log", "w")
         minio = subprocess.Popen(["minio", "server", "--address", "127.0.0.1:9000", work / "store"], stdout=log, stderr=log)
         subprocess.Popen(["efc-lag", "9001", "9000", "0"])
@@ -159,41 +162,44 @@ class Bench:
         upload = self.bucket.meta.client.upload_file
         list(ThreadPoolExecutor(4).map(lambda key: upload(str(files[key]), "bkt", key), missing))
 
-    def attach(self, command, url, job=""):
+    def attach(self, command, url, job="", cache="empty"):
         shutil.rmtree(CACHE, ignore_errors=True)
         CACHE.mkdir()
-        command = command.format(mount=self.mount, cache=CACHE, work=self.work, url=url, job=job)
+        command = command.format(mount=self.mount, cache=CACHE, work=self.work, url=url, job=job, mib=CACHES[cache])
         # A daemon would keep a pipe open.
         with open(self.work / "mount.log", "w") as log:
             if subprocess.call(command, shell=True, stdout=log, stderr=log):
                 sys.exit(f"`{command}` failed; see {log.name}")
+        if cache == "full":
+            shell("cat $M/filler/* >/dev/null")
 
     def detach(self):
         shell("efc umount $M || umount $M || umount -l $M")
 
-    def run(self, command, job, url):
-        """Returns the seconds that a job takes on a new mount, and its digest."""
+    def run(self, command, job, url, cache="empty"):
+        """Returns the seconds that a job takes on a new mount, its digest, and the growth of the relay's counters."""
+
+        def counters():
+            return json.loads(socket.create_connection(("127.0.0.1", COUNTERS_PORT)).makefile().readline())
+
         if job in WRITING:
             self.fill(command, [])
-        self.attach(command, url, job)
-        begun = time.monotonic()
+        self.attach(command, url, job, cache)
+        before, begun = counters(), time.monotonic()
         done = subprocess.run(["timeout", "-s", "KILL", "300", "sh", "-c", JOBS[job]], text=True, capture_output=True)
         ended = time.monotonic()
         self.detach()
         seconds = (time.monotonic() if job in WRITING else ended) - begun
         time.sleep(0.5)
-        return seconds, done.stdout.strip() if done.returncode == 0 else f"failed: {done.stderr.strip()[-200:]}"
+        used = {name: count - before.get(name, 0) for name, count in counters().items()}
+        return seconds, done.stdout.strip() if done.returncode == 0 else f"failed: {done.stderr.strip()[-200:]}", used
 
-    def measure(self, command, job):
-        def counters():
-            return json.loads(socket.create_connection(("127.0.0.1", COUNTERS_PORT)).makefile().readline())
-
+    def measure(self, command, job, cache):
         expected = self.run(LOCAL, job, NEAR)[1]
         if "replay=" in command:
             self.run(command.replace("replay=", "record="), job, NEAR)
-        (near, first), before = self.run(command, job, NEAR), counters()
-        far, second = self.run(command, job, FAR)
-        used = {name: count - before.get(name, 0) for name, count in counters().items()}
+        near, first, _ = self.run(command, job, NEAR, cache)
+        far, second, used = self.run(command, job, FAR, cache)
         if expected.startswith("failed") or {first, second} != {expected}:
             sys.exit(f"{job} printed `{first}` and `{second}`, and `{expected}` on a local disk")
         requests = {name: count for name, count in used.items() if count and name.isupper()}
@@ -214,8 +220,9 @@ def main():
     parser = argparse.ArgumentParser(prog="./run bench jobs", description=__doc__)
     parser.add_argument("--tools", type=names_of(TOOLS), default=list(TOOLS)[:-1], help=f"some of {','.join(TOOLS)} (default: all but s3fs, which is too slow at 100 ms)")
     parser.add_argument("--jobs", type=names_of(JOBS), default=list(JOBS), help=f"some of {','.join(JOBS)}")
+    parser.add_argument("--caches", type=names_of(CACHES), default=list(CACHES), help="empty, full or both, for the jobs that read")
     parser.add_argument("--rtt-ms", type=int, default=100, help="the store's latency (default 100)")
-    parser.add_argument("--dir", type=Path, default=Path("/var/tmp/efc-jobs"), help="keeps 4 GiB for the next run")
+    parser.add_argument("--dir", type=Path, default=Path("/var/tmp/efc-jobs"), help="keeps 6 GiB for the next run")
     parser.add_argument("--json", type=Path, help="also write the results to this file")
     args = parser.parse_args()
     isolate()
@@ -224,14 +231,14 @@ def main():
     versions = [subprocess.getoutput(f"{program} --version").splitlines()[0] for program in programs]
     run = {"cores": os.cpu_count(), "start_load": load, "versions": versions, "rtt_ms": args.rtt_ms, "results": results}
     bench.fill(LOCAL, INPUTS)
-    print(f"{'job':8}{'tool':14}{'0 ms':>7}{f'{args.rtt_ms} ms':>7}{'trips':>7}{'MiB':>6}  requests")
+    print(f"{'job':8}{'tool':14}{'cache':6}{'0 ms':>7}{f'{args.rtt_ms} ms':>7}{'trips':>7}{'MiB':>6}  requests")
     for tool in args.tools:
         bench.fill(TOOLS[tool][0], INPUTS)
-        for job in args.jobs:
+        for job, cache in ((job, cache) for job in args.jobs for cache in (args.caches if job in READING else ["empty"])):
             if (command := TOOLS[tool][job in WRITING]) and (tool, job) not in SKIPPED:
-                r = {"job": job, "tool": tool} | bench.measure(command, job)
+                r = {"job": job, "tool": tool, "cache": cache} | bench.measure(command, job, cache)
                 requests = " ".join(f"{name}={count}" for name, count in r["requests"].items())
-                print(f"{job:8}{tool:14}{r['near_s']:7.1f}{r['far_s']:7.1f}{r['trips']:7}{r['mib']:6}  {requests}", flush=True)
+                print(f"{job:8}{tool:14}{cache:6}{r['near_s']:7.1f}{r['far_s']:7.1f}{r['trips']:7}{r['mib']:6}  {requests}", flush=True)
                 results.append(r)
                 if args.json:
                     args.json.write_text(json.dumps(run, indent=1) + "\n")
