@@ -5,9 +5,10 @@ import collections
 import pathlib
 import zlib
 
+import efc
 import torch
 import webdataset
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler
 from torchvision.datasets import ImageFolder
 from torchvision.transforms import v2
 
@@ -16,7 +17,9 @@ TRANSFORM = v2.Compose([v2.Resize((64, 64)), v2.ToImage()])
 
 def image_loader(directory, **options):
     """Returns a loader for DIRECTORY/CLASS/*.jpg. It opens one file for each sample, in random order."""
-    return DataLoader(ImageFolder(directory, TRANSFORM), shuffle=True, **options)
+    images = ImageFolder(directory, TRANSFORM)
+    sampler = efc.announce(RandomSampler(images), lambda index: images.samples[index][0])
+    return DataLoader(images, sampler=sampler, **options)
 
 
 def shard_loader(directory, **options):
