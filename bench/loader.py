@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 import time
+import urllib.request
 import warnings
 import zlib
 from pathlib import Path
@@ -80,6 +81,11 @@ def counters():
     return json.loads(socket.create_connection(("127.0.0.1", COUNTERS)).makefile().readline())
 
 
+def file_bytes():
+    """Returns how many bytes of files the store has sent. Listings do not count."""
+    return json.load(urllib.request.urlopen(f"http://127.0.0.1:{STORE}/-/stats"))["bytes"]
+
+
 def is_busy():
     try:
         threads = (stat for stat in Path("/proc").glob("[0-9]*/task/*/stat") if stat.parts[2] != "1")
@@ -105,7 +111,7 @@ def measure(job, args, announces, store, relay):
     options = f"endpoint=http://127.0.0.1:{RELAY},data_dir=/dev/shm/{job}{announces},cache_memory={cache},{args.options}"
     subprocess.run(["efc", "mount", "s3://data", mount, "-o", options.rstrip(",")], check=True, stdout=subprocess.DEVNULL)
     (ours, theirs), trips = multiprocessing.Pipe(), 0
-    first = last = counters()
+    first, last = file_bytes(), counters()
     loader = multiprocessing.Process(target=lambda: theirs.send(epoch(mount, job, args, announces)))
     loader.start()
     while not ours.poll() and loader.is_alive():
@@ -117,7 +123,7 @@ def measure(job, args, announces, store, relay):
     checksums = ours.recv() if ours.poll() else None
     loader.join()
     subprocess.run(["efc", "umount", mount], check=True, stdout=subprocess.DEVNULL)
-    return checksums, trips, counters()["down"] - first["down"]
+    return checksums, trips, file_bytes() - first
 
 
 def main():

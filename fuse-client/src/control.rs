@@ -401,6 +401,10 @@ pub(crate) async fn send_to_socket(
     let mut line = serde_json::to_string(request)
         .map_err(|e| Error::new(Kind::Invalid, "cannot encode the request").caused_by(e))?;
     line.push('\n');
+    if line.len() as u64 > LINE_BYTES_MAX {
+        let cure = "split the list, or name the files as dataset://NAME/PATH";
+        return Err(Error::new(Kind::TooLarge, format!("a mount takes only 32 MiB of paths at a time; {cure}")));
+    }
     stream.write_all(line.as_bytes()).await.map_err(|e| ended().caused_by(e))?;
     let mut lines = BufReader::new(stream).lines();
     let mut answered = false;

@@ -1,4 +1,4 @@
-//! Tests the guesses that whole jobs need: listings, trees of small files, shards and mapped files.
+//! Tests the guesses that whole jobs need: listings, trees of small files, shards and large files.
 //! Each must help the job that it is made for, and waste little on one that only samples.
 
 use anyhow::{Result, ensure};
@@ -17,31 +17,31 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 const FILE_BYTES: u64 = 2000;
 
 /// A distant bucket and a cluster of one worker.
-struct Distant {
-    cluster: Cluster,
-    s3: S3Ro,
+pub(crate) struct Distant {
+    pub(crate) cluster: Cluster,
+    pub(crate) s3: S3Ro,
     dir: TempDir,
 }
 
 impl Distant {
     /// Starts a worker with this much `memory`, and a bucket with the files that `make` creates.
-    fn start<T>(memory: &str, make: impl FnOnce(&Path) -> Result<T>) -> Result<(Distant, T)> {
+    pub(crate) fn start<T>(memory: &str, make: impl FnOnce(&Path) -> Result<T>) -> Result<(Distant, T)> {
         let dir = scratch("jobs")?;
         let made = make(&dir.path().join("data"))?;
         let cluster = Cluster::start(1, &[WorkerSpec { memory: memory.into(), ..WorkerSpec::default() }])?;
         Ok((Distant { cluster, s3: S3Ro::start(dir.path(), Duration::from_millis(20))?, dir }, made))
     }
 
-    fn data(&self) -> PathBuf {
+    pub(crate) fn data(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
-    fn mount(&self, option: &str) -> Result<Mount> {
+    pub(crate) fn mount(&self, option: &str) -> Result<Mount> {
         let endpoint = format!("endpoint={}", self.s3.endpoint());
         Mount::start("s3://data", &[&self.cluster.option(), &endpoint, option], &self.s3.target().env())
     }
 
-    fn prefetched(&self, outcome: &str) -> Result<u64> {
+    pub(crate) fn prefetched(&self, outcome: &str) -> Result<u64> {
         Ok(self.cluster.metric("efc_prefetch_bytes_total", outcome)? as u64)
     }
 
@@ -244,12 +244,13 @@ for at in (n * 37 % 59 * 2**21 + 12345 for n in range(1, count + 1)):
 }
 
 #[test]
-fn only_a_mapped_file_that_is_being_loaded_is_fetched_whole() -> Result<()> {
+fn a_large_file_is_fetched_whole_once_scattered_reads_consume_it() -> Result<()> {
     const MODEL: u64 = 120 * MIB;
     // The last worker has no room, so the mount must load the blocks itself.
     for (memory, how, count, bytes, fetched) in [
-        ("256MiB", "read", 20, MIB, 20 * MIB..=40 * MIB),
+        ("256MiB", "read", 40, 16_000, 1..=12 * MIB),
         ("256MiB", "map", 3, 100, 1..=20 * MIB),
+        ("256MiB", "read", 20, MIB, MODEL..=MODEL),
         ("256MiB", "map", 20, MIB, MODEL..=MODEL),
         ("16MiB", "map", 20, MIB, MODEL * 3 / 4..=MODEL * 3 / 2),
     ] {
@@ -264,6 +265,68 @@ fn only_a_mapped_file_that_is_being_loaded_is_fetched_whole() -> Result<()> {
             let (fetched, used) = (store.prefetched("fetched")?, store.prefetched("used")?);
             ensure!(0 < used && used < fetched && fetched > MODEL / 2, "{used} of {fetched} bytes were used");
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn shuffled_large_files_are_prefetched_once() -> Result<()> {
+    const PHOTO: u64 = 4 * MIB + 1000;
+    let paths = Vec::from_iter((0..48).map(|n| format!("{n:02}.jpg")));
+    let (store, ()) = Distant::start("512MiB", |top| paths.iter().try_for_each(|path| write(&top.join(path), PHOTO)))?;
+    let (mount, order) = (store.mount("ro")?, Vec::from_iter((0..48).map(|n| paths[n * 29 % 48].clone())));
+    store.read(&mount, &order[..3])?;
+    assert_eq!(store.s3.stats().bytes, 3 * PHOTO);
+    store.read(&mount, &order[3..16])?;
+    wait_for("the other files", TIMEOUT, || Ok(store.s3.stats().bytes >= 48 * PHOTO))?;
+    store.read(&mount, &order[16..])?;
+    assert_eq!(store.s3.stats().bytes, 48 * PHOTO);
+    mount.finish(&[])
+}
+
+/// One rank alone is a sample. The mounts run in turn, so that none has a share of a core to wait for.
+#[test]
+fn ranks_that_each_read_a_128th_add_up_to_an_epoch() -> Result<()> {
+    for shape in [&[3840][..], &[24, 160]] {
+        let (store, paths) = Distant::start("64MiB", |top| make_tree(top, shape))?;
+        let mut order = paths.clone();
+        rand::seq::SliceRandom::shuffle(
+            &mut order[..],
+            &mut <rand::rngs::StdRng as rand::SeedableRng>::seed_from_u64(1),
+        );
+        let mut used = Vec::new();
+        for share in order.chunks(paths.len() / 128).take(16) {
+            let mount = store.mount("ro")?;
+            store.read(&mount, share)?;
+            mount.finish(&[])?;
+            used.push(store.prefetched("used")? / FILE_BYTES);
+        }
+        ensure!(used[0] <= 1 && used[15] - used[13] >= 12, "{shape:?}: the ranks found {used:?} files prefetched");
+        // Each file that is fetched twice counts once more than it is cached.
+        wait_for("the last guesses", TIMEOUT, || {
+            let cached = store.cluster.efc(&["cache", "stat"])?["workers"][0]["tiers"][0]["segments"].as_u64();
+            Ok(cached == Some(store.s3.stats().get))
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn efc_why_says_why_prefetch_is_off() -> Result<()> {
+    let (store, paths) = Distant::start("64MiB", |top| make_tree(top, &[4000]))?;
+    let mut unread = shuffled(&paths).into_iter().step_by(37);
+    for (option, reason) in
+        [("ro", "look like a sample"), ("prefetch=off", "option `prefetch=off`"), ("request_rate=999", "rate limit")]
+    {
+        let mount = store.mount(option)?;
+        store.read(&mount, &Vec::from_iter(unread.by_ref().take(12)))?;
+        wait_for(reason, TIMEOUT, || {
+            store.read(&mount, &Vec::from_iter(unread.next()))?;
+            let why = efc_e2e::run(Command::new(efc_e2e::program("efc")?).arg("why").arg(&mount.path)).stdout;
+            let words = Vec::from_iter(str::from_utf8(&why)?.split_whitespace()).join(" ");
+            Ok(words.contains("Prefetch is off") && words.contains(reason))
+        })?;
+        mount.finish(&[])?;
     }
     Ok(())
 }

@@ -4,6 +4,7 @@
 //! environment, or assume that the pid identifies the test.
 
 mod admin;
+mod announce;
 mod behind;
 mod changes;
 mod checkpoints;

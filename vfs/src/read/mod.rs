@@ -227,7 +227,7 @@ impl Reader {
         on_served: impl FnOnce(Option<&FetchTrace>),
     ) -> Result<R::Data> {
         let file = self.source.file(inode);
-        let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), slowest: None };
+        let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), ..Default::default() };
         let is_announced = plan == ReadPlan::Announced;
         let work = async {
             match plan {
@@ -276,7 +276,7 @@ impl Reader {
 
     /// Returns a copy of `range`, for which no program waits. Fails like [`Reader::read`].
     pub(crate) async fn copy(&self, file: &FileRef, range: Range<u64>) -> Result<Bytes> {
-        let mut read = PartialRead { thread: 0, pieces: Vec::new(), slowest: None };
+        let mut read = PartialRead::default();
         self.read_exact(file, range, false, &mut read).await?;
         Ok(reply_data(Buffers, read.pieces).ok_or_else(missing)?.concat().into())
     }
@@ -292,6 +292,7 @@ impl Reader {
         let _reservation = self.parts.reserve(range.end - range.start).await;
         for piece in split_blocks(range) {
             let mut fetch = Fetch::new(&self.source, file, piece, read.thread);
+            fetch.is_exact = read.is_exact;
             while let Some(chunk) = fetch.next(may_defer).await? {
                 read.pieces.push(chunk);
             }
@@ -304,6 +305,7 @@ impl Reader {
         while !left.is_empty() {
             left.start = match self.parts.get(&(file.content, left.start)) {
                 Some(part) => {
+                    read.is_exact |= part.claim.as_ref().is_some_and(|claim| claim.is_exact);
                     let inside = part.inside(&left);
                     let bytes = part.read(inside.clone()).await;
                     self.parts.remove_if_done(&part);
@@ -403,8 +405,11 @@ fn measure_origin(inode: &Inode, offset: u64, fetch: &FetchTrace) {
 }
 
 /// The data that one read has received so far.
+#[derive(Default)]
 struct PartialRead {
     thread: u32,
+    /// See [`Fetch::is_exact`]. A read that goes beyond an announced range inherits it.
+    is_exact: bool,
     pieces: Vec<Payload>,
     /// Of the fetches that this read waited for, the trace of the one from the slowest tier.
     slowest: Option<FetchTrace>,

@@ -192,8 +192,12 @@ impl Reads {
         self.traces.read(inode, &range);
         self.announcements.read(inode, &range);
         let readahead = self.quota.volume_with_io_limits(inode).and_then(|volume| volume.readahead());
-        self.reader
-            .try_read(call, inode, range.clone(), readahead, |fetch| self.prefetcher.read(call.0, inode, range, fetch))
+        let on_served = |fetch: Option<&_>| self.prefetcher.read(call.0, inode, range.clone(), fetch);
+        let (data, plan) = self.reader.try_read(call, inode, range.clone(), readahead, on_served);
+        if data.is_some() && plan == ReadPlan::Announced {
+            self.announcements.served(inode, &range);
+        }
+        (data, plan)
     }
 
     /// Reads through the caches. `plan` is that of an attempt which has just missed.
@@ -211,9 +215,13 @@ impl Reads {
             (Some(data), _) => return Ok(data),
             (None, plan) => plan,
         };
-        self.reader
-            .read(call, inode, range.clone(), plan, |fetch| self.prefetcher.read(call.0, inode, range, fetch))
-            .await
+        let on_served = |fetch: Option<&_>| self.prefetcher.read(call.0, inode, range.clone(), fetch);
+        let is_announced = plan == ReadPlan::Announced;
+        let data = self.reader.read(call, inode, range.clone(), plan, on_served).await?;
+        if is_announced {
+            self.announcements.served(inode, &range);
+        }
+        Ok(data)
     }
 
     /// Returns the data if it is already in memory and the file is not being written.

@@ -16,6 +16,7 @@ use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::read_list::{WHOLE, pieces};
 use efc_common::{Error, Kind, Result};
 use futures::future::join_all;
+use futures::{StreamExt, stream};
 use order::Order;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -23,7 +24,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::mpsc;
 
 /// The most unused items of one announcement.
 const ITEMS_MAX: usize = 32_768;
@@ -38,10 +39,12 @@ const LOADS_MIN: usize = 8;
 const CLAIM_BYTES_MIN: u64 = 32 << 10;
 /// The loads that a read asks for if it finds its data not even loading. Any other asks for one.
 const WISHES_OF_A_MISS: usize = 16;
-/// A used item is cleared away after this many others, when its own reads have long been answered.
-const USED_ITEMS: usize = 32;
-/// The concurrent requests to drop pages. The kernel's queue must stay free for invalidations.
-const PAGE_DROPS_MAX: usize = 16;
+/// A used item is cleared away after this many others, when its reader has copied the data.
+const USED_ITEMS: usize = 16;
+/// The ranges whose pages wait to be dropped, and how many are dropped at a time. The kernel's queue
+/// must stay free for invalidations.
+const PAGE_DROPS_QUEUED: usize = 4096;
+const PAGE_DROPS: usize = 8;
 const PAGE_DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A file that an announcement has named, and which its caller may read.
@@ -92,25 +95,24 @@ impl Drop for Announcement {
 /// The announcements on the directory handles of one source.
 pub(crate) struct Announcements {
     reader: Arc<Reader>,
-    downstream: Arc<dyn Downstream>,
     all: RwLock<HashMap<u64, Arc<Announcement>>>,
     /// The length of `all`, which can be read while that is locked.
     count: AtomicUsize,
     items: Arc<AtomicUsize>,
-    page_drops: Arc<Semaphore>,
+    loads: AtomicUsize,
+    page_drops: mpsc::Sender<Notification>,
 }
 
 impl Announcements {
     pub(crate) fn new(reader: Arc<Reader>, downstream: Arc<dyn Downstream>) -> Arc<Announcements> {
-        let page_drops = Arc::new(Semaphore::new(PAGE_DROPS_MAX));
-        Arc::new(Announcements {
-            reader,
-            downstream,
-            all: RwLock::default(),
-            count: 0.into(),
-            items: Arc::default(),
-            page_drops,
-        })
+        let (page_drops, mut queued) = mpsc::channel(PAGE_DROPS_QUEUED);
+        reader.tasks.spawn(async move {
+            // Pages that stay are still valid.
+            let send = |what| async { drop(downstream.notify(what, PAGE_DROP_TIMEOUT).await) };
+            stream::poll_fn(|cx| queued.poll_recv(cx)).for_each_concurrent(PAGE_DROPS, send).await;
+        });
+        let (all, count, items, loads) = Default::default();
+        Arc::new(Announcements { reader, all, count, items, loads, page_drops })
     }
 
     /// Returns the announcement of the handle `fh`, which `thread` starts if there is none.
@@ -193,13 +195,21 @@ impl Announcements {
                 progress.order.unload_passed(|item| self.unload(item));
             }
             progress.order.wish(position, if is_miss { WISHES_OF_A_MISS } else { 1 });
-            progress.used.extend(progress.order.take_if_used(position).map(|item| (inode.id, item)));
-            if let Some((node, mut item)) =
-                (progress.used.len() > USED_ITEMS).then(|| progress.used.pop_front()).flatten()
-            {
+            self.fill_window(announcement, progress);
+        }
+    }
+
+    /// Records that an announced read has its data, which has made room in a window.
+    pub(crate) fn served(self: &Arc<Self>, inode: &Inode, range: &Range<u64>) {
+        let content = inode.current().id(self.reader.source.id());
+        for announcement in self.all.read().values() {
+            let progress = &mut *announcement.progress.lock();
+            progress.used.extend(progress.order.served(content, range).map(|item| (inode.id, item)));
+            let old = progress.used.len().saturating_sub(USED_ITEMS);
+            for (node, mut item) in progress.used.drain(..old) {
                 self.unload(&mut item.data);
                 if item.data.is_exact {
-                    self.drop_pages(node, item.range);
+                    self.drop_pages(node, item.range.start..item.read_end);
                 }
             }
             self.fill_window(announcement, progress);
@@ -215,7 +225,7 @@ impl Announcements {
     fn fill_window(self: &Arc<Self>, announcement: &Arc<Announcement>, progress: &mut Progress) {
         let (bytes, loads) = (self.window_bytes(), LOADS_MIN.max(LOADS_MAX / self.count.load(Relaxed).max(1)));
         while !progress.is_closed
-            && progress.loads < loads
+            && (progress.loads < loads || self.loads.load(Relaxed) < LOADS_MAX)
             && announcement.window.used() < bytes
             && let Some(position) = progress.order.most_wanted()
         {
@@ -253,11 +263,13 @@ impl Announcements {
         let load = |guard| load_run(self.reader.source.clone(), of.file.clone(), guard, owner.thread);
         let (loads, me, owner) = (join_all(runs.into_iter().map(load)), self.clone(), owner.clone());
         progress.loads += 1;
+        self.loads.fetch_add(1, Relaxed);
         let _entered = self.reader.runtime.enter();
         self.reader.tasks.spawn(async move {
             let is_loaded = loads.await.into_iter().all(|is_loaded| is_loaded);
             let progress = &mut *owner.progress.lock();
             progress.loads -= 1;
+            me.loads.fetch_sub(1, Relaxed);
             // Failures free the window, and would otherwise race through the whole list.
             if is_loaded {
                 me.fill_window(&owner, progress);
@@ -273,15 +285,7 @@ impl Announcements {
     /// Drops a used range of data that is too large to cache from the kernel's memory. The kernel
     /// would take it for the history of a stream, and enlarge the reads of its neighbours.
     fn drop_pages(&self, node: u64, range: Range<u64>) {
-        let Ok(turn) = self.page_drops.clone().try_acquire_owned() else { return };
         let (offset, length) = (range.start as i64, (range.end - range.start) as i64);
-        let (kernel, _entered) = (self.downstream.clone(), self.reader.runtime.enter());
-        self.reader.tasks.spawn(async move {
-            // Pages that stay are still valid.
-            drop((
-                kernel.notify(Notification::InvalidateInode { node, offset, length }, PAGE_DROP_TIMEOUT).await,
-                turn,
-            ));
-        });
+        drop(self.page_drops.try_send(Notification::InvalidateInode { node, offset, length }));
     }
 }

@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 /// The kernel reads whole pages.
-pub(super) const PAGE_BYTES: u64 = 4096;
+const PAGE_BYTES: u64 = 4096;
 /// The readers have passed whatever precedes all of this many of the latest reads.
-pub(super) const RECENT_READS: usize = 256;
+const RECENT_READS: usize = 256;
 const WISHES_MAX: usize = 256;
 
 /// An announced range of a file, with the caller's data.
@@ -22,6 +22,8 @@ pub(super) struct Item<T> {
     content: ContentId,
     /// The announced range, widened to pages.
     pub(super) range: Range<u64>,
+    /// Where its reads have ended. The kernel can make them go beyond the range.
+    pub(super) read_end: u64,
     /// The first byte that is not loading yet.
     next: u64,
     /// The bytes that must still be read before the item counts as used.
@@ -69,18 +71,31 @@ impl<T> Order<T> {
         let unread = (wide.end - wide.start).saturating_sub(shared * PAGE_BYTES);
         self.by_start.insert((content, wide.start), self.count);
         self.waiting.insert(self.count);
-        self.items.insert(self.count, Item { content, next: wide.start, range: wide, unread, data });
+        self.items
+            .insert(self.count, Item { content, next: wide.start, read_end: wide.end, range: wide, unread, data });
         self.count += 1;
     }
 
-    /// Records a read, and returns the position of the item in which it starts.
+    fn position_of(&self, content: ContentId, offset: u64) -> Option<u64> {
+        let (_, position) = self.by_start.range((content, 0)..=(content, offset)).next_back()?;
+        (offset < self.items.get(position)?.range.end).then_some(*position)
+    }
+
+    /// Records that a read begins, and returns the position of the item in which it starts.
     pub(super) fn read(&mut self, content: ContentId, read: &Range<u64>) -> Option<u64> {
-        let (_, &position) = self.by_start.range((content, 0)..=(content, read.start)).next_back()?;
-        let item = self.items.get_mut(&position).filter(|item| read.start < item.range.end)?;
-        item.unread = item.unread.saturating_sub(read.end.min(item.range.end) - read.start);
+        let position = self.position_of(content, read.start)?;
         self.recent.pop_back();
         self.recent.push_front(position);
         Some(position)
+    }
+
+    /// Records that a read has its data. Removes and returns its item if that is used up.
+    pub(super) fn served(&mut self, content: ContentId, read: &Range<u64>) -> Option<Item<T>> {
+        let position = self.position_of(content, read.start)?;
+        let item = self.items.get_mut(&position)?;
+        item.unread = item.unread.saturating_sub(read.end.min(item.range.end) - read.start);
+        item.read_end = item.read_end.max(read.end);
+        (item.unread == 0).then(|| self.remove(position))?
     }
 
     /// Asks for `count` loads at or after `position`.
@@ -111,11 +126,6 @@ impl<T> Order<T> {
         }
         self.started.insert(position);
         Some(start..item.next)
-    }
-
-    /// Removes an item if it has been read.
-    pub(super) fn take_if_used(&mut self, position: u64) -> Option<Item<T>> {
-        (self.items.get(&position)?.unread == 0).then(|| self.remove(position))?
     }
 
     fn remove(&mut self, position: u64) -> Option<Item<T>> {
@@ -185,7 +195,7 @@ mod tests {
             (misses, loads) = (misses + u64::from(is_miss), loads + u64::from(is_miss));
             order.wish(n, if is_miss { 16 } else { 1 });
             loaded.remove(&n);
-            assert!(order.take_if_used(n).is_some());
+            assert!(order.served(id(n), &(0..100)).is_some());
         }
         (misses, loads)
     }
