@@ -457,7 +457,7 @@ impl SourceSpec {
         Err(Error::new(Kind::Invalid, text))
     }
 
-    /// Returns how many bytes of a directory, tree or mapped file may be prefetched but unread.
+    /// Returns how many bytes of a directory, tree or large file may be prefetched but unread.
     ///
     /// # Errors
     /// [`Kind::Invalid`] if the `prefetch` option is malformed.

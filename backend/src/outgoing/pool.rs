@@ -17,7 +17,7 @@ use rustls::pki_types::pem::PemObject;
 use std::sync::Arc;
 use std::time::Duration;
 
-const DEFAULT_CONNECTIONS: usize = 128;
+const DEFAULT_CONNECTIONS: usize = 256;
 /// Stores close idle connections after 20 s (S3) to 60 s (OSS). We close them earlier, so that no
 /// request is sent on a closing connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -70,12 +70,12 @@ pub const OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "connections",
         kinds: REMOTE,
-        help: "connections to one server: NFS default 4, HTTP idle pool default 128",
+        help: "connections to one server: NFS default 4, HTTP idle pool default 256",
     },
     SourceOption {
         name: "prefetch",
         kinds: ANY,
-        help: "fetch listings, small files and mapped files ahead of a job: auto (default), off, or at most SIZE \
+        help: "fetch listings, files and their blocks ahead of a job: auto (default), off, or at most SIZE \
             ahead",
     },
     SourceOption {

@@ -90,6 +90,8 @@ pub(crate) fn log(operation: &'static str, inode: &Inode, e: &Error) {
         Kind::PermissionDenied if Actor::current().user().is_some() && operation != "read" => {
             debug!(operation, path = inode.path(), error = %e, "refused");
         }
+        // An unmount ends the kernel's read-ahead, for which no program waits.
+        Kind::Cancelled if operation == "read" => debug!(operation, path = inode.path(), error = %e, "cancelled"),
         kind if is_callers_fault(kind) => debug!(operation, path = inode.path(), error = %e, "refused"),
         _ => warn!(operation, path = inode.path(), error = %e, "operation failed"),
     }

@@ -328,7 +328,6 @@ impl Predictor {
             self.count_read(id, kind, node.attr.size);
         }
         let (is_paused, pattern) = (self.is_paused_for_read(), self.scopes[id].guesser.pattern(origin));
-        let mut steps = GUESSES_PER_READ;
         if let Some(pattern) = pattern.filter(|pattern| *pattern == Pattern::Ordered || !is_paused) {
             let (of_files, credit) = (listing.count(), self.scopes[id].credit(Extent::Own));
             let file = |index, ahead_bytes| Candidate {
@@ -342,7 +341,7 @@ impl Predictor {
             self.change(id, |scope| match pattern {
                 Pattern::Shuffled => {
                     let spend = |index, ahead| credit.spend(file(index, ahead), take);
-                    scope.sweep_files((listing, scope.read_kinds), &mut steps, spend);
+                    scope.sweep_files((listing, scope.read_kinds), &mut { GUESSES_PER_READ }, spend);
                 }
                 _ => scope.guesser.window(|index, ahead| take(file(index, ahead))),
             });
@@ -354,7 +353,8 @@ impl Predictor {
             && origin == OriginSpeed::Slow
             && !is_paused
         {
-            let mut sweep = Sweep { steps, visits: VISITS_PER_READ, top: path[top], credit, listings, take };
+            let mut sweep =
+                Sweep { steps: GUESSES_PER_READ, visits: VISITS_PER_READ, top: path[top], credit, listings, take };
             for (level, at) in path[..=top].iter().enumerate() {
                 self.sweep(*at, level.checked_sub(1).map(|below| path[below]), &mut sweep, 0);
             }
