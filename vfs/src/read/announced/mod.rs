@@ -37,8 +37,6 @@ const LOADS_MAX: usize = 192;
 const LOADS_MIN: usize = 8;
 /// A part takes at least this much of a window, so that tiny files do not fill it with thousands.
 const CLAIM_BYTES_MIN: u64 = 32 << 10;
-/// The loads that a read asks for if it finds its data not even loading. Any other asks for one.
-const WISHES_OF_A_MISS: usize = 16;
 /// A used item is cleared away after this many others, when its reader has copied the data.
 const USED_ITEMS: usize = 16;
 /// The ranges whose pages wait to be dropped, and how many are dropped at a time. The kernel's queue
@@ -194,7 +192,7 @@ impl Announcements {
             if is_miss && announcement.window.used() >= self.window_bytes() {
                 progress.order.unload_passed(|item| self.unload(item));
             }
-            progress.order.wish(position, if is_miss { WISHES_OF_A_MISS } else { 1 });
+            progress.order.wish(position, is_miss);
             self.fill_window(announcement, progress);
         }
     }

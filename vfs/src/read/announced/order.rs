@@ -15,6 +15,8 @@ use std::ops::Range;
 const PAGE_BYTES: u64 = 4096;
 /// The readers have passed whatever precedes all of this many of the latest reads.
 const RECENT_READS: usize = 256;
+/// The loads that a read asks for if its data was not even loading. Any other asks for one.
+const WISHES_OF_A_MISS: usize = 16;
 const WISHES_MAX: usize = 256;
 
 /// An announced range of a file, with the caller's data.
@@ -98,10 +100,13 @@ impl<T> Order<T> {
         (item.unread == 0).then(|| self.remove(position))?
     }
 
-    /// Asks for `count` loads at or after `position`.
-    pub(super) fn wish(&mut self, position: u64, count: usize) {
-        self.wishes.extend(std::iter::repeat_n(position, count));
-        self.wishes.drain(..self.wishes.len().saturating_sub(WISHES_MAX));
+    /// Asks for loads at or after `position`, where a read has found its data loading or not.
+    pub(super) fn wish(&mut self, position: u64, is_miss: bool) {
+        match is_miss {
+            true => (0..WISHES_OF_A_MISS).for_each(|_| self.wishes.push_front(position)),
+            false => self.wishes.push_back(position),
+        }
+        self.wishes.truncate(WISHES_MAX);
     }
 
     /// Returns the item that most needs a load.
@@ -145,7 +150,7 @@ impl<T> Order<T> {
     /// served them. They stay announced, because a reader may only have been slow.
     pub(super) fn unload_passed(&mut self, mut unload: impl FnMut(&mut T)) {
         // Skipped items must not fill a small window.
-        let ahead = self.started.split_off(&self.passed((self.started.len() / 2).max(8)));
+        let ahead = self.started.split_off(&self.passed((self.started.len() / 8).max(8)));
         for position in std::mem::replace(&mut self.started, ahead) {
             if let Some(item) = self.items.get_mut(&position) {
                 item.next = item.range.start;
@@ -193,7 +198,7 @@ mod tests {
                 order.unload_passed(|n| assert!(loaded.remove(n)));
             }
             (misses, loads) = (misses + u64::from(is_miss), loads + u64::from(is_miss));
-            order.wish(n, if is_miss { 16 } else { 1 });
+            order.wish(n, is_miss);
             loaded.remove(&n);
             assert!(order.served(id(n), &(0..100)).is_some());
         }

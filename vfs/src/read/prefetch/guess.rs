@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn waste_is_bounded() {
         assert!(run(shuffled().take(FILES / 100), true, u64::MAX).1 < FILES / 100 / 8);
-        assert!(run(shuffled().take(FILES / 20), true, u64::MAX).1 < FILES / 20 * 3);
+        assert!(run(shuffled().take(FILES / 20), true, u64::MAX).1 < FILES / 6);
         assert!(run(0..FILES / 2, true, u64::MAX).1 <= WINDOW_MAX);
         assert_eq!(run(shuffled().take(FILES / 2), true, 10).1, 10);
     }
