@@ -25,7 +25,7 @@ pub const PAGE_ENTRIES: u32 = 1000;
 /// The names of one source. A directory is identified by its locator.
 #[derive(Clone)]
 pub struct Catalog {
-    backend: DynBackend,
+    pub(crate) backend: DynBackend,
     /// The workers, if they share this source's listings.
     workers: Option<Peers>,
     workers_only: bool,

@@ -7,6 +7,7 @@
 //! ends.
 
 use crate::Walker;
+use crate::target::RecentDirs;
 pub use crate::target::WarmTarget;
 use crate::trace::{self, Trace, TraceName};
 use bytes::Bytes;
@@ -162,7 +163,9 @@ impl Walk {
         }
         let (queue, mut queued) = mpsc::channel(QUEUE_FILES);
         let list = async move {
-            stream::iter(trees).for_each_concurrent(LOOKUPS, |tree| self.list(tree, &queue)).await;
+            // A few paths are not worth the listing of a large directory.
+            let recent = (trees.len() >= LOOKUPS / 2).then(RecentDirs::default);
+            stream::iter(trees).for_each_concurrent(LOOKUPS, |tree| self.list(tree, recent.as_ref(), &queue)).await;
             let is_complete = !self.has_enough();
             self.progress.lock().all_found = is_complete;
         };
@@ -236,12 +239,12 @@ impl Walk {
         self.files_max.is_some_and(|max| self.progress.lock().files_total >= max)
     }
 
-    async fn list(&self, tree: &WarmTarget, queue: &mpsc::Sender<Queued>) {
+    async fn list(&self, tree: &WarmTarget, recent: Option<&RecentDirs>, queue: &mpsc::Sender<Queued>) {
         let top = tree.shown();
         let ranges = self.ranges.get(&top).cloned().unwrap_or_else(|| vec![WHOLE]);
         // The files may have just been written, so no cached listing will do.
         let walker = Walker { catalog: &tree.names, max_age: Duration::ZERO, concurrency: 1 };
-        let mut names = match tree.resolve().await {
+        let mut names = match tree.resolve_with(recent).await {
             Ok(node) => walker.walk(node),
             Err(e) => return self.fail(&top, &e),
         };
