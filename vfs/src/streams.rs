@@ -26,7 +26,9 @@ const STREAMS_MAX: usize = 8;
 /// Reads must return to an earlier part of a file this often before they count as scattered. Any
 /// program that follows an index or a footer does so a few times.
 const RETURNS_MIN: u64 = 5;
-const LARGE_SHARE: f64 = 0.25;
+/// Fewer suffice once this much of the file, or a quarter of it, has been read.
+const BULK_BYTES: u64 = 16 << 20;
+const BULK_RETURNS_MIN: u64 = 2;
 /// How far a read may be from the expected offset and still belong to the stream.
 const TOLERANCE_BYTES: u64 = 2 << 20;
 /// A stream may skip this much, because it then still needs every segment from the origin.
@@ -128,9 +130,9 @@ impl Streams {
 
     /// Returns whether the reads jump back and forth. A scan that skips data does not, even if its
     /// threads overtake each other. In random order, half of all streams start before most others.
-    /// Fewer of them suffice once the reads cover a large `share` of the file.
-    pub fn are_scattered(&self, share: f64) -> bool {
-        self.starts.1 >= (self.starts.0 / 4).max(if share < LARGE_SHARE { RETURNS_MIN } else { 2 })
+    pub fn are_scattered(&self, read_bytes: u64, file_bytes: u64) -> bool {
+        let is_bulk = read_bytes >= BULK_BYTES.min(file_bytes / 4);
+        self.starts.1 >= (self.starts.0 / 4).max(if is_bulk { BULK_RETURNS_MIN } else { RETURNS_MIN })
     }
 
     /// Records a read and returns its plan. `window_max_bytes` limits read-ahead, and 0 disables
@@ -392,7 +394,7 @@ mod tests {
         let is_scattered = |place: fn(u64) -> u64| {
             let mut streams = Streams::default();
             (0..200).map(|n| place(n) * 8 * MIB).for_each(|at| _ = streams.plan(at..at + 4096, 1 << 40, MIB));
-            streams.are_scattered(0.0)
+            streams.are_scattered(0, 1 << 40)
         };
         assert_eq!(
             [is_scattered(|n| n), is_scattered(|n| n ^ 3), is_scattered(|n| n * 77 % 200)],

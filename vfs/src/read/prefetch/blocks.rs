@@ -3,6 +3,7 @@
 
 use super::share::{Tally, credit};
 use efc_common::block::BLOCK_BYTES;
+use std::ops::Range;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -15,6 +16,10 @@ pub struct Blocks {
     pub(super) is_slow: bool,
     /// Where the guesses start. Each mount has its own place, because its first read is random.
     first: u64,
+    /// From the lowest byte that was read to the highest.
+    span: Range<u64>,
+    /// The blocks that the guesses have passed, and those of them that were offered.
+    passed: u64,
     offered: u64,
     /// The offered blocks that a worker already had.
     pub(super) cached: u64,
@@ -22,7 +27,13 @@ pub struct Blocks {
 
 impl Blocks {
     pub(super) fn new(offset: u64) -> Blocks {
-        Blocks { read_bytes: 0, tally: Tally::default(), is_slow: false, first: offset / BLOCK, offered: 0, cached: 0 }
+        let (read_bytes, tally, is_slow, passed, offered, cached) = Default::default();
+        Blocks { read_bytes, tally, is_slow, first: offset / BLOCK, span: offset..offset, passed, offered, cached }
+    }
+
+    pub(super) fn read(&mut self, range: &Range<u64>) {
+        self.read_bytes += range.end - range.start;
+        self.span = self.span.start.min(range.start)..self.span.end.max(range.end);
     }
 
     /// Returns the share of the file that all mounts have read.
@@ -31,13 +42,20 @@ impl Blocks {
     }
 
     /// Passes the offset of each further block to `take`, until that returns false, the credit is
-    /// spent, or `ahead_max` more bytes have been offered than read.
+    /// spent, or `ahead_max` more bytes have been offered than read. Blocks far outside the
+    /// span of the reads are left out, because a job may use only one part of a file.
     pub(super) fn offer(&mut self, file_bytes: u64, ahead_max: u64, mut take: impl FnMut(u64) -> bool) {
         let blocks = file_bytes.div_ceil(BLOCK);
         let bytes = credit(self.read_bytes, self.share(file_bytes)).saturating_add(BLOCK / 2);
         let allowed = blocks.min(bytes.min(self.read_bytes.saturating_add(ahead_max)) / BLOCK + self.cached);
-        while self.offered < allowed && take((self.first + self.offered) % blocks * BLOCK) {
-            self.offered += 1;
+        let margin = (self.span.end - self.span.start) / 2;
+        while self.offered < allowed && self.passed < blocks {
+            let offset = (self.first + self.passed) % blocks * BLOCK;
+            let is_near = offset + BLOCK + margin > self.span.start && offset < self.span.end + margin;
+            if is_near && !take(offset) {
+                return;
+            }
+            (self.passed, self.offered) = (self.passed + 1, self.offered + u64::from(is_near));
         }
     }
 }
@@ -49,7 +67,7 @@ mod tests {
     /// Returns how many of 1,000 blocks are offered after this many were read here and elsewhere.
     fn offered(here: u64, elsewhere: u64, ahead_max: u64) -> usize {
         let (mut blocks, mut offsets) = (Blocks::new(700 * BLOCK), std::collections::HashSet::new());
-        (blocks.read_bytes, blocks.tally.others) = (here * BLOCK, elsewhere * BLOCK);
+        (blocks.read_bytes, blocks.tally.others, blocks.span) = (here * BLOCK, elsewhere * BLOCK, 0..1000 * BLOCK);
         blocks.offer(1000 * BLOCK, ahead_max, |offset| offset < 1000 * BLOCK && offsets.insert(offset));
         offsets.len()
     }
@@ -59,5 +77,13 @@ mod tests {
         assert_eq!([10, 50, 100].map(|here| offered(here, 0, u64::MAX)), [1, 166, 1000]);
         assert_eq!(offered(10, 90, u64::MAX), 110);
         assert_eq!(offered(100, 0, 20 * BLOCK), 120);
+    }
+
+    #[test]
+    fn the_guesses_stay_near_the_reads() {
+        let (mut blocks, mut offsets) = (Blocks::new(0), Vec::new());
+        blocks.read(&(0..100 * BLOCK));
+        blocks.offer(1000 * BLOCK, u64::MAX, |offset| (offsets.push(offset / BLOCK), true).1);
+        assert_eq!(offsets, Vec::from_iter(0..150));
     }
 }

@@ -325,9 +325,9 @@ impl Prefetcher {
         }
         let Some(blocks) = slot.as_mut() else { return };
         let was_read = blocks.read_bytes >= size / 2;
-        blocks.read_bytes += range.end - range.start;
+        blocks.read(range);
         let is_read = blocks.read_bytes >= size / 2;
-        if blocks.is_slow && active.streams.lock().are_scattered(blocks.read_bytes as f64 / size as f64) {
+        if blocks.is_slow && active.streams.lock().are_scattered(blocks.read_bytes, size) {
             let file = self.reader.source.file(inode);
             if let Some(bytes) = blocks.tally.take_report(blocks.read_bytes, SEGMENT_BYTES.into()) {
                 let active = active.clone();
