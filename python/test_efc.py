@@ -1,11 +1,11 @@
 """Tests the wrapper. DATA names a directory with files, on an EFC mount or elsewhere."""
 
 import copy
-import gc
 import itertools
 import os
 import pickle
 import unittest
+import warnings
 from pathlib import Path
 
 import efc
@@ -30,7 +30,6 @@ class Sampler:
 
 
 def descriptors():
-    gc.collect()
     return len(os.listdir("/proc/self/fd"))
 
 
@@ -63,8 +62,13 @@ class WrapperTest(unittest.TestCase):
             seen.extend(efc.announce(failing()))
         self.assertEqual(seen, PATHS[:3])
 
+    def test_an_error_of_locate_loses_no_item(self):
+        with warnings.catch_warnings(record=True):
+            self.assertEqual(list(efc.announce(range(200), PATHS.__getitem__)), list(range(200)))
+
     def test_an_endless_source_that_is_never_read_leaves_nothing_open(self):
         before = descriptors()
         places = ((PATHS[n % len(PATHS)], n << 12, 1) for n in itertools.count())
         self.assertEqual(sum(1 for _ in itertools.islice(efc.announce(places), 5000)), 5000)
+        self.assertEqual(list(efc.announce(PATHS)), PATHS)
         self.assertEqual(descriptors(), before)

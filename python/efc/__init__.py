@@ -78,36 +78,44 @@ class Announced(Generic[T]):
     def _run(self, source: Iterator[T], announcer: _Announcer) -> Iterator[T]:
         queue: collections.deque[tuple[T, int]] = collections.deque()
         queued = 0
-        end: Exception | None = None
+        has_ended, failure = False, None
         try:
             while True:
-                if end is None and queued <= self._ahead * 3 // 4:
-                    while end is None and queued < self._ahead:
-                        try:
+                if not has_ended and queued <= self._ahead * 3 // 4:
+                    try:
+                        while queued < self._ahead:
                             item = next(source)
-                        except Exception as error:  # It is raised after the items before it.
-                            end = error
-                            break
-                        if self._locate:
-                            places = list(_flatten(self._locate(item)))
-                        else:
-                            places = [] if isinstance(item, Iterator) else list(_flatten(item))
-                        for place in places:
-                            announcer.add(*place)
-                        queue.append((item, max(1, len(places))))
-                        queued += queue[-1][1]
+                            queue.append((item, max(1, self._add(item, announcer))))
+                            queued += queue[-1][1]
+                    except StopIteration:
+                        has_ended = True
+                    except Exception as error:  # It is raised after the items before it.
+                        has_ended, failure = True, error
                     announcer.send()
                 if not queue:
                     break
                 item, count = queue.popleft()
                 queued -= count
                 yield item
+            if failure is not None:
+                raise failure
             # A DataLoader takes the last items long before its workers read them.
             self.__dict__["_ending"], announcer = announcer, _Announcer({})
-            if end is not None and not isinstance(end, StopIteration):
-                raise end
         finally:
             announcer.close()
+
+    def _add(self, item: T, announcer: _Announcer) -> int:
+        """Returns the number of reads. A job must not fail over a hint, so errors become warnings."""
+        try:
+            found = self._locate(item) if self._locate else None if isinstance(item, Iterator) else item
+            places = list(_flatten(found))
+            for place in places:
+                announcer.add(*place)
+        except Exception as error:
+            if not announcer.has_warned:
+                warnings.warn(f"cannot announce the reads of {item!r}: {error!r}", stacklevel=3)
+            announcer.has_warned, places = True, []
+        return len(places)
 
     def __getstate__(self) -> dict[str, Any]:
         return {name: value for name, value in self.__dict__.items() if name != "_ending"}
@@ -163,16 +171,17 @@ class _Handle:
 
     def send(self) -> None:
         lines, self.lines = self.lines, bytearray()
+        if not lines:
+            return
+        is_new = self.fd < 0
         try:
-            if lines and self.fd < 0:
+            if is_new:
                 self.open()
-            if lines:
-                self.call(lines)
+            self.call(lines)
         except OSError as error:
-            if error.errno == errno.E2BIG:
-                # The mount has seen no reads for most of the list, as when the page cache has them.
-                self.close()
-            else:
+            # After E2BIG, the mount has seen no reads for most of the list, as when the page cache has them.
+            self.close()
+            if is_new or error.errno != errno.E2BIG:
                 warnings.warn(f"cannot announce reads below {os.fsdecode(self.path)}: {error}", stacklevel=2)
 
 
@@ -180,14 +189,16 @@ class _Announcer:
     """Sends each path to the mount that has it, relative to the highest directory that takes it."""
 
     def __init__(self, mounts: dict[bytes, bool]) -> None:
-        self.mounts = mounts
+        self.mounts, self.has_warned = mounts, False
         self.handles: dict[bytes, _Handle] = {}
         # For each directory: its handle, its own path below that, and where it really is.
         self.directories: dict[bytes, tuple[_Handle | None, bytes, bytes]] = {}
 
-    def add(self, path: bytes, rest: bytes) -> None:
+    def add(self, path: bytes, rest: bytes, links: int = 4) -> None:
         directory, name = os.path.split(os.path.abspath(path))
-        handle, below, _ = self.find(directory)
+        handle, below, real = self.find(directory)
+        if not handle and links and os.path.islink(path):
+            return self.add(os.path.join(real, os.readlink(path)), rest, links - 1)
         line = below + name + rest
         if handle and name and len(line) <= _LIST_BYTES_MAX and not re.search(rb"[\0\t\n]", below + name):
             if len(handle.lines) + len(line) > _LIST_BYTES_MAX:

@@ -222,3 +222,62 @@ fn a_warm_up_takes_the_same_list() -> Result<()> {
     }
     mount.finish(&[])
 }
+
+#[test]
+fn a_warm_up_of_many_paths_lists_their_directory_once() -> Result<()> {
+    let (store, _) = Distant::start("64MiB", |top| make_flat(&top.join("d"), 1500, 10))?;
+    let (mount, list) = (store.mount("ro")?, store.cluster.dir().join("list"));
+    std::fs::write(
+        &list,
+        String::from_iter((0..60).map(|n| format!("{}/d/{:05}.dat\n", mount.path.display(), n * 23))),
+    )?;
+    store.s3.reset_stats();
+    store.cluster.efc(&["warmup", "--list-from", &list.to_string_lossy()])?;
+    let cost = store.s3.stats();
+    ensure!(cost.get == 60 && cost.list + cost.head <= 4, "{cost:?}");
+    mount.finish(&[])
+}
+
+/// The store never sends the announced files, so their loads stay in flight.
+#[test]
+fn abandoned_announcements_leave_memory_for_other_reads() -> Result<()> {
+    let (store, ()) = Distant::start("64MiB", |top| {
+        (0..9).try_for_each(|n| write(&top.join(n.to_string()), 10))?;
+        (1..9).try_for_each(|n| {
+            Ok(std::fs::File::options().write(true).open(top.join(n.to_string()))?.set_len(1 << 30)?)
+        })
+    })?;
+    // The server hangs when it opens a FIFO.
+    for path in (1..9).map(|n| store.data().join(n.to_string())) {
+        std::fs::remove_file(&path)?;
+        nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU)?;
+    }
+    let mount = store.mount("memory=256MiB")?;
+    let script = r"open('0', 'rb').read()
+os.posix_fadvise(os.open('0', os.O_RDONLY), 0, 0, os.POSIX_FADV_DONTNEED)
+for n in range(1, 9):
+    fd = os.open('.', os.O_RDONLY)
+    send(fd, b'%d' % n), send(fd, b'none'), os.close(fd)
+pause(len(open('0', 'rb').read()))";
+    assert_eq!(Program::start(&mount, script, &store.data())?.paused()?, "10");
+    let used = memory(&mount)?;
+    ensure!((32 * MIB..80 * MIB).contains(&used), "the loads hold {used} bytes");
+    mount.finish(&[])
+}
+
+#[test]
+fn a_user_cannot_use_up_the_announcements_of_another() -> Result<()> {
+    let (store, _) = Distant::start("64MiB", |top| make_flat(top, 100, BYTES))?;
+    let mount = store.mount("ro")?;
+    let script = r"os.setuid(1000)
+results = [send(fd := os.open('.', os.O_RDONLY), b'x\ny\n' * 4000) for _ in range(300)]
+pause(results[0], results[-1])";
+    let mut greedy = Program::start(&mount, script, &store.data())?;
+    assert_eq!(greedy.paused()?, "0 E2BIG");
+    let mut other =
+        Program::start(&mount, "items = iter(efc.announce(os.listdir())); pause(next(items))", &store.data())?;
+    other.paused()?;
+    wait_for("the window", TIMEOUT, || Ok(store.s3.stats().get == 100))?;
+    drop((greedy, other));
+    mount.finish(&[])
+}

@@ -167,7 +167,8 @@ fn cache_too_small(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
     let evicted = misses.iter().filter(|(_, miss)| *miss == Miss::Evicted).count();
     let percent = 100 * evicted / misses.len();
     let text = format!("The data does not fit in the cache: {percent}% of the latest misses had been fetched before.");
-    let cure = "Add workers, or give them more `--cache-memory` or `--cache-dir`. If they have free space, check the dataset's `--ttl`.";
+    let cure = "Add workers, or give them more `--cache-memory` or `--cache-dir`. If they have free space, check the dataset's `--ttl`. \
+        No guess helps an epoch that is larger than the cache, but `efc.announce` in Python does.";
     (evicted >= EVIDENCE_MIN && percent >= 20).then_some(("cache-too-small", text, cure))
 }
 

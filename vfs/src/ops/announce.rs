@@ -51,7 +51,16 @@ fn parse(list: &Bytes) -> Result<Vec<(Bytes, Range<u64>)>> {
         let outside = || Error::new(Kind::Invalid, "an announced path must be below the directory");
         stays_inside.then(|| (list.slice_ref(path), range)).ok_or_else(outside)
     };
-    list.split_inclusive(|byte| *byte == b'\n').map(parse).collect()
+    let mut items = Vec::<(Bytes, Range<u64>)>::new();
+    for line in list.split_inclusive(|byte| *byte == b'\n') {
+        let (path, range) = parse(line)?;
+        // Ranges that follow each other need only one request.
+        match items.last_mut().filter(|(last, before)| *last == path && before.end == range.start) {
+            Some((_, before)) => before.end = range.end,
+            None => items.push((path, range)),
+        }
+    }
+    Ok(items)
 }
 
 /// Announcements.
@@ -73,8 +82,9 @@ impl Vfs {
                 Err(e) => return Answer::failed(e),
             };
             // The handle is open now, but its caller could be killed during any wait.
-            let announcement = self.shared.reads.announcements.of(fh, thread);
+            let announcement = self.shared.reads.announcements.of(fh, thread, who.user.uid);
             Answer::later(&self.shared, |s| async move {
+                let announcement = announcement?;
                 if let Some(volume) = s.quota.volume_with_io_limits(&dir) {
                     volume.throttle(0).await;
                 }
@@ -89,7 +99,7 @@ impl Vfs {
                         |(path, range): (Bytes, _)| vfs.find_readable(&dir, path, &who).map(|file| (file, range));
                     let mut found = stream::iter(items).map(find).buffered(LOOKUPS).boxed();
                     while let Some((file, range)) = found.next().await {
-                        file.into_iter().for_each(|file| s.reads.announcements.add(&announcement, file, range.clone()));
+                        s.reads.announcements.add(&announcement, file, range);
                     }
                     drop(turn);
                 }));
@@ -126,7 +136,7 @@ impl Vfs {
         }
         let inode = trail.last().filter(|inode| s.reads.prefetcher.is_stable(&inode.current().node()))?;
         self.permit_announcer(inode, who, Right::Read).await?;
-        Some(AnnouncedFile { file: s.source.file(inode), volume: s.quota.volume_with_io_limits(inode) })
+        Some(AnnouncedFile { node: inode.id, file: s.source.file(inode), volume: s.quota.volume_with_io_limits(inode) })
     }
 
     async fn permit_announcer(&self, inode: &Inode, who: &Announcer, right: Right) -> Option<()> {

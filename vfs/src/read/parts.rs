@@ -30,7 +30,7 @@ pub(super) type PartKey = (ContentId, u64);
 /// Makes a part belong to the window of an announcement.
 pub(super) struct Claim {
     pub(super) window: ByteBudget,
-    pub(super) _share: Reservation,
+    pub(super) _shares: [Reservation; 2],
     /// Pays for the bytes that are never read. Reads pay for the others.
     pub(super) volume: Option<Arc<VolumeAccount>>,
     /// See [`super::fetch::Fetch::is_exact`].

@@ -2,6 +2,9 @@
 //!
 //! The window consists of read-ahead parts, which ordinary reads fill. It therefore needs no room
 //! in the workers' caches, and has the limits of any other read. A part is freed when it is used.
+//!
+//! Users get equal shares of the memory and the loads, and divide theirs among their handles. An
+//! announcement keeps its share until its last lookup and load have ended, even after the close.
 
 mod order;
 
@@ -21,20 +24,25 @@ use order::Order;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
-/// The most unused items of one announcement.
+/// The most unread items of one announcement, and the most announcements of one user.
 const ITEMS_MAX: usize = 32_768;
-/// The memory of one item. All of them together may take 1/N of the budget for reads.
+const HANDLES_MAX: usize = 256;
+/// The memory of one unread item. All of them together may take 1/N of the budget for reads.
 const ITEM_BYTES: u64 = 512;
 const ITEMS_BUDGET_SHARE: u64 = 8;
-/// The concurrent loads of all announcements, and the least that each may have. They leave a
-/// quarter of a worker's fetch slots to other reads.
+/// The concurrent loads of all announcements. They leave a quarter of a worker's fetch slots to
+/// other reads.
 const LOADS_MAX: usize = 192;
-const LOADS_MIN: usize = 8;
+/// The bytes that may be loading from a source with a rate limit, where other reads queue behind.
+const RATE_LIMITED_BYTES: u64 = 8 << 20;
+/// An announcement without a read for this long gives back what it has beyond its share.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// A part takes at least this much of a window, so that tiny files do not fill it with thousands.
 const CLAIM_BYTES_MIN: u64 = 32 << 10;
 /// A used item is cleared away after this many others, when its reader has copied the data.
@@ -47,6 +55,7 @@ const PAGE_DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A file that an announcement has named, and which its caller may read.
 pub(crate) struct AnnouncedFile {
+    pub(crate) node: u64,
     pub(crate) file: FileRef,
     /// The volume whose limits apply to the file's reads.
     pub(crate) volume: Option<Arc<VolumeAccount>>,
@@ -65,9 +74,18 @@ struct Progress {
     used: VecDeque<(u64, order::Item<ItemData>)>,
     loads: usize,
     is_closed: bool,
-    /// The files of which small ranges were announced, and their total size. Counting stops once
-    /// they are too large for the cache.
+    last_read: Instant,
+    /// The files of which small ranges were announced, and their total size.
     sampled: (HashSet<ContentId>, u64),
+    /// Where the latest item ends.
+    last_end: (ContentId, u64),
+}
+
+/// What the announcements of one user hold.
+#[derive(Default)]
+struct Account {
+    handles: AtomicUsize,
+    items: AtomicUsize,
 }
 
 /// What was announced on one handle.
@@ -77,16 +95,17 @@ pub(crate) struct Announcement {
     /// Counts the parts that are loading or unused.
     window: ByteBudget,
     progress: Mutex<Progress>,
-    /// The items that have memory reserved, here and in all announcements. They count until their
-    /// lookups have ended, which can be after the close.
-    items: (AtomicUsize, Arc<AtomicUsize>),
+    account: Arc<Account>,
+    /// The items that have memory reserved.
+    items: AtomicUsize,
     /// Held while a list is being looked up, which keeps the lists in order.
     pub(crate) turn: Arc<tokio::sync::Mutex<Option<Reservation>>>,
 }
 
 impl Drop for Announcement {
     fn drop(&mut self) {
-        self.items.1.fetch_sub(self.items.0.load(Relaxed), Relaxed);
+        self.account.items.fetch_sub(self.items.load(Relaxed), Relaxed);
+        self.account.handles.fetch_sub(1, Relaxed);
     }
 }
 
@@ -94,10 +113,13 @@ impl Drop for Announcement {
 pub(crate) struct Announcements {
     reader: Arc<Reader>,
     all: RwLock<HashMap<u64, Arc<Announcement>>>,
-    /// The length of `all`, which can be read while that is locked.
-    count: AtomicUsize,
-    items: Arc<AtomicUsize>,
+    /// Whether `all` has any, which every read asks.
+    has_any: AtomicBool,
+    accounts: Mutex<HashMap<u32, Weak<Account>>>,
+    /// Counts the parts of all windows.
+    windows: ByteBudget,
     loads: AtomicUsize,
+    loading_bytes: AtomicU64,
     page_drops: mpsc::Sender<Notification>,
 }
 
@@ -109,91 +131,131 @@ impl Announcements {
             let send = |what| async { drop(downstream.notify(what, PAGE_DROP_TIMEOUT).await) };
             stream::poll_fn(|cx| queued.poll_recv(cx)).for_each_concurrent(PAGE_DROPS, send).await;
         });
-        let (all, count, items, loads) = Default::default();
-        Arc::new(Announcements { reader, all, count, items, loads, page_drops })
+        let ((all, has_any, accounts, loads, loading_bytes), windows) = (Default::default(), counter());
+        Arc::new(Announcements { reader, all, has_any, accounts, windows, loads, loading_bytes, page_drops })
     }
 
-    /// Returns the announcement of the handle `fh`, which `thread` starts if there is none.
-    pub(crate) fn of(&self, fh: u64, thread: u32) -> Arc<Announcement> {
+    /// Returns the announcement of the handle `fh`. If there is none, `thread` starts it for the
+    /// user `uid`.
+    ///
+    /// # Errors
+    /// Returns [`Kind::ValueTooLarge`] if that user has too many.
+    pub(crate) fn of(&self, fh: u64, thread: u32, uid: u32) -> Result<Arc<Announcement>> {
         let mut all = self.all.write();
-        let announcement = all.entry(fh).or_insert_with(|| {
-            self.count.fetch_add(1, Relaxed);
-            let (used, loads, is_closed, sampled) = Default::default();
-            let progress = Mutex::new(Progress { order: Order::new(), used, loads, is_closed, sampled });
-            let (window, items, turn) = (ByteBudget::new(1 << 40), (0.into(), self.items.clone()), Arc::default());
-            Arc::new(Announcement { thread, window, progress, items, turn })
-        });
-        announcement.clone()
+        if let Some(known) = all.get(&fh) {
+            return Ok(known.clone());
+        }
+        let mut accounts = self.accounts.lock();
+        let account = accounts.get(&uid).and_then(Weak::upgrade).unwrap_or_default();
+        if account.handles.load(Relaxed) >= HANDLES_MAX {
+            return Err(Error::new(Kind::ValueTooLarge, "the user has too many announcements"));
+        }
+        accounts.insert(uid, Arc::downgrade(&account));
+        account.handles.fetch_add(1, Relaxed);
+        let ((used, loads, is_closed, sampled, last_end), last_read) = (Default::default(), Instant::now());
+        let progress = Progress { order: Order::new(), used, loads, is_closed, last_read, sampled, last_end }.into();
+        let new = Announcement { thread, window: counter(), progress, account, items: 0.into(), turn: Arc::default() };
+        self.has_any.store(true, Relaxed);
+        Ok(all.entry(fh).or_insert(Arc::new(new)).clone())
     }
 
     /// Ends the announcement of the handle `fh`, if there is one, and frees its window.
     pub(crate) fn close(&self, fh: u64) {
-        let Some(announcement) = self.all.write().remove(&fh) else { return };
-        self.count.fetch_sub(1, Relaxed);
-        let mut progress = announcement.progress.lock();
-        progress.is_closed = true;
+        let mut all = self.all.write();
+        let Some(announcement) = all.remove(&fh) else { return };
+        self.has_any.store(!all.is_empty(), Relaxed);
+        drop(all);
+        announcement.progress.lock().is_closed = true;
         self.reader.parts.forget_claimed(&announcement.window);
     }
 
     /// Reserves the memory for an announcement's items and `more`. The caller must have its turn.
+    /// A user may take half of what the others leave.
     ///
     /// # Errors
-    /// Returns [`Kind::ValueTooLarge`] if too many items would be unused.
+    /// Returns [`Kind::ValueTooLarge`] if too many items would be unread.
     pub(crate) async fn make_room(&self, announcement: &Announcement, more: usize) -> Result<Reservation> {
-        let shared = (self.reader.budget.total() / ITEMS_BUDGET_SHARE / ITEM_BYTES) as usize;
-        let others = self.items.load(Relaxed) - announcement.items.0.load(Relaxed);
-        let most = ITEMS_MAX.min(shared.saturating_sub(others));
         let items = {
-            let order = &mut announcement.progress.lock().order;
-            if order.len() + more > most {
-                order.take_passed().iter_mut().for_each(|item| self.unload(&mut item.data));
+            let (order, account) = (&mut announcement.progress.lock().order, &announcement.account);
+            let accounts = self.accounts.lock();
+            let others = accounts.values().filter_map(Weak::upgrade).filter(|other| !Arc::ptr_eq(other, account));
+            let all = (self.reader.budget.total() / ITEMS_BUDGET_SHARE / ITEM_BYTES) as usize;
+            let of_user = all.saturating_sub(others.map(|other| other.items.load(Relaxed)).sum()) / 2;
+            let siblings = account.items.load(Relaxed) - announcement.items.load(Relaxed);
+            let (most, items) = (ITEMS_MAX.min(of_user.saturating_sub(siblings)), order.unpassed() + more);
+            if items > most {
+                return Err(Error::new(Kind::ValueTooLarge, "too many announced items are unread").with("most", most));
             }
-            order.len() + more
+            // Some of them stay for a reader that is only slow.
+            order.take_passed(items).iter_mut().for_each(|item| self.unload(&mut item.data));
+            account.items.fetch_add(items, Relaxed);
+            account.items.fetch_sub(announcement.items.swap(items, Relaxed), Relaxed);
+            items
         };
-        if items > most {
-            return Err(Error::new(Kind::ValueTooLarge, "too many announced items are unread").with("most", most));
-        }
-        self.items.fetch_add(items, Relaxed);
-        self.items.fetch_sub(announcement.items.0.swap(items, Relaxed), Relaxed);
         Ok(self.reader.parts.reserve(items as u64 * ITEM_BYTES).await)
     }
 
-    /// Appends `range` of a file to an announcement.
-    pub(crate) fn add(self: &Arc<Self>, to: &Arc<Announcement>, of: AnnouncedFile, range: Range<u64>) {
-        let (source, FileRef { content, size, .. }) = (&self.reader.source, &of.file);
-        let (id, mut progress) = ((*content, *size), to.progress.lock());
-        // Workers fetch whole segments. The rest of one is wasted if it is evicted before its turn.
-        let wanted = range.end.min(id.1).saturating_sub(range.start);
-        let fetched = || pieces(std::slice::from_ref(&range), id.1).map(|piece| piece.end - piece.start).sum::<u64>();
-        let is_sample = wanted < id.1.min(8 << 20) && fetched() > wanted + wanted / 16;
-        let ((files, bytes), room) = (&mut progress.sampled, source.peers().cache_bytes() / 2);
-        if is_sample && *bytes <= room && files.len() < ITEMS_MAX && files.insert(id.0) {
-            *bytes += id.1;
+    /// Appends `range` of a file to an announcement. A path that has led to no file counts too, so
+    /// that no error tells the caller which ones exist.
+    pub(crate) fn add(self: &Arc<Self>, to: &Arc<Announcement>, of: Option<AnnouncedFile>, range: Range<u64>) {
+        let progress = &mut *to.progress.lock();
+        let Some(of) = of else { return progress.order.skip() };
+        let is_exact = self.is_wasteful(progress, &of, &range) && !self.reader.source.workers_only;
+        progress.order.push((of.file.content, of.file.size), range, ItemData { of, is_exact, parts: Vec::new() });
+        self.fill_window(to, progress);
+    }
+
+    /// Returns whether the workers should not fetch the segments around `range`, because the rest
+    /// of those would be evicted before its turn.
+    fn is_wasteful(&self, progress: &mut Progress, of: &AnnouncedFile, range: &Range<u64>) -> bool {
+        let FileRef { content, size, .. } = of.file;
+        let is_in_order = std::mem::replace(&mut progress.last_end, (content, range.end)) == (content, range.start);
+        let wanted = range.end.min(size).saturating_sub(range.start);
+        let fetched = || pieces(std::slice::from_ref(range), size).map(|piece| piece.end - piece.start).sum::<u64>();
+        if is_in_order || wanted >= size.min(8 << 20) || fetched() <= wanted + wanted / 16 {
+            return false;
         }
-        let is_exact = is_sample && *bytes > room && !source.workers_only;
-        progress.order.push(id, range, ItemData { of, is_exact, parts: Vec::new() });
-        self.fill_window(to, &mut progress);
+        let (files, bytes) = &mut progress.sampled;
+        let is_new = files.len() < ITEMS_MAX && files.insert(content);
+        *bytes += if is_new { size } else { 0 };
+        let is_too_large = *bytes > self.reader.source.peers().cache_bytes() / 8 * 7;
+        if is_too_large && is_new {
+            self.drop_pages(of.node, 0..size);
+        }
+        is_too_large
     }
 
     /// Records a read that is about to be served. If it was announced, its data is loading or
     /// loaded afterwards.
     pub(crate) fn read(self: &Arc<Self>, inode: &Inode, range: &Range<u64>) {
-        if self.count.load(Relaxed) == 0 {
+        if !self.has_any.load(Relaxed) {
             return;
         }
         let content = inode.current().id(self.reader.source.id());
-        for announcement in self.all.read().values() {
+        let all = self.all.read();
+        let mut is_starved = false;
+        for announcement in all.values() {
             let progress = &mut *announcement.progress.lock();
             let Some(position) = progress.order.read(content, range) else { continue };
             let mut is_miss = false;
             while let Some(load) = progress.order.take_load(position, range) {
                 is_miss |= self.load(announcement, progress, position, load);
             }
-            if is_miss && announcement.window.used() >= self.window_bytes() {
+            if is_miss && !self.has_room(announcement) {
                 progress.order.unload_passed(|item| self.unload(item));
+                is_starved |= self.are_windows_full();
             }
+            progress.last_read = Instant::now();
             progress.order.wish(position, is_miss);
             self.fill_window(announcement, progress);
+        }
+        for other in all.values().filter(|_| is_starved) {
+            let (progress, share) = (&mut *other.progress.lock(), self.window_bytes(other));
+            while progress.last_read.elapsed() >= IDLE_AFTER
+                && progress.loads == 0
+                && other.window.used() > share
+                && progress.order.unload_last(|item| self.unload(item))
+            {}
         }
     }
 
@@ -202,7 +264,8 @@ impl Announcements {
         let content = inode.current().id(self.reader.source.id());
         for announcement in self.all.read().values() {
             let progress = &mut *announcement.progress.lock();
-            progress.used.extend(progress.order.served(content, range).map(|item| (inode.id, item)));
+            let Some(item) = progress.order.served(content, range) else { continue };
+            progress.used.push_back((inode.id, item));
             let old = progress.used.len().saturating_sub(USED_ITEMS);
             for (node, mut item) in progress.used.drain(..old) {
                 self.unload(&mut item.data);
@@ -214,17 +277,34 @@ impl Announcements {
         }
     }
 
-    /// Returns how large each window may be. Together they take half of the budget for reads.
-    fn window_bytes(&self) -> u64 {
-        let share = self.reader.budget.total() / 2 / self.count.load(Relaxed).max(1) as u64;
+    /// Returns N, where an announcement has a right to 1/N of what all of them share.
+    fn sharers(&self, announcement: &Announcement) -> usize {
+        let mut accounts = self.accounts.lock();
+        accounts.retain(|_, account| account.strong_count() > 0);
+        (accounts.len() * announcement.account.handles.load(Relaxed)).max(1)
+    }
+
+    fn window_bytes(&self, announcement: &Announcement) -> u64 {
+        let share = self.reader.budget.total() / 2 / self.sharers(announcement) as u64;
         self.reader.config.lock().readahead_bytes.min(share)
     }
 
+    /// Returns whether the windows have taken their half of the budget for reads.
+    fn are_windows_full(&self) -> bool {
+        self.windows.used() >= self.reader.budget.total() / 2
+    }
+
+    fn has_room(&self, announcement: &Announcement) -> bool {
+        announcement.window.used() < self.window_bytes(announcement) && !self.are_windows_full()
+    }
+
     fn fill_window(self: &Arc<Self>, announcement: &Arc<Announcement>, progress: &mut Progress) {
-        let (bytes, loads) = (self.window_bytes(), LOADS_MIN.max(LOADS_MAX / self.count.load(Relaxed).max(1)));
+        let own_loads = LOADS_MAX.div_ceil(self.sharers(announcement));
+        let is_rate_limited = self.reader.source.peers().is_rate_limited();
         while !progress.is_closed
-            && (progress.loads < loads || self.loads.load(Relaxed) < LOADS_MAX)
-            && announcement.window.used() < bytes
+            && (progress.loads < own_loads || self.loads.load(Relaxed) < LOADS_MAX)
+            && !(is_rate_limited && self.loading_bytes.load(Relaxed) >= RATE_LIMITED_BYTES)
+            && self.has_room(announcement)
             && let Some(position) = progress.order.most_wanted()
         {
             let of_volume = progress.order.get(position).and_then(|item| item.data.of.volume.as_ref()?.readahead());
@@ -249,9 +329,11 @@ impl Announcements {
             return false;
         };
         let claim = |len: u64| {
-            let share = owner.window.try_reserve(len.max(CLAIM_BYTES_MIN))?;
-            Some(Claim { window: owner.window.clone(), _share: share, volume: of.volume.clone(), is_exact: *is_exact })
+            let take = |counter: &ByteBudget| counter.try_reserve(len.max(CLAIM_BYTES_MIN));
+            let (window, _shares) = (owner.window.clone(), [take(&owner.window)?, take(&self.windows)?]);
+            Some(Claim { window, _shares, volume: of.volume.clone(), is_exact: *is_exact })
         };
+        let bytes = range.end - range.start;
         let runs = self.reader.insert_parts(&of.file, range, claim);
         if runs.is_empty() {
             return false;
@@ -262,12 +344,14 @@ impl Announcements {
         let (loads, me, owner) = (join_all(runs.into_iter().map(load)), self.clone(), owner.clone());
         progress.loads += 1;
         self.loads.fetch_add(1, Relaxed);
+        self.loading_bytes.fetch_add(bytes, Relaxed);
         let _entered = self.reader.runtime.enter();
         self.reader.tasks.spawn(async move {
             let is_loaded = loads.await.into_iter().all(|is_loaded| is_loaded);
             let progress = &mut *owner.progress.lock();
             progress.loads -= 1;
             me.loads.fetch_sub(1, Relaxed);
+            me.loading_bytes.fetch_sub(bytes, Relaxed);
             // Failures free the window, and would otherwise race through the whole list.
             if is_loaded {
                 me.fill_window(&owner, progress);
@@ -280,10 +364,15 @@ impl Announcements {
         item.parts.drain(..).filter_map(|part| part.upgrade()).for_each(|part| self.reader.parts.forget(&part));
     }
 
-    /// Drops a used range of data that is too large to cache from the kernel's memory. The kernel
+    /// Drops a range of data that is too large to cache from the kernel's memory. The kernel
     /// would take it for the history of a stream, and enlarge the reads of its neighbours.
     fn drop_pages(&self, node: u64, range: Range<u64>) {
         let (offset, length) = (range.start as i64, (range.end - range.start) as i64);
         drop(self.page_drops.try_send(Notification::InvalidateInode { node, offset, length }));
     }
+}
+
+/// Returns a budget that only counts.
+fn counter() -> ByteBudget {
+    ByteBudget::new(1 << 40)
 }

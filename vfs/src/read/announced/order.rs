@@ -53,20 +53,33 @@ impl<T> Order<T> {
         Order { items, by_start, waiting, started, count: 0, wishes, recent: vec![0; RECENT_READS].into() }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.items.len()
-    }
-
     pub(super) fn get(&mut self, position: u64) -> Option<&mut Item<T>> {
         self.items.get_mut(&position)
     }
 
-    /// Appends `range` of a file of `size` bytes. A repetition is left out, because the page cache
-    /// will serve it.
+    /// Returns how many items follow the readers, whether or not they have anything to load.
+    pub(super) fn unpassed(&self) -> usize {
+        (self.count - self.passed(RECENT_READS)) as usize
+    }
+
+    /// Appends an item that has nothing to load.
+    pub(super) fn skip(&mut self) {
+        self.count += 1;
+    }
+
+    /// Appends `range` of a file of `size` bytes. If an unused item starts in the same page, this
+    /// only extends that one. The page cache will serve whatever is read twice.
     pub(super) fn push(&mut self, (content, size): (ContentId, u64), range: Range<u64>, data: T) {
         let wide = range.start / PAGE_BYTES * PAGE_BYTES..range.end.next_multiple_of(PAGE_BYTES).min(size);
-        if range.start >= range.end.min(size) || self.by_start.contains_key(&(content, wide.start)) {
-            return;
+        if range.start >= range.end.min(size) {
+            return self.skip();
+        }
+        if let Some(&position) = self.by_start.get(&(content, wide.start)) {
+            if let Some(item) = self.items.get_mut(&position).filter(|item| item.range.end < wide.end) {
+                item.unread += wide.end - std::mem::replace(&mut item.range.end, wide.end);
+                self.waiting.insert(position);
+            }
+            return self.skip();
         }
         // The kernel may have a page already that the range shares with a neighbour.
         let shared = u64::from(wide.start < range.start) + u64::from(range.end < wide.end);
@@ -151,21 +164,29 @@ impl<T> Order<T> {
     pub(super) fn unload_passed(&mut self, mut unload: impl FnMut(&mut T)) {
         // Skipped items must not fill a small window.
         let ahead = self.started.split_off(&self.passed((self.started.len() / 8).max(8)));
-        for position in std::mem::replace(&mut self.started, ahead) {
-            if let Some(item) = self.items.get_mut(&position) {
-                item.next = item.range.start;
-                self.waiting.insert(position);
-                unload(&mut item.data);
-            }
-        }
+        std::mem::replace(&mut self.started, ahead).into_iter().for_each(|position| self.unload(position, &mut unload));
         // Otherwise they would be the earliest data that no reader has passed.
         let first = self.started.first().copied().unwrap_or(0).min(self.passed(8));
         self.recent.iter_mut().for_each(|position| *position = first.max(*position));
     }
 
-    /// Removes and returns the items that the readers have passed.
-    pub(super) fn take_passed(&mut self) -> Vec<Item<T>> {
-        let passed = Vec::from_iter(self.items.range(..self.passed(RECENT_READS)).map(|(position, _)| *position));
+    /// Calls `unload` on the last item that is loaded, and returns false if there is none.
+    pub(super) fn unload_last(&mut self, unload: impl FnOnce(&mut T)) -> bool {
+        self.started.pop_last().map(|position| self.unload(position, unload)).is_some()
+    }
+
+    fn unload(&mut self, position: u64, unload: impl FnOnce(&mut T)) {
+        if let Some(item) = self.items.get_mut(&position) {
+            item.next = item.range.start;
+            self.waiting.insert(position);
+            unload(&mut item.data);
+        }
+    }
+
+    /// Removes and returns the items that the readers have passed by more than `margin` positions.
+    pub(super) fn take_passed(&mut self, margin: usize) -> Vec<Item<T>> {
+        let end = self.passed(RECENT_READS).saturating_sub(margin as u64);
+        let passed = Vec::from_iter(self.items.range(..end).map(|(position, _)| *position));
         passed.into_iter().filter_map(|position| self.remove(position)).collect()
     }
 }
@@ -231,5 +252,7 @@ mod tests {
         assert_eq!(order.take_load(0, &(MIB..2 * MIB)), None);
         assert_eq!(order.take_load(0, &(13 * MIB..14 * MIB)), Some(12 * MIB..13 * MIB + PAGE_BYTES));
         assert_eq!(order.most_wanted(), None);
+        order.push((id(0), 100 * MIB), MIB + 9..14 * MIB, ());
+        assert_eq!(order.take_load(0, &WHOLE), Some(13 * MIB + PAGE_BYTES..14 * MIB));
     }
 }
