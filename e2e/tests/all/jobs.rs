@@ -284,7 +284,7 @@ fn shuffled_large_files_are_prefetched_once() -> Result<()> {
     mount.finish(&[])
 }
 
-/// One rank alone is a sample. The mounts run in turn, so that none has a share of a core to wait for.
+/// One rank alone is a sample. The mounts run in turn, so the last ones must find the most.
 #[test]
 fn ranks_that_each_read_a_128th_add_up_to_an_epoch() -> Result<()> {
     for shape in [&[3840][..], &[24, 160]] {

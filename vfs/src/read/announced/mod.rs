@@ -47,8 +47,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(2);
 const CLAIM_BYTES_MIN: u64 = 32 << 10;
 /// A used item is cleared away after this many others, when its reader has copied the data.
 const USED_ITEMS: usize = 16;
-/// The ranges whose pages wait to be dropped, and how many are dropped at a time. The kernel's queue
-/// must stay free for invalidations.
+/// The ranges whose pages wait to be dropped, and how many are dropped at a time. The kernel's
+/// queue must stay free for invalidations.
 const PAGE_DROPS_QUEUED: usize = 4096;
 const PAGE_DROPS: usize = 8;
 const PAGE_DROP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,10 +68,10 @@ struct ItemData {
     parts: Vec<Weak<ReadAheadPart>>,
 }
 
-struct Progress {
+struct WindowState {
     order: Order<ItemData>,
     /// The latest used items, each with the node that was read.
-    used: VecDeque<(u64, order::Item<ItemData>)>,
+    used: VecDeque<(u64, order::AnnouncedItem<ItemData>)>,
     loads: usize,
     is_closed: bool,
     last_read: Instant,
@@ -94,7 +94,7 @@ pub(crate) struct Announcement {
     thread: u32,
     /// Counts the parts that are loading or unused.
     window: ByteBudget,
-    progress: Mutex<Progress>,
+    progress: Mutex<WindowState>,
     account: Arc<Account>,
     /// The items that have memory reserved.
     items: AtomicUsize,
@@ -153,7 +153,7 @@ impl Announcements {
         accounts.insert(uid, Arc::downgrade(&account));
         account.handles.fetch_add(1, Relaxed);
         let ((used, loads, is_closed, sampled, last_end), last_read) = (Default::default(), Instant::now());
-        let progress = Progress { order: Order::new(), used, loads, is_closed, last_read, sampled, last_end }.into();
+        let progress = WindowState { order: Order::new(), used, loads, is_closed, last_read, sampled, last_end }.into();
         let new = Announcement { thread, window: counter(), progress, account, items: 0.into(), turn: Arc::default() };
         self.has_any.store(true, Relaxed);
         Ok(all.entry(fh).or_insert(Arc::new(new)).clone())
@@ -207,7 +207,7 @@ impl Announcements {
 
     /// Returns whether the workers should not fetch the segments around `range`, because the rest
     /// of those would be evicted before its turn.
-    fn is_wasteful(&self, progress: &mut Progress, of: &AnnouncedFile, range: &Range<u64>) -> bool {
+    fn is_wasteful(&self, progress: &mut WindowState, of: &AnnouncedFile, range: &Range<u64>) -> bool {
         let FileRef { content, size, .. } = of.file;
         let is_in_order = std::mem::replace(&mut progress.last_end, (content, range.end)) == (content, range.start);
         let wanted = range.end.min(size).saturating_sub(range.start);
@@ -298,7 +298,7 @@ impl Announcements {
         announcement.window.used() < self.window_bytes(announcement) && !self.are_windows_full()
     }
 
-    fn fill_window(self: &Arc<Self>, announcement: &Arc<Announcement>, progress: &mut Progress) {
+    fn fill_window(self: &Arc<Self>, announcement: &Arc<Announcement>, progress: &mut WindowState) {
         let own_loads = LOADS_MAX.div_ceil(self.sharers(announcement));
         let is_rate_limited = self.reader.source.peers().is_rate_limited();
         while !progress.is_closed
@@ -321,7 +321,7 @@ impl Announcements {
     fn load(
         self: &Arc<Self>,
         owner: &Arc<Announcement>,
-        progress: &mut Progress,
+        progress: &mut WindowState,
         position: u64,
         range: Range<u64>,
     ) -> bool {

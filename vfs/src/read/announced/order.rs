@@ -20,7 +20,7 @@ const WISHES_OF_A_MISS: usize = 16;
 const WISHES_MAX: usize = 256;
 
 /// An announced range of a file, with the caller's data.
-pub(super) struct Item<T> {
+pub(super) struct AnnouncedItem<T> {
     content: ContentId,
     /// The announced range, widened to pages.
     pub(super) range: Range<u64>,
@@ -35,7 +35,7 @@ pub(super) struct Item<T> {
 
 /// The items that are announced and not yet used, by their positions.
 pub(super) struct Order<T> {
-    items: BTreeMap<u64, Item<T>>,
+    items: BTreeMap<u64, AnnouncedItem<T>>,
     by_start: BTreeMap<(ContentId, u64), u64>,
     /// The items that have bytes left to load, and those that have begun loading.
     waiting: BTreeSet<u64>,
@@ -53,7 +53,7 @@ impl<T> Order<T> {
         Order { items, by_start, waiting, started, count: 0, wishes, recent: vec![0; RECENT_READS].into() }
     }
 
-    pub(super) fn get(&mut self, position: u64) -> Option<&mut Item<T>> {
+    pub(super) fn get(&mut self, position: u64) -> Option<&mut AnnouncedItem<T>> {
         self.items.get_mut(&position)
     }
 
@@ -86,8 +86,10 @@ impl<T> Order<T> {
         let unread = (wide.end - wide.start).saturating_sub(shared * PAGE_BYTES);
         self.by_start.insert((content, wide.start), self.count);
         self.waiting.insert(self.count);
-        self.items
-            .insert(self.count, Item { content, next: wide.start, read_end: wide.end, range: wide, unread, data });
+        self.items.insert(
+            self.count,
+            AnnouncedItem { content, next: wide.start, read_end: wide.end, range: wide, unread, data },
+        );
         self.count += 1;
     }
 
@@ -105,7 +107,7 @@ impl<T> Order<T> {
     }
 
     /// Records that a read has its data. Removes and returns its item if that is used up.
-    pub(super) fn served(&mut self, content: ContentId, read: &Range<u64>) -> Option<Item<T>> {
+    pub(super) fn served(&mut self, content: ContentId, read: &Range<u64>) -> Option<AnnouncedItem<T>> {
         let position = self.position_of(content, read.start)?;
         let item = self.items.get_mut(&position)?;
         item.unread = item.unread.saturating_sub(read.end.min(item.range.end) - read.start);
@@ -146,7 +148,7 @@ impl<T> Order<T> {
         Some(start..item.next)
     }
 
-    fn remove(&mut self, position: u64) -> Option<Item<T>> {
+    fn remove(&mut self, position: u64) -> Option<AnnouncedItem<T>> {
         let item = self.items.remove(&position)?;
         self.by_start.remove(&(item.content, item.range.start));
         self.waiting.remove(&position);
@@ -184,7 +186,7 @@ impl<T> Order<T> {
     }
 
     /// Removes and returns the items that the readers have passed by more than `margin` positions.
-    pub(super) fn take_passed(&mut self, margin: usize) -> Vec<Item<T>> {
+    pub(super) fn take_passed(&mut self, margin: usize) -> Vec<AnnouncedItem<T>> {
         let end = self.passed(RECENT_READS).saturating_sub(margin as u64);
         let passed = Vec::from_iter(self.items.range(..end).map(|(position, _)| *position));
         passed.into_iter().filter_map(|position| self.remove(position)).collect()
