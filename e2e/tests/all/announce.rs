@@ -4,6 +4,7 @@ use crate::jobs::{Distant, MIB, TIMEOUT, write};
 use anyhow::{Result, ensure};
 use efc_e2e::{Mount, Source, run, wait_for, within};
 use efc_testkit::data::make_flat;
+use efc_testkit::oss::{Action, Fault};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -279,5 +280,22 @@ pause(results[0], results[-1])";
     other.paused()?;
     wait_for("the window", TIMEOUT, || Ok(store.s3.stats().get == 100))?;
     drop((greedy, other));
+    mount.finish(&[])
+}
+
+/// Without a window, the read itself starts the load. That goes straight to the store.
+#[test]
+fn a_read_outlasts_the_failure_of_its_announced_load() -> Result<()> {
+    let server = efc_e2e::s3_with_bucket();
+    server.put("b", "f", vec![7; 40 << 20]);
+    let endpoint = format!("endpoint={}", server.endpoint());
+    let mount = Mount::start("s3://b", &[&endpoint, "cache_memory=32MiB", "readahead=0"], &server.target().env())?;
+    let action = Action::Status { status: 403, code: "AccessDenied".into() };
+    server.fault(Fault { op: "get".into(), key_prefix: "f".into(), skip: 0, count: Some(1), for_ms: None, action });
+    let script = r"fd = os.open('.', os.O_RDONLY)
+send(fd, b'f\t1048576\t4096'), send(fd, b'none')
+pause(*os.pread(os.open('f', os.O_RDONLY | os.O_DIRECT), 2, 1 << 20))";
+    assert_eq!(Program::start(&mount, script, Path::new(""))?.paused()?, "7 7");
+    assert_eq!(server.stats().of("get"), 2);
     mount.finish(&[])
 }

@@ -236,7 +236,13 @@ impl Reader {
                     self.load(&file, range.start..range.end.max(ahead.end), call.thread);
                     self.read_parts(&file, range.clone(), &mut read).await?;
                 }
-                ReadPlan::Announced => self.read_parts(&file, range.clone(), &mut read).await?,
+                // An announcement is only a hint, so its loads must not fail a read.
+                ReadPlan::Announced => {
+                    if self.read_parts(&file, range.clone(), &mut read).await.is_err() {
+                        read = PartialRead { thread: call.thread, ..Default::default() };
+                        self.read_exact(&file, range.clone(), true, &mut read).await?;
+                    }
+                }
                 ReadPlan::Random => self.read_exact(&file, range.clone(), true, &mut read).await?,
             }
             if let Some(data) = reply_data(to, std::mem::take(&mut read.pieces)) {
