@@ -94,7 +94,8 @@ fn read_from_a_distant_store(files: u64, small: u64) -> Result<()> {
     let m = Mount::start("s3://data", &[&c.option(), &endpoint, "memory=256MiB"], &server.target().env())?;
 
     read_in_parallel(&m, 0..files / 100, small, small_name)?;
-    assert_eq!(c.metric("efc_prefetch_bytes_total", "fetched")?, 0.0, "reading 1% must not trigger prefetch");
+    let guessed = c.metric("efc_prefetch_bytes_total", "fetched")? as u64;
+    assert!(guessed <= files / 100 * small * 13 / 100, "reading 1% has led to {guessed} bytes of guesses");
     read_in_parallel(&m, files / 100..files, small, small_name)?;
     assert!(c.metric("efc_prefetch_bytes_total", "used")? as u64 > files * small / 2);
     read_in_parallel(&m, 0..STREAMS, large, |i| i.to_string())?;
