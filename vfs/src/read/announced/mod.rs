@@ -200,7 +200,7 @@ impl Announcements {
     pub(crate) fn add(self: &Arc<Self>, to: &Arc<Announcement>, of: Option<AnnouncedFile>, range: Range<u64>) {
         let progress = &mut *to.progress.lock();
         let Some(of) = of else { return progress.order.skip() };
-        let is_exact = self.is_wasteful(progress, &of, &range) && !self.reader.source.workers_only;
+        let is_exact = !self.reader.source.workers_only && self.is_wasteful(progress, &of, &range);
         progress.order.push((of.file.content, of.file.size), range, ItemData { of, is_exact, parts: Vec::new() });
         self.fill_window(to, progress);
     }
