@@ -95,7 +95,7 @@ impl Loaded {
     pub async fn check(&self) -> Option<Lost> {
         let files = std::mem::take(&mut *self.0.lock());
         let all = Vec::from_iter(files.iter().map(|queued| pieces(&queued.ranges, queued.file.size)));
-        let blocks = Vec::from_iter(all.into_iter().enumerate().flat_map(|(n, all)| all.map(move |block| (n, block))));
+        let blocks = all.into_iter().enumerate().flat_map(|(n, all)| std::iter::repeat(n).zip(all));
         let files = &files;
         let check = |(n, block): (usize, Range<u64>)| async move {
             (n, block.end - block.start, files[n].peers.is_cached(&files[n].file, block).await)

@@ -11,7 +11,7 @@
 //! Options such as `fs_group` hide the real modes and ACLs from the kernel. Its checks then prove
 //! nothing, so we treat every user like root, and ask about each node and each directory above it.
 
-use crate::inodes::{Content, Inode};
+use crate::inodes::{Content, Inode, rights};
 use crate::{Config, Origin};
 use efc_backend::tree::{NewKind, NewNode};
 use efc_backend::{DynBackend, Right};
@@ -27,12 +27,8 @@ const CONSENT_TTL: Duration = Duration::from_secs(60);
 const MIRROR_PATIENCE: Duration = Duration::from_secs(3);
 const CONSENTS_MAX: u64 = 4096;
 
-/// The owner, group and mode of a node.
+/// The [`rights`] of a node.
 type Class = [Option<u32>; 3];
-
-fn class(attr: &Attr) -> Class {
-    [attr.uid, attr.gid, attr.mode]
-}
 
 /// Returns whether the mode gives a right to everybody.
 pub(crate) fn is_public(attr: &Attr, right: Right) -> bool {
@@ -252,7 +248,7 @@ impl Users {
     async fn ask(&self, node: &Content, right: Right, is_checked: bool) -> Result<bool> {
         let actor = Actor::current();
         let (user, attr) = (actor.ids(), &node.attr);
-        let key = (user.clone(), class(attr), attr.kind, if is_checked { 0 } else { attr.fileid }, right);
+        let key = (user.clone(), rights(attr), attr.kind, if is_checked { 0 } else { attr.fileid }, right);
         let is_known = self.consents.contains_key(&key);
         let is_allowed = is_known || self.backend.allows(&node.locator, right).await?;
         if is_allowed && !is_known {
@@ -271,7 +267,7 @@ impl Users {
         let attr = &inode.current().attr;
         if self.limits_root() && inode.dir.is_none() && actor.user().is_some() {
             if self.is_private(attr) {
-                self.readers.insert(class(attr), actor.clone());
+                self.readers.insert(rights(attr), actor.clone());
             }
             *inode.active().reader.lock() = Some(actor);
         }
@@ -283,7 +279,7 @@ impl Users {
             return Actor::default();
         }
         let own = inode.and_then(|inode| inode.active().reader.lock().clone());
-        own.or_else(|| self.readers.get(&class(attr))).unwrap_or_default()
+        own.or_else(|| self.readers.get(&rights(attr))).unwrap_or_default()
     }
 }
 
