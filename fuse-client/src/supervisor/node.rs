@@ -374,7 +374,8 @@ impl ManagedMount {
                 if is_readable(self.notify.as_fd())? {
                     continue;
                 }
-                if exited {
+                // A process that has just exited by itself also looks as if it were dying.
+                if exited || wait_for_input(&[process.pidfd.as_fd()], TICK_MS)?[0] {
                     return process.wait();
                 }
                 // The supervisor was killed, but one of its threads is stuck probing the mount.
