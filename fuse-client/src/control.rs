@@ -12,6 +12,7 @@ use crate::kernel::Mount;
 use efc_common::id::{ContentId, hex};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
+use efc_vfs::Dirty;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
@@ -25,7 +26,7 @@ use tokio::sync::mpsc;
 use tracing::warn;
 
 /// The extension of the sockets that `efc sync` uses.
-pub(crate) const SYNC_EXTENSION: &str = "sync";
+const SYNC_EXTENSION: &str = "sync";
 /// Maximum length of a request line, in bytes.
 const LINE_BYTES_MAX: u64 = 32 << 20;
 /// How long a client waits for each reply line.
@@ -66,6 +67,9 @@ pub enum Request {
     Dirty {
         /// A file whose changes should be discarded, relative to the mount's root.
         discard: Option<String>,
+        /// The UIDs of pods that have ended. The mount flushes the open files that they changed.
+        #[serde(default)]
+        ended: Vec<String>,
     },
     /// Waits until the files that have been closed are at the origin.
     Sync,
@@ -127,7 +131,7 @@ impl Request {
         match self.clone() {
             Request::Refresh { path, advances } => Request::Refresh { path: join(&path), advances },
             Request::Why { path } => Request::Why { path: join(&path) },
-            Request::Dirty { discard } => Request::Dirty { discard: discard.as_ref().map(join) },
+            Request::Dirty { discard, ended } => Request::Dirty { discard: discard.as_ref().map(join), ended },
             Request::Warm { paths, replicas } => Request::Warm { paths: paths.iter().map(join).collect(), replicas },
             Request::WarmRanges { paths, replicas } => {
                 let paths = paths.into_iter().map(|(path, ranges)| (join(&path), ranges)).collect();
@@ -139,6 +143,18 @@ impl Request {
             other => other,
         }
     }
+}
+
+/// The reply to [`Request::Dirty`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DirtyReply {
+    /// The dirty files.
+    pub files: Vec<Dirty>,
+    /// The closed files that have lost their names or their changes, until `sync` reports that.
+    pub lost: Vec<Dirty>,
+    /// The major and minor number of the mount.
+    pub device: Option<(u32, u32)>,
 }
 
 /// Handles control requests.
@@ -328,9 +344,14 @@ pub struct RunningMount {
     pub snapshot: Option<String>,
 }
 
-/// Returns the sockets of all mounts that have this extension, including leftovers.
-pub(crate) fn sockets(extension: &str) -> Vec<PathBuf> {
-    let sockets = fs_err::read_dir(run_dir()).into_iter().flatten().flatten().map(|e| e.path());
+/// Returns a socket for each mount with `writeback` whose run directory is `dir`, including
+/// leftovers. It takes all requests, and outlasts both the mount point and a crashed process.
+pub fn writeback_sockets(dir: &Path) -> Vec<PathBuf> {
+    sockets(dir, SYNC_EXTENSION)
+}
+
+fn sockets(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let sockets = fs_err::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
     let is_hex = |name: &str| name.len() == 16 && name.bytes().all(|b| b.is_ascii_hexdigit());
     let sockets = sockets.filter(|p| {
         p.extension().is_some_and(|e| e == extension) && p.file_stem().and_then(|n| n.to_str()).is_some_and(is_hex)
@@ -350,7 +371,7 @@ pub fn mounts() -> Vec<Option<RunningMount>> {
             _ => Some(reply),
         }
     };
-    sockets("sock").into_iter().filter_map(status).collect()
+    sockets(&run_dir(), "sock").into_iter().filter_map(status).collect()
 }
 
 /// Sends `request` to the process that serves `mountpoint`, and calls `each` for every reply.
@@ -389,11 +410,10 @@ pub(crate) fn ask<T: serde::de::DeserializeOwned>(mountpoint: &Path, request: &R
 }
 
 /// Like [`send_request`], but takes the path of the socket.
-pub(crate) async fn send_to_socket(
-    socket: &Path,
-    request: &Request,
-    mut each: impl FnMut(serde_json::Value),
-) -> Result<()> {
+///
+/// # Errors
+/// Fails like [`send_request`].
+pub async fn send_to_socket(socket: &Path, request: &Request, mut each: impl FnMut(serde_json::Value)) -> Result<()> {
     let nobody =
         |e| Error::new(Kind::NotFound, "no process is listening").caused_by(e).with("socket", socket.display());
     let ended = || Error::new(Kind::Unavailable, "the mount process exited before replying");

@@ -8,7 +8,7 @@ mod report;
 
 pub(crate) use report::Telemetry;
 
-use crate::control::{self, Handler, Request};
+use crate::control::{self, DirtyReply, Handler, Request};
 use crate::multi_source::Sources;
 use crate::source::Source;
 use crate::stats::{PrefetchStats, Stats, WorkerStats};
@@ -41,6 +41,8 @@ const WORKERS_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ControlHandler {
     /// The mountpoint.
     pub mountpoint: PathBuf,
+    /// The major and minor number of the mount, if they are known.
+    pub device: Option<(u32, u32)>,
     /// The `SOURCE` argument as the user gave it.
     pub source: String,
     /// When the process began to serve.
@@ -209,22 +211,26 @@ impl ControlHandler {
     }
 
     /// Discards the changes to the file `discard`, if given, and lists the remaining dirty files.
-    async fn dirty(&self, discard: Option<&str>) -> Result<Vec<Dirty>> {
+    async fn dirty(&self, discard: Option<&str>, ended: &[String]) -> Result<DirtyReply> {
         if let Some(path) = discard {
             for (_, source, path) in self.sources_at(path) {
                 source.vfs.dirty(Some(&path)).await?;
             }
         }
-        let mut files = Vec::new();
-        for (at, source, _) in self.sources_at("") {
+        let mut reply = DirtyReply { device: self.device, ..DirtyReply::default() };
+        let sources = self.sources_at("");
+        let has_writable = sources.iter().any(|(_, source, _)| !source.vfs.is_read_only());
+        for (at, source, _) in sources.iter().filter(|(_, source, _)| !(has_writable && source.vfs.is_read_only())) {
             let below = at.trim_start_matches('/');
             let shown = |file: Dirty| match below {
                 "" => file,
                 _ => Dirty { path: format!("{below}/{}", file.path), ..file },
             };
-            files.extend(source.vfs.dirty(None).await?.into_iter().map(shown));
+            source.vfs.flush_ended(ended);
+            reply.files.extend(source.vfs.dirty(None).await?.into_iter().map(shown));
+            reply.lost.extend(source.vfs.lost().into_iter().map(shown));
         }
-        Ok(files)
+        Ok(reply)
     }
 
     /// Checks that `program` can serve this mount, then asks the supervisor to switch to it.
@@ -302,7 +308,7 @@ impl ControlHandler {
                 let n = self.refresh(&path, advances).await?;
                 json!({ "forgotten": n, "snapshot": self.snapshot().0, "digest": self.snapshot().1 })
             }
-            Request::Dirty { discard } => json!({ "files": self.dirty(discard.as_deref()).await? }),
+            Request::Dirty { discard, ended } => json!(self.dirty(discard.as_deref(), &ended).await?),
             Request::Status => json!({
                 "pid": std::process::id(),
                 "source": self.source,

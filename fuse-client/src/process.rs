@@ -324,6 +324,7 @@ impl MountProcess {
         let sources = Arc::new(sources);
         let control_handler = Arc::new(ControlHandler {
             mountpoint: spec.mountpoint.clone(),
+            device: if is_sidecar { crate::kernel::mounted_at(&spec.mountpoint)? } else { Some(mount.device()) },
             source: spec.source.clone(),
             started: Instant::now(),
             exposition,
@@ -335,11 +336,13 @@ impl MountProcess {
             ended: watch::Sender::default(),
         });
         let is_attached = is_sidecar || mount.is_mounted()?;
+        // A pod's own sidecar flushes before the pod ends.
+        let is_hosts = !is_sidecar || SharedMountDir::from_mountpoint(&spec.mountpoint).is_some();
         let process = MountProcess {
             control: is_attached
                 .then(|| control::listen(&spec.mountpoint, control_handler.clone(), &tasks))
                 .transpose()?,
-            sync_socket: (options.writeback && !is_sidecar)
+            sync_socket: (options.writeback && is_hosts)
                 .then(|| control_handler.listen_for_sync(&tasks))
                 .transpose()?,
             control_handler,

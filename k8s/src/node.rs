@@ -200,7 +200,8 @@ impl Publication<'_> {
             make_read_only(target)?;
         }
         if !volume.by_sidecar {
-            let note = PodNote { uid: self.pod.attribute(POD_UID).into(), mountpoint, labels: self.labels() };
+            let uid = self.pod.attribute(POD_UID).into();
+            let note = PodNote { uid, mountpoint, labels: self.labels(), writes_back: spec.options.writeback };
             if let Err(e) = note.write(target) {
                 warn!(target = %target.display(), error = %e, "the dashboard will not know the pod of this volume");
             }

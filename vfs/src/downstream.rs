@@ -126,6 +126,11 @@ pub trait Downstream: Send + Sync + 'static {
         None
     }
 
+    /// Returns the UIDs of the Kubernetes pods in which a calling thread runs. Pods can be nested.
+    fn pods_of(&self, _thread: u32) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Returns whether two calling threads belong to one process, or `None` if that is unknown.
     fn is_same_process(&self, _one: u32, _other: u32) -> Option<bool> {
         None

@@ -1,11 +1,10 @@
 //! `efc dirty`, which lists files whose changes have not reached the origin yet.
 
 use super::DirtyArgs;
-use crate::control::{self, Request};
+use crate::control::{self, DirtyReply, Request};
+use efc_common::Result;
 use efc_common::cli::{Output, absolute_path, print_line};
 use efc_common::units::show_bytes;
-use efc_common::{Error, Kind, Result};
-use efc_vfs::Dirty;
 use std::path::PathBuf;
 
 /// Prints the dirty files of a mount, after discarding one if `--discard` is given.
@@ -17,13 +16,10 @@ pub fn dirty(args: &DirtyArgs) -> Result<()> {
         _ => PathBuf::from(path),
     };
     let discard = args.discard.as_ref().map(|path| below(path).to_string_lossy().into_owned());
-    let answer: serde_json::Value = control::ask(&mountpoint, &Request::Dirty { discard })?;
+    let DirtyReply { files, lost, .. } = control::ask(&mountpoint, &Request::Dirty { discard, ended: Vec::new() })?;
     if args.output == Output::Json {
-        print_line(answer)?;
-        return Ok(());
+        return print_line(serde_json::json!({ "files": files, "lost": lost }));
     }
-    let files: Vec<Dirty> = serde_json::from_value(answer["files"].clone())
-        .map_err(|e| Error::new(Kind::Corrupt, "the mount process sent an invalid reply").caused_by(e))?;
     for f in &files {
         print_line(format!(
             "{:>10}  {}{}",

@@ -13,7 +13,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// # Errors
 /// Returns the error of an upload.
 pub async fn wait_for_uploads() -> Result<()> {
-    let sockets = control::sockets(control::SYNC_EXTENSION);
+    let sockets = control::writeback_sockets(&crate::dirs::run_dir());
     join_all(sockets.iter().map(|socket| sync_one(socket))).await.into_iter().collect()
 }
 

@@ -80,6 +80,10 @@ impl Downstream for KernelCache {
         callers::process_of(thread)
     }
 
+    fn pods_of(&self, thread: u32) -> Vec<String> {
+        crate::telemetry::pods::uids_of(thread).unwrap_or_default()
+    }
+
     fn is_same_process(&self, one: u32, other: u32) -> Option<bool> {
         callers::is_same_process(one, other)
     }

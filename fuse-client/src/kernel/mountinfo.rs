@@ -20,7 +20,8 @@ pub struct MountInfo {
     pub root: PathBuf,
     /// Where it is mounted.
     pub mountpoint: PathBuf,
-    pub(crate) fs_type: String,
+    /// The type, such as `fuse.efc`.
+    pub fs_type: String,
     pub(super) source: String,
     /// The file system's options, separated by commas.
     pub(crate) options: String,

@@ -8,6 +8,7 @@ use crate::dirs::{create_private, run_dir};
 use efc_common::id::{ContentId, hex};
 use efc_source::options::PodLabels;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -20,6 +21,9 @@ pub struct PodNote {
     pub mountpoint: PathBuf,
     /// The labels that the dashboard shows for this pod.
     pub labels: PodLabels,
+    /// Whether the mount has the option `writeback`.
+    #[serde(default)]
+    pub writes_back: bool,
 }
 
 fn notes_dir() -> PathBuf {
@@ -40,6 +44,11 @@ impl PodNote {
         fs_err::write(note_path(target), serde_json::to_vec(self)?)
     }
 
+    /// Reads the note for `target`, if there is one.
+    pub fn read(target: &Path) -> Option<PodNote> {
+        serde_json::from_slice(&fs_err::read(note_path(target)).ok()?).ok()
+    }
+
     /// Removes the note for `target`, if there is one.
     pub fn remove(target: &Path) {
         let _ = fs_err::remove_file(note_path(target));
@@ -56,14 +65,37 @@ impl PodNote {
 /// Returns the pod of a thread. If the thread has exited, this only succeeds when a single pod uses
 /// the mount.
 pub(super) fn pod_of(thread: u32, notes: &[PodNote]) -> Option<&PodLabels> {
-    let note = match (fs_err::read_to_string(format!("/proc/{thread}/cgroup")), notes) {
-        (Ok(cgroups), _) => {
-            // Kubelet's systemd cgroup driver replaces the dashes in a UID with underscores.
-            let cgroups = cgroups.replace('_', "-");
-            notes.iter().find(|note| cgroups.contains(&format!("pod{}", note.uid)))
-        }
-        (Err(_), [only]) => Some(only),
-        (Err(_), _) => None,
+    let note = match (uids_of(thread), notes) {
+        (Some(uids), _) => notes.iter().find(|note| uids.contains(&note.uid)),
+        (None, [only]) => Some(only),
+        (None, _) => None,
     };
     note.map(|note| &note.labels)
+}
+
+/// Returns the UIDs of the pods in which a thread runs, or `None` if it has exited.
+pub(crate) fn uids_of(thread: u32) -> Option<Vec<String>> {
+    fs_err::read_to_string(format!("/proc/{thread}/cgroup")).ok().map(|cgroups| uids_in(&cgroups))
+}
+
+/// Kubelet names a pod's cgroup `podUID`. With systemd, it is `PARENT-podUID.slice`, and has
+/// underscores for the dashes in the UID.
+fn uids_in(cgroups: &str) -> Vec<String> {
+    let uid = |name: &str| {
+        let uid = name.trim_end_matches(".slice").split_once("-pod").map(|(_, uid)| uid).or(name.strip_prefix("pod"))?;
+        uid.starts_with(|c: char| c.is_ascii_hexdigit()).then(|| uid.replace('_', "-"))
+    };
+    BTreeSet::from_iter(cgroups.split(['/', '\n']).filter_map(uid)).into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pods_are_found_under_both_cgroup_drivers() {
+        assert_eq!(uids_in("4:memory:/kubepods/burstable/pod1a-2b/77\n3:cpu:/kubepods/pod1a-2b/77\n"), ["1a-2b"]);
+        assert_eq!(uids_in("0::/kubepods.slice/kubepods-burstable-podf1_2b.slice/cri-7.scope\n"), ["f1-2b"]);
+        assert_eq!(uids_in("0::/user.slice/podman-7.scope\n"), [""; 0]);
+    }
 }

@@ -32,14 +32,15 @@ mod takeover;
 
 pub use announce::Announcer;
 pub use answer::Answer;
+pub use data::authors::Dirty;
 pub use image::Image;
-pub use leases::refresh::Dirty;
 
 use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::read::Reader;
 use crate::read::prefetch::Obstacle;
 use crate::read::source::DataSource;
 use crate::{Notification, lease};
+use data::authors::Authors;
 use data::io::FileIo;
 use data::locks::Locks;
 use data::open::OpenFiles;
@@ -93,6 +94,8 @@ pub(crate) struct FsCore {
     io: Arc<FileIo>,
     edits: Arc<Edits>,
     recalls: Arc<Recalls>,
+    /// `None` without `writeback`.
+    authors: Option<Authors>,
     open_dirs: Mutex<HashMap<u64, readdir::OpenDir>>,
     /// The share of the memory budget for names (see `budget.rs`).
     names_bytes: AtomicU64,

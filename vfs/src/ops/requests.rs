@@ -126,6 +126,7 @@ impl Vfs {
     /// Changes attributes. `fh` is the handle if the call was made on an open file.
     pub fn setattr(&self, by: &Caller, node: u64, change: Change, fh: Option<u64>) -> Answer<AttrOut> {
         let thread = by.pid;
+        self.shared.note_author(by, node, b"");
         self.shared.change_once(by, "setattr", node, move |s, inode, request| async move {
             let actor = fh.and_then(|fh| s.files.get(fh).ok()).map_or_else(Actor::current, |h| h.actor.clone());
             actor.run(s.edits.set_attr((&inode, thread), change, fh, request)).await
@@ -151,6 +152,7 @@ impl Vfs {
             NewKind::Symlink(_) => "symlink",
             _ => "mknod",
         };
+        self.shared.note_author(by, parent, &name);
         self.shared.change_once(by, operation, parent, move |s, dir, request| async move {
             s.edits.create_node(NameInDir { dir, name }, (new, umask), request).await
         })
@@ -159,6 +161,7 @@ impl Vfs {
     /// Removes an empty directory if `is_dir` is set, and otherwise any other node.
     pub fn remove(&self, by: &Caller, parent: u64, name: &[u8], is_dir: bool) -> Answer<()> {
         let name = Bytes::copy_from_slice(name);
+        self.shared.note_author(by, parent, &name);
         self.shared.change_once(
             by,
             if is_dir { "rmdir" } else { "unlink" },
@@ -186,6 +189,7 @@ impl Vfs {
         how: (RenameMode, Option<Bytes>),
     ) -> Answer<()> {
         let (name, new_parent, new_name) = (Bytes::copy_from_slice(from.1), to.0, Bytes::copy_from_slice(to.1));
+        self.shared.note_mover(by, from, to);
         self.shared.change_once(by, "rename", from.0, move |s, dir, request| async move {
             let to = NameInDir { dir: s.inode(new_parent)?, name: new_name };
             s.source.users().check_path(&to.dir).await?;
@@ -196,6 +200,7 @@ impl Vfs {
     /// Creates a hard link to `node`. The entry counts as a lookup.
     pub fn link(&self, by: &Caller, node: u64, parent: u64, name: &[u8]) -> Answer<EntryOut> {
         let name = Bytes::copy_from_slice(name);
+        self.shared.note_author(by, parent, &name);
         self.shared.change_once(by, "link", node, move |s, inode, request| async move {
             let at = NameInDir { dir: s.inode(parent)?, name };
             s.source.users().check_path(&at.dir).await?;
@@ -294,6 +299,7 @@ impl Vfs {
     pub fn create(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode, flags: i32) -> Answer<CreateOut> {
         let (name, umask) = (Bytes::copy_from_slice(name), by.umask);
         let how = self.opening(by, flags);
+        self.shared.note_author(by, parent, &name);
         self.shared.change_once(by, "create", parent, move |s, dir, request| async move {
             s.edits.create(NameInDir { dir, name }, (new, umask), how, request).await
         })
@@ -314,6 +320,9 @@ impl Vfs {
             });
         }
         let how = self.opening(by, flags);
+        if how.writes() {
+            self.shared.note_author(by, node, b"");
+        }
         self.shared.dispatch("open", node, move |s, inode| async move { s.io.open(&inode, how).await })
     }
 

@@ -1,5 +1,6 @@
 //! Assembles a file system from its components, and shuts it down.
 
+use super::data::authors::Authors;
 use super::data::io::FileIo;
 use super::data::locks::Locks;
 use super::data::open::OpenFiles;
@@ -236,6 +237,7 @@ impl FsCore {
             Arc::new(Directories::new(source.clone(), overlay, leasing.clone(), shares.listings, guesses));
         let prefetcher = Prefetcher::start(reader.clone(), directories.clone(), ahead_max);
         let announcements = Announcements::new(reader.clone(), downstream.clone());
+        let authors = config.writeback.then(|| Authors::new(downstream.clone()));
         let quota = part!(Quota { volumes } uses namespace, leasing);
         let handover = part!(Handover { failover } uses namespace, files, writes, leasing);
         let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);
@@ -289,6 +291,7 @@ impl FsCore {
             io,
             edits,
             recalls,
+            authors,
             open_dirs: Mutex::default(),
             names_bytes: shares.names.into(),
         }

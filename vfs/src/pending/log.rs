@@ -56,7 +56,7 @@ pub(crate) enum Content {
 }
 
 /// A dirty file, which has changes that have not reached the origin yet.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Pending {
     /// The path relative to the mounted directory.
     pub path: Bytes,
@@ -64,6 +64,17 @@ pub(crate) struct Pending {
     pub bytes: u64,
     /// The error from the last failed flush.
     pub error: Option<String>,
+    /// Whether the flush needs no further call.
+    pub is_closed: bool,
+    /// Whether workers on other hosts have the changes.
+    pub is_replicated: bool,
+}
+
+impl Pending {
+    /// Describes a change without data.
+    pub(super) fn without_data(path: &[u8], error: Option<String>) -> Pending {
+        Pending { path: Bytes::copy_from_slice(path), error, is_closed: true, ..Pending::default() }
+    }
 }
 
 /// The closed files that a change waits for.
@@ -202,6 +213,11 @@ pub(crate) trait ChangeLog: Lifecycle {
 
     /// Returns all dirty files, and the removals that the origin lacks.
     fn pending(&self) -> Vec<Pending> {
+        Vec::new()
+    }
+
+    /// Returns what [`ChangeLog::take_refusal`] has yet to report. A path is empty if it is unknown.
+    fn lost(&self) -> Vec<Pending> {
         Vec::new()
     }
 

@@ -1,5 +1,6 @@
 //! Opens, reads, writes, flushes and locks files.
 
+pub(super) mod authors;
 pub(super) mod io;
 pub(super) mod locks;
 mod moved;

@@ -235,7 +235,7 @@ impl Recalls {
         }
     }
 
-    async fn flush_file(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
+    pub(crate) async fn flush_file(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
         if self.writes.changes.content(file) == Content::Clean {
             return Ok(());
         }

@@ -1,8 +1,8 @@
-//! Implements `efc refresh` and `efc dirty`, and applies change hints from object stores.
+//! Implements `efc refresh`, and applies change hints from object stores.
 //!
 //! `efc refresh PATH` invalidates the cached metadata at and below a path. Changes at the origin
 //! then become visible before the `ttl` expires. A hint is a notice that some objects have changed,
-//! and has the same effect on their paths. `efc dirty` lists the files with unflushed changes.
+//! and has the same effect on their paths.
 
 use super::recall::Recalls;
 use crate::Notification;
@@ -10,12 +10,10 @@ use crate::inodes::{Inode, ROOT_ID};
 use crate::ops::Vfs;
 use crate::ops::meta::FALLBACK_NAME_TTL;
 use crate::ops::meta::invalidate::Outdated;
-use crate::pending::Pending;
 use crate::validity::Stamp;
 use efc_common::hint::Hint;
 use efc_common::node::Attr;
 use efc_common::{Error, Kind, Result};
-use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,41 +37,6 @@ impl Vfs {
         }
         self.shared.recalls.forget_below(path).await
     }
-
-    /// Returns the number of dirty files.
-    pub fn dirty_count(&self) -> usize {
-        self.shared.writes.changes.pending().len()
-    }
-
-    /// Lists the dirty files. If `discard` names a file, its changes are discarded first.
-    ///
-    /// # Errors
-    /// Returns [`Kind::NotFound`] if that file is not dirty, and [`Kind::Unsupported`] on a
-    /// read-only mount.
-    pub async fn dirty(&self, discard: Option<&str>) -> Result<Vec<Dirty>> {
-        self.shared.writes.tree()?;
-        let changes = &self.shared.writes.changes;
-        if let Some(path) = discard {
-            changes.discard(path.trim_start_matches('/').as_bytes()).await?;
-            self.shared.recalls.forget_below(path.as_bytes()).await?;
-        }
-        let shown =
-            |p: Pending| Dirty { path: String::from_utf8_lossy(&p.path).into_owned(), bytes: p.bytes, error: p.error };
-        let mut files: Vec<Dirty> = changes.pending().into_iter().map(shown).collect();
-        files.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(files)
-    }
-}
-
-/// A file with changes that the origin does not have yet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Dirty {
-    /// The path relative to the mount point.
-    pub path: String,
-    /// The file size in bytes.
-    pub bytes: u64,
-    /// The reason why flushing failed, if it did.
-    pub error: Option<String>,
 }
 
 impl Recalls {
@@ -95,7 +58,7 @@ impl Recalls {
         }
     }
 
-    async fn forget_below(&self, path: &[u8]) -> Result<usize> {
+    pub(crate) async fn forget_below(&self, path: &[u8]) -> Result<usize> {
         self.invalidate_inodes(self.mark_listings_stale(path)?).await
     }
 

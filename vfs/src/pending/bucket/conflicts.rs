@@ -7,6 +7,7 @@
 use super::file::FileInner;
 use super::{false_announcement, meta};
 use crate::journal::Journal;
+use crate::pending::Pending;
 use bytes::Bytes;
 use efc_common::node::{Attr, Node};
 use efc_common::order::may_announce;
@@ -62,6 +63,12 @@ impl Conflicts {
         let node = Node { locator, version: Bytes::new(), attr: Attr::object(0, meta::now()) };
         self.journal.get().inspect(|journal| journal.deferred(&record(number, &node)));
         all.insert(number, node);
+    }
+
+    /// Lists the conflicts, with their paths below `root`.
+    pub(super) fn describe(&self, root: &[u8]) -> Vec<Pending> {
+        let path = |node: &Node| node.locator.strip_prefix(root).unwrap_or_default().to_vec();
+        self.all.lock().values().map(|node| Pending::without_data(&path(node), Some(TEXT.into()))).collect()
     }
 
     /// Fails once for the conflicts that `wanted` selects by file number and key.

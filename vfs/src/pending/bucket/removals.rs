@@ -109,8 +109,13 @@ impl Removals {
     pub(super) fn pending(&self, root: &Bytes) -> Vec<Pending> {
         let queue = self.queue.lock();
         let error = queue.failed.as_ref().map(|(_, e)| e.to_string());
-        let shown = |r: &Removal| Pending { path: r.locator.slice(root.len()..), bytes: 0, error: error.clone() };
+        let shown = |r: &Removal| Pending::without_data(&r.locator[root.len()..], error.clone());
         queue.pending.values().map(shown).collect()
+    }
+
+    /// Describes the error that [`Removals::take_refusal`] would return.
+    pub(super) fn lost(&self) -> Option<Pending> {
+        self.queue.lock().refused.as_ref().map(|e| Pending::without_data(b"", Some(e.to_string())))
     }
 
     /// Returns, once, the error of a removal that the store has refused.

@@ -76,7 +76,7 @@ impl Replicator {
     }
 
     /// Returns whether the workers have `file` as it is now. This does not wait for an upload.
-    fn has(&self, file: &FileState) -> bool {
+    pub(super) fn has(&self, file: &FileState) -> bool {
         let known = self.get(file.number).filter(|known| known.is_current(file));
         known.is_some_and(|known| self.sets.is_sound(&known.set)) && file.failed.lock().is_none()
     }

@@ -287,10 +287,17 @@ impl ChangeLog for ObjectTree {
             let node = file.node();
             let path = node.locator.strip_prefix(&self.core.store.root[..]).unwrap_or(&node.locator);
             let error = file.failed.lock().clone();
-            Pending { path: Bytes::copy_from_slice(path), bytes: node.attr.size, error }
+            let is_closed = !file.is_open() || self.core.writeback.order.is_due(&file);
+            let is_replicated = self.core.replicas.get().is_some_and(|replicas| replicas.has(&file));
+            Pending { path: Bytes::copy_from_slice(path), bytes: node.attr.size, error, is_closed, is_replicated }
         };
         let removals = self.core.entries.removals.pending(&self.core.store.root);
         self.core.entries.names.dirty_files_below(b"").into_iter().map(pending).chain(removals).collect()
+    }
+
+    fn lost(&self) -> Vec<Pending> {
+        let conflicts = self.core.conflicts.describe(&self.core.store.root);
+        conflicts.into_iter().chain(self.core.entries.removals.lost()).collect()
     }
 
     async fn discard(&self, path: &[u8]) -> Result<()> {

@@ -286,10 +286,24 @@ impl ChangeLog for NasLog {
 
     fn pending(&self) -> Vec<Pending> {
         let state = self.shared.state.lock();
-        let changed = state.nodes.iter().filter_map(|(id, node)| Some((*id, node.view.as_ref()?.attr.size)));
-        let path = |id| self.shared.path(&state, id).trim_start_matches('/').to_string().into();
-        let error = |id| state.failure(id).map(Error::to_string);
-        changed.map(|(id, bytes)| Pending { path: path(id), bytes, error: error(id) }).collect()
+        let changed = state.nodes.iter().filter_map(|(id, node)| {
+            Some(Pending {
+                bytes: node.view.as_ref()?.attr.size,
+                path: self.shared.path(&state, *id).trim_start_matches('/').to_string().into(),
+                error: state.failure(*id).map(Error::to_string),
+                is_closed: node.is_closed || !node.is_open(),
+                is_replicated: false,
+            })
+        });
+        changed.collect()
+    }
+
+    fn lost(&self) -> Vec<Pending> {
+        let state = self.shared.state.lock();
+        let first = state.refusal.iter().map(|f| (f.error.context("path").unwrap_or_default(), f.error.to_string()));
+        let overtaken = state.overtaken.iter().map(|(path, _)| (&path[..], "another client has changed it".into()));
+        let all = std::collections::BTreeMap::from_iter(overtaken.chain(first)).into_iter();
+        all.map(|(path, error)| Pending::without_data(path.trim_start_matches('/').as_bytes(), Some(error))).collect()
     }
 
     async fn discard(&self, path: &[u8]) -> Result<()> {
