@@ -60,10 +60,11 @@ impl Context {
         !self.addresses().is_empty()
     }
 
-    /// Returns the individual master addresses. Also splits at `;`, which mount options use because
-    /// a comma would end the option.
+    /// Returns the individual master addresses, by default those of this Pod's Fluid runtime. Also
+    /// splits at `;`, which mount options use because a comma would end the option.
     fn addresses(&self) -> Vec<String> {
-        let all = self.masters.iter().flat_map(|masters| masters.split([',', ';', ' ']));
+        let given = if self.masters.is_empty() { efc_k8s::masters_of_pod() } else { self.masters.clone() };
+        let all = given.iter().flat_map(|masters| masters.split([',', ';', ' ']));
         all.filter(|master| !master.is_empty()).map(Into::into).collect()
     }
 

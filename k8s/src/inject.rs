@@ -62,7 +62,10 @@ impl InjectArgs {
             // These files are reread on each use. Check them now so that mistakes fail at startup.
             read_container(&self.container)?;
             https::server_config(&self.certificate)?;
-            let webhook = Arc::new(Webhook { api: Api::in_cluster()?, container: self.container });
+            let mut api = Api::in_cluster()?;
+            // The webhook must reply within three seconds.
+            api.timeout = std::time::Duration::from_secs(1);
+            let webhook = Arc::new(Webhook { api, container: self.container });
             let listener = TcpListener::bind(self.listen).await;
             let listener = listener.map_err(|e| Error::from(e).with("address", self.listen))?;
             info!(address = %listener.local_addr()?, "the webhook is serving");

@@ -3,6 +3,7 @@
 //! ```text
 //! controller   creates a directory for each claim (dynamic provisioning)
 //! node         serves kubelet's calls to publish, unpublish and measure volumes
+//! guard        keeps pods and nodes until their pending changes are stored
 //! volume       turns a volume's attributes, secrets and access mode into mount options
 //! attributes   names the attributes of volumes and the parameters of classes
 //! pod          reads what kubelet says about a volume's pod
@@ -33,6 +34,7 @@ pub mod attributes;
 mod certificate;
 mod controller;
 mod fluid;
+mod guard;
 mod identity;
 mod inject;
 mod keys;
@@ -43,7 +45,7 @@ mod profile;
 mod register;
 mod volume;
 
-pub use fluid::{Fluid, FluidCommand};
+pub use fluid::{Fluid, FluidCommand, masters_of_pod};
 pub use inject::InjectArgs;
 pub use place::PlaceArgs;
 
@@ -63,6 +65,7 @@ use efc_proto::csi::{
 };
 use efc_trust::TrustArgs;
 use futures::{Stream, stream};
+use guard::{Charge, Guard, Sight};
 use node::NodeService;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -74,7 +77,7 @@ use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
-use tracing::info;
+use tracing::{info, warn};
 
 /// The driver name that PersistentVolumes and StorageClasses refer to.
 pub const DRIVER: &str = "csi.efc.io";
@@ -183,9 +186,11 @@ async fn serve_node(args: NodeArgs) -> Result<()> {
     let registration = args.registration.clone();
     let secret = args.trust.pki.as_deref().map(certificate::copy).transpose()?;
     let (node_id, incoming) = (args.node_id.clone(), listen(&endpoint)?);
+    let api = api::Api::in_cluster().inspect_err(|e| warn!(error = %e, "Kubernetes will not know of pending uploads"));
+    let guard = Arc::new(Guard::new(Charge::Driver, &node_id, api.ok()));
     let server = Server::builder()
         .add_service(IdentityServer::new(Plugin { is_controller: false }))
-        .add_service(NodeServer::new(NodeService::new(args)))
+        .add_service(NodeServer::new(NodeService::new(args, guard.clone())))
         .serve_with_incoming_shutdown(incoming, stop_signal()?);
     info!(endpoint = %endpoint.display(), node_id, "the driver is serving");
     let register = async {
@@ -200,7 +205,19 @@ async fn serve_node(args: NodeArgs) -> Result<()> {
     tokio::select! {
         served = server => served.map_err(server_error),
         refused = register => refused,
+        () = guard.run(Sight { table: "/proc/self/mountinfo", runs: None }) => Ok(()),
     }
+}
+
+/// Runs a controller until SIGTERM or SIGINT.
+fn run_until_stopped(work: impl Future) -> Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let stopped = stop_signal()?;
+        tokio::select! {
+            _ = work => Ok(()),
+            () = stopped => Ok(()),
+        }
+    })
 }
 
 /// Listens at `socket`, replacing any existing socket file.

@@ -7,6 +7,7 @@
 //! calls after a timeout or after either side restarts.
 
 use crate::fluid::Fluid;
+use crate::guard::Guard;
 use crate::keys::{self, Credential};
 use crate::pod::{Pod, TOKENS};
 use crate::volume::{VolumeSpec, key_in};
@@ -44,6 +45,8 @@ use tracing::{info, warn};
 
 /// Shorter than kubelet's own timeout of two minutes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(110);
+/// How long one call waits for uploads. Kubelet then repeats it.
+const UPLOADS_TIMEOUT: Duration = Duration::from_secs(100);
 /// The name of the sidecar container, and of the emptyDir that it shares with the driver.
 pub(crate) const SIDECAR: &str = "efc-sidecar";
 /// How long to wait for a mount's usage statistics. Kubelet requests them again a minute later.
@@ -56,12 +59,13 @@ type NodeResult<T> = std::result::Result<Response<T>, Status>;
 /// The implementation of the CSI node service.
 pub(crate) struct NodeService {
     args: Arc<NodeArgs>,
+    guard: Arc<Guard>,
     in_flight: InFlight<PathBuf>,
 }
 
 impl NodeService {
-    pub(crate) fn new(args: NodeArgs) -> NodeService {
-        NodeService { args: Arc::new(args), in_flight: InFlight::default() }
+    pub(crate) fn new(args: NodeArgs, guard: Arc<Guard>) -> NodeService {
+        NodeService { args: Arc::new(args), guard, in_flight: InFlight::default() }
     }
 
     /// Runs `work` on a blocking thread. Fails if another operation on `target` is in flight.
@@ -83,6 +87,7 @@ impl NodeService {
 /// A request to publish a volume at `target`.
 struct Publication<'a> {
     node: &'a NodeArgs,
+    guard: &'a Guard,
     request: &'a NodePublishVolumeRequest,
     capability: &'a VolumeCapability,
     pod: Pod<'a>,
@@ -200,8 +205,12 @@ impl Publication<'_> {
             make_read_only(target)?;
         }
         if !volume.by_sidecar {
-            let uid = self.pod.attribute(POD_UID).into();
-            let note = PodNote { uid, mountpoint, labels: self.labels(), writes_back: spec.options.writeback };
+            let (uid, writes_back) =
+                (self.pod.attribute(POD_UID).into(), spec.options.writeback && !self.request.readonly);
+            let note = PodNote { uid, mountpoint, labels: self.labels(), writes_back };
+            if writes_back {
+                Handle::current().block_on(self.guard.admit(&note.labels.namespace, &note.labels.pod, &note.uid));
+            }
             if let Err(e) = note.write(target) {
                 warn!(target = %target.display(), error = %e, "the dashboard will not know the pod of this volume");
             }
@@ -316,10 +325,10 @@ impl Node for NodeService {
         }
         // The tokens are among the secrets if the CSIDriver has `serviceAccountTokenInSecrets`.
         request.volume_context.extend(request.secrets.remove_entry(TOKENS));
-        let node = self.args.clone();
+        let (node, guard) = (self.args.clone(), self.guard.clone());
         self.run_exclusive(&target, move |target| {
             let pod = Pod(&request.volume_context);
-            Publication { node: &node, request: &request, capability: &capability, pod, target }.run()
+            Publication { node: &node, guard: &guard, request: &request, capability: &capability, pod, target }.run()
         })
         .await?;
         Ok(Response::new(NodePublishVolumeResponse {}))
@@ -332,7 +341,12 @@ impl Node for NodeService {
         let request = request.into_inner();
         let id = required("volume_id", &request.volume_id)?.to_string();
         let target = required("target_path", &request.target_path)?;
+        let guard = self.guard.clone();
         self.run_exclusive(target, move |target| {
+            // The bind mount keeps the mount trying, and keeps its key.
+            if PodNote::read(target).is_some_and(|note| note.writes_back) {
+                Handle::current().block_on(guard.see_off(target, UPLOADS_TIMEOUT))?;
+            }
             unpublish(target)?;
             info!(volume = id, target = %target.display(), "withdrawn");
             Ok(())

@@ -6,8 +6,11 @@
 //! A master gives up its home only while the group can do without its data. It then starts empty on
 //! another node, and the leader fills it. Every change is conditional on the version of the object,
 //! so several controllers can run at once.
+//!
+//! The command also releases the pods that lost nodes were holding (see [`crate::guard`]).
 
-use crate::api::{Api, list};
+use crate::api::{Api, has_condition, list};
+use crate::guard::Charge;
 use clap::Args;
 use efc_common::cli::LogArgs;
 use efc_common::{Error, Kind, Result};
@@ -16,14 +19,16 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-const GATE: &str = "efc.io/place";
-/// The pod annotation that names the state's directory. Its value is the ConfigMap's UID, so a new
-/// installation never finds the state of an earlier one.
-const STATE_ANNOTATION: &str = "efc.io/state";
-const POLL_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const GATE: &str = "efc.io/place";
+/// The pod annotation that names the state's directory. Its value is the UID of the object that
+/// lists the homes, so a new installation never finds the state of an earlier one.
+pub(crate) const STATE_ANNOTATION: &str = "efc.io/state";
+pub(crate) const POLL_EVERY: Duration = Duration::from_secs(1);
 /// How long the group must have had a leader without a master before that master moves. Kubernetes
 /// takes up to 50 seconds to notice that the ready pods of a node are dead.
 const MOVE_AFTER: Duration = Duration::from_secs(60);
+/// How long a dataset's only master waits for its node. It loses only locks by starting elsewhere.
+const MOVE_ALONE_AFTER: Duration = Duration::from_secs(30);
 /// A few failures in a row mean only that the API server is slow, or another controller was faster.
 const FAILURES_TOLERATED: u64 = 5;
 
@@ -58,7 +63,8 @@ enum Home {
     Node(String),
 }
 
-struct Master {
+/// A master's pod and its home.
+pub(crate) struct Master {
     name: String,
     home: Home,
     /// Null if there is no pod, or if it is terminating.
@@ -75,8 +81,18 @@ impl Master {
     }
 
     /// A master is ready while it votes in a group that has a leader.
-    fn is_ready(&self) -> bool {
-        list(&self.pod["status"]["conditions"]).any(|c| c["type"] == "Ready" && c["status"] == "True")
+    pub(crate) fn is_ready(&self) -> bool {
+        has_condition(&self.pod, "Ready")
+    }
+}
+
+impl std::fmt::Display for Master {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (self.pod["spec"]["nodeName"].as_str(), &self.home) {
+            (Some(node), _) => write!(f, "{} is on the node {node}", self.name),
+            (None, Home::Node(node)) => write!(f, "{} waits for the node {node}", self.name),
+            (None, _) => write!(f, "{} waits for a node", self.name),
+        }
     }
 }
 
@@ -124,11 +140,27 @@ fn next_step(masters: &[Master], i: usize, is_spare: bool, movable: bool) -> Opt
     }
 }
 
-struct Controller {
-    args: PlaceArgs,
-    api: Api,
-    /// Since when the group has had a leader without each pending master.
+/// The path of the object that lists the homes.
+pub(crate) enum Homes {
+    /// A ConfigMap, with an entry for each pod.
+    Entries(String),
+    /// The masters' own workload, with an annotation for each ordinal.
+    Annotations(String),
+}
+
+/// The masters of one cluster.
+pub(crate) struct Group {
+    pub(crate) namespace: String,
+    /// The name of their workload.
+    pub(crate) name: String,
+    pub(crate) replicas: usize,
+    movable: bool,
+    /// Whether this is the only master of a Fluid runtime, whose state is not worth a long wait.
+    pub(crate) is_alone: bool,
+    homes: Homes,
+    /// Since when the group could have done without the state of each pending master.
     spare_since: HashMap<usize, Instant>,
+    failures: u64,
 }
 
 impl PlaceArgs {
@@ -138,49 +170,65 @@ impl PlaceArgs {
     /// Fails outside a pod.
     pub fn run(self) -> Result<()> {
         self.log.install()?;
-        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-            let controller = Controller { args: self, api: Api::in_cluster()?, spare_since: HashMap::new() };
-            let stopped = efc_fuse::process::stop_signal()?;
-            tokio::select! {
-                () = controller.run() => {}
-                () = stopped => {}
+        let homes = Homes::Entries(format!("/api/v1/namespaces/{}/configmaps/{}", self.namespace, self.name));
+        let group = Group::new(&self.namespace, &self.name, homes);
+        let mut group = Group { replicas: self.replicas, movable: self.movable, ..group };
+        let api = Api::in_cluster()?;
+        let place = async {
+            loop {
+                if let Err(e) = group.place(&api).await
+                    && group.failures % 60 == FAILURES_TOLERATED
+                {
+                    warn!(error = %e, "cannot place the masters, so a new master pod would stay pending");
+                }
+                tokio::time::sleep(POLL_EVERY).await;
             }
-            Ok(())
-        })
+        };
+        crate::run_until_stopped(futures::future::join(place, Charge::Driver.sweep(&api)))
     }
 }
 
-impl Controller {
-    async fn run(mut self) {
-        let mut failures = 0u64;
+impl Group {
+    pub(crate) fn new(namespace: &str, name: &str, homes: Homes) -> Group {
+        let (namespace, name, spare_since) = (namespace.into(), name.into(), HashMap::new());
+        Group { namespace, name, replicas: 0, movable: false, is_alone: false, homes, spare_since, failures: 0 }
+    }
+
+    /// Makes all changes that are due, and returns the masters.
+    pub(crate) async fn place(&mut self, api: &Api) -> Result<Vec<Master>> {
         loop {
-            match self.take_step().await {
-                Ok(true) => continue,
-                Ok(false) => failures = 0,
+            match self.take_step(api).await {
+                Ok(None) => {}
+                Ok(Some(masters)) => {
+                    self.failures = 0;
+                    return Ok(masters);
+                }
                 Err(e) => {
-                    failures += 1;
-                    if failures >= FAILURES_TOLERATED {
+                    self.failures += 1;
+                    if self.failures >= FAILURES_TOLERATED {
                         self.spare_since.clear();
                     }
-                    if failures % 60 == FAILURES_TOLERATED {
-                        warn!(error = %e, "cannot place the masters, so a new master pod would stay pending");
-                    }
+                    return Err(e);
                 }
             }
-            tokio::time::sleep(POLL_EVERY).await;
         }
     }
 
-    fn path(&self, kind: &str, name: &str) -> String {
-        format!("/api/v1/namespaces/{}/{kind}/{name}", self.args.namespace)
+    fn pod_path(&self, name: &str) -> String {
+        format!("/api/v1/namespaces/{}/pods/{name}", self.namespace)
     }
 
-    async fn masters(&self, homes: &Value) -> Result<Vec<Master>> {
+    async fn masters(&self, api: &Api, homes: &Value) -> Result<Vec<Master>> {
         let mut masters = Vec::new();
-        for name in (0..self.args.replicas).map(|i| format!("{}-{i}", self.args.name)) {
-            let pod = self.api.get(&self.path("pods", &name)).await?;
+        for i in 0..self.replicas {
+            let name = format!("{}-{i}", self.name);
+            let pod = api.get(&self.pod_path(&name)).await?;
             let pod = pod.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()).unwrap_or_default();
-            let home = match homes["data"][&name].as_str() {
+            let recorded = match self.homes {
+                Homes::Entries(_) => &homes["data"][&name],
+                Homes::Annotations(_) => &homes["metadata"]["annotations"][home_key(i)],
+            };
+            let home = match recorded.as_str() {
                 None => Home::Unknown,
                 Some("") => Home::Wanted,
                 Some(node) => Home::Node(node.into()),
@@ -190,52 +238,78 @@ impl Controller {
         Ok(masters)
     }
 
-    /// Makes one change, and returns whether any was needed.
-    async fn take_step(&mut self) -> Result<bool> {
-        let homes_path = self.path("configmaps", &self.args.name);
-        let missing =
-            || Error::new(Kind::NotFound, "the ConfigMap is missing; run `helm upgrade`").with("path", &homes_path);
-        let homes = self.api.get(&homes_path).await?.ok_or_else(missing)?;
-        let masters = self.masters(&homes).await?;
-        let is_led = masters.iter().any(Master::is_ready);
-        self.spare_since.retain(|i, _| is_led && masters[*i].is_pending());
+    /// Returns the patch that gives the master `i` a new home.
+    fn record(&self, homes: &Value, i: usize, home: &Home) -> Value {
+        let value = match home {
+            Home::Unknown => None,
+            Home::Wanted => Some(""),
+            Home::Node(node) => Some(node.as_str()),
+        };
+        let version = &homes["metadata"]["resourceVersion"];
+        let mut change = json!({"metadata": {"resourceVersion": version}});
+        match self.homes {
+            Homes::Entries(_) => change["data"] = json!({format!("{}-{i}", self.name): value}),
+            Homes::Annotations(_) => change["metadata"]["annotations"] = json!({home_key(i): value}),
+        }
+        // If it returned to its old state one day, no other master would correct that.
+        if self.is_alone && !matches!(home, Home::Node(_)) {
+            change["metadata"]["annotations"][move_key(i)] = version.clone();
+        }
+        change
+    }
+
+    /// Makes one change, or returns the masters if none is needed.
+    async fn take_step(&mut self, api: &Api) -> Result<Option<Vec<Master>>> {
+        let (Homes::Entries(path) | Homes::Annotations(path)) = &self.homes;
+        let missing = || Error::new(Kind::NotFound, "the list of the masters' nodes is missing").with("path", path);
+        let homes = api.get(path).await?.ok_or_else(missing)?;
+        let masters = self.masters(api, &homes).await?;
+        let is_led = self.is_alone || masters.iter().any(Master::is_ready);
+        let patience = if self.is_alone { MOVE_ALONE_AFTER } else { MOVE_AFTER };
+        self.spare_since.retain(|i, _| is_led && masters.get(*i).is_some_and(Master::is_pending));
         for (i, master) in masters.iter().enumerate() {
             let since =
                 (is_led && master.is_pending()).then(|| *self.spare_since.entry(i).or_insert_with(Instant::now));
-            let is_spare = since.is_some_and(|since| since.elapsed() > MOVE_AFTER);
-            let Some(step) = next_step(&masters, i, is_spare, self.args.movable) else { continue };
-            let (pod_path, version) = (self.path("pods", &master.name), &master.pod["metadata"]["resourceVersion"]);
+            let is_spare = since.is_some_and(|since| since.elapsed() > patience);
+            let Some(step) = next_step(&masters, i, is_spare, self.movable) else { continue };
+            let (pod_path, version) = (self.pod_path(&master.name), &master.pod["metadata"]["resourceVersion"]);
             match &step {
                 Step::Record(home) => {
-                    let value = match home {
-                        Home::Unknown => None,
-                        Home::Wanted => Some(""),
-                        Home::Node(node) => Some(node.as_str()),
-                    };
-                    let metadata = json!({"resourceVersion": homes["metadata"]["resourceVersion"]});
-                    self.api.merge(&homes_path, &json!({"metadata": metadata, "data": {&master.name: value}})).await?;
-                    info!(pod = master.name, ?home, "recorded a master's node");
+                    api.merge(path, &self.record(&homes, i, home)).await?;
+                    info!(namespace = self.namespace, pod = master.name, ?home, "recorded a master's node");
                 }
                 Step::Admit(affinity) => {
                     let gates =
                         Vec::from_iter(list(&master.pod["spec"]["schedulingGates"]).filter(|g| g["name"] != GATE));
+                    let state = [&homes["metadata"]["uid"], &homes["metadata"]["annotations"][move_key(i)]];
+                    let state = Vec::from_iter(state.into_iter().filter_map(Value::as_str)).join("-");
                     let mut change = json!({
-                        "metadata": {"resourceVersion": version, "annotations": {STATE_ANNOTATION: homes["metadata"]["uid"]}},
+                        "metadata": {"resourceVersion": version, "annotations": {STATE_ANNOTATION: state}},
                         "spec": {"schedulingGates": gates},
                     });
                     // The API server refuses an empty affinity.
                     if !affinity.is_null() {
                         change["spec"]["affinity"] = json!({"nodeAffinity": affinity});
                     }
-                    self.api.merge(&pod_path, &change).await?;
-                    info!(pod = master.name, home = ?master.home, "released a master to the scheduler");
+                    api.merge(&pod_path, &change).await?;
+                    let (namespace, pod) = (&self.namespace, &master.name);
+                    info!(namespace, pod, home = ?master.home, "released a master to the scheduler");
                 }
-                Step::Recreate => self.api.delete(&pod_path, version).await?,
+                Step::Recreate => api.delete(&pod_path, version).await?,
             }
-            return Ok(true);
+            return Ok(None);
         }
-        Ok(false)
+        Ok(Some(masters))
     }
+}
+
+fn home_key(ordinal: usize) -> String {
+    format!("efc.io/home-{ordinal}")
+}
+
+/// Returns the annotation whose value changes whenever a master gives its state up.
+fn move_key(ordinal: usize) -> String {
+    format!("efc.io/move-{ordinal}")
 }
 
 #[cfg(test)]

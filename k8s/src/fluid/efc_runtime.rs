@@ -12,10 +12,11 @@
 //! uses the cluster's cache is handed over to a new process, which gets the new address.
 
 use super::MASTER_PORT;
-use super::run::{command, create_mountpoint};
+use super::run::{command, create_mountpoint, remove_other_states, state_dir};
 use efc_common::cli::set_process_name;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result, log};
+use efc_fuse::dirs::{create_private, run_dir};
 use efc_fuse::supervisor::replace::replace_program;
 use efc_source::options::{self, split};
 use nix::sys::prctl::set_pdeathsig;
@@ -37,8 +38,10 @@ use tracing::{info, warn};
 const ENDPOINTS: &str = "/etc/efc/efc-worker-endpoints.json";
 /// Fluid considers the master alive while a process has this name in its command line.
 const MASTER_NAME: &str = "master.py";
-/// The directory for the master's state, an `emptyDir` volume.
-const RUN_DIR: &str = "/var/run/efc";
+/// A directory of the node in a client's Pod, and an `emptyDir` volume in the master's.
+const SHARED_DIR: &str = "/var/run/efc";
+/// The file in the run directory from which commands in this Pod learn the master's address.
+const MASTER_NOTE: &str = "master-address";
 /// Fluid's driver waits for this file on a node before it starts clients there.
 const SESSION_MANAGER: &str = "/var/run/efc/sessmgrd.sock";
 /// Fluid recognises a mount by this file system subtype, which also appears in the mount's source.
@@ -156,7 +159,18 @@ fn master(words: &[String], raw_options: &str) -> Result<()> {
     if name != MASTER_NAME {
         return Err(self_command(MASTER_NAME).args(["fluid", "entrypoint"]).args(words).exec().into());
     }
+    let pod = ["POD_NAME", "HOSTNAME"].into_iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default();
+    let runtime = option(raw_options, "client_owner").unwrap_or_default();
+    if pod
+        .rsplit_once('-')
+        .is_some_and(|(set, ordinal)| set.ends_with("-master") && runtime.ends_with(set) && ordinal != "0")
+    {
+        eprintln!("efc: an EFCRuntime has one master, so this one stays idle; a CacheRuntime can have three");
+        return crate::run_until_stopped(std::future::pending::<()>());
+    }
     let address = SocketAddr::new(own_address()?, MASTER_PORT);
+    note_master(address);
+    remove_other_states()?;
     std::thread::Builder::new().name("efc-announce".into()).spawn(move || {
         loop {
             // Ignore errors, because a worker stays in the file for a while after it has exited.
@@ -166,9 +180,36 @@ fn master(words: &[String], raw_options: &str) -> Result<()> {
     })?;
     let mut args: Vec<String> = ["master", "--node-id=1", "--http=0.0.0.0:0"].map(String::from).into();
     args.extend([format!("--listen=0.0.0.0:{MASTER_PORT}"), format!("--advertise={address}")]);
-    args.push(format!("--data-dir={RUN_DIR}/master"));
+    // Without the operator, the Pod has no better volume.
+    let state = std::env::var_os("STATE").map_or_else(|| Path::new(SHARED_DIR).join("master"), |_| state_dir());
+    args.push(format!("--data-dir={}", state.display()));
     args.extend(option(raw_options, "log-level").map(|level| format!("--log-level={level}")));
     command(args)
+}
+
+fn note_master(address: SocketAddr) {
+    let written = fs_err::create_dir_all(run_dir());
+    if let Err(e) = written.and_then(|()| fs_err::write(run_dir().join(MASTER_NOTE), address.to_string())) {
+        eprintln!("efc: warning: commands in this Pod will need --master: {e}");
+    }
+}
+
+/// Returns the master that this Pod of an EFCRuntime knows, if any.
+pub(super) fn noted_master() -> Vec<String> {
+    fs_err::read_to_string(run_dir().join(MASTER_NOTE)).into_iter().collect()
+}
+
+/// Moves the run directory to the node, where the guard finds the mount's sockets.
+fn share_run_dir() -> Result<()> {
+    let [namespace, name] =
+        ["FLUID_RUNTIME_NS", "FLUID_RUNTIME_NAME"].map(|name| std::env::var(name).unwrap_or_default());
+    if run_dir().exists() || !Path::new(SHARED_DIR).exists() {
+        return Ok(());
+    }
+    let own = Path::new(SHARED_DIR).join(format!("{namespace}_{name}"));
+    create_private(&own)?;
+    run_dir().parent().map(fs_err::create_dir_all).transpose()?;
+    Ok(fs_err::os::unix::fs::symlink(own, run_dir())?)
 }
 
 /// Returns the value of `name` in the option string that Fluid passed.
@@ -233,6 +274,7 @@ fn worker(raw_options: &str) -> Result<()> {
         None => disk(&Path::new(&needed("cache_media")?).join(TIER).join(&name), bytes)?,
     };
     let master = rendezvous.wait();
+    note_master(master);
     let mut args: Vec<String> = ["worker", "--listen=0.0.0.0:0", "--http=0.0.0.0:0"].map(String::from).into();
     args.extend([format!("--master={master}"), format!("--advertise={}", own_address()?)]);
     args.push(format!("--id={name}"));
@@ -283,7 +325,8 @@ fn find_master() -> Option<SocketAddr> {
 
 fn fuse(source: &str, mountpoint: &Path, raw_options: &str) -> Result<()> {
     create_mountpoint(mountpoint)?;
-    let master = find_master();
+    share_run_dir()?;
+    let master = find_master().inspect(|master| note_master(*master));
     if option(raw_options, "g_tier_EnableClusterCache").is_some() {
         let known = master.map(|address| address.to_string());
         self_command("efc").args(["fluid", "entrypoint", FOLLOW]).arg(mountpoint).args(known).spawn()?;
@@ -310,6 +353,7 @@ fn follow(mountpoint: &Path, mut current: Option<SocketAddr>) -> Result<()> {
         match replace_program(mountpoint, None, &[format!("master={found}")]) {
             Ok(_) => {
                 info!(master = %found, "the mount has followed the master");
+                note_master(found);
                 (current, pause) = (Some(found), POLL_INTERVAL);
             }
             Err(e) => {

@@ -8,6 +8,7 @@
 //! summary      reports the statistics that `kubectl get dataset` shows
 //! columns      writes those statistics to the Kubernetes API for a ThinRuntime
 //! load         runs a DataLoad, which warms up the cache
+//! operator     keeps the masters on the nodes that have their state
 //! efc_runtime  implements the EFCRuntime, which passes arguments instead of an environment
 //! ```
 //! Fluid mounts a configuration file (`config`) into every Pod, and replaces it when the
@@ -19,11 +20,15 @@ mod config;
 mod count;
 mod efc_runtime;
 mod load;
+mod operator;
 mod run;
 mod summary;
 
 pub use config::Fluid;
 
+use crate::api::Api;
+use crate::guard::{Charge, Guard, Sight};
+use crate::run_until_stopped;
 use clap::Subcommand;
 use config::{Component, RuntimeConfig};
 use efc_client::cluster::ClusterView;
@@ -67,6 +72,19 @@ pub enum FluidCommand {
         #[arg(value_name = "DIRECTORY")]
         top: PathBuf,
     },
+    /// Keep the masters of all runtimes on the nodes that have their state
+    #[command(after_help = "Example (Deployment in k8s/fluid/operator.yaml):\n  args: [fluid, operate]")]
+    Operate,
+    /// Keep pods and this node until the clients have uploaded their files
+    #[command(after_help = "Example: efc fluid guard --node n1 --sessions /runtime-mnt/efc-sock")]
+    Guard {
+        /// Name of this node in Kubernetes
+        #[arg(long, value_name = "NAME", env = "NODE_NAME")]
+        node: String,
+        /// The directory that the clients of EFCRuntimes share
+        #[arg(long, value_name = "DIR")]
+        sessions: Option<PathBuf>,
+    },
     /// Run a component of an EFCRuntime (linked as /entrypoint.sh in the image)
     #[command(
         after_help = "Example: /entrypoint.sh fuse fs1.cn-hangzhou.nas.aliyuncs.com:/ /efc/efc-fuse readahead=64MiB"
@@ -84,33 +102,47 @@ impl FluidCommand {
     /// # Errors
     /// Returns the command's error.
     pub fn run(self) -> Result<()> {
-        if let FluidCommand::Entrypoint { words } = &self {
-            return efc_runtime::run(words);
-        }
-        if let FluidCommand::ClearMounts { top } = &self {
+        if matches!(self, FluidCommand::ClearMounts { .. } | FluidCommand::Operate | FluidCommand::Guard { .. }) {
             log::install("info", log::Format::Text, None)?;
-            return clear_mounts(top);
         }
-        let path = config_path();
-        let config = RuntimeConfig::read(&path)?;
-        if matches!(self, FluidCommand::Run) {
-            return run::run(&path, &config);
-        }
-        let filter = std::env::var(LogArgs::VARIABLE).unwrap_or_else(|_| "warn".into());
-        log::install(&filter, log::Format::Text, None)?;
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let done = runtime.block_on(async {
-            match self {
-                FluidCommand::Run | FluidCommand::ClearMounts { .. } | FluidCommand::Entrypoint { .. } => Ok(()),
-                FluidCommand::MountUfs => summary::report_reachable(&config).await,
-                FluidCommand::ReportSummary => summary::report(&config).await,
-                FluidCommand::Dataload => load::load(&config).await,
+        match self {
+            FluidCommand::Entrypoint { words } => efc_runtime::run(&words),
+            FluidCommand::ClearMounts { top } => clear_mounts(&top),
+            FluidCommand::Operate => {
+                let api = Api::in_cluster()?;
+                run_until_stopped(futures::future::join(operator::operate(&api), Charge::Fluid.sweep(&api)))
             }
-        });
-        // An unresponsive source must not prevent the process from exiting.
-        runtime.shutdown_background();
-        done
+            FluidCommand::Guard { node, sessions } => {
+                let guard = Guard::new(Charge::Fluid, &node, Some(Api::in_cluster()?));
+                run_until_stopped(guard.run(Sight { table: "/proc/1/mountinfo", runs: sessions }))
+            }
+            FluidCommand::Run => run::run(&config_path(), &RuntimeConfig::read(&config_path())?),
+            FluidCommand::MountUfs => run_entry(summary::report_reachable),
+            FluidCommand::ReportSummary => run_entry(summary::report),
+            FluidCommand::Dataload => run_entry(load::load),
+        }
     }
+}
+
+/// Runs one of the short commands that Fluid starts for a CacheRuntime.
+fn run_entry(entry: impl AsyncFnOnce(&RuntimeConfig) -> Result<()>) -> Result<()> {
+    let config = RuntimeConfig::read(&config_path())?;
+    let filter = std::env::var(LogArgs::VARIABLE).unwrap_or_else(|_| "warn".into());
+    log::install(&filter, log::Format::Text, None)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let done = runtime.block_on(entry(&config));
+    // An unresponsive source must not prevent the process from exiting.
+    runtime.shutdown_background();
+    done
+}
+
+/// Returns the masters of the Fluid runtime in whose Pod this process runs, if any. An element may
+/// hold several addresses, separated by semicolons.
+pub fn masters_of_pod() -> Vec<String> {
+    let Ok(config) = RuntimeConfig::read(&config_path()) else { return efc_runtime::noted_master() };
+    let options = std::env::var("MOUNT_OPTIONS").unwrap_or_default();
+    let thin = options.split(',').filter_map(|option| option.strip_prefix("master=")).map(String::from);
+    masters(&config).into_iter().chain(thin).collect()
 }
 
 fn config_path() -> PathBuf {

@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The masters' state directory. The CacheRuntimeClass mounts a volume there.
-const MASTER_DIR: &str = "/var/lib/efc/master";
+/// The volume for a master's state.
+const STATE_VOLUME: &str = "/var/lib/efc";
 /// The time limit for querying the size of a file system.
 const STATFS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -61,6 +61,8 @@ struct PodEnv {
     options: String,
     /// `POD_ROLE`, which our ThinRuntime profile sets from a label.
     role: String,
+    /// The directory for a master's state.
+    state: PathBuf,
 }
 
 impl PodEnv {
@@ -76,6 +78,7 @@ impl PodEnv {
             target: target.map(PathBuf::from),
             options: var("MOUNT_OPTIONS"),
             role: var("POD_ROLE"),
+            state: state_dir(),
         }
     }
 
@@ -96,7 +99,10 @@ pub(super) fn run(path: &Path, config: &RuntimeConfig) -> Result<()> {
     let fs_size = |dir: &Path| Ok(usage(dir, STATFS_TIMEOUT)?.map(|stat| stat.f_blocks * stat.f_frsize));
     let mut args = arguments(&pod, path, config, fs_size)?;
     match pod.component.as_str() {
-        "master" => count::start(path.into())?,
+        "master" => {
+            remove_other_states()?;
+            count::start(path.into())?;
+        }
         "worker" => {}
         _ => {
             // In a ThinRuntime, nothing else creates the mountpoint.
@@ -115,6 +121,28 @@ pub(super) fn run(path: &Path, config: &RuntimeConfig) -> Result<()> {
         worker.configured_sources = Some(sources_in(path.into()));
     }
     command.run()
+}
+
+/// Returns the name that the operator has given this master's state.
+fn state_name() -> Option<String> {
+    std::env::var("STATE").ok().filter(|name| !name.is_empty())
+}
+
+pub(super) fn state_dir() -> PathBuf {
+    Path::new(STATE_VOLUME).join(state_name().as_deref().unwrap_or("master"))
+}
+
+/// Removes what earlier runtimes of the same name have left in this master's volume.
+pub(super) fn remove_other_states() -> Result<()> {
+    let Some(own) = state_name() else { return Ok(()) };
+    for entry in fs_err::read_dir(STATE_VOLUME)? {
+        // Only the operator's names, which start with a UID.
+        let (path, name) = entry.map(|entry| (entry.path(), entry.file_name().to_string_lossy().into_owned()))?;
+        if name != own && name.split('-').map(str::len).take(5).eq([8, 4, 4, 4, 12]) {
+            fs_err::remove_dir_all(path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the dataset's sources. A DataLoad has no keys, so workers read these with their own. The
@@ -201,7 +229,7 @@ fn master(pod: &PodEnv, component: &Component) -> Result<Vec<String>> {
     args.push(format!("--node-id={}", number + 1));
     args.push(format!("--peers={}", peers.join(",")));
     if !component.options.contains_key("data-dir") {
-        args.push(format!("--data-dir={MASTER_DIR}"));
+        args.push(format!("--data-dir={}", pod.state.display()));
     }
     args.extend(flags(&component.options));
     Ok(args)
@@ -297,6 +325,7 @@ mod tests {
             target: None,
             options: options.into(),
             role: String::new(),
+            state: state_dir(),
         };
         let config = RuntimeConfig::parse(CONFIG).expect("config");
         // The disk at /a is smaller than its quota.
@@ -350,15 +379,8 @@ mod tests {
             let config = RuntimeConfig::parse(text).expect("config");
             let sources: Vec<_> = config.mounts.iter().map(|m| (m.name.as_str(), m.mount_point.as_str())).collect();
             assert_eq!(sources, [("train", "s3://demo"), ("labels", "nfs://10.88.0.1/srv/nas/labels")]);
-            let pod = PodEnv {
-                name: name.into(),
-                namespace: "default".into(),
-                runtime: String::new(),
-                component: component.into(),
-                target: None,
-                options: String::new(),
-                role: String::new(),
-            };
+            let (name, namespace) = (name.into(), "default".into());
+            let pod = PodEnv { name, namespace, component: component.into(), ..PodEnv::default() };
             arguments(&pod, Path::new("/f"), &config, |_| Ok(None)).expect("arguments").join(" ")
         };
         let cache = include_str!("golden/runtime.json");

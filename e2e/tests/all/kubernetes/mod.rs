@@ -11,6 +11,7 @@ mod isolation;
 mod kubelet;
 mod restarts;
 mod sidecar;
+mod uploads;
 
 use efc_e2e::cgroup::Cgroup;
 use efc_e2e::{Cluster, WorkerSpec, within};

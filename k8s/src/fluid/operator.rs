@@ -1,0 +1,193 @@
+//! `efc fluid operate`, which gives the masters of Fluid's runtimes what Fluid does not.
+//!
+//! It keeps each master on the node that has its state ([`crate::place`]), creates disruption
+//! budgets, and reports a dataset without a leader. Fluid has no template for an EFCRuntime's
+//! master, so this also completes that StatefulSet.
+
+use crate::api::{Api, list};
+use crate::place::{GATE, Group, Homes, POLL_EVERY, STATE_ANNOTATION};
+use efc_common::Result;
+use serde_json::{Value, json};
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+use tracing::{info, warn};
+
+/// The API groups and resources of the masters' workloads, with the label selector for each.
+const WORKLOADS: [(&str, &str, &str); 2] = [
+    ("workload.fluid.io/v1alpha1", "AdvancedStatefulSet", "cacheruntime.fluid.io/component-name"),
+    ("apps/v1", "StatefulSet", "role=efc-master"),
+];
+/// An election takes seconds, so a longer time without a leader is reported.
+const LEADERLESS_MAX: Duration = Duration::from_secs(15);
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
+
+/// The masters of one runtime.
+struct Managed {
+    group: Group,
+    /// The version of the workload at which all masters were ready.
+    settled: Value,
+    /// The number of masters for which the budget was made.
+    budgeted: usize,
+    leaderless_since: Option<Instant>,
+    warned_at: Option<Instant>,
+}
+
+/// Runs until the task is cancelled.
+pub(super) async fn operate(api: &Api) {
+    let (mut all, mut logged) = (HashMap::new(), None::<Instant>);
+    loop {
+        if let Err(e) = operate_once(api, &mut all).await
+            && logged.is_none_or(|at| at.elapsed() > REPEAT_AFTER)
+        {
+            logged = Some(Instant::now());
+            warn!(error = %e, "cannot look after some masters; trying again");
+        }
+        tokio::time::sleep(POLL_EVERY).await;
+    }
+}
+
+async fn operate_once(api: &Api, all: &mut HashMap<String, Managed>) -> Result<()> {
+    let (mut before, mut outcome) = (std::mem::take(all), Ok(()));
+    for (version, kind, selector) in WORKLOADS {
+        let resource = format!("{}s", kind.to_lowercase());
+        for mut set in api.list(&format!("/apis/{version}/{resource}"), &format!("labelSelector={selector}")).await? {
+            (set["apiVersion"], set["kind"]) = (version.into(), kind.into());
+            let [namespace, name, uid] = ["namespace", "name", "uid"].map(|field| text(&set["metadata"][field]));
+            let path = format!("/apis/{version}/namespaces/{namespace}/{resource}/{name}");
+            if !set["metadata"]["deletionTimestamp"].is_null() {
+                continue;
+            }
+            if list(&set["spec"]["template"]["spec"]["schedulingGates"]).any(|gate| gate["name"] == GATE) {
+                let managed = before.remove(uid).unwrap_or_else(|| Managed::new(namespace, name, path));
+                outcome = outcome.and(all.entry(uid.into()).or_insert(managed).tend(api, &set).await);
+            } else if let Some(change) = completion(&set) {
+                info!(namespace, name, "giving the master of an EFCRuntime a directory on its node");
+                outcome = outcome.and(api.merge_lists(&path, &change).await);
+            }
+        }
+    }
+    outcome
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn runtime_of(set: &Value) -> &Value {
+    &set["metadata"]["ownerReferences"][0]
+}
+
+/// Returns the patch for an EFCRuntime's StatefulSet. Alibaba's own image has no tag like ours.
+fn completion(set: &Value) -> Option<Value> {
+    let master = &set["spec"]["template"]["spec"]["containers"][0];
+    if runtime_of(set)["kind"] != "EFCRuntime" || !text(&master["image"]).ends_with("-root") {
+        return None;
+    }
+    let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
+    let state = field("STATE", &format!("metadata.annotations['{STATE_ANNOTATION}']"));
+    let mut container = json!({
+        "name": master["name"],
+        "env": [field("POD_NAMESPACE", "metadata.namespace"), field("POD_NAME", "metadata.name"), state],
+        "volumeMounts": [{"name": "state", "mountPath": "/var/lib/efc", "subPathExpr": "$(POD_NAMESPACE)/$(POD_NAME)"}],
+    });
+    if master["resources"]["requests"].is_null() && master["resources"]["limits"].is_null() {
+        container["resources"] = json!({"requests": {"cpu": "250m", "memory": "128Mi"}});
+    }
+    let pod = json!({
+        "schedulingGates": [{"name": GATE}],
+        "priorityClassName": "efc-fluid-master",
+        "containers": [container],
+        "volumes": [{"name": "state", "hostPath": {"path": "/var/lib/efc/fluid", "type": "DirectoryOrCreate"}}],
+    });
+    Some(json!({"spec": {"template": {"spec": pod}}}))
+}
+
+impl Managed {
+    fn new(namespace: &str, name: &str, path: String) -> Managed {
+        let group = Group::new(namespace, name, Homes::Annotations(path));
+        Managed { group, settled: Value::Null, budgeted: 0, leaderless_since: None, warned_at: None }
+    }
+
+    async fn tend(&mut self, api: &Api, set: &Value) -> Result<()> {
+        let (version, replicas) = (&set["metadata"]["resourceVersion"], &set["spec"]["replicas"]);
+        if *version == self.settled && set["status"]["readyReplicas"] == *replicas {
+            return Ok(());
+        }
+        self.group.replicas = replicas.as_u64().unwrap_or(1) as usize;
+        // Only the first master of an EFCRuntime runs.
+        let voters =
+            if runtime_of(set)["kind"] == "EFCRuntime" { self.group.replicas.min(1) } else { self.group.replicas };
+        self.group.is_alone = voters == 1;
+        let masters = self.group.place(api).await?;
+        let is_led = voters == 0 || masters[..voters].iter().any(|master| master.is_ready());
+        if masters.iter().all(|master| master.is_ready()) {
+            self.settled = version.clone();
+        }
+        let states = Vec::from_iter(masters[..voters].iter().map(ToString::to_string));
+        let reported = self.report(api, set, (!is_led).then(|| states.join(", "))).await;
+        let budgeted = self.keep_budget(api, set, voters).await;
+        reported.and(budgeted).inspect_err(|_| self.settled = Value::Null)
+    }
+
+    /// Lets a drain take only one master at a time.
+    async fn keep_budget(&mut self, api: &Api, set: &Value, voters: usize) -> Result<()> {
+        if voters == self.budgeted {
+            return Ok(());
+        }
+        let (metadata, (namespace, name)) = (&set["metadata"], (&self.group.namespace, &self.group.name));
+        let owner = json!({"apiVersion": set["apiVersion"], "kind": set["kind"], "name": name, "uid": metadata["uid"]});
+        let budget = json!({
+            "apiVersion": "policy/v1",
+            "kind": "PodDisruptionBudget",
+            "metadata": {"name": name, "ownerReferences": [owner]},
+            "spec": {"minAvailable": voters.saturating_sub(1), "selector": set["spec"]["selector"]},
+        });
+        let path = format!("/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets/{name}");
+        api.apply(&path, "efc", &budget).await?;
+        self.budgeted = voters;
+        Ok(())
+    }
+
+    /// Tells the runtime and its dataset of a missing leader, and of its return. `outage` describes
+    /// the masters if there is none.
+    async fn report(&mut self, api: &Api, set: &Value, outage: Option<String>) -> Result<()> {
+        self.leaderless_since = outage.as_ref().map(|_| self.leaderless_since.unwrap_or_else(Instant::now));
+        let is_due = self.leaderless_since.is_some_and(|since| since.elapsed() > LEADERLESS_MAX)
+            && self.warned_at.is_none_or(|at| at.elapsed() > REPEAT_AFTER);
+        if !is_due && (outage.is_some() || self.warned_at.is_none()) {
+            return Ok(());
+        }
+        let (runtime, namespace) = (runtime_of(set), &self.group.namespace);
+        let (version, name) = (text(&runtime["apiVersion"]), text(&runtime["name"]));
+        let dataset = api.get(&format!("/apis/{version}/namespaces/{namespace}/datasets/{name}")).await?;
+        let dataset = dataset.map(|dataset| ("Dataset", dataset["metadata"]["uid"].clone()));
+        for (kind, uid) in dataset.into_iter().chain([(text(&runtime["kind"]), runtime["uid"].clone())]) {
+            let about = json!({"apiVersion": version, "kind": kind, "namespace": namespace, "name": name, "uid": uid});
+            match &outage {
+                Some(states) => {
+                    let cure = "Bring a majority back. If it has lost its nodes or its data, run `efc masters rebuild` \
+                        in a surviving master";
+                    api.warn(&about, "NoLeader", &format!("The masters have no leader: {states}. {cure}.")).await?;
+                }
+                None => api.record(&about, "Normal", "LeaderElected", "The masters have a leader again.").await?,
+            }
+        }
+        self.warned_at = outage.map(|_| Instant::now());
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_efc_runtime_with_our_image_is_completed() {
+        let set = |kind: &str, image: &str| {
+            let pod = json!({"containers": [{"name": "efc-master", "image": image}]});
+            json!({"metadata": {"ownerReferences": [{"kind": kind}]}, "spec": {"template": {"spec": pod}}})
+        };
+        let cases = [("EFCRuntime", "efc:1-root"), ("EFCRuntime", "efc-master:v1.2"), ("Other", "efc:1-root")];
+        assert_eq!(cases.map(|(kind, image)| completion(&set(kind, image)).is_some()), [true, false, false]);
+    }
+}
