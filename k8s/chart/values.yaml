@@ -32,8 +32,9 @@ masters:
   # Without one, each master keeps its state in hostDir, and its pod returns to the same node.
   # `helm upgrade` cannot change this setting.
   storageClass: ""
+  # On a busy node, a master gets only the CPU time that it requests (see docs/guides/sizing.md).
   resources:
-    requests: {cpu: 50m, memory: 128Mi}
+    requests: {cpu: 250m, memory: 128Mi}
     limits: {memory: 1Gi}
   nodeSelector: {}
   tolerations: []
@@ -103,15 +104,18 @@ workers:
     # What each worker should send on average, as a Kubernetes quantity.
     bytesPerSecond: 1Gi
   resources:
-    requests: {cpu: 100m, memory: 2Gi}
+    requests: {cpu: 250m, memory: 2Gi}
     limits: {memory: 3Gi}
   nodeSelector: {}
   tolerations: []
 
 mounts:
-  # The combined memory limit for all processes of one mount. They run outside any pod, so reserve
-  # memory for them on the nodes.
+  # The combined memory limit for all processes of one mount.
   memoryLimit: 4GiB
+  # Mounts run outside any pod. These requests of the pod that starts them keep room for one mount
+  # on each node.
+  resources:
+    requests: {cpu: 100m, memory: 1Gi}
   nodeSelector: {}
   tolerations: [{operator: Exists}]
 

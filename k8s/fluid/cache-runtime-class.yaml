@@ -1,6 +1,9 @@
 # Defines the pods that a Fluid CacheRuntime runs (Fluid 1.1, alpha). Fluid applies changes in a
 # class to existing runtimes, so each EFC version has its own class. The quotas in `tieredStore`
-# determine how much memory the workers use.
+# determine how much memory the workers use. Apply operator.yaml first, or no master will start.
+#
+# Fluid replaces the resources of each pod's first container with those of the runtime. The requests
+# here are on other containers, and count for the whole pod.
 #
 # The certificates come from the Secrets efc-pki-ROLE in the dataset's namespace (see
 # docs/guides/fluid.md). Without these Secrets, connections are not encrypted.
@@ -12,34 +15,60 @@ fileSystemType: fuse.efc-cache
 topology:
   master:
     service: {headless: {}}
-    # The master gets its certificate here. EFC_PKI holds a client certificate for the commands that
-    # Fluid runs in this pod.
+    # The master gets its certificate here. EFC_PKI holds an administrator's certificate for the
+    # commands that run in this pod.
     options: {pki: /etc/efc/master}
     executionEntries:
       mountUFS: {command: [/usr/bin/efc, fluid, mount-ufs], timeout: 20}
       reportSummary: {command: [/usr/bin/efc, fluid, report-summary], timeout: 20}
     template:
       spec:
+        priorityClassName: efc-fluid-master
+        # The operator opens this gate, after it has tied the pod to the node that has its state.
+        schedulingGates: [{name: efc.io/place}]
+        topologySpreadConstraints:
+          - maxSkew: 1
+            topologyKey: kubernetes.io/hostname
+            whenUnsatisfiable: DoNotSchedule
+            nodeTaintsPolicy: Honor
+            labelSelector: {matchExpressions: [{key: cacheruntime.fluid.io/name, operator: Exists}]}
+            matchLabelKeys: [cacheruntime.fluid.io/component-name]
+        initContainers:
+          # Kubelet creates the directory for root.
+          - name: directory
+            image: efc.io/efc:1.0.0
+            command: [chown, "65532:65532", /var/lib/efc]
+            env:
+              - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+              - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            securityContext: {runAsUser: 0, capabilities: {drop: [ALL], add: [CHOWN]}}
+            resources: {requests: {cpu: 250m, memory: 128Mi}}
+            volumeMounts:
+              - {name: state, mountPath: /var/lib/efc, subPathExpr: $(POD_NAMESPACE)/$(POD_NAME)}
         containers:
           - name: master
             image: efc.io/efc:1.0.0
             args: [fluid, run]
-            env: [{name: EFC_PKI, value: /etc/efc/pki}, {name: EFC_INSECURE, value: "true"}]
+            env:
+              - {name: EFC_PKI, value: /etc/efc/pki}
+              - {name: EFC_INSECURE, value: "true"}
+              - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+              - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+              - {name: STATE, valueFrom: {fieldRef: {fieldPath: "metadata.annotations['efc.io/state']"}}}
             # Fluid gives up on a dataset if a master is not ready, so this probe only checks that
             # there is a leader.
             readinessProbe:
               httpGet: {path: /healthz, port: 7481}
-              periodSeconds: 5
+              periodSeconds: 3
             volumeMounts:
-              - {name: state, mountPath: /var/lib/efc}
+              - {name: state, mountPath: /var/lib/efc, subPathExpr: $(POD_NAMESPACE)/$(POD_NAME)}
               - {name: run, mountPath: /run/efc}
               - {name: master, mountPath: /etc/efc/master}
               - {name: pki, mountPath: /etc/efc/pki}
         volumes:
           - {name: master, secret: {secretName: efc-pki-master, optional: true}}
-          - {name: pki, secret: {secretName: efc-pki-client, optional: true}}
-          # A master that loses its state recovers it from the other masters.
-          - {name: state, emptyDir: {}}
+          - {name: pki, secret: {secretName: efc-pki-admin, optional: true}}
+          - {name: state, hostPath: {path: /var/lib/efc/fluid, type: DirectoryOrCreate}}
           - {name: run, emptyDir: {medium: Memory}}
   worker:
     service: {headless: {}}
@@ -47,6 +76,12 @@ topology:
       spec:
         # A stopping worker leaves the ring, and keeps serving until its clients have noticed.
         terminationGracePeriodSeconds: 45
+        priorityClassName: efc-fluid-worker
+        initContainers:
+          - name: requests
+            image: efc.io/efc:1.0.0
+            command: ["true"]
+            resources: {requests: {cpu: 250m, memory: 512Mi}}
         containers:
           - name: worker
             image: efc.io/efc:1.0.0
@@ -66,6 +101,7 @@ topology:
     template:
       spec:
         tolerations: [{operator: Exists}]
+        priorityClassName: system-node-critical
         # Gives the client time to flush recently written files to the origin.
         terminationGracePeriodSeconds: 150
         containers:
@@ -84,6 +120,7 @@ topology:
           - name: clear-mounts
             image: efc.io/efc:1.0.0
             args: [fluid, clear-mounts, /runtime-mnt]
+            resources: {requests: {cpu: 100m, memory: 256Mi}}
             securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0}
             volumeMounts:
               - {name: mounts, mountPath: /runtime-mnt, mountPropagation: Bidirectional}

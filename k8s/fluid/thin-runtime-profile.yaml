@@ -11,6 +11,7 @@ spec:
     imageTag: 1.0.0
     imagePullPolicy: IfNotPresent
     args: [fluid, run]
+    resources: {requests: {cpu: 100m, memory: 256Mi}}
     options:
       # Separate the masters with semicolons, because commas separate options.
       master: efc-master-0.efc-master.efc:7480;efc-master-1.efc-master.efc:7480;efc-master-2.efc-master.efc:7480
@@ -37,3 +38,7 @@ rules:
   - apiGroups: [data.fluid.io]
     resources: [datasets/status, thinruntimes/status]
     verbs: [patch]
+  # One client at a time holds a Lease, and does the counting.
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    verbs: [get, create, patch]

@@ -33,6 +33,12 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- join "," $all -}}
 {{- end -}}
 
+{{/* The variables with which commands reach the masters. Takes a dict with `root` and `pki`. */}}
+{{- define "efc.environment" -}}
+- {name: EFC_MASTER, value: {{ include "efc.masters" .root | quote }}}
+- {name: EFC_PKI, value: {{ .pki }}}
+{{- end -}}
+
 {{/* The name of a role's certificate Secret. Takes a dict with the keys `root` and `role`. */}}
 {{- define "efc.certificate" -}}
 {{ include "efc.name" (dict "root" .root "part" "pki") }}-{{ .role }}

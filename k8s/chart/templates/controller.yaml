@@ -52,10 +52,8 @@ spec:
             - --endpoint=/csi/csi.sock
             - --memory-limit={{ .Values.mounts.memoryLimit }}
             - --log-level={{ .Values.logLevel }}
-          # These variables also apply to commands run with `kubectl exec`.
           env:
-            - {name: EFC_MASTER, value: {{ include "efc.masters" . | quote }}}
-            - {name: EFC_PKI, value: /etc/efc/pki}
+            {{- include "efc.environment" (dict "root" . "pki" "/etc/efc/pki") | nindent 12 }}
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false

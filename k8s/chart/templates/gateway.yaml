@@ -58,14 +58,14 @@ spec:
           {{- include "efc.image" . | nindent 10 }}
           args:
             - gateway
-            - --master={{ include "efc.masters" . }}
-            - --pki=/etc/efc/pki
             - --listen=0.0.0.0:7490
             - --http=0.0.0.0:7491
             - {{ $gateway.tlsSecret | empty | ternary "--no-tls" "--tls=/etc/efc/tls" }}
             - {{ $gateway.keysSecret | empty | ternary "--anonymous" "--keys=/etc/efc/keys/keys" }}
             - --log-level={{ .Values.logLevel }}
             - {{ list "-ostaging=/data" $gateway.options | compact | join "," | quote }}
+          env:
+            {{- include "efc.environment" (dict "root" . "pki" "/etc/efc/pki") | nindent 12 }}
           {{- with $gateway.envSecret }}
           envFrom: [{secretRef: {name: {{ quote . }}}}]
           {{- end }}

@@ -98,9 +98,7 @@ spec:
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: STATE, valueFrom: {fieldRef: {fieldPath: "metadata.annotations['efc.io/state']"}}}
-            # These variables are for commands run with `kubectl exec`.
-            - {name: EFC_PKI, value: /etc/efc/admin}
-            - {name: EFC_MASTER, value: {{ include "efc.masters" . | quote }}}
+            {{- include "efc.environment" (dict "root" . "pki" "/etc/efc/admin") | nindent 12 }}
           ports:
             - {name: grpc, containerPort: 7480}
             - {name: http, containerPort: 7481}

@@ -63,8 +63,10 @@ spec:
             - --memory-limit={{ $root.Values.mounts.memoryLimit }}
             {{- end }}
             - --log-level={{ $root.Values.logLevel }}
-          {{- if not $isMount }}
           env:
+            # Mounts inherit these, so they name the driver's copy of the certificate.
+            {{- include "efc.environment" (dict "root" $root "pki" "/run/efc/pki") | nindent 12 }}
+          {{- if not $isMount }}
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             {{- with $root.Values.workloadIdentity.awsEndpoint }}
             - {name: AWS_ENDPOINT_URL_STS, value: {{ quote . }}}
@@ -83,8 +85,12 @@ spec:
             runAsGroup: 0
             readOnlyRootFilesystem: true
           resources:
+            {{- if $isMount }}
+            {{- toYaml $root.Values.mounts.resources | nindent 12 }}
+            {{- else }}
             requests: {cpu: 10m, memory: 64Mi}
             limits: {memory: 512Mi}
+            {{- end }}
           volumeMounts:
             - {name: kubelet, mountPath: {{ $root.Values.kubeletDir }}, mountPropagation: Bidirectional}
             - {name: run, mountPath: /run/efc, mountPropagation: Bidirectional}

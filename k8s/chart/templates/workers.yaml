@@ -1,6 +1,16 @@
 {{- $part := dict "root" . "part" "worker" }}
 {{- $name := include "efc.name" $part }}
 {{- $scaling := .Values.workers.autoscaling }}
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: {{ .Release.Namespace }}-{{ $name }}
+  labels:
+    {{- include "efc.labels" $part | nindent 4 }}
+description: No job displaces a cache worker, and no cache worker displaces a job.
+value: 1000000000
+preemptionPolicy: Never
+---
 apiVersion: apps/v1
 kind: {{ ternary "Deployment" "DaemonSet" $scaling.enabled }}
 metadata:
@@ -22,6 +32,7 @@ spec:
         {{- include "efc.selector" $part | nindent 8 }}
     spec:
       automountServiceAccountToken: false
+      priorityClassName: {{ .Release.Namespace }}-{{ $name }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
@@ -43,11 +54,9 @@ spec:
           args:
             - worker
             - --id=$(NODE_NAME)
-            - --master={{ include "efc.masters" . }}
             - --listen=0.0.0.0:7100
             - --advertise=$(POD_IP)
             - --http=0.0.0.0:7101
-            - --pki=/etc/efc/pki
             - --unix=/run/efc/worker.sock
             - --cache-memory={{ .Values.workers.cacheMemory }}:/memory
             - --cache-dir=/disk:{{ .Values.workers.cacheSize }}
@@ -59,6 +68,7 @@ spec:
             {{- end }}
             - --log-level={{ .Values.logLevel }}
           env:
+            {{- include "efc.environment" (dict "root" . "pki" "/etc/efc/pki") | nindent 12 }}
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
           ports:

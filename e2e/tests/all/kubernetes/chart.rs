@@ -104,6 +104,7 @@ fn the_chart_renders_valid_manifests() {
     }
     let examples = std::fs::read_dir(chart().join("../examples")).expect("examples");
     examples.for_each(|e| validate(&e.expect("entry").path()));
+    validate(&chart().join("../fluid/operator.yaml"));
     let count = |kind: &str| usual.iter().filter(|m| m["kind"] == kind).count();
     assert_eq!(["DaemonSet", "StatefulSet", "Deployment", "CSIDriver", "StorageClass"].map(count), [3, 1, 2, 1, 0]);
     assert!(usual.iter().any(|m| m["kind"] == "CSIDriver" && m["spec"]["requiresRepublish"] == true));
@@ -135,7 +136,9 @@ fn no_account_of_the_chart_can_read_the_authoritys_key() {
     let own_keys = "claims.source=s3://b,claims.secret=key,controller.secrets={other},sidecars.webhook=true";
     for (values, expected) in [("sidecars.webhook=true", &[][..]), (own_keys, &["other", "key"])] {
         let (all, mut readable) = (rendered(&[values]), Vec::new());
-        for rule in all.iter().flat_map(|manifest| list(manifest, "rules")) {
+        // The three-node test checks that a policy of the same name limits this role.
+        let is_limited = |m: &Value| all.iter().any(|policy| policy["spec"]["policyName"] == m["metadata"]["name"]);
+        for rule in all.iter().filter(|m| !is_limited(m)).flat_map(|manifest| list(manifest, "rules")) {
             let (verbs, names) = (list(rule, "verbs"), list(rule, "resourceNames"));
             let only = |allowed: &[&str]| verbs.iter().all(|verb| allowed.contains(&text(verb)));
             for resource in list(rule, "resources").iter().map(text) {
