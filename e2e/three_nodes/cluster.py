@@ -13,10 +13,12 @@ import hashlib
 import http.server
 import io
 import json
+import math
 import os
 import pathlib
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tarfile
@@ -110,6 +112,34 @@ def isolate(prepare, main):
 def spawn(name, *command, **environment):
     with open(STATE / f"log/{name}.log", "a") as log:
         return subprocess.Popen([str(word) for word in command], stdout=log, stderr=log, env={**os.environ, **environment})
+
+
+def relay(port, to, rates={}):
+    """Forwards 10.88.0.1:port to a local port. An upload whose URL has a key of `rates` gets that many bytes per second, even 0."""
+
+    def rate_of(request):
+        return min((rate for word, rate in list(rates.items()) if request.startswith(b"PUT") and word in request), default=math.inf)
+
+    def pump(source, sink):
+        request = b""
+        with contextlib.suppress(OSError):
+            while data := source.recv(4096):
+                if data.startswith((b"PUT /", b"GET /", b"HEAD /", b"POST /", b"DELETE /")):
+                    request = data.split(b"\r")[0]
+                while (rate := rate_of(request)) == 0:
+                    time.sleep(0.1)
+                sink.sendall(data)
+                time.sleep(len(data) / rate)
+            sink.shutdown(socket.SHUT_WR)
+
+    def serve(listener):
+        while True:
+            ends = listener.accept()[0], socket.create_connection(("127.0.0.1", to))
+            for pair in ends, ends[::-1]:
+                threading.Thread(target=pump, args=pair, daemon=True).start()
+
+    threading.Thread(target=serve, args=[socket.create_server(("10.88.0.1", port))], daemon=True).start()
+    return f"http://10.88.0.1:{port}"
 
 
 def make_identities():

@@ -1,10 +1,11 @@
-"""test.py PROGRAM installs the chart on three real nodes, and breaks things under a load.
+"""test.py PROGRAM installs the chart and a Fluid runtime on three real nodes, and breaks things under a load.
 
 The applications must see no error, no wrong byte and no lock with two holders. `./run kubernetes`
 installs what this needs and runs it.
 """
 
 import base64
+import contextlib
 import hashlib
 import json
 import os
@@ -16,18 +17,24 @@ import subprocess
 import sys
 import time
 
-from cluster import HERE, NODES, STATE, STORE, STORE_ROOT, Cluster, apply, get, is_ready, isolate, run, wait_for
+import fluid
+import oss2
+from cluster import HERE, NODES, STATE, STORE, STORE_ROOT, Cluster, apply, cgroups, get, is_ready, isolate, relay, run, spawn, wait_for
 
 PROGRAM = pathlib.Path(sys.argv[1]).resolve()
 ROOT = HERE.parent.parent
 K8S = ROOT / "k8s"
 MASTERS = [f"efc-master-{i}" for i in range(3)]
 ENDPOINT = f"endpoint={STORE}"
+KEY = {"name": "key", "namespace": "default"}
 # What users are promised.
 LEADER_SECONDS = 60
 SECRET_SECONDS = 120
 # For everything else, on a busy machine.
 TIMEOUT = 180
+KEEP_NODE = {"cluster-autoscaler.kubernetes.io/scale-down-disabled", "karpenter.sh/do-not-disrupt"}
+# A rate in bytes per second at which an upload outlasts every timeout of this test.
+CRAWL = 2048
 
 
 def kubectl(*arguments):
@@ -60,6 +67,11 @@ def wait_for_pods():
     assert sorted(homes().values()) == NODES, homes()
 
 
+def install(tag):
+    # The controller needs the images of the CSI provisioner and resizer, which are not here.
+    run("helm", "install", "efc", K8S / "chart", "-n", "efc", "--set", f"image.tag={tag},controller.replicas=0,workloadIdentity.awsEndpoint={STORE}")
+
+
 def make_images():
     """Makes two versions from the debug build. The loader ignores the bytes that set them apart."""
     run("objcopy", "--strip-all", PROGRAM, "efc")
@@ -74,41 +86,75 @@ def secret(name, key, namespace="default"):
     return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": {"akId": key, "akSecret": f"{key}-secret"}}
 
 
-def add_key(key):
+def add_key(key, policy="readwrite"):
     run("mc", "admin", "user", "add", "store", key, f"{key}-secret")
-    run("mc", "admin", "policy", "attach", "store", "readwrite", "--user", key)
+    run("mc", "admin", "policy", "attach", "store", policy, "--user", key)
 
 
-def application(node, attributes, **csi):
-    """Returns a pod that runs load.py on `node`, with its volume and its claim."""
-    name, size = f"load-{node}", {"storage": "1Gi"}
-    csi = {"driver": "csi.efc.io", "volumeHandle": name, "volumeAttributes": attributes, **csi}
-    directories = {"usr": "/usr", "test": str(HERE), "out": str(STATE / "out")}
-    mounts = [{"name": name, "mountPath": f"/{name}", "readOnly": name in ("usr", "test")} for name in ["data", *directories]]
-    volumes = [{"name": name, "hostPath": {"path": path}} for name, path in directories.items()]
+def claim(name, attributes, mode="ReadWriteMany", **csi):
+    """Creates a volume and its claim. Returns a pod's volume for it, and the fields of its mount."""
+    size, csi = {"storage": "1Gi"}, {"driver": "csi.efc.io", "volumeHandle": name, "volumeAttributes": attributes, **csi}
     specs = {
-        "PersistentVolume": {"capacity": size, "accessModes": ["ReadWriteMany"], "csi": csi},
-        "PersistentVolumeClaim": {"volumeName": name, "accessModes": ["ReadWriteMany"], "resources": {"requests": size}},
-        "Pod": {
-            "nodeName": node,
-            "terminationGracePeriodSeconds": 1,
-            "containers": [{"name": "load", "image": "test.local/shell:1", "command": ["/usr/bin/python3", "/test/load.py"], "volumeMounts": mounts}],
-            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}, *volumes],
-        },
+        "PersistentVolume": {"capacity": size, "accessModes": [mode], "csi": csi},
+        "PersistentVolumeClaim": {"volumeName": name, "accessModes": [mode], "resources": {"requests": size}},
     }
-    return [{"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec} for kind, spec in specs.items()]
+    apply(*({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec} for kind, spec in specs.items()))
+    return {"persistentVolumeClaim": {"claimName": name}}, {}
 
 
-def reports(node):
-    path = STATE / f"out/load-{node}"
+def application(name, node, data, script=None):
+    """Returns a pod that has the volume `data` at /data. It runs a shell script once, or else load.py for ever."""
+    directories = {"usr": "/usr", "test": str(HERE), "out": str(STATE / "out")}
+    mounts = [{"name": name, "mountPath": f"/{name}", "readOnly": name != "out"} for name in directories]
+    container = {"name": "load", "image": "test.local/shell:1", "volumeMounts": [{"name": "data", "mountPath": "/data", **data[1]}, *mounts]}
+    container["command"] = ["/bin/sh", "-ec", f"cd /data; {script}"] if script else ["/usr/bin/python3", "/test/load.py"]
+    spec = {
+        "nodeName": node,
+        "terminationGracePeriodSeconds": 1,
+        "restartPolicy": "Never" if script else "Always",
+        "containers": [container],
+        "volumes": [{"name": "data", **data[0]}, *({"name": name, "hostPath": {"path": path}} for name, path in directories.items())],
+    }
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
+
+
+def finish(pod):
+    """Runs a pod to its end, and returns its output."""
+    name = pod["metadata"]["name"]
+    apply(pod)
+    wait_for(f"the end of {name}", TIMEOUT, lambda: get("pod", name)["status"]["phase"] == "Succeeded")
+    return run("kubectl", "logs", name)
+
+
+def exists(pod):
+    return bool(run("kubectl", "get", "pod", pod, "--ignore-not-found"))
+
+
+def event(name, reason):
+    """Waits for an event about an object, and returns its message."""
+    selector = f"--field-selector=involvedObject.name={name},reason={reason}"
+    return wait_for(f"the event {reason} of {name}", TIMEOUT, lambda: get("events", selector)["items"])[0]["message"]
+
+
+def wait_for_annotations(node, is_kept):
+    annotations = lambda: KEEP_NODE & get("node", node)["metadata"]["annotations"].keys()
+    wait_for(f"the annotations of {node}", TIMEOUT, lambda: annotations() == (KEEP_NODE if is_kept else set()))
+
+
+def stored(directory):
+    return {json.loads(line)["key"] for line in run("mc", "ls", "--json", f"store/{directory}/").splitlines()}
+
+
+def reports(pod):
+    path = STATE / "out" / pod
     return path.read_text().splitlines() if path.exists() else []
 
 
-def check_load(nodes=NODES):
+def check_load(nodes=NODES, kind="load"):
     """Waits until the applications make progress, and checks all that they have reported."""
-    before = {node: len(reports(node)) for node in nodes}
-    wait_for("the applications", TIMEOUT, lambda: all(len(reports(node)) > count + 1 for node, count in before.items()))
-    lines = [line for node in NODES for line in reports(node)]
+    before = {f"{kind}-{node}": len(reports(f"{kind}-{node}")) for node in nodes}
+    wait_for("the applications", TIMEOUT, lambda: all(len(reports(pod)) > count + 1 for pod, count in before.items()))
+    lines = [line for node in NODES for line in reports(f"{kind}-{node}")]
     errors = [line for line in lines if not line.startswith("count ")]
     assert not errors, "\n".join(errors[:10])
     assert len(set(lines)) == len(lines), "two pods held the lock at once"
@@ -119,6 +165,20 @@ def mount_processes():
     """Returns the pids of the mount processes on all nodes."""
     found = subprocess.run("grep -lsx efc-mount /proc/[0-9]*/comm", shell=True, capture_output=True, text=True)
     return {int(path.split("/")[2]) for path in found.stdout.split()}
+
+
+def in_pod(name, *command):
+    return run("kubectl", "exec", name, "--", *command)
+
+
+def runtime_homes():
+    return {pod["metadata"]["name"]: pod["spec"].get("nodeName") for pod in fluid.pods("master")}
+
+
+def runtime_state():
+    """Returns the name of the Fluid runtime's cluster, and its clients' sessions."""
+    status, sessions = (json.loads(in_pod("photos-master-2", "efc", command, "-o", "json")) for command in ["status", "sessions"])
+    return status["cluster"], sorted(session["session"] for session in sessions["sessions"])
 
 
 def refused(word, *arguments):
@@ -133,6 +193,8 @@ def refused(word, *arguments):
 class Test:
     def __init__(self):
         self.cluster = Cluster()
+        self.rates = {}
+        self.slow_store = relay(9002, 9000, self.rates)
 
     def check_masters(self):
         wait_for("a leader", LEADER_SECONDS, lambda: efc("sessions") is not None)
@@ -144,8 +206,7 @@ class Test:
     def install_the_chart(self):
         run("kubectl", "create", "namespace", "efc")
         run("kubectl", "label", "namespace", "efc", "pod-security.kubernetes.io/enforce=privileged")
-        # The controller needs the images of the CSI provisioner and resizer, which are not here.
-        run("helm", "install", "efc", K8S / "chart", "-n", "efc", "--set", f"image.tag=old,controller.replicas=0,workloadIdentity.awsEndpoint={STORE}")
+        install("old")
         run("mc", "mb", "store/data", "store/backups")
         add_key("first")
         (STATE / "admin").mkdir()
@@ -174,15 +235,15 @@ class Test:
         efc("volume", "create", "data", "s3://data", "-O", ENDPOINT, "--size", "1GiB")
         self.definitions = definitions()
         (STATE / "out").mkdir()
-        bucket, key = {"source": "s3://data", "options": ENDPOINT}, {"name": "key", "namespace": "default"}
+        bucket = {"source": "s3://data", "options": ENDPOINT}
         # MinIO derives the role's name from the audience.
         role = base64.urlsafe_b64encode(hashlib.sha1(b"sts.amazonaws.com").digest()).decode().rstrip("=")
-        apply(
-            secret("key", "first"),
-            *application("n1", bucket, nodePublishSecretRef=key),
-            *application("n2", {"source": "dataset://data"}, nodePublishSecretRef=key),
-            *application("n3", {**bucket, "roleArn": f"arn:minio:iam:::role/{role}"}),
-        )
+        volumes = [
+            claim("bucket", bucket, nodePublishSecretRef=KEY),
+            claim("dataset", {"source": "dataset://data"}, nodePublishSecretRef=KEY),
+            claim("role", {**bucket, "roleArn": f"arn:minio:iam:::role/{role}"}),
+        ]
+        apply(secret("key", "first"), *(application(f"load-{node}", node, volume) for node, volume in zip(NODES, volumes)))
         check_load()
 
     def change_the_secret(self):
@@ -218,6 +279,38 @@ class Test:
             environment = dict(entry.split("=", 1) for entry in pathlib.Path(f"/proc/{pid}/environ").read_text().split("\0") if entry)
             assert "BEGIN CERTIFICATE" in pathlib.Path(f"/proc/{pid}/root{environment['SSL_CERT_FILE']}").read_text()
 
+    def kill_a_mount_for_memory(self):
+        [memory] = [group for group in cgroups("n1") if "memory" in group.parts]
+        [group] = [path.parent for path in memory.glob("efc/*/cgroup.procs") if path.read_text()]
+        limit = (group / "memory.limit_in_bytes").read_text()
+        deadline = time.monotonic() + TIMEOUT
+        # The kernel refuses a limit below the usage, so the limit follows the usage down.
+        while "oom_kill 0" in (group / "memory.oom_control").read_text():
+            assert time.monotonic() < deadline, "the kernel has killed nothing"
+            with contextlib.suppress(OSError):
+                (group / "memory.limit_in_bytes").write_text(str(int((group / "memory.usage_in_bytes").read_text()) - 4096))
+            time.sleep(0.001)
+        (group / "memory.limit_in_bytes").write_text(limit)
+        check_load()
+
+    def run_commands_without_naming_the_masters(self):
+        for component in ["master", "worker", "mount", "csi"]:
+            kubectl("exec", pods(component)[0]["metadata"]["name"], "--", "efc", "status")
+
+    def try_the_drivers_rights_on_other_things(self):
+        [driver] = [pod["metadata"]["name"] for pod in pods("csi") if pod["spec"]["nodeName"] == "n1"]
+        token = kubectl("create", "token", "efc-csi", "--bound-object-kind=Pod", f"--bound-object-name={driver}").strip()
+        for thing, change, word in [
+            ("pods/load-n2", {"metadata": {"finalizers": ["efc.io/uploads"]}}, "only the node"),
+            ("nodes/n2", {"metadata": {"annotations": {"efc.io/pending-writes": ""}}}, "only the node"),
+            ("pods/load-n1", {"spec": {"containers": [{"name": "load", "image": "other"}]}}, "only its own"),
+            ("pods/load-n1", {"metadata": {"finalizers": ["efc.io/other"]}}, "only its own"),
+            ("nodes/n1", {"metadata": {"labels": {"kubernetes.io/os": None}}}, "only its own"),
+        ]:
+            patch = ["curl", "-s", "--noproxy", "*", "--cacert", STATE / "ca.crt", "-XPATCH", "-d", json.dumps(change), f"-HAuthorization: Bearer {token}"]
+            reply = run(*patch, "-HContent-Type: application/strategic-merge-patch+json", f"https://10.88.0.1/api/v1/{'namespaces/default/' * ('pods' in thing)}{thing}")
+            assert word in reply, reply
+
     def drain_a_node(self):
         drain = ["drain", "--ignore-daemonsets", "--pod-selector=app.kubernetes.io/component=master"]
         node, other = homes()[MASTERS[1]], homes()[MASTERS[2]]
@@ -240,7 +333,12 @@ class Test:
     def upgrade_while_a_node_is_down(self):
         # The rollout starts with the last master, so that only one is left for a moment.
         node = homes()[MASTERS[0]]
+        options = {"source": "s3://data", "options": f"{ENDPOINT},writeback"}
+        apply(application("stranded", node, claim("stranded", options, nodePublishSecretRef=KEY), "sleep 1000"))
+        wait_for("a finalizer", TIMEOUT, lambda: get("pod", "stranded")["metadata"].get("finalizers"))
         self.cluster.cut_power(node)
+        run("kubectl", "delete", "pod", "stranded", "--force", "--wait=false")
+        run("kubectl", "annotate", "pod", "stranded", "efc.io/discard-writes=true")
         apply(secret("backup", "second", "efc"))
         # The test starts the job itself, so its schedule is a leap day.
         backup = f"backup.schedule=0 0 29 2 *,backup.to=s3://backups,backup.secret=backup,backup.options={ENDPOINT}"
@@ -252,6 +350,7 @@ class Test:
         wait_for("two new masters", TIMEOUT, lambda: sum(map(is_new, pods("master"))) == 2)
         self.check_masters()
         check_load([other for other in NODES if other != node])
+        wait_for("the release of the dead node's pod", TIMEOUT, lambda: not exists("stranded"))
         self.cluster.boot(node)
         wait_for("the end of the upgrade", TIMEOUT, lambda: all(map(is_new, pods())))
         wait_for_pods()
@@ -303,6 +402,133 @@ class Test:
         kubectl("wait", "--for=condition=Complete", "job/copy", "--timeout=100s")
         assert run("mc", "cat", "store/backups/copy/file") == "text"
 
+    def mount_the_volume_from_strmvols_article(self):
+        spawn("oss", PROGRAM.parent / "efc-oss-server", "--port=9103", "--bucket=imagenet", "--identity=oss:oss-secret")
+        wait_for("OSS", TIMEOUT, lambda: run("curl", "--noproxy", "*", "http://127.0.0.1:9103/-/stats"))
+        oss2.Bucket(oss2.Auth("oss", "oss-secret"), "http://127.0.0.1:9103", "imagenet").put_object("data/n01/f", b"picture")
+        # Only the driver and the address differ. An address that is not Alibaba's does not imply a region.
+        attributes = dict(bucket="imagenet", path="/data", url=relay(9003, 9103), region="cn-hangzhou", directMode="false", resourceLimit="4c8g")
+        volume = claim("pv-strmvol", attributes, "ReadOnlyMany", nodeStageSecretRef={"name": "strmvol-secret", "namespace": "default"})
+        apply(secret("strmvol-secret", "oss"))
+        assert finish(application("strmvol", "n2", volume, "cat n01/f")) == "picture"
+
+    def uninstall_the_chart_under_live_volumes(self):
+        run("helm", "uninstall", "efc", "-n", "efc")
+        kubectl("delete", "jobs", "--all")
+        wait_for("the end of the masters and drivers", TIMEOUT, lambda: not pods("master") and not pods("csi"))
+        install("new")
+        self.check_masters()
+        wait_for_pods()
+        check_load()
+        run("kubectl", "delete", "pods", "--all")
+        wait_for("the end of the mounts", TIMEOUT, lambda: not mount_processes())
+
+    def drain_a_node_whose_job_has_pending_uploads(self):
+        policy = [{"Effect": effect, "Action": [f"s3:{action}"], "Resource": [f"arn:aws:s3:::{keys}"]} for effect, action, keys in [("Allow", "*", "*"), ("Deny", "PutObject", "data/refused")]]
+        (STATE / "policy").write_text(json.dumps({"Version": "2012-10-17", "Statement": policy}))
+        run("mc", "admin", "policy", "create", "store", "picky", STATE / "policy")
+        add_key("third", "picky")
+        apply(secret("key", "third"))
+        self.output = claim("output", {"source": "s3://data", "options": f"endpoint={self.slow_store},writeback"}, nodePublishSecretRef=KEY)
+        self.rates.update({b"/job/": CRAWL, b"/neighbour/pending": CRAWL})
+        (STATE / "out/content").write_bytes(os.urandom(900_000))
+        write_later = "until [ -e /out/go ]; do sleep 0.2; done; cp /out/content neighbour/pending; touch /out/gone; sleep 1000"
+        apply(application("neighbour", "n3", self.output, f"mkdir neighbour; echo safe >neighbour/synced; sync neighbour/synced; {write_later}"))
+        wait_for("the neighbour", TIMEOUT, lambda: "synced" in stored("data/neighbour"))
+        job = application("job", "n3", self.output, "mkdir job; for i in 1 2 3 4 5; do cp /out/content job/$i; done")
+        apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": job["metadata"], "spec": {"template": {"spec": job["spec"]}}})
+        (STATE / "out/go").touch()
+        run("kubectl", "wait", "--for=condition=Complete", "job/job", "--timeout=100s")
+        wait_for("the neighbour's file", TIMEOUT, (STATE / "out/gone").exists)
+        drain = spawn("drain", "kubectl", "drain", "n3", "--ignore-daemonsets", "--pod-selector=job-name=job")
+        [pod] = get("pods", "-l", "job-name=job")["items"]
+        message = event(pod["metadata"]["name"], "WaitingForUploads")
+        assert "/job/5" in message and "neighbour" not in message, message
+        wait_for_annotations("n3", True)
+        assert drain.poll() is None and not stored("data/job") & set("12345")
+        self.rates[b"/job/"] = 200_000
+        assert drain.wait(TIMEOUT) == 0
+        self.cluster.cut_power("n3")
+        self.check_output("data/job")
+
+    def check_output(self, directory):
+        for name in "12345":
+            run("mc", "cp", f"store/{directory}/{name}", STATE / "copy")
+            assert (STATE / "copy").read_bytes() == (STATE / "out/content").read_bytes()
+
+    def reboot_that_node_with_another_pods_uploads_pending(self):
+        self.cluster.boot("n3")
+        run("kubectl", "uncordon", "n3")
+        event("neighbour", "WritesLost")
+        assert "pending changes" in run("kubectl", "describe", "node", "n3")
+        assert "pending" not in stored("data/neighbour") and run("mc", "cat", "store/data/neighbour/synced") == "safe\n"
+        wait_for_annotations("n3", False)
+        run("kubectl", "delete", "pod", "neighbour")
+
+    def report_a_conflict_and_give_a_refused_file_up(self):
+        self.rates[b"/contested"] = 0
+        finish(application("unlucky", "n1", self.output, "cp /out/content contested; echo text >refused; touch done"))
+        run("mc", "pipe", "store/data/contested", stdin="theirs")
+        run("kubectl", "delete", "pod", "unlucky", "--wait=false")
+        del self.rates[b"/contested"]
+        assert "/contested" in event("unlucky", "WriteConflict")
+        assert re.search("/refused.*efc.io/discard-writes", event("unlucky", "UploadRefused")) and exists("unlucky")
+        run("kubectl", "annotate", "pod", "unlucky", "efc.io/discard-writes=true")
+        wait_for("the end of the pod", TIMEOUT, lambda: not exists("unlucky"))
+        assert "/refused are discarded" in event("unlucky", "WritesDiscarded") and "done" not in stored("data")
+
+    def create_a_runtime(self, endpoint=STORE, options={}):
+        fluid.create("s3://fluid", endpoint, "key", options)
+        wait_for("the runtime's pods", TIMEOUT, lambda: [is_ready(pod) for pod in fluid.pods()] == [True] * 8)
+        for client in fluid.pods("client"):
+            wait_for("a mount", TIMEOUT, lambda: in_pod(client["metadata"]["name"], "grep", f"{fluid.TARGET} fuse", "/proc/mounts"))
+        assert sorted(runtime_homes().values()) == NODES
+
+    def start_applications_on_a_fluid_runtime(self):
+        run("mc", "mb", "store/fluid")
+        fluid.install()
+        self.create_a_runtime()
+        (STATE / "out/no-locks").unlink()
+        apply(*(application(f"fluid-{node}", node, fluid.volume()) for node in NODES))
+        check_load(kind="fluid")
+        for part in "worker", "client":
+            in_pod(fluid.pods(part)[0]["metadata"]["name"], "efc", "status")
+        assert get("poddisruptionbudget", "photos-master")["status"]["desiredHealthy"] == 2
+
+    def delete_one_two_and_all_of_its_masters(self):
+        homes, before = runtime_homes(), runtime_state()
+        for count in 1, 2, 3:
+            run("kubectl", "delete", "pod", *list(homes)[:count])
+            assert wait_for("a leader", LEADER_SECONDS, runtime_state) == before, "the masters have lost something"
+            check_load(kind="fluid")
+            wait_for("the masters", TIMEOUT, lambda: [is_ready(pod) for pod in fluid.pods("master")] == [True] * 3)
+            assert runtime_homes() == homes
+        run("kubectl", "delete", "pod", *(f"fluid-{node}" for node in NODES))
+
+    def describe_a_dataset_without_a_leader(self):
+        masters, nodes = zip(*list(runtime_homes().items())[:2])
+        run("kubectl", "cordon", *nodes)
+        run("kubectl", "delete", "pod", *masters)
+        text = f"{masters[0]} waits for the node {nodes[0]}"
+        wait_for("the warning", TIMEOUT, lambda: text in run("kubectl", "describe", "dataset", fluid.NAME))
+        run("kubectl", "uncordon", *nodes)
+        event(fluid.NAME, "LeaderElected")
+
+    def create_the_dataset_again_with_writeback(self):
+        cluster, _ = runtime_state()
+        run("kubectl", "delete", "dataset,cacheruntime", fluid.NAME)
+        wait_for("the end of the runtime", TIMEOUT, lambda: not fluid.pods())
+        self.create_a_runtime(self.slow_store, {"writeback": ""})
+        assert runtime_state()[0] != cluster
+        self.rates[b"/job/"] = CRAWL
+        finish(application("writer", "n2", fluid.volume(), "mkdir job; for i in 1 2 3 4 5; do cp /out/content job/$i; done"))
+        run("kubectl", "delete", "pod", "writer", "--wait=false")
+        wait_for_annotations("n2", True)
+        assert exists("writer")
+        del self.rates[b"/job/"]
+        wait_for("the end of the pod", TIMEOUT, lambda: not exists("writer"))
+        self.check_output("fluid/job")
+
 
 def main():
     begun, test = time.monotonic(), Test()
@@ -316,12 +542,24 @@ def main():
         test.delete_two_masters,
         test.delete_every_pod,
         test.kill_the_mounts_whose_containers_are_gone,
+        test.kill_a_mount_for_memory,
+        test.run_commands_without_naming_the_masters,
+        test.try_the_drivers_rights_on_other_things,
         test.drain_a_node,
         test.revoke_the_old_key,
         test.upgrade_while_a_node_is_down,
         test.rebuild_from_the_last_disk,
         test.restore_the_scheduled_backup,
         test.add_a_gateway_and_a_scheduled_copy,
+        test.mount_the_volume_from_strmvols_article,
+        test.uninstall_the_chart_under_live_volumes,
+        test.drain_a_node_whose_job_has_pending_uploads,
+        test.reboot_that_node_with_another_pods_uploads_pending,
+        test.report_a_conflict_and_give_a_refused_file_up,
+        test.start_applications_on_a_fluid_runtime,
+        test.delete_one_two_and_all_of_its_masters,
+        test.describe_a_dataset_without_a_leader,
+        test.create_the_dataset_again_with_writeback,
     ]:
         try:
             step()
