@@ -37,6 +37,8 @@ const TICK: Duration = Duration::from_millis(500);
 const LIST_EVERY: Duration = Duration::from_secs(2);
 /// How long the API is left alone after a failure, so that it does not slow the unpublishing.
 const API_PAUSE: Duration = Duration::from_secs(10);
+/// How often the guard looks for finalizers that it has lost track of.
+const ADOPT_EVERY: Duration = Duration::from_secs(300);
 /// How long a node stays annotated after its last upload. It limits the writes to the API.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
 
@@ -97,8 +99,8 @@ impl Guard {
 
     /// Guards the node until the task is cancelled.
     pub(crate) async fn run(&self, sight: Sight) {
-        let (mounts, writers, pods) = Default::default();
-        let mut watch = Watch { guard: self, sight, mounts, writers, pods, listed: None, busy: None, is_marked: None };
+        let (mounts, writers, pods, listed, adopted, busy, is_marked) = Default::default();
+        let mut watch = Watch { guard: self, sight, mounts, writers, pods, listed, adopted, busy, is_marked };
         let (mut failure, mut failed_at) = (String::new(), None::<Instant>);
         loop {
             if let Err(e) = watch.look().await {
@@ -106,7 +108,10 @@ impl Guard {
             }
             match &self.api {
                 None => watch.writers.retain(|_, writer| !writer.is_done()),
-                Some(_) if failed_at.is_some_and(|at| at.elapsed() < API_PAUSE) => {}
+                Some(_) if failed_at.is_some_and(|at| at.elapsed() < API_PAUSE) => {
+                    let is_old = |writer: &Writer| writer.ended.is_some_and(|at| at.elapsed() > ADOPT_EVERY);
+                    watch.writers.retain(|_, writer| !(writer.is_done() && is_old(writer)));
+                }
                 Some(api) => {
                     let failed = watch.tell(api).await.err().map(|e| e.to_string());
                     failed_at = failed.as_ref().map(|_| Instant::now());
@@ -132,6 +137,8 @@ struct Watch<'a> {
     pods: HashMap<String, Value>,
     /// When the pods were last fetched.
     listed: Option<Instant>,
+    /// When the held pods were last adopted.
+    adopted: Option<Instant>,
     /// When the node last had pending changes.
     busy: Option<Instant>,
     /// Whether the node has the annotations, if that is known.
@@ -182,7 +189,7 @@ impl Watch<'_> {
     /// Brings the node, the pods and their events up to date.
     async fn tell(&mut self, api: &Api) -> Result<()> {
         let Guard { charge, node, .. } = self.guard;
-        if self.listed.is_none() {
+        if self.adopted.is_none_or(|at| at.elapsed() > ADOPT_EVERY) {
             // The adopted pods must be looked at before any is released.
             return self.adopt(api).await;
         }
@@ -221,7 +228,7 @@ impl Watch<'_> {
     /// Takes over the pods that an earlier guard has held, and reports what a reboot has cost.
     async fn adopt(&mut self, api: &Api) -> Result<()> {
         let node = api.get(&format!("/api/v1/nodes/{}", self.guard.node)).await?.unwrap_or_default();
-        let loss = marks::has_lost_changes(&node)?.then_some(
+        let loss = (self.adopted.is_none() && marks::has_lost_changes(&node)?).then_some(
             "The node went down with pending changes. Closed files that were neither synced nor replicated may be \
              missing. Use fsync or write_replicas for those that must survive.",
         );
@@ -234,6 +241,7 @@ impl Watch<'_> {
             let writer = self.writers.entry(uid.clone()).or_insert_with(|| Writer::new(uid));
             writer.news.extend(loss.map(|text| ("WritesLost", text.into())));
         }
+        self.adopted = Some(Instant::now());
         Ok(())
     }
 
