@@ -15,6 +15,7 @@ mod containers;
 mod contract;
 mod crash;
 mod dashboard;
+mod direct;
 mod efc_runtime;
 mod environment;
 mod failover;

@@ -290,6 +290,10 @@ impl fuser::Filesystem for Adapter {
         // The kernel names a lock owner only in direct reads (`fuse_send_read` in fs/fuse/file.c).
         let at = ReadAt { offset, size, for_cache: lock_owner.is_none() };
         self.run(req, FuseOp::Read, ino, reply, move |fs, c, s| fs.read(c, ino.0, fh.0, at, ReadReply::new(s, size)));
+        if !at.for_cache {
+            // The kernel never interrupts an asynchronous read, although a killed process waits for it.
+            self.conn.interrupts.interrupt(req.request_id().0);
+        }
     }
 
     fn write(

@@ -161,6 +161,9 @@ impl InitRequest {
             | InitFlags::FUSE_HAS_RESEND
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
         flags.set(InitFlags::FUSE_NO_OPEN_SUPPORT, config.no_open);
+        // Without this flag, libaio and io_uring read one request at a time. It would also split a
+        // large direct append into concurrent WRITEs, which could then change places.
+        flags.set(InitFlags::FUSE_ASYNC_DIO, config.no_open);
         // The kernel allows idmapped mounts (pods with `hostUsers: false`) only if it checks
         // permissions itself.
         flags.set(InitFlags::FUSE_ALLOW_IDMAP, config.default_permissions && !config.needs_ids);
