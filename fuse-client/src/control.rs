@@ -155,6 +155,8 @@ pub struct DirtyReply {
     pub lost: Vec<Dirty>,
     /// The major and minor number of the mount.
     pub device: Option<(u32, u32)>,
+    /// The PersistentVolume, if the mount serves only one.
+    pub volume: String,
 }
 
 /// Handles control requests.

@@ -43,6 +43,8 @@ pub struct ControlHandler {
     pub mountpoint: PathBuf,
     /// The major and minor number of the mount, if they are known.
     pub device: Option<(u32, u32)>,
+    /// The PersistentVolume, if the mount serves only one.
+    pub volume: String,
     /// The `SOURCE` argument as the user gave it.
     pub source: String,
     /// When the process began to serve.
@@ -217,7 +219,7 @@ impl ControlHandler {
                 source.vfs.dirty(Some(&path)).await?;
             }
         }
-        let mut reply = DirtyReply { device: self.device, ..DirtyReply::default() };
+        let mut reply = DirtyReply { device: self.device, volume: self.volume.clone(), ..DirtyReply::default() };
         let sources = self.sources_at("");
         let has_writable = sources.iter().any(|(_, source, _)| !source.vfs.is_read_only());
         for (at, source, _) in sources.iter().filter(|(_, source, _)| !(has_writable && source.vfs.is_read_only())) {

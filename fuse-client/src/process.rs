@@ -325,6 +325,7 @@ impl MountProcess {
         let control_handler = Arc::new(ControlHandler {
             mountpoint: spec.mountpoint.clone(),
             device: if is_sidecar { crate::kernel::mounted_at(&spec.mountpoint)? } else { Some(mount.device()) },
+            volume: options.labels.pv.clone(),
             source: spec.source.clone(),
             started: Instant::now(),
             exposition,

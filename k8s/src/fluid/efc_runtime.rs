@@ -8,11 +8,11 @@
 //! - The master announces itself to every worker with `master HOST:PORT`.
 //! - A client sends `who` to any worker. The reply is the master's address or an empty line.
 //!
-//! If the master's address changes, each worker exits and Kubernetes restarts it. Each mount that
+//! If the master's address changes, each worker starts again. Each mount that
 //! uses the cluster's cache is handed over to a new process, which gets the new address.
 
 use super::MASTER_PORT;
-use super::run::{command, create_mountpoint, remove_other_states, state_dir};
+use super::run::{bare_flag, command, create_mountpoint, remove_other_states, state_dir};
 use efc_common::cli::set_process_name;
 use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result, log};
@@ -231,8 +231,12 @@ impl Rendezvous {
         let mut master = self.master.lock();
         if let Some(address) = line.strip_prefix("master ").and_then(|a| a.parse().ok()) {
             if master.replace(address).is_some_and(|before| before != address) {
-                warn!(%address, "the master has moved; exiting so that Kubernetes restarts this worker");
-                std::process::exit(0);
+                // After an exit, kubelet would back off, and no client could find the master.
+                warn!(%address, "the master has moved; starting this worker again");
+                let mut args = std::env::args();
+                let failed = self_command(&args.next().unwrap_or_default()).args(args).exec();
+                warn!(error = %failed, "cannot start again; exiting");
+                std::process::exit(1);
             }
             self.known.notify_all();
         }
@@ -377,7 +381,7 @@ fn mount_args(source: &str, mountpoint: &Path, raw_options: &str, master: Option
     let mut all = vec!["rw".into(), format!("subtype={SUBTYPE}"), format!("fsname=alifuse.{SUBTYPE}:{source}")];
     all.extend(master.map(|address| format!("master={address}")));
     let own = split(&[raw_options.to_string()]).into_iter().filter(|(name, _)| known(name));
-    all.extend(own.map(|(name, value)| options::text(name, value)));
+    all.extend(own.map(|(name, value)| bare_flag(&options::text(name, value))));
     let mut args = vec!["mount".into(), "--foreground".into(), format!("nfs://{}", source.trim_end_matches('/'))];
     args.push(mountpoint.display().to_string());
     args.extend(all.into_iter().flat_map(|o| ["-o".into(), o]));

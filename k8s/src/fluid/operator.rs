@@ -6,7 +6,8 @@
 
 use crate::api::{Api, list};
 use crate::place::{GATE, Group, Homes, POLL_EVERY, STATE_ANNOTATION};
-use efc_common::Result;
+use efc_common::{Error, Kind, Result};
+use futures::future::join_all;
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -19,6 +20,9 @@ const WORKLOADS: [(&str, &str, &str); 2] = [
 ];
 /// An election takes seconds, so a longer time without a leader is reported.
 const LEADERLESS_MAX: Duration = Duration::from_secs(15);
+/// Anybody can create a workload that looks like ours, and it must not hold the others up.
+const MASTERS_MAX: u64 = 9;
+const TEND_TIMEOUT: Duration = Duration::from_secs(10);
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The masters of one runtime.
@@ -47,25 +51,31 @@ pub(super) async fn operate(api: &Api) {
 }
 
 async fn operate_once(api: &Api, all: &mut HashMap<String, Managed>) -> Result<()> {
-    let (mut before, mut outcome) = (std::mem::take(all), Ok(()));
+    let (mut before, mut outcome, mut gated) = (std::mem::take(all), Ok(()), Vec::new());
     for (version, kind, selector) in WORKLOADS {
         let resource = format!("{}s", kind.to_lowercase());
         for mut set in api.list(&format!("/apis/{version}/{resource}"), &format!("labelSelector={selector}")).await? {
             (set["apiVersion"], set["kind"]) = (version.into(), kind.into());
             let [namespace, name, uid] = ["namespace", "name", "uid"].map(|field| text(&set["metadata"][field]));
             let path = format!("/apis/{version}/namespaces/{namespace}/{resource}/{name}");
-            if !set["metadata"]["deletionTimestamp"].is_null() {
+            if !set["metadata"]["deletionTimestamp"].is_null() || set["spec"]["replicas"].as_u64() > Some(MASTERS_MAX) {
                 continue;
             }
             if list(&set["spec"]["template"]["spec"]["schedulingGates"]).any(|gate| gate["name"] == GATE) {
                 let managed = before.remove(uid).unwrap_or_else(|| Managed::new(namespace, name, path));
-                outcome = outcome.and(all.entry(uid.into()).or_insert(managed).tend(api, &set).await);
+                gated.push((managed, set));
             } else if let Some(change) = completion(&set) {
                 info!(namespace, name, "giving the master of an EFCRuntime a directory on its node");
                 outcome = outcome.and(api.merge_lists(&path, &change).await);
             }
         }
     }
+    let tended = join_all(gated.iter_mut().map(async |(managed, set)| {
+        let late = || Error::new(Kind::Timeout, "the masters keep changing").with("name", &set["metadata"]["name"]);
+        tokio::time::timeout(TEND_TIMEOUT, managed.tend(api, set)).await.unwrap_or_else(|_| Err(late()))
+    }));
+    let outcome = tended.await.into_iter().fold(outcome, Result::and);
+    all.extend(gated.into_iter().map(|(managed, set)| (text(&set["metadata"]["uid"]).into(), managed)));
     outcome
 }
 

@@ -277,6 +277,13 @@ fn flags(options: &BTreeMap<String, String>) -> impl Iterator<Item = String> {
     })
 }
 
+/// Turns `NAME=` and `NAME=true` into `NAME` if that option is a flag. Fluid writes maps this way.
+pub(super) fn bare_flag(option: &str) -> String {
+    let name = option.strip_suffix("=true").or(option.strip_suffix('='));
+    let is_flag = |name: &&str| efc_source::options::OPTIONS.iter().any(|o| o.name == *name && o.value.is_empty());
+    name.filter(is_flag).unwrap_or(option).into()
+}
+
 fn source(path: &Path) -> String {
     format!("fluid://{}", path.display())
 }
@@ -298,7 +305,7 @@ fn client(pod: &PodEnv, path: &Path, config: &RuntimeConfig) -> Vec<String> {
     // Ignore `ro` and `rw`, because the dataset's access modes decide whether the mount is
     // writable.
     let extra = pod.options.split(',').filter(|o| !matches!(*o, "" | "ro" | "rw"));
-    options.extend(extra.map(String::from));
+    options.extend(extra.map(bare_flag));
     let mut args = vec!["mount".into(), "--foreground".into(), source(path)];
     args.push(target(pod, config).display().to_string());
     args.extend(options.into_iter().flat_map(|o| ["-o".into(), o]));
@@ -369,6 +376,8 @@ mod tests {
         };
         assert_eq!(args("client", "demo-client-x", "").join(" "), expected("efc-cache", ""));
         assert_eq!(args("", "demo-fuse-x", "ro,memory=2GiB").join(" "), expected("efc-thin", " -o memory=2GiB"));
+        let flags = ["writeback=", "writeback=true", "path_style=true"].map(bare_flag);
+        assert_eq!(flags, ["writeback", "writeback", "path_style=true"]);
     }
 
     /// The golden files were written by Fluid's controllers (1.1.0-36f0467) for a CacheRuntime and

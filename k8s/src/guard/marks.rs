@@ -17,6 +17,8 @@ const PENDING: &str = "efc.io/pending-writes";
 const SWEEP_EVERY: Duration = Duration::from_secs(15);
 /// How long a node must be unready before its deleted pods stop waiting for it.
 const NODE_PATIENCE: Duration = Duration::from_secs(300);
+/// How long a node's guard gets to act on an operator's decision to give up. It may be gone.
+const GUARD_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Whose volumes a guard looks after. A node can have one guard of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,34 +62,40 @@ impl Charge {
 
     /// Releases the deleted pods whose nodes can no longer do so, until the task is cancelled.
     pub(crate) async fn sweep(self, api: &Api) {
-        let mut unready = HashMap::new();
+        let mut stuck = HashMap::new();
         loop {
-            if let Err(e) = self.sweep_once(api, &mut unready).await {
+            if let Err(e) = self.sweep_once(api, &mut stuck).await {
                 warn!(error = %e, "cannot release the pods of lost nodes");
             }
             tokio::time::sleep(SWEEP_EVERY).await;
         }
     }
 
-    /// `unready` has the time since which each node has been found unready.
-    async fn sweep_once(self, api: &Api, unready: &mut HashMap<String, Instant>) -> Result<()> {
+    /// `stuck` has the time since which each pod has been found given up, or on an unready node.
+    async fn sweep_once(self, api: &Api, stuck: &mut HashMap<String, Instant>) -> Result<()> {
         let pods = api.list("/api/v1/pods", &format!("labelSelector={}", self.mark())).await?;
-        let before = std::mem::take(unready);
+        let before = std::mem::take(stuck);
         for pod in pods.iter().filter(|pod| !pod["metadata"]["deletionTimestamp"].is_null()) {
             let name = pod["spec"]["nodeName"].as_str().unwrap_or_default();
-            let node = api.get(&format!("/api/v1/nodes/{name}")).await?;
-            if node.as_ref().is_some_and(|node| has_condition(node, "Ready")) {
+            let node = api.get(&format!("/api/v1/nodes/{name}")).await?.unwrap_or_default();
+            let is_off = list(&node["spec"]["taints"]).any(|taint| taint["key"] == "node.kubernetes.io/out-of-service");
+            let patience = match (has_condition(&node, "Ready"), is_given_up(pod)) {
+                (true, false) => continue,
+                (true, true) => GUARD_PATIENCE,
+                (false, false) if !node.is_null() && !is_off => NODE_PATIENCE,
+                (false, _) => Duration::ZERO,
+            };
+            let uid = pod["metadata"]["uid"].to_string();
+            let since = before.get(&uid).copied().unwrap_or_else(Instant::now);
+            if since.elapsed() < patience {
+                stuck.insert(uid, since);
                 continue;
             }
-            let since = *unready.entry(name.into()).or_insert(before.get(name).copied().unwrap_or_else(Instant::now));
-            let is_off = |taint: &Value| taint["key"] == "node.kubernetes.io/out-of-service";
-            let is_lost = node.is_none_or(|node| list(&node["spec"]["taints"]).any(is_off));
-            if is_lost || is_given_up(pod) || since.elapsed() > NODE_PATIENCE {
-                let text = format!("The node {name} is down or gone. Files that it had not uploaded may be lost.");
-                api.warn(&reference("Pod", pod), "NodeLost", &text).await?;
-                self.release(api, pod).await?;
-                info!(pod = %path_of(pod), node = name, "released a pod of a lost node");
-            }
+            let text = format!("The node {name} or its guard is down. Files that it had not uploaded may be lost.");
+            // A namespace that is being deleted takes no events.
+            let recorded = api.warn(&reference("Pod", pod), "NodeLost", &text).await.is_ok();
+            let released = self.release(api, pod).await;
+            info!(pod = %path_of(pod), node = name, recorded, ?released, "releasing a pod that its node cannot");
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ mod writer;
 
 pub(crate) use marks::Charge;
 
-use crate::api::Api;
+use crate::api::{Api, list};
 use backlog::{Backlog, Binding, bindings, pod_of};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::writeback_sockets;
@@ -208,15 +208,16 @@ impl Watch<'_> {
             self.pods = self.writers.keys().map(|uid| (uid.clone(), all.remove(uid).unwrap_or_default())).collect();
         }
         // One pod's failure must not hold the others up.
-        let mut outcome = Ok(());
-        for uid in Vec::from_iter(self.writers.keys().cloned()) {
-            let told = self.tell_of(api, &uid).await;
-            if told.is_err() {
+        let is_ready = |(_, writer): &(&String, &Writer)| writer.failed_at.is_none_or(|at| at.elapsed() > API_PAUSE);
+        for uid in Vec::from_iter(self.writers.iter().filter(is_ready).map(|(uid, _)| uid.clone())) {
+            if let Err(e) = self.tell_of(api, &uid).await {
+                warn!(uid, error = %e, "cannot change a pod's finalizer");
                 self.pods.remove(&uid);
+                self.writers.entry(uid).and_modify(|writer| writer.failed_at = Some(Instant::now()));
+                break;
             }
-            outcome = outcome.and(told);
         }
-        outcome
+        Ok(())
     }
 
     async fn list(&mut self, api: &Api) -> Result<HashMap<String, Value>> {
@@ -237,9 +238,20 @@ impl Watch<'_> {
             let named = json!({"metadata": {"name": self.guard.node, "uid": self.guard.node}});
             api.warn(&marks::reference("Node", &named), "WritesLost", text).await?;
         }
-        for (uid, _) in self.list(api).await?.iter().filter(|(_, pod)| self.guard.charge.holds(pod)) {
-            let writer = self.writers.entry(uid.clone()).or_insert_with(|| Writer::new(uid));
-            writer.news.extend(loss.map(|text| ("WritesLost", text.into())));
+        for (uid, pod) in self.list(api).await? {
+            let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
+            let claims = list(&pod["spec"]["volumes"]).filter_map(|v| v["persistentVolumeClaim"]["claimName"].as_str());
+            let is_fluids = self.guard.charge == Charge::Fluid;
+            let volumes = Vec::from_iter(claims.filter(|_| is_fluids).map(|claim| format!("{namespace}-{claim}")));
+            // It may have come and gone while no guard was running.
+            let is_missed = self.adopted.is_none()
+                && matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
+                && self.mounts.iter().any(|mount| volumes.contains(&mount.state.volume));
+            if is_missed || self.guard.charge.holds(&pod) {
+                let writer = self.writers.entry(uid.clone()).or_insert_with(|| Writer::new(&uid));
+                writer.volumes = if writer.bindings.is_empty() { volumes } else { Vec::new() };
+                writer.news.extend(loss.map(|text| ("WritesLost", text.into())));
+            }
         }
         self.adopted = Some(Instant::now());
         Ok(())

@@ -20,6 +20,10 @@ pub(super) struct Writer {
     pub(super) uid: String,
     /// It is empty if the pod's volumes were gone before the guard started.
     pub(super) bindings: HashSet<Binding>,
+    /// The names that Fluid would give the volumes of its claims. They stand in for `bindings`.
+    pub(super) volumes: Vec<String>,
+    /// When the API last refused a change to the pod.
+    pub(super) failed_at: Option<Instant>,
     /// When the guard found that the containers had ended.
     pub(super) ended: Option<Instant>,
     /// By mount, the files of unknown authors that have been pending ever since.
@@ -69,12 +73,14 @@ impl Writer {
     }
 
     fn uses(&self, mount: &Backlog) -> bool {
-        self.bindings.is_empty() || mount.state.device.is_none_or(|at| self.bindings.iter().any(|b| b.device == at))
+        mount.state.device.is_none_or(|at| self.bindings.iter().any(|b| b.device == at))
+            || self.volumes.contains(&mount.state.volume)
+            || mount.state.files.iter().any(|file| file.pods.contains(&self.uid))
     }
 
     fn sees(&self, mount: &Backlog, file: &Dirty) -> bool {
         let covers = |b: &Binding| Some(b.device) == mount.state.device && Path::new(&file.path).starts_with(&b.top);
-        self.bindings.is_empty() || self.bindings.iter().any(covers)
+        self.volumes.contains(&mount.state.volume) || self.bindings.iter().any(covers)
     }
 
     fn may_own(&self, mount: &Backlog, file: &Dirty) -> bool {
@@ -159,8 +165,11 @@ mod tests {
             let pods = Vec::from_iter(Some(pod.into()).filter(|_| !matches!(pod, "?" | "open")));
             Dirty { path: path.into(), closed: pod != "open", replicated: path == "d/copied", pods, ..Dirty::default() }
         };
-        let state =
-            DirtyReply { files: files.split_whitespace().map(file).collect(), lost: vec![], device: Some((0, 1)) };
+        let state = DirtyReply {
+            files: files.split_whitespace().map(file).collect(),
+            device: Some((0, 1)),
+            ..DirtyReply::default()
+        };
         Backlog { state, ..Backlog::default() }
     }
 

@@ -62,7 +62,6 @@ async fn leave_a_bucket(server: &OssServer) -> Result<()> {
     assert_eq!(["quick", "old", "slow"].map(|key| server.get("b", key)), [Some("two\n".into()), None, None]);
     assert!(server.get("b", "log").is_some_and(|log| log.starts_with(b"first\nsecond\n")));
     logger.group.kill();
-    kubelet.unpublish(&volume, &logger.uid).await?;
 
     let mut leaving = pin!(kubelet.unpublish(&volume, &slow.uid));
     assert!(timeout(PATIENCE, &mut leaving).await.is_err(), "the pod has left without its file");
@@ -71,10 +70,12 @@ async fn leave_a_bucket(server: &OssServer) -> Result<()> {
     stats.args(["stats", "-o", "json"]).arg(&slow.at).env("EFC_RUN_DIR", kubelet.dir.path().join("run"));
     let stats: serde_json::Value = serde_json::from_slice(&stats.output()?.stdout)?;
     kill(stats["pid"].as_u64().context("a pid")? as u32, Signal::SIGKILL)?;
+    logger.run("touch slow")?;
     assert!(timeout(PATIENCE, &mut leaving).await.is_err(), "a crash has ended the wait");
     server.clear_faults();
     leaving.await?;
     assert_eq!(server.get("b", "slow"), Some("one\n".into()));
+    kubelet.unpublish(&volume, &logger.uid).await?;
     kubelet.wait_unmounted()
 }
 

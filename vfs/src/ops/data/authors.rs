@@ -9,7 +9,7 @@ use crate::pending::Pending;
 use crate::{Caller, Downstream};
 use efc_common::Result;
 use moka::sync::Cache;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -53,8 +53,8 @@ struct Record {
 struct Paths {
     /// The keys have no slash at either end.
     all: BTreeMap<String, Record>,
-    /// How many were left after the last pruning.
-    kept: usize,
+    /// How many were left after the last pruning, if there has been one.
+    kept: Option<usize>,
 }
 
 impl Paths {
@@ -125,13 +125,7 @@ impl FsCore {
     pub(crate) fn note_author(&self, by: &Caller, node: u64, name: &[u8]) {
         let Some(authors) = &self.authors else { return };
         let (Some(path), pods) = (self.path_of(node, name), authors.pods_of(by)) else { return };
-        let mut paths = authors.paths.lock();
-        paths.note(path, &pods);
-        if paths.all.len() > PRUNE_MIN.max(paths.kept * 2) {
-            paths.kept = paths.all.len();
-            drop(paths);
-            self.prune_authors(authors, &self.writes.changes.pending());
-        }
+        self.paths(authors).note(path, &pods);
     }
 
     /// Like [`FsCore::note_author`], for a rename.
@@ -139,17 +133,32 @@ impl FsCore {
         let Some(authors) = &self.authors else { return };
         if let Some((from, to)) = self.path_of(from.0, from.1).zip(self.path_of(to.0, to.1)) {
             let pods = authors.pods_of(by);
-            authors.paths.lock().note_move(&from, &to, &pods);
+            self.paths(authors).note_move(&from, &to, &pods);
         }
     }
 
+    /// Locks the paths, after pruning them if that is due.
+    fn paths<'a>(&self, authors: &'a Authors) -> MutexGuard<'a, Paths> {
+        let paths = authors.paths.lock();
+        if paths.kept.is_some_and(|kept| paths.all.len() <= PRUNE_MIN.max(kept * 2)) {
+            return paths;
+        }
+        drop(paths);
+        self.prune_authors(authors, &self.writes.changes.pending());
+        authors.paths.lock()
+    }
+
+    /// Keeps only the paths that matter. One without a record, such as an inherited file, gets an
+    /// unknown author. The next pod to change it would otherwise seem to be the only one.
     fn prune_authors(&self, authors: &Authors, pending: &[Pending]) {
-        let open = self.files.inodes().into_iter().map(|inode| inode.path());
-        let needed = pending.iter().chain(&self.writes.changes.lost()).map(text).chain(open).collect::<Vec<_>>();
-        let needed: HashSet<&str> = needed.iter().map(|path| path.trim_matches('/')).collect();
+        let open = self.files.inodes().into_iter().filter(|inode| self.files.has_writer(inode.id));
+        let (open, lost) = (open.map(|inode| inode.path()), self.writes.changes.lost());
+        let needed = pending.iter().chain(&lost).map(text).chain(open);
+        let mut needed: HashSet<String> = needed.map(|path| path.trim_matches('/').into()).collect();
         let mut paths = authors.paths.lock();
-        paths.all.retain(|path, record| record.at.elapsed() < KEPT_FOR || needed.contains(path.as_str()));
-        paths.kept = paths.all.len();
+        paths.all.retain(|path, record| needed.remove(path) || record.at.elapsed() < KEPT_FOR);
+        needed.into_iter().for_each(|path| paths.note(path, &[String::new()]));
+        paths.kept = Some(paths.all.len());
     }
 
     fn with_authors(&self, files: Vec<Pending>) -> Vec<Dirty> {
