@@ -54,7 +54,7 @@ async fn leave_a_bucket(server: &OssServer) -> Result<()> {
     let start = || Pod::start(&kubelet, &volume);
     let (slow, quick, logger) = (start().await?, start().await?, start().await?);
     logger.run("exec 3>> log; echo first >&3; sleep 600 > /dev/null 2>&1 &")?;
-    server.fault(Fault::on("put", Action::Status { status: 503, code: String::new() }).keys("slow"));
+    server.fault(Fault::on("put", Action::Status { status: 403, code: "AccessDenied".into() }).keys("slow"));
     slow.run("echo one > slow")?;
     quick.run("echo two > quick; echo second >> log; rm old")?;
     logger.run("echo third >> log")?;
@@ -70,7 +70,7 @@ async fn leave_a_bucket(server: &OssServer) -> Result<()> {
     stats.args(["stats", "-o", "json"]).arg(&slow.at).env("EFC_RUN_DIR", kubelet.dir.path().join("run"));
     let stats: serde_json::Value = serde_json::from_slice(&stats.output()?.stdout)?;
     kill(stats["pid"].as_u64().context("a pid")? as u32, Signal::SIGKILL)?;
-    logger.run("touch slow")?;
+    logger.run("touch slow || true")?;
     assert!(timeout(PATIENCE, &mut leaving).await.is_err(), "a crash has ended the wait");
     server.clear_faults();
     leaving.await?;
