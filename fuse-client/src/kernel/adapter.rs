@@ -291,7 +291,7 @@ impl fuser::Filesystem for Adapter {
         let at = ReadAt { offset, size, for_cache: lock_owner.is_none() };
         self.run(req, FuseOp::Read, ino, reply, move |fs, c, s| fs.read(c, ino.0, fh.0, at, ReadReply::new(s, size)));
         if !at.for_cache {
-            // The kernel never interrupts an asynchronous read, although a killed process waits for it.
+            // The kernel never interrupts an asynchronous read, but a killed process waits for it.
             self.conn.interrupts.interrupt(req.request_id().0);
         }
     }

@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
-use writer::{Writer, names};
+use writer::{WritingPod, names};
 
 /// The pod annotation with which an operator gives up.
 const DISCARD: &str = "efc.io/discard-writes";
@@ -109,7 +109,7 @@ impl Guard {
             match &self.api {
                 None => watch.writers.retain(|_, writer| !writer.is_done()),
                 Some(_) if failed_at.is_some_and(|at| at.elapsed() < API_PAUSE) => {
-                    let is_old = |writer: &Writer| writer.ended.is_some_and(|at| at.elapsed() > ADOPT_EVERY);
+                    let is_old = |writer: &WritingPod| writer.ended.is_some_and(|at| at.elapsed() > ADOPT_EVERY);
                     watch.writers.retain(|_, writer| !(writer.is_done() && is_old(writer)));
                 }
                 Some(api) => {
@@ -132,7 +132,7 @@ struct Watch<'a> {
     sight: Sight,
     mounts: Vec<Backlog>,
     /// By UID.
-    writers: HashMap<String, Writer>,
+    writers: HashMap<String, WritingPod>,
     /// The pods of the writers, by UID. It is null for one that the API did not have.
     pods: HashMap<String, Value>,
     /// When the pods were last fetched.
@@ -169,7 +169,7 @@ impl Watch<'_> {
 
         let writes_back = |b: &Binding| self.mounts.iter().any(|mount| mount.state.device == Some(b.device));
         for uid in bound.iter().filter(|(_, all)| all.iter().any(writes_back)).map(|(uid, _)| uid).chain(&leaving) {
-            self.writers.entry(uid.clone()).or_insert_with(|| Writer::new(uid));
+            self.writers.entry(uid.clone()).or_insert_with(|| WritingPod::new(uid));
         }
         for (uid, writer) in &mut self.writers {
             writer.bindings.extend(bound.get(uid).into_iter().flatten().cloned());
@@ -200,7 +200,7 @@ impl Watch<'_> {
             self.is_marked = Some(has_pending);
         }
         let is_due = self.listed.is_some_and(|at| at.elapsed() > LIST_EVERY);
-        let needs_list = |(uid, writer): (&String, &Writer)| {
+        let needs_list = |(uid, writer): (&String, &WritingPod)| {
             self.pods.get(uid).is_none_or(|pod| is_due && (pod.is_null() || writer.ended.is_some()))
         };
         if self.writers.iter().any(needs_list) {
@@ -208,7 +208,8 @@ impl Watch<'_> {
             self.pods = self.writers.keys().map(|uid| (uid.clone(), all.remove(uid).unwrap_or_default())).collect();
         }
         // One pod's failure must not hold the others up.
-        let is_ready = |(_, writer): &(&String, &Writer)| writer.failed_at.is_none_or(|at| at.elapsed() > API_PAUSE);
+        let is_ready =
+            |(_, writer): &(&String, &WritingPod)| writer.failed_at.is_none_or(|at| at.elapsed() > API_PAUSE);
         for uid in Vec::from_iter(self.writers.iter().filter(is_ready).map(|(uid, _)| uid.clone())) {
             if let Err(e) = self.tell_of(api, &uid).await {
                 warn!(uid, error = %e, "cannot change a pod's finalizer");
@@ -248,7 +249,7 @@ impl Watch<'_> {
                 && matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
                 && self.mounts.iter().any(|mount| volumes.contains(&mount.state.volume));
             if is_missed || self.guard.charge.holds(&pod) {
-                let writer = self.writers.entry(uid.clone()).or_insert_with(|| Writer::new(&uid));
+                let writer = self.writers.entry(uid.clone()).or_insert_with(|| WritingPod::new(&uid));
                 writer.volumes = if writer.bindings.is_empty() { volumes } else { Vec::new() };
                 writer.news.extend(loss.map(|text| ("WritesLost", text.into())));
             }
@@ -288,16 +289,17 @@ impl Watch<'_> {
 }
 
 /// Ends a pod's wait, and discards the files that only this pod has changed.
-async fn give_up(writer: &mut Writer, mounts: &[Backlog]) {
+async fn give_up(writer: &mut WritingPod, mounts: &[Backlog]) {
     // A marker must not go ahead when the file that it waits for is discarded.
     writer.awaited.sort_by_key(|(_, file)| (file.error.is_some(), file.bytes));
     let (mut discarded, mut left, mut works) = (Vec::new(), Vec::new(), true);
     for (socket, file) in &writer.awaited {
         let mount = mounts.iter().find(|mount| mount.socket == *socket);
         let mount = mount.filter(|_| works && file.pods == [writer.uid.as_str()]);
-        if let Some(mount) = mount {
-            works = mount.discard(&file.path).await;
-        }
+        works = match mount {
+            Some(mount) => mount.discard(&file.path).await,
+            None => works && file.bytes > 0,
+        };
         if mount.is_some() && works { discarded.push(file) } else { left.push(file) }
     }
     let mut text = "An operator has ended the wait.".to_string();

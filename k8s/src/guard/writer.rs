@@ -16,7 +16,7 @@ const ERROR_CHARS_MAX: usize = 300;
 
 /// A pod that has a volume with `writeback`.
 #[derive(Default)]
-pub(super) struct Writer {
+pub(super) struct WritingPod {
     pub(super) uid: String,
     /// It is empty if the pod's volumes were gone before the guard started.
     pub(super) bindings: HashSet<Binding>,
@@ -53,9 +53,9 @@ fn first_error(files: &[&Dirty]) -> String {
         .map_or_else(String::new, |e| e.chars().take(ERROR_CHARS_MAX).collect())
 }
 
-impl Writer {
-    pub(super) fn new(uid: &str) -> Writer {
-        Writer { uid: uid.into(), ..Writer::default() }
+impl WritingPod {
+    pub(super) fn new(uid: &str) -> WritingPod {
+        WritingPod { uid: uid.into(), ..WritingPod::default() }
     }
 
     /// Returns whether the pod has ended, and has nothing left to wait for.
@@ -89,13 +89,13 @@ impl Writer {
 
     /// Takes in the state of all mounts. It must be newer than `ended`.
     pub(super) fn update(&mut self, mounts: &[Backlog]) {
-        let mounts = Vec::from_iter(mounts.iter().filter(|mount| self.uses(mount)));
         let orphaned = self.awaited.iter().filter(|(socket, _)| mounts.iter().all(|mount| mount.socket != *socket));
         if let files @ [_, ..] = &Vec::from_iter(orphaned.map(|(_, file)| file))[..] {
             let files = names(files.iter().copied());
             let text = format!("The mount has stopped with {files} pending. Check that they are in the store.");
             self.news.insert("MountStopped", text);
         }
+        let mounts = Vec::from_iter(mounts.iter().filter(|mount| self.uses(mount)));
         self.is_uncertain = mounts.iter().any(|mount| mount.is_silent);
         self.awaited.clear();
         match self.ended {
@@ -173,12 +173,12 @@ mod tests {
         Backlog { state, ..Backlog::default() }
     }
 
-    fn ended() -> Writer {
+    fn ended() -> WritingPod {
         let bindings = [Binding { device: (0, 1), top: "d".into() }].into();
-        Writer { bindings, ended: Some(Instant::now()), ..Writer::new("me") }
+        WritingPod { bindings, ended: Some(Instant::now()), ..WritingPod::new("me") }
     }
 
-    fn awaited(writer: &mut Writer, files: &str) -> String {
+    fn awaited(writer: &mut WritingPod, files: &str) -> String {
         writer.update(&[mount(files)]);
         names(writer.awaited.iter().map(|(_, file)| file))
     }

@@ -216,7 +216,7 @@ pub(crate) trait ChangeLog: Lifecycle {
         Vec::new()
     }
 
-    /// Returns what [`ChangeLog::take_refusal`] has yet to report. A path is empty if it is unknown.
+    /// Returns what [`ChangeLog::take_refusal`] has yet to report. An unknown path is empty.
     fn lost(&self) -> Vec<Pending> {
         Vec::new()
     }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a path is remembered although it is neither dirty nor open. Its change may be under way.
+/// How long a path is remembered although it is neither dirty nor open. It may be about to be.
 const KEPT_FOR: Duration = Duration::from_secs(5);
 /// The fewest paths that are worth pruning.
 const PRUNE_MIN: usize = 4096;
