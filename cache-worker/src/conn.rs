@@ -69,7 +69,7 @@ struct GrantedSource {
 pub(crate) struct Conn {
     server: Arc<Server>,
     peer: Peer,
-    /// Whether the peer received the memory tier's descriptors and can read the tier directly.
+    /// Whether the peer received the tiers' descriptors and can read them directly.
     shares_memory: bool,
     /// A hash of the client's name.
     reader: u16,
@@ -148,7 +148,7 @@ pub(crate) fn record_refusal(why: &'static str, e: &Error) {
     tracing::debug!(reason = why, error = %e, "data-plane connection refused");
 }
 
-/// Performs the handshake. Returns whether the memory tier was shared with the peer, and its name.
+/// Performs the handshake. Returns whether the tiers were shared with the peer, and its name.
 /// Returns `None` if the peer disconnected without sending anything.
 async fn handshake<R: AsyncRead + Unpin>(
     server: &Server,
@@ -177,12 +177,15 @@ async fn handshake<R: AsyncRead + Unpin>(
     } else {
         None
     };
-    // Sharing the memory tier exposes nothing new, because the worker's own user could request the
-    // same data.
-    let files = server.service.store.shared_files().filter(|_| theirs.share && is_own_user(peer) && error.is_none());
+    // Sharing the tiers exposes nothing new, because the worker's own user could request the same
+    // data.
+    let may_share = theirs.share && theirs.knows_directories && is_own_user(peer) && error.is_none();
+    let (files, directories) = if may_share { server.service.store.shared_files() } else { Default::default() };
+    let files = Some(files).filter(|files| !files.is_empty());
+    let (share, takes_writes) = (files.is_some(), peer.is_one_of(WRITERS));
     let reply: Message = match &error {
         Some(e) => to_fail(e, 0).into(),
-        None => data::Hello { share: files.is_some(), takes_writes: peer.is_one_of(WRITERS), ..server.hello() }.into(),
+        None => data::Hello { share, directories, takes_writes, ..server.hello() }.into(),
     };
     let head = frame::encode_head(head.request, 0, &reply, 0)?;
     match &files {
@@ -320,7 +323,7 @@ impl Conn {
                 let page = service.listings.scan(&self.slot(scan.slot, &scan.dir)?.0, scan).await?;
                 page.send(to, page.head()).await
             }
-            Message::Manage(m) => to.message(service.manage(self.slot(m.slot, &m.locator)?.0, m).await?).await,
+            Message::Manage(m) => service.manage(to, self.slot(m.slot, &m.locator)?.0, m).await,
             Message::Borrow(request) => service.lend(to, request).await,
             Message::Put(put) => service.take_over(to, put).await,
             Message::Offer(mut offer) => {

@@ -229,6 +229,8 @@ impl Worker {
             http::serve(server.clone(), listener, metrics, &tasks);
         }
         tasks.spawn(refresh_gauges(server.clone()));
+        let assembler = server.clone();
+        tasks.spawn(async move { assembler.service.keep_assembling().await });
         let mut worker = Worker {
             server,
             store,
@@ -382,7 +384,7 @@ async fn refresh_gauges(server: Arc<Server>) {
         let before = std::mem::replace(&mut sent, service.shares.sent.get());
         gauge!("efc_cache_sent_bytes_per_second").set((sent - before) as f64 / GAUGES_EVERY.as_secs_f64());
         // It fails only while the runtime stops.
-        let _ = store::blocking(move || store.drop_cooled()).await;
+        let _ = store::blocking(move || (store.drop_cooled(), store.drop_doubled_pages())).await;
         gauge!("efc_budget_used_bytes", "budget" => "inflight").set(service.budget.used() as f64);
         gauge!("efc_budget_total_bytes", "budget" => "inflight").set(service.budget.total() as f64);
         counter!("efc_budget_waits_total", "budget" => "inflight").absolute(service.budget.waits());

@@ -7,10 +7,11 @@
 //! Data is copied as little as possible:
 //! - A memory hit is sent with `sendfile`, without a copy in user space. A local client that shares
 //!   the memory tier receives only the segment's location and reads the data itself.
-//! - A disk hit is copied once, to verify its checksums.
+//! - A disk hit is copied once, to verify its checksums. A local client does that itself.
 //! - A miss is only copied inside the backend and by the write to the store.
 
 mod admin;
+mod backings;
 mod copies;
 mod exchange;
 mod fill;
@@ -31,7 +32,7 @@ use crate::shares::Shares;
 use crate::socket::PayloadPart;
 use crate::source::{AttachedSource, Sources};
 use crate::spread::{Demand, Lenders};
-use crate::store::{InsertOptions, Segment, Store, Tier};
+use crate::store::{InsertOptions, Segment, Store, Tier, blocking};
 use bytes::Bytes;
 use efc_common::block::{BLOCK_BYTES, FILE_BYTES_MAX, SEGMENT_BYTES, block_of, segment_range, segments, widen};
 use efc_common::id::ContentId;
@@ -48,7 +49,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 /// How long a local client's read-ahead waits for the rest of a block, so that all its locations
@@ -105,6 +105,7 @@ pub(crate) struct Service {
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) arrivals: offers::Arrivals,
     pub(crate) handles: Handles,
+    backings: backings::Backings,
     demand: Demand,
     lenders: Mutex<Lenders>,
     tier_reads: Arc<Semaphore>,
@@ -173,6 +174,7 @@ impl Service {
             replicas,
             arrivals: Default::default(),
             handles: Handles::default(),
+            backings: backings::Backings::new(config.unix.is_some()),
             demand: Demand::new(config.capacity()),
             lenders: Mutex::default(),
             preloaded: Mutex::default(),
@@ -233,6 +235,7 @@ impl Service {
         if w.spread > 0 && self.can_lend(&w).await {
             return to.message(data::Data { item: w.item, spread: w.spread, last: true, ..Default::default() }).await;
         }
+        self.load_pages(&w).await?;
         let existed = |piece: &Option<SegmentSource>| piece.as_ref().and_then(SegmentSource::own_flight).is_none();
         let is_first_use = self.record_request(&w, |index| existed(&w.pieces[index]));
         let head_start = w.pieces.iter().any(existed);
@@ -367,7 +370,11 @@ impl Service {
     ) -> Result<bool> {
         if let Some(location) = location {
             let is_stable = self.store.is_stable(&segment, tier == data::Tier::Origin);
-            return Ok(run.try_add_location(tier, part, location, is_stable));
+            let is_added = run.try_add_location(tier, part, location, is_stable);
+            if is_added {
+                segment.note_doubled();
+            }
+            return Ok(is_added);
         }
         if !run.accepts(tier, part.len()) {
             return Ok(false);
@@ -387,14 +394,26 @@ impl Service {
         Ok(true)
     }
 
+    /// Has the kernel cache the disk segments that a local client is going to read in place. The
+    /// client then never waits for a disk, and this worker sees the disk's failures.
+    async fn load_pages(&self, w: &ReadPlan) -> Result<()> {
+        let on_disk = |(index, piece): (u32, &Option<SegmentSource>)| match piece {
+            Some(SegmentSource::Stored(s)) if w.by_location && s.needs_pages() => Some((s.clone(), w.part_of(index))),
+            _ => None,
+        };
+        let parts = Vec::from_iter((w.first..).zip(&w.pieces).filter_map(on_disk));
+        if parts.is_empty() { Ok(()) } else { self.on_tier(move || Segment::load_pages(&parts)).await }
+    }
+
     async fn read_tier(&self, segment: Segment, part: Range<u32>) -> Result<Bytes> {
+        self.on_tier(move || segment.read(part)).await?
+    }
+
+    /// Runs a blocking read of a tier.
+    async fn on_tier<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Result<T> {
         let gone = |_| Error::new(Kind::Cancelled, "the worker is stopping");
         let turn = self.tier_reads.clone().acquire_owned().await.map_err(gone)?;
-        let read = spawn_blocking(move || {
-            let _turn = turn;
-            segment.read(part)
-        });
-        read.await.map_err(|e| Error::new(Kind::Io, "cache read task failed").caused_by(e))?
+        blocking(move || (read(), turn).0).await
     }
 
     /// Records the reads that a client made directly from shared memory.

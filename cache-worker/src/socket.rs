@@ -9,12 +9,13 @@
 
 use bytes::{Bytes, BytesMut};
 use efc_common::limit::Reservation;
+use efc_proto::shared::DESCRIPTORS_MAX;
 use efc_trust::stream::Stream;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use std::borrow::Cow;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncWriteExt, Interest};
@@ -35,6 +36,8 @@ pub(crate) enum PayloadPart {
     /// `len` bytes at offset `from` of a segment in a tier's file. Holding `segment` prevents that
     /// part of the file from being reused.
     Stored { segment: Segment, from: u32, len: u32 },
+    /// A descriptor for a client on the Unix socket. It must be the only part of its frame.
+    Descriptor(OwnedFd),
 }
 
 /// A frame waiting to be sent, with the memory reservations for its payload.
@@ -63,6 +66,11 @@ impl WriteHalf {
             for part in &frame.parts {
                 match part {
                     PayloadPart::Bytes(b) => slices.push(IoSlice::new(b)),
+                    PayloadPart::Descriptor(file) => {
+                        slices.pop();
+                        self.write_all(&mut slices, false, stall).await?;
+                        self.send_files(&frame.head, &[file.as_fd()], stall).await?;
+                    }
                     PayloadPart::Stored { segment, from, len } => {
                         self.write_all(&mut slices, true, stall).await?;
                         let (fd, start) = segment.file();
@@ -77,7 +85,7 @@ impl WriteHalf {
     /// Sends a small frame with `files` attached to its first byte (`SCM_RIGHTS`). This requires a
     /// Unix socket.
     pub(crate) async fn send_files(&self, head: &[u8], files: &[BorrowedFd<'_>], stall: Duration) -> io::Result<()> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let send = |fd: BorrowedFd<'_>| {
             let mut control = SendAncillaryBuffer::new(&mut space);
             control.push(SendAncillaryMessage::ScmRights(files));
@@ -144,6 +152,7 @@ async fn send_tls(half: &mut TlsHalf, frames: &[Outgoing], stall: Duration) -> i
             parts.push(match part {
                 PayloadPart::Bytes(bytes) => Cow::Borrowed(&bytes[..]),
                 PayloadPart::Stored { segment, from, len } => segment.view(*from..from + len)?,
+                PayloadPart::Descriptor(_) => return Err(io::ErrorKind::Unsupported.into()),
             });
         }
         let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();

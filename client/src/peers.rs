@@ -18,6 +18,7 @@
 //!   origin itself. Origin errors, such as a stale or missing file, are returned unchanged.
 
 mod admin;
+mod backing;
 mod exchange;
 mod hedge;
 mod locations;

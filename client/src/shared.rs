@@ -1,9 +1,11 @@
-//! Reads segments directly from the memory tier of a worker on the same host.
+//! Reads segments directly from the tiers of a worker on the same host.
 //!
 //! The worker sends a segment's location, which consists of its slot, its offset in a shared file,
 //! its checksums and its seal. The seal is a counter that the worker increments before it reuses
-//! that memory. A copy is valid only if the seal matches both before and after the read. See
+//! the slot. A copy is valid only if the seal matches both before and after the read. See
 //! [`efc_proto::shared`] for the protocol.
+//!
+//! No read here waits for a disk. The worker loads a disk's pages before it sends their location.
 
 use bytes::Bytes;
 use efc_common::block::{GRANULE_BYTES, SEGMENT_BYTES};
@@ -13,59 +15,91 @@ use efc_proto::data;
 use efc_proto::shared::{Seals, in_whole_file};
 use rustix::pipe::{SpliceFlags, splice};
 use std::ops::Range;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-/// A read-only view of a local worker's memory tier, received over one connection.
+/// A read-only view of a local worker's tiers, received over one connection.
 #[derive(Debug)]
-pub struct SharedMemory {
+pub struct SharedTiers(Vec<SharedTier>);
+
+#[derive(Debug)]
+struct SharedTier {
+    terms: data::SharedDirectory,
     data: OwnedFd,
     seals: Seals,
     /// The tier is divided into slots of one segment each. If this file is present, it holds the
     /// odd-numbered slots, and `data` holds the rest.
     whole: Option<OwnedFd>,
+    token: Option<OwnedFd>,
 }
 
-impl SharedMemory {
-    /// Creates the view from the descriptors that the worker sent in the handshake.
+impl SharedTier {
+    fn is_sealed(&self, location: &data::Location) -> bool {
+        self.seals.get(location.at / SEGMENT_BYTES as u64) == Some(location.seal)
+    }
+
+    /// Returns whether what was just read at `location` is still that segment.
+    fn is_unchanged(&self, location: &data::Location) -> bool {
+        let has_name = |token| rustix::fs::fstat(token).is_ok_and(|status| status.st_nlink > 0);
+        self.is_sealed(location) && self.token.as_ref().is_none_or(has_name)
+    }
+
+    /// Splicing needs a worker that frees a segment's pages without changing them, which it checks
+    /// at startup. Elsewhere, the kernel may have put several segments in one huge page, and would
+    /// free one by zeroing it in place.
+    fn can_splice(&self, location: &data::Location) -> bool {
+        let is_isolated = in_whole_file(location.at / SEGMENT_BYTES as u64) || location.appended_at != 0;
+        (self.terms.can_splice || self.whole.is_some() && is_isolated) && self.is_sealed(location)
+    }
+}
+
+impl SharedTiers {
+    /// Creates the view from what the worker sent in the handshake.
     ///
     /// # Errors
-    /// Fails if `seals` is not a valid seals file or cannot be mapped.
-    pub fn new(data: OwnedFd, seals: &OwnedFd, whole: Option<OwnedFd>) -> Result<Self> {
-        Ok(SharedMemory { data, seals: Seals::open(seals)?, whole })
+    /// Fails if a file is missing, or if a seals file is invalid or cannot be mapped.
+    pub fn new(directories: &[data::SharedDirectory], mut files: Vec<OwnedFd>) -> Result<Self> {
+        let mut all = Vec::new();
+        for &terms in directories.iter().rev() {
+            let (Some(token), Some(seals), Some(data)) = (files.pop(), files.pop(), files.pop()) else {
+                return Err(Error::new(Kind::Corrupt, "worker shared a tier without its files"));
+            };
+            all.push(SharedTier { terms, data, seals: Seals::open(&seals)?, whole: None, token: Some(token) });
+        }
+        let mut files = files.into_iter();
+        if let Some((data, seals)) = files.next().zip(files.next()) {
+            let (terms, seals) = (Default::default(), Seals::open(&seals)?);
+            all.push(SharedTier { terms, data, seals, whole: files.next(), token: None });
+        }
+        Ok(SharedTiers(all))
     }
 
     /// Reads and verifies the granules (16 KiB pieces of a segment) that cover `part`, and appends
     /// them to `out`.
     ///
     /// Returns the offset of `part` within the appended data. Returns `None` if the segment has
-    /// been evicted, in which case the caller must request it from the worker.
+    /// been evicted or is damaged, in which case the caller must request its data from the worker.
+    /// The worker then finds and removes any damage.
     ///
     /// # Errors
-    /// Returns [`Kind::Corrupt`] if a checksum does not match or the location is invalid.
+    /// Returns [`Kind::Corrupt`] if the location is invalid.
     pub fn read(&self, location: &data::Location, part: Range<u32>, out: &mut Vec<u8>) -> Result<Option<usize>> {
-        let (file, at) = self.locate(location, &part)?;
+        let (tier, file, at) = self.locate(location, &part)?;
         let first = part.start / GRANULE_BYTES;
         let wide = first * GRANULE_BYTES..part.end.next_multiple_of(GRANULE_BYTES).min(location.len);
-        if !self.is_sealed(location) {
-            return Ok(None);
-        }
-        let start = out.len();
-        if !copy(file, at + wide.start as u64, wide.len(), out)? || !self.is_sealed(location) {
+        let (start, sums) = (out.len(), &location.sums[first as usize..wide.end.div_ceil(GRANULE_BYTES) as usize]);
+        let is_valid = tier.is_sealed(location)
+            && copy(file, at + wide.start as u64, (wide.len(), tier.terms.may_block), out)
+            && tier.is_unchanged(location)
+            && checksum::verify(&out[start..], sums).is_ok();
+        if !is_valid {
             out.truncate(start);
-            return Ok(None);
         }
-        checksum::verify(&out[start..], &location.sums[first as usize..wide.end.div_ceil(GRANULE_BYTES) as usize])?;
-        Ok(Some((part.start - wide.start) as usize))
+        Ok(is_valid.then_some((part.start - wide.start) as usize))
     }
 
-    /// Returns whether a segment is still in the tier, and the tier supports splicing.
-    ///
-    /// That needs a worker that frees a segment's pages without changing them. It has checked this
-    /// at startup for the file of whole segments and for appended segments. Elsewhere, the kernel
-    /// may have put several segments in one huge page, and would free one by zeroing it in place.
+    /// Returns whether a segment is still in its tier, and the tier supports splicing.
     pub fn can_splice(&self, location: &data::Location) -> bool {
-        let is_isolated = in_whole_file(location.at / SEGMENT_BYTES as u64) || location.appended_at != 0;
-        self.whole.is_some() && is_isolated && self.is_sealed(location)
+        self.tier(location).is_some_and(|tier| tier.can_splice(location))
     }
 
     /// Adds references to the pages of `part` to `pipe`, without reading or verifying them. The
@@ -74,37 +108,38 @@ impl SharedMemory {
     /// Returns `false` if the segment has been evicted, the location is invalid, the pipe is full,
     /// or the tier does not [support this](Self::can_splice). The pipe may then hold wrong data.
     pub fn splice(&self, location: &data::Location, part: Range<u32>, pipe: BorrowedFd<'_>) -> bool {
-        let Ok((file, start)) = self.locate(location, &part) else { return false };
+        let Ok((tier, file, start)) = self.locate(location, &part) else { return false };
         let mut at = start + u64::from(part.start);
-        self.can_splice(location)
+        tier.can_splice(location)
             && splice(file, Some(&mut at), pipe, None, part.len(), SpliceFlags::NONBLOCK) == Ok(part.len())
-            && self.is_sealed(location)
+            && tier.is_unchanged(location)
     }
 
-    fn is_sealed(&self, location: &data::Location) -> bool {
-        self.seals.get(location.at / SEGMENT_BYTES as u64) == Some(location.seal)
+    fn tier(&self, location: &data::Location) -> Option<&SharedTier> {
+        self.0.iter().find(|tier| tier.terms.number == location.directory)
     }
 
-    /// Returns the file and offset of a segment, after checking that it contains `part`.
-    fn locate(&self, location: &data::Location, part: &Range<u32>) -> Result<(&OwnedFd, u64)> {
+    /// Returns the tier, file and offset of a segment, after checking that it contains `part`.
+    fn locate(&self, location: &data::Location, part: &Range<u32>) -> Result<(&SharedTier, &OwnedFd, u64)> {
         let valid = location.len <= SEGMENT_BYTES
             && location.sums.len() == location.len.div_ceil(GRANULE_BYTES) as usize
             && [location.at, location.appended_at].iter().all(|at| at.is_multiple_of(SEGMENT_BYTES as u64));
-        if !valid || part.is_empty() || part.end > location.len {
+        let Some(tier) = self.tier(location).filter(|_| valid && !part.is_empty() && part.end <= location.len) else {
             return Err(Error::new(Kind::Corrupt, "worker sent an invalid memory location")
                 .with("at", location.at)
                 .with("bytes", location.len)
                 .with("part", format!("{}..{}", part.start, part.end)));
-        }
-        let whole = self.whole.as_ref().filter(|_| in_whole_file(location.at / SEGMENT_BYTES as u64));
-        Ok((whole.unwrap_or(&self.data), if location.appended_at == 0 { location.at } else { location.appended_at }))
+        };
+        let whole = tier.whole.as_ref().filter(|_| in_whole_file(location.at / SEGMENT_BYTES as u64));
+        let at = if location.appended_at == 0 { location.at } else { location.appended_at };
+        Ok((tier, whole.unwrap_or(&tier.data), at))
     }
 
     /// Reads `bytes` bytes at file offset `offset` into one buffer. `locations` lists the
     /// consecutive segments that cover the range. Returns `None` if any of them has been evicted.
     ///
     /// # Errors
-    /// See [`SharedMemory::read`].
+    /// See [`SharedTiers::read`].
     pub fn read_run(&self, locations: &[data::Location], offset: u64, bytes: usize) -> Result<Option<Bytes>> {
         let wrong = || {
             Error::new(Kind::Corrupt, "worker sent memory locations that do not match the range").with("bytes", bytes)
@@ -115,7 +150,8 @@ impl SharedMemory {
             let from = (at % SEGMENT_BYTES as u64) as u32;
             let left = bytes.checked_sub(out.len()).ok_or_else(wrong)?.min(SEGMENT_BYTES as usize) as u32;
             let to = from.saturating_add(left).min(location.len);
-            if !from.is_multiple_of(GRANULE_BYTES) || from >= to {
+            let ends_a_granule = to.is_multiple_of(GRANULE_BYTES) || to == location.len;
+            if !from.is_multiple_of(GRANULE_BYTES) || from >= to || !ends_a_granule {
                 return Err(wrong());
             }
             if self.read(location, from..to, &mut out)?.is_none() {
@@ -129,25 +165,20 @@ impl SharedMemory {
     }
 }
 
-/// Appends `len` bytes at offset `at` of `file` to `out`. Returns `false` if the file is too short.
-fn copy(file: &OwnedFd, at: u64, len: usize, out: &mut Vec<u8>) -> Result<bool> {
+/// Appends `len` bytes at offset `at` of `file` to `out`, and returns whether it has got them all.
+/// If the file `may_block`, it yields only the pages that are cached.
+fn copy(file: &OwnedFd, at: u64, (len, may_block): (usize, bool), out: &mut Vec<u8>) -> bool {
     out.reserve(len);
-    let end = out.len() + len;
-    while out.len() < end {
-        let (have, left) = (out.len(), end - out.len());
-        let from = at + (len - left) as u64;
-        match rustix::io::pread(file, &mut out.spare_capacity_mut()[..left], from) {
-            Ok(([], _)) => return Ok(false),
-            Ok((filled, _)) => {
-                let n = filled.len();
-                // SAFETY: the kernel has filled the first `n` bytes of the spare capacity.
-                unsafe { out.set_len(have + n) };
-            }
-            Err(rustix::io::Errno::INTR) => {}
-            Err(e) => return Err(std::io::Error::from(e).into()),
-        }
+    let target = libc::iovec { iov_base: out.spare_capacity_mut().as_mut_ptr().cast(), iov_len: len };
+    let flags = if may_block { libc::RWF_NOWAIT } else { 0 };
+    // SAFETY: `target` lies within the spare capacity of `out`.
+    let count = unsafe { libc::preadv2(file.as_raw_fd(), &target, 1, at.cast_signed(), flags) };
+    let is_complete = usize::try_from(count) == Ok(len);
+    if is_complete {
+        // SAFETY: The kernel has filled these bytes.
+        unsafe { out.set_len(out.len() + len) };
     }
-    Ok(true)
+    is_complete
 }
 
 #[cfg(test)]
@@ -161,7 +192,7 @@ mod tests {
 
     /// Creates a memory tier whose three slots hold a 600,000-byte file. Also returns the content
     /// and the segment locations.
-    fn memory() -> (OwnedFd, Seals, SharedMemory, Vec<u8>, Vec<data::Location>) {
+    fn memory() -> (OwnedFd, Seals, SharedTiers, Vec<u8>, Vec<data::Location>) {
         let file = memfd_create("data", MemfdFlags::CLOEXEC).expect("memfd");
         let (seals, seals_file) = Seals::create(3).expect("seals");
         let content: Vec<u8> = (0..600_000u32).map(|i| ((i * 7) >> 5) as u8).collect();
@@ -169,10 +200,10 @@ mod tests {
             // Store the segments in reverse order.
             let at = (2 - i as u64) * SLOT;
             rustix::io::pwrite(&file, bytes, at).expect("write");
-            data::Location { at, seal: 0, len: bytes.len() as u32, sums: granule_sums(bytes), appended_at: 0 }
+            data::Location { at, len: bytes.len() as u32, sums: granule_sums(bytes), ..Default::default() }
         };
         let places = content.chunks(SLOT as usize).enumerate().map(place).collect();
-        let shared = SharedMemory::new(read_only(&file).expect("reopen"), &seals_file, None).expect("shared");
+        let shared = SharedTiers::new(&[], vec![read_only(&file).expect("reopen"), seals_file]).expect("shared");
         (file, seals, shared, content, places)
     }
 
@@ -189,22 +220,21 @@ mod tests {
     }
 
     #[test]
-    fn broken_seal_is_distinguished_from_corruption() {
-        let (file, seals, shared, content, places) = memory();
+    fn neither_a_damaged_nor_an_evicted_segment_is_read() {
+        let (file, seals, shared, _, places) = memory();
         rustix::io::pwrite(&file, b"other", places[0].at + 5).expect("write");
-        assert!(shared.read_run(&places, 0, content.len()).is_err_and(|e| e.is(Kind::Corrupt)));
-        seals.break_seal(places[0].at / SLOT);
-        assert!(shared.read_run(&places, 0, content.len()).expect("no error").is_none());
+        assert!(shared.read(&places[0], 0..10, &mut Vec::new()).expect("no error").is_none());
+        seals.break_seal(places[2].at / SLOT);
+        assert!(shared.read(&places[2], 0..10, &mut Vec::new()).expect("no error").is_none());
         assert!(shared.read_run(&places[1..2], SLOT, 98_304).expect("read").is_some());
     }
 
     #[test]
     fn reader_never_accepts_data_that_is_being_overwritten() {
         let (file, seals, shared, _, _) = memory();
-        // The checksums always describe zeroes, so any garbage that passes the seal check causes an
-        // error.
+        // The checksums describe the garbage, so only the seal can reject it.
         let zero = vec![0u8; 4096];
-        let place = |seal| data::Location { at: 0, seal, len: 4096, sums: granule_sums(&zero), appended_at: 0 };
+        let place = |seal| data::Location { seal, len: 4096, sums: granule_sums(&[7; 4096]), ..Default::default() };
         rustix::io::pwrite(&file, &zero, 0).expect("write");
         let stop = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|s| {
@@ -219,17 +249,17 @@ mod tests {
                     std::thread::yield_now();
                 }
             });
-            let mut accepted = 0;
+            let (mut tried, mut accepted) = (0, 0);
             let end = std::time::Instant::now() + std::time::Duration::from_secs(2);
-            while accepted < 1000 && std::time::Instant::now() < end {
-                let seal = shared.seals.get(0).expect("slot");
+            while tried < 100_000 && std::time::Instant::now() < end {
+                let seal = seals.get(0).expect("slot");
                 if seal.is_multiple_of(2) {
-                    let mut out = Vec::new();
-                    accepted += shared.read(&place(seal), 0..4096, &mut out).expect("never corrupt").is_some() as u32;
+                    tried += 1;
+                    accepted += shared.read(&place(seal), 0..4096, &mut Vec::new()).expect("valid").is_some() as u32;
                 }
             }
             stop.store(true, std::sync::atomic::Ordering::Relaxed);
-            assert!(accepted > 0);
+            assert!(tried > 0 && accepted == 0, "{accepted} of {tried}");
         });
     }
 
@@ -239,6 +269,7 @@ mod tests {
         let p = &places[0];
         let bad = [
             data::Location { at: 1, ..p.clone() },
+            data::Location { directory: 2, ..p.clone() },
             data::Location { appended_at: u64::MAX, ..p.clone() },
             data::Location { len: u32::MAX, ..p.clone() },
             data::Location { sums: vec![1], ..p.clone() },

@@ -10,15 +10,17 @@
 //!   into the buffer that the caller receives, without another copy.
 //! - Each request limits the bytes and frames of its replies. If the worker exceeds a limit or
 //!   sends a malformed frame, the connection closes and all pending requests get the error.
-//! - A local worker shares its memory tier during the handshake. Its replies may then contain
-//!   memory locations instead of data.
+//! - A local worker shares its tiers during the handshake. Its replies may then contain locations
+//!   instead of data.
 //! - Dropping [`Replies`] cancels a request. Later replies to it are read and discarded.
 
+mod descriptors;
 mod handshake;
 
-use crate::shared::SharedMemory;
+use crate::shared::SharedTiers;
 use arc_swap::ArcSwapOption;
 use bytes::{Buf, Bytes, BytesMut};
+use descriptors::{Descriptors, UnixReader};
 use efc_common::block::GRANULE_BYTES;
 use efc_common::error::Context;
 use efc_common::id::SourceId;
@@ -32,16 +34,17 @@ use efc_proto::status::from_fail;
 use efc_trust::stream::{Halves, Stream};
 use efc_trust::{Peer, Role, Trust};
 pub(crate) use handshake::describe_source;
-use handshake::{check_hello, first_bytes, greeting, hello};
+use handshake::{check_hello, greeting, hello};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fmt;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -111,6 +114,8 @@ struct Waiter {
     replies: mpsc::UnboundedSender<Result<Frame>>,
     bulk_left: usize,
     frames_left: usize,
+    /// The descriptor that came with the latest reply.
+    file: Option<OwnedFd>,
 }
 
 /// The state shared by a [`Connection`], its background tasks and its pending requests.
@@ -122,9 +127,9 @@ struct ConnectionState {
     half: WriteHalf,
     waiters: Mutex<HashMap<u64, Waiter>>,
     broken: OnceLock<Error>,
-    /// The memory tier that a local worker has shared. It is cleared when the connection breaks,
-    /// because it would otherwise keep a dead worker's memory allocated.
-    shared: ArcSwapOption<SharedMemory>,
+    /// The tiers that a local worker has shared. They are cleared when the connection breaks,
+    /// because they would otherwise keep a dead worker's memory allocated.
+    shared: ArcSwapOption<SharedTiers>,
     next: AtomicU64,
     started: Instant,
     last_received_ms: AtomicU64,
@@ -181,8 +186,12 @@ impl Connection {
                 s.flush().await.context("send handshake to worker")?;
                 let peer = s.peer().clone();
                 match s.split() {
-                    Halves::Clear(r, w) => Self::start(endpoint, r, WriteHalf::Tcp(w), peer, None).await,
-                    Halves::Tls(r, w) => Self::start(endpoint, r, WriteHalf::Tls(w.into()), peer, None).await,
+                    Halves::Clear(r, w) => {
+                        Self::start(endpoint, r, WriteHalf::Tcp(w), peer, Descriptors::default()).await
+                    }
+                    Halves::Tls(r, w) => {
+                        Self::start(endpoint, r, WriteHalf::Tls(w.into()), peer, Descriptors::default()).await
+                    }
                 }
             }
             Endpoint::Unix(path) => {
@@ -190,11 +199,8 @@ impl Connection {
                 // Ignore errors, because a smaller buffer only causes extra wake-ups.
                 let _ = socket2::SockRef::from(&s).set_recv_buffer_size(UNIX_BUFFER_BYTES);
                 s.write_all(&greeting(me, true)?).await.context("send handshake to worker")?;
-                let (first, shared) = first_bytes(&s).await?;
-                let (r, w) = s.into_split();
-                // Prepend the bytes that were consumed along with the descriptors.
-                let reader = AsyncReadExt::chain(io::Cursor::new(first), r);
-                Self::start(endpoint, reader, WriteHalf::Unix(w), Peer::LOCAL, shared).await
+                let ((r, w), files) = (s.into_split(), Descriptors::default());
+                Self::start(endpoint, UnixReader(r, files.clone()), WriteHalf::Unix(w), Peer::LOCAL, files).await
             }
         }
     }
@@ -206,7 +212,7 @@ impl Connection {
         reader: R,
         half: WriteHalf,
         peer: Peer,
-        shared: Option<SharedMemory>,
+        files: Descriptors,
     ) -> Result<Arc<Connection>>
     where
         R: AsyncRead + Unpin + Send + 'static,
@@ -235,18 +241,20 @@ impl Connection {
         let stop = tasks.token().drop_guard();
         let hello = check_hello(frame::read_frame(&mut reader).await?)?;
         let handshake_time = inner.started.elapsed();
+        let tiers = Vec::from_iter(files.lock().drain(..));
+        let shared = hello.share.then(|| SharedTiers::new(&hello.directories, tiers)).transpose()?;
         let requests = if hello.requests == 0 { REQUESTS_DEFAULT } else { hello.requests };
         let request_permits = Arc::new(Semaphore::new(requests as usize));
         let read_side = inner.clone();
         tasks.spawn(async move {
-            let why = match read_side.read_loop(&mut reader).await {
+            let why = match read_side.read_loop(&mut reader, &files).await {
                 Ok(()) => Error::new(Kind::Unavailable, "worker closed the connection"),
                 Err(e) => e,
             };
             read_side.fail(why);
         });
         stop.disarm();
-        inner.share(shared.filter(|_| hello.share));
+        inner.share(shared);
         Ok(Arc::new(Connection { inner, hello, peer, handshake_time, request_permits, tasks }))
     }
 
@@ -270,9 +278,9 @@ impl Connection {
         self.hello.takes_writes
     }
 
-    /// Returns the worker's memory tier if it is shared and the connection is healthy. Hold the
+    /// Returns the worker's tiers if they are shared and the connection is healthy. Hold the
     /// result for one read only, because it keeps the memory allocated even if the worker dies.
-    pub fn shared(&self) -> Option<Arc<SharedMemory>> {
+    pub fn shared(&self) -> Option<Arc<SharedTiers>> {
         self.inner.shared.load_full()
     }
 
@@ -356,7 +364,7 @@ impl Connection {
         // The byte and frame limits bound this channel, so the reader task never has to wait for a
         // slow caller.
         let frames_left = 2 * items + bulk_max / GRANULE_BYTES as usize + 2;
-        self.inner.waiters.lock().insert(request, Waiter { replies: tx, bulk_left: bulk_max, frames_left });
+        self.inner.waiters.lock().insert(request, Waiter { replies: tx, bulk_left: bulk_max, frames_left, file: None });
         let replies = Replies { inner: self.inner.clone(), request, replies: rx, deadline, _permit: permit };
         // Check after registering the waiter, so that either a concurrent `fail` sees the waiter or
         // this check sees the error.
@@ -422,6 +430,11 @@ pub struct Replies {
 }
 
 impl Replies {
+    /// Returns the descriptor that came with the latest reply.
+    pub(crate) fn take_file(&self) -> Option<OwnedFd> {
+        self.inner.waiters.lock().get_mut(&self.request)?.file.take()
+    }
+
     /// Waits for the next frame. A `Fail` message is returned like any other frame. The caller must
     /// recognize the last frame itself.
     ///
@@ -519,8 +532,10 @@ impl ConnectionState {
         }
     }
 
-    async fn read_loop<R: AsyncRead + Unpin>(&self, from: &mut R) -> Result<()> {
+    async fn read_loop<R: AsyncRead + Unpin>(&self, from: &mut R, files: &Descriptors) -> Result<()> {
         while let Some(head) = frame::read_head(from, BULK_BYTES_MAX).await? {
+            let has_file = matches!(&head.message, Message::Managed(managed) if managed.has_file);
+            let file = has_file.then(|| files.lock().pop_front()).flatten();
             let wanted = {
                 let mut waiters = self.waiters.lock();
                 match waiters.get_mut(&head.request) {
@@ -531,6 +546,7 @@ impl ConnectionState {
                     Some(w) => {
                         w.bulk_left -= head.bulk_len;
                         w.frames_left -= 1;
+                        w.file = file;
                         Some(w.replies.clone())
                     }
                 }
@@ -564,7 +580,7 @@ impl ConnectionState {
         self.started.elapsed().as_millis() as u64
     }
 
-    fn share(&self, shared: Option<SharedMemory>) {
+    fn share(&self, shared: Option<SharedTiers>) {
         self.shared.store(shared.map(Arc::new));
         // Check after storing, so that either a concurrent `fail` or this check clears the value.
         if self.broken.get().is_some() {

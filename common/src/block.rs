@@ -16,6 +16,8 @@ pub const GRANULE_BYTES: u32 = 16 * 1024;
 pub const SEGMENT_BYTES: u32 = 256 * 1024;
 /// The size of a block, the unit of placement on the ring.
 pub const BLOCK_BYTES: u32 = 4 * 1024 * 1024;
+/// The size from which a file is worth a backing file, which the kernel reads by itself.
+pub const BACKING_BYTES_MIN: u64 = 32 << 20;
 /// The size of the largest file that is prefetched before it is opened.
 pub const PREFETCH_FILE_BYTES_MAX: u64 = 1 << 20;
 /// Granules in a full segment.

@@ -1,6 +1,6 @@
-//! The protocol with which clients read the memory tier of a worker on the same host.
+//! The protocol with which clients read the tiers of a worker on the same host.
 //!
-//! The tier's data file is divided into slots of
+//! A tier's data file is divided into slots of
 //! [`SEGMENT_BYTES`](efc_common::block::SEGMENT_BYTES). Each slot has a *seal*, a counter in shared
 //! memory. Once a client has received a segment's slot and seal value, it can read the segment
 //! without contacting the worker for as long as the seal is unchanged.
@@ -16,6 +16,10 @@
 //! Unix socket, attached to its `Hello`. The seals file is an array of native-endian `u64` values,
 //! one per slot. Clients check that it cannot shrink (`F_SEAL_SHRINK`), which makes mapping it
 //! safe. They read the data file with `pread` or `splice`, and never map it.
+//!
+//! The data file of a tier with a directory outlives the worker, but its seals do not. Such a tier
+//! has a third file, the *token*, which the next worker unlinks before it changes any slot. A
+//! client accepts a copy only if the token still has a name afterwards (decision 0055).
 
 use efc_common::error::Context;
 use efc_common::{Error, Kind, Result};
@@ -27,6 +31,11 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
+
+/// The number of the memory tier among the shared directories. The disks have higher ones.
+pub const MEMORY_DIRECTORY: u32 = 1;
+/// The most descriptors that one message can carry (`SCM_MAX_FD`).
+pub const DESCRIPTORS_MAX: usize = 253;
 
 /// Returns whether `slot` belongs in the *whole file*, a second data file that a worker may share.
 /// That file uses larger pages, and holds whole (full-size) segments in the odd-numbered slots.

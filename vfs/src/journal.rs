@@ -38,6 +38,7 @@
 //! 19   efc.state.Inode                      an inode that a compaction has copied, with its count
 //! 129  efc.state.Name                       the kernel may cache this name as absent
 //! 130  efc.state.DirtyFile.Part             the store has a part of a dirty file, or no longer
+//! 131  (none)                               the kernel was told to send no more OPEN requests
 //! ```
 //! Integers are little-endian. An incomplete last frame is ignored, because the process died while
 //! writing it and sent no reply that depends on it.
@@ -86,6 +87,7 @@ const COPIED: u8 = 19;
 const OPTIONAL: u8 = 128;
 const ABSENT: u8 = 129;
 const PART: u8 = 130;
+const ENDED_OPENS: u8 = 131;
 /// A file is compacted once it exceeds both this many bytes and three times its first length.
 const LENGTH_MIN: u64 = 4 << 20;
 /// FORGET records are written once more than this many bytes are buffered, which limits how many a
@@ -233,6 +235,11 @@ impl Journal {
     /// Records that a file handle was closed.
     pub fn closed(&self, fh: u64) {
         self.log.lock().numbers(CLOSED, &[fh]);
+    }
+
+    /// Records that the kernel is about to be told to send no more OPEN requests.
+    pub fn ended_opens(&self) {
+        self.log.lock().numbers(ENDED_OPENS, &[]);
     }
 
     /// Records that an open file is about to be silly-renamed, which hides it until its last close.
@@ -407,6 +414,7 @@ struct ReplayState {
     absent: BTreeSet<(u64, Bytes)>,
     owner: u64,
     staging_secret: Bytes,
+    has_ended_opens: bool,
 }
 
 impl ReplayState {
@@ -415,6 +423,7 @@ impl ReplayState {
             SNAPSHOT if self.format.is_none() => {
                 let c: state::Checkpoint = decode(content)?;
                 (self.next_id, self.format) = (c.next_id, Some(c.format));
+                self.has_ended_opens = c.has_ended_opens;
                 self.nodes.extend(c.inodes.into_iter().map(|i| (i.id, (i.clone(), i.lookups.into()))));
                 self.handles.extend(c.handles.into_iter().map(|h| (h.fh, h)));
                 c.silly_renamed.into_iter().for_each(|p| self.silly_renamed.entry(p.node).or_default().push(p));
@@ -468,6 +477,7 @@ impl ReplayState {
                 let file = self.dirty_file(take_u64(&mut content)?)?;
                 file.released.extend([take_u64(&mut content)?, take_u64(&mut content)?]);
             }
+            ENDED_OPENS => self.has_ended_opens = true,
             PART => {
                 let part: state::dirty_file::Part = decode(content)?;
                 self.dirty_file(part.file)?.upload.as_mut().ok_or_else(|| corrupt("unknown upload"))?.parts.push(part);
@@ -523,6 +533,7 @@ impl ReplayState {
             absent: self.absent.into_iter().map(|(parent, name)| state::Name { parent, name }).collect(),
             owner: self.owner,
             staging_secret: self.staging_secret,
+            has_ended_opens: self.has_ended_opens,
         })
     }
 }

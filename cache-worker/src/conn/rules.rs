@@ -51,6 +51,7 @@ pub(super) fn rule(message: &Message) -> Option<(&'static [Role], Owns<'_>)> {
         Message::List(_) | Message::Scan(_) => (READERS, Owns::Directory),
         Message::Read(read) => (READERS, Owns::Files([std::slice::from_ref(read), &[], &[]])),
         Message::ReadMany(many) => (READERS, Owns::Files([&many.items, &many.prefetch, &many.locate])),
+        Message::Manage(manage) if manage.action() == Action::Open => (READERS, Owns::Host),
         Message::Manage(manage) => (READERS, Owns::Caching(manage)),
         Message::Offer(offer) => (WRITERS, Owns::Upload(offer)),
         Message::Replicate(_) => (WRITERS, Owns::ReplicaSet),
@@ -88,7 +89,7 @@ impl Conn {
                 self.find_handle(manage.slot, &manage.locator, &manage.place).await;
                 match (manage.action(), self.slot(manage.slot, &manage.locator)?.1.pinned) {
                     // The cache is shared, so a tenant may only pin what its dataset pins anyway.
-                    (Action::Stat, _) | (Action::Pin, true) => Ok(()),
+                    (Action::Stat | Action::Assemble, _) | (Action::Pin, true) => Ok(()),
                     _ if self.peer.is_tenant() => refused("pinning, unpinning or evicting"),
                     _ => Ok(()),
                 }

@@ -1,28 +1,33 @@
 //! Serves the requests of administrators.
 
 use super::{Service, file_version};
+use crate::reply::Replier;
 use crate::source::AttachedSource;
 use crate::store::{Tier, blocking};
 use efc_common::Result;
-use efc_proto::data;
+use efc_proto::data::{self, manage::Action};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 impl Service {
-    pub(crate) async fn manage(&self, source: Arc<AttachedSource>, m: data::Manage) -> Result<data::Managed> {
-        let file = file_version(source, &m.locator, &m.version, m.size)?;
-        let store = self.store.clone();
-        blocking(move || {
-            use data::manage::Action;
-            let action = m.action();
-            let mut sum = data::Managed::default();
+    pub(crate) async fn manage(&self, to: &Replier, source: Arc<AttachedSource>, m: data::Manage) -> Result<()> {
+        let (file, action) = (file_version(source, &m.locator, &m.version, m.size)?, m.action());
+        match action {
+            Action::Open => return self.open_backing(to, file.content, file.size).await,
+            Action::Assemble => self.assemble_now(file.content, file.size).await?,
+            _ => {}
+        }
+        let (store, backing) = (self.store.clone(), self.backing_state(file.content, file.size));
+        let sum = blocking(move || {
+            let mut sum = data::Managed { backing: backing.into(), ..Default::default() };
             for info in store.content_segments(file.content, file.size) {
                 let key = file.key(info.index);
                 let there = match action {
-                    Action::Evict => store.remove(&key) && !info.is_copy,
+                    // The first removal takes all of a backing file.
+                    Action::Evict => (store.remove(&key), !info.is_copy).1,
                     _ if info.is_copy => false,
-                    Action::Stat => true,
+                    Action::Stat | Action::Open | Action::Assemble => true,
                     Action::Pin => store.pin(&key, true),
                     Action::Unpin => store.pin(&key, false),
                 };
@@ -34,8 +39,8 @@ impl Service {
                 }
             }
             sum
-        })
-        .await
+        });
+        to.message(sum.await?).await
     }
 
     pub(crate) async fn evict_all(&self) {

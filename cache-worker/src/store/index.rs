@@ -32,6 +32,7 @@ const STATE_LIVE: u8 = 1;
 const FLAG_PINNED: u8 = 1;
 const FLAG_ENCRYPTED: u8 = 2;
 const FLAG_COPY: u8 = 4;
+const FLAG_BACKED: u8 = 8;
 /// The offset of a record's own checksum.
 const CRC_AT: usize = RECORD_BYTES - 4;
 /// The number of records per read during recovery.
@@ -46,6 +47,8 @@ pub(super) struct IndexRecord {
     pub(super) encrypted: bool,
     /// Whether the segment was stored as a copy.
     pub(super) is_copy: bool,
+    /// Whether the data is in a backing file instead of the slot.
+    pub(super) is_backed: bool,
     /// Increases with every insert into the slab. It orders entries by age and identifies the newer
     /// of two records with the same key.
     pub(super) generation: u64,
@@ -201,6 +204,7 @@ fn encode(r: &IndexRecord, slot: u32) -> [u8; RECORD_BYTES] {
     let mut b = [0; RECORD_BYTES];
     b[0] = STATE_LIVE;
     b[1] = (FLAG_PINNED * r.pinned as u8) | (FLAG_ENCRYPTED * r.encrypted as u8) | (FLAG_COPY * r.is_copy as u8);
+    b[1] |= FLAG_BACKED * r.is_backed as u8;
     b[4..8].copy_from_slice(&r.len.to_le_bytes());
     b[8..24].copy_from_slice(&r.key.content.0);
     b[24..28].copy_from_slice(&r.key.index.to_le_bytes());
@@ -241,6 +245,7 @@ fn decode(b: &[u8], slot: u32) -> Option<std::result::Result<IndexRecord, ()>> {
         pinned: b[1] & FLAG_PINNED != 0,
         encrypted: b[1] & FLAG_ENCRYPTED != 0,
         is_copy: b[1] & FLAG_COPY != 0,
+        is_backed: b[1] & FLAG_BACKED != 0,
         generation: u64_at(32),
         expires_ms: u64_at(40),
         secret: u32_at(112),
@@ -265,8 +270,8 @@ mod tests {
                 *s = seed.wrapping_mul(i as u32 + 1);
             }
             let key = SegmentKey { content: ContentId(content), index };
-            let is_copy = seed % 2 == 0;
-            let r = IndexRecord { key, len, pinned, encrypted, is_copy, generation, expires_ms, secret, label, sums };
+            let (is_copy, is_backed) = (seed % 2 == 0, seed % 3 == 0);
+            let r = IndexRecord { key, len, pinned, encrypted, is_copy, is_backed, generation, expires_ms, secret, label, sums };
             let mut raw = encode(&r, slot);
             prop_assert_eq!(decode(&raw, slot), Some(Ok(r)));
             prop_assert_eq!(decode(&raw, slot + 1), Some(Err(())), "a record in the wrong slot must be rejected");

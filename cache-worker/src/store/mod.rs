@@ -19,6 +19,10 @@
 
 mod admin;
 mod append;
+mod assembly;
+mod backing;
+#[cfg(test)]
+mod backing_tests;
 #[cfg(test)]
 mod classes;
 mod counters;
@@ -53,6 +57,7 @@ use efc_common::id::SegmentKey;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 
+pub use assembly::Assembly;
 pub use policy::{CopyTerms, Policy, ShareTerms};
 pub use segment::{Segment, Tier};
 pub use stats::{SegmentInfo, StoreStats, TierStats};

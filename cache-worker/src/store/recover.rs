@@ -8,45 +8,28 @@
 //! Recovery does not read segment data. Each granule (16 KiB of data) is verified later, when it is
 //! read.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use efc_common::error::Context;
-use efc_common::id::SegmentKey;
+use efc_common::id::{ContentId, SegmentKey};
 use efc_common::{Error, Kind, Result};
-use efc_proto::shared::{Seals, read_only};
 
 use super::append::Appender;
+use super::backing::{BackingFile, twin};
 use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, Secrets, tags_bytes};
 use super::index::{Index, IndexContents, IndexRecord, index_bytes, open_private};
 use super::policy::Policy;
-use super::segment::{LargeFolios, MemoryShare, Tier, slot_offset};
-use super::slab::{INDEX_SLACK_SLOTS, SLOTS_MAX, Slab, SlabSpec, punch};
+use super::segment::{LargeFolios, Tier, slot_offset};
+use super::sharing::{TOKEN, TierShare};
+use super::slab::{INDEX_SLACK_SLOTS, Slab, SlabSpec, punch};
 use super::table::cost;
 use super::whole::WholeFile;
 use super::{Clock, DiskTier, MemoryTier, check_quota};
-
-/// Creates the seals and read-only descriptors that let local clients read the memory tier. A seal
-/// is a per-slot counter that tells a client whether the slot still holds the same segment.
-///
-/// The tier can grow to the size of the machine's memory, and each slot uses at least one page. One
-/// seal per page of RAM is therefore enough. A [`WholeFile`] takes every other slot number, which
-/// doubles that count. Unused seals cost no memory.
-fn share(data: &File, whole: Option<&WholeFile>, quota: u64) -> Result<MemoryShare> {
-    let machine = rustix::system::sysinfo();
-    let most = quota.max(machine.totalram as u64 * machine.mem_unit as u64);
-    let slots = (most / 4096 + 1).min(SLOTS_MAX as u64) as u32;
-    let (seals, seals_file) = Seals::create(slots * (1 + whole.is_some() as u32))?;
-    let mut files = vec![read_only(data)?, seals_file];
-    if let Some(whole) = whole {
-        files.push(read_only(whole.file())?);
-    }
-    Ok(MemoryShare { seals, files })
-}
 
 /// Opens tiers with the settings that all tiers of a store share.
 pub(super) struct Opener {
@@ -69,6 +52,10 @@ fn memory_files() -> Result<(File, Option<LargeFolios>)> {
     }
 }
 
+fn warn_unshared(e: &Error) {
+    tracing::warn!(error = %e, "cannot share a cache tier with mounts on this host");
+}
+
 impl Opener {
     /// Opens the memory tier.
     pub(super) fn memory(&self, m: &MemoryTier) -> Result<Arc<Slab>> {
@@ -78,11 +65,8 @@ impl Opener {
                 let (data, folios) = memory_files()?;
                 let mut spec =
                     SlabSpec { folios, ..self.spec(Tier::Memory, "memory".into(), m.quota_bytes, data, None) };
-                spec.share = share(&spec.data, spec.folios.as_ref().map(|folios| &folios.whole), m.quota_bytes)
-                    .inspect_err(
-                        |e| tracing::warn!(error = %e, "cannot share the memory tier with mounts on this host"),
-                    )
-                    .ok();
+                let whole = spec.folios.as_ref().map(|folios| &folios.whole);
+                spec.share = TierShare::of_memory(&spec.data, whole, m.quota_bytes).inspect_err(warn_unshared).ok();
                 Ok(Slab::new(spec))
             }
             Some(path) => self.directory(Tier::Memory, "memory".into(), path, m.quota_bytes),
@@ -120,6 +104,7 @@ impl Opener {
             index,
             encryption: None,
             share: None,
+            backing_dir: None,
             clock,
             counters,
         }
@@ -133,6 +118,10 @@ impl Opener {
             .context(format!("create cache directory {}", path.display()))?;
         // Open the index first, because its lock also protects the data file.
         let (index, found) = Index::open(&path.join("index"))?;
+        // Mounts must stop trusting the former worker's seals before any slot changes.
+        if path.join(TOKEN).exists() {
+            fs_err::remove_file(path.join(TOKEN))?;
+        }
         let data = open_private(&path.join("data")).context("open cache data file")?;
         // Disable the kernel's read-ahead, because adjacent slots hold segments of unrelated files.
         rustix::fs::fadvise(&data, 0, None, rustix::fs::Advice::Random)
@@ -146,7 +135,9 @@ impl Opener {
         if encryption.is_none() && tags.exists() {
             fs_err::remove_file(&tags).context("remove the tags of a cache that was encrypted")?;
         }
-        let plan = self.plan(&found, data_bytes, quota, encryption.is_some());
+        let mut plan = self.plan(&found, data_bytes, quota, encryption.is_some());
+        let backing_dir = path.join("files");
+        let backings = plan.keep_backings(&backing_dir).context("recover the cache's backing files")?;
         if found.reset {
             tracing::warn!(tier = name, "cache index has an unknown format; the cache starts empty");
         }
@@ -165,9 +156,11 @@ impl Opener {
             encryption_changed = plan.encryption_changed,
             "cache tier opened"
         );
+        let share = encryption.is_none().then(|| TierShare::of_directory(tier, path, &data, quota));
+        let share = share.and_then(|share| share.inspect_err(warn_unshared).ok()?);
         let spec = self.spec(tier, name, quota, data, Some(index));
-        let slab = Slab::new(SlabSpec { encryption, ..spec });
-        slab.adopt(&plan.keep, plan.slots);
+        let slab = Slab::new(SlabSpec { encryption, share, backing_dir: Some(backing_dir), ..spec });
+        slab.adopt(&plan.keep, plan.slots, backings);
         Ok(slab)
     }
 
@@ -186,7 +179,7 @@ impl Opener {
         let capacity = quota.saturating_sub(overhead);
         let mut used = 0;
         for (slot, r) in live {
-            if slot_offset(slot) + r.len as u64 > data_bytes || !seen.insert(r.key) {
+            if !r.is_backed && slot_offset(slot) + r.len as u64 > data_bytes || !seen.insert(r.key) {
                 plan.dead.push(slot);
             } else if r.encrypted != encrypted {
                 plan.encryption_changed += 1;
@@ -223,6 +216,34 @@ struct RecoveryPlan {
     encryption_changed: u64,
 }
 
+impl RecoveryPlan {
+    /// Opens the backing files in `dir` whose records are all kept. Discards the other files, and
+    /// the records without a file.
+    fn keep_backings(&mut self, dir: &Path) -> std::io::Result<HashMap<ContentId, Arc<BackingFile>>> {
+        let mut records = HashMap::<ContentId, Vec<&IndexRecord>>::new();
+        for (_, r) in self.keep.iter().filter(|(_, r)| r.is_backed) {
+            records.entry(r.key.content).or_default().push(r);
+        }
+        let mut files = HashMap::new();
+        for entry in fs_err::read_dir(dir).into_iter().flatten() {
+            let path = entry?.path();
+            let content = path.file_name().and_then(|name| u128::from_str_radix(name.to_str()?, 16).ok());
+            let file = content.and_then(|content| {
+                let content = ContentId(content.to_be_bytes());
+                let own = [content, twin(content)].into_iter().flat_map(|id| records.get(&id)).flatten();
+                BackingFile::recover(&path, content, own.map(|r| (r.key.index, r.len)).collect())
+            });
+            match file.map(Arc::new) {
+                Some(file) => files.extend([file.content, twin(file.content)].map(|id| (id, file.clone()))),
+                None => fs_err::remove_file(path)?,
+            }
+        }
+        let orphans = self.keep.extract_if(.., |(_, r)| r.is_backed && !files.contains_key(&r.key.content));
+        self.dead.extend(orphans.map(|(slot, _)| slot));
+        Ok(files)
+    }
+}
+
 /// Clears discarded records, truncates the files after the last used slot, and punches a hole in
 /// every unused slot. This also frees the data of an insert that was interrupted before it wrote
 /// its record.
@@ -232,7 +253,8 @@ fn repair(data: &File, index: &Index, plan: &RecoveryPlan) -> std::io::Result<()
     }
     index.truncate(plan.slots)?;
     data.set_len(slot_offset(plan.slots))?;
-    let mut live: Vec<u32> = plan.keep.iter().map(|(s, _)| *s).collect();
+    let mut live: Vec<u32> = plan.keep.iter().filter(|(_, r)| !r.is_backed).map(|(s, _)| *s).collect();
+    live.push(plan.slots);
     live.sort_unstable();
     let mut next = 0;
     for slot in live {

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::fs::File;
 use std::ops::{Deref, Range};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
@@ -21,14 +21,15 @@ use efc_common::checksum::crc32c;
 use efc_common::id::SegmentKey;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
-use efc_proto::shared::Seals;
 use parking_lot::Mutex;
 
 use super::append::Appender;
+use super::backing::BackingFile;
 use super::encryption::Encryption;
 use super::index::IndexRecord;
 use super::mapping::Mapping;
 use super::policy::CopyTerms;
+use super::sharing::TierShare;
 use super::slab::Slab;
 use super::whole::WholeFile;
 
@@ -51,14 +52,6 @@ impl Tier {
     }
 }
 
-/// The resources that let local clients read a memory tier directly. See [`efc_proto::shared`].
-pub(super) struct MemoryShare {
-    pub(super) seals: Seals,
-    /// Read-only descriptors of the data file, the seals file (per-slot reuse counters) and the
-    /// optional [`WholeFile`], in that order.
-    pub(super) files: Vec<OwnedFd>,
-}
-
 /// The layout of a memory tier that keeps its data in large folios (decision 0009).
 pub(super) struct LargeFolios {
     /// Holds the odd-numbered slots.
@@ -73,7 +66,7 @@ pub(super) struct SlabStorage {
     pub(super) tier: Tier,
     pub(super) data: File,
     pub(super) folios: Option<LargeFolios>,
-    pub(super) share: Option<MemoryShare>,
+    pub(super) share: Option<TierShare>,
     /// A tier with a directory is never mapped. If another program truncated its file, reading the
     /// mapping would raise SIGBUS.
     pub(super) mapping: Option<Mapping>,
@@ -111,6 +104,7 @@ impl SlabStorage {
 /// A slot that is waiting to be punched.
 pub(super) struct FreedSlot {
     pub(super) slot: u32,
+    /// It is 0 if the data was in a backing file.
     pub(super) len: u32,
 }
 
@@ -118,6 +112,8 @@ pub(super) struct FreedSlot {
 /// removed, and each guard holds another.
 pub(super) struct SlabEntry {
     shared: Arc<SlabStorage>,
+    /// The file that has the data. The slot is then a hole, and only identifies the entry.
+    pub(super) backing: Option<Arc<BackingFile>>,
     pub(super) key: SegmentKey,
     pub(super) slot: u32,
     pub(super) len: u32,
@@ -141,20 +137,21 @@ pub(super) struct SlabEntry {
     pub(super) copy_resolved: AtomicBool,
     /// Whether all granules (16 KiB pieces) are known to match their checksums, because this
     /// process wrote or verified them.
-    verified: AtomicBool,
+    pub(super) verified: AtomicBool,
 }
 
 impl SlabEntry {
     /// `verified` means that the data in `slot` is known to match the checksums.
     pub(super) fn new(
         shared: &Arc<SlabStorage>,
-        slot: u32,
+        (slot, backing): (u32, Option<Arc<BackingFile>>),
         r: &IndexRecord,
         copy: Option<CopyTerms>,
         verified: bool,
     ) -> Self {
         SlabEntry {
             shared: shared.clone(),
+            backing,
             key: r.key,
             slot,
             len: r.len,
@@ -169,6 +166,10 @@ impl SlabEntry {
             copy_resolved: AtomicBool::new(false),
             verified: AtomicBool::new(verified),
         }
+    }
+
+    pub(super) fn storage(&self) -> &SlabStorage {
+        &self.shared
     }
 
     pub(super) fn copy(&self) -> Option<CopyTerms> {
@@ -191,7 +192,8 @@ impl SlabEntry {
 
 impl Drop for SlabEntry {
     fn drop(&mut self) {
-        self.shared.freed.lock().push(FreedSlot { slot: self.slot, len: self.len });
+        let len = if self.backing.is_some() { 0 } else { self.len };
+        self.shared.freed.lock().push(FreedSlot { slot: self.slot, len });
     }
 }
 
@@ -239,19 +241,24 @@ impl Segment {
     /// Returns the file and offset of the segment's data, for use with `sendfile` or `pread` while
     /// this guard exists. Such reads skip verification, so check [`Segment::sendable`] first.
     pub fn file(&self) -> (BorrowedFd<'_>, u64) {
-        (self.entry.shared.file(self.entry.slot).as_fd(), self.entry.shared.offset(self.entry.slot))
+        let e = self.entry.deref();
+        match &e.backing {
+            Some(backing) => (backing.file.as_fd(), slot_offset(e.key.index)),
+            None => (e.shared.file(e.slot).as_fd(), e.shared.offset(e.slot)),
+        }
     }
 
     /// Returns the location at which a local client can read the segment. Returns `None` unless the
-    /// tier is shared and the data is verified.
+    /// tier is shared. Data in memory must also be verified, because the client may not do that.
     pub fn location(&self) -> Option<data::Location> {
-        let share = self.entry.shared.share.as_ref().filter(|_| self.sendable())?;
+        let is_shown = self.entry.backing.is_none() && (self.sendable() || self.tier() != Tier::Memory);
+        let share = self.entry.shared.share.as_ref().filter(|_| is_shown)?;
         let slot = self.entry.slot as u64;
         // This guard keeps the slot from being reused, so the seal belongs to this segment.
         let seal = share.seals.get(slot)?;
         let (at, sums) = (slot_offset(self.entry.slot), self.sums().to_vec());
         let appended_at = self.entry.shared.appender_for(self.entry.slot).map_or(0, |a| a.offset(self.entry.slot));
-        Some(data::Location { at, seal, len: self.len(), sums, appended_at })
+        Some(data::Location { at, seal, len: self.len(), sums, appended_at, directory: share.terms.number })
     }
 
     /// Returns whether the data may be sent without verifying its checksums.
@@ -274,7 +281,7 @@ impl Segment {
         assert!(range.start <= range.end && range.end <= e.len, "{range:?} is outside the segment");
         // Short segments are copied. They are far apart in the file, so mapping them would need up
         // to a page table for each.
-        if let Some(mapping) = e.shared.mapping.as_ref().filter(|_| e.len == SEGMENT_BYTES)
+        if let Some(mapping) = e.shared.mapping.as_ref().filter(|_| e.len == SEGMENT_BYTES && e.backing.is_none())
             && let (file, offset) = self.file()
             // SAFETY: The segment fills its slot, and this guard keeps the slot from changing.
             && let Some(slot) = unsafe { mapping.slot(file, offset) }
@@ -376,7 +383,7 @@ impl Segment {
             .with("segment", self.entry.key.index)
     }
 
-    fn failed(&self, io: std::io::Error) -> Error {
+    pub(super) fn failed(&self, io: std::io::Error) -> Error {
         if let Some(slab) = self.entry.shared.slab.upgrade() {
             slab.read_failed(&self.entry, &io);
         }

@@ -19,12 +19,14 @@
 //! - The state lock is never held during I/O.
 //! - A slot is not punched while a reader holds a guard on its entry. Eviction skips such an entry.
 //!   If it is removed for another reason, it counts against the quota until its last guard is gone.
-//! - In a shared memory tier, each slot has a counter called a seal. The seal is incremented
+//! - In a shared tier, each slot has a counter called a seal. The seal is incremented
 //!   ("broken") before the slot is punched, which tells local clients that the data is no longer
 //!   valid ([`efc_proto::shared`]).
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::IoSlice;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 
@@ -32,16 +34,19 @@ use efc_common::block::{GRANULES_PER_SEGMENT, SEGMENT_BYTES};
 use efc_common::id::{ContentId, SegmentKey};
 use parking_lot::Mutex;
 
+use super::backing::BackingFile;
 use super::counters::{Counters, Removal};
 use super::encryption::{Encryption, tags_bytes};
 use super::index::{Index, IndexRecord, index_bytes};
 use super::mapping::Mapping;
 use super::policy::{Candidate, CopyTerms, Partitions, Policy};
-use super::segment::{FreedSlot, LargeFolios, MemoryShare, SlabEntry, SlabStorage, Tier, sum_count};
+use super::segment::{FreedSlot, LargeFolios, SlabEntry, SlabStorage, Tier, sum_count};
+use super::sharing::TierShare;
 use super::table::{SlabTable, SlotAllocator, candidate, cost};
 use super::whole::MARKER_BYTES;
 use super::{BypassReason, Clock, TierStats};
 
+mod backed;
 mod eviction;
 mod failure;
 
@@ -65,7 +70,9 @@ pub(super) struct SlabSpec {
     /// Set if the tier encrypts its data.
     pub(super) encryption: Option<Encryption>,
     /// Set if local clients can read the tier directly.
-    pub(super) share: Option<MemoryShare>,
+    pub(super) share: Option<TierShare>,
+    /// Where the tier keeps its backing files. Without a directory, they have no names.
+    pub(super) backing_dir: Option<PathBuf>,
     pub(super) clock: Arc<Clock>,
     pub(super) counters: Arc<Counters>,
 }
@@ -77,6 +84,7 @@ pub(super) struct Slab {
     /// Only modified while `state` is locked.
     quota: AtomicU64,
     index: Option<Index>,
+    backing_dir: Option<PathBuf>,
     clock: Arc<Clock>,
     counters: Arc<Counters>,
     ejected: AtomicBool,
@@ -122,12 +130,45 @@ pub(super) struct PutRequest<'a> {
     pub(super) admitted: bool,
 }
 
-impl PutRequest<'_> {
+impl<'a> PutRequest<'a> {
+    /// Describes an admitted entry that goes to another place with the data `pieces`.
+    pub(super) fn moving(entry: &'a SlabEntry, pieces: &'a [&'a [u8]]) -> Self {
+        PutRequest {
+            key: entry.key,
+            pieces,
+            len: entry.len,
+            sums: entry.sums(),
+            pinned: false,
+            expires_ms: entry.expires_ms,
+            secret: entry.secret,
+            label: entry.label,
+            warmed: false,
+            guessed: false,
+            hits: entry.hits(),
+            trial: false,
+            spares_hot: false,
+            copy: entry.copy(),
+            admitted: true,
+        }
+    }
+
     fn record(&self, generation: u64, encrypted: bool) -> IndexRecord {
         let PutRequest { key, len, pinned, expires_ms, secret, label, .. } = *self;
         let (is_copy, mut sums) = (self.copy.is_some(), [0; GRANULES_PER_SEGMENT]);
         sums[..self.sums.len()].copy_from_slice(self.sums);
-        IndexRecord { key, len, pinned, encrypted, is_copy, generation, expires_ms, secret, label, sums }
+        IndexRecord {
+            key,
+            len,
+            pinned,
+            encrypted,
+            is_copy,
+            is_backed: false,
+            generation,
+            expires_ms,
+            secret,
+            label,
+            sums,
+        }
     }
 
     fn candidate(&self) -> Candidate {
@@ -156,6 +197,7 @@ impl Slab {
             name: spec.name,
             quota: AtomicU64::new(spec.quota),
             index: spec.index,
+            backing_dir: spec.backing_dir,
             clock: spec.clock,
             counters: spec.counters,
             ejected: AtomicBool::new(false),
@@ -165,8 +207,14 @@ impl Slab {
     }
 
     /// Adds the entries recovered at startup, which must be sorted oldest first. The files have
-    /// `slots` slots, and all slots not in `found` must be holes.
-    pub(super) fn adopt(&self, found: &[(u32, IndexRecord)], slots: u32) {
+    /// `slots` slots, and all slots not in `found` must be holes. `backings` has the file of each
+    /// record that names one.
+    pub(super) fn adopt(
+        &self,
+        found: &[(u32, IndexRecord)],
+        slots: u32,
+        backings: HashMap<ContentId, Arc<BackingFile>>,
+    ) {
         let mut s = self.state.lock();
         s.slots.resize(slots as usize, None);
         for (slot, r) in found {
@@ -174,7 +222,8 @@ impl Slab {
             s.used += cost(r.len);
             s.resident += cost(r.len);
             s.generation = s.generation.max(r.generation);
-            let entry = Arc::new(SlabEntry::new(&self.shared, *slot, r, copy, false));
+            let backing = backings.get(&r.key.content).filter(|_| r.is_backed).cloned();
+            let entry = Arc::new(SlabEntry::new(&self.shared, (*slot, backing), r, copy, false));
             s.link(entry.clone(), entry.candidate());
         }
         // Reverse the list, so that low slots are reused first and the files stay short.
@@ -249,8 +298,12 @@ impl Slab {
     }
 
     /// Returns what local clients need to read the tier directly, if it can be shared.
-    pub(super) fn share(&self) -> Option<&MemoryShare> {
+    pub(super) fn share(&self) -> Option<&TierShare> {
         self.shared.share.as_ref()
+    }
+
+    pub(super) fn storage(&self) -> &SlabStorage {
+        &self.shared
     }
 
     /// Informs the eviction policy that another tier served a request for `entry`.
@@ -283,7 +336,7 @@ impl Slab {
             return Ok(existing);
         }
         self.reclaim();
-        let (slot, generation) = self.take_slot(r.len)?;
+        let (slot, generation) = self.take_slot(r.len, r.len == SEGMENT_BYTES)?;
         let record = &r.record(generation, sealer.is_some());
         let written = match sealer {
             Some((encryption, secret)) => {
@@ -319,11 +372,11 @@ impl Slab {
     }
 
     /// Allocates a free slot and counts the space that `claim` set aside as used. Returns the slot
-    /// and its generation (a write sequence number). On failure, gives that space back.
-    fn take_slot(&self, len: u32) -> Result<(u32, u64), BypassReason> {
+    /// and its generation (a write sequence number). On failure, gives that space back. `whole` is
+    /// passed to [`SlotAllocator::take`].
+    fn take_slot(&self, len: u32, whole: bool) -> Result<(u32, u64), BypassReason> {
         let bytes = cost(len);
         let mut s = self.state.lock();
-        let whole = len == SEGMENT_BYTES;
         let slots = s.free.charged(Some(whole));
         if s.used + bytes + self.overhead_bytes(slots) > s.limit || slots > SLOTS_MAX as u64 {
             s.resident -= bytes;
@@ -363,7 +416,7 @@ impl Slab {
 
     /// Makes a written slot visible to lookups.
     fn publish(&self, slot: u32, record: &IndexRecord, r: &PutRequest<'_>) -> Result<Arc<SlabEntry>, BypassReason> {
-        let entry = Arc::new(SlabEntry::new(&self.shared, slot, record, r.copy, true));
+        let entry = Arc::new(SlabEntry::new(&self.shared, (slot, None), record, r.copy, true));
         let mut s = self.state.lock();
         // Give up if another writer stored the key first or the tier was ejected. Dropping the new
         // entry frees its slot, after the lock is released.
@@ -398,6 +451,7 @@ impl Slab {
     /// eviction.
     pub(super) fn reclaim(&self) {
         let _one_at_a_time = self.reclaim.lock();
+        self.delete_retired();
         let freed = {
             let mut all = self.shared.freed.lock();
             let rest = all.len().saturating_sub(RECLAIM_MAX);
@@ -412,7 +466,9 @@ impl Slab {
                 share.seals.break_seal(f.slot as u64);
             }
             let cleared = self.index.as_ref().map_or(Ok(()), |i| i.clear(f.slot));
-            match cleared.and_then(|()| punch(self.shared.file(f.slot), self.shared.offset(f.slot), 1)) {
+            let free =
+                |()| if f.len == 0 { Ok(()) } else { punch(self.shared.file(f.slot), self.shared.offset(f.slot), 1) };
+            match cleared.and_then(free) {
                 Ok(()) => done.push(f),
                 // The file system did not free the space, so it still counts as used.
                 Err(e) => self.io_error(&e),

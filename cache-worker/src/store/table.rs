@@ -2,7 +2,7 @@
 //! keeps the eviction policy informed. The slab's state lock protects it, and it does no I/O.
 //!
 //! An entry is either in both `map` and `slots` or in neither. The policy tracks every such entry
-//! unless it is pinned.
+//! unless it is pinned or parked (see [`super::backing`]).
 
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -10,8 +10,9 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock};
 
-use efc_common::id::SegmentKey;
+use efc_common::id::{ContentId, SegmentKey};
 
+use super::backing::Backed;
 use super::policy::{Candidate, CopyTerms, Partitions};
 use super::segment::SlabEntry;
 use super::whole::WholeFile;
@@ -135,6 +136,9 @@ pub(super) struct SlabTable {
     pub(super) evicted_ms: u64,
     /// The copies that have been read since their owners were last told.
     pub(super) copy_hits: HashSet<SegmentKey>,
+    pub(super) backed: HashMap<ContentId, Backed>,
+    /// The backing files whose entries are gone, but whose space is not free yet.
+    pub(super) retired: Vec<Backed>,
 }
 
 /// The hits on copies that are kept for one report.
@@ -166,6 +170,8 @@ impl SlabTable {
             generation: 0,
             evicted_ms: 0,
             copy_hits: HashSet::new(),
+            backed: HashMap::new(),
+            retired: Vec::new(),
         }
     }
 
@@ -195,13 +201,15 @@ impl SlabTable {
         self.policy.insert(entry.slot, Candidate { warmed, ..entry.candidate() });
     }
 
-    /// Updates the byte counts for an entry that was just removed from the table and the policy.
+    /// Updates the byte counts for an entry that was just removed from the table and the policy. If
+    /// it was in a backing file, the rest of that file goes too.
     pub(super) fn forget(&mut self, entry: &SlabEntry) {
         let bytes = cost(entry.len);
         self.resident -= bytes;
         if entry.pinned.load(Relaxed) {
             self.pinned -= bytes;
         }
+        entry.backing.iter().for_each(|backing| self.retire(backing));
     }
 
     /// Puts an entry into the table, and into the policy unless it is pinned.
@@ -215,6 +223,9 @@ impl SlabTable {
             self.pinned += cost(entry.len);
         } else {
             self.policy.insert(entry.slot, candidate);
+        }
+        if let Some(backing) = &entry.backing {
+            self.backed_of(backing).add(entry.len);
         }
         self.slots[at] = Some(entry);
     }

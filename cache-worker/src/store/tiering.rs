@@ -349,6 +349,7 @@ fn table_uses_at_most_320_bytes_per_segment() {
             index: None,
             encryption: None,
             share: None,
+            backing_dir: None,
             clock: Arc::new(Clock::new()),
             counters: Arc::new(Counters::new()),
         };
@@ -359,6 +360,7 @@ fn table_uses_at_most_320_bytes_per_segment() {
             pinned: false,
             encrypted: false,
             is_copy: false,
+            is_backed: false,
             secret: 0,
             label: 0,
             generation: n as u64,
@@ -366,7 +368,7 @@ fn table_uses_at_most_320_bytes_per_segment() {
             sums: [n; 16],
         };
         let records: Vec<_> = (0..count).map(|n| (n, record(n))).collect();
-        slab.adopt(&records, count);
+        slab.adopt(&records, count, Default::default());
         let each = slab.memory_bytes() as f64 / count as f64;
         println!("{count} segments: {each:.0} bytes of table, policy and checksums each");
         assert!(each <= 320.0, "{each}");

@@ -369,26 +369,12 @@ impl WriterState {
             debug_assert!(!e.is(Kind::Invalid), "a whole segment is a valid range");
             return;
         }
-        let request = PutRequest {
-            key: entry.key,
-            pieces: &[buffer],
-            len: entry.len,
-            sums: entry.sums(),
-            pinned,
-            expires_ms: entry.expires_ms,
-            secret: entry.secret,
-            label: entry.label,
-            warmed: false,
-            guessed: false,
-            hits: if promote { 0 } else { entry.hits() },
-            trial: false,
-            spares_hot: false,
-            copy: entry.copy(),
-            admitted: true,
-        };
+        let (pieces, hits) = ([&buffer[..]], if promote { 0 } else { entry.hits() });
+        let request = PutRequest { pinned, hits, ..PutRequest::moving(entry, &pieces) };
         let can_evict = |e: &SlabEntry| !promote || e.copy_resolved.load(Relaxed);
         match target.put(&request, &can_evict) {
             Ok(copy) => {
+                if promote { segment } else { Segment { entry: copy.clone() } }.note_doubled();
                 // A memory copy of a disk entry need not be written to disk.
                 copy.offered.store(promote, Relaxed);
                 copy.copy_resolved.store(promote, Relaxed);

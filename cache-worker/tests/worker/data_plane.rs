@@ -721,7 +721,7 @@ async fn scripted(script: Script) -> String {
                                         seal: 0,
                                         len: SEGMENT_BYTES,
                                         sums,
-                                        appended_at: 0,
+                                        ..Default::default()
                                     }];
                                     let placed = (wide.end - wide.start) as u32;
                                     (data::Data { locations: places, shared_len: placed, ..head }.into(), Bytes::new())

@@ -1,5 +1,5 @@
-//! Tests local clients that read a worker's memory tier directly, using descriptors passed over a
-//! real Unix socket.
+//! Tests local clients that read a worker's tiers directly, using descriptors passed over a real
+//! Unix socket.
 
 use crate::support::*;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use efc_common::block::SEGMENT_BYTES;
 use efc_common::policy::CachePolicy;
 use efc_proto::data;
 use efc_proto::frame::Message;
-use efc_worker::store::StoreConfig;
+use efc_worker::store::{MemoryTier, StoreConfig};
 use efc_worker::{Worker, WorkerConfig};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -356,4 +356,65 @@ async fn memory_is_shared_over_the_unix_socket_only_and_only_as_long_as_the_work
         sleep(Duration::from_millis(20)).await;
     }
     assert!(read_shared(&peers, &file, 0..10).is_none());
+}
+
+async fn worker_with(store: StoreConfig, dir: &Path, origin: &Arc<FakeOrigin>) -> (Worker, Peers) {
+    let path = dir.join("w.sock");
+    let worker = start(WorkerConfig { unix: Some(path.clone()), ..config("w", store) }, origin).await;
+    (worker, local_peers(&path, options()))
+}
+
+/// A paused mount keeps the seals of a dead worker, whose successor reuses the slots.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tier_that_survives_restarts_is_spliced_only_until_the_next_worker_opens_it() {
+    let (dir, origin) = (tempfile::tempdir_in("/dev/shm").expect("dir"), FakeOrigin::new());
+    let tier = MemoryTier { quota_bytes: 128 << 20, path: Some(dir.path().join("tier")) };
+    let store = StoreConfig { memory: Some(tier), ..Default::default() };
+    let (worker, _) = worker_with(store.clone(), dir.path(), &origin).await;
+    let (data, limit) = (pattern(1, 50_000), Duration::from_secs(5));
+    let file = origin.put("f", "1", data.clone());
+    let unix = Connection::open(&Endpoint::Unix(dir.path().join("w.sock")), &me(), limit).await.expect("unix");
+    unix.attach(1, &spec("/t"), None, CachePolicy::default(), limit).await.expect("attach");
+    let reply = unix.request(by_location(&file, 50_000), limit, 0).await.expect("ask").next().await.expect("answer");
+    let (Message::Data(located), Some(tiers)) = (reply.message, unix.shared()) else { panic!("no location") };
+    let spliced = || {
+        let (output, input) = std::io::pipe().expect("pipe");
+        tiers.splice(&located.locations[0], 0..50_000, std::os::fd::AsFd::as_fd(&input)).then_some(output)
+    };
+    assert!(spliced().map(drain) == Some(data.clone()));
+    worker.stop(limit).await;
+
+    let (_worker, peers) = worker_with(store, dir.path(), &origin).await;
+    assert!(spliced().is_none());
+    // The first read verifies the recovered segment.
+    assert!(read(&peers, &file, 0..file.size).await.expect("read").0 == data);
+    assert!(splice(&read_ahead(&peers, &file).await).map(drain) == Some(data));
+    assert_eq!(origin.reads.lock().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_is_read_in_place_and_verified_and_keeps_no_second_copy() {
+    let exe = std::env::current_exe().expect("own path");
+    let (dir, origin) = (tempfile::tempdir_in(exe.parent().expect("directory")).expect("dir"), FakeOrigin::new());
+    let (_worker, peers) = worker_with(disk(dir.path(), 128 << 20), dir.path(), &origin).await;
+    let (data, path) = (pattern(1, 4 * MIB as usize), dir.path().join("data"));
+    let file = origin.put("f", "1", data.clone());
+    peers.fill(&file, 0..file.size, Replicas(1)).await.expect("fill");
+    let cached_pages = || {
+        let listed = std::process::Command::new("fincore").args(["-no", "PAGES"]).arg(&path).output().expect("fincore");
+        String::from_utf8_lossy(&listed.stdout).trim().parse::<u64>().expect("a count")
+    };
+    for is_cold in [false, true] {
+        let [payload @ Payload::Shared(_)] = &read_ahead(&peers, &file).await[..] else { panic!("data was sent") };
+        assert!(!payload.can_splice() && payload.clone().into_buffer() == Some(data.clone()));
+        let end = Instant::now() + Duration::from_secs(60);
+        while !is_cold && cached_pages() > 0 {
+            assert!(Instant::now() < end, "the disk's pages stay cached");
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+    let tier = std::fs::File::options().write(true).open(&path).expect("open");
+    std::os::unix::fs::FileExt::write_all_at(&tier, b"wrong", SEG + 5).expect("damage");
+    assert!(read(&peers, &file, 0..file.size).await.expect("read").0 == data);
+    assert_eq!(peers.cache_stat().await[0].1.as_ref().expect("stats").corrupt, 1);
 }

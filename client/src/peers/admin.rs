@@ -9,6 +9,11 @@ use efc_proto::data;
 use efc_proto::frame::Message;
 use futures::future::join_all;
 
+pub(super) fn manage_request(file: &FileRef, action: data::manage::Action) -> Message {
+    let FileRef { locator, version, size, place, .. } = file.clone();
+    data::Manage { action: action.into(), slot: pool::SLOT, locator, version, size, place }.into()
+}
+
 impl Peers {
     /// Counts, evicts, pins or unpins the cached segments of one file version on every worker, and
     /// returns the totals.
@@ -37,16 +42,9 @@ impl Peers {
         if file.size == 0 {
             return Vec::new();
         }
-        let message = data::Manage {
-            action: action.into(),
-            slot: pool::SLOT,
-            locator: file.locator.clone(),
-            version: file.version.clone(),
-            size: file.size,
-            place: file.place.clone(),
-        };
+        let message = manage_request(file, action);
         let managed = |m: Message| if let Message::Managed(m) = m { Ok(m) } else { Err(unexpected(&Some(m))) };
-        self.request_all(&message.into()).await.into_iter().map(|(id, answer)| (id, answer.and_then(managed))).collect()
+        self.request_all(&message).await.into_iter().map(|(id, answer)| (id, answer.and_then(managed))).collect()
     }
 
     /// Returns the cache statistics of every worker.

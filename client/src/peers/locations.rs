@@ -17,6 +17,7 @@ use efc_common::block::{SEGMENT_BYTES, segments};
 use efc_common::id::ContentId;
 use efc_common::metrics::{Counter, counter};
 use efc_proto::data;
+use efc_proto::shared::MEMORY_DIRECTORY;
 use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
@@ -95,7 +96,8 @@ impl LocationCache {
         prefetched: Option<ContentId>,
     ) {
         let first = (offset / SEGMENT_BYTES as u64) as u32;
-        for (index, location) in (first..).zip(locations) {
+        // A disk's pages are cached only for the read that has asked for them.
+        for (index, location) in (first..).zip(locations).filter(|(_, at)| at.directory <= MEMORY_DIRECTORY) {
             let known = CachedLocation {
                 conn: Arc::downgrade(conn),
                 location: [location.clone()].into(),

@@ -5,7 +5,7 @@
 //! can then usually pass it on without a copy (decision 0021). The worker may evict the data in the
 //! meantime, so the caller must be ready to request it again.
 
-use crate::shared::SharedMemory;
+use crate::shared::SharedTiers;
 use crate::wire::Connection;
 use bytes::Bytes;
 use efc_common::Result;
@@ -66,7 +66,7 @@ impl<D> Chunk<D> {
 pub enum Payload {
     /// Verified data in a buffer of this process.
     Buffer(Bytes),
-    /// Data in the memory tier of a local worker.
+    /// Data in a tier of a local worker.
     Shared(SharedRun),
 }
 
@@ -120,7 +120,7 @@ impl Payload {
     }
 
     /// Adds the data to `pipe` without copying or verifying it. Returns `false` if that fails, in
-    /// which case the pipe's content must be discarded. See [`SharedMemory::splice`].
+    /// which case the pipe's content must be discarded. See [`SharedTiers::splice`].
     pub fn splice(&self, pipe: BorrowedFd<'_>) -> bool {
         let Payload::Shared(run) = self else { return false };
         run.memory().is_some_and(|memory| run.parts().all(|(location, part)| memory.splice(location, part, pipe)))
@@ -150,7 +150,7 @@ impl SharedRun {
         })
     }
 
-    fn memory(&self) -> Option<Arc<SharedMemory>> {
+    fn memory(&self) -> Option<Arc<SharedTiers>> {
         self.conn.upgrade()?.shared()
     }
 

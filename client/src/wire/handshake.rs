@@ -1,25 +1,25 @@
-//! The first messages on a connection, in which a local worker also shares its memory tier.
+//! The first messages on a connection.
 
-use super::{Identity, STAGE_BYTES};
-use crate::shared::SharedMemory;
+use super::Identity;
 use bytes::BytesMut;
-use efc_common::error::Context;
 use efc_common::policy::CachePolicy;
 use efc_common::source::{PEM_START, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
 use efc_proto::frame::{self, Message, PROTOCOL_VERSION};
 use efc_proto::status::from_fail;
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
-use std::io::IoSliceMut;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
-use tokio::io::Interest;
-use tokio::net::UnixStream;
 
 pub(super) fn hello(me: &Identity, share: bool) -> data::Hello {
     let Identity { cluster, peer, epoch, .. } = me.clone();
-    data::Hello { protocol: PROTOCOL_VERSION, cluster, peer, epoch, share, ..Default::default() }
+    data::Hello {
+        protocol: PROTOCOL_VERSION,
+        cluster,
+        peer,
+        epoch,
+        share,
+        knows_directories: share,
+        ..Default::default()
+    }
 }
 
 pub(super) fn greeting(me: &Identity, share: bool) -> Result<BytesMut> {
@@ -48,34 +48,6 @@ async fn authorities(spec: &SourceSpec) -> String {
     let text = tokio::fs::read_to_string(path).await.unwrap_or_default();
     let bodies = text.split(PEM_START).skip(1).filter_map(|rest| rest.split_once(END));
     bodies.map(|(body, _)| format!("{PEM_START}{body}{END}\n")).collect()
-}
-
-/// Receives the first bytes from a Unix socket, along with the worker's memory tier if its
-/// descriptors are attached.
-pub(super) async fn first_bytes(s: &UnixStream) -> Result<(Vec<u8>, Option<SharedMemory>)> {
-    let mut bytes = vec![0; STAGE_BYTES];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
-    let receive = || {
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let parts = &mut [IoSliceMut::new(&mut bytes)];
-        let got = rustix::net::recvmsg(s, parts, &mut control, RecvFlags::CMSG_CLOEXEC)?;
-        let mut files: Vec<OwnedFd> = Vec::new();
-        for message in control.drain() {
-            if let RecvAncillaryMessage::ScmRights(fds) = message {
-                files.extend(fds);
-            }
-        }
-        Ok((got.bytes, files))
-    };
-    let (n, files) = s.async_io(Interest::READABLE, receive).await.context("read the worker's handshake")?;
-    bytes.truncate(n);
-    let mut files = files.into_iter();
-    let shared = files.next().zip(files.next()).and_then(|(data, seals)| {
-        SharedMemory::new(data, &seals, files.next())
-            .inspect_err(|e| tracing::warn!(error = %e, "cannot read the local worker's memory directly"))
-            .ok()
-    });
-    Ok((bytes, shared))
 }
 
 /// Returns the worker's `Hello` from its first frame, or the reason why it cannot be used.

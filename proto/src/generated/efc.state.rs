@@ -31,6 +31,9 @@ pub struct Checkpoint {
     /// The names that the kernel may have cached as absent.
     #[prost(message, repeated, tag = "11")]
     pub absent: ::prost::alloc::vec::Vec<Name>,
+    /// The kernel was told to send no more OPEN requests.
+    #[prost(bool, tag = "12")]
+    pub has_ended_opens: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Inode {
@@ -90,6 +93,9 @@ pub struct Handle {
     /// Who opened the file, if the origin checks users.
     #[prost(message, optional, tag = "8")]
     pub user: ::core::option::Option<super::data::User>,
+    /// The kernel's id of the file that it reads instead, or 0.
+    #[prost(uint32, tag = "9")]
+    pub backing: u32,
 }
 /// The hidden name of a file that was unlinked while it was open. The rename to this name may not
 /// have happened yet. The file is removed when its last handle is closed.

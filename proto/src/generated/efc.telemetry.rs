@@ -215,6 +215,9 @@ pub struct Explanation {
     /// The error, if the path could not be looked up.
     #[prost(string, tag = "10")]
     pub lookup_error: ::prost::alloc::string::String,
+    /// Says whether the kernel reads the file by itself, or why not.
+    #[prost(string, tag = "11")]
+    pub read_path: ::prost::alloc::string::String,
 }
 /// A command from the dashboard to a mount or a worker. It never names a program or a local file.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

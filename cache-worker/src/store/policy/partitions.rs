@@ -14,9 +14,10 @@ use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-/// The lists of copies: for this host's repeated reads, and for a hot block.
+/// The lists of copies: for this host's repeated reads, for a hot block, and those that must stay.
 const REPEATED: u8 = 0;
 const HOT: u8 = 1;
+const PARKED: u8 = 2;
 /// A hot copy is dropped once nobody has read it for this long.
 const COOLED_S: u32 = 60;
 /// A part that nobody has read for this long gives up what it has beyond its reservation first.
@@ -76,7 +77,7 @@ pub(in crate::store) struct Partitions {
     /// The part and the id of each slot that belongs to a share.
     places: HashMap<u32, (usize, u32)>,
     /// The first stamp of a copy is the time of its last use.
-    copies: Lists<2>,
+    copies: Lists<3>,
 }
 
 impl Partitions {
@@ -191,7 +192,7 @@ impl Partitions {
             return !c.full || self.spare(terms, &mut |_| true).is_some();
         }
         let own = self.part_of(c.label);
-        let full = self.exceeds_limit(c) || c.full && self.copies.len() == 0 && self.donors(c).first() == Some(&own);
+        let full = self.exceeds_limit(c) || c.full && self.copy_bytes() == 0 && self.donors(c).first() == Some(&own);
         self.parts[own].policy.admit(Candidate { full, ..c })
     }
 
@@ -259,6 +260,17 @@ impl Partitions {
             self.parts[at].policy.remove(id);
         }
         self.evicted(slot, cost);
+    }
+
+    /// Stops offering an entry as a victim until it is inserted again. Its share still pays for it.
+    pub(in crate::store) fn park(&mut self, slot: u32) {
+        match self.copies.get(slot) {
+            Some(_) => self.copies.move_to(slot, PARKED),
+            None => {
+                let (at, id) = self.place(slot);
+                self.parts[at].policy.remove(id);
+            }
+        }
     }
 
     /// Stops tracking a victim of `cost` bytes.

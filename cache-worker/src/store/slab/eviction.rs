@@ -132,7 +132,8 @@ impl Slab {
     }
 
     /// Frees space for `c` by evicting one entry that `can_evict` accepts. Appends that entry to
-    /// `out`, or returns `false` if no entry qualifies.
+    /// `out`, or returns `false` if no entry qualifies. It may instead find that a backing file is
+    /// in use, and frees nothing then.
     fn evict_one(
         &self,
         s: &mut SlabTable,
@@ -145,6 +146,9 @@ impl Slab {
         let mut usable =
             |id: u32| s.slots[id as usize].as_ref().is_some_and(|e| can_evict(e) && Arc::strong_count(e) == 1);
         let Some(id) = s.policy.victim(c, &mut usable) else { return false };
+        if s.park_if_needed(id) {
+            return true;
+        }
         if let Some(entry) = s.slots[id as usize].take() {
             s.map.remove(&entry.key);
             s.policy.evicted(id, cost(entry.len));
@@ -163,7 +167,6 @@ impl Slab {
         can_evict: &dyn Fn(&SlabEntry) -> bool,
         out: &mut Vec<Arc<SlabEntry>>,
     ) -> Result<Option<Arc<SlabEntry>>, BypassReason> {
-        let bytes = cost(r.len);
         let mut guard = self.state.lock();
         let s = &mut *guard;
         if let Some(entry) = s.find(&r.key).cloned() {
@@ -175,6 +178,18 @@ impl Slab {
             }
             out.extend(s.unlink(&r.key));
         }
+        self.make_room(s, r, can_evict, out).map(|()| None)
+    }
+
+    /// Evicts entries into `out` until `r` fits, and claims the space for it.
+    pub(super) fn make_room(
+        &self,
+        s: &mut SlabTable,
+        r: &PutRequest<'_>,
+        can_evict: &dyn Fn(&SlabEntry) -> bool,
+        out: &mut Vec<Arc<SlabEntry>>,
+    ) -> Result<(), BypassReason> {
+        let bytes = cost(r.len);
         let limit = self.resident_limit(s);
         let full = s.resident + bytes > limit || s.map.len() >= SLOTS_MAX as usize;
         if s.pinned + bytes > limit {
@@ -194,6 +209,6 @@ impl Slab {
             }
         }
         s.resident += bytes;
-        Ok(None)
+        Ok(())
     }
 }

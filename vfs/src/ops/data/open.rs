@@ -494,7 +494,7 @@ impl SillyRenamed {
 fn wire(handle: &Handle) -> state::Handle {
     let Opening { flags, by, direct, unique } = handle.opening;
     let (dirty_file, user) = (handle.file.number(), convert::actor_to_wire(&handle.actor));
-    state::Handle { fh: handle.fh, node: handle.inode.id, flags, by, direct, unique, dirty_file, user }
+    state::Handle { fh: handle.fh, node: handle.inode.id, flags, by, direct, unique, dirty_file, user, backing: 0 }
 }
 
 /// Returns the first handle number, which is the current time in microseconds.
