@@ -280,7 +280,8 @@ impl Walk {
             return Ok(());
         }
         let blocks = stream::iter(pieces(ranges, file.size).map(Ok));
-        blocks.try_for_each_concurrent(FILLS, |block| self.fill(peers, file, block)).await
+        blocks.try_for_each_concurrent(FILLS, |block| self.fill(peers, file, block)).await?;
+        finish(peers, file, ranges, self.replicas).await
     }
 
     async fn fill(&self, peers: &Peers, file: &FileRef, range: Range<u64>) -> Result<()> {
@@ -290,6 +291,15 @@ impl Walk {
         progress.bytes += range.end - range.start;
         Ok(())
     }
+}
+
+/// Prepares a file for passthrough after its `ranges` were loaded, if every worker has all of it.
+///
+/// # Errors
+/// See [`Peers::assemble_everywhere`].
+pub async fn finish(peers: &Peers, file: &FileRef, ranges: &[Range<u64>], replicas: Replicas) -> Result<()> {
+    let is_whole = ranges.iter().any(|range| range.start == 0 && range.end >= file.size);
+    if is_whole && replicas == Replicas::EVERYWHERE { peers.assemble_everywhere(file).await } else { Ok(()) }
 }
 
 /// Runs a job from the dashboard over `trees`, and reports its progress to the masters.

@@ -273,6 +273,9 @@ async fn fill_block(file: &Filling, range: Range<u64>, replicas: Replicas, progr
     {
         return progress.fail(path, &e);
     }
+    if let Err(e) = efc_catalog::warm::finish(&origin.peers, version, ranges, replicas).await {
+        return progress.fail(path, &e);
+    }
     loaded.add(path, &origin.peers, version, ranges);
     progress.files.fetch_add(1, Ordering::Relaxed);
 }
