@@ -95,6 +95,7 @@ pub const TABLE: &[Metric] = &[
     m("efc_fuse_read_bytes_total", Series::Counter, "", "bytes handed to the kernel by READ"),
     m("efc_fuse_direct_reads_total", Series::Counter, "", "READs from a local worker that needed no request"),
     m("efc_fuse_spliced_bytes_total", Series::Counter, "", "bytes of READ that went straight from a local worker"),
+    m("efc_fuse_passthrough_opens_total", Series::Counter, "", "opens of files that the kernel reads by itself"),
     m("efc_fuse_inodes", Series::Gauge, "", "inodes that the kernel may still reference"),
     m("efc_fuse_hidden_names_total", Series::Counter, "reason", "origin names that cannot be shown, with the reason"),
     m("efc_fuse_listings_ahead_total", Series::Counter, "outcome", "directories listed on a guess: fetched, used"),

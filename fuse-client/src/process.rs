@@ -240,6 +240,9 @@ impl MountStartup<'_> {
             needs_ids: relay.is_some() && all.iter().any(|(_, source)| source.vfs.source().users().limits_root()),
             threads: options.threads,
             no_open: !options.read_write,
+            passthrough: relay.is_none()
+                && rustix::process::geteuid().is_root()
+                && all.iter().any(|(_, source)| source.vfs.may_pass_through()),
             locks: options.read_write && consistency.is_strict(),
             default_permissions: options.default_permissions,
             relay,
@@ -255,6 +258,7 @@ impl MountStartup<'_> {
                 let mount = Mount::with_device(&spec.mountpoint, record.device.unwrap_or(UNKNOWN_DEVICE))?;
                 let from = Predecessor { connection: inherited.connection, record, request_log: inherited.request_log };
                 let session = adopt(sources.file_system(), from, &config, keep_log)?;
+                session.close_stray_backings(&all.iter().flat_map(|(_, source)| source.vfs.backing_ids()).collect());
                 let nodes: u64 = sources.all().iter().map(|(_, source)| source.vfs.inode_count()).sum();
                 let took_ms = begun.elapsed().as_millis() as u64;
                 info!(nodes, took_ms, "took the mount over from the previous process");

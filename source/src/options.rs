@@ -20,6 +20,7 @@ use efc_common::units::{parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
 use efc_trust::TrustArgs;
 use efc_vfs::Ownership;
+use efc_vfs::PassthroughMode;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -84,6 +85,8 @@ pub struct MountOptions {
     pub no_exec: bool,
     /// Whether to decline the FUSE features that are newer than Linux 5.10.
     pub baseline_kernel: bool,
+    /// When the kernel reads large files that never change from the cache by itself.
+    pub passthrough: PassthroughMode,
     /// Whether other users may access the mount.
     pub allow_other: bool,
     /// Whether the kernel checks permissions.
@@ -285,6 +288,7 @@ impl MountOptions {
             read_write: false,
             no_exec: false,
             baseline_kernel: false,
+            passthrough: PassthroughMode::Auto,
             allow_other: who.0 == 0,
             default_permissions: true,
             ownership: Ownership {
@@ -435,6 +439,14 @@ impl MountOptions {
             "staging" => self.staging = Some(v.into()),
             "staging_size" => self.staging_bytes = parse_bytes(v)?,
             "readahead" => self.readahead_bytes = parse_bytes(v)?,
+            "passthrough" => {
+                self.passthrough = match v {
+                    "auto" => PassthroughMode::Auto,
+                    "on" => PassthroughMode::On,
+                    "off" => PassthroughMode::Off,
+                    _ => return Err(Error::new(Kind::Invalid, format!("`{v}` is not auto, on or off"))),
+                }
+            }
             "record" => self.record = Some(v.parse()?),
             "replay" => self.replay = Some(v.parse()?),
             "snapshot" => self.snapshot = Some(v.into()),

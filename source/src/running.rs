@@ -14,7 +14,7 @@ use efc_common::Result;
 use efc_common::policy::Consistency;
 use efc_common::source::SourceKind;
 use efc_common::task::TaskGroup;
-use efc_vfs::{Config, Downstream, Failover, Origin, Vfs};
+use efc_vfs::{Config, Downstream, Failover, Origin, PassthroughMode, Vfs};
 use futures::future::join_all;
 use std::path::Path;
 use std::sync::Arc;
@@ -69,6 +69,8 @@ impl SourceUser<'_> {
             read_timeout: options.read_timeout,
             record: options.record.clone(),
             replay: options.replay.clone(),
+            // The kernel refuses an image on a file system that passes files through.
+            passthrough: if options.erofs { PassthroughMode::Off } else { options.passthrough },
         }
     }
 }

@@ -70,6 +70,20 @@ pub struct Config {
     pub record: Option<TraceName>,
     /// The trace to fetch ahead of the reads.
     pub replay: Option<TraceName>,
+    /// Whether large files that never change are read without this process.
+    pub passthrough: PassthroughMode,
+}
+
+/// When the kernel reads a local worker's copy of a file by itself (decision 0056).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum PassthroughMode {
+    /// Until the opens of small files have cost more than large files can save.
+    #[default]
+    Auto,
+    /// Whenever it can.
+    On,
+    /// Never.
+    Off,
 }
 
 impl Default for Config {
@@ -94,6 +108,7 @@ impl Default for Config {
             read_timeout: Duration::from_secs(150),
             record: None,
             replay: None,
+            passthrough: PassthroughMode::Auto,
         }
     }
 }

@@ -6,7 +6,8 @@
 use crate::lock::Descriptor;
 use async_trait::async_trait;
 use bytes::Bytes;
-use efc_common::Result;
+use efc_common::{Error, Kind, Result};
+use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -120,6 +121,23 @@ pub trait Downstream: Send + Sync + 'static {
     /// to the root. This must not wait. It calls `rename` while it holds the new parent, and then
     /// looks the path up.
     fn follow_rename(&self, _path: PathBuf, _rename: Box<dyn FnOnce() + Send>) {}
+
+    /// Returns whether the cache may support [`Downstream::open_backing`].
+    fn passes_through(&self) -> bool {
+        false
+    }
+
+    /// Registers a file that the cache can read by itself, and returns its id, which is never 0.
+    /// The id outlives this process.
+    ///
+    /// # Errors
+    /// Fails if the cache refuses the file.
+    fn open_backing(&self, _file: BorrowedFd<'_>) -> Result<u32> {
+        Err(Error::new(Kind::Unsupported, "nothing can read a backing file"))
+    }
+
+    /// Forgets an id. Files that were opened with it stay readable.
+    fn close_backing(&self, _id: u32) {}
 
     /// Returns the process of a calling thread, or `None` if that is unknown.
     fn process_of(&self, _thread: u32) -> Option<u32> {

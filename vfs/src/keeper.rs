@@ -56,7 +56,8 @@ pub enum SourceItem {
     Nodes,
     /// The session with the masters, as text.
     Session,
-    /// An open but unlinked file that cannot be reopened at the origin, identified by its node id.
+    /// An open file that cannot be reopened, identified by its node id. It has been unlinked at the
+    /// origin, or is a backing file.
     File(u64),
     /// The memory that holds unflushed data of dirty files.
     Staging,
@@ -73,7 +74,7 @@ pub struct InheritedSource {
     pub nodes: Option<File>,
     /// The session with the masters.
     pub session: Option<String>,
-    /// Open files that have been unlinked, keyed by node id.
+    /// Open files that cannot be reopened, keyed by node id.
     pub files: HashMap<u64, OwnedFd>,
     /// The memory that holds unflushed data of dirty files.
     pub staging: Option<File>,

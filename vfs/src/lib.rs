@@ -37,7 +37,7 @@ pub mod validity;
 pub mod volumes;
 
 pub use attr::Ownership;
-pub use config::{Cluster, Config, MemoryShares, Origin};
+pub use config::{Cluster, Config, MemoryShares, Origin, PassthroughMode};
 pub use downstream::{Abilities, Downstream, Locking, Notification, Standing};
 pub use keeper::{Failover, InheritedSource, Keeper, SourceItem};
 pub use lock::Descriptor;

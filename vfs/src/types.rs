@@ -88,6 +88,9 @@ pub struct OpenOut {
     pub keeps_pages: bool,
     /// Whether a close needs no flush.
     pub skips_flush: bool,
+    /// If nonzero, the file that the kernel reads instead. See
+    /// [`Downstream::open_backing`](crate::Downstream::open_backing).
+    pub backing: u32,
 }
 
 /// A file that was created and opened.

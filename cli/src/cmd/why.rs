@@ -53,6 +53,7 @@ fn text(why: &Explanation) -> String {
         lines.push("Nothing is slowing this mount's reads now.".into());
     }
     lines.extend(why.diagnoses.iter().flat_map(|d| [format!("{} ({})", d.text, d.dataset), format!("  {}", d.cure)]));
+    lines.extend(Some(why.read_path.clone()).filter(|text| !text.is_empty()));
     if why.size.is_some() && why.placements.is_empty() {
         lines.push("No worker has this file.".into());
     }

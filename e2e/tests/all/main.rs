@@ -38,6 +38,7 @@ mod oddities;
 mod others;
 mod outside;
 mod ownership;
+mod passthrough;
 mod permissions;
 mod pool;
 mod power_cut;

@@ -7,6 +7,7 @@ use efc_common::{Error, Kind, Result};
 use efc_vfs::{Abilities, Downstream, Locking, Notification, Standing};
 use fs_err::File;
 use fs_err::os::unix::fs::OpenOptionsExt;
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -74,6 +75,19 @@ impl Downstream for KernelCache {
         if let Err(e) = std::thread::Builder::new().name("efc-lookup".into()).spawn(move || look_up(&path, rename)) {
             warn!(error = %e, "cannot start a thread to look up a renamed directory");
         }
+    }
+
+    /// A successor gets requests before its session is attached, and must not end the opens then.
+    fn passes_through(&self) -> bool {
+        self.session().ok().is_none_or(|session| session.passes_through())
+    }
+
+    fn open_backing(&self, file: BorrowedFd<'_>) -> Result<u32> {
+        self.session()?.open_backing(file)
+    }
+
+    fn close_backing(&self, id: u32) {
+        self.session().iter().for_each(|session| session.close_backing(id));
     }
 
     fn process_of(&self, thread: u32) -> Option<u32> {

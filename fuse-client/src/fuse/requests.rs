@@ -95,7 +95,7 @@ impl FileSystem for FuseFs {
 
     fn open(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>) {
         // ENOSYS cannot be taken back, and a mount of several sources may get one that needs opens.
-        if self.is_alone && self.vfs.is_read_only() && !self.vfs.source().users().may_refuse() {
+        if self.is_alone && self.vfs.is_read_only() && !self.vfs.needs_opens() {
             return reply.error(Errno::ENOSYS);
         }
         send(self.by(ctx, node, self.vfs.open(ctx, node, flags)), reply);

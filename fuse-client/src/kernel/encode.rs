@@ -102,9 +102,10 @@ pub(super) fn attr_out(out: &mut impl Sink, a: &AttrOut, space: NodeSpace) {
 /// Encodes `fuse_open_out`.
 pub(super) fn open(out: &mut impl Sink, o: &OpenOut) {
     out.u64(o.fh);
-    // FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE and FOPEN_NOFLUSH.
-    out.u32(u32::from(o.direct) | u32::from(o.keeps_pages) << 1 | u32::from(o.skips_flush) << 5);
-    out.u32(0);
+    // FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, FOPEN_NOFLUSH and FOPEN_PASSTHROUGH.
+    let flags = [(o.direct, 0), (o.keeps_pages, 1), (o.skips_flush, 5), (o.backing != 0, 7)];
+    out.u32(flags.into_iter().map(|(is_set, bit)| u32::from(is_set) << bit).sum());
+    out.u32(o.backing);
 }
 
 /// Encodes the reply to CREATE: `fuse_entry_out` followed by `fuse_open_out`.

@@ -162,8 +162,9 @@ impl InitRequest {
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
         flags.set(InitFlags::FUSE_NO_OPEN_SUPPORT, config.no_open);
         // Without this flag, libaio and io_uring read one request at a time. It would also split a
-        // large direct append into concurrent WRITEs, which could then change places.
+        // large direct append into concurrent WRITEs, whose order no thread here can tell.
         flags.set(InitFlags::FUSE_ASYNC_DIO, config.no_open);
+        flags.set(InitFlags::FUSE_PASSTHROUGH, config.passthrough);
         // The kernel allows idmapped mounts (pods with `hostUsers: false`) only if it checks
         // permissions itself.
         flags.set(InitFlags::FUSE_ALLOW_IDMAP, config.default_permissions && !config.needs_ids);
@@ -186,6 +187,10 @@ impl InitRequest {
         // notification directly, which the kernel accepts even without the flag.
         let requested = granted - InitFlags::FUSE_HAS_RESEND;
         let mut result = kernel.add_capabilities(requested).map_err(|bits| bits.bits());
+        if granted.contains(InitFlags::FUSE_PASSTHROUGH) {
+            // A depth of 1 still allows overlayfs on top of the mount.
+            result = result.and(kernel.set_max_stack_depth(1).map(drop).map_err(u64::from));
+        }
         // A setter that fails returns the nearest value that it would accept.
         let max_readahead_offered = match kernel.set_max_readahead(u32::MAX) {
             Ok(_) => u32::MAX,

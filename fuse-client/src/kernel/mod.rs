@@ -17,6 +17,7 @@
 
 mod adapter;
 mod adopt;
+mod backing;
 mod block;
 pub mod buffers;
 mod conn;

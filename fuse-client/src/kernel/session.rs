@@ -47,8 +47,10 @@ pub struct SessionConfig {
     pub bdi_read_ahead_kb: Option<u32>,
     /// The maximum number of background requests, such as read-ahead, in flight.
     pub max_background: u16,
-    /// Whether the file system answers OPEN with ENOSYS, as read-only mounts do.
+    /// Whether the file system may answer OPEN with ENOSYS, as read-only mounts do.
     pub no_open: bool,
+    /// Whether the file system may name backing files. The mount then counts as a stacked one.
+    pub passthrough: bool,
     /// Whether the file system handles advisory locks. If not, the kernel enforces them on this
     /// host only.
     pub locks: bool,
@@ -79,6 +81,7 @@ impl Default for SessionConfig {
             bdi_read_ahead_kb: Some(2048),
             max_background: 256,
             no_open: true,
+            passthrough: false,
             locks: false,
             default_permissions: false,
             acls: false,

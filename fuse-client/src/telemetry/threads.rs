@@ -87,7 +87,7 @@ impl Attribution {
 
 /// Returns the processes that have `path`, or anything below it, open on this mount.
 ///
-/// The kernel does not report opens to a read-only mount, so this searches `/proc`. It only reads
+/// The kernel need not report opens to a read-only mount, so this searches `/proc`. It only reads
 /// links and mount tables, so it cannot block on a hung file system.
 pub(crate) fn openers(mountpoint: &Path, device: (u32, u32), path: &Path) -> Vec<Opener> {
     let notes = PodNote::all_of(mountpoint);

@@ -99,6 +99,12 @@ pub const OPTIONS: &[MountOption] = &[
         "show a snapshot (see `efc snapshot`), like dataset://DATASET@NAME. auto is the latest, or else a new one",
     ),
     o("index", "URL", "where `efc snapshot create --index` has put the snapshot of a URL"),
+    o(
+        "passthrough",
+        "auto|on|off",
+        "let the kernel read large files that never change from this node's cache; auto (default) stops on a mount \
+         that opens mostly small files",
+    ),
     o("erofs", "", "let the kernel answer for the names and attributes of a snapshot (needs root)"),
     live(
         "read_timeout",

@@ -6,8 +6,8 @@
 //!
 //! Two settings affect most operations:
 //!
-//! - A read-only mount has no [`WritePath::tree`]. It rejects changes and needs no open
-//!   handles. Its inodes normally stand for one version of a file, whereas the inodes of a
+//! - A read-only mount has no [`WritePath::tree`]. It rejects changes and has handles only
+//!   for passthrough. Its inodes normally stand for one version of a file, whereas the inodes of a
 //!   read-write mount *follow* a file across versions (see [`crate::inodes`]).
 //! - With leases, cached metadata is valid only while the masters grant the right to cache it. Each
 //!   request holds [`RequestGuards`] until its reply is written, which delays a recall of those
@@ -45,6 +45,7 @@ use data::io::FileIo;
 use data::locks::Locks;
 use data::open::OpenFiles;
 use data::pages::KernelView;
+use data::passthrough::Passthrough;
 use data::reads::Reads;
 use data::uploads::WritePath;
 use data::versions::Versions;
@@ -91,6 +92,7 @@ pub(crate) struct FsCore {
     recovery: Arc<Recovery>,
     reads: Arc<Reads>,
     versions: Arc<Versions>,
+    passthrough: Arc<Passthrough>,
     io: Arc<FileIo>,
     edits: Arc<Edits>,
     recalls: Arc<Recalls>,

@@ -7,6 +7,7 @@ use super::Vfs;
 use super::answer::{Answer, Held};
 use super::data::io::{VERSIONS_MAX, seek_by_size};
 use super::data::open::Opening;
+use super::data::passthrough::CACHED;
 use super::dispatch::log;
 use super::leases::freshness::RequestGuards;
 use super::names::change::NameInDir;
@@ -284,7 +285,7 @@ impl Vfs {
     }
 }
 
-/// File handles. A read-only file system needs none, and ignores the `fh` of a read.
+/// File handles. A read-only file system ignores the `fh` of a read.
 impl Vfs {
     fn opening(&self, by: &Caller, flags: i32) -> Opening {
         let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
@@ -307,16 +308,21 @@ impl Vfs {
 
     /// Opens a file with the `flags` of `open(2)`. [`Kind::Stale`] asks for a new lookup.
     ///
-    /// A read-only file system only checks the user here, which matters if the origin
-    /// [may refuse](crate::users::Users::may_refuse) this process.
+    /// A read-only file system checks the user and chooses a backing file here. See
+    /// [`Vfs::needs_opens`].
     pub fn open(&self, by: &Caller, node: u64, flags: i32) -> Answer<OpenOut> {
         if self.is_read_only() {
-            let (s, opened) = (&self.shared, OpenOut { keeps_pages: true, skips_flush: true, ..OpenOut::default() });
-            return s.with_inode(node, |inode| match s.source.users().needs_check(&inode, Right::Read) {
-                false => Answer::unguarded(opened),
-                true => s.dispatch("open", node, move |s, inode| async move {
-                    s.source.users().check(&inode, Right::Read).await.map(|()| (opened, RequestGuards::none()))
-                }),
+            let (s, by) = (&self.shared, *by);
+            return s.with_inode(node, |inode| {
+                let is_large = s.passthrough.concerns(&inode);
+                if !is_large && !s.source.users().needs_check(&inode, Right::Read) {
+                    return Answer::unguarded(CACHED);
+                }
+                s.dispatch("open", node, move |s, inode| async move {
+                    s.source.users().check(&inode, Right::Read).await?;
+                    let opened = if is_large { s.passthrough.open(&inode, by, flags).await? } else { CACHED };
+                    Ok((opened, RequestGuards::none()))
+                })
             });
         }
         let how = self.opening(by, flags);
@@ -438,7 +444,7 @@ impl Vfs {
     /// Releases a handle after its last close.
     pub fn release(&self, fh: u64) -> Answer<()> {
         if self.is_read_only() {
-            return Answer::unguarded(());
+            return self.release_read_only(fh);
         }
         Answer::later(&self.shared, |s| async move {
             s.locks.unlock_handle(fh).await;

@@ -3,8 +3,10 @@
 use super::data::authors::Authors;
 use super::data::io::FileIo;
 use super::data::locks::Locks;
+use super::data::modes::OpenModes;
 use super::data::open::OpenFiles;
 use super::data::pages::KernelView;
+use super::data::passthrough::{self, Passthrough};
 use super::data::reads::Reads;
 use super::data::uploads::WritePath;
 use super::data::versions::Versions;
@@ -239,8 +241,9 @@ impl FsCore {
         let announcements = Announcements::new(reader.clone(), downstream.clone());
         let authors = config.writeback.then(|| Authors::new(downstream.clone()));
         let quota = part!(Quota { volumes } uses namespace, leasing);
-        let handover = part!(Handover { failover } uses namespace, files, writes, leasing);
-        let kernel = part!(KernelView { downstream, page_activity: Notify::new() } uses files, writes, leasing);
+        let modes = Arc::new(OpenModes::new(failover.as_ref().map(|f| f.journal.clone())));
+        let handover = part!(Handover { failover } uses namespace, files, modes, writes, leasing);
+        let kernel = part!(KernelView { page_activity: Notify::new() } uses downstream, files, writes, leasing);
         let is_close_to_open = matches!(config.consistency, Consistency::CloseToOpen(_));
         let acls = AclCache {
             is_on: config.uses_acls && config.keeps_permissions() && source.has_acls(),
@@ -260,6 +263,9 @@ impl FsCore {
         let direct = Some(origin).filter(|_| !config.workers_only);
         let (nas, objects) = (direct.and_then(|o| o.tree.clone()), direct.and_then(|o| o.objects.clone()));
         let versions = part!(Versions { nas, objects } uses source, kernel, meta, reads);
+        let (obstacle, credit) = passthrough::terms(config, origin);
+        let passthrough = part!(Passthrough { obstacle, credit: credit.into(), refusal: Mutex::default() }
+            uses source, modes, downstream, quota, handover, meta);
         let deferrals = part!(Deferrals { is_sync: config.is_sync }
             uses namespace, source, files, directories, writes, meta);
         let io = part!(FileIo {}
@@ -288,6 +294,7 @@ impl FsCore {
             recovery,
             reads,
             versions,
+            passthrough,
             io,
             edits,
             recalls,

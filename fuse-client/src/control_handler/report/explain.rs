@@ -60,9 +60,9 @@ impl ControlHandler {
         why.slowest.truncate(SAMPLES_SHOWN);
         why.misses.sort_by_key(|sample| Reverse(sample.at_us));
         why.misses.truncate(SAMPLES_SHOWN);
-        if let [tree] = &self.trees_at(&path)[..] {
+        if let ([tree], [(_, source, _)]) = (&self.trees_at(&path)[..], &self.sources_at(&path)[..]) {
             let late = |_| Err(Error::new(Kind::Timeout, "the origin or a worker does not answer"));
-            if let Err(e) = timeout(STEP_TIMEOUT, locate(tree, &mut why)).await.unwrap_or_else(late) {
+            if let Err(e) = timeout(STEP_TIMEOUT, locate(tree, source, &mut why)).await.unwrap_or_else(late) {
                 why.lookup_error = e.to_string();
             }
         }
@@ -91,14 +91,15 @@ impl ControlHandler {
     }
 }
 
-/// Asks each worker how much of a file it has.
-async fn locate(tree: &WarmTarget, why: &mut Explanation) -> Result<()> {
+/// Asks each worker how much of a file it has, and the source how it is read.
+async fn locate(tree: &WarmTarget, source: &Source, why: &mut Explanation) -> Result<()> {
     let node = tree.resolve().await?;
     if node.attr.kind != FileKind::File {
         return Ok(());
     }
     why.size = Some(node.attr.size);
     let file = tree.peers.file(node, &tree.root.locator, tree.path.as_bytes());
+    why.read_path = source.vfs.read_path(&tree.path, &file).await;
     for (worker, reply) in tree.peers.manage_each(&file, Action::Stat).await {
         let error = reply.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let has = reply.unwrap_or_default();

@@ -126,6 +126,7 @@ fn explanation(mount: &LiveMount, why: &Explanation) -> Markup {
             @else if why.diagnoses.is_empty() { p.banner.good { "Nothing is slowing this mount's reads now." } }
             ul.findings { @for d in &why.diagnoses { (finding(Severity::of(d), &d.text, &d.cure, html! { "(" (d.dataset) ")" })) } }
             h3 { "Where it is cached" }
+            @if !why.read_path.is_empty() { p { (why.read_path) } }
             (ui::table("Where it is cached", &["Worker", "Cached", "#Pinned"], placements, nowhere))
             h3 { "Who has it open" }
             (ui::table("Who has it open", &["Program", "Process", "Pod", "Path"], openers, "No process that the mount can see."))

@@ -266,7 +266,8 @@ impl FileIo {
             }
         };
         let pages_old = inode.pages_stale.swap(false, Ordering::AcqRel);
-        OpenOut { fh, direct: how.direct, keeps_pages: !how.direct && !pages_old, skips_flush: !how.needs_flush() }
+        let (direct, skips_flush) = (how.direct, !how.needs_flush());
+        OpenOut { fh, direct, keeps_pages: !direct && !pages_old, skips_flush, backing: 0 }
     }
 
     /// Locks out direct readers during a content change, on mounts with leases.

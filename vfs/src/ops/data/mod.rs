@@ -3,9 +3,11 @@
 pub(super) mod authors;
 pub(super) mod io;
 pub(super) mod locks;
+pub(super) mod modes;
 mod moved;
-pub(super) mod open;
+pub(crate) mod open;
 pub(super) mod pages;
+pub(super) mod passthrough;
 pub(super) mod reads;
 pub(super) mod set_id;
 pub(super) mod uploads;

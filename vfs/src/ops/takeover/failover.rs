@@ -14,6 +14,7 @@ use crate::inodes::Namespace;
 use crate::journal::Journal;
 use crate::lease::Succession;
 use crate::lock::InheritedLocks;
+use crate::ops::data::modes::OpenModes;
 use crate::ops::data::open::OpenFiles;
 use crate::ops::data::uploads::WritePath;
 use crate::ops::leases::freshness::Leasing;
@@ -152,6 +153,7 @@ pub(crate) struct Handover {
     pub(crate) failover: Option<Journaling>,
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) files: Arc<OpenFiles>,
+    pub(crate) modes: Arc<OpenModes>,
     pub(crate) writes: Arc<WritePath>,
     pub(crate) leasing: Arc<Leasing>,
 }
@@ -165,9 +167,10 @@ impl Handover {
 
     /// Returns all journaled state except the inodes.
     fn snapshot(&self) -> state::Checkpoint {
-        let (handles, hidden) = self.files.checkpoint();
+        let (mut handles, hidden) = self.files.checkpoint();
+        handles.extend(self.modes.checkpoint());
         let locks = self.leasing.strict.as_ref().map(|b| b.leases.locks().checkpoint()).unwrap_or_default();
-        let empty = self.namespace.empty_checkpoint();
+        let empty = state::Checkpoint { has_ended_opens: self.modes.has_ended(), ..self.namespace.empty_checkpoint() };
         self.writes.changes.checkpoint(state::Checkpoint { handles, silly_renamed: hidden, locks, ..empty })
     }
 

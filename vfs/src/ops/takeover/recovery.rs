@@ -263,7 +263,11 @@ impl Recovery {
         }
     }
 
-    async fn restore_files(&self, state: state::Checkpoint, mut files: HashMap<u64, OwnedFd>) {
+    async fn restore_files(&self, mut state: state::Checkpoint, mut files: HashMap<u64, OwnedFd>) {
+        if self.writes.tree.is_none() {
+            self.handover.modes.restore(&state, |node| files.remove(&node).map(Into::into));
+            state.handles.clear();
+        }
         let mut by_node: BTreeMap<u64, Vec<state::Handle>> = BTreeMap::new();
         state.handles.into_iter().for_each(|h| by_node.entry(h.node).or_default().push(h));
         let last = by_node.values().flatten().map(|h| h.fh).max().unwrap_or(0);
