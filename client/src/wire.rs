@@ -242,7 +242,9 @@ impl Connection {
         let hello = check_hello(frame::read_frame(&mut reader).await?)?;
         let handshake_time = inner.started.elapsed();
         let tiers = Vec::from_iter(files.lock().drain(..));
-        let shared = hello.share.then(|| SharedTiers::new(&hello.directories, tiers)).transpose()?;
+        let shared = hello.share.then(|| SharedTiers::new(&hello.directories, tiers)).and_then(|shared| {
+            shared.inspect_err(|e| tracing::warn!(error = %e, "cannot read the local worker's tiers directly")).ok()
+        });
         let requests = if hello.requests == 0 { REQUESTS_DEFAULT } else { hello.requests };
         let request_permits = Arc::new(Semaphore::new(requests as usize));
         let read_side = inner.clone();

@@ -42,7 +42,11 @@ impl UnixReader {
 }
 
 impl AsyncRead for UnixReader {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        // A larger buffer is for one frame's payload. It gets no descriptor, and need not be zeroed.
+        if buffer.remaining() > super::STAGE_BYTES {
+            return Pin::new(&mut self.0).poll_read(cx, buffer);
+        }
         let socket: &UnixStream = self.0.as_ref();
         loop {
             ready!(socket.poll_read_ready(cx))?;

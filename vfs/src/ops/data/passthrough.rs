@@ -81,7 +81,8 @@ impl Passthrough {
             if size < BACKING_BYTES_MIN { -1 } else { (size.min(1 << 40) / BYTES_PER_OPEN) as i64 },
             Relaxed,
         );
-        size >= BACKING_BYTES_MIN && self.is_on() || self.modes.of(inode.id).is_some()
+        // A successor may have other options, and must know of every open that it could conflict with.
+        size >= BACKING_BYTES_MIN && self.downstream.passes_through() || self.modes.of(inode.id).is_some()
     }
 
     async fn attached(&self) {
