@@ -164,6 +164,11 @@ pub trait Downstream: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether `thread` is known to wait inside a call that writes.
+    async fn is_writing(&self, _thread: u32) -> bool {
+        false
+    }
+
     /// Returns how `thread` has requested the lock for which it waits, or `None` if that is
     /// unknown.
     async fn locking(&self, _thread: u32) -> Option<Locking> {

@@ -1,10 +1,12 @@
-//! Tests asynchronous direct reads, as libaio and io_uring send them, on a read-only mount.
+//! Tests direct I/O, including the asynchronous reads of libaio and io_uring.
 
 use anyhow::Result;
 use efc_e2e::load::Load;
 use efc_e2e::{Caller, Mount, run_in};
 use efc_testkit::{Action, Fault, OssOptions, OssServer, scratch};
 use nix::sys::signal::Signal;
+use std::fs::File;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 /// Each block has a checksum and its offset, so that fio notices wrong bytes.
@@ -57,4 +59,30 @@ fn a_killed_reader_does_not_wait_for_the_store() -> Result<()> {
     reader.await_exit()?;
     store.start_again()?;
     mount.unmount()
+}
+
+#[test]
+fn a_failed_write_spares_what_others_have_written() -> Result<()> {
+    let dir = scratch("direct")?;
+    let (origin, _unmount) = (dir.path().join("small"), Unmount(dir.path()));
+    std::fs::create_dir(&origin)?;
+    rustix::mount::mount("tmpfs", &origin, "tmpfs", rustix::mount::MountFlags::empty(), c"size=64k")?;
+    let mount = Mount::start(&format!("file://{}", origin.display()), &["rw,consistency=ttl=60"], &[])?;
+    let file = File::options().create_new(true).write(true).custom_flags(libc::O_DIRECT).open(mount.path.join("f"))?;
+    std::fs::write(origin.join("f"), [1; 64 << 10])?;
+    assert_eq!(file.write_at(&[2; 4096], 1 << 20).map_err(|e| e.raw_os_error()), Err(Some(libc::ENOSPC)));
+    assert_eq!(std::fs::metadata(origin.join("f"))?.len(), 64 << 10);
+    file.set_len(5)?;
+    assert_eq!(std::fs::read(origin.join("f"))?, [1; 5]);
+    drop(file);
+    mount.unmount()
+}
+
+/// Unmounts everything below a directory when it is dropped.
+pub(crate) struct Unmount<'a>(pub(crate) &'a Path);
+
+impl Drop for Unmount<'_> {
+    fn drop(&mut self) {
+        efc_e2e::unmount_below(self.0);
+    }
 }

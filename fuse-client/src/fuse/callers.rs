@@ -17,8 +17,8 @@ use std::time::Duration;
 const BLOCKED_POLLS_MAX: usize = 100;
 const NOBODY: u32 = 65_534;
 
-/// Determines the kind of lock from the thread's current system call. Returns `None` if that fails.
-pub(super) async fn locking(thread: u32) -> Option<Locking> {
+/// Returns the number and the arguments of the system call in which a thread waits.
+async fn system_call(thread: u32) -> Option<String> {
     let path = format!("/proc/{thread}/syscall");
     let mut call = fs_err::read_to_string(&path).ok()?;
     // The thread has sent its request, but may not have blocked yet.
@@ -29,6 +29,22 @@ pub(super) async fn locking(thread: u32) -> Option<Locking> {
         tokio::time::sleep(Duration::from_millis(1)).await;
         call = fs_err::read_to_string(&path).ok()?;
     }
+    Some(call)
+}
+
+/// Returns whether a thread is known to be in a system call that writes.
+pub(super) async fn is_writing(thread: u32) -> bool {
+    use libc::{
+        SYS_io_submit, SYS_io_uring_enter, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_splice, SYS_write, SYS_writev,
+    };
+    let plain = [SYS_write, SYS_pwrite64, SYS_writev, SYS_pwritev, SYS_pwritev2, SYS_splice];
+    let number = system_call(thread).await.and_then(|call| call.split_whitespace().next()?.parse().ok());
+    number.is_some_and(|number| plain.contains(&number) || [SYS_io_submit, SYS_io_uring_enter].contains(&number))
+}
+
+/// Determines the kind of lock from the thread's current system call. Returns `None` if that fails.
+pub(super) async fn locking(thread: u32) -> Option<Locking> {
+    let call = system_call(thread).await?;
     let mut words = call.split_whitespace();
     let number: i64 = words.next()?.parse().ok()?;
     let mut argument = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();

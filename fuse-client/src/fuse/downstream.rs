@@ -110,6 +110,10 @@ impl Downstream for KernelCache {
         callers::is_stranger_to(thread, uid)
     }
 
+    async fn is_writing(&self, thread: u32) -> bool {
+        callers::is_writing(thread).await
+    }
+
     async fn locking(&self, thread: u32) -> Option<Locking> {
         callers::locking(thread).await
     }

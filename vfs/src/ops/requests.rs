@@ -129,7 +129,14 @@ impl Vfs {
         let thread = by.pid;
         self.shared.note_author(by, node, b"");
         self.shared.change_once(by, "setattr", node, move |s, inode, request| async move {
-            let actor = fh.and_then(|fh| s.files.get(fh).ok()).map_or_else(Actor::current, |h| h.actor.clone());
+            let handle = fh.and_then(|fh| s.files.get(fh).ok());
+            // After a failed direct write, the kernel truncates the file to the size that it last
+            // knew (`fuse_do_truncate`). That would cut off what other mounts have written since.
+            let has_failed = change.size.is_some() && handle.as_ref().is_some_and(|h| h.has_failed.load(SeqCst));
+            if has_failed && s.kernel.downstream.is_writing(thread).await {
+                return s.meta.getattr(&inode).await;
+            }
+            let actor = handle.map_or_else(Actor::current, |h| h.actor.clone());
             actor.run(s.edits.set_attr((&inode, thread), change, fh, request)).await
         })
     }
@@ -382,7 +389,8 @@ impl Vfs {
                 let guards = s.io.guard_page_writeback(&inode).await?;
                 write(&guards).await.map(|_| guards)?
             } else {
-                s.io.write_with_pages((&inode, handle.opening.direct), range, write).await?
+                let written = s.io.write_with_pages((&inode, handle.opening.direct), range, write).await;
+                written.inspect_err(|_| handle.has_failed.store(true, SeqCst))?
             };
             Ok(((), guards))
         })

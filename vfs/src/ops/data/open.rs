@@ -20,7 +20,7 @@ use efc_proto::{convert, state};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
@@ -83,6 +83,8 @@ pub(crate) struct Handle {
     /// Serializes appends to the inode, so that its size cannot change between the query and the
     /// write.
     pub(crate) append: Arc<tokio::sync::Mutex<()>>,
+    /// Whether a write through this handle has failed.
+    pub(crate) has_failed: AtomicBool,
 }
 
 impl Handle {
@@ -253,7 +255,8 @@ impl OpenFiles {
         (opening, actor): (Opening, Actor),
         file: Arc<dyn OpenFile>,
     ) {
-        let handle = Handle { fh, inode, opening, file, actor, append: Arc::default() };
+        let handle =
+            Handle { fh, inode, opening, file, actor, append: Arc::default(), has_failed: AtomicBool::new(false) };
         self.change(|t, journal| {
             if let Some(journal) = journal {
                 journal.opened(&wire(&handle));
@@ -267,7 +270,8 @@ impl OpenFiles {
         self.change(|t, journal| {
             for handle in t.handles.values_mut().filter(|h| h.inode.id == node) {
                 let (inode, append, actor) = (handle.inode.clone(), handle.append.clone(), handle.actor.clone());
-                *handle = Arc::new(Handle { inode, append, actor, file: file.clone(), ..**handle });
+                let has_failed = handle.has_failed.load(Relaxed).into();
+                *handle = Arc::new(Handle { inode, append, actor, file: file.clone(), has_failed, ..**handle });
                 if let Some(journal) = journal {
                     journal.opened(&wire(handle));
                 }
