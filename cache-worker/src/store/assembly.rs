@@ -48,6 +48,18 @@ impl Tiers {
         }
     }
 
+    /// Returns the tier for a new backing file of `size` bytes with these segments. Those from other
+    /// disks must fit in its free space, unless they `may_evict`.
+    fn tier_for(&self, segments: &[Arc<SlabEntry>], size: u64, may_evict: bool) -> Option<&Arc<Slab>> {
+        let slowest = self.slowest_for(&segments.first()?.key)?.tier();
+        let room = |tier: &Arc<Slab>| {
+            let own = segments.iter().filter(|entry| entry.storage().tier == tier.tier());
+            tier.space().free_bytes + own.map(|entry| u64::from(entry.len)).sum::<u64>()
+        };
+        let usable = self.all().filter(|tier| tier.tier().label() == slowest.label() && tier.can_back(size));
+        usable.max_by_key(|tier| room(tier)).filter(|tier| may_evict || room(tier) >= size)
+    }
+
     /// Returns the segments of a file that are not in its backing file, if all of them are cached.
     fn unassembled(&self, content: ContentId, size: u64) -> Option<Vec<Arc<SlabEntry>>> {
         let done = self.backing(content).map_or(0, |(_, file, _)| segments(0..file.bytes()).end);
@@ -62,10 +74,16 @@ impl Tiers {
 impl Store {
     /// Returns the state of the backing file for a file version of `size` bytes.
     pub fn backing_state(&self, content: ContentId, size: u64) -> Backing {
-        match self.tiers.backing(content) {
-            _ if self.encrypts() => Backing::Encrypted,
-            Some((_, file, true)) if file.bytes() == size => Backing::Ready,
-            _ => self.tiers.unassembled(content, size).map_or(Backing::Incomplete, |_| Backing::Pending),
+        let known = self.tiers.backing(content);
+        if self.encrypts() {
+            return Backing::Encrypted;
+        }
+        match (self.tiers.unassembled(content, size), known) {
+            (Some(_), Some((tier, ..))) if tier.has_expired(content) => Backing::Incomplete,
+            (Some(_), Some((_, file, true))) if file.bytes() == size => Backing::Ready,
+            (Some(segments), None) if self.tiers.tier_for(&segments, size, true).is_none() => Backing::Unfit,
+            (Some(_), _) => Backing::Pending,
+            (None, _) => Backing::Incomplete,
         }
     }
 
@@ -96,19 +114,18 @@ impl Store {
     }
 
     /// Begins to assemble or verify a backing file. Returns `None` unless its state is
-    /// [`Backing::Pending`]. `is_warmed` means that a warm-up asks. May block on a disk.
+    /// [`Backing::Pending`]. `is_warmed` means that a warm-up asks, for which segments that move
+    /// between disks may evict others. May block on a disk.
     ///
     /// # Errors
     /// Fails if the file cannot be created, or if the store has too many.
     pub fn assemble(&self, content: ContentId, size: u64, is_warmed: bool) -> Result<Option<Assembly>> {
         let tiers = self.tiers.clone();
         let known = tiers.backing(content).map(|(tier, ..)| tier);
-        let Some(slab) = known.or_else(|| tiers.slowest_for(&SegmentKey { content, index: 0 })).cloned() else {
+        let slab = known.or_else(|| tiers.tier_for(&tiers.unassembled(content, size)?, size, is_warmed));
+        let Some(slab) = slab.filter(|_| self.backing_state(content, size) == Backing::Pending).cloned() else {
             return Ok(None);
         };
-        if self.backing_state(content, size) != Backing::Pending {
-            return Ok(None);
-        }
         // Each file takes a descriptor, and connections need the rest.
         let count = tiers.all().map(|tier| tier.backing_count() as u64).sum::<u64>();
         if known.is_none() && getrlimit(Resource::Nofile).current.is_some_and(|most| count >= most / 2) {

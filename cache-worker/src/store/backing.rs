@@ -26,7 +26,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The `fcntl` command that chooses the signal for a broken lease.
 const F_SETSIG: i32 = 10;
@@ -125,6 +125,12 @@ impl BackingFile {
     pub(super) fn finish(&self) -> io::Result<()> {
         self.file.sync_data()?;
         self.change(|file| file.set_modified(UNIX_EPOCH))
+    }
+
+    /// Tells the mounts that have the file open to give it to no further program.
+    pub(super) fn mark_damaged(&self) {
+        // A disk that refuses this fails their reads too.
+        let _ = self.file.set_modified(SystemTime::now());
     }
 
     /// Opens the file for a mount. Fails unless programs could open it with `O_DIRECT` too.

@@ -154,14 +154,39 @@ fn a_damaged_file_is_never_handed_out() {
         assemble(&store, 0).expect("assemble");
         // An old kernel's ctime only moves with the timer's tick.
         std::thread::sleep(Duration::from_millis(20));
-        damage(&File::options().write(true).open(path_in(dir.path(), 0)).expect("open"));
+        let file = File::options().write(true).open(path_in(dir.path(), 0)).expect("open");
+        damage(&file);
         if restarts {
+            // A failing disk leaves the mtime alone, but never changes the length.
+            let is_rot = file.metadata().expect("stat").len() == SIZE;
+            is_rot.then(|| file.set_modified(UNIX_EPOCH).expect("set the mtime"));
             drop(store);
             store = open(config).expect("reopen");
             assert!(store.backing_state(id(0), SIZE) == Backing::Incomplete || assemble(&store, 0).is_err());
         }
         assert!(opened(&store, 0).is_none() && cached(&store, 0) == 0);
+        assert!(file.metadata().and_then(|now| now.modified()).is_ok_and(|mtime| mtime != UNIX_EPOCH));
+        drop(file);
         store.notice_closed_files();
         assert!(used(&store) < 1 << 20 && !path_in(dir.path(), 0).exists());
     }
+}
+
+#[test]
+fn segments_move_between_disks_only_into_free_space() {
+    let dir = TierKind::Disk.dir();
+    let disks = |quota_bytes| ["a", "b"].map(|name| DiskTier { path: dir.path().join(name), quota_bytes }).into();
+    let store = open(StoreConfig { disks: disks(8 << 20), ..Default::default() }).expect("open");
+    warm(&store, 0, 0);
+    assert_eq!(store.backing_state(id(0), SIZE), Backing::Unfit);
+    drop(store);
+    let store = open(StoreConfig { disks: disks(18 << 20), ..Default::default() }).expect("open");
+    assemble(&store, 0).expect("assemble");
+    (1..4).for_each(|n| warm(&store, n, 0));
+    let before = [0, 1, 2, 3].map(|n| cached(&store, n));
+    assert!(
+        store.backing_state(id(3), SIZE) == Backing::Pending
+            && store.assemble(id(3), SIZE, false).expect("look").is_none()
+    );
+    assert_eq!([0, 1, 2, 3].map(|n| cached(&store, n)), before);
 }

@@ -65,6 +65,8 @@ pub(super) struct LargeFolios {
 pub(super) struct SlabStorage {
     pub(super) tier: Tier,
     pub(super) data: File,
+    /// Whether the tier is on overlayfs, whose files the kernel refuses for passthrough.
+    pub(super) is_stacked: bool,
     pub(super) folios: Option<LargeFolios>,
     pub(super) share: Option<TierShare>,
     /// A tier with a directory is never mapped. If another program truncated its file, reading the

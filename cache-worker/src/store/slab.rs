@@ -186,6 +186,7 @@ impl Slab {
             shared: Arc::new(SlabStorage {
                 tier: spec.tier,
                 mapping: spec.index.is_none().then(Mapping::default),
+                is_stacked: rustix::fs::fstatfs(&spec.data).is_ok_and(|fs| fs.f_type == libc::OVERLAYFS_SUPER_MAGIC),
                 data: spec.data,
                 folios: spec.folios,
                 share: spec.share,

@@ -109,7 +109,9 @@ print(round((pss() - before) / len(maps[0])))";
     wait_for("the verified copy", TIMEOUT, || Ok(why(&other)?.contains("is passed through")))?;
     ensure!(is_passed_through(&other)?, "the copy was lost");
 
-    for (option, reason) in [("ro", "it may change"), ("passthrough=off", "is off"), ("baseline_kernel", "Linux 6.9")] {
+    for (option, reason) in
+        [("ro", "it may change"), ("passthrough=off", "has passthrough=off"), ("baseline_kernel", "Linux 6.9")]
+    {
         let mount = scene.mount(&[if option == "ro" { option } else { IMMUTABLE }, option])?;
         ensure!(!is_passed_through(&mount)? && why(&mount)?.contains(reason), "{option}: {}", why(&mount)?);
         mount.unmount()?;
@@ -180,15 +182,8 @@ fn a_damaged_copy_reaches_no_new_reader() -> Result<()> {
 
 #[test]
 fn a_full_disk_costs_only_the_passthrough() -> Result<()> {
-    /// Unmounts a directory when it is dropped.
-    struct Small(tempfile::TempDir);
-    impl Drop for Small {
-        fn drop(&mut self) {
-            efc_e2e::unmount_below(self.0.path());
-        }
-    }
-    let small = Small(tempfile::tempdir()?);
-    let disk = small.0.path().join("disk");
+    let small = tempfile::tempdir()?;
+    let (disk, _unmount) = (small.path().join("disk"), crate::direct::Unmount(small.path()));
     fs::create_dir(&disk)?;
     rustix::mount::mount("tmpfs", &disk, "tmpfs", rustix::mount::MountFlags::empty(), c"size=48M")?;
     let tier = format!("--cache-dir={}:128MiB", disk.display());

@@ -891,6 +891,8 @@ pub enum Backing {
     /// It has them all, but has yet to assemble or verify the file.
     Pending = 3,
     Ready = 4,
+    /// No tier is large enough, or the kernel would refuse its files.
+    Unfit = 5,
 }
 impl Backing {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -904,6 +906,7 @@ impl Backing {
             Self::Incomplete => "BACKING_INCOMPLETE",
             Self::Pending => "BACKING_PENDING",
             Self::Ready => "BACKING_READY",
+            Self::Unfit => "BACKING_UNFIT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -914,6 +917,7 @@ impl Backing {
             "BACKING_INCOMPLETE" => Some(Self::Incomplete),
             "BACKING_PENDING" => Some(Self::Pending),
             "BACKING_READY" => Some(Self::Ready),
+            "BACKING_UNFIT" => Some(Self::Unfit),
             _ => None,
         }
     }

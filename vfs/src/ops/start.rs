@@ -264,7 +264,8 @@ impl FsCore {
         let (nas, objects) = (direct.and_then(|o| o.tree.clone()), direct.and_then(|o| o.objects.clone()));
         let versions = part!(Versions { nas, objects } uses source, kernel, meta, reads);
         let (obstacle, credit) = passthrough::terms(config, origin);
-        let passthrough = part!(Passthrough { obstacle, credit: credit.into(), refusal: Mutex::default() }
+        let (credit, (refusal, timed_out)) = (credit.into(), Default::default());
+        let passthrough = part!(Passthrough { obstacle, credit, refusal, timed_out }
             uses source, modes, downstream, quota, handover, meta);
         let deferrals = part!(Deferrals { is_sync: config.is_sync }
             uses namespace, source, files, directories, writes, meta);

@@ -6,6 +6,7 @@ use super::super::segment::{FreedSlot, SlabEntry};
 use super::super::table::cost;
 use super::super::{BypassReason, Segment};
 use super::{PutRequest, Slab};
+use efc_common::block::BLOCK_BYTES;
 use efc_common::id::{ContentId, SegmentKey};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -29,6 +30,17 @@ impl Slab {
         self.state.lock().backed.get(&content).map(|backed| (backed.file.clone(), backed.is_ready))
     }
 
+    /// Returns whether this tier could have a backing file of `size` bytes that the kernel accepts.
+    pub(in super::super) fn can_back(&self, size: u64) -> bool {
+        !self.shared.is_stacked && !self.ejected() && size + u64::from(BLOCK_BYTES) <= self.space().total_bytes
+    }
+
+    /// Returns whether any segment in the backing file of `content` has expired.
+    pub(in super::super) fn has_expired(&self, content: ContentId) -> bool {
+        let (entries, now) = (self.state.lock().entries_in(content), self.clock.now_ms());
+        entries.iter().any(|entry| !entry.pinned.load(Relaxed) && (1..=now).contains(&entry.expires_ms))
+    }
+
     /// Opens a ready backing file for a mount, and counts that as a read of each segment. Returns
     /// `None` if the file has expired or changed.
     pub(in super::super) fn hand_out(&self, file: &Arc<BackingFile>) -> Option<OwnedFd> {
@@ -37,10 +49,10 @@ impl Slab {
             return None;
         }
         let opened = file.open().inspect_err(|e| tracing::debug!(error = %e, "cannot open a backing file")).ok()?;
-        let (mut s, now) = (self.state.lock(), self.clock.now_ms());
+        let (has_expired, mut s) = (self.has_expired(file.content), self.state.lock());
         let mut entries = s.entries_in(file.content);
         entries.retain(|entry| !entry.pinned.load(Relaxed));
-        if entries.iter().any(|entry| (1..=now).contains(&entry.expires_ms)) {
+        if has_expired {
             s.retire(file);
             self.counters.removed(self.shared.tier, Removal::Ttl, entries.len() as u64);
         }

@@ -33,8 +33,9 @@ impl Slab {
         self.io_error(e);
     }
 
-    /// Removes this exact entry, but not a newer entry with the same key.
+    /// Removes this damaged entry, but not a newer entry with the same key.
     fn remove_exactly(&self, entry: &Arc<SlabEntry>) -> bool {
+        entry.backing.iter().for_each(|file| file.mark_damaged());
         let mut s = self.state.lock();
         if !s.find(&entry.key).is_some_and(|e| Arc::ptr_eq(e, entry)) {
             return false;

@@ -34,6 +34,8 @@ use tokio::time::{Instant, sleep};
 const SMALL_OPENS_MAX: i64 = 10_000;
 /// Filling the page cache with this much costs about as much CPU time as an OPEN and its RELEASE.
 const BYTES_PER_OPEN: u64 = 32 << 10;
+/// How long opens do not ask a worker that has kept one of them waiting.
+const SILENT_WORKER_PAUSE: Duration = Duration::from_secs(30);
 /// How long a request waits for a successor to attach its kernel session.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -48,6 +50,8 @@ pub(crate) struct Passthrough {
     pub(crate) credit: AtomicI64,
     /// Why the kernel has refused the latest backing file.
     pub(crate) refusal: Mutex<Option<String>>,
+    /// When the worker has failed to answer the latest request.
+    pub(crate) timed_out: Mutex<Option<Instant>>,
     pub(crate) source: Arc<DataSource>,
     pub(crate) modes: Arc<OpenModes>,
     pub(crate) downstream: Arc<dyn Downstream>,
@@ -62,7 +66,7 @@ pub(crate) fn terms(config: &Config, origin: &Origin) -> (Option<&'static str>, 
     let obstacle = if config.read_write || config.consistency != Consistency::Immutable && !is_model {
         Some("it may change. Mount a snapshot, or use -o ro,consistency=immutable")
     } else if config.passthrough == PassthroughMode::Off {
-        Some("passthrough is off")
+        Some("the mount has passthrough=off or erofs")
     } else {
         config.record.as_ref().map(|_| "`record` needs to see every read")
     };
@@ -132,7 +136,11 @@ impl Passthrough {
 
     async fn ask_worker(&self, inode: &Inode) -> Option<Arc<File>> {
         let wanted = self.source.file(inode);
+        if self.timed_out.lock().is_some_and(|at| at.elapsed() < SILENT_WORKER_PAUSE) {
+            return None;
+        }
         let reply = self.source.peers().local_backing(&wanted, Action::Open).await;
+        *self.timed_out.lock() = reply.as_ref().is_err_and(|e| e.is(Kind::Timeout)).then(Instant::now);
         let (_, file) = reply.inspect_err(|e| tracing::debug!(error = %e, "cannot ask for a backing file")).ok()?;
         let file = File::from(file?);
         self.attached().await;
@@ -161,7 +169,9 @@ impl Passthrough {
 
     /// Returns why `file` is not passed through. `known` is its inode, or else a directory above it.
     async fn why_not(&self, known: &Inode, file: &FileRef) -> Option<String> {
-        let reason = match self.modes.of(known.id) {
+        // The name may have passed to a newer version since it was looked up.
+        let is_same = known.current().id(self.source.id()) == file.content;
+        let reason = match self.modes.of(known.id).filter(|_| is_same) {
             _ if self.quota.volume_with_io_limits(known).is_some() => "its volume has a limit on reads",
             Some(Some(_)) => return None,
             _ if file.size < BACKING_BYTES_MIN => {
@@ -174,7 +184,8 @@ impl Passthrough {
                 Err(_) | Ok(Backing::Unsupported) => "no worker on this node offers its cache through a Unix socket",
                 Ok(Backing::Encrypted) => "this node's cache is encrypted",
                 Ok(Backing::Incomplete) => "this node lacks a complete copy. `efc warmup --everywhere` makes one",
-                Ok(Backing::Pending) => "this node's copy is prepared only after an open, once the reads pause",
+                Ok(Backing::Unfit) => "this node's cache is on overlayfs, or none of its disks can hold the file",
+                Ok(Backing::Pending) => "this node's copy is still in pieces. `efc warmup --everywhere` joins them",
                 Ok(Backing::Ready) if open.is_some() => "it has stayed open since before this node's copy was ready",
                 Ok(Backing::Ready) => return self.refusal.lock().clone(),
             },
