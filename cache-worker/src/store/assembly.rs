@@ -48,8 +48,8 @@ impl Tiers {
         }
     }
 
-    /// Returns the tier for a new backing file of `size` bytes with these segments. Those from other
-    /// disks must fit in its free space, unless they `may_evict`.
+    /// Returns the tier for a new backing file of `size` bytes with these segments. Those from
+    /// other disks must fit in its free space, unless they `may_evict`.
     fn tier_for(&self, segments: &[Arc<SlabEntry>], size: u64, may_evict: bool) -> Option<&Arc<Slab>> {
         let slowest = self.slowest_for(&segments.first()?.key)?.tier();
         let room = |tier: &Arc<Slab>| {

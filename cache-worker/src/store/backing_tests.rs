@@ -182,11 +182,9 @@ fn segments_move_between_disks_only_into_free_space() {
     drop(store);
     let store = open(StoreConfig { disks: disks(18 << 20), ..Default::default() }).expect("open");
     assemble(&store, 0).expect("assemble");
-    (1..4).for_each(|n| warm(&store, n, 0));
-    let before = [0, 1, 2, 3].map(|n| cached(&store, n));
-    assert!(
-        store.backing_state(id(3), SIZE) == Backing::Pending
-            && store.assemble(id(3), SIZE, false).expect("look").is_none()
-    );
-    assert_eq!([0, 1, 2, 3].map(|n| cached(&store, n)), before);
+    cache(&store, 1, |_| InsertOptions { pinned: true, ..Default::default() });
+    (2..9).for_each(|n| warm(&store, n, 0));
+    assert_eq!(store.backing_state(id(1), SIZE), Backing::Pending);
+    assert!(store.assemble(id(1), SIZE, false).expect("look").is_none());
+    assert!(store.assemble(id(1), SIZE, true).expect("begin").is_some());
 }

@@ -73,7 +73,7 @@ impl TierShare {
     }
 }
 
-/// Returns whether the tmpfs of `dir` allocates single pages. See the invariants of [`super::slab`].
+/// Returns whether the tmpfs of `dir` allocates single pages. [`super::slab`] says why it must.
 fn has_small_folios(dir: &Path) -> io::Result<bool> {
     let file = File::from(rustix::fs::open(dir, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR)?);
     file.set_len(PROBE_BYTES)?;

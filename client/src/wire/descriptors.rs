@@ -43,7 +43,7 @@ impl UnixReader {
 
 impl AsyncRead for UnixReader {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // A larger buffer is for one frame's payload. It gets no descriptor, and need not be zeroed.
+        // A larger buffer is for one frame's payload. It gets no descriptor, and needs no zeroing.
         if buffer.remaining() > super::STAGE_BYTES {
             return Pin::new(&mut self.0).poll_read(cx, buffer);
         }

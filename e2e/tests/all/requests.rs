@@ -73,6 +73,11 @@ fn cold_reads_fetch_each_file_once_and_warm_reads_stay_in_the_kernel() -> Result
     within(TIMEOUT, move || manifest.verify(&path, READERS))?;
     check_cost(&server);
 
+    // The mount sees opens until 10,000 small files have shown that passthrough is of no use.
+    for _ in 0..10_000 / files() {
+        let path = m.path.clone();
+        within(TIMEOUT, move || read_all(&path))?;
+    }
     // The kernel has now cached every name and page, so it can serve another pass on its own. Under
     // memory pressure it may evict pages, which causes READ requests but nothing else. We therefore
     // judge READ by the best of several passes, and other operations by all passes.

@@ -66,6 +66,9 @@ fn a_rolling_restart_causes_no_errors_and_keeps_the_cache() -> Result<()> {
         let m = mount(c, &server)?;
         let (root, all) = (m.path.clone(), files.clone());
         within(TIMEOUT, move || check_all(&root, &all, 2))?;
+        // A mount that reads the memory in place reports those reads a moment later.
+        let total = |tiers: [f64; 2]| tiers[0] + tiers[1];
+        wait_for("the reports", TIMEOUT, || Ok(total(served(c)?) >= total(before) + bytes as f64))?;
         let after = served(c)?;
         m.finish(&[])?;
         Ok([after[0] - before[0], after[1] - before[1]])

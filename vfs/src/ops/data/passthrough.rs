@@ -85,7 +85,7 @@ impl Passthrough {
             if size < BACKING_BYTES_MIN { -1 } else { (size.min(1 << 40) / BYTES_PER_OPEN) as i64 },
             Relaxed,
         );
-        // A successor may have other options, and must know of every open that it could conflict with.
+        // A successor may have other options, and must know each open that could conflict.
         size >= BACKING_BYTES_MIN && self.downstream.passes_through() || self.modes.of(inode.id).is_some()
     }
 
@@ -167,7 +167,7 @@ impl Passthrough {
         unused.inspect(|id| self.downstream.close_backing(*id));
     }
 
-    /// Returns why `file` is not passed through. `known` is its inode, or else a directory above it.
+    /// Returns why `file` is not passed through. `known` is its inode, or else a directory above.
     async fn why_not(&self, known: &Inode, file: &FileRef) -> Option<String> {
         // The name may have passed to a newer version since it was looked up.
         let is_same = known.current().id(self.source.id()) == file.content;
