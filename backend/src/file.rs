@@ -276,6 +276,7 @@ impl Backend for File {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             is_index: false,
+            is_gateway: false,
             shared_listing: false,
             path_locators: true,
             symlinks: true,

@@ -2,20 +2,27 @@
 //!
 //! [`Backend::root`] resolves the revision, and every locator starts with that commit. A mount thus
 //! stays on its commit, also across a takeover, and nothing that it reads can change.
+//!
+//! A version is [`GIT_BLOB`] and Git's id of the file. For a file in Git LFS, that is the id of its
+//! pointer, and a colon and the SHA-256 of the content follow.
 
-use crate::object::Signer;
+mod whole;
+
+use crate::checksum::{Hasher, Verifier, from_hex};
 use crate::object::credentials::{Credentials, NO_TOKEN, bearer};
+use crate::object::{Signer, bare_etag};
 use crate::outgoing::{Host, Pools, RequestBody, refusal_in};
+use crate::retry::pause_in;
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::id::SourceId;
 use efc_common::node::{Attr, Entry, Node, Time, VERSION_BYTES_MAX};
-use efc_common::source::{COMMIT_CHARS, SourceSpec, StaticKeys};
+use efc_common::source::{GIT_BLOB, SourceSpec, StaticKeys, is_commit};
 use efc_common::{Error, Kind, Result, Retry};
 use futures::{StreamExt, TryStreamExt, stream};
-use http::header::{AUTHORIZATION, CONTENT_RANGE, HOST, LINK, LOCATION, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::header::{AUTHORIZATION, CONTENT_RANGE, ETAG, HOST, LINK, LOCATION, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use moka::future::Cache;
@@ -27,6 +34,7 @@ use serde::de::DeserializeOwned;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use whole::{PausedDownloads, WholeFile};
 
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 const DOCUMENT_BYTES_MAX: usize = 64 << 20;
@@ -36,6 +44,8 @@ const ENTRIES_MAX: usize = 200_000;
 const LOCATION_TTL: Duration = Duration::from_secs(600);
 const CACHED_MAX: u64 = 4096;
 const REDIRECTS_MAX: usize = 10;
+/// In a redirect, the hash of the file to which it leads.
+const LINKED_ETAG: HeaderName = HeaderName::from_static("x-linked-etag");
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -59,6 +69,12 @@ struct TreeItem {
     path: String,
     oid: String,
     size: u64,
+    lfs: Option<LargeFile>,
+}
+
+#[derive(Deserialize)]
+struct LargeFile {
+    oid: String,
 }
 
 /// The backend for one repository.
@@ -74,14 +90,11 @@ pub(crate) struct Hub {
     listings: Cache<Bytes, Arc<Vec<Entry>>>,
     /// Where the Hub has redirected reads of a file.
     locations: Cache<Bytes, Url>,
+    paused: Arc<PausedDownloads>,
 }
 
 fn is_name(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
-}
-
-fn is_commit(text: &str) -> bool {
-    text.len() == COMMIT_CHARS && text.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
 /// Splits a locator, which may come from a peer, into its commit and its path.
@@ -110,10 +123,12 @@ fn entries_of(items: Vec<TreeItem>, (commit, path): (&str, &str), time: Time) ->
     for item in items {
         // Some mirrors list the whole tree.
         let Some(name) = item.path.strip_prefix(path).filter(|name| is_name(name)) else { continue };
+        let version =
+            format!("{GIT_BLOB}{}{}", item.oid, item.lfs.map(|lfs| format!(":{}", lfs.oid)).unwrap_or_default());
         let (slash, version, attr) = match item.kind.as_str() {
             "directory" => ("/", Bytes::new(), Attr::prefix(time)),
-            _ if !(1..=VERSION_BYTES_MAX).contains(&item.oid.len()) => return None,
-            _ => ("", item.oid.into(), Attr::object(item.size, time)),
+            _ if item.oid.is_empty() || version.len() > VERSION_BYTES_MAX => return None,
+            _ => ("", version.into(), Attr::object(item.size, time)),
         };
         let node = Node { locator: format!("{commit}/{}{slash}", item.path).into(), version, attr };
         entries.push(Entry { name: Bytes::copy_from_slice(name.as_bytes()), node });
@@ -143,6 +158,7 @@ impl Hub {
             times: Cache::new(CACHED_MAX),
             listings: Cache::builder().max_capacity(ENTRIES_MAX as u64).weigher(weight).build(),
             locations: Cache::builder().max_capacity(CACHED_MAX).time_to_live(LOCATION_TTL).build(),
+            paused: Arc::default(),
         })
     }
 
@@ -181,13 +197,16 @@ impl Hub {
         response.map_err(|e| self.broken(e))?.map_err(|e| self.broken(e))
     }
 
-    /// Follows redirects from `url`. Returns a successful response, and the URL that gave it.
+    /// Follows redirects from `url`. Returns a successful response, and the URL that gave it. The
+    /// response inherits the first [`LINKED_ETAG`] on the way.
     async fn get(&self, mut url: Url, range: Option<&Range<u64>>) -> Result<(Response<Incoming>, Url)> {
-        let mut host = self.home.clone();
+        let (mut host, mut hash) = (self.home.clone(), None);
         for _ in 0..=REDIRECTS_MAX {
             host = self.pools.redirected(&host, url.scheme(), authority(&url))?;
-            let response = self.send(&host, &url, range).await?;
+            let mut response = self.send(&host, &url, range).await?;
+            hash = hash.or(response.headers_mut().remove(LINKED_ETAG));
             let Some(location) = response.headers().get(LOCATION).filter(|_| response.status().is_redirection()) else {
+                response.headers_mut().extend(hash.map(|hash| (LINKED_ETAG, hash)));
                 return Ok((self.successful(response)?, url));
             };
             let next = str::from_utf8(location.as_bytes()).ok().and_then(|location| url.join(location).ok());
@@ -213,7 +232,7 @@ impl Hub {
             408 | 429 | 500.. => (Kind::Unavailable, format!("{endpoint} is overloaded or limits our request rate")),
             _ => (Kind::Io, format!("{endpoint} returned an unexpected status")),
         };
-        Err(Error::new(kind, text).with("status", status))
+        Err(Error::new(kind, text).with("status", status).with_retry_after(pause_in(response.headers())))
     }
 
     /// Returns a JSON document, and the URL of its next page.
@@ -273,18 +292,32 @@ impl Hub {
         Ok(Arc::new(entries))
     }
 
-    async fn download(&self, locator: &Bytes, range: &Range<u64>) -> Result<Response<Incoming>> {
-        if let Some(known) = self.locations.get(locator).await {
+    /// Requests a range of a file. `key` stands for its locator and its version.
+    async fn download(
+        &self,
+        (locator, version): (&Bytes, &Bytes),
+        key: &Bytes,
+        range: &Range<u64>,
+    ) -> Result<Response<Incoming>> {
+        if let Some(known) = self.locations.get(key).await {
             match self.get(known, Some(range)).await {
                 Ok((response, _)) => return Ok(response),
-                Err(_) => self.locations.invalidate(locator).await,
+                Err(e) if e.retry_after().is_some() => return Err(e),
+                Err(_) => self.locations.invalidate(key).await,
             }
         }
         let ((commit, path), spec) = (split(locator)?, &self.spec);
         let url = parse(&format!("{}/{}/resolve/{commit}{}", spec.endpoint, spec.bucket, encoded(path)))?;
         let (response, location) = self.get(url.clone(), Some(range)).await?;
+        // Other commits share what is cached under this version, so a peer's word is not enough.
+        // The Hub names the file's hash, which saves each worker a listing.
+        let hash = response.headers().get(LINKED_ETAG).or(response.headers().get(ETAG));
+        let is_named = hash.is_some_and(|hash| version.ends_with(&[b":", bare_etag(hash.as_bytes())].concat()));
+        if version.starts_with(GIT_BLOB.as_bytes()) && !is_named && self.getattr(locator).await?.version != *version {
+            return Err(Error::new(Kind::Stale, "the commit has another version of this file"));
+        }
         if location != url {
-            self.locations.insert(locator.clone(), location).await;
+            self.locations.insert(key.clone(), location).await;
         }
         Ok(response)
     }
@@ -328,21 +361,41 @@ impl Backend for Hub {
         Ok(ListPage { entries: self.entries(dir).await?.to_vec(), ..ListPage::default() })
     }
 
-    async fn read(&self, locator: &Bytes, _: &Bytes, range: Range<u64>) -> Result<ByteStream> {
+    async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
         if range.is_empty() {
             return Ok(stream::empty().boxed());
         }
-        let response = self.download(locator, &range).await?;
+        let key = Bytes::from([&locator[..], b"\0", version].concat());
+        if let Some(file) = self.paused.resume(&key, &range) {
+            return file.read(range, self.paused.clone()).await;
+        }
+        let response = self.download((locator, version), &key, &range).await?;
         let sent = response.headers().get(CONTENT_RANGE).and_then(|sent| sent.to_str().ok()).unwrap_or_default();
-        let is_range = match response.status() {
-            StatusCode::OK => range.start == 0,
-            _ => sent.starts_with(&format!("bytes {}-", range.start)),
-        };
-        if !is_range || response.body().size_hint().exact() != Some(range.end - range.start) {
+        let is_whole = response.status() == StatusCode::OK && sent.is_empty();
+        let is_range = sent.starts_with(&format!("bytes {}-{}/", range.start, range.end - 1));
+        let length = if is_whole { self.getattr(locator).await?.attr.size } else { range.end - range.start };
+        let has_range = if is_whole { range.end <= length } else { is_range };
+        if !has_range || response.body().size_hint().exact().is_some_and(|sent| sent != length) {
             return Err(self.malformed("another range than was requested"));
         }
         let broken = |e| Error::new(Kind::Unavailable, "a download broke off").caused_by(e);
-        Ok(response.into_body().into_data_stream().map_err(broken).boxed())
+        let pieces = response.into_body().into_data_stream().map_err(broken).boxed();
+        match is_whole {
+            true => WholeFile::new(key, length, pieces).read(range, self.paused.clone()).await,
+            false => Ok(pieces),
+        }
+    }
+
+    async fn verifier(&self, file: &Node) -> Result<Option<Verifier>> {
+        let hashes = str::from_utf8(&file.version).ok().and_then(|version| version.strip_prefix(GIT_BLOB));
+        Ok(hashes.and_then(|hashes| match hashes.split_once(':') {
+            Some((_, sum)) => Some(Verifier::new("SHA-256", from_hex(sum, 32)?, vec![Hasher::sha256()])),
+            None => {
+                // A server that only imitates the Hub has no Git, and may hash the bare content.
+                let hashers = vec![Hasher::sha1(&format!("blob {}\0", file.attr.size)), Hasher::sha1("")];
+                Some(Verifier::new("id in Git", from_hex(hashes, 20)?, hashers))
+            }
+        }))
     }
 
     async fn readlink(&self, _: &Bytes) -> Result<Bytes> {
@@ -364,7 +417,7 @@ mod tests {
 
     #[test]
     fn fuzz_hub() {
-        let commit = "a".repeat(COMMIT_CHARS);
+        let commit = "a".repeat(efc_common::source::COMMIT_CHARS);
         let seeds = [
             &format!(r#"{{"sha":"{commit}","lastModified":"2026-01-01T00:00:01.000Z"}}"#),
             r#"[{"type":"file","path":"d/a","oid":"1","size":2},{"type":"directory","path":"d/.e","oid":"","size":0}]"#,

@@ -14,6 +14,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod around;
+pub mod checksum;
 pub mod connect;
 pub mod count;
 mod fault;
@@ -36,6 +37,7 @@ pub use connect::connect;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use checksum::Verifier;
 use efc_common::Result;
 use efc_common::acl::Acls;
 use efc_common::id::SourceId;
@@ -71,6 +73,8 @@ pub struct Capabilities {
     pub statfs: bool,
     /// Names come from the index of a snapshot, so listing them costs the origin nothing.
     pub is_index: bool,
+    /// A response has shown that the origin is an EFC gateway, which caches names.
+    pub is_gateway: bool,
 }
 
 /// One page of a directory listing.
@@ -174,6 +178,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Fails with [`efc_common::Kind::Stale`] if the file has changed or changes during the read,
     /// so bytes of two versions are never mixed.
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream>;
+
+    /// Returns a check of the whole content of `file`, if the origin keeps a checksum for that
+    /// version.
+    async fn verifier(&self, _file: &Node) -> Result<Option<Verifier>> {
+        Ok(None)
+    }
 
     /// Returns the directory above `dir`, even outside the source. At the top of an export, that is
     /// `dir` itself or an error. Only NFS has this call, because its locators reveal no path.

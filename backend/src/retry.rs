@@ -5,6 +5,9 @@
 //! this layer never returns `Later`. Retries use exponential backoff with full jitter (AWS
 //! Architecture Blog, "Exponential Backoff And Jitter", 2015).
 //!
+//! A server can name the pause itself. If that would end after the deadline, the call waits half of
+//! the time that it has left, so that a guess of the server does not fail it.
+//!
 //! After a broken connection, the next attempt avoids the pool of connections. Some stores close
 //! connections without notice, and a call of several requests could meet one in every attempt.
 //!
@@ -27,6 +30,7 @@ use efc_common::backoff::Backoff;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result, Retry as Verdict};
 use futures::{StreamExt, stream};
+use http::HeaderMap;
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
@@ -42,6 +46,17 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const POSTPONING_ATTEMPTS: u32 = 3;
 /// The minimum interval between warnings about one source.
 const WARN_EVERY: Duration = Duration::from_secs(60);
+
+/// Returns the pause that a response asks for, in `Retry-After` (RFC 9110) or in the `RateLimit` of
+/// the Hugging Face Hub (draft-ietf-httpapi-ratelimit-headers).
+pub(crate) fn pause_in(headers: &HeaderMap) -> Option<Duration> {
+    let text = |name: &str| Some(headers.get(name)?.to_str().ok()?.trim());
+    let date = |name| httpdate::parse_http_date(text(name)?).ok();
+    let until_date = || date("retry-after")?.duration_since(date("date")?).ok();
+    let until_reset = || text("ratelimit")?.split_once(";r=0;t=")?.1.split([';', ',']).next();
+    let seconds = text("retry-after").or_else(until_reset)?.parse().ok();
+    seconds.map(Duration::from_secs).or_else(until_date)
+}
 
 /// The retry policy that all interfaces and streams of one source share.
 pub(crate) struct Policy {
@@ -102,9 +117,11 @@ impl Outage {
         }
         policy.warn(&e);
         policy.counters.retried(request);
-        let pause = self.backoff.pause().mul_f64(rand::random::<f64>()).min(self.end - now);
+        let left = self.end - now;
+        let asked = e.retry_after().map(|asked| if asked < left { asked } else { PAUSE_MAX.max(left / 2) });
+        let pause = asked.unwrap_or_default() + self.backoff.pause().mul_f64(rand::random::<f64>());
         self.last = Some(e);
-        sleep(pause).await;
+        sleep(pause.min(left)).await;
         Ok(())
     }
 
@@ -214,6 +231,35 @@ impl Resumable {
             }
             Some(piece) => piece,
             None => Err(Error::new(Kind::Unavailable, format!("the stream ended {left} bytes early"))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_waits_as_long_as_the_server_asks() {
+        let minute = Duration::from_secs(60);
+        let policy = Policy::new("store".into(), minute, minute, Arc::new(Counters::new(Default::default())));
+        for (name, value, wanted) in [
+            ("retry-after", "10", 10),
+            ("retry-after", "Thu, 01 Jan 2026 00:00:20 GMT", 20),
+            ("ratelimit", "\"resolvers\";r=0;t=7", 7),
+            ("ratelimit", "\"resolvers\";r=5;t=7", 0),
+            ("retry-after", "18446744073709551615", 30),
+        ] {
+            let all = [("date", "Thu, 01 Jan 2026 00:00:00 GMT"), (name, value)];
+            let headers =
+                HeaderMap::from_iter(all.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())));
+            let mut refusal = Some(Error::new(Kind::Unavailable, "busy").with_retry_after(pause_in(&headers)).share());
+            let began = Instant::now();
+            policy
+                .retry(Request::Read, minute, || std::future::ready(refusal.take().map_or(Ok(()), Err)))
+                .await
+                .unwrap();
+            assert_eq!(began.elapsed().as_secs(), wanted, "{value}");
         }
     }
 }

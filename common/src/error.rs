@@ -8,6 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::time::Duration;
 
 /// The context keys whose values differ between two attempts that fail in the same way.
 const INCIDENTAL: [&str; 3] = ["request_id", "attempts", "elapsed"];
@@ -174,6 +175,7 @@ pub struct Error {
 struct ErrorDetails {
     kind: Kind,
     retry: Retry,
+    retry_after: Option<Duration>,
     message: String,
     /// Its summary stands for `message` alone.
     gist: Gist,
@@ -191,8 +193,8 @@ impl Error {
             Kind::Timeout | Kind::Unavailable | Kind::Exhausted | Kind::NotLeader => Retry::Later,
             _ => Retry::Never,
         };
-        let (message, gist) = (message.into(), Gist::default());
-        Error { inner: Box::new(ErrorDetails { kind, retry, message, gist, context: Vec::new(), source: None }) }
+        let (message, (retry_after, gist, context, source)) = (message.into(), Default::default());
+        Error { inner: Box::new(ErrorDetails { kind, retry, retry_after, message, gist, context, source }) }
     }
 
     /// Reconstructs another process's error from its exit code, text and [`Error::gist`].
@@ -223,6 +225,17 @@ impl Error {
         self
     }
 
+    /// Records how long the server has asked its client to wait.
+    pub fn with_retry_after(mut self, pause: Option<Duration>) -> Self {
+        self.inner.retry_after = pause;
+        self
+    }
+
+    /// Returns how long the server has asked its client to wait.
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.inner.retry_after
+    }
+
     /// Adds a `key=value` pair of context, such as a path, an endpoint or an attempt number.
     pub fn with(mut self, key: &'static str, value: impl fmt::Display) -> Self {
         self.inner.context.push((key, value.to_string()));
@@ -240,7 +253,7 @@ impl Error {
     pub fn share(&self) -> Self {
         let mut copy = Error::new(self.kind(), self.to_string()).with_retry(self.retry());
         copy.inner.gist = self.gist();
-        copy
+        copy.with_retry_after(self.retry_after())
     }
 
     /// Returns the reason code of this error or of one of its causes.

@@ -1,5 +1,6 @@
 //! Identifiers. Each is a newtype, so that the compiler catches mix-ups between them.
 
+use crate::source::{COMMIT_CHARS, GIT_BLOB};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -95,7 +96,12 @@ hash_id!(
 impl ContentId {
     /// Returns the id of one version of a file. `locator` is the file's key, file handle or path in
     /// `source`. The size counts, so a client that states a wrong one cannot affect others.
+    ///
+    /// A file of a repository has one id in all commits that leave it unchanged. Its path still
+    /// counts, because that decides who may read it.
     pub fn new(source: SourceId, locator: &[u8], version: &[u8], size: u64) -> Self {
+        let locator =
+            locator.get(COMMIT_CHARS..).filter(|_| version.starts_with(GIT_BLOB.as_bytes())).unwrap_or(locator);
         ContentId::of(&[&source.0, locator, version, &size.to_le_bytes()])
     }
 }

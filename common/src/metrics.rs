@@ -112,7 +112,12 @@ pub const TABLE: &[Metric] = &[
         "bytes read by the client, by tier: client, local_worker, remote_worker, origin",
     ),
     m("efc_hedges_total", Series::Counter, "against,outcome", "hedges `sent` and `won` against a `worker` or `origin`"),
-    m("efc_mirror_reads_total", Series::Counter, "outcome", "reads that tried a mirror: `hit`, `miss` or `failed`"),
+    m(
+        "efc_mirror_reads_total",
+        Series::Counter,
+        "outcome",
+        "reads that tried a mirror: `hit`, `miss` or `failed`, and hits that turn out `damaged`",
+    ),
     m("efc_gateway_requests_total", Series::Counter, "protocol,status", "requests that a gateway has answered"),
     m("efc_transfers_total", Series::Counter, "", "files that a worker has copied for `efc sync`"),
     m("efc_replicated_writes_total", Series::Counter, "outcome", "calls that waited for the `replicas` or the `store`"),

@@ -42,6 +42,13 @@ pub enum SourceKind {
 
 /// The length of a commit's name in a Hub repository. Each locator starts with it and a slash.
 pub const COMMIT_CHARS: usize = 40;
+/// Starts the version of a file in a Hub repository. The hashes of its content follow.
+pub const GIT_BLOB: &str = "git-blob:";
+
+/// Returns whether `text` has the form of a commit's name.
+pub fn is_commit(text: &str) -> bool {
+    text.len() == COMMIT_CHARS && text.bytes().all(|b| b.is_ascii_hexdigit())
+}
 
 impl SourceKind {
     /// Returns the URL scheme.
@@ -415,6 +422,11 @@ impl SourceSpec {
     /// Returns whether a mount waits for this origin without a limit, like a hard mount in nfs(5).
     pub fn is_hard(&self) -> bool {
         self.kind.is_nas() && self.option("retry_timeout").is_none()
+    }
+
+    /// Returns the commit of a repository, if the source names that instead of a branch or a tag.
+    pub fn named_commit(&self) -> Option<&str> {
+        self.option("revision").filter(|revision| is_commit(revision))
     }
 
     /// Returns the value of an option, if it is set.

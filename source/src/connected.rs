@@ -19,7 +19,7 @@ pub struct ConnectedSource {
     pub mounted: ResolvedSource,
     /// The connection.
     pub origin: Connected,
-    /// The top directory at the origin. A snapshot has its own, and spares the origin the request.
+    /// The top directory at the origin. A snapshot or a named commit may not need the origin.
     pub(crate) root: Option<Node>,
 }
 
@@ -44,7 +44,8 @@ impl ConnectedSource {
         own.options.extend(own.is_hard().then(|| ("retry_timeout".into(), FOR_EVER.into())));
         let origin = connect_counted(&own, mounted.keys.as_ref()).await?;
         origin.signer.iter().filter(|_| resumes).for_each(Signer::assume_accepted);
-        let root = if options.snapshot.is_none() { Some(origin.backend.root().await?) } else { None };
+        let is_frozen = options.snapshot.is_some() || own.named_commit().is_some();
+        let root = if is_frozen { None } else { Some(origin.backend.root().await?) };
         ConnectedSource { mounted, origin, root }.with_keys().await
     }
 

@@ -10,10 +10,12 @@ use crate::resolve::{MountLayout, Resolved, default_consistency, resolve};
 use crate::snapshot::MountedSnapshot;
 use crate::spec::{MountSpec, Submount};
 use efc_backend::connect::Connected;
-use efc_common::Result;
+use efc_client::peers::Peers;
+use efc_common::node::{Attr, Node};
 use efc_common::policy::Consistency;
-use efc_common::source::SourceKind;
+use efc_common::source::{SourceKind, SourceSpec};
 use efc_common::task::TaskGroup;
+use efc_common::{Kind, Result};
 use efc_vfs::{Config, Downstream, Failover, Origin, PassthroughMode, Vfs};
 use futures::future::join_all;
 use std::path::Path;
@@ -91,6 +93,15 @@ pub struct RunningSource {
     pub tasks: TaskGroup,
 }
 
+/// Returns the top directory of the commit that `spec` names, if the workers have its listing.
+async fn cached_commit(spec: &SourceSpec, workers: &Peers) -> Option<Node> {
+    let locator = format!("{}/{}", spec.named_commit()?, spec.path).into();
+    let listing = workers.list_within(&locator, Duration::MAX, 0, (u32::MAX, false)).await.ok()?;
+    let attr = Attr::prefix(listing.entries.iter().next()?.node.attr.mtime);
+    tracing::warn!(source = spec.url(), "the Hub does not answer; only what is cached can be read");
+    Some(Node { locator, version: Default::default(), attr })
+}
+
 impl RunningSource {
     /// Starts a source. Call [`Vfs::begin`] next.
     ///
@@ -126,7 +137,11 @@ impl RunningSource {
             Some(root) => Origin { spec, root, backend, tree, objects },
             None => {
                 let backend = snapshot.as_ref().map_or(backend, |snapshot| snapshot.backend.clone());
-                Origin { spec, root: backend.root().await?, backend, tree: None, objects: None }
+                let root = match backend.root().await {
+                    Err(e) if e.is(Kind::Timeout) => cached_commit(&spec, &cluster.peers).await.ok_or(e)?,
+                    root => root?,
+                };
+                Origin { spec, root, backend, tree: None, objects: None }
             }
         };
         match &snapshot {

@@ -1,6 +1,7 @@
 //! Applies a policy to a [`Backend`].
 
 use super::{Around, Decorated, Request};
+use crate::checksum::Verifier;
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, Right, SubtreePage};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -46,6 +47,10 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
         self.policy.clone().read(&self.inner, (locator, version), range).await
+    }
+
+    async fn verifier(&self, file: &Node) -> Result<Option<Verifier>> {
+        self.policy.around(Request::Other, || self.inner.verifier(file)).await
     }
 
     async fn parent(&self, dir: &Bytes) -> Result<Node> {

@@ -210,6 +210,7 @@ impl Backend for Nfs {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             is_index: false,
+            is_gateway: false,
             shared_listing: false,
             path_locators: false,
             symlinks: true,

@@ -3,8 +3,10 @@
 //! GET, HEAD and DELETE work as in S3. The parts of an upload are *blocks*, which belong to the
 //! blob's name and to no upload. Azure drops unused ones after a week, or when the blob is written.
 //! There is thus nothing to begin, to abort or to list.
+//!
+//! Blobfuse marks the directory `a` with an empty blob `a`, which has the metadata `hdi_isfolder`.
+//! That blob counts as the marker `a/`, and is deleted with it.
 
-use super::ObjectBackend;
 use super::client::{BucketClient, StoreRequest};
 use super::credentials::{BEARER, SAS};
 use super::list::{Element, ListResponse, Object, each_element};
@@ -12,6 +14,7 @@ use super::multipart::{COMPLETE_EXTRA_TIMEOUT, copy_extra_timeout, map_copy_erro
 use super::put::{Headers, if_match, map_condition_error};
 use super::sign::{encode_path, header_value};
 use super::version::{Version, bare_etag, key_of, parse_date};
+use super::{ObjectBackend, has_marker, head_version};
 use crate::objects::{
     Body, Condition, Metadata, NativeRename, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
     new_mark,
@@ -39,6 +42,9 @@ use std::time::Duration;
 const API_VERSION: &str = "2023-11-03";
 const COPY_SOURCE: &str = "x-ms-copy-source";
 const COPY_POLL: Duration = Duration::from_millis(200);
+const IS_FOLDER: &str = "hdi_isfolder";
+/// Stands for the ETag of a blob that marks a directory. No store's ETag has a space.
+pub(super) const FOLDER: &[u8] = b"a folder";
 
 /// Returns S3's name for an error that callers branch on.
 pub(super) fn usual_code(code: &str) -> &str {
@@ -95,13 +101,43 @@ pub(super) async fn list(
     let mut query = vec![("restype", &b"container"[..]), ("comp", b"list"), ("maxresults", max.as_bytes())];
     query.extend([("prefix", prefix), ("delimiter", delimiter), ("marker", token.as_bytes())]);
     query.retain(|(_, value)| !value.is_empty());
-    parse_list(&String::from_utf8_lossy(&client.get(b"", &query).await?))
+    query.push(("include", b"metadata"));
+    let mut page = parse_list(&String::from_utf8_lossy(&client.get(b"", &query).await?))?;
+    if !fold {
+        page.objects.iter_mut().filter(|blob| blob.version.etag == FOLDER).for_each(|blob| blob.key.push(b'/'));
+        page.objects.sort_by(|a, b| a.key.cmp(&b.key));
+        page.objects.dedup_by(|a, b| a.key == b.key);
+    }
+    // A directory with entries shows that it exists. Only its rename needs the marker too.
+    let needs_marker = page.len() == 0 || !fold && max != "1";
+    if token.is_empty()
+        && needs_marker
+        && !has_marker(prefix, &page)
+        && let Some(folder) = folder_blob(client, prefix).await?
+    {
+        page.objects.insert(0, Object { key: prefix.into(), ..folder });
+    }
+    Ok(page)
+}
+
+/// Returns Blobfuse's marker of the directory `prefix`, if it has one.
+pub(super) async fn folder_blob(client: &BucketClient, prefix: &[u8]) -> Result<Option<Object>> {
+    let Some(key) = prefix.strip_suffix(b"/").filter(|key| !key.is_empty()) else { return Ok(None) };
+    let headers = match client.send(&StoreRequest::new(Method::HEAD, key)).await {
+        Err(e) if e.retry() == Retry::Never => return Ok(None),
+        response => response?.into_parts().0.headers,
+    };
+    let flag = headers.get(format!("x-ms-meta-{IS_FOLDER}"));
+    let is_folder =
+        |version: &Version| version.size == 0 && flag.is_some_and(|flag| flag.as_bytes().eq_ignore_ascii_case(b"true"));
+    Ok(Some(head_version(&headers)?).filter(is_folder).map(|version| Object { key: key.into(), version }))
 }
 
 pub(super) fn parse_list(text: &str) -> Result<ListResponse> {
     let (mut page, mut fields, mut is_list) = (ListResponse::default(), HashMap::new(), false);
     let version = |fields: &HashMap<String, String>| {
         let (size, etag) = (fields.get("Content-Length")?.parse().ok()?, bare_etag(fields.get("Etag")?.as_bytes()));
+        let etag = if size == 0 && fields.contains_key(IS_FOLDER) { FOLDER } else { etag };
         let version = Version { size, mtime_secs: parse_date(fields.get("Last-Modified")?)?, etag: etag.into() };
         Version::decode(&version.encode()).is_ok().then_some(version)
     };
@@ -118,6 +154,11 @@ pub(super) fn parse_list(text: &str) -> Result<ListResponse> {
                     Some(version) => page.objects.push(Object { key, version }),
                     None => page.unusable.push((key, "the server lists no usable size, time or ETag for it")),
                 }
+            }
+            // Users choose these names, which must not be taken for a blob's properties.
+            Element::End([_, _, _, part, name], value) if part == "Metadata" => {
+                let is_flag = name.eq_ignore_ascii_case(IS_FOLDER) && value.eq_ignore_ascii_case("true");
+                fields.extend(is_flag.then(|| (IS_FOLDER.into(), String::new())));
             }
             Element::End([_, _, _, .., name], value) => _ = fields.insert(name.clone(), value.to_string()),
             _ => {}

@@ -141,6 +141,7 @@ pub(crate) struct BucketClient {
     hash_payload: bool,
     /// Whether the store has rejected an upload for lacking a Content-MD5.
     wants_md5: AtomicBool,
+    pub(crate) is_gateway: AtomicBool,
     timeout: Duration,
     /// The storage class and encryption headers that the mount options apply to new objects.
     pub(crate) defaults: Vec<(HeaderName, HeaderValue)>,
@@ -184,6 +185,7 @@ impl BucketClient {
             store_time: AtomicI64::new(0),
             hash_payload: flag(spec, "payload_hash")?.unwrap_or(scheme != "https"),
             wants_md5: AtomicBool::new(false),
+            is_gateway: AtomicBool::new(false),
             timeout: request_timeout(spec)?,
             defaults: defaults(spec, dialect)?,
             requester_pays: flag(spec, "requester_pays")?.unwrap_or(false),
@@ -227,6 +229,7 @@ impl BucketClient {
             }
         }
         self.store_time.store(response_date(response.headers()).unwrap_or(0), Relaxed);
+        self.is_gateway.fetch_or(response.headers().contains_key(super::GATEWAY_HEADER), Relaxed);
         if response.status().is_success() {
             held.iter().for_each(|held| credentials.accepted(held));
             return Ok(response);

@@ -101,6 +101,11 @@ impl ObjectBackend {
     }
 
     async fn delete_key(&self, key: &[u8], etag: Option<&[u8]>) -> Result<()> {
+        if self.client.dialect == Dialect::Azure
+            && let Some(folder) = super::azure::folder_blob(&self.client, key).await?
+        {
+            self.client.remove(&StoreRequest::new(Method::DELETE, &folder.key)).await?;
+        }
         let headers = etag.map(|etag| if_match(header::IF_MATCH, etag)).into_iter().collect::<Result<_>>()?;
         match self.client.remove(&StoreRequest { headers, ..StoreRequest::new(Method::DELETE, key) }).await {
             // No object can have that key, but a file that the store has refused can.

@@ -129,7 +129,11 @@ pub(crate) fn page(dir: &[u8], listing: ListResponse, at: Cursor) -> ListPage {
             continue;
         }
         let end = object.key.len();
-        push(&mut out, dir, end, beside_directory, file_node(object));
+        match object.version.etag == super::azure::FOLDER {
+            true if beside_directory || object.key == dir => {}
+            true => push(&mut out, dir, end, false, directory_node([&object.key[..], b"/"].concat(), 0)),
+            false => push(&mut out, dir, end, beside_directory, file_node(object)),
+        }
     }
     for prefix in prefixes {
         let end = prefix.len().saturating_sub(1);

@@ -123,7 +123,9 @@ pub(crate) fn refused(about: &StoreInfo, status: StatusCode, headers: &HeaderMap
         d.region = v.chars().take(QUOTE_CHARS).collect();
     }
     let mut error = by_code(about, status, headers, &d).unwrap_or_else(|| by_status(about, status, &d));
-    error = error.with("status", status.as_u16());
+    // MinIO names a minute even while it starts, which takes seconds.
+    let pause = crate::retry::pause_in(headers).filter(|_| d.code != "XMinioServerNotInitialized");
+    error = error.with("status", status.as_u16()).with_retry_after(pause);
     if !d.code.is_empty() {
         error = error.with("code", &d.code);
     }

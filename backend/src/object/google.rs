@@ -32,6 +32,7 @@ struct Resource {
     size: String,
     generation: String,
     updated: String,
+    crc32c: Option<String>,
     metadata: Option<BTreeMap<String, String>>,
 }
 
@@ -109,6 +110,9 @@ pub(super) async fn head(client: &BucketClient, key: &[u8]) -> Result<HeaderMap>
     headers.insert(CONTENT_LENGTH, version.size.into());
     headers.insert(ETAG, HeaderValue::try_from(version.etag).map_err(|_| malformed())?);
     headers.insert(LAST_MODIFIED, header_value(&httpdate::fmt_http_date(time))?);
+    if let Some(sum) = &object.crc32c {
+        headers.insert(super::sums::CRC32C, header_value(sum)?);
+    }
     let header = |(name, value): (String, String)| {
         Some((HeaderName::try_from(format!("x-amz-meta-{name}")).ok()?, HeaderValue::try_from(value).ok()?))
     };

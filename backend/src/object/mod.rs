@@ -17,7 +17,8 @@
 //! - `order` hides the differences in how stores order and cut their listings.
 //! - `attributes` fetches and caches POSIX attributes, and `metadata` defines how they are stored.
 //! - `version` encodes versions and locators. `listed` handles stores whose listings and GETs
-//!   return different ETags, and `history` reads the versions that have been replaced.
+//!   return different ETags, and `history` reads the versions that have been replaced. `sums` finds
+//!   their checksums.
 //! - `change` is the entry point for writes, which `put`, `multipart`, `copy` and `delete`
 //!   implement. `document` handles their XML, and `probe` detects which preconditions the store
 //!   enforces.
@@ -50,6 +51,7 @@ mod route;
 mod settings;
 mod sign;
 mod subtree;
+mod sums;
 mod version;
 pub(crate) mod xattrs;
 
@@ -58,8 +60,10 @@ pub use copy::by_parts as copy_by_parts;
 pub use credentials::{AssumedRole, Signer, WebIdentity};
 pub use directory::cursor_after;
 pub use environment::{options_from_env, signing_keys_from_env};
+pub(crate) use version::bare_etag;
 pub use version::etag_of;
 
+use crate::checksum::Verifier;
 use crate::objects::{is_forbidden, with_private_mode};
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, SubtreePage, names};
 use async_trait::async_trait;
@@ -77,8 +81,10 @@ use list::ListResponse;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use version::{ETAG_BYTES_MAX, ParsedLocator, Version, bare_etag, parse_locator};
+use version::{ETAG_BYTES_MAX, ParsedLocator, Version, parse_locator};
 
+/// The header by which an EFC gateway is known.
+pub const GATEWAY_HEADER: &str = "x-efc-gateway";
 /// The number of keys per page, which is the maximum that stores return.
 const PAGE_KEYS: usize = 1000;
 /// The maximum length of a symbolic link's target (PATH_MAX).
@@ -149,7 +155,7 @@ impl Backend for ObjectBackend {
 
     fn capabilities(&self) -> Capabilities {
         let keys = Capabilities { shared_listing: true, path_locators: true, ..Capabilities::default() };
-        Capabilities { xattr: true, acl: true, ..keys }
+        Capabilities { xattr: true, acl: true, is_gateway: self.client.is_gateway.load(Relaxed), ..keys }
     }
 
     /// Checks the bucket, access key and endpoint with GetBucketLocation, which avoids a LIST or
@@ -196,7 +202,8 @@ impl Backend for ObjectBackend {
             is_directory = !first.objects.is_empty() || !first.unusable.is_empty();
         }
         let object = listing.objects.into_iter().find(|o| o.key == key && (key != prefix || o.version.size > 0));
-        let node = match (segment.beside_directory, object, is_directory) {
+        let is_folder = object.as_ref().is_some_and(|object| object.version.etag == azure::FOLDER);
+        let node = match (segment.beside_directory, object.filter(|_| !is_folder), is_directory || is_folder) {
             (false, _, true) => directory::directory_node(below, 0),
             (false, Some(object), false) | (true, Some(object), true) => directory::file_node(object),
             _ => return Err(absent()),
@@ -279,6 +286,11 @@ impl Backend for ObjectBackend {
         }
         let id = self.find_in_history(locator, version).await?.ok_or(refusal)?;
         read::read(&self.client, (key, Some(&id)), &expected, range).await
+    }
+
+    async fn verifier(&self, file: &Node) -> Result<Option<Verifier>> {
+        let version = Version::decode(&self.listed.version_for_get(&file.locator, &file.version))?;
+        self.find_verifier(version::key_of(&file.locator)?, &version).await
     }
 
     /// Reads the target from the object's content. The stored mode must mark the object as a

@@ -8,6 +8,7 @@ use super::page::IndexEntry;
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_backend::checksum::Verifier;
 use efc_backend::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, Right};
 use efc_common::id::SourceId;
 use efc_common::node::{Entry, FileKind, Node};
@@ -93,6 +94,10 @@ impl Backend for SnapshotBackend {
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
         self.origin.read(locator, version, range).await
+    }
+
+    async fn verifier(&self, file: &Node) -> Result<Option<Verifier>> {
+        self.origin.verifier(file).await
     }
 
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {

@@ -3,6 +3,7 @@
 
 use crate::snapshots::{assert_same, fill};
 use anyhow::Result;
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use axum::Router;
 use axum::extract::{Path as Segments, Request};
 use axum::http::header::{AUTHORIZATION, CONTENT_RANGE, RANGE};
@@ -15,7 +16,7 @@ use efc_testkit::{Emulator, scratch};
 use serde_json::json;
 use std::fs;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(200);
@@ -53,6 +54,29 @@ fn azure_keeps_a_tree_with_an_account_key_or_a_signature() -> Result<()> {
     )?;
     assert_same(want.path(), &reader.path);
     reader.finish(&[])
+}
+
+#[test]
+fn the_folders_of_blobfuse_are_directories() -> Result<()> {
+    let (store, cluster, sas) = (Emulator::azure()?, cluster()?, azure_sas());
+    for folder in ["a", "a/cat", "a/empty", "gone", "void"] {
+        let headers =
+            [("x-ms-blob-type", "BlockBlob"), ("x-ms-meta-hdi_isfolder", "true"), ("x-ms-meta-Name", "other")];
+        efc_testkit::http::request_with("PUT", &format!("{}/bucket/{folder}?{sas}", store.endpoint), &headers, b"")?
+            .ok()?;
+    }
+    ["a/cat/1", "a/cat.txt"].iter().try_for_each(|key| store.put(key.as_bytes(), b"x"))?;
+    let tree = |mode: &str, script: &str| {
+        let options = [&*cluster.option(), mode, &format!("endpoint={}", store.endpoint)];
+        let mount = Mount::start("az://bucket", &options, &[("AZURE_STORAGE_SAS_TOKEN", &sas)])?;
+        let script = format!("{script}; find * -printf '%p:%y\\n' | LC_ALL=C sort | xargs");
+        let found = efc_e2e::run_in(&mount.path, "timeout", &["100", "sh", "-ec", &script]).stdout;
+        mount.unmount().map(|()| String::from_utf8_lossy(&found).into_owned())
+    };
+    let moved = "b/cat.txt:f b/cat/1:f b/cat:d b/empty:d b:d c:d\n";
+    assert_eq!(tree("rw", "test -d a/empty; mv a b; mv void c; rmdir gone")?, moved);
+    assert_eq!(tree("ro", "true")?, moved);
+    Ok(())
 }
 
 /// Serves `app` until the runtime is dropped. Returns its URL too.
@@ -199,5 +223,73 @@ fn a_redirect_leads_neither_to_the_hosts_services_nor_away_with_a_token() -> Res
         }
     }
     assert!(followed.is_empty(), "{followed:#?}");
+    Ok(())
+}
+
+/// What an [`open_hub`] has sent, and how it behaves.
+#[derive(Default)]
+struct OpenHub {
+    downloads: AtomicU64,
+    is_down: AtomicBool,
+    is_damaged: AtomicBool,
+}
+
+/// Serves a repository whose commits differ only in `README`. It ignores ranges, and names no
+/// length.
+fn open_hub(state: &'static OpenHub) -> Router {
+    let content = |commit: &str, name: &str| match name {
+        "weights" => Vec::from_iter((0..9u32 << 20).map(|n| (n % 251) as u8)),
+        _ => commit.into(),
+    };
+    let hash = |algorithm, bytes: &[u8]| efc_common::id::hex(digest(algorithm, bytes).as_ref());
+    let tree = move |Segments(commit): Segments<String>| async move {
+        let oid = hash(&SHA1_FOR_LEGACY_USE_ONLY, format!("blob 40\0{commit}").as_bytes());
+        let lfs = json!({"oid": hash(&SHA256, &content("", "weights"))});
+        let weights = json!({"type": "file", "path": "weights", "oid": "a".repeat(40), "size": 9 << 20, "lfs": lfs});
+        json!([{"type": "file", "path": "README", "oid": oid, "size": 40}, weights]).to_string()
+    };
+    let revision =
+        async |Segments(sha): Segments<String>| json!({"sha": sha, "lastModified": "2026-01-02T03:04:05Z"}).to_string();
+    let file = move |Segments((commit, name)): Segments<(String, String)>| async move {
+        let mut bytes = content(&commit, &name);
+        state.downloads.fetch_add((name == "weights").into(), Relaxed);
+        bytes[9] ^= u8::from(state.is_damaged.load(Relaxed));
+        axum::body::Body::from_stream(futures::stream::iter([Ok::<_, std::io::Error>(bytes)]))
+    };
+    let check = move |request: Request, next: axum::middleware::Next| async move {
+        match state.is_down.load(Relaxed) {
+            true => (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "300")]).into_response(),
+            false => next.run(request).await,
+        }
+    };
+    let routes = Router::new()
+        .route("/api/models/org/model/revision/{name}", get(revision))
+        .route("/api/models/org/model/tree/{commit}", get(tree));
+    routes.route("/org/model/resolve/{commit}/{file}", get(file)).layer(axum::middleware::from_fn(check))
+}
+
+#[test]
+fn commits_share_their_cached_files_and_outlast_the_hub() -> Result<()> {
+    let state: &OpenHub = Box::leak(Box::default());
+    let ((_hub, hub), cluster, local) = (serve(open_hub(state))?, cluster()?, scratch("copy")?);
+    let (url, endpoint) = (|n: u8| format!("hf://org/model@{n:040}"), format!("endpoint={hub}"));
+    let mount = |n| {
+        Mount::start(&url(n), &[&cluster.option(), "prefetch=off", "timeout=3s", "retry_timeout=5s", &endpoint], &[])
+    };
+    let downloads = |n| {
+        let (mount, before) = (mount(n)?, state.downloads.load(Relaxed));
+        let weights = mount.path.join("weights");
+        assert!(within(TIMEOUT, || fs::read(weights))?.into_iter().eq((0..9u32 << 20).map(|n| (n % 251) as u8)));
+        assert_eq!(read(mount.path.join("README"))?, format!("{n:040}"));
+        mount.unmount().map(|()| state.downloads.load(Relaxed) - before)
+    };
+    assert!(downloads(1)? > 0 && downloads(2)? == 0);
+    let copy = |to| crate::sync::report(&[&url(1), &local.path().join(to).display().to_string(), "--from", &endpoint]);
+    assert_eq!(copy("right")?["unverified"], 0);
+    state.is_damaged.store(true, Relaxed);
+    crate::snapshots::assert_fails(copy("wrong"), "2 paths could not");
+    state.is_down.store(true, Relaxed);
+    assert_eq!(downloads(2)?, 0);
+    crate::snapshots::assert_fails(mount(3), "limits our request rate");
     Ok(())
 }

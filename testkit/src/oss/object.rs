@@ -201,7 +201,14 @@ pub(super) fn get(req: &Req, state: &Buckets) -> HandlerResult {
     }
     let oss = req.dialect == Dialect::Oss;
     let standard = !oss || req.vendor_header("range-behavior") == Some("standard");
-    let (status, start, end) = match range_of(req.header("range"), object.size, standard) {
+    let part = req.number("partNumber")?.filter(|_| !oss && !object.part_ends.is_empty()).map(|number| {
+        let end_of =
+            |number: u64| number.checked_sub(1).map_or(Some(0), |at| object.part_ends.get(at as usize).copied());
+        let range = end_of(number.wrapping_sub(1)).zip(end_of(number));
+        range.map_or(ResolvedRange::Unsatisfiable, |(start, end)| ResolvedRange::Part(start, end))
+    });
+    let is_part = part.is_some();
+    let (status, start, end) = match part.unwrap_or_else(|| range_of(req.header("range"), object.size, standard)) {
         ResolvedRange::Whole => (200, 0, object.size),
         ResolvedRange::Part(start, end) => (206, start, end),
         ResolvedRange::Unsatisfiable => {
@@ -217,6 +224,9 @@ pub(super) fn get(req: &Req, state: &Buckets) -> HandlerResult {
         .header("accept-ranges", "bytes");
     if status == 206 {
         reply = reply.header("content-range", format!("bytes {start}-{}/{}", end - 1, object.size));
+    }
+    if is_part {
+        reply = reply.header("x-amz-mp-parts-count", object.part_ends.len().to_string());
     }
     for (name, value) in &object.headers {
         let wanted = req.param(&format!("response-{name}")).unwrap_or(value);

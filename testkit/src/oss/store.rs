@@ -58,6 +58,8 @@ pub(super) struct Object {
     pub(super) headers: BTreeMap<String, String>,
     /// The tags, as pairs of key and value.
     pub(super) tags: Vec<(String, String)>,
+    /// The offset at which each part ends, if the object was uploaded in parts.
+    pub(super) part_ends: Vec<u64>,
 }
 
 impl Object {
@@ -72,6 +74,7 @@ impl Object {
             target: None,
             headers,
             tags: Vec::new(),
+            part_ends: Vec::new(),
             chunks: if body.is_empty() { Vec::new() } else { vec![body] },
         }
     }
@@ -100,6 +103,7 @@ impl Object {
         for part in parts {
             object.crc64 = checksum_combine(CrcAlgorithm::Crc64Xz, object.crc64, part.crc64, part.size);
             object.size += part.size;
+            object.part_ends.push(object.size);
             object.chunks.extend(part.chunks.iter().cloned());
             md5.update(part.md5);
         }
