@@ -127,8 +127,8 @@ fn no_bucket(name: &str) -> Error {
 }
 
 impl Gateway {
-    /// Returns the names of the buckets that `who` may read, without those of snapshots.
-    pub(crate) async fn buckets(&self, who: &Requester) -> Result<Vec<String>> {
+    /// Returns the names of the buckets, without those of snapshots.
+    pub(crate) async fn all_buckets(&self) -> Result<Vec<String>> {
         let mut names = Vec::from_iter(self.named.keys().cloned());
         if names.is_empty() {
             names = match self.cluster.trust.own().filter(|own| own.is_tenant()) {
@@ -136,6 +136,12 @@ impl Gateway {
                 None => self.master.list_datasets().await?.into_iter().map(|dataset| dataset.name).collect(),
             };
         }
+        Ok(names)
+    }
+
+    /// Returns those that `who` may read.
+    pub(crate) async fn buckets(&self, who: &Requester) -> Result<Vec<String>> {
+        let mut names = self.all_buckets().await?;
         names.retain(|name| self.keys.allow(who.key.as_deref(), dataset_in(name), false));
         names.sort();
         Ok(names)

@@ -64,6 +64,9 @@ pub struct GatewayArgs {
     /// The address for both protocols. Any but a loopback address needs --tls and --keys
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7490")]
     listen: SocketAddr,
+    /// A host name of the gateway. Clients can then put the bucket before it, as in BUCKET.NAME
+    #[arg(long, value_name = "NAME")]
+    domain: Vec<String>,
     /// A directory with the server's tls.crt and tls.key
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
@@ -205,7 +208,7 @@ impl GatewayArgs {
     }
 
     fn router(&self, gateway: &Arc<Gateway>, stopping: TaskGroup) -> Router {
-        let (gateway, s3, is_tls) = (gateway.clone(), s3::service(gateway.clone()), self.tls.is_some());
+        let (gateway, s3, is_tls) = (gateway.clone(), s3::service(gateway.clone(), &self.domain), self.tls.is_some());
         let is_private = self.keys.is_none() && !self.anonymous;
         let answer = move |request: Request| async move {
             let is_hdfs = request.uri().path().starts_with(webhdfs::PREFIX);
@@ -225,6 +228,7 @@ impl GatewayArgs {
             let (protocol, status) = (if is_hdfs { "webhdfs" } else { "s3" }, response.status());
             counter!("efc_gateway_requests_total", "protocol" => protocol, "status" => status.as_str().to_string())
                 .increment(1);
+            response.headers_mut().insert(efc_backend::object::GATEWAY_HEADER, HeaderValue::from_static("1"));
             if stopping.is_stopped() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }

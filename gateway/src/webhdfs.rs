@@ -53,7 +53,9 @@ fn exception(e: &Error) -> Response {
         Kind::NotEmpty => (StatusCode::FORBIDDEN, "org.apache.hadoop.fs.PathIsNotEmptyDirectoryException"),
         _ => (StatusCode::FORBIDDEN, "java.io.IOException"),
     };
-    let exception = json!({ "exception": class.rsplit('.').next(), "javaClassName": class, "message": e.to_string() });
+    // HdfsCLI knows a missing path only by Hadoop's words.
+    let message = if e.is(Kind::NotFound) { format!("File does not exist: {e}") } else { e.to_string() };
+    let exception = json!({ "exception": class.rsplit('.').next(), "javaClassName": class, "message": message });
     (status, Json(json!({ "RemoteException": exception }))).into_response()
 }
 

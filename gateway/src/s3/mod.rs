@@ -5,6 +5,7 @@
 
 mod checksums;
 mod headers;
+mod hosts;
 mod limits;
 mod list;
 mod multipart;
@@ -50,11 +51,13 @@ type Reply<T> = S3Result<S3Response<T>>;
 struct S3Door {
     gateway: Arc<Gateway>,
     cursors: list::Cursors,
+    hosts: hosts::HostNames,
 }
 
-pub(crate) fn service(gateway: Arc<Gateway>) -> S3Service {
-    let door = S3Door { gateway, cursors: list::new_cursors() };
+pub(crate) fn service(gateway: Arc<Gateway>, domains: &[String]) -> S3Service {
+    let door = S3Door { gateway, cursors: list::new_cursors(), hosts: hosts::HostNames::new(domains) };
     let mut service = S3ServiceBuilder::new(door.clone());
+    service.set_host(door.hosts.clone());
     service.set_auth(door.clone());
     service.set_access(door.clone());
     service.set_validation(door);
@@ -70,7 +73,8 @@ pub(crate) async fn answer(service: &S3Service, request: Request<axum::body::Bod
         return refuse(e);
     }
     let body = Body::http_body_unsync(limits::bounded(&head, body, &admission));
-    let response = service.call(Request::from_parts(head, body)).await.unwrap_or_else(|_| failed());
+    let mut response = service.call(Request::from_parts(head, body)).await.unwrap_or_else(|_| failed());
+    objects::add_object_size(&mut response);
     let excess = admission.lock().excess.take();
     excess.map_or(response, |limit| refuse(s3_error!(MaxMessageLengthExceeded, "{limit}")))
 }
@@ -160,6 +164,8 @@ impl S3Access for S3Door {
             // The library would accept a replay of such a request for ever.
             return Err(s3_error!(InvalidRequest, "use Signature Version 4"));
         }
+        let host = Some(text("host")).filter(|host| !host.is_empty()).or(request.uri().host());
+        self.hosts.check(host.unwrap_or_default(), &self.gateway).await?;
         // The library reads and parses a document before it calls the operation.
         let operation = request.s3_op().name();
         if WRITES.contains(&operation) {
@@ -243,6 +249,13 @@ impl S3 for S3Door {
 
     async fn head_object(&self, request: S3Request<HeadObjectInput>) -> Reply<HeadObjectOutput> {
         objects::head(self, request).await
+    }
+
+    /// The AWS CLI asks for the tags of a large object before it copies that.
+    async fn get_object_tagging(&self, request: S3Request<GetObjectTaggingInput>) -> Reply<GetObjectTaggingOutput> {
+        let request =
+            request.map_input(|input| HeadObjectInput { bucket: input.bucket, key: input.key, ..Default::default() });
+        objects::head(self, request).await.map(|_| S3Response::new(Default::default()))
     }
 
     async fn put_object(&self, request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {

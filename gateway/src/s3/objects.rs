@@ -9,6 +9,7 @@ use crate::files::path::{Names, parse};
 use crate::files::{ClientId, Content, Draft, FileTree, Status};
 use efc_common::{Error, Kind};
 use futures::{StreamExt, TryStreamExt, stream};
+use http::header::{CONTENT_RANGE, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use s3s::dto::*;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
@@ -63,13 +64,27 @@ pub(super) async fn open(
 
 /// Returns the bytes of a response, and its Content-Range.
 fn extent(range: Option<Range>, size: u64) -> S3Result<(ops::Range<u64>, Option<String>)> {
+    // The last bytes of an empty object are all of it (RFC 9110, 14.1.3).
+    let range = range.filter(|range| size > 0 || !matches!(range, Range::Suffix { length: 1.. }));
     let Some(range) = range else { return Ok((0..size, None)) };
-    let range = range
-        .check(size)
-        .ok()
-        .filter(|range| !range.is_empty())
-        .ok_or_else(|| s3_error!(InvalidRange, "the object has {size} bytes"))?;
+    let Some(range) = range.check(size).ok().filter(|range| !range.is_empty()) else {
+        let mut error = s3_error!(InvalidRange, "the object has {size} bytes");
+        error.set_headers(
+            HeaderValue::try_from(format!("bytes */{size}")).into_iter().map(|size| (CONTENT_RANGE, size)).collect(),
+        );
+        return Err(error);
+    };
     Ok((range.clone(), Some(format!("bytes {}-{}/{size}", range.start, range.end - 1))))
+}
+
+/// Puts the size of an object into the refusal of a range, which the library cannot do. The AWS CRT
+/// reads with ranges, and knows an empty object only by that.
+pub(super) fn add_object_size(response: &mut http::Response<Body>) {
+    let size = response.headers().get(CONTENT_RANGE).and_then(|range| range.to_str().ok()?.strip_prefix("bytes */"));
+    let Some((size, document)) = size.zip(response.body().bytes()) else { return };
+    let end = format!("<ActualObjectSize>{size}</ActualObjectSize></Error>");
+    *response.body_mut() = String::from_utf8_lossy(&document).replace("</Error>", &end).into();
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
 }
 
 pub(super) async fn get(door: &S3Door, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {

@@ -276,3 +276,33 @@ fn a_replaced_file_keeps_its_acl() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_bucket_in_the_host_name_is_served_or_refused() -> Result<()> {
+    let (source, local) = (Source::new("file"), efc_testkit::scratch("curl")?);
+    shell(source.dir.path(), "mkdir data logs; touch data/empty");
+    let [data, logs] = ["data", "logs"].map(|name| format!("{name}=file://{}/{name}", source.dir.path().display()));
+    let gateway = source.gateway(&["-o", "rw", "--anonymous", "--domain", "known.test", &data, &logs])?;
+    let ask = |host: &str, path: &str, more: &str| {
+        shell(
+            local.path(),
+            &format!(
+                "curl -s --noproxy '*' -w '%{{http_code}}' -H 'Host: {host}' 'http://{}{path}' {more}",
+                gateway.addr
+            ),
+        )
+    };
+    assert!(ask("data.other.test", "/logs/a", "-X PUT -d x").contains("--domain other.test"));
+    assert_eq!(
+        [ask("data.known.test:80", "/logs/b", "-X PUT -d x"), ask("other.test", "/logs/c", "-X PUT -d x")],
+        ["200"; 2]
+    );
+    assert_eq!(shell(source.dir.path(), "find . -type f | sort"), "./data/empty\n./data/logs/b\n./logs/c");
+    // These are what the AWS CRT, Trino, the AWS CLI and HdfsCLI rely on.
+    assert!(ask("known.test", "/data/empty", "-r 0-9").ends_with("<ActualObjectSize>0</ActualObjectSize></Error>416"));
+    assert_eq!(ask("known.test", "/data/empty", "-r -8"), "200");
+    assert!(ask("known.test", "/data/empty?tagging", "").contains("<TagSet"));
+    assert!(ask("known.test", "/data/none?tagging", "").contains("NoSuchKey"));
+    assert!(ask("known.test", "/webhdfs/v1/data/none?op=LISTSTATUS", "").contains("does not exist"));
+    Ok(())
+}
