@@ -87,7 +87,9 @@ pub async fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Dyn
 pub async fn connect_counted(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<Connected> {
     let mut origin = connect_direct(spec, keys)?;
     if let Some(mirror) = &spec.mirror {
-        origin.backend = Mirror::wrap(origin.backend, mirror, |spec| Ok(connect_direct(spec, None)?.backend));
+        // The caller's keys are those of its environment, which a worker does not have.
+        let keys = keys.filter(|_| mirror.kind == spec.kind);
+        origin.backend = Mirror::wrap(origin.backend, mirror, |spec| Ok(connect_direct(spec, keys)?.backend));
     }
     Ok(origin)
 }

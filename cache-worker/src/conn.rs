@@ -363,9 +363,14 @@ impl Conn {
         }
         let (source, sources) = (self.slot(request.slot, &transfer.file.locator)?.0, &self.server.service.sources);
         let target = sources.attach(grant.spec, &grant.keys_json, is_own_user(&self.peer)).await?;
-        transfer.run(source.origin().await?, target.origin().await?, &|_| ()).await?;
+        // The copy outlives this request, so that it can remove its parts if the caller goes away.
+        let stop = efc_sync::CancellationToken::new();
+        let _stop = stop.clone().drop_guard();
+        let copy = async move { transfer.run((source.origin().await?, target.origin().await?), &stop, &|_| ()).await };
+        let is_verified =
+            tokio::spawn(copy).await.map_err(|e| Error::new(Kind::Io, "a copy broke off").caused_by(e))??;
         counter!("efc_transfers_total").increment(1);
-        to.message(data::Data { last: true, ..Default::default() }).await
+        to.message(data::Data { last: true, is_verified, ..Default::default() }).await
     }
 
     /// Serves a batch of small reads. All fetches start first, so that they run concurrently. Each

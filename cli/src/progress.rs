@@ -12,6 +12,7 @@ use std::future::Future;
 use std::io::IsTerminal;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// How often the progress bar is redrawn.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -19,6 +20,15 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of failures to list. Further failures are only counted.
 const FAILURES_LISTED: usize = 10_000;
+
+/// Waits for Ctrl-C or SIGTERM.
+pub(crate) async fn interrupted() -> Result<()> {
+    let mut term = signal(SignalKind::terminate())?;
+    tokio::select! {
+        _ = term.recv() => Ok(()),
+        pressed = tokio::signal::ctrl_c() => Ok(pressed?),
+    }
+}
 
 /// One path that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -161,7 +171,7 @@ impl Progress {
         }
     }
 
-    /// Runs `work` while displaying the progress. Returns `true` if Ctrl-C interrupted it.
+    /// Runs `work` while displaying the progress. Returns `true` if a signal interrupted it.
     ///
     /// # Errors
     /// Returns the error from `work`.
@@ -169,7 +179,7 @@ impl Progress {
         let view = View::new();
         let done = tokio::select! {
             r = work => r.map(|()| false),
-            r = tokio::signal::ctrl_c() => r.map(|()| true).map_err(Error::from),
+            r = interrupted() => r.map(|()| true),
             () = view.refresh_forever(self) => Ok(false),
         };
         view.clear();

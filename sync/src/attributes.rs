@@ -1,13 +1,19 @@
 //! Carries modes, owners, times, ACLs and extended attributes from one kind of origin to another.
 
 use bytes::Bytes;
+use efc_backend::checksum::Verifier;
 use efc_backend::connect::Connected;
+use efc_backend::object::etag_of;
 use efc_backend::objects::{DynObjects, Metadata};
 use efc_backend::tree::{Change, DynTree, SetTime};
 use efc_common::acl::is_acl;
+use efc_common::id::{ContentId, hex};
 use efc_common::node::{Attr, FileKind, Node, Time};
 use efc_common::user::User;
 use efc_common::{Kind, Result};
+
+/// The metadata key under which a copy of an object names the version of its original.
+const COPY_OF: &str = "efc-copy-of";
 
 /// Returns the time of a node. A directory that only its keys imply has none.
 fn time_of(attr: &Attr) -> Option<Time> {
@@ -76,20 +82,42 @@ pub(crate) async fn apply(
     }
 }
 
+/// Returns what the copy of an object records about the version of its original.
+fn mark_of(original: &Node) -> String {
+    hex(&ContentId::of(&[&original.version]).0[..8])
+}
+
+/// Returns whether the ETags show that `copy` was not made from this version of the object
+/// `original`. Stores derive the ETags of equal bytes in different ways, so a copy records it.
+pub(crate) fn is_other_version(original: &Node, (copy, metadata): (&Node, &Metadata)) -> bool {
+    let is_md5 = |node: &Node| etag_of(&node.version).and_then(|etag| Verifier::of_etag(&etag)).is_some();
+    let differs = |mark: &String| *mark != mark_of(original);
+    original.version != copy.version && metadata.other.get(COPY_OF).map_or(is_md5(original) && is_md5(copy), differs)
+}
+
 /// Returns the metadata for an object that is a copy of `node`, with the attributes `extended`.
+/// Everything else comes from `kept` if the object only changes its attributes.
 pub(crate) async fn metadata(
     from: &Connected,
-    node: &Node,
-    extended: &[(Bytes, Bytes)],
+    (node, extended): (&Node, &[(Bytes, Bytes)]),
     to: &DynObjects,
+    kept: Option<Metadata>,
 ) -> Result<Metadata> {
     let attr = &node.attr;
-    let mut kept = match &from.objects {
-        Some(objects) if attr.kind == FileKind::File => objects.head(&node.locator).await?.1,
-        _ => Metadata::default(),
+    let objects = from.objects.as_ref().filter(|_| attr.kind == FileKind::File);
+    let mut kept = match (kept, objects) {
+        (Some(kept), _) => kept,
+        (None, Some(objects)) => {
+            let mut original = objects.head(&node.locator).await?.1;
+            original.headers.retain(|name, _| !name.starts_with("x-"));
+            original.other.retain(|name, _| !name.starts_with("efc-"));
+            original
+        }
+        (None, None) => Metadata::default(),
     };
-    kept.headers.retain(|name, _| !name.starts_with("x-"));
-    kept.other.retain(|name, _| !name.starts_with("efc-"));
+    if attr.kind == FileKind::File && !from.backend.capabilities().posix_attr {
+        kept.other.insert(COPY_OF.into(), mark_of(node));
+    }
     // Asking for the limit makes each process probe the bucket with writes.
     kept.set_xattrs(extended, if extended.is_empty() { usize::MAX } else { to.limits().await?.metadata_bytes_max })?;
     let kind = match attr.kind {

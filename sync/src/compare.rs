@@ -1,31 +1,45 @@
 //! Walks the source and the destination together, one directory at a time.
+//!
+//! Both trees may change meanwhile, the destination by another run. A path that fails for such a
+//! reason is looked up again on both sides, and starts afresh.
 
+use crate::download::sums_of;
+use crate::links::leaves_tree;
 use crate::rights::fill_in;
 use crate::side::new_directory;
-use crate::transfer::sums_of;
-use crate::{SyncAction, SyncRun, Transfer, attributes};
+use crate::transfer::draft_prefix;
+use crate::{Remark, SyncAction, SyncRun, Transfer, attributes, is_race};
 use bytes::Bytes;
-use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, DynObjects, marker_of};
-use efc_backend::pages;
+use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, DynObjects, Metadata, marker_of};
 use efc_backend::tree::{Change, DynTree};
+use efc_backend::{ListPage, pages};
 use efc_catalog::Catalog;
 use efc_common::error::Context as _;
-use efc_common::node::{Entry, FileKind, Node, Time};
+use efc_common::node::{Attr, Entry, FileKind, Node, Time};
 use efc_common::own_names::{OWNER_FILE, is_own_name, is_sync_draft};
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
 use futures::stream::{self, FuturesUnordered};
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 
 const CONCURRENT_DIRS: usize = 16;
+/// How often a file that keeps changing is tried.
+const ATTEMPTS: usize = 3;
+/// A temporary file that nobody has written for so long belongs to a run that has died.
+const DRAFT_IDLE_SECS: i64 = 3600;
+const OTHER_TYPE: &str =
+    "one side has a directory here, and the other has not; --delete replaces it, unless a filter protects it";
 
 /// A directory of the source that has yet to be compared.
+#[derive(Clone)]
 struct Pair {
     path: Vec<u8>,
     from: Node,
+    /// The locators of the source's directories on the way to it.
+    above: Vec<Bytes>,
     /// Its place at the destination, and what is there.
     at: (Bytes, Bytes),
     to: Option<Node>,
@@ -51,6 +65,14 @@ struct Later {
     dirs: BTreeMap<Vec<u8>, (Node, Node)>,
 }
 
+fn if_present<T>(found: Result<T>) -> Result<Option<T>> {
+    found.map(Some).or_else(|e| if e.is(Kind::NotFound) { Ok(None) } else { Err(e) })
+}
+
+fn is_dir(node: &Node) -> bool {
+    node.attr.kind == FileKind::Directory
+}
+
 impl SyncRun<'_> {
     /// Makes the destination a copy of the source. Failures of single paths go to the observer.
     ///
@@ -59,6 +81,13 @@ impl SyncRun<'_> {
     pub async fn copy_tree(&self) -> Result<()> {
         let (mut later, top) = self.compare_all().await?;
         self.observer.all_found();
+        // All files vanish when a source is unmounted.
+        let is_there = async || {
+            self.from.only.is_none() && self.from.top().await.is_ok_and(|now| now.attr.fileid == top.attr.fileid)
+        };
+        if self.has_missed.load(Relaxed) && !is_there().await {
+            self.note::<()>(b"", Err(Error::new(Kind::Stale, "the source has gone during the run")));
+        }
         let may_delete = self.may_delete();
         if matches!(may_delete, Ok(true)) {
             self.delete_all(std::mem::take(&mut later.extra), self.from.identity(&top)).await?;
@@ -84,19 +113,19 @@ impl SyncRun<'_> {
     /// Also returns the top of the source.
     async fn compare_all(&self) -> Result<(Later, Node)> {
         let (from, to) = (self.from, self.to);
-        let top = async { self.original(from.top().await?).await };
+        let top = async { self.original_dir(from.top().await?).await };
         let top = top.await.context(format!("cannot open {}", from.place().url()))?;
-        let found = to.top().await;
-        let is_new = found.as_ref().is_err_and(|e| e.is(Kind::NotFound)) && to.origin.tree.is_some();
-        let there = match is_new {
-            true if self.options.dry_run => Ok(None),
-            true => to.create_top(self.first_mode(&top.attr)).await.map(Some),
-            false => found.map(Some),
+        let there = match to.top().await {
+            Err(e) if !e.is(Kind::NotFound) || to.origin.tree.is_none() => Err(e),
+            Err(_) if self.options.dry_run => Ok((None, true)),
+            Err(_) => to.create_top(self.first_mode(&top.attr)).await.map(|(dir, is_new)| (Some(dir), is_new)),
+            Ok(dir) => Ok((Some(dir), false)),
         };
-        let there = there.context(format!("cannot open {}", to.place().url()))?;
+        let (there, is_new) = there.context(format!("cannot open {}", to.place().url()))?;
         let destination = there.as_ref().and_then(|there| to.identity(there));
         let (later, mut running) = (Mutex::new(Later::default()), FuturesUnordered::new());
-        let mut todo = vec![Pair { path: Vec::new(), from: top.clone(), at: Default::default(), to: there, is_new }];
+        let (path, above, at) = Default::default();
+        let mut todo = vec![Pair { path, from: top.clone(), above, at, to: there, is_new }];
         loop {
             while running.len() < CONCURRENT_DIRS
                 && let Some(pair) = todo.pop()
@@ -105,7 +134,7 @@ impl SyncRun<'_> {
                     return Err(Error::new(Kind::Invalid, "the destination lies inside the source"));
                 }
                 let (path, later) = (pair.path.clone(), &later);
-                running.push(async move { self.note(&path, self.compare_dir(pair, later).await) });
+                running.push(async move { self.note(&path, self.sync_dir(pair, later).await) });
             }
             let Some(below) = running.next().await else { break };
             todo.extend(below.into_iter().flatten());
@@ -114,10 +143,19 @@ impl SyncRun<'_> {
         Ok((later.into_inner(), top))
     }
 
+    /// Like [`SyncRun::original`]. The directory of a single file passes no attributes on.
+    async fn original_dir(&self, dir: Node) -> Result<Node> {
+        let mut dir = self.original(dir).await?;
+        if self.from.only.is_some() {
+            dir.attr = Attr { fileid: dir.attr.fileid, ..Attr::prefix(Time::default()) };
+        }
+        Ok(dir)
+    }
+
     /// Creates or updates a directory as far as is possible now. Returns its locator, and whether
     /// it has all its attributes. Leaves those that it may get in `pair`, and a tree's new node.
     async fn prepare_dir(&self, pair: &mut Pair) -> Result<(Bytes, bool)> {
-        pair.from = self.original(pair.from.clone()).await?;
+        pair.from = self.original_dir(pair.from.clone()).await?;
         if pair.from.attr.mode.is_none() {
             pair.from.attr.mtime = Time::default();
         }
@@ -129,7 +167,7 @@ impl SyncRun<'_> {
     }
 
     async fn prepare_in_tree(&self, tree: &DynTree, pair: &mut Pair) -> Result<(Bytes, bool)> {
-        let Pair { path, from: Node { attr: from, .. }, at, to, is_new } = pair;
+        let Pair { path, from: Node { attr: from, .. }, at, to, is_new, .. } = pair;
         if let Some(to) = to.as_ref().filter(|_| !*is_new) {
             self.limit_directory(from, &to.attr, path.is_empty());
         }
@@ -165,12 +203,11 @@ impl SyncRun<'_> {
         let Pair { path, from, at, to, .. } = pair;
         let locator = to.as_ref().map_or_else(|| objects.child(&at.0, &at.1, true), |to| Ok(to.locator.clone()))?;
         let (marker, has_attributes) = (marker_of(&locator), !locator.is_empty());
-        let mut there = None;
-        if to.is_some() {
-            there = match objects.head(&marker).await {
-                Err(e) if e.is(Kind::NotFound) => None,
-                found => found.map(|(node, metadata)| metadata.signals_attributes().then(|| metadata.apply(node)))?,
-            };
+        let (mut there, mut kept) = (None, None);
+        if to.is_some()
+            && let Some((node, metadata)) = if_present(objects.head(&marker).await)?
+        {
+            (there, kept) = (metadata.signals_attributes().then(|| metadata.apply(node)), Some(metadata));
         }
         if let Some(there) = &there {
             self.limit_directory(&mut from.attr, &there.attr, path.is_empty());
@@ -184,7 +221,7 @@ impl SyncRun<'_> {
             let mut metadata = match has_attributes {
                 true => {
                     let extended = [self.allowed_xattrs(from).await?, kept_acls].concat();
-                    attributes::metadata(&self.from.origin, from, &extended, objects).await?
+                    attributes::metadata(&self.from.origin, (from, &extended), objects, kept).await?
                 }
                 false => Default::default(),
             };
@@ -221,62 +258,137 @@ impl SyncRun<'_> {
         }
     }
 
+    /// Gives a link the node of its target, if the run follows links and looks at `path`.
+    async fn resolved(&self, path: &[u8], Entry { name, mut node }: Entry) -> Result<Entry> {
+        if self.from.follows_links && !is_dir(&node) && !is_own_name(&name) && self.options.filter.admits(path, true) {
+            node = self.from.complete(node).await?;
+            if node.attr.kind == FileKind::Symlink {
+                node = self.from.follow(path).await.context("cannot follow the link")?;
+            }
+        }
+        Ok(Entry { name, node })
+    }
+
+    /// Returns what the source's directory `dir` has at `path` now, if it is of the wanted type.
+    async fn look_again(&self, path: &[u8], (dir, name): (&Bytes, &Bytes), wants_dir: bool) -> Result<Option<Entry>> {
+        let found = match self.from.origin.backend.lookup(dir, name).await {
+            Err(e) if is_race(&e) => None,
+            node => Some(self.resolved(path, Entry { name: name.clone(), node: node? }).await?),
+        };
+        let found = found.filter(|entry| is_dir(&entry.node) == wants_dir);
+        if found.is_none() {
+            self.vanished(path);
+        }
+        Ok(found)
+    }
+
+    /// Returns what the destination has at a name now. Fails if that is not of the wanted type.
+    async fn find_copy(&self, (dir, name): (&Bytes, &[u8]), wants_dir: bool) -> Result<Option<Node>> {
+        // A dry run has not created the directory.
+        if dir.is_empty() && self.to.origin.tree.is_some() {
+            return Ok(None);
+        }
+        match if_present(self.to.origin.backend.lookup(dir, name).await)? {
+            Some(node) if is_dir(&node) != wants_dir => Err(Error::new(Kind::AlreadyExists, OTHER_TYPE)),
+            found => Ok(found),
+        }
+    }
+
+    async fn sync_dir(&self, mut pair: Pair, later: &Mutex<Later>) -> Result<Vec<Pair>> {
+        let outcome = self.compare_dir(pair.clone(), later).await;
+        let Some(above) = pair.above.last().filter(|_| outcome.as_ref().is_err_and(is_race)) else { return outcome };
+        let Some(now) = self.look_again(&pair.path, (above, &pair.at.1), true).await? else { return Ok(Vec::new()) };
+        pair.to = self.find_copy((&pair.at.0, &pair.at.1), true).await?;
+        (pair.from, pair.is_new) = (now.node, pair.to.is_none());
+        self.compare_dir(pair, later).await
+    }
+
     /// Copies the files of one directory, and returns its subdirectories.
     async fn compare_dir(&self, mut pair: Pair, later: &Mutex<Later>) -> Result<Vec<Pair>> {
+        self.check_stop()?;
+        if self.from.follows_links && pair.above.contains(&pair.from.locator) {
+            return Err(Error::new(Kind::Invalid, "a link leads back to this directory; leave it out with --exclude"));
+        }
         let existed = pair.to.is_some();
         let (dir, is_right) = &self.prepare_dir(&mut pair).await?;
-        let mut there = if existed { self.list_destination(dir).await? } else { HashMap::new() };
-        let (mut below, mut is_changed) = (Vec::new(), !is_right);
+        let (source, backend) = (&pair.from.locator, &self.from.origin.backend);
+        let mut there = match &self.from.only {
+            _ if !existed => HashMap::new(),
+            // A bucket has no temporary files to look for.
+            Some(name) if self.to.origin.objects.is_some() => HashMap::from_iter(
+                self.find_copy((dir, name.as_bytes()), false).await?.map(|to| (name.clone().into(), to)),
+            ),
+            _ => self.list_destination(dir).await?,
+        };
+        let mut pages = match &self.from.only {
+            Some(name) => {
+                let entry = Entry { name: name.clone().into(), node: backend.lookup(source, name.as_bytes()).await? };
+                stream::iter([Ok(ListPage { entries: vec![entry], ..ListPage::default() })]).boxed()
+            }
+            None => pages(backend, source),
+        };
+        let (mut below, mut is_changed, mut done) = (Vec::new(), !is_right, HashSet::new());
+        let (has_drafts, width) = (there.keys().any(|name| is_sync_draft(name)), self.options.concurrency.max(1));
         let path_of = |name: &[u8]| [&pair.path[..], b"/", name].concat();
-        let mut pages = pages(&self.from.origin.backend, &pair.from.locator);
         while let Some(page) = pages.try_next().await? {
+            self.check_stop()?;
             let mut files = Vec::new();
             for (name, why) in page.hidden {
                 self.note::<()>(&path_of(&name), Err(Error::new(Kind::Unsupported, why)));
             }
-            for entry in page.entries {
-                let (path, is_dir) = (path_of(&entry.name), entry.node.attr.kind == FileKind::Directory);
-                let to = there.remove(&entry.name);
-                match to {
+            let resolve = |entry: Entry| async move {
+                let path = path_of(&entry.name);
+                // A link that cannot be followed counts as a file, whose copy reports the reason.
+                (self.resolved(&path, entry.clone()).await.unwrap_or(entry), path)
+            };
+            for (entry, path) in stream::iter(page.entries).map(resolve).buffered(width).collect::<Vec<_>>().await {
+                match there.remove(&entry.name) {
                     _ if !self.admits(&path, &entry) => {}
-                    Some(node) if (node.attr.kind == FileKind::Directory) != is_dir => {
+                    Some(node) if is_dir(&node) != is_dir(&entry.node) => {
                         self.in_the_way(Extra { path, dir: dir.clone(), entry: Entry { node, ..entry } }, later);
                     }
-                    to if is_dir => {
-                        let is_new = to.is_none();
+                    to if is_dir(&entry.node) => {
+                        let (is_new, above) = (to.is_none(), [&pair.above[..], std::slice::from_ref(source)].concat());
                         is_changed |= is_new;
-                        below.push(Pair { path, from: entry.node, at: (dir.clone(), entry.name), to, is_new });
+                        below.push(Pair { path, from: entry.node, above, at: (dir.clone(), entry.name), to, is_new });
                     }
                     to => files.push((path, entry, to)),
                 }
             }
-            let compare = |(path, entry, to): (Vec<u8>, _, _)| async move {
-                self.note(&path, self.compare_file(&path, entry, dir, to).await)
+            let sync = |(path, entry, to): (Vec<u8>, Entry, _)| async move {
+                (entry.name.clone(), self.note(&path, self.sync_file(&path, entry, (source, dir), to).await))
             };
-            let outcomes = stream::iter(files).map(compare).buffer_unordered(self.options.concurrency.max(1));
-            is_changed |= outcomes.collect::<Vec<_>>().await.iter().any(|outcome| *outcome != Some(SyncAction::Keep));
+            // Some files are compared while as many others are copied.
+            let mut outcomes = stream::iter(files).map(sync).buffer_unordered(2 * width);
+            while let Some((name, has_changed)) = outcomes.next().await {
+                is_changed |= has_changed != Some(false);
+                done.extend((has_drafts && has_changed.is_some()).then(|| draft_prefix(&name).into_bytes()));
+            }
         }
+        drop(pages);
         for (name, node) in there {
             let extra = Extra { path: path_of(&name), dir: dir.clone(), entry: Entry { name, node } };
-            if let Some(tree) =
-                self.to.origin.tree.as_ref().filter(|_| is_sync_draft(&extra.entry.name) && !self.options.dry_run)
-            {
-                is_changed |= tree.remove(dir, &extra.entry.name, false).await.is_ok();
+            let Entry { name, node } = &extra.entry;
+            if let Some(tree) = self.to.origin.tree.as_ref().filter(|_| is_sync_draft(name) && !self.options.dry_run) {
+                // Another run that still writes a needless copy will find the finished one.
+                let is_idle = Time::now().secs.saturating_sub(node.attr.mtime.secs) > DRAFT_IDLE_SECS;
+                if is_idle || done.contains(&name[..draft_prefix(b"").len()]) {
+                    is_changed |= tree.remove(dir, name, false).await.is_ok();
+                }
             } else if self.options.delete && self.admits(&extra.path, &extra.entry) {
                 later.lock().extra.push(extra);
                 is_changed = true;
             }
         }
         if let Some(to) = pair.to.filter(|_| is_changed && self.to.origin.tree.is_some() && !self.options.dry_run) {
-            later.lock().dirs.insert(pair.path, (pair.from.clone(), to));
+            later.lock().dirs.insert(pair.path, (pair.from, to));
         }
         Ok(below)
     }
 
     fn in_the_way(&self, extra: Extra, later: &Mutex<Later>) {
         if !self.options.delete || !self.admits(&extra.path, &extra.entry) {
-            let text = "one side has a directory here, and the other has not; --delete replaces it, unless a filter protects it";
-            self.note::<()>(&extra.path, Err(Error::new(Kind::AlreadyExists, text)));
+            self.note::<()>(&extra.path, Err(Error::new(Kind::AlreadyExists, OTHER_TYPE)));
             return;
         }
         let mut later = later.lock();
@@ -285,29 +397,61 @@ impl SyncRun<'_> {
         later.extra.push(extra);
     }
 
+    /// Makes the copy of a file right. `dirs` are those of the source and of the destination.
+    /// Returns whether the latter may have changed.
+    async fn sync_file(
+        &self,
+        path: &[u8],
+        mut entry: Entry,
+        dirs: (&Bytes, &Bytes),
+        mut to: Option<Node>,
+    ) -> Result<bool> {
+        let mut attempts = 1;
+        loop {
+            match self.compare_file(path, entry.clone(), dirs, to).await {
+                Err(e) if is_race(&e) && attempts < ATTEMPTS => attempts += 1,
+                outcome => {
+                    self.files.fetch_add(1, Relaxed);
+                    return outcome.map(|action| action != SyncAction::Keep || attempts > 1);
+                }
+            }
+            let Some(now) = self.look_again(path, (dirs.0, &entry.name), false).await? else { return Ok(true) };
+            (to, entry) = (self.find_copy((dirs.1, &now.name), false).await?, now);
+        }
+    }
+
     async fn compare_file(
         &self,
         path: &[u8],
-        Entry { name, node }: Entry,
-        dir: &Bytes,
+        entry: Entry,
+        (source, dir): (&Bytes, &Bytes),
         to: Option<Node>,
     ) -> Result<SyncAction> {
         // The semaphore is never closed.
-        let _turn = self.turns.acquire().await;
-        self.files.fetch_add(1, Relaxed);
-        let mut node = self.original(node).await?;
-        self.sample(path, &node);
-        if let Some(mut to) = to.clone().filter(|to| to.attr.size == node.attr.size) {
-            if let Some(objects) = &self.to.origin.objects {
-                to = objects.head(&to.locator).await.map(|(to, metadata)| metadata.apply(to))?;
+        let turn = self.turns.acquire().await;
+        self.check_stop()?;
+        let Entry { name, node } = self.resolved(path, entry).await?;
+        let (mut node, mut target) = (self.original(node).await?, Bytes::new());
+        self.sample(path, source, &node);
+        if node.attr.kind == FileKind::Symlink {
+            target = self.from.origin.backend.readlink(&node.locator).await?;
+            if leaves_tree(path, &target) {
+                self.observer.remarked(Remark::LeavesTree, path);
             }
-            if self.has_same_content(&node, &to).await? {
+        }
+        if let Some(mut to) = to.clone().filter(|to| to.attr.size == node.attr.size) {
+            let mut metadata = None;
+            if let Some(objects) = &self.to.origin.objects {
+                let (stored, all) = objects.head(&to.locator).await?;
+                (to, metadata) = (all.apply(stored), Some(all));
+            }
+            if self.has_same_content((&node, &target), (&to, metadata.as_ref())).await? {
                 if attributes::agree(&node.attr, &to.attr) {
                     self.observer.acted(SyncAction::Keep, path);
                     return Ok(SyncAction::Keep);
                 }
                 if let Some(attr) = self.change_in_place(&node.attr, &to.attr) {
-                    let update = self.update(Node { attr, ..node }, &to);
+                    let update = self.update(Node { attr, ..node }, &to, metadata);
                     return self.act(SyncAction::Update, path, update).await.map(|()| SyncAction::Update);
                 }
             }
@@ -315,15 +459,16 @@ impl SyncRun<'_> {
         let kept_acls = self.inherit(&mut node.attr, to).await?;
         let mut order = Transfer::new(node, (dir.clone(), name), false);
         order.kept_acls = kept_acls;
+        drop(turn);
         self.copy(path, order).await.map(|()| SyncAction::Copy)
     }
 
-    /// Gives `to` the attributes of `node`.
-    async fn update(&self, mut node: Node, to: &Node) -> Result<()> {
+    /// Gives `to` the attributes of `node`. An object keeps the rest of its metadata.
+    async fn update(&self, mut node: Node, to: &Node, kept: Option<Metadata>) -> Result<()> {
         if let Some(objects) = &self.to.origin.objects {
             fill_in(&mut node.attr, &to.attr);
             let extended = [self.allowed_xattrs(&node).await?, self.acls_to_keep(to).await?].concat();
-            let metadata = attributes::metadata(&self.from.origin, &node, &extended, objects).await?;
+            let metadata = attributes::metadata(&self.from.origin, (&node, &extended), objects, kept).await?;
             objects.copy((&to.locator, &to.version), &to.locator, Some(&metadata), &Condition::Any).await?;
         }
         let Some(tree) = &self.to.origin.tree else { return Ok(()) };
@@ -334,15 +479,24 @@ impl SyncRun<'_> {
         attributes::apply(&from.attr, &self.allowed_xattrs(from).await?, tree, (&to.locator, &to.attr)).await
     }
 
-    async fn has_same_content(&self, from: &Node, to: &Node) -> Result<bool> {
-        let (source, target) = (&self.from.origin, &self.to.origin);
+    /// `target` is that of a link, and `metadata` that of an object.
+    async fn has_same_content(
+        &self,
+        (from, target): (&Node, &Bytes),
+        (to, metadata): (&Node, Option<&Metadata>),
+    ) -> Result<bool> {
+        let (source, destination, stop) = (&self.from.origin, &self.to.origin, &self.options.stop);
         Ok(match from.attr.kind {
             kind if kind != to.attr.kind => false,
-            FileKind::Symlink => {
-                source.backend.readlink(&from.locator).await? == target.backend.readlink(&to.locator).await?
+            FileKind::Symlink => *target == destination.backend.readlink(&to.locator).await?,
+            FileKind::File if self.options.checksum => {
+                sums_of(source, from, stop).await? == sums_of(destination, to, stop).await?
             }
-            FileKind::File if self.options.checksum => sums_of(source, from).await? == sums_of(target, to).await?,
-            FileKind::File => from.attr.mtime == to.attr.mtime,
+            FileKind::File => {
+                let metadata = metadata.filter(|_| self.from.spec.kind.takes_keys());
+                from.attr.mtime == to.attr.mtime
+                    && !metadata.is_some_and(|all| attributes::is_other_version(from, (to, all)))
+            }
             _ => from.attr.rdev == to.attr.rdev,
         })
     }

@@ -3,18 +3,20 @@
 //! A run keeps no state. It compares both sides, and each file appears whole or not at all. The
 //! next run therefore continues where this one was interrupted.
 //!
-//! - `side` finds the top of each tree.
+//! - `side` finds the top of each tree, and `links` follows the links of the source.
 //! - `compare` walks both trees, and `delete` removes what the source lacks.
 //! - `mirror` finds the versions that a mirror lacks.
-//! - `transfer` copies and verifies one file, here or on a worker. `attributes` sets the rest,
-//!   as far as `rights` allows.
+//! - `transfer` copies and verifies one file, here or on a worker. `download` reads it, and
+//!   `attributes` sets the rest, as far as `rights` allows.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod attributes;
 mod compare;
 mod delete;
+mod download;
 mod filter;
+mod links;
 mod mirror;
 mod rights;
 mod side;
@@ -22,12 +24,13 @@ mod transfer;
 
 pub use filter::PathFilter;
 pub use mirror::Versions;
-pub use side::SyncSide;
+pub use side::{SyncSide, TreeAddress};
+pub use tokio_util::sync::CancellationToken;
 pub use transfer::Transfer;
 
 use bytes::Bytes;
 use efc_common::id::ContentId;
-use efc_common::node::Time;
+use efc_common::node::{FileKind, Time};
 use efc_common::ring::RingKey;
 use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -52,6 +55,17 @@ pub enum SyncAction {
     Keep,
 }
 
+/// What is worth knowing about a path, although it has not failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remark {
+    /// It has left the source since it was listed.
+    Vanished,
+    /// It was downloaded from a store that has no checksum for it.
+    Unverified,
+    /// It is a symbolic link to something that is not copied.
+    LeavesTree,
+}
+
 /// Follows a run. Paths have the form `/a/b`.
 pub trait Observer: Sync {
     /// Reports a file of this size that has to be copied.
@@ -60,6 +74,10 @@ pub trait Observer: Sync {
     fn all_found(&self);
     /// Reports further bytes that have been copied.
     fn copied(&self, bytes: u64);
+    /// Takes back a file that was found, and the bytes of it that were copied.
+    fn given_up(&self, bytes: u64, copied: u64);
+    /// Reports a remark.
+    fn remarked(&self, remark: Remark, path: &[u8]);
     /// Reports what has been done, or what a dry run would do.
     fn acted(&self, action: SyncAction, path: &[u8]);
     /// Reports a failure. The run goes on with the other paths.
@@ -75,6 +93,10 @@ pub struct SyncOptions {
     pub delete: bool,
     /// Compares the content of files that have the same size, instead of their times.
     pub checksum: bool,
+    /// Accepts a download that differs from the source's checksum.
+    pub ignores_checksums: bool,
+    /// Ends the run as soon as it has removed its unfinished copies.
+    pub stop: CancellationToken,
     /// What to look at on both sides.
     pub filter: PathFilter,
     /// How many files are copied at a time.
@@ -87,21 +109,31 @@ pub struct SyncRun<'a> {
     to: &'a SyncSide,
     options: &'a SyncOptions,
     observer: &'a dyn Observer,
+    /// Limits the files that are compared, as `copies` limits those that are copied.
     turns: Semaphore,
+    copies: Semaphore,
     /// The files that the source has, whether or not they are copied.
     files: AtomicU64,
     samples: Mutex<Vec<delete::Sample>>,
     has_failed: AtomicBool,
     has_warned: AtomicBool,
+    /// Whether a path has vanished.
+    has_missed: AtomicBool,
     /// The large objects that were written. An earlier attempt may have left parts of them.
     uploaded: Mutex<HashSet<Bytes>>,
+}
+
+/// Returns whether a change of either tree since its listing can explain `e`.
+fn is_race(e: &Error) -> bool {
+    matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotADirectory | Kind::AlreadyExists | Kind::Conflict)
 }
 
 impl<'a> SyncRun<'a> {
     /// Prepares a run.
     ///
     /// # Errors
-    /// Fails if the destination is read-only, or if one side contains the other.
+    /// Fails if the destination is read-only, if one side contains the other, or if a single file
+    /// is to decide what is deleted.
     pub fn new(
         from: &'a SyncSide,
         to: &'a SyncSide,
@@ -112,26 +144,55 @@ impl<'a> SyncRun<'a> {
             return Err(Error::new(Kind::Unsupported, format!("{}:// cannot be written to", to.spec.kind.scheme())));
         }
         let (source, destination) = (from.place(), to.place());
-        if source.contains(&destination) || destination.contains(&source) {
+        if from.only.is_some() && options.delete {
+            return Err(Error::new(Kind::Invalid, "--delete needs a directory as the source, but this is a file"));
+        }
+        let overlaps = [source.contains(&destination), destination.contains(&source)];
+        if overlaps == [true; 2] || from.only.is_none() && overlaps.contains(&true) {
             let text =
                 format!("{} and {} overlap; choose a destination beside the source", source.url(), destination.url());
             return Err(Error::new(Kind::Invalid, text));
         }
-        let (turns, (files, samples, has_failed, has_warned, uploaded)) =
-            (Semaphore::new(options.concurrency.max(1)), Default::default());
-        Ok(SyncRun { from, to, options, observer, turns, files, samples, has_failed, has_warned, uploaded })
+        let [turns, copies] = [(); 2].map(|()| Semaphore::new(options.concurrency.max(1)));
+        let (files, samples, has_failed, has_warned, has_missed, uploaded) = Default::default();
+        Ok(SyncRun {
+            from,
+            to,
+            options,
+            observer,
+            turns,
+            copies,
+            files,
+            samples,
+            has_failed,
+            has_warned,
+            has_missed,
+            uploaded,
+        })
+    }
+
+    fn check_stop(&self) -> Result<()> {
+        if self.options.stop.is_cancelled() { Err(download::interrupted()) } else { Ok(()) }
     }
 
     fn note<T>(&self, path: &[u8], outcome: Result<T>) -> Option<T> {
         let failed = |e: &Error| {
             self.has_failed.store(true, Relaxed);
-            self.observer.failed(path, e);
+            if !e.is(Kind::Cancelled) || self.check_stop().is_ok() {
+                self.observer.failed(path, e);
+            }
         };
         outcome.inspect_err(failed).ok()
     }
 
+    fn vanished(&self, path: &[u8]) {
+        self.has_missed.store(true, Relaxed);
+        self.observer.remarked(Remark::Vanished, path);
+    }
+
     /// Awaits `work` unless this is a dry run, and reports it.
     async fn act(&self, action: SyncAction, path: &[u8], work: impl Future<Output = Result<()>>) -> Result<()> {
+        self.check_stop()?;
         if !self.options.dry_run {
             work.await?;
         }
@@ -148,6 +209,10 @@ impl<'a> SyncRun<'a> {
             );
             return Err(Error::new(Kind::NotFound, text));
         }
+        self.check_stop()?;
+        if !self.options.filter.is_empty() && self.files.load(Relaxed) == 0 {
+            tracing::warn!("no file matches the filters");
+        }
         if self.options.delete && self.has_failed.load(Relaxed) {
             tracing::warn!("nothing is deleted, because some paths have failed");
         }
@@ -155,37 +220,70 @@ impl<'a> SyncRun<'a> {
     }
 
     /// Copies a file on a worker. If that fails, this process tries it, and its error counts.
-    async fn copy(&self, path: &[u8], order: Transfer) -> Result<()> {
-        let Transfer { file, dir, name, is_bare, kept_acls, .. } = &order;
-        let size = file.attr.size;
-        self.observer.found(size);
+    /// Returns whether the source had a checksum.
+    async fn transfer(&self, order: &Transfer, progress: &(dyn Fn(u64) + Sync)) -> Result<bool> {
+        let (stop, workers) = (&self.options.stop, self.from.workers.as_ref().zip(self.to.workers.as_ref()));
+        if let Some((workers, destination)) = workers.filter(|_| order.kept_acls.is_empty()) {
+            let (remote, key) = (order.another_attempt(), RingKey::block(ContentId::of(&[&order.dir, &order.name]), 0));
+            let request = workers.transfer(key, remote.to_wire(destination.describe_source().await?));
+            // The worker stops when this process goes away.
+            let e = match stop.run_until_cancelled(request).await.ok_or_else(download::interrupted)? {
+                Ok(is_verified) => {
+                    progress(order.file.attr.size);
+                    return Ok(is_verified);
+                }
+                Err(e) => e,
+            };
+            if !is_race(&e) && !self.has_warned.swap(true, Relaxed) {
+                tracing::warn!(error = %e, "a worker could not copy a file; this process copies such files itself");
+            }
+            remote.remove_temporary(&self.to.origin).await;
+        }
+        order.run((&self.from.origin, &self.to.origin), stop, progress).await
+    }
+
+    /// Copies a file, and once more if its bytes were damaged on the way.
+    async fn copy(&self, path: &[u8], mut order: Transfer) -> Result<()> {
+        // A mirror has checksums of its own, and its source may be down.
+        order.ignores_checksums = self.options.ignores_checksums || self.from.spec.mirror.is_some();
+        let (Transfer { file, dir, name, is_bare, .. }, copied) = (&order, AtomicU64::new(0));
+        let (size, observer) = (file.attr.size, self.observer);
+        observer.found(size);
+        let progress = |bytes| {
+            copied.fetch_add(bytes, Relaxed);
+            observer.copied(bytes);
+        };
         let work = async {
             let Time { secs, nanos } = file.attr.mtime;
             if nanos == 0 && Time::now().secs.abs_diff(secs) <= 1 && !is_bare {
                 // No later run would notice a change within the same second.
                 tokio::time::sleep(Duration::from_secs(2)).await;
             }
-            if let Some(objects) = self.to.origin.objects.as_ref().filter(|_| size > transfer::CHUNK_BYTES) {
+            // The semaphore is never closed.
+            let _turn = self.copies.acquire().await;
+            self.check_stop()?;
+            let is_verified = match self.transfer(&order, &progress).await {
+                Err(e) if e.is(Kind::Corrupt) => {
+                    observer.given_up(size, copied.swap(0, Relaxed));
+                    observer.found(size);
+                    self.transfer(&order, &progress).await?
+                }
+                outcome => outcome?,
+            };
+            let is_download = self.from.spec.kind.takes_keys() && file.attr.kind == FileKind::File && size > 0;
+            if is_download && !is_verified {
+                observer.remarked(Remark::Unverified, path);
+            }
+            if let Some(objects) = self.to.origin.objects.as_ref().filter(|_| size > download::CHUNK_BYTES) {
                 self.uploaded.lock().insert(objects.child(dir, name, false)?);
             }
-            let workers = self.from.workers.as_ref().zip(self.to.workers.as_ref());
-            if let Some((workers, destination)) = workers.filter(|_| kept_acls.is_empty()) {
-                let (remote, key) = (order.another_attempt(), RingKey::block(ContentId::of(&[dir, name]), 0));
-                let Err(e) = workers.transfer(key, remote.to_wire(destination.describe_source().await?)).await else {
-                    self.observer.copied(size);
-                    return Ok(());
-                };
-                if !self.has_warned.swap(true, Relaxed) {
-                    tracing::warn!(error = %e, "a worker could not copy a file; this process copies such files itself");
-                }
-                remote.remove_temporary(&self.to.origin).await;
-            }
-            order.run(&self.from.origin, &self.to.origin, &|bytes| self.observer.copied(bytes)).await
+            Ok(())
         };
-        self.act(SyncAction::Copy, path, work).await
+        self.act(SyncAction::Copy, path, work).await.inspect_err(|_| observer.given_up(size, copied.load(Relaxed)))
     }
 
     /// Aborts the uploads of attempts that have died, and tells the workers about the changes.
+    /// Another run that is still sending one of these files will find the finished copy.
     async fn finish(&self) {
         let Some(objects) = self.to.origin.objects.as_ref().filter(|_| !self.options.dry_run) else { return };
         let uploaded = std::mem::take(&mut *self.uploaded.lock());

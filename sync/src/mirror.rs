@@ -2,11 +2,14 @@
 //!
 //! A run deletes the copies that its dataset does not need, so a mirror must have one owner. One
 //! bucket can have many addresses and serve many clusters. The mirror itself therefore names it.
+//!
+//! Each run writes that marker again. The next one checks the copies that have been written since.
 
 use crate::compare::Extra;
-use crate::{SyncAction, SyncRun, Transfer};
+use crate::download::interrupted;
+use crate::{SyncAction, SyncRun, Transfer, is_race};
 use bytes::Bytes;
-use efc_backend::mirror::name_of;
+use efc_backend::mirror::{copy_bytes, is_intact, name_of};
 use efc_backend::objects::{Condition, Metadata};
 use efc_backend::{DynBackend, pages};
 use efc_catalog::{Catalog, Walker};
@@ -33,7 +36,33 @@ pub struct Versions {
     pub is_copied: bool,
 }
 
+fn is_copy(name: &[u8], node: &Node) -> bool {
+    name.len() == 32 && name.iter().all(u8::is_ascii_hexdigit) && node.attr.kind == FileKind::File
+}
+
 impl SyncRun<'_> {
+    /// Returns the names of the damaged copies among those that may have changed, or among all.
+    async fn find_damaged(&self, there: &HashMap<Bytes, Node>) -> Result<HashSet<Bytes>> {
+        let since = there.get(OWNER_FILE).filter(|_| !self.options.checksum).map(|marker| marker.attr.mtime);
+        let unchecked = there.iter().filter(|(name, copy)| is_copy(name, copy) && Some(copy.attr.mtime) >= since);
+        let check = async |(name, copy): (&Bytes, &Node)| match is_intact(&self.to.origin.backend, copy).await {
+            Err(e) if is_race(&e) => Ok(Some(name.clone())),
+            is_intact => is_intact.map(|is_intact| (!is_intact).then(|| name.clone())),
+        };
+        let checks = stream::iter(unchecked).map(check).buffer_unordered(self.options.concurrency.max(1));
+        let damaged = checks.try_filter_map(async |name| Ok(name)).try_collect();
+        self.options.stop.run_until_cancelled(damaged).await.ok_or_else(interrupted)?
+    }
+
+    /// Writes the marker again, which tells the next run that all older copies were intact.
+    async fn mark_checked(&self, owner: String, dir: &Bytes) -> Result<()> {
+        let Some(objects) = self.to.origin.objects.as_ref().filter(|_| !self.options.dry_run) else { return Ok(()) };
+        let marker = self.to.origin.backend.lookup(dir, OWNER_FILE).await?;
+        // Somebody may have handed the mirror over meanwhile.
+        self.claim(&owner, dir, &[(OWNER_FILE.into(), marker.clone())].into()).await?;
+        objects.put(&marker.locator, vec![owner.into()], &Metadata::default(), &Condition::Any).await.map(drop)
+    }
+
     /// Makes `owner` the owner of the mirror `dir`, which holds `there`, unless it has another.
     async fn claim(&self, owner: &str, dir: &Bytes, there: &HashMap<Bytes, Node>) -> Result<()> {
         let refusal = |text: &str| Error::new(Kind::Invalid, format!("the mirror {} {text}", self.to.spec.url()));
@@ -86,13 +115,19 @@ impl SyncRun<'_> {
         };
         let (dir, there) = &open.await.context(format!("cannot list the mirror {}", self.to.spec.url()))?;
         let (source, wanted) = (self.from.spec.id(), &Mutex::new(HashSet::new()));
-        self.claim(&format!("{} ({source}) of {dataset}", self.from.spec.url()), dir, there).await?;
+        let owner = format!("{} ({source}) of {dataset}", self.from.spec.url());
+        self.claim(&owner, dir, there).await?;
+        let damaged = &Mutex::new(self.find_damaged(there).await.context("cannot check the mirror")?);
         for Versions { tree, packs, is_copied } in sets {
             let top = tree.root().await.context(format!("cannot open {}", self.from.spec.url()))?;
             let catalog = &Catalog::at_origin(tree.clone());
             let files = Walker { catalog, max_age: Duration::ZERO, concurrency: CONCURRENT_LISTINGS }.walk(top);
             let packs = stream::iter(packs.iter().map(|pack| (b"(the index)".to_vec(), Ok(pack.clone()))));
+            let is_live = !tree.capabilities().is_index;
             let visit = |(path, node): (Vec<u8>, Result<Node>)| async move {
+                if is_live && !path.is_empty() && node.as_ref().is_err_and(is_race) {
+                    return self.vanished(&path);
+                }
                 let Some(node) =
                     self.note(&path, node).filter(|node| node.attr.kind == FileKind::File && node.attr.size > 0)
                 else {
@@ -109,22 +144,34 @@ impl SyncRun<'_> {
                     return;
                 }
                 self.files.fetch_add(1, Relaxed);
-                match there.get(&name).is_some_and(|copy| copy.attr.size == node.attr.size) {
-                    true => self.observer.acted(SyncAction::Keep, &path),
-                    false => {
-                        _ = self.note(&path, self.copy(&path, Transfer::new(node, (dir.clone(), name), true)).await)
+                let is_whole = there.get(&name).is_some_and(|copy| copy.attr.size == copy_bytes(node.attr.size));
+                if is_whole && !damaged.lock().contains(&name) {
+                    return self.observer.acted(SyncAction::Keep, &path);
+                }
+                match self.copy(&path, Transfer::new(node, (dir.clone(), name.clone()), true)).await {
+                    Ok(()) => _ = damaged.lock().remove(&name),
+                    // A mirror need not have a version that is gone.
+                    Err(e) if is_live && e.is(Kind::Stale) => self.vanished(&path),
+                    // Another run has aborted this upload, because it has finished its own.
+                    Err(e) if is_race(&e) && self.to.origin.backend.lookup(dir, &name).await.is_ok() && !is_whole => {
+                        self.observer.acted(SyncAction::Keep, &path);
                     }
+                    failed => _ = self.note(&path, failed),
                 }
             };
-            files.chain(packs).for_each_concurrent(self.options.concurrency.max(1), visit).await;
+            let files = files.chain(packs).take_until(self.options.stop.cancelled());
+            files.for_each_concurrent(self.options.concurrency.max(1), visit).await;
         }
         self.observer.all_found();
         self.finish().await;
+        let unmended = damaged.lock().len();
+        if unmended == 0 {
+            self.mark_checked(owner, dir).await?;
+        } else if !self.options.dry_run {
+            tracing::warn!(unmended, "the mirror has damaged copies of other versions, which readers will not use");
+        }
         if self.may_delete()? {
             let wanted = std::mem::take(&mut *wanted.lock());
-            let is_copy = |name: &Bytes, node: &Node| {
-                name.len() == 32 && name.iter().all(u8::is_ascii_hexdigit) && node.attr.kind == FileKind::File
-            };
             let old = there.iter().filter(|(name, node)| is_copy(name, node) && !wanted.contains(*name));
             let extra = |(name, node): (&Bytes, &Node)| Extra {
                 path: name.to_vec(),

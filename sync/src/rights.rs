@@ -16,6 +16,10 @@ use std::sync::atomic::Ordering::SeqCst;
 const STICKY: u32 = 0o1000;
 const FUSE_SUPER_MAGIC: FsWord = 0x6573_5546;
 
+pub(crate) fn is_on_fuse(path: &[u8]) -> bool {
+    statfs(path).is_ok_and(|fs| fs.f_type == FUSE_SUPER_MAGIC)
+}
+
 /// Gives `attr` the owner and the mode of `there`, as far as it has none.
 pub(crate) fn fill_in(attr: &mut Attr, there: &Attr) {
     (attr.mode, attr.uid, attr.gid) = (attr.mode.or(there.mode), attr.uid.or(there.uid), attr.gid.or(there.gid));
@@ -40,8 +44,7 @@ impl SyncRun<'_> {
         let mut node = self.from.complete(node).await?;
         let is_dir = node.attr.kind == FileKind::Directory;
         // A FUSE mount does not say whether a bucket is behind it, and it can appear at any depth.
-        let is_fuse = || statfs(&node.locator[..]).is_ok_and(|fs| fs.f_type == FUSE_SUPER_MAGIC);
-        if is_dir && self.from.spec.kind.is_local() && !self.has_claimed_rights() && is_fuse() {
+        if is_dir && self.from.spec.kind.is_local() && !self.has_claimed_rights() && is_on_fuse(&node.locator) {
             self.from.has_met_fuse.store(true, SeqCst);
         }
         if self.from.origin.backend.capabilities().posix_attr {

@@ -1,34 +1,29 @@
 //! Copies one file, and verifies the copy.
 //!
-//! The file moves in chunks, each with an MD5. A store that answers with the same MD5 as its ETag
-//! has those bytes. Every other copy is read back, on a file system before it gets its name.
+//! The file moves in chunks, each with a checksum. A store that answers with the same MD5 as its
+//! ETag has those bytes. Every other copy is read back, on a file system before it gets its name.
 
 use crate::attributes;
+use crate::download::{CHUNK_BYTES, CONCURRENT_CHUNKS, FileDownload, crc, hashed, md5, sums_of};
 use bytes::Bytes;
 use efc_backend::connect::Connected;
+use efc_backend::mirror;
 use efc_backend::object::etag_of;
-use efc_backend::objects::{Body, Condition, DynObjects, Metadata, body_bytes};
+use efc_backend::objects::{Body, Condition, DynObjects, Metadata};
 use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
-use efc_backend::upload::{PART_BYTES_MIN, Parts, Upload};
-use efc_common::id::hex;
-use efc_common::limit::ByteBudget;
+use efc_backend::upload::{Parts, Upload};
+use efc_common::id::{ContentId, hex};
 use efc_common::node::{FileKind, Node};
 use efc_common::own_names::SYNC_PREFIX;
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert::{node_from_wire, node_to_wire, valid_name};
 use efc_proto::data;
-use futures::{StreamExt, TryStreamExt, stream};
-use md5::{Digest, Md5};
+use futures::future::try_join;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::LazyLock;
-
-pub(crate) const CHUNK_BYTES: u64 = PART_BYTES_MIN;
-const CONCURRENT_CHUNKS: usize = 8;
-/// The memory for the chunks of all transfers in this process.
-static MEMORY: LazyLock<ByteBudget> = LazyLock::new(|| ByteBudget::new(128 << 20));
+use tokio_util::sync::CancellationToken;
 
 /// The order to copy one file, link or special file.
 #[derive(Debug, Clone)]
@@ -39,94 +34,90 @@ pub struct Transfer {
     pub dir: Bytes,
     pub(crate) name: Bytes,
     temporary: Bytes,
+    /// Whether the copy is one of a mirror.
     pub(crate) is_bare: bool,
+    pub(crate) ignores_checksums: bool,
     /// The ACLs of the file that the copy replaces. An order for a worker has none.
     pub(crate) kept_acls: Vec<(Bytes, Bytes)>,
 }
 
-/// Reads one chunk of `file` and gives it to `take`. Returns its MD5 and the result.
-async fn with_chunk<T, F: Future<Output = Result<T>>>(
-    from: &Connected,
-    file: &Node,
-    range: Range<u64>,
-    take: impl FnOnce(Body) -> F,
-) -> Result<(String, T)> {
-    let _memory = MEMORY.reserve((range.end - range.start).min(MEMORY.total())).await;
-    let body: Body = match range.is_empty() {
-        true => Vec::new(),
-        false => from.backend.read(&file.locator, &file.version, range).await?.try_collect().await?,
-    };
-    let pieces = body.clone();
-    let sum = tokio::task::spawn_blocking(move || hex(&pieces.iter().fold(Md5::new(), Md5::chain_update).finalize()));
-    let taken = take(body).await?;
-    Ok((sum.await.map_err(|e| Error::new(Kind::Cancelled, "the process is stopping").caused_by(e))?, taken))
+/// What the steps of one attempt share.
+struct CopyAttempt<'a> {
+    from: &'a Connected,
+    to: &'a Connected,
+    download: FileDownload<'a>,
+    stop: &'a CancellationToken,
+    progress: &'a (dyn Fn(u64) + Sync),
 }
 
-/// Reads the chunks of `file`, and gives each to `take` with its offset. Returns their MD5s and the
-/// results. An empty file has one empty chunk.
-async fn each_chunk<T, F>(from: &Connected, file: &Node, take: impl Fn(u64, Body) -> F) -> Result<(Vec<String>, Vec<T>)>
-where
-    F: Future<Output = Result<T>>,
-{
-    let (take, size) = (&take, file.attr.size);
-    let ranges = Parts::new(size, CHUNK_BYTES).iter().map(|(_, range)| range).chain((size == 0).then_some(0..0));
-    let chunk =
-        |range: Range<u64>| async move { with_chunk(from, file, range.clone(), |body| take(range.start, body)).await };
-    stream::iter(Vec::from_iter(ranges)).map(chunk).buffered(CONCURRENT_CHUNKS).try_collect().await
+/// Returns how the temporary names of all copies to `name` begin.
+pub(crate) fn draft_prefix(name: &[u8]) -> String {
+    format!("{SYNC_PREFIX}{}", hex(&ContentId::of(&[name]).0[..4]))
 }
 
-/// Returns the MD5 of each chunk of a file.
-pub(crate) async fn sums_of(from: &Connected, file: &Node) -> Result<Vec<String>> {
-    Ok(each_chunk(from, file, |_, _| async { Ok(()) }).await?.0)
+fn temporary_name(name: &[u8]) -> Bytes {
+    format!("{}{:08x}", draft_prefix(name), rand::random::<u32>()).into()
 }
 
-fn temporary_name() -> Bytes {
-    format!("{SYNC_PREFIX}{:016x}", rand::random::<u64>()).into()
+fn differs() -> Error {
+    Error::new(Kind::Corrupt, "the destination holds other bytes than were sent")
 }
 
 impl Transfer {
     pub(crate) fn new(file: Node, (dir, name): (Bytes, Bytes), is_bare: bool) -> Transfer {
-        Transfer { file, dir, name, is_bare, temporary: temporary_name(), kept_acls: Vec::new() }
+        let temporary = temporary_name(&name);
+        Transfer { file, dir, name, is_bare, temporary, ignores_checksums: false, kept_acls: Vec::new() }
     }
 
     /// Returns the same order with its own temporary name.
     pub(crate) fn another_attempt(&self) -> Transfer {
-        Transfer { temporary: temporary_name(), ..self.clone() }
+        Transfer { temporary: temporary_name(&self.name), ..self.clone() }
     }
 
     pub(crate) fn to_wire(&self, to: data::Attach) -> data::Transfer {
-        let Transfer { file, dir, name, temporary, is_bare, .. } = self.clone();
-        data::Transfer { slot: 0, file: Some(node_to_wire(&file)), to: Some(to), dir, name, temporary, is_bare }
+        let Transfer { file, dir, name, temporary, is_bare, ignores_checksums, .. } = self.clone();
+        let (file, to) = (Some(node_to_wire(&file)), Some(to));
+        data::Transfer { slot: 0, file, to, dir, name, temporary, is_bare, ignores_checksums }
     }
 
     /// Decodes an order from a peer.
     ///
     /// # Errors
     /// Fails if the node or a name is malformed.
-    pub fn from_wire(data::Transfer { file, dir, name, temporary, is_bare, .. }: data::Transfer) -> Result<Transfer> {
+    pub fn from_wire(order: data::Transfer) -> Result<Transfer> {
+        let data::Transfer { file, dir, name, temporary, is_bare, ignores_checksums, .. } = order;
         if !valid_name(&name) || !valid_name(&temporary) {
             return Err(Error::new(Kind::Invalid, "the name of a copy is malformed"));
         }
-        Ok(Transfer { temporary, ..Transfer::new(node_from_wire(file.unwrap_or_default())?, (dir, name), is_bare) })
+        let file = node_from_wire(file.unwrap_or_default())?;
+        Ok(Transfer { temporary, ignores_checksums, ..Transfer::new(file, (dir, name), is_bare) })
     }
 
     /// Makes the copy, which replaces any file of its name. Calls `progress` with further bytes.
+    /// Returns whether the source had a checksum for the download.
+    ///
+    /// A call that is dropped can leave parts behind. One that is stopped removes them.
     ///
     /// # Errors
-    /// Returns [`Kind::Stale`] if the original changes, [`Kind::Corrupt`] if the copy differs from
-    /// it, or the error of either side.
-    pub async fn run(&self, from: &Connected, to: &Connected, progress: &(dyn Fn(u64) + Sync)) -> Result<()> {
-        match (&to.tree, &to.objects) {
-            (Some(tree), _) => {
-                let outcome = self.to_tree(from, (to, tree), progress).await;
-                if outcome.is_err() {
-                    self.remove_temporary(to).await;
-                }
-                outcome
-            }
-            (_, Some(objects)) => self.to_bucket(from, (to, objects), progress).await,
+    /// Returns [`Kind::Stale`] if the original changes, [`Kind::Corrupt`] if the download or the
+    /// copy differs from it, [`Kind::Cancelled`] after `stop`, or the error of either side.
+    pub async fn run(
+        &self,
+        (from, to): (&Connected, &Connected),
+        stop: &CancellationToken,
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<bool> {
+        let download = FileDownload::new(from, &self.file, stop, !self.ignores_checksums);
+        let attempt = CopyAttempt { from, to, download, stop, progress };
+        let outcome = match (&to.tree, &to.objects) {
+            (Some(tree), _) => self.to_tree(&attempt, tree).await,
+            (_, Some(objects)) => self.to_bucket(&attempt, objects).await,
             _ => Err(Error::new(Kind::Unsupported, "the destination is read-only")),
+        };
+        if outcome.is_err() {
+            self.remove_temporary(to).await;
         }
+        outcome.map(|()| attempt.download.is_verified())
     }
 
     pub(crate) async fn remove_temporary(&self, to: &Connected) {
@@ -136,29 +127,8 @@ impl Transfer {
         }
     }
 
-    /// Reads a small object again if its ETag may be an MD5, but is not that of what has arrived.
-    async fn check_original(&self, from: &Connected, sums: &[String]) -> Result<()> {
-        let etag =
-            etag_of(&self.file.version).filter(|etag| from.objects.is_some() && etag.len() == 32 && sums.len() == 1);
-        if etag.is_none_or(|etag| etag.eq_ignore_ascii_case(&sums[0])) || sums_of(from, &self.file).await? == sums {
-            return Ok(());
-        }
-        Err(Error::new(Kind::Corrupt, "two reads of the source have returned different bytes"))
-    }
-
-    async fn check_copy(&self, to: &Connected, copy: &Node, sums: &[String]) -> Result<()> {
-        if copy.attr.size == self.file.attr.size && sums_of(to, copy).await? == sums {
-            return Ok(());
-        }
-        Err(Error::new(Kind::Corrupt, "the destination holds other bytes than were sent"))
-    }
-
-    async fn to_tree(
-        &self,
-        from: &Connected,
-        (to, tree): (&Connected, &DynTree),
-        progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<()> {
+    async fn to_tree(&self, attempt: &CopyAttempt<'_>, tree: &DynTree) -> Result<()> {
+        let CopyAttempt { from, to, download, stop, progress } = attempt;
         let kind = match self.file.attr.kind {
             FileKind::File => NewKind::File,
             FileKind::Symlink => NewKind::Symlink(from.backend.readlink(&self.file.locator).await?),
@@ -173,11 +143,16 @@ impl Transfer {
         if new.kind == NewKind::File && self.file.attr.size > 0 {
             let open = &tree.hold(&copy.locator, &copy.attr, true).await?;
             let write = |offset, body: Body| async move {
-                open.write_durably(&[(offset, body.concat().into())]).await.map(|_| progress(body_bytes(&body)))
+                // A body comes in small pieces, and a NAS prefers few writes.
+                let data = hashed(&body, |body| Bytes::from(body.concat())).await?;
+                let sum = try_join(crc(body), open.write_durably(&[(offset, data.clone())])).await?.0;
+                progress(data.len() as u64);
+                Ok(sum)
             };
-            let sums = each_chunk(from, &self.file, write).await?.0;
-            self.check_original(from, &sums).await?;
-            self.check_copy(to, &open.attr().await?, &sums).await?;
+            let (sums, written) = (download.each(write).await?, open.attr().await?);
+            if FileDownload::new(to, &written, stop, false).each(|_, body| crc(body)).await? != sums {
+                return Err(differs());
+            }
         }
         let mut file = self.file.clone();
         file.attr.mode.get_or_insert(0o644);
@@ -186,18 +161,26 @@ impl Transfer {
         tree.rename((&self.dir, &self.temporary), (&self.dir, &self.name), RenameMode::Replace).await.map(drop)
     }
 
-    async fn to_bucket(
-        &self,
-        from: &Connected,
-        (to, objects): (&Connected, &DynObjects),
-        progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<()> {
+    /// Gives `store` the bytes that stand for the chunk at `offset`. Returns their MD5 too.
+    async fn send<T, F>(&self, (offset, mut body): (u64, Body), store: impl FnOnce(Body) -> F) -> Result<(String, T)>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        if self.is_bare {
+            let name = self.name.clone();
+            body = hashed(&body, move |body| mirror::seal(&name, offset, body)).await?;
+        }
+        try_join(md5(body.clone()), store(body)).await
+    }
+
+    async fn to_bucket(&self, attempt: &CopyAttempt<'_>, objects: &DynObjects) -> Result<()> {
+        let CopyAttempt { from, to, download, stop, progress } = attempt;
         let key = &objects.child(&self.dir, &self.name, false)?;
         let metadata = &if self.is_bare {
             Metadata::default()
         } else {
             let extended = [attributes::extended(from, &self.file).await?, self.kept_acls.clone()].concat();
-            attributes::metadata(from, &self.file, &extended, objects).await?
+            attributes::metadata(from, (&self.file, &extended), objects, None).await?
         };
         let (copy, sums, etags) = match self.file.attr.kind {
             FileKind::Symlink => {
@@ -205,14 +188,13 @@ impl Transfer {
                 return objects.put(key, vec![target], metadata, &Condition::Any).await.map(drop);
             }
             FileKind::File if self.file.attr.size <= CHUNK_BYTES => {
-                let put = |_, body: Body| async move { objects.put(key, body, metadata, &Condition::Any).await };
-                let (sums, mut copies) = each_chunk(from, &self.file, put).await?;
-                let copy = copies.remove(0);
-                progress(copy.attr.size);
+                let put = |body| objects.put(key, body, metadata, &Condition::Any);
+                let (sum, copy) = download.chunk(0..self.file.attr.size, |body| self.send((0, body), put)).await?;
+                progress(self.file.attr.size);
                 let etags = Vec::from_iter(etag_of(&copy.version).map(Vec::from));
-                (copy, sums, etags)
+                (copy, vec![sum], etags)
             }
-            FileKind::File => self.upload(from, (objects, key, metadata), progress).await?,
+            FileKind::File => self.upload(attempt, (objects, key, metadata)).await?,
             _ => {
                 return Err(Error::new(
                     Kind::Unsupported,
@@ -222,30 +204,32 @@ impl Transfer {
         };
         let is_confirmed = sums.len() == etags.len()
             && sums.iter().zip(&etags).all(|(sum, etag)| sum.as_bytes().eq_ignore_ascii_case(etag));
-        let check = async {
-            self.check_original(from, &sums).await?;
-            if is_confirmed { Ok(()) } else { self.check_copy(to, &copy, &sums).await }
+        let is_right = match self.is_bare {
+            _ if is_confirmed => true,
+            true => {
+                copy.attr.size == mirror::copy_bytes(self.file.attr.size)
+                    && mirror::is_intact(&to.backend, &copy).await?
+            }
+            false => sums_of(to, &copy, stop).await? == sums,
         };
-        let checked = check.await;
-        if checked.as_ref().is_err_and(|e| e.is(Kind::Corrupt)) {
+        if !is_right {
             // The next run would take it for a good copy.
             objects.delete_unchanged(&[copy]).await?;
         }
-        checked
+        is_right.then_some(()).ok_or_else(differs)
     }
 
     /// Returns the new object, and the MD5 and the ETag of each part.
     async fn upload(
         &self,
-        from: &Connected,
+        CopyAttempt { download, progress, .. }: &CopyAttempt<'_>,
         (objects, key, metadata): (&DynObjects, &Bytes, &Metadata),
-        progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(Node, Vec<String>, Vec<Vec<u8>>)> {
         let (parts, sums) = (Parts::new(self.file.attr.size, CHUNK_BYTES), &Mutex::new(BTreeMap::new()));
         let send = |id, number, range: Range<u64>| async move {
-            let bytes = range.end - range.start;
-            let (sum, part) =
-                with_chunk(from, &self.file, range, |body| objects.part(key, &id, number, body.into())).await?;
+            let (offset, bytes) = (range.start, range.end - range.start);
+            let put = |body: Body| objects.part(key, &id, number, body.into());
+            let (sum, part) = download.chunk(range, |body| self.send((offset, body), put)).await?;
             sums.lock().insert(number, sum);
             progress(bytes);
             Ok(part)
@@ -294,7 +278,8 @@ mod tests {
                 fs::remove_file(&temporary).unwrap();
                 fs::hard_link(&victim, &temporary).unwrap();
             };
-            let (copied, ()) = futures::future::join(order.run(&from, &to, &|_| ()), swap).await;
+            let stop = CancellationToken::new();
+            let (copied, ()) = futures::future::join(order.run((&from, &to), &stop, &|_| ()), swap).await;
             let found = (fs::read_to_string(&victim).unwrap(), fs::metadata(&victim).unwrap().mode() & 0o7777);
             assert_eq!(found, ("mine".into(), 0o640), "{content:?}, {is_source_slow}");
             assert!(is_source_slow || copied.is_err_and(|e| e.is(Kind::Stale)));

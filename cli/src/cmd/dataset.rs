@@ -345,6 +345,11 @@ impl DatasetMount {
                     format!("the mirror {source} must be a bucket outside the source"),
                 ));
             }
+            if mirror.secret == SecretRef::Env && (spec.secret != SecretRef::Env || spec.kind != mirror.kind) {
+                let text = "workers get the keys of a mount's environment only for a mirror that shares them with its \
+                            source; pass --mirror-option secret=dir:PATH, role, oidc or anonymous";
+                return Err(Error::new(Kind::Invalid, text));
+            }
             spec.mirror = Some(mirror.into());
         }
         let source_json = serde_json::to_string(&spec)

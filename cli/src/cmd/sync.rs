@@ -3,9 +3,9 @@
 use crate::context::{Context, StoreArgs};
 use crate::dataset::{DatasetPath, get, open_snapshot, source_of};
 use crate::output::{span, warn};
-use crate::progress::{Failure, Progress};
+use crate::progress::{Failure, Progress, interrupted};
 use crate::table::printable;
-use clap::Args;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use efc_client::cluster::ClusterView;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_common::cli::absolute_path;
@@ -16,9 +16,12 @@ use efc_common::units::{parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::Dataset;
 use efc_proto::convert::cache_policy;
-use efc_sync::{Observer, PathFilter, SyncAction, SyncOptions, SyncRun, SyncSide, Versions};
+use efc_sync::{
+    CancellationToken, Observer, PathFilter, Remark, SyncAction, SyncOptions, SyncRun, SyncSide, TreeAddress, Versions,
+};
 use parking_lot::Mutex;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -27,6 +30,7 @@ const HELP: &str = "\
 Examples:
   efc sync nfs://nas/export/images s3://bucket/images --dry-run
   efc sync ./out s3://bucket/out --exclude '*.tmp' --delete
+  efc sync ~/.cache/huggingface/hub/models--gpt2/snapshots/607a30d s3://bucket/gpt2 --follow-links
   efc sync s3://a/x s3://b/x --from endpoint=https://s3.example.com --to secret=dir:/etc/efc/b
   efc sync hf://openai-community/gpt2 oss://bucket/gpt2 --to region=cn-hangzhou
   efc sync dataset://images --mirror --every 1h --master m1:7480
@@ -40,16 +44,59 @@ unmount. The unit efc-sync.service does that when the host shuts down. For one m
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// The default for each process that copies.
 const CONCURRENCY: usize = 32;
+/// How long an interrupted run may take to remove its unfinished copies.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
+const LINKS_NAMED: u64 = 20;
+
+/// The filters in the order of the command line, each with whether it includes.
+#[derive(Debug)]
+struct FilterArgs(Vec<(bool, String)>);
+
+impl FromArgMatches for FilterArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> std::result::Result<Self, clap::Error> {
+        let of = |flag| {
+            let patterns = matches.get_many::<String>(flag).into_iter().flatten();
+            matches
+                .indices_of(flag)
+                .into_iter()
+                .flatten()
+                .zip(patterns.map(move |glob| (flag == "include", glob.clone())))
+        };
+        Ok(FilterArgs(BTreeMap::from_iter(of("include").chain(of("exclude"))).into_values().collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> std::result::Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|filters| *self = filters)
+    }
+}
+
+impl Args for FilterArgs {
+    fn augment_args(command: Command) -> Command {
+        let flag = |name: &'static str, help: &'static str| {
+            Arg::new(name).long(name).value_name("GLOB").action(ArgAction::Append).requires("source").help(help)
+        };
+        command
+            .arg(flag(
+                "include",
+                "Look only at these paths, such as '*.jpg' or train/2026. After --exclude, take them back in",
+            ))
+            .arg(flag("exclude", "Neither copy nor delete these paths. The last filter that matches decides"))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
 
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(crate) struct SyncArgs {
-    /// A directory, the URL of a source, or dataset://NAME[@SNAPSHOT][/PATH]
+    /// A directory, a file, the URL of either, or dataset://NAME[@SNAPSHOT][/PATH]
     source: Option<String>,
     /// A directory, the URL of a source, or dataset://NAME[/PATH]
     destination: Option<String>,
     /// Fill the mirror of the dataset SOURCE, instead of a destination
-    #[arg(long, requires = "source", conflicts_with_all = ["destination", "checksum"])]
+    #[arg(long, requires = "source", conflicts_with_all = ["destination", "follow_links"])]
     mirror: bool,
     /// An option of the source (see `efc mount --help`), such as endpoint=URL or secret=REF
     #[arg(long, value_name = "KEY=VALUE", requires = "source")]
@@ -63,15 +110,18 @@ pub(crate) struct SyncArgs {
     /// Delete what the source lacks. Nothing is deleted if a path fails or the source has no files
     #[arg(long, requires = "source")]
     delete: bool,
-    /// Compare the content of files of equal size, instead of their times
+    /// Compare the content of files of equal size, instead of their times. With --mirror, check all
+    /// copies
     #[arg(long, requires = "source")]
     checksum: bool,
-    /// Look only at these files, such as '*.jpg' or train/2026; may be repeated
-    #[arg(long, value_name = "GLOB", requires = "source")]
-    include: Vec<String>,
-    /// Neither copy nor delete these paths; may be repeated
-    #[arg(long, value_name = "GLOB", requires = "source")]
-    exclude: Vec<String>,
+    /// Accept downloads that differ from the checksums of the source
+    #[arg(long, requires = "source")]
+    ignore_checksums: bool,
+    /// Copy what symbolic links point to, instead of the links
+    #[arg(short = 'L', long, requires = "source")]
+    follow_links: bool,
+    #[command(flatten)]
+    filters: FilterArgs,
     /// The most bytes per second to read from the source in total, such as 100MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes, requires = "source")]
     bandwidth: Option<u64>,
@@ -96,6 +146,12 @@ struct SyncReport {
     deleted: u64,
     unchanged: u64,
     failed: u64,
+    /// Paths that left the source during the run.
+    vanished: u64,
+    /// Downloads that were not compared with a checksum of the source.
+    unverified: u64,
+    /// Symbolic links that lead out of the source.
+    outside_links: u64,
     elapsed_ms: u64,
     /// Only with `--dry-run` or `--verbose`.
     changes: Vec<PathChange>,
@@ -112,6 +168,8 @@ struct Tally {
     progress: Progress,
     /// By [`SyncAction`].
     counts: [AtomicU64; 4],
+    /// By [`Remark`].
+    remarks: [AtomicU64; 3],
     is_verbose: bool,
     /// Collects the changes for JSON. Text is printed at once.
     changes: Option<Mutex<Vec<PathChange>>>,
@@ -132,6 +190,20 @@ impl Observer for Tally {
 
     fn copied(&self, bytes: u64) {
         self.progress.bytes.fetch_add(bytes, Relaxed);
+    }
+
+    fn given_up(&self, bytes: u64, copied: u64) {
+        let Progress { files_total, bytes_total, bytes: done, .. } = &self.progress;
+        [(files_total, 1), (bytes_total, bytes), (done, copied)]
+            .iter()
+            .for_each(|(sum, n)| _ = sum.fetch_sub(*n, Relaxed));
+    }
+
+    fn remarked(&self, remark: Remark, path: &[u8]) {
+        if self.remarks[remark as usize].fetch_add(1, Relaxed) < LINKS_NAMED && remark == Remark::LeavesTree {
+            let path = printable(&shown(path)).to_string();
+            warn(&format!("{path} is a link that leads out of the source; --follow-links copies its target instead"));
+        }
     }
 
     fn acted(&self, action: SyncAction, path: &[u8]) {
@@ -161,12 +233,19 @@ struct Located {
     snapshot: Option<String>,
 }
 
+impl Located {
+    fn address(&self) -> TreeAddress {
+        TreeAddress { spec: self.spec.clone(), below: self.below.clone(), is_dataset: self.dataset.is_some() }
+    }
+}
+
 /// What all parts of one run share.
 struct SyncJob<'a> {
     args: &'a SyncArgs,
     cluster: Option<ClusterView>,
     tasks: TaskGroup,
     tally: Tally,
+    stop: CancellationToken,
 }
 
 impl SyncJob<'_> {
@@ -214,8 +293,12 @@ impl SyncJob<'_> {
         Ok(Located { spec, below: rest, dataset: Some(dataset), snapshot })
     }
 
-    async fn connect(&self, Located { spec, below, dataset, .. }: &Located, has_workers: bool) -> Result<SyncSide> {
-        let mut side = SyncSide::connect(spec.clone(), below.clone()).await?;
+    async fn add_workers(
+        &self,
+        side: &mut SyncSide,
+        Located { dataset, .. }: &Located,
+        has_workers: bool,
+    ) -> Result<()> {
         if let Some(cluster) = self.cluster.as_ref().filter(|_| has_workers) {
             let cache = dataset.as_ref().map(cache_policy).unwrap_or_default();
             let options = PeersOptions { cache, deadline: TRANSFER_TIMEOUT, ..Default::default() };
@@ -223,7 +306,7 @@ impl SyncJob<'_> {
             let workers = Peers::new(cluster.watch(&self.tasks), side.spec.clone(), keys, cluster.me.clone(), options);
             side.workers = Some(workers);
         }
-        Ok(side)
+        Ok(())
     }
 
     /// Returns the snapshot that `from` names, or else all that its dataset has.
@@ -291,17 +374,20 @@ impl SyncJob<'_> {
         if let Some(bytes) = args.bandwidth.filter(|bytes| *bytes > 0) {
             from.spec.options.insert("bandwidth".into(), bytes.div_ceil(workers.max(1) as u64).to_string());
         }
-        let (mut source, destination) =
-            (self.connect(&from, workers > 0).await?, self.connect(&to, !to.spec.kind.is_local()).await?);
-        let (dry_run, delete, checksum) = (args.dry_run, args.delete, args.checksum);
-        let concurrency = args.concurrency.map_or(CONCURRENCY * workers.max(1), usize::from);
-        let options = SyncOptions {
-            dry_run,
-            delete,
-            checksum,
-            filter: PathFilter::new(&args.include, &args.exclude)?,
-            concurrency,
+        let filter = PathFilter::new(&args.filters.0)?;
+        let mut source = match args.mirror || from.snapshot.is_some() {
+            true => SyncSide::connect(from.address(), args.follow_links).await?,
+            false => SyncSide::find(from.address(), args.follow_links).await?,
         };
+        // A destination that ends in the name of a single file is that file.
+        let above = to.address().split().filter(|(_, name)| Some(name) == source.only.as_ref());
+        let mut destination = SyncSide::connect(above.map_or_else(|| to.address(), |(above, _)| above), false).await?;
+        self.add_workers(&mut source, &from, workers > 0).await?;
+        self.add_workers(&mut destination, &to, !to.spec.kind.is_local()).await?;
+        let SyncArgs { dry_run, delete, checksum, ignore_checksums: ignores_checksums, .. } = *args;
+        let (concurrency, stop) =
+            (args.concurrency.map_or(CONCURRENCY * workers.max(1), usize::from), self.stop.clone());
+        let options = SyncOptions { dry_run, delete, checksum, ignores_checksums, stop, filter, concurrency };
         let mut sets = self.snapshots(&from, &source).await?;
         if from.snapshot.is_none() {
             sets.insert(0, Versions { tree: source.origin.backend.clone(), packs: Vec::new(), is_copied: true });
@@ -319,12 +405,23 @@ impl SyncJob<'_> {
 
 async fn once(context: &Context, args: &SyncArgs, source: &str) -> Result<()> {
     let (is_verbose, changes) = (args.verbose || args.dry_run, context.is_json().then(Mutex::default));
-    let tally = Tally { progress: Progress::new(), counts: Default::default(), is_verbose, changes };
+    let (counts, remarks) = Default::default();
+    let tally = Tally { progress: Progress::new(), counts, remarks, is_verbose, changes };
     let cluster = if context.has_masters() { Some(context.cluster().await?) } else { None };
-    let job = SyncJob { args, cluster, tasks: TaskGroup::new(), tally };
-    let outcome = job.tally.progress.drive(job.run(source)).await;
+    let job = SyncJob { args, cluster, tasks: TaskGroup::new(), tally, stop: CancellationToken::new() };
+    let mut work = Box::pin(job.run(source));
+    let outcome = job.tally.progress.drive(&mut work).await;
+    if matches!(outcome, Ok(true)) {
+        job.stop.cancel();
+        tokio::select! {
+            _ = tokio::time::timeout(CLEANUP_TIMEOUT, &mut work) => {}
+            _ = interrupted() => {}
+        }
+    }
+    drop(work);
     job.tasks.cancel();
-    let (Tally { progress, counts, changes, .. }, cancelled) = (job.tally, outcome?);
+    let (Tally { progress, counts, remarks, changes, .. }, cancelled) = (job.tally, outcome?);
+    let [vanished, unverified, outside_links] = remarks.map(AtomicU64::into_inner);
     let ([copied, updated, deleted, unchanged], (failed, failures)) =
         (counts.map(AtomicU64::into_inner), progress.failures());
     let bytes = if failed == 0 && !cancelled { &progress.bytes_total } else { &progress.bytes }.load(Relaxed);
@@ -337,14 +434,23 @@ async fn once(context: &Context, args: &SyncArgs, source: &str) -> Result<()> {
         deleted,
         unchanged,
         failed,
+        vanished,
+        unverified,
+        outside_links,
         elapsed_ms,
         changes,
         failures,
     };
     context.print(&report, |_| {
         let (start, bytes, time) = (if args.dry_run { "dry run: " } else { "" }, show_bytes(bytes), span(elapsed_ms));
+        let remarks = [
+            (vanished, "vanished from the source"),
+            (unverified, "copied without a checksum from the source"),
+            (outside_links, "links lead out of the source"),
+        ];
+        let remarks = String::from_iter(remarks.iter().filter(|(n, _)| *n > 0).map(|(n, text)| format!("; {n} {text}")));
         format!(
-            "{start}{copied} copied ({bytes}), {updated} updated, {deleted} deleted, {unchanged} unchanged, in {time}"
+            "{start}{copied} copied ({bytes}), {updated} updated, {deleted} deleted, {unchanged} unchanged, in {time}{remarks}"
         )
     })?;
     progress.verdict(cancelled, "synchronized")
@@ -361,7 +467,7 @@ pub(crate) async fn run(context: &Context, args: SyncArgs) -> Result<()> {
         }
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            _ = tokio::signal::ctrl_c() => return Ok(()),
+            _ = interrupted() => return Ok(()),
         }
     }
 }

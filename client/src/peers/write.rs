@@ -99,11 +99,13 @@ impl Peers {
     }
 
     /// Lets the owner of `key` copy a file of this source, or else the next worker in the ring.
+    /// Returns whether the source had a checksum for it.
     ///
     /// # Errors
     /// Returns the error of the last worker that was asked.
-    pub async fn transfer(&self, key: RingKey, request: data::Transfer) -> Result<()> {
-        self.inner.request_owners(key, &data::Transfer { slot: SLOT, ..request }.into(), 0).await.map(drop)
+    pub async fn transfer(&self, key: RingKey, request: data::Transfer) -> Result<bool> {
+        let frames = self.inner.request_owners(key, &data::Transfer { slot: SLOT, ..request }.into(), 0).await?;
+        Ok(frames.iter().any(|frame| matches!(&frame.message, Message::Data(reply) if reply.is_verified)))
     }
 
     async fn write(&self, remote: &Arc<Remote>, message: Message, bytes: usize, limit: Duration) -> Result<()> {

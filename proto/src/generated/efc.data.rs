@@ -226,6 +226,9 @@ pub struct Data {
     /// In the reply to `tally`, the new count.
     #[prost(uint64, tag = "18")]
     pub total: u64,
+    /// In the reply to `Transfer`, the download had the source's checksum.
+    #[prost(bool, tag = "19")]
+    pub is_verified: bool,
 }
 /// The segments of a small file in shared memory. There are none unless the request set
 /// `by_location` and the file is in memory. A prefetch must also have started the fetch, and its
@@ -803,9 +806,12 @@ pub struct Transfer {
     /// The name that the copy has on a file system until it is complete.
     #[prost(bytes = "bytes", tag = "6")]
     pub temporary: ::prost::bytes::Bytes,
-    /// Copies the content without the attributes.
+    /// Writes a mirror's copy, which has checksums and no attributes.
     #[prost(bool, tag = "7")]
     pub is_bare: bool,
+    /// Does not compare the download with the source's checksum.
+    #[prost(bool, tag = "8")]
+    pub ignores_checksums: bool,
 }
 /// How a read may use the copies that workers keep beside a block's owner (decision 0040). A worker
 /// that is asked for a copy never reads from the origin. It fails if it cannot get one.

@@ -1,5 +1,9 @@
 //! Tests `efc sync` and mirrors (decision 0045).
 
+mod live;
+mod model;
+mod sources;
+
 use crate::snapshots::{assert_fails, assert_same, fill};
 use anyhow::{Context, Result, ensure};
 use efc_e2e::{Mount, Source, WorkerSpec, program, run_in, s3_with_bucket, wait_for, within};
@@ -12,17 +16,24 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(200);
 
-/// Runs `efc sync`, and returns how many paths it has copied, updated and deleted.
-fn sync(args: &[&str]) -> Result<[u64; 3]> {
-    let out = Command::new(program("efc")?)
-        .args(["sync", "-o", "json"])
-        .args(args)
-        .envs(S3Target::default().env())
-        .output()?;
+fn command(args: &[&str]) -> Result<Command> {
+    let (mut command, keys) = (Command::new(program("efc")?), S3Target::default());
+    command.args(["sync", "-o", "json"]).args(args).envs(keys.env());
+    command.env("OSS_ACCESS_KEY_ID", &keys.key_id).env("OSS_ACCESS_KEY_SECRET", &keys.secret);
+    Ok(command)
+}
+
+/// Runs `efc sync`, and returns its report.
+pub(crate) fn report(args: &[&str]) -> Result<Value> {
+    let out = command(args)?.output()?;
     ensure!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     eprint!("{}", String::from_utf8_lossy(&out.stderr));
-    let report: Value = serde_json::from_slice(&out.stdout)?;
-    Ok(["copied", "updated", "deleted"].map(|name| report[name].as_u64().unwrap_or(u64::MAX)))
+    Ok(serde_json::from_slice(&out.stdout)?)
+}
+
+/// Runs `efc sync`, and returns how many paths it has copied, updated and deleted.
+fn sync(args: &[&str]) -> Result<[u64; 3]> {
+    report(args).map(|report| ["copied", "updated", "deleted"].map(|name| report[name].as_u64().unwrap_or(u64::MAX)))
 }
 
 fn shell(dir: &Path, script: &str) -> String {
@@ -93,7 +104,9 @@ fn only_what_has_changed_is_copied_or_deleted() -> Result<()> {
     };
     fill(a.as_ref(), 3)?;
     shell(a.as_ref(), "setfacl -m u:5:r block; setfattr -n user.colour -v red zero");
-    assert_eq!((both(&["--dry-run"])?.0[0], store.keys("b").len(), Path::new(&b).exists()), (15, 0, false));
+    assert_eq!((sync(&[&a, "s3://b/x", "--to", &bucket, "--dry-run"])?[0], store.keys("b").len()), (15, 0));
+    sync(&[&a, "s3://b/x", "--to", &bucket])?;
+    assert_eq!((both(&["--dry-run"])?.1[0], Path::new(&b).exists()), (15, false));
     both(&[])?;
     assert_eq!(shell(a.as_ref(), "getfattr -dm- block zero"), shell(b.as_ref(), "getfattr -dm- block zero"));
     shell(
@@ -118,7 +131,7 @@ fn an_empty_or_unreadable_source_deletes_nothing() -> Result<()> {
     fs::write(dir.path().join("kept"), "")?;
     let from = |url| sync(&[url, &to, "--delete", "--from", &bucket]);
     store.put("b", "x/only/dirs/", "");
-    assert_fails(from("s3://b/none"), "nothing was deleted");
+    assert_fails(from("s3://b/none"), "no object has this key or prefix");
     assert_fails(from("s3://b/x"), "nothing was deleted");
     assert_fails(from("s3://none"), "does not exist");
     ["x/a", "x/locked/b"].into_iter().for_each(|key| store.put("b", key, "text"));
@@ -169,11 +182,34 @@ fn deletion_spares_a_source_that_the_destination_holds_under_another_address() -
         let args = [&from, &to, "--to", &options.join(","), "--delete", "--exclude", "/raw"];
         assert_fails(sync(&args), "at /new; nothing was deleted");
     }
+    // Neither is a gateway, which has not seen the latest names.
+    let source = Source::new("s3");
+    let (store, gateway) = (source.s3.as_ref().context("a bucket")?, source.gateway(&[])?);
+    source.create_dataset("data", &[])?;
+    store.put("b", "top/new/a", "text");
+    let keys = scratch("keys")?;
+    shell(keys.path(), "printf efc | tee akId >akSecret");
+    let (from, to) =
+        (format!("endpoint=http://{},secret=dir:{}", gateway.addr, keys.path().display()), endpoint(store));
+    assert_fails(sync(&["s3://data/top/new", "s3://b/top", "--from", &from, "--to", &to, "--delete"]), "at /new;");
     // An earlier checkpoint has the names and sizes of the final one, but not its times.
     let dir = scratch("sync")?;
     shell(dir.path(), "mkdir -p s d/step-1; touch s/a s/b; touch -d '1 hour ago' d/step-1/a d/step-1/b");
     let [s, d] = ["s", "d"].map(|name| dir.path().join(name).display().to_string());
     assert_eq!(sync(&[&s, &d, "--delete"])?[2], 3);
+    Ok(())
+}
+
+#[test]
+fn the_old_copy_of_files_that_have_moved_upwards_is_deleted() -> Result<()> {
+    let (dir, store) = (scratch("sync")?, s3_with_bucket());
+    let ([a, b], bucket) = (["a", "b"].map(|name| dir.path().join(name).display().to_string()), endpoint(&store));
+    for (script, deleted) in [("mkdir -p a/v1; echo 1 >a/v1/f; echo 2 >a/v1/g", 0), ("mv a/v1/* a; rmdir a/v1", 3)] {
+        shell(dir.path(), script);
+        assert_eq!(sync(&[&a, "s3://b/x", "--to", &bucket, "--delete"])?[2], deleted);
+        assert_eq!(sync(&["s3://b/x", &b, "--from", &bucket, "--delete"])?[2], deleted);
+    }
+    assert_exact(a.as_ref(), b.as_ref());
     Ok(())
 }
 
@@ -391,4 +427,39 @@ fn a_mirror_serves_exact_versions_and_outlives_its_bucket() -> Result<()> {
 #[test]
 fn a_mirror_serves_exact_versions_and_outlives_its_nas() -> Result<()> {
     check_mirror("nfs")
+}
+
+#[test]
+fn a_damaged_mirror_harms_no_reader_and_is_mended() -> Result<()> {
+    let (source, target) = (Source::new("s3"), S3Target::default());
+    let (store, masters) = (source.s3.as_ref().context("a bucket")?, source.cluster.master_addrs());
+    let (bucket, content) = (endpoint(store), Vec::from_iter((0..(9u32 << 20) + 7).map(|n| (n % 251) as u8)));
+    store.put("b", "far/f", content.clone());
+    let create =
+        ["dataset", "create", "d", "s3://b/far", "-O", &bucket, "--mirror", "s3://b/near", "--mirror-option", &bucket];
+    assert_fails(source.cluster.efc(&[&create[..], &["--secret", "anonymous"]].concat()), "--mirror-option secret=");
+    source.cluster.efc(&create)?;
+    let fill_mirror = |more: &[&str]| sync(&[&["dataset://d", "--mirror", "--master", &masters], more].concat());
+    let read = || {
+        source.cluster.efc(&["cache", "evict", "--all"])?;
+        let env = [&target.env()[..], &[("EFC_MASTER", &masters)]].concat();
+        let mount = Mount::start("dataset://d", &["prefetch=off", "workers_only"], &env)?;
+        let path = mount.path.join("f");
+        assert!(within(TIMEOUT, || fs::read(path))? == content);
+        mount.unmount()?;
+        Ok::<_, anyhow::Error>(
+            ["hit", "damaged"].map(|outcome| source.cluster.metric("efc_mirror_reads_total", outcome).ok()),
+        )
+    };
+    assert_eq!(fill_mirror(&[])?[0], 1);
+    assert!(matches!(read()?, [Some(1.0..), Some(0.0) | None]), "the worker should use the keys of the mount");
+    let key = store.keys("b").into_iter().find(|key| key.len() == "near/".len() + 32).context("a copy")?;
+    let mut copy = store.get("b", &key).context("a copy")?.to_vec();
+    copy[5 << 20] ^= 1;
+    store.put("b", &key, copy);
+    // The worker still remembers the former object, and turns to the source once.
+    read()?;
+    assert!(matches!(read()?, [_, Some(1.0..)]));
+    assert_eq!([fill_mirror(&[])?[0], fill_mirror(&[])?[0], fill_mirror(&["--checksum"])?[0]], [1, 0, 0]);
+    Ok(())
 }
