@@ -105,6 +105,11 @@ pub(crate) trait Around: Send + Sync + 'static {
         async move { self.around_stream(range.clone(), || inner.read(locator, version, range.clone())).await }
     }
 
+    /// See [`crate::Backend::take_mirror_bytes`].
+    fn take_mirror_bytes(&self) -> Option<[u64; 2]> {
+        None
+    }
+
     /// Notifies the policy that an open file's content was read or written.
     fn transferred(&self, _request: Request, _bytes: u64) -> impl Future<Output = ()> + Send {
         std::future::ready(())

@@ -147,6 +147,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Limits the memory for the attributes that the backend caches, which may discard them.
     fn limit_cache(&self, _bytes: u64) {}
 
+    /// Returns the bytes that came from the mirror and from the source since the last call, or
+    /// `None` if there is no mirror.
+    fn take_mirror_bytes(&self) -> Option<[u64; 2]> {
+        None
+    }
+
     /// Returns the directory at the source's path.
     ///
     /// Fails if the directory is missing or access is denied. A mount calls this to check its

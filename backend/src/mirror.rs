@@ -20,6 +20,7 @@ use moka::future::Cache;
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -111,6 +112,8 @@ pub(crate) struct Mirror {
     store: DynBackend,
     copies: Cache<String, Option<Node>>,
     failed_at: Mutex<Option<Instant>>,
+    mirror_bytes: AtomicU64,
+    source_bytes: AtomicU64,
 }
 
 impl Mirror {
@@ -127,7 +130,9 @@ impl Mirror {
         match connect(&spec) {
             Ok(store) => {
                 let copies = Cache::builder().max_capacity(COPIES_MAX).time_to_live(PAUSE).build();
-                Arc::new(Decorated::new(source, Arc::new(Mirror { spec, store, copies, failed_at: Mutex::default() })))
+                let (failed_at, mirror_bytes, source_bytes) = Default::default();
+                let mirror = Mirror { spec, store, copies, failed_at, mirror_bytes, source_bytes };
+                Arc::new(Decorated::new(source, Arc::new(mirror)))
             }
             Err(e) => {
                 tracing::warn!(mirror = spec.url(), error = %e, "cannot use the mirror");
@@ -169,6 +174,10 @@ impl Around for Mirror {
         call().await
     }
 
+    fn take_mirror_bytes(&self) -> Option<[u64; 2]> {
+        Some([&self.mirror_bytes, &self.source_bytes].map(|bytes| bytes.swap(0, Relaxed)))
+    }
+
     async fn read(
         self: Arc<Self>,
         source: &DynBackend,
@@ -181,19 +190,28 @@ impl Around for Mirror {
             if is_paused { Err(()) } else { self.read_copy(&name, range.clone()).await.map_err(|e| self.failed(&e)) };
         let outcome = found.as_ref().map_or("failed", |copy| if copy.is_some() { "hit" } else { "miss" });
         counter!("efc_mirror_reads_total", "outcome" => outcome).increment(1);
-        let Ok(Some(pieces)) = found else { return source.read(locator, version, range).await };
-        let rest = Some((self, source.clone(), locator.clone(), version.clone()));
-        let pieces = stream::try_unfold((pieces, range, rest), |(mut pieces, left, mut rest)| async move {
-            let mut piece = pieces.try_next().await;
-            if let Err(e) = &piece
-                && let Some((mirror, source, locator, version)) = rest.take()
-            {
-                mirror.failed(e);
-                pieces = source.read(&locator, &version, left.clone()).await?;
-                piece = pieces.try_next().await;
-            }
-            Ok(piece?.map(|piece| (piece.clone(), (pieces, left.start + piece.len() as u64..left.end, rest))))
-        });
+        // `rest` is set for as long as the pieces come from the mirror.
+        let (pieces, rest) = match found {
+            Ok(Some(pieces)) => (pieces, Some((source.clone(), locator.clone(), version.clone()))),
+            _ => (source.read(locator, version, range.clone()).await?, None),
+        };
+        let pieces =
+            stream::try_unfold((self, pieces, range, rest), |(mirror, mut pieces, left, mut rest)| async move {
+                let mut piece = pieces.try_next().await;
+                if let Err(e) = &piece
+                    && let Some((source, locator, version)) = rest.take()
+                {
+                    mirror.failed(e);
+                    pieces = source.read(&locator, &version, left.clone()).await?;
+                    piece = pieces.try_next().await;
+                }
+                Ok(piece?.map(|piece| {
+                    let bytes = piece.len() as u64;
+                    let total = if rest.is_some() { &mirror.mirror_bytes } else { &mirror.source_bytes };
+                    total.fetch_add(bytes, Relaxed);
+                    (piece, (mirror, pieces, left.start + bytes..left.end, rest))
+                }))
+            });
         Ok(pieces.boxed())
     }
 }

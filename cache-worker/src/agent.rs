@@ -35,7 +35,14 @@ impl Subject for WorkerSubject {
         let worker = Some(service.cache_stats().await);
         let preloaded = std::mem::take(&mut *service.preloaded.lock());
         let row = (preloaded != Usage::default()).then_some((Workload::default(), preloaded));
-        ReportRequest { worker, usage: Some(UsageSums::from_iter(row).into_table()), ..ReportRequest::default() }
+        let (mut sums, mirrored) =
+            (UsageSums::from_iter(row), std::mem::take(&mut *service.fetcher.origins.mirrored.lock()));
+        for (id, usage) in mirrored {
+            if let Some(dataset) = service.fetcher.catalog.lock().names.get(&id) {
+                sums.add(Workload { dataset: dataset.as_str(), ..Workload::default() }, usage);
+            }
+        }
+        ReportRequest { worker, usage: Some(sums.into_table()), ..ReportRequest::default() }
     }
 
     async fn execute(&self, _: Action, _: &str) -> Result<String> {

@@ -40,13 +40,14 @@ pub(crate) fn label_of(store: SourceId, spec: &SourceSpec) -> u64 {
 pub(crate) struct Catalog {
     /// The id of the cluster that reported the datasets, or `None` before the first report.
     cluster: Option<String>,
-    ids: HashSet<u64>,
+    /// The names of the datasets, by id.
+    pub(crate) names: HashMap<u64, String>,
     stores: HashMap<SourceId, Vec<Known>>,
 }
 
 impl Catalog {
     pub(crate) fn has_dataset(&self, id: u64) -> bool {
-        self.ids.contains(&id)
+        self.names.contains_key(&id)
     }
 
     /// Returns the label for a file that is read through `source`.
@@ -84,7 +85,7 @@ impl Catalog {
         if is_first {
             self.stores.clear();
         }
-        self.ids = datasets.iter().map(|d| d.id).collect();
+        self.names = datasets.iter().map(|d| (d.id, d.name.clone())).collect();
         self.stores.values_mut().flatten().for_each(|k| k.is_deleted = true);
         let mounts = datasets.iter().flat_map(|d| &d.mounts);
         // An earlier process may have cached data under any of the first labels.

@@ -11,8 +11,11 @@ use efc_backend::limit::Rates;
 use efc_common::Result;
 use efc_common::hedge::HedgeBudget;
 use efc_common::metrics::counter;
+use efc_common::usage::Usage;
 use futures::future::{pending, select_all};
 use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -29,6 +32,8 @@ pub(crate) struct Origins {
     pub(crate) requests: AtomicU64,
     /// The number of bytes received.
     pub(crate) bytes: AtomicU64,
+    /// What was read for each dataset with a mirror since the last report, by the dataset's id.
+    pub(crate) mirrored: Mutex<HashMap<u64, Usage>>,
     hedges: HedgeBudget,
     hedge_after: Duration,
 }
@@ -109,6 +114,12 @@ impl OriginRead<'_> {
         }
         let bytes = piece.as_ref().map_or(0, |piece| piece.len() as u64);
         origins.bytes.fetch_add(bytes, Relaxed);
+        if let Some([from_mirror, from_source]) = self.file.source.backend.take_mirror_bytes() {
+            let mut mirrored = origins.mirrored.lock();
+            let usage = mirrored.entry(self.file.keep.dataset).or_default();
+            usage.mirror_bytes += from_mirror;
+            usage.unmirrored_bytes += from_source;
+        }
         (self.left.start, self.stream) = (self.left.start + bytes, Some(stream));
         Ok(piece)
     }

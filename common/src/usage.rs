@@ -69,11 +69,17 @@ pub struct Usage {
     pub preloaded_requests: u64,
     /// The longest single wait, in microseconds.
     pub stall_us: u64,
+    /// Bytes that workers read from the dataset's mirrors.
+    #[serde(default)]
+    pub mirror_bytes: u64,
+    /// Bytes that workers read from a source although it has a mirror.
+    #[serde(default)]
+    pub unmirrored_bytes: u64,
 }
 
 impl Usage {
     /// The number of counters.
-    pub const WIDTH: usize = 20;
+    pub const WIDTH: usize = 22;
 
     /// Returns all counters, in the order in which they are stored and sent.
     #[rustfmt::skip]
@@ -86,7 +92,7 @@ impl Usage {
             &mut r.bytes, &mut r.requests, &mut r.wait_us,
             &mut o.bytes, &mut o.requests, &mut o.wait_us,
             &mut self.errors, &mut self.failovers, &mut self.preloaded_bytes, &mut self.preloaded_requests,
-            &mut self.stall_us,
+            &mut self.stall_us, &mut self.mirror_bytes, &mut self.unmirrored_bytes,
         ]
     }
 

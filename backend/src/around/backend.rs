@@ -17,6 +17,10 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
         self.inner.source_id()
     }
 
+    fn take_mirror_bytes(&self) -> Option<[u64; 2]> {
+        self.policy.take_mirror_bytes()
+    }
+
     fn limit_cache(&self, bytes: u64) {
         self.inner.limit_cache(bytes);
     }

@@ -70,8 +70,11 @@ fn order(visit: &Visit) -> Result<(Column, bool)> {
 pub(super) fn select(telemetry: &Telemetry, visit: &Visit, period: &Period) -> Result<Workloads> {
     let ((_, _, key), ascending) = order(visit)?;
     let (sums, covered_us) = telemetry.history.sums(Series::Workloads, &period.times, filter(visit))?;
-    // Skip the row for data that workers preloaded, which belongs to no workload.
-    let mut rows = Vec::from_iter(sums.rows().filter(|(w, usage)| !w.dataset.is_empty() || usage.fetched_bytes() > 0));
+    // Skip the rows of workers, about preloaded data and mirrors, which belong to no workload.
+    let is_of_workers =
+        |w: &Workload<&str>, u: &Usage| w.dataset.is_empty() || u.mirror_bytes > 0 || u.unmirrored_bytes > 0;
+    let mut rows =
+        Vec::from_iter(sums.rows().filter(|(w, usage)| !is_of_workers(w, usage) || usage.fetched_bytes() > 0));
     rows.sort_by_cached_key(|(workload, usage)| (if ascending { key(usage) } else { !key(usage) }, *workload));
     let rows = rows.into_iter().map(|(w, usage)| WorkloadRow { workload: w.map(|label| label.to_string()), usage });
     Ok(Workloads { covered_us, total: sums.total(), rows: rows.collect() })
