@@ -199,7 +199,7 @@ impl Datasets {
     /// Looks a dataset up by its id, or by its name if the id is 0. Falls back to the last known
     /// value while the masters are unreachable.
     async fn content(&self, name: &str, id: u64) -> Result<Arc<DatasetSources>> {
-        let which = DatasetRef { name: name.into(), id };
+        let which = DatasetRef { name: name.into(), id, ..Default::default() };
         let last = self.known.lock().get(&which).cloned();
         if let Some((at, content)) = &last
             && at.elapsed() < AGE_MAX

@@ -218,7 +218,7 @@ impl MasterClient {
     /// # Errors
     /// Returns [`Kind::NotFound`] if it does not exist.
     pub async fn get_dataset(&self, name: &str) -> Result<Dataset> {
-        self.find_dataset(&DatasetRef { name: name.into(), id: 0 }).await
+        self.find_dataset(&DatasetRef { name: name.into(), ..Default::default() }).await
     }
 
     /// Returns a dataset by its name or its id.
@@ -237,12 +237,20 @@ impl MasterClient {
         Ok(self.list_datasets_and_shares().await?.datasets)
     }
 
+    /// Records a run of `efc sync --mirror`.
+    ///
+    /// # Errors
+    /// Fails if the dataset has been deleted, or if a master may be too old.
+    pub async fn record_mirror_run(&self, run: &efc_proto::telemetry::MirrorRun) -> Result<()> {
+        self.call(Route::Leader, run, |mut c, r| async move { c.record_mirror_run(r).await }).await.map(drop)
+    }
+
     /// Deletes a dataset and returns its definition.
     ///
     /// # Errors
     /// Returns [`Kind::NotFound`] if it does not exist, or [`Kind::Busy`] while it is mounted.
     pub async fn delete_dataset(&self, name: &str) -> Result<Dataset> {
-        let request = DatasetRef { name: name.into(), id: 0 };
+        let request = DatasetRef { name: name.into(), ..Default::default() };
         self.call(Route::Leader, &request, |mut c, r| async move { c.delete_dataset(r).await }).await
     }
 

@@ -94,6 +94,7 @@ pub const RULES: &[Rule] = rules! {
     "Cluster/UndrainWorker",  MANAGE;
     "Cluster/CreateDataset",  MANAGE;
     "Cluster/DeleteDataset",  MANAGE;
+    "Cluster/RecordMirrorRun", MANAGE;
     "Cluster/CreateSnapshot", MANAGE;
     "Cluster/ListSnapshots",  &[Admin, ReadOnly, Client, Tenant], |r: Snapshot| [Dataset(r.dataset)];
     "Cluster/DeleteSnapshot", MANAGE;

@@ -23,5 +23,6 @@ pub(crate) fn status_reply(node: &RaftNode) -> StatusReply {
         datasets: s.datasets().len() as u64,
         sessions: s.sessions().len() as u64,
         version: env!("CARGO_PKG_VERSION").into(),
+        knows_mirror_runs: true,
     })
 }

@@ -44,6 +44,7 @@ pub mod convert;
 pub mod frame;
 pub mod lease;
 pub mod lock;
+mod mirror;
 pub mod owner;
 #[cfg(test)]
 mod samples;

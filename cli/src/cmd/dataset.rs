@@ -12,6 +12,7 @@ use efc_common::source::{SecretRef, SourceSpec};
 use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control;
+use efc_proto::telemetry::MirrorStatus;
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -115,6 +116,9 @@ pub(crate) struct Dataset {
     #[serde(default)]
     cache: Cache,
     mounts: Vec<DatasetMount>,
+    /// Only `show` sets it. Ignored on input.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    mirror_status: Option<MirrorStatus>,
 }
 
 /// The JSON form of a dataset's cache policy.
@@ -196,7 +200,14 @@ pub(crate) async fn run(context: &Context, command: DatasetCommand) -> Result<()
             datasets.sort_by(|a, b| a.name.cmp(&b.name));
             context.print(&DatasetList { datasets }, |l| list_table(&l.datasets))
         }
-        DatasetCommand::Show(a) => context.print(&get(context, &a.name).await?, show_table),
+        DatasetCommand::Show(a) => {
+            let mut found = get(context, &a.name).await?;
+            if found.mounts.iter().any(|m| m.mirror.is_some()) {
+                let which = control::DatasetRef { name: found.name.clone(), id: 0, with_mirror_status: true };
+                found = Dataset::from_wire(context.master()?.find_dataset(&which).await?)?;
+            }
+            context.print(&found, show_table)
+        }
         DatasetCommand::Delete(a) => delete(context, &a).await,
     }
 }
@@ -282,6 +293,7 @@ fn from_args(args: CreateArgs) -> Result<Dataset> {
         consistency: args.consistency,
         cache: Cache { ttl_seconds, pin: args.pin },
         mounts: vec![mount],
+        mirror_status: None,
     })
 }
 
@@ -311,6 +323,7 @@ impl Dataset {
             cache: Some(control::CachePolicy { ttl_seconds: self.cache.ttl_seconds, pin: self.cache.pin }),
             created_ms: 0,
             id: 0,
+            mirror_status: None,
         })
     }
 
@@ -330,6 +343,7 @@ impl Dataset {
             consistency: d.consistency,
             cache: Cache { ttl_seconds: cache.ttl_seconds, pin: cache.pin },
             mounts,
+            mirror_status: d.mirror_status,
         })
     }
 }
@@ -384,13 +398,15 @@ fn show_table(d: &Dataset) -> String {
             .iter()
             .for_each(|m| t.row(["(mirror)".into(), m.source.clone(), m.secret.to_string(), shown(&m.options)]));
     }
-    let head = fields(&[
+    let mirrors = d.mirror_status.as_ref().map(|status| status.describe(&d.name, ago)).unwrap_or_default();
+    let mut head = vec![
         ("name", d.name.clone()),
         ("consistency", d.consistency.clone()),
         ("cache", policy(&d.cache)),
         ("created", ago(d.created_ms)),
-    ]);
-    format!("{head}\n{t}")
+    ];
+    head.extend(mirrors.iter().map(|(label, text)| (label.as_str(), text.clone())));
+    format!("{}\n{t}", fields(&head))
 }
 
 #[cfg(test)]

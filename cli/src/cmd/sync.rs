@@ -12,10 +12,11 @@ use efc_common::cli::absolute_path;
 use efc_common::snapshot::split;
 use efc_common::source::SourceSpec;
 use efc_common::task::TaskGroup;
-use efc_common::units::{parse_bytes, parse_duration, show_bytes};
+use efc_common::units::{now_us, parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::Dataset;
 use efc_proto::convert::cache_policy;
+use efc_proto::telemetry::MirrorRun;
 use efc_sync::{
     CancellationToken, Observer, PathFilter, Remark, SyncAction, SyncOptions, SyncRun, SyncSide, TreeAddress, Versions,
 };
@@ -345,6 +346,29 @@ impl SyncJob<'_> {
         Ok(format!("dataset {} in cluster {}", own.name, cluster.me.cluster))
     }
 
+    /// Tells the masters about the run. The copies are useful even if that fails.
+    async fn record_mirror_run(&self, from: &Located, mirror: &SourceSpec, is_ok: bool) {
+        let (Some(dataset), Some(cluster), false) = (&from.dataset, &self.cluster, self.args.dry_run) else { return };
+        let (failed, elapsed) = (self.tally.progress.failures().0, self.tally.progress.elapsed());
+        let began_ms = now_us().saturating_sub(elapsed.as_micros() as u64) / 1000;
+        let is_whole = self.args.filters.0.is_empty() && from.snapshot.is_none();
+        let is_complete = is_whole && is_ok && failed == 0 && !self.stop.is_cancelled();
+        let is_filled = |spec: SourceSpec| spec.url() == from.spec.url() && spec.mirror.as_deref() == Some(mirror);
+        for mount in dataset.mounts.iter().filter(|mount| source_of(&dataset.name, mount).is_ok_and(is_filled)) {
+            let run = MirrorRun {
+                dataset: dataset.id,
+                path: mount.path.clone(),
+                began_ms,
+                is_complete,
+                failed,
+                complete_ms: 0,
+            };
+            if let Err(e) = cluster.master.record_mirror_run(&run).await {
+                warn(&format!("the masters have not recorded this run: {e}"));
+            }
+        }
+    }
+
     async fn run(&self, source: &str) -> Result<()> {
         let (args, invalid) = (self.args, |text: &str| Error::new(Kind::Invalid, text));
         let mut from = self.locate(source, &args.from).await?;
@@ -396,7 +420,9 @@ impl SyncJob<'_> {
         }
         let run = SyncRun::new(&source, &destination, &options, &self.tally)?;
         if args.mirror {
-            run.fill_mirror(&self.mirror_owner(&from, &to.spec).await?, &sets).await
+            let outcome = run.fill_mirror(&self.mirror_owner(&from, &to.spec).await?, &sets).await;
+            self.record_mirror_run(&from, &to.spec, outcome.is_ok()).await;
+            outcome
         } else {
             run.copy_tree().await
         }

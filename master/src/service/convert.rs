@@ -119,6 +119,7 @@ pub(super) fn dataset_wire(d: &Dataset) -> control::Dataset {
         cache: Some(control::CachePolicy { ttl_seconds: d.cache_ttl_seconds, pin: d.cache_pin }),
         created_ms: d.created_ms,
         id: d.id,
+        mirror_status: None,
     }
 }
 

@@ -33,8 +33,8 @@ use efc_proto::control::*;
 use efc_proto::lease::hint_from_wire;
 use efc_proto::status::to_status;
 use efc_proto::telemetry::{
-    Ack, HistoryChanges, HistoryCursor, Job, Order, OrderResult, PageReply, PageRequest, ReportReply, ReportRequest,
-    Reporter,
+    Ack, HistoryChanges, HistoryCursor, Job, MirrorRun, Order, OrderResult, PageReply, PageRequest, ReportReply,
+    ReportRequest, Reporter,
 };
 use efc_trust::at_rest::Secret;
 use efc_trust::authority::Authority;
@@ -192,14 +192,18 @@ impl MasterService {
         }
     }
 
-    async fn find_dataset(&self, DatasetRef { name, id }: DatasetRef) -> Result<Dataset> {
+    async fn find_dataset(&self, DatasetRef { name, id, with_mirror_status }: DatasetRef) -> Result<Dataset> {
         let fresh = self.prepare_read().await?;
         let find = |s: &State| match id == 0 {
-            true => s.datasets().get(&name).map(dataset_wire),
-            false => s.datasets().values().find(|d| d.id == id).map(dataset_wire),
+            true => s.datasets().get(&name).cloned(),
+            false => s.datasets().values().find(|d| d.id == id).cloned(),
         };
         match self.node.read(find) {
-            Some(d) => Ok(d),
+            Some(d) if with_mirror_status => {
+                let mirror_status = tokio::task::block_in_place(|| self.telemetry.mirror_status(&d))?;
+                Ok(Dataset { mirror_status, ..dataset_wire(&d) })
+            }
+            Some(d) => Ok(dataset_wire(&d)),
             None if fresh => Err(Error::new(Kind::NotFound, format!("dataset `{name}` does not exist"))),
             None => Err(self.node.not_leader()),
         }
@@ -364,6 +368,10 @@ impl Cluster for MasterService {
             Ok(()) => self.propose_dataset(&author(&r), Command::DeleteDataset { name: r.into_inner().name }).await,
             Err(e) => Err(e),
         })
+    }
+
+    async fn record_mirror_run(&self, r: Request<MirrorRun>) -> RpcResult<Ack> {
+        respond(self.telemetry.record_mirror_run(r.into_inner()).await.map(|()| Ack {}))
     }
 
     async fn create_snapshot(&self, r: Request<Snapshot>) -> RpcResult<Snapshot> {

@@ -71,6 +71,7 @@ impl State {
             Command::EndUpload { set, worker, outcome } => self.end_upload(*set, worker, *outcome),
             Command::CreateSnapshot(snapshot) => self.create_snapshot(snapshot),
             Command::DeleteSnapshot { dataset, name } => self.delete_snapshot(dataset, name),
+            Command::RecordMirrorRun(run) => self.record_mirror_run(run),
             Command::Rebuilt => self.skip_lost_numbers(),
             Command::StartEpoch => {
                 self.leader_epoch += 1;
@@ -258,6 +259,7 @@ impl State {
         match self.datasets.remove(name) {
             Some(d) => {
                 self.secrets.remove(&d.id);
+                self.mirror_runs.remove(&d.id);
                 self.snapshots.remove(name);
                 self.leave_share(name);
                 CommandOutcome::Dataset(d)

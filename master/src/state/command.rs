@@ -13,6 +13,7 @@ use efc_common::amount::{Amount, IoLimits};
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
 use efc_common::lease::DirKey;
 use efc_common::{Error, Kind};
+use efc_proto::telemetry::MirrorRun;
 use efc_trust::at_rest::Secret;
 use serde::{Deserialize, Serialize};
 
@@ -108,6 +109,8 @@ pub(crate) enum Command {
     CreateSnapshot(Box<SnapshotRecord>),
     /// Removes the record of a snapshot that no session uses.
     DeleteSnapshot { dataset: String, name: String },
+    /// Records a run of `efc sync --mirror`. The given `complete_ms` is ignored.
+    RecordMirrorRun(MirrorRun),
 }
 
 /// The result of applying a command.

@@ -17,6 +17,7 @@ pub(crate) mod backup;
 mod certificates;
 mod command;
 pub(crate) mod dataset;
+mod mirror;
 mod replicas;
 mod ring_log;
 #[cfg(test)]
@@ -36,6 +37,7 @@ pub(crate) use volume::{VolumeRecord, VolumeUsageReport};
 
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
 use efc_common::{Error, Kind, Result};
+use efc_proto::telemetry::MirrorRun;
 use efc_trust::at_rest::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -188,6 +190,10 @@ pub(crate) struct State {
     uploaded: VecDeque<u64>,
     #[serde(default)]
     ring_log: ring_log::RingLog,
+    /// The latest run for each mirror, by the dataset's id and the source's path. A dataset gets
+    /// another mirror only with a new id.
+    #[serde(default)]
+    mirror_runs: BTreeMap<u64, BTreeMap<String, MirrorRun>>,
 }
 
 impl State {

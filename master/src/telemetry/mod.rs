@@ -12,6 +12,7 @@ mod changes;
 mod export;
 pub(crate) mod frames;
 pub(crate) mod history;
+mod mirrors;
 mod orders;
 pub(crate) mod reports;
 

@@ -6,8 +6,18 @@ mod fingerprint;
 use fingerprint::{FILES, fingerprint};
 use std::path::Path;
 
-const PRINTED_AS_JSON: [&str; 8] =
-    ["Diagnosis", "Event", "Explanation", "JobProgress", "Opener", "Placement", "ReadSample", "Stages"];
+const PRINTED_AS_JSON: [&str; 10] = [
+    "Diagnosis",
+    "Event",
+    "Explanation",
+    "JobProgress",
+    "MirrorRun",
+    "MirrorStatus",
+    "Opener",
+    "Placement",
+    "ReadSample",
+    "Stages",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let proto = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");

@@ -443,6 +443,9 @@ pub struct StatusReply {
     /// The HTTP listen address. Only the Status call sets it.
     #[prost(string, tag = "16")]
     pub http: ::prost::alloc::string::String,
+    /// Whether this master can apply the command RecordMirrorRun.
+    #[prost(bool, tag = "17")]
+    pub knows_mirror_runs: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MasterNode {
@@ -639,6 +642,9 @@ pub struct Dataset {
     /// Set by the master.
     #[prost(uint64, tag = "6")]
     pub id: u64,
+    /// Set only for `DatasetRef.with_mirror_status`.
+    #[prost(message, optional, tag = "7")]
+    pub mirror_status: ::core::option::Option<super::telemetry::MirrorStatus>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Mount {
@@ -666,6 +672,9 @@ pub struct DatasetRef {
     /// If nonzero, GetDataset uses this instead of the name.
     #[prost(uint64, tag = "2")]
     pub id: u64,
+    /// Makes GetDataset set `Dataset.mirror_status`.
+    #[prost(bool, tag = "3")]
+    pub with_mirror_status: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetSecretsRequest {}
@@ -1656,6 +1665,31 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "DeleteDataset"));
             self.inner.unary(req, path, codec).await
         }
+        /// Records a run of `efc sync --mirror`. Fails with `unsupported` if a master may be too old.
+        pub async fn record_mirror_run(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::telemetry::MirrorRun>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Ack>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/RecordMirrorRun",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "RecordMirrorRun"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the secrets with which workers encrypt their disk caches. Deleting a dataset destroys
         /// its secret.
         pub async fn get_secrets(
@@ -2525,6 +2559,14 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::DatasetRef>,
         ) -> std::result::Result<tonic::Response<super::Dataset>, tonic::Status>;
+        /// Records a run of `efc sync --mirror`. Fails with `unsupported` if a master may be too old.
+        async fn record_mirror_run(
+            &self,
+            request: tonic::Request<super::super::telemetry::MirrorRun>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Ack>,
+            tonic::Status,
+        >;
         /// Returns the secrets with which workers encrypt their disk caches. Deleting a dataset destroys
         /// its secret.
         async fn get_secrets(
@@ -3325,6 +3367,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteDatasetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/RecordMirrorRun" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecordMirrorRunSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::super::telemetry::MirrorRun>
+                    for RecordMirrorRunSvc<T> {
+                        type Response = super::super::telemetry::Ack;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::telemetry::MirrorRun>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::record_mirror_run(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecordMirrorRunSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

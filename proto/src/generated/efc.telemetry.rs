@@ -403,6 +403,45 @@ pub struct JobProgress {
     #[prost(bool, tag = "8")]
     pub all_found: bool,
 }
+/// The latest run of `efc sync --mirror` for one source. The masters store it as JSON, so its fields
+/// must keep their names.
+#[derive(serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MirrorRun {
+    /// The dataset id.
+    #[prost(uint64, tag = "1")]
+    pub dataset: u64,
+    /// Where the source appears in the dataset.
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    /// 0 if there has been no run.
+    #[prost(uint64, tag = "3")]
+    pub began_ms: u64,
+    /// Whether the run covered all files of the source.
+    #[prost(bool, tag = "4")]
+    pub is_complete: bool,
+    /// The number of paths that failed.
+    #[prost(uint64, tag = "5")]
+    pub failed: u64,
+    /// When the latest complete run began, or 0. Set by the master.
+    #[prost(uint64, tag = "6")]
+    pub complete_ms: u64,
+}
+/// How current the mirrors of a dataset are, and what workers have read in the last 24 hours.
+#[derive(serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MirrorStatus {
+    /// One for each source that has a mirror.
+    #[prost(message, repeated, tag = "1")]
+    pub runs: ::prost::alloc::vec::Vec<MirrorRun>,
+    #[prost(uint64, tag = "2")]
+    pub mirror_bytes: u64,
+    /// Counts only the sources that have a mirror.
+    #[prost(uint64, tag = "3")]
+    pub source_bytes: u64,
+}
 /// One entry of the history. If two entries have the same key, the higher weight wins.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryRecord {

@@ -60,7 +60,7 @@ impl Caller {
             "Status" | "GetRing" => row!(() => Admin Master Worker Client Tenant ReadOnly),
             "ListSessions" | "GetVolume" | "ListVolumes" => row!(() => Admin Client ReadOnly),
             "ListDatasets" | "ListWorkers" => row!(() => Admin Client ReadOnly Worker),
-            "GetDataset" => row!(DatasetRef { name: theirs, id: 0 } => Admin Client ReadOnly Worker),
+            "GetDataset" => row!(DatasetRef { name: theirs, ..Default::default() } => Admin Client ReadOnly Worker),
             "ListSnapshots" => row!(Snapshot { dataset: theirs, ..Default::default() } => Admin Client ReadOnly),
             "Certify" => row!(CertifyRequest { role: "admin".into(), ..Default::default() } => Admin),
             "GetSecrets" => row!(() => Worker),
@@ -72,7 +72,7 @@ impl Caller {
             "DrainWorker" | "UndrainWorker" | "LeaveWorker" => row!(victim.worker.clone() => Admin),
             "Revoke" | "CreateDataset" | "DeleteDataset" | "CreateSnapshot" | "DeleteSnapshot" | "SetShare"
             | "DeleteShare" | "CreateVolume" | "ChangeVolume" | "DeleteVolume" | "RemoveMaster" | "Backup"
-            | "Restore" | "Rebuild" => row!(() => Admin),
+            | "Restore" | "Rebuild" | "RecordMirrorRun" => row!(() => Admin),
             "SetReplicas" | "GetReplicas" => row!(ReplicaSet { session, incarnation, ..Default::default() } =>),
             "KeepSession" | "CloseSession" => row!(victim.session =>),
             "OpenSession" => {
@@ -121,7 +121,8 @@ async fn no_call_to_a_master_touches_what_others_own() -> Result<()> {
         }
         ensure!((owner.update_job(&victim.job).await?.state() == State::Running) == (role != Admin), "{role}");
         if role == Tenant {
-            let by_id = caller.master.find_dataset(&DatasetRef { name: "own".into(), id: 1 }).await;
+            let by_id =
+                caller.master.find_dataset(&DatasetRef { name: "own".into(), id: 1, ..Default::default() }).await;
             ensure!(!by_id.is_ok_and(|found| found.name == "theirs"), "a tenant has seen another dataset");
         }
         if role == Worker {

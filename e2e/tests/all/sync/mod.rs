@@ -378,6 +378,17 @@ fn only_its_own_dataset_deletes_in_a_mirror() -> Result<()> {
     Ok(())
 }
 
+/// Returns the status of the mirror of dataset `d`. The command and the dashboard must say `words`.
+fn mirror_status(source: &Source, words: &str) -> Result<Value> {
+    let (cluster, show) = (&source.cluster, ["dataset", "show", "d"]);
+    let text = efc_e2e::run(Command::new(program("efc")?).args(show).args(["--master", &cluster.master_addrs()]));
+    let page = efc_testkit::http::request("GET", &format!("http://{}/datasets?id=d", cluster.masters[0].http), b"")?;
+    for said in [String::from_utf8(text.stdout)?, page.ok()?.text()] {
+        ensure!(said.contains(words), "{said}");
+    }
+    Ok(cluster.efc(&show)?["mirror_status"].clone())
+}
+
 fn check_mirror(kind: &str) -> Result<()> {
     let (mut source, mirror, want) = (Source::new(kind), s3_with_bucket(), scratch("want")?);
     let (masters, keys, target) = (source.cluster.master_addrs(), scratch("keys")?, S3Target::default());
@@ -395,7 +406,14 @@ fn check_mirror(kind: &str) -> Result<()> {
     fill(want.path(), 3)?;
     upload()?;
     efc_e2e::run(Command::new(program("efc")?).args(["snapshot", "create", "d", "v1"]).envs(env.clone()));
+    fill_mirror(&["--dry-run"])?;
+    assert_eq!(mirror_status(&source, "never filled; run efc sync dataset://d --mirror")?["runs"][0]["began_ms"], 0);
     assert!(fill_mirror(&[])?[0] > 11 && fill_mirror(&[])? == [0; 3]);
+    let full = mirror_status(&source, "complete as of")?["runs"][0].clone();
+    assert!(full["is_complete"] == true && full["failed"] == 0 && full["complete_ms"] == full["began_ms"], "{full}");
+    fill_mirror(&["--include", "a.txt"])?;
+    let part = mirror_status(&source, "an incomplete run began")?["runs"][0].clone();
+    assert!(part["is_complete"] == false && part["complete_ms"] == full["began_ms"], "{part}");
     // The mirror has only the old version of this file.
     fs::write(want.path().join("a.txt"), "new")?;
     upload()?;
@@ -416,7 +434,18 @@ fn check_mirror(kind: &str) -> Result<()> {
     let frozen = Mount::start("dataset://d@v1", &[], &env)?;
     let (want, got) = (want.path().to_path_buf(), frozen.path.clone());
     within(TIMEOUT, move || efc_e2e::run(Command::new("diff").args(["-r", "-x", "private"]).args([want, got])));
-    frozen.unmount()
+    frozen.unmount()?;
+    // Only the three bytes of the new version came from the source.
+    wait_for("the worker's report", TIMEOUT, || {
+        let status = &source.cluster.efc(&["dataset", "show", "d"])?["mirror_status"];
+        Ok(status["source_bytes"] == 3 && status["mirror_bytes"].as_u64() > Some(5 << 20))
+    })?;
+    let before = mirror_status(&source, "from the mirror, 3 B from the source")?;
+    source.cluster.masters[0].kill();
+    source.cluster.start_masters()?;
+    wait_for("a leader", TIMEOUT, || Ok(source.cluster.leader().is_ok()))?;
+    assert_eq!(source.cluster.efc(&["dataset", "show", "d"])?["mirror_status"]["runs"], before["runs"]);
+    Ok(())
 }
 
 #[test]
@@ -461,5 +490,8 @@ fn a_damaged_mirror_harms_no_reader_and_is_mended() -> Result<()> {
     read()?;
     assert!(matches!(read()?, [_, Some(1.0..)]));
     assert_eq!([fill_mirror(&[])?[0], fill_mirror(&[])?[0], fill_mirror(&["--checksum"])?[0]], [1, 0, 0]);
+    source.cluster.efc(&["dataset", "delete", "d", "--yes"])?;
+    source.cluster.efc(&create)?;
+    assert_eq!(mirror_status(&source, "never filled")?["runs"][0]["began_ms"], 0);
     Ok(())
 }

@@ -118,7 +118,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
         section.card #datasets {
             (ui::table("Datasets", &columns, rows, "There are no datasets yet.")) (ui::pager(visit, all.len()))
         }
-        (shares(telemetry, id)) (snapshots(telemetry, id))
+        (mirrors(telemetry, id)?) (shares(telemetry, id)) (snapshots(telemetry, id))
         section.card #jobs {
             h2 { "Warm-ups" }
             (ui::table("Warm-ups", &["Job", "State", "Progress", "#Rate", "#Time left", "Started"], jobs,
@@ -126,6 +126,19 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
         }
         @if id.is_empty() { (create_form(visit)) } @else { (actions(visit, id, &all[0].1)) }
     }))
+}
+
+/// Renders the status of the mirrors of the dataset `id`, if it has any.
+fn mirrors(telemetry: &Telemetry, id: &str) -> Result<Markup> {
+    let dataset = telemetry.node.read(|s| s.datasets().get(id).cloned());
+    let Some(status) = dataset.map_or(Ok(None), |d| telemetry.mirror_status(&d))? else { return Ok(html! {}) };
+    let ago = |ms: u64| format!("{} ago", show_micros(now_us().saturating_sub(ms.saturating_mul(1000))));
+    Ok(html! {
+        section.card #mirror {
+            h2 { "Mirror" }
+            @for (label, text) in status.describe(id, ago) { p { (label) ": " (text) } }
+        }
+    })
 }
 
 /// Renders the shares, or only that of the dataset `id`. Renders nothing if there are none.
