@@ -17,6 +17,7 @@ mod around;
 pub mod checksum;
 pub mod connect;
 pub mod count;
+pub mod direct;
 mod fault;
 mod file;
 mod hub;
@@ -43,6 +44,7 @@ use efc_common::acl::Acls;
 use efc_common::id::SourceId;
 use efc_common::node::{Entry, Node};
 use futures::stream::{self, BoxStream};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -124,6 +126,20 @@ pub enum Right {
     Search,
 }
 
+/// The HTTP headers that are stored with a file, by their names in lower case. Those of user
+/// metadata start with `x-amz-meta-` for every store.
+pub type HttpHeaders = BTreeMap<String, String>;
+
+/// The extended attribute that holds [`HttpHeaders`] as JSON. A bucket turns it into an object's
+/// own headers.
+pub const HTTP_XATTR: &[u8] = b"user.efc.http";
+
+/// Returns the headers in [`HTTP_XATTR`].
+pub fn headers_among(xattrs: &[(Bytes, Bytes)]) -> HttpHeaders {
+    let json = xattrs.iter().find(|(name, _)| name == HTTP_XATTR);
+    json.and_then(|(_, json)| serde_json::from_slice(json).ok()).unwrap_or_default()
+}
+
 /// A stream of file content, in file order and in chunks of any size.
 ///
 /// The stream either yields exactly the requested range, truncated at the end of the file, or ends
@@ -203,6 +219,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns all extended attributes as name-value pairs. The list is empty if the origin does
     /// not support them. It may lack the ACLs.
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>>;
+
+    /// Returns the headers of `file`. Fails with [`efc_common::Kind::Stale`] if it is an object
+    /// that has been replaced.
+    async fn http_headers(&self, file: &Node) -> Result<HttpHeaders> {
+        Ok(headers_among(&self.xattrs(&file.locator).await?))
+    }
 
     /// Returns the POSIX ACLs. This needs no permission on the node.
     async fn acls(&self, locator: &Bytes) -> Result<Acls> {

@@ -105,6 +105,8 @@ pub struct ObjectLimits {
     pub has_deleted: bool,
     /// The most bytes in the keys and values of an object's user metadata.
     pub metadata_bytes_max: usize,
+    /// Whether a key of user metadata need not be an identifier, as it must on Azure.
+    pub takes_any_key: bool,
 }
 
 /// The metadata stored with an object.
@@ -138,6 +140,10 @@ pub struct Metadata {
     /// `expires`, the storage class and the encryption settings. A nonzero tag count is included
     /// too, so that the client knows to fetch the tags.
     pub headers: BTreeMap<String, String>,
+    /// Whether all this was given for content that the store has yet to get, so that
+    /// [`Metadata::forget_content`] must spare it.
+    #[serde(skip)]
+    pub is_described: bool,
 }
 
 impl Metadata {
@@ -194,10 +200,14 @@ impl Metadata {
         const SUMS: [&str; 8] = ["md5", "sha1", "sha256", "sha512", "crc32", "crc64", "chksum", "checksum"];
         // The key prefixes used by S3 and OSS client-side encryption.
         const ENVELOPES: [&str; 2] = ["x-amz-", "client-side-encryption-"];
+        if self.is_described {
+            return;
+        }
         self.other.retain(|name, _| {
             let letters: String = name.chars().filter(char::is_ascii_alphanumeric).collect();
             // s3cmd keeps an MD5 among other attributes.
-            let is_sum = SUMS.iter().any(|sum| letters.contains(sum)) || name == "s3cmd-attrs";
+            let is_sum = SUMS.iter().any(|sum| letters.contains(sum))
+                || ["s3cmd-attrs", crate::object::CONTENT_FACTS].contains(&name.as_str());
             let is_envelope = ENVELOPES.iter().any(|start| name.starts_with(start));
             !(is_sum || is_new && is_envelope)
         });

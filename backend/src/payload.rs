@@ -20,13 +20,20 @@ type Reader = Arc<dyn Fn(Range<u64>) -> io::Result<Bytes> + Send + Sync>;
 pub struct Payload {
     chunks: std::vec::IntoIter<Bytes>,
     local: Option<(Reader, Range<u64>)>,
+    pub(crate) md5: Option<[u8; 16]>,
 }
 
 impl Payload {
     /// Returns the content in `range` of a local file. `read` may block, and must return all of the
     /// range that it is given.
     pub fn local(range: Range<u64>, read: impl Fn(Range<u64>) -> io::Result<Bytes> + Send + Sync + 'static) -> Payload {
-        Payload { chunks: Default::default(), local: Some((Arc::new(read), range)) }
+        Payload { local: Some((Arc::new(read), range)), ..Payload::default() }
+    }
+
+    /// Adds the MD5 of the content, for a sender that has it anyway. S3 then needs no other hash.
+    #[must_use]
+    pub fn with_md5(self, md5: [u8; 16]) -> Payload {
+        Payload { md5: Some(md5), ..self }
     }
 
     /// Returns the number of bytes.
@@ -58,6 +65,6 @@ impl Iterator for Payload {
 
 impl From<Vec<Bytes>> for Payload {
     fn from(chunks: Vec<Bytes>) -> Payload {
-        Payload { chunks: chunks.into_iter(), local: None }
+        Payload { chunks: chunks.into_iter(), ..Payload::default() }
     }
 }

@@ -63,21 +63,37 @@ impl Upload<'_> {
     where
         F: Future<Output = Result<UploadedPart>>,
     {
-        let Upload { objects, locator, metadata, condition, parts, concurrency } = self;
-        let id = objects.begin(locator, metadata).await?;
-        let sends = Vec::from_iter(parts.iter().map(|(number, range)| send(id.clone(), number, range)));
-        let done = async {
-            let sent: Vec<_> = stream::iter(sends).buffered(concurrency).try_collect().await?;
-            Ok((objects.complete(locator, &id, &sent, condition).await?, sent))
-        };
-        let done = done.await;
-        if done.is_err()
-            && let Err(e) = objects.abort(locator, &id).await
-        {
-            tracing::debug!(key = %locator.escape_ascii(), error = %e, "cannot abort a failed upload");
-        }
-        done
+        let (id, sent) = self.send(send).await?;
+        let node = self.objects.complete(self.locator, &id, &sent, self.condition).await;
+        Ok((or_abort(self.objects, (self.locator, &id), node).await?, sent))
     }
+
+    /// Like [`Upload::run`], but leaves the completion to the caller.
+    ///
+    /// # Errors
+    /// See [`Upload::run`].
+    pub async fn send<F>(&self, send: impl Fn(UploadId, u32, Range<u64>) -> F) -> Result<(UploadId, Vec<UploadedPart>)>
+    where
+        F: Future<Output = Result<UploadedPart>>,
+    {
+        let id = self.objects.begin(self.locator, self.metadata).await?;
+        let sends = Vec::from_iter(self.parts.iter().map(|(number, range)| send(id.clone(), number, range)));
+        let sent = stream::iter(sends).buffered(self.concurrency).try_collect().await;
+        or_abort(self.objects, (self.locator, &id), sent).await.map(|sent| (id, sent))
+    }
+}
+
+/// Aborts an upload if one of its steps has failed.
+///
+/// # Errors
+/// Returns the error in `outcome`.
+pub async fn or_abort<T>(objects: &dyn Objects, (locator, id): (&Bytes, &UploadId), outcome: Result<T>) -> Result<T> {
+    if outcome.is_err()
+        && let Err(e) = objects.abort(locator, id).await
+    {
+        tracing::debug!(key = %locator.escape_ascii(), error = %e, "cannot abort a failed upload");
+    }
+    outcome
 }
 
 #[cfg(test)]

@@ -127,7 +127,12 @@ impl Config {
 
     /// Returns the key space of the open leases, if the mount needs any.
     pub(crate) fn open_lease_space(&self, origin: &Origin, source: SourceId) -> Option<SourceId> {
-        self.needs_open_leases(origin).then(|| SourceId::of(&[b"opens", &source.0]))
+        self.needs_open_leases(origin).then(|| Config::open_leases_of(source))
+    }
+
+    /// Returns the key space in which mounts take their open leases for `source`.
+    pub(crate) fn open_leases_of(source: SourceId) -> SourceId {
+        SourceId::of(&[b"opens", &source.0])
     }
 
     /// Returns whether a file system of `origin` holds changes that the origin lacks.

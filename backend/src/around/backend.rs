@@ -2,7 +2,7 @@
 
 use super::{Around, Decorated, Request};
 use crate::checksum::Verifier;
-use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, Right, SubtreePage};
+use crate::{Backend, ByteStream, Capabilities, FsStats, HttpHeaders, ListPage, Right, SubtreePage};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::Result;
@@ -67,6 +67,10 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
         self.policy.around(Request::Other, || self.inner.xattrs(locator)).await
+    }
+
+    async fn http_headers(&self, file: &Node) -> Result<HttpHeaders> {
+        self.policy.around(Request::Other, || self.inner.http_headers(file)).await
     }
 
     async fn acls(&self, locator: &Bytes) -> Result<Acls> {

@@ -222,6 +222,7 @@ impl Objects for Blobs {
             conditional: true,
             conditional_version: true,
             metadata_bytes_max: 8 << 10,
+            takes_any_key: false,
         })
     }
 

@@ -16,9 +16,9 @@
 //!
 //! An OSS signature never covers the body. An S3 signature covers either the body's SHA-256 or the
 //! placeholder UNSIGNED-PAYLOAD. Over https we use the placeholder, as the SDKs do, because TLS
-//! already protects the content. Over http we use the hash, because nothing else protects the
-//! content and some servers require it. The `payload_hash` option overrides this choice. Small
-//! bodies are always hashed.
+//! already protects the content. Over http we use the hash, because some servers require it, unless
+//! a signed Content-MD5 protects the content. The `payload_hash` option overrides this choice.
+//! Small bodies are always hashed.
 //!
 //! Buckets with a default retention period only accept uploads with a Content-MD5. The checksum is
 //! expensive to compute, so the client omits it until the store rejects an upload for that reason.
@@ -33,6 +33,7 @@ use super::{azure, google};
 use crate::outgoing::{Pools, RequestBody, invalid, request_timeout};
 use crate::payload::Payload;
 use crate::progress::{self, SendMeter};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use efc_common::error::Reason;
 use efc_common::node::Time;
@@ -138,7 +139,8 @@ pub(crate) struct BucketClient {
     skew: AtomicI64,
     /// The `Date` of the latest response.
     store_time: AtomicI64,
-    hash_payload: bool,
+    hash_payload: Option<bool>,
+    has_tls: bool,
     /// Whether the store has rejected an upload for lacking a Content-MD5.
     wants_md5: AtomicBool,
     pub(crate) is_gateway: AtomicBool,
@@ -183,7 +185,8 @@ impl BucketClient {
             keys,
             skew: AtomicI64::new(0),
             store_time: AtomicI64::new(0),
-            hash_payload: flag(spec, "payload_hash")?.unwrap_or(scheme != "https"),
+            hash_payload: flag(spec, "payload_hash")?,
+            has_tls: scheme == "https",
             wants_md5: AtomicBool::new(false),
             is_gateway: AtomicBool::new(false),
             timeout: request_timeout(spec)?,
@@ -277,6 +280,7 @@ impl BucketClient {
             None => "".into(),
         };
         let md5 = match call.method {
+            _ if call.body.md5.is_some() => call.body.md5.map(|md5| BASE64_STANDARD.encode(md5)),
             Method::PUT if self.wants_md5.load(Relaxed) => Some(hashed(&call.body, sign::md5).await?),
             _ => None,
         };
@@ -355,10 +359,12 @@ impl BucketClient {
 
     /// Returns the payload hash to sign. The module documentation explains the policy.
     async fn payload(&self, body: &Payload) -> Result<Cow<'static, str>> {
-        let size = body.bytes();
+        let (size, is_exposed) = (body.bytes(), !self.has_tls && body.md5.is_none());
         match self.dialect {
             Dialect::S3 if size == 0 => Ok(sign::EMPTY_SHA256.into()),
-            Dialect::S3 if size > HASH_ALWAYS_BYTES && !self.hash_payload => Ok(sign::UNSIGNED.into()),
+            Dialect::S3 if size > HASH_ALWAYS_BYTES && !self.hash_payload.unwrap_or(is_exposed) => {
+                Ok(sign::UNSIGNED.into())
+            }
             Dialect::S3 => Ok(hashed(body, sign::hash).await?.into()),
             _ => Ok(sign::UNSIGNED.into()),
         }

@@ -28,7 +28,7 @@ pub(crate) const DIRECTORY_TYPE: &str = "application/x-directory";
 const PARAMETER: &str = "; meta-";
 
 /// The standard headers, other than Content-Type, that are stored with an object.
-const STORED_HEADERS: [HeaderName; 5] = [
+pub(super) const STORED_HEADERS: [HeaderName; 5] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
     header::CONTENT_ENCODING,
@@ -65,18 +65,19 @@ fn prefix(dialect: Dialect) -> &'static str {
     if dialect == Dialect::Azure { "x-ms-meta-" } else { dialect.pick("x-amz-meta-", "x-oss-meta-") }
 }
 
+/// Returns the keys and values of the POSIX attributes.
+pub(super) fn posix_texts<'a>(m: &Metadata) -> impl Iterator<Item = (&'a str, String)> {
+    let numbers = [("mode", m.mode), ("uid", m.uid), ("gid", m.gid)].map(|(key, n)| (key, n.map(|n| n.to_string())));
+    let times = [("mtime", m.mtime), ("atime", m.atime), ("ctime", m.ctime)].map(|(key, t)| (key, t.map(time_text)));
+    numbers.into_iter().chain(times).filter_map(|(key, value)| Some((key, value?)))
+}
+
 /// Encodes metadata as request headers.
 ///
 /// # Errors
 /// Returns [`Kind::Invalid`] if a name or value cannot be sent in a header.
 pub(crate) fn headers(dialect: Dialect, m: &Metadata) -> Result<Vec<(HeaderName, HeaderValue)>> {
-    let mut own: BTreeMap<&str, String> = BTreeMap::new();
-    own.extend(m.mode.map(|v| ("mode", v.to_string())));
-    own.extend(m.uid.map(|v| ("uid", v.to_string())));
-    own.extend(m.gid.map(|v| ("gid", v.to_string())));
-    for (name, time) in [("mtime", m.mtime), ("atime", m.atime), ("ctime", m.ctime)] {
-        own.extend(time.map(|v| (name, time_text(v))));
-    }
+    let mut own: BTreeMap<&str, String> = posix_texts(m).collect();
     for (name, value) in &m.other {
         own.entry(name).or_insert_with(|| value.clone());
     }
@@ -297,6 +298,7 @@ mod tests {
                 content_type: Some("text/plain".into()),
                 other: [("author".to_string(), "who else".to_string())].into(),
                 headers: [("cache-control".to_string(), "no-cache".to_string())].into(),
+                is_described: false,
             };
             let dialect = if oss { Dialect::Oss } else { Dialect::S3 };
             let sent: HeaderMap = headers(dialect, &m).expect("headers").into_iter().collect();

@@ -37,6 +37,7 @@ mod error;
 #[cfg(test)]
 mod fuzz;
 mod google;
+mod headers;
 mod history;
 mod list;
 mod listed;
@@ -60,6 +61,7 @@ pub use copy::by_parts as copy_by_parts;
 pub use credentials::{AssumedRole, Signer, WebIdentity};
 pub use directory::cursor_after;
 pub use environment::{options_from_env, signing_keys_from_env};
+pub use headers::{CONTENT_FACTS, STORE_TAGS};
 pub(crate) use version::bare_etag;
 pub use version::etag_of;
 
@@ -313,6 +315,20 @@ impl Backend for ObjectBackend {
             Err(e) if e.is(Kind::NotFound) && locator.ends_with(b"/") => Ok(Vec::new()),
             headers => Ok(metadata::read(self.client.dialect, &headers?).xattrs()),
         }
+    }
+
+    async fn http_headers(&self, Node { locator, version, .. }: &Node) -> Result<crate::HttpHeaders> {
+        let replaced = || Error::new(Kind::Stale, "the object has been replaced or removed");
+        let headers = self.head_raw(version::key_of(locator)?).await;
+        let headers = headers.map_err(|e| if e.is(Kind::NotFound) { replaced().caused_by(e) } else { e })?;
+        let found = head_version(&headers)?;
+        if found.encode() != *version && self.as_listed(locator, found).await.encode() != *version {
+            return Err(replaced());
+        }
+        let metadata = metadata::read(self.client.dialect, &headers);
+        let tags = self.client.tags(version::key_of(locator)?, &metadata).await?;
+        let tags = tags.map(|(_, tags)| (STORE_TAGS.into(), String::from_utf8_lossy(tags.as_bytes()).into()));
+        Ok(metadata.http_headers().into_iter().chain(tags).collect())
     }
 
     async fn statfs(&self) -> Result<FsStats> {

@@ -55,6 +55,7 @@ impl ObjectBackend {
         let conditions = self.conditions().await?;
         Ok(ObjectLimits {
             metadata_bytes_max: self.client.dialect.pick(2 << 10, 8 << 10),
+            takes_any_key: true,
             part_bytes_min: self.client.dialect.pick(5 << 20, 100 << 10),
             parts_max: 10_000,
             copy_bytes_max: super::copy::SINGLE_BYTES_MAX,

@@ -66,7 +66,10 @@ impl ObjectBackend {
     async fn part_sizes(&self, key: &[u8], count: u32) -> Result<Option<Vec<u64>>> {
         let size_of = |number| async move {
             let headers = match self.head_with_sums(key, Some(number)).await {
-                Err(e) if e.retry() == efc_common::Retry::Never => return Ok(None),
+                // SeaweedFS and moto answer 500 for a part that is empty or missing.
+                Err(e) if e.retry() == efc_common::Retry::Never || e.context("status") == Some("500") => {
+                    return Ok(None);
+                }
                 headers => headers?,
             };
             let is_part = text(&headers, "x-amz-mp-parts-count").parse() == Ok(count);

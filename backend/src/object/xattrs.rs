@@ -43,13 +43,20 @@ impl Metadata {
             return Ok(());
         }
         let text = utf8_percent_encode(&serde_json::json!(texts).to_string(), ESCAPED).to_string();
-        let others = self.other.iter().filter(|(key, _)| *key != XATTR_KEY).map(|(key, value)| key.len() + value.len());
-        let grows = self.other.get(XATTR_KEY).is_none_or(|before| text.len() > before.len());
-        if grows && others.sum::<usize>() + text.len() + RESERVED_BYTES > bytes_max {
-            let text = "the extended attributes exceed the store's limit for the metadata of an object";
-            return Err(Error::new(Kind::ValueTooLarge, text).with("max_bytes", bytes_max));
+        if self.other.get(XATTR_KEY).is_none_or(|before| text.len() > before.len()) {
+            self.check_room(text.len(), bytes_max)?;
         }
         self.other.insert(XATTR_KEY.into(), text);
+        Ok(())
+    }
+
+    /// Checks that the other user metadata leaves room for extended attributes of `xattr_bytes`.
+    pub(super) fn check_room(&self, xattr_bytes: usize, bytes_max: usize) -> Result<()> {
+        let others = self.other.iter().filter(|(key, _)| *key != XATTR_KEY).map(|(key, value)| key.len() + value.len());
+        if others.sum::<usize>() + xattr_bytes + RESERVED_BYTES > bytes_max {
+            let text = "the attributes exceed the store's limit for the metadata of an object";
+            return Err(Error::new(Kind::ValueTooLarge, text).with("max_bytes", bytes_max));
+        }
         Ok(())
     }
 }

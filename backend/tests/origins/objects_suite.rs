@@ -127,10 +127,9 @@ fn metadata() -> Metadata {
         gid: Some(100),
         mtime: Some(Time { secs: 1_700_000_001, nanos: 250_000_000 }),
         atime: Some(Time { secs: 1_700_000_002, nanos: 0 }),
-        ctime: None,
         content_type: Some("text/x-efc".into()),
         other: [("author".to_string(), "efc  suite".to_string())].into(),
-        headers: BTreeMap::new(),
+        ..Metadata::default()
     }
 }
 

@@ -4,16 +4,28 @@ use super::answer::Answer;
 use super::leases::freshness::RequestGuards;
 use super::meta::invalidate::Outdated;
 use super::{FsCore, Vfs};
+use crate::attribute_cache::Fact;
 use crate::errors::gone;
 use crate::inodes::Inode;
 use crate::{Caller, Standing};
 use bytes::Bytes;
-use efc_backend::Right;
 use efc_backend::tree::Change;
+use efc_backend::{HttpHeaders, Right, headers_among};
 use efc_common::acl::{self, Acl, Acls};
 use efc_common::lease::Mode;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
+
+struct CachedHeaders {
+    version: Bytes,
+    headers: HttpHeaders,
+}
+
+impl Fact for CachedHeaders {
+    fn heap_bytes(&self) -> usize {
+        self.version.len() + self.headers.iter().map(|(name, value)| name.len() + value.len() + 64).sum::<usize>()
+    }
+}
 
 fn pick(all: impl IntoIterator<Item = (Bytes, Bytes)>, name: &[u8]) -> Option<Bytes> {
     all.into_iter().find(|(known, _)| known == name).map(|(_, value)| value)
@@ -63,6 +75,32 @@ impl Vfs {
                 let (acls, guards) = s.acls(&inode).await?;
                 Ok((pick(acls.xattrs(), &name), guards))
             })
+        })
+    }
+
+    /// Returns the HTTP headers of a file that the caller has opened. Setting
+    /// [`efc_backend::HTTP_XATTR`] stores them.
+    pub fn http_headers(&self, node: u64) -> Answer<HttpHeaders> {
+        self.shared.dispatch("getxattr", node, |s, inode| async move {
+            let guards = s.meta.guard_inode(&inode, Mode::Shared).await?;
+            if !s.source.shared_listing() {
+                return Ok((headers_among(&s.plain_xattrs(&inode).await?), guards));
+            }
+            // New headers keep the version, so they are only as current as the other attributes.
+            let (now, cache, stamp) = (inode.current(), &s.meta.acls.cache, guards.freshness.stamp());
+            let may_cache = s.writes.tree.is_none() && !guards.is_uncached();
+            if let Some((known, at)) = cache.get::<CachedHeaders>(&now.locator).filter(|_| may_cache)
+                && known.version == now.version
+                && at.asked >= now.stamp.asked
+            {
+                return Ok((known.headers.clone(), guards));
+            }
+            let headers = s.source.http_headers(&now.node()).await?;
+            if may_cache {
+                let version = Bytes::copy_from_slice(&now.version);
+                cache.insert(&now.locator, CachedHeaders { version, headers: headers.clone() }, stamp);
+            }
+            Ok((headers, guards))
         })
     }
 

@@ -107,6 +107,20 @@ impl Vfs {
     /// The node id of the top directory.
     pub const ROOT: u64 = ROOT_ID;
 
+    /// Returns whether a volume contains the directory at `path`, and whether there is one at or
+    /// below it. `path` has the names from the root.
+    pub fn volumes_at(&self, path: &[bytes::Bytes]) -> (bool, bool) {
+        let found = |volumes: &Arc<crate::volumes::Volumes>| {
+            (volumes.at(|| path.to_vec()).is_some(), volumes.below(path).is_some())
+        };
+        self.shared.quota.volumes.as_ref().map(found).unwrap_or_default()
+    }
+
+    /// Returns whether leases keep its caches valid.
+    pub fn is_strict(&self) -> bool {
+        self.shared.leasing.strict.is_some()
+    }
+
     /// Returns whether all changes are refused.
     pub fn is_read_only(&self) -> bool {
         self.shared.writes.tree.is_none()

@@ -277,6 +277,14 @@ impl Vfs {
         })
     }
 
+    /// Prepares for a walk of all below a directory that the caller has just listed.
+    pub fn expect_walk(&self, node: u64) -> Answer<()> {
+        self.shared.dispatch("readdir", node, |s, dir| async move {
+            s.directories.ahead.list_below(&dir.locator()).await;
+            Ok(((), RequestGuards::none()))
+        })
+    }
+
     /// Makes a directory's names durable, and waits until the origin has the closed files below it.
     pub fn fsyncdir(&self, node: u64) -> Answer<()> {
         self.shared.dispatch("fsyncdir", node, |s, dir| async move {

@@ -11,7 +11,7 @@ use crate::pending::ChangeLog;
 use crate::users::Users;
 use crate::validity::Freshness;
 use bytes::Bytes;
-use efc_backend::{DynBackend, FsStats};
+use efc_backend::{DynBackend, FsStats, HttpHeaders};
 use efc_catalog::Catalog;
 use efc_client::peers::{FileRef, ListAhead, Peers};
 use efc_common::acl::Acls;
@@ -84,7 +84,7 @@ impl DataSource {
     }
 
     /// Returns whether `version` stands for local content, which no worker can read.
-    pub(super) fn is_placeholder(&self, version: &Bytes) -> bool {
+    pub fn is_placeholder(&self, version: &Bytes) -> bool {
         self.changes.as_ref().is_some_and(|changes| changes.is_placeholder(version))
     }
 
@@ -314,6 +314,11 @@ impl DataSource {
     /// Returns the origin's error.
     pub async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
         self.backend.xattrs(locator).await
+    }
+
+    /// See [`efc_backend::Backend::http_headers`]. A mount that only uses the workers has none.
+    pub(crate) async fn http_headers(&self, file: &Node) -> Result<HttpHeaders> {
+        if self.workers_only { Ok(HttpHeaders::new()) } else { self.backend.http_headers(file).await }
     }
 
     /// Returns the POSIX ACLs of a node.

@@ -246,7 +246,9 @@ impl Volumes {
             return None;
         }
         let path = path.join(&b'/');
-        let is_below = |at: &[u8]| at.strip_prefix(&path[..]).is_some_and(|rest| rest.is_empty() || rest[0] == b'/');
+        let is_below = |at: &[u8]| {
+            at.strip_prefix(&path[..]).is_some_and(|rest| path.is_empty() || rest.is_empty() || rest[0] == b'/')
+        };
         self.table.read().by_path.iter().find(|(at, _)| is_below(at)).map(|(_, volume)| volume.clone())
     }
 

@@ -27,6 +27,7 @@ impl Objects for StoreLink {
             has_deleted: true,
             copy_bytes_max: u64::MAX,
             metadata_bytes_max: 2048,
+            takes_any_key: true,
             part_bytes_min: 5 << 20,
             parts_max: 10_000,
             append: false,

@@ -22,6 +22,7 @@ use crate::read::source::DataSource;
 use crate::validity::{Freshness, GrantCount};
 use crate::{Config, Origin};
 use bytes::Bytes;
+use efc_backend::direct::EntryChange;
 use efc_common::id::SourceId;
 use efc_common::lease::{DirKey, FileKey, LeaseSpec, Mode, Scope};
 use efc_common::node::{Attr, FileKind, Node, split_prefix};
@@ -176,6 +177,23 @@ impl LeaseContext {
     /// Returns the exclusive open lease, which is needed to remove or replace a file.
     pub(crate) fn unlink_lease(&self, namespace: &Namespace, dir: &Inode, name: &Bytes) -> Option<LeaseSpec> {
         Some(LeaseSpec { mode: Mode::Exclusive, ..self.open_lease_at(namespace, dir, name)? })
+    }
+
+    /// Returns what a mount would need for a change: the leases of the directory, of the name and
+    /// of its present node, and the one that makes others keep a file that they have open.
+    pub(crate) fn for_direct(&self, EntryChange { path, dir, old, .. }: &EntryChange) -> Result<Vec<LeaseSpec>> {
+        let dir = dir.as_ref().map(|dir| self.key_of(dir)).transpose()?;
+        let own = match old {
+            Some(old) if old.attr.kind == FileKind::Directory => Some(self.key_of(&old.locator)?),
+            Some(old) => self.link_key(&old.attr)?,
+            None => None,
+        };
+        let mut wants = Vec::from_iter(dir.clone().into_iter().chain(own).map(LeaseSpec::change));
+        if let Some((dir, name)) = dir.zip(path.last()) {
+            let (opens, name) = (dir.in_source(Config::open_leases_of(self.source)), FileKey::new(name.clone())?);
+            wants.extend([dir, opens].map(|key| LeaseSpec::change_file(key, name.clone())));
+        }
+        Ok(wants)
     }
 
     /// Returns the leases that make other mounts flush the files which they have announced in

@@ -20,10 +20,12 @@ use bytes::Bytes;
 use efc_client::peers::ListAhead as Wanted;
 use efc_common::metrics::counter;
 use efc_common::node::FileKind;
+use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -38,6 +40,7 @@ const MISS_SHARE: i64 = 4;
 /// A guess is given up at this multiple of the cost of the last directory that was entered.
 const SIZE_FACTOR: i64 = 4;
 const CONCURRENT_GUESSES: u64 = 32;
+const CONCURRENT_LEASES: usize = 128;
 /// A listing in flight is not packed yet, and may be larger than expected. Each expected entry
 /// therefore needs this much of the cache's capacity.
 const ENTRY_BYTES: u64 = 512 * SIZE_FACTOR as u64;
@@ -283,6 +286,31 @@ impl ListAhead {
         walks.subtrees.retain(|top| *top != cursor.dir);
         walks.push(rank, Cursor { subtree, ..cursor });
         PAGE.max(entries as i64)
+    }
+
+    /// Lists the subtree below `dir` for a user who is about to walk it, unless it is cached.
+    pub(crate) async fn list_below(&self, dir: &Bytes) {
+        let floor = self.walks.lock().floor;
+        let Some(own) = self.current(dir, floor).filter(|_| self.is_enabled && self.source.shared_listing()) else {
+            return;
+        };
+        let mut subdirs = (0..own.count()).filter(|index| own.kind(*index) == FileKind::Directory);
+        let mut is_missing = |index| self.current(&own.get(index).node.locator, floor).is_none();
+        if !subdirs.any(&mut is_missing) || !subdirs.any(is_missing) || self.cache.free_bytes() < FREE_BYTES_MIN {
+            return;
+        }
+        let list = |freshness, max_age| self.source.list_ahead(dir, freshness, max_age, Wanted::Subtree);
+        let mut listed = list(self.leasing.ttl_only().freshness, floor.age()).await;
+        if self.leasing.strict.is_some() && !listed.is_empty() {
+            // A listing counts only if its lease came first, so this one has merely named them.
+            let lease = |(below, _): (Bytes, _)| async move { drop(self.leasing.guard_locator(&below).await) };
+            stream::iter(listed).for_each_concurrent(CONCURRENT_LEASES, lease).await;
+            let Some(guards) = self.leasing.guard_locator(dir).await else { return };
+            listed = list(guards.freshness, Duration::ZERO).await;
+        }
+        for (below, listing) in listed.into_iter().filter(|(below, _)| self.current(below, floor).is_none()) {
+            self.cache.insert(&below, None, listing);
+        }
     }
 
     fn keep(&self, listing: &Arc<Listing>, rank: Rank, cursor: Cursor) {

@@ -3,6 +3,7 @@
 pub(super) mod change;
 pub(super) mod change_leases;
 pub(super) mod defer;
+mod direct;
 pub(super) mod kinds;
 pub(super) mod moves;
 pub(super) mod quota;

@@ -11,8 +11,9 @@ use super::change::NameInDir;
 use crate::inodes::{Inode, Namespace};
 use crate::ops::leases::freshness::Leasing;
 use crate::volumes::{QuotaReservation, VolumeAccount, Volumes};
+use bytes::Bytes;
 use efc_common::amount::Amount;
-use efc_common::node::{FileKind, Node};
+use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +24,8 @@ pub(crate) const ONE_FILE: Amount = Amount { bytes: 0, files: 1 };
 /// The part of a lease that is kept for the change itself.
 const TIME_FOR_CHANGE: Duration = Duration::from_secs(1);
 
-/// Returns the quota that removing one name of `inode` frees.
-fn freed_usage(inode: &Inode) -> Amount {
-    let attr = inode.attr();
+/// Returns the quota that removing one name of a node frees.
+pub(super) fn usage_of(attr: &Attr) -> Amount {
     match attr.kind {
         FileKind::Directory => ONE_FILE,
         _ if attr.nlink > 1 => Amount::ZERO,
@@ -68,17 +68,22 @@ impl Quota {
     /// Reserves quota for a new entry in `dir`. Commit the reservation with [`ONE_FILE`].
     pub(crate) async fn reserve_entry(&self, dir: &Inode) -> Result<QuotaReservation> {
         match self.volume(dir) {
-            Some((volumes, volume)) => volumes.reserve(volume, ONE_FILE, || self.quota_deadline()).await,
+            Some((_, volume)) => self.reserve_in(volume, ONE_FILE).await,
             None => Ok(QuotaReservation::NOTHING),
         }
+    }
+
+    /// Reserves the positive part of `growth`.
+    pub(super) async fn reserve_in(&self, volume: Arc<VolumeAccount>, growth: Amount) -> Result<QuotaReservation> {
+        let Some(volumes) = &self.volumes else { return Ok(QuotaReservation::NOTHING) };
+        volumes.reserve(volume, growth.zip(Amount::ZERO, i64::max), || self.quota_deadline()).await
     }
 
     /// Reserves quota for a file to grow from `before` to `size` bytes.
     pub(crate) async fn reserve_growth(&self, inode: &Inode, before: u64, size: u64) -> Result<GrowthReservation> {
         let taken = match self.volume(inode) {
-            Some((volumes, volume)) if !inode.is_nameless() => {
-                let bytes = size.saturating_sub(before) as i64;
-                volumes.reserve(volume, Amount { bytes, files: 0 }, || self.quota_deadline()).await?
+            Some((_, volume)) if !inode.is_nameless() => {
+                self.reserve_in(volume, Amount { bytes: size.saturating_sub(before) as i64, files: 0 }).await?
             }
             _ => QuotaReservation::NOTHING,
         };
@@ -94,16 +99,19 @@ impl Quota {
 
     /// Returns the quota that removing or replacing `at` frees.
     pub(crate) fn freed_usage_at(&self, at: &NameInDir) -> Amount {
-        self.namespace.child(&at.dir, &at.name).map_or(Amount::ZERO, |inode| freed_usage(&inode))
+        self.namespace.child(&at.dir, &at.name).map_or(Amount::ZERO, |inode| usage_of(&inode.attr()))
     }
 
     /// Fails if `at` is a volume's directory or contains one. A volume's directory must not be
     /// removed or renamed.
     pub(crate) fn check_no_volume(&self, at: &NameInDir) -> Result<()> {
-        let Some(volumes) = &self.volumes else { return Ok(()) };
-        let mut path = at.dir.names_from_root();
-        path.push(at.name.clone());
-        match volumes.below(&path) {
+        let path = || [at.dir.names_from_root(), vec![at.name.clone()]].concat();
+        if self.volumes.is_some() { self.check_no_volume_at(&path()) } else { Ok(()) }
+    }
+
+    /// Like [`Quota::check_no_volume`], for the names from the root.
+    pub(super) fn check_no_volume_at(&self, path: &[Bytes]) -> Result<()> {
+        match self.volumes.as_ref().and_then(|volumes| volumes.below(path)) {
             Some(volume) => {
                 let text = format!("the directory contains volume `{}`; run `efc volume delete` first", volume.name);
                 Err(Error::new(Kind::Busy, text))

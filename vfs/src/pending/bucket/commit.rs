@@ -34,7 +34,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 
 /// The number of parts that one commit copies or assembles concurrently.
-const CONCURRENT_PARTS: usize = 8;
+pub(super) const CONCURRENT_PARTS: usize = 8;
 /// How often a conflict copy is tried while others keep replacing the object that it builds on.
 const COPIES_MAX: usize = 8;
 
@@ -82,6 +82,7 @@ impl ObjectHandle {
                 OptionFuture::from(offered).await;
                 Ok(())
             }
+            Err(e) if inner.is_draft && !super::is_upload(&inner.name) => Err(self.drop_draft(inner, e).await),
             Err(e) if e.is(Kind::Conflict) && !inner.data_dirty => Err(self.discard_on_conflict(inner, e).await),
             Err(e) if e.is(Kind::Conflict) => Err(self.save_conflict_copy(inner).await),
             Err(e) => {
@@ -99,6 +100,19 @@ impl ObjectHandle {
         let metadata = inner.metadata.clone();
         self.core.entries.metadata_cache.insert(node, &metadata, true);
         inner.reset_to(node, metadata);
+    }
+
+    /// Forgets a draft that has its real name, after its commit has failed with `e`. The caller may
+    /// be a recall, so the draft's `fsync` gets an error too.
+    async fn drop_draft(&self, inner: &mut FileInner, e: Error) -> Error {
+        self.core.abort_upload(inner).await;
+        inner.staging.clear();
+        inner.set_aside = Some(e.to_string());
+        self.core.mark_removed(self, inner);
+        // Only a new listing can tell what has the name now.
+        self.core.entries.names.set_removed(&inner.dir, &inner.name);
+        self.core.entries.names.invalidate_listings(&inner.dir);
+        if e.is(Kind::Conflict) { inner.conflict("its key or one of its parts has just changed") } else { e }
     }
 
     /// Drops the local changes, for whatever the store has under the file's key.
@@ -295,6 +309,9 @@ impl Core {
     /// base version no longer exists.
     async fn store_at(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         self.entries.finish_removals().await?;
+        if !inner.joined.is_empty() {
+            return self.store_joined(inner, condition).await.map_err(gone_is_conflict);
+        }
         if let Some(node) = self.append(inner, condition).await? {
             return Ok(node);
         }

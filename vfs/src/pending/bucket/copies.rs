@@ -8,15 +8,22 @@
 //!
 //! With write-back, the commit may happen long after the close, so the copy is made immediately.
 //! A small file is read and written instead, because the program then waits for no change.
+//!
+//! A gateway's upload may be *joined* from several objects, one after the other. Its commit has the
+//! store copy each as a part. It cannot be read or written until then, and no journal describes it.
 
 use super::Core;
-use super::file::{FileInner, ObjectHandle};
+use super::append::is_rejection;
+use super::commit::CONCURRENT_PARTS;
+use super::file::{Base, FileInner, ObjectHandle};
 use crate::pending::extents::DirtyExtents;
 use bytes::Bytes;
-use efc_backend::objects::Condition;
+use efc_backend::objects::{Body, Condition};
 use efc_backend::tree::OpenFile;
+use efc_backend::upload::{Parts, Upload};
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
+use futures::TryStreamExt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -38,7 +45,8 @@ impl ObjectHandle {
     pub(super) async fn copy_whole(&self, source: &dyn OpenFile, from: Range<u64>, offset: u64) -> Result<(u64, Node)> {
         let unsupported = || Error::new(Kind::Unsupported, "the store can only copy a whole file into an empty file");
         let Some(source) = source.as_any().downcast_ref::<ObjectHandle>() else { return Err(unsupported()) };
-        if Arc::ptr_eq(&source.state, &self.state) || from.start > 0 || offset > 0 {
+        let joins = self.state.inner.lock().await.is_draft;
+        if Arc::ptr_eq(&source.state, &self.state) || !joins && (from.start > 0 || offset > 0) {
             return Err(unsupported());
         }
         let (base, size) = {
@@ -46,6 +54,10 @@ impl ObjectHandle {
             let base = inner.base.clone().filter(|_| !inner.data_dirty && !inner.removed);
             (base.ok_or_else(unsupported)?, inner.extents.size())
         };
+        if joins {
+            let joined = self.join(base, from.start..from.end.min(size), offset).await?;
+            return joined.ok_or_else(unsupported);
+        }
         // With write-back, the copy below reaches the store at once.
         self.before_change().await?;
         self.core.commit_ahead(None, super::Ahead::Large, None).await?;
@@ -75,7 +87,48 @@ impl ObjectHandle {
     }
 }
 
+impl ObjectHandle {
+    /// Adds `range` of an object at `offset`, which must be the end. An object's ranges must come
+    /// in order, from its start on.
+    async fn join(&self, source: Base, range: Range<u64>, offset: u64) -> Result<Option<(u64, Node)>> {
+        let (limits, mut inner) = (self.core.store.limits().await?, self.lock_loaded().await?);
+        let is_end = offset == inner.extents.size() && (offset == 0 || !inner.joined.is_empty());
+        if !limits.compose || !is_end || inner.base.is_some() || range.is_empty() {
+            return Ok(None);
+        }
+        let is_full = inner.joined.len() >= limits.parts_max as usize;
+        match inner.joined.last_mut() {
+            Some((last, bytes)) if last.locator == source.locator && *bytes == range.start => *bytes = range.end,
+            Some((_, bytes)) if *bytes < limits.part_bytes_min => return Ok(None),
+            _ if range.start > 0 || is_full => return Ok(None),
+            _ => inner.joined.push((source, range.end)),
+        }
+        let (joined, added) = (std::mem::take(&mut inner.joined), range.end - range.start);
+        inner.touch();
+        (inner.joined, inner.extents) = (joined, DirtyExtents::new(offset + added));
+        Ok(Some((added, self.state.publish(&self.core, &inner))))
+    }
+}
+
 impl Core {
+    /// Makes one attempt to commit a joined file.
+    pub(super) async fn store_joined(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
+        let (metadata, objects) = (inner.begin_attempt(), &*self.store.objects);
+        let (locator, joined) = (&inner.locator, &inner.joined);
+        let copy = |id, number: u32, _| async move {
+            let (Base { locator: source, version, .. }, bytes) = &joined[number as usize - 1];
+            match objects.part_copy(locator, &id, number, (source, version), 0..*bytes).await {
+                Err(e) if is_rejection(&e) => {}
+                copied => return copied,
+            }
+            let _memory = self.reserve_upload(*bytes).await;
+            let body: Body = self.store.backend.read(source, version, 0..*bytes).await?.try_collect().await?;
+            objects.part(locator, &id, number, body.into()).await
+        };
+        let (parts, concurrency) = (Parts::new(joined.len() as u64, 1), CONCURRENT_PARTS);
+        Ok(Upload { objects, locator, metadata: &metadata, condition, parts, concurrency }.run(copy).await?.0)
+    }
+
     /// Commits the pending copies of the entry `name` in `dir`, or of anything below that entry.
     pub(super) async fn flush_copies(self: &Arc<Self>, dir: &Bytes, name: &[u8]) -> Result<()> {
         if self.copies.load(Relaxed) == 0 {

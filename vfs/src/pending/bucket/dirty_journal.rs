@@ -268,6 +268,8 @@ impl FileInner {
             // which changes with each write. The journal stores neither, so assume that the copy
             // was modified and use 0, which is never an edition.
             copied: base(record).filter(|b| b.locator != record.locator).map(|_| 0),
+            is_draft: false,
+            joined: Vec::new(),
             metadata: metadata(&record.metadata),
             changed: time(record.changed),
             extents: map,
@@ -404,6 +406,7 @@ fn metadata(wire: &Option<state::Metadata>) -> Metadata {
         content_type: m.content_type,
         other: m.other.into_iter().collect(),
         headers: m.headers.into_iter().collect(),
+        is_described: false,
     }
 }
 

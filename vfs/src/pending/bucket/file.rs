@@ -66,6 +66,11 @@ pub(super) struct FileInner {
     /// Set for a *pending copy*, an uncommitted file whose base is another file's object. Holds the
     /// value that `edition` had when the two were identical.
     pub(super) copied: Option<u64>,
+    /// Whether this is a gateway's upload that has never been committed. Its client still has the
+    /// data, and must not find it in the store after an error.
+    pub(super) is_draft: bool,
+    /// The objects and their sizes that a draft consists of. See `copies`.
+    pub(super) joined: Vec<(Base, u64)>,
     pub(super) metadata: Metadata,
     pub(super) changed: Option<Time>,
     pub(super) extents: DirtyExtents,
@@ -152,6 +157,8 @@ impl FileState {
             base: None,
             condition: Condition::Absent,
             copied: None,
+            is_draft: is_new && super::is_upload(name) && core.space.journal().is_none() && !core.writeback.writes_back,
+            joined: Vec::new(),
             changed: new.as_ref().and_then(|metadata| metadata.mtime),
             metadata: new.unwrap_or_default(),
             extents: DirtyExtents::new(0),
@@ -291,8 +298,11 @@ impl FileInner {
         }
     }
 
-    /// Returns the error for a file that has been stored under another name.
+    /// Returns the error for a file that has been stored under another name, or a dropped draft.
     pub(super) fn conflict(&self, why: &str) -> Error {
+        if self.is_draft {
+            return Error::new(Kind::Unavailable, format!("the upload was not stored: {why}"));
+        }
         Error::new(Kind::Conflict, format!("{why}; the local content was saved as {}", self.name.escape_ascii()))
     }
 
@@ -316,7 +326,7 @@ impl FileInner {
         self.staging.clear();
         self.attempts.clear();
         self.stream = None;
-        self.copied = None;
+        (self.copied, self.is_draft, self.joined) = (None, false, Vec::new());
         (self.metadata, self.loaded, self.data_dirty, self.meta_dirty) = (metadata, true, false, false);
     }
 
@@ -359,7 +369,7 @@ impl FileInner {
     /// Marks the content as changed.
     pub(super) fn touch(&mut self) {
         self.stamp();
-        self.data_dirty = true;
+        (self.data_dirty, self.metadata.is_described, self.joined) = (true, false, Vec::new());
         self.edition = edition();
     }
 

@@ -126,6 +126,14 @@ pub(super) fn ensure_id(node: &Node, m: &mut Metadata) {
     }
 }
 
+/// Undoes [`ensure_id`] for the object with this `version`.
+pub(super) fn as_stored(mut m: Metadata, version: &[u8]) -> Metadata {
+    if number(&m, FILE_ID) == implied_id(version) {
+        m.other.remove(FILE_ID);
+    }
+    m
+}
+
 /// Returns what identifies the object at `locator` for advisory locks.
 ///
 /// The file id would not do. Objects with the same content share an implied one, and other programs

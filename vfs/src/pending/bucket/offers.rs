@@ -74,6 +74,10 @@ impl Core {
     /// clear the staged data before it changes the file, and only then await the result.
     pub(super) fn offer(&self, inner: &mut FileInner, node: &Node) -> Option<impl Future<Output = ()> + use<>> {
         let parts = std::mem::take(&mut inner.parts);
+        // The parts of a gateway's upload are not read again.
+        if inner.dir.split(|b| *b == b'/').any(super::is_upload) {
+            return None;
+        }
         let offers = self.offers.get().filter(|offers| *offers.paused_until.lock() <= Instant::now())?.clone();
         let permit = offers.files.clone().try_acquire_owned().ok()?;
         let data = inner.staging.share().filter(|_| node.attr.size == inner.extents.size())?;

@@ -57,8 +57,7 @@ impl ObjectTree {
                 "a bucket's root has no attributes; mount a subdirectory instead",
             ));
         }
-        let bytes_max = self.core.store.limits().await?.metadata_bytes_max;
-        let xattr = XattrChange { name, to, is_in_doubt: self.is_in_doubt, bytes_max };
+        let xattr = XattrChange { name, to, is_in_doubt: self.is_in_doubt, limits: self.core.store.limits().await? };
         self.change(locator, &Change::default(), Some(&xattr)).await.map(drop)
     }
 

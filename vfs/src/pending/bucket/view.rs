@@ -14,7 +14,7 @@ use bytes::Bytes;
 use efc_backend::objects::NativeRename;
 use efc_backend::objects::{is_forbidden, with_private_mode};
 use efc_backend::tree::{OpenFile, Tree};
-use efc_backend::{Backend, ByteStream, Capabilities, FsStats, ListPage};
+use efc_backend::{Backend, ByteStream, Capabilities, FsStats, HttpHeaders, ListPage};
 use efc_common::id::SourceId;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
@@ -113,6 +113,15 @@ impl Backend for ObjectTree {
             return Ok(self.core.entries.visible_marker(locator).await?.unwrap_or_default().xattrs());
         }
         Ok(self.core.open_handle(locator).lock_loaded().await?.metadata.xattrs())
+    }
+
+    async fn http_headers(&self, file: &Node) -> Result<HttpHeaders> {
+        let locator = &self.core.rename_gate.resolve(&file.locator).await;
+        let metadata = self.core.open_handle(locator).lock_loaded().await?.metadata.clone();
+        match metadata.has_tags() && !is_dirty_version(&file.version) {
+            true => self.core.store.backend.http_headers(file).await,
+            false => Ok(meta::as_stored(metadata, &file.version).http_headers()),
+        }
     }
 
     async fn statfs(&self) -> Result<FsStats> {

@@ -2,7 +2,8 @@
 
 use super::meta;
 use bytes::Bytes;
-use efc_backend::objects::Metadata;
+use efc_backend::objects::{Metadata, ObjectLimits};
+use efc_backend::{HTTP_XATTR, HttpHeaders};
 use efc_common::acl::{self, Acl, Acls};
 use efc_common::{Error, Kind, Result};
 
@@ -13,13 +14,20 @@ pub(super) struct XattrChange<'a> {
     pub(super) to: Option<(&'a [u8], i32)>,
     /// Whether a previous process may have made the change already.
     pub(super) is_in_doubt: bool,
-    /// The store's limit for all user metadata.
-    pub(super) bytes_max: usize,
+    pub(super) limits: ObjectLimits,
 }
 
 impl XattrChange<'_> {
+    /// Returns the headers that this gives to a file, which need no flag on its directory.
+    pub(super) fn headers(&self) -> Option<HttpHeaders> {
+        serde_json::from_slice(self.to.filter(|_| self.name == HTTP_XATTR)?.0).ok()
+    }
+
     /// Changes the metadata of a node whose type bits are `kind`. On an error, it stays as it is.
     pub(super) fn apply(&self, m: &mut Metadata, kind: u32) -> Result<()> {
+        if let Some(headers) = self.headers().filter(|_| kind == libc::S_IFREG) {
+            return m.set_http_headers(headers, &self.limits);
+        }
         let mut all = m.xattrs();
         let old = all.iter().position(|(name, _)| name == self.name).map(|at| all.remove(at));
         let flags = self.to.map_or(libc::XATTR_REPLACE, |(_, flags)| flags);
@@ -37,7 +45,7 @@ impl XattrChange<'_> {
         let access = value.as_deref().filter(|_| self.name == acl::ACCESS).map(Acl::decode).transpose()?;
         let is_kept = access.as_ref().is_none_or(|acl| !acl.is_minimal());
         all.extend(value.filter(|_| is_kept).map(|value| (Bytes::copy_from_slice(self.name), value)));
-        m.set_xattrs(&all, self.bytes_max)?;
+        m.set_xattrs(&all, self.limits.metadata_bytes_max)?;
         if let Some(acl) = access {
             m.mode = Some(kind | m.mode.unwrap_or(0) & 0o7000 | acl.mode());
         }

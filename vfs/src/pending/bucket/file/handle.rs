@@ -187,7 +187,8 @@ impl ObjectHandle {
         let mut inner = self.state.inner.lock().await;
         let why = inner.set_aside.take();
         self.state.publish(&self.core, &inner);
-        why.map_or(outcome, |why| Err(inner.conflict(&why)))
+        // A draft's own error says more.
+        why.filter(|_| outcome.is_ok() || !inner.is_draft).map_or(outcome, |why| Err(inner.conflict(&why)))
     }
 
     /// Changes attributes.
@@ -223,7 +224,7 @@ impl ObjectHandle {
                 inner.meta_dirty = true;
             }
         }
-        if meta::sets_custom_attributes(change) || xattr.is_some() {
+        if meta::sets_custom_attributes(change) || xattr.is_some_and(|xattr| xattr.headers().is_none()) {
             self.core.entries.mark_dir(&inner.dir).await?;
         }
         xattr.map_or(Ok(()), |xattr| xattr.apply(&mut inner.metadata, libc::S_IFREG))?;

@@ -195,6 +195,7 @@ impl Objects for ModelConnection {
             has_deleted: true,
             copy_bytes_max: u64::MAX,
             metadata_bytes_max: 2048,
+            takes_any_key: true,
             part_bytes_min,
             parts_max,
             append,
