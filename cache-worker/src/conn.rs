@@ -367,10 +367,10 @@ impl Conn {
         let stop = efc_sync::CancellationToken::new();
         let _stop = stop.clone().drop_guard();
         let copy = async move { transfer.run((source.origin().await?, target.origin().await?), &stop, &|_| ()).await };
-        let is_verified =
+        let (is_verified, held) =
             tokio::spawn(copy).await.map_err(|e| Error::new(Kind::Io, "a copy broke off").caused_by(e))??;
         counter!("efc_transfers_total").increment(1);
-        to.message(data::Data { last: true, is_verified, ..Default::default() }).await
+        to.message(data::Data { last: true, is_verified, held: held.map(Box::new), ..Default::default() }).await
     }
 
     /// Serves a batch of small reads. All fetches start first, so that they run concurrently. Each

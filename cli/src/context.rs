@@ -4,10 +4,13 @@ use crate::output;
 use efc_backend::object::options_from_env;
 use efc_client::cluster::ClusterView;
 use efc_client::master::MasterClient;
-use efc_common::cli::Output;
+use efc_common::cli::{LogArgs, Output};
 use efc_common::source::SourceSpec;
-use efc_common::{Error, Kind, Result};
-use efc_source::options::MountOptions;
+use efc_common::{Error, Kind, Result, log};
+use efc_source::RunningSource;
+use efc_source::cluster::MountCluster;
+use efc_source::options::{MountOptions, escaped};
+use efc_source::spec::MountSpec;
 use efc_trust::{Trust, TrustArgs};
 use serde::Serialize;
 use std::path::Path;
@@ -108,6 +111,18 @@ impl Context {
     /// Fails if stdout cannot be written.
     pub(crate) fn print<T: Serialize>(&self, value: &T, to_text: impl FnOnce(&T) -> String) -> Result<()> {
         output::print(self.output, value, to_text)
+    }
+
+    /// Starts the sources of a dataset, read-only and without a mount. See
+    /// [`RunningSource::start_all`].
+    pub(crate) async fn start_sources(&self, url: &str) -> Result<Vec<(String, RunningSource)>> {
+        let (masters, TrustArgs { pki, insecure, .. }) = (self.addresses(), &self.trust);
+        let mut options = vec!["ro".into(), format!("master={}", masters.join(";"))];
+        options.extend(pki.iter().map(|dir| format!("pki={}", escaped(&dir.display().to_string()))));
+        options.extend(insecure.then(|| "insecure".into()));
+        let log = LogArgs { log_level: String::new(), log_format: log::Format::Text, log_file: None };
+        let spec = MountSpec::new(url, Path::new("/command"), &options, log, &efc_k8s::Fluid)?;
+        RunningSource::start_all(&spec, &MountCluster::external(masters, self.trust.load()?)).await
     }
 
     /// Connects to the masters and fetches the current ring.

@@ -26,8 +26,9 @@ const ALL: &[Role] = &Role::ALL;
 const INSPECT: &[Role] = &[Admin, ReadOnly, Client];
 /// Roles that may change the cluster's state.
 const MANAGE: &[Role] = &[Admin];
-/// The roles of mounts. A tenant is a client restricted to the datasets in its certificate.
-const MOUNT: &[Role] = &[Client, Tenant];
+/// The roles that have sessions. A tenant is a client restricted to the datasets in its
+/// certificate. An administrator needs one to copy into a dataset.
+const MOUNT: &[Role] = &[Admin, Client, Tenant];
 /// Roles that send telemetry reports.
 const REPORT: &[Role] = &[Client, Tenant, Worker];
 
@@ -43,8 +44,8 @@ enum Need {
     Worker(String),
     /// A tenant's certificate names this dataset.
     Dataset(String),
-    /// The caller has this role, or else gets this refusal.
-    RoleFor(Role, &'static str),
+    /// The caller has one of these roles, or else gets this refusal.
+    RoleFor(&'static [Role], &'static str),
 }
 
 /// Decodes the first message of a call, and returns its conditions.
@@ -128,7 +129,7 @@ pub const RULES: &[Rule] = rules! {
     // Followers forward dashboard requests to the leader.
     "Cluster/Page",           &[Admin, ReadOnly, Master];
     "Cluster/CopyHistory",    &[Master];
-    "Leases/Talk",            &[Client], |r: LeaseClientMessage| greeting(r);
+    "Leases/Talk",            &[Admin, Client], |r: LeaseClientMessage| greeting(r);
     "Raft/Hello",             &[Master];
     "Raft/Append",            &[Master];
     "Raft/Vote",              &[Master];
@@ -145,12 +146,13 @@ fn dataset_ref(r: DatasetRef) -> [Need; 1] {
 
 fn departure(r: WorkerRef) -> impl Iterator<Item = Need> {
     // A change without an incarnation outlasts restarts. A worker that shuts down names its own.
-    let lasting = (r.incarnation == 0).then_some(RoleFor(Admin, "only an administrator may drain or forget a worker"));
+    let lasting = (r.incarnation == 0).then_some(RoleFor(MANAGE, "only an administrator may drain or forget a worker"));
     [Need::Worker(r.id)].into_iter().chain(lasting)
 }
 
 fn opening(r: OpenSessionRequest) -> impl Iterator<Item = Need> {
-    let leases = r.leases.then_some(RoleFor(Client, "a tenant cannot use leases: mount with consistency=ttl=60"));
+    let leases =
+        r.leases.then_some(RoleFor(&[Admin, Client], "a tenant cannot use leases: mount with consistency=ttl=60"));
     [OwnerKey, Dataset(split(&r.dataset).0.into())].into_iter().chain(leases).chain([Session(r.resume)])
 }
 

@@ -61,13 +61,7 @@ impl MountCluster {
         let trust = options.trust.load()?;
         if !options.masters.is_empty() {
             check_may_mount(&trust)?;
-            return Ok(MountCluster {
-                masters: options.masters.clone(),
-                http_trust: trust.clone(),
-                trust,
-                embedded: None,
-                remembered,
-            });
+            return Ok(MountCluster { remembered, ..MountCluster::external(options.masters.clone(), trust) });
         }
         let dir = options.data_dir.clone().unwrap_or_else(|| default_data_dir(mountpoint));
         let embedded = Embedded::start(options, &dir, log_level, supervisor, orphaned).await?;
@@ -78,6 +72,11 @@ impl MountCluster {
             embedded: Some(embedded),
             remembered,
         })
+    }
+
+    /// Uses a cluster that is running already.
+    pub fn external(masters: Vec<String>, trust: Trust) -> MountCluster {
+        MountCluster { masters, http_trust: trust.clone(), trust, embedded: None, remembered: Arc::default() }
     }
 
     /// Returns the same cluster for another dataset of this process.

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use efc_backend::checksum::Verifier;
 use efc_backend::connect::Connected;
+use efc_backend::headers_among;
 use efc_backend::object::etag_of;
 use efc_backend::objects::{DynObjects, Metadata};
 use efc_backend::tree::{Change, DynTree, SetTime};
@@ -120,6 +121,9 @@ pub(crate) async fn metadata(
     }
     // Asking for the limit makes each process probe the bucket with writes.
     kept.set_xattrs(extended, if extended.is_empty() { usize::MAX } else { to.limits().await?.metadata_bytes_max })?;
+    if let Some(headers) = Some(headers_among(extended)).filter(|all| !all.is_empty() && attr.kind == FileKind::File) {
+        kept.set_http_headers(headers, &to.limits().await?)?;
+    }
     let kind = match attr.kind {
         FileKind::Directory => 0o040_000,
         FileKind::Symlink => 0o120_000,

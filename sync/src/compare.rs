@@ -4,6 +4,7 @@
 //! reason is looked up again on both sides, and starts afresh.
 
 use crate::download::sums_of;
+use crate::gate::Afterwards;
 use crate::links::leaves_tree;
 use crate::rights::fill_in;
 use crate::side::new_directory;
@@ -103,7 +104,8 @@ impl SyncRun<'_> {
         }
         if let Some(tree) = &self.to.origin.tree {
             for (path, (from, to)) in later.dirs.iter().rev() {
-                self.note(path, self.update_in_tree(tree, from, to).await);
+                let gate = self.to.gate(path, None, Some(to), Afterwards::Same);
+                self.note(path, gate.pass(self.update_in_tree(tree, from, to)).await);
             }
         }
         self.finish().await;
@@ -174,7 +176,8 @@ impl SyncRun<'_> {
         let mut is_right = to.as_ref().is_some_and(|to| attributes::agree(from, &to.attr));
         let dir = match to.clone() {
             None if !self.options.dry_run => {
-                Some(tree.create(&at.0, &at.1, &new_directory(self.first_mode(from))).await?)
+                let gate = self.to.gate(path, Some(&at.0), None, Afterwards::Like(from));
+                Some(gate.pass(tree.create(&at.0, &at.1, &new_directory(self.first_mode(from)))).await?)
             }
             found => found,
         };
@@ -226,7 +229,14 @@ impl SyncRun<'_> {
                 false => Default::default(),
             };
             metadata.other.insert(ATTRIBUTES_FLAG.into(), "1".into());
-            objects.put(&marker, Vec::new(), &metadata, &Condition::Any).await.map(drop)
+            let dir = Some(&at.0).filter(|_| !path.is_empty());
+            let gate = self.to.gate(path, dir, to.as_ref(), Afterwards::Like(&from.attr));
+            gate.pass(objects.put(&marker, Vec::new(), &metadata, &Condition::Any)).await?;
+            // The first key below the top can make each directory above it appear.
+            for end in (0..locator.len()).filter(|at| dir.is_none() && (*at == 0 || locator[at - 1] == b'/')) {
+                self.to.gate(b"", Some(&locator.slice(..end)), None, Afterwards::Same).pass(async { Ok(()) }).await?;
+            }
+            Ok(())
         };
         self.act(SyncAction::Update, path, write).await.map(|()| locator)
     }
@@ -451,14 +461,16 @@ impl SyncRun<'_> {
                     return Ok(SyncAction::Keep);
                 }
                 if let Some(attr) = self.change_in_place(&node.attr, &to.attr) {
-                    let update = self.update(Node { attr, ..node }, &to, metadata);
+                    let gate = self.to.gate(path, Some(dir), Some(&to), Afterwards::Same);
+                    let update = gate.pass(self.update(Node { attr, ..node }, &to, metadata));
                     return self.act(SyncAction::Update, path, update).await.map(|()| SyncAction::Update);
                 }
             }
         }
+        let gate = self.to.gate(path, Some(dir), to.as_ref(), Afterwards::Like(&node.attr));
         let kept_acls = self.inherit(&mut node.attr, to).await?;
         let mut order = Transfer::new(node, (dir.clone(), name), false);
-        order.kept_acls = kept_acls;
+        (order.kept_acls, order.gate) = (kept_acls, gate);
         drop(turn);
         self.copy(path, order).await.map(|()| SyncAction::Copy)
     }

@@ -5,6 +5,7 @@
 //! An old copy looks the same, and a probe tells the two apart unless a cache is in the way.
 
 use crate::compare::Extra;
+use crate::gate::Afterwards;
 use crate::rights::is_on_fuse;
 use crate::side::new_directory;
 use crate::{SyncAction, SyncRun};
@@ -166,6 +167,7 @@ impl SyncRun<'_> {
     }
 
     async fn delete(&self, Extra { path, dir, entry }: &Extra) -> Result<()> {
-        self.act(SyncAction::Delete, path, self.remove(dir, entry)).await
+        let gate = self.to.gate(path, Some(dir), Some(&entry.node), Afterwards::Gone);
+        self.act(SyncAction::Delete, path, gate.pass(self.remove(dir, entry))).await
     }
 }

@@ -44,8 +44,8 @@ pub(crate) async fn hashed<T: Send + 'static>(
     tokio::task::spawn_blocking(move || hash(&body)).await.map_err(|e| interrupted().caused_by(e))
 }
 
-pub(crate) async fn md5(body: Body) -> Result<String> {
-    hashed(&body, |body| hex(&body.iter().fold(Md5::new(), Md5::chain_update).finalize())).await
+pub(crate) async fn md5(body: Body) -> Result<[u8; 16]> {
+    hashed(&body, |body| body.iter().fold(Md5::new(), Md5::chain_update).finalize().into()).await
 }
 
 pub(crate) async fn crc(body: Body) -> Result<u32> {
@@ -162,5 +162,8 @@ impl<'a> FileDownload<'a> {
 
 /// Returns the MD5 of each chunk of a file.
 pub(crate) async fn sums_of(from: &Connected, file: &Node, stop: &CancellationToken) -> Result<Vec<String>> {
-    FileDownload::new(from, file, stop, false).each(|_, body| md5(body)).await
+    FileDownload::new(from, file, stop, false)
+        .each(|_, body| md5(body))
+        .await
+        .map(|sums| sums.iter().map(|sum| hex(sum)).collect())
 }

@@ -8,6 +8,7 @@
 //! - `mirror` finds the versions that a mirror lacks.
 //! - `transfer` copies and verifies one file, here or on a worker. `download` reads it, and
 //!   `attributes` sets the rest, as far as `rights` allows.
+//! - `gate` takes the leases and the quota for each change to a dataset.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
@@ -16,6 +17,7 @@ mod compare;
 mod delete;
 mod download;
 mod filter;
+mod gate;
 mod links;
 mod mirror;
 mod rights;
@@ -223,13 +225,16 @@ impl<'a> SyncRun<'a> {
     /// Returns whether the source had a checksum.
     async fn transfer(&self, order: &Transfer, progress: &(dyn Fn(u64) + Sync)) -> Result<bool> {
         let (stop, workers) = (&self.options.stop, self.from.workers.as_ref().zip(self.to.workers.as_ref()));
-        if let Some((workers, destination)) = workers.filter(|_| order.kept_acls.is_empty()) {
+        if let Some((workers, destination)) = workers.filter(|_| order.suits_worker(&self.to.origin)) {
             let (remote, key) = (order.another_attempt(), RingKey::block(ContentId::of(&[&order.dir, &order.name]), 0));
             let request = workers.transfer(key, remote.to_wire(destination.describe_source().await?));
             // The worker stops when this process goes away.
             let e = match stop.run_until_cancelled(request).await.ok_or_else(download::interrupted)? {
-                Ok(is_verified) => {
+                Ok((is_verified, held)) => {
                     progress(order.file.attr.size);
+                    if let Some(held) = held {
+                        remote.publish(&self.to.origin, held, stop).await?;
+                    }
                     return Ok(is_verified);
                 }
                 Err(e) => e,
@@ -239,7 +244,7 @@ impl<'a> SyncRun<'a> {
             }
             remote.remove_temporary(&self.to.origin).await;
         }
-        order.run((&self.from.origin, &self.to.origin), stop, progress).await
+        order.run((&self.from.origin, &self.to.origin), stop, progress).await.map(|(is_verified, _)| is_verified)
     }
 
     /// Copies a file, and once more if its bytes were damaged on the way.
@@ -262,6 +267,7 @@ impl<'a> SyncRun<'a> {
             // The semaphore is never closed.
             let _turn = self.copies.acquire().await;
             self.check_stop()?;
+            order.gate.check_quota().await?;
             let is_verified = match self.transfer(&order, &progress).await {
                 Err(e) if e.is(Kind::Corrupt) => {
                     observer.given_up(size, copied.swap(0, Relaxed));

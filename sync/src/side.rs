@@ -4,7 +4,9 @@
 //! within it. Such a path is therefore looked up name by name, and never becomes part of a URL that
 //! a kernel or a NAS would resolve.
 
+use crate::gate::Afterwards;
 use efc_backend::connect::{Connected, connect_counted};
+use efc_backend::direct::Warden;
 use efc_backend::tree::{NewKind, NewNode};
 use efc_client::peers::Peers;
 use efc_common::error::Context as _;
@@ -12,6 +14,7 @@ use efc_common::node::{FileKind, Node};
 use efc_common::source::SourceSpec;
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 /// The mode of a directory that is created only to hold the destination.
@@ -52,8 +55,12 @@ pub struct SyncSide {
     pub origin: Connected,
     /// The workers, if they share the copying.
     pub workers: Option<Peers>,
+    /// Holds the leases and keeps the quotas of the dataset, if the tree is changed in one.
+    pub warden: Option<Arc<dyn Warden>>,
     /// The names that lead from the top of `spec` to the tree.
     below: Vec<String>,
+    /// Those from the top of the address that it was given by.
+    pub(crate) within: Vec<String>,
     /// The path of the dataset's source, if the tree is in a dataset.
     pub(crate) dataset_path: Option<String>,
     /// Whether links stand for their targets.
@@ -75,6 +82,7 @@ impl SyncSide {
     /// Fails if an option or a credential is invalid.
     pub async fn connect(address: TreeAddress, follows_links: bool) -> Result<SyncSide> {
         let TreeAddress { mut spec, mut below, is_dataset } = address;
+        let within = below.clone();
         spec.path = spec.canonical_path();
         let dataset_path = is_dataset.then(|| spec.path.clone());
         if spec.kind.takes_keys() {
@@ -83,8 +91,9 @@ impl SyncSide {
         }
         let reaches_all = follows_links && spec.kind.is_local() && !is_dataset;
         let reach = SourceSpec { path: if reaches_all { "/".into() } else { spec.path.clone() }, ..spec.clone() };
-        let (origin, (workers, only, has_met_fuse)) = (connect_counted(&reach, None).await?, Default::default());
-        Ok(SyncSide { spec, origin, workers, below, dataset_path, follows_links, only, has_met_fuse })
+        let (origin, (workers, warden, only, has_met_fuse)) =
+            (connect_counted(&reach, None).await?, Default::default());
+        Ok(SyncSide { spec, origin, workers, warden, below, within, dataset_path, follows_links, only, has_met_fuse })
     }
 
     /// Connects to a tree that exists, or to a single file.
@@ -137,9 +146,14 @@ impl SyncSide {
         }
     }
 
-    /// Returns a node with the attributes that a bucket's listing lacks.
+    /// Returns a node with the attributes that a bucket's listing lacks. A gateway lists no marker
+    /// that would tell of them.
     pub(crate) async fn complete(&self, node: Node) -> Result<Node> {
-        if node.attr.partial { self.origin.backend.getattr(&node.locator).await } else { Ok(node) }
+        if node.attr.partial || self.origin.backend.capabilities().is_gateway {
+            self.origin.backend.getattr(&node.locator).await
+        } else {
+            Ok(node)
+        }
     }
 
     /// Returns the top directory of the tree.
@@ -173,13 +187,14 @@ impl SyncSide {
     pub(crate) async fn create_top(&self, mode: u32) -> Result<(Node, bool)> {
         let address = TreeAddress { spec: self.spec.clone(), below: self.below.clone(), is_dataset: false };
         let (above, name) = address.split().ok_or_else(|| Error::new(Kind::NotFound, "no such export"))?;
-        let parent = SyncSide::connect(above, false).await?;
+        let parent = SyncSide { warden: self.warden.clone(), ..SyncSide::connect(above, false).await? };
         let dir = match parent.top().await {
             Err(e) if e.is(Kind::NotFound) => Box::pin(parent.create_top(PARENT_MODE)).await?.0,
             found => found?,
         };
         let tree = parent.origin.tree.ok_or_else(|| Error::new(Kind::Unsupported, "it is read-only"))?;
-        let is_new = match tree.create(&dir.locator, name.as_bytes(), &new_directory(mode)).await {
+        let gate = self.gate(b"", Some(&dir.locator), None, Afterwards::Like(&dir.attr));
+        let is_new = match gate.pass(tree.create(&dir.locator, name.as_bytes(), &new_directory(mode))).await {
             Err(e) if e.is(Kind::AlreadyExists) => false,
             created => created.map(|_| true)?,
         };

@@ -5,20 +5,22 @@
 
 use crate::attributes;
 use crate::download::{CHUNK_BYTES, CONCURRENT_CHUNKS, FileDownload, crc, hashed, md5, sums_of};
+use crate::gate::Gate;
 use bytes::Bytes;
 use efc_backend::connect::Connected;
 use efc_backend::mirror;
 use efc_backend::object::etag_of;
-use efc_backend::objects::{Body, Condition, DynObjects, Metadata};
+use efc_backend::objects::{Body, Condition, DynObjects, Metadata, UploadId, UploadedPart};
+use efc_backend::payload::Payload;
 use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
-use efc_backend::upload::{Parts, Upload};
+use efc_backend::upload::{Parts, Upload, or_abort};
 use efc_common::id::{ContentId, hex};
 use efc_common::node::{FileKind, Node};
 use efc_common::own_names::SYNC_PREFIX;
 use efc_common::user::User;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert::{node_from_wire, node_to_wire, valid_name};
-use efc_proto::data;
+use efc_proto::data::{self, HeldCopy};
 use futures::future::try_join;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -39,6 +41,10 @@ pub struct Transfer {
     pub(crate) ignores_checksums: bool,
     /// The ACLs of the file that the copy replaces. An order for a worker has none.
     pub(crate) kept_acls: Vec<(Bytes, Bytes)>,
+    /// What the copy must pass to become visible.
+    pub(crate) gate: Gate,
+    /// Whether the copy is left for [`Transfer::publish`] in another process.
+    holds_back: bool,
 }
 
 /// What the steps of one attempt share.
@@ -66,7 +72,15 @@ fn differs() -> Error {
 impl Transfer {
     pub(crate) fn new(file: Node, (dir, name): (Bytes, Bytes), is_bare: bool) -> Transfer {
         let temporary = temporary_name(&name);
-        Transfer { file, dir, name, is_bare, temporary, ignores_checksums: false, kept_acls: Vec::new() }
+        let (ignores_checksums, kept_acls, gate, holds_back) = Default::default();
+        Transfer { file, dir, name, is_bare, temporary, ignores_checksums, kept_acls, gate, holds_back }
+    }
+
+    /// Returns whether a worker can make this copy. It holds no leases, so in a dataset it cannot
+    /// write an object with a single request.
+    pub(crate) fn suits_worker(&self, to: &Connected) -> bool {
+        let has_parts = self.file.attr.kind == FileKind::File && self.file.attr.size > CHUNK_BYTES;
+        self.kept_acls.is_empty() && (self.gate.is_open() || to.tree.is_some() || has_parts)
     }
 
     /// Returns the same order with its own temporary name.
@@ -76,8 +90,8 @@ impl Transfer {
 
     pub(crate) fn to_wire(&self, to: data::Attach) -> data::Transfer {
         let Transfer { file, dir, name, temporary, is_bare, ignores_checksums, .. } = self.clone();
-        let (file, to) = (Some(node_to_wire(&file)), Some(to));
-        data::Transfer { slot: 0, file, to, dir, name, temporary, is_bare, ignores_checksums }
+        let (file, to, holds_back) = (Some(node_to_wire(&file)), Some(to), !self.gate.is_open());
+        data::Transfer { slot: 0, file, to, dir, name, temporary, is_bare, ignores_checksums, holds_back }
     }
 
     /// Decodes an order from a peer.
@@ -85,16 +99,16 @@ impl Transfer {
     /// # Errors
     /// Fails if the node or a name is malformed.
     pub fn from_wire(order: data::Transfer) -> Result<Transfer> {
-        let data::Transfer { file, dir, name, temporary, is_bare, ignores_checksums, .. } = order;
+        let data::Transfer { file, dir, name, temporary, is_bare, ignores_checksums, holds_back, .. } = order;
         if !valid_name(&name) || !valid_name(&temporary) {
             return Err(Error::new(Kind::Invalid, "the name of a copy is malformed"));
         }
         let file = node_from_wire(file.unwrap_or_default())?;
-        Ok(Transfer { temporary, ignores_checksums, ..Transfer::new(file, (dir, name), is_bare) })
+        Ok(Transfer { temporary, ignores_checksums, holds_back, ..Transfer::new(file, (dir, name), is_bare) })
     }
 
     /// Makes the copy, which replaces any file of its name. Calls `progress` with further bytes.
-    /// Returns whether the source had a checksum for the download.
+    /// Returns whether the source had a checksum for the download, and what has been held back.
     ///
     /// A call that is dropped can leave parts behind. One that is stopped removes them.
     ///
@@ -106,18 +120,41 @@ impl Transfer {
         (from, to): (&Connected, &Connected),
         stop: &CancellationToken,
         progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<bool> {
+    ) -> Result<(bool, Option<HeldCopy>)> {
         let download = FileDownload::new(from, &self.file, stop, !self.ignores_checksums);
         let attempt = CopyAttempt { from, to, download, stop, progress };
         let outcome = match (&to.tree, &to.objects) {
-            (Some(tree), _) => self.to_tree(&attempt, tree).await,
+            (Some(tree), _) => self.to_tree(&attempt, tree).await.map(|()| Some(HeldCopy::default())),
             (_, Some(objects)) => self.to_bucket(&attempt, objects).await,
             _ => Err(Error::new(Kind::Unsupported, "the destination is read-only")),
         };
         if outcome.is_err() {
             self.remove_temporary(to).await;
         }
-        outcome.map(|()| attempt.download.is_verified())
+        let mut held = outcome?;
+        if let Some(held) = held.take_if(|_| !self.holds_back) {
+            self.publish(to, held, stop).await?;
+        }
+        Ok((attempt.download.is_verified(), held))
+    }
+
+    /// Makes a finished copy visible, or else removes it.
+    pub(crate) async fn publish(&self, to: &Connected, held: HeldCopy, stop: &CancellationToken) -> Result<()> {
+        let Transfer { dir, name, temporary, gate, .. } = self;
+        if let Some(tree) = &to.tree {
+            let renamed = gate.pass(tree.rename((dir, temporary), (dir, name), RenameMode::Replace)).await;
+            if renamed.is_err() {
+                self.remove_temporary(to).await;
+            }
+            return renamed.map(drop);
+        }
+        let Some(objects) = &to.objects else { return Ok(()) };
+        let (key, id) = (&objects.child(dir, name, false)?, &UploadId(held.upload));
+        let parts =
+            Vec::from_iter((1..).zip(&held.etags).map(|(number, etag)| UploadedPart { number, etag: etag.to_vec() }));
+        let copy = gate.pass(objects.complete(key, id, &parts, &Condition::Any)).await;
+        let copy = or_abort(&**objects, (key, id), copy).await?;
+        self.confirm((to, objects), copy, (&held.md5s, &held.etags), stop).await
     }
 
     pub(crate) async fn remove_temporary(&self, to: &Connected) {
@@ -157,12 +194,15 @@ impl Transfer {
         let mut file = self.file.clone();
         file.attr.mode.get_or_insert(0o644);
         let extended = [attributes::extended(from, &file).await?, self.kept_acls.clone()].concat();
-        attributes::apply(&file.attr, &extended, tree, (&copy.locator, &copy.attr)).await?;
-        tree.rename((&self.dir, &self.temporary), (&self.dir, &self.name), RenameMode::Replace).await.map(drop)
+        attributes::apply(&file.attr, &extended, tree, (&copy.locator, &copy.attr)).await
     }
 
-    /// Gives `store` the bytes that stand for the chunk at `offset`. Returns their MD5 too.
-    async fn send<T, F>(&self, (offset, mut body): (u64, Body), store: impl FnOnce(Body) -> F) -> Result<(String, T)>
+    /// Gives `store` the bytes for the chunk at `offset` and their MD5, which it also returns.
+    async fn send<T, F>(
+        &self,
+        (offset, mut body): (u64, Body),
+        store: impl FnOnce(Body, [u8; 16]) -> F,
+    ) -> Result<(String, T)>
     where
         F: Future<Output = Result<T>>,
     {
@@ -170,10 +210,12 @@ impl Transfer {
             let name = self.name.clone();
             body = hashed(&body, move |body| mirror::seal(&name, offset, body)).await?;
         }
-        try_join(md5(body.clone()), store(body)).await
+        let sum = md5(body.clone()).await?;
+        Ok((hex(&sum), store(body, sum).await?))
     }
 
-    async fn to_bucket(&self, attempt: &CopyAttempt<'_>, objects: &DynObjects) -> Result<()> {
+    /// Stores a small object, or the parts of a large one.
+    async fn to_bucket(&self, attempt: &CopyAttempt<'_>, objects: &DynObjects) -> Result<Option<HeldCopy>> {
         let CopyAttempt { from, to, download, stop, progress } = attempt;
         let key = &objects.child(&self.dir, &self.name, false)?;
         let metadata = &if self.is_bare {
@@ -182,28 +224,34 @@ impl Transfer {
             let extended = [attributes::extended(from, &self.file).await?, self.kept_acls.clone()].concat();
             attributes::metadata(from, (&self.file, &extended), objects, None).await?
         };
-        let (copy, sums, etags) = match self.file.attr.kind {
-            FileKind::Symlink => {
-                let target = from.backend.readlink(&self.file.locator).await?;
-                return objects.put(key, vec![target], metadata, &Condition::Any).await.map(drop);
-            }
+        let put = |body| self.gate.pass(objects.put(key, body, metadata, &Condition::Any));
+        match self.file.attr.kind {
+            FileKind::Symlink => put(vec![from.backend.readlink(&self.file.locator).await?]).await.map(|_| None),
             FileKind::File if self.file.attr.size <= CHUNK_BYTES => {
-                let put = |body| objects.put(key, body, metadata, &Condition::Any);
-                let (sum, copy) = download.chunk(0..self.file.attr.size, |body| self.send((0, body), put)).await?;
+                let (sum, copy) =
+                    download.chunk(0..self.file.attr.size, |body| self.send((0, body), |body, _| put(body))).await?;
                 progress(self.file.attr.size);
-                let etags = Vec::from_iter(etag_of(&copy.version).map(Vec::from));
-                (copy, vec![sum], etags)
+                let etags = Vec::from_iter(etag_of(&copy.version).map(Bytes::from));
+                self.confirm((to, objects), copy, (&[sum], &etags), stop).await.map(|()| None)
             }
-            FileKind::File => self.upload(attempt, (objects, key, metadata)).await?,
-            _ => {
-                return Err(Error::new(
-                    Kind::Unsupported,
-                    "a bucket cannot hold this kind of file; leave it out with --exclude",
-                ));
-            }
-        };
+            FileKind::File => self.upload(attempt, (objects, key, metadata)).await.map(Some),
+            _ => Err(Error::new(
+                Kind::Unsupported,
+                "a bucket cannot hold this kind of file; leave it out with --exclude",
+            )),
+        }
+    }
+
+    /// Deletes the object `copy` unless its chunks have these MD5s.
+    async fn confirm(
+        &self,
+        (to, objects): (&Connected, &DynObjects),
+        copy: Node,
+        (sums, etags): (&[String], &[Bytes]),
+        stop: &CancellationToken,
+    ) -> Result<()> {
         let is_confirmed = sums.len() == etags.len()
-            && sums.iter().zip(&etags).all(|(sum, etag)| sum.as_bytes().eq_ignore_ascii_case(etag));
+            && sums.iter().zip(etags).all(|(sum, etag)| sum.as_bytes().eq_ignore_ascii_case(etag));
         let is_right = match self.is_bare {
             _ if is_confirmed => true,
             true => {
@@ -214,30 +262,29 @@ impl Transfer {
         };
         if !is_right {
             // The next run would take it for a good copy.
-            objects.delete_unchanged(&[copy]).await?;
+            self.gate.for_removal().pass(objects.delete_unchanged(&[copy])).await?;
         }
         is_right.then_some(()).ok_or_else(differs)
     }
 
-    /// Returns the new object, and the MD5 and the ETag of each part.
     async fn upload(
         &self,
         CopyAttempt { download, progress, .. }: &CopyAttempt<'_>,
         (objects, key, metadata): (&DynObjects, &Bytes, &Metadata),
-    ) -> Result<(Node, Vec<String>, Vec<Vec<u8>>)> {
+    ) -> Result<HeldCopy> {
         let (parts, sums) = (Parts::new(self.file.attr.size, CHUNK_BYTES), &Mutex::new(BTreeMap::new()));
         let send = |id, number, range: Range<u64>| async move {
             let (offset, bytes) = (range.start, range.end - range.start);
-            let put = |body: Body| objects.part(key, &id, number, body.into());
+            let put = |body: Body, md5| objects.part(key, &id, number, Payload::from(body).with_md5(md5));
             let (sum, part) = download.chunk(range, |body| self.send((offset, body), put)).await?;
             sums.lock().insert(number, sum);
             progress(bytes);
             Ok(part)
         };
         let (objects, condition, concurrency) = (&**objects, &Condition::Any, CONCURRENT_CHUNKS);
-        let (copy, sent) = Upload { objects, locator: key, metadata, condition, parts, concurrency }.run(send).await?;
-        let sums = std::mem::take(&mut *sums.lock()).into_values().collect();
-        Ok((copy, sums, sent.into_iter().map(|part| part.etag).collect()))
+        let (id, sent) = Upload { objects, locator: key, metadata, condition, parts, concurrency }.send(send).await?;
+        let md5s = std::mem::take(&mut *sums.lock()).into_values().collect();
+        Ok(HeldCopy { upload: id.0, etags: sent.into_iter().map(|part| part.etag.into()).collect(), md5s })
     }
 }
 

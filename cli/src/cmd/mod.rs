@@ -164,7 +164,9 @@ impl AdminCommand {
         let filter = std::env::var(LogArgs::VARIABLE).unwrap_or_else(|_| "warn".into());
         log::install(&filter, log::Format::Text, None)?;
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        if !matches!(self, AdminCommand::Sync { .. }) {
+        if matches!(self, AdminCommand::Sync { .. }) {
+            efc_common::alloc::tune(Some(16 << 20), 256 << 20);
+        } else {
             runtime.worker_threads(2);
         }
         let runtime = runtime.enable_all().build()?;

@@ -6,24 +6,29 @@ use crate::output::{span, warn};
 use crate::progress::{Failure, Progress, interrupted};
 use crate::table::printable;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use efc_backend::direct::Warden;
 use efc_client::cluster::ClusterView;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_common::cli::absolute_path;
+use efc_common::error::Context as _;
 use efc_common::snapshot::split;
 use efc_common::source::SourceSpec;
 use efc_common::task::TaskGroup;
 use efc_common::units::{now_us, parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
-use efc_proto::control::Dataset;
+use efc_proto::control::{Dataset, Mount};
 use efc_proto::convert::cache_policy;
 use efc_proto::telemetry::MirrorRun;
+use efc_source::RunningSource;
 use efc_sync::{
     CancellationToken, Observer, PathFilter, Remark, SyncAction, SyncOptions, SyncRun, SyncSide, TreeAddress, Versions,
 };
+use efc_trust::Role;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -231,6 +236,8 @@ struct Located {
     /// The path within `spec`.
     below: Vec<String>,
     dataset: Option<Dataset>,
+    /// The path of `spec` in the dataset.
+    at: String,
     snapshot: Option<String>,
 }
 
@@ -242,7 +249,10 @@ impl Located {
 
 /// What all parts of one run share.
 struct SyncJob<'a> {
+    context: &'a Context,
     args: &'a SyncArgs,
+    /// Those of the destination's dataset, which hold its leases.
+    sources: Mutex<Vec<(String, RunningSource)>>,
     cluster: Option<ClusterView>,
     tasks: TaskGroup,
     tally: Tally,
@@ -258,6 +268,7 @@ impl SyncJob<'_> {
                 spec: StoreArgs::new(options.to_vec(), None).source(&url)?,
                 below: Vec::new(),
                 dataset: None,
+                at: String::new(),
                 snapshot: None,
             });
         };
@@ -283,15 +294,21 @@ impl SyncJob<'_> {
             .first()
             .filter(|_| dataset.mounts.len() == 1 && parts.is_empty())
             .map(|only| (only, Vec::new()));
-        let (mount, rest) =
-            found.or(whole).ok_or_else(|| invalid("is not within one source; `efc dataset show` lists their paths"))?;
+        let inner = format!("/{}/", parts.join("/")).replace("//", "/");
+        let holds_another = |(own, _): &(&Mount, _)| {
+            dataset.mounts.iter().any(|other| other.path != own.path && other.path.starts_with(&inner))
+        };
+        let (mount, rest) = found
+            .or(whole)
+            .filter(|found| !holds_another(found))
+            .ok_or_else(|| invalid("is not within one source; `efc dataset show` lists their paths"))?;
         let spec = source_of(&dataset.name, mount)?;
         if !options.is_empty() || !rest.is_empty() && (snapshot.is_some() || self.args.mirror) {
             return Err(invalid(
                 "takes no options, and a snapshot or a mirror is copied whole; use --include for a part",
             ));
         }
-        Ok(Located { spec, below: rest, dataset: Some(dataset), snapshot })
+        Ok(Located { spec, below: rest, at: mount.path.clone(), dataset: Some(dataset), snapshot })
     }
 
     async fn add_workers(
@@ -308,6 +325,24 @@ impl SyncJob<'_> {
             side.workers = Some(workers);
         }
         Ok(())
+    }
+
+    /// Joins the cluster as a mount of the destination would, if that is in a dataset.
+    async fn warden(&self, to: &Located) -> Result<Option<Arc<dyn Warden>>> {
+        let Some(dataset) = to.dataset.as_ref().filter(|_| !self.args.dry_run) else { return Ok(None) };
+        if let Some(own) = self.context.trust.load()?.own() {
+            own.check_dataset(&dataset.name, true)?;
+            if !own.is_one_of(&[Role::Admin, Role::Client, Role::Tenant]) {
+                let text =
+                    format!("the certificate of {own} cannot write to a dataset; pass that of an admin or a client");
+                return Err(Error::new(Kind::PermissionDenied, text));
+            }
+        }
+        let url = format!("dataset://{}{}", dataset.name, to.at);
+        let started = self.context.start_sources(&url).await.context(format!("cannot open {url}"))?;
+        let top = started.iter().find(|(path, _)| path == "/").map(|(_, source)| source.vfs.clone());
+        *self.sources.lock() = started;
+        Ok(top.map(|vfs| Arc::new(vfs) as _))
     }
 
     /// Returns the snapshot that `from` names, or else all that its dataset has.
@@ -380,7 +415,9 @@ impl SyncJob<'_> {
                 Located { spec: SourceSpec { mirror: None, ..to.spec }, ..to }
             }
             (None, _) if !args.mirror => return Err(invalid("name a destination, or pass --mirror")),
-            (None, Some(mirror)) => Located { spec: *mirror, below: Vec::new(), dataset: None, snapshot: None },
+            (None, Some(mirror)) => {
+                Located { spec: *mirror, below: Vec::new(), dataset: None, at: String::new(), snapshot: None }
+            }
             (None, None) => {
                 return Err(invalid("the source has no mirror; give a dataset one with `efc dataset create --mirror`"));
             }
@@ -406,6 +443,7 @@ impl SyncJob<'_> {
         // A destination that ends in the name of a single file is that file.
         let above = to.address().split().filter(|(_, name)| Some(name) == source.only.as_ref());
         let mut destination = SyncSide::connect(above.map_or_else(|| to.address(), |(above, _)| above), false).await?;
+        destination.warden = self.warden(&to).await?;
         self.add_workers(&mut source, &from, workers > 0).await?;
         self.add_workers(&mut destination, &to, !to.spec.kind.is_local()).await?;
         let SyncArgs { dry_run, delete, checksum, ignore_checksums: ignores_checksums, .. } = *args;
@@ -434,7 +472,8 @@ async fn once(context: &Context, args: &SyncArgs, source: &str) -> Result<()> {
     let (counts, remarks) = Default::default();
     let tally = Tally { progress: Progress::new(), counts, remarks, is_verbose, changes };
     let cluster = if context.has_masters() { Some(context.cluster().await?) } else { None };
-    let job = SyncJob { args, cluster, tasks: TaskGroup::new(), tally, stop: CancellationToken::new() };
+    let (sources, stop) = Default::default();
+    let job = SyncJob { context, args, sources, cluster, tasks: TaskGroup::new(), tally, stop };
     let mut work = Box::pin(job.run(source));
     let outcome = job.tally.progress.drive(&mut work).await;
     if matches!(outcome, Ok(true)) {
@@ -446,6 +485,9 @@ async fn once(context: &Context, args: &SyncArgs, source: &str) -> Result<()> {
     }
     drop(work);
     job.tasks.cancel();
+    for (_, source) in job.sources.into_inner() {
+        source.shut_down().await?;
+    }
     let (Tally { progress, counts, remarks, changes, .. }, cancelled) = (job.tally, outcome?);
     let [vanished, unverified, outside_links] = remarks.map(AtomicU64::into_inner);
     let ([copied, updated, deleted, unchanged], (failed, failures)) =

@@ -99,13 +99,16 @@ impl Peers {
     }
 
     /// Lets the owner of `key` copy a file of this source, or else the next worker in the ring.
-    /// Returns whether the source had a checksum for it.
+    /// Returns whether the source had a checksum for it, and what the worker has held back.
     ///
     /// # Errors
     /// Returns the error of the last worker that was asked.
-    pub async fn transfer(&self, key: RingKey, request: data::Transfer) -> Result<bool> {
+    pub async fn transfer(&self, key: RingKey, request: data::Transfer) -> Result<(bool, Option<data::HeldCopy>)> {
         let frames = self.inner.request_owners(key, &data::Transfer { slot: SLOT, ..request }.into(), 0).await?;
-        Ok(frames.iter().any(|frame| matches!(&frame.message, Message::Data(reply) if reply.is_verified)))
+        match frames.first().map(|frame| &frame.message) {
+            Some(Message::Data(reply)) => Ok((reply.is_verified, reply.held.as_deref().cloned())),
+            _ => Err(Error::new(Kind::Corrupt, "the worker's reply to a copy is malformed")),
+        }
     }
 
     async fn write(&self, remote: &Arc<Remote>, message: Message, bytes: usize, limit: Duration) -> Result<()> {

@@ -93,7 +93,7 @@ async fn check(telemetry: &Telemetry, peer: &Peer, key: &[u8], need: Need) -> Re
         Need::OwnerKey => logged(owner_of(key).map(drop)),
         Need::Worker(id) => logged(peer.check_worker(&id)),
         Need::Dataset(name) => peer.check_dataset(&name, false),
-        Need::RoleFor(role, _) if peer.is_one_of(&[role]) => Ok(()),
+        Need::RoleFor(roles, _) if peer.is_one_of(roles) => Ok(()),
         Need::RoleFor(_, refusal) => logged(denied(refusal)),
         Need::Job(_) if peer.is_one_of(&[Role::Admin]) => Ok(()),
         Need::Job(job) => {

@@ -23,7 +23,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let proto = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let parsed = protox::compile(FILES.map(|name| format!("efc/{name}.proto")), [&proto])?;
     let out = proto.join("src/generated");
-    let mut config = tonic_prost_build::configure().bytes(".");
+    let mut config = tonic_prost_build::configure().bytes(".").boxed(".efc.data.Data.held");
     for message in PRINTED_AS_JSON {
         let derive = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
         config = config.message_attribute(format!(".efc.telemetry.{message}"), derive);

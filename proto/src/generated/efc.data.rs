@@ -229,6 +229,9 @@ pub struct Data {
     /// In the reply to `Transfer`, the download had the source's checksum.
     #[prost(bool, tag = "19")]
     pub is_verified: bool,
+    /// In the reply to `Transfer`, what is left to publish.
+    #[prost(message, optional, boxed, tag = "20")]
+    pub held: ::core::option::Option<::prost::alloc::boxed::Box<HeldCopy>>,
 }
 /// The segments of a small file in shared memory. There are none unless the request set
 /// `by_location` and the file is in memory. A prefetch must also have started the fetch, and its
@@ -812,6 +815,22 @@ pub struct Transfer {
     /// Does not compare the download with the source's checksum.
     #[prost(bool, tag = "8")]
     pub ignores_checksums: bool,
+    /// Leaves the rename, or the completion of the upload, to the caller.
+    #[prost(bool, tag = "9")]
+    pub holds_back: bool,
+}
+/// A copy that nobody can see yet. On a file system, it has its temporary name and no fields.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeldCopy {
+    /// The id of a multipart upload.
+    #[prost(string, tag = "1")]
+    pub upload: ::prost::alloc::string::String,
+    /// The store's receipt for each part.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub etags: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The MD5 of each part as it was sent, in hexadecimal.
+    #[prost(string, repeated, tag = "3")]
+    pub md5s: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// How a read may use the copies that workers keep beside a block's owner (decision 0040). A worker
 /// that is asked for a copy never reads from the origin. It fails if it cannot get one.
