@@ -3,11 +3,14 @@
 //! An open dataset has a session, which keeps it from being deleted. A *bucket* is the name under
 //! which clients find it: `DATASET`, or `DATASET.SNAPSHOT`, because S3 allows no `@`.
 
-use crate::files::path::Names;
+use crate::files::path::{Names, join, parse_key, segment_of};
 use crate::files::{ClientId, FileTree, Status, not_found};
 use crate::keys::Keys;
+use efc_backend::names;
 use efc_client::master::MasterClient;
 use efc_common::cli::LogArgs;
+use efc_common::node::Time;
+use efc_common::policy::Consistency;
 use efc_common::snapshot::AUTO;
 use efc_common::{Error, Kind, Result};
 use efc_source::RunningSource;
@@ -56,10 +59,29 @@ impl ServedBucket {
         }
     }
 
+    /// Returns the path and the status of what an S3 key names. A bucket can have an object with
+    /// the key of a directory, with or without its slash.
+    pub(crate) async fn find_key(&self, key: &str) -> Result<(Vec<String>, Status)> {
+        let path = parse_key(key)?;
+        let status = self.status(&path).await?;
+        let (dir, last) = path.split_last().filter(|_| !key.ends_with('/')).map_or((&path[..], ""), |(l, d)| (d, l));
+        let segment = if last.is_empty() { String::new() } else { segment_of(last) };
+        for is_beside in [false, true].into_iter().filter(|_| status.is_dir) {
+            let other = join(dir, &[&String::from_utf8_lossy(&names::encode(segment.as_bytes(), is_beside))]);
+            match self.status(&other).await {
+                Ok(object) if !object.is_dir => return Ok((other, object)),
+                Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::NameTooLong | Kind::Invalid) => return Err(e),
+                Err(_) => break,
+                Ok(_) => {}
+            }
+        }
+        Ok((path, status))
+    }
+
     /// See [`FileTree::list`].
-    pub(crate) async fn list(&self, path: &Names) -> Result<Vec<String>> {
+    pub(crate) async fn list(&self, path: &Names, walks: bool) -> Result<Vec<String>> {
         match self.tree(path) {
-            Ok((tree, path)) => tree.list(path).await,
+            Ok((tree, path)) => tree.list(path, walks).await,
             Err(e) => Some(self.leads_to(path)).filter(|names| !names.is_empty()).ok_or(e),
         }
     }
@@ -113,8 +135,9 @@ pub(crate) struct Gateway {
     pub(crate) named: BTreeMap<String, String>,
     pub(crate) cluster: MountCluster,
     pub(crate) master: MasterClient,
-    /// Each with the time of its last request.
-    pub(crate) open: Mutex<HashMap<String, (BucketSlot, Instant)>>,
+    pub(crate) started: Time,
+    /// By name, and by whether it is only a view. Each has the time of its last request.
+    pub(crate) open: Mutex<HashMap<(String, bool), (BucketSlot, Instant)>>,
     pub(crate) clients: Mutex<HashMap<String, u32>>,
 }
 
@@ -127,23 +150,22 @@ fn no_bucket(name: &str) -> Error {
 }
 
 impl Gateway {
-    /// Returns the names of the buckets, without those of snapshots.
-    pub(crate) async fn all_buckets(&self) -> Result<Vec<String>> {
-        let mut names = Vec::from_iter(self.named.keys().cloned());
-        if names.is_empty() {
-            names = match self.cluster.trust.own().filter(|own| own.is_tenant()) {
-                Some(own) => own.datasets.iter().map(|permission| permission.dataset.clone()).collect(),
-                None => self.master.list_datasets().await?.into_iter().map(|dataset| dataset.name).collect(),
-            };
-        }
-        Ok(names)
+    /// Returns the buckets without those of snapshots, each with the time of its creation. The
+    /// gateway's start stands in for one that it cannot know.
+    pub(crate) async fn all_buckets(&self) -> Result<BTreeMap<String, Time>> {
+        let ours = |name: &String| (name.clone(), self.started);
+        let created = |ms: u64| Time { secs: (ms / 1000) as i64, nanos: 0 };
+        Ok(match self.cluster.trust.own().filter(|own| own.is_tenant()) {
+            _ if !self.named.is_empty() => self.named.keys().map(ours).collect(),
+            Some(own) => own.datasets.iter().map(|permission| ours(&permission.dataset)).collect(),
+            None => self.master.list_datasets().await?.into_iter().map(|d| (d.name, created(d.created_ms))).collect(),
+        })
     }
 
     /// Returns those that `who` may read.
-    pub(crate) async fn buckets(&self, who: &Requester) -> Result<Vec<String>> {
+    pub(crate) async fn buckets(&self, who: &Requester) -> Result<BTreeMap<String, Time>> {
         let mut names = self.all_buckets().await?;
-        names.retain(|name| self.keys.allow(who.key.as_deref(), dataset_in(name), false));
-        names.sort();
+        names.retain(|name, _| self.keys.allow(who.key.as_deref(), dataset_in(name), false));
         Ok(names)
     }
 
@@ -179,6 +201,16 @@ impl Gateway {
     }
 
     pub(crate) async fn open(&self, name: &str) -> Result<Arc<ServedBucket>> {
+        self.open_as(name, false).await
+    }
+
+    /// Returns the bucket in which to list a whole tree. See [`FileTree::lists_slowly`].
+    pub(crate) async fn for_walks(&self, bucket: Arc<ServedBucket>) -> Result<Arc<ServedBucket>> {
+        let is_slow = bucket.trees.iter().any(|tree| tree.lists_slowly());
+        if is_slow { self.open_as(&bucket.name, true).await } else { Ok(bucket) }
+    }
+
+    async fn open_as(&self, name: &str, is_view: bool) -> Result<Arc<ServedBucket>> {
         let is_name = name.len() < 200
             && name.split('.').all(|part| !part.is_empty())
             // That name would index the source, and store the index there.
@@ -191,16 +223,21 @@ impl Gateway {
         };
         let slot = {
             let mut open = self.open.lock();
-            let (slot, used) = open.entry(name.into()).or_insert_with(|| (Arc::default(), Instant::now()));
+            let (slot, used) = open.entry((name.into(), is_view)).or_insert_with(|| (Arc::default(), Instant::now()));
             *used = Instant::now();
             slot.clone()
         };
         let url = &url;
         let start = |may_write| async move {
-            RunningSource::start_all(&self.settings.spec(url, may_write)?, &self.cluster).await
+            let mut spec = self.settings.spec(url, may_write)?;
+            if is_view && spec.options.masters.is_empty() {
+                // With a cluster, that is the default anyway.
+                spec.options.consistency.get_or_insert(Consistency::Strict(Consistency::default().ttl()));
+            }
+            RunningSource::start_all(&spec, &self.cluster).await
         };
         let open = || async {
-            let may_write = efc_common::source::snapshot_of(url).is_none();
+            let may_write = !is_view && efc_common::source::snapshot_of(url).is_none();
             let sources = match start(may_write).await {
                 // The source or the gateway's certificate may allow only reading.
                 Err(e) if may_write && matches!(e.kind(), Kind::Unsupported | Kind::PermissionDenied) => {
@@ -224,7 +261,7 @@ impl Gateway {
     /// Closes the buckets that no request uses, unless one came within [`IDLE`] and this gateway
     /// `goes_on`. Returns whether none is left.
     pub(crate) async fn close_unused(&self, goes_on: bool) -> bool {
-        let is_unused = |_: &String, (slot, used): &mut (BucketSlot, Instant)| {
+        let is_unused = |_: &(String, bool), (slot, used): &mut (BucketSlot, Instant)| {
             let is_in_use = Arc::strong_count(slot) > 1 || slot.get().is_some_and(ServedBucket::is_in_use);
             !is_in_use && (!goes_on || slot.get().is_none() || used.elapsed() > IDLE)
         };

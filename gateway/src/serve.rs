@@ -13,6 +13,7 @@ use efc_client::master::MasterClient;
 use efc_common::cli::{LogArgs, ServiceArgs, raise_descriptor_limit};
 use efc_common::error::Context as _;
 use efc_common::metrics::{self, counter};
+use efc_common::node::Time;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_source::cluster::MountCluster;
@@ -200,7 +201,7 @@ impl GatewayArgs {
             self.buckets.iter().cloned().collect(),
             Default::default(),
         );
-        let gateway = Arc::new(Gateway { settings, keys, named, cluster, master, open, clients });
+        let gateway = Arc::new(Gateway { settings, keys, named, cluster, master, started: Time::now(), open, clients });
         for (name, url) in &self.buckets {
             gateway.open(name).await.context(format!("cannot open {url}"))?;
         }

@@ -5,8 +5,8 @@
 
 use crate::body::{BodyReader, pieces};
 use crate::buckets::{Gateway, Requester, ServedBucket};
-use crate::files::path::{Names, join, parse};
-use crate::files::{ClientId, Expected, Status};
+use crate::files::path::{Names, is_public, join, parse, unlistable};
+use crate::files::{ClientId, Expected, Status, is_no_file};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::Request;
@@ -164,7 +164,7 @@ async fn dispatch(gateway: &Gateway, request: Request, is_tls: bool) -> Result<R
         (_, Some((name, path))) => (name, path.into()),
         ("GETFILESTATUS", None) => return Ok(Json(json!({ "FileStatus": top("") })).into_response()),
         ("LISTSTATUS", None) => {
-            let all = Vec::from_iter(gateway.buckets(&who).await?.iter().map(|name| top(name)));
+            let all = Vec::from_iter(gateway.buckets(&who).await?.keys().map(|name| top(name)));
             return Ok(Json(json!({ "FileStatuses": { "FileStatus": all } })).into_response());
         }
         _ => return Err(invalid("a path must start with the name of a dataset")),
@@ -216,12 +216,15 @@ impl HdfsCall {
     async fn entries(&self, dir: &Names) -> Result<Vec<(String, Status)>> {
         let describe = |name: String| async move {
             let name = name.trim_end_matches('/').to_string();
+            if !is_public(&name) {
+                return Err(unlistable(&name));
+            }
             match self.bucket.status(&join(dir, &[&name])).await {
-                Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotADirectory | Kind::PermissionDenied) => Ok(None),
+                Err(e) if is_no_file(&e) => Ok(None),
                 status => status.map(|status| Some((name, status))),
             }
         };
-        let names = self.bucket.list(dir).await?;
+        let names = self.bucket.list(dir, false).await?;
         // A link to a directory could lead a recursive listing in a circle.
         let dirs = std::collections::HashSet::<String>::from_iter(
             names.iter().filter_map(|name| Some(name.strip_suffix('/')?.into())),

@@ -6,12 +6,12 @@
 
 use super::change::{new_node, split};
 use super::path::Names;
-use super::read::{Attributes, OpenHandle, XATTR};
-use super::{ClientId, DIR_MODE, FileTree, IfMissing, Pinned, Status, new_id, not_found, while_stale};
+use super::read::OpenHandle;
+use super::{Attributes, ClientId, DIR_MODE, FileTree, IfMissing, Pinned, Status, new_id, not_found, while_stale};
 use crate::body::BodyReader;
 use bytes::Bytes;
 use efc_backend::Right;
-use efc_backend::tree::{Change, NewKind, RenameMode, SetTime};
+use efc_backend::tree::{Change, NewKind, RenameMode};
 use efc_common::acl;
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
@@ -29,6 +29,8 @@ pub(crate) enum Expected {
     Nothing,
     /// A file, which must have this ETag if there is one.
     File(Option<String>),
+    /// Anything but a file with this ETag.
+    Other(String),
 }
 
 /// A file that is being written. Dropping it removes it.
@@ -63,7 +65,7 @@ impl OpenHandle {
         }
     }
 
-    async fn change(&self, change: Change) -> Result<()> {
+    pub(super) async fn change(&self, change: Change) -> Result<()> {
         self.tree.vfs.setattr(&self.by.call(), self.node.id, change, Some(self.fh)).await.map(drop)
     }
 
@@ -143,18 +145,42 @@ impl Draft {
         Ok(())
     }
 
-    /// Stores `attributes` if the source can, and sets the time. Call this after the last write.
-    pub(crate) async fn describe(&self, attributes: &Attributes, mtime: Option<Time>) -> Result<()> {
-        let OpenHandle { tree, node, by, .. } = &*self.file;
-        if !attributes.is_empty() {
-            let json = serde_json::json!(attributes).to_string();
-            match tree.vfs.set_xattr(&by.call(), node.id, XATTR, Some((json.as_bytes(), 0))).await {
-                Err(e) if e.is(Kind::Unsupported) => {}
-                set => set?,
+    /// Adds the file at `path`. The origin copies it if it can.
+    pub(crate) async fn add_file(&mut self, path: &Names) -> Result<()> {
+        let OpenHandle { tree, node, fh, by } = &*self.file;
+        let open =
+            || async { OpenHandle::open(tree, tree.walk(path, IfMissing::Fail).await?, libc::O_RDONLY, *by).await };
+        let file = while_stale(open).await?;
+        let (mut left, mut may_copy) = (0..tree.status_of(&file.node).await?.attr.size, true);
+        while !left.is_empty() {
+            let added = if may_copy {
+                let (from, to) = ((file.fh, left.start), (*fh, self.size));
+                match tree.vfs.copy(&by.call(), node.id, from, to, left.end - left.start).await {
+                    Err(e) if matches!(e.kind(), Kind::Unsupported | Kind::CrossDevice) => {
+                        may_copy = false;
+                        continue;
+                    }
+                    copied => copied?.into(),
+                }
+            } else {
+                let data = Bytes::from(file.read(&left).await?.concat());
+                self.file.write(Some(self.size), data.clone()).await.map(|()| data.len() as u64)?
+            };
+            if added == 0 {
+                return Err(Error::new(Kind::Stale, "the file has changed while it was read"));
             }
+            (left.start, self.size) = (left.start + added, self.size + added);
         }
-        let Some(mtime) = mtime else { return Ok(()) };
-        self.file.change(Change { mtime: Some(SetTime::At(mtime)), ..Change::default() }).await
+        Ok(())
+    }
+
+    /// Stores `attributes` and sets the time of a file for `path`. Call this after the last write.
+    pub(crate) async fn describe(&self, path: &Names, attributes: &Attributes, mtime: Option<Time>) -> Result<()> {
+        if !self.file.tree.kind.is_object_store() && !attributes.is_empty() && self.file.tree.keeps_attributes() {
+            // A write that is still on its way would change the time.
+            self.file.sync().await?;
+        }
+        self.file.describe(path, attributes, mtime).await
     }
 
     /// Gives the file its name, and waits until the origin has it. Creates missing directories if
@@ -177,8 +203,11 @@ impl Draft {
         })
         .await?;
         self.name = None;
-        if file.tree.kind.is_object_store() {
-            file.sync().await?;
+        if file.tree.kind.is_object_store()
+            && let Err(e) = file.sync().await
+        {
+            file.tree.vfs.forget_below(path.join("/").as_bytes()).await?;
+            return Err(e);
         }
         file.tree.status_of(&file.node).await
     }
@@ -200,9 +229,13 @@ impl Draft {
             (Some(old), _) if old.is(libc::S_IFDIR) => Err(Error::new(Kind::IsADirectory, "a directory has this name")),
             (Some(_), Expected::Nothing) => Err(unexpected()),
             (None, Expected::File(_)) => Err(not_found()),
-            (None, Expected::Nothing) => tree.vfs.rename(&by.call(), from, to, RenameMode::NoReplace).await,
-            (Some(old), Expected::File(Some(etag))) => match tree.status_of(old).await? {
-                status if status.etag == *etag => tree.vfs.replace(&by.call(), from, to, status.version).await,
+            (None, Expected::Nothing | Expected::Other(_)) => {
+                tree.vfs.rename(&by.call(), from, to, RenameMode::NoReplace).await
+            }
+            (Some(old), Expected::File(Some(etag)) | Expected::Other(etag)) => match tree.status_of(old).await? {
+                status if (status.etag == *etag) == matches!(expected, Expected::File(_)) => {
+                    tree.vfs.replace(&by.call(), from, to, status.version).await
+                }
                 _ => Err(unexpected()),
             },
             _ => tree.vfs.rename(&by.call(), from, to, RenameMode::Replace).await,

@@ -7,24 +7,28 @@
 //! The lock order is `files`, `removals` and then `dirs`, by ascending node id.
 
 mod change;
+mod described;
 mod draft;
 pub(crate) mod path;
 mod read;
 
+pub(crate) use described::{Attributes, CHECKSUM, MTIME, TAGS, UPLOAD};
 pub(crate) use draft::{Draft, Expected};
-pub(crate) use read::{Attributes, Content};
+pub(crate) use read::Content;
 
 use bytes::Bytes;
 use efc_backend::Right;
 use efc_backend::object::etag_of;
 use efc_common::id::ContentId;
 use efc_common::node::Time;
+use efc_common::own_names::is_own_name;
 use efc_common::source::SourceKind;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::{Caller, DirPage, EntryOut, LockTable, NodeAttr, UPLOAD_PREFIX, Vfs};
 use moka::sync::Cache;
 use path::{Names, is_public};
 use std::collections::VecDeque;
+use std::string::FromUtf8Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -34,6 +38,8 @@ use tokio::sync::RwLock;
 const DIR_MODE: u32 = 0o755;
 /// The most symbolic links in one path, as in Linux.
 const LINKS_MAX: u32 = 40;
+/// The context of an error that a walk has met behind a symbolic link.
+const LINK: &str = "link";
 /// How often a request starts again because its file has changed.
 const ATTEMPTS: usize = 16;
 /// The file system caches only what it has a node for, so recent nodes stay this long.
@@ -148,6 +154,13 @@ pub(crate) fn not_found() -> Error {
     Error::new(Kind::NotFound, "no such file or directory")
 }
 
+/// Returns whether the status of a listed name has failed because that is no file. It has just
+/// gone, or is a special file, or a link that leads nowhere or out of reach.
+pub(crate) fn is_no_file(e: &Error) -> bool {
+    matches!(e.kind(), Kind::NotFound | Kind::NotADirectory)
+        || e.is(Kind::PermissionDenied) && e.context(LINK).is_some()
+}
+
 /// Repeats `attempt` while it finds that a path has changed since its lookup.
 async fn while_stale<T, F: Future<Output = Result<T>>>(mut attempt: impl FnMut() -> F) -> Result<T> {
     for _ in 1..ATTEMPTS {
@@ -190,6 +203,28 @@ impl FileTree {
         self.vfs.is_read_only()
     }
 
+    /// Returns whether this is a bucket that is written under leases. Each of its files costs a
+    /// HEAD, which a read-only view with leases does without.
+    pub(crate) fn lists_slowly(&self) -> bool {
+        self.kind.is_object_store() && !self.is_read_only() && self.vfs.is_strict()
+    }
+
+    /// Returns whether the origin has the content that `status` describes.
+    pub(crate) fn is_stored(&self, status: &Status) -> bool {
+        !self.vfs.source().is_placeholder(&status.version)
+    }
+
+    /// See [`Vfs::volumes_at`].
+    pub(crate) fn volumes_at(&self, path: &Names) -> (bool, bool) {
+        self.vfs.volumes_at(&Vec::from_iter(path.iter().cloned().map(Bytes::from)))
+    }
+
+    /// Checks that the user may create `dir`, or a file in it.
+    pub(crate) async fn permit_creation(&self, dir: &Names) -> Result<()> {
+        let check = || async { self.vfs.permit(self.walk_to_dir(dir, IfMissing::Stop).await?.id, Right::Write).await };
+        while_stale(check).await
+    }
+
     fn pin(&self, entry: EntryOut) -> Pinned {
         let lookup = Arc::new(Lookup(self.vfs.clone(), entry.node));
         Pinned { id: entry.node, attr: entry.attr, _lookup: Some(self.recent.get_with(entry.node, || lookup)) }
@@ -203,7 +238,10 @@ impl FileTree {
 
     /// Finds `path`. It follows a symbolic link only if that stays inside the source.
     async fn walk(&self, path: &Names, if_missing: IfMissing) -> Result<Pinned> {
-        let leaves = || Error::new(Kind::PermissionDenied, "a symbolic link leads out of the dataset, or in a circle");
+        let leaves = || {
+            Error::new(Kind::PermissionDenied, "a symbolic link leads out of the dataset, or in a circle")
+                .with(LINK, "outside")
+        };
         let mut here =
             Pinned { id: Vfs::ROOT, attr: NodeAttr { mode: libc::S_IFDIR, ..NodeAttr::default() }, _lookup: None };
         let (mut above, mut todo, mut links) = (Vec::new(), VecDeque::from(path.to_vec()), 0);
@@ -215,7 +253,8 @@ impl FileTree {
                 here = above.pop().ok_or_else(leaves)?;
                 continue;
             }
-            let next = match (self.child(&here, &name).await?, if_missing) {
+            let found = self.child(&here, &name).await.map_err(|e| if links > 0 { e.with(LINK, "inside") } else { e });
+            let next = match (found?, if_missing) {
                 (Some(next), _) => next,
                 (None, IfMissing::Fail) => return Err(not_found()),
                 (None, IfMissing::Stop) => return Ok(here),
@@ -284,26 +323,32 @@ impl FileTree {
         names
     }
 
-    /// Returns a directory's names that are UTF-8, each with whether it is a directory.
+    /// Returns a directory's names, each with whether it is a directory. One that is not UTF-8 gets
+    /// a NUL, which no path may have.
     async fn entries(&self, path: &Names) -> Result<(Vec<(String, bool)>, Pinned)> {
         while_stale(|| async {
             let dir = self.walk_to_dir(path, IfMissing::Fail).await?;
-            let text = |(name, is_dir)| Some((String::from_utf8(name).ok()?, is_dir));
-            Ok((self.all_names(&dir, usize::MAX).await?.into_iter().filter_map(text).collect(), dir))
+            let unusable = |e: FromUtf8Error| format!("{}\0", String::from_utf8_lossy(e.as_bytes()));
+            let text = |(name, is_dir)| (String::from_utf8(name).unwrap_or_else(unusable), is_dir);
+            Ok((self.all_names(&dir, usize::MAX).await?.into_iter().map(text).collect(), dir))
         })
         .await
     }
 
-    /// Returns the names in a directory in the order of S3 keys. Those of directories end in `/`.
-    pub(crate) async fn list(&self, path: &Names) -> Result<Vec<String>> {
+    /// Returns the sorted names in a directory, which need not be public. Those of directories end
+    /// in `/`. A caller that `walks` will list those too.
+    pub(crate) async fn list(&self, path: &Names, walks: bool) -> Result<Vec<String>> {
         let ((all, dir), mut names) = (self.entries(path).await?, Vec::new());
+        if walks {
+            self.vfs.expect_walk(dir.id).await?;
+        }
         for (name, is_dir) in all {
             let begun = name.strip_prefix(UPLOAD_PREFIX).and_then(begun_at);
             if begun.is_some_and(|at| Time::now().secs - at.secs > DRAFT_SECS_MAX) && !self.is_read_only() {
                 // Another gateway may have been faster.
                 _ = self.remove_in(&dir, &name).await;
             }
-            names.extend(is_public(&name).then(|| if is_dir { name + "/" } else { name }));
+            names.extend((!is_own_name(name.as_bytes())).then(|| if is_dir { name + "/" } else { name }));
         }
         names.sort_unstable();
         Ok(names)

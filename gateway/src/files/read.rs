@@ -1,23 +1,17 @@
 //! Reads files. A response never mixes two versions, and breaks off instead.
 
 use super::path::Names;
-use super::{ClientId, FileTree, IfMissing, Pinned, Status, while_stale};
+use super::{Attributes, ClientId, FileTree, IfMissing, Pinned, Status, while_stale};
 use bytes::Bytes;
 use efc_backend::Right;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::{Buffers, IO_BYTES, ReadAt};
+use futures::future::try_join;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-
-/// The extended attribute that holds [`Attributes`] as JSON.
-pub(super) const XATTR: &[u8] = b"user.efc.http";
-
-/// The HTTP headers that a client has stored with a file, by their names in lower case.
-pub(crate) type Attributes = BTreeMap<String, String>;
 
 /// A file handle, which dropping releases.
 pub(super) struct OpenHandle {
@@ -87,11 +81,6 @@ pub(crate) struct Content {
 }
 
 impl FileTree {
-    /// Returns whether the source can store [`Attributes`].
-    pub(crate) fn keeps_attributes(&self) -> bool {
-        self.vfs.source().keeps_xattr(XATTR)
-    }
-
     /// Opens a file, and reads the range that `pick` chooses within it. The first piece is read at
     /// once, so that most failures come before a response begins.
     pub(crate) async fn read(
@@ -105,12 +94,8 @@ impl FileTree {
             let file = OpenHandle::open(self, self.walk(path, IfMissing::Fail).await?, libc::O_RDONLY, by).await?;
             let status = self.status_of(&file.node).await?;
             let mut range = pick(&status);
-            let first = file.read_unchanged(&mut range, &status).await?;
-            let json = match self.vfs.xattr(file.node.id, XATTR).await {
-                Err(e) if e.is(Kind::Unsupported) => None,
-                json => json?,
-            };
-            let attributes = json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+            let (first, attributes) =
+                try_join(file.read_unchanged(&mut range, &status), file.attributes(path, &status)).await?;
             let rest = stream::try_unfold((file, range, status.clone()), |(file, mut left, status)| async move {
                 let pieces = file.read_unchanged(&mut left, &status).await?;
                 Ok::<_, Error>((!pieces.is_empty()).then(|| (stream::iter(pieces).map(Ok), (file, left, status))))
@@ -118,10 +103,5 @@ impl FileTree {
             Ok(Content { status, attributes, bytes: stream::iter(first).map(Ok).chain(rest.try_flatten()).boxed() })
         })
         .await
-    }
-
-    /// Reads a whole file.
-    pub(crate) async fn read_all(self: &Arc<Self>, path: &Names, by: ClientId) -> Result<Content> {
-        self.read(path, by, &|status| 0..status.attr.size).await
     }
 }

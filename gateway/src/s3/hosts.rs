@@ -46,7 +46,7 @@ impl HostNames {
         let Some((first, rest)) = host.split_once('.').filter(|_| is_unknown) else { return Ok(()) };
         let ask = async {
             let names = tokio::time::timeout(MASTERS_TIMEOUT, gateway.all_buckets()).await;
-            names.is_ok_and(|names| names.is_ok_and(|names| names.iter().any(|name| name == first)))
+            names.is_ok_and(|names| names.is_ok_and(|names| names.contains_key(first)))
         };
         match self.is_dataset.get_with_by_ref(first, ask).await {
             false => Ok(()),

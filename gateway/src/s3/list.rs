@@ -1,14 +1,16 @@
-//! Lists a tree as keys in byte order.
+//! Lists a tree as keys in byte order. A listing fails rather than leave out a file.
 //!
 //! A token holds the last key, so any gateway can continue a listing. The one that has sent it also
 //! keeps its place for a minute, which saves reading and sorting a large directory for every page.
 
-use super::headers::{etag, timestamp};
+use super::headers::{etag, owner, timestamp};
 use super::objects::{EMPTY_ETAG, is_absent};
 use super::{OrRefuse, Reply, S3Door, requester};
 use crate::buckets::ServedBucket;
-use crate::files::path::parse;
+use crate::files::is_no_file;
+use crate::files::path::{parse_key, segment_of, unlistable};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
+use efc_common::error::Context as _;
 use efc_common::{Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use moka::sync::Cache;
@@ -19,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const KEYS_MAX: i32 = 1000;
+const WALK_KEYS_MIN: i32 = 100;
 const CONCURRENT_LOOKUPS: usize = 32;
 const CURSOR_TTL: Duration = Duration::from_secs(60);
 /// The most names in all cursors.
@@ -55,6 +58,7 @@ struct KeyQuery {
     token: Option<String>,
     max: i32,
     encodes: bool,
+    shows_owners: bool,
 }
 
 #[derive(Default)]
@@ -64,19 +68,34 @@ struct KeyPage {
     next: Option<String>,
 }
 
-/// Returns whether a file system denies access to one path. A store's refusal may concern all.
-fn is_hidden(e: &efc_common::Error) -> bool {
-    e.is(Kind::PermissionDenied) && !matches!(e.context("status"), Some("401" | "403"))
+pub(super) fn shown(key: &str, encodes: bool) -> String {
+    if encodes { utf8_percent_encode(key, ESCAPED).to_string() } else { key.into() }
 }
 
-/// Lists the directory `prefix`. An empty one has the empty name, which makes it a key.
-async fn level(bucket: &ServedBucket, prefix: &str) -> Result<OpenDirectory> {
-    let names = match async { bucket.list(&parse(prefix)?).await }.await {
-        Err(e) if is_absent(&e) || e.is(Kind::Invalid) => Vec::new(),
-        Ok(names) if names.is_empty() && !prefix.is_empty() => vec![String::new()],
-        names => names?,
-    };
-    Ok(OpenDirectory { prefix: prefix.into(), names: names.into(), next: 0 })
+impl OpenDirectory {
+    /// Lists the directory `prefix`. An empty one has the empty name, which makes it a key.
+    async fn list(bucket: &ServedBucket, prefix: &str, walks: bool) -> Result<OpenDirectory> {
+        let names = match async { bucket.list(&parse_key(prefix)?, walks).await }.await {
+            Err(e) if is_absent(&e) || e.is(Kind::Invalid) => None,
+            // Every ext4 has this directory, which only root may read.
+            Err(e) if e.is(Kind::PermissionDenied) && prefix == "lost+found/" => None,
+            names => Some(names.context(format!("cannot list {prefix:?}"))?),
+        };
+        // On a NAS, such a name can lack the directory through which its key is found.
+        let is_stray = |name: &str| {
+            let dir = name.strip_suffix("%efc-file").map(|dir| format!("{dir}/"));
+            names.as_ref().zip(dir).is_some_and(|(names, dir)| names.binary_search(&dir).is_err())
+        };
+        let segment = |name: &String| match name.strip_suffix('/') {
+            _ if is_stray(name) => format!("{name}\0"),
+            Some(dir) => segment_of(dir) + "/",
+            None => segment_of(name),
+        };
+        let mut segments = Vec::from_iter(names.iter().flatten().map(segment));
+        segments.extend(names.is_some_and(|names| names.is_empty() && !prefix.is_empty()).then(String::new));
+        segments.sort_unstable();
+        Ok(OpenDirectory { prefix: prefix.into(), names: segments.into(), next: 0 })
+    }
 }
 
 impl KeyQuery {
@@ -90,17 +109,31 @@ impl KeyQuery {
             .filter(|max| *max >= 0)
             .ok_or_else(|| s3_error!(InvalidArgument, "max-keys is negative"))?;
         let [prefix, delimiter] = [prefix, delimiter].map(|text| text.clone().unwrap_or_default());
-        Ok(KeyQuery { prefix, delimiter, after: String::new(), token: None, max, encodes: encoding.is_some() })
+        Ok(KeyQuery {
+            prefix,
+            delimiter,
+            after: String::new(),
+            token: None,
+            max,
+            encodes: encoding.is_some(),
+            shows_owners: true,
+        })
+    }
+
+    /// Returns whether the client is going through a whole tree, and not merely probing it.
+    fn walks(&self) -> bool {
+        self.delimiter != "/" && self.max >= WALK_KEYS_MIN
     }
 
     fn shown(&self, text: &str) -> Option<String> {
-        Some(if self.encodes { utf8_percent_encode(text, ESCAPED).to_string() } else { text.into() })
+        Some(shown(text, self.encodes))
     }
 
     /// Returns the next keys and common prefixes, each with whether it is such a prefix. `levels`
     /// is empty afterwards if there are no more.
     async fn advance(&self, bucket: &ServedBucket, levels: &mut Vec<OpenDirectory>) -> Result<Vec<(String, bool)>> {
-        let mut found = Vec::<(String, bool)>::new();
+        let (mut found, check) =
+            (Vec::<(String, bool)>::new(), |key: &str| parse_key(key).map_err(|_| unlistable(key)));
         while let Some(here) = levels.last_mut() {
             let Some(name) = here.names.get(here.next) else {
                 levels.pop();
@@ -114,17 +147,15 @@ impl KeyQuery {
             let last = found.last().map_or(&self.after, |(last, _)| last);
             if is_dir && end.is_none() {
                 if key > *last || last.starts_with(&key) {
-                    match level(bucket, &key).await {
-                        // A directory such as `lost+found` must not hide the rest.
-                        Err(e) if is_hidden(&e) => {}
-                        below => levels.push(below?),
-                    }
+                    check(&key)?;
+                    levels.push(OpenDirectory::list(bucket, &key, self.walks()).await?);
                 }
             } else if item > last.as_str() {
                 if found.len() >= self.max.min(KEYS_MAX) as usize {
                     here.next -= 1;
                     break;
                 }
+                check(&key)?;
                 found.push((item.into(), end.is_some()));
             }
         }
@@ -133,10 +164,10 @@ impl KeyQuery {
 
     /// Returns `None` for what is neither a file nor an empty directory, or has just gone.
     async fn describe(&self, bucket: &ServedBucket, key: String) -> Result<Option<Object>> {
-        let mut status = match bucket.status(&parse(&key)?).await {
-            Err(e) if is_absent(&e) || is_hidden(&e) => return Ok(None),
-            Ok(status) if status.is_dir != key.ends_with('/') => return Ok(None),
-            status => status?,
+        let mut status = match bucket.find_key(&key).await.map(|(_, status)| status) {
+            Err(e) if is_no_file(&e) => return Ok(None),
+            Ok(status) if status.is_dir && !key.ends_with('/') => return Ok(None),
+            status => status.context(format!("cannot list {key:?}"))?,
         };
         if status.is_dir {
             (status.attr.size, status.etag) = (0, EMPTY_ETAG.into());
@@ -146,16 +177,20 @@ impl KeyQuery {
             size: Some(status.attr.size as i64),
             e_tag: etag(&status),
             last_modified: Some(timestamp(status.attr.mtime)),
+            owner: owner(status.attr.uid).filter(|_| self.shows_owners),
             storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
             ..Default::default()
         }))
     }
 
-    async fn page(&self, cursors: &Cursors, bucket: &ServedBucket, token_of: fn(String) -> String) -> Result<KeyPage> {
+    async fn page(&self, door: &S3Door, bucket: Arc<ServedBucket>, token_of: fn(String) -> String) -> Result<KeyPage> {
+        let (cursors, bucket) =
+            (&door.cursors, &*if self.walks() { door.gateway.for_walks(bucket).await? } else { bucket });
+        let top = &self.prefix[..self.prefix.rfind('/').map_or(0, |at| at + 1)];
         let cursor = |token: &String| [&bucket.name, &self.prefix, &self.delimiter, token].map(String::clone);
         let mut levels = match self.token.as_ref().and_then(|token| cursors.remove(&cursor(token))) {
             Some(levels) => levels,
-            None => vec![level(bucket, &self.prefix[..self.prefix.rfind('/').map_or(0, |at| at + 1)]).await?],
+            None => vec![OpenDirectory::list(bucket, top, self.walks() && top == self.prefix).await?],
         };
         let found = self.advance(bucket, &mut levels).await?;
         let next = found.last().filter(|_| !levels.is_empty()).map(|(last, _)| token_of(last.clone()));
@@ -175,7 +210,7 @@ pub(super) async fn first_version(door: &S3Door, request: S3Request<ListObjectsI
     let ((bucket, _), input) = (door.open(requester(&request), &request.input.bucket, false).await?, request.input);
     let mut query = KeyQuery::new(&input.prefix, &input.delimiter, input.max_keys, &input.encoding_type)?;
     (query.after, query.token) = (input.marker.clone().unwrap_or_default(), input.marker);
-    let page = query.page(&door.cursors, &bucket, |last| last).await.s3()?;
+    let page = query.page(door, bucket, |last| last).await.s3()?;
     Ok(S3Response::new(ListObjectsOutput {
         name: Some(input.bucket),
         // Clients do not decode the prefix of this version.
@@ -198,6 +233,7 @@ pub(super) async fn second_version(
 ) -> Reply<ListObjectsV2Output> {
     let ((bucket, _), input) = (door.open(requester(&request), &request.input.bucket, false).await?, request.input);
     let mut query = KeyQuery::new(&input.prefix, &input.delimiter, input.max_keys, &input.encoding_type)?;
+    query.shows_owners = input.fetch_owner == Some(true);
     query.token = input.continuation_token.clone().filter(|token| !token.is_empty());
     let last_in = |token: &String| String::from_utf8(BASE64.decode(token).ok()?.get(TOKEN_ID_BYTES..)?.into()).ok();
     query.after = match &query.token {
@@ -207,7 +243,7 @@ pub(super) async fn second_version(
         None => input.start_after.clone().unwrap_or_default(),
     };
     let token_of = |last: String| BASE64.encode([&rand::random::<[u8; TOKEN_ID_BYTES]>(), last.as_bytes()].concat());
-    let page = query.page(&door.cursors, &bucket, token_of).await.s3()?;
+    let page = query.page(door, bucket, token_of).await.s3()?;
     Ok(S3Response::new(ListObjectsV2Output {
         name: Some(input.bucket),
         prefix: query.shown(&query.prefix),

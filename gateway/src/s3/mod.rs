@@ -10,12 +10,15 @@ mod limits;
 mod list;
 mod multipart;
 mod objects;
+mod tags;
+mod uploads;
 
 use crate::buckets::{Gateway, Requester, ServedBucket};
-use crate::files::ClientId;
+use crate::files::{ClientId, TAGS};
 use async_trait::async_trait;
 use efc_common::{Error, Kind};
-use http::header::AUTHORIZATION;
+use efc_vfs::LockTable;
+use http::header::{AUTHORIZATION, CONTENT_RANGE, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
@@ -26,17 +29,23 @@ use s3s::{Body, S3, S3Error, S3ErrorCode, S3Request, S3Response, S3Result, s3_er
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-/// The starts of the headers that ask for a protection which the gateway cannot give, or for a
+/// The starts of the headers that ask for something that the gateway cannot give, or for a
 /// partial write, which would replace the file if the header were ignored.
-const REFUSED: [&str; 4] =
-    ["x-amz-server-side-encryption", "x-amz-object-lock-", "x-amz-write-offset-bytes", "content-range"];
+const REFUSED: [&str; 5] = [
+    "x-amz-website-",
+    "x-amz-server-side-encryption",
+    "x-amz-object-lock-",
+    "x-amz-write-offset-bytes",
+    "content-range",
+];
 /// The starts of all parameters of a plain write. The library takes any call that it does not know,
 /// such as RenameObject, for such a write.
 const PLAIN: [&str; 7] = ["x-id", "x-amz-", "awsaccesskeyid", "signature", "expires", "content-", "versionid"];
 
 /// The operations that need a key which may write, and that use PUT or POST.
-const WRITES: [&str; 7] = [
+const WRITES: [&str; 8] = [
     "PutObject",
+    "PutObjectTagging",
     "CopyObject",
     "DeleteObjects",
     "CreateMultipartUpload",
@@ -45,6 +54,9 @@ const WRITES: [&str; 7] = [
     "CompleteMultipartUpload",
 ];
 
+/// The longest life of a presigned URL, as on Amazon S3.
+const PRESIGNED_SECS_MAX: u64 = 7 * 86_400;
+
 type Reply<T> = S3Result<S3Response<T>>;
 
 #[derive(Clone)]
@@ -52,10 +64,13 @@ struct S3Door {
     gateway: Arc<Gateway>,
     cursors: list::Cursors,
     hosts: hosts::HostNames,
+    /// By upload. A repeated completion waits for the first.
+    completions: Arc<LockTable<String>>,
 }
 
 pub(crate) fn service(gateway: Arc<Gateway>, domains: &[String]) -> S3Service {
-    let door = S3Door { gateway, cursors: list::new_cursors(), hosts: hosts::HostNames::new(domains) };
+    let (cursors, hosts) = (list::new_cursors(), hosts::HostNames::new(domains));
+    let door = S3Door { gateway, cursors, hosts, completions: Arc::default() };
     let mut service = S3ServiceBuilder::new(door.clone());
     service.set_host(door.hosts.clone());
     service.set_auth(door.clone());
@@ -67,16 +82,36 @@ pub(crate) fn service(gateway: Arc<Gateway>, domains: &[String]) -> S3Service {
 pub(crate) async fn answer(service: &S3Service, request: Request<axum::body::Body>) -> Response<Body> {
     let failed =
         || Response::builder().status(StatusCode::INTERNAL_SERVER_ERROR).body(Body::empty()).unwrap_or_default();
-    let refuse = |e: S3Error| e.to_http_response().unwrap_or_else(|_| failed());
+    let refuse = |e: S3Error| finished(e.to_http_response().unwrap_or_else(|_| failed()));
     let ((head, body), admission) = (request.into_parts(), Arc::default());
     if let Err(e) = limits::check(&head) {
         return refuse(e);
     }
     let body = Body::http_body_unsync(limits::bounded(&head, body, &admission));
-    let mut response = service.call(Request::from_parts(head, body)).await.unwrap_or_else(|_| failed());
-    objects::add_object_size(&mut response);
+    let response = finished(service.call(Request::from_parts(head, body)).await.unwrap_or_else(|_| failed()));
     let excess = admission.lock().excess.take();
     excess.map_or(response, |limit| refuse(s3_error!(MaxMessageLengthExceeded, "{limit}")))
+}
+
+/// Adds what the library leaves out: the request's id, and the object's size in the refusal of a
+/// range. The AWS CRT reads with ranges, and knows an empty object only by that.
+fn finished(mut response: Response<Body>) -> Response<Body> {
+    let id = format!("{:016X}", rand::random::<u64>());
+    let document = response.body().bytes().filter(|body| response.status().as_u16() >= 400 && !body.is_empty());
+    if let Some(document) = document {
+        let size =
+            response.headers().get(CONTENT_RANGE).and_then(|range| range.to_str().ok()?.strip_prefix("bytes */"));
+        let size = size.map(|size| format!("<ActualObjectSize>{size}</ActualObjectSize>")).unwrap_or_default();
+        let end = format!("<RequestId>{id}</RequestId>{size}</Error>");
+        *response.body_mut() = String::from_utf8_lossy(&document).replace("</Error>", &end).into();
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+    }
+    // It also ignores the status of a HEAD.
+    if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+    }
+    response.headers_mut().extend(headers::encode([("x-amz-request-id".into(), id)].into()));
+    response
 }
 
 /// Translates an error of the file system.
@@ -193,6 +228,14 @@ impl S3Access for S3Door {
                 return Err(s3_error!(NotImplemented, "the header {name} is not supported"));
             }
         }
+        if !matches!(text("x-amz-storage-class"), "" | "STANDARD") {
+            return Err(s3_error!(InvalidStorageClass, "a dataset has only the class STANDARD"));
+        }
+        if parameter("X-Amz-Expires").is_some_and(|secs| secs.parse().is_ok_and(|secs: u64| secs > PRESIGNED_SECS_MAX))
+        {
+            return Err(s3_error!(AuthorizationQueryParametersError, "a presigned URL may last seven days"));
+        }
+        tags::check(text(TAGS))?;
         if parameter("versionId").is_some_and(|id| id != "null")
             || parameter("partNumber").is_some_and(|n| n != "1") && request.method() != Method::PUT
         {
@@ -205,7 +248,11 @@ impl S3Access for S3Door {
 #[async_trait]
 impl S3 for S3Door {
     async fn list_buckets(&self, request: S3Request<ListBucketsInput>) -> Reply<ListBucketsOutput> {
-        let bucket = |name| Bucket { name: Some(name), creation_date: Some(Timestamp::default()), bucket_region: None };
+        let bucket = |(name, created)| Bucket {
+            name: Some(name),
+            creation_date: Some(headers::timestamp(created)),
+            bucket_region: None,
+        };
         let buckets = self.gateway.buckets(&requester(&request)).await.s3()?.into_iter().map(bucket).collect();
         Ok(S3Response::new(ListBucketsOutput { buckets: Some(buckets), ..Default::default() }))
     }
@@ -235,6 +282,14 @@ impl S3 for S3Door {
         }
     }
 
+    async fn delete_bucket(&self, request: S3Request<DeleteBucketInput>) -> Reply<DeleteBucketOutput> {
+        let (bucket, _) = self.open(requester(&request), &request.input.bucket, true).await?;
+        Err(match bucket.list(&[], false).await.s3()?.is_empty() {
+            true => s3_error!(AccessDenied, "a bucket is a dataset; use `efc dataset delete`"),
+            false => s3_error!(BucketNotEmpty, "the dataset has files"),
+        })
+    }
+
     async fn list_objects(&self, request: S3Request<ListObjectsInput>) -> Reply<ListObjectsOutput> {
         list::first_version(self, request).await
     }
@@ -251,11 +306,19 @@ impl S3 for S3Door {
         objects::head(self, request).await
     }
 
-    /// The AWS CLI asks for the tags of a large object before it copies that.
     async fn get_object_tagging(&self, request: S3Request<GetObjectTaggingInput>) -> Reply<GetObjectTaggingOutput> {
-        let request =
-            request.map_input(|input| HeadObjectInput { bucket: input.bucket, key: input.key, ..Default::default() });
-        objects::head(self, request).await.map(|_| S3Response::new(Default::default()))
+        tags::get(self, request).await
+    }
+
+    async fn put_object_tagging(&self, request: S3Request<PutObjectTaggingInput>) -> Reply<PutObjectTaggingOutput> {
+        tags::set(self, &request, [&request.input.bucket, &request.input.key], &request.input.tagging.tag_set).await
+    }
+
+    async fn delete_object_tagging(
+        &self,
+        request: S3Request<DeleteObjectTaggingInput>,
+    ) -> Reply<DeleteObjectTaggingOutput> {
+        tags::set(self, &request, [&request.input.bucket, &request.input.key], &[]).await
     }
 
     async fn put_object(&self, request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {

@@ -1,159 +1,31 @@
-//! Multipart uploads. Their parts are hidden files of the dataset, so any gateway can take the
-//! next.
-//!
-//! An upload is a directory with the file [`INFO`] and a file `NUMBER-MD5` for each part.
+//! The calls of multipart uploads. `uploads` keeps their state.
 
-use super::checksums::Checksums;
+use super::checksums::{Checksums, NAMES, TYPE};
 use super::headers::{self, ReadConditions, etag, timestamp};
-use super::objects::{is_absent, open_original, place, receive};
-use super::{OrRefuse, Reply, S3Door, refusal, requester};
-use crate::buckets::ServedBucket;
-use crate::files::path::join;
-use crate::files::{Attributes, ClientId, Draft, Expected, FileTree, Status, begun_at, new_id};
-use bytes::Bytes;
+use super::objects::{open_original, place, receive};
+use super::uploads::{StoredPart, UploadInfo, UploadPlace, find_all, parse_id};
+use super::{OrRefuse, Reply, S3Door, checksums, list, requester};
+use crate::files::{Attributes, Status};
 use efc_common::node::Time;
-use efc_common::{Kind, Result};
-use efc_vfs::UPLOAD_PREFIX;
-use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use efc_common::user::User;
+use futures::{FutureExt, TryStreamExt};
 use http::HeaderMap;
 use s3s::dto::*;
 use s3s::{S3Error, S3Request, S3Response, S3Result, s3_error};
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::time::Duration;
 
-const INFO: &str = "info";
-const INFO_BYTES_MAX: u64 = 1 << 20;
-const PARTS_MAX: i32 = 10_000;
 const PART_BYTES_MIN: u64 = 5 << 20;
-/// The next upload removes one that began this long ago.
-const UPLOAD_SECS_MAX: i64 = 7 * 86_400;
-/// Assembling more than this may outlast a client's patience, so the response begins at once.
-const PROMPT_BYTES_MAX: u64 = 256 << 20;
-const CONCURRENT_LOOKUPS: usize = 16;
+/// After this, the response to a completion begins, and blanks keep the client waiting. An error
+/// can then only be in its body.
+const PROMPT_TIME: Duration = Duration::from_secs(2);
 
-#[derive(Serialize, Deserialize)]
-struct UploadInfo {
-    key: String,
-    attributes: Attributes,
-}
-
-struct PartUpload {
-    tree: Arc<FileTree>,
-    dir: Vec<String>,
-    /// Where the file goes.
-    path: Vec<String>,
-    attributes: Attributes,
-    by: ClientId,
-}
-
-/// Each user has a directory of its own, because nobody else may enter it.
-fn all_uploads() -> Vec<String> {
-    vec![format!("{UPLOAD_PREFIX}s-{}", efc_common::user::User::own().uid)]
-}
-
-fn no_upload() -> S3Error {
-    s3_error!(NoSuchUpload, "the upload has been completed or aborted, or has never begun")
-}
-
-async fn ids(tree: &FileTree) -> Result<Vec<String>> {
-    match tree.list(&all_uploads()).await {
-        Err(e) if is_absent(&e) => Ok(Vec::new()),
-        names => Ok(names?.iter().map(|name| name.trim_end_matches('/').into()).collect()),
-    }
-}
-
-async fn read_info(tree: &Arc<FileTree>, id: &str, by: ClientId) -> Result<Option<UploadInfo>> {
-    match tree.read(&join(&all_uploads(), &[id, INFO]), by, &|status| 0..status.attr.size.min(INFO_BYTES_MAX)).await {
-        Err(e) if is_absent(&e) => Ok(None),
-        content => Ok(serde_json::from_slice(&content?.bytes.try_collect::<Vec<_>>().await?.concat()).ok()),
-    }
-}
-
-impl PartUpload {
-    async fn find((bucket, by): (Arc<ServedBucket>, ClientId), key: &str, id: &str) -> S3Result<PartUpload> {
-        let (tree, path) = place(&bucket, key)?;
-        begun_at(id).ok_or_else(no_upload)?;
-        let info = read_info(tree, id, by).await.s3()?.filter(|info| info.key == key).ok_or_else(no_upload)?;
-        Ok(PartUpload { tree: tree.clone(), dir: join(&all_uploads(), &[id]), path, attributes: info.attributes, by })
-    }
-
-    /// Returns the number and the MD5 of each part, in order.
-    async fn parts(&self) -> S3Result<Vec<(i32, String)>> {
-        let part =
-            |name: String| name.split_once('-').and_then(|(number, md5)| Some((number.parse().ok()?, md5.into())));
-        Ok(self.tree.list(&self.dir).await.map_err(Self::gone)?.into_iter().filter_map(part).collect())
-    }
-
-    fn gone(e: efc_common::Error) -> S3Error {
-        if is_absent(&e) { no_upload() } else { refusal(e) }
-    }
-
-    fn part_path(&self, (number, md5): &(i32, String)) -> Vec<String> {
-        join(&self.dir, &[&format!("{number:05}-{md5}")])
-    }
-
-    async fn statuses(&self, parts: &[(i32, String)]) -> S3Result<Vec<Status>> {
-        let paths = Vec::from_iter(parts.iter().map(|part| self.part_path(part)));
-        let all =
-            stream::iter(paths).map(|path| async move { self.tree.status(&path).await }).buffered(CONCURRENT_LOOKUPS);
-        all.try_collect().await.map_err(Self::gone)
-    }
-
-    async fn draft(&self, number: i32) -> S3Result<Draft> {
-        if !(1..=PARTS_MAX).contains(&number) {
-            return Err(s3_error!(InvalidArgument, "a part needs a number from 1 to {PARTS_MAX}"));
-        }
-        self.tree.draft(&join(&self.dir, &[INFO]), Some(0o644), self.by).await.s3()
-    }
-
-    /// Stores a part, in place of any earlier one with its number.
-    async fn add(&self, draft: Draft, part: (i32, String)) -> S3Result<Option<ETag>> {
-        draft.publish(&self.part_path(&part), &Expected::Anything, false).await.map_err(Self::gone)?;
-        for old in self.parts().await?.iter().filter(|old| old.0 == part.0 && old.1 != part.1) {
-            // The end of the upload removes what stays.
-            _ = self.tree.remove_file(&self.part_path(old)).await;
-        }
-        Ok(Some(ETag::Strong(part.1)))
-    }
-
-    async fn assemble(
-        self,
-        parts: Vec<(i32, String)>,
-        mut sums: Checksums,
-        expected: Expected,
-    ) -> S3Result<(Status, HeaderMap)> {
-        let mut draft = self.tree.draft(&self.path, None, self.by).await.s3()?;
-        for part in &parts {
-            let (content, mut own) = (
-                self.tree.read_all(&self.part_path(part), self.by).await.map_err(Self::gone)?,
-                Checksums::new(&HeaderMap::new(), true),
-            );
-            draft
-                .write(
-                    content
-                        .bytes
-                        .inspect_ok(|piece| [&mut sums, &mut own].into_iter().for_each(|sum| sum.update(piece))),
-                )
-                .await
-                .s3()?;
-            if own.verify(None)?.1 != part.1 {
-                return Err(s3_error!(InvalidPart, "part {} has been damaged; upload it again", part.0));
-            }
-        }
-        let confirmed = sums.verify(None)?.0;
-        draft.describe(&self.attributes, headers::mtime(&self.attributes)).await.s3()?;
-        let status = draft.publish(&self.path, &expected, true).await.s3()?;
-        if let Err(e) = self.remove().await {
-            tracing::warn!(error = %e, "cannot remove the parts of an upload");
-        }
-        Ok((status, confirmed))
-    }
-
-    async fn remove(&self) -> Result<()> {
-        self.tree.remove_file(&join(&self.dir, &[INFO])).await?;
-        // A part may still be arriving.
-        self.tree.remove_all(&self.dir).await.or_else(|e| if e.is(Kind::NotEmpty) { Ok(()) } else { Err(e) })
-    }
+async fn find<T>(
+    door: &S3Door,
+    request: &S3Request<T>,
+    [bucket, key, id]: [&str; 3],
+) -> S3Result<(UploadPlace, UploadInfo)> {
+    let upload = UploadPlace::new(door.open(requester(request), bucket, true).await?, key, id)?;
+    upload.info(key).await.map(|info| (upload, info))
 }
 
 pub(super) async fn begin(
@@ -161,55 +33,51 @@ pub(super) async fn begin(
     request: S3Request<CreateMultipartUploadInput>,
 ) -> Reply<CreateMultipartUploadOutput> {
     let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, true).await?, request.input);
-    let ((tree, _), id) = (place(&bucket, &input.key)?, new_id());
+    let (tree, path) = place(&bucket, &input.key)?;
     if input.key.ends_with('/') {
         return Err(s3_error!(InvalidArgument, "a key that ends in a slash is a directory, and has no content"));
     }
-    let info =
-        serde_json::json!(UploadInfo { key: input.key.clone(), attributes: headers::to_store(&request.headers) });
-    let create = async {
-        let is_old = |id: &&String| begun_at(id).is_some_and(|at| Time::now().secs - at.secs > UPLOAD_SECS_MAX);
-        for old in ids(tree).await?.iter().filter(is_old).cloned().collect::<Vec<_>>() {
-            // Another gateway may be doing the same.
-            _ = tree.remove_all(&join(&all_uploads(), &[&old])).await;
-        }
-        let path = join(&all_uploads(), &[&id, INFO]);
-        tree.make_dirs(&path[..2], 0o700).await?;
-        let mut draft = tree.draft(&path, None, by).await?;
-        draft.write(stream::iter([Ok(Bytes::from(info.to_string()))])).await?;
-        draft.publish(&path, &Expected::Anything, false).await
-    };
-    create.await.s3()?;
-    let (checksum_algorithm, checksum_type) = (input.checksum_algorithm, input.checksum_type);
-    let (bucket, key, upload_id) = (Some(input.bucket), Some(input.key), Some(id));
+    let checksum = checksums::UploadChecksum::new(
+        input.checksum_algorithm.as_ref().map(ChecksumAlgorithm::as_str),
+        input.checksum_type.as_ref().map(ChecksumType::as_str),
+    )?;
+    let info = UploadInfo { key: input.key.clone(), attributes: headers::to_store(&request.headers), checksum };
     Ok(S3Response::new(CreateMultipartUploadOutput {
-        bucket,
-        key,
-        upload_id,
-        checksum_algorithm,
-        checksum_type,
+        upload_id: Some(UploadPlace::begin(tree, &path, &info, by).await.s3()?),
+        bucket: Some(input.bucket),
+        key: in_xml(input.key),
+        checksum_type: input.checksum_algorithm.as_ref().map(|_| ChecksumType::from_static(info.checksum.kind())),
+        checksum_algorithm: input.checksum_algorithm,
         ..Default::default()
     }))
 }
 
+/// XML has no control characters, and a response must not fail after its work is done.
+fn in_xml(key: String) -> Option<String> {
+    Some(key).filter(|key| !key.contains(char::is_control))
+}
+
+fn initiator() -> Option<Initiator> {
+    headers::owner(User::own().uid).map(|Owner { id, display_name }| Initiator { id, display_name })
+}
+
+fn stored_part(number: i32, info: &UploadInfo, (sums, md5): &(Attributes, String)) -> StoredPart {
+    StoredPart { number, md5: md5.clone(), sum: sums.get(&info.checksum.name).cloned().unwrap_or_default() }
+}
+
 pub(super) async fn upload(door: &S3Door, mut request: S3Request<UploadPartInput>) -> Reply<UploadPartOutput> {
     let (body, input) = (request.input.body.take(), &request.input);
-    let upload =
-        PartUpload::find(door.open(requester(&request), &input.bucket, true).await?, &input.key, &input.upload_id)
-            .await?;
+    let (upload, info) = find(door, &request, [&input.bucket, &input.key, &input.upload_id]).await?;
     let mut draft = upload.draft(input.part_number).await?;
-    let (confirmed, md5) = receive(&mut draft, body, &request, true).await?;
-    Ok(S3Response::with_headers(
-        UploadPartOutput { e_tag: upload.add(draft, (input.part_number, md5)).await?, ..Default::default() },
-        confirmed,
-    ))
+    let sums = receive(&mut draft, body, &request, Checksums::new(&request.headers, Some(&info.checksum))).await?;
+    upload.add(draft, &stored_part(input.part_number, &info, &sums)).await?;
+    let output = UploadPartOutput { e_tag: Some(ETag::Strong(sums.1)), ..Default::default() };
+    Ok(S3Response::with_headers(output, headers::encode(sums.0)))
 }
 
 pub(super) async fn copy(door: &S3Door, request: S3Request<UploadPartCopyInput>) -> Reply<UploadPartCopyOutput> {
     let input = &request.input;
-    let upload =
-        PartUpload::find(door.open(requester(&request), &input.bucket, true).await?, &input.key, &input.upload_id)
-            .await?;
+    let (upload, info) = find(door, &request, [&input.bucket, &input.key, &input.upload_id]).await?;
     let wanted = match input.copy_source_range.as_deref().map(Range::parse) {
         None => None,
         Some(Ok(Range::Int { first, last: Some(last) })) => Some(first..last.saturating_add(1)),
@@ -227,30 +95,66 @@ pub(super) async fn copy(door: &S3Door, request: S3Request<UploadPartCopyInput>)
     })
     .await?;
     within(original.status.attr.size).ok_or_else(|| s3_error!(InvalidRange, "the range ends after the source"))?;
-    let (mut draft, mut sums) = (upload.draft(input.part_number).await?, Checksums::new(&HeaderMap::new(), true));
+    let (mut draft, mut sums) =
+        (upload.draft(input.part_number).await?, Checksums::new(&HeaderMap::new(), Some(&info.checksum)));
     draft.write(original.bytes.inspect_ok(|piece| sums.update(piece))).await.s3()?;
-    let e_tag = upload.add(draft, (input.part_number, sums.verify(None)?.1)).await?;
-    let result = CopyPartResult { e_tag, last_modified: Some(timestamp(Time::now())), ..Default::default() };
+    let part = stored_part(input.part_number, &info, &sums.verify(None)?);
+    upload.add(draft, &part).await?;
+    let [checksum_crc32, checksum_crc32c, checksum_crc64nvme, checksum_sha1, checksum_sha256] =
+        info.checksum.fields(&part.sum);
+    let (e_tag, last_modified) = (Some(ETag::Strong(part.md5)), Some(timestamp(Time::now())));
+    let result = CopyPartResult {
+        e_tag,
+        last_modified,
+        checksum_crc32,
+        checksum_crc32c,
+        checksum_crc64nvme,
+        checksum_sha1,
+        checksum_sha256,
+    };
     Ok(S3Response::new(UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() }))
 }
 
-pub(super) async fn complete(
-    door: &S3Door,
-    request: S3Request<CompleteMultipartUploadInput>,
-) -> Reply<CompleteMultipartUploadOutput> {
-    let (opened, input) = (door.open(requester(&request), &request.input.bucket, true).await?, request.input);
-    let upload = PartUpload::find(opened, &input.key, &input.upload_id).await?;
-    let named =
-        |part: CompletedPart| (part.part_number.unwrap_or(0), part.e_tag.map(ETag::into_value).unwrap_or_default());
-    let parts = Vec::from_iter(input.multipart_upload.and_then(|all| all.parts).into_iter().flatten().map(named));
-    let stored = upload.parts().await?;
-    if parts.is_empty() {
+/// Returns the stored parts that a client has named.
+fn select(mut stored: Vec<StoredPart>, named: &[CompletedPart], info: &UploadInfo) -> S3Result<Vec<StoredPart>> {
+    if named.is_empty() {
         return Err(s3_error!(MalformedXML, "an upload needs a part"));
-    } else if !parts.is_sorted_by(|a, b| a.0 < b.0) {
+    } else if !named.is_sorted_by(|a, b| a.part_number < b.part_number) {
         return Err(s3_error!(InvalidPartOrder, "the parts must be in ascending order"));
-    } else if let Some((number, _)) = parts.iter().find(|part| stored.binary_search(part).is_err()) {
-        return Err(s3_error!(InvalidPart, "part {number} is missing, or has another ETag"));
     }
+    let find = |part: &StoredPart| named.binary_search_by_key(&Some(part.number), |named| named.part_number).ok();
+    stored.retain(|part| {
+        find(part).map(|at| &named[at]).is_some_and(|named| {
+            let sums = [
+                &named.checksum_crc32,
+                &named.checksum_crc32c,
+                &named.checksum_crc64nvme,
+                &named.checksum_sha1,
+                &named.checksum_sha256,
+            ];
+            let agrees =
+                |(stated, own): (&Option<String>, Option<String>)| stated.is_none() || own.is_none() || *stated == own;
+            named.e_tag.as_ref().is_some_and(|etag| etag.value() == part.md5)
+                && sums.into_iter().zip(info.checksum.fields(&part.sum)).all(agrees)
+        })
+    });
+    let is_missing =
+        |(at, named): &(usize, &CompletedPart)| stored.get(*at).map(|part| part.number) != named.part_number;
+    match named.iter().enumerate().find(is_missing).map(|(_, named)| named.part_number.unwrap_or(0)) {
+        None if stored.len() == named.len() => Ok(stored),
+        number => {
+            Err(s3_error!(InvalidPart, "part {} is missing, or has another ETag or checksum", number.unwrap_or(0)))
+        }
+    }
+}
+
+async fn finish(
+    upload: &UploadPlace,
+    request: &S3Request<CompleteMultipartUploadInput>,
+) -> S3Result<(Status, Attributes)> {
+    let (input, info) = (&request.input, upload.info(&request.input.key).await?);
+    let named = input.multipart_upload.as_ref().and_then(|all| all.parts.as_deref()).unwrap_or_default();
+    let parts = select(upload.parts().await?, named, &info)?;
     let sizes = Vec::from_iter(upload.statuses(&parts).await?.iter().map(|status| status.attr.size));
     let size = sizes.iter().sum::<u64>();
     if sizes.iter().rev().skip(1).any(|size| *size < PART_BYTES_MIN) {
@@ -258,36 +162,55 @@ pub(super) async fn complete(
     } else if input.mpu_object_size.is_some_and(|stated| stated as u64 != size) {
         return Err(s3_error!(InvalidRequest, "the parts have {size} bytes"));
     }
-    // Any other checksum is one of the parts' checksums, which have been verified.
-    let mut stated = request.headers;
-    stated.remove("content-md5");
-    if input.checksum_type.is_none_or(|kind| kind.as_str() != ChecksumType::FULL_OBJECT) {
-        stated.clear();
+    let sum = info.checksum.join(parts.iter().map(|part| &part.sum[..]).zip(sizes))?;
+    for (name, stated) in NAMES.into_iter().filter_map(|name| Some((name, request.headers.get(name)?))) {
+        if name != info.checksum.name {
+            return Err(s3_error!(InvalidRequest, "the upload has not begun with the algorithm of {name}"));
+        } else if *stated != sum && sum.split('-').next().is_none_or(|bare| stated != bare) {
+            return Err(s3_error!(BadDigest, "the parts do not match {name}"));
+        }
     }
-    let work = tokio::spawn(upload.assemble(
-        parts,
-        Checksums::new(&stated, false),
-        headers::expected(&input.if_match, &input.if_none_match)?,
-    ));
-    let output = async move {
-        let (status, confirmed) = work.await.map_err(S3Error::internal_error)??;
-        let [checksum_crc32, checksum_crc32c, checksum_crc64nvme] = ["crc32", "crc32c", "crc64nvme"]
-            .map(|name| Some(confirmed.get(format!("x-amz-checksum-{name}"))?.to_str().ok()?.into()));
-        let (location, bucket, key) = (Some(format!("/{}", input.bucket)), Some(input.bucket), Some(input.key));
+    upload.assemble(info, (&parts, sum), &headers::expected(&input.if_match, &input.if_none_match)?).await
+}
+
+pub(super) async fn complete(
+    door: &S3Door,
+    request: S3Request<CompleteMultipartUploadInput>,
+) -> Reply<CompleteMultipartUploadOutput> {
+    let CompleteMultipartUploadInput { bucket, key, upload_id, .. } = &request.input;
+    let upload = UploadPlace::new(door.open(requester(&request), bucket, true).await?, key, upload_id)?;
+    let named = request.input.multipart_upload.iter().flat_map(|all| all.parts.iter().flatten());
+    let mark =
+        upload.mark(named.map(|part| (part.part_number.unwrap_or(0), part.e_tag.as_ref().map_or("", ETag::value))));
+    let turn = door.completions.of(upload_id.clone()).write_owned();
+    let mut work = tokio::spawn(async move {
+        let _alone = turn.await;
+        let (status, facts) = match finish(&upload, &request).await {
+            // The client has repeated its request, here or at another gateway.
+            Err(e) => upload.outcome(mark).await.ok_or(e)?,
+            Ok(file) => file,
+        };
+        let [checksum_crc32, checksum_crc32c, checksum_crc64nvme, checksum_sha1, checksum_sha256] =
+            NAMES.map(|name| facts.get(name).cloned());
+        let CompleteMultipartUploadInput { bucket, key, .. } = request.input;
         Ok(CompleteMultipartUploadOutput {
-            location,
-            bucket,
-            key,
+            location: Some(format!("/{bucket}")),
+            bucket: Some(bucket),
+            key: in_xml(key),
             e_tag: etag(&status),
+            checksum_type: facts.get(TYPE).cloned().map(Into::into),
             checksum_crc32,
             checksum_crc32c,
             checksum_crc64nvme,
+            checksum_sha1,
+            checksum_sha256,
             ..Default::default()
         })
-    };
-    Ok(S3Response::new(match size > PROMPT_BYTES_MAX {
-        true => CompleteMultipartUploadOutput { future: Some(output.boxed()), ..Default::default() },
-        false => output.await?,
+    })
+    .map(|outcome| outcome.map_err(S3Error::internal_error)?);
+    Ok(S3Response::new(match tokio::time::timeout(PROMPT_TIME, &mut work).await {
+        Ok(output) => output?,
+        Err(_) => CompleteMultipartUploadOutput { future: Some(work.boxed()), ..Default::default() },
     }))
 }
 
@@ -296,36 +219,47 @@ pub(super) async fn abort(
     request: S3Request<AbortMultipartUploadInput>,
 ) -> Reply<AbortMultipartUploadOutput> {
     let input = &request.input;
-    let upload =
-        PartUpload::find(door.open(requester(&request), &input.bucket, true).await?, &input.key, &input.upload_id)
-            .await?;
-    upload.remove().await.map_err(PartUpload::gone).map(|()| S3Response::new(Default::default()))
+    let _alone = door.completions.of(input.upload_id.clone()).write_owned().await;
+    let (upload, _) = find(door, &request, [&input.bucket, &input.key, &input.upload_id]).await?;
+    upload.abort().await.map(|()| S3Response::new(Default::default()))
 }
 
 pub(super) async fn list_parts(door: &S3Door, request: S3Request<ListPartsInput>) -> Reply<ListPartsOutput> {
-    let (opened, input) = (door.open(requester(&request), &request.input.bucket, true).await?, request.input);
-    let (upload, max) =
-        (PartUpload::find(opened, &input.key, &input.upload_id).await?, input.max_parts.unwrap_or(1000).clamp(0, 1000));
-    let mut parts = upload.parts().await?;
-    parts.retain(|(number, _)| *number > input.part_number_marker.unwrap_or(0));
+    let ListPartsInput { bucket, key, upload_id, max_parts, part_number_marker, .. } = &request.input;
+    let (upload, info) = find(door, &request, [bucket, key, upload_id]).await?;
+    let (mut parts, max) = (upload.parts().await?, max_parts.unwrap_or(1000).clamp(0, 1000));
+    parts.retain(|part| part.number > part_number_marker.unwrap_or(0));
+    parts.dedup_by_key(|part| part.number);
     let is_truncated = parts.len() > max as usize;
     parts.truncate(max as usize);
-    let part = |((number, md5), status): (&(i32, String), Status)| Part {
-        part_number: Some(*number),
-        e_tag: Some(ETag::Strong(md5.clone())),
-        size: Some(status.attr.size as i64),
-        last_modified: Some(timestamp(status.attr.mtime)),
-        ..Default::default()
+    let part = |(part, status): (&StoredPart, Status)| {
+        let [checksum_crc32, checksum_crc32c, checksum_crc64nvme, checksum_sha1, checksum_sha256] =
+            info.checksum.fields(&part.sum);
+        Part {
+            part_number: Some(part.number),
+            e_tag: Some(ETag::Strong(part.md5.clone())),
+            size: Some(status.attr.size as i64),
+            last_modified: Some(timestamp(status.attr.mtime)),
+            checksum_crc32,
+            checksum_crc32c,
+            checksum_crc64nvme,
+            checksum_sha1,
+            checksum_sha256,
+        }
     };
     let statuses = upload.statuses(&parts).await?;
     Ok(S3Response::new(ListPartsOutput {
         parts: Some(parts.iter().zip(statuses).map(part).collect()),
-        next_part_number_marker: parts.last().map(|(number, _)| *number),
+        next_part_number_marker: parts.last().map(|part| part.number),
         is_truncated: Some(is_truncated),
         max_parts: Some(max),
-        bucket: Some(input.bucket),
-        key: Some(input.key),
-        upload_id: Some(input.upload_id),
+        bucket: Some(bucket.clone()),
+        key: in_xml(key.clone()),
+        upload_id: Some(upload_id.clone()),
+        part_number_marker: Some(part_number_marker.unwrap_or(0)),
+        storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
+        owner: headers::owner(User::own().uid),
+        initiator: initiator(),
         ..Default::default()
     }))
 }
@@ -337,31 +271,45 @@ pub(super) async fn list(
     let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, false).await?, request.input);
     let (mut all, max) = (Vec::new(), input.max_uploads.unwrap_or(1000).clamp(0, 1000));
     for tree in bucket.trees.iter().filter(|tree| !tree.is_read_only()) {
-        for id in ids(tree).await.s3()? {
-            all.extend(read_info(tree, &id, by).await.s3()?.map(|info| (info.key, id)));
-        }
+        all.extend(find_all(tree, input.prefix.as_deref().unwrap_or_default(), by).await.s3()?);
     }
     // Without an id, the marker skips all uploads of its key.
     let after = (input.key_marker.clone().unwrap_or_default(), input.upload_id_marker.clone().unwrap_or("~".into()));
-    all.retain(|upload| upload.0.starts_with(input.prefix.as_deref().unwrap_or_default()) && *upload > after);
+    let [prefix, delimiter] = [&input.prefix, &input.delimiter].map(|text| text.as_deref().unwrap_or_default());
+    all.retain(|(key, _)| key.starts_with(prefix));
+    for (key, id) in &mut all {
+        // A common prefix has no id.
+        if let Some(at) = key[prefix.len()..].find(delimiter).filter(|_| !delimiter.is_empty()) {
+            (*key, *id) = (key[..prefix.len() + at + delimiter.len()].into(), String::new());
+        }
+    }
+    all.retain(|upload| *upload > after);
     all.sort();
+    all.dedup();
     let is_truncated = all.len() > max as usize;
     all.truncate(max as usize);
-    let (next_key_marker, next_upload_id_marker) = all.last().cloned().unzip();
+    let shown = |key: &str| Some(list::shown(key, input.encoding_type.is_some() || key.contains(char::is_control)));
+    let (next_key_marker, next_upload_id_marker) = all.last().map(|(key, id)| (shown(key), id.clone())).unzip();
+    let (prefixes, uploads): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, id)| id.is_empty());
     let upload = |(key, id): (String, String)| MultipartUpload {
-        key: Some(key),
-        initiated: begun_at(&id).map(timestamp),
+        key: shown(&key),
+        initiated: parse_id(&id).map(|(at, _)| timestamp(at)),
         upload_id: Some(id),
+        owner: headers::owner(User::own().uid),
+        initiator: initiator(),
         ..Default::default()
     };
     Ok(S3Response::new(ListMultipartUploadsOutput {
-        uploads: Some(all.into_iter().map(upload).collect()),
-        next_key_marker,
+        uploads: Some(uploads.into_iter().map(upload).collect()),
+        common_prefixes: Some(prefixes.iter().map(|(prefix, _)| CommonPrefix { prefix: shown(prefix) }).collect()),
+        next_key_marker: next_key_marker.flatten(),
         next_upload_id_marker,
         is_truncated: Some(is_truncated),
         max_uploads: Some(max),
+        prefix: input.prefix.as_deref().and_then(shown),
+        delimiter: input.delimiter.as_deref().and_then(shown),
         bucket: Some(input.bucket),
-        prefix: input.prefix,
+        encoding_type: input.encoding_type,
         ..Default::default()
     }))
 }

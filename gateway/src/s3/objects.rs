@@ -1,16 +1,18 @@
 //! Reads, writes, copies and deletes objects.
 
-use super::checksums::Checksums;
+use super::checksums::{self, Checksums};
 use super::headers::{self, ReadConditions, etag, timestamp};
 use super::{OrRefuse, Reply, S3Door, refusal, requester};
 use crate::body::pieces;
 use crate::buckets::{Requester, ServedBucket};
-use crate::files::path::{Names, parse};
-use crate::files::{ClientId, Content, Draft, FileTree, Status};
+use crate::files::path::{Names, parse_key};
+use crate::files::{
+    Attributes, CHECKSUM, ClientId, Content, Draft, Expected, FileTree, Status, TAGS, UPLOAD, not_found,
+};
 use efc_common::{Error, Kind};
 use futures::{StreamExt, TryStreamExt, stream};
-use http::header::{CONTENT_RANGE, CONTENT_TYPE};
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::header::CONTENT_RANGE;
+use http::{HeaderName, HeaderValue};
 use s3s::dto::*;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 use std::collections::BTreeSet;
@@ -29,7 +31,10 @@ pub(super) fn is_absent(e: &Error) -> bool {
 
 /// Returns the source and the path for writing a key.
 pub(super) fn place<'a>(bucket: &'a ServedBucket, key: &str) -> S3Result<(&'a Arc<FileTree>, Vec<String>)> {
-    let path = parse(key).s3()?;
+    if key.split_terminator('/').any(str::is_empty) || key.contains("%efc-") {
+        return Err(s3_error!(InvalidArgument, "a new key cannot have `//` or `%efc-`, or start with a slash"));
+    }
+    let path = parse_key(key).s3()?;
     let (tree, path) =
         bucket.tree(&path).map_err(|_| s3_error!(AccessDenied, "no source of the dataset has this path"))?;
     Ok((tree, path.into()))
@@ -41,25 +46,36 @@ pub(super) async fn open(
     key: &str,
     conditions: ReadConditions<'_>,
     pick: impl Fn(u64) -> ops::Range<u64> + Sync,
-) -> S3Result<(Content, HeaderMap)> {
-    let path = parse(key).s3()?;
-    let read = async {
-        if key.ends_with('/') {
-            let mut status =
-                Some(bucket.status(&path).await?).filter(|status| status.is_dir).ok_or_else(crate::files::not_found)?;
-            (status.attr.size, status.etag) = (0, EMPTY_ETAG.into());
-            let attributes = [("content-type".into(), "application/x-directory".into())].into();
-            return Ok((Content { status, attributes, bytes: stream::empty().boxed() }, true));
-        }
+) -> S3Result<Content> {
+    let pick = |status: &Status| if conditions.check(status).is_ok() { pick(status.attr.size) } else { 0..0 };
+    let read = |path: Vec<String>| async move {
         let (tree, path) = bucket.tree(&path)?;
-        let pick = |status: &Status| if conditions.check(status).is_ok() { pick(status.attr.size) } else { 0..0 };
-        Ok((tree.read(path, by, &pick).await?, tree.keeps_attributes()))
+        tree.read(path, by, &pick).await
     };
-    let (content, keeps) =
-        read.await.map_err(|e: Error| if is_absent(&e) { s3_error!(NoSuchKey, "no such key") } else { refusal(e) })?;
-    conditions.check(&content.status)?;
-    let stored = headers::stored(content.attributes.clone(), &content.status, keeps);
-    Ok((content, stored))
+    let find = async {
+        if !key.ends_with('/') {
+            match read(parse_key(key)?).await {
+                Err(e) if e.is(Kind::IsADirectory) => {}
+                content => return content,
+            }
+        }
+        match bucket.find_key(key).await? {
+            (path, mut status) if status.is_dir && key.ends_with('/') => {
+                (status.attr.size, status.etag) = (0, EMPTY_ETAG.into());
+                let mut attributes = match bucket.tree(&path) {
+                    Ok((tree, path)) => tree.dir_attributes(path).await?,
+                    Err(_) => Attributes::new(),
+                };
+                attributes.insert("content-type".into(), "application/x-directory".into());
+                Ok(Content { status, attributes, bytes: stream::empty().boxed() })
+            }
+            (path, _) if path == parse_key(key)? => Err(not_found()),
+            (path, _) => read(path).await,
+        }
+    };
+    let content =
+        find.await.map_err(|e| if is_absent(&e) { s3_error!(NoSuchKey, "no such key") } else { refusal(e) })?;
+    conditions.check(&content.status).map(|()| content)
 }
 
 /// Returns the bytes of a response, and its Content-Range.
@@ -77,22 +93,14 @@ fn extent(range: Option<Range>, size: u64) -> S3Result<(ops::Range<u64>, Option<
     Ok((range.clone(), Some(format!("bytes {}-{}/{size}", range.start, range.end - 1))))
 }
 
-/// Puts the size of an object into the refusal of a range, which the library cannot do. The AWS CRT
-/// reads with ranges, and knows an empty object only by that.
-pub(super) fn add_object_size(response: &mut http::Response<Body>) {
-    let size = response.headers().get(CONTENT_RANGE).and_then(|range| range.to_str().ok()?.strip_prefix("bytes */"));
-    let Some((size, document)) = size.zip(response.body().bytes()) else { return };
-    let end = format!("<ActualObjectSize>{size}</ActualObjectSize></Error>");
-    *response.body_mut() = String::from_utf8_lossy(&document).replace("</Error>", &end).into();
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
-}
-
 pub(super) async fn get(door: &S3Door, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
     let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, false).await?, &request.input);
     let GetObjectInput { if_match, if_none_match, if_modified_since, if_unmodified_since, range, .. } = input;
     let conditions = ReadConditions { if_match, if_none_match, if_modified_since, if_unmodified_since };
-    let (content, mut headers) =
+    let content =
         open((&bucket, by), &input.key, conditions, |size| extent(*range, size).unwrap_or_default().0).await?;
+    let wants_sums = input.checksum_mode.is_some() && range.is_none();
+    let mut headers = headers::stored(content.attributes, &content.status, wants_sums);
     let (range, content_range) = extent(*range, content.status.attr.size)?;
     let query: Vec<(String, String)> =
         serde_urlencoded::from_str(request.uri.query().unwrap_or_default()).unwrap_or_default();
@@ -101,7 +109,7 @@ pub(super) async fn get(door: &S3Door, request: S3Request<GetObjectInput>) -> Re
     };
     let wanted = headers::to_store(&query.into_iter().filter_map(wanted).collect());
     headers.extend(
-        headers::stored(wanted.clone(), &content.status, true)
+        headers::stored(wanted.clone(), &content.status, false)
             .into_iter()
             .filter(|(name, _)| name.as_ref().is_some_and(|name| wanted.contains_key(name.as_str()))),
     );
@@ -122,9 +130,9 @@ pub(super) async fn head(door: &S3Door, request: S3Request<HeadObjectInput>) -> 
     let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, false).await?, &request.input);
     let HeadObjectInput { if_match, if_none_match, if_modified_since, if_unmodified_since, range, .. } = input;
     let conditions = ReadConditions { if_match, if_none_match, if_modified_since, if_unmodified_since };
-    let (Content { status, .. }, headers) = open((&bucket, by), &input.key, conditions, |_| 0..0).await?;
+    let Content { status, attributes, .. } = open((&bucket, by), &input.key, conditions, |_| 0..0).await?;
+    let headers = headers::stored(attributes, &status, input.checksum_mode.is_some() && range.is_none());
     let (range, content_range) = extent(*range, status.attr.size)?;
-    let code = content_range.is_some().then_some(StatusCode::PARTIAL_CONTENT);
     let output = HeadObjectOutput {
         accept_ranges: Some("bytes".into()),
         content_length: Some((range.end - range.start) as i64),
@@ -133,7 +141,7 @@ pub(super) async fn head(door: &S3Door, request: S3Request<HeadObjectInput>) -> 
         last_modified: Some(timestamp(status.attr.mtime)),
         ..Default::default()
     };
-    Ok(S3Response { status: code, ..S3Response::with_headers(output, headers) })
+    Ok(S3Response::with_headers(output, headers))
 }
 
 /// Writes a request's body into a draft. Returns the result of [`Checksums::verify`].
@@ -141,9 +149,9 @@ pub(super) async fn receive<T>(
     draft: &mut Draft,
     body: Option<StreamingBlob>,
     request: &S3Request<T>,
-    needs_md5: bool,
-) -> S3Result<(HeaderMap, String)> {
-    let (mut sums, mut bytes) = (Checksums::new(&request.headers, needs_md5), 0);
+    mut sums: Checksums,
+) -> S3Result<(Attributes, String)> {
+    let mut bytes = 0;
     let body = pieces(body.unwrap_or_else(|| Body::empty().into())).inspect_ok(|piece| {
         sums.update(piece);
         bytes += piece.len();
@@ -158,7 +166,7 @@ pub(super) async fn receive<T>(
 pub(super) async fn put(door: &S3Door, mut request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
     let ((bucket, by), body) =
         (door.open(requester(&request), &request.input.bucket, true).await?, request.input.body.take());
-    let (input, attributes) = (&request.input, headers::to_store(&request.headers));
+    let (input, mut attributes) = (&request.input, headers::to_store(&request.headers));
     let ((tree, path), expected) =
         (place(&bucket, &input.key)?, headers::expected(&input.if_match, &input.if_none_match)?);
     if input.key.ends_with('/') {
@@ -169,17 +177,23 @@ pub(super) async fn put(door: &S3Door, mut request: S3Request<PutObjectInput>) -
         {
             return Err(s3_error!(InvalidArgument, "a key that ends in a slash is a directory, and has no content"));
         }
-        tree.make_dirs(&path, 0o755).await.s3()?;
+        if expected == Expected::Nothing && tree.status(&path).await.is_ok() {
+            return Err(s3_error!(PreconditionFailed, "the directory exists"));
+        }
+        tree.put_dir(&path, attributes, by).await.s3()?;
         return Ok(S3Response::new(PutObjectOutput {
             e_tag: Some(ETag::Strong(EMPTY_ETAG.into())),
             ..Default::default()
         }));
     }
+    tree.check_attributes(&path, &attributes).s3()?;
     let mut draft = tree.draft(&path, None, by).await.s3()?;
-    let confirmed = receive(&mut draft, body, &request, false).await?.0;
-    draft.describe(&attributes, headers::mtime(&attributes)).await.s3()?;
+    let mut sums = receive(&mut draft, body, &request, Checksums::new(&request.headers, None)).await?.0;
+    sums.extend((!sums.is_empty()).then(|| (checksums::TYPE.into(), ChecksumType::FULL_OBJECT.into())));
+    attributes.extend(sums.clone());
+    draft.describe(&path, &attributes, headers::mtime(&attributes)).await.s3()?;
     let status = draft.publish(&path, &expected, true).await.s3()?;
-    Ok(S3Response::with_headers(PutObjectOutput { e_tag: etag(&status), ..Default::default() }, confirmed))
+    Ok(S3Response::with_headers(PutObjectOutput { e_tag: etag(&status), ..Default::default() }, headers::encode(sums)))
 }
 
 /// Opens the source of a copy. `pick` works as in [`open`].
@@ -198,7 +212,7 @@ pub(super) async fn open_original(
         Err(e) if *e.code() == S3ErrorCode::NotModified => {
             Err(s3_error!(PreconditionFailed, "the source has not changed"))
         }
-        opened => Ok(opened?.0),
+        opened => opened,
     }
 }
 
@@ -218,16 +232,26 @@ pub(super) async fn copy(door: &S3Door, request: S3Request<CopyObjectInput>) -> 
     let original = open_original(door, requester(&request), &input.copy_source, conditions, |size| 0..size).await?;
     let replaces =
         input.metadata_directive.as_ref().is_some_and(|directive| directive.as_str() == MetadataDirective::REPLACE);
-    let attributes = if replaces { headers::to_store(&request.headers) } else { original.attributes };
+    let is_itself = matches!(&input.copy_source, CopySource::Bucket { bucket, key, .. } if **bucket == input.bucket && **key == input.key);
+    if is_itself && !replaces {
+        return Err(s3_error!(InvalidRequest, "a copy onto itself must replace the metadata"));
+    }
+    let retags =
+        input.tagging_directive.as_ref().is_some_and(|directive| directive.as_str() == TaggingDirective::REPLACE);
+    let is_replaced = |name: &str| if name == TAGS { retags } else { replaces && !name.starts_with(CHECKSUM) };
+    let mut attributes = original.attributes;
+    attributes.retain(|name, _| name != UPLOAD && !is_replaced(name));
+    attributes.extend(headers::to_store(&request.headers).into_iter().filter(|(name, _)| is_replaced(name)));
     let copy = async {
         if input.key.ends_with('/') && original.status.attr.size == 0 {
-            return tree.make_dirs(&path, 0o755).await.map(|()| original.status);
+            return tree.put_dir(&path, attributes, by).await.map(|()| original.status);
         } else if input.key.ends_with('/') {
             return Err(Error::new(Kind::Invalid, "a key that ends in a slash is a directory, and has no content"));
         }
+        tree.check_attributes(&path, &attributes)?;
         let mut draft = tree.draft(&path, None, by).await?;
         draft.write(original.bytes).await?;
-        draft.describe(&attributes, headers::mtime(&attributes)).await?;
+        draft.describe(&path, &attributes, headers::mtime(&attributes)).await?;
         draft.publish(&path, &expected, true).await
     };
     let status = copy.await.s3()?;
@@ -242,14 +266,24 @@ pub(super) async fn copy(door: &S3Door, request: S3Request<CopyObjectInput>) -> 
 /// Removes the file of a key. Returns the directory that may have to go too, and whether the key
 /// names it.
 async fn remove(bucket: &ServedBucket, key: &str) -> efc_common::Result<Option<(Vec<String>, bool)>> {
-    let mut path = parse(key)?;
-    if key.ends_with('/') {
-        return Ok(Some((path, true)));
-    }
-    match async { bucket.tree(&path).map(|(tree, path)| tree.remove_file(path))?.await }.await {
-        Err(e) if is_absent(&e) => Ok(None),
-        removed => removed.map(|()| path.pop().map(|_| (path, false))),
-    }
+    let unlink = |mut path: Vec<String>| async move {
+        bucket.tree(&path).map(|(tree, path)| tree.remove_file(path))?.await?;
+        Ok(path.pop().map(|_| (path, false)))
+    };
+    let (path, is_dir) = (parse_key(key)?, key.ends_with('/'));
+    let removal = async {
+        if !is_dir {
+            match unlink(path.clone()).await {
+                Err(e) if Error::is(&e, Kind::IsADirectory) => {}
+                removed => return removed,
+            }
+        }
+        match bucket.find_key(key).await?.0 {
+            object if object != path => unlink(object).await,
+            dir => Ok(is_dir.then_some((dir, true))),
+        }
+    };
+    removal.await.or_else(|e| if is_absent(&e) { Ok(None) } else { Err(e) })
 }
 
 /// Removes a directory and those above it, as long as they are empty. One that the client has not

@@ -46,15 +46,7 @@ fn no_path_leaves_its_dataset() -> Result<()> {
         &format!("endpoint={}", store.endpoint()),
     ])?;
     let gateway = source.gateway(&["-o", "rw"])?;
-    let escapes = [
-        "../secret",
-        "%2e%2e/secret",
-        "..%2fsecret",
-        "%252e%252e/secret",
-        "..%5csecret",
-        "%25efc-dotdot/secret",
-        "dir/../../secret",
-    ];
+    let escapes = ["../secret", "%2e%2e/secret", "..%2fsecret", "%252e%252e/secret", "..%5csecret", "dir/../../secret"];
     for (bucket, path) in ["files", "keys"]
         .into_iter()
         .flat_map(|bucket| escapes.map(|path| (bucket, path)))
@@ -71,6 +63,13 @@ fn no_path_leaves_its_dataset() -> Result<()> {
         ];
         assert!(answers.iter().all(|answer| matches!(answer.status, 400 | 403)), "{bucket}/{path}: {answers:?}");
     }
+    // A mount has this name for `..`, but in a key it stands for itself.
+    let dots = [
+        "GET /keys/%25efc-dotdot/secret",
+        "PUT /keys/%25efc-dotdot/secret",
+        "GET /webhdfs/v1/keys/%25efc-dotdot/secret?op=OPEN",
+    ];
+    assert_eq!(statuses(&gateway, &dots.map(Into::into)), [404, 400, 400]);
     for link in ["out", "loop", "hidden", "absolute"] {
         assert_eq!(gateway.send("GET", &format!("/files/{link}"), b"")?.status, 403, "{link}");
         assert_eq!(gateway.send("POST", &format!("/webhdfs/v1/files/{link}?op=APPEND&data=true"), b"x")?.status, 403);
@@ -165,8 +164,10 @@ fn check_reads(gateway: &Gateway, bucket: &str, refused: &[&str]) -> Result<()> 
     let looks =
         ["closed?op=LISTSTATUS", "closed/f?op=GETFILESTATUS"].map(|what| format!("GET /webhdfs/v1/{bucket}/{what}"));
     assert_eq!(statuses(gateway, &looks), [403; 2], "{bucket}");
-    let keys = gateway.send("GET", &format!("/{bucket}"), b"")?.ok()?.text();
+    let keys = gateway.send("GET", &format!("/{bucket}?delimiter=/"), b"")?.ok()?.text();
     assert!(keys.contains("public") && !keys.contains("closed/f"), "{keys}");
+    let all = gateway.send("GET", &format!("/{bucket}"), b"")?;
+    assert!(all.status == 403 && all.text().contains("closed/"), "{}", all.text());
     let copy = [("x-amz-copy-source", &*format!("{bucket}/private"))];
     assert_eq!(request_with("PUT", &format!("http://{}/data/tmp/copy", gateway.addr), &copy, b"")?.status, 403);
     Ok(())
@@ -224,12 +225,15 @@ fn a_gateway_has_only_the_rights_of_its_user() -> Result<()> {
             "PUT /webhdfs/v1/data/open/f?op=RENAME&destination=/data/tmp/taken",
         ];
         assert_eq!(statuses(&gateway, &changes.map(Into::into)), [403; 9], "{kind}");
-        if kind == "s3" {
-            let begin = ["POST /data/tmp/big?uploads".into()];
-            let of_root =
-                Gateway::start(&["--master", &masters, "--pki", &issued.of("client"), "-o", "rw"], &target.env())?;
-            assert_eq!([statuses(&of_root, &begin), statuses(&gateway, &begin)], [[200]; 2], "two users");
-        }
+        let begin = ["POST /data/tmp/big?uploads".into(), "POST /data/open/big?uploads".into()];
+        let of_root =
+            Gateway::start(&["--master", &masters, "--pki", &issued.of("client"), "-o", "rw"], &target.env())?;
+        assert_eq!([statuses(&of_root, &begin), statuses(&gateway, &begin)], [[200; 2], [200, 403]], "{kind}");
+        assert_eq!(
+            gateway.send("GET", "/data?uploads", b"")?.ok()?.text().matches("<Key>tmp/big<").count(),
+            1,
+            "{kind}"
+        );
         assert_eq!(statuses(&gateway, &["PUT /data/tmp/a/b".into(), "DELETE /data/tmp/a/b".into()]), [200, 204]);
     }
     Ok(())

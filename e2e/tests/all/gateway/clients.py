@@ -25,8 +25,8 @@ for name in [name for name in os.environ if name.startswith("AWS_") or name.ends
     del os.environ[name]
 
 
-def client(url=f"http://{GATEWAY}", key=("any", "efc"), **more):
-    config = botocore.config.Config(signature_version="s3v4", retries={"total_max_attempts": 1})
+def client(url=f"http://{GATEWAY}", key=("any", "efc"), read_timeout=60, **more):
+    config = botocore.config.Config(signature_version="s3v4", read_timeout=read_timeout, retries={"total_max_attempts": 1})
     return boto3.client("s3", "us-east-1", endpoint_url=url, aws_access_key_id=key[0], aws_secret_access_key=key[1], config=config, **more)
 
 
@@ -125,13 +125,32 @@ class Boto3(unittest.TestCase):
         self.assertEqual((code(old.get_object, Key="precious"), requests.put(url, b"new").ok, self.get("precious")), ("InvalidRequest", True, b"new"))
 
     def test_copies_and_metadata(self):
-        etag = self.put("original", b"text", ContentType="text/plain", Metadata={"mtime": "1000000000.5", "colour": "red"})
-        self.assertEqual((MOUNT / "original").stat().st_mtime, 1000000000.5)
-        self.other.copy_object(Bucket="data", Key="copies/one", CopySource="data/original", CopySourceIfMatch=etag)
-        copy = self.s3.get_object(Bucket="data", Key="copies/one")
         # NFSv3 has no extended attributes.
-        kept = ("application/octet-stream", None) if KIND == "nfs" else ("text/plain", "red")
-        self.assertEqual((copy["Body"].read(), copy["ContentType"], copy["Metadata"].get("colour")), (b"text", *kept))
+        colour, refusal = ({}, "NotImplemented") if KIND == "nfs" else ({"colour": "red"}, None)
+        for call in [self.s3.put_object, self.s3.create_multipart_upload][: 2 if refusal else 1]:
+            for more in [{"Metadata": {"a": "b"}}, {"ContentEncoding": "br"}, {"ContentType": "text/csv"}, {"Tagging": "a=b"}]:
+                self.assertEqual(code(call, Key="described", **more), refusal, more)
+        etag = self.put("original.txt", b"text", ContentType="text/plain", Metadata={"mtime": "1000000000.5"} | colour)
+        self.assertEqual((MOUNT / "original.txt").stat().st_mtime, 1000000000.5)
+        self.other.copy_object(Bucket="data", Key="copies/one.txt", CopySource="data/original.txt", CopySourceIfMatch=etag)
+        where = {"Bucket": "data", "Key": "copies/one.txt"}
+        self.assertEqual(code(self.s3.put_object_tagging, **where, Tagging={"TagSet": [{"Key": "a", "Value": "b c"}]}), refusal)
+        self.assertEqual(self.other.get_object_tagging(**where)["TagSet"], [] if refusal else [{"Key": "a", "Value": "b c"}])
+        copy = self.s3.get_object(**where)
+        self.assertEqual((copy["Body"].read(), copy["ContentType"], copy["Metadata"].get("colour")), (b"text", "text/plain", colour.get("colour")))
+        # boto3 would fail on a checksum that is out of date.
+        with open(MOUNT / "original.txt", "r+b") as file:
+            file.write(b"n")
+        self.assertEqual(self.get("original.txt"), b"next")
+
+    def test_a_part_that_arrives_twice_at_once_is_kept(self):
+        where = {"Bucket": "data", "Key": "twice"}
+        where["UploadId"] = self.s3.create_multipart_upload(**where)["UploadId"]
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            for number in range(1, 6):
+                list(pool.map(lambda s3: s3.upload_part(**where, PartNumber=number, Body=random.randbytes(9)), [self.s3, self.other]))
+        self.assertEqual([part["PartNumber"] for part in self.s3.list_parts(**where)["Parts"]], [1, 2, 3, 4, 5])
+        self.s3.abort_multipart_upload(**where)
 
     def test_any_gateway_continues_a_multipart_upload(self):
         data, where = random.randbytes(17 * MIB), {"Bucket": "data", "Key": "parts/f"}
@@ -146,11 +165,22 @@ class Boto3(unittest.TestCase):
         parts = [{"PartNumber": 1, "ETag": first}, {"PartNumber": 2, "ETag": last}]
         self.assertEqual(code(self.s3.complete_multipart_upload, **where, MultipartUpload={"Parts": parts[::-1]}), "InvalidPartOrder")
         etag = self.s3.complete_multipart_upload(**where, MultipartUpload={"Parts": parts})["ETag"]
+        self.assertEqual(self.other.complete_multipart_upload(**where, MultipartUpload={"Parts": parts})["ETag"], etag)
         self.assertTrue(self.get("parts/f", IfMatch=etag) == (MOUNT / "parts/f").read_bytes() == data[1:] + b"end")
         where["UploadId"] = self.s3.create_multipart_upload(Bucket="data", Key="parts/f")["UploadId"]
         self.other.abort_multipart_upload(**where)
         self.assertEqual(code(self.s3.upload_part, **where, PartNumber=1), "NoSuchUpload")
         self.assertNotIn("Uploads", self.s3.list_multipart_uploads(Bucket="data"))
+
+
+class Impatient(unittest.TestCase):
+    def test_a_slow_completion(self):
+        s3, where = client(), {"Bucket": "data", "Key": "slow"}
+        where["UploadId"] = s3.create_multipart_upload(**where, ContentEncoding="br")["UploadId"]
+        parts = [{"PartNumber": n, "ETag": s3.upload_part(**where, PartNumber=n, Body=bytes([n]) * size * MIB)["ETag"]} for n, size in [(1, 70), (2, 20)]]
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            calls = [pool.submit(client(read_timeout=6).complete_multipart_upload, **where, MultipartUpload={"Parts": parts}) for _ in range(2)]
+        self.assertEqual({call.result()["ETag"] for call in calls}, {s3.head_object(Bucket="data", Key="slow")["ETag"]})
 
 
 class WebHdfs(unittest.TestCase):

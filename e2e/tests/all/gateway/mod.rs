@@ -1,6 +1,7 @@
 //! Tests `efc gateway` (decision 0044). `clients.py` drives it with the programs that users have.
 
 mod access;
+mod bucket;
 
 use anyhow::{Context, Result};
 use efc_e2e::{Gateway, Source, run, sized, tool, wait_for, within};

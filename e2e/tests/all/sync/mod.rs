@@ -1,5 +1,6 @@
 //! Tests `efc sync` and mirrors (decision 0045).
 
+mod datasets;
 mod live;
 mod model;
 mod sources;
