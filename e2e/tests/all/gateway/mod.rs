@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use efc_e2e::{Gateway, Source, run, sized, tool, wait_for, within};
 use efc_testkit::http::request_with;
 use efc_testkit::process::run_to_end;
-use efc_testkit::venv;
+use efc_testkit::{Minio, scratch, venv};
 use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
@@ -58,6 +58,19 @@ fn boto3_and_webhdfs_clients_share_a_bucket_with_a_mount() -> Result<()> {
 #[test]
 fn s3fs_pyarrow_duckdb_and_rclone_work() -> Result<()> {
     sized(&["nfs", "s3", "file"][..], &["nfs"]).iter().try_for_each(|kind| check_clients(kind, &["Programs"]))
+}
+
+#[test]
+fn a_gateway_gives_the_same_answers_as_minio() -> Result<()> {
+    let (minio, dir, state) = (Minio::start()?, scratch("source")?, scratch("state")?);
+    let store = minio.target();
+    store.create_bucket("behind")?;
+    let directory = format!("directory=file://{}", dir.path().display());
+    let options = format!("rw,data_dir={}/state", state.path().display());
+    let env = [&store.env()[..], &[("AWS_ENDPOINT_URL", store.endpoint.as_str())]].concat();
+    let gateway = Gateway::start(&[&directory, "bucket=s3://behind/some/prefix", "-o", &options], &env)?;
+    let [first, second] = ["directory", "bucket"].map(|kind| format!("{kind}=http://{}/{kind}", gateway.addr));
+    python("same_answers.py", &[&format!("{}/bucket", store.endpoint), &first, &second], &store.env())
 }
 
 #[test]
