@@ -74,7 +74,7 @@ impl Service {
     pub(super) async fn open_backing(&self, to: &Replier, content: ContentId, size: u64) -> Result<()> {
         let store = self.store.clone();
         let opened = self.on_tier(move || store.open_backing(content, size)).await?;
-        let backing = self.backing_state(content, size);
+        let backing = if opened.is_some() { Backing::Ready } else { self.backing_state(content, size) };
         if matches!(backing, Backing::Incomplete | Backing::Pending) {
             let mut all = self.backings.wanted.lock();
             let known = all.iter().position(|wanted| wanted.content == content).and_then(|at| all.remove(at));

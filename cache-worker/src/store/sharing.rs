@@ -124,7 +124,7 @@ impl Segment {
     /// Notes that a mount or the memory tier has the data of a disk segment too, so that the kernel
     /// need not keep its pages.
     pub fn note_doubled(&self) {
-        if let Some(share) = self.entry.storage().device_share().filter(|_| self.needs_pages()) {
+        if let Some(share) = self.entry.storage().device_share().filter(|_| self.entry.backing.is_none()) {
             share.doubled.lock()[1].push(self.entry.slot);
         }
     }
