@@ -24,11 +24,19 @@ use efc_common::{Error, Kind, Result};
 use futures::future::try_join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-/// The number of requests in flight. Each takes about a megabyte.
+/// The most requests in flight. Each takes about a megabyte.
 pub(super) const CONCURRENT_REQUESTS: usize = 64;
+/// The fewest requests in flight, while there is work for them.
+const REQUESTS_MIN: usize = 2;
+/// A page that arrives within this time is never late.
+const QUICK_PAGE: Duration = Duration::from_secs(1);
+/// A page is always late after this time, which is a third of the default timeout.
+const SLOW_PAGE: Duration = Duration::from_secs(5);
 const RUN_BYTES: usize = 32 << 20;
 /// The context of the error with which a scan of keys gives up.
 const UNORDERED: &str = "unordered";
@@ -36,6 +44,25 @@ const UNORDERED: &str = "unordered";
 /// Returns whether `path` is one of EFC's own files, or below one.
 fn is_reserved(path: &[u8]) -> bool {
     path.split(|byte| *byte == b'/').any(is_own_name)
+}
+
+/// The number of requests that the store can answer at a time.
+///
+/// A small or busy store queues what it cannot serve. Too many requests would all time out, and
+/// would hold up the jobs that use the store. So the window grows and shrinks as in TCP's slow
+/// start (RFC 5681), with a late page in place of a loss.
+#[derive(Debug)]
+struct ScanWindow {
+    size: usize,
+    /// The time of the first page, which had no others beside it.
+    alone: Option<Duration>,
+}
+
+impl ScanWindow {
+    fn record(&mut self, took: Duration) {
+        let is_late = took > (2 * *self.alone.get_or_insert(took)).clamp(QUICK_PAGE, SLOW_PAGE);
+        self.size = if is_late { self.size / 2 } else { self.size + 1 }.clamp(REQUESTS_MIN, CONCURRENT_REQUESTS);
+    }
 }
 
 /// One page to request, which starts at the cursor `from`.
@@ -118,14 +145,18 @@ impl Scanner {
         self.add(&mut sum, b"", top);
         sorter.extend(&sum.pairs)?;
         let (mut todo, mut running) = (vec![first], JoinSet::new());
+        let mut window = ScanWindow { size: REQUESTS_MIN, alone: None };
         loop {
-            while running.len() < CONCURRENT_REQUESTS
+            while running.len() < window.size
                 && let Some(task) = todo.pop()
             {
-                running.spawn(self.clone().perform(task));
+                let (page, start) = (self.clone().perform(task), Instant::now());
+                running.spawn(async move { (page.await, start.elapsed()) });
             }
             let Some(done) = running.join_next().await else { break };
-            let mut found = done.map_err(|e| Error::new(Kind::Io, "a listing task failed").caused_by(e))??;
+            let (found, took) = done.map_err(|e| Error::new(Kind::Io, "a listing task failed").caused_by(e))?;
+            let mut found = found?;
+            window.record(took);
             sorter.extend(&found.pairs)?;
             sum.alphabet.merge(found.alphabet);
             (sum.files, sum.hidden) = (sum.files + found.files, sum.hidden + found.hidden);
@@ -133,7 +164,7 @@ impl Scanner {
             progress.found_files.store(sum.files, Relaxed);
             progress.found_bytes.store(sum.bytes, Relaxed);
             if let [Task::Keys { after: last, until, .. }] = &mut found.next[..] {
-                let idle = CONCURRENT_REQUESTS.saturating_sub(running.len() + todo.len() + 1);
+                let idle = window.size.saturating_sub(running.len() + todo.len() + 1);
                 let keys = sum.alphabet.split((&found.first, last), until.as_deref(), self.source.path.len(), idle);
                 for after in keys.into_iter().rev() {
                     let (from, until) = (Some(cursor_after(&after)), until.replace(after.clone()));
@@ -294,5 +325,32 @@ impl Scanner {
             put_pair(&mut found.pairs, &key_in(&path, b""), b"");
         }
         Ok(found.pairs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the windows for a store that serves `lanes` pages at a time, each in `page`.
+    fn windows(page: Duration, lanes: usize) -> Vec<usize> {
+        let mut window = ScanWindow { size: REQUESTS_MIN, alone: None };
+        window.record(page);
+        Vec::from_iter((0..500).map(|_| {
+            window.record(page * u32::try_from(window.size.div_ceil(lanes)).unwrap());
+            window.size
+        }))
+    }
+
+    #[test]
+    fn a_store_that_keeps_up_gets_all_requests_however_far_away_it_is() {
+        for page in [Duration::from_millis(5), Duration::from_secs(3)] {
+            assert!(windows(page, 1000)[CONCURRENT_REQUESTS..].iter().all(|size| *size == CONCURRENT_REQUESTS));
+        }
+    }
+
+    #[test]
+    fn a_store_that_queues_gets_only_a_few_requests() {
+        assert_eq!(windows(Duration::from_millis(400), 1).into_iter().max(), Some(3));
     }
 }
