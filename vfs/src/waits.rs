@@ -21,8 +21,9 @@ pub(crate) const RECENT: Duration = Duration::from_secs(300);
 const NOTICEABLE: Duration = Duration::from_millis(10);
 /// A call that has taken this long is not pushed out by a flood of quicker ones.
 const LONG: Duration = Duration::from_secs(1);
-/// The time that [`Waits::quick_calls`] covers, to within [`LONG`].
-pub const QUICK_WINDOW: Duration = Duration::from_secs(15);
+/// How long a call counts as evidence after its end, so that at least one report has it.
+/// [`Waits::quick_calls`] covers this time, to within [`LONG`].
+pub const EVIDENCE_WINDOW: Duration = Duration::from_secs(15);
 const ENDED_MAX: usize = 512;
 
 tokio::task_local! {
@@ -93,8 +94,8 @@ impl TimedCall {
 /// The calls of one operation that were not slow, but can add up.
 #[derive(Debug, Clone, Copy)]
 pub struct QuickCalls {
-    /// The first of them.
-    pub call: Call,
+    /// The name of the operation, as in [`Call`].
+    pub operation: &'static str,
     /// Their number.
     pub count: u64,
     /// The sum of their times.
@@ -173,11 +174,11 @@ impl Ledger {
     fn add_quick(&mut self, TimedCall { call, begun, total, .. }: TimedCall) {
         let now = begun + total;
         let mut current = self.quick.iter_mut().rev().take_while(|calls| now - calls.since < LONG);
-        if let Some(calls) = current.find(|calls| calls.call.operation == call.operation) {
+        if let Some(calls) = current.find(|calls| calls.operation == call.operation) {
             (calls.count, calls.total) = (calls.count + 1, calls.total + total);
         } else {
-            self.quick.retain(|calls| now - calls.since < QUICK_WINDOW);
-            self.quick.push_back(QuickCalls { call, count: 1, total, since: now });
+            self.quick.retain(|calls| now - calls.since < EVIDENCE_WINDOW);
+            self.quick.push_back(QuickCalls { operation: call.operation, count: 1, total, since: now });
         }
     }
 
@@ -256,7 +257,7 @@ impl Waits {
     /// Returns the recent calls that took less than a second, except for reads. An operation can
     /// have several entries.
     pub fn quick_calls(&self) -> Vec<QuickCalls> {
-        self.0.lock().quick.iter().filter(|calls| calls.since.elapsed() < QUICK_WINDOW).copied().collect()
+        self.0.lock().quick.iter().filter(|calls| calls.since.elapsed() < EVIDENCE_WINDOW).copied().collect()
     }
 
     /// Returns the calls that have been waiting for a while, and the recent slow or failed ones.
@@ -376,7 +377,7 @@ mod tests {
         let quick = waits.quick_calls();
         assert!(waits.slow_calls().is_empty() && quick.len() == 20);
         assert_eq!(quick.iter().map(|calls| calls.total).sum::<Duration>(), 10 * LONG);
-        advance(QUICK_WINDOW).await;
+        advance(EVIDENCE_WINDOW).await;
         assert!(waits.quick_calls().is_empty());
     }
 

@@ -7,13 +7,12 @@ use super::diagnose::Finding;
 use efc_common::units::{show_bytes, show_micros};
 use efc_common::usage::WaitKind;
 use efc_proto::telemetry::{Backlog, Diagnosis};
-use efc_vfs::waits::{QUICK_WINDOW, QuickCalls, TimedCall};
+use efc_vfs::waits::{EVIDENCE_WINDOW, QuickCalls, TimedCall};
 use std::time::Duration;
 
-/// A call is evidence for this long after its end, so that at least one report has it.
-const SLOW_WINDOW: Duration = Duration::from_secs(15);
+/// A failed call is evidence for longer than a slow one.
 const FAILED_WINDOW: Duration = Duration::from_secs(60);
-/// The calls in that window must have lost this much time together.
+/// The calls in the window must have lost this much time together.
 const LOST_MIN: Duration = Duration::from_secs(3);
 /// The age at which an upload is late.
 const LATE: Duration = Duration::from_secs(30);
@@ -30,10 +29,10 @@ pub(crate) fn diagnose_calls(dataset: &str, calls: &[TimedCall], backlog: &Backl
 /// Explains a job that waits in many calls, none of which is slow. That is no reason for an alert.
 pub(crate) fn diagnose_quick_calls(dataset: &str, calls: &[QuickCalls]) -> Option<Diagnosis> {
     let sum = Some(calls.iter().map(|calls| calls.total).sum::<Duration>()).filter(|sum| *sum >= LOST_MIN)?;
-    let of = |operation| calls.iter().filter(move |calls| calls.call.operation == operation);
-    let operations = calls.iter().map(|calls| calls.call.operation);
+    let of = |operation| calls.iter().filter(move |calls| calls.operation == operation);
+    let operations = calls.iter().map(|calls| calls.operation);
     let most = operations.max_by_key(|operation| of(*operation).map(|calls| calls.total).sum::<Duration>())?;
-    let (count, window) = (calls.iter().map(|calls| calls.count).sum::<u64>(), show(QUICK_WINDOW));
+    let (count, window) = (calls.iter().map(|calls| calls.count).sum::<u64>(), show(EVIDENCE_WINDOW));
     let text = format!("No call is slow, but {count} calls took {} in the last {window}, above all {most}.", show(sum));
     let cure = "Use fewer files or more threads. `-o writeback` speeds up changes, and a snapshot speeds up lookups.";
     Some(Diagnosis { dataset: dataset.into(), cause: "many-calls".into(), text, cure: cure.into() })
@@ -73,7 +72,7 @@ fn slow(calls: &[TimedCall], kind: WaitKind) -> Option<Finding> {
         _ if timed.call.kind() == kind => timed.total.saturating_sub(timed.for_leases),
         _ => Duration::ZERO,
     };
-    let calls = Vec::from_iter(within(calls, SLOW_WINDOW).filter(|timed| !lost(timed).is_zero()));
+    let calls = Vec::from_iter(within(calls, EVIDENCE_WINDOW).filter(|timed| !lost(timed).is_zero()));
     let sum = Some(calls.iter().map(|timed| lost(timed)).sum::<Duration>()).filter(|sum| *sum >= LOST_MIN)?;
     let longest = calls.iter().max_by_key(|timed| lost(timed))?;
     let operation = longest.call.operation;
