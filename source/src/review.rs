@@ -82,15 +82,15 @@ pub async fn doubt_prefix(source: &SourceSpec, origin: &Connected, root: &Node) 
 /// Returns [`Kind::NotFound`] instead if the mount `is_frozen`, and so would stay empty for ever.
 pub async fn review_prefix(source: &ConnectedSource, is_frozen: bool) -> Result<Option<String>> {
     let (Some(root), spec) = (&source.root, &source.mounted.spec) else { return Ok(None) };
-    let Some(doubt) = doubt_prefix(spec, &source.origin, root).await else { return Ok(None) };
     if is_frozen {
-        return Err(stays_empty(spec));
+        return require_objects(spec, &source.origin, root).await.map(|()| None);
     }
-    tracing::warn!("{doubt}");
-    Ok(Some(doubt))
+    Ok(doubt_prefix(spec, &source.origin, root).await.inspect(|doubt| tracing::warn!("{doubt}")))
 }
 
-pub(crate) fn stays_empty(source: &SourceSpec) -> Error {
+/// Refuses to freeze a prefix without objects.
+pub(crate) async fn require_objects(source: &SourceSpec, origin: &Connected, root: &Node) -> Result<()> {
+    let Some(_) = doubt_prefix(source, origin, root).await else { return Ok(()) };
     let text = format!("{} has no objects, so an immutable mount would stay empty; check the prefix", source.url());
-    Error::new(Kind::NotFound, text)
+    Err(Error::new(Kind::NotFound, text))
 }

@@ -6,7 +6,7 @@
 use crate::cluster::ClusterLink;
 use crate::dirs::default_data_dir;
 use crate::remembered::Remembered;
-use crate::review::{doubt_prefix, stays_empty};
+use crate::review::require_objects;
 use crate::spec::{MountSpec, SourceArg};
 use efc_backend::connect::Connected;
 use efc_catalog::snapshot::{Index, IndexStore, Manifest, SnapshotBackend, SnapshotBuilder};
@@ -91,9 +91,7 @@ impl Finder {
             Err(e) if self.wanted == AUTO && (e.is(Kind::NotFound) || e.is(Kind::PermissionDenied)) => {}
             found => return found,
         }
-        if doubt_prefix(&self.source, &self.origin, &self.origin.backend.root().await?).await.is_some() {
-            return Err(stays_empty(&self.source));
-        }
+        require_objects(&self.source, &self.origin, &self.origin.backend.root().await?).await?;
         info!(source = self.source.url(), "the source has no snapshot yet, so this mount creates one");
         let refusal = match self.create(None).await {
             // Another mount was faster.
