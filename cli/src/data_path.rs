@@ -17,7 +17,7 @@ use efc_proto::convert::cache_policy;
 use efc_source::options::MountOptions;
 use efc_source::resolve::resolve;
 use efc_source::spec::{ResolvedSource, SourceArg, Submount};
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
@@ -45,15 +45,16 @@ pub(crate) struct DataPath {
 }
 
 impl DataPath {
-    /// Parses an argument.
+    /// Parses an argument. A path means what its symbolic links lead to.
     ///
     /// # Errors
     /// Returns [`Kind::Invalid`] for a malformed `dataset://`, or a path outside all EFC mounts.
     pub(crate) fn parse(text: impl AsRef<OsStr>) -> Result<DataPath> {
-        DataPath::parse_with(&mounts::table()?, text.as_ref())
+        DataPath::parse_with(&mounts::table()?, &follow_links(text.as_ref()))
     }
 
-    /// Like [`DataPath::parse`], with a [`mounts::table`] that was read before.
+    /// Like [`DataPath::parse`], with a [`mounts::table`] that was read before. It follows no links
+    /// within a mount, and so never waits for one.
     pub(crate) fn parse_with(table: &[MountInfo], text: &OsStr) -> Result<DataPath> {
         let shown = text.to_string_lossy();
         let invalid = |what: &str| Error::new(Kind::Invalid, format!("`{shown}` {what}"));
@@ -97,6 +98,12 @@ impl fmt::Display for DataPath {
             root => write!(f, "{root}{}", show(&self.parts)),
         }
     }
+}
+
+/// Returns where a path leads. A URL, or a path that leads nowhere, is returned as it is.
+pub(crate) fn follow_links(text: &OsStr) -> OsString {
+    let path = Some(Path::new(text)).filter(|_| !text.to_string_lossy().contains("://"));
+    path.and_then(|path| fs_err::canonicalize(path).ok()).map_or_else(|| text.into(), Into::into)
 }
 
 /// Splits a path into its names.

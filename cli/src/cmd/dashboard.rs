@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::data_path::DataPath;
+use crate::mounts;
 use crate::table::{TextTable, printable};
 use clap::Args;
 use efc_client::master::MasterClient;
@@ -93,7 +94,7 @@ async fn masters_of(context: &Context, mountpoint: Option<&PathBuf>) -> Result<M
         return Err(Error::new(Kind::PermissionDenied, text));
     }
     let Some(path) = mountpoint else { return context.master() };
-    DataPath::parse(path)?.root.master(context).await
+    DataPath::parse_with(&mounts::table()?, path.as_ref())?.root.master(context).await
 }
 
 pub(crate) async fn open(context: &Context, args: DashboardArgs) -> Result<()> {

@@ -131,7 +131,7 @@ pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
         return context.print(&serde_json::json!({ "cancelled": job }), |_| format!("job {job} is cancelled"));
     }
     let mut paths = args.list_from.as_deref().map(read_list).transpose()?.unwrap_or_default();
-    paths.extend(args.paths.iter().map(|path| (path.clone(), vec![WHOLE])));
+    paths.extend(args.paths.iter().map(|path| (data_path::follow_links(path), vec![WHOLE])));
     let targets = group_paths(paths)?;
     if targets.direct.is_empty() {
         args.store.refuse_for("a warm-up through a mount")?;

@@ -5,6 +5,7 @@
 use super::dashboard::page;
 use crate::context::Context;
 use crate::data_path::{DataPath, Root};
+use crate::mounts;
 use crate::table::{TextTable, printable};
 use clap::Args;
 use efc_common::units::{show_bytes, show_micros};
@@ -29,7 +30,7 @@ struct Explanations {
 }
 
 pub(crate) async fn run(context: &Context, WhyArgs { path }: WhyArgs) -> Result<()> {
-    let named = DataPath::parse(&path)?;
+    let named = DataPath::parse_with(&mounts::table()?, path.as_ref())?;
     let mounts: Vec<Explanation> = match &named.root {
         Root::Mount(mountpoint) => vec![control::query(mountpoint, &Request::Why { path: named.relative() }).await?],
         _ => page(&context.master()?, "/why", &[("path", &path)]).await?,

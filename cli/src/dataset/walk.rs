@@ -204,6 +204,10 @@ impl DatasetTree {
         let below: Vec<Arc<DatasetSource>> =
             self.origins.iter().filter(|o| o.path.len() > parts.len() && o.path.starts_with(parts)).cloned().collect();
         match self.resolve(parts).await {
+            Ok((_, node)) if node.attr.kind == FileKind::Symlink => {
+                let e = Error::new(Kind::Invalid, "this is a symbolic link; name its target, or its path in a mount");
+                out.progress.fail(&self.url(parts), &e);
+            }
             Ok((origin, node)) => self.visit(&origin, parts, (node, ranges), out).await,
             Err(e) if e.is(Kind::NotFound) && !below.is_empty() => {}
             Err(e) => out.progress.fail(&self.url(parts), &e),

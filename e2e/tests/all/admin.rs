@@ -173,6 +173,7 @@ fn files_are_warmed_counted_pinned_and_evicted() -> Result<()> {
     let c = Cluster::start(1, &[worker("64MiB"), worker("64MiB")])?;
     let dir = scratch("admin")?;
     let (files, bytes) = make_tree(dir.path())?;
+    std::os::unix::fs::symlink("dir", dir.path().join("latest"))?;
     c.efc(&["dataset", "create", "data", &format!("file://{}", dir.path().display())])?;
 
     let dry = c.efc(&["warmup", "dataset://data", "--dry-run"])?;
@@ -211,6 +212,8 @@ fn files_are_warmed_counted_pinned_and_evicted() -> Result<()> {
     assert_eq!((ran.code, number(&report, "/files"), number(&report, "/failed")), (1, 1, 2), "{}", ran.err);
     assert_eq!(report["errors"][0]["path"], "dataset://data/none");
     refused(efc_on(&c, &["warmup", "dataset://data/none"]), 3, "/none");
+    refused(efc_on(&c, &["cache", "pin", "dataset://data/latest"]), 2, "symbolic link");
+    refused(efc_on(&c, &["cache", "stat", "-o", "region=x"]), 2, "PATHS");
     assert_eq!(number(&c.efc(&["cache", "evict", "dataset://data/dir/sub/f1"])?, "/cached_bytes"), SMALL);
     Ok(())
 }

@@ -82,8 +82,10 @@ fn a_failed_mount_names_the_cause_and_leaves_nothing_mounted() {
         let out = mount("s3://there", &mnt, &format!("{endpoint},{option}=900TiB"), good);
         refused("more memory than the host has", &out, 2, &[&format!("`{option}`"), "has only"], &mnt);
     }
-    let out = mount("s3://there/typo", &mnt, &format!("{endpoint},consistency=immutable"), good);
-    refused("a prefix that would stay empty", &out, 3, &["typo", "no objects"], &mnt);
+    for frozen in ["consistency=immutable", "snapshot=auto"] {
+        let out = mount("s3://there/typo", &mnt, &format!("{endpoint},{frozen}"), good);
+        refused("a prefix that would stay empty", &out, 3, &["typo", "no objects"], &mnt);
+    }
     let out = mount("ftp://there", &mnt, "", good);
     refused("unknown scheme", &out, 2, &["ftp"], &mnt);
     let out = mount("dataset://there", &mnt, "", good);
@@ -133,6 +135,24 @@ fn a_mountpoint_can_be_reused_immediately_after_unmount() {
             assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
         }
     }
+}
+
+#[test]
+fn cache_commands_follow_a_link_in_a_mount() {
+    let (_dir, src, mnt) = source_and_mountpoint("links");
+    std::fs::create_dir(src.join("v1")).expect("directory");
+    std::fs::write(src.join("v1/model"), "weights").expect("file");
+    std::os::unix::fs::symlink("v1", src.join("latest")).expect("link");
+    let _left = UnmountGuard(&mnt);
+    assert!(mount(&format!("file://{}", src.display()), &mnt, "", ("", "")).status.success());
+    for (command, path) in [("warmup", "latest"), ("cache pin", "latest"), ("cache stat", "latest/model")] {
+        let mut c = Command::new("timeout");
+        c.arg("60").arg(program("efc").expect("built")).args(command.split(' ')).arg(mnt.join(path));
+        let out = c.arg("--json").output().expect("run efc");
+        let report: serde_json::Value = serde_json::from_slice(&out.stdout).expect(command);
+        assert!(out.status.success() && report["files"] == 1, "{command}: {out:?}");
+    }
+    assert!(umount(&mnt).status.success());
 }
 
 #[test]
