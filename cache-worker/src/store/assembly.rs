@@ -6,7 +6,7 @@
 use super::backing::{BackingFile, twin};
 use super::segment::SlabEntry;
 use super::slab::{PutRequest, Slab};
-use super::{CopyTerms, Segment, Store, Tier, Tiers};
+use super::{BypassReason, CopyTerms, Segment, Store, Tier, Tiers};
 use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES, segments};
 use efc_common::id::{ContentId, SegmentKey};
 use efc_common::{Error, Kind, Result};
@@ -16,9 +16,13 @@ use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 /// A step writes a whole block at once, which gives the file large folios.
 const STEP_SEGMENTS: usize = (BLOCK_BYTES / SEGMENT_BYTES) as usize;
+/// How long a warm-up waits for space that readers hold, or that an eviction is about to free.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
+const ROOM_POLL: Duration = Duration::from_millis(20);
 
 /// The work that a backing file still needs. Only one may exist for a file at a time.
 pub struct Assembly {
@@ -172,8 +176,13 @@ impl Assembly {
         }
         let requests = Vec::from_iter(block.iter().map(|segment| self.request(&segment.entry)));
         let no_room = "the cache cannot store a backing file; see `efc cache stat`";
-        let refused = |why: super::BypassReason| Error::new(Kind::NoSpace, no_room).with("reason", why.label());
-        self.slab.append(&self.file, &requests, &data).map_err(refused)?;
+        let deadline = Instant::now() + ROOM_TIMEOUT;
+        while let Err(why) = self.slab.append(&self.file, &requests, &data) {
+            if why != BypassReason::Busy || !self.is_warmed || Instant::now() > deadline {
+                return Err(Error::new(Kind::NoSpace, no_room).with("reason", why.label()));
+            }
+            std::thread::sleep(ROOM_POLL);
+        }
         let moved = Vec::from_iter(requests.iter().map(|request| request.key));
         drop(requests);
         drop(block);

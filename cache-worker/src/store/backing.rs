@@ -232,8 +232,10 @@ impl SlabTable {
         };
         let entries = self.entries_in(file.content);
         let unpinned = Vec::from_iter(entries.iter().filter(|entry| !entry.pinned.load(Relaxed)));
+        // A reader keeps the whole file on disk. The table and `entries` hold two references.
+        let is_read = entries.iter().any(|entry| Arc::strong_count(entry) > 2);
         let backed = self.backed_of(&file);
-        backed.is_parked = backed.opens > 0 || backed.is_assembling || unpinned.len() < entries.len();
+        backed.is_parked = backed.opens > 0 || backed.is_assembling || is_read || unpinned.len() < entries.len();
         let is_parked = backed.is_parked;
         if is_parked {
             unpinned.iter().for_each(|entry| self.policy.park(entry.slot));

@@ -92,6 +92,34 @@ fn an_open_file_keeps_its_bytes_and_its_space_until_its_last_close() {
 }
 
 #[test]
+fn a_reader_of_one_segment_does_not_keep_new_data_out() {
+    let dir = TierKind::Disk.dir();
+    let store = open(TierKind::Disk.config(dir.path(), 24 << 20)).expect("open");
+    warm(&store, 0, 0);
+    assemble(&store, 0).expect("assemble");
+    let _reader = store.peek(&SegmentKey { content: id(0), index: 20 }).expect("cached");
+    (1..5).for_each(|n| warm(&store, n, 0));
+    assert_eq!(cached(&store, 4), 37);
+}
+
+#[test]
+fn a_warm_up_waits_for_the_space_that_readers_hold() {
+    let dir = TierKind::Disk.dir();
+    let store = open(TierKind::Disk.config(dir.path(), 20 << 20)).expect("open");
+    (0..2).for_each(|n| warm(&store, n, 0));
+    let readers = Vec::from_iter(segments(0..SIZE).map(|index| store.peek(&SegmentKey { content: id(0), index })));
+    assert!(assemble(&store, 1).is_err_and(|e| e.context("reason") == Some("busy")));
+    std::thread::spawn(move || {
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        drop(readers);
+    });
+    let mut assembly = store.assemble(id(1), SIZE, true).expect("begin").expect("a pending file");
+    while !assembly.step().expect("step") {}
+    drop(assembly);
+    assert!(is_right(&opened(&store, 1).expect("ready"), 1));
+}
+
+#[test]
 fn an_open_file_counts_against_its_share() {
     let dir = TierKind::Disk.dir();
     let store = open(two_tiers(dir.path(), 8 << 20, 64 << 20)).expect("open");
