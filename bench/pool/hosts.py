@@ -185,7 +185,7 @@ class Host:
                 except OSError: pass
 
 
-def admin(command): return subprocess.check_output(f"{EFC} {command} --pki admin", shell=True, text=True, timeout=120)
+def admin(command, timeout=120): return subprocess.check_output(f"{EFC} {command} --pki admin", shell=True, text=True, timeout=timeout)
 def small(count, size=100 * KiB): return {f"d{i // 1000}/f{i:05}": size for i in range(count)}
 
 

@@ -24,8 +24,9 @@ class Readers:
             plan += [(self.scan, host, dataset, 0.7) for dataset in ("nfs-ro", "s3-ro")]
             plan += [(self.announce, host, dataset, 3) for dataset in ("nfs-ro", "s3-announced")]
             plan.append((self.load_model, host, "s3-snapshot", 1))
-        plan += [(self.walk, hosts[0], dataset, 4, DIRECTORIES) for dataset in MOUNTS]
-        return plan + [(self.gateway_walk, hosts[0], dataset, 4, DIRECTORIES) for dataset in GATEWAY]
+        # One walker would fall behind on a strict mount, which asks the bucket about each file.
+        walks = [(self.walk, dataset) for dataset in MOUNTS] + [(self.gateway_walk, dataset) for dataset in GATEWAY]
+        return plan + [(walk, hosts[0], dataset, 8, DIRECTORIES // 2) for walk, dataset in 2 * walks]
 
     def scan(self, host, dataset, rng):
         """Reads a file of the archive from its start or from anywhere, past the page cache."""

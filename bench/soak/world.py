@@ -21,9 +21,10 @@ WRITABLE = tuple(name for name, options in MOUNTS.items() if options.startswith(
 WRITEBACK = tuple(name for name, options in MOUNTS.items() if "writeback" in options)
 GATEWAY = ("nfs", "s3")
 MEMORY = "memory=32MiB"  # The least that a mount accepts.
-WORKER = "--cache-memory 16MiB --cache-dir disk/cache:96MiB --listings 4MiB --http 0.0.0.0:7101"
+# The disk holds two models, and keeps new data for longer than a warm-up takes.
+WORKER = "--cache-memory 16MiB --cache-dir disk/cache:160MiB --listings 4MiB --http 0.0.0.0:7101"
 # The tree's names take more than the 8 MiB that a mount has for listings. Only a few files have content.
-DIRECTORIES, NAMES = 600, [hashlib.shake_128(b"%d" % i).hexdigest(75) for i in range(100)]
+DIRECTORIES, NAMES = 480, [hashlib.shake_128(b"%d" % i).hexdigest(125) for i in range(100)]
 MODEL_BYTES = 33 * MiB  # A file is passed through from 32 MiB.
 NAS, BUCKET, MINIO = "/run/nas", "store:soak", "/run/minio"
 GANESHA = f"""
@@ -111,7 +112,7 @@ class World:
         self.warm_model(0)
 
     def start_stores(self):
-        """Starts both stores. Their archives together are larger than the 288 MiB of the pool."""
+        """Starts both stores. Their archives and the copies of a model are larger than the 480 MiB of the pool."""
         sh(f"mkdir -p stores /run/rpcbind /run/recovery {NAS} && mount -t tmpfs -o size=768m none {NAS}")
         sizes = [12 * MiB + i for i in range(16)] + [1 + 4099 * i for i in range(100)]
         self.archive = {f"f{i}": content(f"f{i}", 0, size) for i, size in enumerate(sizes)}
@@ -132,7 +133,7 @@ class World:
 
     def equip(self, host):
         """Gives a host its two small disks, its mounts, and perhaps a gateway."""
-        host.run("mkdir disk staging; for d in disk staging; do mount -t tmpfs -o size=128m none $d; done")
+        host.run("mkdir disk staging; mount -t tmpfs -o size=192m none disk; mount -t tmpfs -o size=128m none staging")
         host.stop_worker(9)
         host.start_worker(WORKER)
         host.mounts = {}
@@ -157,7 +158,7 @@ class World:
         put("/run/model", {"model": model(version)})
         rclone(f"move /run/model {BUCKET}/models/{version}")
         os.rmdir("/run/model")
-        admin(f"snapshot create s3-snapshot v{version}")
+        admin(f"snapshot create s3-snapshot v{version}", 300)  # Beside the loads, MinIO needs minutes to list the tree.
         rclone(f"touch {BUCKET}/models/{version}/late")
 
     def warm_model(self, version):
