@@ -1,13 +1,13 @@
 //! Loads data into the workers without passing it through this process.
 
-use super::{FileRef, Peers, ReadFlags, check_range, next_owner_may_help, wire_read};
+use super::{FileRef, Peers, ReadFlags, check_range, next_owner_may_help, no_worker, wire_read};
 use crate::wire::unexpected;
 use efc_common::Result;
 use efc_common::backoff::Backoff;
 use efc_common::error::Context;
 use efc_common::ring::RingKey;
 use efc_proto::data;
-use efc_proto::frame::Message;
+use efc_proto::frame::{Frame, Message};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
@@ -32,16 +32,19 @@ impl Peers {
     /// then copy it, until there are `replicas`. Returns the bytes fetched from the origin.
     ///
     /// A worker that lags is avoided for a while, and one that has died soon leaves the ring. A
-    /// failed copy is therefore repeated until [`super::PeersOptions::deadline`].
+    /// failed replica is therefore repeated until [`super::PeersOptions::deadline`].
     ///
     /// # Errors
     /// Returns [`efc_common::Kind::NoSpace`] if a worker cannot cache the range. See also
     /// [`Peers::read`] and [`super::ReadStream::next`].
     pub async fn fill(&self, file: &FileRef, range: Range<u64>, replicas: Replicas) -> Result<u64> {
+        if replicas.0 < 2 {
+            return self.request_fill(file, range, false).await;
+        }
+        check_range(file, &range)?;
         let (mut filled, mut pauses, mut failing_since) = (0, COPY_PAUSES, None);
         loop {
-            filled += self.request_fill(file, range.clone(), false).await?;
-            let Err(e) = self.copy(file, &range, replicas).await else { return Ok(filled) };
+            let Err(e) = self.fill_holders(file, &range, replicas, &mut filled).await else { return Ok(filled) };
             let is_late = failing_since.get_or_insert_with(Instant::now).elapsed() > self.inner.options.deadline;
             if !next_owner_may_help(&e) || self.inner.has_given_up_copy.fetch_or(is_late, Relaxed) || is_late {
                 return Err(e);
@@ -50,15 +53,23 @@ impl Peers {
         }
     }
 
-    async fn copy(&self, file: &FileRef, range: &Range<u64>, replicas: Replicas) -> Result<()> {
-        if replicas.0 < 2 {
-            return Ok(());
-        }
-        let (ring, read) = (self.inner.ring.current(), wire_read(file, range, ReadFlags::default()));
-        let message = &data::Read { fill_only: true, via: data::Via::Copy.into(), ..read }.into();
+    /// No other worker may stand in for the owner here, because that would leave one replica out.
+    async fn fill_holders(
+        &self,
+        file: &FileRef,
+        range: &Range<u64>,
+        replicas: Replicas,
+        filled: &mut u64,
+    ) -> Result<()> {
+        let ring = self.inner.ring.current();
+        let read = data::Read { fill_only: true, ..wire_read(file, range, ReadFlags::default()) };
         let holders =
             ring.owners(RingKey::block(file.content, range.start), ring.members().len().min(replicas.0 as usize));
-        let copies = Vec::from_iter(holders.into_iter().skip(1).map(|member| {
+        let (owner, others) = holders.split_first().ok_or_else(|| no_worker(None))?;
+        let frames = self.inner.request_one(&self.inner.pool.remote(&ring, owner), &read.clone().into(), 0).await;
+        *filled += filled_by(frames.context(format!("load into worker {}", owner.id))?)?;
+        let message = &data::Read { via: data::Via::Copy.into(), ..read }.into();
+        let copies = Vec::from_iter(others.iter().map(|member| {
             let (remote, what) = (self.inner.pool.remote(&ring, member), format!("copy to worker {}", member.id));
             async move { self.inner.request_one(&remote, message, 0).await.map(drop).context(what) }
         }));
@@ -80,10 +91,14 @@ impl Peers {
         check_range(file, &range)?;
         let message = data::Read { fill_only: true, cached_only, ..wire_read(file, &range, ReadFlags::default()) };
         let key = RingKey::block(file.content, range.start);
-        let frames = self.inner.request_owners(key, &message.into(), 0).await?;
-        match frames.into_iter().next().map(|f| f.message) {
-            Some(Message::Data(d)) => Ok(d.filled as u64),
-            m => Err(unexpected(&m)),
-        }
+        filled_by(self.inner.request_owners(key, &message.into(), 0).await?)
+    }
+}
+
+/// Returns the bytes that a worker has fetched from the origin for this reply.
+fn filled_by(frames: Vec<Frame>) -> Result<u64> {
+    match frames.into_iter().next().map(|f| f.message) {
+        Some(Message::Data(d)) => Ok(d.filled as u64),
+        m => Err(unexpected(&m)),
     }
 }

@@ -248,6 +248,23 @@ fn a_warm_up_with_replicas_outlasts_a_worker() -> Result<()> {
 }
 
 #[test]
+fn a_warm_up_with_replicas_waits_for_an_owner_that_returns() -> Result<()> {
+    let mut cluster = Cluster::start(1, &hosts(3))?;
+    dataset(&cluster, "model", 30)?;
+    let mut absent = cluster.workers.remove(2);
+    absent.kill();
+    let back = std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_secs(2));
+        absent.start().map(|()| absent)
+    });
+    let warmed = cluster.efc(&["warmup", "--everywhere", "dataset://model"]);
+    cluster.workers.push(back.join().expect("restart the worker")?);
+    assert_eq!(warmed?["origin_bytes"], 30 << 20);
+    assert_eq!(cluster.efc(&["cache", "stat", "dataset://model"])?["segments"], 3 * 30 * 4);
+    Ok(())
+}
+
+#[test]
 fn the_readers_of_a_new_checkpoint_cause_no_get() -> Result<()> {
     let p = PoolFixture::start(&hosts(2), &[])?;
     let [writer, reader] = ["n1", "n2"].map(|host| mount_on(host, &p.cluster, &p.server, "rw", &[]));
