@@ -37,7 +37,7 @@ impl Children {
     }
 
     pub(super) fn remove(&mut self, name: &[u8]) -> Option<u64> {
-        self.known.remove(&Children::key(name))
+        take(&mut self.known, name)
     }
 
     /// Removes a name if it still refers to inode `id`.
@@ -50,6 +50,15 @@ impl Children {
     pub(super) fn ids(&self) -> Vec<u64> {
         self.known.values().copied().collect()
     }
+}
+
+/// Removes a name. The budget counts only names, so a table must not keep its largest size.
+fn take(ids: &mut HashMap<u64, u64>, name: &[u8]) -> Option<u64> {
+    let id = ids.remove(&Children::key(name))?;
+    if ids.len() < ids.capacity() / 4 {
+        ids.shrink_to_fit();
+    }
+    Some(id)
 }
 
 impl Namespace {
@@ -69,12 +78,9 @@ impl Namespace {
 
     /// Returns the node id for a new inode of `name`.
     pub(super) fn new_id(&self, children: &mut Children, name: &[u8]) -> u64 {
-        let promised = children.promised.remove(&Children::key(name));
+        let promised = take(&mut children.promised, name);
         if promised.is_some() {
             self.promises.fetch_sub(1, Relaxed);
-            if children.promised.len() < children.promised.capacity() / 4 {
-                children.promised.shrink_to_fit();
-            }
         }
         // A successor takes the highest id of a name for its newest inode.
         promised.filter(|_| children.get(name).is_none()).unwrap_or_else(|| self.next_id.fetch_add(1, Relaxed))

@@ -56,8 +56,8 @@ pub const ROOT_ID: u64 = 1;
 const SHARDS: u64 = 32;
 /// The maximum number of inodes that stay unpacked.
 const UNPACKED_MAX: usize = 1024;
-/// The memory of a packed inode with its name, in bytes. `e2e/tests/all/memory.rs` checks it.
-const NAME_BYTES: u64 = 300;
+/// The memory of an inode besides its packed name and node, in bytes.
+const INODE_BYTES: usize = 190;
 /// The memory of a listed name that has only an inode number, in bytes.
 const PROMISE_BYTES: u64 = 30;
 /// The memory that a typical [`ActiveState`] points to, in bytes.
@@ -289,7 +289,8 @@ pub struct Namespace {
     in_use: Mutex<VecDeque<Arc<Inode>>>,
     next_id: AtomicU64,
     count: AtomicU64,
-    directories: AtomicU64,
+    /// The memory that the inodes took when they were made.
+    inode_bytes: AtomicU64,
     /// Each [`ActiveState`] of a packed inode has a clone.
     active: Arc<()>,
     promises: AtomicU64,
@@ -314,7 +315,7 @@ impl Namespace {
             in_use: Mutex::default(),
             next_id: AtomicU64::new(next_id),
             count: AtomicU64::new(0),
-            directories: AtomicU64::new(0),
+            inode_bytes: AtomicU64::new(0),
             active: Arc::default(),
             promises: AtomicU64::new(0),
             journal: None,
@@ -354,9 +355,11 @@ impl Namespace {
         } else if self.mode == InodeMode::Objects && inode.kind == FileKind::Symlink {
             inode.set(ONE_VERSION);
         }
-        self.directories.fetch_add(inode.dir.is_some().into(), Ordering::Relaxed);
+        let bytes = INODE_BYTES + inode.state.read().packed_bytes() + inode.dir.as_deref().map_or(0, size_of_val);
+        let bytes = u16::try_from(bytes).unwrap_or(u16::MAX);
+        self.inode_bytes.fetch_add(bytes.into(), Ordering::Relaxed);
         let (shard, number) = self.shard(inode.id);
-        shard.write().insert(number, inode);
+        shard.write().insert(number, inode, bytes);
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -409,8 +412,7 @@ impl Namespace {
     /// Returns the memory that the inodes and the promised numbers take, in bytes.
     pub fn bytes(&self) -> u64 {
         let active = (Arc::strong_count(&self.active) - 1) * (size_of::<ActiveState>() + ACTIVE_HEAP_BYTES);
-        let directories = self.directories.load(Ordering::Relaxed) * size_of::<DirState>() as u64;
-        self.len() * NAME_BYTES + self.promise_count() * PROMISE_BYTES + active as u64 + directories
+        self.inode_bytes.load(Ordering::Relaxed) + self.promise_count() * PROMISE_BYTES + active as u64
     }
 
     /// Always returns false, because the root is never removed.
@@ -617,9 +619,9 @@ impl Namespace {
             }
         }
         let (shard, number) = self.shard(id);
-        if shard.write().remove(number) {
+        if let Some(bytes) = shard.write().remove(number) {
             self.count.fetch_sub(1, Ordering::Relaxed);
-            self.directories.fetch_sub(inode.dir.is_some().into(), Ordering::Relaxed);
+            self.inode_bytes.fetch_sub(bytes.into(), Ordering::Relaxed);
         }
         Some(0)
     }

@@ -268,6 +268,11 @@ impl InodeState {
         is_packed
     }
 
+    /// Returns the length of the packed name and node, or zero while they are unpacked.
+    pub(super) fn packed_bytes(&self) -> usize {
+        if let Form::Packed(packed) = &self.form { packed.len() } else { 0 }
+    }
+
     pub(super) fn is_unpacked(&self) -> bool {
         matches!(self.form, Form::Unpacked(_))
     }

@@ -15,6 +15,8 @@ pub(super) const PAGE_SLOTS: u64 = 64;
 struct InodePage {
     used: u32,
     slots: [Option<Arc<Inode>>; PAGE_SLOTS as usize],
+    /// What each inode has added to the namespace's memory. An inode has no room for this.
+    bytes: [u16; PAGE_SLOTS as usize],
 }
 
 /// Maps an index within a shard to its inode. Empty pages are freed.
@@ -26,21 +28,22 @@ impl InodeTable {
         self.0.get(&(number / PAGE_SLOTS))?.slots[(number % PAGE_SLOTS) as usize].as_ref()
     }
 
-    pub(super) fn insert(&mut self, number: u64, inode: Arc<Inode>) {
-        let new = || Box::new(InodePage { used: 0, slots: [const { None }; PAGE_SLOTS as usize] });
+    pub(super) fn insert(&mut self, number: u64, inode: Arc<Inode>, bytes: u16) {
+        let new = || Box::new(InodePage { used: 0, slots: [const { None }; _], bytes: [0; _] });
         let page = self.0.entry(number / PAGE_SLOTS).or_insert_with(new);
         page.used += u32::from(page.slots[(number % PAGE_SLOTS) as usize].replace(inode).is_none());
+        page.bytes[(number % PAGE_SLOTS) as usize] = bytes;
     }
 
-    /// Removes an inode and returns whether it was present.
-    pub(super) fn remove(&mut self, number: u64) -> bool {
-        let Some(page) = self.0.get_mut(&(number / PAGE_SLOTS)) else { return false };
-        let was_there = page.slots[(number % PAGE_SLOTS) as usize].take().is_some();
-        page.used -= u32::from(was_there);
+    /// Removes an inode. If it was present, returns the `bytes` with which it was inserted.
+    pub(super) fn remove(&mut self, number: u64) -> Option<u16> {
+        let (page, slot) = (self.0.get_mut(&(number / PAGE_SLOTS))?, (number % PAGE_SLOTS) as usize);
+        let bytes = page.slots[slot].take().map(|_| page.bytes[slot])?;
+        page.used -= 1;
         if page.used == 0 {
             self.0.remove(&(number / PAGE_SLOTS));
         }
-        was_there
+        Some(bytes)
     }
 
     /// Returns the numbers of the pages that have inodes.

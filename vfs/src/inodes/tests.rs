@@ -29,6 +29,22 @@ pub(crate) fn dir(locator: &str) -> Node {
 }
 
 #[test]
+fn a_name_counts_with_its_length_until_it_is_forgotten() {
+    let ns = Namespace::new(dir(""), InodeMode::Versions);
+    let empty = ns.bytes();
+    let [short, long] = [10, 250].map(|length| {
+        let name = "n".repeat(length);
+        let id = ns.intern(&ns.root(), &name.clone().into(), &file(&name, "1"), stamp()).0.id;
+        let bytes = ns.bytes();
+        ns.in_use(id);
+        ns.forget(id, 1);
+        bytes
+    });
+    assert!(long >= short + 240, "{long} and {short} bytes");
+    assert_eq!(ns.bytes(), empty);
+}
+
+#[test]
 fn a_promised_number_is_used_once_and_goes_with_its_directory() {
     let ns = Namespace::new(dir(""), InodeMode::Objects);
     let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
