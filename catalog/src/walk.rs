@@ -2,8 +2,9 @@
 
 use crate::catalog::Catalog;
 use bytes::Bytes;
-use efc_common::Result;
 use efc_common::node::{FileKind, Node};
+use efc_common::own_names::is_own_name;
+use efc_common::{Error, Kind, Result};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use std::time::Duration;
@@ -34,6 +35,20 @@ impl<'a> Walker<'a> {
     /// on. The walk follows no symbolic link, so it always ends.
     pub fn walk(self, top: Node) -> BoxStream<'a, (Vec<u8>, Result<Node>)> {
         self.walk_except(top, |_| false)
+    }
+
+    /// Like [`Walker::walk_except`], for a path that a user has named. It skips EFC's own names.
+    /// A `top` that is a symbolic link is an error, because the user means what it leads to.
+    pub fn walk_visible(
+        self,
+        top: Node,
+        skipped: impl Fn(&[u8]) -> bool + Copy + Send + 'a,
+    ) -> BoxStream<'a, (Vec<u8>, Result<Node>)> {
+        if top.attr.kind == FileKind::Symlink {
+            let e = Error::new(Kind::Invalid, "this is a symbolic link; name its target");
+            return stream::iter([(Vec::new(), Err(e))]).boxed();
+        }
+        self.walk_except(top, move |path| path.rsplit(|b| *b == b'/').next().is_some_and(is_own_name) || skipped(path))
     }
 
     /// Like [`Walker::walk`], but neither reports nor enters the paths that are `skipped`.
@@ -77,7 +92,6 @@ impl<'a> Walker<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use efc_common::Kind;
     use efc_common::source::{SecretRef, SourceSpec};
     use std::fs;
 

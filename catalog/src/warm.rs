@@ -245,7 +245,7 @@ impl Walk {
         // The files may have just been written, so no cached listing will do.
         let walker = Walker { catalog: &tree.names, max_age: Duration::ZERO, concurrency: 1 };
         let mut names = match tree.resolve_with(recent).await {
-            Ok(node) => walker.walk(node),
+            Ok(node) => walker.walk_visible(node, |_| false),
             Err(e) => return self.fail(&top, &e),
         };
         while !self.has_enough()

@@ -15,7 +15,6 @@ use efc_client::cluster::ClusterView;
 use efc_client::peers::FileRef;
 use efc_client::ring::RingWatch;
 use efc_common::node::{FileKind, Node};
-use efc_common::own_names::is_own_name;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_sync::{SyncSide, TreeAddress};
@@ -204,10 +203,6 @@ impl DatasetTree {
         let below: Vec<Arc<DatasetSource>> =
             self.origins.iter().filter(|o| o.path.len() > parts.len() && o.path.starts_with(parts)).cloned().collect();
         match self.resolve(parts).await {
-            Ok((_, node)) if node.attr.kind == FileKind::Symlink => {
-                let e = Error::new(Kind::Invalid, "this is a symbolic link; name its target, or its path in a mount");
-                out.progress.fail(&self.url(parts), &e);
-            }
             Ok((origin, node)) => self.visit(&origin, parts, (node, ranges), out).await,
             Err(e) if e.is(Kind::NotFound) && !below.is_empty() => {}
             Err(e) => out.progress.fail(&self.url(parts), &e),
@@ -230,8 +225,7 @@ impl DatasetTree {
     ) {
         let deeper = self.origins.iter().filter_map(|o| o.path.strip_prefix(parts));
         let hidden = Vec::from_iter(deeper.map(|below| [b"/".to_vec(), below.join(&b'/')].concat()));
-        let is_own = |path: &[u8]| path.rsplit(|byte| *byte == b'/').next().is_some_and(is_own_name);
-        let mut found = origin.walker().walk_except(top, |path| is_own(path) || hidden.iter().any(|at| at == path));
+        let mut found = origin.walker().walk_visible(top, |path| hidden.iter().any(|at| at == path));
         let url = self.url(parts);
         while !out.files.is_closed()
             && let Some((below, node)) = found.next().await

@@ -27,6 +27,11 @@ fn source_and_mountpoint(name: &str) -> (TempDir, PathBuf, PathBuf) {
     (dir, src, mnt)
 }
 
+fn efc(command: &str, path: &Path) -> Output {
+    let mut c = Command::new("timeout");
+    c.arg("60").arg(program("efc").expect("built")).args(command.split(' ')).arg(path).output().expect("run efc")
+}
+
 /// Runs `efc mount` to completion, with a timeout.
 fn mount(source: &str, mountpoint: &Path, options: &str, keys: (&str, &str)) -> Output {
     let mut c = Command::new("timeout");
@@ -146,12 +151,14 @@ fn cache_commands_follow_a_link_in_a_mount() {
     let _left = UnmountGuard(&mnt);
     assert!(mount(&format!("file://{}", src.display()), &mnt, "", ("", "")).status.success());
     for (command, path) in [("warmup", "latest"), ("cache pin", "latest"), ("cache stat", "latest/model")] {
-        let mut c = Command::new("timeout");
-        c.arg("60").arg(program("efc").expect("built")).args(command.split(' ')).arg(mnt.join(path));
-        let out = c.arg("--json").output().expect("run efc");
+        let out = efc(&format!("{command} --json"), &mnt.join(path));
         let report: serde_json::Value = serde_json::from_slice(&out.stdout).expect(command);
         assert!(out.status.success() && report["files"] == 1, "{command}: {out:?}");
     }
+    // A list can have millions of lines, so nothing looks them up through the kernel.
+    std::fs::write(src.join("list"), format!("{}/latest\n", mnt.display())).expect("list");
+    let out = efc("warmup --list-from", &src.join("list"));
+    assert!(!out.status.success() && format!("{out:?}").contains("symbolic link"), "{out:?}");
     assert!(umount(&mnt).status.success());
 }
 
