@@ -16,6 +16,7 @@ use efc_source::program;
 use efc_source::spec::MountSpec;
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Mounts `spec`, and returns as soon as the mount is ready. With `subpath` or `erofs`, this
@@ -35,8 +36,12 @@ pub fn mount(spec: &MountSpec, node: Option<&NodeSupervisor>) -> Result<Vec<Stri
         })?;
     }
     // A sidecar has not started yet, and cannot be trusted to answer.
-    let status = spec.options.sidecar.is_none().then(|| control::ask(&spec.mountpoint, &Request::Status));
-    Ok(status.and_then(Result::ok).map_or_else(Vec::new, |mount: RunningMount| mount.doubts))
+    Ok(if spec.options.sidecar.is_none() { doubts_of(&spec.mountpoint) } else { Vec::new() })
+}
+
+/// Returns the doubts of a running mount, or none if it does not answer.
+pub(crate) fn doubts_of(mountpoint: &Path) -> Vec<String> {
+    control::ask(mountpoint, &Request::Status).map(|mount: RunningMount| mount.doubts).unwrap_or_default()
 }
 
 fn start(spec: &MountSpec, node: Option<&NodeSupervisor>) -> Result<()> {

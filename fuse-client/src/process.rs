@@ -182,13 +182,13 @@ type OpenedLayout = Either<ConnectedSource, Vec<Submount>>;
 
 impl MountStartup<'_> {
     /// Connects to the source, if there is only one, and checks that it supports the options. Also
-    /// returns the doubts about a new mount.
+    /// returns the doubts about the mount.
     async fn open_layout(&self, tree: MountLayout, resumes: bool) -> Result<(OpenedLayout, Vec<String>)> {
-        let (options, mut doubts) = (&self.spec.options, Vec::new());
+        let options = &self.spec.options;
         if !resumes {
             check_sizes(options)?;
-            doubts = doubt_options(options, &tree, self.consistency);
         }
+        let mut doubts = doubt_options(options, &tree, self.consistency);
         let tree = match tree {
             MountLayout::One(mounted) => Either::Left(ConnectedSource::new(*mounted, options, resumes).await?),
             MountLayout::Several(entries) => Either::Right(entries),

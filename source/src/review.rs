@@ -1,8 +1,8 @@
 //! Finds the mistakes of a new mount that its options alone do not show (decision 0058).
 //!
 //! What cannot work is an error. What only has no effect, or may be meant, is a *doubt*, which the
-//! user gets as a warning. A process that takes a mount over reviews nothing, because a refusal
-//! would end the mount.
+//! user gets as a warning. A process that takes a mount over only doubts its options, because a
+//! refusal would end the mount.
 
 use crate::ConnectedSource;
 use crate::options::MountOptions;

@@ -143,6 +143,21 @@ fn a_mountpoint_can_be_reused_immediately_after_unmount() {
 }
 
 #[test]
+fn new_options_are_reviewed_like_those_of_a_new_mount() {
+    let (_dir, src, mnt) = source_and_mountpoint("new-options");
+    let _left = UnmountGuard(&mnt);
+    assert!(mount(&format!("file://{}", src.display()), &mnt, "", ("", "")).status.success());
+    for (command, is_accepted, text) in [
+        ("upgrade -o staging_size=1GiB", true, "`staging_size` has no effect"),
+        ("upgrade -o memory=900TiB", false, "has only"),
+    ] {
+        let out = efc(command, &mnt);
+        assert!(out.status.success() == is_accepted && String::from_utf8_lossy(&out.stderr).contains(text), "{out:?}");
+    }
+    assert!(umount(&mnt).status.success());
+}
+
+#[test]
 fn cache_commands_follow_a_link_in_a_mount() {
     let (_dir, src, mnt) = source_and_mountpoint("links");
     std::fs::create_dir(src.join("v1")).expect("directory");

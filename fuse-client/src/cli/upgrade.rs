@@ -2,10 +2,11 @@
 //! past replacements.
 
 use super::{ReportArgs, UpgradeArgs};
+use crate::launch::doubts_of;
 use crate::supervisor::channel::Event;
 use crate::supervisor::replace::{events, replace_program};
 use efc_common::Result;
-use efc_common::cli::absolute_path;
+use efc_common::cli::{absolute_path, warn};
 use efc_source::options::with_absolute_paths;
 use efc_source::spec::absolute;
 use std::time::{Duration, UNIX_EPOCH};
@@ -15,6 +16,9 @@ pub fn upgrade(args: &UpgradeArgs) -> Result<()> {
     let mountpoint = absolute(&args.report.mountpoint)?;
     let program = args.binary.as_ref().map(absolute_path).transpose()?;
     let event = replace_program(&mountpoint, program, &with_absolute_paths(&args.options)?)?;
+    if !args.options.is_empty() {
+        doubts_of(&mountpoint).iter().for_each(|doubt| warn(doubt));
+    }
     args.report.output.print(&event, |Event { text, pid, pause_ms, .. }| {
         format!("{}: served by {text} (process {pid}) after a pause of {pause_ms} ms", mountpoint.display())
     })
