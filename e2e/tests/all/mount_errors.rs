@@ -47,8 +47,7 @@ fn mount(source: &str, mountpoint: &Path, options: &str, keys: (&str, &str)) -> 
 }
 
 fn umount(mountpoint: &Path) -> Output {
-    let mut c = Command::new("timeout");
-    c.arg("30").arg(program("efc").expect("built")).arg("umount").arg(mountpoint).output().expect("run efc")
+    efc("umount", mountpoint)
 }
 
 fn refused(what: &str, out: &Output, code: i32, words: &[&str], mountpoint: &Path) {

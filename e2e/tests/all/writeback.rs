@@ -62,6 +62,31 @@ fn a_closed_file_is_readable_and_is_uploaded_in_the_background() {
     m.unmount().expect("unmount");
 }
 
+#[test]
+fn an_upload_is_late_only_by_the_time_since_its_file_was_closed() {
+    const OPEN_US: u64 = 500_000;
+    let s = s3_with_bucket();
+    let m = mount_refused(&s);
+    let path = m.path.join("log");
+    within(TIMEOUT, move || {
+        let mut file = File::create(path).expect("create");
+        file.write_all(b"line").expect("write");
+        std::thread::sleep(Duration::from_micros(2 * OPEN_US));
+    });
+    let mut ages = [0; 2];
+    wait_for("the upload to be due", TIMEOUT, || {
+        let why = Command::new(program("efc")?).args(["why", "--json"]).arg(&m.path).output()?;
+        let why: serde_json::Value = serde_json::from_slice(&why.stdout)?;
+        ages = ["age_us", "due_age_us"].map(|name| why["mounts"][0]["backlog"][name].as_u64().unwrap_or(0));
+        Ok(ages[1] > 0)
+    })
+    .expect("efc why");
+    assert!(ages[0] >= ages[1] + OPEN_US, "{ages:?}");
+    s.clear_faults();
+    wait_for("the object", TIMEOUT, || Ok(s.get("b", "log").is_some())).expect("background upload");
+    m.unmount().expect("unmount");
+}
+
 /// `fsync` reports a failed upload, and the dirty data is kept.
 #[test]
 fn fsync_waits_for_the_upload_and_reports_errors() {
