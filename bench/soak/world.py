@@ -21,7 +21,7 @@ WRITABLE = tuple(name for name, options in MOUNTS.items() if options.startswith(
 WRITEBACK = tuple(name for name, options in MOUNTS.items() if "writeback" in options)
 GATEWAY = ("nfs", "s3")
 MEMORY = "memory=32MiB"  # The least that a mount accepts.
-# The disk holds two models, and keeps new data for longer than a warm-up takes.
+# Readers keep two models open during a change of snapshots, and replicas may take a quarter of the disk.
 WORKER = "--cache-memory 16MiB --cache-dir disk/cache:160MiB --listings 4MiB --http 0.0.0.0:7101"
 # The tree's names take more than the 8 MiB that a mount has for listings. Only a few files have content.
 DIRECTORIES, NAMES = 480, [hashlib.shake_128(b"%d" % i).hexdigest(125) for i in range(100)]
