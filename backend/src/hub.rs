@@ -192,7 +192,7 @@ impl Hub {
             request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
         }
         let request = request.body(RequestBody::default()).map_err(|_| self.malformed("a malformed address"))?;
-        let response = tokio::time::timeout(self.timeout, host.engine().request(request)).await;
+        let response = tokio::time::timeout(self.timeout, host.request(request)).await;
         response.map_err(|e| self.broken(e))?.map_err(|e| self.broken(e))
     }
 

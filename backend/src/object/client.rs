@@ -318,8 +318,7 @@ impl BucketClient {
         };
         trace!(request = %call, "sending request to the store");
         let patience = self.timeout + call.extra_timeout;
-        let Some(answer) = progress::while_sending(patience, delivered, route.host.engine().request(request)).await
-        else {
+        let Some(answer) = progress::while_sending(patience, delivered, route.host.request(request)).await else {
             let (endpoint, ms) = (&self.about.endpoint, patience.as_millis());
             return Err(Error::new(Kind::Timeout, format!("{endpoint} did not answer within {ms} ms")));
         };

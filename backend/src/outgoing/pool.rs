@@ -7,9 +7,9 @@ use efc_common::source::{PEM_START, SourceSpec};
 use efc_common::task::TaskGroup;
 use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result};
-use http::{HeaderValue, Uri};
+use http::{HeaderValue, Method, Request, Uri};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::{Client, ResponseFuture};
 use hyper_util::rt::TokioTimer;
 use moka::sync::Cache;
 use rustls::pki_types::CertificateDer;
@@ -41,7 +41,10 @@ type Engine = Client<HttpsConnector<StoreConnector>, RequestBody>;
 
 /// The connection pool for one scheme, host and port.
 pub(crate) struct Host {
-    pooled: Engine,
+    /// GETs have their own pool, because they enlarge a connection's read buffer for good. Bursts
+    /// of other requests would keep hundreds of such connections open.
+    downloads: Engine,
+    others: Engine,
     /// Opens a connection for each request.
     unpooled: Engine,
     /// The `Proxy-Authorization` header, if an HTTP proxy requires one.
@@ -53,9 +56,11 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// Returns the HTTP client for the current attempt.
-    pub(crate) fn engine(&self) -> &Engine {
-        if AFTER_BREAK.try_with(|after| *after).unwrap_or(false) { &self.unpooled } else { &self.pooled }
+    /// Sends one attempt of a request.
+    pub(crate) fn request(&self, request: Request<RequestBody>) -> ResponseFuture {
+        let pooled = if request.method() == Method::GET { &self.downloads } else { &self.others };
+        let engine = if AFTER_BREAK.try_with(|after| *after).unwrap_or(false) { &self.unpooled } else { pooled };
+        engine.request(request)
     }
 }
 
@@ -112,9 +117,9 @@ impl Pools {
         #[cfg_attr(not(test), expect(clippy::disallowed_methods, reason = "the connector has the guard"))]
         let mut builder = Client::builder(Spawner(self.tasks.clone()));
         builder.pool_idle_timeout(IDLE_TIMEOUT).pool_timer(TokioTimer::new()).http1_max_buf_size(READ_BUFFER_BYTES);
-        let pooled = builder.pool_max_idle_per_host(connections).build(connector.clone());
-        let unpooled = builder.pool_max_idle_per_host(0).build(connector);
-        let host = Arc::new(Host { pooled, unpooled, proxy_auth, base, name });
+        let [downloads, others, unpooled] =
+            [connections, connections, 0].map(|idle| builder.pool_max_idle_per_host(idle).build(connector.clone()));
+        let host = Arc::new(Host { downloads, others, unpooled, proxy_auth, base, name });
         self.hosts.insert(url, host.clone());
         Ok(host)
     }

@@ -226,6 +226,19 @@ async fn a_store_may_break_every_connection_that_is_used_again() {
 }
 
 #[tokio::test]
+async fn other_requests_do_not_keep_the_connections_of_downloads_open() {
+    let (store, seen) = (store(), Arc::new(Mutex::new(Vec::new())));
+    let noted = seen.clone();
+    let endpoint = front(&store, move |r| {
+        noted.lock().push((std::thread::current().id(), r.method == "GET"));
+        r.pass()
+    });
+    work("s3://bucket", &endpoint, &store).await;
+    let seen = seen.lock();
+    assert!(seen.iter().all(|(connection, is_get)| !seen.contains(&(*connection, !is_get))), "{seen:?}");
+}
+
+#[tokio::test]
 async fn a_store_may_lack_batch_deletion() {
     for (status, code) in [(400, "NotImplemented"), (405, "MethodNotAllowed"), (400, "MalformedXML"), (403, "")] {
         let (store, deleted) = (store(), Arc::new(Mutex::new(Vec::new())));

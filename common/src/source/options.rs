@@ -70,7 +70,7 @@ pub const OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "connections",
         kinds: REMOTE,
-        help: "connections to one server: NFS default 4, HTTP idle pool default 256",
+        help: "connections to one server: NFS default 4, HTTP default 256 idle for GETs and 256 for the rest",
     },
     SourceOption {
         name: "prefetch",
