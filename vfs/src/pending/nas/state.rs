@@ -81,7 +81,8 @@ impl Tracked {
 /// resolve provisional locators.
 #[derive(Default)]
 pub(super) struct Outcomes {
-    nodes: HashMap<Bytes, (u64, Node)>,
+    /// Under constant turnover, a hash table would grow to four slots for each large value.
+    nodes: BTreeMap<Bytes, (u64, Node)>,
     order: VecDeque<(u64, Bytes)>,
     /// The number of outcomes so far.
     pub(super) count: u64,
