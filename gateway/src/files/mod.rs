@@ -25,6 +25,7 @@ use efc_common::own_names::is_own_name;
 use efc_common::source::SourceKind;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::{Caller, DirPage, EntryOut, LockTable, NodeAttr, UPLOAD_PREFIX, Vfs};
+use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use path::{Names, is_public};
 use std::collections::VecDeque;
@@ -44,7 +45,8 @@ const LINK: &str = "link";
 const ATTEMPTS: usize = 16;
 /// The file system caches only what it has a node for, so recent nodes stay this long.
 const NODE_IDLE: Duration = Duration::from_secs(60);
-const NODES_MAX: u64 = 100_000;
+/// The memory of a recent node with a long name, here and in the file system.
+const NODE_BYTES: u64 = 1 << 10;
 /// An upload that began this long ago was left by a gateway that has died.
 const DRAFT_SECS_MAX: i64 = 86_400;
 
@@ -188,11 +190,12 @@ pub(crate) struct FileTree {
 
 impl FileTree {
     pub(crate) fn new(at: &str, vfs: Vfs, kind: SourceKind) -> Arc<FileTree> {
+        let recent = Cache::builder().max_capacity(vfs.names_bytes() / NODE_BYTES).time_to_idle(NODE_IDLE);
         Arc::new(FileTree {
             at: at.split('/').filter(|name| !name.is_empty()).map(Into::into).collect(),
             vfs,
             kind,
-            recent: Cache::builder().max_capacity(NODES_MAX).time_to_idle(NODE_IDLE).build(),
+            recent: recent.eviction_policy(EvictionPolicy::lru()).build(),
             files: LockTable::default(),
             removals: RwLock::default(),
             dirs: LockTable::default(),

@@ -175,6 +175,11 @@ impl Vfs {
         shared.names_bytes.store(shares.names, Relaxed);
     }
 
+    /// Returns the part of the memory budget that is for inodes, in bytes.
+    pub fn names_bytes(&self) -> u64 {
+        self.shared.names_bytes.load(Relaxed)
+    }
+
     /// Flushes all dirty files and then releases the leases. Call this after the last operation,
     /// and before the tasks are stopped.
     ///
