@@ -122,7 +122,7 @@ pub struct WorkerArgs {
 /// Returns [`Kind::Invalid`] for invalid or conflicting arguments, or the error that prevented the
 /// worker from starting.
 pub fn run(args: WorkerArgs) -> Result<()> {
-    efc_common::alloc::tune(Some(4 << 20), 16 << 20);
+    efc_common::alloc::tune(4 << 20, 16 << 20);
     set_process_name(c"efc-worker");
     args.log.install()?;
     raise_descriptor_limit()?;
@@ -135,6 +135,7 @@ pub fn run(args: WorkerArgs) -> Result<()> {
         .thread_name("efc-worker")
         .build()?;
     runtime.block_on(async {
+        tokio::spawn(efc_common::alloc::keep_trimmed());
         let parent = args.service.watch_parent()?;
         serve(config, drain, Arc::new(move || metrics.render()), parent).await
     })

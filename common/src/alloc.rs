@@ -2,25 +2,32 @@
 
 use std::time::Duration;
 
-/// Configures the allocator to reuse large buffers. Call it at the start of `main`, before other
-/// threads exist.
+/// Configures the allocator to reuse large buffers.
 ///
 /// With the defaults, every received 1 MiB buffer is mapped and faulted in again. In measurements,
 /// this cost up to three times the CPU on the receive path.
 ///
-/// The number of arenas is limited so that threads can reuse each other's freed buffers.
-/// Allocations below `mmap_bytes` come from the heap, and `None` leaves that threshold to the
-/// system. Up to `trim_bytes` of free memory stay at the top of the heap.
-pub fn tune(mmap_bytes: Option<i32>, trim_bytes: i32) {
-    // SAFETY: these calls only set allocator parameters, and the caller guarantees that no other
-    // thread is allocating. A rejected value has no effect.
+/// The number of arenas is limited so that threads can reuse each other's freed buffers. That needs
+/// a first call before other threads exist. Allocations below `mmap_bytes` come from the heap. Up
+/// to `trim_bytes` of free memory stay at the top of the heap.
+pub fn tune(mmap_bytes: i32, trim_bytes: i32) {
+    // SAFETY: these calls only set allocator parameters. The first never changes, and glibc's own
+    // `free` changes the others while threads allocate. A rejected value has no effect.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 2);
         libc::mallopt(libc::M_TRIM_THRESHOLD, trim_bytes);
-        if let Some(bytes) = mmap_bytes {
-            libc::mallopt(libc::M_MMAP_THRESHOLD, bytes);
-        }
+        libc::mallopt(libc::M_MMAP_THRESHOLD, mmap_bytes);
     }
+}
+
+/// Calls [`tune`] for a process with a memory budget.
+///
+/// Freed buffers stay resident between the cached names, so a small budget gets lower thresholds.
+/// From 1 GiB, the mmap threshold is 16 MiB. The handshake's buffer in `fuser` must stay above it,
+/// because a buffer from the heap would be zeroed in full and so become resident.
+pub fn tune_for(budget_bytes: u64) {
+    let mmap_bytes = (budget_bytes.min(1 << 30) / 64) as i32;
+    tune(mmap_bytes, 2 * mmap_bytes);
 }
 
 /// How often to check whether the process is idle.

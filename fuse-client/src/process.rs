@@ -70,10 +70,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// Fails if the mount cannot be started, in which case nothing stays mounted, or if serving fails.
 pub fn run(spec: &MountSpec, supervisor: Option<Arc<SupervisorLink>>, ready: impl FnOnce()) -> Result<()> {
-    // Set the allocator's mmap threshold to 16 MiB. Blocks of file data are below it. They are
-    // short-lived, so they should reuse heap memory. The handshake's buffer in `fuser` is above it,
-    // because a buffer from the heap would be zeroed in full and so become resident.
-    efc_common::alloc::tune(Some(16 << 20), 32 << 20);
+    efc_common::alloc::tune_for(spec.options.memory_bytes);
     set_process_name(c"efc-mount");
     spec.log.install()?;
     if let Some(level) = &spec.options.log_level {

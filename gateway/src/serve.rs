@@ -151,7 +151,8 @@ impl GatewayArgs {
         // The library logs every refusal as an error, and signatures at the debug level.
         self.log.log_level.push_str(",s3s=off");
         self.log.install()?;
-        efc_common::alloc::tune(Some(16 << 20), 32 << 20);
+        // The arenas must be limited before the runtime starts, and the budget is not known yet.
+        efc_common::alloc::tune_for(u64::MAX);
         raise_descriptor_limit()?;
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let outcome = runtime.block_on(self.serve(orchestrator));
@@ -191,6 +192,7 @@ impl GatewayArgs {
             return Err(Error::new(Kind::Invalid, "a gateway takes none of the options writeback, erofs and subpath"));
         }
         efc_source::review::check_sizes(options)?;
+        efc_common::alloc::tune_for(options.memory_bytes);
         let keys = Keys::new(self.keys.as_deref())?;
         let cluster =
             MountCluster::start(options, Path::new(&settings.label), &self.log.log_level, (None, None), Arc::default())

@@ -157,7 +157,7 @@ async fn serve(args: MasterArgs) -> Result<()> {
 /// # Errors
 /// [`Kind::Invalid`] for conflicting arguments, or any error that prevents the master from serving.
 pub fn run(mut args: MasterArgs) -> Result<()> {
-    efc_common::alloc::tune(Some(4 << 20), 8 << 20);
+    efc_common::alloc::tune(4 << 20, 8 << 20);
     // openraft is verbose and repeats our own log, so silence it unless the filter mentions it.
     if !args.log.log_level.contains("openraft") {
         args.log.log_level.push_str(",openraft=off");

@@ -86,6 +86,7 @@ impl LiveOptions {
     }
 
     fn resize(&self, options: &MountOptions, source_count: u64) {
+        efc_common::alloc::tune_for(options.memory_bytes);
         self.targets.vfs.resize(options.memory_bytes / source_count, options.staging_bytes);
     }
 

@@ -172,7 +172,7 @@ impl AdminCommand {
         log::install(&filter, log::Format::Text, None)?;
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         if matches!(self, AdminCommand::Sync { .. }) {
-            efc_common::alloc::tune(Some(16 << 20), 256 << 20);
+            efc_common::alloc::tune(16 << 20, 256 << 20);
         } else {
             runtime.worker_threads(2);
         }
