@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 /// A step writes a whole block at once, which gives the file large folios.
 const STEP_SEGMENTS: usize = (BLOCK_BYTES / SEGMENT_BYTES) as usize;
-/// How long a warm-up waits for space that readers hold, or that an eviction is about to free.
+/// How long a warm-up waits for space that readers hold.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 const ROOM_POLL: Duration = Duration::from_millis(20);
 

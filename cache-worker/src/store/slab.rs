@@ -326,10 +326,9 @@ impl Slab {
             Some(e) => Some((e, e.secrets.get(r.secret).ok_or(BypassReason::NoSecret)?)),
             None => None,
         };
-        let mut evicted = Vec::new();
+        let mut evicted = 0;
         let claimed = self.claim(r, can_evict, &mut evicted);
-        self.counters.removed(self.shared.tier, Removal::Capacity, evicted.len() as u64);
-        drop(evicted);
+        self.counters.removed(self.shared.tier, Removal::Capacity, evicted);
         if let Some(existing) = claimed? {
             if r.pinned {
                 self.pin(&r.key, true);

@@ -161,9 +161,9 @@ impl Slab {
     ) -> Result<(), BypassReason> {
         let mut slots = Vec::new();
         let reserved = requests.iter().try_for_each(|r| {
-            let mut evicted = Vec::new();
+            let mut evicted = 0;
             let claimed = self.make_room(&mut self.state.lock(), r, &|_| true, &mut evicted);
-            self.counters.removed(self.shared.tier, Removal::Capacity, evicted.drain(..).count() as u64);
+            self.counters.removed(self.shared.tier, Removal::Capacity, evicted);
             self.reclaim();
             claimed.and_then(|()| self.take_slot(r.len, false)).map(|slot| slots.push(slot))
         });

@@ -86,7 +86,7 @@ impl Slab {
 
     /// Replaces the shares, and evicts what exceeds their limits.
     pub(in super::super) fn set_shares(&self, shares: &[ShareTerms]) {
-        let (mut guard, mut out) = (self.state.lock(), Vec::new());
+        let (mut guard, mut evicted) = (self.state.lock(), 0);
         let s = &mut *guard;
         s.policy.set_shares(shares);
         for slot in 0..s.slots.len() {
@@ -95,15 +95,14 @@ impl Slab {
         }
         for &label in shares.iter().flat_map(|share| &share.labels) {
             let c = Candidate { label, ..Candidate::default() };
-            while s.policy.exceeds_limit(c) && self.evict_one(s, c, &|_| true, &mut out) {}
+            while s.policy.exceeds_limit(c) && self.evict_one(s, c, &|_| true, &mut evicted) {}
         }
         drop(guard);
-        self.free_evicted(out);
+        self.free_evicted(evicted);
     }
 
-    fn free_evicted(&self, evicted: Vec<Arc<SlabEntry>>) {
-        self.counters.removed(self.shared.tier, Removal::Capacity, evicted.len() as u64);
-        drop(evicted);
+    fn free_evicted(&self, evicted: u64) {
+        self.counters.removed(self.shared.tier, Removal::Capacity, evicted);
         self.reclaim_all();
     }
 
@@ -117,7 +116,7 @@ impl Slab {
     /// Changes the quota, in bytes, and immediately evicts any excess. An entry stays for now if it
     /// is pinned or a reader holds it.
     pub(in super::super) fn resize(&self, quota: u64) {
-        let mut out = Vec::new();
+        let mut evicted = 0;
         let mut guard = self.state.lock();
         let s = &mut *guard;
         self.quota.store(quota, Relaxed);
@@ -126,20 +125,22 @@ impl Slab {
         let limit = self.resident_limit(s);
         // The policy expects to be told which entry needs the space, so pass a placeholder.
         let anybody = Candidate { full: true, ..Candidate::default() };
-        while s.resident > limit && self.evict_one(s, anybody, &|_| true, &mut out) {}
+        while s.resident > limit && self.evict_one(s, anybody, &|_| true, &mut evicted) {}
         drop(guard);
-        self.free_evicted(out);
+        self.free_evicted(evicted);
     }
 
-    /// Frees space for `c` by evicting one entry that `can_evict` accepts. Appends that entry to
-    /// `out`, or returns `false` if no entry qualifies. It may instead find that a backing file is
-    /// in use, and frees nothing then.
+    /// Frees space for `c` by evicting one entry that `can_evict` accepts. Returns `false` if no
+    /// entry qualifies. It may instead find that a backing file is in use, and frees nothing then.
+    ///
+    /// The entry is dropped under the lock. Otherwise, another insert could claim some of its space
+    /// before that can be reclaimed, and would be refused.
     fn evict_one(
         &self,
         s: &mut SlabTable,
         c: Candidate,
         can_evict: &dyn Fn(&SlabEntry) -> bool,
-        out: &mut Vec<Arc<SlabEntry>>,
+        evicted: &mut u64,
     ) -> bool {
         // The table holds one reference, and any other belongs to a reader. New readers need the
         // state lock to find the entry, so a count of one cannot rise after this check.
@@ -154,18 +155,18 @@ impl Slab {
             s.policy.evicted(id, cost(entry.len));
             s.forget(&entry);
             s.evicted_ms = self.clock.now_ms();
-            out.push(entry);
+            *evicted += 1;
         }
         true
     }
 
-    /// Evicts entries into `out` until `r` fits, and claims the space for it. Returns
+    /// Evicts and counts entries until `r` fits, and claims the space for it. Returns
     /// `Ok(Some(entry))` instead if the key is already stored.
     pub(super) fn claim(
         &self,
         r: &PutRequest<'_>,
         can_evict: &dyn Fn(&SlabEntry) -> bool,
-        out: &mut Vec<Arc<SlabEntry>>,
+        evicted: &mut u64,
     ) -> Result<Option<Arc<SlabEntry>>, BypassReason> {
         let mut guard = self.state.lock();
         let s = &mut *guard;
@@ -176,18 +177,18 @@ impl Slab {
                 }
                 return Ok(Some(entry));
             }
-            out.extend(s.unlink(&r.key));
+            *evicted += u64::from(s.unlink(&r.key).is_some());
         }
-        self.make_room(s, r, can_evict, out).map(|()| None)
+        self.make_room(s, r, can_evict, evicted).map(|()| None)
     }
 
-    /// Evicts entries into `out` until `r` fits, and claims the space for it.
+    /// Evicts and counts entries until `r` fits, and claims the space for it.
     pub(super) fn make_room(
         &self,
         s: &mut SlabTable,
         r: &PutRequest<'_>,
         can_evict: &dyn Fn(&SlabEntry) -> bool,
-        out: &mut Vec<Arc<SlabEntry>>,
+        evicted: &mut u64,
     ) -> Result<(), BypassReason> {
         let bytes = cost(r.len);
         let limit = self.resident_limit(s);
@@ -204,7 +205,7 @@ impl Slab {
         }
         while s.resident + bytes > limit || s.map.len() >= SLOTS_MAX as usize || !r.pinned && s.policy.exceeds_limit(c)
         {
-            if !self.evict_one(s, c, can_evict, out) {
+            if !self.evict_one(s, c, can_evict, evicted) {
                 return Err(BypassReason::Busy);
             }
         }
