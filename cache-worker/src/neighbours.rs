@@ -266,6 +266,7 @@ impl<'a> CopyRead<'a> {
             Asking::First => {
                 let keeps = terms.is_none_or(|terms| all.store.takes_copy(&key, terms, range.end - range.start));
                 request.borrower = Some(data::Lender { worker: all.id.0.clone(), flight: flight.id, keeps });
+                request.is_warmup = flight.file.keep.warmed;
             }
             Asking::Lender(lender) => (member, request.flight) = (ring.member(&lender.worker), lender.flight),
             Asking::Last => {}

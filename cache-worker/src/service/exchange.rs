@@ -5,7 +5,7 @@ use super::{Service, wire_tier};
 use crate::flight::FetchedSegment;
 use crate::reply::Replier;
 use crate::socket::PayloadPart;
-use crate::store::blocking;
+use crate::store::{Store, blocking};
 use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES};
 use efc_common::id::{ContentId, SegmentKey};
 use efc_common::{Error, Kind, Result};
@@ -32,8 +32,9 @@ impl Service {
         let segments = request.first..request.first.saturating_add(request.count.min(BLOCK_BYTES / SEGMENT_BYTES));
         if let Some(borrower) = request.borrower.filter(|borrower| borrower.worker.len() <= WORKER_ID_BYTES_MAX) {
             // A copy has readers, so it counts as a hit. Those of a former owner have gone
-            // elsewhere.
-            if !segments.clone().all(|index| self.store.get(&SegmentKey { content, index }).is_some()) {
+            // elsewhere. A warm-up has none yet, and a hit would end the protection of its data.
+            let find = if request.is_warmup { Store::peek } else { Store::get };
+            if !segments.clone().all(|index| find(&self.store, &SegmentKey { content, index }).is_some()) {
                 return to.message(end).await;
             }
             let lender = self.lenders.lock().choose(content, segments.clone(), borrower, self.store.now_s());

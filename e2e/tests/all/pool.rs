@@ -228,6 +228,8 @@ fn a_warm_up_with_replicas_fetches_once() -> Result<()> {
         assert_eq!(cluster.efc(&["warmup", how, "dataset://model"])?["origin_bytes"], fetched);
         assert_eq!(cluster.metric(MOVED, "copied")?, f64::from(size * copies));
         assert_eq!(cluster.efc(&["cache", "stat", "dataset://model"])?["cached_bytes"], size);
+        // Data that has been read can give way to any miss, even before its warm-up has ended.
+        assert!(fetched == 0 || cluster.metric("efc_cache_requests_total", "outcome=\"hit\"")? == 0.0);
     }
     let (mount, sent) =
         (Mount::start_on("n2", "dataset://model", &[&cluster.option()], &[])?, cluster.metric(SENT, "")?);

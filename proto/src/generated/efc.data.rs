@@ -311,6 +311,9 @@ pub struct Borrow {
     /// Segments whose copies have been read. The owner counts them as hits, and lends nothing.
     #[prost(message, repeated, tag = "6")]
     pub hits: ::prost::alloc::vec::Vec<CopyHit>,
+    /// Whether the copy is for a warm-up, so that the owner counts no hit.
+    #[prost(bool, tag = "7")]
+    pub is_warmup: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopyHit {

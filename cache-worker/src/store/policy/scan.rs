@@ -319,8 +319,8 @@ impl EvictionPolicy for ScanResistant {
                 self.renew(list, last.min(t.last));
             }
         }
-        // Guesses come in bursts, during which even a busy job renews nothing.
-        self.marks.1 += if c.guessed { 0 } else { u64::from(c.cost) };
+        // Guesses and warm-ups come in bursts, during which even a busy job renews nothing.
+        self.marks.1 += if c.guessed || c.warmed { 0 } else { u64::from(c.cost) };
         if self.marks.1 >= (self.window_bytes() / 4).max(MARK_MISSES_MIN * u64::from(c.cost)) {
             self.marks = ([self.marks.0[1], self.now], 0);
         }

@@ -376,3 +376,12 @@ fn guesses_replace_a_finished_job_but_no_data_that_is_in_use() {
         assert!(hot.clone().all(|key| sim.slot_of.contains_key(&key)), "a hot set has lost data");
     }
 }
+
+#[test]
+fn a_burst_of_warmed_data_does_not_make_a_running_job_look_abandoned() {
+    let running = dataset(1, 0.8);
+    let mut sim = Sim::after(std::slice::from_ref(&running), false);
+    sim.warm(dataset(2, 0.2), &mut std::iter::empty());
+    sim.pass(dataset(3, 1.0).take(2));
+    assert_eq!(sim.share(&running), 1.0);
+}
