@@ -3,7 +3,7 @@
 import collections, fcntl, os, re, time
 
 from hosts import KiB, MiB
-from loads import read, request
+from loads import FILL_SECONDS, read, request
 from world import DIRECTORIES, GATEWAY, MODEL_BYTES, MOUNTS, model
 
 ANNOUNCE = 0x4000EFC0  # The length of the list goes into bits 16 to 29.
@@ -26,7 +26,9 @@ class Readers:
             plan.append((self.load_model, host, "s3-snapshot", 1))
         # One walker would fall behind on a strict mount, which asks the bucket about each file.
         walks = [(self.walk, dataset) for dataset in MOUNTS] + [(self.gateway_walk, dataset) for dataset in GATEWAY]
-        return plan + [(walk, hosts[0], dataset, 8, DIRECTORIES // 2) for walk, dataset in 2 * walks]
+        # They keep their pace afterwards, because idle leases and connections take their memory with them.
+        goal = DIRECTORIES // 2
+        return plan + [(walk, hosts[0], dataset, FILL_SECONDS / goal, goal) for walk, dataset in 2 * walks]
 
     def scan(self, host, dataset, rng):
         """Reads a file of the archive from its start or from anywhere, past the page cache."""
