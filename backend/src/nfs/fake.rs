@@ -378,6 +378,28 @@ async fn listings_hide_invalid_names_and_look_up_incomplete_entries() {
 }
 
 #[tokio::test]
+async fn a_vanishing_entry_does_not_make_its_directory_look_removed() {
+    for (is_removed, want) in [(false, (Ok(1), 3)), (true, (Err(Kind::Stale), 1))] {
+        let listings = Arc::new(AtomicU32::new(0));
+        let counted = listings.clone();
+        let server = FakeServer::start(move |call| {
+            let r = Results::default();
+            ScriptedReply::Results(match call.procedure {
+                1 if is_removed => r.words(&[70]).0,
+                1 => r.words(&[0]).with(attributes(0, 1)).0,
+                _ => match counted.fetch_add(1, SeqCst) {
+                    0 => r.words(&[70, 0]).0,
+                    1 => r.words(&[2, 0]).0,
+                    _ => entry(r.words(&[0; 4]), b"kept", 1, Some(attributes(5, 1)), Some(b"h")).words(&[0, 1]).0,
+                },
+            })
+        });
+        let page = server.await.client(&[]).list(&dir(), None).await;
+        assert_eq!((page.map(|page| page.entries.len()).map_err(|e| e.kind()), listings.load(SeqCst)), want);
+    }
+}
+
+#[tokio::test]
 async fn rpc_rejections_map_to_error_kinds() {
     // These words follow the xid and REPLY. They encode an authentication failure, an unknown
     // program, a version mismatch, a system error and an invalid status.

@@ -40,7 +40,7 @@ use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result, Retry};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use protocol::{DirCursor, IoSizes, LookupReply, Protocol, Stat};
+use protocol::{DirCursor, IoSizes, LookupReply, Protocol, ReaddirReply, Stat};
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -60,6 +60,8 @@ const UNIT_BYTES_MAX: u32 = 1024 * 1024;
 const READ_AHEAD: usize = 4;
 /// The number of concurrent LOOKUPs for directory entries that were listed without attributes.
 const LOOKUPS: usize = 16;
+/// The pauses between the attempts to list a directory whose entries are vanishing, in ms.
+const RELIST_PAUSES_MS: [u64; 8] = [0, 1, 5, 10, 25, 50, 100, 250];
 /// The maximum number of directories between a source and the top of its export.
 const DEPTH_MAX: usize = 256;
 /// The length of an encoded version.
@@ -251,7 +253,7 @@ impl Backend for Nfs {
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         let cursor = from.map_or(Ok(DirCursor::default()), |token| decode_cursor(&token))?;
-        let page = self.shared.of(dir).list(dir, cursor).await?;
+        let page = self.shared.list_page(dir, cursor).await?;
         let mut hidden = Vec::new();
         let mut shown = Vec::with_capacity(page.entries.len());
         for entry in page.entries {
@@ -406,6 +408,22 @@ impl NfsState {
         let LookupReply { handle, attributes } = self.of(dir).lookup(dir, name).await?;
         let attributes = self.or_fetch(&handle, attributes).await?;
         Ok(self.node(handle, &attributes))
+    }
+
+    /// Reads one page of a directory.
+    ///
+    /// If an entry is removed during the call, NFS-Ganesha fails all of it with STALE or NOENT. The
+    /// caller would take the directory for removed, so this asks again while the directory exists.
+    async fn list_page(&self, dir: &[u8], cursor: DirCursor) -> Result<ReaddirReply> {
+        let server = self.of(dir);
+        for pause_ms in RELIST_PAUSES_MS {
+            match server.list(dir, cursor).await {
+                Err(e) if status::is_gone(&e) && server.getattr(dir).await?.attr.nlink > 0 => {}
+                page => return page,
+            }
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        }
+        server.list(dir, cursor).await
     }
 
     /// Reads `range`, continuing after short READs. Fails if the file no longer has `version`.

@@ -79,6 +79,11 @@ pub(super) fn check(status: u32, version: u32, operation: impl std::fmt::Debug) 
     }
 }
 
+/// Returns whether the server has answered NOENT or STALE.
+pub(super) fn is_gone(e: &Error) -> bool {
+    matches!(e.context("status"), Some("2" | "70"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
