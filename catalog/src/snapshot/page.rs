@@ -213,7 +213,8 @@ impl Page {
 
     /// Returns the entry `at` of a leaf that follows entries with the totals `start`.
     pub(super) fn entry(&self, source: &SourceSpec, at: usize, start: Totals) -> Result<IndexEntry> {
-        let (key, (mut node, target)) = (self.keys[at].clone(), decode_record(self.values[at].clone())?);
+        // The node can outlive the cached page, and a slice would keep all of the page in memory.
+        let (key, (mut node, target)) = (self.keys[at].clone(), decode_record(self.values[at].to_vec().into())?);
         locate(source, &key, &mut node);
         if node.attr.kind == FileKind::File && !source.has_locator(&node.locator) {
             return Err(damaged("it names a file outside the source").with("path", path_of(&key).escape_ascii()));

@@ -11,6 +11,7 @@ use crate::ops::Vfs;
 use crate::ops::meta::FALLBACK_NAME_TTL;
 use crate::ops::meta::invalidate::Outdated;
 use crate::validity::Stamp;
+use bytes::Bytes;
 use efc_common::hint::Hint;
 use efc_common::node::Attr;
 use efc_common::{Error, Kind, Result};
@@ -99,11 +100,13 @@ impl Recalls {
     }
 
     async fn invalidate_inodes(&self, nodes: Vec<Arc<Inode>>) -> Result<usize> {
-        let mut names = Vec::new();
+        // The names share one buffer. Separate ones would leave a hole beside each inode's memory.
+        let (mut names, mut text) = (Vec::new(), Vec::new());
         for node in &nodes {
-            names.extend(node.dentries().into_iter().map(|d| (d.parent.id, d.name)));
-            if let Some(dir) = &node.dir {
-                names.extend(dir.absent().into_iter().map(|name| (node.id, name)));
+            let absent = node.dir.iter().flat_map(|dir| dir.absent()).map(|name| (node.id, name));
+            for (parent, name) in node.dentries().into_iter().map(|d| (d.parent.id, d.name)).chain(absent) {
+                names.push((parent, name.len()));
+                text.extend_from_slice(&name);
             }
             self.meta.invalidate(node, Outdated::Names);
             if self.namespace.follows() || node.dir.is_none() {
@@ -119,7 +122,9 @@ impl Recalls {
                 let parents = names.iter().map(|(parent, _)| *parent).chain([ROOT_ID]);
                 let renewing = parents.filter_map(|id| Some(self.namespace.get(id)?.dir.as_ref()?.renewing()));
                 tokio::time::sleep(renewing.max().unwrap_or_default()).await;
-                for (parent, name) in names {
+                let mut text = Bytes::from(text);
+                for (parent, length) in names {
+                    let name = text.split_to(length);
                     notifier.notify(Notification::ExpireEntry { parent, name }, KERNEL_TIMEOUT).await?;
                 }
             } else if self.leasing.strict.is_none() {
