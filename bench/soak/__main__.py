@@ -5,7 +5,7 @@ that was never used. A long run also fails unless the caches fill up, and memory
 flat. It needs root, and leaves nothing behind. EFC_BIN names the program.
 """
 
-import argparse, glob, os, random, shutil, signal, subprocess, sys, tempfile
+import argparse, contextlib, glob, os, pathlib, random, shutil, signal, subprocess, sys, tempfile
 
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "pool"))
 
@@ -24,6 +24,18 @@ def parse():
     return parser.parse_args()
 
 
+@contextlib.contextmanager
+def keep_dentries():
+    """Makes the kernel keep unused dentries. A host that reclaims idle memory would never let the names fill up."""
+    setting = pathlib.Path("/proc/sys/vm/vfs_cache_pressure")
+    before = setting.read_text()
+    with contextlib.ExitStack() as undo:
+        with contextlib.suppress(OSError):  # A container may not change it.
+            setting.write_text("1")
+            undo.callback(setting.write_text, before)
+        yield
+
+
 def main():
     """Runs this program again in namespaces of its own, whose end removes all processes and mounts."""
     options = parse()
@@ -34,7 +46,7 @@ def main():
         os.chdir(options.inside)
         os._exit(judge.soak(options))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="efc-soak-") as scratch:
+    with keep_dentries(), tempfile.TemporaryDirectory(prefix="efc-soak-") as scratch:
         again = [sys.executable, "-Bu", *sys.argv, "--seed", str(options.seed), "--inside", scratch]
         try:
             sys.exit(subprocess.call([*hosts.ISOLATE, *again], start_new_session=True) != 0)

@@ -5,7 +5,7 @@ import collections, json, multiprocessing, os, random, re, threading, time
 import evidence
 from faults import EXCUSES, KINDS, Fault
 from hosts import MiB, quantile, thread
-from loads import Loads
+from loads import FILL_SECONDS, Loads
 from readers import Readers
 from world import MOUNTS, WRITABLE, World
 
@@ -103,7 +103,7 @@ class Judge:
             if elapsed < seconds / 3 or not self.filled:
                 self.filled = evidence.of_caches(self.world, self.counts, self.filled)
             # A new snapshot empties the caches of its mounts, so the first stays until they have filled.
-            elif elapsed > seconds / 3 + SNAPSHOT_SECONDS * self.world.snapshot.value:
+            if elapsed > min(FILL_SECONDS, seconds / 3) + SNAPSHOT_SECONDS * self.world.snapshot.value:
                 self.world.advance_snapshot()
             if not kinds:
                 self.settle()
