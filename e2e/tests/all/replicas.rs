@@ -139,6 +139,31 @@ fn closed_files_outlive_their_writer_and_one_replica() -> Result<()> {
     Ok(())
 }
 
+/// A lock passes on when its holder's session ends, which is before the workers have uploaded.
+#[test]
+fn the_next_holder_of_a_lock_reads_what_the_dead_one_has_synced() -> Result<()> {
+    let f = ReplicaFixture::start(&["1GiB", "1GiB"])?;
+    f.server.put("data", "job/out-counter", "1");
+    let (reader, mut writer) = (f.mount("reader", "job", "rw")?, f.mount("writer", "job", REPLICATED)?);
+    f.block("job");
+    let paths = [&reader, &writer].map(|mount| mount.path.join("out-counter"));
+    let (mut next, _holder) = within(TIMEOUT, move || {
+        let [next, holder] = paths.map(|path| fs::File::options().read(true).write(true).open(path));
+        let (next, mut holder) = (next?, holder?);
+        next.lock()?;
+        next.unlock()?;
+        holder.lock()?;
+        holder.write_all(b"2")?;
+        holder.sync_all()?;
+        anyhow::Ok((next, holder))
+    })?;
+    writer.kill();
+    f.server.clear_faults();
+    let found = within(TIMEOUT, move || next.lock().and_then(|()| std::io::read_to_string(&mut next)))?;
+    assert_eq!(found, "2");
+    Ok(())
+}
+
 #[test]
 fn replicas_end_with_the_upload_and_the_store_stands_in_for_them() -> Result<()> {
     let f = ReplicaFixture::start(&["16MiB", "16MiB", ""])?;

@@ -461,9 +461,12 @@ impl Engine {
     fn tidy(&mut self, t: &mut EventContext<'_>, key: &DirKey) {
         if let Some(dir) = self.dirs.get_mut(key) {
             // Merge a split file back into its directory if the file has no waiters, all its holds
-            // are implied, and none is being recalled.
-            dir.files
-                .retain(|_, s| !s.queue.is_empty() || s.holders.values().any(|h| !h.implied || h.recall.is_some()));
+            // are implied, and none is being recalled. In a barred directory, that would give a
+            // dead mount's file to the directory's holders before the workers have uploaded it.
+            if dir.holders.is_empty() || !self.barred.iter().any(|prefix| key.is_in(prefix)) {
+                dir.files
+                    .retain(|_, s| !s.queue.is_empty() || s.holders.values().any(|h| !h.implied || h.recall.is_some()));
+            }
             if dir.queue.is_empty() && dir.files.values().all(|s| s.queue.is_empty()) {
                 self.queued.remove(key);
             }

@@ -202,6 +202,20 @@ fn a_barred_prefix_holds_back_every_lease_that_overlaps_it() {
 }
 
 #[test]
+fn a_dead_writers_file_does_not_rejoin_its_directory_while_that_is_barred() {
+    let mut s = Scene::new();
+    let (a, x) = (dir("a/"), file("x"));
+    s.acquire(1, LeaseSpec::read(a.clone()));
+    s.acquire(2, LeaseSpec::change_file(a.clone(), x.clone()));
+    assert_eq!(s.release(1, Scope::File(a.clone(), x.clone()), false), "2:wa/x");
+    s.on(Event::Barred(vec![dir("")]));
+    s.on(Event::SessionEnded { session: SessionId(2), incarnation: Incarnation(1) });
+    assert_eq!(s.acquire(1, LeaseSpec::read(a.clone())), "1:ra/-x");
+    assert_eq!(s.acquire(1, LeaseSpec::read_file(a, x)), "");
+    assert_eq!(s.on(Event::Barred(Vec::new())), "1:ra/x");
+}
+
+#[test]
 fn a_silent_session_keeps_its_leases_until_its_expiry_is_committed() {
     let mut s = Scene::new();
     s.acquire(1, LeaseSpec::change(dir("a/")));
