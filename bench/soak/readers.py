@@ -24,6 +24,8 @@ class Readers:
             plan += [(self.scan, host, dataset, 0.7) for dataset in ("nfs-ro", "s3-ro")]
             plan += [(self.announce, host, dataset, 3) for dataset in ("nfs-ro", "s3-announced")]
             plan.append((self.load_model, host, "s3-snapshot", 1))
+        # The snapshot's mount reads ahead only while its model is not passed through. These reads fill that buffer early.
+        plan.append((self.scan, hosts[0], "s3-snapshot", 2))
         # One walker would fall behind on a strict mount, which asks the bucket about each file.
         walks = [(self.walk, dataset) for dataset in MOUNTS] + [(self.gateway_walk, dataset) for dataset in GATEWAY]
         # They keep their pace afterwards, because idle leases and connections take their memory with them.
