@@ -459,11 +459,12 @@ impl Engine {
     /// Removes entries without holders or waiters, and updates the subtree requests that wait for
     /// this directory.
     fn tidy(&mut self, t: &mut EventContext<'_>, key: &DirKey) {
+        let is_barred = self.is_in_barred_prefix(key);
         if let Some(dir) = self.dirs.get_mut(key) {
             // Merge a split file back into its directory if the file has no waiters, all its holds
             // are implied, and none is being recalled. In a barred directory, that would give a
             // dead mount's file to the directory's holders before the workers have uploaded it.
-            if dir.holders.is_empty() || !self.barred.iter().any(|prefix| key.is_in(prefix)) {
+            if dir.holders.is_empty() || !is_barred {
                 dir.files
                     .retain(|_, s| !s.queue.is_empty() || s.holders.values().any(|h| !h.implied || h.recall.is_some()));
             }

@@ -63,10 +63,14 @@ impl Engine {
         self.advance_subtrees(t);
     }
 
+    pub(super) fn is_in_barred_prefix(&self, key: &DirKey) -> bool {
+        self.barred.iter().any(|prefix| key.is_in(prefix))
+    }
+
     /// Returns whether a request for `key` is blocked by a barred prefix, by another session's
     /// subtree lease, or by an active subtree request that arrived earlier.
     pub(super) fn is_barred(&self, key: &DirKey, session: SessionId, arrival: u64) -> bool {
-        if self.barred.iter().any(|prefix| key.is_in(prefix)) {
+        if self.is_in_barred_prefix(key) {
             return true;
         }
         self.subtrees.iter().filter(|s| s.session != session && key.is_in(&s.prefix)).any(|s| match s.state {
