@@ -418,7 +418,7 @@ impl NfsState {
         let server = self.of(dir);
         for pause_ms in RELIST_PAUSES_MS {
             match server.list(dir, cursor).await {
-                Err(e) if status::is_gone(&e) && server.getattr(dir).await?.attr.nlink > 0 => {}
+                Err(e) if status::is_noent_or_stale(&e) && server.getattr(dir).await?.attr.nlink > 0 => {}
                 page => return page,
             }
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;

@@ -79,8 +79,8 @@ pub(super) fn check(status: u32, version: u32, operation: impl std::fmt::Debug) 
     }
 }
 
-/// Returns whether the server has answered NOENT or STALE.
-pub(super) fn is_gone(e: &Error) -> bool {
+/// Checks the server's own status, because a bad cookie has the kind `Stale` too.
+pub(super) fn is_noent_or_stale(e: &Error) -> bool {
     matches!(e.context("status"), Some("2" | "70"))
 }
 
