@@ -21,13 +21,18 @@ use efc_common::node::{Entry, Node};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Place;
 use futures::TryStreamExt;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
+use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 /// How many hidden names are logged per listing. The rest are only counted.
 const HIDDEN_LOGGED_MAX: usize = 10;
+/// How long no read may bypass the workers before the log calls them reachable. While only some
+/// reads fail, the log would otherwise change its mind with every reply.
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
 
 /// How a directory may be listed.
 #[derive(Debug, Clone, Copy)]
@@ -57,6 +62,7 @@ pub struct DataSource {
     pub activity: Activity,
     /// Whether reads currently bypass the workers. Used to log only when this changes.
     degraded: AtomicBool,
+    bypassed_at: Mutex<Instant>,
     capacity: Capacity,
     users: Users,
     changes: Option<Arc<dyn ChangeLog>>,
@@ -76,6 +82,7 @@ impl DataSource {
             workers_only,
             activity: Activity::default(),
             degraded: AtomicBool::new(false),
+            bypassed_at: Mutex::new(Instant::now()),
         }
     }
 
@@ -157,6 +164,7 @@ impl DataSource {
         if e.is(Kind::Stale) || self.workers_only {
             return Err(e);
         }
+        *self.bypassed_at.lock() = Instant::now();
         if !self.degraded.swap(true, Relaxed) {
             warn!(error = %e, "reads bypass the workers and go to the origin");
         }
@@ -164,7 +172,8 @@ impl DataSource {
     }
 
     pub(super) fn note_worker_reply(&self) {
-        if self.degraded.load(Relaxed) && self.degraded.swap(false, Relaxed) {
+        let has_recovered = self.degraded.load(Relaxed) && self.bypassed_at.lock().elapsed() >= RECOVERY_TIME;
+        if has_recovered && self.degraded.swap(false, Relaxed) {
             info!("the workers are reachable again");
         }
     }
