@@ -22,6 +22,7 @@ use efc_proto::csi::{
     NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest,
     ProbeRequest,
 };
+use efc_testkit::process::Guarded;
 use efc_testkit::{OssOptions, OssServer, scratch};
 use kubelet::{Kubelet, PersistentVolume, TIMEOUT};
 use std::collections::HashMap;
@@ -274,6 +275,45 @@ async fn a_failed_publish_names_the_cause_and_leaves_nothing_behind() {
     assert_eq!(fs::read_to_string(kept.expect("kept").path().join("stray")).expect("read"), "written");
 }
 
+/// Publishes `volume` to the pod `team/POD`, and runs `script` in that pod's cgroup and directory.
+async fn run_pod(
+    (cluster, kubelet): (&Cluster, &Kubelet),
+    volume: &mut PersistentVolume,
+    pod: &str,
+    script: &str,
+) -> anyhow::Result<(Guarded, Cgroup)> {
+    let uid = format!("{}-{pod}", std::process::id());
+    let info = [("name", pod), ("namespace", "team"), ("uid", &uid)];
+    volume.attributes.extend(info.map(|(name, value)| (format!("csi.storage.k8s.io/pod.{name}"), value.into())));
+    let at = kubelet.publish(volume, pod, false).await?;
+    let group = Cgroup::named(&format!("kubepods-pod{}.slice", uid.replace('-', "_")));
+    let mut command = std::process::Command::new("sh");
+    command.args(["-c", &format!("{} && cd {} && {script}", group.enter(), at.display())]);
+    Ok((Guarded::spawn(pod, command, cluster.dir())?, group))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn short_processes_on_a_shared_mount_count_for_their_pod() -> anyhow::Result<()> {
+    let (cluster, data, kubelet, source) = rig().await;
+    let mut volume = PersistentVolume::new("v", &source);
+    (1..=20).try_for_each(|i| fs::write(data.path().join(i.to_string()), "\n"))?;
+    kubelet.stage(&volume).await?;
+    let script = "for i in $(seq 20); do (read line < $i; sleep 0.4); done";
+    let idle = run_pod((&cluster, &kubelet), &mut volume, "idle", "true").await?;
+    let busy = run_pod((&cluster, &kubelet), &mut volume, "busy", script).await?;
+    // The mount misses the first few. A look each second would find only eight in all.
+    efc_e2e::wait_for("the reads of the short processes", TIMEOUT, || {
+        let usage = &cluster.efc(&["top", "--filter", "team/busy"])?["workloads"]["rows"][0]["usage"];
+        let tiers = usage.as_object().into_iter().flatten().filter(|(tier, _)| *tier != "page_cache");
+        Ok(tiers.filter_map(|(_, counted)| counted["bytes"].as_u64()).sum::<u64>() >= 14)
+    })?;
+    drop((idle, busy));
+    for pod in ["idle", "busy"] {
+        kubelet.unpublish(&volume, pod).await?;
+    }
+    kubelet.wait_unmounted()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_dashboard_distinguishes_the_pods_of_a_shared_mount() -> anyhow::Result<()> {
     let (cluster, data, kubelet, source) = rig().await;
@@ -282,16 +322,10 @@ async fn the_dashboard_distinguishes_the_pods_of_a_shared_mount() -> anyhow::Res
     kubelet.stage(&volume).await?;
     let mut running = Vec::new();
     for (pod, _) in pods {
-        let uid = format!("{}-{pod}", std::process::id());
-        let info = [("name", pod), ("namespace", "team"), ("uid", &uid)];
-        volume.attributes.extend(info.map(|(name, value)| (format!("csi.storage.k8s.io/pod.{name}"), value.into())));
-        let file = kubelet.publish(&volume, pod, false).await?.join(pod);
-        let group = Cgroup::named(&format!("kubepods-pod{}.slice", uid.replace('-', "_")));
         // The first read of the file comes from the origin, and all later ones from the page cache.
         let reader = "import sys, time\nwhile open(sys.argv[1]).read(): time.sleep(0.5)";
-        let mut command = std::process::Command::new("sh");
-        command.args(["-c", &format!("{} && exec python3 -c '{reader}' {}", group.enter(), file.display())]);
-        running.push((efc_testkit::process::Guarded::spawn(pod, command, cluster.dir())?, group));
+        let script = format!("exec python3 -c '{reader}' {pod}");
+        running.push(run_pod((&cluster, &kubelet), &mut volume, pod, &script).await?);
     }
     for (pod, bytes) in pods {
         efc_e2e::wait_for(&format!("the reads of {pod}"), TIMEOUT, || {
