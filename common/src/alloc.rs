@@ -1,5 +1,6 @@
 //! Tunes glibc's allocator (`mallopt(3)`) for processes that pass large buffers between threads.
 
+use crate::metrics::gauge;
 use std::time::Duration;
 
 /// Configures the allocator to reuse large buffers.
@@ -41,7 +42,7 @@ const BUSY_CHECKS: u32 = 12;
 /// once a minute while it is busy. Runs until the future is dropped.
 ///
 /// Without that, every burst would leave its peak resident. Trimming blocks allocations for a few
-/// milliseconds.
+/// milliseconds. So does measuring the heap, which therefore happens at the same times.
 pub async fn keep_trimmed() {
     let (mut before, mut is_trimmed, mut untrimmed) = (cpu_time(), false, 0);
     loop {
@@ -52,10 +53,18 @@ pub async fn keep_trimmed() {
         if is_idle && !is_trimmed || untrimmed == BUSY_CHECKS {
             // SAFETY: the allocator only touches its free memory, and takes its own locks.
             unsafe { libc::malloc_trim(0) };
+            gauge!("efc_heap_used_bytes").set(heap_bytes() as f64);
             untrimmed = 0;
         }
         (before, is_trimmed) = (now, is_idle);
     }
+}
+
+/// Returns the bytes that are allocated. Resident memory also includes the gaps between them.
+fn heap_bytes() -> usize {
+    // SAFETY: the call only reads the allocator's state, under its own locks.
+    let heap = unsafe { libc::mallinfo2() };
+    heap.uordblks + heap.hblkhd
 }
 
 fn cpu_time() -> Duration {

@@ -125,6 +125,7 @@ pub const TABLE: &[Metric] = &[
     m("efc_budget_used_bytes", Series::Gauge, "budget", "bytes currently reserved, by budget"),
     m("efc_budget_total_bytes", Series::Gauge, "budget", "size of each budget in bytes"),
     m("efc_budget_waits_total", Series::Counter, "budget", "callers that had to wait for a budget"),
+    m("efc_heap_used_bytes", Series::Gauge, "", "bytes that the process has allocated, up to a minute ago"),
     m("efc_leases", Series::Gauge, "", "leases that the mount holds (consistency=strict)"),
     m("efc_leases_waiting", Series::Gauge, "", "operations of the mount that wait for a lease"),
     m("efc_ring_epoch", Series::Gauge, "", "epoch of the ring in use"),
