@@ -194,7 +194,7 @@ def start_masters(masters, only=None):
     only = only or masters
     peers = ",".join(f"{i}={m.ip}:7480" for i, m in enumerate(masters, 1))
     for m in only:
-        m.start("master", f"--node-id {masters.index(m) + 1} --data-dir state --listen 0.0.0.0:7480 --peers {peers} --authority ../authority")
+        m.start("master", f"--node-id {masters.index(m) + 1} --data-dir state --listen 0.0.0.0:7480 --http 0.0.0.0:7481 --peers {peers} --authority ../authority")
     assert all(m.master.stdout.readline() for m in only), "a master did not start"
 
 

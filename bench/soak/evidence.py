@@ -50,7 +50,7 @@ def of_caches(world, counts, before):
     that more has passed through them than they can hold.
     """
     host, rows = world.hosts[0], {}
-    worker = metrics(host, 7101)
+    worker = metrics(host, metrics_port("worker"))
     for tier in ("memory", "disk"):
         used, capacity = (worker(f"efc_cache_{what}_bytes", tier=tier) for what in ("used", "capacity"))
         rows[f"worker: percent of the {tier} tier"] = 100 * used // max(capacity, 1), 90

@@ -1,21 +1,22 @@
 """Injects the faults, decides which errors they excuse, watches memory and descriptors, and reports."""
 
-import collections, json, multiprocessing, os, random, re, threading, time
+import collections, contextlib, http.client, json, multiprocessing, os, random, re, threading, time
 
 import evidence
 from faults import EXCUSES, KINDS, Fault
 from hosts import MiB, quantile, thread
 from loads import FILL_SECONDS, Loads
 from readers import Readers
-from world import MOUNTS, WRITABLE, World
+from world import MOUNTS, WRITABLE, World, metrics_port
 
 GRACE = 10  # A fault excuses errors for one lease period after its end.
 HANG = 120  # The seconds that an operation may go on after a fault has healed.
 SNAPSHOT_SECONDS = 300
 GROWTH_MINUTES = 45  # In a shorter run, the first third is too short to fill the caches.
-SLACK = {"MiB": 2, "descriptors": 10}  # What a process may gain, whatever its size.
+SLACK = {"heap MiB": 1, "resident MiB": 2, "descriptors": 10}  # What a process may gain, whatever its size.
+HAS_HEAP = "(m0|n0) (?!supervisor)"  # The processes whose heap is sampled.
 # A master also fills a write buffer of RocksDB. As the leader, it has two descriptors for each client.
-MASTER_SLACK = {"MiB": 4, "descriptors": 2 * (3 * len(MOUNTS) + 11)}
+MASTER_SLACK = {"heap MiB": 4, "resident MiB": 4, "descriptors": 2 * (3 * len(MOUNTS) + 11)}
 
 
 class Judge:
@@ -26,7 +27,7 @@ class Judge:
         self.faults, self.violations, self.oldest, self.filled = [], [], (self.begun, "none"), {}
         self.counts, self.notes = collections.Counter(), collections.Counter()
         self.errors, self.slowest = collections.Counter(), collections.Counter()
-        self.samples = collections.defaultdict(list)
+        self.samples = collections.defaultdict(lambda: collections.defaultdict(list))
 
     def violate(self, what):
         """Fails the run, which goes on."""
@@ -70,12 +71,22 @@ class Judge:
                 try:
                     with open(f"/proc/{pid}/status") as status:
                         memory = int(re.search(r"RssAnon:\s*(\d+)", status.read())[1]) / 1024
-                    self.samples[name].append((round(memory, 1), len(os.listdir(f"/proc/{pid}/fd"))))
+                    self.samples[name]["resident MiB"].append(round(memory, 1))
+                    self.samples[name]["descriptors"].append(len(os.listdir(f"/proc/{pid}/fd")))
                 except (OSError, TypeError):
                     pass  # The process has just ended.
             time.sleep(max(0, self.begun + 5 * tick - time.monotonic()))
             if tick % 12 == 0:
                 print(f"{time.strftime('%T')} minute {tick // 12}: {self.summary()}")
+
+    def watch_heap(self, name):
+        """Samples the heap of a process on m0 or n0. It has a thread of its own, because a fault can stall the answer."""
+        host = self.world.masters[0] if name.startswith("m0") else self.world.hosts[0]
+        while True:
+            time.sleep(20)
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                if used := evidence.metrics(host, metrics_port(name.split()[-1]))("efc_heap_used_bytes"):
+                    self.samples[name]["heap MiB"].append(round(used / MiB, 1))
 
     def summary(self):
         """Returns the totals in one line."""
@@ -119,20 +130,23 @@ class Judge:
             time.sleep(rng.uniform(1, 5))
 
     def growth(self, judged):
-        """Returns each process's lower quartiles in the thirds of the run. Judges those that no fault ends.
+        """Returns each process's medians in the thirds of the run. Judges those that no fault ends.
 
-        Buffers and backlogs come and go, so a leak shows best in the low samples.
+        Buffers and idle connections come and go, so one level can differ from another by chance. A process has
+        grown if most of its last third lies above most of its middle third.
         """
-        table = {}
-        for name, samples in sorted(self.samples.items()):
-            third = len(samples) // 3
-            parts = [samples[i * third:(i + 1) * third] or samples for i in range(3)]
-            table[name] = {}
-            for column, unit in enumerate(SLACK):
-                _, middle, last = table[name][unit] = [quantile([s[column] for s in p], 0.25) for p in parts]
+        table = collections.defaultdict(dict)
+        for name, series in sorted(self.samples.items()):
+            if re.match(HAS_HEAP, name) and "heap MiB" not in series and judged:
+                self.violate(f"{name} has never shown its heap")
+            for unit, samples in sorted(series.items(), reverse=True):
+                third = len(samples) // 3
+                _, middle, last = parts = [samples[i * third:(i + 1) * third] or samples for i in range(3)]
+                table[name][unit] = [quantile(part, 0.5) for part in parts]
+                before, after = quantile(middle, 0.75), quantile(last, 0.25)
                 slack = SLACK[unit] + (MASTER_SLACK[unit] if name == "m0 master" else 0)
-                if judged and name.startswith(("m0", "n0")) and last > middle + slack:
-                    self.violate(f"{name} has grown from {middle} to {last} {unit}")
+                if judged and name.startswith(("m0", "n0")) and after > before + slack:
+                    self.violate(f"{name} has grown from {before} to {after} {unit}")
         return table
 
     def require(self, rows, judged):
@@ -157,12 +171,12 @@ class Judge:
             "errors": {"all that the applications saw": self.errors.total(), **self.errors},
             "features in use": self.require(features, True),
             "caches of n0 within the first third": self.require(self.filled, is_long),
-            "lower quartiles of the first, middle and last third": self.growth(is_long),
+            "medians of the first, middle and last third": self.growth(is_long),
         }
         for title, table in tables.items():
             print(f"\n{title}")
             for name, value in sorted(table.items()):
-                cells = [f"{k}: {v}".ljust(28) for k, v in value.items()] if isinstance(value, dict) else [str(value)]
+                cells = [f"{k}: {v} ".ljust(36) for k, v in value.items()] if isinstance(value, dict) else [str(value)]
                 print(f"  {name:60} {''.join(cells)}".rstrip())
         print("\nGrowth is judged on m0 and n0." if is_long else "\nToo short to judge the caches and growth.")
         print(f"{'FAIL' if self.violations else 'PASS'}: seed {options.seed}, {minutes:.1f} minutes, {self.summary()}")
@@ -185,6 +199,8 @@ def soak(options):
     listener = threading.Thread(target=judge.listen, args=(receiver,), daemon=True)
     listener.start()
     thread(judge.watch)
+    for name in filter(re.compile(HAS_HEAP).match, judge.pids):
+        thread(judge.watch_heap, name)
     schedule = threading.Thread(target=conduct, args=(judge, kinds, options, stop, listener), daemon=True)
     schedule.start()
     schedule.join(options.minutes * 60 + 5 * HANG)  # A fault or its repair can hang too.

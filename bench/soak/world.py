@@ -20,9 +20,10 @@ MOUNTS = {
 WRITABLE = tuple(name for name, options in MOUNTS.items() if options.startswith("rw"))
 WRITEBACK = tuple(name for name, options in MOUNTS.items() if "writeback" in options)
 GATEWAY = ("nfs", "s3")
+SERVER_PORTS = {"worker": 7101, "master": 7481, "gateway": 7491}
 MEMORY = "memory=32MiB"  # The least that a mount accepts.
 # Readers keep two models open during a change of snapshots, and replicas may take a quarter of the disk.
-WORKER = "--cache-memory 16MiB --cache-dir disk/cache:160MiB --listings 4MiB --http 0.0.0.0:7101"
+WORKER = f"--cache-memory 16MiB --cache-dir disk/cache:160MiB --listings 4MiB --http 0.0.0.0:{SERVER_PORTS['worker']}"
 # The tree's names take more than the 8 MiB that a mount has for listings. Only a few files have content.
 DIRECTORIES, NAMES = 480, [hashlib.shake_128(b"%d" % i).hexdigest(125) for i in range(100)]
 MODEL_BYTES = 33 * MiB  # A file is passed through from 32 MiB.
@@ -61,8 +62,8 @@ def put(directory, files):
 
 
 def metrics_port(name):
-    """Returns where a mount on the first host serves its metrics."""
-    return 7200 + list(MOUNTS).index(name)
+    """Returns where a server, or the mount of a dataset on the first host, serves its metrics."""
+    return SERVER_PORTS.get(name) or 7200 + list(MOUNTS).index(name)
 
 
 def rclone(arguments):
@@ -181,7 +182,7 @@ class World:
     def start_gateway(self, host):
         """Returns once the gateway listens."""
         options = f"rw,{MEMORY},staging={host.dir}/staging"
-        host.start("gateway", f"--listen 0.0.0.0:7490 --no-tls --anonymous -o {options}")
+        host.start("gateway", f"--listen 0.0.0.0:7490 --http 0.0.0.0:{metrics_port('gateway')} --no-tls --anonymous -o {options}")
         assert host.gateway.stdout.readline(), f"{host.name}: the gateway did not start"
 
     def leader(self):
