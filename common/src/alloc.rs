@@ -35,11 +35,11 @@ pub fn tune_for(budget_bytes: u64) {
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The process is idle if it uses less CPU time than this between two checks.
 const IDLE_CPU_TIME: Duration = Duration::from_millis(50);
-/// How many checks a busy process lets pass between two trims.
-const BUSY_CHECKS: u32 = 12;
+/// The most checks between two trims.
+const UNTRIMMED_CHECKS_MAX: u32 = 12;
 
 /// Returns free memory to the system (`malloc_trim(3)`) each time the process becomes idle, and
-/// once a minute while it is busy. Runs until the future is dropped.
+/// at least once a minute. Runs until the future is dropped.
 ///
 /// Without that, every burst would leave its peak resident. Trimming blocks allocations for a few
 /// milliseconds. So does measuring the heap, which therefore happens at the same times.
@@ -49,8 +49,8 @@ pub async fn keep_trimmed() {
         tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
         let now = cpu_time();
         let is_idle = now.saturating_sub(before) < IDLE_CPU_TIME;
-        untrimmed += u32::from(!is_idle);
-        if is_idle && !is_trimmed || untrimmed == BUSY_CHECKS {
+        untrimmed += 1;
+        if is_idle && !is_trimmed || untrimmed == UNTRIMMED_CHECKS_MAX {
             // SAFETY: the allocator only touches its free memory, and takes its own locks.
             unsafe { libc::malloc_trim(0) };
             gauge!("efc_heap_used_bytes").set(heap_bytes() as f64);
