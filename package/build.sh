@@ -161,6 +161,7 @@ done
 cp -R k8s/chart "$work/efc"
 archive "$work" efc >"dist/efc-$version-chart.tgz"
 "$EFC_VENV/bin/python" -m pip wheel -q --disable-pip-version-check --no-deps --wheel-dir dist ./python
+chmod a+r dist/*.whl # The build leaves it readable only for its owner.
 if [ "${IMAGE:-}" ]; then
   say "building the container image"
   python3 k8s/image/build.py "$version" "dist/efc-$version-image.tar" "${programs[@]}"
