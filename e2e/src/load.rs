@@ -61,9 +61,9 @@ impl Load {
     }
 
     /// Like [`Load::finish`], but waits up to `timeout` for the last steps.
-    pub fn finish_within(self, timeout: Duration) -> Duration {
+    pub fn finish_within(mut self, timeout: Duration) -> Duration {
         self.stop.store(true, Relaxed);
-        let threads = self.threads;
+        let threads = std::mem::take(&mut self.threads);
         within(timeout, move || threads.into_iter().map(|t| t.join().expect("a thread saw an error")).max())
             .unwrap_or_default()
     }
@@ -88,6 +88,14 @@ impl Load {
         let path = mount.path.clone();
         within(TIMEOUT, move || nix::sys::statvfs::statvfs(&path)).expect("statvfs after the takeover");
         self.advance(20);
+    }
+}
+
+impl Drop for Load {
+    /// A load that outlives its mounts reads the directories under them, and reports wrong bytes.
+    fn drop(&mut self) {
+        self.stop.store(true, Relaxed);
+        let _ = wait_for("the last steps", TIMEOUT, || Ok(self.threads.iter().all(JoinHandle::is_finished)));
     }
 }
 
