@@ -60,9 +60,15 @@ fn load(mounts: &[Mount; 2]) -> Load {
     })
 }
 
+fn knows_quota(mount: &Mount) -> Result<bool> {
+    Ok(nix::sys::statvfs::statvfs(&mount.path.join("team")).map(|s| s.blocks() * s.fragment_size())? == 8 << 20)
+}
+
 fn wait_for_quota(mount: &Mount) -> Result<()> {
+    // A mount remembers the limit during an outage, but enforces it only after its next report.
     wait_for("the quota", TIMEOUT, || {
-        Ok(nix::sys::statvfs::statvfs(&mount.path.join("team")).map(|s| s.blocks() * s.fragment_size())? == 8 << 20)
+        let log = mount.log()?;
+        Ok(log.rfind("volume limits are not enforced") <= log.rfind("are responding again") && knows_quota(mount)?)
     })?;
     let path = mount.path.join("team/large");
     let written = within(TIMEOUT, move || fs::write(path, vec![0; 9 << 20]));
@@ -107,6 +113,7 @@ fn a_backup_is_restored_into_new_masters_while_mounts_continue() -> Result<()> {
     cluster.wait_ring(&["w1"])?;
     load.advance(5);
     ensure!(definitions(&cluster)? != before);
+    wait_for("the loss of the quota", TIMEOUT, || Ok(!knows_quota(&mounts[0])?))?;
     cluster.efc(&["restore", url, "-o", &options])?;
     assert_eq!(definitions(&cluster)?, before);
     load.advance(5);
