@@ -7,6 +7,7 @@ from urllib.request import ProxyHandler, build_opener
 EFC = os.path.abspath(os.environ["EFC_BIN"])
 TOOLS = os.path.dirname(EFC)
 KiB, MiB, HUB = 1 << 10, 1 << 20, "10.9.0.254"
+MASTER_HTTP_PORT = 7481
 SCENARIOS, gaps = {}, []
 ISOLATE = "setpriv --pdeathsig KILL unshare --mount --net --pid --fork --kill-child --mount-proc".split()
 
@@ -194,7 +195,7 @@ def start_masters(masters, only=None):
     only = only or masters
     peers = ",".join(f"{i}={m.ip}:7480" for i, m in enumerate(masters, 1))
     for m in only:
-        m.start("master", f"--node-id {masters.index(m) + 1} --data-dir state --listen 0.0.0.0:7480 --http 0.0.0.0:7481 --peers {peers} --authority ../authority")
+        m.start("master", f"--node-id {masters.index(m) + 1} --data-dir state --listen 0.0.0.0:7480 --http 0.0.0.0:{MASTER_HTTP_PORT} --peers {peers} --authority ../authority")
     assert all(m.master.stdout.readline() for m in only), "a master did not start"
 
 

@@ -2,7 +2,7 @@
 
 import functools, hashlib, itertools, json, multiprocessing, os, random, re, socket, subprocess, time
 
-from hosts import EFC, HUB, MiB, admin, cluster, each, sh, start_hub
+from hosts import EFC, HUB, MASTER_HTTP_PORT, MiB, admin, cluster, each, sh, start_hub
 
 # Each mount has a dataset of its name. All datasets show the whole of a store, so one large tree fills
 # the caches of all. A writable mount changes only the directory of its name.
@@ -20,7 +20,7 @@ MOUNTS = {
 WRITABLE = tuple(name for name, options in MOUNTS.items() if options.startswith("rw"))
 WRITEBACK = tuple(name for name, options in MOUNTS.items() if "writeback" in options)
 GATEWAY = ("nfs", "s3")
-SERVER_PORTS = {"worker": 7101, "master": 7481, "gateway": 7491}
+SERVER_PORTS = {"worker": 7101, "master": MASTER_HTTP_PORT, "gateway": 7491}
 MEMORY = "memory=32MiB"  # The least that a mount accepts.
 # Readers keep two models open during a change of snapshots, and replicas may take a quarter of the disk.
 WORKER = f"--cache-memory 16MiB --cache-dir disk/cache:160MiB --listings 4MiB --http 0.0.0.0:{SERVER_PORTS['worker']}"
