@@ -120,7 +120,10 @@ fn write_back_removes_a_tree_in_batches() {
     let s = s3_with_bucket();
     (0..300).for_each(|n| s.put("b", format!("top/tree/{}/{n}", n % 3), "x"));
     let m = mount(&s, &["writeback"]);
-    s.fault(Fault::on("delete_many", Action::Latency { ms: 300 }));
+    // A batch forms only while an earlier deletion is on its way, and that can be a single one.
+    for operation in ["delete", "delete_many"] {
+        s.fault(Fault::on(operation, Action::Latency { ms: 300 }));
+    }
     assert!(shell(&m, "rm -r top/tree; test -z \"$(ls top)\"; sync top"));
     assert_eq!(keys_below(&s, "top/"), ["top/"]);
     assert!(s.stats().of("delete") + s.stats().of("delete_many") <= 60, "{:?}", s.stats());
