@@ -294,8 +294,8 @@ impl Worker {
     }
 
     /// Shuts down gracefully. The worker leaves the ring, hands its segments over and keeps serving
-    /// until it is idle or `drain_timeout` elapses. It then deregisters and completes its pending
-    /// disk writes.
+    /// until it is idle or `drain_timeout` elapses. It then deregisters, completes its pending
+    /// disk writes and unlocks its cache directories.
     pub async fn stop(self, drain_timeout: Duration) {
         if let Some(m) = &self.membership {
             match m.drain().await {
@@ -334,13 +334,19 @@ impl Worker {
         }
     }
 
+    /// Releases the addresses and the cache directories, so that another worker can use them.
     async fn close(self) {
-        self.listeners.cancel();
+        let has_disconnected = self.listeners.shutdown(STOP_TIMEOUT).await;
         let store = self.store.clone();
         if let Err(e) = store::blocking(move || store.flush()).await {
             tracing::warn!(error = %e, "flushing the disk tiers failed");
         }
-        if !self.tasks.shutdown(STOP_TIMEOUT).await {
+        let has_stopped = self.tasks.shutdown(STOP_TIMEOUT).await;
+        let store = self.store.clone();
+        drop(self);
+        // Work on a blocking thread outlives the task that started it.
+        let is_released = timeout(STOP_TIMEOUT, store.release()).await.is_ok();
+        if !(has_disconnected && has_stopped && is_released) {
             tracing::warn!("some tasks did not stop in time");
         }
     }
@@ -394,5 +400,24 @@ async fn refresh_gauges(server: Arc<Server>) {
         // This updates the tier gauges as a side effect.
         service.cache_stats().await;
         tokio::time::sleep(GAUGES_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stopped_worker_has_unlocked_its_directories() {
+        let dir = tempfile::tempdir().expect("dir");
+        let disks = vec![store::DiskTier { path: dir.path().into(), quota_bytes: 64 << 20 }];
+        let tiers = StoreConfig { disks, ..Default::default() };
+        let connect: Connector = Arc::new(|_, _| unreachable!("nothing is read"));
+        let worker = Worker::start(WorkerConfig::new("w", tiers.clone()), connect, None).await.expect("start");
+        let store = worker.store.clone();
+        let slow_job = move || (std::thread::sleep(Duration::from_millis(300)), store).0;
+        worker.tasks.spawn(tokio::task::spawn_blocking(slow_job).map(drop));
+        worker.stop(Duration::ZERO).await;
+        Store::open(tiers).expect("the directory is free");
     }
 }

@@ -504,6 +504,16 @@ impl Store {
     pub fn flush(&self) {
         self.writer.flush();
     }
+
+    /// Drops this reference, and waits until all other users have dropped theirs. The directories
+    /// are then unlocked.
+    pub(crate) async fn release(self: Arc<Self>) {
+        let tiers: Vec<_> = self.tiers.all().map(|tier| tier.alive.subscribe()).collect();
+        drop(self);
+        for mut tier in tiers {
+            while tier.changed().await.is_ok() {}
+        }
+    }
 }
 
 impl Tiers {

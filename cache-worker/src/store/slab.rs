@@ -33,6 +33,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 use efc_common::block::{GRANULES_PER_SEGMENT, SEGMENT_BYTES};
 use efc_common::id::{ContentId, SegmentKey};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::backing::BackingFile;
 use super::counters::{Counters, Removal};
@@ -92,6 +93,8 @@ pub(super) struct Slab {
     /// Held while slots are punched. An insert that needs their space then waits a few microseconds
     /// instead of bypassing the cache.
     reclaim: Mutex<()>,
+    /// Stays the last field, because fields drop in order and `index` must be unlocked by then.
+    pub(super) alive: watch::Sender<()>,
 }
 
 /// Why a segment has come from the origin.
@@ -204,6 +207,7 @@ impl Slab {
             ejected: AtomicBool::new(false),
             state: Mutex::new(SlabTable::new(policy, spec.quota, free)),
             reclaim: Mutex::new(()),
+            alive: watch::Sender::new(()),
         })
     }
 
