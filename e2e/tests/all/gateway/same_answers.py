@@ -319,8 +319,7 @@ def deletions(s):
     s("list nothing", "list_objects_v2")
 
 
-def answers(url, key):
-    server = Server(url, key)
+def answers(server):
     for calls in [objects, overwrites, checksums, copies, listings, uploads, presigned, deletions]:
         calls(server)
     return server.answers
@@ -336,12 +335,15 @@ def differences(kind, expected, found):
 
 
 def main(minio, *gateways):
-    expected, lines = answers(minio, KEY), []
+    reference = Server(minio, KEY)
+    # MinIO closes the connection without notice after it has refused a conditional completion.
+    reference.s3.meta.events.register("after-call.s3.CompleteMultipartUpload", lambda **_: reference.s3.close())
+    expected, lines = answers(reference), []
     # MinIO forgets a finished upload. Amazon S3 repeats its answer, and so must a gateway.
     expected["complete again of joined"] = expected["complete of joined"]
     gateways = dict(gateway.split("=", 1) for gateway in gateways)
     for kind, url in gateways.items():
-        lines += differences(kind, expected, answers(url, ("any", "efc")))
+        lines += differences(kind, expected, answers(Server(url, ("any", "efc"))))
     faults = [line for line in lines if not any(re.search(pattern, line) for pattern in DELIBERATE)]
     for pattern in DELIBERATE:
         # A pattern holds for every kind, unless it starts with one.
