@@ -13,6 +13,7 @@ use crate::id::SourceId;
 use crate::{Error, Kind, Result};
 use bytes::Bytes;
 use std::fmt;
+use std::ops::Range;
 
 /// The maximum length of a [`LockFile`], including the source id.
 pub const LOCK_FILE_BYTES_MAX: usize = 4096 + 16;
@@ -118,20 +119,29 @@ impl LockSet {
 
     /// Unlocks the range `start..=end`.
     pub fn clear(&mut self, start: u64, end: u64) {
-        let mut kept = Vec::with_capacity(self.0.len() + 1);
-        for l in &self.0 {
-            if l.end < start || end < l.start {
-                kept.push(*l);
-                continue;
+        let overlap = self.overlap(start, end);
+        let mut remains = Vec::new();
+        for lock in &self.0[overlap.clone()] {
+            if lock.start < start {
+                remains.push(Lock { end: start - 1, ..*lock });
             }
-            if l.start < start {
-                kept.push(Lock { end: start - 1, ..*l });
-            }
-            if end < l.end {
-                kept.push(Lock { start: end + 1, ..*l });
+            if end < lock.end {
+                remains.push(Lock { start: end + 1, ..*lock });
             }
         }
-        self.0 = kept;
+        self.0.splice(overlap, remains);
+    }
+
+    /// Returns the indexes of the locks that have a byte in `start..=end`.
+    fn overlap(&self, start: u64, end: u64) -> Range<usize> {
+        let first = self.0.partition_point(|lock| lock.end < start);
+        let count = self.0[first..].partition_point(|lock| lock.start <= end);
+        first..first + count
+    }
+
+    /// Returns whether unlocking `start..=end` would split a lock in two.
+    pub fn would_split(&self, start: u64, end: u64) -> bool {
+        self.0[self.overlap(start, end)].iter().any(|lock| lock.start < start && end < lock.end)
     }
 
     /// Takes back the grant of `lock`, but keeps the bytes that were already locked in `before`. If
@@ -145,13 +155,13 @@ impl LockSet {
 
     /// Given another owner's `lock`, returns the first lock in this set that conflicts with it.
     pub fn first_conflict(&self, lock: &Lock) -> Option<Lock> {
-        self.0.iter().find(|l| l.conflicts(lock)).copied()
+        self.0[self.overlap(lock.start, lock.end)].iter().find(|l| l.conflicts(lock)).copied()
     }
 
     /// Returns the parts of `lock` that this set covers. A part is exclusive only if it is
     /// exclusive in both.
     pub fn parts_of(&self, lock: Lock) -> impl Iterator<Item = Lock> {
-        self.0.iter().filter(move |l| l.start <= lock.end && lock.start <= l.end).map(move |l| Lock {
+        self.0[self.overlap(lock.start, lock.end)].iter().map(move |l| Lock {
             start: l.start.max(lock.start),
             end: l.end.min(lock.end),
             exclusive: l.exclusive && lock.exclusive,
@@ -265,7 +275,10 @@ mod tests {
             for (lock, clear) in steps {
                 let range = lock.start as usize..=lock.end as usize;
                 if clear {
+                    let count = set.locks().len();
+                    let would_split = set.would_split(lock.start, lock.end);
                     set.clear(lock.start, lock.end);
+                    prop_assert_eq!(would_split, set.locks().len() > count);
                     bytes[range].fill(None);
                 } else {
                     set.set(lock);

@@ -154,9 +154,9 @@ impl LockTable {
         owned.unclaimed = false;
         owned.held = LockSet::default();
         known.into_iter().for_each(|l| owned.held.set(l));
-        let named = |id: u64| wants.iter().any(|w| w.id == id);
-        owned.granted.retain(|(id, _)| named(*id));
-        owned.waits.retain(|w| named(w.id));
+        let wanted: BTreeSet<u64> = wants.iter().map(|want| want.id).collect();
+        owned.granted.retain(|(id, _)| wanted.contains(id));
+        owned.waits.retain(|want| wanted.contains(&want.id));
         owned.recompute_effective();
         let waits: BTreeSet<u64> = owned.waits.iter().map(|w| w.id).collect();
         let granted: BTreeSet<u64> = owned.granted.iter().map(|(id, _)| *id).collect();

@@ -5,15 +5,23 @@
 //! resends the state until the masters have acknowledged it and decided every request. Each
 //! decision (a *verdict*) is recorded before the caller continues, so the next state includes it.
 //!
+//! The session's renewals travel on the same stream, so no program may flood it with states. A
+//! [`SendWindow`] decides when each state is sent.
+//!
 //! The tracker belongs to the mount's [`Leases`](crate::lease::Leases), and locks use the same
 //! session as leases. The mount reports both to a new leader and loses both when the session ends.
 //! Held locks are journaled, so they survive when a new mount process takes over.
 
+mod window;
+
 use crate::journal::Journal;
+use crate::{LockRefusal, LockResult};
 use efc_client::lease::LeaseLink;
 use efc_common::id::Incarnation;
 use efc_common::lease::LeaseRequest;
-use efc_common::lock::{Lock, LockFile, LockNotice, LockOwner, LockRequest, LockSet, LockState, Verdict, WaitMode};
+use efc_common::lock::{
+    LOCKS_MAX, Lock, LockFile, LockNotice, LockOwner, LockRequest, LockSet, LockState, Verdict, WaitMode,
+};
 use efc_common::{Error, Kind, Result};
 use efc_proto::lock::{state_in, state_out};
 use efc_proto::state;
@@ -25,11 +33,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
+use window::SendWindow;
 
 /// The interval for resending a state that is unacknowledged or has pending requests.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an unlock waits for an acknowledgement. Resending continues after this timeout.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many ranges a grant can add to those of its owner, by changing the middle of one.
+const RANGES_PER_GRANT: usize = 2;
 
 /// Identifies one lock owner on one file.
 type Key = (LockFile, LockOwner);
@@ -37,6 +48,8 @@ type Key = (LockFile, LockOwner);
 struct PendingLock {
     request: LockRequest,
     reply: oneshot::Sender<Verdict>,
+    /// How many of the states that were sent have listed this request.
+    times_sent: u32,
 }
 
 /// The locks and pending requests of one owner on one file.
@@ -68,6 +81,21 @@ impl OwnerLocks {
             held: self.held.locks().to_vec(),
             wants: self.wants.values().map(|p| p.request).collect(),
         }
+    }
+
+    /// Returns the state, and records that it is being sent.
+    fn report(&mut self, key: &Key) -> LockState {
+        self.sent_at = Some(Instant::now());
+        for want in self.wants.values_mut() {
+            want.times_sent = want.times_sent.saturating_add(1);
+        }
+        self.state(key)
+    }
+
+    /// Returns whether the masters would accept the state with `more` ranges, even if they grant
+    /// every request. They close a stream that carries a larger one.
+    fn has_room_for(&self, more: usize) -> bool {
+        self.held.locks().len() + self.wants.len() * RANGES_PER_GRANT + more <= LOCKS_MAX
     }
 
     fn wire(&self, key: &Key) -> state::Locks {
@@ -157,6 +185,7 @@ struct TrackerState {
     owners: HashMap<Key, OwnerLocks>,
     /// The file and owner of each pending request, by request id.
     wants: HashMap<u64, Key>,
+    window: SendWindow<Key>,
     /// The last number used as a request id or state version. Numbers are never reused.
     last: u64,
 }
@@ -226,6 +255,9 @@ impl LockTracker {
             let mut inner = self.inner.lock();
             let id = inner.next();
             let owner = inner.owners.entry(key.clone()).or_default();
+            if !owner.has_room_for(RANGES_PER_GRANT) {
+                return Ok(Verdict::TooMany);
+            }
             // The kernel does not pass a process id with F_GETLK.
             if wait_mode != WaitMode::Test {
                 owner.pid = by.pid;
@@ -237,7 +269,8 @@ impl LockTracker {
                 owner.held = LockSet::default();
             }
             let held_before = (wait_mode != WaitMode::Test).then(|| owner.held.clone());
-            owner.wants.insert(id, PendingLock { request: LockRequest { id, lock, wait_mode }, reply: tx });
+            let request = LockRequest { id, lock, wait_mode };
+            owner.wants.insert(id, PendingLock { request, reply: tx, times_sent: 0 });
             inner.wants.insert(id, key.clone());
             if by.release_first {
                 self.record(&inner, &key);
@@ -259,13 +292,25 @@ impl LockTracker {
         lock.exclusive && *held == [Lock { exclusive: false, ..*lock }]
     }
 
+    /// Releases all locks that the owner has on a file.
+    pub(crate) async fn unlock_all(&self, file: &LockFile, owner: LockOwner) {
+        // This splits no range, so it cannot fail.
+        let _ = self.unlock(file, owner, 0, u64::MAX).await;
+    }
+
     /// Releases the owner's locks on a byte range.
-    pub(crate) async fn unlock(&self, file: &LockFile, owner: LockOwner, start: u64, end: u64) {
+    ///
+    /// # Errors
+    /// Returns [`LockRefusal::Unavailable`] if that would leave the owner with too many ranges.
+    pub(crate) async fn unlock(&self, file: &LockFile, owner: LockOwner, start: u64, end: u64) -> LockResult<()> {
         let key = (file.clone(), owner);
         let acked = {
             let _changing = self.changing();
             let mut inner = self.inner.lock();
-            let Some(entry) = inner.owners.get_mut(&key) else { return };
+            let Some(entry) = inner.owners.get_mut(&key) else { return Ok(()) };
+            if entry.held.would_split(start, end) && !entry.has_room_for(1) {
+                return Err(LockRefusal::Unavailable);
+            }
             entry.held.clear(start, end);
             self.record(&inner, &key);
             self.send_update(&mut inner, &key);
@@ -273,6 +318,7 @@ impl LockTracker {
         };
         // A timeout is harmless, because `tick` resends the state until it is acknowledged.
         let _ = timeout(UNLOCK_TIMEOUT, acked).await;
+        Ok(())
     }
 
     /// Removes a closed handle, and releases the locks of owners that have no other handle.
@@ -287,7 +333,7 @@ impl LockTracker {
             by.iter().filter(by_none).map(|(_, owner)| *owner).collect()
         };
         for owner in owners {
-            self.unlock(file, owner, 0, u64::MAX).await;
+            self.unlock_all(file, owner).await;
         }
     }
 
@@ -308,9 +354,9 @@ impl LockTracker {
     /// message also carries all lock states. The mutex stays locked during the send, so that a
     /// newer lock state cannot overtake that message.
     pub(crate) fn send_with_locks(&self, incarnation: Incarnation, mut request: LeaseRequest) {
-        let inner = self.inner.lock();
+        let mut inner = self.inner.lock();
         if let LeaseRequest::Reclaim { part: 0, locks, .. } = &mut request {
-            *locks = inner.owners.iter().map(|(key, owner)| owner.state(key)).collect();
+            *locks = inner.owners.iter_mut().map(|(key, owner)| owner.report(key)).collect();
         }
         self.link.send(incarnation, request);
     }
@@ -320,6 +366,7 @@ impl LockTracker {
     pub(crate) fn opened(&self, incarnation: Incarnation) {
         let mut inner = self.inner.lock();
         inner.incarnation = Some(incarnation);
+        inner.window = SendWindow::default();
         std::mem::take(&mut inner.doubted).into_iter().for_each(|handle| self.forget_loss(handle));
         let keys: Vec<Key> = inner.owners.keys().cloned().collect();
         keys.iter().for_each(|key| self.send_update(&mut inner, key));
@@ -379,39 +426,39 @@ impl LockTracker {
         match notice {
             LockNotice::Acknowledged { file, owner, version } => {
                 let key = (file, owner);
-                let Some(owner) = inner.owners.get_mut(&key) else { return };
-                owner.acked = owner.acked.max(version);
-                let acked = owner.acked;
-                owner.listeners.retain(|(at, tx)| *at > acked && !tx.is_closed());
-                inner.tidy(&key);
-            }
-            LockNotice::Resolved { file, owner, id, verdict } => match inner.wants.remove(&id) {
-                Some(key) => self.apply_verdict(&mut inner, &key, id, verdict),
-                // A resent state can make the masters grant a request a second time, after the
-                // owner has already unlocked. Send the current state to undo such a grant.
-                None if verdict == Verdict::Granted => {
-                    let key = (file, owner);
-                    inner.owners.entry(key.clone()).or_default();
-                    self.send_update(&mut inner, &key);
+                inner.window.acknowledge(&key, version);
+                if let Some(owner) = inner.owners.get_mut(&key) {
+                    owner.acked = owner.acked.max(version);
+                    let acked = owner.acked;
+                    owner.listeners.retain(|(at, tx)| *at > acked && !tx.is_closed());
                 }
-                None => {}
-            },
+                inner.tidy(&key);
+                self.send_queued(&mut inner);
+            }
+            // A verdict for an unknown request repeats an earlier one, or follows a cancellation.
+            LockNotice::Resolved { id, verdict, .. } => {
+                if let Some(key) = inner.wants.remove(&id) {
+                    self.apply_verdict(&mut inner, &key, id, verdict);
+                }
+            }
         }
     }
 
     fn apply_verdict(&self, inner: &mut TrackerState, key: &Key, id: u64, verdict: Verdict) {
         let Some(owner) = inner.owners.get_mut(key) else { return };
-        let Some(PendingLock { request: want, reply: answer }) = owner.wants.remove(&id) else { return };
-        let before = owner.held.clone();
-        if verdict == Verdict::Granted && want.wait_mode != WaitMode::Test {
-            owner.held.set(want.lock);
+        let Some(PendingLock { request, reply, times_sent }) = owner.wants.remove(&id) else { return };
+        let is_granted = verdict == Verdict::Granted;
+        if is_granted && request.wait_mode != WaitMode::Test {
+            owner.held.set(request.lock);
+            self.record(inner, key);
         }
-        if answer.send(verdict).is_err() {
-            // The caller has just cancelled the request.
-            owner.held = before;
+        // A caller that has just given up still has its `LockWaiter`, which undoes a grant.
+        let _ = reply.send(verdict);
+        // The masters forget a request that they refuse. If a second state has listed it, they
+        // decide it again and may grant it. A state without the request takes that grant back.
+        if !is_granted && times_sent > 1 {
             self.send_update(inner, key);
         }
-        self.record(inner, key);
         inner.tidy(key);
     }
 
@@ -441,27 +488,35 @@ impl LockTracker {
     pub(crate) fn tick(&self) {
         self.release_closed();
         let mut inner = self.inner.lock();
-        let late = |o: &OwnerLocks| {
-            (o.acked < o.version || !o.wants.is_empty()) && o.sent_at.is_none_or(|at| at.elapsed() >= RESEND_INTERVAL)
-        };
-        let keys: Vec<Key> = inner.owners.iter().filter(|(_, o)| late(o)).map(|(key, _)| key.clone()).collect();
-        keys.iter().for_each(|key| self.send_state(&mut inner, key));
+        let inner = &mut *inner;
+        inner.window.expire(Instant::now(), RESEND_INTERVAL);
+        for (key, owner) in &inner.owners {
+            let is_unsettled = owner.acked < owner.version || !owner.wants.is_empty();
+            if is_unsettled && owner.sent_at.is_none_or(|at| at.elapsed() >= RESEND_INTERVAL) {
+                inner.window.enqueue(key);
+            }
+        }
+        self.send_queued(inner);
     }
 
-    /// Sends an owner's state with a new version.
+    /// Gives an owner's state a new version, and sends it as soon as the window allows.
     fn send_update(&self, inner: &mut TrackerState, key: &Key) {
         let version = inner.next();
         if let Some(owner) = inner.owners.get_mut(key) {
             owner.version = version;
+            inner.window.enqueue(key);
         }
-        self.send_state(inner, key);
+        self.send_queued(inner);
     }
 
-    fn send_state(&self, inner: &mut TrackerState, key: &Key) {
+    fn send_queued(&self, inner: &mut TrackerState) {
         let Some(incarnation) = inner.incarnation else { return };
-        if let Some(owner) = inner.owners.get_mut(key) {
-            owner.sent_at = Some(Instant::now());
-            self.link.send_locks(incarnation, owner.state(key));
+        while let Some(key) = inner.window.take_next() {
+            let Some(owner) = inner.owners.get_mut(&key) else { continue };
+            let state = owner.report(&key);
+            let ranges = state.held.len() + state.wants.len();
+            inner.window.sent(key, state.version, ranges, Instant::now());
+            self.link.send_locks(incarnation, state);
         }
     }
 }

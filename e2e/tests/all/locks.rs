@@ -1,5 +1,6 @@
 //! Tests that advisory locks exclude other mounts, including when a mount or a master dies.
 
+use efc_common::lock::LOCKS_MAX;
 use efc_e2e::{Cluster, Mount, Source, WorkerSpec, metric, wait_for, within};
 use efc_testkit::oss::{Action, Fault};
 use efc_testkit::{Ganesha, scratch, venv};
@@ -421,4 +422,55 @@ for i in range(40):
     });
     assert_eq!(String::from_utf8_lossy(&counted.stdout).trim(), "(80, 80) ok");
     mounts.into_iter().for_each(|m| m.finish(&[]).expect("log"));
+}
+
+/// Runs `load` on one file, and checks that a lock on another file of the mount outlives it.
+fn spare_other_locks(load: impl FnOnce(&Path) + Send + 'static) {
+    let rig = rig(1);
+    let records = rig.path(0, "records");
+    let log_here = rig.path(0, "log");
+    let log_there = rig.path(1, "log");
+    within(TIMEOUT, move || {
+        let log = open(&log_here);
+        flock(&log, libc::LOCK_EX).expect("flock");
+        load(&records);
+        log.write_all_at(b"x", 0).expect("a write under the lock");
+        let rival = flock(&open(&log_there), libc::LOCK_EX | libc::LOCK_NB);
+        assert_eq!(rival.expect_err("the lock is held").kind(), io::ErrorKind::WouldBlock);
+    });
+    rig.finish(&[]);
+}
+
+#[test]
+fn threads_that_lock_records_keep_the_session() {
+    spare_other_locks(|path| {
+        let file = open(path);
+        std::thread::scope(|scope| {
+            for thread in 0..128 {
+                let file = &file;
+                scope.spawn(move || {
+                    for _ in 0..50 {
+                        wait(file, WRITE, 2 * thread, 1).expect("lock");
+                        set(file, NONE, 2 * thread, 1).expect("unlock");
+                    }
+                });
+            }
+        });
+    });
+}
+
+#[test]
+fn an_owner_with_too_many_ranges_gets_enolck() {
+    spare_other_locks(|path| {
+        let file = open(path);
+        set(&file, WRITE, 0, 0).expect("lock the whole file");
+        let most = LOCKS_MAX as i64;
+        for hole in 1..most {
+            set(&file, NONE, 2 * hole, 1).expect("split a range");
+        }
+        assert_eq!(set(&file, NONE, 2 * most, 1), Err(Errno::ENOLCK));
+        assert_eq!(set(&file, READ, 2 * most, 1), Err(Errno::ENOLCK));
+        set(&file, NONE, 0, 100).expect("unlock whole ranges");
+        set(&file, READ, 2 * most, 1).expect("lock again");
+    });
 }

@@ -13,6 +13,7 @@
 //! - `claim`: reclaims after a leader change.
 //! - `table`: the data structures for holders and waiters.
 //! - `server`: owns the engine, feeds it events and executes its effects.
+//! - `outbox`: the queues of messages to one session.
 //! - `tasks`: the server's background tasks.
 //!
 //! These invariants hold even while a replaced leader still believes that it leads:
@@ -28,13 +29,15 @@
 mod claim;
 mod engine;
 mod grant;
+mod outbox;
 mod server;
 mod subtree;
 mod table;
 mod tasks;
 
 pub use engine::{Bounds, Counts, Effect, Engine, Event};
-pub(crate) use server::{LeaseServer, OutgoingMessage, StreamHandle};
+pub(crate) use outbox::OutgoingMessage;
+pub(crate) use server::{LeaseServer, StreamHandle};
 pub(crate) use tasks::{fence, prove, run_timers};
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //! of the sessions. A session is one mount's registration with the masters.
 //!
 //! Messages, session changes and timer ticks are all handled under one briefly held lock. Outgoing
-//! messages go to a bounded queue per stream. Work that needs the other masters is left to the
-//! `tasks` module.
+//! messages go to the stream's [`Outbox`]. Work that needs the other masters is left to the `tasks`
+//! module.
 //!
 //! All state belongs to one *leader epoch*, a period of leadership. The epoch's number is committed
 //! through Raft ([`crate::state::Command::StartEpoch`]) and serves as the engine's term. The Raft
@@ -21,6 +21,7 @@
 //! end a session at the same time. When a session starts a new incarnation (lifetime), its locks
 //! stay reserved for one lease period.
 
+use super::outbox::{Backlog, Outbox, OutgoingMessage};
 use super::{Bounds, Effect, Engine, Event};
 use crate::lock::LockTable;
 use crate::raft::RaftNode;
@@ -31,23 +32,16 @@ use efc_common::lease::{DirKey, LeaseNotice, LeaseRequest, LeaseTimings, Moment}
 use efc_common::lock::{LockNotice, LockState};
 use efc_common::metrics::{counter, gauge};
 use efc_common::{Error, Kind, Result};
-use efc_proto::control::LeaseServerMessage;
-use efc_proto::lease::{ClientMessage, ServerMessage, Welcome, down_to_wire};
-use efc_proto::status::to_status;
+use efc_proto::lease::{ClientMessage, ServerMessage, Welcome};
+use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
-use tokio::sync::{Notify, broadcast, mpsc};
+use tokio::sync::{Notify, broadcast};
 use tokio::time::Instant;
-use tonic::Status;
 
-/// The capacity of each session's outgoing queue. The stream is closed if the queue overflows.
-const OUT_QUEUE: usize = 4096;
 /// The maximum interval between timer ticks.
 const TICK_MAX: Duration = Duration::from_millis(250);
-
-/// A message to a session, or the error that ends its stream.
-pub(crate) type OutgoingMessage = std::result::Result<LeaseServerMessage, Status>;
 
 /// A clock that skips the time during which this process was stalled. Otherwise, sessions could be
 /// fenced (forcibly ended) just because the process was unable to receive their renewals.
@@ -70,14 +64,7 @@ impl Clock {
 struct SessionStream {
     id: u64,
     incarnation: Incarnation,
-    out: mpsc::Sender<OutgoingMessage>,
-}
-
-impl SessionStream {
-    /// Returns whether the queue can take messages that the session can do without.
-    fn has_room(&self) -> bool {
-        self.out.capacity() > OUT_QUEUE / 2
-    }
+    out: Outbox,
 }
 
 /// Identifies a connected stream in calls to the lease server.
@@ -85,8 +72,7 @@ pub(crate) struct StreamHandle {
     pub(crate) session: SessionId,
     pub(crate) incarnation: Incarnation,
     id: u64,
-    /// The sender is weak so that the server can close the stream by dropping its own sender.
-    pub(crate) out: mpsc::WeakSender<OutgoingMessage>,
+    pub(crate) backlog: Backlog,
 }
 
 /// A renewal that is waiting for a proof of leadership.
@@ -295,28 +281,31 @@ impl LeaseServer {
         &self,
         session: SessionId,
         incarnation: Incarnation,
-    ) -> Result<(StreamHandle, mpsc::Receiver<OutgoingMessage>)> {
+    ) -> Result<(StreamHandle, BoxStream<'static, OutgoingMessage>)> {
         let mut inner = self.inner.lock();
         self.catch_up(&mut inner).ok_or_else(closed)?;
         inner.streams += 1;
         let id = inner.streams;
         let epoch = inner.epoch.as_mut().ok_or_else(closed)?;
-        let (out, answers) = mpsc::channel(OUT_QUEUE);
-        let handle = StreamHandle { session, incarnation, id, out: out.downgrade() };
+        let (out, answers) = Outbox::new();
+        let handle = StreamHandle { session, incarnation, id, backlog: out.backlog() };
         if let Some(old) = epoch.streams.insert(session, SessionStream { id, incarnation, out }) {
-            let _ = old.out.try_send(Err(to_status(&Error::new(Kind::Cancelled, "another stream took over"))));
+            old.out.fail(&Error::new(Kind::Cancelled, "another stream took over"));
         }
         let welcome = ServerMessage::Welcome(epoch.welcome());
         epoch.send(session, &welcome);
         Ok((handle, answers))
     }
 
-    /// Unregisters a stream that has ended, unless a newer one has replaced it.
-    pub(crate) fn disconnect(&self, handle: &StreamHandle) {
+    /// Unregisters a stream that has ended, unless a newer one has replaced it. The session is told
+    /// of the `error`, if there is one.
+    pub(crate) fn disconnect(&self, handle: &StreamHandle, error: Option<&Error>) {
         if let Some(epoch) = self.inner.lock().epoch.as_mut()
             && epoch.streams.get(&handle.session).is_some_and(|s| s.id == handle.id)
+            && let Some(stream) = epoch.streams.remove(&handle.session)
+            && let Some(error) = error
         {
-            epoch.streams.remove(&handle.session);
+            stream.out.fail(error);
         }
     }
 
@@ -362,7 +351,7 @@ impl LeaseServer {
         let mut inner = self.inner.lock();
         let Some(epoch) = inner.epoch.as_mut() else { return 0 };
         let recipients: Vec<SessionId> =
-            epoch.streams.iter().filter(|(_, s)| s.has_room()).map(|(id, _)| *id).collect();
+            epoch.streams.iter().filter(|(_, s)| s.out.has_room()).map(|(id, _)| *id).collect();
         for session in &recipients {
             hints.iter().for_each(|hint| epoch.send(*session, &ServerMessage::Hint(hint.clone())));
         }
@@ -470,8 +459,8 @@ impl LeaseServer {
                 match notice {
                     LeaseNotice::Grant { .. } => counter!("efc_master_lease_grants_total").increment(1),
                     LeaseNotice::Recall { .. } => counter!("efc_master_lease_recalls_total").increment(1),
-                    // One session's flood must not close another's stream.
-                    LeaseNotice::Peek(_) if !epoch.streams.get(&session).is_some_and(SessionStream::has_room) => return,
+                    // One session's flood must not crowd out another's grants.
+                    LeaseNotice::Peek(_) if !epoch.streams.get(&session).is_some_and(|s| s.out.has_room()) => return,
                     LeaseNotice::Refuse { .. } | LeaseNotice::Peek(_) => {}
                 }
                 // Discard the notice if this incarnation has no stream. This is safe, because the
@@ -535,22 +524,17 @@ impl LeaderEpoch {
         }
     }
 
-    /// Queues a message for a session. Closes the stream if its queue is full or the session has
-    /// disconnected.
-    fn send(&mut self, session: SessionId, down: &ServerMessage) {
-        let Some(stream) = self.streams.get(&session) else { return };
-        if stream.out.try_send(Ok(down_to_wire(down))).is_err() {
-            tracing::debug!(%session, "closing the lease stream because the session is not reading it");
-            self.streams.remove(&session);
+    /// Queues a message for a session, if it is connected.
+    fn send(&self, session: SessionId, down: &ServerMessage) {
+        if let Some(stream) = self.streams.get(&session) {
+            stream.out.send(down);
         }
     }
 }
 
 fn end_streams(epoch: &LeaderEpoch, why: &Error) {
-    let status = to_status(why);
     for stream in epoch.streams.values() {
-        // If the queue is full, the stream closes without a status.
-        let _ = stream.out.try_send(Err(status.clone()));
+        stream.out.fail(why);
     }
     gauge!("efc_master_leases").set(0.0);
     gauge!("efc_master_lease_waits").set(0.0);

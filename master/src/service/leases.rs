@@ -12,7 +12,7 @@ use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::LeaseClientMessage;
 use efc_proto::control::leases_server::{Leases, LeasesServer};
-use efc_proto::lease::{ClientMessage, LIST_MAX, MESSAGE_BYTES_MAX, up_from_wire};
+use efc_proto::lease::{ClientMessage, MESSAGE_BYTES_MAX, up_from_wire};
 use efc_proto::status::{from_status, to_status};
 use futures::stream::BoxStream;
 use std::sync::Arc;
@@ -22,9 +22,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// How long to wait for the first message on a stream.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of slots that must be free in the outgoing queue before the next request is read, so
-/// that its replies will fit.
-const REPLY_SLOTS: usize = LIST_MAX;
 
 /// Implements the `Leases` gRPC service.
 pub(crate) struct LeaseService {
@@ -80,18 +77,16 @@ impl Leases for LeaseService {
             Ok((session, incarnation)) => self.server.connect(session, incarnation),
             Err(e) => Err(e),
         };
-        let (handle, mut outgoing) = entered.map_err(|e| to_status(&e))?;
+        let (handle, outgoing) = entered.map_err(|e| to_status(&e))?;
         let (server, heartbeats) = (self.server.clone(), self.heartbeats.clone());
         self.tasks.spawn(async move {
-            if let Err(e) = listen(&server, &heartbeats, &handle, incoming).await {
+            let error = listen(&server, &heartbeats, &handle, incoming).await.err();
+            if let Some(e) = &error {
                 tracing::debug!(session = %handle.session, error = %e, "a lease stream failed");
-                if let Some(out) = handle.out.upgrade() {
-                    let _ = out.try_send(Err(to_status(&e)));
-                }
             }
-            server.disconnect(&handle);
+            server.disconnect(&handle, error.as_ref());
         });
-        Ok(Response::new(Box::pin(futures::stream::poll_fn(move |cx| outgoing.poll_recv(cx)))))
+        Ok(Response::new(outgoing))
     }
 }
 
@@ -106,13 +101,9 @@ async fn listen(
     let silence = server.welcome()?.lease;
     let slow = |_| Error::new(Kind::Timeout, "the session stopped sending or reading messages");
     loop {
-        let Some(out) = handle.out.upgrade() else { return Ok(()) };
-        let slots = timeout(silence, out.reserve_many(REPLY_SLOTS)).await.map_err(slow)?;
-        if slots.is_err() {
+        if !timeout(silence, handle.backlog.wait_for_room()).await.map_err(slow)? {
             return Ok(());
         }
-        drop(slots);
-        drop(out);
         let next = timeout(silence, incoming.message()).await.map_err(slow)?;
         let Some(message) = next.map_err(|s| from_status(&s))? else { return Ok(()) };
         let up = up_from_wire(message)?;

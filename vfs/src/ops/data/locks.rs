@@ -110,10 +110,8 @@ impl Locks {
         let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
         if range.kind == libc::F_UNLCK {
             self.losses_of(fh).into_iter().for_each(|lost| leasing.leases.locks().forget_loss(lost));
-            if let Some(file) = self.lock_file(inode) {
-                leasing.leases.locks().unlock(&file, LockOwner(owner), range.start, range.end).await;
-            }
-            return Ok(Ok(()));
+            let Some(file) = self.lock_file(inode) else { return Ok(Ok(())) };
+            return Ok(leasing.leases.locks().unlock(&file, LockOwner(owner), range.start, range.end).await);
         }
         let ask = async {
             let (mut by, lock) = (self.requester(inode, owner, fh, range.pid).await?, lock_from_range(range));
@@ -170,7 +168,7 @@ impl Locks {
     pub(crate) async fn unlock_owner(&self, inode: &Inode, owner: u64) {
         let Some(leasing) = self.leasing.strict.as_ref().filter(|b| !b.leases.locks().is_empty()) else { return };
         if let Some(file) = self.lock_file(inode) {
-            leasing.leases.locks().unlock(&file, LockOwner(owner), 0, u64::MAX).await;
+            leasing.leases.locks().unlock_all(&file, LockOwner(owner)).await;
         }
     }
 
