@@ -22,13 +22,22 @@
 //!
 //! These hold because a literal `%efc-` in a segment is always escaped with `lit-`, and because two
 //! occurrences of `%efc-` cannot overlap (`%` appears only at the start).
+//!
+//! Every key that exists has a name, but not every name may be created. A file is uploaded after
+//! its `open` has succeeded, which is too late for a refusal. [`check_new`] therefore admits only
+//! the names that all stores take.
 
+use efc_common::{Error, Kind, Result};
 use std::borrow::Cow;
 
 /// The maximum length of a key in S3. OSS allows one byte less.
 pub(crate) const KEY_BYTES_MAX: usize = 1024;
 /// The maximum length of a name in bytes. This is the kernel's `FUSE_NAME_MAX`.
 pub const NAME_BYTES_MAX: usize = 1024;
+/// The maximum length of a new name. MinIO keeps objects as files, and allows no more.
+const NEW_NAME_BYTES_MAX: usize = 255;
+/// The maximum length of a new key, without a directory's final slash. OSS takes 1,023 bytes.
+const NEW_KEY_BYTES_MAX: usize = 1022;
 
 const ESCAPE: &[u8] = b"%efc-";
 const EMPTY: &[u8] = b"%efc-empty";
@@ -65,10 +74,33 @@ pub fn encode(segment: &[u8], beside_directory: bool) -> Cow<'_, [u8]> {
     name
 }
 
-/// Returns whether `name` is short enough for a new object in the directory `prefix`.
-pub fn fits(prefix: &[u8], name: &[u8]) -> bool {
-    let segment_bytes = decode(name).map_or(name.len(), |segment| segment.bytes.len());
-    name.len() <= NAME_BYTES_MAX && prefix.len() + segment_bytes <= KEY_BYTES_MAX
+/// Returns how many bytes a new name in the directory `prefix` may have.
+pub fn new_name_bytes_max(prefix: &[u8]) -> usize {
+    NEW_KEY_BYTES_MAX.saturating_sub(prefix.len()).min(NEW_NAME_BYTES_MAX)
+}
+
+/// Checks that a store will take a new file or directory `name` in the directory `prefix`.
+///
+/// # Errors
+/// Returns [`Kind::NameTooLong`] if the name exceeds [`new_name_bytes_max`], and [`Kind::Invalid`]
+/// if stores refuse it for another reason.
+pub fn check_new(prefix: &[u8], name: &[u8]) -> Result<()> {
+    let refusal = |kind, why: &str| Error::new(kind, format!("cannot create `{}`: {why}", name.escape_ascii()));
+    let bytes_max = new_name_bytes_max(prefix);
+    if name.len() > bytes_max {
+        return Err(refusal(Kind::NameTooLong, &format!("a name in this directory can have {bytes_max} bytes")));
+    }
+    let Some(segment) = decode(name) else {
+        return Err(refusal(Kind::Invalid, "`%efc-` is reserved for keys that are not valid file names"));
+    };
+    let Ok(text) = str::from_utf8(&segment.bytes) else {
+        return Err(refusal(Kind::Invalid, "the names in a bucket must be UTF-8"));
+    };
+    // MinIO ignores white space when it looks for `.` and `..`.
+    if text.is_empty() || text.contains('\0') || matches!(text.trim(), "." | "..") {
+        return Err(refusal(Kind::Invalid, "stores refuse keys with NUL, an empty part, `.` or `..`"));
+    }
+    Ok(())
 }
 
 fn is_plain(segment: &[u8]) -> bool {
@@ -190,6 +222,21 @@ mod tests {
             prop_assume!(is_posix(&name) && !name.windows(5).any(|w| w == ESCAPE));
             prop_assert_eq!(encode(&name, false).to_vec(), name);
         }
+    }
+
+    #[test]
+    fn only_names_that_every_store_takes_can_be_created() {
+        let refusal = |prefix: &[u8], name: &[u8]| check_new(prefix, name).err().map(|e| e.kind());
+        for name in ["a", "...", " ", "a\nb", "a\\b", "日本語", "x%efc-lit-y", &"n".repeat(255)] {
+            assert_eq!(refusal(b"d/", name.as_bytes()), None, "{name}");
+        }
+        for name in [&b"caf\xe9"[..], b". ", b" ..", b"%efc-dot", b"%efc-empty", b"a%efc-nul", b"%efc-x"] {
+            assert_eq!(refusal(b"d/", name), Some(Kind::Invalid), "{name:?}");
+        }
+        assert_eq!(refusal(b"", &[b'n'; 256]), Some(Kind::NameTooLong));
+        let deep = b"d/".repeat(510);
+        assert_eq!(refusal(&deep, b"ab"), None);
+        assert_eq!(refusal(&deep, b"abc"), Some(Kind::NameTooLong));
     }
 
     #[test]

@@ -189,3 +189,12 @@ pub enum LockRefusal {
 
 /// The result of a lock request, or the reason why it was refused.
 pub type LockResult<T> = Result<T, LockRefusal>;
+
+/// The reply to STATFS.
+#[derive(Debug, Clone, Copy)]
+pub struct StatsOut {
+    /// The capacity and the free space of the source, or of the node's volume.
+    pub space: efc_backend::FsStats,
+    /// How many bytes a new name in the directory may have.
+    pub name_bytes_max: usize,
+}

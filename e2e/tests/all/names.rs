@@ -3,6 +3,7 @@
 use anyhow::Result;
 use efc_e2e::{Mount, Source, program, within};
 use efc_testkit::{Action, Fault};
+use nix::unistd::{PathconfVar, pathconf};
 use std::fs;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::process::Command;
@@ -105,7 +106,7 @@ fn keys_that_may_not_delete_leave_nothing_behind() -> Result<()> {
 
 #[test]
 fn a_name_that_cannot_exist_is_too_long() -> Result<()> {
-    for (kind, access, longest) in [("s3", "ro", 1022), ("s3", "rw", 1022), ("file", "ro", 255)] {
+    for (kind, access, longest) in [("s3", "ro", 255), ("s3", "rw", 255), ("file", "ro", 255)] {
         let source = source_with(kind, &["d/f"])?;
         let mount = source.mount(&[access]);
         for (length, error) in [(longest, "No such file or directory"), (longest + 1, "File name too long")] {
@@ -148,4 +149,47 @@ fn a_listing_has_the_inode_numbers_of_stat_without_a_request_for_each() -> Resul
         assert_eq!(list(stats), first);
     }
     mount.finish(&[])
+}
+
+#[test]
+fn a_name_that_a_bucket_would_refuse_fails_at_once() -> Result<()> {
+    let source = Source::new("s3");
+    source.s3.as_ref().expect("a bucket").put("b", b"old\xe9", "x");
+    let mount = source.mount(&["rw", "writeback"]);
+    sh(&mount, "echo x >file; mkdir dir");
+    for name in [r"caf\351", ". ", "%%efc-dot"] {
+        for make in ["touch", "mkdir", "ln -s x", "cp file", "mv file", "mv dir"] {
+            let said = sh(&mount, &format!(r#"{make} "$(printf '{name}')""#));
+            // `mv` has its own words for EINVAL.
+            assert!(said.ends_with("Invalid argument") || said.contains("subdirectory of itself"), "{make}: {said}");
+        }
+    }
+    // The store has taken this name before, so its file can be replaced and removed.
+    let script = r#"old=$(printf 'old\351'); mv file "$old"; sync .; cat "$old"; rm "$old"; : >_SUCCESS; sync .; ls"#;
+    assert_eq!(sh(&mount, script), "x\n_SUCCESS\ndir");
+    assert!(is_stored(&source, "_SUCCESS"));
+    mount.finish(&[])
+}
+
+#[test]
+fn pathconf_gives_the_longest_name_that_can_be_created() -> Result<()> {
+    for (kind, longest_below) in [("nfs", 255), ("s3", 18)] {
+        let source = Source::new(kind);
+        let mount = source.mount(&["rw"]);
+        let top = mount.path.clone();
+        within(TIMEOUT, move || -> Result<()> {
+            let below = top.join(format!("{}/", "d".repeat(250)).repeat(4));
+            fs::create_dir_all(&below)?;
+            for (dir, longest) in [(top, 255), (below, longest_below)] {
+                assert_eq!(pathconf(&dir, PathconfVar::NAME_MAX)?, Some(longest as i64), "{kind}");
+                fs::write(dir.join("f".repeat(longest)), "x")?;
+                fs::create_dir(dir.join("g".repeat(longest)))?;
+                let refusal = fs::write(dir.join("f".repeat(longest + 1)), "x").expect_err("too long");
+                assert_eq!(refusal.raw_os_error(), Some(libc::ENAMETOOLONG), "{kind}");
+            }
+            Ok(())
+        })?;
+        mount.finish(&[])?;
+    }
+    Ok(())
 }

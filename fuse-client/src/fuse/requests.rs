@@ -202,9 +202,8 @@ impl FileSystem for FuseFs {
     }
 
     fn statfs(&self, ctx: &Caller, node: u64, reply: Reply<StatfsOut>) {
-        // An object key can be up to 1024 bytes long, and a Linux file name up to 255 bytes.
-        let name_max = if self.vfs.source().shared_listing() { 1024 } else { 255 };
-        send_as(self.vfs.statfs(node).for_thread(ctx.pid), reply, move |stats| Ok(statfs_out(&stats, name_max)));
+        let answer = self.vfs.statfs(node).for_thread(ctx.pid);
+        send_as(answer, reply, |stats| Ok(statfs_out(&stats.space, stats.name_bytes_max as u32)));
     }
 
     fn setxattr(&self, ctx: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32, reply: Reply<()>) {

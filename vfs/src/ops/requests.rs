@@ -19,7 +19,8 @@ use crate::read::ReadTarget;
 use crate::read::activity::ReadCall;
 use crate::waits::Call;
 use crate::{
-    AttrOut, Caller, CreateOut, DirPage, EntryOut, LockRange, LockRefusal, LockResult, OpenOut, ReadAt, WriteAt,
+    AttrOut, Caller, CreateOut, DirPage, EntryOut, LockRange, LockRefusal, LockResult, OpenOut, ReadAt, StatsOut,
+    WriteAt,
 };
 use bytes::Bytes;
 use efc_backend::tree::{Allocate, Change, NewKind, NewNode, RenameMode};
@@ -218,10 +219,12 @@ impl Vfs {
     }
 
     /// Returns the size and usage of the origin, or of the volume that contains `node`.
-    pub fn statfs(&self, node: u64) -> Answer<FsStats> {
+    pub fn statfs(&self, node: u64) -> Answer<StatsOut> {
         self.shared.dispatch("statfs", node, |s, inode| async move {
             let stats = s.source.statfs().await?;
-            Ok((s.quota.volume_usage(&inode).map_or(stats, |usage| apply_quota(stats, usage)), RequestGuards::none()))
+            let space = s.quota.volume_usage(&inode).map_or(stats, |usage| apply_quota(stats, usage));
+            let name_bytes_max = s.source.name_bytes_max(&inode.locator());
+            Ok((StatsOut { space, name_bytes_max }, RequestGuards::none()))
         })
     }
 }

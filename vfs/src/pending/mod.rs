@@ -133,13 +133,24 @@ fn copy_name(name: &Bytes, reason: &str, bytes_max: usize) -> Bytes {
     let host = fs_err::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let host = host.trim();
     let end = format!(".efc-{reason}-{host}-{}-{:08x}", Time::now().secs, rand::random::<u32>());
-    let keep = name.len().min(bytes_max.saturating_sub(end.len()));
+    let room = bytes_max.saturating_sub(end.len());
+    // A store would refuse a name that is cut within a character.
+    let keep = str::from_utf8(name).map_or(name.len().min(room), |text| text.floor_char_boundary(room));
     [&name[..keep], end.as_bytes()].concat().into()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_copy_of_a_long_name_is_still_a_valid_name() {
+        for shift in ["", "a", "ab"] {
+            let name = Bytes::from(format!("{shift}{}", "語".repeat(84)));
+            let copy = copy_name(&name, "conflict", 255);
+            efc_backend::names::check_new(b"", &copy).expect("a name that stores take");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_last_flush_gives_up_two_minutes_after_its_last_progress() {

@@ -275,6 +275,11 @@ impl DataSource {
         self.complete(self.backend.lookup(dir, name).await?).await
     }
 
+    /// Returns how many bytes a new name in the directory with the locator `dir` may have.
+    pub fn name_bytes_max(&self, dir: &[u8]) -> usize {
+        if self.shared_listing() { efc_backend::names::new_name_bytes_max(dir) } else { libc::NAME_MAX as usize }
+    }
+
     /// Fetches any attributes that `node` is missing.
     ///
     /// # Errors

@@ -185,14 +185,12 @@ impl Directories {
         (!is_too_recent).then_some(LookupResult { node: Some(node), stamp })
     }
 
-    /// Fails if a name was not `found` and is too long to exist, which a listing does not tell.
+    /// Fails if a name was not `found` and is too long to create, which a listing does not tell.
     pub(crate) fn check_length(&self, dir: &Inode, name: &[u8], found: &LookupResult) -> Result<()> {
-        let fits = match found.node {
-            Some(_) => true,
-            None if self.source.shared_listing() => names::fits(&dir.locator(), name),
-            None => name.len() <= libc::NAME_MAX as usize,
-        };
-        if fits { Ok(()) } else { Err(Error::new(Kind::NameTooLong, "the name is too long for the source")) }
+        if found.node.is_none() && name.len() > self.source.name_bytes_max(&dir.locator()) {
+            return Err(Error::new(Kind::NameTooLong, "the name is too long for the source"));
+        }
+        Ok(())
     }
 
     /// Returns the cached listing with the overlay applied, if it is still valid.

@@ -90,7 +90,7 @@ impl Edits {
         (mut new, umask): (NewNode, u32),
         request: TrackedRequest,
     ) -> Result<(EntryOut, RequestGuards)> {
-        at.check_not_reserved()?;
+        self.check_new_name(&at)?;
         match new.kind {
             NewKind::Symlink(_) => self.writes.upload_ahead(Ahead::All, Some((&at.dir, &at.name))).await?,
             _ => self.writes.upload_ahead(Ahead::Large, None).await?,
@@ -210,7 +210,7 @@ impl Edits {
         how: Opening,
         request: TrackedRequest,
     ) -> Result<(CreateOut, RequestGuards)> {
-        at.check_not_reserved()?;
+        self.check_new_name(&at)?;
         if !how.writes() {
             // The file stays empty, so it is a marker.
             self.meta.await_closed_elsewhere(&at.dir).await?;
@@ -296,7 +296,7 @@ impl Edits {
             wants.push(self.leasing.names_lease(b, &at.dir)?);
             Ok(wants)
         };
-        at.check_not_reserved()?;
+        self.check_new_name(&at)?;
         self.quota.check_same_volume(inode, &at.dir)?;
         let guards = self.meta.acquire(std::slice::from_ref(inode), &needs).await?;
         let change = inode.begin_change();
@@ -406,6 +406,7 @@ impl Edits {
         (mode, expected): (RenameMode, Option<Bytes>),
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
+        self.check_new_name(&to)?;
         self.writes.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
         self.meta.await_closed_elsewhere(&to.dir).await?;
         if self.recovery.was_renamed(&request) {
@@ -415,7 +416,6 @@ impl Edits {
             self.dir_changed(&to.dir, &Ok(()), &RequestGuards::none());
             return Ok(((), guards));
         }
-        to.check_not_reserved()?;
         self.quota.check_one_volume(&from, &to)?;
         let _prepared = self.prepare_rename(&from, &to).await;
         let (guards, has_parents) = match self.guard_subtrees(&from, &to).await? {

@@ -1,8 +1,10 @@
-//! Keeps EFC's own names out of the reach of programs (decision 0049).
+//! Refuses the names that programs cannot have: EFC's own (decision 0049), and those that the
+//! origin would not store.
 
 use super::change::{Edits, NameInDir};
 use crate::pending::{is_upload, kept_by};
 use bytes::Bytes;
+use efc_backend::names;
 use efc_backend::tree::DynTree;
 use efc_common::node::{FileKind, HIDDEN_PREFIX};
 use efc_common::own_names::{OWNER_FILE, is_disposable, is_own_name, is_sync_draft};
@@ -20,18 +22,20 @@ pub(crate) fn is_out_of_reach(name: &[u8]) -> bool {
     is_reserved(name) && name != OWNER_FILE
 }
 
-impl NameInDir {
-    /// Refuses a new name under which its file would vanish.
-    pub(crate) fn check_not_reserved(&self) -> Result<()> {
-        if is_reserved(&self.name) {
-            let text = format!("EFC uses the name `{}` itself; choose another", self.name.escape_ascii());
+impl Edits {
+    /// Refuses a new name under which its file would vanish, or would never be stored.
+    pub(crate) fn check_new_name(&self, at: &NameInDir) -> Result<()> {
+        if is_reserved(&at.name) {
+            let text = format!("EFC uses the name `{}` itself; choose another", at.name.escape_ascii());
             return Err(Error::new(Kind::NotPermitted, text));
+        }
+        // A name that exists already can be replaced, because the store has taken it before.
+        if self.source.shared_listing() && self.namespace.child(&at.dir, &at.name).is_none() {
+            names::check_new(&at.dir.locator(), &at.name)?;
         }
         Ok(())
     }
-}
 
-impl Edits {
     /// Removes a directory, with what EFC has left in it. The tree of a bucket does that itself.
     pub(crate) async fn remove_dir(&self, tree: &DynTree, at: &NameInDir) -> Result<()> {
         let parent = at.dir.locator();

@@ -187,7 +187,7 @@ impl ObjectHandle {
     /// Stores the local content as `NAME.efc-REASON-HOST-SECONDS-ID`, and returns that name. The
     /// file then stands for the copy.
     pub(super) async fn save_copy(&self, inner: &mut FileInner, reason: &str) -> Result<Bytes> {
-        let name = copy_name(&inner.name, reason, efc_backend::names::NAME_BYTES_MAX);
+        let name = copy_name(&inner.name, reason, efc_backend::names::new_name_bytes_max(&inner.dir));
         if inner.extents.has_released() {
             return self.displace(inner, &name).await.map(|()| inner.name.clone());
         }

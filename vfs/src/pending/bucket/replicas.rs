@@ -136,7 +136,7 @@ impl Replicator {
         metadata.forget_content(true);
         metadata.other.insert(MARK.into(), mark.clone());
         let malformed = |e| Error::new(Kind::Invalid, "cannot encode the file's metadata").caused_by(e);
-        let conflict_name = copy_name(&inner.name, "conflict", efc_backend::names::NAME_BYTES_MAX);
+        let conflict_name = copy_name(&inner.name, "conflict", efc_backend::names::new_name_bytes_max(&inner.dir));
         Ok(Replica {
             number: inner.number,
             edition: inner.edition,

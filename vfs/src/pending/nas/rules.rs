@@ -71,9 +71,9 @@ async fn may_change(users: &Users, at: &KnownName<'_>) -> Result<bool> {
     let dir = at.dir.current();
     let is_sticky = dir.attr.mode.is_some_and(|mode| mode & libc::S_ISVTX != 0);
     let is_known = |holder: &Inode| holder.is_fresh() && !at.is_open && (!is_sticky || owns(users, holder));
-    Ok(at.name.len() <= libc::NAME_MAX as usize
-        && at.holder.as_deref().is_none_or(is_known)
-        && users.allows(&dir, Right::Write).await?)
+    // Some servers take only names in UTF-8.
+    let is_usual_name = at.name.len() <= libc::NAME_MAX as usize && str::from_utf8(at.name).is_ok();
+    Ok(is_usual_name && at.holder.as_deref().is_none_or(is_known) && users.allows(&dir, Right::Write).await?)
 }
 
 /// Returns whether the server will make exactly this change to the attributes of `inode`.
