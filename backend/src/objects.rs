@@ -56,7 +56,8 @@ pub fn mark_of(secret: &[u8]) -> String {
 pub const ATTRIBUTES_FLAG: &str = "efc-attributes";
 
 /// Returns the locator of a directory's marker, the empty object that represents the directory. The
-/// root of a bucket has no key, so it uses the marker of EFC's internal `.efc/` directory.
+/// root of a bucket has no key, so it uses the marker of EFC's internal `.efc/` directory. Any
+/// other locator is returned as it is.
 pub fn marker_of(dir: &Bytes) -> Bytes {
     if dir.is_empty() { Bytes::from_static(b".efc/") } else { dir.clone() }
 }

@@ -207,7 +207,7 @@ impl SyncRun<'_> {
     async fn prepare_in_bucket(&self, objects: &DynObjects, pair: &mut Pair) -> Result<Bytes> {
         let Pair { path, from, at, to, .. } = pair;
         let locator = to.as_ref().map_or_else(|| objects.child(&at.0, &at.1, true), |to| Ok(to.locator.clone()))?;
-        let (marker, has_attributes) = (marker_of(&locator), !locator.is_empty());
+        let marker = marker_of(&locator);
         let (mut there, mut kept) = (None, None);
         if to.is_some()
             && let Some((node, metadata)) = if_present(objects.head(&marker).await)?
@@ -216,20 +216,15 @@ impl SyncRun<'_> {
         }
         if let Some(there) = &there {
             self.limit_directory(&mut from.attr, &there.attr, path.is_empty());
-            if !has_attributes || attributes::agree(&from.attr, &there.attr) {
+            if attributes::agree(&from.attr, &there.attr) {
                 return Ok(locator);
             }
             fill_in(&mut from.attr, &there.attr);
         }
         let write = async {
             let kept_acls = if let Some(there) = &there { self.acls_to_keep(there).await? } else { Vec::new() };
-            let mut metadata = match has_attributes {
-                true => {
-                    let extended = [self.allowed_xattrs(from).await?, kept_acls].concat();
-                    attributes::metadata(&self.from.origin, (from, &extended), objects, kept).await?
-                }
-                false => Default::default(),
-            };
+            let extended = [self.allowed_xattrs(from).await?, kept_acls].concat();
+            let mut metadata = attributes::metadata(&self.from.origin, (from, &extended), objects, kept).await?;
             metadata.other.insert(ATTRIBUTES_FLAG.into(), "1".into());
             let dir = Some(&at.0).filter(|_| !path.is_empty());
             let gate = self.to.gate(path, dir, to.as_ref(), Afterwards::Like(&from.attr));

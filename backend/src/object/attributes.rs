@@ -78,7 +78,7 @@ impl ObjectBackend {
         let (asked, fetched) = (self.client.store_time(), self.fetch_attributes(locator).await);
         // A lookup in a directory often follows its `stat`, and needs the same marker.
         match fetched.as_ref().map_err(|e| e.kind()) {
-            _ if !locator.ends_with(b"/") => {}
+            _ if !marker_of(locator).ends_with(b"/") => {}
             Ok((_, metadata)) => self.note_marker(locator, metadata.signals_attributes(), asked),
             Err(Kind::NotFound) => self.note_marker(locator, false, asked),
             Err(_) => {}
@@ -93,7 +93,7 @@ impl ObjectBackend {
     }
 
     async fn fetch_attributes(&self, locator: &Bytes) -> Result<(Result<Node>, Arc<Metadata>)> {
-        let headers = self.head_raw(key_of(locator)?).await?;
+        let headers = self.head_raw(key_of(&marker_of(locator))?).await?;
         let node = match head_version(&headers) {
             Ok(version) => Ok(node_of(locator, self.as_listed(locator, version).await)),
             Err(e) => Err(e),

@@ -66,7 +66,7 @@ pub(crate) use version::bare_etag;
 pub use version::etag_of;
 
 use crate::checksum::Verifier;
-use crate::objects::{is_forbidden, with_private_mode};
+use crate::objects::{is_forbidden, marker_of, with_private_mode};
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, SubtreePage, names, progress};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -174,7 +174,7 @@ impl Backend for ObjectBackend {
             Ok(()) => {
                 let mut root = directory::directory_node(self.path.to_vec(), 0);
                 // Defer reading the marker until a caller needs the attributes.
-                root.attr.partial = !self.path.is_empty();
+                root.attr.partial = true;
                 Ok(root)
             }
             Err(e) if is_location_call_rejected(&e) => {
@@ -218,20 +218,21 @@ impl Backend for ObjectBackend {
     async fn getattr(&self, locator: &Bytes) -> Result<Node> {
         match parse_locator(locator) {
             ParsedLocator::Directory(prefix) => {
-                let mut is_refused = false;
-                if !prefix.is_empty() {
-                    match self.node_with_attributes(locator).await {
-                        Err(e) if e.is(Kind::NotFound) => {}
-                        Err(e) if e.is(Kind::PermissionDenied) || is_forbidden(&e) => is_refused = true,
-                        other => return other,
-                    }
+                let is_refused = match self.node_with_attributes(locator).await {
+                    Err(e) if e.is(Kind::NotFound) => false,
+                    Err(e) if e.is(Kind::PermissionDenied) || is_forbidden(&e) => true,
+                    other => return other,
+                };
+                if prefix.is_empty() {
+                    // The top of a bucket exists without any key.
+                    return Ok(directory::directory_node(Vec::new(), 0));
                 }
                 let listing = if is_refused {
                     self.list_from_key(prefix).await?
                 } else {
                     self.list_keys(prefix, false, 1, "").await?
                 };
-                if listing.len() == 0 && !prefix.is_empty() && *prefix != self.path {
+                if listing.len() == 0 && *prefix != self.path {
                     return Err(Error::new(Kind::NotFound, "no key has this prefix any more"));
                 }
                 let node = directory::directory_node(prefix.to_vec(), marker_mtime(prefix, &listing));
@@ -304,12 +305,10 @@ impl Backend for ObjectBackend {
     }
 
     async fn xattrs(&self, locator: &Bytes) -> Result<Vec<(Bytes, Bytes)>> {
-        if locator.is_empty() {
-            return Ok(Vec::new());
-        }
-        match self.head_raw(version::key_of(locator)?).await {
+        let object = marker_of(locator);
+        match self.head_raw(version::key_of(&object)?).await {
             // The directory has no marker.
-            Err(e) if e.is(Kind::NotFound) && locator.ends_with(b"/") => Ok(Vec::new()),
+            Err(e) if e.is(Kind::NotFound) && object.ends_with(b"/") => Ok(Vec::new()),
             headers => Ok(metadata::read(self.client.dialect, &headers?).xattrs()),
         }
     }

@@ -318,9 +318,9 @@ impl Scanner {
             Err(e) if e.is(Kind::PermissionDenied) => (with_private_mode(prefix_node(prefix.clone())), true),
             Err(e) => return Err(e),
         };
-        if !path.is_empty() || !self.source.path.is_empty() {
-            self.add(&mut found, &path, &node);
-        }
+        // The marker of a bucket's top has a key of its own.
+        let locator = if path.is_empty() { self.source.path.clone().into() } else { prefix };
+        self.add(&mut found, &path, &Node { locator, ..node });
         if has_attributes {
             put_pair(&mut found.pairs, &key_in(&path, b""), b"");
         }

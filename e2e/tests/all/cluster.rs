@@ -69,8 +69,8 @@ fn a_second_mount_reads_everything_from_the_cache() -> Result<()> {
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
     let a = Mount::start("s3://data", &options, &keys.env())?;
     read_all(&a, &manifest)?;
-    // The cluster fetches every byte exactly once.
-    assert_eq!((s3.stats().bytes, s3.stats().head), (manifest.bytes(), 0), "{:?}", s3.stats());
+    // The cluster fetches every byte exactly once. The only HEAD is for the top's attributes.
+    assert_eq!((s3.stats().bytes, s3.stats().head), (manifest.bytes(), 1), "{:?}", s3.stats());
     let before = (s3.stats().get, origin_bytes(&c, &a)?);
     assert_eq!(before.1, manifest.bytes());
     assert_eq!(from_origin(&a)?, manifest.bytes(), "{}", a.stats()?);

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use efc_e2e::{Mount, Source, program, within};
-use efc_testkit::{Action, Fault};
+use efc_testkit::{Action, Fault, scratch};
 use nix::unistd::{PathconfVar, pathconf};
 use std::fs;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
@@ -192,4 +192,29 @@ fn pathconf_gives_the_longest_name_that_can_be_created() -> Result<()> {
         mount.finish(&[])?;
     }
     Ok(())
+}
+
+#[test]
+fn the_top_of_a_bucket_keeps_attributes_like_any_directory() -> Result<()> {
+    let source = Source::new("s3");
+    let tree = scratch("tree")?;
+    let writer = source.mount(&["rw"]);
+    let other = source.mount(&["rw"]);
+    let show = "stat -c '%a %u:%g %Y' .; getfattr --only-values -n user.team .";
+    assert_eq!(sh(&other, "stat -c %a ."), "755");
+    let copy = format!(
+        "cd {}; mkdir sub; echo x >sub/f; chmod 750 .; chown -R 1000:1001 .; touch -d @1500000000 .
+         tar -c . | tar -x -C \"$1\"; cp -a . \"$1\"; rsync -a ./ \"$1\"; setfattr -n user.team -v a \"$1\"",
+        tree.path().display()
+    );
+    assert_eq!(sh(&writer, &copy), "");
+    assert_eq!(sh(&other, "stat -c '%a %u:%g' ."), "750 1000:1001");
+    for options in [["ro"], ["rw"]] {
+        let later = source.mount(&options);
+        assert_eq!(sh(&later, show), "750 1000:1001 1500000000\na", "{options:?}");
+        assert_eq!(sh(&later, "ls -A; stat -c %u sub"), "sub\n1000", "{options:?}");
+        later.finish(&[])?;
+    }
+    writer.finish(&[])?;
+    other.finish(&[])
 }

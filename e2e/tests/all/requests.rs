@@ -51,9 +51,10 @@ fn read_all(dir: &Path) -> Result<Duration> {
     Ok(begun.elapsed())
 }
 
-fn check_cost(server: &S3Ro) {
+/// Each of the `mounts` sends one HEAD, for the attributes of its top directory.
+fn check_cost(server: &S3Ro, mounts: u64) {
     let cost = server.stats();
-    assert!(cost.list <= files() / 1000 + 1 && cost.head == 0 && cost.get <= files() * 102 / 100, "{cost:?}");
+    assert!(cost.list <= files() / 1000 + 1 && cost.head == mounts && cost.get <= files() * 102 / 100, "{cost:?}");
     assert_eq!(cost.bytes, files() * SIZE, "{cost:?}");
 }
 
@@ -71,7 +72,7 @@ fn cold_reads_fetch_each_file_once_and_warm_reads_stay_in_the_kernel() -> Result
     let m = mount(&c, &server)?;
     let path = m.path.clone();
     within(TIMEOUT, move || manifest.verify(&path, READERS))?;
-    check_cost(&server);
+    check_cost(&server, 1);
 
     // The mount sees opens until 10,000 small files have shown that passthrough is of no use.
     for _ in 0..10_000 / files() {
@@ -97,7 +98,7 @@ fn cold_reads_fetch_each_file_once_and_warm_reads_stay_in_the_kernel() -> Result
     for (op, before) in first.iter().filter(|(op, _)| *op != "read") {
         assert!(last[op] - before <= PASSES, "{PASSES} warm passes: {op} {before} became {}", last[op]);
     }
-    check_cost(&server);
+    check_cost(&server, 1);
     println!("warm: {fewest} requests, {warm:?}; the same files in the local page cache: {local:?}");
     m.finish(&[])?;
     c.check_logs(&[])
@@ -115,7 +116,7 @@ fn two_concurrent_mounts_fetch_each_file_only_once() -> Result<()> {
             both.into_iter().try_for_each(|t| t.join().expect("a reader panicked").map(|_| ()))
         })
     })?;
-    check_cost(&server);
+    check_cost(&server, 2);
     assert_eq!(c.metric("efc_origin_bytes_total", "")? as u64, files() * SIZE);
     for m in [a, b] {
         let stats = m.stats()?;

@@ -111,7 +111,7 @@ impl Recalls {
             self.meta.invalidate(node, Outdated::Names);
             if self.namespace.follows() || node.dir.is_none() {
                 self.meta.invalidate(node, Outdated::Attributes);
-            } else if node.id == ROOT_ID && self.meta.bucket_dir(node).is_some() && !node.locator().is_empty() {
+            } else if node.id == ROOT_ID && self.meta.bucket_dir(node).is_some() {
                 // No lookup ever renews the attributes of the root.
                 node.set_attr(Attr { partial: true, ..node.attr() }, Stamp::now(Duration::ZERO));
             }

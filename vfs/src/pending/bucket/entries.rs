@@ -10,7 +10,7 @@ use super::rename_journal::marked_directory;
 use super::space::StagingSpace;
 use super::store::{Store, check_deleted};
 use super::xattrs::XattrChange;
-use super::{absent_is_none, directory, not_supported, split};
+use super::{absent_is_none, directory, split};
 use crate::attribute_cache::AttributeCache;
 use crate::pending::kept_by;
 use bytes::Bytes;
@@ -83,7 +83,7 @@ impl Entries {
             return Ok(known.exists.then(|| known.metadata.clone()));
         }
         let asked = Instant::now();
-        let found = if dir.is_empty() { None } else { absent_is_none(self.store.objects.head(dir).await)? };
+        let found = absent_is_none(self.store.objects.head(&marker_of(dir)).await)?;
         let (metadata, there) = found.map_or((Metadata::default(), false), |(_, m)| (m, true));
         self.metadata_cache.insert_fetched(&directory(dir), &metadata, there, asked);
         Ok(there.then_some(metadata))
@@ -117,7 +117,7 @@ impl Entries {
         }
         let metadata = Metadata::default();
         let absent = Condition::Absent;
-        match self.store.objects.put(dir, Vec::new(), &metadata, &absent).await {
+        match self.store.objects.put(&marker_of(dir), Vec::new(), &metadata, &absent).await {
             Ok(_) => self.metadata_cache.insert(&directory(dir), &metadata, true),
             Err(e) if e.is(Kind::Conflict) => {
                 self.metadata_cache.invalidate(dir);
@@ -276,28 +276,28 @@ impl Entries {
     /// defaults.
     pub(super) async fn mark_dir(&self, dir: &Bytes) -> Result<()> {
         let locator = marker_of(dir);
-        let mut there = self.marker(&locator).await?;
+        let mut there = self.marker(dir).await?;
         if there.as_ref().is_some_and(Metadata::signals_attributes) {
             return Ok(());
         }
         if !self.removals.is_empty() {
             // A removal may give the directory a marker.
             self.finish_removals().await?;
-            there = self.marker(&locator).await?;
+            there = self.marker(dir).await?;
         }
         let condition = if there.is_some() { Condition::Any } else { Condition::Absent };
         let mut metadata = there.unwrap_or_default();
         metadata.other.insert(ATTRIBUTES_FLAG.into(), "1".into());
         match self.store.objects.put(&locator, Vec::new(), &metadata, &condition).await {
-            Ok(_) => self.metadata_cache.insert(&directory(&locator), &metadata, true),
+            Ok(_) => self.metadata_cache.insert(&directory(dir), &metadata, true),
             // Another mount created the marker first.
-            Err(e) if e.is(Kind::Conflict) => self.metadata_cache.invalidate(&locator),
+            Err(e) if e.is(Kind::Conflict) => self.metadata_cache.invalidate(dir),
             // The credentials may allow writing files but not this marker, so carry on without it.
             Err(e) if e.is(Kind::PermissionDenied) => {
                 let key = locator.escape_ascii();
                 warn!(%key, error = %e, "cannot write the directory marker, so read-only mounts will not show \
                     modes, owners or links in its directory");
-                self.metadata_cache.insert(&directory(&locator), &metadata, true);
+                self.metadata_cache.insert(&directory(dir), &metadata, true);
             }
             Err(e) => return Err(e),
         }
@@ -317,20 +317,20 @@ impl Entries {
         let mut metadata = kept.unwrap_or_default();
         xattr.map_or(Ok(()), |xattr| xattr.apply(&mut metadata, libc::S_IFDIR))?;
         if meta::change(&mut metadata, libc::S_IFDIR, change) || xattr.is_some() {
+            let (parent, name) = split(locator);
+            let is_below_root = locator.len() > self.store.root.len();
+            if is_below_root && (meta::sets_custom_attributes(change) || xattr.is_some()) {
+                self.mark_dir(&parent).await?;
+            }
+            self.store.objects.put(&marker_of(locator), Vec::new(), &metadata, &Condition::Any).await?;
+            // The top of a bucket is no entry of any directory.
             if !locator.is_empty() {
-                let (dir, name) = split(locator);
-                if (meta::sets_custom_attributes(change) || xattr.is_some()) && dir.len() >= self.store.root.len() {
-                    self.mark_dir(&dir).await?;
-                }
-                self.store.objects.put(locator, Vec::new(), &metadata, &Condition::Any).await?;
-                self.names.set_present(&dir, &name, meta::apply(directory(locator), &metadata));
-            } else if change.mode.is_some() || change.uid.is_some() || change.gid.is_some() {
-                return Err(not_supported("attributes for a bucket's root; mount a subdirectory instead"));
+                self.names.set_present(&parent, &name, meta::apply(directory(locator), &metadata));
             }
             there = true;
         }
-        // Any access time, and any time of a bucket's root, is only cached locally. The call must
-        // still succeed, because tools that copy a tree set these times as their last step.
+        // An access time alone is only cached locally. The call must still succeed, because tools
+        // that copy a tree set the times as their last step.
         self.metadata_cache.insert(&directory(locator), &metadata, there);
         Ok(meta::apply(directory(locator), &metadata))
     }

@@ -51,12 +51,6 @@ impl ObjectTree {
     }
 
     async fn change_xattr(&self, locator: &Bytes, name: &[u8], to: Option<(&[u8], i32)>) -> Result<()> {
-        if locator.is_empty() {
-            return Err(Error::new(
-                Kind::Unsupported,
-                "a bucket's root has no attributes; mount a subdirectory instead",
-            ));
-        }
         let xattr = XattrChange { name, to, is_in_doubt: self.is_in_doubt, limits: self.core.store.limits().await? };
         self.change(locator, &Change::default(), Some(&xattr)).await.map(drop)
     }
