@@ -39,12 +39,13 @@ impl Master {
     fn start(&mut self) -> Result<()> {
         let mut command = Command::new(program("efc")?);
         command.arg("master").args(&self.args).env("EFC_EVENTS_TOKEN", EVENTS_TOKEN);
-        let mut child = Guarded::spawn(&format!("master{}", self.node), command, &self.dir)?;
-        let log = child.log_path().to_path_buf();
-        let before = std::fs::read_to_string(&log).unwrap_or_default().matches("\"grpc\"").count();
-        child.wait_until("ready", READY_TIMEOUT, || {
-            std::fs::read_to_string(&log).unwrap_or_default().matches("\"grpc\"").count() > before
-        })?;
+        let name = format!("master{}", self.node);
+        let log = self.dir.join(format!("{name}.log"));
+        let ready_lines = || std::fs::read_to_string(&log).unwrap_or_default().matches("\"grpc\"").count();
+        // The log has the lines of earlier runs. Count them before this run can add its own.
+        let before = ready_lines();
+        let mut child = Guarded::spawn(&name, command, &self.dir)?;
+        child.wait_until("ready", READY_TIMEOUT, || ready_lines() > before)?;
         self.child = Some(child);
         Ok(())
     }
