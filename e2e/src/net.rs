@@ -2,6 +2,7 @@
 //! network. A veth pair connects each namespace to a bridge on this host.
 
 use anyhow::{Context, Result, ensure};
+use efc_testkit::port::Port;
 use std::process::Command;
 
 fn ip(args: &str) -> Result<()> {
@@ -43,7 +44,8 @@ pub struct Lan {
     /// The namespaces.
     pub nodes: Vec<NetNamespace>,
     bridge: String,
-    net: i32,
+    /// The number of this port names the subnet and the devices, so no other test can have them.
+    reservation: Port,
 }
 
 impl Lan {
@@ -52,10 +54,9 @@ impl Lan {
     /// # Errors
     /// Fails without root privileges or iproute2.
     pub fn new(n: usize) -> Result<Lan> {
-        // Tests may share a process, but each has its own thread.
-        let id = nix::unistd::gettid().as_raw();
-        let net = id % 200 + 20;
-        let mut lan = Lan { nodes: Vec::new(), bridge: format!("efc{id}"), net };
+        let reservation = Port::lease()?;
+        let id = reservation.number();
+        let mut lan = Lan { nodes: Vec::new(), bridge: format!("efc{id}"), reservation };
         let bridge = lan.bridge.clone();
         ip(&format!("link add {bridge} type bridge"))?;
         ip(&format!("addr add {}/24 dev {bridge}", lan.host()))?;
@@ -76,12 +77,17 @@ impl Lan {
 
     /// Returns this host's address on the network.
     pub fn host(&self) -> String {
-        format!("10.{}.0.1", self.net)
+        self.address_with(1)
     }
 
     /// Returns the address of the namespace with the index `node`.
     pub fn address(&self, node: usize) -> String {
-        format!("10.{}.0.{}", self.net, node + 2)
+        self.address_with(node + 2)
+    }
+
+    fn address_with(&self, last_byte: usize) -> String {
+        let [high, low] = self.reservation.number().to_be_bytes();
+        format!("10.{high}.{low}.{last_byte}")
     }
 }
 
