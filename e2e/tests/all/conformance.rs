@@ -80,7 +80,7 @@ fn suite(origin: &str, list: &str) {
     // POSIX does not require a rename to update the file's ctime, and object stores do not track it
     // across a rename.
     let renames = if origin == "s3" { "" } else { "rename_ctime = {}\n" };
-    std::fs::write(&config, format!("[features]\nposix_fallocate = {{}}\nutime_now = {{}}\nutimensat = {{}}\n{renames}[settings]\nnaptime = 0.01\nallow_remount = false\nexpected_failures = []\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"tests\", \"tests\"]]\n")).expect("config");
+    std::fs::write(&config, format!("[features]\nposix_fallocate = {{}}\nutime_now = {{}}\nutimensat = {{}}\n{renames}[settings]\nnaptime = 0.01\nallow_remount = false\nexpected_failures = []\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"]]\n")).expect("config");
     let path = r.mount.path.clone();
     let (mut failed, passed) = within(TIMEOUT, move || pjdfstest(&path, &config));
     failed.sort();

@@ -14,7 +14,7 @@ use std::process::Command;
 
 const GUEST: &str = "EFC_E2E_GUEST";
 const NAME: &str = "failover::old_kernel::linux_6_1_keeps_the_same_promises";
-const PJDFSTEST_CONFIG: &str = "[features]\n[settings]\nnaptime = 0.02\nallow_remount = false\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"tests\", \"tests\"]]\n";
+const PJDFSTEST_CONFIG: &str = "[features]\n[settings]\nnaptime = 0.02\nallow_remount = false\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"]]\n";
 
 /// Returns the output of a command that must succeed.
 fn run(command: &mut Command) -> String {
