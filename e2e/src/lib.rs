@@ -10,6 +10,7 @@ mod caller;
 pub mod cgroup;
 mod cluster;
 mod gateway;
+pub mod kernel;
 pub mod load;
 pub mod logs;
 mod mount;

@@ -1,6 +1,7 @@
 //! Tests that the kernel reads large files that never change from a worker's copy (decision 0056).
 
 use anyhow::{Context, Result, ensure};
+use efc_e2e::kernel::{Feature, lacks};
 use efc_e2e::load::Load;
 use efc_e2e::{Cluster, Mount, WorkerSpec, program, run_in, sized, wait_for, within};
 use efc_testkit::data::fill;
@@ -93,6 +94,9 @@ pss = lambda: int(next(l for l in open('/proc/self/smaps_rollup') if l.startswit
 before = pss()
 for m in maps: m[::4096]
 print(round((pss() - before) / len(maps[0])))";
+    if lacks(Feature::Passthrough) {
+        return Ok(());
+    }
     let mut scene = Scene::new(&[worker("", &[])])?;
     let [one, other] = [scene.mount(&[IMMUTABLE])?, scene.mount(&[IMMUTABLE])?];
     await_passthrough(&one)?;
@@ -124,6 +128,9 @@ print(round((pss() - before) / len(maps[0])))";
 
 #[test]
 fn readers_outlast_takeovers_an_upgrade_and_evictions() -> Result<()> {
+    if lacks(Feature::Passthrough) {
+        return Ok(());
+    }
     let scene = Scene::new(&[worker("", &[])])?;
     let mount = scene.mount(&[IMMUTABLE])?;
     await_passthrough(&mount)?;
@@ -166,6 +173,9 @@ fn readers_outlast_takeovers_an_upgrade_and_evictions() -> Result<()> {
 
 #[test]
 fn a_damaged_copy_reaches_no_new_reader() -> Result<()> {
+    if lacks(Feature::Passthrough) {
+        return Ok(());
+    }
     let scene = Scene::new(&[worker("", &[])])?;
     let mount = scene.mount(&[IMMUTABLE])?;
     await_passthrough(&mount)?;
@@ -182,6 +192,9 @@ fn a_damaged_copy_reaches_no_new_reader() -> Result<()> {
 
 #[test]
 fn a_full_disk_costs_only_the_passthrough() -> Result<()> {
+    if lacks(Feature::Passthrough) {
+        return Ok(());
+    }
     let small = tempfile::tempdir()?;
     let (disk, _unmount) = (small.path().join("disk"), crate::direct::Unmount(small.path()));
     fs::create_dir(&disk)?;
@@ -201,6 +214,9 @@ fn a_full_disk_costs_only_the_passthrough() -> Result<()> {
 
 #[test]
 fn a_warm_up_prepares_every_node_that_does_not_encrypt() -> Result<()> {
+    if lacks(Feature::Passthrough) {
+        return Ok(());
+    }
     let scene = Scene::new(&[worker("a", &[]), worker("b", &[]), worker("c", &["--encrypt"])])?;
     let (endpoint, masters) = (format!("endpoint={}", scene.store.endpoint()), scene.cluster.option());
     let on = |host| Mount::start_on(host, "s3://b", &[&endpoint, &masters, IMMUTABLE], &scene.store.target().env());
@@ -213,6 +229,9 @@ fn a_warm_up_prepares_every_node_that_does_not_encrypt() -> Result<()> {
 
 #[test]
 fn a_mount_of_small_files_stops_paying_for_opens() -> Result<()> {
+    if lacks(Feature::Passthrough) {
+        return Ok(());
+    }
     let scene = Scene::new(&[worker("", &[])])?;
     let mount = scene.mount(&[IMMUTABLE])?;
     let small = mount.path.join("small");

@@ -3,6 +3,7 @@
 //! Root in such a pod is an ordinary user on the host. The container runtime translates file
 //! ownership with an idmapped mount of the volume.
 
+use efc_e2e::kernel::{Feature, lacks};
 use efc_e2e::{Source, within};
 use efc_testkit::process::Guarded;
 use efc_testkit::scratch;
@@ -83,6 +84,9 @@ fn owner(path: &Path) -> (u32, u32) {
 
 /// Checks that files are stored with the ids that the pod sees, before and after a takeover.
 fn check_idmapped_ownership(kind: &str) {
+    if lacks(Feature::IdmappedMounts) {
+        return;
+    }
     let source = Source::new(kind);
     let mount = source.mount(&["rw"]);
     let at = mount.path.clone();

@@ -1,6 +1,7 @@
 //! Tests `-o writeback`. With this option, `close` does not wait for the upload. An `fsync`, an
 //! unmount and an access by another mount still do.
 
+use efc_e2e::kernel::{Feature, lacks};
 use efc_e2e::{Cluster, Mount, WorkerSpec, kill, program, s3_with_bucket, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssServer};
 use nix::sys::signal::Signal;
@@ -251,6 +252,9 @@ fn await_retry(m: &Mount, s: &OssServer) {
 
 #[test]
 fn the_standard_tools_wait_for_pending_uploads() {
+    if lacks(Feature::Syncfs) {
+        return;
+    }
     let s = s3_with_bucket();
     let run_dir = efc_testkit::scratch("run").expect("dir");
     let run_dir = run_dir.path().to_str().expect("UTF-8");
