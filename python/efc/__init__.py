@@ -2,25 +2,32 @@
 
     sampler = efc.announce(sampler, lambda index: dataset.paths[index])
 
-The wrapper yields the same items in the same order. On any other file system, it does nothing else.
+The wrapper stands in for the sampler, and never takes an item before the job asks for it. The job
+therefore gets the same items in the same order, and saves the same state.
 """
 
 from __future__ import annotations
 
 import collections
+import copy
 import errno
 import fcntl
+import functools
 import operator
 import os
 import re
+import sys
 import warnings
 import weakref
-from typing import Any, Callable, Generic, Iterable, Iterator, Tuple, TypeVar, Union
+from typing import Any, Callable, Iterable, Iterator, Tuple, TypeVar, Union
+
+from . import _frameworks, _order
+from ._frameworks import CannotAnnounce
 
 __all__ = ["Announced", "Place", "announce"]
 __version__ = "1.0.0"
 
-T = TypeVar("T")
+_Items = TypeVar("_Items", bound=Iterable[Any])
 _Path = Union[str, bytes, "os.PathLike[str]", "os.PathLike[bytes]"]
 #: A whole file, or a file with an offset and a length in bytes.
 Place = Union[_Path, Tuple[_Path, int, int]]
@@ -32,97 +39,289 @@ _LIST_BYTES_MAX = 0x3FFF
 _PATH_TYPES = (str, bytes, os.PathLike)
 _DIRECTORIES_MAX = 1 << 16
 
+# Python looks these up on the type, so `__getattr__` cannot forward them.
+_SPECIAL_METHODS = """
+    __add__ __bool__ __call__ __contains__ __delitem__ __enter__ __eq__ __exit__ __getitem__
+    __hash__ __len__ __length_hint__ __repr__ __reversed__ __setitem__ __str__
+""".split()
 
-def announce(items: Iterable[T], locate: Callable[[T], _Places] | None = None, *, ahead: int = 1024) -> Announced[T]:
+_NO_LIST = (
+    "the items do not come straight from a list, and taking them early could change them. "
+    "Pass a list, or let __iter__ compute the order as a list and yield from that."
+)
+_NEVER_USED = (
+    "this process never iterated over it. "
+    "If a framework has replaced the sampler, pass one that it keeps, such as a DistributedSampler."
+)
+_NO_PICKLE = "a lambda or a local function cannot be pickled. Pass a method or a top-level function as `locate`."
+
+
+def announce(items: _Items, locate: Callable[[Any], _Places] | None = None, *, ahead: int = 1024) -> _Items:
     """Wraps a sampler or any other iterable, and announces the reads of its items in advance.
 
     `locate` returns what will be read for an item: a path, a tuple `(path, offset, length)`, a list
-    of those, or None. Without it, the items themselves must have that form.
+    of those, or None. Without it, the items themselves must have that form. It is called early, so
+    it must have no side effects.
 
-    The wrapper takes items from `items` early, until it has announced about `ahead` reads. The
-    mount decides how many of them it loads. An announcement ends with its iteration or its process.
+    The wrapper looks at the list that `items` walks through, and announces about `ahead` reads from
+    it. If there is no such list, it announces nothing and warns. The mount decides how many reads
+    it prefetches. An announcement ends with its iteration or its process.
+
+    PyTorch's `BatchSampler` is returned itself, with its sampler wrapped. `locate` then gets
+    batches of one index.
     """
-    return Announced(items, locate, ahead)
+    if ahead < 1:
+        raise ValueError(f"ahead must be at least 1, not {ahead}")
+    if _frameworks.is_plain_batch_sampler(items):
+        # Lightning treats a batch sampler differently unless it has exactly this type.
+        sampler = announce(items.sampler, functools.partial(_locate_index, locate), ahead=ahead)
+        # Lightning would record an ordinary assignment, and repeat it over its own sampler.
+        vars(items)["sampler"] = sampler
+        return items
+
+    hint = _Hint(items.__class__.__name__, locate, ahead)
+    # The workers of a DataLoader iterate over such a dataset, and this process does not see that.
+    if not _frameworks.is_iterable_dataset(items):
+        hint.expect_use()
+    return _wrap(items, hint)
 
 
-class Announced(Generic[T]):
-    """The result of `announce`. It has the length and the attributes of what it wraps, such as `set_epoch`."""
+def _locate_index(locate_batch: Callable[[Any], _Places] | None, index: Any) -> _Places:
+    return index if locate_batch is None else locate_batch([index])
 
-    def __init__(self, items: Iterable[T], locate: Callable[[T], _Places] | None, ahead: int) -> None:
-        if ahead < 1:
-            raise ValueError(f"ahead must be at least 1, not {ahead}")
-        self.__dict__.update(_items=items, _locate=locate, _ahead=ahead)
 
-    def __len__(self) -> int:
-        return len(self._items)
+class _Hint:
+    """What one call of `announce` has asked for. The wrapper and its iterators share it."""
 
-    def __bool__(self) -> bool:
-        return bool(self._items)
+    def __init__(self, name: str, locate: Callable[[Any], _Places] | None, ahead: int) -> None:
+        self.name = name
+        self.locate = locate
+        self.ahead = ahead
+        self.has_warned = False
+        self.unused_warning: weakref.finalize | None = None
+        # A DataLoader takes the last items long before its workers read them.
+        # So the announcement of a finished iteration stays here until the next one starts.
+        self.finished: _Iteration | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Hint, (self.name, self.locate, self.ahead)
+
+    def expect_use(self) -> None:
+        self.unused_warning = weakref.finalize(self, _warn_unused, self.name, os.getpid())
+
+    def mark_used(self) -> None:
+        if self.unused_warning is not None:
+            self.unused_warning.detach()
+
+    def warn(self, reason: str) -> None:
+        self.mark_used()
+        if not self.has_warned:
+            self.has_warned = True
+            _warn(self.name, reason)
+
+    def belongs_to(self, wrapper: Any) -> bool:
+        return isinstance(wrapper, Announced) and wrapper._efc_hint is self
+
+
+def _warn(name: str, reason: str) -> None:
+    warnings.warn(f"efc.announce cannot announce the reads of this {name}: {reason}")
+
+
+def _warn_unused(name: str, creator: int) -> None:
+    if os.getpid() == creator:
+        _warn(name, _NEVER_USED)
+
+
+class Announced:
+    """The result of `announce`. It has the class, the attributes and the state of what it wraps."""
+
+    __slots__ = ("_efc_items", "_efc_hint", "_efc_iteration", "__weakref__")
+
+    @property
+    def __class__(self) -> type:
+        """`isinstance` consults this. Frameworks decide by it whether to divide a sampler."""
+        return _read(self, "__class__")
 
     def __getattr__(self, name: str) -> Any:
-        # The wrapped iterable is ahead of this one, so resuming from its state would skip items.
-        if name.startswith("_") or name in ("state_dict", "load_state_dict"):
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        return getattr(self._items, name)
+        return _read(self, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._items, name, value)
+        if name in Announced.__slots__:
+            object.__setattr__(self, name, value)
+        else:
+            setattr(self._efc_items, name, value)
 
-    def __iter__(self) -> Iterator[T]:
-        self.__dict__.pop("_ending", None)
+    def __delattr__(self, name: str) -> None:
+        delattr(self._efc_items, name)
+
+    def __iter__(self) -> Iterator[Any]:
+        self._efc_hint.mark_used()
+        source = iter(self._efc_items)
+        if source is self._efc_items:
+            return self
+        if not any(_mounts().values()):
+            return source
+        return _wrap(source, self._efc_hint)
+
+    def __copy__(self) -> Announced:
+        return _wrap(copy.copy(self._efc_items), self._efc_hint)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Announced:
+        self._efc_hint.mark_used()
+        # The hint's copy shares `locate`, whose owner may be large or impossible to copy.
+        return _wrap(copy.deepcopy(self._efc_items, memo), copy.copy(self._efc_hint))
+
+    def __reduce_ex__(self, protocol: int) -> tuple[Any, ...]:
+        hint = self._efc_hint
+        hint.mark_used()
+        if _is_local_function(hint.locate):
+            hint.warn(_NO_PICKLE)
+            # This unpickles as the bare items.
+            return operator.getitem, ([self._efc_items], 0)
+        return _wrap, (self._efc_items, hint)
+
+
+def _read(wrapper: Announced, name: str) -> Any:
+    """Forwards the read of an attribute, and warns if it shows that the sampler is replaced."""
+    reader = sys._getframe(1).f_back
+    reason = _frameworks.replacement(reader, name)
+    if reason is not None:
+        wrapper._efc_hint.warn(reason)
+    return getattr(wrapper._efc_items, name)
+
+
+def _next(wrapper: Announced) -> Any:
+    """Is the `__next__` of a wrapped iterator. It takes exactly one item for each call."""
+    hint = wrapper._efc_hint
+    try:
+        item = next(wrapper._efc_items)
+    except StopIteration:
+        if wrapper._efc_iteration is not None:
+            hint.finished = wrapper._efc_iteration
+            wrapper._efc_iteration = None
+        raise
+    if wrapper._efc_iteration is None:
+        hint.mark_used()
+        hint.finished = None
+        wrapper._efc_iteration = _Iteration()
+    wrapper._efc_iteration.follow(hint, wrapper._efc_items, item)
+    return item
+
+
+def _is_local_function(function: Any) -> bool:
+    if isinstance(function, functools.partial):
+        return any(_is_local_function(part) for part in (function.func, *function.args))
+    return "<" in getattr(function, "__qualname__", "")
+
+
+def _wrap(items: Any, hint: _Hint) -> Any:
+    wrapper = object.__new__(_wrapper_type(items.__class__))
+    wrapper._efc_items = items
+    wrapper._efc_hint = hint
+    wrapper._efc_iteration = None
+    return wrapper
+
+
+@functools.lru_cache(maxsize=256)
+def _wrapper_type(wrapped: type) -> type:
+    """Returns a subclass of `Announced` that has the name and the special methods of `wrapped`."""
+    defined = collections.ChainMap(*(vars(base) for base in wrapped.__mro__))
+    members: dict[str, Any] = {"__slots__": ()}
+    for name in _SPECIAL_METHODS:
+        if defined.get(name) is not None:
+            members[name] = _forwarder(name)
+    if "__next__" in defined:
+        members["__next__"] = _next
+
+    def construct(_: type, *args: Any, **kwargs: Any) -> Any:
+        """Serves `type(sampler)(...)`. `locate` may not fit the new sampler, so that is bare."""
+        return wrapped(*args, **kwargs)
+
+    members["__new__"] = construct
+    return type(wrapped.__name__, (Announced,), members)
+
+
+def _forwarder(name: str) -> Callable[..., Any]:
+    def forward(wrapper: Announced, *args: Any, **kwargs: Any) -> Any:
+        return getattr(wrapper._efc_items, name)(*args, **kwargs)
+
+    return forward
+
+
+class _Iteration:
+    """Keeps the announcements ahead of one iterator. Dropping it ends them."""
+
+    def __init__(self) -> None:
         mounts = _mounts()
-        if not any(mounts.values()):
-            return iter(self._items)
-        return self._run(iter(self._items), _Announcer(mounts))
+        self.announcer = _Announcer(mounts)
+        self.is_active = any(mounts.values())
+        self.share: _frameworks.Share | None = None
+        self.order: _order.Order | None = None
+        # Positions count the items since the start of the iteration.
+        self.position = -1
+        self.next_to_announce = 0
+        # The position and the number of reads of each announced item that the job has yet to take.
+        self.pending: collections.deque[tuple[int, int]] = collections.deque()
+        self.pending_reads = 0
 
-    def _run(self, source: Iterator[T], announcer: _Announcer) -> Iterator[T]:
-        queue: collections.deque[tuple[T, int]] = collections.deque()
-        queued = 0
-        has_ended, failure = False, None
+    def follow(self, hint: _Hint, source: Iterator[Any], item: Any) -> None:
+        """Notes that `source` has yielded `item`. Errors become warnings, since this is a hint."""
+        if not self.is_active:
+            return
         try:
-            while True:
-                if not has_ended and queued <= self._ahead * 3 // 4:
-                    try:
-                        while queued < self._ahead:
-                            item = next(source)
-                            queue.append((item, max(1, self._add(item, announcer))))
-                            queued += queue[-1][1]
-                    except StopIteration:
-                        has_ended = True
-                    except Exception as error:  # It is raised after the items before it.
-                        has_ended, failure = True, error
-                    announcer.send()
-                if not queue:
-                    break
-                item, count = queue.popleft()
-                queued -= count
-                yield item
-            if failure is not None:
-                raise failure
-            # A DataLoader takes the last items long before its workers read them.
-            self.__dict__["_ending"], announcer = announcer, _Announcer({})
-        finally:
-            announcer.close()
-
-    def _add(self, item: T, announcer: _Announcer) -> int:
-        """Returns the number of reads. A job must not fail over a hint, so errors become warnings."""
-        try:
-            found = self._locate(item) if self._locate else None if isinstance(item, Iterator) else item
-            places = list(_flatten(found))
-            for place in places:
-                announcer.add(*place)
+            if self.share is None:
+                self.share = _frameworks.share_of_caller(hint.belongs_to)
+            self.advance(source, item)
+            if self.pending_reads <= hint.ahead * 3 // 4:
+                self.refill(hint)
         except Exception as error:
-            if not announcer.has_warned:
-                warnings.warn(f"cannot announce the reads of {item!r}: {error!r}", stacklevel=3)
-            announcer.has_warned, places = True, []
+            self.is_active = False
+            self.announcer.close()
+            hint.warn(str(error) if isinstance(error, CannotAnnounce) else repr(error))
+
+    def advance(self, source: Iterator[Any], item: Any) -> None:
+        self.position += 1
+        if self.order is not None and self.order.remaining() > 0:
+            self.order.index += 1
+        else:
+            self.order = _order.find(source, item)
+        # A sampler that filters or maps its list is noticed here.
+        if self.order is None or not self.order.is_at(item):
+            raise CannotAnnounce(_NO_LIST)
+        while self.pending and self.pending[0][0] <= self.position:
+            _, reads = self.pending.popleft()
+            self.pending_reads -= reads
+
+    def refill(self, hint: _Hint) -> None:
+        last = self.position + self.order.remaining()
+        while self.pending_reads < hint.ahead and self.next_to_announce <= last:
+            position = self.next_to_announce
+            self.next_to_announce += 1
+            item = self.order.items[self.order.index + position - self.position]
+            for part in self.share.select(position, item):
+                reads = max(1, self.add(hint, part))
+                self.pending.append((position, reads))
+                self.pending_reads += reads
+        self.announcer.send()
+
+    def add(self, hint: _Hint, item: Any) -> int:
+        """Returns the number of reads. One item that cannot be located does not stop the others."""
+        try:
+            if hint.locate is None:
+                # The item belongs to the job, so an iterator inside it must not be used up.
+                places = list(_flatten(item, (list, tuple)))
+            else:
+                places = list(_flatten(hint.locate(item), Iterable))
+            for place in places:
+                self.announcer.add(*place)
+        except Exception as error:
+            hint.warn(f"the item {item!r} has caused {error!r}")
+            return 0
         return len(places)
 
-    def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in self.__dict__.items() if name != "_ending"}
 
-
-def _flatten(places: Any) -> Iterator[tuple[bytes, bytes]]:
-    """Yields each path with the rest of its line."""
+def _flatten(places: Any, containers: Any) -> Iterator[tuple[bytes, bytes]]:
+    """Yields each path with the rest of its line. It looks inside the types in `containers`."""
     if isinstance(places, _PATH_TYPES):
         yield os.fsencode(places), b"\n"
     elif isinstance(places, (tuple, list)) and len(places) == 3 and isinstance(places[0], _PATH_TYPES) and hasattr(places[1], "__index__"):
@@ -130,9 +329,9 @@ def _flatten(places: Any) -> Iterator[tuple[bytes, bytes]]:
         if offset < 0 or length < 0:
             raise ValueError(f"efc.announce needs an offset and a length that are not negative, but got {places!r}")
         yield os.fsencode(places[0]), b"\t%d\t%d\n" % (offset, length)
-    elif isinstance(places, Iterable):
+    elif isinstance(places, containers):
         for place in places:
-            yield from _flatten(place)
+            yield from _flatten(place, containers)
     elif places is not None:
         raise TypeError(f"efc.announce needs a path or (path, offset, length), but got {places!r}; pass `locate` to find them")
 
@@ -189,7 +388,7 @@ class _Announcer:
     """Sends each path to the mount that has it, relative to the highest directory that takes it."""
 
     def __init__(self, mounts: dict[bytes, bool]) -> None:
-        self.mounts, self.has_warned = mounts, False
+        self.mounts = mounts
         self.handles: dict[bytes, _Handle] = {}
         # For each directory: its handle, its own path below that, and where it really is.
         self.directories: dict[bytes, tuple[_Handle | None, bytes, bytes]] = {}
