@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 const BYTES: u64 = 64 << 10;
+const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../python");
 const PRELUDE: &str = "import efc, errno, fcntl, os, random, sys
 os.chdir(sys.argv[1])
 def send(fd, text):
@@ -21,7 +22,7 @@ def pause(*words): print(*words, flush=True); input()
 
 fn python() -> Command {
     let mut python = Command::new("python3");
-    python.arg("-B").env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../python"));
+    python.arg("-B").env("PYTHONPATH", PACKAGE);
     python
 }
 
@@ -69,6 +70,17 @@ fn the_package_passes_its_own_tests_on_a_mount_and_elsewhere() -> Result<()> {
         python.args(["-m", "unittest", "test_efc"]).env("DATA", dir).env("VERSION", env!("CARGO_PKG_VERSION"));
         within(TIMEOUT, move || run(&mut python));
     }
+    mount.finish(&[])
+}
+
+#[test]
+fn real_frameworks_train_on_the_same_samples() -> Result<()> {
+    let source = Source::new("file");
+    make_flat(source.dir.path(), 400, 10)?;
+    let mount = source.mount(&["ro"]);
+    let mut python = Command::new(efc_e2e::tool("frameworks-python"));
+    python.args(["-B", "-m", "unittest", "test_frameworks"]).env("PYTHONPATH", PACKAGE).env("DATA", &mount.path);
+    within(3 * TIMEOUT, move || run(&mut python));
     mount.finish(&[])
 }
 
