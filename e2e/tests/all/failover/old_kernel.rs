@@ -57,6 +57,7 @@ fn in_guest() {
     source.cluster.masters[0].kill_and_wipe().expect("wipe");
     source.cluster.masters[0].args.push("--lease=60s".into());
     source.cluster.start_masters().expect("master");
+    source.cluster.wait_ring(&["w1"]).expect("the worker registers again");
     let m = source.mount(&["rw"]);
     let path = m.path.clone();
     within(TIMEOUT * 10, move || conform(&path));
