@@ -6,6 +6,9 @@ use super::{ADOPT_PID_VAR, host, manager};
 use efc_common::Result;
 use efc_source::program;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::path::Path;
 use tracing::warn;
@@ -58,7 +61,39 @@ pub(super) fn reap_later(child: Spawned) -> Result<()> {
     Ok(())
 }
 
+/// Returns a descriptor that is readable once `process` has exited.
+///
+/// An adopted process is not our child, so it can die and be reaped before this call. Its messages
+/// are then still in the channel, and they are all that a successor needs.
+pub(super) fn watch_exit(process: Pid) -> Result<OwnedFd> {
+    let exit = match pidfd_open(process, PidfdFlags::empty()) {
+        Err(Errno::SRCH) => eventfd(1, EventfdFlags::CLOEXEC),
+        opened => opened,
+    };
+    Ok(exit.map_err(std::io::Error::from)?)
+}
+
 /// Sends SIGTERM to a mount process. Errors are ignored, because it may have just exited.
-pub(super) fn terminate(process: rustix::process::Pid) {
+pub(super) fn terminate(process: Pid) {
     let _ = rustix::process::kill_process(process, rustix::process::Signal::TERM);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+    use std::os::fd::AsFd;
+
+    #[test]
+    fn a_process_that_is_already_reaped_counts_as_exited() {
+        let has_exited = |process| {
+            let exit = watch_exit(process).expect("a descriptor");
+            poll(&mut [PollFd::new(exit.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1)
+        };
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("sleep");
+        let process = Pid::from_child(&child);
+        let exited_early = has_exited(process);
+        child.kill().and_then(|()| child.wait()).expect("end the child");
+        assert!(!exited_early && has_exited(process));
+    }
 }

@@ -362,8 +362,7 @@ impl Supervisor {
         let mut at_eof = false;
         let process = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
         let process = process.ok_or_else(|| Error::new(Kind::Invalid, "invalid pid"))?;
-        let ended = rustix::process::pidfd_open(process, rustix::process::PidfdFlags::empty());
-        let ended = ended.map_err(std::io::Error::from)?;
+        let ended = child::watch_exit(process)?;
         let mut run = ProcessRun { pid, process, begun, bye: None, handed_over: false, killed: false };
         loop {
             let events = wait_for_input(&[channel.socket().as_fd(), ended.as_fd(), self.signals.as_fd()], TICK_MS)?;
