@@ -173,6 +173,15 @@ impl Worker {
     }
 }
 
+impl Drop for Worker {
+    fn drop(&mut self) {
+        // After SIGTERM, the worker would wait for masters that are gone by now.
+        if let Some(child) = &mut self.child {
+            child.kill_hard();
+        }
+    }
+}
+
 /// Fetches the metric `name` from the address `http`, and sums the series whose labels contain
 /// `with`.
 ///
