@@ -88,3 +88,29 @@ fn the_grafana_board_and_the_alert_rules_use_only_metrics_that_exist() -> Result
     }
     Ok(())
 }
+
+#[test]
+fn every_page_shows_a_running_cluster() -> Result<()> {
+    let dir = efc_testkit::scratch("pages")?;
+    efc_testkit::data::make_flat(&dir.path().join("faces"), 5, 10_000)?;
+    let origin = S3Ro::start(dir.path(), Duration::ZERO)?;
+    let cluster = Cluster::start(1, &[worker("16MiB")])?;
+    create_dataset(&cluster, "faces", "s3://faces", &origin)?;
+    let mount = mount_for_pod(&cluster, "faces", "trainer-0")?;
+    read_all(&mount)?;
+    let http = &cluster.masters[0].http;
+    let pages = [
+        ("/", "Hit rate"),
+        ("/workloads", "research"),
+        ("/mounts", "trainer-0"),
+        ("/datasets", "faces"),
+        ("/nodes", "w1"),
+        ("/why", "<form"),
+        ("/events", "w1"),
+    ];
+    for (page, text) in pages {
+        // Mounts and workers report in the background.
+        efc_e2e::wait_for(&format!("`{text}` on {page}"), TIMEOUT / 4, || Ok(get(http, page)?.contains(text)))?;
+    }
+    mount.finish(&[])
+}
