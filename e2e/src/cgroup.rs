@@ -4,7 +4,6 @@ use crate::{kill, wait_for};
 use nix::sys::signal::Signal;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -14,15 +13,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Cgroup(Vec<PathBuf>);
 
 impl Cgroup {
-    /// Creates a cgroup with a unique name. The pid alone would not be unique, because `cargo test`
-    /// runs several tests in one process.
+    /// Creates a cgroup with a random name. Pids repeat, because each run has its own namespace.
     ///
     /// # Panics
     /// Panics if the cgroup cannot be created.
     #[expect(clippy::new_without_default, reason = "creating a cgroup has side effects")]
     pub fn new() -> Cgroup {
-        static CREATED: AtomicU32 = AtomicU32::new(0);
-        Cgroup::named(&format!("efc-test-{}-{}", std::process::id(), CREATED.fetch_add(1, Relaxed)))
+        Cgroup::named(&format!("efc-test-{:016x}", rand::random::<u64>()))
     }
 
     /// Creates a cgroup with the given name.
