@@ -21,7 +21,6 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: cargo install --locked cargo-nextest
       - run: ./run test --all
 
   dependencies:
