@@ -144,6 +144,15 @@ async fn after_a_failed_write_only_a_repetition_or_fsync_publishes_the_file() {
             size += 1;
             assert!(size < 2 * SIZE, "staging should have run out");
         }
+        // The write has waited for one refusal. A later one would rightly fail the next call too.
+        let state = process.tree.core.file(&Bytes::from_static(b"m/f")).expect("an open file");
+        let mut inner = state.inner.lock().await;
+        let stream = inner.stream.as_mut().expect("an upload");
+        for (number, _) in stream.layout.parts((size * MIB) as u64) {
+            _ = stream.wait_for(number).await;
+        }
+        drop(inner);
+        drop(state);
         rig.server.clear_faults();
         assert!(file.close().await.is_err() && process.tree.flush_all().await.is_err() && rig.stored("f").is_none());
         let stored = match next {
