@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn no_spelling_of_a_parent_directory_leaves_a_source() {
-        let (bucket, dir) = (source("s3://b/a"), source("file:///a"));
+        let bucket = source("s3://b/a");
+        let dir = source("file:///a");
         for inside in ["a/", "a/f", "a/..f", "a/f..", "a/.../f", "a/100%", "a/x%20y/f"] {
             assert!(bucket.has_locator(inside.as_bytes()), "{inside}");
         }
@@ -138,7 +139,8 @@ mod tests {
     #[test]
     fn a_source_overlaps_its_ancestors_and_descendants() {
         let store = source("s3://b").id();
-        let (reads, writes) = (access("s3://b/team/a", false), access("s3://b/team/a", true));
+        let reads = access("s3://b/team/a", false);
+        let writes = access("s3://b/team/a", true);
         for (path, concerned) in [("", true), ("team", true), ("team/a/v", true), ("team/ab", false), ("x", false)] {
             let names: Vec<String> = path.split('/').filter(|n| !n.is_empty()).map(String::from).collect();
             assert_eq!(reads.overlaps(store, &names, false), concerned, "{path}");

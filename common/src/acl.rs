@@ -86,7 +86,8 @@ impl Acl {
             return Err(malformed());
         }
         let rule = |mut entry: &[u8]| {
-            let (tag, bits) = (entry.get_u16_le(), entry.get_u16_le());
+            let tag = entry.get_u16_le();
+            let bits = entry.get_u16_le();
             Ok((Whom::new(tag.into(), entry.get_u32_le())?, bits.into()))
         };
         Acl::new(value.chunks(8).map(rule).collect::<Result<_>>()?)

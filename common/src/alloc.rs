@@ -44,7 +44,9 @@ const UNTRIMMED_CHECKS_MAX: u32 = 12;
 /// Without that, every burst would leave its peak resident. Trimming blocks allocations for a few
 /// milliseconds. So does measuring the heap, which therefore happens at the same times.
 pub async fn keep_trimmed() {
-    let (mut before, mut is_trimmed, mut untrimmed) = (cpu_time(), false, 0);
+    let mut before = cpu_time();
+    let mut is_trimmed = false;
+    let mut untrimmed = 0;
     loop {
         tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
         let now = cpu_time();
@@ -56,7 +58,8 @@ pub async fn keep_trimmed() {
             gauge!("efc_heap_used_bytes").set(heap_bytes() as f64);
             untrimmed = 0;
         }
-        (before, is_trimmed) = (now, is_idle);
+        before = now;
+        is_trimmed = is_idle;
     }
 }
 

@@ -35,14 +35,16 @@ pub struct Entries {
 type Parts<'a> = [&'a [u8]; 3];
 
 fn compare(mut a: Parts<'_>, mut b: Parts<'_>) -> Ordering {
-    let (mut i, mut j) = (0, 0);
+    let mut i = 0;
+    let mut j = 0;
     while i < a.len() && j < b.len() {
         let length = a[i].len().min(b[j].len());
         match a[i][..length].cmp(&b[j][..length]) {
             Ordering::Equal => (a[i], b[j]) = (&a[i][length..], &b[j][length..]),
             unequal => return unequal,
         }
-        (i, j) = (i + usize::from(a[i].is_empty()), j + usize::from(b[j].is_empty()));
+        i = i + usize::from(a[i].is_empty());
+        j = j + usize::from(b[j].is_empty());
     }
     let has_more = |parts: Parts<'_>| parts.iter().any(|part| !part.is_empty());
     has_more(a).cmp(&has_more(b))
@@ -70,9 +72,11 @@ impl Entries {
 
     /// Returns the name and the packed node at `start`.
     fn at(&self, start: u32) -> (Parts<'_>, &[u8]) {
-        let (chunk, offset) = (start as usize / CHUNK_BYTES, start as usize % CHUNK_BYTES);
+        let chunk = start as usize / CHUNK_BYTES;
+        let offset = start as usize % CHUNK_BYTES;
         let mut from = &self.full.get(chunk).map_or(&self.last[..], |full| &full[..])[offset..];
-        let (head, tail) = (take(&mut from) as usize, take(&mut from) as usize);
+        let head = take(&mut from) as usize;
+        let tail = take(&mut from) as usize;
         ([&self.model[..head], take_bytes(&mut from), &self.model[self.model.len() - tail..]], from)
     }
 
@@ -84,7 +88,8 @@ impl Entries {
         starts.sort_by(|a, b| order(a, b).then(b.cmp(a)));
         starts.dedup_by(|a, b| order(a, b).is_eq());
         starts.shrink_to_fit();
-        (self.starts, self.last) = (starts, self.last.clone());
+        self.starts = starts;
+        self.last = self.last.clone();
     }
 
     /// Returns the index of `name`. The entries must be sorted.
@@ -162,7 +167,8 @@ mod tests {
 
     /// The long version makes a few dozen entries fill a chunk.
     fn entry((size, name): (u64, &String)) -> Entry {
-        let (locator, version) = (format!("dir/{name}").into(), vec![b'v'; 1000].into());
+        let locator = format!("dir/{name}").into();
+        let version = vec![b'v'; 1000].into();
         Entry { name: name.clone().into(), node: Node { locator, version, attr: Attr::object(size, Time::default()) } }
     }
 
@@ -174,7 +180,8 @@ mod tests {
             prop_assert!(entries.iter().eq(added.clone()));
             let mut map = BTreeMap::from_iter(added.into_iter().map(|entry| (entry.name.clone(), entry)));
             entries.sort();
-            let (mut changed, before) = (entries.clone(), map.clone());
+            let mut changed = entries.clone();
+            let before = map.clone();
             changed.remove(removed.iter().map(String::as_bytes));
             removed.iter().for_each(|name| drop(map.remove(name.as_bytes())));
             prop_assert!(entries.iter().eq(before.into_values()) && changed.iter().eq(map.values().cloned()));

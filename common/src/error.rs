@@ -193,7 +193,8 @@ impl Error {
             Kind::Timeout | Kind::Unavailable | Kind::Exhausted | Kind::NotLeader => Retry::Later,
             _ => Retry::Never,
         };
-        let (message, (retry_after, gist, context, source)) = (message.into(), Default::default());
+        let message = message.into();
+        let (retry_after, gist, context, source) = Default::default();
         Error { inner: Box::new(ErrorDetails { kind, retry, retry_after, message, gist, context, source }) }
     }
 

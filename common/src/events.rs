@@ -47,7 +47,9 @@ impl EventKind {
 /// Records an event. `text` must not contain file names, because read-only dashboard users can see
 /// it.
 pub fn record(kind: EventKind, text: impl Into<String>) {
-    let (text, mut previous, mut queue) = (text.into(), PREVIOUS.lock(), QUEUE.lock());
+    let text = text.into();
+    let mut previous = PREVIOUS.lock();
+    let mut queue = QUEUE.lock();
     let repeats =
         previous.as_ref().is_some_and(|(at, previous_text)| *previous_text == text && at.elapsed() < REPEAT_PAUSE);
     if !repeats && queue.len() < QUEUE_MAX {

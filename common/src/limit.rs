@@ -52,7 +52,8 @@ impl ByteBudget {
         if units >= before {
             return self.slots.add_permits((units - before) as usize);
         }
-        let (slots, taken) = (self.slots.clone(), (before - units) as u32);
+        let slots = self.slots.clone();
+        let taken = (before - units) as u32;
         tokio::spawn(async move {
             match slots.acquire_many_owned(taken).await {
                 Ok(permits) => permits.forget(),
@@ -136,7 +137,8 @@ impl Bucket {
     fn refill(&mut self, rate: f64) {
         let now = Instant::now();
         let allowed = self.allowed + now.duration_since(self.at).as_secs_f64() * rate;
-        (self.allowed, self.at) = (allowed.min(self.taken + rate), now);
+        self.allowed = allowed.min(self.taken + rate);
+        self.at = now;
     }
 }
 
@@ -235,7 +237,8 @@ mod tests {
     #[tokio::test]
     async fn a_budget_grows_immediately_and_shrinks_as_bytes_are_released() {
         let b = ByteBudget::new(1 << 20);
-        let (first, second) = (b.reserve(512 << 10).await, b.reserve(512 << 10).await);
+        let first = b.reserve(512 << 10).await;
+        let second = b.reserve(512 << 10).await;
         b.resize(256 << 10);
         tokio::task::yield_now().await;
         assert_eq!((b.total(), b.used()), (256 << 10, 256 << 10));

@@ -271,7 +271,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_lock_set_matches_a_per_byte_model(steps in vec((lock(), any::<bool>()), 0..30), probe in lock()) {
-            let (mut set, mut bytes) = (LockSet::default(), [None; 20]);
+            let mut set = LockSet::default();
+            let mut bytes = [None; 20];
             for (lock, clear) in steps {
                 let range = lock.start as usize..=lock.end as usize;
                 if clear {
@@ -322,7 +323,8 @@ mod tests {
     fn undoing_a_grant_keeps_earlier_locks() {
         for (was_exclusive, is_exclusive) in [(false, true), (true, true), (true, false)] {
             let before = LockSet(vec![Lock { start: 5, end: 9, exclusive: was_exclusive }]);
-            let (mut held, granted) = (before.clone(), Lock { start: 0, end: 20, exclusive: is_exclusive });
+            let mut held = before.clone();
+            let granted = Lock { start: 0, end: 20, exclusive: is_exclusive };
             held.set(granted);
             held.undo(granted, &before);
             assert_eq!(held.locks(), [Lock { start: 5, end: 9, exclusive: was_exclusive && is_exclusive }]);

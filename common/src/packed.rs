@@ -124,7 +124,8 @@ pub fn unpack(from: &mut &[u8], base: &[u8], name: &[&[u8]]) -> Entry {
     let [mode, uid, gid] = [MODE, UID, GID].map(|bit| given(bit).map(|n| n as u32));
     let fileid = take(from);
     let mut given = |bit| (head & bit != 0).then(|| take(from));
-    let (used, rdev) = (given(USED), given(RDEV).unwrap_or_default() as u32);
+    let used = given(USED);
+    let rdev = given(RDEV).unwrap_or_default() as u32;
     let mut bytes = Vec::with_capacity(ENTRY_BYTES);
     let path = head & (PATH | PATH_OF_DIRECTORY);
     if path != 0 {
@@ -140,7 +141,8 @@ pub fn unpack(from: &mut &[u8], base: &[u8], name: &[&[u8]]) -> Entry {
     }
     let locator = if path == 0 { end } else { 0 }..bytes.len();
     let kind = kind_of(head);
-    let (partial, has_xattrs) = (head & PARTIAL != 0, head & XATTRS != 0);
+    let partial = head & PARTIAL != 0;
+    let has_xattrs = head & XATTRS != 0;
     let attr = Attr { kind, size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial, has_xattrs };
     take_version(from, &attr, &mut bytes);
     let bytes = Bytes::from(bytes);
@@ -182,7 +184,8 @@ fn put_version(out: &mut Vec<u8>, version: &[u8], attr: &Attr) {
     let repeated = version_fields(attr);
     let known = |rest: &[u8]| repeated.iter().position(|(bytes, length)| rest.starts_with(&bytes[..*length]));
     put(out, version.len() as u64);
-    let (mut rest, mut plain) = (version, 0);
+    let mut rest = version;
+    let mut plain = 0;
     while let Some(next) = rest.get(plain..).filter(|next| !next.is_empty()) {
         let digits =
             next.iter().take(2 * PIECE_MAX).take_while(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')).count() & !1;
@@ -203,7 +206,8 @@ fn put_version(out: &mut Vec<u8>, version: &[u8], attr: &Attr) {
                 digits
             }
         };
-        (rest, plain) = (&next[length..], 0);
+        rest = &next[length..];
+        plain = 0;
     }
     put_plain(out, rest);
 }
@@ -314,7 +318,8 @@ mod tests {
         ) -> Attr {
             let ctime = if changed { ctime } else { mtime };
             let atime = if read { atime } else { Some(mtime) };
-            let (kind, has_xattrs) = (FileKind::ALL[kind], nlink % 2 == 0);
+            let kind = FileKind::ALL[kind];
+            let has_xattrs = nlink % 2 == 0;
             Attr { kind, size, atime, mtime, ctime, mode, uid, gid, nlink, fileid, used, rdev, partial, has_xattrs }
         }
     }
@@ -349,7 +354,9 @@ mod tests {
 
     #[test]
     fn a_typical_node_packs_into_55_bytes() {
-        let (mtime, fileid, size) = (Time { secs: 1_765_000_000, nanos: 123_456_789 }, 12_345_678, 112_000);
+        let mtime = Time { secs: 1_765_000_000, nanos: 123_456_789 };
+        let fileid = 12_345_678;
+        let size = 112_000;
         let name = b"sample-00012345-with-a-name-of-usual-length.jpg";
         let attr = Attr {
             mode: Some(0o644),

@@ -31,7 +31,8 @@ pub fn parse_line(line: &[u8]) -> Result<(&[u8], Range<u64>)> {
 /// Returns what a cache must hold for these `ranges` of a file of `size` bytes, in order. Each
 /// piece consists of whole segments, and lies within one block.
 pub fn pieces(ranges: &[Range<u64>], size: u64) -> impl Iterator<Item = Range<u64>> + use<> {
-    let (segment, mut merged) = (u64::from(SEGMENT_BYTES), Vec::<Range<u64>>::new());
+    let segment = u64::from(SEGMENT_BYTES);
+    let mut merged = Vec::<Range<u64>>::new();
     let mut inside = Vec::from_iter(ranges.iter().map(|r| r.start..r.end.min(size)).filter(|r| !r.is_empty()));
     inside.sort_unstable_by_key(|range| range.start);
     for range in inside {

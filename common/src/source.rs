@@ -231,7 +231,8 @@ impl StaticKeys {
     /// Parses a line of a passwd file, which is `KEY_ID:KEY_SECRET` or `KEY_ID:KEY_SECRET:TOKEN`.
     pub fn parse(line: &str) -> Option<StaticKeys> {
         let mut fields = line.trim().splitn(3, ':');
-        let (id, secret) = (fields.next()?, fields.next()?);
+        let id = fields.next()?;
+        let secret = fields.next()?;
         let token = Secret::new(fields.next().unwrap_or_default());
         (!id.is_empty() && !secret.is_empty()).then(|| StaticKeys { id: id.into(), secret: Secret::new(secret), token })
     }
@@ -360,7 +361,8 @@ impl SourceSpec {
         let invalid = |what: &str| Err(Error::new(Kind::Invalid, format!("source `hf://{rest}` {what}")));
         let count = if rest.starts_with("datasets/") || rest.starts_with("spaces/") { 3 } else { 2 };
         let parts = Vec::from_iter(rest.splitn(count + 1, '/'));
-        let (named, path) = (parts[..count.min(parts.len())].join("/"), parts.get(count).unwrap_or(&""));
+        let named = parts[..count.min(parts.len())].join("/");
+        let path = parts.get(count).unwrap_or(&"");
         let (repository, revision) = named.split_once('@').map_or((&*named, None), |(a, b)| (a, Some(b)));
         let is_name = |name: &str| {
             name.bytes().any(|b| b != b'.') && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
@@ -373,7 +375,8 @@ impl SourceSpec {
         {
             return invalid("and the option `revision` name different revisions");
         }
-        (self.bucket, self.path) = (repository.into(), as_prefix(path));
+        self.bucket = repository.into();
+        self.path = as_prefix(path);
         Ok(())
     }
 

@@ -98,7 +98,8 @@ mod tests {
         let done = Arc::new(AtomicBool::new(false));
         g.spawn(std::future::pending());
         g.spawn_graceful({
-            let (g, done) = (g.clone(), done.clone());
+            let g = g.clone();
+            let done = done.clone();
             async move {
                 g.stopped().await;
                 done.store(true, SeqCst);

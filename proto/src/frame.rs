@@ -312,17 +312,15 @@ mod tests {
             .into()),
             (any::<u32>(), any::<u64>(), proptest::collection::vec(any::<u32>(), 0..16), any::<bool>()).prop_map(
                 |(item, offset, sums, last)| {
-                    let (places, placed) = (
-                        vec![data::Location {
-                            at: offset,
-                            seal: 3,
-                            len: 7,
-                            sums: sums.clone(),
-                            appended_at: 9,
-                            directory: 0,
-                        }],
-                        5,
-                    );
+                    let places = vec![data::Location {
+                        at: offset,
+                        seal: 3,
+                        len: 7,
+                        sums: sums.clone(),
+                        appended_at: 9,
+                        directory: 0,
+                    }];
+                    let placed = 5;
                     data::Data {
                         item,
                         offset,

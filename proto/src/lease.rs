@@ -100,7 +100,8 @@ impl Welcome {
     /// Returns [`efc_common::Kind::Corrupt`] if the lease is too long, or does not exceed
     /// the margin.
     pub fn new(term: u64, lease_ms: u64, margin_ms: u64) -> Result<Welcome> {
-        let (lease, margin) = (Duration::from_millis(lease_ms), Duration::from_millis(margin_ms));
+        let lease = Duration::from_millis(lease_ms);
+        let margin = Duration::from_millis(margin_ms);
         if lease > LEASE_MAX || margin >= lease {
             return corrupt("invalid lease timings");
         }
@@ -151,7 +152,8 @@ fn spec_out(w: &LeaseSpec) -> control::LeaseSpec {
 }
 
 fn spec_in(w: control::LeaseSpec) -> Result<LeaseSpec> {
-    let (scope, mode) = (scope_in(w.scope)?, mode(w.exclusive));
+    let scope = scope_in(w.scope)?;
+    let mode = mode(w.exclusive);
     if matches!(scope, Scope::Subtree(_)) && mode == Mode::Shared {
         return corrupt("subtree lease must be exclusive");
     }
@@ -265,7 +267,8 @@ pub fn up_to_wire(up: &ClientMessage) -> control::LeaseClientMessage {
             ClientMessageKind::Release(control::LeaseRelease { scope: scope_out(scope), split, ..Default::default() })
         }
         ClientMessage::Lease(LeaseRequest::Peek(peek)) => {
-            let (scope, peek) = (scope_out(&peek.scope), peek_out(peek));
+            let scope = scope_out(&peek.scope);
+            let peek = peek_out(peek);
             ClientMessageKind::Release(control::LeaseRelease { scope, peek, ..Default::default() })
         }
         ClientMessage::Locks(state) => ClientMessageKind::Locks(lock::state_out(state)),
@@ -316,7 +319,9 @@ pub fn up_from_wire(message: control::LeaseClientMessage) -> Result<ClientMessag
                 return corrupt("reclaim has too many claims or an invalid part number");
             }
             let claims = r.claims.into_iter().map(claim_in).collect::<Result<Vec<_>>>()?;
-            let (request, part, parts) = (RequestId(r.request), r.part as usize, r.parts as usize);
+            let request = RequestId(r.request);
+            let part = r.part as usize;
+            let parts = r.parts as usize;
             let locks = r.locks.into_iter().map(lock::state_in).collect::<Result<Vec<_>>>()?;
             if part > 0 && !locks.is_empty() {
                 return corrupt("locks must be reclaimed in the first part");
@@ -399,7 +404,8 @@ pub fn down_to_wire(down: &ServerMessage) -> control::LeaseServerMessage {
             })
         }
         ServerMessage::Lease(LeaseNotice::Peek(peek)) => {
-            let (scope, peek) = (scope_out(&peek.scope), peek_out(peek));
+            let scope = scope_out(&peek.scope);
+            let peek = peek_out(peek);
             ServerMessageKind::Recall(control::LeaseRecall { scope, peek, ..Default::default() })
         }
         ServerMessage::Lease(LeaseNotice::Refuse { request, requested: asked, reason }) => {
@@ -568,7 +574,9 @@ mod tests {
             any::<u64>().prop_map(|renewal| ServerMessage::Renewed { renewal }),
             (any::<u64>(), reason()).prop_map(|(renewal, reason)| ServerMessage::NotRenewed { renewal, reason }),
             (any::<(u64, u64, bool)>(), scope(), held()).prop_map(|((r, n, x), asked, (scope, exceptions))| {
-                let (request, number, mode) = (RequestId(r), GrantNumber(n), mode(x));
+                let request = RequestId(r);
+                let number = GrantNumber(n);
+                let mode = mode(x);
                 let unflushed = Vec::from_iter(exceptions.first().cloned());
                 ServerMessage::Lease(LeaseNotice::Grant {
                     request,
@@ -591,7 +599,8 @@ mod tests {
             (any::<String>(), vec(vec(any::<u8>(), 0..30).prop_map(Bytes::from), 0..4))
                 .prop_map(|(bucket, keys)| ServerMessage::Hint(Hint { bucket, keys, renamed: None })),
             (any::<[u8; 16]>(), any::<u64>(), "[a-z]{1,9}", "[a-z]{0,9}").prop_map(|(source, by, name, at)| {
-                let (source, [name, at]) = (SourceId(source), [name, at].map(Bytes::from));
+                let source = SourceId(source);
+                let [name, at] = [name, at].map(Bytes::from);
                 let renamed = Renamed { source, by, from: at.clone(), to: name.clone(), dir: at, name };
                 ServerMessage::Hint(Hint { renamed: Some(renamed), ..Hint::default() })
             }),

@@ -83,7 +83,8 @@ pub(crate) fn notice_out(notice: &LockNotice) -> ServerMessageKind {
                 Verdict::Deadlock => (control::LockVerdict::Deadlock, None, 0),
                 Verdict::TooMany => (control::LockVerdict::TooMany, None, 0),
             };
-            let (file, owner) = (file.as_bytes().clone(), owner.0);
+            let file = file.as_bytes().clone();
+            let owner = owner.0;
             ServerMessageKind::LockResolved(control::LockResolved {
                 id: *id,
                 verdict: code.into(),

@@ -185,7 +185,8 @@ impl CallSample {
 
 impl fmt::Display for Backlog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (bytes, age) = (show_bytes(self.bytes), show_micros(self.age_us));
+        let bytes = show_bytes(self.bytes);
+        let age = show_micros(self.age_us);
         write!(f, "Dirty files: {}. The origin lacks {bytes}, and the oldest change is {age} old.", self.files)
     }
 }
@@ -198,7 +199,8 @@ mod tests {
 
     #[test]
     fn totals_stay_exact_when_there_are_too_many_workloads() {
-        let (mut sums, mut one) = (UsageSums::default(), Usage::default());
+        let mut sums = UsageSums::default();
+        let mut one = Usage::default();
         one.errors = 1;
         for i in 0..20_000 {
             sums.add(Workload { dataset: &format!("d{}", i % 2000), pod: &format!("p{i}"), ..Default::default() }, one);
@@ -220,7 +222,8 @@ mod tests {
     proptest! {
         #[test]
         fn row_round_trips_through_an_encoded_table(labels: [String; 6], counters: [u64; Usage::WIDTH]) {
-            let (workload, mut usage) = (Workload::from_labels(labels), Usage::default());
+            let workload = Workload::from_labels(labels);
+            let mut usage = Usage::default();
             usage.counters().into_iter().zip(counters).for_each(|(counter, value)| *counter = value);
             let row = (workload.map(String::as_str), usage);
             let table = UsageTable::parse(&UsageSums::from_iter([row]).into_table().encode_to_vec())?;

@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn only_the_same_secret_salt_and_nonce_open_a_part() {
-        let (secret, other) = (Secret::random(), Secret::random());
+        let secret = Secret::random();
+        let other = Secret::random();
         let text = b"what nobody else may read".to_vec();
         let mut sealed = text.clone();
         let tag = secret.cipher(b"salt").seal([1; 12], &mut sealed).expect("sealed");

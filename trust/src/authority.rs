@@ -148,7 +148,8 @@ impl Authority {
                 Error::new(Kind::Invalid, text).caused_by(e)
             })
         };
-        let (certificate, key) = (read(AUTHORITY_FILE)?, read(AUTHORITY_KEY_FILE)?);
+        let certificate = read(AUTHORITY_FILE)?;
+        let key = read(AUTHORITY_KEY_FILE)?;
         let key = KeyPair::from_pem(&key).map_err(|e| {
             Error::new(Kind::Invalid, format!("{} is invalid", dir.join(AUTHORITY_KEY_FILE).display())).caused_by(e)
         })?;
@@ -411,7 +412,8 @@ mod tests {
 
     #[test]
     fn replacing_a_certificate_keeps_the_file_permissions() {
-        let (first, second) = (Authority::new().expect("authority"), Authority::new().expect("authority"));
+        let first = Authority::new().expect("authority");
+        let second = Authority::new().expect("authority");
         let issue = |by: &Authority| by.issue(&Subject::new(Role::Worker, "w1"), MINUTE).expect("certificate");
         let dir = tempfile::tempdir().expect("directory");
         issue(&first).write(dir.path()).expect("written");
@@ -430,7 +432,8 @@ mod tests {
 
     #[test]
     fn a_certificate_round_trips_through_a_token() {
-        let (first, second) = (Authority::new().expect("authority"), Authority::new().expect("authority"));
+        let first = Authority::new().expect("authority");
+        let second = Authority::new().expect("authority");
         let mut made = first.issue(&Subject::new(Role::Worker, "w1"), MINUTE).expect("certificate");
         // Two authorities are trusted while one replaces the other.
         made.authority += &second.certificate;

@@ -83,7 +83,9 @@ impl XtsContext {
     }
 
     fn unit(&mut self, number: u64, data: &mut [u8]) {
-        let (context, tweak, bytes) = (self.0.as_ptr(), u128::from(number).to_le_bytes(), data.as_mut_ptr());
+        let context = self.0.as_ptr();
+        let tweak = u128::from(number).to_le_bytes();
+        let bytes = data.as_mut_ptr();
         // SAFETY: The context has a cipher, which reads 16 bytes of tweak. -1 keeps the direction.
         // The cipher may work in place, and touches only `data.len()` bytes.
         let is_done = unsafe {

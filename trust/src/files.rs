@@ -464,7 +464,8 @@ fn read(dir: &Path) -> Result<Configs> {
         server.send_tls13_tickets = 0;
         Ok::<_, Error>(Arc::new(server))
     };
-    let (server, open_server) = (server_with(verifier.clone())?, server_with(lenient)?);
+    let server = server_with(verifier.clone())?;
+    let open_server = server_with(lenient)?;
     Ok(Configs { own: Arc::new(own), client: Arc::new(client), server, open_server, verifier })
 }
 

@@ -105,7 +105,8 @@ impl Trust {
     ) -> mpsc::Receiver<Stream> {
         // The server takes each connection immediately, so no queue is needed.
         let (known, accepted) = mpsc::channel(1);
-        let (trust, group) = (self.clone(), tasks.clone());
+        let trust = self.clone();
+        let group = tasks.clone();
         tasks.spawn(async move {
             loop {
                 let socket = match listener.accept().await {
@@ -119,7 +120,8 @@ impl Trust {
                 // The peer may already have disconnected.
                 let Ok(ip) = socket.peer_addr().map(|a| a.ip()) else { continue };
                 let Some(permit) = trust.admit(ip) else { continue };
-                let (trust, known) = (trust.clone(), known.clone());
+                let trust = trust.clone();
+                let known = known.clone();
                 group.spawn(async move {
                     match timeout(HANDSHAKE_TIMEOUT, trust.accept_stream(socket, allow_unauthenticated, permit)).await {
                         // Sending fails only if the server is shutting down.
@@ -274,10 +276,11 @@ mod tests {
     #[tokio::test]
     async fn a_revocation_ends_established_connections_and_refuses_new_ones() {
         let authority = Authority::new().expect("authority");
-        let ((_c, client), (_s, server)) =
-            (certificate_of(&authority, Role::Client, YEAR), certificate_of(&authority, Role::Worker, YEAR));
+        let (_c, client) = certificate_of(&authority, Role::Client, YEAR);
+        let (_s, server) = certificate_of(&authority, Role::Worker, YEAR);
         let (near, far) = handshake_pair(&client, &server, Role::Worker).await;
-        let (mut near, mut far) = (near.expect("connected"), far.expect("accepted"));
+        let mut near = near.expect("connected");
+        let mut far = far.expect("accepted");
         assert_eq!((far.peer().standing, far.peer().name.as_str()), (Standing::Certified(Role::Client), "test"));
         near.write_u8(7).await.expect("write");
         assert_eq!(far.read_u8().await.expect("read"), 7);
@@ -295,7 +298,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_handshake_fails_for_an_untrusted_peer() {
-        let (ours, other) = (Authority::new().expect("authority"), Authority::new().expect("authority"));
+        let ours = Authority::new().expect("authority");
+        let other = Authority::new().expect("authority");
         let (_s, server) = certificate_of(&ours, Role::Worker, YEAR);
         let (_e, expired) = certificate_of(&ours, Role::Client, Duration::ZERO);
         let (_o, untrusted) = certificate_of(&other, Role::Client, YEAR);
@@ -315,7 +319,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_certificate_is_replaced_while_it_is_in_use() {
-        let (old, new) = (Authority::new().expect("authority"), Authority::new().expect("authority"));
+        let old = Authority::new().expect("authority");
+        let new = Authority::new().expect("authority");
         let (dir, server) = certificate_of(&old, Role::Worker, YEAR);
         let (_c, client) = certificate_of(&new, Role::Client, YEAR);
         assert!(handshake_pair(&client, &server, Role::Worker).await.1.is_err());

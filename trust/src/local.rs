@@ -44,13 +44,15 @@ fn owner_from_netlink(ends: [SocketAddr; 2]) -> Option<Option<u32>> {
     }
     put(64, &[0xff; 8]); // INET_DIAG_NOCOOKIE
 
-    let (flags, protocol) = (SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, Some(netlink::SOCK_DIAG));
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let protocol = Some(netlink::SOCK_DIAG);
     let socket = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, protocol).ok()?;
     rustix::net::send(&socket, &request, SendFlags::empty()).ok()?;
     // The reply is an `nlmsghdr` and an `inet_diag_msg`, which is read up to `idiag_uid`.
     let mut reply = [0; 84];
     let (len, _) = rustix::net::recv(&socket, &mut reply, RecvFlags::empty()).ok()?;
-    let (state, uid) = (reply[17], u32::from_ne_bytes(*reply.last_chunk()?));
+    let state = reply[17];
+    let uid = u32::from_ne_bytes(*reply.last_chunk()?);
     let is_found = len == reply.len() && reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes();
     is_found.then_some((state == TCP_ESTABLISHED).then_some(uid))
 }

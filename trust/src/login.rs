@@ -50,10 +50,11 @@ impl Trust {
         let verify = || {
             let (claim, signature) = ticket.rsplit_once('.')?;
             let [PREFIX, expires, certificate] = claim.split('.').collect::<Vec<_>>()[..] else { return None };
-            let (certificate, now) = (CertificateDer::from(BASE64.decode(certificate).ok()?), UnixTime::now());
+            let certificate = CertificateDer::from(BASE64.decode(certificate).ok()?);
+            let now = UnixTime::now();
             self.configs()?.verifier.verify_client_cert(&certificate, &[], now).ok()?;
-            let (holder, signature) =
-                (webpki::EndEntityCert::try_from(&certificate).ok()?, BASE64.decode(signature).ok()?);
+            let holder = webpki::EndEntityCert::try_from(&certificate).ok()?;
+            let signature = BASE64.decode(signature).ok()?;
             let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
             let is_signed =
                 algorithms.iter().any(|a| holder.verify_signature(*a, claim.as_bytes(), &signature).is_ok());
@@ -77,11 +78,14 @@ mod tests {
 
     #[test]
     fn only_an_unexpired_ticket_signed_by_the_key_holder_is_accepted() -> Result<()> {
-        let (ours, other, dir) = (Authority::new()?, Authority::new()?, tempfile::tempdir()?);
+        let ours = Authority::new()?;
+        let other = Authority::new()?;
+        let dir = tempfile::tempdir()?;
         ours.issue(&Subject::new(Role::Master, "m"), TICKET_VALIDITY)?.write(dir.path())?;
         let trust = Trust::load(dir.path())?;
         let subject = Subject::new(Role::Admin, "ada");
-        let (ada, untrusted) = (ours.issue(&subject, TICKET_VALIDITY)?, other.issue(&subject, TICKET_VALIDITY)?);
+        let ada = ours.issue(&subject, TICKET_VALIDITY)?;
+        let untrusted = other.issue(&subject, TICKET_VALIDITY)?;
         assert_eq!(trust.check_ticket(&ada.ticket(TICKET_VALIDITY)?)?.to_string(), "admin ada");
 
         let expired = ada.ticket(Duration::ZERO)?;

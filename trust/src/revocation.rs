@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn a_revocation_covers_the_earlier_grants_of_one_holder() {
-        let (authority, trust) = (Authority::new().expect("authority"), Trust::default());
+        let authority = Authority::new().expect("authority");
+        let trust = Trust::default();
         let issue = |role, name, granted_us| {
             let subject = Subject { granted_us, ..Subject::new(role, name) };
             holder(&authority.issue(&subject, Duration::from_secs(60)).expect("certificate").certificate)
@@ -74,7 +75,8 @@ mod tests {
         let mut params = rcgen::CertificateParams::new([Role::Client.dns_name()]).expect("names");
         params.not_before = std::time::SystemTime::now().into();
         let key = rcgen::KeyPair::generate().expect("key");
-        let (peer, trust) = (holder(&params.self_signed(&key).expect("certificate").pem()), Trust::default());
+        let peer = holder(&params.self_signed(&key).expect("certificate").pem());
+        let trust = Trust::default();
         trust.revoke([("client", "", now_us() - 60_000_000)]);
         assert!(!trust.is_revoked(&peer));
         trust.revoke([("client", "", now_us())]);

@@ -189,7 +189,9 @@ impl Peer {
         let certificate = webpki::EndEntityCert::try_from(certificate)
             .map_err(|e| Error::new(Kind::Corrupt, "the certificate is malformed").caused_by(e))?;
         let refuse = |text: String| Err(Error::new(Kind::PermissionDenied, text));
-        let (mut standing, mut name, mut datasets) = (None, String::new(), Vec::new());
+        let mut standing = None;
+        let mut name = String::new();
+        let mut datasets = Vec::new();
         for dns in certificate.valid_dns_names() {
             if let Some(named) = Standing::parse(dns) {
                 if standing.is_some_and(|had| had != named) {

@@ -19,7 +19,8 @@ const STREAM_BYTES: usize = STEPS * STEP;
 
 /// Returns x^`n` modulo the Castagnoli polynomial, with the bits reversed as in a CRC.
 const fn power(n: usize) -> i64 {
-    let (mut value, mut done) = (1u32 << 31, 0);
+    let mut value = 1u32 << 31;
+    let mut done = 0;
     while done < n {
         value = (value >> 1) ^ ((value & 1) * 0x82f6_3b78);
         done += 1;
