@@ -51,7 +51,8 @@ impl Hasher {
                 while let Some(lacking) = left.last_mut() {
                     let (taken, rest) = bytes.split_at(bytes.len().min(*lacking as usize));
                     part.update(taken);
-                    (*lacking, bytes) = (*lacking - taken.len() as u64, rest);
+                    *lacking = *lacking - taken.len() as u64;
+                    bytes = rest;
                     if *lacking > 0 {
                         break;
                     }

@@ -349,12 +349,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_change_with_a_lost_reply_is_applied_once() {
         let rig = rig_with(seconds(15, 60));
-        let (tree, root) = (rig.origin.tree.clone().expect("a tree"), rig.origin.backend.root().await.expect("root"));
+        let tree = rig.origin.tree.clone().expect("a tree");
+        let root = rig.origin.backend.root().await.expect("root");
         let dir = &root.locator;
         for (i, what) in
             [NewKind::File, NewKind::Directory, NewKind::Symlink("x".into()), NewKind::Fifo].into_iter().enumerate()
         {
-            let (name, to) = (format!("new-{i}").into_bytes(), format!("moved-{i}").into_bytes());
+            let name = format!("new-{i}").into_bytes();
+            let to = format!("moved-{i}").into_bytes();
             rig.script.lose_next(2);
             let made = tree.create(dir, &name, &new(what.clone())).await.expect("create");
             let refused = tree.create(dir, &name, &new(what.clone())).await.expect_err("name exists");
@@ -365,7 +367,8 @@ mod tests {
                 tree.remove(dir, &to, false).await.expect("remove");
             }
             for mode in [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange] {
-                let (from, to) = ((dir, &name[..]), (dir, &to[..]));
+                let from = (dir, &name[..]);
+                let to = (dir, &to[..]);
                 if mode == RenameMode::Exchange {
                     tree.create(dir, to.1, &new(NewKind::File)).await.expect("create");
                 }
@@ -386,7 +389,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_retry_does_not_mistake_an_existing_file_for_its_own() {
         let rig = rig_with(seconds(4, 60));
-        let (tree, root) = (rig.origin.tree.clone().expect("a tree"), rig.origin.backend.root().await.expect("root"));
+        let tree = rig.origin.tree.clone().expect("a tree");
+        let root = rig.origin.backend.root().await.expect("root");
         let dir = &root.locator;
         let file = rig.file().await;
         tree.create(dir, b"mine", &new(NewKind::File)).await.expect("create");
@@ -415,20 +419,24 @@ mod tests {
     #[tokio::test]
     async fn in_doubt_calls_recognize_changes_of_a_previous_process() {
         let rig = rig_with(seconds(15, 60));
-        let (tree, root) = (rig.origin.tree.clone().expect("a tree"), rig.origin.backend.root().await.expect("root"));
-        let (doubt, dir) = (tree.in_doubt().expect("an in-doubt tree"), &root.locator);
+        let tree = rig.origin.tree.clone().expect("a tree");
+        let root = rig.origin.backend.root().await.expect("root");
+        let doubt = tree.in_doubt().expect("an in-doubt tree");
+        let dir = &root.locator;
         let file = rig.file().await;
         for (i, what) in
             [NewKind::File, NewKind::Directory, NewKind::Symlink("x".into()), NewKind::Fifo].into_iter().enumerate()
         {
-            let (name, to) = (format!("new-{i}").into_bytes(), format!("moved-{i}").into_bytes());
+            let name = format!("new-{i}").into_bytes();
+            let to = format!("moved-{i}").into_bytes();
             let wanted = new(what.clone());
             let made = tree.create(dir, &name, &wanted).await.expect("create");
             let found = doubt.create(dir, &name, &wanted).await.expect("made already");
             assert_eq!((found.attr.fileid, found.attr.mode), (made.attr.fileid, made.attr.mode));
             let refused = tree.create(dir, &name, &wanted).await.expect_err("a plain create should reject the name");
             assert!(refused.is(Kind::AlreadyExists), "{refused:?}");
-            let (from, onto) = ((dir, &name[..]), (dir, &to[..]));
+            let from = (dir, &name[..]);
+            let onto = (dir, &to[..]);
             for mode in [RenameMode::Replace, RenameMode::NoReplace] {
                 tree.rename(from, onto, mode).await.expect("rename");
                 let moved = doubt.rename(from, onto, mode).await.expect("moved already");
@@ -459,7 +467,8 @@ mod tests {
     #[tokio::test]
     async fn an_in_doubt_create_sets_the_missing_owner_and_mode() {
         let rig = rig_with(seconds(15, 60));
-        let (tree, root) = (rig.origin.tree.clone().expect("a tree"), rig.origin.backend.root().await.expect("root"));
+        let tree = rig.origin.tree.clone().expect("a tree");
+        let root = rig.origin.backend.root().await.expect("root");
         let doubt = tree.in_doubt().expect("an in-doubt tree");
         let shared = NewNode { kind: NewKind::Directory, mode: 0o2775, uid: 0, gid: 777 };
         let shared = tree.create(&root.locator, b"shared", &shared).await.expect("create");
@@ -503,7 +512,8 @@ mod tests {
     async fn an_unlinked_file_can_be_reopened_from_its_descriptor() {
         let rig = rig_with(seconds(15, 60));
         let tree = rig.origin.tree.clone().expect("a tree");
-        let (root, file) = (rig.origin.backend.root().await.expect("root"), rig.file().await);
+        let root = rig.origin.backend.root().await.expect("root");
+        let file = rig.file().await;
         let open = tree.open(&file.locator, true).await.expect("open");
         tree.remove(&root.locator, b"f", false).await.expect("remove");
         let fd = open.descriptor().expect("a descriptor").try_clone_to_owned().expect("dup");

@@ -114,7 +114,8 @@ impl Around for Faults {
 
     async fn around_stream(self: Arc<Self>, range: Range<u64>, mut open: impl Call<ByteStream>) -> Result<ByteStream> {
         self.before().await?;
-        let (pieces, len) = (open().await?, range.end.saturating_sub(range.start));
+        let pieces = open().await?;
+        let len = range.end.saturating_sub(range.start);
         let end = if self.happens(self.knobs.reset) {
             failure(Kind::Unavailable, "injected break of the stream")
         } else if self.happens(self.knobs.short) {

@@ -294,7 +294,8 @@ impl Backend for File {
     }
 
     async fn lookup(&self, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        let (dir, name) = (dir.clone(), name.to_vec());
+        let dir = dir.clone();
+        let name = name.to_vec();
         self.run(move |root| root.lookup(&dir, &name)).await
     }
 
@@ -316,13 +317,19 @@ impl Backend for File {
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
         let range = range.start..range.end.min(size_of(version)?);
         let fd = Arc::new({
-            let (locator, version) = (locator.clone(), version.clone());
+            let locator = locator.clone();
+            let version = version.clone();
             self.run(move |root| root.open_version(&locator, &version)).await?
         });
-        let (permits, locator, version) = (self.permits.clone(), locator.clone(), version.clone());
+        let permits = self.permits.clone();
+        let locator = locator.clone();
+        let version = version.clone();
         let starts = range.clone().step_by(CHUNK_BYTES as usize);
         let chunks = stream::iter(starts).map(move |at| {
-            let (fd, permits, locator, version) = (fd.clone(), permits.clone(), locator.clone(), version.clone());
+            let fd = fd.clone();
+            let permits = permits.clone();
+            let locator = locator.clone();
+            let version = version.clone();
             let chunk = at..(at + CHUNK_BYTES).min(range.end);
             async move { blocking(&permits, move || read_chunk(&fd, &locator, &version, chunk)).await }
         });

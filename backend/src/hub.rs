@@ -146,7 +146,8 @@ fn authority(url: &Url) -> &str {
 
 impl Hub {
     pub(crate) fn new(spec: &SourceSpec, keys: Option<&StaticKeys>, timeout: Duration) -> Result<Hub> {
-        let (pools, endpoint) = (Pools::new(spec), parse(&spec.endpoint)?);
+        let pools = Pools::new(spec);
+        let endpoint = parse(&spec.endpoint)?;
         let weight = |_: &Bytes, entries: &Arc<Vec<Entry>>| entries.len() as u32 + 1;
         Ok(Hub {
             spec: spec.clone(),
@@ -199,7 +200,8 @@ impl Hub {
     /// Follows redirects from `url`. Returns a successful response, and the URL that gave it. The
     /// response inherits the first [`LINKED_ETAG`] on the way.
     async fn get(&self, mut url: Url, range: Option<&Range<u64>>) -> Result<(Response<Incoming>, Url)> {
-        let (mut host, mut hash) = (self.home.clone(), None);
+        let mut host = self.home.clone();
+        let mut hash = None;
         for _ in 0..=REDIRECTS_MAX {
             host = self.pools.redirected(&host, url.scheme(), authority(&url))?;
             let mut response = self.send(&host, &url, range).await?;
@@ -218,7 +220,8 @@ impl Hub {
     }
 
     fn successful(&self, response: Response<Incoming>) -> Result<Response<Incoming>> {
-        let (SourceSpec { endpoint, bucket, .. }, status) = (&self.spec, response.status().as_u16());
+        let SourceSpec { endpoint, bucket, .. } = &self.spec;
+        let status = response.status().as_u16();
         let (kind, text) = match status {
             200 | 206 => return Ok(response),
             401 | 403 => (
@@ -236,7 +239,8 @@ impl Hub {
 
     /// Returns a JSON document, and the URL of its next page.
     async fn document<T: DeserializeOwned>(&self, url: &str) -> Result<(T, Option<String>)> {
-        let (response, mut body) = (self.get(parse(url)?, None).await?.0, Vec::new());
+        let response = self.get(parse(url)?, None).await?.0;
+        let mut body = Vec::new();
         let next = response.headers().get(LINK).and_then(|links| next_page(url, links.to_str().ok()?));
         let mut pieces = response.into_body().into_data_stream();
         while let Some(piece) = pieces.try_next().await.map_err(|e| self.broken(e))? {
@@ -274,8 +278,10 @@ impl Hub {
     }
 
     async fn fetch_entries(&self, dir: &Bytes) -> Result<Arc<Vec<Entry>>> {
-        let ((commit, path), time) = (split(dir)?, self.directory(dir).await?.attr.mtime);
-        let (mut entries, mut url) = (Vec::new(), Some(self.api(&format!("tree/{commit}{}", encoded(path)))));
+        let (commit, path) = split(dir)?;
+        let time = self.directory(dir).await?.attr.mtime;
+        let mut entries = Vec::new();
+        let mut url = Some(self.api(&format!("tree/{commit}{}", encoded(path))));
         while let Some(page) = url {
             let (items, next): (Vec<TreeItem>, _) = self.document(&page).await?;
             url = next.filter(|_| !items.is_empty());
@@ -305,7 +311,8 @@ impl Hub {
                 Err(_) => self.locations.invalidate(key).await,
             }
         }
-        let ((commit, path), spec) = (split(locator)?, &self.spec);
+        let (commit, path) = split(locator)?;
+        let spec = &self.spec;
         let url = parse(&format!("{}/{}/resolve/{commit}{}", spec.endpoint, spec.bucket, encoded(path)))?;
         let (response, location) = self.get(url.clone(), Some(range)).await?;
         // Other commits share what is cached under this version, so a peer's word is not enough.

@@ -50,7 +50,8 @@ pub struct Limits {
 impl Limits {
     /// Creates limits from `rates` and the source's `timeout` option.
     pub(crate) fn new(rates: Rates, timeout: Duration) -> Limits {
-        let (requests, bytes) = (RateLimit::new(rates.requests), RateLimit::new(rates.bytes));
+        let requests = RateLimit::new(rates.requests);
+        let bytes = RateLimit::new(rates.bytes);
         Limits { requests, bytes, timeout: timeout + timeout / 4 }
     }
 

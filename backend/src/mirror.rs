@@ -56,7 +56,8 @@ fn sum_of(name: &[u8], offset: u64, frame: &[u8]) -> [u8; SUM_BYTES as usize] {
 /// Returns what the copy `name` holds for the bytes of its file at `offset`. They must start at a
 /// segment, and end with one or with the file.
 pub fn seal(name: &[u8], offset: u64, pieces: &[Bytes]) -> Vec<Bytes> {
-    let (data, offsets) = (Bytes::from(pieces.concat()), (offset..).step_by(FRAME_BYTES as usize));
+    let data = Bytes::from(pieces.concat());
+    let offsets = (offset..).step_by(FRAME_BYTES as usize);
     let seal = |(frame, offset)| [data.slice_ref(frame), Bytes::copy_from_slice(&sum_of(name, offset, frame))];
     data.chunks(FRAME_BYTES as usize).zip(offsets).flat_map(seal).collect()
 }
@@ -64,7 +65,8 @@ pub fn seal(name: &[u8], offset: u64, pieces: &[Bytes]) -> Vec<Bytes> {
 /// Streams `range` of the file that `copy` stands for. Damage ends it with [`Kind::Corrupt`].
 async fn read_sealed(store: &DynBackend, copy: &Node, range: Range<u64>) -> Result<ByteStream> {
     let damaged = || Error::new(Kind::Corrupt, "a copy is damaged");
-    let (size, start) = (file_bytes(copy), range.start - range.start % FRAME_BYTES);
+    let size = file_bytes(copy);
+    let start = range.start - range.start % FRAME_BYTES;
     if range.is_empty() || range.end > size || copy_bytes(size) != copy.attr.size {
         return Err(damaged());
     }
@@ -72,7 +74,8 @@ async fn read_sealed(store: &DynBackend, copy: &Node, range: Range<u64>) -> Resu
     let pieces = store.read(&copy.locator, &copy.version, stored).await?;
     let name = copy.locator.slice(copy.locator.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)..);
     let frames = stream::try_unfold((pieces, BytesMut::new(), start), move |(mut pieces, mut buffer, offset)| {
-        let (name, range) = (name.clone(), range.clone());
+        let name = name.clone();
+        let range = range.clone();
         async move {
             if offset >= range.end {
                 // Reading to the end keeps the connection.

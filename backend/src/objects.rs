@@ -185,7 +185,8 @@ impl Metadata {
         attr.mtime = self.mtime.unwrap_or(attr.mtime);
         attr.atime = self.atime.or(attr.atime);
         attr.ctime = attr.ctime.max(attr.mtime.min(Time::now())).max(self.ctime.unwrap_or_default());
-        (attr.partial, attr.has_xattrs) = (false, self.other.contains_key(XATTR_KEY));
+        attr.partial = false;
+        attr.has_xattrs = self.other.contains_key(XATTR_KEY);
         node
     }
 

@@ -45,7 +45,8 @@ impl Payload {
     /// Returns the job that reads the next chunk, if that is local.
     pub(crate) fn next_read(&mut self) -> Option<impl FnOnce() -> io::Result<Bytes> + use<>> {
         let (read, left) = self.local.as_mut().filter(|(_, left)| !left.is_empty())?;
-        let (read, chunk) = (read.clone(), left.start..left.end.min(left.start + CHUNK_BYTES));
+        let read = read.clone();
+        let chunk = left.start..left.end.min(left.start + CHUNK_BYTES);
         left.start = chunk.end;
         Some(move || read(chunk))
     }

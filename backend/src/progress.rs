@@ -68,7 +68,8 @@ pub(crate) async fn while_sending<T>(
     call: impl Future<Output = T>,
 ) -> Option<T> {
     let mut call = pin!(call);
-    let (mut end, mut before) = (Instant::now() + patience, None);
+    let mut end = Instant::now() + patience;
+    let mut before = None;
     loop {
         if let Ok(answer) = timeout_at(end.min(Instant::now() + SAMPLE_EVERY), &mut call).await {
             return Some(answer);

@@ -167,7 +167,9 @@ impl Around for Policy {
         range: Range<u64>,
     ) -> Result<ByteStream> {
         let pieces = self.retry(Request::Read, self.deadline, || inner.read(locator, version, range.clone())).await?;
-        let (inner, locator, version) = (inner.clone(), locator.clone(), version.clone());
+        let inner = inner.clone();
+        let locator = locator.clone();
+        let version = version.clone();
         let stream = Resumable { inner, policy: self, locator, version, rest: range, pieces: Some(pieces) };
         Ok(stream::try_unfold(stream, Resumable::next).boxed())
     }
@@ -189,7 +191,8 @@ impl Resumable {
         if self.rest.is_empty() {
             return Ok(None);
         }
-        let (mut pulled, mut outage) = (self.pull().await, None);
+        let mut pulled = self.pull().await;
+        let mut outage = None;
         loop {
             let e = match pulled {
                 Ok(piece) => {

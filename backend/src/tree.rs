@@ -42,7 +42,8 @@ impl NewNode {
 
     /// Returns what is left to set on a node that was created with the attributes `made`.
     pub(crate) fn lacking(&self, made: &Attr, parent: &Attr, sets_owner: bool) -> Change {
-        let ((gid, mode), has_mode) = (self.group_and_mode(parent), !matches!(self.kind, NewKind::Symlink(_)));
+        let (gid, mode) = self.group_and_mode(parent);
+        let has_mode = !matches!(self.kind, NewKind::Symlink(_));
         let uid = (sets_owner && made.uid != Some(self.uid)).then_some(self.uid);
         let gid = (sets_owner && made.gid != Some(gid)).then_some(gid);
         // A change of owner clears the set-id bits.

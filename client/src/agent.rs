@@ -105,7 +105,8 @@ impl Agent {
             match self.master.next_order(&self.reporter).await {
                 Ok(order) if order.id == 0 => {}
                 Ok(order) => {
-                    let (agent, group) = (self.clone(), tasks.clone());
+                    let agent = self.clone();
+                    let group = tasks.clone();
                     tasks.spawn(async move {
                         agent.execute(order, &group).await;
                         drop(turn);

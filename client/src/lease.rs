@@ -493,7 +493,8 @@ impl LeaseTask {
     /// Forwards messages in both directions and sends renewals until the stream ends.
     async fn exchange(&mut self, current: SessionIncarnation, mut s: LeaderStream) -> StreamEnd {
         let every = current.lease.min(s.welcome.lease) / 3;
-        let (mut number, mut next) = (0, Instant::now());
+        let mut number = 0;
+        let mut next = Instant::now();
         loop {
             // After two unacknowledged renewals, assume that the leader has changed.
             let silent = s.last_ack + 2 * every;

@@ -82,7 +82,8 @@ impl RingWatch {
     }
 
     fn apply(&self, reply: &RingReply) {
-        let (old, changed) = (self.current(), ring_of(reply));
+        let old = self.current();
+        let changed = ring_of(reply);
         let kept = old.members().iter().filter(|member| reply.is_change && !reply.removed.contains(&member.id.0));
         // Of two members with one id, the first counts.
         let ring = Ring::new(changed.epoch(), changed.members().iter().chain(kept).cloned().collect());
@@ -120,7 +121,8 @@ pub fn member_of(w: &WorkerInfo) -> Member {
 async fn follow(watch: Arc<RingWatch>, master: MasterClient, warns: bool) {
     let mut in_outage = false;
     loop {
-        let (known, cluster) = (watch.current().epoch(), watch.cluster.load_full());
+        let known = watch.current().epoch();
+        let cluster = watch.cluster.load_full();
         match master.get_ring_changes(known, &cluster, POLL).await {
             Ok(reply) => {
                 if in_outage {
@@ -179,7 +181,8 @@ mod tests {
 
     #[test]
     fn a_change_is_applied_to_the_known_ring() {
-        let (w, live) = (RingWatch::fixed(Ring::default()), |id, mib| worker(id, WorkerState::WorkerLive, mib));
+        let w = RingWatch::fixed(Ring::default());
+        let live = |id, mib| worker(id, WorkerState::WorkerLive, mib);
         let after = |reply: RingReply| {
             w.apply(&reply);
             Vec::from_iter(w.current().members().iter().map(|m| format!("{}{}", m.id, m.weight))).concat()

@@ -67,7 +67,8 @@ impl SharedTiers {
         }
         let mut files = files.into_iter();
         if let Some((data, seals)) = files.next().zip(files.next()) {
-            let (terms, seals) = (Default::default(), Seals::open(&seals)?);
+            let terms = Default::default();
+            let seals = Seals::open(&seals)?;
             all.push(SharedTier { terms, data, seals, whole: files.next(), token: None });
         }
         Ok(SharedTiers(all))
@@ -86,7 +87,8 @@ impl SharedTiers {
         let (tier, file, at) = self.locate(location, &part)?;
         let first = part.start / GRANULE_BYTES;
         let wide = first * GRANULE_BYTES..part.end.next_multiple_of(GRANULE_BYTES).min(location.len);
-        let (start, sums) = (out.len(), &location.sums[first as usize..wide.end.div_ceil(GRANULE_BYTES) as usize]);
+        let start = out.len();
+        let sums = &location.sums[first as usize..wide.end.div_ceil(GRANULE_BYTES) as usize];
         let is_valid = tier.is_sealed(location)
             && copy(file, at + wide.start as u64, (wide.len(), tier.terms.may_block), out)
             && tier.is_unchanged(location)
@@ -249,7 +251,8 @@ mod tests {
                     std::thread::yield_now();
                 }
             });
-            let (mut tried, mut accepted) = (0, 0);
+            let mut tried = 0;
+            let mut accepted = 0;
             let end = std::time::Instant::now() + std::time::Duration::from_secs(2);
             while tried < 100_000 && std::time::Instant::now() < end {
                 let seal = seals.get(0).expect("slot");

@@ -199,7 +199,8 @@ impl Connection {
                 // Ignore errors, because a smaller buffer only causes extra wake-ups.
                 let _ = socket2::SockRef::from(&s).set_recv_buffer_size(UNIX_BUFFER_BYTES);
                 s.write_all(&greeting(me, true)?).await.context("send handshake to worker")?;
-                let ((r, w), files) = (s.into_split(), Descriptors::default());
+                let (r, w) = s.into_split();
+                let files = Descriptors::default();
                 Self::start(endpoint, UnixReader(r, files.clone()), WriteHalf::Unix(w), Peer::LOCAL, files).await
             }
         }

@@ -41,17 +41,22 @@ impl Tree for File {
     }
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
-        let (dir, name, new) = (dir.clone(), name.to_vec(), new.clone());
+        let dir = dir.clone();
+        let name = name.to_vec();
+        let new = new.clone();
         self.run(move |root| root.create(&dir, &name, &new)).await
     }
 
     async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
-        let (file, dir, name) = (file.clone(), dir.clone(), name.to_vec());
+        let file = file.clone();
+        let dir = dir.clone();
+        let name = name.to_vec();
         self.run(move |root| root.link(&file, &dir, &name)).await
     }
 
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
-        let (dir, name) = (dir.clone(), name.to_vec());
+        let dir = dir.clone();
+        let name = name.to_vec();
         self.run(move |root| {
             let locator = root.child(&dir, &name)?;
             let flags = if directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
@@ -61,12 +66,14 @@ impl Tree for File {
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
-        let (from, to) = ((from.0.clone(), from.1.to_vec()), (to.0.clone(), to.1.to_vec()));
+        let from = (from.0.clone(), from.1.to_vec());
+        let to = (to.0.clone(), to.1.to_vec());
         self.run(move |root| root.rename((&from.0, &from.1), (&to.0, &to.1), mode)).await
     }
 
     async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node> {
-        let (locator, change) = (locator.clone(), *change);
+        let locator = locator.clone();
+        let change = *change;
         self.run(move |root| {
             let fd = root.open(&locator, OFlags::PATH)?;
             let stat = apply(fd.as_fd(), &change, &locator)?;
@@ -76,7 +83,9 @@ impl Tree for File {
     }
 
     async fn set_xattr(&self, locator: &Bytes, name: &[u8], value: &[u8], flags: i32) -> Result<()> {
-        let (locator, name, value) = (locator.clone(), name.to_vec(), value.to_vec());
+        let locator = locator.clone();
+        let name = name.to_vec();
+        let value = value.to_vec();
         self.run(move |root| {
             let fd = root.open(&locator, OFlags::PATH)?;
             set_xattr(&fd, &name, &value, flags).map_err(|e| error(e, &locator))
@@ -85,7 +94,8 @@ impl Tree for File {
     }
 
     async fn remove_xattr(&self, locator: &Bytes, name: &[u8]) -> Result<()> {
-        let (locator, name) = (locator.clone(), name.to_vec());
+        let locator = locator.clone();
+        let name = name.to_vec();
         self.run(move |root| {
             let fd = root.open(&locator, OFlags::PATH)?;
             rustix::fs::removexattr(proc_path(fd.as_fd()), OsStr::from_bytes(&name)).map_err(|e| error(e, &locator))
@@ -113,7 +123,8 @@ impl Tree for File {
     }
 
     async fn hold(&self, locator: &Bytes, seen: &Attr, write: bool) -> Result<Arc<dyn OpenFile>> {
-        let (at, seen) = (locator.clone(), seen.clone());
+        let at = locator.clone();
+        let seen = seen.clone();
         let fd = self.run(move |root| root.hold(&at, &seen, write)).await?;
         Ok(Arc::new(LocalFile::new(fd, locator.clone(), self.permits.clone())))
     }
@@ -171,14 +182,17 @@ impl Root {
     }
 
     fn rename(&self, from: (&[u8], &[u8]), to: (&[u8], &[u8]), mode: RenameMode) -> Result<Node> {
-        let (source, target) = (self.child(from.0, from.1)?, self.child(to.0, to.1)?);
+        let source = self.child(from.0, from.1)?;
+        let target = self.child(to.0, to.1)?;
         let flags = match mode {
             RenameMode::Replace => RenameFlags::empty(),
             RenameMode::NoReplace => RenameFlags::NOREPLACE,
             RenameMode::Exchange => RenameFlags::EXCHANGE,
         };
-        let (from_dir, to_dir) = (self.dir(from.0)?, self.dir(to.0)?);
-        let (from, to) = (OsStr::from_bytes(from.1), OsStr::from_bytes(to.1));
+        let from_dir = self.dir(from.0)?;
+        let to_dir = self.dir(to.0)?;
+        let from = OsStr::from_bytes(from.1);
+        let to = OsStr::from_bytes(to.1);
         rustix::fs::renameat_with(from_dir, from, to_dir, to, flags)
             .map_err(|e| error(e, &source).with("to", show(&target)))?;
         self.node(&target)
@@ -267,7 +281,8 @@ pub(super) fn apply(fd: BorrowedFd<'_>, change: &Change, locator: &[u8]) -> Resu
         if change.uid == Some(u32::MAX) || change.gid == Some(u32::MAX) {
             return Err(Error::new(Kind::Invalid, format!("{} is not a valid user or group id", u32::MAX)));
         }
-        let (uid, gid) = (change.uid.map(Uid::from_raw), change.gid.map(Gid::from_raw));
+        let uid = change.uid.map(Uid::from_raw);
+        let gid = change.gid.map(Gid::from_raw);
         rustix::fs::chownat(fd, c"", uid, gid, AtFlags::EMPTY_PATH).map_err(fail)?;
     }
     if let Some(mode) = change.mode {
@@ -340,8 +355,9 @@ mod tests {
         std::os::unix::fs::symlink(outside.path().join("file"), dir.path().join("link")).expect("link");
         std::fs::write(dir.path().join("own"), "own").expect("file");
         let t = tree(dir.path());
-        let (root, dir_link, link) =
-            (t.root().await.expect("root").locator, locator(dir.path(), "door"), locator(dir.path(), "link"));
+        let root = t.root().await.expect("root").locator;
+        let dir_link = locator(dir.path(), "door");
+        let link = locator(dir.path(), "link");
         let through = locator(dir.path(), "door/file");
         let mode = Change { mode: Some(0o777), size: Some(0), ..Change::default() };
         for what in [NewKind::File, NewKind::Directory, NewKind::Fifo] {

@@ -59,7 +59,8 @@ impl LocalFile {
         &self,
         work: impl FnOnce(&OwnedFd, &Bytes) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (fd, locator) = (self.fd.clone(), self.locator.clone());
+        let fd = self.fd.clone();
+        let locator = self.locator.clone();
         blocking(&self.permits, move || work(&fd, &locator)).await
     }
 
@@ -134,7 +135,8 @@ impl OpenFile for LocalFile {
     }
 
     async fn set_xattr(&self, name: &[u8], value: &[u8]) -> Result<()> {
-        let (name, value) = (name.to_vec(), value.to_vec());
+        let name = name.to_vec();
+        let value = value.to_vec();
         self.run(move |fd, locator| set_xattr(fd, &name, &value, 0).map_err(|e| error(e, locator))).await
     }
 
@@ -166,7 +168,8 @@ impl OpenFile for LocalFile {
         };
         let source = source.fd.clone();
         let copy = move |fd: &OwnedFd, locator: &Bytes| {
-            let (mut at, mut to) = (from.start, offset);
+            let mut at = from.start;
+            let mut to = offset;
             let end = from.end.min(from.start.saturating_add(COPY_BYTES));
             while at < end {
                 let len = (end - at) as usize;

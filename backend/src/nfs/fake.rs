@@ -61,7 +61,8 @@ impl FakeServer {
     async fn start(answer: impl Fn(ReceivedCall) -> ScriptedReply + Send + Sync + 'static) -> FakeServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listen");
         let address = listener.local_addr().expect("address").to_string();
-        let (answer, connections) = (Arc::new(answer), Arc::new(AtomicU32::new(0)));
+        let answer = Arc::new(answer);
+        let connections = Arc::new(AtomicU32::new(0));
         let mut tasks = JoinSet::new();
         tasks.spawn({
             let connections = connections.clone();
@@ -237,7 +238,8 @@ async fn file_ids_differ_between_file_systems_but_not_between_mounts() {
             other => panic!("procedure {other}"),
         })
     });
-    let (server, mut ids) = (server.await, Vec::new());
+    let server = server.await;
+    let mut ids = Vec::new();
     for root in ["top", "inner"] {
         let nfs = server.client(&[]);
         *nfs.root.lock() = Some(root.into());
@@ -345,7 +347,8 @@ fn entry(r: Results, name: &[u8], cookie: u32, attributes: Option<fattr3>, handl
 async fn listings_hide_invalid_names_and_look_up_incomplete_entries() {
     let server = FakeServer::start(|mut call| match call.procedure {
         17 => {
-            let (a, h) = (Some(attributes(5, 1)), Some(&b"h"[..]));
+            let a = Some(attributes(5, 1));
+            let h = Some(&b"h"[..]);
             let mut r = Results::default().words(&[0, 0, 0xabcd, 0xef]);
             for (i, name) in [&b"."[..], b"..", b"a/b", b"nul\0", b"", &[b'x'; 256], b"good"].into_iter().enumerate() {
                 r = entry(r, name, i as u32 + 1, a.clone(), h);

@@ -290,9 +290,13 @@ impl Backend for Nfs {
             return Ok(stream::empty().boxed());
         }
         let unit = self.shared.io_sizes(locator).await?.read as u64;
-        let (shared, locator, version) = (self.shared.clone(), locator.clone(), version.clone());
+        let shared = self.shared.clone();
+        let locator = locator.clone();
+        let version = version.clone();
         let cuts = stream::iter(split_range(range, unit)).map(move |piece| {
-            let (shared, locator, version) = (shared.clone(), locator.clone(), version.clone());
+            let shared = shared.clone();
+            let locator = locator.clone();
+            let version = version.clone();
             async move { shared.read_piece(&locator, &version, piece).await }
         });
         Ok(cuts.buffered(READ_AHEAD).map_ok(|parts| stream::iter(parts.into_iter().map(Ok))).try_flatten().boxed())
@@ -371,7 +375,8 @@ impl NfsState {
     /// file system `fsid`. Mounts of different subdirectories thus agree on every file id.
     async fn find_top_file_system(&self, root: &Bytes, fsid: u64) -> Result<()> {
         let climb = || async {
-            let (mut at, mut fsid) = (root.clone(), fsid);
+            let mut at = root.clone();
+            let mut fsid = fsid;
             for _ in 0..DEPTH_MAX {
                 match self.of(&at).lookup(&at, b"..").await {
                     Ok(LookupReply { handle, attributes: Some(a) }) if handle != at => (at, fsid) = (handle, a.fsid),

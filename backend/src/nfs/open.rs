@@ -38,11 +38,13 @@ impl NfsFile {
     /// Writes `data`, which must fit in one WRITE. Returns the file's attributes if the server sent
     /// them, and the verifiers of what it has not made durable.
     async fn write_piece(&self, (mut offset, mut data): (u64, Bytes), stable: bool) -> Result<Written> {
-        let (mut attributes, mut verifiers) = (None, Vec::new());
+        let mut attributes = None;
+        let mut verifiers = Vec::new();
         while !data.is_empty() {
             let written = self.shared.of(&self.file).write(&self.file, offset, data.clone(), stable).await?;
             progress::report();
-            (offset, data) = (offset + written.count as u64, data.slice(written.count..));
+            offset = offset + written.count as u64;
+            data = data.slice(written.count..);
             verifiers.extend((!written.stable).then_some(written.verifier));
             attributes = written.attributes;
         }
@@ -97,7 +99,8 @@ impl OpenFile for NfsFile {
     }
 
     async fn write_durably(&self, writes: &[(u64, Bytes)]) -> Result<Node> {
-        let (unit, mut pieces) = (self.shared.io_sizes(&self.file).await?.write as u64, Vec::new());
+        let unit = self.shared.io_sizes(&self.file).await?.write as u64;
+        let mut pieces = Vec::new();
         for (offset, data) in writes {
             let too_large = || Error::new(Kind::TooLarge, "the write exceeds the maximum file size");
             let end = offset.checked_add(data.len() as u64).ok_or_else(too_large)?;

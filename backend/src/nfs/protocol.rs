@@ -106,7 +106,9 @@ pub(super) struct WriteReply {
 impl WriteReply {
     /// Decodes everything but the attributes, for a write of `sent` bytes.
     pub(super) fn decode(r: &mut Reader, sent: usize, must_be_stable: bool) -> Result<WriteReply> {
-        let (count, stable, verifier) = (r.u32()? as usize, r.u32()? != 0, r.array()?);
+        let count = r.u32()? as usize;
+        let stable = r.u32()? != 0;
+        let verifier = r.array()?;
         if count == 0 || count > sent {
             return Err(garbled(&format!("WRITE accepted {count} of {sent} bytes")));
         }

@@ -470,7 +470,8 @@ impl Records {
                 self.fill().await?;
             }
             let mark = u32::from_be_bytes([self.scratch[0], self.scratch[1], self.scratch[2], self.scratch[3]]);
-            let (last, len) = (mark >> 31 == 1, (mark & 0x7fff_ffff) as usize);
+            let last = mark >> 31 == 1;
+            let len = (mark & 0x7fff_ffff) as usize;
             if len > REPLY_BYTES_MAX - record.len() {
                 return Err(garbled(&format!("a record of {len} bytes, at most {REPLY_BYTES_MAX} are allowed")));
             }

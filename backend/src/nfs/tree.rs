@@ -45,7 +45,8 @@ impl Tree for Nfs {
 
     async fn create(&self, dir: &Bytes, name: &[u8], new: &NewNode) -> Result<Node> {
         check_name(name)?;
-        let (shared, nfs) = (&self.shared, self.shared.of(dir));
+        let shared = &self.shared;
+        let nfs = self.shared.of(dir);
         let mode = (!matches!(new.kind, NewKind::Symlink(_))).then_some(new.mode);
         let actor = Actor::current();
         let sets_owner = (actor.ids().uid, actor.ids().gid) != (new.uid, new.gid);
@@ -159,8 +160,8 @@ impl NfsState {
         let mode = stat.attr.mode.unwrap_or(0);
         acls.access = acls.access.map(|acl| acl.with_mode(mode));
         *(if name == acl::ACCESS { &mut acls.access } else { &mut acls.default }) = to;
-        let (access, is_dir) =
-            (acls.access.unwrap_or_else(|| Acl::of_mode(mode)), stat.attr.kind == FileKind::Directory);
+        let access = acls.access.unwrap_or_else(|| Acl::of_mode(mode));
+        let is_dir = stat.attr.kind == FileKind::Directory;
         nfs.set_acls(object, is_dir, &access, acls.default.as_ref()).await?;
         // NFS-Ganesha accepts lists that it does not keep. Over NFSv4, some versions of Linux's
         // server ignore the removal of a default ACL.

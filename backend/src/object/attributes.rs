@@ -75,7 +75,8 @@ fn key(node: &Node) -> ContentId {
 impl ObjectBackend {
     /// Fetches a node and its attributes with HEAD.
     pub(super) async fn node_with_attributes(&self, locator: &Bytes) -> Result<Node> {
-        let (asked, fetched) = (self.client.store_time(), self.fetch_attributes(locator).await);
+        let asked = self.client.store_time();
+        let fetched = self.fetch_attributes(locator).await;
         // A lookup in a directory often follows its `stat`, and needs the same marker.
         match fetched.as_ref().map_err(|e| e.kind()) {
             _ if !marker_of(locator).ends_with(b"/") => {}

@@ -81,11 +81,13 @@ pub(super) fn authorize(request: &mut Request<RequestBody>, keys: Option<&Static
         *source = header_value(&format!("{}?{token}", source.to_str().unwrap_or_default()))?;
     }
     let mut signed = Request::new(HttpRequestBody::empty());
-    (*signed.method_mut(), *signed.uri_mut()) = (request.method().clone(), request.uri().clone());
+    *signed.method_mut() = request.method().clone();
+    *signed.uri_mut() = request.uri().clone();
     std::mem::swap(signed.headers_mut(), request.headers_mut());
     AzureAuthorizer::new(&credential, id).try_authorize(&mut signed).map_err(invalid)?;
     let (signed, _) = signed.into_parts();
-    (*request.uri_mut(), *request.headers_mut()) = (signed.uri, signed.headers);
+    *request.uri_mut() = signed.uri;
+    *request.headers_mut() = signed.headers;
     Ok(())
 }
 
@@ -97,7 +99,8 @@ pub(super) async fn list(
     max: usize,
     token: &str,
 ) -> Result<ListResponse> {
-    let (max, delimiter) = (max.to_string(), if fold { &b"/"[..] } else { b"" });
+    let max = max.to_string();
+    let delimiter = if fold { &b"/"[..] } else { b"" };
     let mut query = vec![("restype", &b"container"[..]), ("comp", b"list"), ("maxresults", max.as_bytes())];
     query.extend([("prefix", prefix), ("delimiter", delimiter), ("marker", token.as_bytes())]);
     query.retain(|(_, value)| !value.is_empty());
@@ -134,9 +137,12 @@ pub(super) async fn folder_blob(client: &BucketClient, prefix: &[u8]) -> Result<
 }
 
 pub(super) fn parse_list(text: &str) -> Result<ListResponse> {
-    let (mut page, mut fields, mut is_list) = (ListResponse::default(), HashMap::new(), false);
+    let mut page = ListResponse::default();
+    let mut fields = HashMap::new();
+    let mut is_list = false;
     let version = |fields: &HashMap<String, String>| {
-        let (size, etag) = (fields.get("Content-Length")?.parse().ok()?, bare_etag(fields.get("Etag")?.as_bytes()));
+        let size = fields.get("Content-Length")?.parse().ok()?;
+        let etag = bare_etag(fields.get("Etag")?.as_bytes());
         let etag = if size == 0 && fields.contains_key(IS_FOLDER) { FOLDER } else { etag };
         let version = Version { size, mtime_secs: parse_date(fields.get("Last-Modified")?)?, etag: etag.into() };
         Version::decode(&version.encode()).is_ok().then_some(version)
@@ -318,7 +324,9 @@ impl Objects for Blobs {
         metadata: Option<&Metadata>,
         condition: &Condition,
     ) -> Result<Node> {
-        let (wanted, key, client) = (Version::decode(version)?, key_of(target)?, &self.0.client);
+        let wanted = Version::decode(version)?;
+        let key = key_of(target)?;
+        let client = &self.0.client;
         let (found, kept) = self.0.head_object(source).await.map_err(map_copy_error)?;
         if found.version != *version {
             return Err(map_copy_error(Error::new(Kind::Stale, "its ETag differs")));
@@ -336,8 +344,8 @@ impl Objects for Blobs {
         // A copy without any metadata would get that of its source.
         metadata.other.entry(crate::objects::MARK.into()).or_insert_with(new_mark);
         let url = format!("{}/{}/{}", client.about.endpoint, client.about.bucket, encode_path(key_of(source)?));
-        (call.headers, call.extra_timeout) =
-            (self.headers(target, &metadata, condition)?, copy_extra_timeout(wanted.size));
+        call.headers = self.headers(target, &metadata, condition)?;
+        call.extra_timeout = copy_extra_timeout(wanted.size);
         call.headers.push((HeaderName::from_static(COPY_SOURCE), header_value(&url)?));
         call.headers.push(if_match(HeaderName::from_static("x-ms-source-if-match"), &wanted.etag)?);
         let begun = self.0.client.change(&call).await.map_err(|e| match e.context("code") {

@@ -164,7 +164,8 @@ impl BucketClient {
         };
         check_bucket(&spec.bucket)?;
         let (scheme, service, path) = split_endpoint(&spec.endpoint);
-        let (pools, mut path) = (Pools::new(spec), Vec::from_iter(percent_decode_str(path)));
+        let pools = Pools::new(spec);
+        let mut path = Vec::from_iter(percent_decode_str(path));
         let host = if dialect == Dialect::Google {
             pools.host(scheme, service)?
         } else if dialect == Dialect::Azure || path_style(spec, scheme, service)? {
@@ -219,7 +220,8 @@ impl BucketClient {
     pub(crate) async fn send(&self, call: &StoreRequest<'_>) -> Result<Response<Incoming>> {
         let credentials = self.keys.credentials();
         let held = credentials.get().await?;
-        let (has_md5, skew) = (self.wants_md5.load(Relaxed), self.skew.load(Relaxed));
+        let has_md5 = self.wants_md5.load(Relaxed);
+        let skew = self.skew.load(Relaxed);
         let mut response = self.exchange(call, held.as_deref()).await?;
         let mut reason = None;
         if let Some(held) = held.as_deref()
@@ -291,7 +293,8 @@ impl BucketClient {
             match route.redirect(&self.pools, call.key, &answer)? {
                 // Unlike a signature, a token would let the other host act in our name.
                 Some(next) if held.is_some() && self.signer.is_none() && next.host.base != self.route.host.base => {
-                    let (endpoint, other) = (&self.about.endpoint, &next.host.base);
+                    let endpoint = &self.about.endpoint;
+                    let other = &next.host.base;
                     return Err(invalid(format!(
                         "{endpoint} redirects to {other}, which must not get its credentials: check endpoint="
                     )));
@@ -319,7 +322,8 @@ impl BucketClient {
         trace!(request = %call, "sending request to the store");
         let patience = self.timeout + call.extra_timeout;
         let Some(answer) = progress::while_sending(patience, delivered, route.host.request(request)).await else {
-            let (endpoint, ms) = (&self.about.endpoint, patience.as_millis());
+            let endpoint = &self.about.endpoint;
+            let ms = patience.as_millis();
             return Err(Error::new(Kind::Timeout, format!("{endpoint} did not answer within {ms} ms")));
         };
         let answer = answer.map_err(|e| {
@@ -358,7 +362,8 @@ impl BucketClient {
 
     /// Returns the payload hash to sign. The module documentation explains the policy.
     async fn payload(&self, body: &Payload) -> Result<Cow<'static, str>> {
-        let (size, is_exposed) = (body.bytes(), !self.has_tls && body.md5.is_none());
+        let size = body.bytes();
+        let is_exposed = !self.has_tls && body.md5.is_none();
         match self.dialect {
             Dialect::S3 if size == 0 => Ok(sign::EMPTY_SHA256.into()),
             Dialect::S3 if size > HASH_ALWAYS_BYTES && !self.hash_payload.unwrap_or(is_exposed) => {
@@ -387,7 +392,8 @@ impl BucketClient {
     pub(crate) async fn piece(&self, body: &mut Incoming) -> Result<Option<Bytes>> {
         loop {
             let frame = tokio::time::timeout(self.timeout, body.frame()).await.map_err(|_| {
-                let (endpoint, ms) = (&self.about.endpoint, self.timeout.as_millis());
+                let endpoint = &self.about.endpoint;
+                let ms = self.timeout.as_millis();
                 Error::new(Kind::Timeout, format!("{endpoint} sent nothing for {ms} ms in the middle of a response"))
             })?;
             match frame {

@@ -64,9 +64,11 @@ impl ObjectBackend {
             }
         }
         self.check(target, condition).await?;
-        let (key, extra_timeout) = (key_of(target)?, copy_extra_timeout(wanted.size));
+        let key = key_of(target)?;
+        let extra_timeout = copy_extra_timeout(wanted.size);
         let mut call = StoreRequest::new(Method::PUT, key);
-        (call.headers, call.extra_timeout) = (self.client.with_defaults(key, headers), extra_timeout);
+        call.headers = self.client.with_defaults(key, headers);
+        call.extra_timeout = extra_timeout;
         // The HEAD above misses a writer that comes while the copy is in flight.
         let is_guarded = *condition == Condition::Absent && !self.rejects_copy_condition.load(Relaxed);
         if is_guarded {

@@ -56,7 +56,8 @@ impl ObjectBackend {
     /// empty must still have that ETag.
     pub(super) async fn delete_objects(&self, locators: &[Bytes], etags: &[Vec<u8>]) -> Result<Vec<(usize, Error)>> {
         let mut failed = Vec::new();
-        let (mut batched, mut single) = (Vec::new(), Vec::<(usize, &[u8])>::new());
+        let mut batched = Vec::new();
+        let mut single = Vec::<(usize, &[u8])>::new();
         for (i, locator) in locators.iter().enumerate() {
             match key_of(locator) {
                 Ok(key) => if is_xml_safe(key) { &mut batched } else { &mut single }.push((i, key)),

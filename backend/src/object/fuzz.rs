@@ -45,7 +45,8 @@ fn fuzz_bucket_documents() {
         }
         listings().for_each(|listing| _ = subtree::page(b"d/", listing, true));
         _ = history::search(&text, b"d/a", &Version { size: 12, mtime_secs: 1_767_225_601, etag: b"a".into() });
-        let (mut uploads, mut deleted) = (UploadsPage::default(), DeleteResultParser::default());
+        let mut uploads = UploadsPage::default();
+        let mut deleted = DeleteResultParser::default();
         _ = list::each_element(&text, |element| {
             if let list::Element::End(path, value) = element {
                 uploads.end(path, value.into());

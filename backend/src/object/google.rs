@@ -38,7 +38,8 @@ struct Resource {
 
 impl Resource {
     fn version(&self) -> Option<Version> {
-        let (etag, time) = (self.generation.parse::<u64>().ok()?.to_string(), self.updated.parse::<Timestamp>().ok()?);
+        let etag = self.generation.parse::<u64>().ok()?.to_string();
+        let time = self.updated.parse::<Timestamp>().ok()?;
         Some(Version {
             size: self.size.parse().ok()?,
             mtime_secs: time.as_second().clamp(0, u32::MAX.into()),
@@ -70,7 +71,8 @@ pub(super) async fn list(
     max: usize,
     token: &str,
 ) -> Result<ListResponse> {
-    let (max, fields) = (max.to_string(), b"nextPageToken,prefixes,items(name,size,generation,updated)");
+    let max = max.to_string();
+    let fields = b"nextPageToken,prefixes,items(name,size,generation,updated)";
     let delimiter = if fold { &b"/"[..] } else { b"" };
     let mut query = vec![
         ("maxResults", max.as_bytes()),

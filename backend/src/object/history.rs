@@ -36,7 +36,9 @@ type Markers = [Vec<u8>; 2];
 /// Searches a page of ListObjectVersions for the id of one version of `key`. Also returns the next
 /// page, if that can have more versions of the key.
 pub(super) fn search(text: &str, key: &[u8], wanted: &Version) -> Result<(Option<String>, Option<Markers>)> {
-    let (mut top, mut fields, mut versions) = (HashMap::new(), HashMap::new(), Vec::new());
+    let mut top = HashMap::new();
+    let mut fields = HashMap::new();
+    let mut versions = Vec::new();
     each_element(text, |element| {
         match element {
             Element::End([_, _, name], value) => _ = fields.insert(name.clone(), value.to_string()),
@@ -79,7 +81,8 @@ impl ObjectBackend {
     /// Returns the store's id for a replaced version, if `old_versions` is set and the store has
     /// it.
     pub(super) async fn find_in_history(&self, locator: &Bytes, version: &Bytes) -> Result<Option<String>> {
-        let (key, wanted) = (key_of(locator)?, Version::decode(version)?);
+        let key = key_of(locator)?;
+        let wanted = Version::decode(version)?;
         let Some(ids) = self.history.as_ref().filter(|_| !wanted.etag.is_empty()) else { return Ok(None) };
         let mut after = None::<Markers>;
         loop {

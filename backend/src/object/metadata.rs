@@ -112,7 +112,8 @@ pub(crate) fn headers(dialect: Dialect, m: &Metadata) -> Result<Vec<(HeaderName,
 pub(crate) fn in_content_type(dialect: Dialect, m: &Metadata) -> Result<Option<HeaderValue>> {
     let is_token = |text: &&str| text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._%".contains(&b));
     let parameter = |(name, value): &(HeaderName, HeaderValue)| {
-        let (name, value) = (name.as_str().strip_prefix(prefix(dialect))?, value.to_str().ok().filter(is_token)?);
+        let name = name.as_str().strip_prefix(prefix(dialect))?;
+        let value = value.to_str().ok().filter(is_token)?;
         Some(format!("{PARAMETER}{name}={value}"))
     };
     let parameters: String = headers(dialect, m)?.iter().filter_map(parameter).collect();

@@ -352,7 +352,8 @@ impl ObjectBackend {
     }
 
     async fn list_like_s3(&self, prefix: &[u8], fold: bool, max: usize, token: &str) -> Result<ListResponse> {
-        let (max, marker) = (max.to_string(), list::marker_in(token));
+        let max = max.to_string();
+        let marker = list::marker_in(token);
         let mut query: Vec<(&'static str, &[u8])> = vec![("encoding-type", b"url"), ("max-keys", max.as_bytes())];
         if !prefix.is_empty() {
             query.push(("prefix", prefix));

@@ -43,7 +43,9 @@ impl ObjectBackend {
     /// Lists keys that start with `prefix`. An ordinary store needs one request, for `max` keys. If
     /// `fold` is set, keys are grouped into common prefixes at the next `/`, and are in byte order.
     pub(super) async fn list_keys(&self, prefix: &[u8], fold: bool, max: usize, token: &str) -> Result<ListResponse> {
-        let (mut all, mut token, mut size) = (ListResponse::default(), token.to_string(), max);
+        let mut all = ListResponse::default();
+        let mut token = token.to_string();
+        let mut size = max;
         for requests in 1.. {
             let page = match self.client.dialect {
                 Dialect::S3 | Dialect::Oss => self.list_like_s3(prefix, fold, size, &token).await?,
@@ -54,7 +56,8 @@ impl ObjectBackend {
             all.prefixes.extend(page.prefixes);
             all.unusable.extend(page.unusable);
             all.next = page.next;
-            let (is_long, is_shuffled) = (all.len() >= max.min(PROOF_KEYS), fold && !all.is_sorted());
+            let is_long = all.len() >= max.min(PROOF_KEYS);
+            let is_shuffled = fold && !all.is_sorted();
             let Some(next) = all.next.as_ref().filter(|_| !is_long || is_shuffled) else { break };
             if *next == token {
                 return Err(Error::new(Kind::Corrupt, "the server's listing does not advance"));

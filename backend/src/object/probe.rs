@@ -126,8 +126,10 @@ impl ObjectBackend {
     /// A mount's first change waits for the probe, so requests that cannot disturb each other are
     /// sent together.
     async fn try_conditions(&self, [locator, removed]: [&Bytes; 2], uploads: &mut Vec<UploadId>) -> Result<Conditions> {
-        let (body, metadata) = ([Bytes::from_static(BODY)], Metadata::default());
-        let (is_s3, other) = (self.client.dialect == Dialect::S3, Condition::Version(Bytes::new()));
+        let body = [Bytes::from_static(BODY)];
+        let metadata = Metadata::default();
+        let is_s3 = self.client.dialect == Dialect::S3;
+        let other = Condition::Version(Bytes::new());
         let put = |headers: Headers| {
             let body = &body;
             resent(move || self.client.put_raw(locator, headers.clone(), body))
@@ -135,7 +137,8 @@ impl ObjectBackend {
         let begin = |_| resent(|| self.begin_upload(locator, &metadata));
         let (first, begun) = join!(put(Vec::new()), join_all((0..2 + usize::from(is_s3)).map(begin)));
         uploads.extend(begun.iter().flatten().cloned());
-        let (first, ids) = (first?, begun.into_iter().collect::<Result<Vec<_>>>()?);
+        let first = first?;
+        let ids = begun.into_iter().collect::<Result<Vec<_>>>()?;
         let known: Headers = first.get(header::ETAG).map(|etag| (header::IF_MATCH, etag.clone())).into_iter().collect();
         // A store that also rejects the correct ETag does not support the precondition.
         let accepts_known = async { Ok::<_, Error>(is_s3 && !refuses(put(known.clone()).await, &other)?) };
@@ -145,10 +148,14 @@ impl ObjectBackend {
         let parts =
             try_join_all(ids[1..].iter().map(|id| resent(|| self.upload_part(locator, id, 1, body.to_vec().into()))));
         let (accepts_known, copied, parts) = join!(accepts_known, copied, parts);
-        let (accepts_known, source, parts) = (accepts_known?, refuses(copied, &other)?, parts?);
+        let accepts_known = accepts_known?;
+        let source = refuses(copied, &other)?;
+        let parts = parts?;
 
         let enforces = |n: usize, header: (HeaderName, HeaderValue), condition: Condition| {
-            let (id, parts, put) = (&ids[n + 1], &parts[n..=n], &put);
+            let id = &ids[n + 1];
+            let parts = &parts[n..=n];
+            let put = &put;
             async move {
                 let completed = resent(|| self.complete_raw(locator, id, parts, vec![header.clone()]));
                 let (written, completed) = join!(put(vec![header.clone()]), completed);
@@ -173,7 +180,8 @@ impl ObjectBackend {
     }
 
     async fn try_append(&self, locator: &Bytes) -> Result<bool> {
-        let (metadata, length) = (Metadata::default(), BODY.len() as u64);
+        let metadata = Metadata::default();
+        let length = BODY.len() as u64;
         let append = |at| {
             let metadata = &metadata;
             resent(move || self.append_object(locator, at, vec![Bytes::from_static(BODY)], metadata))
@@ -182,7 +190,8 @@ impl ObjectBackend {
         append(0).await?;
         append(length).await?;
         let (again, found) = join!(append(length), resent(|| self.head_object(locator)));
-        let (node, copy) = (found?.0, Bytes::from([&locator[..], b"-copy"].concat()));
+        let node = found?.0;
+        let copy = Bytes::from([&locator[..], b"-copy"].concat());
         // Renames need a copy, and some versions of OSS refuse it for an appendable object.
         let headers = self.source_headers(locator, &Version::decode(&node.version)?)?;
         let call = StoreRequest { headers, ..StoreRequest::new(http::Method::PUT, &copy) };

@@ -134,7 +134,8 @@ impl ObjectBackend {
         condition: &Condition,
     ) -> Result<Node> {
         let key = key_of(locator)?;
-        let (headers, tags) = (self.client.metadata_headers(locator, m)?, self.client.tags(key, m).await?);
+        let headers = self.client.metadata_headers(locator, m)?;
+        let tags = self.client.tags(key, m).await?;
         let put = |more: Headers| self.put_tagged(key, [headers.clone(), more].concat(), tags.clone(), &body);
         let answer = self.conditionally(locator, condition, put).await;
         let answer = answer.map_err(|e| map_condition_error(e, condition))?;

@@ -28,7 +28,8 @@ impl ObjectBackend {
         condition: &Condition,
     ) -> Result<()> {
         let is_dir = matches!(parse_locator(source), ParsedLocator::Directory(_));
-        let (source, target) = (key_of(source)?, key_of(target)?);
+        let source = key_of(source)?;
+        let target = key_of(target)?;
         let unsupported = || Error::new(Kind::Unsupported, "the store cannot make this rename itself");
         match self.conditions().await?.rename {
             NativeRename::Objects if !is_dir => {
@@ -68,7 +69,8 @@ impl ObjectBackend {
     /// Fails only if the store cannot be reached.
     pub(super) async fn probe_rename(&self, scratch: &[u8]) -> Result<NativeRename> {
         // The space shows whether the store decodes the source's name. On OSS, the directory moves.
-        let (from, to) = ([scratch, b" from"].concat(), [scratch, b" to"].concat());
+        let from = [scratch, b" from"].concat();
+        let to = [scratch, b" to"].concat();
         let below: &[u8] = self.client.dialect.pick(b"", b"/object");
         let mut keys = vec![[&from, below].concat(), [&to, below].concat()];
         let moved = self.try_rename((&from, &to), (&keys[0], &keys[1])).await;

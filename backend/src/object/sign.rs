@@ -211,12 +211,15 @@ struct V4Key {
 impl V4Key {
     fn derive(scheme: &V4Scheme, region: &str, keys: &StaticKeys, secs: u64) -> V4Key {
         let time = Timestamp::from_second(i64::try_from(secs).unwrap_or(0)).unwrap_or_default();
-        let (timestamp, date) = (time.format_iso8601(), time.format_date());
+        let timestamp = time.format_iso8601();
+        let date = time.format_date();
         let steps = [&date, region, scheme.service, scheme.terminator];
         let key_of = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
         let secret = key_of([scheme.secret_prefix, keys.secret.expose()].concat().as_bytes());
         let key = steps.iter().fold(secret, |key, step| key_of(hmac::sign(&key, step.as_bytes()).as_ref()));
-        let (algorithm, scope, mut mac) = (scheme.algorithm, steps.join("/"), hmac::Context::with_key(&key));
+        let algorithm = scheme.algorithm;
+        let scope = steps.join("/");
+        let mut mac = hmac::Context::with_key(&key);
         mac.update(format!("{algorithm}\n{timestamp}\n{scope}\n").as_bytes());
         let credential = format!("{algorithm} Credential={}/{scope}", keys.id);
         V4Key { keys: keys.clone(), secs, timestamp, credential, mac }
@@ -236,7 +239,8 @@ fn sign_s3(key: &V4Key, t: &Target<'_>, headers: &mut HeaderMap) -> Result<()> {
     let mut lines = header_lines(&signed);
     // AWS collapses consecutive spaces before signing, but OSS does not.
     lines.dedup_by(|a, b| (*a, *b) == (b' ', b' '));
-    let (names, query) = (Vec::from_iter(signed.iter().map(|(name, _)| *name)).join(";"), query(t.query, true));
+    let names = Vec::from_iter(signed.iter().map(|(name, _)| *name)).join(";");
+    let query = query(t.query, true);
     let [method, path, query, payload] = [t.method, t.path, &query, t.payload].map(str::as_bytes);
     let signature = key.sign(&[method, path, query, &lines, names.as_bytes(), payload]);
     authorize(headers, &[&key.credential, ", SignedHeaders=", &names, ", Signature=", &signature].concat())
@@ -246,7 +250,8 @@ fn sign_oss_v4(key: &V4Key, t: &Target<'_>, headers: &mut HeaderMap) -> Result<(
     OSS_V4.add_headers(key, UNSIGNED, headers)?;
     let lines =
         header_lines(&signed_headers(headers, |name| name.starts_with("x-oss-") || is_about_content(name), None));
-    let (path, query) = (encode_path(&t.resource()), query(t.query, false));
+    let path = encode_path(&t.resource());
+    let query = query(t.query, false);
     let [method, path, query, payload] = [t.method, &path, &query, UNSIGNED].map(str::as_bytes);
     // The empty line is the list of additional signed headers.
     let signature = key.sign(&[method, path, query, &lines, b"", payload]);

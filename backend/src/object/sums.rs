@@ -48,7 +48,8 @@ fn named(headers: &HeaderMap, has_parts: bool) -> Option<Verifier> {
 impl ObjectBackend {
     /// Describes an object, or one of its parts.
     async fn head_with_sums(&self, key: &[u8], part: Option<u32>) -> Result<HeaderMap> {
-        let (mut call, part) = (StoreRequest::new(Method::HEAD, key), part.map(|number| number.to_string()));
+        let mut call = StoreRequest::new(Method::HEAD, key);
+        let part = part.map(|number| number.to_string());
         let query = Vec::from_iter(part.iter().map(|number| ("partNumber", number.as_bytes())));
         call.query = &query;
         match self.client.dialect {

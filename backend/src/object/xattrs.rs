@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn the_format_is_that_of_s3fs_and_the_limit_holds() {
-        let (mut m, one) = (Metadata::default(), [(Bytes::from("user.a"), Bytes::from("web"))]);
+        let mut m = Metadata::default();
+        let one = [(Bytes::from("user.a"), Bytes::from("web"))];
         m.set_xattrs(&one, 2048).expect("room");
         assert_eq!(m.other[XATTR_KEY], "%7B%22user.a%22%3A%22d2Vi%22%7D");
         let refused = m.set_xattrs(&[("user.b".into(), vec![0; 1500].into())], 2048);

@@ -295,7 +295,8 @@ impl Objects for Retry {
     async fn rename(&self, source: (&Bytes, &Bytes), target: &Bytes, condition: &Condition) -> Result<()> {
         let done = || async {
             if !source.1.is_empty() {
-                let (old, new) = (self.head_if_exists(source.0).await?, self.head_if_exists(target).await?);
+                let old = self.head_if_exists(source.0).await?;
+                let new = self.head_if_exists(target).await?;
                 let [old, new] = [old, new].map(|found| found.is_some_and(|(node, _)| node.version == source.1));
                 return Ok((new && !old).then_some(()));
             }

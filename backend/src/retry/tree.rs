@@ -86,7 +86,8 @@ impl RetryTree {
     /// Returns `node` if it looks like the result of creating `new` in `dir`, after setting any
     /// attributes that it still lacks.
     async fn adopt_created(&self, node: Node, dir: &Bytes, new: &NewNode) -> Result<Option<Node>> {
-        let (parent, attr) = (self.backend.getattr(dir).await?.attr, &node.attr);
+        let parent = self.backend.getattr(dir).await?.attr;
+        let attr = &node.attr;
         let has_mode = !matches!(new.kind, NewKind::Symlink(_));
         let is_squashed = attr.uid == Some(NOBODY) && self.backend.capabilities().checks_users;
         let is_owned = attr.uid == Some(new.uid) || is_squashed || self.starts_in_doubt && attr.uid == Some(ROOT);
@@ -175,7 +176,8 @@ impl Tree for RetryTree {
             if !e.is(Kind::AlreadyExists) {
                 return Err(e);
             }
-            let (node, file) = (self.backend.lookup(dir, name).await?, self.backend.getattr(file).await?);
+            let node = self.backend.lookup(dir, name).await?;
+            let file = self.backend.getattr(file).await?;
             if node.attr.fileid == file.attr.fileid { Ok(node) } else { Err(e) }
         };
         self.retry_verified(Request::Link, || self.inner.link(file, dir, name), verify).await

@@ -68,7 +68,8 @@ impl WindowSlot<'_> {
     pub(super) fn failed(&self) {
         self.window.state.send_modify(|state| {
             if self.cuts.load(Relaxed) == state.cuts {
-                (state.limit, state.cuts) = (LEAST.max(state.limit / 2.0), state.cuts + 1);
+                state.limit = LEAST.max(state.limit / 2.0);
+                state.cuts = state.cuts + 1;
             }
             self.cuts.store(state.cuts, Relaxed);
         });
@@ -81,7 +82,8 @@ impl Drop for WindowSlot<'_> {
             state.in_flight -= 1;
             // The next checkpoint must not pay for an outage that has long ended.
             if state.in_flight == 0 && self.window.queue.try_lock().is_ok() && state.limit < START {
-                (state.limit, state.cuts) = (START.min(2.0 * state.limit), 0);
+                state.limit = START.min(2.0 * state.limit);
+                state.cuts = 0;
             }
         });
     }

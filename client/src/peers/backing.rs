@@ -25,7 +25,8 @@ impl Peers {
     /// not answer promptly.
     pub async fn local_backing(&self, file: &FileRef, action: Action) -> Result<(Backing, Option<OwnedFd>)> {
         let worker = self.inner.host_worker().ok_or_else(|| no_worker(None))?;
-        let (request, deadline) = (manage_request(file, action), Instant::now() + OPEN_TIMEOUT);
+        let request = manage_request(file, action);
+        let deadline = Instant::now() + OPEN_TIMEOUT;
         let ask = async {
             let (_conn, mut replies) = self.inner.send(&worker, &request, deadline, 0, &mut false).await?;
             match replies.next().await?.message {

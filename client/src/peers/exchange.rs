@@ -67,8 +67,12 @@ impl Exchange {
     /// # Errors
     /// Fails if the worker is unreachable, or if the request is not on its way within `limit`.
     pub async fn borrow(&self, member: &Member, request: data::Borrow, size: u64, limit: Duration) -> Result<Loan<'_>> {
-        let (remote, next, bytes) = (self.remote(member), request.first, request.count * SEGMENT_BYTES);
-        let (message, deadline, mut fresh) = (request.into(), Instant::now() + self.0.options.deadline, false);
+        let remote = self.remote(member);
+        let next = request.first;
+        let bytes = request.count * SEGMENT_BYTES;
+        let message = request.into();
+        let deadline = Instant::now() + self.0.options.deadline;
+        let mut fresh = false;
         let sent = timeout(limit, self.0.send(&remote, &message, deadline, bytes as usize, &mut fresh)).await;
         let (conn, replies) = sent.map_err(|_| slow())??;
         Ok(Loan { peers: &self.0, remote, conn, replies, size, next })

@@ -51,7 +51,8 @@ impl PeersState {
     }
 
     async fn lags(&self, remote: &Arc<Remote>) -> bool {
-        let (connections, after) = (remote.connections(), self.options.hedge_after);
+        let connections = remote.connections();
+        let after = self.options.hedge_after;
         let longest = connections.iter().filter_map(|conn| conn.receiving_for()).max().unwrap_or_default();
         let is_slow = |usual: Duration| longest > TRANSFER_FACTOR * usual.max(after);
         if longest > after && self.pool.median_of_others(remote, Connection::payload_time).is_some_and(is_slow) {

@@ -127,7 +127,8 @@ impl LocationCache {
     ) -> Option<DirectRead<T>> {
         let find = |index: u32| {
             let start = index as u64 * SEGMENT_BYTES as u64;
-            let (from, to) = (range.start.max(start), range.end.min(start + SEGMENT_BYTES as u64));
+            let from = range.start.max(start);
+            let to = range.end.min(start + SEGMENT_BYTES as u64);
             Some((self.known.read().get(&(content, index))?.clone(), (from - start) as usize..(to - start) as usize))
         };
         let parts: Vec<_> = segments(range.clone()).map(find).collect::<Option<_>>()?;

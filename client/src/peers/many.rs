@@ -47,7 +47,8 @@ impl ManyStream {
         host: Option<Arc<Remote>>,
     ) -> Self {
         let via = if host.is_some() { data::Via::CopyIfRepeated } else { data::Via::Owner };
-        let (mut filling, mut full) = (HashMap::new(), Vec::new());
+        let mut filling = HashMap::new();
+        let mut full = Vec::new();
         let mut unsent = Batch::new(&peers, None, flags);
         for (at, item) in items.into_iter().enumerate() {
             let owner = match check_range(&item.file, &item.range) {
@@ -61,7 +62,8 @@ impl ManyStream {
                 continue;
             };
             let read = data::Read { via: via.into(), ..wire_read(&item.file, &item.range, flags) };
-            let (meta, new) = (read.encoded_len() + 8, || Batch::new(&peers, Some(remote.clone()), flags));
+            let meta = read.encoded_len() + 8;
+            let new = || Batch::new(&peers, Some(remote.clone()), flags);
             let batch = filling.entry(Arc::as_ptr(&remote)).or_insert_with(new);
             if batch.reads.len() == ITEMS_MAX || batch.meta + meta > META_BYTES_MAX as usize {
                 full.push(std::mem::replace(batch, new()));

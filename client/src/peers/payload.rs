@@ -145,7 +145,8 @@ impl SharedRun {
     /// Yields each segment that overlaps the range, with the part of it that is in the range.
     fn parts(&self) -> impl Iterator<Item = (&Location, Range<u32>)> {
         self.segments.iter().zip((0..).step_by(SEGMENT)).filter_map(|(location, start)| {
-            let (from, to) = (self.range.start.max(start), self.range.end.min(start + SEGMENT));
+            let from = self.range.start.max(start);
+            let to = self.range.end.min(start + SEGMENT);
             (from < to).then(|| (location, (from - start) as u32..(to - start) as u32))
         })
     }
@@ -157,7 +158,8 @@ impl SharedRun {
     fn copy(&self) -> Option<Bytes> {
         let memory = self.memory()?;
         // The copy starts at a checksum boundary, which may be `skipped` bytes before the range.
-        let (mut out, mut skipped) = (Vec::with_capacity(self.range.len()), None);
+        let mut out = Vec::with_capacity(self.range.len());
+        let mut skipped = None;
         for (location, part) in self.parts() {
             skipped.get_or_insert(memory.read(location, part, &mut out).ok()??);
         }

@@ -85,7 +85,8 @@ impl Peers {
     }
 
     fn by_owner<'a>(&self, items: &'a [PrefetchItem]) -> impl Iterator<Item = Batch<'a>> + use<'a> {
-        let (ring, mut batches) = (self.inner.ring.current(), BTreeMap::new());
+        let ring = self.inner.ring.current();
+        let mut batches = BTreeMap::new();
         for (index, item) in items.iter().enumerate() {
             let key = RingKey::block(item.file.content, item.offset);
             let Some(owner) = placement::first_owner(&ring, key) else { continue };

@@ -63,7 +63,10 @@ struct ReadAttempt {
 impl ReadStream {
     pub(super) fn new(peers: Arc<PeersState>, file: FileRef, range: Range<u64>, flags: ReadFlags) -> Self {
         let deadline = Instant::now() + peers.options.deadline;
-        let (evicted, route, current, last_error) = (None, None, None, None);
+        let evicted = None;
+        let route = None;
+        let current = None;
+        let last_error = None;
         ReadStream { peers, file, left: range, flags, evicted, deadline, route, current, last_error, failed_at: None }
     }
 
@@ -160,7 +163,8 @@ impl ReadStream {
         let (frame, other) = this.peers.hedged(&attempt.remote, first, second).await?;
         if let Some(other) = other {
             // The first worker stays as the fallback, in case it is not avoided.
-            let (first, route) = (std::mem::replace(attempt, other), self.route.get_or_insert_default());
+            let first = std::mem::replace(attempt, other);
+            let route = self.route.get_or_insert_default();
             route.pop_front();
             route.push_back((first.remote, first.via));
             self.failed_at = Some(Instant::now());
@@ -174,7 +178,8 @@ impl ReadStream {
 
     /// Tries a copy next, because `owner` has had so many other `readers`.
     fn spread(&mut self, owner: Arc<Remote>, readers: u32) {
-        let (relay, route) = (self.peers.relay(self.key(), readers), self.route.get_or_insert_default());
+        let relay = self.peers.relay(self.key(), readers);
+        let route = self.route.get_or_insert_default();
         route.push_front((owner, Via::Owner));
         relay.into_iter().for_each(|relay| route.push_front((relay, Via::Copy)));
     }

@@ -42,7 +42,9 @@ impl Peers {
             return self.request_fill(file, range, false).await;
         }
         check_range(file, &range)?;
-        let (mut filled, mut pauses, mut failing_since) = (0, COPY_PAUSES, None);
+        let mut filled = 0;
+        let mut pauses = COPY_PAUSES;
+        let mut failing_since = None;
         loop {
             let Err(e) = self.fill_holders(file, &range, replicas, &mut filled).await else { return Ok(filled) };
             let is_late = failing_since.get_or_insert_with(Instant::now).elapsed() > self.inner.options.deadline;
@@ -70,7 +72,8 @@ impl Peers {
         *filled += filled_by(frames.context(format!("load into worker {}", owner.id))?)?;
         let message = &data::Read { via: data::Via::Copy.into(), ..read }.into();
         let copies = Vec::from_iter(others.iter().map(|member| {
-            let (remote, what) = (self.inner.pool.remote(&ring, member), format!("copy to worker {}", member.id));
+            let remote = self.inner.pool.remote(&ring, member);
+            let what = format!("copy to worker {}", member.id);
             async move { self.inner.request_one(&remote, message, 0).await.map(drop).context(what) }
         }));
         stream::iter(copies).buffer_unordered(COPIES_AT_ONCE).try_collect().await

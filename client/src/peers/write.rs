@@ -52,12 +52,15 @@ impl Peers {
             *end += part.bytes;
             Some(*end)
         });
-        let (ends, read) = (&Vec::from_iter(ends), &read);
+        let ends = &Vec::from_iter(ends);
+        let read = &read;
         let offer = |index| async move {
             let range = segment_range(file.size, index);
             let data = read(range.clone()).await?;
-            let (segment, sums) = (Some(wire_read(file, &range, ReadFlags::default())), granule_sums(&data));
-            let (bytes, secret) = (data.len(), Bytes::copy_from_slice(secret));
+            let segment = Some(wire_read(file, &range, ReadFlags::default()));
+            let sums = granule_sums(&data);
+            let bytes = data.len();
+            let secret = Bytes::copy_from_slice(secret);
             let parts = if index == 0 { parts.to_vec() } else { Vec::new() };
             // The worker passes a whole part on before it answers its last segment.
             let ends_part = range.end == file.size || ends.binary_search(&range.end).is_ok();
@@ -71,7 +74,8 @@ impl Peers {
     /// Returns up to `count` reachable workers for the replica set `set`. Each is on a host of its
     /// own, and none is on this one.
     pub fn replica_hosts(&self, set: u64, count: usize) -> Vec<WorkerId> {
-        let (ring, mut hosts) = (self.inner.ring.current(), HashSet::from([self.inner.options.host.clone()]));
+        let ring = self.inner.ring.current();
+        let mut hosts = HashSet::from([self.inner.options.host.clone()]);
         let ranked = ring.owners(RingKey(set), ring.members().len()).into_iter();
         let reachable = ranked.filter(|member| self.inner.pool.remote(&ring, member).check_circuit().is_ok());
         reachable.filter(|member| hosts.insert(member.host.clone())).take(count).map(|m| m.id.clone()).collect()

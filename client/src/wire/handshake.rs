@@ -36,7 +36,8 @@ pub(crate) async fn describe_source(
     let spec_json = json(serde_json::to_string(spec))?;
     let keys_json = keys.map_or(Ok(String::new()), |k| json(serde_json::to_string(k)))?;
     let ttl_ms = cache.ttl.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX).max(1));
-    let (pin, dataset) = (cache.pin, cache.dataset);
+    let pin = cache.pin;
+    let dataset = cache.dataset;
     Ok(data::Attach { slot: 0, spec_json, keys_json, ttl_ms, pin, dataset, ca_pem: authorities(spec).await })
 }
 

@@ -30,7 +30,8 @@ impl Disk {
             1 => results = results.with(attributes(self.memory.len() as u64, 1)),
             7 => {
                 r.opaque(64).expect("handle");
-                let (at, count) = (r.u64().expect("offset") as usize, r.u32().expect("count"));
+                let at = r.u64().expect("offset") as usize;
+                let count = r.u32().expect("count");
                 stable = r.u32().expect("stable") == 2;
                 let data = r.opaque(1 << 20).expect("data");
                 assert_eq!((data.len() as u32, r.0.len()), (count, 0));
@@ -88,7 +89,8 @@ fn writes() -> (Vec<(u64, Bytes)>, Vec<u8>) {
 #[tokio::test]
 async fn writes_are_sent_again_if_the_server_restarts_before_their_commit() {
     for calls in 1..=7 {
-        let ((_server, nfs, disk), (writes, want)) = (disk().await, writes());
+        let (_server, nfs, disk) = disk().await;
+        let (writes, want) = writes();
         disk.lock().restart_after = vec![calls];
         nfs.open(&dir(), true).await.expect("open").write_durably(&writes).await.expect("write");
         let mut disk = disk.lock();
@@ -109,7 +111,8 @@ async fn a_single_write_is_stable_and_needs_no_commit() {
 
 #[tokio::test]
 async fn a_write_fails_if_the_server_keeps_restarting() {
-    let ((_server, nfs, disk), (writes, _)) = (disk().await, writes());
+    let (_server, nfs, disk) = disk().await;
+    let (writes, _) = writes();
     disk.lock().restart_after = (3..100).step_by(3).collect();
     let e = nfs.open(&dir(), true).await.expect("open").write_durably(&writes).await.expect_err("lost writes");
     assert_eq!((e.kind(), e.retry()), (Kind::Unavailable, Retry::Later), "{e}");

@@ -43,7 +43,8 @@ pub(super) async fn set(
     access: &Acl,
     default: Option<&Acl>,
 ) -> Result<()> {
-    let (mut w, lists) = (Encoder::default(), ACCESS_LIST | if is_dir { DEFAULT_LIST } else { 0 });
+    let mut w = Encoder::default();
+    let lists = ACCESS_LIST | if is_dir { DEFAULT_LIST } else { 0 };
     w.opaque(fh(object)?.data.as_ref()).words(&[lists]);
     for (acl, flag) in [(Some(access), 0), (default, IS_DEFAULT)] {
         let mut rules = acl.map_or(Vec::new(), |acl| acl.rules().into());
@@ -67,13 +68,16 @@ pub(super) async fn set(
 }
 
 pub(in crate::nfs) fn decode(r: &mut Reader) -> Result<Option<Acl>> {
-    let (_total, count) = (r.u32()?, r.u32()? as usize);
+    let _total = r.u32()?;
+    let count = r.u32()? as usize;
     if count > RULES_MAX {
         return Err(garbled("an ACL is too long"));
     }
     let mut rules = Vec::with_capacity(count);
     for _ in 0..count {
-        let (tag, id, bits) = (r.u32()? & !IS_DEFAULT, r.u32()?, r.u32()?);
+        let tag = r.u32()? & !IS_DEFAULT;
+        let id = r.u32()?;
+        let bits = r.u32()?;
         rules.push((Whom::new(tag, id).map_err(|_| garbled("an unknown entry in an ACL"))?, bits & 7));
     }
     if rules.is_empty() {

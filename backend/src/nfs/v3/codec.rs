@@ -46,7 +46,9 @@ pub(super) fn after_change(r: &mut Reader) -> Result<Option<Stat>> {
 }
 
 pub(in crate::nfs) fn decode_read(mut r: Reader, requested: u32) -> Result<ReadReply> {
-    let (attributes, count, eof) = (attributes(&mut r)?, r.u32()?, r.bool()?);
+    let attributes = attributes(&mut r)?;
+    let count = r.u32()?;
+    let eof = r.bool()?;
     let data = r.opaque(requested as usize)?;
     if data.len() != count as usize {
         return Err(garbled(&format!("READ reports {count} bytes but contains {}", data.len())));
@@ -58,7 +60,10 @@ pub(in crate::nfs) fn decode_list(mut r: Reader, from: DirCursor) -> Result<Read
     attributes(&mut r)?;
     ReaddirReply::decode(&mut r, from, |r| {
         // Accept any length, so that an overlong name is hidden instead of failing the listing.
-        let (_fileid, name, cookie, attributes) = (r.u64()?, r.opaque(usize::MAX)?, r.u64()?, attributes(r)?);
+        let _fileid = r.u64()?;
+        let name = r.opaque(usize::MAX)?;
+        let cookie = r.u64()?;
+        let attributes = attributes(r)?;
         Ok((cookie, ReaddirEntry { name, attributes, handle: r.bool()?.then(|| handle(r)).transpose()? }))
     })
 }

@@ -104,7 +104,8 @@ impl Protocol for Nfs3 {
     }
 
     async fn list(&self, dir: &[u8], cursor: DirCursor) -> Result<ReaddirReply> {
-        let (cookieverf, (dircount, maxcount)) = (cookieverf3(cursor.verifier), PAGE_BYTES);
+        let cookieverf = cookieverf3(cursor.verifier);
+        let (dircount, maxcount) = PAGE_BYTES;
         let arguments = READDIRPLUS3args { dir: fh(dir)?, cookie: cursor.cookie, cookieverf, dircount, maxcount };
         decode_list(self.call(Procedure::Readdirplus, arguments).await?, cursor)
     }
@@ -140,7 +141,8 @@ impl Protocol for Nfs3 {
     }
 
     async fn create(&self, at: (&[u8], &[u8]), kind: &NewKind, with: &Change) -> Result<CreateReply> {
-        let (where_, attributes) = (name_in(at)?, sattr(with));
+        let where_ = name_in(at)?;
+        let attributes = sattr(with);
         let device = |dev_attributes, number: &u32| {
             let [specdata1, specdata2] = major_and_minor(*number);
             devicedata3 { dev_attributes, spec: specdata3 { specdata1, specdata2 } }
@@ -184,7 +186,8 @@ impl Protocol for Nfs3 {
 
     async fn write(&self, file: &[u8], offset: u64, data: Bytes, stable: bool) -> Result<WriteReply> {
         let _turn = self.2.take(vec![Subject::file(file)]).await?;
-        let (mut head, len) = (Encoder::default(), data.len());
+        let mut head = Encoder::default();
+        let len = data.len();
         // The length appears twice, as the count and as the data's length prefix.
         head.opaque(fh(file)?.data.as_ref()).u64(offset).words(&[len as u32, stable_how(stable), len as u32]);
         let mut r = self.0.call_with(Procedure::Write as u32, &head, data, &[], self.0.timeout()).await?;

@@ -36,12 +36,16 @@ struct Ace {
 
 /// Decodes the attribute `acl`. Also returns whether no entry was left out.
 pub(super) fn decode(r: &mut Reader, ids: &Ids) -> Result<(Acls, bool)> {
-    let (count, mut aces) = (r.u32()? as usize, Vec::new());
+    let count = r.u32()? as usize;
+    let mut aces = Vec::new();
     if count > 4 * RULES_MAX {
         return Err(garbled("an ACL is too long"));
     }
     for _ in 0..count {
-        let (kind, flags, rights, name) = (r.u32()?, r.u32()?, r.u32()?, r.opaque(usize::MAX)?);
+        let kind = r.u32()?;
+        let flags = r.u32()?;
+        let rights = r.u32()?;
+        let name = r.opaque(usize::MAX)?;
         let named = || match flags & IS_GROUP {
             0 => ids.of(Table::Users, &name).map(Whom::User),
             _ => ids.of(Table::Groups, &name).map(Whom::Group),
@@ -99,7 +103,9 @@ pub(super) fn encode(w: &mut Encoder, access: &Acl, default: Option<&Acl>, names
 
 fn aces_of(acl: &Acl, flags: u32) -> Vec<Ace> {
     let rights = |bits: u32| RIGHTS.iter().filter(|(bit, ..)| bits & bit != 0).map(|(.., all)| all).sum::<u32>();
-    let (mut aces, mut of_groups, mask) = (Vec::new(), Vec::new(), acl.bits(Whom::Mask).unwrap_or(7));
+    let mut aces = Vec::new();
+    let mut of_groups = Vec::new();
+    let mask = acl.bits(Whom::Mask).unwrap_or(7);
     for &(whom, bits) in acl.rules() {
         let bits = if matches!(whom, Whom::Owner | Whom::Others) { bits } else { bits & mask };
         let more = if whom == Whom::Owner { OF_EVERYBODY | OF_OWNER } else { OF_EVERYBODY };

@@ -77,12 +77,14 @@ pub(super) struct Values {
 
 impl Values {
     pub(super) fn decode(r: &mut Reader, ids: &Ids) -> Result<Values> {
-        let (present, r) = (read_bitmap(r)?, &mut Reader(r.opaque(usize::MAX)?));
+        let present = read_bitmap(r)?;
+        let r = &mut Reader(r.opaque(usize::MAX)?);
         let stat = Stat { attr: Attr { partial: false, ..Attr::object(0, Time { secs: 0, nanos: 0 }) }, fsid: 0 };
         let io_sizes = IoSizes { read: u32::MAX, write: u32::MAX };
         let (handle, usage, has_xattrs, acls, has_acls) = Default::default();
         let mut v = Values { present, stat, handle, usage, io_sizes, has_xattrs, acls, has_acls };
-        let (attr, mut left) = (&mut v.stat.attr, present);
+        let attr = &mut v.stat.attr;
+        let mut left = present;
         while left != 0 {
             match 1 << left.trailing_zeros() {
                 TYPE => attr.kind = *KINDS.get(r.u32()?.wrapping_sub(1) as usize).ok_or_else(|| garbled("a type"))?,
@@ -163,7 +165,8 @@ pub(super) fn write_bitmap(w: &mut Encoder, bits: u128) -> &mut Encoder {
 
 /// Encodes the attributes to set.
 pub(super) fn write_change(w: &mut Encoder, change: &Change, names: &Names) {
-    let (mut bits, mut values) = (0, Encoder::default());
+    let mut bits = 0;
+    let mut values = Encoder::default();
     if let Some(size) = change.size {
         bits |= SIZE;
         values.u64(size);

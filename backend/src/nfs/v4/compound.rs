@@ -98,7 +98,9 @@ pub(super) struct Results {
 
 impl Results {
     pub(super) fn new(mut reader: Reader) -> Result<Results> {
-        let (status, _tag, left) = (reader.u32()?, reader.opaque(usize::MAX)?, reader.u32()?);
+        let status = reader.u32()?;
+        let _tag = reader.opaque(usize::MAX)?;
+        let left = reader.u32()?;
         Ok(Results { status, left, reader })
     }
 

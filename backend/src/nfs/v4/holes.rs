@@ -42,11 +42,13 @@ impl Nfs4 {
     /// That takes a call of its own, because Linux's server lets no SEEK use the current stateid.
     pub(in crate::nfs) async fn seek(&self, file: &[u8], offset: u64, hole: bool) -> Result<Option<u64>> {
         // With a common owner, one search would close the file of another.
-        let (mut open, owner) = (Compound::on(file)?, rand::random::<u64>().to_be_bytes());
+        let mut open = Compound::on(file)?;
+        let owner = rand::random::<u64>().to_be_bytes();
         // The last words are OPEN4_NOCREATE and CLAIM_FH.
         open.add(Op::Open).words(&[0, READ_WITHOUT_DELEGATION, 0]).u64(0).opaque(&owner).words(&[0, 4]);
         let stateid: [u8; 16] = self.0.call(&open).await?.of(Op::Open)?.array()?;
-        let (mut search, mut close) = (Compound::on(file)?, Compound::on(file)?);
+        let mut search = Compound::on(file)?;
+        let mut close = Compound::on(file)?;
         search.add(Op::Seek).raw(&stateid).u64(offset).words(&[u32::from(hole)]);
         for c in [&mut search, &mut close] {
             c.add(Op::Close).words(&[0]).raw(&stateid);

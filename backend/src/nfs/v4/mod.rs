@@ -123,13 +123,16 @@ impl Nfs4 {
 
     /// Returns the names and values of all extended attributes.
     pub(super) async fn xattrs(&self, object: &[u8]) -> Result<Vec<(Bytes, Bytes)>> {
-        let (mut keys, mut cookie, mut is_complete) = (Vec::new(), 0, false);
+        let mut keys = Vec::new();
+        let mut cookie = 0;
+        let mut is_complete = false;
         let page_bytes = self.0.session().await?.data_bytes_max.min(XATTR_BYTES_MAX as u32);
         while !is_complete {
             let mut c = Compound::on(object)?;
             c.add(Op::Listxattrs).u64(cookie).words(&[page_bytes]);
             let mut results = self.0.call(&c).await?;
-            let (r, before) = (results.of(Op::Listxattrs)?, keys.len());
+            let r = results.of(Op::Listxattrs)?;
+            let before = keys.len();
             cookie = r.u64()?;
             for _ in 0..r.u32()? {
                 keys.push([USER, &r.opaque(255)?].concat());
@@ -149,7 +152,9 @@ impl Nfs4 {
                 r => Ok(Some((Bytes::from(key), Bytes::copy_from_slice(&r?.opaque(XATTR_BYTES_MAX)?)))),
             }
         };
-        let (mut values, mut found, mut bytes) = (stream::iter(keys).map(fetch).buffered(XATTR_FETCHES), vec![], 0);
+        let mut values = stream::iter(keys).map(fetch).buffered(XATTR_FETCHES);
+        let mut found = vec![];
+        let mut bytes = 0;
         while let Some(pair) = values.try_next().await? {
             bytes += pair.as_ref().map_or(0, |(_, value)| value.len());
             if bytes > XATTRS_BYTES_MAX {
@@ -164,7 +169,8 @@ impl Nfs4 {
     /// Sets an extended attribute to a value with the flags of `setxattr(2)`, or removes it.
     pub(super) async fn change_xattr(&self, object: &[u8], name: &[u8], to: Option<(&[u8], i32)>) -> Result<()> {
         let foreign = || Error::new(Kind::Unsupported, "NFS has only extended attributes that start with `user.`");
-        let (mut c, key) = (Compound::on(object)?, name.strip_prefix(USER).ok_or_else(foreign)?);
+        let mut c = Compound::on(object)?;
+        let key = name.strip_prefix(USER).ok_or_else(foreign)?;
         let op = if to.is_some() { Op::Setxattr } else { Op::Removexattr };
         match to {
             // The flags have the same numbers as `setxattr_option4`.
@@ -185,7 +191,8 @@ fn from_to(mut c: Compound, to: (&[u8], &[u8])) -> Result<Compound> {
 
 /// Builds the call that creates a node, and gets its attributes and those of its directory.
 fn creation(at: (&[u8], &[u8]), kind: &NewKind, with: &Change, names: &Names) -> Result<Compound> {
-    let (mut c, is_file) = (Compound::at(at.0, at.1)?, *kind == NewKind::File);
+    let mut c = Compound::at(at.0, at.1)?;
+    let is_file = *kind == NewKind::File;
     let w = c.add(if is_file { Op::Open } else { Op::Create });
     let w = match kind {
         NewKind::File => {
@@ -235,7 +242,8 @@ impl Protocol for Nfs4 {
     }
 
     async fn lookup(&self, dir: &[u8], name: &[u8]) -> Result<LookupReply> {
-        let (mut c, is_parent) = (Compound::at(dir, name)?, name == b"..");
+        let mut c = Compound::at(dir, name)?;
+        let is_parent = name == b"..";
         let op = if is_parent { Op::Lookupp } else { Op::Lookup };
         let arguments = c.add(op);
         if !is_parent {
@@ -258,20 +266,24 @@ impl Protocol for Nfs4 {
         c.add(Op::Read).words(&ANONYMOUS_STATEID).u64(offset).words(&[count]);
         let mut results = self.call_and_stat(c).await?;
         let r = results.of(Op::Read)?;
-        let (eof, data) = (r.bool()?, r.opaque(count as usize)?);
+        let eof = r.bool()?;
+        let data = r.opaque(count as usize)?;
         // Only the version matters here, so a read never waits for the user database.
         let values = results.of(Op::Getattr).and_then(|r| Values::decode(r, &Ids::default()));
         Ok(ReadReply { eof, data, attributes: values.and_then(Values::stat).ok() })
     }
 
     async fn list(&self, dir: &[u8], cursor: DirCursor) -> Result<ReaddirReply> {
-        let (mut c, most) = (Compound::on(dir)?, self.0.session().await?.data_bytes_max);
+        let mut c = Compound::on(dir)?;
+        let most = self.0.session().await?.data_bytes_max;
         let w = c.add(Op::Readdir).u64(cursor.cookie).raw(&cursor.verifier);
         write_bitmap(w.words(&[PAGE_BYTES.0.min(most), PAGE_BYTES.1.min(most)]), attributes::ENTRY);
         let mut results = self.0.call(&c).await?;
         let page = self.1.decode(results.of(Op::Readdir)?, |r, ids| {
             ReaddirReply::decode(r, cursor, |r| {
-                let (cookie, name, mut values) = (r.u64()?, r.opaque(usize::MAX)?, Values::decode(r, ids)?);
+                let cookie = r.u64()?;
+                let name = r.opaque(usize::MAX)?;
+                let mut values = Values::decode(r, ids)?;
                 Ok((cookie, ReaddirEntry { name, handle: values.handle.take(), attributes: values.stat().ok() }))
             })
         });
@@ -307,7 +319,8 @@ impl Protocol for Nfs4 {
             return Err(Error::new(Kind::Unsupported, "the server's ACL has entries that a POSIX ACL would lose"));
         }
         let build = |names: &Names| -> Result<Compound> {
-            let (mut c, mut value) = (Compound::on(object)?, Encoder::default());
+            let mut c = Compound::on(object)?;
+            let mut value = Encoder::default();
             acl::encode(&mut value, access, default, names);
             write_bitmap(c.add(Op::Setattr).words(&ANONYMOUS_STATEID), attributes::ACL).opaque(&value.0);
             Ok(c)
@@ -382,7 +395,8 @@ impl Protocol for Nfs4 {
     }
 
     async fn write(&self, file: &[u8], offset: u64, data: Bytes, stable: bool) -> Result<WriteReply> {
-        let (mut c, len) = (Compound::on(file)?, data.len());
+        let mut c = Compound::on(file)?;
+        let len = data.len();
         c.add(Op::Write).words(&ANONYMOUS_STATEID).u64(offset).words(&[stable_how(stable), len as u32]);
         c.payload = data;
         let mut results = self.call_and_stat(c).await?;

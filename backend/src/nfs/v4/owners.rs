@@ -97,7 +97,8 @@ impl Owners {
 
     /// Runs `decode` with the ids of all names that it asks for.
     pub(super) async fn decode<T>(&self, r: &mut Reader, decode: impl Fn(&mut Reader, &Ids) -> Result<T>) -> Result<T> {
-        let (mut start, asked) = (r.clone(), Ids::default());
+        let mut start = r.clone();
+        let asked = Ids::default();
         let decoded = decode(r, &asked)?;
         let mut ids = asked.0.into_inner();
         if ids.is_empty() {
@@ -127,7 +128,10 @@ impl Owners {
         if let Some(known) = self.ids.get(name) {
             return Ok(known);
         }
-        let (ids, seen, name, local) = (self.ids.clone(), self.seen.clone(), name.clone(), local.to_string());
+        let ids = self.ids.clone();
+        let seen = self.seen.clone();
+        let name = name.clone();
+        let local = local.to_string();
         // The thread fills the caches, so that a retry profits from a lookup that took too long.
         look_up(move || {
             ids.get_with(name.clone(), || {
@@ -186,7 +190,8 @@ mod tests {
     #[tokio::test]
     async fn an_unknown_or_foreign_name_owns_nothing() {
         let names = ["1000", "root@A.b", "root@c.d", "root@a.b@c.d", "root", "rooter@a.b", "nobody@a.b", ""];
-        let (owners, mut reply) = (Owners::new(Some("a.b")), words(&[]));
+        let owners = Owners::new(Some("a.b"));
+        let mut reply = words(&[]);
         let ids = owners.decode(&mut reply, |_, ids| Ok(names.map(|name| ids.of(Table::Users, name.as_bytes()))));
         assert_eq!(ids.await.expect("ids"), [Some(1000), Some(0), None, None, None, None, None, None]);
     }
@@ -194,7 +199,8 @@ mod tests {
     #[tokio::test]
     async fn the_names_in_an_acl_hold_only_in_their_domain() {
         let all = [Whom::Owner, Whom::User(0), Whom::OwningGroup, Whom::Group(0), Whom::Mask, Whom::Others];
-        let (list, mut w) = (Acl::new(all.map(|whom| (whom, 4)).to_vec()).expect("a list"), Encoder::default());
+        let list = Acl::new(all.map(|whom| (whom, 4)).to_vec()).expect("a list");
+        let mut w = Encoder::default();
         let names = Owners::new(Some("a.b")).names(&acl::ids_in(&list, None), true).await.expect("names");
         acl::encode(&mut w, &list, None, &names);
         for (domain, want) in [("a.b", Some(list)), ("c.d", None)] {

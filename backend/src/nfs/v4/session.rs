@@ -92,7 +92,8 @@ impl Drop for BusySlot<'_> {
     fn drop(&mut self) {
         if self.state.is_in_doubt {
             self.turn.doubt();
-            let (session, turn) = (self.session.clone(), std::mem::take(&mut self.turn));
+            let session = self.session.clone();
+            let turn = std::mem::take(&mut self.turn);
             // This fails only while the runtime stops.
             _ = self.channel.doubts.unbounded_send(Doubt { session, state: self.state, turn });
         } else {
@@ -111,7 +112,9 @@ struct Doubt {
 impl Doubt {
     /// Frees the slot once its call has ended, or can no longer start.
     async fn settle(mut self, rpc: Arc<RpcClient>) {
-        let (mut pauses, mut timeouts, empty) = (PAUSES, 0, Compound::default());
+        let mut pauses = PAUSES;
+        let mut timeouts = 0;
+        let empty = Compound::default();
         while !self.session.is_lost.load(Relaxed) {
             let patience = Backoff::new(rpc.timeout(), rpc.timeout() * PATIENCE_MAX).after(timeouts);
             match self.session.call_on(&rpc, &mut self.state, &empty, patience).await {
@@ -183,7 +186,9 @@ impl Drop for Channel {
 impl Channel {
     pub(super) fn new(address: &str, connections: usize, timeout: Duration, minors: RangeInclusive<u32>) -> Channel {
         let rpc = Arc::new(RpcClient::new(NFS, address, connections, timeout));
-        let ((doubts, unsettled), tasks, shared) = (mpsc::unbounded::<Doubt>(), TaskGroup::new(), rpc.clone());
+        let (doubts, unsettled) = mpsc::unbounded::<Doubt>();
+        let tasks = TaskGroup::new();
+        let shared = rpc.clone();
         tasks.spawn(unsettled.for_each_concurrent(None, move |doubt| doubt.settle(shared.clone())));
         let owner = format!("efc-{:x}", rand::random::<u128>());
         Channel { rpc, doubts, tasks, minor_versions: minors, owner, session: Default::default() }
@@ -240,7 +245,8 @@ impl Channel {
                 return Ok((minor_version, r.u64()?, r.u32()?));
             }
         }
-        let (server, least) = (self.rpc.address(), self.minor_versions.start());
+        let server = self.rpc.address();
+        let least = self.minor_versions.start();
         Err(Error::new(Kind::Unsupported, format!("{server} does not speak NFSv4.{least}; try another `vers`")))
     }
 
@@ -256,8 +262,10 @@ impl Channel {
         let r = results.of(Op::CreateSession)?;
         let id = r.array()?;
         r.skip(12)?;
-        let (bytes, _cached, _operations, slots) =
-            (r.u32()?.min(r.u32()?), r.u32()?, r.u32()?, r.u32()?.min(SLOTS_MAX));
+        let bytes = r.u32()?.min(r.u32()?);
+        let _cached = r.u32()?;
+        let _operations = r.u32()?;
+        let slots = r.u32()?.min(SLOTS_MAX);
         let session = Arc::new(SlotTable {
             id,
             minor_version,

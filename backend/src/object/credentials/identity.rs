@@ -41,7 +41,9 @@ impl WebIdentity {
     /// Fails if the service refuses the token or does not answer. The error never quotes the token.
     pub async fn assume(&self) -> Result<AssumedRole> {
         let context = context(OsEnv).with_file_read(Token(self.token.clone()));
-        let (role, session, none) = (self.role.clone(), self.session.clone(), "the token service returned no keys");
+        let role = self.role.clone();
+        let session = self.session.clone();
+        let none = "the token service returned no keys";
         let held = match &self.provider {
             Some(provider) => {
                 let sts = AssumeRoleWithOidcCredentialProvider::new().with_oidc_provider_arn(provider);

@@ -171,7 +171,8 @@ impl HttpSend for Sender {
         // Errors quote the URL, and Alibaba Cloud's STS takes the token in the query.
         let Some(query) = request.uri().query().map(String::from) else { return self.send(request).await };
         self.send(request).await.map_err(|e| {
-            let (kind, whole) = (e.kind(), Error::new(Kind::Unavailable, "no answer").caused_by(e));
+            let kind = e.kind();
+            let whole = Error::new(Kind::Unavailable, "no answer").caused_by(e);
             reqsign_core::Error::new(kind, whole.to_string().replace(&query, "..."))
         })
     }
@@ -251,7 +252,8 @@ fn read_files(sets: &[FileSet], previous: Option<&Arc<LoadedKeys>>) -> Result<Ar
         }
         let [id, secret, token] = set.each_ref().map(|path| read_file(path));
         if self::stamp(set).is_some_and(|now| now == stamp) {
-            let (id, secret) = (id?.unwrap_or_default(), secret?.unwrap_or_default());
+            let id = id?.unwrap_or_default();
+            let secret = secret?.unwrap_or_default();
             if id.is_empty() || secret.is_empty() {
                 return Err(missing());
             }
@@ -323,7 +325,8 @@ async fn run_program(command: &[String]) -> Result<LoadedKeys> {
         .spawn()
         .map_err(|e| Error::new(Kind::Invalid, format!("{program} cannot be run: check the path")).caused_by(e))?;
     let (out, err) = tokio::join!(drain(child.stdout.take()), drain(child.stderr.take()));
-    let (out, err) = (out?, err?);
+    let out = out?;
+    let err = err?;
     let status = child.wait().await?;
     if !status.success() {
         let stderr_text: String = String::from_utf8_lossy(&err).trim().chars().take(QUOTE_CHARS).collect();
