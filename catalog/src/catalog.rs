@@ -90,7 +90,8 @@ impl Catalog {
     /// # Errors
     /// Returns [`Kind::TooLarge`] if it has more than about `max` entries, or the origin's error.
     pub async fn list_at_origin(&self, dir: &Bytes, max: u32) -> Result<SharedListing> {
-        let (mut all, mut pages) = (SharedListing::default(), pages(&self.backend, dir));
+        let mut all = SharedListing::default();
+        let mut pages = pages(&self.backend, dir);
         let mut _counted;
         while let Some(page) = pages.try_next().await? {
             all.entries.extend(page.entries);

@@ -114,7 +114,8 @@ mod tests {
         let catalog = Catalog::at_origin(backend.clone());
         let walker = Walker { catalog: &catalog, max_age: Duration::ZERO, concurrency: 2 };
         let mut names = walker.walk_except(backend.root().await.expect("the root"), |path| path == b"/skipped");
-        let (mut found, mut failed) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut failed = Vec::new();
         while let Some((path, node)) = names.next().await {
             let path = String::from_utf8(path).expect("UTF-8");
             match node {

@@ -101,7 +101,10 @@ impl Loaded {
             (n, block.end - block.start, files[n].peers.is_cached(&files[n].file, block).await)
         };
         let mut answers = stream::iter(blocks).map(check).buffered(CHECKS).boxed();
-        let (mut last, mut count, mut bytes, mut failure) = (None, 0, 0, None);
+        let mut last = None;
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut failure = None;
         while let Some((n, size, answer)) = answers.next().await {
             if !matches!(answer, Ok(true)) {
                 count += u64::from(last.replace(n) != Some(n));

@@ -31,7 +31,8 @@ pub(crate) fn agree(wanted: &Attr, there: &Attr) -> bool {
 
 /// Returns the ACLs and the `user.` attributes of a node.
 pub(crate) async fn extended(from: &Connected, node: &Node) -> Result<Vec<(Bytes, Bytes)>> {
-    let (can, mut all) = (from.backend.capabilities(), Vec::new());
+    let can = from.backend.capabilities();
+    let mut all = Vec::new();
     let may_have =
         matches!(node.attr.kind, FileKind::File | FileKind::Directory) && (can.posix_attr || node.attr.has_xattrs);
     if may_have && can.xattr {

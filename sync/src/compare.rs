@@ -116,7 +116,8 @@ impl SyncRun<'_> {
 
     /// Also returns the top of the source.
     async fn compare_all(&self) -> Result<(Later, Node)> {
-        let (from, to) = (self.from, self.to);
+        let from = self.from;
+        let to = self.to;
         let top = async { self.original_dir(from.top().await?).await };
         let top = top.await.context(format!("cannot open {}", from.place().url()))?;
         let there = match to.top().await {
@@ -127,7 +128,8 @@ impl SyncRun<'_> {
         };
         let (there, is_new) = there.context(format!("cannot open {}", to.place().url()))?;
         let destination = there.as_ref().and_then(|there| to.identity(there));
-        let (later, mut running) = (Mutex::new(Later::default()), FuturesUnordered::new());
+        let later = Mutex::new(Later::default());
+        let mut running = FuturesUnordered::new();
         let (path, above, at) = Default::default();
         let mut todo = vec![Pair { path, from: top.clone(), above, at, to: there, is_new }];
         loop {
@@ -137,7 +139,8 @@ impl SyncRun<'_> {
                 if !pair.path.is_empty() && destination.is_some() && destination == from.identity(&pair.from) {
                     return Err(Error::new(Kind::Invalid, "the destination lies inside the source"));
                 }
-                let (path, later) = (pair.path.clone(), &later);
+                let path = pair.path.clone();
+                let later = &later;
                 running.push(async move { self.note(&path, self.sync_dir(pair, later).await) });
             }
             let Some(below) = running.next().await else { break };
@@ -208,11 +211,13 @@ impl SyncRun<'_> {
         let Pair { path, from, at, to, .. } = pair;
         let locator = to.as_ref().map_or_else(|| objects.child(&at.0, &at.1, true), |to| Ok(to.locator.clone()))?;
         let marker = marker_of(&locator);
-        let (mut there, mut kept) = (None, None);
+        let mut there = None;
+        let mut kept = None;
         if to.is_some()
             && let Some((node, metadata)) = if_present(objects.head(&marker).await)?
         {
-            (there, kept) = (metadata.signals_attributes().then(|| metadata.apply(node)), Some(metadata));
+            there = metadata.signals_attributes().then(|| metadata.apply(node));
+            kept = Some(metadata);
         }
         if let Some(there) = &there {
             self.limit_directory(&mut from.attr, &there.attr, path.is_empty());
@@ -306,7 +311,8 @@ impl SyncRun<'_> {
         let Some(above) = pair.above.last().filter(|_| outcome.as_ref().is_err_and(is_race)) else { return outcome };
         let Some(now) = self.look_again(&pair.path, (above, &pair.at.1), true).await? else { return Ok(Vec::new()) };
         pair.to = self.find_copy((&pair.at.0, &pair.at.1), true).await?;
-        (pair.from, pair.is_new) = (now.node, pair.to.is_none());
+        pair.from = now.node;
+        pair.is_new = pair.to.is_none();
         self.compare_dir(pair, later).await
     }
 
@@ -318,7 +324,8 @@ impl SyncRun<'_> {
         }
         let existed = pair.to.is_some();
         let (dir, is_right) = &self.prepare_dir(&mut pair).await?;
-        let (source, backend) = (&pair.from.locator, &self.from.origin.backend);
+        let source = &pair.from.locator;
+        let backend = &self.from.origin.backend;
         let mut there = match &self.from.only {
             _ if !existed => HashMap::new(),
             // A bucket has no temporary files to look for.
@@ -334,8 +341,11 @@ impl SyncRun<'_> {
             }
             None => pages(backend, source),
         };
-        let (mut below, mut is_changed, mut done) = (Vec::new(), !is_right, HashSet::new());
-        let (has_drafts, width) = (there.keys().any(|name| is_sync_draft(name)), self.options.concurrency.max(1));
+        let mut below = Vec::new();
+        let mut is_changed = !is_right;
+        let mut done = HashSet::new();
+        let has_drafts = there.keys().any(|name| is_sync_draft(name));
+        let width = self.options.concurrency.max(1);
         let path_of = |name: &[u8]| [&pair.path[..], b"/", name].concat();
         while let Some(page) = pages.try_next().await? {
             self.check_stop()?;
@@ -355,7 +365,8 @@ impl SyncRun<'_> {
                         self.in_the_way(Extra { path, dir: dir.clone(), entry: Entry { node, ..entry } }, later);
                     }
                     to if is_dir(&entry.node) => {
-                        let (is_new, above) = (to.is_none(), [&pair.above[..], std::slice::from_ref(source)].concat());
+                        let is_new = to.is_none();
+                        let above = [&pair.above[..], std::slice::from_ref(source)].concat();
                         is_changed |= is_new;
                         below.push(Pair { path, from: entry.node, above, at: (dir.clone(), entry.name), to, is_new });
                     }
@@ -423,7 +434,8 @@ impl SyncRun<'_> {
                 }
             }
             let Some(now) = self.look_again(path, (dirs.0, &entry.name), false).await? else { return Ok(true) };
-            (to, entry) = (self.find_copy((dirs.1, &now.name), false).await?, now);
+            to = self.find_copy((dirs.1, &now.name), false).await?;
+            entry = now;
         }
     }
 
@@ -439,7 +451,8 @@ impl SyncRun<'_> {
         self.check_stop()?;
         let Entry { name, node } = self.resolved(path, entry).await?;
         let (node, content) = if to.is_none() { self.read_early(node).await? } else { (node, None) };
-        let (mut node, mut target) = (self.original(node).await?, Bytes::new());
+        let mut node = self.original(node).await?;
+        let mut target = Bytes::new();
         self.sample(path, source, &node);
         if node.attr.kind == FileKind::Symlink {
             target = self.from.origin.backend.readlink(&node.locator).await?;
@@ -451,7 +464,8 @@ impl SyncRun<'_> {
             let mut metadata = None;
             if let Some(objects) = &self.to.origin.objects {
                 let (stored, all) = objects.head(&to.locator).await?;
-                (to, metadata) = (all.apply(stored), Some(all));
+                to = all.apply(stored);
+                metadata = Some(all);
             }
             if self.has_same_content((&node, &target), (&to, metadata.as_ref())).await? {
                 if attributes::agree(&node.attr, &to.attr) {
@@ -470,7 +484,9 @@ impl SyncRun<'_> {
         let mut order = Transfer::new(node, (dir.clone(), name), false);
         // The turns also limit the contents in memory.
         let _turn = content.is_some().then_some(turn);
-        (order.kept_acls, order.gate, order.content) = (kept_acls, gate, content);
+        order.kept_acls = kept_acls;
+        order.gate = gate;
+        order.content = content;
         self.copy(path, order).await.map(|()| SyncAction::Copy)
     }
 
@@ -483,7 +499,8 @@ impl SyncRun<'_> {
         if !is_direct || !is_small || !node.attr.partial || self.options.dry_run {
             return Ok((node, None));
         }
-        let (began, read) = (Time::now(), origin.backend.read_with_attributes(&node));
+        let began = Time::now();
+        let read = origin.backend.read_with_attributes(&node);
         let found = self.options.stop.run_until_cancelled(read).await.ok_or_else(interrupted)??;
         Ok(match found {
             Some((node, _)) if may_change_unnoticed(&node, began) => (node, None),
@@ -514,7 +531,9 @@ impl SyncRun<'_> {
         (from, target): (&Node, &Bytes),
         (to, metadata): (&Node, Option<&Metadata>),
     ) -> Result<bool> {
-        let (source, destination, stop) = (&self.from.origin, &self.to.origin, &self.options.stop);
+        let source = &self.from.origin;
+        let destination = &self.to.origin;
+        let stop = &self.options.stop;
         Ok(match from.attr.kind {
             kind if kind != to.attr.kind => false,
             FileKind::Symlink => *target == destination.backend.readlink(&to.locator).await?,

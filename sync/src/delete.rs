@@ -110,7 +110,9 @@ impl SyncRun<'_> {
     /// # Errors
     /// Deletes nothing if one of the directories has the identity of the `source`, or its files.
     pub(crate) async fn delete_all(&self, mut todo: Vec<Extra>, source: Option<String>) -> Result<()> {
-        let (mut files, mut dirs, mut kept) = (Vec::new(), Vec::new(), HashSet::new());
+        let mut files = Vec::new();
+        let mut dirs = Vec::new();
+        let mut kept = HashSet::new();
         while let Some(extra) = todo.pop() {
             let Extra { path, entry: entry @ Entry { name, node }, .. } = &extra;
             // The copies in a mirror have no path that a filter could match.

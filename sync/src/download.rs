@@ -156,7 +156,8 @@ impl<'a> FileDownload<'a> {
     where
         F: Future<Output = Result<T>>,
     {
-        let (take, size) = (&take, self.file.attr.size);
+        let take = &take;
+        let size = self.file.attr.size;
         let ranges = Parts::new(size, CHUNK_BYTES).iter().map(|(_, range)| range).chain((size == 0).then_some(0..0));
         let chunk = |range: Range<u64>| async move { self.chunk(range.clone(), |body| take(range.start, body)).await };
         stream::iter(Vec::from_iter(ranges)).map(chunk).buffered(CONCURRENT_CHUNKS).try_collect().await

@@ -25,7 +25,8 @@ struct FilterRule {
 impl FilterRule {
     fn new(includes: bool, pattern: &str) -> Result<FilterRule> {
         let invalid = |what: &str| Error::new(Kind::Invalid, format!("the filter `{pattern}` {what}"));
-        let (is_rooted, body) = (pattern.starts_with('/'), pattern.trim_end_matches('/'));
+        let is_rooted = pattern.starts_with('/');
+        let body = pattern.trim_end_matches('/');
         let is_path = body.contains('/');
         let body = body.trim_start_matches("./").trim_start_matches('/');
         if body.is_empty() || body.contains("{{") {

@@ -150,7 +150,8 @@ impl<'a> SyncRun<'a> {
         if to.origin.tree.is_none() && to.origin.objects.is_none() {
             return Err(Error::new(Kind::Unsupported, format!("{}:// cannot be written to", to.spec.kind.scheme())));
         }
-        let (source, destination) = (from.place(), to.place());
+        let source = from.place();
+        let destination = to.place();
         if from.only.is_some() && options.delete {
             return Err(Error::new(Kind::Invalid, "--delete needs a directory as the source, but this is a file"));
         }
@@ -229,9 +230,11 @@ impl<'a> SyncRun<'a> {
     /// Copies a file on a worker. If that fails, this process tries it, and its error counts.
     /// Returns whether the source had a checksum.
     async fn transfer(&self, order: &Transfer, progress: &(dyn Fn(u64) + Sync)) -> Result<bool> {
-        let (stop, workers) = (&self.options.stop, self.from.workers.as_ref().zip(self.to.workers.as_ref()));
+        let stop = &self.options.stop;
+        let workers = self.from.workers.as_ref().zip(self.to.workers.as_ref());
         if let Some((workers, destination)) = workers.filter(|_| order.suits_worker(&self.to.origin)) {
-            let (remote, key) = (order.another_attempt(), RingKey::block(ContentId::of(&[&order.dir, &order.name]), 0));
+            let remote = order.another_attempt();
+            let key = RingKey::block(ContentId::of(&[&order.dir, &order.name]), 0);
             let request = workers.transfer(key, remote.to_wire(destination.describe_source().await?));
             // The worker stops when this process goes away.
             let e = match stop.run_until_cancelled(request).await.ok_or_else(download::interrupted)? {
@@ -256,8 +259,10 @@ impl<'a> SyncRun<'a> {
     async fn copy(&self, path: &[u8], mut order: Transfer) -> Result<()> {
         // A mirror has checksums of its own, and its source may be down.
         order.ignores_checksums = self.options.ignores_checksums || self.from.spec.mirror.is_some();
-        let (Transfer { file, dir, name, is_bare, .. }, copied) = (&order, AtomicU64::new(0));
-        let (size, observer) = (file.attr.size, self.observer);
+        let Transfer { file, dir, name, is_bare, .. } = &order;
+        let copied = AtomicU64::new(0);
+        let size = file.attr.size;
+        let observer = self.observer;
         observer.found(size);
         let progress = |bytes| {
             copied.fetch_add(bytes, Relaxed);

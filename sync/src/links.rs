@@ -30,8 +30,11 @@ impl SyncSide {
     /// Returns what `path` stands for, once all links in it are followed.
     pub(crate) async fn follow(&self, path: &[u8]) -> Result<Node> {
         let names = |path: &[u8]| Vec::from_iter(path.rsplit(|byte| *byte == b'/').map(Bytes::copy_from_slice));
-        let (backend, mut todo) = (&self.origin.backend, names(path));
-        let (mut here, mut above, mut links) = (self.top().await?, Vec::new(), 0);
+        let backend = &self.origin.backend;
+        let mut todo = names(path);
+        let mut here = self.top().await?;
+        let mut above = Vec::new();
+        let mut links = 0;
         while let Some(name) = todo.pop() {
             if here.attr.kind != FileKind::Directory {
                 return Err(Error::new(Kind::NotADirectory, "a part of its target is not a directory"));
@@ -57,7 +60,8 @@ impl SyncSide {
                 if self.dataset_path.is_some() || !self.spec.kind.is_local() {
                     return Err(leads_out().with("target", target.escape_ascii()));
                 }
-                (here, above) = (backend.root().await?, Vec::new());
+                here = backend.root().await?;
+                above = Vec::new();
             }
             todo.extend(names(&target));
         }

@@ -67,7 +67,8 @@ impl SyncRun<'_> {
     async fn claim(&self, owner: &str, dir: &Bytes, there: &HashMap<Bytes, Node>) -> Result<()> {
         let refusal = |text: &str| Error::new(Kind::Invalid, format!("the mirror {} {text}", self.to.spec.url()));
         let objects = self.to.origin.objects.as_ref().ok_or_else(|| refusal("is not a bucket"))?;
-        let (key, found) = (objects.child(dir, OWNER_FILE, false)?, there.get(OWNER_FILE));
+        let key = objects.child(dir, OWNER_FILE, false)?;
+        let found = there.get(OWNER_FILE);
         if found.is_none() && there.keys().any(|name| !is_own_name(name)) {
             return Err(refusal("holds other data; give the dataset an empty prefix"));
         }
@@ -106,7 +107,8 @@ impl SyncRun<'_> {
     /// empty source forbids deleting.
     pub async fn fill_mirror(&self, dataset: &str, sets: &[Versions]) -> Result<()> {
         let open = async {
-            let (dir, mut there) = (self.to.origin.backend.root().await?.locator, HashMap::new());
+            let dir = self.to.origin.backend.root().await?.locator;
+            let mut there = HashMap::new();
             let mut pages = pages(&self.to.origin.backend, &dir);
             while let Some(page) = pages.try_next().await? {
                 there.extend(page.entries.into_iter().map(|entry| (entry.name, entry.node)));
@@ -114,7 +116,8 @@ impl SyncRun<'_> {
             Ok::<_, Error>((dir.clone(), there))
         };
         let (dir, there) = &open.await.context(format!("cannot list the mirror {}", self.to.spec.url()))?;
-        let (source, wanted) = (self.from.spec.id(), &Mutex::new(HashSet::new()));
+        let source = self.from.spec.id();
+        let wanted = &Mutex::new(HashSet::new());
         let owner = format!("{} ({source}) of {dataset}", self.from.spec.url());
         self.claim(&owner, dir, there).await?;
         let damaged = &Mutex::new(self.find_damaged(there).await.context("cannot check the mirror")?);

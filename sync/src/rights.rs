@@ -22,7 +22,9 @@ pub(crate) fn is_on_fuse(path: &[u8]) -> bool {
 
 /// Gives `attr` the owner and the mode of `there`, as far as it has none.
 pub(crate) fn fill_in(attr: &mut Attr, there: &Attr) {
-    (attr.mode, attr.uid, attr.gid) = (attr.mode.or(there.mode), attr.uid.or(there.uid), attr.gid.or(there.gid));
+    attr.mode = attr.mode.or(there.mode);
+    attr.uid = attr.uid.or(there.uid);
+    attr.gid = attr.gid.or(there.gid);
 }
 
 impl SyncRun<'_> {

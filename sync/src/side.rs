@@ -91,8 +91,8 @@ impl SyncSide {
         }
         let reaches_all = follows_links && spec.kind.is_local() && !is_dataset;
         let reach = SourceSpec { path: if reaches_all { "/".into() } else { spec.path.clone() }, ..spec.clone() };
-        let (origin, (workers, warden, only, has_met_fuse)) =
-            (connect_counted(&reach, None).await?, Default::default());
+        let origin = connect_counted(&reach, None).await?;
+        let (workers, warden, only, has_met_fuse) = Default::default();
         Ok(SyncSide { spec, origin, workers, warden, below, within, dataset_path, follows_links, only, has_met_fuse })
     }
 

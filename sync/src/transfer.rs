@@ -92,7 +92,9 @@ impl Transfer {
 
     pub(crate) fn to_wire(&self, to: data::Attach) -> data::Transfer {
         let Transfer { file, dir, name, temporary, is_bare, ignores_checksums, .. } = self.clone();
-        let (file, to, holds_back) = (Some(node_to_wire(&file)), Some(to), !self.gate.is_open());
+        let file = Some(node_to_wire(&file));
+        let to = Some(to);
+        let holds_back = !self.gate.is_open();
         data::Transfer { slot: 0, file, to, dir, name, temporary, is_bare, ignores_checksums, holds_back }
     }
 
@@ -152,7 +154,8 @@ impl Transfer {
             return renamed.map(drop);
         }
         let Some(objects) = &to.objects else { return Ok(()) };
-        let (key, id) = (&objects.child(dir, name, false)?, &UploadId(held.upload));
+        let key = &objects.child(dir, name, false)?;
+        let id = &UploadId(held.upload);
         let parts =
             Vec::from_iter((1..).zip(&held.etags).map(|(number, etag)| UploadedPart { number, etag: etag.to_vec() }));
         let copy = gate.pass(objects.complete(key, id, &parts, &Condition::Any)).await;
@@ -189,7 +192,8 @@ impl Transfer {
                 progress(data.len() as u64);
                 Ok(sum)
             };
-            let (sums, written) = (download.each(write).await?, open.attr().await?);
+            let sums = download.each(write).await?;
+            let written = open.attr().await?;
             if FileDownload::new(to, &written, stop, false).each(|_, body| crc(body)).await? != sums {
                 return Err(differs());
             }
@@ -275,16 +279,20 @@ impl Transfer {
         CopyAttempt { download, progress, .. }: &CopyAttempt<'_>,
         (objects, key, metadata): (&DynObjects, &Bytes, &Metadata),
     ) -> Result<HeldCopy> {
-        let (parts, sums) = (Parts::new(self.file.attr.size, CHUNK_BYTES), &Mutex::new(BTreeMap::new()));
+        let parts = Parts::new(self.file.attr.size, CHUNK_BYTES);
+        let sums = &Mutex::new(BTreeMap::new());
         let send = |id, number, range: Range<u64>| async move {
-            let (offset, bytes) = (range.start, range.end - range.start);
+            let offset = range.start;
+            let bytes = range.end - range.start;
             let put = |body: Body, md5| objects.part(key, &id, number, Payload::from(body).with_md5(md5));
             let (sum, part) = download.chunk(range, |body| self.send((offset, body), put)).await?;
             sums.lock().insert(number, sum);
             progress(bytes);
             Ok(part)
         };
-        let (objects, condition, concurrency) = (&**objects, &Condition::Any, CONCURRENT_CHUNKS);
+        let objects = &**objects;
+        let condition = &Condition::Any;
+        let concurrency = CONCURRENT_CHUNKS;
         let (id, sent) = Upload { objects, locator: key, metadata, condition, parts, concurrency }.send(send).await?;
         let md5s = std::mem::take(&mut *sums.lock()).into_values().collect();
         Ok(HeldCopy { upload: id.0, etags: sent.into_iter().map(|part| part.etag.into()).collect(), md5s })
@@ -317,7 +325,8 @@ mod tests {
                 fs::write(path, text).unwrap();
                 fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
             }
-            let (from, to) = (connect(dir.path(), is_source_slow).await, connect(dir.path(), !is_source_slow).await);
+            let from = connect(dir.path(), is_source_slow).await;
+            let to = connect(dir.path(), !is_source_slow).await;
             let top = from.backend.root().await.unwrap().locator;
             let file = from.backend.lookup(&top, b"original").await.unwrap();
             let order = Transfer::new(file, (top, "copy".into()), false);

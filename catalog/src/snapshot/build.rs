@@ -72,7 +72,8 @@ struct Draft {
 /// Returns a mode that gives nobody more than `acl` does. A snapshot holds no ACLs.
 fn narrowed(mode: u32, acl: &Acl) -> u32 {
     let mask = acl.bits(Whom::Mask).unwrap_or(7);
-    let (mut group, mut others) = (acl.bits(Whom::OwningGroup).unwrap_or(0) & mask, mode & 7);
+    let mut group = acl.bits(Whom::OwningGroup).unwrap_or(0) & mask;
+    let mut others = mode & 7;
     for (whom, bits) in acl.rules() {
         group &= if matches!(whom, Whom::User(_)) { *bits } else { 7 };
         others &= if matches!(whom, Whom::User(_) | Whom::Group(_)) { bits & mask } else { 7 };
@@ -90,8 +91,11 @@ impl SnapshotBuilder<'_> {
     /// store. An error with the context `index` means that the store takes no files.
     pub async fn build(&self, dataset: &str, name: &str) -> Result<Manifest> {
         check_name(name)?;
-        let (store, source, created_ms) = (self.store, self.source.url(), now_us() / 1000);
-        let (dataset, name) = (dataset.to_string(), name.to_string());
+        let store = self.store;
+        let source = self.source.url();
+        let created_ms = now_us() / 1000;
+        let dataset = dataset.to_string();
+        let name = name.to_string();
         let new = Manifest {
             format: FORMAT,
             dataset,
@@ -161,7 +165,9 @@ impl SnapshotBuilder<'_> {
         }
         let scanner = Scanner::new(self.source.clone(), self.origin.clone(), self.workers.cloned());
         let (mut sorter, hidden) = scanner.scan(self.progress).await?;
-        let (mut writer, mut with_attributes, mut top) = (TreeWriter::new(known)?, None, None);
+        let mut writer = TreeWriter::new(known)?;
+        let mut with_attributes = None;
+        let mut top = None;
         while top.is_none() {
             let mut batch = self.next_batch(&mut sorter, &mut with_attributes)?;
             let incomplete = Vec::from_iter(batch.iter_mut().filter(|draft| self.is_incomplete(&draft.node)));
@@ -248,7 +254,9 @@ impl SnapshotBuilder<'_> {
     /// Fetches what listings lack: an object's attributes, a link's target and the effect of an
     /// ACL.
     async fn complete(&self, draft: &mut Draft) -> Result<()> {
-        let (backend, node, mut target) = (&self.origin.backend, &mut draft.node, Bytes::new());
+        let backend = &self.origin.backend;
+        let node = &mut draft.node;
+        let mut target = Bytes::new();
         locate(self.source, &draft.key, node);
         let fetch = async {
             if node.attr.partial {

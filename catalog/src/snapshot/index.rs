@@ -47,7 +47,8 @@ impl Index {
         manifest: Manifest,
         cache_bytes: u64,
     ) -> Result<Index> {
-        let (hash, place) = (manifest.hash()?, Place::from(manifest.top));
+        let hash = manifest.hash()?;
+        let place = Place::from(manifest.top);
         let page = Arc::new(store.read_page(&manifest, &place, &hash).await?);
         let weigh = |_: &Bytes, page: &Arc<Page>| page.heap_bytes as u32;
         let pages = Cache::builder().weigher(weigh).max_capacity(cache_bytes);
@@ -71,7 +72,8 @@ impl Index {
 
     /// Returns the page that the item `at` of `parent` stands for.
     pub(super) async fn child(&self, parent: &Subtree, at: usize) -> Result<Subtree> {
-        let (above, branch) = (&parent.page, parent.page.branch(at)?);
+        let above = &parent.page;
+        let branch = parent.page.branch(at)?;
         let page = match self.pages.get(&branch.hash).await {
             Some(page) => page,
             None => {
@@ -98,7 +100,8 @@ impl Index {
     async fn descend(&self, is_reached: impl Fn(&[u8], Totals) -> bool) -> Result<(Subtree, usize)> {
         let mut tree = self.top();
         loop {
-            let (page, mut range) = (&tree.page, 0..tree.page.keys.len());
+            let page = &tree.page;
+            let mut range = 0..tree.page.keys.len();
             while range.len() > 1 {
                 let middle = range.start.midpoint(range.end);
                 let is_reached = is_reached(&page.keys[middle], tree.start.plus(page.before[middle]));

@@ -84,7 +84,8 @@ pub(super) fn path_of(key: &[u8]) -> Vec<u8> {
 
 /// Returns the locator that most entries have, and that their records therefore leave out.
 fn usual_locator(source: &SourceSpec, key: &[u8], kind: FileKind) -> Vec<u8> {
-    let (top, path) = (source.path.as_bytes(), path_of(key));
+    let top = source.path.as_bytes();
+    let path = path_of(key);
     let has_slash = top.is_empty() || top.ends_with(b"/");
     let is_prefix = source.kind.is_object_store() && kind == FileKind::Directory && !key.is_empty();
     [top, &path[usize::from(has_slash).min(path.len())..], if is_prefix { b"/" } else { b"" }].concat()
@@ -214,12 +215,14 @@ impl Page {
     /// Returns the entry `at` of a leaf that follows entries with the totals `start`.
     pub(super) fn entry(&self, source: &SourceSpec, at: usize, start: Totals) -> Result<IndexEntry> {
         // The node can outlive the cached page, and a slice would keep all of the page in memory.
-        let (key, (mut node, target)) = (self.keys[at].clone(), decode_record(self.values[at].to_vec().into())?);
+        let key = self.keys[at].clone();
+        let (mut node, target) = decode_record(self.values[at].to_vec().into())?;
         locate(source, &key, &mut node);
         if node.attr.kind == FileKind::File && !source.has_locator(&node.locator) {
             return Err(damaged("it names a file outside the source").with("path", path_of(&key).escape_ascii()));
         }
-        (node.attr.partial, node.attr.has_xattrs) = (false, false);
+        node.attr.partial = false;
+        node.attr.has_xattrs = false;
         Ok(IndexEntry { before: start.plus(self.before[at]), key, node, target })
     }
 }

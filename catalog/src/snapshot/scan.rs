@@ -115,7 +115,8 @@ fn prefix_node(prefix: Bytes) -> Node {
 
 impl Scanner {
     pub(super) fn new(source: SourceSpec, origin: Connected, workers: Option<Peers>) -> Arc<Scanner> {
-        let (workers, heads) = (workers.filter(|_| !source.kind.is_local()), Semaphore::new(CONCURRENT_REQUESTS));
+        let workers = workers.filter(|_| !source.kind.is_local());
+        let heads = Semaphore::new(CONCURRENT_REQUESTS);
         Arc::new(Scanner { source, origin, workers, has_warned: AtomicBool::new(false), heads })
     }
 
@@ -141,16 +142,19 @@ impl Scanner {
     }
 
     async fn run(self: &Arc<Self>, top: &Node, first: Task, progress: &BuildProgress) -> Result<(Sorter, u64)> {
-        let (mut sorter, mut sum) = (Sorter::new(RUN_BYTES)?, Found::default());
+        let mut sorter = Sorter::new(RUN_BYTES)?;
+        let mut sum = Found::default();
         self.add(&mut sum, b"", top);
         sorter.extend(&sum.pairs)?;
-        let (mut todo, mut running) = (vec![first], JoinSet::new());
+        let mut todo = vec![first];
+        let mut running = JoinSet::new();
         let mut window = ScanWindow { size: REQUESTS_MIN, alone: None };
         loop {
             while running.len() < window.size
                 && let Some(task) = todo.pop()
             {
-                let (page, start) = (self.clone().perform(task), Instant::now());
+                let page = self.clone().perform(task);
+                let start = Instant::now();
                 running.spawn(async move { (page.await, start.elapsed()) });
             }
             let Some(done) = running.join_next().await else { break };
@@ -159,7 +163,8 @@ impl Scanner {
             window.record(took);
             sorter.extend(&found.pairs)?;
             sum.alphabet.merge(found.alphabet);
-            (sum.files, sum.hidden) = (sum.files + found.files, sum.hidden + found.hidden);
+            sum.files = sum.files + found.files;
+            sum.hidden = sum.hidden + found.hidden;
             sum.bytes = sum.bytes.saturating_add(found.bytes);
             progress.found_files.store(sum.files, Relaxed);
             progress.found_bytes.store(sum.bytes, Relaxed);
@@ -167,7 +172,8 @@ impl Scanner {
                 let idle = window.size.saturating_sub(running.len() + todo.len() + 1);
                 let keys = sum.alphabet.split((&found.first, last), until.as_deref(), self.source.path.len(), idle);
                 for after in keys.into_iter().rev() {
-                    let (from, until) = (Some(cursor_after(&after)), until.replace(after.clone()));
+                    let from = Some(cursor_after(&after));
+                    let until = until.replace(after.clone());
                     todo.push(Task::Keys { after, until, from });
                 }
             }
@@ -220,7 +226,8 @@ impl Scanner {
 
     /// Records the node at `path`, and returns whether the index can hold it.
     fn add(&self, found: &mut Found, path: &[u8], node: &Node) -> bool {
-        let (key, is_file) = (key_of(path), node.attr.kind == FileKind::File);
+        let key = key_of(path);
+        let is_file = node.attr.kind == FileKind::File;
         let is_short = key.len() + 16 <= KEY_BYTES_MAX && super::page::split_key(&key).1.len() <= names::NAME_BYTES_MAX;
         if !is_short || is_file && !self.source.has_locator(&node.locator) {
             found.hidden += 1;
@@ -251,9 +258,11 @@ impl Scanner {
     async fn read_keys(&self, page: ListPage, after: Bytes, until: Option<Bytes>) -> Result<Found> {
         let is_inside = |key: &Bytes| until.as_ref().is_none_or(|until| key <= until);
         let hidden = page.hidden.iter().filter(|(key, _)| is_inside(key)).count() as u64;
-        let (mut found, mut last) = (Found { hidden, ..Found::default() }, after);
+        let mut found = Found { hidden, ..Found::default() };
+        let mut last = after;
         // The latest directory, as its prefix and its path.
-        let (mut dir, mut markers) = ((Bytes::from(self.source.path.clone()), Some(Vec::new())), Vec::new());
+        let mut dir = (Bytes::from(self.source.path.clone()), Some(Vec::new()));
+        let mut markers = Vec::new();
         for (at, entry) in page.entries.iter().enumerate() {
             let key = object_key(&entry.node.locator);
             if key <= last || !key.starts_with(self.source.path.as_bytes()) {
@@ -294,7 +303,8 @@ impl Scanner {
     /// Records the directories down to `prefix` that do not contain the `previous` one. Returns the
     /// path of the last, unless it is left out.
     fn enter(&self, found: &mut Found, prefix: &Bytes, previous: &[u8]) -> Option<Vec<u8>> {
-        let (mut path, mut end) = (Vec::new(), self.source.path.len());
+        let mut path = Vec::new();
+        let mut end = self.source.path.len();
         for segment in prefix[end..].split_inclusive(|byte| *byte == b'/') {
             path.push(b'/');
             path.extend_from_slice(&names::encode(&segment[..segment.len() - 1], false));

@@ -78,7 +78,8 @@ impl Sorter {
         let mut rest = &self.unsorted[..];
         let mut pairs = Vec::from_iter(std::iter::from_fn(|| (!rest.is_empty()).then(|| take_pair(&mut rest))));
         pairs.sort();
-        let (mut run, mut chunk) = (Run::default(), Vec::new());
+        let mut run = Run::default();
+        let mut chunk = Vec::new();
         let mut compressor = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?;
         for (at, (key, value)) in pairs.iter().enumerate() {
             put_pair(&mut chunk, key, value);

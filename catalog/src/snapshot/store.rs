@@ -62,7 +62,8 @@ pub(super) fn pack_name(id: u64) -> String {
 /// Fails if another user can have written `node`. An index says who may read each file, so its
 /// author could open any of them.
 fn check_owner(node: &Node) -> Result<()> {
-    let (owner, mode) = (node.attr.uid.unwrap_or(0), node.attr.mode.unwrap_or(0) & 0o7777);
+    let owner = node.attr.uid.unwrap_or(0);
+    let mode = node.attr.mode.unwrap_or(0) & 0o7777;
     if [0, SQUASHED_ROOT, User::own().uid].contains(&owner) && mode & 0o022 == 0 {
         return Ok(());
     }
@@ -135,7 +136,8 @@ impl IndexStore {
     async fn dir(&self, creates: bool) -> Result<&Bytes> {
         let find = async || {
             let Some(tree) = &self.origin.tree else { return Ok(format!("{}{INDEX_DIR}/", self.location.path).into()) };
-            let (top, name) = (self.origin.backend.root().await?.locator, INDEX_DIR.as_bytes());
+            let top = self.origin.backend.root().await?.locator;
+            let name = INDEX_DIR.as_bytes();
             // The index names the files of private directories too.
             if creates
                 && let Err(e) = tree.create(&top, name, &new_node(NewKind::Directory, 0o700)).await
@@ -177,7 +179,8 @@ impl IndexStore {
 
     /// Writes a new file, which appears whole or not at all.
     pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<Node> {
-        let (dir, name) = (self.dir(true).await?, name.as_bytes());
+        let dir = self.dir(true).await?;
+        let name = name.as_bytes();
         let Some(tree) = &self.origin.tree else {
             let objects =
                 self.origin.objects.as_ref().ok_or_else(|| Error::new(Kind::Unsupported, "it is read-only"))?;
@@ -308,7 +311,8 @@ impl IndexStore {
             manifest => manifest?.packs.into_keys().map(pack_name).collect(),
         };
         self.remove(&name).await?;
-        let (files, now) = (self.files().await?, Time::now().secs);
+        let files = self.files().await?;
+        let now = Time::now().secs;
         let is = |file: &Entry, kind: &str| file.name.ends_with(kind.as_bytes());
         let is_old = |file: &Entry| now.saturating_sub(file.node.attr.mtime.secs) > LEFTOVER_SECS;
         let roots = files.iter().filter(|file| is(file, MANIFEST) || is(file, PIN) && !is_old(file)).cloned().collect();
@@ -330,7 +334,8 @@ impl IndexStore {
 
     /// Reads the page with this `hash`, through the workers if possible.
     pub(super) async fn read_page(&self, manifest: &Manifest, place: &Place, hash: &[u8]) -> Result<Page> {
-        let (range, name) = (place.offset..place.offset.saturating_add(place.length.into()), pack_name(place.pack));
+        let range = place.offset..place.offset.saturating_add(place.length.into());
+        let name = pack_name(place.pack);
         let fits = |size| !range.is_empty() && range.end <= size && place.length as usize <= PAGE_BYTES_MAX;
         let named = |e: Error| e.with("snapshot", &manifest.name).with("file", format!("{}/{name}", self.url()));
         let pack = manifest.packs.get(&place.pack).filter(|pack| fits(pack.size));
@@ -352,7 +357,8 @@ impl IndexStore {
     async fn read_known(&self, id: u64, pack: Node, range: Range<u64>) -> Result<Bytes> {
         if let Some(workers) = &self.workers {
             let dir = if workers.needs_places() { self.dir(false).await? } else { &Bytes::new() };
-            let (file, mut chunks) = (workers.file(pack, dir, pack_name(id).as_bytes()), Vec::new());
+            let file = workers.file(pack, dir, pack_name(id).as_bytes());
+            let mut chunks = Vec::new();
             for piece in split_blocks(range) {
                 chunks.extend(workers.read(&file, piece, ReadFlags::default())?.collect().await?);
             }

@@ -49,13 +49,15 @@ fn long_name(number: u16) -> String {
 async fn index_of(dir: &tempfile::TempDir, entries: Vec<RawEntry>) -> Result<Index> {
     let place = source(&format!("file://{}", dir.path().display()));
     let store = IndexStore::new((&place, &connect_counted(&place, None).await?), None, None).await?;
-    let (mut writer, mut manifest) = (TreeWriter::new(Default::default())?, Manifest::default());
+    let mut writer = TreeWriter::new(Default::default())?;
+    let mut manifest = Manifest::default();
     entries.into_iter().try_for_each(|(key, record, totals)| writer.add(key.into(), record.into(), totals))?;
     let (hash, top) = writer.finish()?;
     for (id, bytes) in writer.full {
         manifest.packs.insert(id, Pack::of(&store.write(&pack_name(id), bytes.into()).await?));
     }
-    (manifest.digest, manifest.top) = (efc_common::id::hex(&hash), TopPlace(top.pack, top.offset, top.length));
+    manifest.digest = efc_common::id::hex(&hash);
+    manifest.top = TopPlace(top.pack, top.offset, top.length);
     Index::open(store, source("file:///data"), manifest, 64 << 20).await
 }
 
@@ -65,7 +67,8 @@ fn files(count: std::ops::Range<usize>) -> impl Strategy<Value = BTreeMap<u16, u
 
 async fn check_positions(files: &BTreeMap<u16, u64>) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (index, mut block) = (index_of(&dir, flat(files)).await?, 1);
+    let index = index_of(&dir, flat(files)).await?;
+    let mut block = 1;
     assert_eq!(index.children(b"", b"").await?, 1..files.len() as u64 + 1);
     let all = index.entries(1..u64::MAX).await?;
     assert_eq!(all.len(), files.len());
@@ -81,8 +84,10 @@ async fn check_positions(files: &BTreeMap<u16, u64>) -> Result<()> {
 }
 
 async fn check_diff(old: &BTreeMap<u16, u64>, new: &BTreeMap<u16, u64>) -> Result<()> {
-    let (dir, mut found) = (tempfile::tempdir()?, Vec::new());
-    let (a, b) = (index_of(&dir, flat(old)).await?, index_of(&dir, flat(new)).await?);
+    let dir = tempfile::tempdir()?;
+    let mut found = Vec::new();
+    let a = index_of(&dir, flat(old)).await?;
+    let b = index_of(&dir, flat(new)).await?;
     diff(&a, &b, |difference, entry| {
         found.push((entry.name(), difference));
         Ok(())
@@ -104,10 +109,13 @@ async fn check_diff(old: &BTreeMap<u16, u64>, new: &BTreeMap<u16, u64>) -> Resul
 
 /// Lists the top directory, and reads the last block's entry.
 async fn read_all(entries: Vec<RawEntry>) -> Result<()> {
-    let (dir, count) = (tempfile::tempdir()?, entries.len());
+    let dir = tempfile::tempdir()?;
+    let count = entries.len();
     let origin = efc_backend::connect(&source("file:///data"), None).await?;
     let backend = SnapshotBackend::new(index_of(&dir, entries).await?, origin);
-    let (top, mut from, mut seen) = (backend.root().await?.locator, None, Vec::new());
+    let top = backend.root().await?.locator;
+    let mut from = None;
+    let mut seen = Vec::new();
     loop {
         let page = backend.list(&top, from).await?;
         seen.extend(page.entries.into_iter().map(|entry| entry.name));
@@ -155,7 +163,8 @@ proptest! {
     #[test]
     fn a_hostile_index_is_an_error_or_harmless(files in files(400..700), at: usize, other: usize, how: u8, byte: u8) {
         let mut entries = flat(&files);
-        let (at, other) = (at % entries.len(), other % entries.len());
+        let at = at % entries.len();
+        let other = other % entries.len();
         let damage = |bytes: &mut Vec<u8>| bytes.insert(other % (bytes.len() + 1), byte);
         match how % 6 {
             0 => entries.swap(at, other),
@@ -188,7 +197,9 @@ fn sample_files() -> BTreeMap<u16, u64> {
 fn sample_index() -> (Vec<u8>, Vec<u8>) {
     let dir = tempfile::tempdir().expect("tempdir");
     let mut manifest = run(index_of(&dir, flat(&sample_files()))).expect("index").manifest().clone();
-    (manifest.format, manifest.name, manifest.source) = (1, "v1".into(), "file:///data".into());
+    manifest.format = 1;
+    manifest.name = "v1".into();
+    manifest.source = "file:///data".into();
     let pack = dir.path().join(".efc-index").join(pack_name(manifest.top.0));
     let json = efc_samples::sample("index.snapshot", || manifest.encode().expect("encode").into());
     (json, efc_samples::sample("index.pack", || std::fs::read(pack).expect("read")))
@@ -196,7 +207,8 @@ fn sample_index() -> (Vec<u8>, Vec<u8>) {
 
 #[test]
 fn the_index_of_version_1_0_is_read_and_keeps_its_digest() -> Result<()> {
-    let ((json, pack), dir) = (sample_index(), tempfile::tempdir()?);
+    let (json, pack) = sample_index();
+    let dir = tempfile::tempdir()?;
     let mut manifest = Manifest::decode(&json)?;
     run(async {
         let now = index_of(&dir, flat(&sample_files())).await?;

@@ -50,7 +50,8 @@ pub(super) struct TreeWriter {
 
 impl TreeWriter {
     pub(super) fn new(known: HashMap<Hash, Place>) -> Result<TreeWriter> {
-        let (compressor, pack) = (zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?, (rand::random(), Vec::new()));
+        let compressor = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?;
+        let pack = (rand::random(), Vec::new());
         Ok(TreeWriter {
             levels: vec![Level::default()],
             known,
@@ -67,7 +68,8 @@ impl TreeWriter {
     }
 
     fn add_at(&mut self, height: usize, key: Bytes, value: Bytes, totals: Totals) -> Result<()> {
-        let (level, (least, more)) = (&mut self.levels[height], if height == 0 { LEAF_ITEMS } else { BRANCH_ITEMS });
+        let level = &mut self.levels[height];
+        let (least, more) = if height == 0 { LEAF_ITEMS } else { BRANCH_ITEMS };
         let is_boundary = level.keys.len() + 1 >= least && xxh3_64_with_seed(&key, height as u64).is_multiple_of(more);
         level.bytes += key.len() + value.len() + ITEM_BYTES;
         level.totals = level.totals.plus(totals);
