@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn a_mount_is_refused_only_when_the_volume_is_full() {
-        let (allowances, now) = (Allowances::default(), Instant::now());
+        let allowances = Allowances::default();
+        let now = Instant::now();
         let ask = |used, mount, keeps, needs, likes| {
             let ask = AllowanceRequest { keeps: bytes(keeps), needs: bytes(needs), likes: bytes(likes) };
             allowances.request(&volume(1000, used), mount, ask, now)
@@ -157,7 +158,8 @@ mod tests {
     proptest! {
         #[test]
         fn the_limit_holds_whatever_mounts_do(steps in proptest::collection::vec((0u64..4, 0i64..60, 0i64..100, 0i64..100), 1..200)) {
-            let (allowances, now) = (Allowances::default(), Instant::now());
+            let allowances = Allowances::default();
+            let now = Instant::now();
             let mut used = 0;
             let mut has = [0i64; 4];
             for (mount, uses, needs, likes) in steps {

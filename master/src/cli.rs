@@ -121,7 +121,8 @@ async fn serve(args: MasterArgs) -> Result<()> {
     let exposition = metrics::install()?;
     tokio::spawn(efc_common::alloc::keep_trimmed());
     let master = Master::start(&args, Arc::new(move || exposition.render())).await?;
-    let (grpc, http) = (master.node.advertise(), master.http.to_string());
+    let grpc = master.node.advertise();
+    let http = master.http.to_string();
     tracing::info!(node = args.node_id, grpc, http, "listening");
 
     let work = async {

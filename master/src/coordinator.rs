@@ -255,7 +255,8 @@ async fn expire(telemetry: &Telemetry, command: Command) -> bool {
 fn export_metrics(node: &RaftNode, term: u64, applied: u64, leads: bool) {
     let (live, draining, gone, sessions, epoch) = node.read(|s| {
         let count = |f: fn(&crate::state::WorkerRecord) -> bool| s.workers().filter(|w| f(w)).count();
-        let (live, gone) = (count(|w| w.in_ring()), count(|w| w.gone));
+        let live = count(|w| w.in_ring());
+        let gone = count(|w| w.gone);
         (live, count(|w| !w.gone && w.is_draining()), gone, s.sessions().len(), s.epoch().0)
     });
     gauge!("efc_master_is_leader").set(if leads { 1.0 } else { 0.0 });
@@ -311,7 +312,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silent_workers_and_sessions_expire_after_the_full_grace_period() {
         let grace = Grace { worker: Duration::from_secs(10), session: Duration::from_secs(30) };
-        let (heartbeats, mut s) = (Heartbeats::default(), state(&["a", "b"]));
+        let heartbeats = Heartbeats::default();
+        let mut s = state(&["a", "b"]);
         for lease_ms in [0, 1000] {
             s.apply(&Command::OpenSession {
                 client: "c".into(),

@@ -63,10 +63,13 @@ pub(crate) async fn form(node: &RaftNode, formation: &Formation) -> Result<()> {
 
 /// Returns once this master is a voter under its current address.
 async fn enter(node: &RaftNode, formation: &Formation, outage: &mut Outage) -> Result<()> {
-    let (mut pauses, mut said, mut led_since) = (Backoff::new(PAUSE_MIN, PAUSE_MAX), BTreeSet::new(), None);
+    let mut pauses = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+    let mut said = BTreeSet::new();
+    let mut led_since = None;
     loop {
         let answers = greet(node, formation).await?;
-        let (has_data, has_contact) = (node.is_initialised().await?, node.view().leader.is_some());
+        let has_data = node.is_initialised().await?;
+        let has_contact = node.view().leader.is_some();
         if has_contact && node.is_voter() && node.recorded_addr().as_deref() == Some(node.advertise()) {
             return Ok(());
         }

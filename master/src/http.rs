@@ -35,7 +35,8 @@ pub(crate) async fn serve(
     trust: Trust,
     tasks: TaskGroup,
 ) -> Result<(), Error> {
-    let (health, status) = (dashboard.telemetry.node.clone(), dashboard.telemetry.node.clone());
+    let health = dashboard.telemetry.node.clone();
+    let status = dashboard.telemetry.node.clone();
     let app = web::routes(dashboard.clone())
         .route("/metrics", get(move || async move { dashboard.metrics(metrics()).await }))
         .route("/healthz", get(move || std::future::ready(healthz(&health))))

@@ -192,7 +192,9 @@ impl Master {
     ) {
         let heartbeats = Arc::new(Heartbeats::default());
         let lease_server = Arc::new(LeaseServer::new(args.lease));
-        let (node, tasks, trust) = (&self.node, &self.tasks, self.node.trust());
+        let node = &self.node;
+        let tasks = &self.tasks;
+        let trust = self.node.trust();
         let leases =
             service::LeaseService::service(node.clone(), lease_server.clone(), heartbeats.clone(), tasks.clone());
         let grace = Grace { worker: args.worker_expire, session: args.session_expire };

@@ -89,7 +89,8 @@ impl FileLocks {
     /// Makes one pass over the queue and grants every request without a conflict. Returns whether
     /// any was granted.
     fn grant_some(&mut self, name: &LockFile, out: Outbox<'_>) -> bool {
-        let (mut left, mut some) = (VecDeque::new(), false);
+        let mut left = VecDeque::new();
+        let mut some = false;
         // Most of the queue waits for the same owner, so check that one first.
         let mut blocker = None;
         for (who, id) in std::mem::take(&mut self.queue) {
@@ -145,7 +146,8 @@ impl LockTable {
         let who = (session, owner);
         let file = self.files.entry(name.clone()).or_default();
         let owned = file.owners.entry(who).or_default();
-        let (before, had) = (owned.entries(), owned.effective.clone());
+        let before = owned.entries();
+        let had = owned.effective.clone();
         let known = match self.open {
             true => held.into_iter().flat_map(|l| owned.effective.parts_of(l)).collect(),
             false => held,
@@ -160,7 +162,8 @@ impl LockTable {
         owned.recompute_effective();
         let waits: BTreeSet<u64> = owned.waits.iter().map(|w| w.id).collect();
         let granted: BTreeSet<u64> = owned.granted.iter().map(|(id, _)| *id).collect();
-        let (after, is_same) = (owned.entries(), owned.effective == had);
+        let after = owned.entries();
+        let is_same = owned.effective == had;
         let sum = self.entries.entry(session).or_default();
         *sum = *sum + after - before;
         self.by_owner.entry(who).or_default().insert(name.clone());
@@ -205,7 +208,9 @@ impl LockTable {
         self.claims.insert(session, until);
         self.replace(session, out, |owned| {
             // Treat granted locks as held, because the session may have received the grants.
-            let (pid, held, has) = (owned.pid, owned.effective.clone(), std::mem::take(&mut owned.effective));
+            let pid = owned.pid;
+            let held = owned.effective.clone();
+            let has = std::mem::take(&mut owned.effective);
             *owned = OwnerLocks { pid, held, effective: has, unclaimed: true, ..OwnerLocks::default() };
         });
     }
@@ -309,7 +314,8 @@ impl LockTable {
         let Some(file) = self.files.get_mut(name) else { return };
         // Repeat, because a grant may downgrade an exclusive lock that blocked an earlier request.
         while self.open && file.grant_some(name, out) {}
-        let (by_owner, mut idle) = (&mut self.by_owner, Vec::new());
+        let by_owner = &mut self.by_owner;
+        let mut idle = Vec::new();
         file.owners.retain(|who, owned| {
             if owned.is_empty() {
                 idle.push(*who);
@@ -522,8 +528,8 @@ mod tests {
         let mut sim = Sim::new();
         sim.want(1, 0, lock(0, 9, true), WaitMode::Try);
         sim.table = LockTable::default();
-        let (test, wait) =
-            (sim.want(2, 0, lock(0, 0, false), WaitMode::Test), sim.want(2, 0, lock(0, 0, false), WaitMode::Wait));
+        let test = sim.want(2, 0, lock(0, 0, false), WaitMode::Test);
+        let wait = sim.want(2, 0, lock(0, 0, false), WaitMode::Wait);
         assert_eq!((sim.verdict(test), sim.verdict(wait)), (None, None));
         sim.send_state(1, 0);
         let mut out = Vec::new();
@@ -629,8 +635,8 @@ mod tests {
         for _ in 0..2 {
             sim.table.update(SessionId(1), state.clone(), &mut Vec::new());
         }
-        let (weaker, around) =
-            (sim.want(2, 0, lock(4, 5, false), WaitMode::Try), sim.want(2, 0, lock(6, 6, false), WaitMode::Try));
+        let weaker = sim.want(2, 0, lock(4, 5, false), WaitMode::Try);
+        let around = sim.want(2, 0, lock(6, 6, false), WaitMode::Try);
         let denied = Verdict::Denied { by: lock(6, 9, true), pid: 0 };
         assert_eq!((sim.verdict(weaker), sim.verdict(around)), (Some(Verdict::Granted), Some(denied)));
     }

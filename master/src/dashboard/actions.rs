@@ -39,7 +39,8 @@ pub(super) fn confirmation(action: &str) -> Option<&'static str> {
 pub(super) async fn run(telemetry: &Telemetry, visit: &Visit) -> Result<Rendered> {
     visit.require_operator("change anything")?;
     telemetry.node.require_leader()?;
-    let (action, id) = (visit.field("do"), visit.field("id"));
+    let action = visit.field("do");
+    let id = visit.field("id");
     let propose = |command| telemetry.propose(command, &visit.visitor);
     let (path, id) = match action {
         "drain" | "undrain" => {
@@ -82,7 +83,8 @@ fn dataset(visit: &Visit) -> Result<Dataset> {
 }
 
 async fn start_job(telemetry: &Telemetry, visit: &Visit, measure: bool) -> Result<()> {
-    let (dataset, path) = (visit.field("id"), format!("/{}", visit.field("path").trim_matches('/')));
+    let dataset = visit.field("id");
+    let path = format!("/{}", visit.field("path").trim_matches('/'));
     telemetry
         .start_job(Job { dataset: dataset.into(), path, measure, author: visit.visitor.clone(), ..Job::default() })
         .await?;

@@ -97,7 +97,8 @@ impl Dashboard {
     /// Handles the `Page` RPC. Only another master may make the call on behalf of a visitor.
     pub(crate) async fn answer_call(&self, peer: &Peer, mut request: PageRequest) -> PageReply {
         if request.visitor.is_empty() || !peer.is_one_of(&[Role::Master]) {
-            (request.visitor, request.operator) = (peer.to_string(), peer.is_one_of(&[Role::Admin]));
+            request.visitor = peer.to_string();
+            request.operator = peer.is_one_of(&[Role::Admin]);
         }
         let visit = Visit(request);
         self.reply(&visit, self.render(&visit).await)

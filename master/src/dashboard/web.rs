@@ -91,8 +91,10 @@ async fn serve(
 }
 
 async fn respond(dashboard: &Dashboard, from: &HttpPeer, head: &Parts, body: Body) -> Result<Response> {
-    let (trust, headers) = (dashboard.telemetry.node.trust(), &head.headers);
-    let (has_roles, is_loopback) = (trust.own().is_some(), from.peer.ip.is_some_and(is_loopback));
+    let trust = dashboard.telemetry.node.trust();
+    let headers = &head.headers;
+    let has_roles = trust.own().is_some();
+    let is_loopback = from.peer.ip.is_some_and(is_loopback);
     if has_roles && !is_loopback && !from.encrypted {
         let secure = format!("https://{}{}", text(headers, "host"), head.uri.path());
         return Ok(Redirect::to(&secure).into_response());

@@ -27,7 +27,8 @@ impl Engine {
                 // The claim is a duplicate or arrived late. Confirm the lease in its current mode.
                 // If the lease is being recalled, the recall serves as the reply.
                 if held.recall.is_none() {
-                    let (scope, mode) = (claim.scope, held.mode);
+                    let scope = claim.scope;
+                    let mode = held.mode;
                     self.grant(t, session, request, scope.clone(), scope, mode);
                 }
                 continue;
@@ -62,7 +63,8 @@ impl Engine {
     ) {
         let Some((latest, came)) = self.pending_reclaims.get_mut(&session) else { return };
         if request > *latest {
-            (*latest, *came) = (request, BTreeSet::new());
+            *latest = request;
+            *came = BTreeSet::new();
         }
         if request == *latest && part < parts {
             came.insert(part);

@@ -339,7 +339,8 @@ impl Engine {
     fn insert_session(&mut self, now: Moment, session: SessionId, incarnation: Incarnation) {
         let deadline = now + self.times.lease;
         let shed = GrantNumber::before(self.term);
-        let (holds, waits) = (BTreeMap::new(), BTreeSet::new());
+        let holds = BTreeMap::new();
+        let waits = BTreeSet::new();
         self.sessions.insert(session, SessionLeases { incarnation, deadline, ending: false, holds, waits, shed });
         self.schedule(deadline, Due::Session(session));
     }
@@ -492,7 +493,8 @@ impl Engine {
 
     fn session_due(&mut self, t: &mut EventContext<'_>, session: SessionId) {
         let Some(s) = self.sessions.get(&session) else { return };
-        let (deadline, incarnation) = (s.deadline, s.incarnation);
+        let deadline = s.deadline;
+        let incarnation = s.incarnation;
         if deadline > t.now {
             return self.schedule(deadline, Due::Session(session));
         }
@@ -517,7 +519,8 @@ impl Engine {
     /// Sends or resends a recall. If the recall has timed out, marks the session for fencing
     /// instead.
     fn recall_due(&mut self, t: &mut EventContext<'_>, at: Moment, session: SessionId, scope: &Scope) {
-        let (timeout, resend_interval) = (self.times.recall_timeout, self.times.resend_interval);
+        let timeout = self.times.recall_timeout;
+        let resend_interval = self.times.resend_interval;
         let Some(incarnation) = self.sessions.get(&session).filter(|s| !s.ending).map(|s| s.incarnation) else {
             return;
         };

@@ -205,11 +205,13 @@ impl Engine {
             if hold.implied || matches!(scope, Scope::Subtree(_)) {
                 return;
             }
-            (hold.mode, hold.is_unflushed) = (Mode::Shared, false);
+            hold.mode = Mode::Shared;
+            hold.is_unflushed = false;
             hold.recall.take_if(|r| r.keep_shared);
             self.weaken_implied(session, scope);
         } else {
-            let (given, implied) = (hold.number, hold.implied);
+            let given = hold.number;
+            let implied = hold.implied;
             if !implied {
                 self.forget(session, given);
             }
@@ -331,7 +333,8 @@ impl Engine {
     fn recall_for(&mut self, t: &mut EventContext<'_>, scope: &Scope, at: usize) {
         let queue = self.queue_mut(scope);
         let Some(waiter) = queue.waiters.get(at) else { return };
-        let (session, mode) = (waiter.session, waiter.want.mode);
+        let session = waiter.session;
+        let mode = waiter.want.mode;
         if queue.recalled_for.replace(waiter.arrival) == Some(waiter.arrival) {
             return;
         }
@@ -367,7 +370,9 @@ impl Engine {
         mode: Mode,
     ) {
         let old = self.hold(session, &scope).cloned();
-        let (mut mode, mut since, is_unflushed) = (mode, t.now, old.as_ref().is_some_and(|old| old.is_unflushed));
+        let mut mode = mode;
+        let mut since = t.now;
+        let is_unflushed = old.as_ref().is_some_and(|old| old.is_unflushed);
         if let Some(old) = old {
             if !old.implied {
                 self.forget(session, old.number);
@@ -382,12 +387,14 @@ impl Engine {
         self.number = self.number.next();
         let number = self.number;
         let hold = Hold { mode, number, since, implied: false, recall: None, is_unflushed };
-        let (mut exceptions, mut unflushed) = (Vec::new(), Vec::new());
+        let mut exceptions = Vec::new();
+        let mut unflushed = Vec::new();
         match &scope {
             Scope::Dir(key) => {
                 let dir = self.dirs.entry(key.clone()).or_default();
                 dir.holders.insert(session, hold);
-                (exceptions, unflushed) = (dir.exceptions(), dir.unflushed(session));
+                exceptions = dir.exceptions();
+                unflushed = dir.unflushed(session);
             }
             Scope::File(key, file) => {
                 let files = &mut self.dirs.entry(key.clone()).or_default().files;

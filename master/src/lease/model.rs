@@ -135,8 +135,8 @@ impl Model {
 
     fn up(&mut self, s: u64) {
         let client = self.clients.entry(s).or_default();
-        let (mut leases, is_up) =
-            (std::mem::take(&mut client.leases), self.engine.is_up(SessionId(s), client.incarnation));
+        let mut leases = std::mem::take(&mut client.leases);
+        let is_up = self.engine.is_up(SessionId(s), client.incarnation);
         leases.retain(|scope, lease| is_up && lease.mode == Mode::Exclusive && !matches!(scope, Scope::Subtree(_)));
         *client = ModelClient { incarnation: Incarnation(client.incarnation.0 + 1), leases, ..ModelClient::default() };
         let incarnation = client.incarnation;
@@ -306,7 +306,8 @@ impl Model {
 
     fn release(&mut self, s: u64, scope: Scope, number: GrantNumber, keep: bool) {
         let client = self.clients.get_mut(&s).unwrap();
-        let (mut number, keep) = (number, keep && client.leases.contains_key(&scope));
+        let mut number = number;
+        let keep = keep && client.leases.contains_key(&scope);
         if let Some(lease) = client.leases.get_mut(&scope) {
             number = number.max(lease.number);
             if keep {
@@ -360,7 +361,8 @@ fn run(steps: Vec<ModelStep>) {
 #[test]
 fn a_file_that_is_split_off_again_waits_for_its_implied_holder() {
     use ModelStep::{Acquire, HandleRecall, NewIncarnation, Pass, Release};
-    let (read, change) = (LeaseSpec::read_file(dir(0), file(0)), LeaseSpec::change_file(dir(0), file(0)));
+    let read = LeaseSpec::read_file(dir(0), file(0));
+    let change = LeaseSpec::change_file(dir(0), file(0));
     run(vec![
         Acquire(1, change.clone()),
         Acquire(3, read.clone()),

@@ -321,7 +321,8 @@ impl LeaseServer {
         if epoch.streams.get(&handle.session).is_none_or(|s| s.id != handle.id) {
             return Err(Error::new(Kind::Cancelled, "this stream is no longer registered with the lease server"));
         }
-        let (session, incarnation) = (handle.session, handle.incarnation);
+        let session = handle.session;
+        let incarnation = handle.incarnation;
         match up {
             ClientMessage::Hello { .. } => {
                 return Err(Error::new(Kind::Invalid, "a lease stream may send Hello only once"));
@@ -362,7 +363,8 @@ impl LeaseServer {
     pub(super) fn to_prove(&self) -> Option<ProofBatch> {
         let mut inner = self.inner.lock();
         let epoch = inner.epoch.as_mut()?;
-        let (renewals, engine) = (std::mem::take(&mut epoch.renewals), std::mem::take(&mut epoch.prove));
+        let renewals = std::mem::take(&mut epoch.renewals);
+        let engine = std::mem::take(&mut epoch.prove);
         (engine || !renewals.is_empty()).then_some(ProofBatch { epoch: epoch.number, renewals, engine })
     }
 
@@ -406,7 +408,8 @@ impl LeaseServer {
                     epoch.change_locks(|locks, out| locks.end(session, out));
                 }
                 Ok(SessionChange::Barred(prefixes)) => {
-                    (epoch.bars.orphaned, epoch.bars.has_changed) = (prefixes, true);
+                    epoch.bars.orphaned = prefixes;
+                    epoch.bars.has_changed = true;
                     self.feed(epoch, Event::Tick, 0);
                 }
                 Err(broadcast::error::TryRecvError::Empty) => return Some(()),

@@ -109,7 +109,8 @@ impl Engine {
     /// blocking subtree leases.
     fn activate_waiting(&mut self, t: &mut EventContext<'_>) {
         for i in 0..self.subtrees.len() {
-            let (session, prefix) = (self.subtrees[i].session, self.subtrees[i].prefix.clone());
+            let session = self.subtrees[i].session;
+            let prefix = self.subtrees[i].prefix.clone();
             if !matches!(self.subtrees[i].state, SubtreeState::Waiting) {
                 continue;
             }
@@ -122,14 +123,16 @@ impl Engine {
                 continue;
             }
             for j in before {
-                let (holder, scope) = (self.subtrees[j].session, Scope::Subtree(self.subtrees[j].prefix.clone()));
+                let holder = self.subtrees[j].session;
+                let scope = Scope::Subtree(self.subtrees[j].prefix.clone());
                 self.recall(t, holder, &scope, false);
             }
         }
     }
 
     fn activate(&mut self, t: &mut EventContext<'_>, i: usize) {
-        let (session, arrival) = (self.subtrees[i].session, self.subtrees[i].arrival());
+        let session = self.subtrees[i].session;
+        let arrival = self.subtrees[i].arrival();
         let prefix = self.subtrees[i].prefix.clone();
         let below = self.dirs.range(prefix.clone()..).take_while(|(k, _)| k.is_in(&prefix));
         let blockers: BTreeSet<DirKey> =
@@ -178,7 +181,8 @@ impl Engine {
     pub(super) fn note_subtrees(&mut self, t: &mut EventContext<'_>, key: &DirKey) {
         let mut ready = false;
         for s in &mut self.subtrees {
-            let (session, arrival) = (s.session, s.arrival());
+            let session = s.session;
+            let arrival = s.arrival();
             if let SubtreeState::Active(blockers) = &mut s.state
                 && blockers.contains(key)
                 && !self.dirs.get(key).is_some_and(|d| d.is_used_by_others(session, arrival))

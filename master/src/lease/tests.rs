@@ -123,7 +123,8 @@ fn a_writer_gets_the_whole_directory_if_nobody_else_is_there() {
 #[test]
 fn the_recall_of_a_split_file_says_that_the_waiter_only_reads() {
     let mut s = Scene::new();
-    let (a, x) = (dir("a/"), file("x"));
+    let a = dir("a/");
+    let x = file("x");
     assert_eq!(s.acquire(1, LeaseSpec::change(a.clone())), "1:wa/");
     assert_eq!(s.acquire(2, LeaseSpec::read_file(a.clone(), x.clone())) + &s.pass(5), "1?ra/x");
     assert_eq!(s.release(1, Scope::File(a, x), false), "2:ra/x");
@@ -132,7 +133,8 @@ fn the_recall_of_a_split_file_says_that_the_waiter_only_reads() {
 #[test]
 fn a_contended_file_is_split_off_and_merged_back() {
     let mut s = Scene::new();
-    let (a, x) = (dir("a/"), file("x"));
+    let a = dir("a/");
+    let x = file("x");
     assert_eq!(s.acquire(1, LeaseSpec::read(a.clone())), "1:ra/");
     assert_eq!(s.acquire(2, LeaseSpec::read(a.clone())), "2:ra/");
     assert_eq!(s.acquire(2, LeaseSpec::change_file(a.clone(), x.clone())), "1?a/x");
@@ -204,7 +206,8 @@ fn a_barred_prefix_holds_back_every_lease_that_overlaps_it() {
 #[test]
 fn a_dead_writers_file_does_not_rejoin_its_directory_while_that_is_barred() {
     let mut s = Scene::new();
-    let (a, x) = (dir("a/"), file("x"));
+    let a = dir("a/");
+    let x = file("x");
     s.acquire(1, LeaseSpec::read(a.clone()));
     s.acquire(2, LeaseSpec::change_file(a.clone(), x.clone()));
     assert_eq!(s.release(1, Scope::File(a.clone(), x.clone()), false), "2:wa/x");
@@ -224,7 +227,8 @@ fn a_silent_session_keeps_its_leases_until_its_expiry_is_committed() {
     s.on(Event::Renewed { session: SessionId(3), incarnation: Incarnation(1) });
     assert_eq!(s.acquire(2, LeaseSpec::read(dir("a/"))), "1?ra/");
     assert!(s.pass(5000).contains("1#"));
-    let (one, first) = (SessionId(1), Incarnation(1));
+    let one = SessionId(1);
+    let first = Incarnation(1);
     assert_eq!(s.on(Event::Renewed { session: one, incarnation: first }), "1~Fenced");
     assert_eq!(s.acquire(1, LeaseSpec::read(dir("b/"))), "1!Fenced");
     assert_eq!(s.on(Event::SessionEnded { session: one, incarnation: first }), "2:ra/");
@@ -397,7 +401,8 @@ fn a_holder_keeps_a_busy_file_and_later_grants_announce_it() {
     assert_eq!(s.acquire(2, LeaseSpec::read(dir("a/"))), "1?ra/");
     assert_eq!(s.send(3, LeaseRequest::Split { scope: x.clone() }), "", "only a holder may jump the queue");
     assert_eq!(s.send(1, LeaseRequest::Split { scope: x.clone() }), "1:wa/x");
-    let (number, unflushed) = (s.numbers[&(1, a.clone())], vec![file("x")]);
+    let number = s.numbers[&(1, a.clone())];
+    let unflushed = vec![file("x")];
     assert_eq!(s.send(1, LeaseRequest::Release { scope: a, number, keep_shared: true, unflushed }), "2:ra/-x");
     let announced = |s: &Scene| [1, 2].map(|to| s.engine.dirs[&dir("a/")].unflushed(SessionId(to)).len());
     assert_eq!(announced(&s), [0, 1]);

@@ -130,7 +130,8 @@ impl Machine {
 
     async fn store_snapshot(&self, meta: &SnapshotMeta, state: &[u8]) -> Result<()> {
         let bytes = pack(meta, state)?;
-        let (shared, covers) = (self.shared.clone(), meta.last_log_id);
+        let shared = self.shared.clone();
+        let covers = meta.last_log_id;
         let write = move || {
             let mut stored = shared.stored.lock();
             if *stored > covers {

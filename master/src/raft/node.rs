@@ -110,7 +110,8 @@ impl RaftNode {
         let raft = started.map_err(|e| failed().caused_by(e))?.map_err(|e| failed().caused_by(e))?;
         let changing = Semaphore::new(1);
         let (contact, _) = watch::channel(false);
-        let (store, dir) = (AtomicU64::new(identity.store), dir.into());
+        let store = AtomicU64::new(identity.store);
+        let dir = dir.into();
         Ok(Arc::new(RaftNode { id, store, dir, advertise, raft, network, machine, db, election, contact, changing }))
     }
 

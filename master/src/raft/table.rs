@@ -23,7 +23,8 @@ impl LocalTable {
 
     /// Stores `value`, or deletes the key if `value` is `None`.
     pub(crate) fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
-        let (mut batch, family) = (WriteBatch::default(), self.0.family(LOCAL_FAMILY)?);
+        let mut batch = WriteBatch::default();
+        let family = self.0.family(LOCAL_FAMILY)?;
         match value {
             Some(value) => batch.put_cf(family, key, value),
             None => batch.delete_cf(family, key),

@@ -41,7 +41,8 @@ impl<S> Guarded<S> {
 
 /// Returns the first message of `body`, and a body that still begins with it.
 async fn peek(mut body: Body) -> Result<(Vec<u8>, Body)> {
-    let (mut frames, mut bytes) = (Vec::new(), Vec::new());
+    let mut frames = Vec::new();
+    let mut bytes = Vec::new();
     loop {
         if let Some(([_, length @ ..], rest)) = bytes.split_first_chunk::<PREFIX_BYTES>() {
             let length = u32::from_be_bytes(*length) as usize;

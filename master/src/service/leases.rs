@@ -78,7 +78,8 @@ impl Leases for LeaseService {
             Err(e) => Err(e),
         };
         let (handle, outgoing) = entered.map_err(|e| to_status(&e))?;
-        let (server, heartbeats) = (self.server.clone(), self.heartbeats.clone());
+        let server = self.server.clone();
+        let heartbeats = self.heartbeats.clone();
         self.tasks.spawn(async move {
             let error = listen(&server, &heartbeats, &handle, incoming).await.err();
             if let Some(e) = &error {

@@ -78,7 +78,8 @@ impl MasterService {
         authority: Option<Arc<Authority>>,
         stop: efc_common::task::TaskGroup,
     ) -> ClusterServer<Self> {
-        let (node, telemetry) = (dashboard.telemetry.node.clone(), dashboard.telemetry.clone());
+        let node = dashboard.telemetry.node.clone();
+        let telemetry = dashboard.telemetry.clone();
         ClusterServer::new(MasterService {
             node,
             telemetry,
@@ -141,7 +142,8 @@ impl MasterService {
 
     fn beat(&self, request: HeartbeatRequest) -> Result<HeartbeatReply> {
         self.node.require_leader()?;
-        let (id, incarnation) = (WorkerId(request.id), Incarnation(request.incarnation));
+        let id = WorkerId(request.id);
+        let incarnation = Incarnation(request.incarnation);
         let look =
             |s: &State| Ok::<_, Error>((check_incarnation(s, &id, incarnation)?, s.epoch().0, s.dataset_changes()));
         let (draining, epoch, datasets) = self.node.read(look)?;
@@ -157,7 +159,8 @@ impl MasterService {
         r: Request<WorkerRef>,
         command: fn(WorkerId, Incarnation) -> Command,
     ) -> Result<RingReply> {
-        let (caller, r) = (caller(&r)?, r.into_inner());
+        let caller = caller(&r)?;
+        let r = r.into_inner();
         self.node.require_leader()?;
         self.propose_worker(&caller.to_string(), command(worker_id(r.id)?, Incarnation(r.incarnation))).await?;
         Ok(self.ring())
@@ -272,7 +275,8 @@ impl MasterService {
 
     fn keep(&self, r: SessionRef) -> Result<KeepSessionReply> {
         self.node.require_leader()?;
-        let (id, incarnation) = (SessionId(r.session), Incarnation(r.incarnation));
+        let id = SessionId(r.session);
+        let incarnation = Incarnation(r.incarnation);
         let epoch = self.node.read(|s| match s.sessions().get(&id) {
             None => Err(Error::new(Kind::NotFound, format!("session {id} is not open; open a new one"))),
             Some(x) if x.incarnation != incarnation => {
@@ -521,7 +525,8 @@ impl Cluster for MasterService {
     }
 
     async fn add_master(&self, r: Request<MasterNode>) -> RpcResult<StatusReply> {
-        let (author, r) = (author(&r), r.into_inner());
+        let author = author(&r);
+        let r = r.into_inner();
         respond(match convert::check_addr("the master's address", &r.addr) {
             Ok(()) => {
                 self.node.add_master(r.node, &r.addr).await.map(|()| self.group_changed(&author, "Added", r.node))

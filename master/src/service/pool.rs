@@ -103,7 +103,8 @@ impl MasterService {
         }
         let prefix = DirKey::from_bytes(wire.prefix.clone())?.as_bytes().to_vec();
         let workers = wire.workers.iter().cloned().map(worker_id).collect::<Result<_>>()?;
-        let (session, incarnation) = (SessionId(wire.session), Incarnation(wire.incarnation));
+        let session = SessionId(wire.session);
+        let incarnation = Incarnation(wire.incarnation);
         let set = state::ReplicaSet { id: wire.id, prefix, workers };
         self.node.propose(Command::SetReplicas { session, incarnation, set }).await?;
         Ok(wire)
@@ -140,7 +141,8 @@ impl MasterService {
         self.node.linearizable().await?;
         Ok(self.node.read(|s| {
             let unneeded = r.sets.iter().filter(|set| !s.needs_replicas(&worker, SessionId(set.session), set.id));
-            let (upload, discard) = (s.orphans_of(&worker).collect(), unneeded.map(|set| set.id).collect());
+            let upload = s.orphans_of(&worker).collect();
+            let discard = unneeded.map(|set| set.id).collect();
             CheckReplicasReply { upload, discard, cluster: s.cluster().into() }
         }))
     }

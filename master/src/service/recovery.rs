@@ -10,7 +10,8 @@ impl MasterService {
     pub(super) async fn take_backup(&self) -> Result<BackupReply> {
         self.node.linearizable().await?;
         let (items, reply) = self.node.read(|s| {
-            let (datasets, volumes) = (s.datasets().len() as u64, s.volumes().count() as u64);
+            let datasets = s.datasets().len() as u64;
+            let volumes = s.volumes().count() as u64;
             (s.backup(), BackupReply { cluster: s.cluster().into(), datasets, volumes, parts: Vec::new() })
         });
         Ok(BackupReply { parts: to_parts(&items)?, ..reply })

@@ -117,7 +117,8 @@ impl MasterService {
                 AllowanceReply::Full => (Verdict::Full, Amount::default()),
                 AllowanceReply::Later => (Verdict::Later, Amount::default()),
             };
-            let (used, more) = (amount_wire(volume.used), amount_wire(more));
+            let used = amount_wire(volume.used);
+            let more = amount_wire(more);
             control::VolumeAllowance { volume: volume.id, used, more, verdict: verdict.into() }
         };
         Ok(self.node.read(|s| {

@@ -271,7 +271,8 @@ impl State {
     /// Opens or resumes a session. When resuming, `opened.incarnation` is the incarnation that the
     /// caller expects to replace.
     fn open_session(&mut self, opened: SessionRecord) -> CommandOutcome {
-        let (resume, knows) = (opened.id, opened.incarnation);
+        let resume = opened.id;
+        let knows = opened.incarnation;
         let known = match self.sessions.get(&resume) {
             Some(s) if knows.0 != 0 && s.incarnation != knows => {
                 return CommandOutcome::refused(

@@ -45,11 +45,14 @@ pub(crate) struct Progress {
 
 /// Encodes items as one or more JSON arrays.
 pub(crate) fn to_parts(items: &[Item]) -> Result<Vec<String>> {
-    let (mut parts, mut texts, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut texts = Vec::new();
+    let mut bytes = 0;
     for item in items {
         if bytes >= PART_BYTES {
             parts.push(format!("[{}]", texts.join(",")));
-            (texts, bytes) = (Vec::new(), 0);
+            texts = Vec::new();
+            bytes = 0;
         }
         let text =
             serde_json::to_string(item).map_err(|e| Error::new(Kind::Io, "cannot encode a backup").caused_by(e))?;
@@ -96,7 +99,9 @@ impl State {
         if is_same && last.is_finished && last.attempt == progress.attempt {
             return CommandOutcome::Done;
         }
-        let (datasets, volumes, goes_on) = (self.datasets.len(), self.volumes.len(), is_same && !last.is_finished);
+        let datasets = self.datasets.len();
+        let volumes = self.volumes.len();
+        let goes_on = is_same && !last.is_finished;
         if datasets + volumes > 0 && !goes_on {
             let text = format!(
                 "cluster {} has {datasets} datasets and {volumes} volumes of its own; restore into new masters, or \
@@ -153,7 +158,8 @@ mod tests {
     use efc_trust::at_rest::Secret;
 
     fn create(state: &mut State, name: &str) -> u64 {
-        let (name, consistency) = (name.to_string(), "x".repeat(1000));
+        let name = name.to_string();
+        let consistency = "x".repeat(1000);
         let dataset = Dataset {
             name,
             id: 0,
@@ -185,7 +191,8 @@ mod tests {
         old.apply(&Command::MakeSecrets(vec![(1, Secret::random())]));
         let parts = to_parts(&old.backup()).expect("parts");
         assert_eq!(parts.len(), 3);
-        let (later, mut new) = (create(&mut old.clone(), "later"), State::default());
+        let later = create(&mut old.clone(), "later");
+        let mut new = State::default();
 
         assert!(send(&mut new, &parts, 0, "b", 1));
         let before = new.clone();

@@ -93,7 +93,8 @@ impl State {
         if let Err(refused) = self.certificates.revoke(roles, name, at_us) {
             return refused;
         }
-        let (epoch, id) = (self.epoch.0, WorkerId(name.into()));
+        let epoch = self.epoch.0;
+        let id = WorkerId(name.into());
         if let Some(worker) = self.workers.get(&id).filter(|_| roles.iter().any(|role| role == Role::Worker.name())) {
             self.put_worker(&id, Some(WorkerRecord { gone: true, ..worker.clone() }));
         }
@@ -138,7 +139,9 @@ mod tests {
     use super::*;
 
     fn token(serial: u8, name: &str) -> SpentToken {
-        let (serial, role, name) = (vec![serial], "worker".into(), name.into());
+        let serial = vec![serial];
+        let role = "worker".into();
+        let name = name.into();
         SpentToken { serial, granted_us: 50, expires: 100, role, name, is_named: false, public_key: vec![1] }
     }
 

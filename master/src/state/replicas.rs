@@ -147,15 +147,16 @@ mod tests {
 
     #[test]
     fn an_orphan_has_one_uploader_and_bars_its_prefix_while_there_is_hope() {
-        let (mut s, [a, b]) = (State::default(), ["a", "b"].map(|id| WorkerId(id.into())));
+        let mut s = State::default();
+        let [a, b] = ["a", "b"].map(|id| WorkerId(id.into()));
         let register = |id: &WorkerId| {
             let (addr, unix, host, zone, metrics_addr) = Default::default();
             let id = id.clone();
             Command::RegisterWorker(Registration { id, addr, unix, host, zone, capacity_bytes: 1, metrics_addr })
         };
         let (client, dataset, resume, incarnation, owner) = Default::default();
-        let (session, set) =
-            (SessionId(1), ReplicaSet { id: 7, prefix: vec![0; 16], workers: vec![a.clone(), b.clone()] });
+        let session = SessionId(1);
+        let set = ReplicaSet { id: 7, prefix: vec![0; 16], workers: vec![a.clone(), b.clone()] };
         s.apply(&Command::OpenSession { client, dataset, resume, incarnation, lease_ms: 1, owner });
         s.apply(&Command::SetReplicas { session, incarnation: Incarnation(1), set });
         let mut after = |command: Command| {

@@ -105,7 +105,8 @@ fn ring(s: &State) -> Vec<WorkerRecord> {
 proptest! {
     #[test]
     fn random_commands_preserve_the_invariants(commands in proptest::collection::vec(command(), 1..120)) {
-        let (mut a, mut b) = (State::default(), State::default());
+        let mut a = State::default();
+        let mut b = State::default();
         let mut given = std::collections::HashSet::new();
         for c in &commands {
             let before = a.clone();

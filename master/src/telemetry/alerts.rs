@@ -98,7 +98,8 @@ impl Telemetry {
     }
 
     fn master_alerts(&self) -> Vec<Alert> {
-        let (mut alerts, leads) = (Vec::new(), self.node.view().leads);
+        let mut alerts = Vec::new();
+        let leads = self.node.view().leads;
         if !leads {
             let text = "This master cannot reach a leader, so these pages show only the history.".into();
             alerts.push(alert(Severity::Critical, "no-leader", text, NO_LEADER_CURE, "/nodes"));
@@ -131,7 +132,8 @@ impl Telemetry {
         }
         let avoided = self.avoided_workers();
         let healthy = size_of(workers.iter().filter(|w| w.in_ring() && !avoided.contains_key(&w.id.0)));
-        let (all, has_orphans) = (size_of(workers.iter()), self.node.read(|s| s.orphan_count() > 0));
+        let all = size_of(workers.iter());
+        let has_orphans = self.node.read(|s| s.orphan_count() > 0);
         let latest = self.latest.lock();
         for worker in &workers {
             let id = &worker.id.0;

@@ -83,7 +83,8 @@ impl History {
                 let finer = Vec::from_iter(self.weights(detail(level - 1), 0..coarse.start_of(now)));
                 let written = self.weights(detail(level), 0..now);
                 for parts in finer.chunk_by(|a, b| coarse.start_of(a.0) == coarse.start_of(b.0)) {
-                    let (start, weight) = (coarse.start_of(parts[0].0), parts.iter().map(|(_, weight)| weight).sum());
+                    let start = coarse.start_of(parts[0].0);
+                    let weight = parts.iter().map(|(_, weight)| weight).sum();
                     // Write the frame if it is missing or incomplete. Skip it if it is older than
                     // all stored frames of its level, because that means it was evicted.
                     if written.get(&start) < Some(&weight) && written.keys().next() <= Some(&start) {
@@ -111,7 +112,8 @@ impl History {
     /// finer frames have been deleted.
     fn cover(&self, detail: Detail, period: &Range<u64>, coarsest: usize) -> Vec<(usize, u64, u64)> {
         let all: Vec<_> = (0..LEVELS.len()).map(|level| self.weights(detail(level), 0..u64::MAX)).collect();
-        let (mut chosen, mut taken) = (Vec::new(), HashSet::new());
+        let mut chosen = Vec::new();
+        let mut taken = HashSet::new();
         for (level, this) in LEVELS.iter().enumerate().rev() {
             for (&start, &weight) in all[level].range(this.start_of(period.start)..period.end) {
                 let end = start + this.span_us;
@@ -186,8 +188,10 @@ mod tests {
 
     /// Builds a history in which each pod has one error per tick.
     fn recorded(dir: &std::path::Path, budget: u64) -> Result<History> {
-        let (mut history, mut one) = (History::open(dir, 1)?, Usage::default());
-        (history.budget, one.errors) = (budget, 1);
+        let mut history = History::open(dir, 1)?;
+        let mut one = Usage::default();
+        history.budget = budget;
+        one.errors = 1;
         let pods: Vec<String> = (0..PODS).map(|i| format!("pod-{i}")).collect();
         for start in RUN.step_by(TICK as usize) {
             let rows = pods.iter().map(|pod| (Workload { dataset: "d", pod, ..Workload::default() }, one));
@@ -242,9 +246,11 @@ mod tests {
 
     #[test]
     fn a_restarted_master_and_an_empty_one_have_the_same_history() -> Result<()> {
-        let (dir, other) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        let dir = tempfile::tempdir()?;
+        let other = tempfile::tempdir()?;
         drop(recorded(dir.path(), u64::MAX)?);
-        let (history, copy) = (History::open(dir.path(), 1)?, History::open(other.path(), 2)?);
+        let history = History::open(dir.path(), 1)?;
+        let copy = History::open(other.path(), 2)?;
         let changes = history.changes(HistoryCursor::default())?;
         changes.records.iter().rev().try_for_each(|record| copy.merge(record))?;
         assert_eq!(history.changes(changes.next.unwrap_or_default())?.records, []);

@@ -249,10 +249,12 @@ impl History {
             changed.extend(newer.map(|(at_us, r)| (r.change, number, *at_us, r.bytes)));
         }
         changed.sort_unstable();
-        let (mut records, mut total) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut total = 0;
         for (change, series, at_us, bytes) in changed {
             records.extend(self.read(series, at_us)?);
-            (next.change, total) = (change, total + bytes);
+            next.change = change;
+            total = total + bytes;
             if total >= COPY_BYTES {
                 break;
             }

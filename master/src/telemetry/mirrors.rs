@@ -17,7 +17,8 @@ impl Telemetry {
     /// upgrade. The first record therefore needs the word of every master.
     pub(crate) async fn record_mirror_run(&self, run: MirrorRun) -> Result<()> {
         self.node.require_leader()?;
-        let (view, others) = (self.node.view(), self.other_masters.lock().clone());
+        let view = self.node.view();
+        let others = self.other_masters.lock().clone();
         let knows = |node| node == view.node || matches!(others.get(&node), Some(Some(s)) if s.knows_mirror_runs);
         if !self.node.read(State::has_mirror_runs) && !view.masters.iter().all(|master| knows(master.node)) {
             return Err(Error::new(Kind::Unsupported, "a master is too old or does not answer; see `efc status`"));
@@ -29,7 +30,8 @@ impl Telemetry {
 
     /// Returns the status of a dataset's mirrors, if it has any. Blocks on disk I/O.
     pub(crate) fn mirror_status(&self, dataset: &Dataset) -> Result<Option<MirrorStatus>> {
-        let (runs, now) = (self.node.read(|s| s.mirror_runs_of(dataset)), now_us());
+        let runs = self.node.read(|s| s.mirror_runs_of(dataset));
+        let now = now_us();
         if runs.is_empty() {
             return Ok(None);
         }

@@ -96,7 +96,8 @@ impl Telemetry {
     }
 
     fn queue(&self, kind: EventKind, author: &str, text: &str, link: &str) {
-        let (at_us, text) = (self.unique_time(), text[..text.floor_char_boundary(EVENT_BYTES_MAX)].into());
+        let at_us = self.unique_time();
+        let text = text[..text.floor_char_boundary(EVENT_BYTES_MAX)].into();
         let event = Event { at_us, kind: kind.name().into(), text, author: author.into(), link: link.into() };
         let mut queue = self.queued_events.lock();
         if kind == EventKind::Change {
@@ -125,10 +126,12 @@ impl Telemetry {
 
     /// Stores the queued events every second, and closes the current frame when its time is up.
     async fn run_timer(self: Arc<Self>) {
-        let (mut open_since, mut failing) = (LEVELS[0].start_of(now_us()), false);
+        let mut open_since = LEVELS[0].start_of(now_us());
+        let mut failing = false;
         loop {
             sleep(Duration::from_micros(SECOND_US - now_us() % SECOND_US)).await;
-            let (this, tick) = (self.clone(), LEVELS[0].start_of(now_us()));
+            let this = self.clone();
+            let tick = LEVELS[0].start_of(now_us());
             let has_ended = std::mem::replace(&mut open_since, tick) != tick;
             let work =
                 move || this.store_events().and_then(|()| if has_ended { this.close_frame(tick) } else { Ok(()) });
@@ -144,7 +147,8 @@ impl Telemetry {
 
     /// Stores the frame that ends at `now`, then rolls up and trims the history.
     fn close_frame(&self, now: u64) -> Result<()> {
-        let (start, leads) = (now - LEVELS[0].span_us, self.node.view().leads);
+        let start = now - LEVELS[0].span_us;
+        let leads = self.node.view().leads;
         // An earlier leader with a fast clock may already have written this frame. In that case,
         // keep our counters for the next frame.
         if self.history.weights(Series::Datasets(0), start..now).is_empty() {
@@ -201,7 +205,8 @@ impl Telemetry {
     async fn watch_ring(self: Arc<Self>) {
         // Skip the old changes that are replayed from the log at startup.
         let _ = self.node.wait(|view| view.leader.is_some() && view.applied >= view.last_log).await;
-        let (mut epochs, mut before) = (self.node.epochs(), BTreeMap::new());
+        let mut epochs = self.node.epochs();
+        let mut before = BTreeMap::new();
         loop {
             let ring: BTreeMap<String, u64> = self
                 .node

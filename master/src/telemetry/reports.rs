@@ -124,7 +124,9 @@ fn check_size(report: &ReportRequest, usage: &UsageTable) -> Result<()> {
 /// Each frame then gets one report from every reporter, and little is lost if the leader crashes.
 /// Many `reporters` use more of the frame, because a burst would delay Raft's heartbeats.
 fn until_next_report(reporters: usize) -> Duration {
-    let (now, tick, window) = (now_us(), LEVELS[0], (reporters as u64 * 4000).clamp(2 * SECOND_US, 17 * SECOND_US / 2));
+    let now = now_us();
+    let tick = LEVELS[0];
+    let window = (reporters as u64 * 4000).clamp(2 * SECOND_US, 17 * SECOND_US / 2);
     let due = tick.start_of(now + window + 3 * SECOND_US / 2) + 9 * SECOND_US - rand::random_range(0..window);
     Duration::from_micros(due - now)
 }
@@ -136,9 +138,11 @@ impl Telemetry {
     /// [`Kind::PermissionDenied`] if the caller may not report as this reporter or for these
     /// datasets. [`Kind::Exhausted`] or [`Kind::Invalid`] if the report would use too much memory.
     pub(crate) fn take_report(&self, peer: &Peer, owner: &str, mut report: ReportRequest) -> Result<ReportReply> {
-        let (usage, events) = (report.usage.take().unwrap_or_default(), std::mem::take(&mut report.events));
+        let usage = report.usage.take().unwrap_or_default();
+        let events = std::mem::take(&mut report.events);
         check_size(&report, &usage)?;
-        let (reporter, status) = (report.reporter.unwrap_or_default(), report.mount.unwrap_or_default());
+        let reporter = report.reporter.unwrap_or_default();
+        let status = report.mount.unwrap_or_default();
         let id = address(peer, owner, &reporter)?;
         let named = status.datasets.iter().chain(status.diagnoses.iter().map(|d| &d.dataset)).map(String::as_str);
         named.chain(usage.rows().map(|(w, _)| w.dataset)).try_for_each(|dataset| peer.check_dataset(dataset, false))?;
@@ -157,7 +161,8 @@ impl Telemetry {
                     .add(workload.map(|label| &label[..label.floor_char_boundary(LABEL_BYTES_MAX)]), counted);
             }
             let mut traffic = Usage::default();
-            (traffic.downloaded_bytes, traffic.downloads) = (report.downloaded_bytes, report.downloads);
+            traffic.downloaded_bytes = report.downloaded_bytes;
+            traffic.downloads = report.downloads;
             if traffic != Usage::default() {
                 latest.open_frame.add(Workload::default(), traffic);
             }

@@ -88,7 +88,8 @@ fn rows<'a>(telemetry: &Telemetry, visit: &Visit, jobs: &'a [Job]) -> Result<Vec
 }
 
 pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result<Rendered> {
-    let (telemetry, id) = (&dashboard.telemetry, visit.field("id"));
+    let telemetry = &dashboard.telemetry;
+    let id = visit.field("id");
     let jobs = telemetry.jobs()?;
     let all = rows(telemetry, visit, &jobs)?;
     if all.is_empty() && !id.is_empty() {
@@ -148,7 +149,8 @@ fn shares(telemetry: &Telemetry, id: &str) -> Markup {
         let workers = s.workers().filter(|w| w.in_ring()).map(|w| (w.id.0.clone(), w.capacity_bytes));
         (Vec::from_iter(s.shares().filter(is_shown).cloned()), Vec::from_iter(workers))
     });
-    let (pool, latest) = (workers.iter().map(|(_, capacity)| capacity).sum::<u64>(), telemetry.latest.lock());
+    let pool = workers.iter().map(|(_, capacity)| capacity).sum::<u64>();
+    let latest = telemetry.latest.lock();
     let stats = Vec::from_iter(workers.iter().filter_map(|(id, _)| latest.workers.get(id)));
     let rows = html! {
         @for share in &all {
@@ -228,7 +230,8 @@ fn first_error(visit: &Visit, job: &Job) -> Markup {
 }
 
 fn job_row(visit: &Visit, job: &Job) -> Markup {
-    let (p, is_running) = (job.progress.clone().unwrap_or_default(), job.state() == State::Running);
+    let p = job.progress.clone().unwrap_or_default();
+    let is_running = job.state() == State::Running;
     let (done, whole) = if job.measure { (p.files, p.files_total) } else { (p.bytes, p.bytes_total) };
     let per_us = done as f64 / job.updated_us.saturating_sub(job.id).max(1) as f64;
     let left_us = if is_running && done > 0 { (whole.saturating_sub(done) as f64 / per_us) as u64 } else { 0 };

@@ -13,7 +13,8 @@ use maud::html;
 pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result<Rendered> {
     dashboard.telemetry.store_events()?;
     let mut events: Vec<Event> = dashboard.telemetry.history.newest_first([Series::Changes, Series::Events])?;
-    let (kind, text) = (visit.field("kind"), visit.field("q"));
+    let kind = visit.field("kind");
+    let text = visit.field("q");
     events.retain(|e| ["", &e.kind].contains(&kind) && (e.text.contains(text) || e.author.contains(text)));
     if visit.wants_json() {
         return Rendered::json(&events);

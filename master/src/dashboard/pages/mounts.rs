@@ -137,7 +137,8 @@ fn table(telemetry: &Telemetry, visit: &Visit, mounts: &[Arc<LiveMount>]) -> Res
 }
 
 fn inspect(visit: &Visit, mount: &LiveMount) -> Markup {
-    let (at, show) = (quoted(&mount.reporter.mountpoint), |what| visit.with(&[("show", what)]));
+    let at = quoted(&mount.reporter.mountpoint);
+    let show = |what| visit.with(&[("show", what)]);
     let tools = [
         ("Why is it slow?", link("/why", [("id", mount.id.as_str())]), format!("efc why {at}"), true),
         ("Live statistics", show("stats"), format!("efc stats {at} --watch 2"), true),
@@ -160,7 +161,8 @@ fn inspect(visit: &Visit, mount: &LiveMount) -> Markup {
 }
 
 fn change(visit: &Visit, mount: &LiveMount) -> Markup {
-    let (at, id) = (quoted(&mount.reporter.mountpoint), mount.id.as_str());
+    let at = quoted(&mount.reporter.mountpoint);
+    let id = mount.id.as_str();
     let current = |name: &str| mount.status.options.iter().rev().find_map(|o| o.strip_prefix(name));
     let path = html! { label { "Path in the mount" input name="path" placeholder="everything"; } };
     // A mount reports only its own options. An empty field keeps any limit from its dataset.

@@ -80,7 +80,8 @@ fn worker_row(visit: &Visit, worker: &WorkerRecord, stats: &CacheStats, ring_byt
 }
 
 fn master_table(telemetry: &Telemetry) -> Markup {
-    let (own, mut all) = (status_reply(&telemetry.node), telemetry.other_masters.lock().clone());
+    let own = status_reply(&telemetry.node);
+    let mut all = telemetry.other_masters.lock().clone();
     all.insert(own.node, Some(own.clone()));
     let rows = html! {
         @for master in &own.masters {

@@ -56,7 +56,8 @@ fn health(usage: &Usage, alerts: &[Alert]) -> String {
     };
     let waited = match WaitKind::ALL.into_iter().max_by_key(|kind| usage.waited[*kind]) {
         Some(kind) if usage.wait_us() >= SECOND_US => {
-            let (all, most) = (show_micros(usage.wait_us()), show_micros(usage.waited[kind]));
+            let all = show_micros(usage.wait_us());
+            let most = show_micros(usage.waited[kind]);
             format!(" Applications waited {all}, of which {most} for {}.", kind.title().to_lowercase())
         }
         _ => String::new(),
@@ -77,10 +78,14 @@ fn capacities(telemetry: &Telemetry) -> Vec<(u64, u64)> {
 }
 
 pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result<Rendered> {
-    let (telemetry, prices, period) = (&dashboard.telemetry, dashboard.prices, visit.period(&dashboard.telemetry)?);
+    let telemetry = &dashboard.telemetry;
+    let prices = dashboard.prices;
+    let period = visit.period(&dashboard.telemetry)?;
     let usage = telemetry.history.sums(Series::Datasets, &period.times, RowFilter::ALL)?.0.total();
     let points = telemetry.history.timeline(Series::Datasets, &period.times, period.level, RowFilter::ALL)?;
-    let (alerts, workers, (bytes, requests)) = (telemetry.alerts()?, capacities(telemetry), usage.saved());
+    let alerts = telemetry.alerts()?;
+    let workers = capacities(telemetry);
+    let (bytes, requests) = usage.saved();
     let backlogs = Vec::from_iter(telemetry.mounts().iter().map(|mount| mount.backlog()));
     let overview = Overview {
         health: health(&usage, &alerts),

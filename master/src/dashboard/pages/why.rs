@@ -47,7 +47,8 @@ async fn request_explanation(telemetry: &Telemetry, visit: &Visit, mount: &LiveM
         diagnoses: mount.status.diagnoses.clone(),
         ..Default::default()
     });
-    (why.node, why.mountpoint) = (mount.reporter.node.clone(), mount.reporter.mountpoint.clone());
+    why.node = mount.reporter.node.clone();
+    why.mountpoint = mount.reporter.mountpoint.clone();
     if mount.is_tenant {
         // Operators run the commands in a suggested fix (`cure`), so never show a fix that a tenant
         // supplied.
@@ -62,7 +63,8 @@ async fn request_explanation(telemetry: &Telemetry, visit: &Visit, mount: &LiveM
 }
 
 pub(in crate::dashboard) async fn page(dashboard: &Dashboard, visit: &Visit) -> Result<Rendered> {
-    let (telemetry, path) = (&dashboard.telemetry, visit.field("path"));
+    let telemetry = &dashboard.telemetry;
+    let path = visit.field("path");
     let all = mounts::matching(telemetry, visit);
     let asked = match (visit.field("id"), path) {
         ("", "") => Vec::new(),

@@ -159,7 +159,8 @@ pub(super) fn select(telemetry: &Telemetry, visit: &Visit, period: &Period) -> R
     let waiting: HashMap<_, _> = last.rows().map(|(workload, usage)| (workload, usage.waiting_us)).collect();
     // Skip the rows about origin traffic and mirrors, which belong to no workload.
     let is_workload = |w: &Workload<&str>, u: &Usage| !w.node.is_empty() || u.fetched_bytes() > 0 || u.wait_us() > 0;
-    let (mut rows, mut total) = (Vec::from_iter(sums.rows().filter(|(w, usage)| is_workload(w, usage))), sums.total());
+    let mut rows = Vec::from_iter(sums.rows().filter(|(w, usage)| is_workload(w, usage)));
+    let mut total = sums.total();
     rows.iter_mut().for_each(|(workload, usage)| usage.waiting_us = waiting.get(workload).copied().unwrap_or(0));
     total.waiting_us = last.total().waiting_us;
     let key = |usage: &Usage| if ascending { column.value(usage) } else { !column.value(usage) };
@@ -169,7 +170,8 @@ pub(super) fn select(telemetry: &Telemetry, visit: &Visit, period: &Period) -> R
 }
 
 pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result<Rendered> {
-    let (telemetry, period) = (&dashboard.telemetry, visit.period(&dashboard.telemetry)?);
+    let telemetry = &dashboard.telemetry;
+    let period = visit.period(&dashboard.telemetry)?;
     let workloads = select(telemetry, visit, &period)?;
     if visit.wants_json() {
         return Rendered::json(&workloads);
@@ -211,7 +213,8 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
 }
 
 fn mounts_behind(telemetry: &Telemetry, rows: &[WorkloadRow]) -> Markup {
-    let (rows, mut all) = (&rows[..rows.len().min(10)], telemetry.mounts());
+    let rows = &rows[..rows.len().min(10)];
+    let mut all = telemetry.mounts();
     all.retain(|m| {
         rows.iter().any(|row| row.workload.node == m.reporter.node && row.workload.mountpoint == m.reporter.mountpoint)
     });
@@ -244,7 +247,8 @@ pub(super) fn hit_rate_cell(usage: &Usage) -> Markup {
 }
 
 fn full_table(visit: &Visit, workloads: &Workloads, sort: &str, ascending: bool) -> Markup {
-    let (direction, columns) = (if ascending { "ascending" } else { "descending" }, Column::beside(sort));
+    let direction = if ascending { "ascending" } else { "descending" };
+    let columns = Column::beside(sort);
     let head = html! {
         th scope="col" { "Workload" } th scope="col" { "Dataset" }
         @for (name, title) in columns.iter().map(|column| column.names()) {
