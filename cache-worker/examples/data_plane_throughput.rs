@@ -46,7 +46,9 @@ async fn main() -> Result<()> {
     let ring = RingWatch::fixed(Ring::new(RingEpoch(1), vec![member]));
     let peers = Peers::new(ring, spec, None, Identity::default(), PeersOptions::default());
     read(&peers, &file, depth).await?;
-    let (ours, theirs, began) = (cpu_secs("self")?, cpu_secs(pid)?, Instant::now());
+    let ours = cpu_secs("self")?;
+    let theirs = cpu_secs(pid)?;
+    let began = Instant::now();
     let memory = read(&peers, &file, depth).await?;
     let secs = began.elapsed().as_secs_f64();
     let gib = file.size as f64 / (1u64 << 30) as f64;

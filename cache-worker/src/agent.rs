@@ -33,8 +33,8 @@ impl Subject for WorkerSubject {
     async fn report(&self) -> ReportRequest {
         let service = &self.server.service;
         let worker = Some(service.cache_stats().await);
-        let (mut sums, mirrored) =
-            (UsageSums::default(), std::mem::take(&mut *service.fetcher.origins.mirrored.lock()));
+        let mut sums = UsageSums::default();
+        let mirrored = std::mem::take(&mut *service.fetcher.origins.mirrored.lock());
         for (id, usage) in mirrored {
             if let Some(dataset) = service.fetcher.catalog.lock().names.get(&id) {
                 sums.add(Workload { dataset: dataset.as_str(), ..Workload::default() }, usage);

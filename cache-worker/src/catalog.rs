@@ -90,7 +90,8 @@ impl Catalog {
         let mounts = datasets.iter().flat_map(|d| &d.mounts);
         // An earlier process may have cached data under any of the first labels.
         mounts.filter_map(|m| SourceSpec::from_record(&m.source_json).ok()).for_each(|spec| self.add(spec, is_first));
-        let (mut freed, mut waiting) = (HashSet::new(), 0);
+        let mut freed = HashSet::new();
+        let mut waiting = 0;
         for known in self.stores.values_mut() {
             let (deleted, live): (Vec<_>, Vec<_>) = std::mem::take(known).into_iter().partition(|k| k.is_deleted);
             for mut gone in deleted.into_iter().filter(|k| k.is_used) {

@@ -182,7 +182,8 @@ async fn handshake<R: AsyncRead + Unpin>(
     let may_share = theirs.share && theirs.knows_directories && is_own_user(peer) && error.is_none();
     let (files, directories) = if may_share { server.service.store.shared_files() } else { Default::default() };
     let files = Some(files).filter(|files| !files.is_empty());
-    let (share, takes_writes) = (files.is_some(), peer.is_one_of(WRITERS));
+    let share = files.is_some();
+    let takes_writes = peer.is_one_of(WRITERS);
     let reply: Message = match &error {
         Some(e) => to_fail(e, 0).into(),
         None => data::Hello { share, directories, takes_writes, ..server.hello() }.into(),
@@ -332,7 +333,8 @@ impl Conn {
                 to.message(data::Data { last: true, ..Default::default() }).await
             }
             Message::Replicate(request) => {
-                let (replicas, cluster) = (service.replicas.clone(), self.server.cluster());
+                let replicas = service.replicas.clone();
+                let cluster = self.server.cluster();
                 blocking(move || replicas.change(&cluster, request)).await??;
                 to.message(data::Data { last: true, ..Default::default() }).await
             }
@@ -361,7 +363,8 @@ impl Conn {
         if grant.is_confined && !grant.spec.has_locator(&transfer.dir) {
             return Err(Error::new(Kind::PermissionDenied, format!("the copy is not below {}", grant.spec.url())));
         }
-        let (source, sources) = (self.slot(request.slot, &transfer.file.locator)?.0, &self.server.service.sources);
+        let source = self.slot(request.slot, &transfer.file.locator)?.0;
+        let sources = &self.server.service.sources;
         let target = sources.attach(grant.spec, &grant.keys_json, is_own_user(&self.peer)).await?;
         // The copy outlives this request, so that it can remove its parts if the caller goes away.
         let stop = efc_sync::CancellationToken::new();

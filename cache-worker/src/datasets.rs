@@ -138,7 +138,8 @@ impl Datasets {
     /// Fetches the list of datasets if the masters' count of `changes` differs from last time.
     /// Cached data that belonged only to deleted datasets is then removed in the background.
     pub(crate) async fn follow_list(&self, service: &Service, cluster: String, changes: u64) {
-        let (mut listed, latest) = (self.listed.lock().await, Some((cluster, changes)));
+        let mut listed = self.listed.lock().await;
+        let latest = Some((cluster, changes));
         if *listed != latest && self.fetch_list(service).await {
             *listed = latest;
         }

@@ -156,7 +156,8 @@ impl Fetcher {
     }
 
     async fn stream(&self, flight: &Arc<Flight>, hold: Arc<Reservation>) -> Result<()> {
-        let (file, mut upstream) = (&flight.file, self.upstream(flight).await?);
+        let file = &flight.file;
+        let mut upstream = self.upstream(flight).await?;
         let keep = InsertOptions { label: self.label(file), ..file.keep };
         let mut cutter = SegmentSplitter::default();
         let mut index = flight.segments.start;
@@ -210,7 +211,9 @@ impl Fetcher {
         (pieces, sums): SegmentBuffers,
         keep: InsertOptions,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let (store, turns, hang) = (self.store.clone(), self.disk_writes.clone(), self.disks_hang.clone());
+        let store = self.store.clone();
+        let turns = self.disk_writes.clone();
+        let hang = self.disks_hang.clone();
         async move {
             let max_wait = if hang.load(Relaxed) { Duration::ZERO } else { DISK_TIMEOUT };
             let report_hang = || {
@@ -282,7 +285,9 @@ mod tests {
             let data = Bytes::from((0..total).map(|i| ((i * 31) >> 3) as u8).collect::<Vec<_>>());
             let size = total as u64;
             let mut cutter = SegmentSplitter::default();
-            let (mut at, mut index, mut got) = (0, 0, Vec::new());
+            let mut at = 0;
+            let mut index = 0;
+            let mut got = Vec::new();
             for n in cuts {
                 let mut piece = data.slice(at..at + n);
                 at += n;

@@ -165,7 +165,8 @@ impl Flight {
 
     /// Returns the part of [`Flight::range`] that comes from the origin, which may be empty.
     pub(crate) fn origin_range(&self) -> Range<u64> {
-        let (range, borrowed) = (self.range(), self.state.lock().borrowed as u64);
+        let range = self.range();
+        let borrowed = self.state.lock().borrowed as u64;
         range.end.min(range.start + borrowed * u64::from(SEGMENT_BYTES))..range.end
     }
 
@@ -196,7 +197,8 @@ impl Flight {
     /// Publishes a segment and wakes its waiters. Segments must be published in order. Publishing
     /// a segment again releases its buffers once it has been stored.
     pub(crate) fn put(&self, index: u32, filled: FetchedSegment) {
-        let (at, mut state) = (self.position(index), self.state.lock());
+        let at = self.position(index);
+        let mut state = self.state.lock();
         state.filled[at] = Some(filled);
         if state.awaited & 1 << at != 0 {
             drop(state);

@@ -28,7 +28,8 @@ pub(crate) fn serve(server: Arc<Server>, listener: TcpListener, metrics: Option<
         .route("/healthz", get(async || "ok\n"))
         .route("/stats", get(stats))
         .with_state(HttpState { server: server.clone(), metrics });
-    let (trust, group) = (server.trust.clone(), tasks.clone());
+    let trust = server.trust.clone();
+    let group = tasks.clone();
     tasks.spawn(async move {
         if let Err(e) = efc_trust::http::serve(app, listener, &trust, vec!["/healthz"], &group).await {
             tracing::error!(error = %e, "the HTTP server failed");

@@ -207,7 +207,8 @@ impl Worker {
         let open =
             move || Store::open(tiers.clone()).map(|store| (Replicas::open(tiers.disks.first(), store.clone()), store));
         let (replicas, store) = store::blocking(open).await??;
-        let (listeners, tasks) = (TaskGroup::new(), TaskGroup::new());
+        let listeners = TaskGroup::new();
+        let tasks = TaskGroup::new();
         let budget = ByteBudget::new(config.inflight_bytes);
         let deadline = config.fetch_timeout;
         let fetcher = Fetcher::new(store.clone(), budget.clone(), &config, tasks.clone());
@@ -259,7 +260,8 @@ impl Worker {
             ..Default::default()
         };
         let me = Identity { peer: config.id.clone(), trust: config.trust.clone(), ..Identity::default() };
-        let (service, ring) = (&self.server.service, RingWatch::start_quietly(master.clone(), &self.tasks));
+        let service = &self.server.service;
+        let ring = RingWatch::start_quietly(master.clone(), &self.tasks);
         let neighbours = Neighbours::new(me, ring.clone(), self.store.clone(), config.hedge_after);
         self.tasks.spawn(service.shares.clone().keep_applying(ring, self.store.clone()));
         self.tasks.spawn(service.replicas.clone().look_after(master.clone(), config.id.clone(), self.tasks.clone()));
@@ -385,7 +387,8 @@ fn advertised(config: &WorkerConfig, data: SocketAddr) -> Result<String> {
 async fn refresh_gauges(server: Arc<Server>) {
     let mut sent = 0;
     loop {
-        let (service, store) = (&server.service, server.service.store.clone());
+        let service = &server.service;
+        let store = server.service.store.clone();
         let before = std::mem::replace(&mut sent, service.shares.sent.get());
         gauge!("efc_cache_sent_bytes_per_second").set((sent - before) as f64 / GAUGES_EVERY.as_secs_f64());
         // It fails only while the runtime stops.

@@ -28,7 +28,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 impl Server {
     /// Spawns a task that accepts TCP connections until `tasks` is cancelled.
     pub(crate) fn listen_tcp(self: &Arc<Self>, listener: TcpListener, tasks: &TaskGroup) {
-        let (me, group) = (self.clone(), tasks.clone());
+        let me = self.clone();
+        let group = tasks.clone();
         tasks.spawn(async move {
             loop {
                 match listener.accept().await {
@@ -41,7 +42,8 @@ impl Server {
 
     /// Spawns a task that accepts Unix socket connections until `tasks` is cancelled.
     pub(crate) fn listen_unix(self: &Arc<Self>, listener: UnixListener, tasks: &TaskGroup) {
-        let (me, group) = (self.clone(), tasks.clone());
+        let me = self.clone();
+        let group = tasks.clone();
         tasks.spawn(async move {
             loop {
                 match listener.accept().await {

@@ -157,7 +157,9 @@ impl Listings {
                 ListingLookup::Walk(tx, rx) => {
                     counter!("efc_listing_requests_total", "outcome" => "miss").increment(1);
                     walked = true;
-                    let (me, source, request) = (self.clone(), source.clone(), request.clone());
+                    let me = self.clone();
+                    let source = source.clone();
+                    let request = request.clone();
                     self.tasks.spawn(async move { me.walk(source, request, tx).await });
                     rx
                 }
@@ -235,15 +237,18 @@ impl Listings {
             None if request.flat => return Err(Error::new(Kind::Invalid, "only a bucket has keys")),
             None => self.request(source.backend.list(&request.dir, request.from)).await?,
         };
-        let (mut encoder, next) = (Encoder::default(), page.next.take());
+        let mut encoder = Encoder::default();
+        let next = page.next.take();
         encoder.add(page);
-        (encoder.part.next, encoder.part_bytes) = (next, encoder.part_bytes + 1);
+        encoder.part.next = next;
+        encoder.part_bytes = encoder.part_bytes + 1;
         Ok(encoder.finish())
     }
 
     /// Fetches pages of a subtree for as long as that beats listing its directories in parallel.
     async fn subtree(&self, source: &AttachedSource, dir: &Bytes) -> Result<EncodedListing> {
-        let (mut encoder, mut from) = (Encoder { complete: true, ..Encoder::default() }, None);
+        let mut encoder = Encoder { complete: true, ..Encoder::default() };
+        let mut from = None;
         let mut counted = WalkMemory { total: &self.walking, bytes: 0 };
         for _ in 0..SUBTREE_PAGES_MAX {
             let page = self.request(source.backend.list_subtree(dir, from)).await?;
@@ -260,7 +265,9 @@ impl Listings {
     async fn pages(&self, source: &AttachedSource, request: &data::List) -> Result<EncodedListing> {
         let mut encoder = Encoder { complete: true, ..Encoder::default() };
         let mut time_left = ATTRIBUTES_TIMEOUT;
-        let (mut from, mut entries, mut heads) = (None, 0, 0);
+        let mut from = None;
+        let mut entries = 0;
+        let mut heads = 0;
         let mut counted = WalkMemory { total: &self.walking, bytes: 0 };
         loop {
             let mut page = self.request(source.backend.list(&request.dir, from.take())).await?;

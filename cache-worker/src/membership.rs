@@ -56,7 +56,8 @@ impl Membership {
         *self.registration.lock() = (Incarnation(reply.incarnation), every);
         let ring = reply.ring.unwrap_or_default();
         self.server.set_cluster(&reply.cluster, ring.epoch);
-        let (worker, incarnation) = (&self.info.id, reply.incarnation);
+        let worker = &self.info.id;
+        let incarnation = reply.incarnation;
         tracing::info!(worker, incarnation, cluster = reply.cluster, "registered");
         if !ring.members.iter().any(|w| w.id == *worker) {
             tracing::warn!(
@@ -133,7 +134,8 @@ impl Membership {
         match self.master.list_workers().await?.workers.into_iter().find(is_other) {
             None => Ok(()),
             Some(other) => {
-                let (id, addr) = (&ours.id, other.addr);
+                let id = &ours.id;
+                let addr = other.addr;
                 let text = format!("another worker registered as `{id}` from {addr}: give each one its own --id");
                 Err(Error::new(Kind::AlreadyExists, text))
             }

@@ -87,13 +87,16 @@ fn count_moved(how: &'static str, bytes: usize) {
 
 impl Neighbours {
     pub(crate) fn new(me: Identity, ring: Arc<RingWatch>, store: Arc<Store>, hedge_after: Duration) -> Arc<Neighbours> {
-        let (id, (misses, has_handed_over)) = (WorkerId(me.peer.clone()), Default::default());
-        let (exchange, connect_wait) = (Exchange::new(ring.clone(), me, hedge_after), hedge_after.min(COPY_TIMEOUT));
+        let id = WorkerId(me.peer.clone());
+        let (misses, has_handed_over) = Default::default();
+        let exchange = Exchange::new(ring.clone(), me, hedge_after);
+        let connect_wait = hedge_after.min(COPY_TIMEOUT);
         Arc::new(Neighbours { id, ring, exchange, connect_wait, store, misses, has_handed_over })
     }
 
     fn with_misses<T>(&self, member: &Member, change: impl FnOnce(&mut u32) -> T) -> T {
-        let (mut misses, epoch) = (self.misses.lock(), self.ring.current().epoch());
+        let mut misses = self.misses.lock();
+        let epoch = self.ring.current().epoch();
         if misses.0 != epoch {
             *misses = (epoch, HashMap::new());
         }
@@ -148,9 +151,11 @@ impl Neighbours {
     pub(crate) async fn keep_reporting_hits(self: Arc<Self>) {
         loop {
             tokio::time::sleep(HITS_EVERY).await;
-            let (ring, store) = (self.ring.current(), self.store.clone());
+            let ring = self.ring.current();
+            let store = self.store.clone();
             let by_owner = move || {
-                let (mut owners, mut all) = (HashMap::new(), HashMap::<_, (Member, Vec<_>)>::new());
+                let mut owners = HashMap::new();
+                let mut all = HashMap::<_, (Member, Vec<_>)>::new();
                 for key in store.take_copy_hits().into_iter().take(HITS_MAX) {
                     let block = ring_key(key);
                     let owner = *owners.entry(block.0).or_insert_with(|| placement::first_owner(&ring, block));
@@ -160,7 +165,8 @@ impl Neighbours {
                 }
                 all
             };
-            let (all, me) = (blocking(by_owner).await.unwrap_or_default(), &self);
+            let all = blocking(by_owner).await.unwrap_or_default();
+            let me = &self;
             let tell = |(_, (owner, hits))| async move {
                 let message = data::Borrow { hits, ..Default::default() }.into();
                 if let Err(e) = me.exchange.tell(&owner, message, PUT_TIMEOUT).await {
@@ -195,7 +201,8 @@ impl Neighbours {
         }
         let store = self.store.clone();
         let keys = blocking(move || store.hottest_first()).await.unwrap_or_default();
-        let (all, sent) = (keys.len(), futures::stream::iter(keys).map(|key| self.put(key)).buffer_unordered(PUTS_MAX));
+        let all = keys.len();
+        let sent = futures::stream::iter(keys).map(|key| self.put(key)).buffer_unordered(PUTS_MAX);
         let taken = sent.filter(|is_taken| std::future::ready(is_taken.is_some())).count().await;
         tracing::info!(segments = all, taken, "handed the cache over to the other workers");
         *is_done = true;
@@ -203,7 +210,8 @@ impl Neighbours {
 
     /// Returns `None` unless the next owner has the segment afterwards.
     async fn put(&self, key: SegmentKey) -> Option<()> {
-        let (ring, store) = (self.ring.current(), self.store.clone());
+        let ring = self.ring.current();
+        let store = self.store.clone();
         let next = placement::owners(&ring, ring_key(key)).into_iter().find(|member| member.id != self.id);
         let member = next.filter(|member| self.exchange.is_reachable(member))?;
         let request =
@@ -257,11 +265,15 @@ impl<'a> CopyRead<'a> {
     }
 
     async fn begin(&mut self) -> Result<Loan<'a>> {
-        let (all, flight) = (self.neighbours, self.flight);
-        let (ring, key, mut request) = (all.ring.current(), flight.file.key(self.next), request(flight, self.next));
+        let all = self.neighbours;
+        let flight = self.flight;
+        let ring = all.ring.current();
+        let key = flight.file.key(self.next);
+        let mut request = request(flight, self.next);
         let is_usable = |member: &&Member| member.id != all.id && all.exchange.is_reachable(member);
         let mut member = placement::owners(&ring, ring_key(key)).into_iter().find(is_usable);
-        let (terms, range) = (flight.file.keep.copy, flight.range());
+        let terms = flight.file.keep.copy;
+        let range = flight.range();
         match &self.asking {
             Asking::First => {
                 let keeps = terms.is_none_or(|terms| all.store.takes_copy(&key, terms, range.end - range.start));

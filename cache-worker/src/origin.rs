@@ -77,7 +77,8 @@ impl Origins {
     /// Returns the first piece of a hedge for a wait that has `begun`. Never returns if the hedges
     /// fail or are not allowed.
     async fn hedge(&self, (file, range): (&FileVersion, &Range<u64>), begun: Instant) -> (Option<Bytes>, ByteStream) {
-        let (spec, times) = (&file.source.spec, &file.source.answer_times);
+        let spec = &file.source.spec;
+        let times = &file.source.answer_times;
         let is_bucket = !spec.kind.is_nas() && !spec.kind.is_local();
         if range.is_empty() || !is_bucket || !Rates::of(spec).is_ok_and(|rates| rates == Rates::default()) {
             return pending().await;
@@ -98,7 +99,9 @@ impl Origins {
 impl OriginRead<'_> {
     /// Returns the next piece, or `None` at the end of the origin's answer.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
-        let (origins, is_first, begun) = (self.origins, self.stream.is_none(), Instant::now());
+        let origins = self.origins;
+        let is_first = self.stream.is_none();
+        let begun = Instant::now();
         let left = self.left.clone();
         let mut first = pin!(origins.step((self.file, &left), self.stream.take()));
         let (piece, stream) = match timeout(origins.hedge_after, &mut first).await {
@@ -120,7 +123,8 @@ impl OriginRead<'_> {
             usage.mirror_bytes += from_mirror;
             usage.unmirrored_bytes += from_source;
         }
-        (self.left.start, self.stream) = (self.left.start + bytes, Some(stream));
+        self.left.start = self.left.start + bytes;
+        self.stream = Some(stream);
         Ok(piece)
     }
 }

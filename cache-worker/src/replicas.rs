@@ -117,7 +117,8 @@ fn recover(dir: PathBuf) -> Result<Option<(u64, HeldSet)>> {
 impl Replicas {
     /// Finds the sets that an earlier process has left on `disk`.
     pub(crate) fn open(disk: Option<&DiskTier>, store: Arc<Store>) -> Arc<Replicas> {
-        let (dir, mut held) = (disk.map(|disk| disk.path.join("replicas")), Held::default());
+        let dir = disk.map(|disk| disk.path.join("replicas"));
+        let mut held = Held::default();
         for entry in dir.iter().flat_map(fs_err::read_dir).flatten().flatten() {
             match recover(entry.path()) {
                 Ok(set) => held.sets.extend(set),
@@ -169,7 +170,8 @@ impl Replicas {
         };
         let dir = top.join(format!("{cluster}-{session}-{id}-{owner}"));
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-        let (cluster, opened) = (cluster.into(), Instant::now());
+        let cluster = cluster.into();
+        let opened = Instant::now();
         held.sets.entry(id).or_insert(HeldSet { cluster, session, owner, dir, opened, files: BTreeMap::new() });
         drop(held);
         top.ancestors().take(2).try_for_each(sync)
@@ -222,7 +224,8 @@ impl Replicas {
     }
 
     fn write(&self, id: u64, piece: &ReplicaData) -> Result<()> {
-        let (file, range) = ((piece.number, piece.edition), segment_range(piece.size, piece.index));
+        let file = (piece.number, piece.edition);
+        let range = segment_range(piece.size, piece.index);
         let (dir, (size, is_open)) =
             self.with_file(id, file, piece.size, |held| (held.size, held.written.is_some()))?;
         if !is_open || size != piece.size || range.is_empty() || range.end - range.start != piece.data.len() as u64 {
@@ -236,7 +239,8 @@ impl Replicas {
     fn seal(&self, id: u64, replica: &Replica) -> Result<()> {
         let source = replica.source.clone().unwrap_or_default();
         self_contained(checked_spec(&source.spec_json)?, &source)?;
-        let (file, count) = ((replica.number, replica.edition), segments(0..replica.size).len());
+        let file = (replica.number, replica.edition);
+        let count = segments(0..replica.size).len();
         let is_complete = |held: &mut HeldFile| held.written.as_ref().is_none_or(|written| written.len() == count);
         let (dir, true) = self.with_file(id, file, replica.size, is_complete)? else {
             return Err(Error::new(Kind::Io, "a part of the replica is missing, because the worker has restarted"));
@@ -244,7 +248,8 @@ impl Replicas {
         if count > 0 {
             sync(&path(&dir, file, DATA))?;
         }
-        let (encoded, new) = (replica.encode_length_delimited_to_vec(), path(&dir, file, "new"));
+        let encoded = replica.encode_length_delimited_to_vec();
+        let new = path(&dir, file, "new");
         remove(&new)?;
         self.write_at(&new, 0, [&crc32c(&encoded).to_le_bytes()[..], &encoded].concat())?;
         sync(&new)?;
@@ -309,8 +314,8 @@ impl Replicas {
 
     /// Reads and verifies one block of a replica in `dir`.
     fn read_block(&self, dir: &Path, replica: &Replica, block: usize) -> Result<Bytes> {
-        let (path, offset) =
-            (path(dir, (replica.number, replica.edition), DATA), block as u64 * u64::from(BLOCK_BYTES));
+        let path = path(dir, (replica.number, replica.edition), DATA);
+        let offset = block as u64 * u64::from(BLOCK_BYTES);
         let bytes = self.read_at(&path, offset, (replica.size - offset).min(BLOCK_BYTES.into()) as usize)?;
         if replica.sums.get(block) == Some(&crc32c(&bytes)) { Ok(bytes) } else { Err(damaged(&path)) }
     }

@@ -83,7 +83,9 @@ impl Server {
     }
 
     pub(crate) fn hello(&self) -> data::Hello {
-        let (cluster, peer, epoch) = (self.cluster(), self.id.clone(), self.epoch());
+        let cluster = self.cluster();
+        let peer = self.id.clone();
+        let epoch = self.epoch();
         data::Hello {
             protocol: PROTOCOL_VERSION,
             cluster,

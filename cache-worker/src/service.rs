@@ -236,10 +236,12 @@ impl Service {
         let is_first_use = self.record_request(&w, |index| existed(&w.pieces[index]));
         let head_start = w.pieces.iter().any(existed);
         let is_whole_block = w.wide.end - w.wide.start == u64::from(BLOCK_BYTES);
-        let (mut at, mut was_stable) = (w.first, false);
+        let mut at = w.first;
+        let mut was_stable = false;
         while at < w.end() {
             let offset = segment_range(w.file.size, at).start + w.part_of(at).start as u64;
-            let (mut run, begun) = (FrameBuilder::default(), Instant::now());
+            let mut run = FrameBuilder::default();
+            let begun = Instant::now();
             let first = &w.pieces[(at - w.first) as usize];
             let refetched = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.refetched);
             let relayed = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.file.is_relayed);
@@ -252,7 +254,8 @@ impl Service {
                 at += 1;
             }
             let last = at == w.end();
-            let (sums, places) = (std::mem::take(&mut run.sums), std::mem::take(&mut run.locations));
+            let sums = std::mem::take(&mut run.sums);
+            let places = std::mem::take(&mut run.locations);
             let (placed, bulk) = if places.is_empty() { (0, run.bytes) } else { (run.bytes as u32, 0) };
             // The first read of a prefetched file counts as served from the origin. The prefetch
             // hid the latency, but the origin still had to send the data.

@@ -49,7 +49,8 @@ fn labels(dataset: &Dataset) -> impl Iterator<Item = u64> {
 impl Shares {
     /// Creates the state for a link of `bandwidth` bytes per second. 0 means unknown.
     pub(crate) fn new(bandwidth: u64) -> Shares {
-        let (link, sent) = (RateLimit::new(bandwidth), Total::new(counter!("efc_cache_sent_bytes_total")));
+        let link = RateLimit::new(bandwidth);
+        let sent = Total::new(counter!("efc_cache_sent_bytes_total"));
         let shares = Shares { known: watch::Sender::default(), lanes: RwLock::default(), link, sent };
         shares.update(&ListDatasetsReply::default());
         shares
@@ -64,10 +65,11 @@ impl Shares {
         let heaviest = list.shares.iter().map(|share| share.weight).fold(1, u32::max);
         let unit = (self.bandwidth() / TURNS_PER_SECOND / u64::from(heaviest)).max(1);
         let lane = |weight: u32| Arc::new(Lane { quantum: unit * u64::from(weight.max(1)), credit: Mutex::new(0) });
-        let (mut lanes, mut known) = (HashMap::from([(0, lane(1))]), Vec::new());
+        let mut lanes = HashMap::from([(0, lane(1))]);
+        let mut known = Vec::new();
         for share in &list.shares {
-            let (datasets, lane) =
-                (list.datasets.iter().filter(|d| share.datasets.contains(&d.name)), lane(share.weight));
+            let datasets = list.datasets.iter().filter(|d| share.datasets.contains(&d.name));
+            let lane = lane(share.weight);
             lanes.extend(datasets.clone().map(|dataset| (dataset.id, lane.clone())));
             known.push((share.clone(), datasets.flat_map(labels).collect()));
         }
@@ -91,7 +93,8 @@ impl Shares {
 
     /// Gives `store` new terms whenever the shares or the capacity of the pool change.
     pub(crate) async fn keep_applying(self: Arc<Self>, ring: Arc<RingWatch>, store: Arc<Store>) {
-        let (mut known, mut applied) = (self.known.subscribe(), Vec::new());
+        let mut known = self.known.subscribe();
+        let mut applied = Vec::new();
         loop {
             let pool = ring.current();
             let now = terms(&known.borrow_and_update(), pool.capacity_bytes());
@@ -133,7 +136,8 @@ mod tests {
     /// Returns the part of the link that each reader gets. A reader is a dataset id, a number of
     /// concurrent replies, and their size.
     async fn parts<const N: usize>(readers: [(u64, usize, u64); N]) -> [f64; N] {
-        let (shares, sent) = (&Shares::new(RATE), &readers.map(|_| AtomicU64::new(0)));
+        let shares = &Shares::new(RATE);
+        let sent = &readers.map(|_| AtomicU64::new(0));
         let share = Share { name: "a".into(), datasets: vec!["a".into()], weight: 3, ..Share::default() };
         let dataset = Dataset { name: "a".into(), id: 1, ..Dataset::default() };
         shares.update(&ListDatasetsReply { datasets: vec![dataset], shares: vec![share] });

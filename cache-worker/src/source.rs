@@ -197,13 +197,15 @@ mod tests {
     }
 
     async fn check_authors(server: &OssServer) {
-        let (target, options) = (server.target(), [("endpoint".into(), server.endpoint())].into());
+        let target = server.target();
+        let options = [("endpoint".into(), server.endpoint())].into();
         let spec = SourceSpec::parse("s3://b", options, SecretRef::Keys).expect("spec");
         let keys = serde_json::json!({ "id": target.key_id, "secret": target.secret }).to_string();
         let connect: Connector =
             Arc::new(|spec, keys| Box::pin(async move { efc_backend::connect(&spec, keys.as_ref()).await }));
         let source = Sources::new(connect, false).attach(spec, &keys, false).await.expect("attach");
-        let (key, objects) = (Bytes::from("key"), source.objects().await.expect("connect").expect("bucket"));
+        let key = Bytes::from("key");
+        let objects = source.objects().await.expect("connect").expect("bucket");
         let metadata = Metadata { other: [(MARK.into(), mark_of(b"secret"))].into(), ..Metadata::default() };
         let node = objects.put(&key, vec!["data".into()], &metadata, &Condition::Any).await.expect("put");
         let content = |size| ContentId::new(source.id, &key, &node.version, size);

@@ -73,7 +73,8 @@ impl Demand {
     /// Records a read, and returns the earlier ones if most of the `segments` have had any. The
     /// others may only be sharing their slots with other hot segments.
     pub(crate) fn record(&self, content: ContentId, segments: Range<u32>, reader: u16, now_s: u32) -> Option<Past> {
-        let (half, mut known) = (segments.len() / 2, 0);
+        let half = segments.len() / 2;
+        let mut known = 0;
         let each = segments.filter_map(|index| self.record_one(SegmentKey { content, index }, reader, now_s));
         let merge = |a: Past, b: Past| Past { read_s: a.read_s.min(b.read_s), readers: a.readers.max(b.readers) };
         each.inspect(|_| known += 1).reduce(merge).filter(|_| known > half)
@@ -81,7 +82,8 @@ impl Demand {
 
     fn record_one(&self, key: SegmentKey, reader: u16, now_s: u32) -> Option<Past> {
         let hash = xxh3_64_with_seed(&key.content.0, key.index.into());
-        let (fingerprint, mut past) = (hash >> 48 | 1, None);
+        let fingerprint = hash >> 48 | 1;
+        let mut past = None;
         let age_s = |slot: u64| now_s.wrapping_sub(slot as u32) & TIME_MASK;
         let slot = self.0[hash as u32 as usize % self.0.len()].iter().max_by_key(|slot| {
             let old = slot.load(Relaxed);

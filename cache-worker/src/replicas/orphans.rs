@@ -161,7 +161,9 @@ impl Executor {
         let origin = connect_counted(&spec, crate::source::parse_keys(&source.keys_json)?.as_ref()).await?;
         let objects =
             origin.objects.ok_or_else(|| Error::new(Kind::Invalid, "the source of a replica is not a bucket"))?;
-        let (replicas, backend, root) = (self.replicas.clone(), origin.backend, spec.path.clone());
+        let replicas = self.replicas.clone();
+        let backend = origin.backend;
+        let root = spec.path.clone();
         let (lost, open) = Default::default();
         let upload = state.get_or_init(|| SetUpload { replicas, set: id, dir, root, objects, backend, lost, open });
         upload.abort_former(&files).await;
@@ -266,7 +268,8 @@ impl SetUpload {
             }
             stored => stored.map_err(|e| e.with("key", file.locator.escape_ascii()))?,
         }
-        let (replicas, set) = (self.replicas.clone(), self.set);
+        let replicas = self.replicas.clone();
+        let set = self.set;
         blocking(move || replicas.release(set, file.number, None)).await?
     }
 
@@ -293,7 +296,9 @@ impl SetUpload {
 
     async fn read(&self, file: &Arc<Replica>, range: Range<u64>) -> Result<Vec<Bytes>> {
         let blocks = (range.start / u64::from(BLOCK_BYTES)) as usize..range.end.div_ceil(BLOCK_BYTES.into()) as usize;
-        let (replicas, dir, file) = (self.replicas.clone(), self.dir.clone(), file.clone());
+        let replicas = self.replicas.clone();
+        let dir = self.dir.clone();
+        let file = file.clone();
         let unreadable = |e| Error::new(Kind::Corrupt, "cannot read a replica").with_retry(Retry::Never).caused_by(e);
         let read = move || blocks.map(|block| replicas.read_block(&dir, &file, block)).collect::<Result<_>>();
         blocking(read).await?.map_err(unreadable)
@@ -307,7 +312,8 @@ impl SetUpload {
         }
         let malformed = |e| Error::new(Kind::Invalid, "a replica has malformed metadata").caused_by(e);
         let metadata: Metadata = serde_json::from_str(&file.metadata_json).map_err(malformed)?;
-        let (objects, metadata) = (&*self.objects, &metadata);
+        let objects = &*self.objects;
+        let metadata = &metadata;
         if file.size <= PART_BYTES_MIN {
             return objects.put(locator, self.read(file, 0..file.size).await?, metadata, condition).await.map(drop);
         }
@@ -317,7 +323,8 @@ impl SetUpload {
             noted.get_or_init(|| self.write_note(&id)).await;
             objects.part(locator, &id, number, self.read(file, range).await?.into()).await
         };
-        let (parts, concurrency) = (Parts::new(file.size, PART_BYTES_MIN), CONCURRENT_PARTS);
+        let parts = Parts::new(file.size, PART_BYTES_MIN);
+        let concurrency = CONCURRENT_PARTS;
         let stored = Upload { objects, locator, metadata, condition, parts, concurrency }.run(send).await;
         // After an outage the upload may still be open, and the next attempt needs the note.
         let id = self.open.lock().get(&file.number).map(|(_, id)| id.clone());

@@ -12,13 +12,15 @@ use std::sync::atomic::Ordering::Relaxed;
 
 impl Service {
     pub(crate) async fn manage(&self, to: &Replier, source: Arc<AttachedSource>, m: data::Manage) -> Result<()> {
-        let (file, action) = (file_version(source, &m.locator, &m.version, m.size)?, m.action());
+        let file = file_version(source, &m.locator, &m.version, m.size)?;
+        let action = m.action();
         match action {
             Action::Open => return self.open_backing(to, file.content, file.size).await,
             Action::Assemble => self.assemble_now(file.content, file.size).await?,
             _ => {}
         }
-        let (store, backing) = (self.store.clone(), self.backing_state(file.content, file.size));
+        let store = self.store.clone();
+        let backing = self.backing_state(file.content, file.size);
         let sum = blocking(move || {
             let mut sum = data::Managed { backing: backing.into(), ..Default::default() };
             for info in store.content_segments(file.content, file.size) {
@@ -60,7 +62,8 @@ impl Service {
     pub(crate) async fn cache_stats(&self) -> data::CacheStats {
         let store = self.store.clone();
         let stats = blocking(move || store.stats()).await.unwrap_or_default();
-        let (has_disk, mut share_bytes) = (stats.tiers.iter().any(|t| t.tier != Tier::Memory), HashMap::new());
+        let has_disk = stats.tiers.iter().any(|t| t.tier != Tier::Memory);
+        let mut share_bytes = HashMap::new();
         for (name, bytes) in
             stats.tiers.iter().filter(|t| !has_disk || t.tier != Tier::Memory).flat_map(|t| &t.share_bytes)
         {

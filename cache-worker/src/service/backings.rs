@@ -102,7 +102,8 @@ impl Service {
 
     async fn assemble(&self, content: ContentId, size: u64, is_warmed: bool) -> Result<()> {
         // A step that outlasts a cancellation keeps the turn.
-        let (turn, store) = (self.backings.turn.clone().lock_owned().await, self.store.clone());
+        let turn = self.backings.turn.clone().lock_owned().await;
+        let store = self.store.clone();
         let mut work = blocking(move || store.assemble(content, size, is_warmed).map(|a| a.zip(Some(turn)))).await??;
         while let Some(mut running) = work {
             work = blocking(move || running.0.step().map(|is_ready| (!is_ready).then_some(running))).await??;
@@ -116,7 +117,8 @@ impl Service {
         let wanted = &self.backings.wanted;
         wanted.lock().extend(recovered.map(|(content, size)| Wanted { content, size, reads: None, is_due: true }));
         loop {
-            let (store, all) = (self.store.clone(), wanted.clone());
+            let store = self.store.clone();
+            let all = wanted.clone();
             let look = move || {
                 store.notice_closed_files();
                 next_due(&all, &store)

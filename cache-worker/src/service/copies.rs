@@ -10,7 +10,8 @@ impl Service {
     /// Records the demand for `segments`, and sets the terms of a copy in `file`. Returns whether
     /// missing segments may be fetched, and the value for `Data.spread` or 0.
     pub(super) fn weigh(&self, file: &mut FileVersion, read: &Read, segments: Range<u32>, reader: u16) -> (bool, u32) {
-        let (content, first) = (file.content, file.key(segments.start));
+        let content = file.content;
+        let first = file.key(segments.start);
         let record = |reader| self.demand.record(content, segments, reader, self.store.now_s());
         let terms = match read.via() {
             _ if read.fill_only => return (true, 0),
@@ -24,7 +25,8 @@ impl Service {
                 .map(|past| CopyTerms::repeated(past.read_s))
                 .filter(|terms| self.store.takes_copy(&first, *terms, read.length.into())),
         };
-        (file.keep.copy, file.keep.pinned) = (terms, false);
+        file.keep.copy = terms;
+        file.keep.pinned = false;
         (terms.is_some(), 0)
     }
 

@@ -58,10 +58,13 @@ impl Service {
             None => self.store.peek(&key).map(FetchedSegment::Stored),
         };
         // The budget for data in flight may be held by fetches that wait for the borrower.
-        let (mut parts, mut holds) = (Vec::new(), vec![Arc::new(to.window().reserve(SEGMENT_BYTES.into()).await)]);
+        let mut parts = Vec::new();
+        let mut holds = vec![Arc::new(to.window().reserve(SEGMENT_BYTES.into()).await)];
         let (sums, len, tier) = match found {
             Some(FetchedSegment::Stored(segment)) => {
-                let (sums, len, tier) = (segment.sums().to_vec(), segment.len(), wire_tier(segment.tier()));
+                let sums = segment.sums().to_vec();
+                let len = segment.len();
+                let tier = wire_tier(segment.tier());
                 parts.push(match segment.sendable() {
                     true => PayloadPart::Stored { segment, from: 0, len },
                     false => match self.read_tier(segment, 0..len).await {
@@ -89,7 +92,8 @@ impl Service {
     /// # Errors
     /// Returns [`Kind::Corrupt`] if it is damaged, and [`Kind::NoSpace`] if it is not stored.
     pub(crate) async fn take_over(&self, to: &Replier, put: data::Put) -> Result<()> {
-        let (key, store) = (SegmentKey { content: content_id(&put.content)?, index: put.index }, self.store.clone());
+        let key = SegmentKey { content: content_id(&put.content)?, index: put.index };
+        let store = self.store.clone();
         self.fetcher.catalog.lock().mark_used(put.label);
         blocking(move || store.import(key, put)).await??;
         to.message(data::Data { last: true, ..Default::default() }).await

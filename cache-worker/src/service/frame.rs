@@ -46,7 +46,8 @@ impl FrameBuilder {
         let is_alike = (self.tier, self.is_stable) == (tier, is_stable) && !self.locations.is_empty();
         let fits = self.bytes == 0 || (is_alike && (is_stable || self.bytes + part.len() <= FRAME_BYTES));
         if fits {
-            (self.tier, self.is_stable) = (tier, is_stable);
+            self.tier = tier;
+            self.is_stable = is_stable;
             self.bytes += part.len();
             self.locations.push(at);
         }
@@ -70,10 +71,12 @@ pub(super) async fn reserve_for_frame(budget: &ByteBudget, bytes: usize, first: 
 
 /// Appends the byte range `part` of the concatenated `pieces` to `out`, without copying.
 pub(super) fn push_range(pieces: &[Bytes], part: &Range<u32>, out: &mut Vec<PayloadPart>) {
-    let (from, to) = (part.start as usize, part.end as usize);
+    let from = part.start as usize;
+    let to = part.end as usize;
     let mut at = 0;
     for p in pieces {
-        let (start, end) = (from.max(at), to.min(at + p.len()));
+        let start = from.max(at);
+        let end = to.min(at + p.len());
         if start < end {
             out.push(PayloadPart::Bytes(p.slice(start - at..end - at)));
         }

@@ -62,7 +62,9 @@ fn parts_of(etag: &str, size: u64, claimed: &[Part]) -> Option<VecDeque<(u64, Ve
     if !etag.contains('-') {
         return Some([(size, digest_in(etag.as_bytes())?)].into());
     }
-    let (mut end, mut all, mut parts) = (0_u64, Md5::new(), VecDeque::new());
+    let mut end = 0_u64;
+    let mut all = Md5::new();
+    let mut parts = VecDeque::new();
     for part in claimed {
         let digest = digest_in(&part.etag)?;
         all.update(&digest);
@@ -92,7 +94,8 @@ impl Arrival {
         };
         self.md5.update(&segment.data);
         self.held.push(segment);
-        (self.offset, self.touched) = (reached, Instant::now());
+        self.offset = reached;
+        self.touched = Instant::now();
         if reached < *end {
             return Ok(Vec::new());
         }
@@ -125,7 +128,8 @@ impl Service {
         offer: Offer,
         is_trusted: bool,
     ) -> Result<()> {
-        let (Offer { data, sums, secret, parts, .. }, index) = (offer, segment_of(offset));
+        let Offer { data, sums, secret, parts, .. } = offer;
+        let index = segment_of(offset);
         if data.is_empty() || segment_range(file.size, index) != (offset..offset.saturating_add(data.len() as u64)) {
             return Err(Error::new(Kind::Invalid, "an offer must be one whole segment of the file"));
         }
@@ -134,7 +138,8 @@ impl Service {
         }
         checksum::verify(&data, &sums)?;
         let ttl_ms = file.keep.ttl.map_or(0, |ttl| ttl.as_millis() as u64);
-        let (content, dataset) = (file.content.0.to_vec().into(), Some(file.keep.dataset));
+        let content = file.content.0.to_vec().into();
+        let dataset = Some(file.keep.dataset);
         let segment =
             Put { content, index, data, sums, pinned: false, ttl_ms, dataset, label: self.fetcher.label(&file) };
         // Azure gives every write an ETag of its own, so no other upload shares the version.
@@ -158,7 +163,9 @@ impl Service {
 
     /// Stores a segment of `file` at its owner.
     async fn place(&self, file: &FileVersion, segment: Put) -> Result<()> {
-        let (key, bytes, store) = (file.key(segment.index), segment.data.len() as u64, self.store.clone());
+        let key = file.key(segment.index);
+        let bytes = segment.data.len() as u64;
+        let store = self.store.clone();
         match self.fetcher.neighbours.get().and_then(|all| Some((all, all.other_owner(key)?))) {
             Some((neighbours, owner)) => neighbours.give(&owner, segment).await?,
             None => blocking(move || store.import(key, segment)).await??,
@@ -175,7 +182,8 @@ mod tests {
     /// Offers two-byte segments, and returns what has been proven before the first refusal.
     fn proven(etag: &str, parts: &[(u64, &str)], offered: &[(u64, &'static str)]) -> String {
         let part = |(bytes, text): &(u64, &str)| Part { bytes: *bytes, etag: hex(&Md5::digest(text)).into() };
-        let (claimed, budget) = (Vec::from_iter(parts.iter().map(part)), ByteBudget::new(1 << 20));
+        let claimed = Vec::from_iter(parts.iter().map(part));
+        let budget = ByteBudget::new(1 << 20);
         let Ok(mut arrival) = Arrival::begin(etag, 6, &claimed, &budget) else { return String::new() };
         let add = |(offset, text): &(u64, &'static str)| {
             arrival.add(*offset, Put { data: (*text).into(), ..Put::default() }).ok()
@@ -187,7 +195,8 @@ mod tests {
     fn only_bytes_that_give_the_etag_are_proven() {
         let single = hex(&Md5::digest("aabbcc"));
         let multi = format!("{}-2", hex(&Md5::digest([Md5::digest("aabb"), Md5::digest("cc")].concat())));
-        let (parts, right) = ([(4, "aabb"), (2, "cc")], [(0, "aa"), (2, "bb"), (4, "cc")]);
+        let parts = [(4, "aabb"), (2, "cc")];
+        let right = [(0, "aa"), (2, "bb"), (4, "cc")];
         assert_eq!(proven(&single.to_uppercase(), &[], &right), "aabbcc");
         assert_eq!(proven(&multi, &parts, &right), "aabbcc");
         assert_eq!(proven(&single, &[], &right[..2]), "", "an unfinished part");

@@ -157,7 +157,8 @@ impl Service {
     /// unread. That read must come as a request, which counts it as the first.
     pub(crate) fn read_location(&self, file: &FileVersion) -> Option<FileLocation> {
         let locations = self.locations(file)?;
-        let (unread, key) = (self.prefetches.unread.lock(), (file.content, 0));
+        let unread = self.prefetches.unread.lock();
+        let key = (file.content, 0);
         let is_unread = unread.young.contains_key(&key) || unread.old.contains_key(&key);
         (!is_unread).then(|| FileLocation { locations, was_cached: true, ..FileLocation::default() })
     }

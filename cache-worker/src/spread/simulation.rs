@@ -58,9 +58,10 @@ impl World {
 
     /// Returns the time of the next step, or of the read's end.
     fn step(&mut self, now_us: u64, host: usize, block: usize, step: Arrival) -> (u64, Option<Arrival>) {
-        let (content, now_s) = (ContentId::default(), (now_us / 1_000_000) as u32);
-        let (key, segments) =
-            (RingKey::block(content, (block as u64) << 22), block as u32 * 16..block as u32 * 16 + 16);
+        let content = ContentId::default();
+        let now_s = (now_us / 1_000_000) as u32;
+        let key = RingKey::block(content, (block as u64) << 22);
+        let segments = block as u32 * 16..block as u32 * 16 + 16;
         let first = || index(placement::first_owner(&self.ring, key).expect("an owner"));
         let owner = *self.owners.entry(block).or_insert_with(first);
         match step {
@@ -105,9 +106,11 @@ fn load(has_workers: bool, spread_us: u64) -> (f64, f64, u32) {
         let (addr, unix, host, zone) = Default::default();
         Member { id: WorkerId(n.to_string()), addr, unix, host, zone, weight: 1 }
     };
-    let (ring, lenders) =
-        (Ring::new(RingEpoch(1), (0..HOSTS).map(member).collect()), (0..HOSTS).map(|_| Lenders::default()));
-    let (has, sent, free_us) = (HashMap::new(), HashMap::new(), vec![0; HOSTS + 1]);
+    let ring = Ring::new(RingEpoch(1), (0..HOSTS).map(member).collect());
+    let lenders = (0..HOSTS).map(|_| Lenders::default());
+    let has = HashMap::new();
+    let sent = HashMap::new();
+    let free_us = vec![0; HOSTS + 1];
     let mut world = World {
         ring,
         owners: HashMap::new(),
@@ -118,7 +121,9 @@ fn load(has_workers: bool, spread_us: u64) -> (f64, f64, u32) {
         free_us,
         sent,
     };
-    let (mut rng, mut due, mut done) = (StdRng::seed_from_u64(1), BinaryHeap::new(), 0);
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut due = BinaryHeap::new();
+    let mut done = 0;
     for host in 0..HOSTS {
         let start_us = rng.random_range(0..=spread_us);
         due.extend((0..READ_AHEAD).map(|block| Reverse((start_us, host, block, Arrival::Read))));

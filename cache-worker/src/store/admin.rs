@@ -35,7 +35,8 @@ impl Store {
     /// Returns `false` if the disk has failed, or needs the space for pinned data. May block.
     pub fn set_aside(&self, bytes: u64) -> bool {
         let Some((disk, quota)) = self.tiers.disks.first().zip(self.tiers.weights.first()) else { return false };
-        let (left, stats) = (quota.saturating_sub(bytes), disk.stats());
+        let left = quota.saturating_sub(bytes);
+        let stats = disk.stats();
         let fits = !stats.ejected && (left >= stats.capacity_bytes || left >= stats.pinned_bytes);
         if fits && left != stats.capacity_bytes {
             disk.resize(left);

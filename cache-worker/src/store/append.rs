@@ -39,7 +39,8 @@ impl Appender {
         if getrlimit(Resource::Fsize).current.is_some() {
             return Err(io::Error::other("the size of files is limited (ulimit -f)"));
         }
-        let (appender, file) = (Appender { latest: Mutex::new(0), offsets: Mutex::default() }, large_folio_file()?);
+        let appender = Appender { latest: Mutex::new(0), offsets: Mutex::default() };
+        let file = large_folio_file()?;
         let at = *appender.next(0);
         rustix::io::pwrite(&file, &vec![0; TEST_BYTES as usize], at)?;
         let taken = allocated_bytes(&file)?;
@@ -57,7 +58,8 @@ impl Appender {
         // Align to twice the maximum length. Any folio that reached into the hole before the
         // segment would then also pass the end of the file, which the kernel does not allow.
         *latest += 2 * SEGMENT_BYTES as u64;
-        let (mut offsets, index) = (self.offsets.lock(), slot as usize / 2);
+        let mut offsets = self.offsets.lock();
+        let index = slot as usize / 2;
         if offsets.len() <= index {
             offsets.resize(index + 1, 0);
         }

@@ -169,7 +169,8 @@ impl Assembly {
     }
 
     fn append(&self, block: Vec<Segment>) -> Result<()> {
-        let (mut data, mut buffer) = (Vec::with_capacity(BLOCK_BYTES as usize), Vec::new());
+        let mut data = Vec::with_capacity(BLOCK_BYTES as usize);
+        let mut buffer = Vec::new();
         for segment in &block {
             segment.read_into(0..segment.len(), &mut buffer)?;
             data.extend_from_slice(&buffer);

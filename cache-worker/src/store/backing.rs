@@ -187,7 +187,8 @@ pub(super) struct Backed {
 impl Backed {
     /// Counts one more entry.
     pub(super) fn add(&mut self, len: u32) {
-        (self.segments, self.cost) = (self.segments + 1, self.cost + cost(len));
+        self.segments = self.segments + 1;
+        self.cost = self.cost + cost(len);
     }
 }
 

@@ -270,7 +270,8 @@ mod tests {
                 *s = seed.wrapping_mul(i as u32 + 1);
             }
             let key = SegmentKey { content: ContentId(content), index };
-            let (is_copy, is_backed) = (seed % 2 == 0, seed % 3 == 0);
+            let is_copy = seed % 2 == 0;
+            let is_backed = seed % 3 == 0;
             let r = IndexRecord { key, len, pinned, encrypted, is_copy, is_backed, generation, expires_ms, secret, label, sums };
             let mut raw = encode(&r, slot);
             prop_assert_eq!(decode(&raw, slot), Some(Ok(r)));

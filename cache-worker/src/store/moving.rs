@@ -60,7 +60,8 @@ impl Store {
     /// Reads a segment with all that another store needs to keep it on the same terms. Returns
     /// `None` if it cannot be read. May block on a disk.
     pub fn export(&self, segment: &Segment) -> Option<Put> {
-        let (t, entry) = (&*self.tiers, &segment.entry);
+        let t = &*self.tiers;
+        let entry = &segment.entry;
         let left_ms = entry.expires_ms.saturating_sub(t.clock.now_ms()).max(1);
         Some(Put {
             content: entry.key.content.0.to_vec().into(),
@@ -87,7 +88,8 @@ impl Store {
         if !put.pinned && self.tiers.all().filter_map(|tier| tier.get(&key, true)).count() > 0 {
             return Ok(());
         }
-        let (ttl, dataset) = ((put.ttl_ms > 0).then(|| Duration::from_millis(put.ttl_ms)), put.dataset.unwrap_or(0));
+        let ttl = (put.ttl_ms > 0).then(|| Duration::from_millis(put.ttl_ms));
+        let dataset = put.dataset.unwrap_or(0);
         let options = InsertOptions { pinned: put.pinned, ttl, dataset, label: put.label, ..Default::default() };
         match self.insert(key, &[put.data], &put.sums, options) {
             Inserted::Stored(_) => Ok(()),
@@ -107,8 +109,10 @@ mod tests {
     fn segments_move_in_order_of_their_value_and_keep_their_terms() {
         let memory = Some(MemoryTier { quota_bytes: 8 << 20, path: None });
         let [from, to] = [(); 2].map(|()| Store::open(StoreConfig { memory: memory.clone(), ..Default::default() }));
-        let (from, to) = (from.expect("open"), to.expect("open"));
-        let (key, data) = (|index| SegmentKey { content: ContentId::default(), index }, Bytes::from(vec![7; 200_000]));
+        let from = from.expect("open");
+        let to = to.expect("open");
+        let key = |index| SegmentKey { content: ContentId::default(), index };
+        let data = Bytes::from(vec![7; 200_000]);
         for index in 0..8 {
             let options = InsertOptions { pinned: index == 1, label: 9, ..Default::default() };
             from.insert(key(index), std::slice::from_ref(&data), &checksum::granule_sums(&data), options);

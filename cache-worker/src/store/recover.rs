@@ -93,7 +93,8 @@ impl Opener {
     }
 
     fn spec(&self, tier: Tier, name: String, quota: u64, data: File, index: Option<Index>) -> SlabSpec {
-        let (clock, counters) = (self.clock.clone(), self.counters.clone());
+        let clock = self.clock.clone();
+        let counters = self.counters.clone();
         SlabSpec {
             tier,
             name,

@@ -124,7 +124,8 @@ fn damaged_data_is_dropped_and_counted_and_the_rest_is_served() {
         for n in [7, 50, 99] {
             let s = store.get(&key(n)).expect("stored");
             let (file, offset) = s.file();
-            let (mut last, at) = ([0], offset + s.len() as u64 - 1);
+            let mut last = [0];
+            let at = offset + s.len() as u64 - 1;
             rustix::io::pread(file, &mut last, at).expect("read");
             rustix::io::pwrite(file, &[last[0] ^ 1], at).expect("damage");
         }
@@ -215,7 +216,8 @@ fn kill_9_in_mid_insert_leaves_a_cache_that_opens_and_is_right() {
         assert!(stats.tiers[0].segments > 80 && used(&store) <= CHILD_QUOTA, "round {round}: {stats:?}");
         let files = ["data", "index"].map(|f| std::fs::File::open(dir.path().join(f)).expect(f));
         files.iter().for_each(|f| f.sync_all().expect("sync"));
-        let (on_disk, counted) = (occupied(dir.path()), used(&store));
+        let on_disk = occupied(dir.path());
+        let counted = used(&store);
         assert!(on_disk <= counted + 65_536, "round {round}: {on_disk} bytes on disk, but only {counted} counted");
     }
 }

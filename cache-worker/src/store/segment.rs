@@ -258,7 +258,8 @@ impl Segment {
         let slot = self.entry.slot as u64;
         // This guard keeps the slot from being reused, so the seal belongs to this segment.
         let seal = share.seals.get(slot)?;
-        let (at, sums) = (slot_offset(self.entry.slot), self.sums().to_vec());
+        let at = slot_offset(self.entry.slot);
+        let sums = self.sums().to_vec();
         let appended_at = self.entry.shared.appender_for(self.entry.slot).map_or(0, |a| a.offset(self.entry.slot));
         Some(data::Location { at, seal, len: self.len(), sums, appended_at, directory: share.terms.number })
     }

@@ -107,7 +107,8 @@ impl Segment {
         }
         for (segment, part) in parts {
             let (file, start) = segment.file();
-            let (mut at, end) = (start + u64::from(part.start), start + u64::from(part.end));
+            let mut at = start + u64::from(part.start);
+            let end = start + u64::from(part.end);
             while let left @ 1.. = (end - at) as usize {
                 match rustix::fs::sendfile(&nowhere, file, Some(&mut at), left) {
                     Ok(1..) | Err(Errno::INTR) => {}

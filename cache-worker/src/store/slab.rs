@@ -300,7 +300,8 @@ impl Slab {
     /// Removes all entries that match `should_evict` and returns their number. Releases the lock
     /// between batches, so that other operations can proceed.
     pub(super) fn evict(&self, should_evict: impl Fn(&SlabEntry) -> bool) -> u64 {
-        let (mut count, mut from) = (0, 0);
+        let mut count = 0;
+        let mut from = 0;
         loop {
             let mut s = self.state.lock();
             let end = s.slots.len().min(from + RECLAIM_MAX);

@@ -249,7 +249,8 @@ fn a_view_shows_the_current_content_of_a_reused_slot() {
         // About 35 MiB pass through the tier, so every slot is reused.
         for n in 0..200 {
             let Inserted::Stored(segment) = insert(&store, n) else { panic!("{place:?}: {n} was not stored") };
-            let (from, len) = (segment.len() / 3, segment.len());
+            let from = segment.len() / 3;
+            let len = segment.len();
             let view = segment.view(from..len).expect("view");
             assert!(*view == content(n, len_of(n))[from as usize..], "{place:?} {n}");
             let is_mapped = matches!(view, std::borrow::Cow::Borrowed(_));
@@ -345,7 +346,8 @@ fn concurrent_readers_and_writers_see_only_correct_data() {
         let hits = AtomicU64::new(0);
         std::thread::scope(|scope| {
             for t in 0..4u64 {
-                let (store, hits) = (&store, &hits);
+                let store = &store;
+                let hits = &hits;
                 scope.spawn(move || {
                     let mut held = std::collections::VecDeque::new();
                     for i in 0..600u64 {

@@ -96,7 +96,8 @@ fn memory_holds_as_much_with_a_disk_as_without_one() {
 #[test]
 fn a_recovered_memory_tier_is_copied_to_disk_and_takes_new_segments() {
     for kind in [TierKind::Disk, TierKind::Encrypted] {
-        let (shm, dir) = (TierKind::Tmpfs.dir(), kind.dir());
+        let shm = TierKind::Tmpfs.dir();
+        let dir = kind.dir();
         let memory = TierKind::Tmpfs.config(shm.path(), 8 << 20).memory;
         let config = StoreConfig { memory, ..kind.config(dir.path(), 64 << 20) };
         let store = open(StoreConfig { disks: Vec::new(), ..config.clone() }).expect("open");
@@ -243,7 +244,8 @@ pub(super) fn read_small(store: &Store, keys: impl IntoIterator<Item = u64>, opt
 fn a_finished_job_gives_way_and_a_scan_spares_the_next_one_in_every_layout() {
     let dir = TierKind::Disk.dir();
     for (layout, config) in layouts(dir.path()).into_iter().enumerate() {
-        let (store, plain) = (open(config).expect("open"), InsertOptions::default());
+        let store = open(config).expect("open");
+        let plain = InsertOptions::default();
         (0..3).for_each(|_| _ = read_small(&store, 0..560, plain));
         let rates = [0; 3].map(|_| read_small(&store, 1000..1250, plain));
         assert!(rates[1] >= 0.9, "layout {layout}: {rates:?}");
@@ -315,7 +317,8 @@ fn pinned_segments_are_stored_on_disk_if_available() {
 
 #[test]
 fn keys_spread_over_disks_by_quota_and_a_failed_disk_loses_only_its_own() {
-    let (a, b) = (TierKind::Disk.dir(), TierKind::Disk.dir());
+    let a = TierKind::Disk.dir();
+    let b = TierKind::Disk.dir();
     let mut config = TierKind::Disk.config(a.path(), 64 << 20);
     config.disks.extend(TierKind::Disk.config(b.path(), 32 << 20).disks);
     let store = open(config.clone()).expect("open");

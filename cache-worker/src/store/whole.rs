@@ -74,7 +74,8 @@ impl WholeFile {
         rustix::io::pwrite(&self.file, &vec![0; SEGMENT_BYTES as usize], slot_offset(1))?;
         let full = taken()?;
         punch(&self.file, slot_offset(1), 1)?;
-        let (empty, want) = (taken()?, MARKER_BYTES + SEGMENT_BYTES as u64);
+        let empty = taken()?;
+        let want = MARKER_BYTES + SEGMENT_BYTES as u64;
         if (full, empty) != (want, MARKER_BYTES) {
             return Err(io::Error::other(format!(
                 "a test segment used {full} bytes (expected {want}), and {empty} remained after it was freed"

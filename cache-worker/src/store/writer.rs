@@ -237,7 +237,8 @@ impl Queue {
 
     fn begin(&mut self, entry: &SlabEntry) {
         self.busy = Some((entry.key, entry.label, entry.pinned.load(Relaxed)));
-        (self.busy_since, self.cancelled) = (Some(Instant::now()), false);
+        self.busy_since = Some(Instant::now());
+        self.cancelled = false;
     }
 
     fn retain_writes(&mut self, mut keep: impl FnMut(&SegmentKey) -> bool) {
@@ -369,7 +370,8 @@ impl WriterState {
             debug_assert!(!e.is(Kind::Invalid), "a whole segment is a valid range");
             return;
         }
-        let (pieces, hits) = ([&buffer[..]], if promote { 0 } else { entry.hits() });
+        let pieces = [&buffer[..]];
+        let hits = if promote { 0 } else { entry.hits() };
         let request = PutRequest { pinned, hits, ..PutRequest::moving(entry, &pieces) };
         let can_evict = |e: &SlabEntry| !promote || e.copy_resolved.load(Relaxed);
         match target.put(&request, &can_evict) {
@@ -412,10 +414,12 @@ mod tests {
 
     #[test]
     fn a_hot_set_outlasts_a_scan_although_its_hits_came_before_its_copies() {
-        let (dir, plain) = (TierKind::Disk.dir(), InsertOptions::default());
+        let dir = TierKind::Disk.dir();
+        let plain = InsertOptions::default();
         let store = open(two_tiers(dir.path(), 8 << 20, 32 << 20)).expect("open");
         // This thread stands in for a writer that gets the CPU only now and then.
-        let (state, mut buffer) = (&store.writer.state, Vec::new());
+        let state = &store.writer.state;
+        let mut buffer = Vec::new();
         let mut catch_up = || {
             while let Some(job) = { state.next_write(&mut state.queue.lock()) } {
                 state.copy(&job, &store.tiers.disks[0], &mut buffer);

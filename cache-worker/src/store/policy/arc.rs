@@ -91,7 +91,8 @@ impl EvictionPolicy for Arc {
     }
 
     fn insert(&mut self, id: u32, c: Candidate) {
-        let (b1, b2) = (self.ghosts.bytes(RECENT), self.ghosts.bytes(FREQUENT));
+        let b1 = self.ghosts.bytes(RECENT);
+        let b2 = self.ghosts.bytes(FREQUENT);
         let step = |more: u64, less: u64| c.cost as u64 * (more / less.max(1)).max(1);
         let list = match self.ghost_list(c.hash) {
             Some(RECENT) => {

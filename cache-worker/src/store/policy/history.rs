@@ -28,7 +28,8 @@ impl History {
         // The hashes of a file's segments are evenly spaced, so they would all displace each other.
         let mixed = u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mixed = ((mixed ^ mixed >> 32).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 32) as usize;
-        let (at, sampled) = (mixed / SAMPLE, self.0.len() / 4);
+        let at = mixed / SAMPLE;
+        let sampled = self.0.len() / 4;
         if mixed.is_multiple_of(SAMPLE) { at % sampled } else { sampled + at % (self.0.len() - sampled) }
     }
 

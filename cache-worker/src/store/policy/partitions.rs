@@ -90,7 +90,8 @@ impl Partitions {
 
     fn add_part(&mut self) -> usize {
         let (terms, bytes, slots, free_ids) = Default::default();
-        let (policy, read_s) = (build(self.kind, self.capacity), self.clock.now_s());
+        let policy = build(self.kind, self.capacity);
+        let read_s = self.clock.now_s();
         self.parts.push(Part { terms, policy, bytes, read_s, slots, free_ids });
         self.parts.len() - 1
     }
@@ -156,7 +157,8 @@ impl Partitions {
 
     /// Returns the parts that may give way to `c`, in order.
     fn donors(&self, c: Candidate) -> Vec<usize> {
-        let (own, now) = (self.part_of(c.label), self.clock.now_s());
+        let own = self.part_of(c.label);
+        let now = self.clock.now_s();
         let rank = |at: usize| {
             let part = &self.parts[at];
             let idle_s = if at == own { 0 } else { now.saturating_sub(part.read_s) };
@@ -224,7 +226,8 @@ impl Partitions {
             return self.copies.add(slot, list, c.hash, c.cost, [self.clock.now_s(), 0]);
         }
         let own = self.part_of(c.label);
-        let (part, mut id) = (&mut self.parts[own], slot);
+        let part = &mut self.parts[own];
+        let mut id = slot;
         if own != 0 {
             id = part.free_ids.pop().unwrap_or(part.slots.len() as u32);
             part.slots.resize(part.slots.len().max(id as usize + 1), 0);
@@ -284,7 +287,8 @@ impl Partitions {
 
     /// Chooses a `usable` entry to evict for `c`. Call [`Self::evicted`] next.
     pub(in crate::store) fn victim(&mut self, c: Candidate, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
-        let (own, exceeds_limit) = (self.part_of(c.label), self.exceeds_limit(c));
+        let own = self.part_of(c.label);
+        let exceeds_limit = self.exceeds_limit(c);
         let spare = if exceeds_limit { None } else { self.spare(c.copy.unwrap_or(CopyTerms::HOT), usable) };
         if spare.is_some() || c.copy.is_some() {
             return spare;

@@ -198,7 +198,8 @@ impl ScanResistant {
     }
 
     fn choose(&self, c: Candidate, usable: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
-        let (tails, window) = (self.tails(c, usable), self.tail(WINDOW, usable));
+        let tails = self.tails(c, usable);
+        let window = self.tail(WINDOW, usable);
         if c.warmed {
             // The user asked for this data, so only a hot set that is in use takes precedence.
             let used = |t: &Tail| if self.is_reserved(t) { self.renewed(t) } else { t.last };
@@ -228,7 +229,8 @@ impl ScanResistant {
 
 impl EvictionPolicy for ScanResistant {
     fn resize(&mut self, capacity: u64) {
-        (self.capacity, self.fraction) = (capacity.max(1), 0);
+        self.capacity = capacity.max(1);
+        self.fraction = 0;
         self.spill();
     }
 
@@ -305,7 +307,8 @@ impl EvictionPolicy for ScanResistant {
 
     fn seen(&mut self, c: Candidate) {
         let [last_stamp, previous_stamp, _] = self.history.get(c.hash);
-        let (last, previous) = (self.time(last_stamp), self.time(previous_stamp));
+        let last = self.time(last_stamp);
+        let previous = self.time(previous_stamp);
         if self.is_correlated(last) {
             return;
         }

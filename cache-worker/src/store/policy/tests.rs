@@ -90,7 +90,9 @@ impl Sim {
     /// Reads an epoch while 32 of its files are guessed for each read. Returns the hit rate and the
     /// fetches for each file. As with many ranks, the guesses include the files that were read.
     fn pass_with_guesses(&mut self, files: Range<u64>, seed: u64, others: &mut dyn Iterator<Item = u64>) -> [f64; 2] {
-        let (mut hits, mut fetches, mut sweep) = (0, 0, files.clone().peekable());
+        let mut hits = 0;
+        let mut fetches = 0;
+        let mut sweep = files.clone().peekable();
         let order = shuffled(files, seed);
         for key in &order {
             *if self.access(*key, UNIT) { &mut hits } else { &mut fetches } += 1;
@@ -105,7 +107,8 @@ impl Sim {
 
     /// Accesses all `keys` and returns the hit rate.
     fn pass(&mut self, keys: impl IntoIterator<Item = u64>) -> f64 {
-        let (mut hits, mut all) = (0u32, 0u32);
+        let mut hits = 0u32;
+        let mut all = 0u32;
         for k in keys {
             hits += self.access(k, UNIT) as u32;
             all += 1;
@@ -171,7 +174,9 @@ fn an_epoch_scan_keeps_its_hit_rate_with_the_default_policy_only() {
     println!("passes over 4 times the capacity (best possible: 0.25)");
     println!("{:<16} {:>8} {:>8} {:>8}", "policy", "cyclic", "shuffled", "strict");
     for p in POLICIES {
-        let (c, s, t) = (epochs(p, true, cyclic), epochs(p, true, shuffled), epochs(p, false, shuffled));
+        let c = epochs(p, true, cyclic);
+        let s = epochs(p, true, shuffled);
+        let t = epochs(p, false, shuffled);
         println!("{:<16} {c:>8.3} {s:>8.3} {t:>8.3}", format!("{p:?}"));
         match p {
             Policy::ScanResistant => assert!(c >= 0.2 && s >= 0.2 && t >= 0.2, "{c} {s} {t}"),
@@ -235,7 +240,8 @@ fn a_scan_does_not_evict_a_set_that_is_being_read() {
     for (trial, size, gap) in [true, false].into_iter().flat_map(|t| [(t, 0.2, 50), (t, 0.5, 25), (t, 0.7, 5)]) {
         // Two readers that scan the same data hit each entry once, which must not make it hot.
         for lag in [None, Some(300)] {
-            let (hot, scan) = (dataset(1, size), dataset(2, 5.0));
+            let hot = dataset(1, size);
+            let scan = dataset(2, 5.0);
             let mut sim = Sim::after(&[dataset(3, 1.0), hot.clone()], trial);
             let keys = scan.flat_map(|key| [Some(key), lag.map(|lag| key - lag)]).flatten().collect();
             sim.pass_beside(keys, gap, &mut random(&hot));
@@ -256,7 +262,8 @@ fn a_small_hot_set_outlasts_a_scan_while_its_readers_pause() {
 #[test]
 fn a_new_job_takes_the_space_of_a_finished_job_and_not_of_a_running_one() {
     for (trial, gap) in [(true, 1), (true, 20), (false, 1), (false, 20)] {
-        let (running, new) = (dataset(1, 0.35), dataset(2, 0.5));
+        let running = dataset(1, 0.35);
+        let new = dataset(2, 0.5);
         let mut sim = Sim::after(&[dataset(3, 1.0), running.clone()], trial);
         sim.pass_beside(shuffled(new.clone(), 0), gap, &mut (3..).flat_map(|e| shuffled(running.clone(), e)));
         let shares = [sim.share(&running), sim.share(&new)];
@@ -267,7 +274,9 @@ fn a_new_job_takes_the_space_of_a_finished_job_and_not_of_a_running_one() {
 #[test]
 fn a_warm_up_displaces_a_running_job_but_not_a_hot_set_that_is_in_use() {
     for trial in [true, false] {
-        let (large, hot, warmed) = (dataset(1, 2.0), dataset(2, 0.2), dataset(3, 0.4));
+        let large = dataset(1, 2.0);
+        let hot = dataset(2, 0.2);
+        let warmed = dataset(3, 0.4);
         let mut sim = Sim::after(std::slice::from_ref(&large), trial);
         sim.warm(warmed.clone(), &mut shuffled(large, 3).into_iter());
         assert_eq!(sim.share(&warmed), 1.0, "{trial}");
@@ -364,7 +373,9 @@ fn victims_are_usable_and_never_chosen_twice() {
 #[test]
 fn guesses_replace_a_finished_job_but_no_data_that_is_in_use() {
     for trial in [true, false] {
-        let (old, hot, none) = (0..2400, 5000..5400, &mut std::iter::empty());
+        let old = 0..2400;
+        let hot = 5000..5400;
+        let none = &mut std::iter::empty();
         let [hits, fetches] = Sim::after(std::slice::from_ref(&old), trial).pass_with_guesses(10_000..11_500, 0, none);
         assert!(hits > 0.85 && fetches <= 1.05, "a new job: {hits}, {fetches}");
 

@@ -49,7 +49,8 @@ impl Slab {
             return None;
         }
         let opened = file.open().inspect_err(|e| tracing::debug!(error = %e, "cannot open a backing file")).ok()?;
-        let (has_expired, mut s) = (self.has_expired(file.content), self.state.lock());
+        let has_expired = self.has_expired(file.content);
+        let mut s = self.state.lock();
         let mut entries = s.entries_in(file.content);
         entries.retain(|entry| !entry.pinned.load(Relaxed));
         if has_expired {
@@ -124,7 +125,8 @@ impl Slab {
             }
         };
         let backed = s.backed_of(&file);
-        (backed.is_assembling, backed.is_ready) = (true, false);
+        backed.is_assembling = true;
+        backed.is_ready = false;
         Ok((file, s.entries_in(content).into_iter().map(|entry| Segment { entry }).collect()))
     }
 
@@ -139,7 +141,8 @@ impl Slab {
     pub(in super::super) fn end_assembly(&self, file: &Arc<BackingFile>, is_ready: bool) {
         let mut s = self.state.lock();
         let Some(backed) = s.live(file) else { return };
-        (backed.is_assembling, backed.is_ready) = (false, is_ready);
+        backed.is_assembling = false;
+        backed.is_ready = is_ready;
         if backed.segments == 0 {
             s.retire(file);
         }
@@ -181,7 +184,8 @@ impl Slab {
         let outcome = written.and_then(|()| s.live(file).map(drop).ok_or(BypassReason::Busy));
         for ((slot, record), r) in records.iter().zip(requests) {
             if outcome.is_err() {
-                (s.used, s.resident) = (s.used - cost(r.len), s.resident - cost(r.len));
+                s.used = s.used - cost(r.len);
+                s.resident = s.resident - cost(r.len);
                 self.shared.freed.lock().push(FreedSlot { slot: *slot, len: 0 });
                 continue;
             }

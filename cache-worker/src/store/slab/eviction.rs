@@ -53,7 +53,8 @@ impl Slab {
     /// Like [`Slab::space`], within the limit of the share that has `label`.
     pub(in super::super) fn space_for(&self, label: u64) -> Space {
         let s = self.state.lock();
-        let (all, (limit, used)) = (self.space_of(&s), s.policy.limit_of(label).unwrap_or((u64::MAX, 0)));
+        let all = self.space_of(&s);
+        let (limit, used) = s.policy.limit_of(label).unwrap_or((u64::MAX, 0));
         Space { total_bytes: all.total_bytes.min(limit), free_bytes: all.free_bytes.min(limit.saturating_sub(used)) }
     }
 
@@ -86,7 +87,8 @@ impl Slab {
 
     /// Replaces the shares, and evicts what exceeds their limits.
     pub(in super::super) fn set_shares(&self, shares: &[ShareTerms]) {
-        let (mut guard, mut evicted) = (self.state.lock(), 0);
+        let mut guard = self.state.lock();
+        let mut evicted = 0;
         let s = &mut *guard;
         s.policy.set_shares(shares);
         for slot in 0..s.slots.len() {

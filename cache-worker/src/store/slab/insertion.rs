@@ -75,7 +75,8 @@ impl<'a> PutRequest<'a> {
 
     pub(super) fn record(&self, generation: u64, encrypted: bool) -> IndexRecord {
         let PutRequest { key, len, pinned, expires_ms, secret, label, .. } = *self;
-        let (is_copy, mut sums) = (self.copy.is_some(), [0; GRANULES_PER_SEGMENT]);
+        let is_copy = self.copy.is_some();
+        let mut sums = [0; GRANULES_PER_SEGMENT];
         sums[..self.sums.len()].copy_from_slice(self.sums);
         IndexRecord {
             key,
@@ -146,7 +147,9 @@ impl Slab {
     /// For an entry that has just been `fetched`, this also counts an access to the key. Hits in
     /// other tiers are counted through `seen` instead.
     pub(in super::super) fn admits(&self, entry: &SlabEntry, fetched: Option<Fetched>) -> bool {
-        let (mut s, key, len) = (self.state.lock(), &entry.key, entry.len);
+        let mut s = self.state.lock();
+        let key = &entry.key;
+        let len = entry.len;
         if self.ejected() || s.find(key).is_some_and(|e| self.is_readable(e)) {
             return false;
         }
