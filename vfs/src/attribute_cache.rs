@@ -71,7 +71,8 @@ pub(crate) struct AttributeCache {
 impl AttributeCache {
     /// Creates a cache of `capacity` bytes.
     pub(crate) fn new(capacity: u64, ttl: Duration) -> Arc<AttributeCache> {
-        let (ttl, (by_key, by_age)) = (ttl.max(Duration::from_secs(1)), Default::default());
+        let ttl = ttl.max(Duration::from_secs(1));
+        let (by_key, by_age) = Default::default();
         let facts = Facts { by_key, by_age, bytes: 0, capacity, floors: Floors::new(ttl, FLOORS_MAX) };
         Arc::new(AttributeCache { facts: facts.into(), ttl })
     }
@@ -94,7 +95,8 @@ impl AttributeCache {
     pub(crate) fn insert<F: Fact>(&self, locator: &[u8], fact: F, stamp: Stamp) {
         // Copy the bytes, because a slice could keep a large reply buffer alive.
         let key = (Bytes::copy_from_slice(locator), Some(TypeId::of::<F>()));
-        let (bytes, mut facts) = ((locator.len() + fact.heap_bytes() + OVERHEAD_BYTES) as u64, self.facts.write());
+        let bytes = (locator.len() + fact.heap_bytes() + OVERHEAD_BYTES) as u64;
+        let mut facts = self.facts.write();
         let is_newest = facts.by_key.get(&key).is_none_or(|known| known.stamp.asked <= stamp.asked);
         if is_newest && facts.floors.of(locator).admits(stamp.asked) {
             facts.remove(&key);
@@ -139,7 +141,8 @@ mod tests {
 
     #[test]
     fn a_reply_in_flight_undoes_neither_an_invalidation_nor_a_change() {
-        let (cache, asked) = (AttributeCache::new(1 << 20, TTL), Instant::now());
+        let cache = AttributeCache::new(1 << 20, TTL);
+        let asked = Instant::now();
         let arrive = |locator: &'static str| {
             cache.insert(locator.as_bytes(), 0o644u32, Stamp::at(asked, TTL));
             cache.get::<u32>(&locator.into()).map(|(mode, _)| *mode)
@@ -161,7 +164,8 @@ mod tests {
 
     #[test]
     fn an_invalidation_removes_exactly_its_subtree() {
-        let (cache, all) = (AttributeCache::new(1 << 20, TTL), ["d", "d/", "d/e/f", "d0"]);
+        let cache = AttributeCache::new(1 << 20, TTL);
+        let all = ["d", "d/", "d/e/f", "d0"];
         all.iter().for_each(|locator| cache.insert(locator.as_bytes(), 0u32, Stamp::now(TTL)));
         cache.invalidate_below(&"d/".into());
         assert_eq!(all.map(|locator| cache.get::<u32>(&locator.into()).is_some()), [true, false, false, true]);

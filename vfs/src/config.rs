@@ -223,7 +223,9 @@ pub struct MemoryShares {
 impl MemoryShares {
     /// Divides `memory` bytes. `stages` is true if the mount holds writes that the origin lacks.
     pub(crate) fn of(memory: u64, stages: bool) -> MemoryShares {
-        let (listings, names, locations) = (memory / LISTING_SHARE, memory / NAMES_SHARE, memory / LOCATION_SHARE);
+        let listings = memory / LISTING_SHARE;
+        let names = memory / NAMES_SHARE;
+        let locations = memory / LOCATION_SHARE;
         let staged = if stages { memory / STAGING_SHARE } else { 0 };
         let attributes = memory / ATTRIBUTE_SHARE;
         let read = memory - listings - names - attributes - locations - staged;

@@ -94,12 +94,14 @@ impl Layout {
         let Some(child) = self.index.entries(rank..rank + 1).await?.pop().filter(|_| rank > 0) else {
             return Ok(Vec::new());
         };
-        let (dir, children) = (self.index.directory(child.dir()).await?, self.index.children(child.dir(), b"").await?);
+        let dir = self.index.directory(child.dir()).await?;
+        let children = self.index.children(child.dir(), b"").await?;
         self.directory(&dir, children.clone(), rank.saturating_sub(children.start)).await
     }
 
     fn superblock(&self) -> Vec<u8> {
-        let (mut out, manifest) = (vec![0; SUPERBLOCK_AT], self.index.manifest());
+        let mut out = vec![0; SUPERBLOCK_AT];
+        let manifest = self.index.manifest();
         out.put_u32_le(MAGIC);
         // There is no checksum, and no compatible feature.
         out.put_bytes(0, 8);
@@ -114,7 +116,9 @@ impl Layout {
     }
 
     async fn inode(&self, entry: &IndexEntry) -> Result<Vec<u8>> {
-        let (attr, own, own_block) = (&entry.node.attr, &self.ownership, self.data + entry.before.blocks);
+        let attr = &entry.node.attr;
+        let own = &self.ownership;
+        let own_block = self.data + entry.before.blocks;
         let (size, address) = match attr.kind {
             FileKind::File => (attr.size, if attr.size == 0 { 0 } else { own_block }),
             FileKind::Symlink => (entry.target.len() as u64, own_block),
@@ -143,7 +147,8 @@ impl Layout {
     /// Returns the block `number` of `dir`, whose entries have the ranks `children`.
     pub(crate) async fn directory(&self, dir: &IndexEntry, children: Range<u64>, number: u64) -> Result<Vec<u8>> {
         // The kernel searches by bisection, so `.` and `..` must stand where they sort.
-        let (path, parent) = (dir.path(), self.index.directory(dir.dir()).await?);
+        let path = dir.path();
+        let parent = self.index.directory(dir.dir()).await?;
         let mut dots = [(0, &b"."[..], dir), (1, b"..", &parent)];
         for (at, name, _) in &mut dots {
             *at += self.index.children(&path, name).await?.start;
@@ -155,7 +160,8 @@ impl Layout {
         let mut all = Vec::from_iter(entries.iter().map(|entry| (entry.name(), entry)));
         all.extend(dots.iter().filter(|(at, ..)| places.contains(at)).map(|(_, name, entry)| ((*name).into(), *entry)));
         all.sort_by(|a, b| a.0.cmp(&b.0));
-        let (mut out, mut names) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut names = Vec::new();
         for (name, entry) in &all {
             out.put_u64_le(nid(entry));
             out.put_u16_le((all.len() * DIRENT_BYTES as usize + names.len()) as u16);

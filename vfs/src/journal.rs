@@ -143,7 +143,8 @@ impl Log {
             file.released.first_chunk().inspect(|[start, end]| self.numbers(RELEASED, &[file.number, *start, *end]));
         }
         self.write()?;
-        (self.snapshot_end, self.waiting) = (self.end, Vec::new());
+        self.snapshot_end = self.end;
+        self.waiting = Vec::new();
         keep(self.file.as_fd())?;
         Ok(self)
     }
@@ -368,7 +369,9 @@ pub trait Batched {
 pub fn apply_write(file: &mut state::DirtyFile, range: &Range<u64>, time: Time) {
     let time = Some(state::Time { secs: time.secs, nanos: time.nanos });
     let metadata = file.metadata.get_or_insert_default();
-    (metadata.mtime, metadata.ctime, file.changed) = (time, None, time);
+    metadata.mtime = time;
+    metadata.ctime = None;
+    file.changed = time;
     file.data_dirty = true;
     file.size = file.size.max(range.end);
     file.extents.extend([range.start, range.end]);
@@ -432,7 +435,8 @@ impl ReplayState {
         match kind {
             SNAPSHOT if self.format.is_none() => {
                 let c: state::Checkpoint = decode(content)?;
-                (self.next_id, self.format) = (c.next_id, Some(c.format));
+                self.next_id = c.next_id;
+                self.format = Some(c.format);
                 self.has_ended_opens = c.has_ended_opens;
                 self.nodes.extend(c.inodes.into_iter().map(|i| (i.id, (i.clone(), i.lookups.into()))));
                 self.handles.extend(c.handles.into_iter().map(|h| (h.fh, h)));
@@ -440,7 +444,8 @@ impl ReplayState {
                 c.locks.into_iter().for_each(|l| self.lock(l));
                 self.dirty_files.extend(c.dirty_files.into_iter().map(|d| (d.number, d)));
                 self.absent.extend(c.absent.into_iter().map(|at| (at.parent, at.name)));
-                (self.owner, self.staging_secret) = (c.owner, c.staging_secret);
+                self.owner = c.owner;
+                self.staging_secret = c.staging_secret;
             }
             NODE | COPIED => {
                 let node: state::Inode = decode(content)?;
@@ -451,7 +456,8 @@ impl ReplayState {
             }
             SEEN => self.known(take_u64(&mut content)?)?.1 += 1,
             FORGOTTEN => {
-                let (id, count) = (take_u64(&mut content)?, take_u64(&mut content)?);
+                let id = take_u64(&mut content)?;
+                let count = take_u64(&mut content)?;
                 self.known(id)?.1 -= i128::from(count);
             }
             // An operation can still update an inode that the kernel has already forgotten.
@@ -479,8 +485,10 @@ impl ReplayState {
             }
             WROTE => {
                 let file = self.dirty_file(take_u64(&mut content)?)?;
-                let (start, end) = (take_u64(&mut content)?, take_u64(&mut content)?);
-                let (secs, nanos) = (take_u64(&mut content)?.cast_signed(), take_u64(&mut content)? as u32);
+                let start = take_u64(&mut content)?;
+                let end = take_u64(&mut content)?;
+                let secs = take_u64(&mut content)?.cast_signed();
+                let nanos = take_u64(&mut content)? as u32;
                 apply_write(file, &(start..end), Time { secs, nanos });
             }
             RELEASED => {
@@ -751,7 +759,8 @@ mod tests {
         let name = |n: &'static str| Bytes::from_static(n.as_bytes());
         let numbered = |locator: &str, fileid, nlink| {
             let mut node = file(locator, "1");
-            (node.attr.fileid, node.attr.nlink) = (fileid, nlink);
+            node.attr.fileid = fileid;
+            node.attr.nlink = nlink;
             node
         };
         let f = ns.intern(&root, &name("f"), &numbered("/f", 7, 1), stamp()).0;
@@ -812,7 +821,8 @@ mod tests {
     #[test]
     fn absent_names_survive_a_compaction() {
         let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
-        let (root, name) = (ns.root(), Bytes::from_static(b"missing"));
+        let root = ns.root();
+        let name = Bytes::from_static(b"missing");
         root.dir.as_ref().expect("a directory").inherit_absent(&name, std::time::Duration::from_secs(60));
         compact(&journal, &ns);
         assert_eq!(parse(&contents(&kept)).expect("parse").absent, [state::Name { parent: root.id, name }]);

@@ -178,7 +178,8 @@ impl Streams {
         let first = || WindowEstimate { bytes: WINDOW_BASE_BYTES, shortest_delay: delay, since: (now, offset) };
         let estimate = stream.estimate.get_or_insert_with(|| first().into());
         estimate.shortest_delay = estimate.shortest_delay.min(delay);
-        let (elapsed, bytes) = (now - estimate.since.0, offset.saturating_sub(estimate.since.1));
+        let elapsed = now - estimate.since.0;
+        let bytes = offset.saturating_sub(estimate.since.1);
         if bytes >= stream.window.max(WINDOW_BASE_BYTES) {
             let product = bytes as f64 * estimate.shortest_delay.div_duration_f64(elapsed);
             let least = WINDOW_BASE_BYTES / if estimate.shortest_delay < FAST_BLOCK_TIME { 2 } else { 1 };
@@ -249,7 +250,8 @@ mod tests {
     #[test]
     fn read_ahead_grows_up_to_the_maximum_window() {
         let mut s = Streams::default();
-        let (file, step) = (1 << 30, 128 << 10);
+        let file = 1 << 30;
+        let step = 128 << 10;
         let mut ahead_end = 0;
         for i in 0..2000u64 {
             let at = i * step;
@@ -272,13 +274,17 @@ mod tests {
     /// Reads the first `bytes` of a large file in steps of 256 KiB. Returns how often the reader
     /// waited for a round trip to the origin, and how many MiB it requested.
     fn round_trips_and_mib(bytes: u64) -> (u32, u64) {
-        let (mut streams, mut requested, mut arrived, mut trips) = (Streams::default(), MIB, 0, 0);
+        let mut streams = Streams::default();
+        let mut requested = MIB;
+        let mut arrived = 0;
+        let mut trips = 0;
         for at in (0..bytes).step_by(MIB as usize / 4) {
             if let ReadPlan::Sequential { ahead } = streams.plan(at..at + MIB / 4, u64::MAX, 256 * MIB) {
                 requested = requested.max(ahead.end);
             }
             if at >= arrived {
-                (arrived, trips) = (requested, trips + 1);
+                arrived = requested;
+                trips = trips + 1;
             }
         }
         (trips, requested / MIB)
@@ -297,7 +303,8 @@ mod tests {
     fn window_for(latency_ms: u64, line_rate: u32, connection_rate: u32) -> u64 {
         const BLOCK: u64 = BLOCK_BYTES as u64;
         let block_at = |rate: u32| Duration::from_secs(BLOCK / MIB) / rate;
-        let (mut streams, mut now) = (Streams::default(), Instant::now());
+        let mut streams = Streams::default();
+        let mut now = Instant::now();
         let mut line_free = now;
         let mut fetches = HashMap::new();
         for at in (0..4000 * MIB).step_by(MIB as usize) {
@@ -349,12 +356,15 @@ mod tests {
     #[test]
     fn large_random_reads_fetch_less_than_twice_their_size() {
         for bytes in [MIB, 3 * MIB, 8 * MIB, 40 * MIB] {
-            let (mut streams, mut fetched) = (Streams::default(), 0);
+            let mut streams = Streams::default();
+            let mut fetched = 0;
             for start in (1..=50).map(|n| n * 7919 % 101 * 100 * MIB + 12_288) {
-                let (mut from, mut to) = (start, start + bytes);
+                let mut from = start;
+                let mut to = start + bytes;
                 for at in (start..start + bytes).step_by(MIB as usize / 4) {
                     if let ReadPlan::Sequential { ahead } = streams.plan(at..at + MIB / 4, u64::MAX, 128 * MIB) {
-                        (from, to) = (from.min(at / MIB * MIB), to.max(ahead.end).next_multiple_of(MIB));
+                        from = from.min(at / MIB * MIB);
+                        to = to.max(ahead.end).next_multiple_of(MIB);
                     }
                 }
                 fetched += to - from;

@@ -67,7 +67,9 @@ impl Users {
     /// Returns the rules of an origin that does not check users.
     pub(crate) fn unchecked(backend: DynBackend) -> Users {
         let consents = Cache::builder().max_capacity(CONSENTS_MAX).time_to_live(CONSENT_TTL).build();
-        let (readers, checks_permissions, keeps_permissions) = (Cache::new(CONSENTS_MAX), true, true);
+        let readers = Cache::new(CONSENTS_MAX);
+        let checks_permissions = true;
+        let keeps_permissions = true;
         Users {
             backend,
             acts_for_callers: false,
@@ -84,7 +86,8 @@ impl Users {
     /// # Errors
     /// Fails if the origin does not respond.
     pub(crate) async fn of(config: &Config, origin: &Origin, backend: DynBackend) -> Result<Users> {
-        let (checks_permissions, keeps_permissions) = (config.checks_permissions, config.keeps_permissions());
+        let checks_permissions = config.checks_permissions;
+        let keeps_permissions = config.keeps_permissions();
         let users = Users { checks_permissions, keeps_permissions, ..Users::unchecked(backend.clone()) };
         if origin.spec.kind.is_local() && User::own().uid != 0 {
             // An index does not show the directories above its top. A mirror needs no source.
@@ -247,7 +250,8 @@ impl Users {
     /// A consent may hold for the node's whole class only if the ACL of each node `is_checked`.
     async fn ask(&self, node: &Content, right: Right, is_checked: bool) -> Result<bool> {
         let actor = Actor::current();
-        let (user, attr) = (actor.ids(), &node.attr);
+        let user = actor.ids();
+        let attr = &node.attr;
         let key = (user.clone(), rights(attr), attr.kind, if is_checked { 0 } else { attr.fileid }, right);
         let is_known = self.consents.contains_key(&key);
         let is_allowed = is_known || self.backend.allows(&node.locator, right).await?;

@@ -253,8 +253,8 @@ mod tests {
     fn a_fact_is_believed_for_as_long_as_its_file_had_been_unchanged() {
         let ttl = |ttl_min: Duration, age: i64| {
             let attr = Attr::object(0, Time { secs: Time::now().secs - age, nanos: 0 });
-            let (stamp, mut packed) =
-                (Freshness { ttl_min, ..Freshness::from_ttl(Duration::from_secs(60)) }.stamp(), vec![]);
+            let stamp = Freshness { ttl_min, ..Freshness::from_ttl(Duration::from_secs(60)) }.stamp();
+            let mut packed = vec![];
             stamp.pack(&mut packed);
             Stamp::unpack(&mut &packed[..]).of(&attr).ttl().as_secs_f32().round() as u64
         };
@@ -281,7 +281,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_floor_rejects_earlier_requests_even_after_it_has_left_the_list() {
-        let (mut floors, asked) = (Floors::new(TTL, 2), Instant::now());
+        let mut floors = Floors::new(TTL, 2);
+        let asked = Instant::now();
         let admitted = |floors: &Floors| ["a/", "a/x/", "b/", "b/x/"].map(|l| floors.of(l.as_bytes()).admits(asked));
         floors.raise(&"a/".into(), true);
         floors.raise(&"b/".into(), false);

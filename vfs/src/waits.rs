@@ -162,7 +162,8 @@ impl Ledger {
     /// Counts the time until now, and then applies `change` to a call that waits.
     fn update(&mut self, id: u64, change: impl FnOnce(&mut TimedCall)) {
         let Some(timed) = self.waiting.get_mut(&id) else { return };
-        let (thread, now) = (self.threads.entry(timed.call.thread).or_default(), Instant::now());
+        let thread = self.threads.entry(timed.call.thread).or_default();
+        let now = Instant::now();
         timed.advance(now);
         thread.advance(now);
         thread.note_stall(timed);
@@ -175,7 +176,8 @@ impl Ledger {
         let now = begun + total;
         let mut current = self.quick.iter_mut().rev().take_while(|calls| now - calls.since < LONG);
         if let Some(calls) = current.find(|calls| calls.operation == call.operation) {
-            (calls.count, calls.total) = (calls.count + 1, calls.total + total);
+            calls.count = calls.count + 1;
+            calls.total = calls.total + total;
         } else {
             self.quick.retain(|calls| now - calls.since < EVIDENCE_WINDOW);
             self.quick.push_back(QuickCalls { operation: call.operation, count: 1, total, since: now });
@@ -222,12 +224,15 @@ impl Waits {
     /// Counts `call` as waiting until the result is dropped.
     pub(crate) fn begin(self: &Arc<Self>, mut call: Call) -> Wait {
         let mut state = self.0.lock();
-        let (begun, (id, thread)) = (Instant::now(), state.thread(call.thread));
+        let begun = Instant::now();
+        let (id, thread) = state.thread(call.thread);
         call.thread = id;
         thread.advance(begun);
         thread.waiting[call.kind() as usize] += 1;
         state.last_id += 1;
-        let (id, total, for_leases) = (state.last_id, Duration::ZERO, Duration::ZERO);
+        let id = state.last_id;
+        let total = Duration::ZERO;
+        let for_leases = Duration::ZERO;
         state
             .waiting
             .insert(id, TimedCall { call, begun, total, for_leases, is_waiting: true, error: None, leases: 0 });
@@ -237,7 +242,8 @@ impl Waits {
     /// Returns and resets the counters of all threads. They include the calls that still wait.
     pub fn take_threads(&self) -> Vec<(u32, ThreadUsage)> {
         let mut state = self.0.lock();
-        let (Ledger { threads, waiting, ended, .. }, now) = (&mut *state, Instant::now());
+        let Ledger { threads, waiting, ended, .. } = &mut *state;
+        let now = Instant::now();
         ended.retain(|timed| now - (timed.begun + timed.total) < RECENT);
         for timed in waiting.values_mut() {
             let thread = threads.entry(timed.call.thread).or_default();

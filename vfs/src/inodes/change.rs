@@ -252,7 +252,8 @@ impl Namespace {
     /// Applies a reply from the origin to an inode that follows its file.
     pub fn refresh(&self, inode: &Arc<Inode>, node: &Node, stamp: Stamp) -> Update {
         let fileid = || (self.mode == InodeMode::Objects).then(|| inode.current().attr.fileid);
-        let (before, update) = (fileid(), inode.update(node, stamp));
+        let before = fileid();
+        let update = inode.update(node, stamp);
         if fileid() != before {
             // A successor tells by the id whether a key still has the same file.
             self.record(inode);
@@ -472,7 +473,8 @@ mod tests {
 
     fn numbered(locator: &str, version: &str, fileid: u64, nlink: u32) -> Node {
         let mut node = file(locator, version);
-        (node.attr.fileid, node.attr.nlink) = (fileid, nlink);
+        node.attr.fileid = fileid;
+        node.attr.nlink = nlink;
         node
     }
 
@@ -552,7 +554,8 @@ mod tests {
             node.attr.ctime = Time { secs, nanos: 0 };
             node
         };
-        let (a, b) = (f.begin_change(), f.begin_change());
+        let a = f.begin_change();
+        let b = f.begin_change();
         b.finish(at("b", 20), TTL);
         a.finish(at("a", 10), TTL);
         assert_eq!(f.current().version, "b");

@@ -53,7 +53,8 @@ pub(super) fn wire(inode: &Inode) -> state::Inode {
 
 /// Returns the journal record of a newly created inode.
 pub(super) fn wire_new(id: u64, parent: u64, name: &Bytes, node: &Node) -> state::Inode {
-    let (name, node) = (name.clone(), Some(convert::node_to_wire(node)));
+    let name = name.clone();
+    let node = Some(convert::node_to_wire(node));
     state::Inode { id, parent, name, node, lookups: 1, ..state::Inode::default() }
 }
 
@@ -177,7 +178,8 @@ impl Namespace {
 fn check_no_cycles(known: &HashMap<u64, Arc<Inode>>) -> Result<()> {
     let dirs = known.values().filter(|i| i.dir.is_some());
     for dir in dirs {
-        let (mut at, mut steps) = (dir.dentry(), 0);
+        let mut at = dir.dentry();
+        let mut steps = 0;
         while let Some(d) = at {
             steps += 1;
             if steps > known.len() {

@@ -76,7 +76,8 @@ impl DirState {
     pub fn enter(&self, position: u64, listed: Stamp) -> u32 {
         let (last, count, since) = &mut *self.entered.lock();
         if since.admits(listed.asked) {
-            (*last, *count) = (u64::MAX, 0);
+            *last = u64::MAX;
+            *count = 0;
             since.raise();
         }
         if std::mem::replace(last, position) == position {

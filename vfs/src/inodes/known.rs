@@ -95,7 +95,9 @@ impl KnownNames {
     fn current(&mut self, ttl: Duration) -> u32 {
         if !self.begun.is_some_and(Stamp::is_fresh) {
             self.generation = NEXT_GENERATION.fetch_add(1, Ordering::Relaxed).max(1);
-            (self.begun, self.absent, self.all) = (Some(Stamp::now(ttl)), HashSet::new(), None);
+            self.begun = Some(Stamp::now(ttl));
+            self.absent = HashSet::new();
+            self.all = None;
         }
         self.generation
     }
@@ -182,7 +184,9 @@ impl super::DirState {
     /// Invalidates all cached names by ending the generation.
     pub fn forget_names(&self) {
         let mut known = self.known.lock();
-        (known.begun, known.absent, known.all) = (None, HashSet::new(), None);
+        known.begun = None;
+        known.absent = HashSet::new();
+        known.all = None;
     }
 
     /// Caches the name of `inode`, unless the directory has changed since the lookup was sent at

@@ -151,7 +151,8 @@ impl Listing {
 
     /// Returns the entries that a read-write mount lists before and after `name`, nearest first.
     pub fn around(&self, name: &[u8]) -> (impl Iterator<Item = Entry>, impl Iterator<Item = Entry>) {
-        let (order, position) = (self.entries.by_position(), position_of(name));
+        let order = self.entries.by_position();
+        let position = position_of(name);
         let (before, rest) = order.split_at(order.partition_point(|i| self.entries.position(*i) < position));
         let entry = move |i: &u32| self.get(*i as usize);
         (before.iter().rev().map(entry), rest.iter().skip(1).map(entry))

@@ -141,7 +141,8 @@ const ONE_VERSION: u8 = 128;
 
 impl Inode {
     fn new(id: u64, name: Option<Dentry>, node: Node, stamp: Stamp, lookups: u64) -> Self {
-        let (kind, flags) = (node.attr.kind, if is_provisional(&node.locator) { OWN_NUMBER } else { 0 }.into());
+        let kind = node.attr.kind;
+        let flags = if is_provisional(&node.locator) { OWN_NUMBER } else { 0 }.into();
         Inode {
             id,
             kind,

@@ -44,7 +44,8 @@ impl Inode {
 
     /// Records that a change to this directory's names was deferred at `time`.
     pub fn defer_names(&self, time: Time) {
-        let ((_, shown), active) = (self.shown_times(&self.attr()), self.active());
+        let (_, shown) = self.shown_times(&self.attr());
+        let active = self.active();
         let mut deferred = active.deferred_names.lock();
         *deferred = Some((deferred.filter(|(_, last)| *last == shown).map_or(shown, |(stored, _)| stored), time));
     }
@@ -70,8 +71,10 @@ impl Namespace {
     ) {
         let _changing = self.changing();
         let mut state = inode.state.write();
-        let (now, active) = (state.content(), state.active());
-        let (is_born, mut changes) = (is_provisional(&now.locator), active.changes.lock());
+        let now = state.content();
+        let active = state.active();
+        let is_born = is_provisional(&now.locator);
+        let mut changes = active.changes.lock();
         let mut new = now.node();
         if is_born {
             *active.born_as.lock() = Some(std::mem::replace(&mut new.locator, node.locator.clone()));

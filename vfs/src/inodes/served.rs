@@ -113,7 +113,8 @@ impl Inode {
 
     /// Returns all served segments in order. `file` is the current version.
     pub fn witnesses(&self, file: FileRef) -> Vec<(Range<u64>, Witness)> {
-        let (active, file) = (self.active(), Arc::new(file));
+        let active = self.active();
+        let file = Arc::new(file);
         let served = &mut *active.served.lock();
         let step = |count: u64| count.div_ceil(WITNESSES_MAX).max(1) as usize;
         let indexes = if served.is_empty() && self.was_read() {
@@ -170,7 +171,8 @@ impl Inode {
     /// The inode must not follow its key there, because a request may have passed the kernel's
     /// check of the former file.
     pub fn is_stranger(&self, now: &Content, node: &Node) -> bool {
-        let (old, new) = (&now.attr, &node.attr);
+        let old = &now.attr;
+        let new = &node.attr;
         // An id of zero is unknown. A program that stores the same content again drops the id.
         let is_stored_again = now.version == node.version && new.mode.is_none();
         if old.fileid == new.fileid || old.fileid == 0 || new.fileid == 0 || is_stored_again {
@@ -194,7 +196,8 @@ impl Namespace {
     /// Moves an inode of a read-only mount on to the version `node`. Returns false if anything has
     /// been served since [`Inode::witnesses`].
     pub fn advance(&self, inode: &Inode, node: Node, stamp: Stamp) -> bool {
-        let (_changing, active) = (self.changing(), inode.active());
+        let _changing = self.changing();
+        let active = inode.active();
         let served = active.served.lock();
         if !served.recent.is_empty() || served.is_empty() && inode.was_read() {
             return false;

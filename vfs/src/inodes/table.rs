@@ -37,7 +37,8 @@ impl InodeTable {
 
     /// Removes an inode. If it was present, returns the `bytes` with which it was inserted.
     pub(super) fn remove(&mut self, number: u64) -> Option<u16> {
-        let (page, slot) = (self.0.get_mut(&(number / PAGE_SLOTS))?, (number % PAGE_SLOTS) as usize);
+        let page = self.0.get_mut(&(number / PAGE_SLOTS))?;
+        let slot = (number % PAGE_SLOTS) as usize;
         let bytes = page.slots[slot].take().map(|_| page.bytes[slot])?;
         page.used -= 1;
         if page.used == 0 {

@@ -48,7 +48,8 @@ fn a_name_counts_with_its_length_until_it_is_forgotten() {
 fn a_promised_number_is_used_once_and_goes_with_its_directory() {
     let ns = Namespace::new(dir(""), InodeMode::Objects);
     let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
-    let (f, g) = (ns.promise_number(&d, b"f"), ns.promise_number(&d, b"g"));
+    let f = ns.promise_number(&d, b"f");
+    let g = ns.promise_number(&d, b"g");
     let id = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), stamp()).0.id;
     assert!(f == Some(id) && f != g);
     ns.forget(id, 1);

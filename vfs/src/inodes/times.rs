@@ -37,12 +37,16 @@ impl DirTimes {
     /// Moves the time, because the names have or may have changed.
     pub fn touch(&mut self) {
         let now = Time::now();
-        (self.moved, self.changed, self.shown) = (Some(now), now, None);
+        self.moved = Some(now);
+        self.changed = now;
+        self.shown = None;
     }
 
     /// Makes the stored time count again, after this mount has set it.
     pub fn reset(&mut self) {
-        (self.moved, self.changed, self.shown) = (None, Time::now(), None);
+        self.moved = None;
+        self.changed = Time::now();
+        self.shown = None;
     }
 
     /// Records the directory's names, and moves the time if they have changed.
@@ -64,7 +68,8 @@ impl DirTimes {
         let has_times = attr.mtime != Time::default() || attr.ctime != Time::default();
         if has_times && self.stored.replace(attr.mtime) != Some(attr.mtime) {
             // Somebody has set the time, which tells programs as much as moving it would.
-            (self.moved, self.shown) = (None, None);
+            self.moved = None;
+            self.shown = None;
         }
         self.changed = self.changed.max(attr.ctime);
         Attr { mtime: self.moved.or(self.stored).unwrap_or(UNKNOWN), ctime: self.changed.max(UNKNOWN), ..attr.clone() }

@@ -157,7 +157,8 @@ impl Leases {
         let table = LeaseTable::new(config);
         let (waiters, peeks) = Default::default();
         let inner = DriverState { table, waiters, peeks, ops: 0, session: None, closed: false, inherited: None };
-        let ((hints, hinted), (ordered, in_order)) = (mpsc::channel(HINT_QUEUE_LEN), mpsc::channel(HINT_QUEUE_LEN));
+        let (hints, hinted) = mpsc::channel(HINT_QUEUE_LEN);
+        let (ordered, in_order) = mpsc::channel(HINT_QUEUE_LEN);
         let shared = Arc::new(LeaseDriver {
             base: Instant::now(),
             inner: Mutex::new(inner),
@@ -252,13 +253,15 @@ impl Leases {
             return None;
         }
         let lease = inner.table.try_admit(self.shared.now(), need)?;
-        let (is_known, guard) = (since.is_none_or(|n| lease.since <= n), self.quick_guard(&inner, lease));
+        let is_known = since.is_none_or(|n| lease.since <= n);
+        let guard = self.quick_guard(&inner, lease);
         drop(inner);
         is_known.then_some(guard)
     }
 
     fn quick_guard(&self, DriverState { table, .. }: &DriverState, lease: LeaseUse) -> LeaseGuard {
-        let (how, kind) = (Admission::Leased { until: table.valid_until() }, GuardKind::Quick(Some(lease)));
+        let how = Admission::Leased { until: table.valid_until() };
+        let kind = GuardKind::Quick(Some(lease));
         LeaseGuard { shared: self.shared.clone(), kind, how, generation: table.generation, grants: table.grants }
     }
 
@@ -273,7 +276,8 @@ impl Leases {
     /// Splits off a `file` that has such a guard. Returns whether it may stay unflushed.
     pub(crate) async fn split(&self, file: &Scope) -> bool {
         {
-            let (inner, mut effects) = (&mut *self.shared.inner.lock(), Vec::new());
+            let inner = &mut *self.shared.inner.lock();
+            let mut effects = Vec::new();
             if !inner.table.split(file, &mut effects) {
                 return false;
             }
@@ -383,7 +387,8 @@ impl LeaseDriver {
                 }
                 // If the waiter was cancelled, `LeaseWaiter::drop` finishes the operation.
                 Effect::Admit { op, how } => {
-                    let (generation, grants) = (inner.table.generation, inner.table.grants);
+                    let generation = inner.table.generation;
+                    let grants = inner.table.grants;
                     drop(inner.waiters.remove(&op).map(|w| w.send(Ok(GuardState { how, generation, grants }))));
                 }
                 Effect::Fail { op, why } => {
@@ -483,7 +488,8 @@ impl LeaseDriver {
             Some(false) => self.apply_effects(inner, vec![Effect::Send(LeaseRequest::Delay { scope: scope.clone() })]),
             None => {
                 recalled.insert(scope.clone(), false);
-                let (shared, scope) = (self.clone(), scope.clone());
+                let shared = self.clone();
+                let scope = scope.clone();
                 self.tasks.spawn(async move {
                     shared.cache.flush(&scope).await;
                     shared.inner.lock().inherited.as_mut().map(|recalled| recalled.insert(scope, true));
@@ -508,7 +514,8 @@ impl LeaseDriver {
                 if resumed {
                     // A new leader waits for every surviving session to reclaim (report) its
                     // leases. A new incarnation holds no leases, so it reports only its locks.
-                    let (request, term) = (RequestId(0), welcome.term);
+                    let request = RequestId(0);
+                    let term = welcome.term;
                     let message =
                         LeaseRequest::Reclaim { request, term, claims: vec![], part: 0, parts: 1, locks: vec![] };
                     self.locks.send_with_locks(incarnation, message);

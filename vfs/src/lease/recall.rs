@@ -114,7 +114,8 @@ impl LeaseTable {
             self.dirs.get(&DirLeasesKey::of(scope)).filter(|_| matches!(scope, Scope::Dir(_))).map(|d| &d.files);
         let unflushed =
             files.into_iter().flatten().filter(|(_, lease)| lease.is_unflushed).map(|(file, _)| file.clone());
-        let (scope, unflushed) = (scope.clone(), unflushed.collect());
+        let scope = scope.clone();
+        let unflushed = unflushed.collect();
         out.push(Effect::Send(LeaseRequest::Release { scope, number, keep_shared, unflushed }));
     }
 
@@ -274,16 +275,19 @@ impl LeaseTable {
         let Some(recall) = self.current_recall(scope).filter(|r| r.invalidated && r.bypassing == 0) else {
             return;
         };
-        let (id, number) = (recall.id, recall.number);
+        let id = recall.id;
+        let number = recall.number;
         if recall.needs_cleanup {
-            (recall.needs_cleanup, recall.bypassing) = (false, 1);
+            recall.needs_cleanup = false;
+            recall.bypassing = 1;
             return out.push(Effect::Invalidate { recall: id, target: InvalidationTarget::Bypassed(scope.clone()) });
         }
         let key = DirLeasesKey::of(scope);
         let Some(dir_leases) = self.dirs.get_mut(&key) else { return };
         let held = dir_leases.effective_lease(scope);
         let lease = dir_leases.lease_mut(scope);
-        (lease.recall, lease.is_unflushed) = (None, false);
+        lease.recall = None;
+        lease.is_unflushed = false;
         if lease.held.take().is_some() {
             self.leases -= 1;
         }

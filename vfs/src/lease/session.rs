@@ -52,7 +52,8 @@ impl LeaseTable {
             return;
         }
         self.unconfirmed_until = Some(self.valid_until());
-        (self.term, self.until) = (term, until);
+        self.term = term;
+        self.until = until;
         self.unconfirmed =
             self.dirs.iter().flat_map(|(key, dir_leases)| dir_leases.held(key)).map(|(scope, _)| scope).collect();
         self.claim(now, out);
@@ -64,7 +65,8 @@ impl LeaseTable {
     fn claim(&mut self, now: Moment, out: &mut Vec<Effect>) {
         self.requests += 1;
         self.claim_next = now + self.config.times.resend_interval;
-        let (request, term) = (RequestId(self.requests), self.term);
+        let request = RequestId(self.requests);
+        let term = self.term;
         let claims: Vec<Claim> = self.unconfirmed.iter().filter_map(|scope| self.claim_of(scope)).collect();
         let mut chunks: Vec<_> = claims.chunks(self.config.claims_max.max(1)).map(<[Claim]>::to_vec).collect();
         if chunks.is_empty() {

@@ -392,7 +392,8 @@ impl LeaseTable {
             return;
         }
         self.requests += 1;
-        let (request, next) = (RequestId(self.requests), now + self.config.times.resend_interval);
+        let request = RequestId(self.requests);
+        let next = now + self.config.times.resend_interval;
         for want in &wants {
             let dir_leases = self.dirs.entry(DirLeasesKey::of(&want.scope)).or_default();
             dir_leases.pending.insert(want.clone(), PendingRequest { request, next });
@@ -425,7 +426,8 @@ impl LeaseTable {
     pub(super) fn unpin(&mut self, now: Moment, id: OpId, out: &mut Vec<Effect>) {
         let Some(op) = self.ops.get_mut(&id).filter(|o| !o.running) else { return };
         op.pinned = 0;
-        let (guards, queued) = (std::mem::take(&mut op.guards), op.queued_at.take());
+        let guards = std::mem::take(&mut op.guards);
+        let queued = op.queued_at.take();
         if let Some(dir_leases) = queued.and_then(|key| self.dirs.get_mut(&key)) {
             dir_leases.waiters.retain(|p| *p != id);
         }
@@ -471,7 +473,8 @@ impl LeaseTable {
     pub(super) fn reset_waiters(&mut self) {
         self.awaiting_session.clear();
         for (&id, op) in self.ops.iter_mut().filter(|(_, o)| !o.running) {
-            (op.pinned, op.queued_at) = (0, None);
+            op.pinned = 0;
+            op.queued_at = None;
             self.running_old -= op.guards.len().min(self.running_old);
             op.guards.clear();
             self.awaiting_session.insert(id);

@@ -221,7 +221,8 @@ fn a_grant_that_arrives_after_its_recall_is_ignored() {
 fn expiry_counts_from_when_the_renewal_was_sent() {
     let mut s = TableFixture::holding("a/", Mode::Shared);
     let want = LeaseSpec::read(dir("a/"));
-    let (begun, guard) = (s.now, s.table.try_admit(s.now, &want).unwrap());
+    let begun = s.now;
+    let guard = s.table.try_admit(s.now, &want).unwrap();
     s.now += Duration::from_secs(4);
     s.on(Event::Renewed { incarnation: Incarnation(1), term: 1, sent: begun + Duration::from_secs(3) });
     assert_eq!(s.table.valid_until(), begun + Duration::from_secs(11));
@@ -261,7 +262,8 @@ fn leases_keep_their_old_expiry_until_a_new_leader_confirms_them() {
     assert_eq!((claims[0].scope.clone(), claims[0].mode), (Scope::Dir(dir("a/")), Mode::Exclusive));
     assert_eq!(s.table.valid_until(), old);
     assert_eq!(s.recall(Scope::Dir(dir("a/")), 1, false), [], "the old leader's recall should be ignored");
-    let (request, scope) = (*request, Scope::Dir(dir("a/")));
+    let request = *request;
+    let scope = Scope::Dir(dir("a/"));
     let number = GrantNumber::before(2).next();
     let asked = scope.clone();
     s.notify(LeaseNotice::Grant {
@@ -310,7 +312,8 @@ fn a_new_session_accepts_renewals_with_a_lower_term() {
 #[test]
 fn a_refused_claim_invalidates_its_scope() {
     let mut s = TableFixture::holding("a/", Mode::Shared);
-    let (sent, scope) = (s.now, Scope::Dir(dir("a/")));
+    let sent = s.now;
+    let scope = Scope::Dir(dir("a/"));
     s.on(Event::Renewed { incarnation: Incarnation(1), term: 2, sent });
     let out = s.notify(LeaseNotice::Refuse {
         request: RequestId(2),
@@ -395,7 +398,8 @@ fn two_directories_are_taken_in_order_and_the_first_is_kept_for_a_while() {
 fn another_reader_causes_no_gap_in_an_open_lease() {
     let mut s = TableFixture::holding("a/", Mode::Exclusive);
     s.table.config.opens = Some(dir("a/").source());
-    let (scope, read) = (Scope::File(dir("a/"), file("x")), LeaseSpec::read_file(dir("a/"), file("x")));
+    let scope = Scope::File(dir("a/"), file("x"));
+    let read = LeaseSpec::read_file(dir("a/"), file("x"));
     assert_eq!(s.recall(scope.clone(), 1, true), [Effect::Send(LeaseRequest::Split { scope: scope.clone() })]);
     assert_eq!(s.grant(0, scope.clone(), Mode::Exclusive, 2, &[]), []);
     let [Effect::Flush { recall, .. }] = s.recall(scope.clone(), 2, true)[..] else { panic!("no flush") };

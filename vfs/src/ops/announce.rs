@@ -74,7 +74,8 @@ impl Vfs {
     /// [`Kind::Invalid`] if the list is malformed, and with [`Kind::ValueTooLarge`] if too many
     /// items are unread. No line of the list counts then.
     pub fn announce(&self, (by, mut who): (&Caller, Announcer), node: u64, fh: u64, list: Bytes) -> Answer<()> {
-        let (vfs, thread) = (self.clone(), by.pid);
+        let vfs = self.clone();
+        let thread = by.pid;
         self.shared.with_inode(node, |dir| {
             let items = match parse(&list) {
                 _ if dir.dir.is_none() => return Answer::failed(Error::new(Kind::NotADirectory, "not a directory")),
@@ -113,8 +114,11 @@ impl Vfs {
     /// program's own call will report any error.
     async fn find_readable(&self, top: &Arc<Inode>, path: Bytes, who: &Announcer) -> Option<AnnouncedFile> {
         let names = |path: &Bytes| Vec::from_iter(path.rsplit(|byte| *byte == b'/').map(|name| path.slice_ref(name)));
-        let (s, mut looked_up, mut links) = (&self.shared, LookedUp(self, Vec::new()), 0);
-        let (mut left, mut trail) = (names(&path), vec![top.clone()]);
+        let s = &self.shared;
+        let mut looked_up = LookedUp(self, Vec::new());
+        let mut links = 0;
+        let mut left = names(&path);
+        let mut trail = vec![top.clone()];
         while let Some(name) = left.pop() {
             let dir = trail.last().filter(|dir| dir.dir.is_some())?.clone();
             self.permit_announcer(&dir, who, Right::Search).await?;

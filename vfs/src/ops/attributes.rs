@@ -49,7 +49,8 @@ impl Vfs {
 
     /// Returns the value of an extended attribute, or `None` if the node lacks it.
     pub fn xattr(&self, node: u64, name: &[u8]) -> Answer<Option<Bytes>> {
-        let (s, name) = (&self.shared, Bytes::copy_from_slice(name));
+        let s = &self.shared;
+        let name = Bytes::copy_from_slice(name);
         if !acl::is_acl(&name) {
             // The kernel asks for `security.capability` before writes. That must cost no request.
             if !s.source.keeps_xattr(&name) {
@@ -87,7 +88,9 @@ impl Vfs {
                 return Ok((headers_among(&s.plain_xattrs(&inode).await?), guards));
             }
             // New headers keep the version, so they are only as current as the other attributes.
-            let (now, cache, stamp) = (inode.current(), &s.meta.acls.cache, guards.freshness.stamp());
+            let now = inode.current();
+            let cache = &s.meta.acls.cache;
+            let stamp = guards.freshness.stamp();
             let may_cache = s.writes.tree.is_none() && !guards.is_uncached();
             if let Some((known, at)) = cache.get::<CachedHeaders>(&now.locator).filter(|_| may_cache)
                 && known.version == now.version
@@ -122,8 +125,8 @@ impl Vfs {
         if !if acl::is_acl(name) { self.has_acls() } else { self.shared.source.keeps_xattr(name) } {
             return unsupported();
         }
-        let (name, to) =
-            (Bytes::copy_from_slice(name), to.map(|(value, flags)| (Bytes::copy_from_slice(value), flags)));
+        let name = Bytes::copy_from_slice(name);
+        let to = to.map(|(value, flags)| (Bytes::copy_from_slice(value), flags));
         let thread = by.pid;
         self.shared.note_author(by, node, b"");
         self.shared.change_once(by, "setxattr", node, move |s, inode, request| async move {
@@ -139,7 +142,8 @@ impl Vfs {
             if acl::is_acl(&name) {
                 s.edits.check_owner((&inode, thread), &guards).await?;
             }
-            let (tree, locator) = (request.begin(&s.handover, None)?, inode.locator());
+            let tree = request.begin(&s.handover, None)?;
+            let locator = inode.locator();
             // An unfinished change expires the attributes, and outdates the replies in flight.
             let change = inode.begin_change();
             let sets_mode = name == acl::ACCESS && to.is_some();
@@ -220,7 +224,8 @@ impl FsCore {
         if !acl::is_acl(name) {
             return Ok(None);
         }
-        let (new, old) = (value.map(|value| Acl::decode(value)).transpose()?, self.acls(inode).await?.0);
+        let new = value.map(|value| Acl::decode(value)).transpose()?;
+        let old = self.acls(inode).await?.0;
         let special = self.kept_bits(inode, thread);
         Ok(match new {
             _ if pick(old.xattrs(), name).is_some() => None,

@@ -29,14 +29,16 @@ const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 impl FsCore {
     /// Returns the number of names that exceed the budget.
     fn surplus(&self) -> u64 {
-        let (reads, directories) = (self.reads.reader.budget(), &self.directories);
+        let reads = self.reads.reader.budget();
+        let directories = &self.directories;
         let free = reads.total().saturating_sub(reads.used()) + directories.cache.free_bytes();
         let free = free - (free / 2).min(UNLENT_BYTES_MAX);
         // The cache counts neither arriving listings nor those that are too large for it.
         let open = self.open_dirs.lock().values().map(|open| open.listing.bytes()).max();
         let uncached = open.filter(|bytes| *bytes > directories.cache.capacity()).unwrap_or(0);
         let free = free.saturating_sub(self.source.catalog().bytes_in_flight() + uncached);
-        let (bytes, changes) = (self.namespace.bytes(), self.writes.overlay.as_ref().map_or(0, |o| o.bytes()));
+        let bytes = self.namespace.bytes();
+        let changes = self.writes.overlay.as_ref().map_or(0, |o| o.bytes());
         (bytes + changes)
             .saturating_sub(self.names_bytes.load(Relaxed) + free)
             .div_ceil(bytes / self.namespace.len().max(1))
@@ -46,7 +48,9 @@ impl FsCore {
 /// Keeps the names within the budget until the kernel session ends. The oldest are pruned first.
 pub(crate) async fn keep_within_budget(shared: Weak<FsCore>) {
     let first = ROOT_ID + 1;
-    let (mut next, mut pass_begun, mut has_logged) = (first, Instant::now(), false);
+    let mut next = first;
+    let mut pass_begun = Instant::now();
+    let mut has_logged = false;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(s) = shared.upgrade() else { return };
@@ -60,7 +64,8 @@ pub(crate) async fn keep_within_budget(shared: Weak<FsCore>) {
             if after == next {
                 // Until then, new inodes are pruned as they come.
                 if pass_begun.elapsed() >= FULL_PASS_DELAY {
-                    (next, pass_begun) = (first, Instant::now());
+                    next = first;
+                    pass_begun = Instant::now();
                 }
                 break;
             }

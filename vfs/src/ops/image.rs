@@ -62,10 +62,11 @@ impl Image {
 
     /// Reads consecutive buffers. Only the end of the image makes the result short.
     pub fn read(self: &Arc<Self>, by: &Caller, at: ReadAt) -> Answer<Vec<Bytes>> {
-        let (image, by) = (self.clone(), *by);
+        let image = self.clone();
+        let by = *by;
         Answer::later(&self.vfs.shared, Some(Call::new("read", Vfs::ROOT)), |_| async move {
-            let (mut rest, mut buffers) =
-                (at.offset..at.offset.saturating_add(at.size.into()).min(image.size()), Vec::new());
+            let mut rest = at.offset..at.offset.saturating_add(at.size.into()).min(image.size());
+            let mut buffers = Vec::new();
             while !rest.is_empty() {
                 for buffer in image.read_some(&by, rest.clone()).await? {
                     rest.start += buffer.len() as u64;
@@ -78,14 +79,16 @@ impl Image {
 
     /// Reads at least the first byte of `range`, and at most to the end of one file or block.
     async fn read_some(&self, by: &Caller, range: Range<u64>) -> Result<Vec<Bytes>> {
-        let (layout, block) = (&self.layout, range.start / BLOCK_BYTES);
+        let layout = &self.layout;
+        let block = range.start / BLOCK_BYTES;
         let failed = |e: &Error| tracing::warn!(block, error = %e, "cannot read the snapshot's index");
         let inside = (range.start % BLOCK_BYTES) as usize..(range.end - block * BLOCK_BYTES).min(BLOCK_BYTES) as usize;
         let mut bytes = match block.checked_sub(layout.data) {
             None => Box::pin(layout.metadata(block)).await.inspect_err(failed)?,
             Some(of_data) => {
                 let entry = layout.index.entry_at(of_data).await.inspect_err(failed)?;
-                let (attr, start) = (&entry.node.attr, (layout.data + entry.before.blocks) * BLOCK_BYTES);
+                let attr = &entry.node.attr;
+                let start = (layout.data + entry.before.blocks) * BLOCK_BYTES;
                 match attr.kind {
                     FileKind::File if range.start - start < attr.size => {
                         return self

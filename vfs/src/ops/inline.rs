@@ -38,7 +38,8 @@ impl Starter {
         drop(state);
         // The task takes the future only when it runs. A runtime that has shut down drops the task
         // right here, and the future's destructor may need a lock that the waking thread holds.
-        let (_entered, starter) = (self.runtime.enter(), self.clone());
+        let _entered = self.runtime.enter();
+        let starter = self.clone();
         self.tasks.spawn_graceful(async move {
             let work = starter.state.lock().parked.take();
             OptionFuture::from(work).await;
@@ -107,8 +108,10 @@ mod tests {
     #[test]
     fn a_wake_after_the_runtime_has_shut_down_does_not_drop_the_future() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("runtime");
-        let (handle, alive) = (runtime.handle().clone(), Arc::new(()));
-        let ((wake, woken), held) = (oneshot::channel::<()>(), alive.clone());
+        let handle = runtime.handle().clone();
+        let alive = Arc::new(());
+        let (wake, woken) = oneshot::channel::<()>();
+        let held = alive.clone();
         start(Box::pin(woken.map(move |_| drop(held))), &handle, &TaskGroup::new());
         drop(runtime);
         drop(wake);

@@ -45,7 +45,8 @@ impl Vfs {
             return Ok(());
         }
         let asking = s.dispatch("access", node, move |s, inode| async move {
-            let (users, now) = (s.source.users(), inode.current());
+            let users = s.source.users();
+            let now = inode.current();
             let is_allowed = if by_mode { users.allows(&now, right).await } else { users.overrules(&now, right).await };
             Ok((is_allowed?, RequestGuards::none()))
         });

@@ -98,7 +98,8 @@ impl FsCore {
             if open.covers(offset) {
                 return Ok(open);
             }
-            (start, from) = (open.end(), open.next);
+            start = open.end();
+            from = open.next;
         }
     }
 
@@ -111,7 +112,8 @@ impl FsCore {
         offset: u64,
         page: &mut dyn DirPage,
     ) -> RequestGuards {
-        let (listing, is_whole) = (&*open.listing, open.start == 0);
+        let listing = &*open.listing;
+        let is_whole = open.start == 0;
         let stamp = listing.stamp();
         let is_outdated = dir.dir.as_ref().is_some_and(|state| state.outdates(stamp));
         let guards = self.leasing.try_guard_names_since(dir, stamp.grants).filter(|_| !is_outdated);

@@ -156,7 +156,8 @@ impl Vfs {
 
     /// Creates a node of any kind without opening it. The entry counts as a lookup.
     pub fn make(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode) -> Answer<EntryOut> {
-        let (name, umask) = (Bytes::copy_from_slice(name), by.umask);
+        let name = Bytes::copy_from_slice(name);
+        let umask = by.umask;
         let operation = match new.kind {
             NewKind::Directory => "mkdir",
             NewKind::Symlink(_) => "symlink",
@@ -198,7 +199,9 @@ impl Vfs {
         to: (u64, &[u8]),
         how: (RenameMode, Option<Bytes>),
     ) -> Answer<()> {
-        let (name, new_parent, new_name) = (Bytes::copy_from_slice(from.1), to.0, Bytes::copy_from_slice(to.1));
+        let name = Bytes::copy_from_slice(from.1);
+        let new_parent = to.0;
+        let new_name = Bytes::copy_from_slice(to.1);
         self.shared.note_mover(by, from, to);
         self.shared.change_once(by, "rename", from.0, move |s, dir, request| async move {
             let to = NameInDir { dir: s.inode(new_parent)?, name: new_name };
@@ -317,7 +320,8 @@ impl Vfs {
     /// Creates a file and opens it with the `flags` of `open(2)`. The entry counts as a lookup. If
     /// the name exists and `O_EXCL` is not set, [`Kind::Stale`] asks for a new lookup.
     pub fn create(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode, flags: i32) -> Answer<CreateOut> {
-        let (name, umask) = (Bytes::copy_from_slice(name), by.umask);
+        let name = Bytes::copy_from_slice(name);
+        let umask = by.umask;
         let how = self.opening(by, flags);
         self.shared.note_author(by, parent, &name);
         self.shared.change_once(by, "create", parent, move |s, dir, request| async move {
@@ -331,7 +335,8 @@ impl Vfs {
     /// [`Vfs::needs_opens`].
     pub fn open(&self, by: &Caller, node: u64, flags: i32) -> Answer<OpenOut> {
         if self.is_read_only() {
-            let (s, by) = (&self.shared, *by);
+            let s = &self.shared;
+            let by = *by;
             return s.with_inode(node, |inode| {
                 let is_large = s.passthrough.concerns(&inode);
                 if !is_large && !s.source.users().needs_check(&inode, Right::Read) {
@@ -382,12 +387,14 @@ impl Vfs {
     /// Writes all of `data`.
     pub fn write(&self, by: &Caller, node: u64, fh: u64, at: WriteAt, data: Bytes) -> Answer<()> {
         // The path was checked at the open, and the kernel writes mapped pages back as root.
-        let (thread, request) = (by.pid, self.shared.handover.track(by));
+        let thread = by.pid;
+        let request = self.shared.handover.track(by);
         self.shared.dispatch("write", node, move |s, inode| async move {
             if let Some(volume) = s.quota.volume_with_io_limits(&inode) {
                 volume.throttle(data.len() as u64).await;
             }
-            let (handle, range) = (s.files.get(fh)?, at.offset..at.offset + data.len() as u64);
+            let handle = s.files.get(fh)?;
+            let range = at.offset..at.offset + data.len() as u64;
             let bytes = range.end - range.start;
             let write = async |guards: &RequestGuards| {
                 s.locks.check_locks(fh)?;
@@ -428,7 +435,8 @@ impl Vfs {
     pub fn copy(&self, by: &Caller, node: u64, from: (u64, u64), to: (u64, u64), length: u64) -> Answer<u32> {
         let thread = by.pid;
         self.shared.dispatch("copy_file_range", node, move |s, _| async move {
-            let (source, target) = (s.files.get(from.0)?, s.files.get(to.0)?);
+            let source = s.files.get(from.0)?;
+            let target = s.files.get(to.0)?;
             // Taking the lease makes other mounts flush their changes to the source file.
             drop(s.meta.guard_inode(&source.inode, Mode::Shared).await?);
             let guards = s.meta.guard_change(&target.inode).await?;

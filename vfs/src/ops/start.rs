@@ -112,7 +112,8 @@ impl Vfs {
         let users = Users::of(config, &origin, backend.clone()).await?;
         let source = DataSource::new(backend, cluster.peers.clone(), config.workers_only);
         let source = Arc::new(source.of_mount(users, changes.clone()));
-        let (readahead_bytes, is_hard) = (config.readahead_bytes, origin.spec.is_hard());
+        let readahead_bytes = config.readahead_bytes;
+        let is_hard = origin.spec.is_hard();
         let read = ReadConfig { readahead_bytes, deadline: config.read_timeout, is_hard };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
         let ahead_max = origin.spec.prefetch_bytes()?;
@@ -136,9 +137,12 @@ impl Vfs {
         if let Some(((master, _), leasing)) =
             cluster.masters.zip(shared.leasing.any()).filter(|_| config.write_replicas > 0)
         {
-            let (leases, root) = (leasing.leases.clone(), leasing.key_of(&origin.root.locator)?);
-            let (count, session) = (config.write_replicas as usize, Box::new(move || leases.session()));
-            let (peers, predecessor) = (cluster.peers, last.map(|(session, _)| session));
+            let leases = leasing.leases.clone();
+            let root = leasing.key_of(&origin.root.locator)?;
+            let count = config.write_replicas as usize;
+            let session = Box::new(move || leases.session());
+            let peers = cluster.peers;
+            let predecessor = last.map(|(session, _)| session);
             shared.writes.changes.replicate(pending::Replication { count, peers, master, root, session, predecessor });
         }
         if let Some(state) = state {
@@ -186,7 +190,8 @@ impl Vfs {
     /// # Errors
     /// Returns the flush error if it persists. The unflushed changes are then lost.
     pub async fn shut_down(&self) -> Result<()> {
-        let (shared, peers) = (&self.shared, self.source().peers());
+        let shared = &self.shared;
+        let peers = self.source().peers();
         peers.report_reads();
         let flushed = shared.writes.changes.flush_before_exit().await;
         if let Some(tree) = shared.writes.tree.as_ref().filter(|_| shared.writes.needs_silly_rename()) {
@@ -233,13 +238,16 @@ impl FsCore {
     ) -> FsCore {
         let Base { namespace, source, writes, volumes, failover, downstream, reader, ahead_max, traces, attributes } =
             base;
-        let (ttl, runtime) = (config.consistency.ttl(), tokio::runtime::Handle::current());
-        let (namespace, writes) = (Arc::new(namespace), Arc::new(writes));
+        let ttl = config.consistency.ttl();
+        let runtime = tokio::runtime::Handle::current();
+        let namespace = Arc::new(namespace);
+        let writes = Arc::new(writes);
         let files = Arc::new(OpenFiles::new(failover.as_ref().map(|f| f.journal.clone())));
         let strict = leases.take_if(|_| config.consistency.is_strict());
         let usual = Freshness { ttl_min: config.ttl_min, ..Freshness::from_ttl(ttl) };
         let leasing = part!(Leasing { strict, opens_only: leases, usual } uses namespace, files, tasks);
-        let (overlay, guesses) = (writes.overlay.clone(), ahead_max > 0);
+        let overlay = writes.overlay.clone();
+        let guesses = ahead_max > 0;
         let directories =
             Arc::new(Directories::new(source.clone(), overlay, leasing.clone(), shares.listings, guesses));
         let prefetcher = Prefetcher::start(reader.clone(), directories.clone(), ahead_max);
@@ -266,10 +274,12 @@ impl FsCore {
             uses namespace, source, files, runtime, writes, leasing, handover, kernel);
         let reads = part!(Reads { reader, prefetcher, announcements, traces } uses files, writes, quota, kernel, meta);
         let direct = Some(origin).filter(|_| !config.workers_only);
-        let (nas, objects) = (direct.and_then(|o| o.tree.clone()), direct.and_then(|o| o.objects.clone()));
+        let nas = direct.and_then(|o| o.tree.clone());
+        let objects = direct.and_then(|o| o.objects.clone());
         let versions = part!(Versions { nas, objects } uses source, kernel, meta, reads);
         let (obstacle, credit) = passthrough::terms(config, origin);
-        let (credit, (refusal, timed_out)) = (credit.into(), Default::default());
+        let credit = credit.into();
+        let (refusal, timed_out) = Default::default();
         let passthrough = part!(Passthrough { obstacle, credit, refusal, timed_out }
             uses source, modes, downstream, quota, handover, meta);
         let deferrals = part!(Deferrals { is_sync: config.is_sync }

@@ -38,7 +38,8 @@ struct Ranges(BTreeMap<u64, u64>);
 impl Ranges {
     fn insert(&mut self, Range { mut start, mut end }: Range<u64>) {
         while let Some((s, e)) = self.0.range(..=end).next_back().map(|(s, e)| (*s, *e)).filter(|(_, e)| *e >= start) {
-            (start, end) = (start.min(s), end.max(e));
+            start = start.min(s);
+            end = end.max(e);
             self.0.remove(&s);
         }
         self.0.insert(start, end);
@@ -134,7 +135,8 @@ impl DirtyExtents {
 
     /// Shrinks or extends the file. Returns the number of staged bytes that were cut off.
     pub(super) fn truncate(&mut self, size: u64) -> u64 {
-        (self.size, self.base_len) = (size, self.base_len.min(size));
+        self.size = size;
+        self.base_len = self.base_len.min(size);
         self.released.remove(&(size..u64::MAX));
         self.extents.remove(&(size..u64::MAX))
     }
@@ -157,7 +159,8 @@ impl DirtyExtents {
 
     /// Clamps `range` to the file size and splits it by the source of its bytes, in order.
     pub(super) fn pieces(&self, range: Range<u64>) -> Vec<ContentRange> {
-        let (Range { start: mut at, end }, mut out) = (range.start..range.end.min(self.size), Vec::new());
+        let Range { start: mut at, end } = range.start..range.end.min(self.size);
+        let mut out = Vec::new();
         for staged in self.extents.within(at..end).chain(std::iter::once(end..end)) {
             for released in self.released.within(at..staged.start) {
                 self.gap(at..released.start, &mut out);

@@ -89,10 +89,12 @@ async fn flush_patiently<F: Future<Output = Result<()>>>(
     flush: impl Fn() -> F,
     left: impl Fn() -> usize,
 ) -> Result<()> {
-    let (mut fewest, mut since) = (usize::MAX, Instant::now());
+    let mut fewest = usize::MAX;
+    let mut since = Instant::now();
     while let Err(e) = flush().await {
         if left() < fewest {
-            (fewest, since) = (left(), Instant::now());
+            fewest = left();
+            since = Instant::now();
         }
         if since.elapsed() >= patience {
             return Err(e);

@@ -41,7 +41,8 @@ impl StagedFile {
     pub(super) fn write(&self, data: &[u8], offset: u64) -> Result<()> {
         let _alone = self.changing.write();
         let (head, rest) = data.split_at(data.len().min(PIECE_BYTES - offset as usize % PIECE_BYTES));
-        let (mut at, mut sealed) = (offset, Vec::with_capacity(data.len().min(PIECE_BYTES) + 2 * BLOCK_BYTES));
+        let mut at = offset;
+        let mut sealed = Vec::with_capacity(data.len().min(PIECE_BYTES) + 2 * BLOCK_BYTES);
         for piece in [head].into_iter().chain(rest.chunks(PIECE_BYTES)) {
             self.write_piece(piece, at, &mut sealed)?;
             at += piece.len() as u64;
@@ -53,7 +54,8 @@ impl StagedFile {
         let end = offset + data.len() as u64;
         let first = offset / BLOCK;
         // The offsets at which the data starts in the first block and ends in the last block.
-        let (before, used) = ((offset % BLOCK) as usize, (end % BLOCK) as usize);
+        let before = (offset % BLOCK) as usize;
+        let used = (end % BLOCK) as usize;
         sealed.clear();
         if before > 0 {
             sealed.extend_from_slice(&self.block(first)?[..before]);
@@ -149,7 +151,8 @@ mod tests {
             let raw = file.try_clone().expect("clone");
             let secret = Secret::random();
             let staged = StagedFile::new(file, &secret, 7);
-            let (mut model, mut is_written) = (vec![0u8; 20_000], vec![false; 20_000]);
+            let mut model = vec![0u8; 20_000];
+            let mut is_written = vec![false; 20_000];
             for (n, (offset, len, zero)) in changes.into_iter().enumerate() {
                 let range = offset as usize..offset as usize + len;
                 is_written[range.clone()].fill(true);

@@ -187,7 +187,8 @@ impl Activity {
 
     /// Counts a read that waited for `fetch`, and remembers it if it was slow or a miss.
     pub fn waited(&self, call: ReadCall, inode: &Inode, range: Range<u64>, fetch: Option<FetchTrace>) {
-        let (bytes, total_us) = (range.end - range.start, call.begun.elapsed().as_micros() as u64);
+        let bytes = range.end - range.start;
+        let total_us = call.begun.elapsed().as_micros() as u64;
         self.waits.waited_for(call.thread, fetch.as_ref().map_or(ReadTier::Client, |f| f.tier), bytes);
         let is_miss = fetch.as_ref().is_some_and(|f| f.miss.is_some());
         let is_slow = self.recent.lock().slowest.get(SAMPLES_MAX - 1).is_none_or(|r| r.sample.total_us < total_us);

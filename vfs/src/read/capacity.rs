@@ -55,7 +55,8 @@ impl Capacity {
             }
             return Ok(self.last.lock().unwrap_or((Instant::now(), FsStats::default())).1);
         };
-        let (backend, last) = (self.backend.clone(), self.last.clone());
+        let backend = self.backend.clone();
+        let last = self.last.clone();
         let refresh = tokio::spawn(async move {
             let result = backend.statfs().await;
             if let Ok(stats) = &result {
@@ -90,7 +91,8 @@ mod tests {
         let spec = SourceSpec::parse(&url, options, SecretRef::default()).expect("spec");
         let capacity = Capacity::of(connect_counted(&spec, None).await.expect("origin").backend);
         let (one, other) = tokio::join!(capacity.get(), capacity.get());
-        let (one, other) = (one.expect("space"), other.expect("space"));
+        let one = one.expect("space");
+        let other = other.expect("space");
         assert!(one.total_bytes > 0);
         assert_eq!(one.total_bytes, other.total_bytes, "concurrent calls should share one result");
         tokio::time::sleep(FRESH_AGE).await;

@@ -45,7 +45,8 @@ impl<'a> Fetch<'a> {
     pub(super) fn new(source: &'a DataSource, file: &'a FileRef, range: Range<u64>, thread: u32) -> Fetch<'a> {
         let trace = FetchTrace::new(RingKey::block(file.content, range.start));
         source.activity.fetch_begins(trace.begun);
-        let (step, is_full_miss) = (FetchPhase::Start, range.end - range.start == u64::from(BLOCK_BYTES));
+        let step = FetchPhase::Start;
+        let is_full_miss = range.end - range.start == u64::from(BLOCK_BYTES);
         Fetch {
             source,
             file,
@@ -110,7 +111,8 @@ impl<'a> Fetch<'a> {
         self.is_full_miss &= chunk.tier == Tier::Origin && !chunk.head_start;
         self.trace.stages.retries_us += failed_at.map_or(0, |at| self.lap(at));
         let lap = self.lap(Instant::now());
-        let (stages, at_worker) = (&mut self.trace.stages, lap.min(chunk.spent.as_micros() as u64));
+        let stages = &mut self.trace.stages;
+        let at_worker = lap.min(chunk.spent.as_micros() as u64);
         stages.ring_us += lap - at_worker;
         match chunk.tier {
             Tier::Memory => stages.memory_us += at_worker,

@@ -104,7 +104,8 @@ impl Reader {
     pub fn new(source: Arc<DataSource>, budget: ByteBudget, tasks: TaskGroup, config: ReadConfig) -> Self {
         let parts = Arc::new(Parts::new(budget.clone()));
         tasks.spawn(Parts::expire(Arc::downgrade(&parts)));
-        let (guessed, config) = (Mutex::default(), Mutex::new(config));
+        let guessed = Mutex::default();
+        let config = Mutex::new(config);
         Reader { source, parts, guessed, budget, tasks, runtime: Handle::current(), config }
     }
 
@@ -135,7 +136,8 @@ impl Reader {
         readahead: Option<u64>,
         on_served: impl FnOnce(Option<&FetchTrace>),
     ) -> (Option<R::Data>, ReadPlan) {
-        let (size, file) = (inode.size(), self.source.file(inode));
+        let size = inode.size();
+        let file = self.source.file(inode);
         let first = self.parts.get(&(file.content, range.start));
         let plan = if first.as_ref().is_some_and(|part| part.claim.is_some()) {
             ReadPlan::Announced
@@ -173,7 +175,8 @@ impl Reader {
             return (Some(data), plan);
         }
         let mut pieces = Vec::new();
-        let (mut parts, mut left) = (Vec::new(), range.clone());
+        let mut parts = Vec::new();
+        let mut left = range.clone();
         while !left.is_empty() {
             // Check all parts before reading any, because reading counts their bytes as served.
             let part = self.parts.get(&(file.content, left.start)).filter(|part| part.is_loaded());
@@ -263,8 +266,9 @@ impl Reader {
         }
         if let Some(e) = outcome.as_ref().err().filter(|e| !e.is(Kind::Stale)) {
             let mut trace = FetchTrace::new(RingKey::block(file.content, range.start));
-            (trace.tier, trace.miss, trace.latency) =
-                (ReadTier::Origin, Some(Miss::Failed(e.kind())), call.begun.elapsed());
+            trace.tier = ReadTier::Origin;
+            trace.miss = Some(Miss::Failed(e.kind()));
+            trace.latency = call.begun.elapsed();
             trace.stages.retries_us = trace.latency.as_micros() as u64;
             self.source.activity.fetched(read.slowest.insert(trace).clone());
         }
@@ -379,7 +383,8 @@ impl Reader {
     async fn gather(&self, files: &[FileRef], thread: u32) {
         let _in_flight = self.parts.reserve(files.iter().map(|file| file.size).sum()).await;
         let take = |at: usize, chunks: Vec<Chunk>| {
-            let (file, mut guessed) = (&files[at], self.guessed.lock());
+            let file = &files[at];
+            let mut guessed = self.guessed.lock();
             let part =
                 guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size, None));
             let Some(part) = part else { return };
@@ -455,7 +460,8 @@ impl Drop for LoadGuard {
 /// Fetches consecutive parts with one request, and completes each part as its data arrives. Returns
 /// whether all of them were loaded.
 async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, thread: u32) -> bool {
-    let (start, claim) = (guard.run[0].key.1, guard.run[0].claim.as_ref());
+    let start = guard.run[0].key.1;
+    let claim = guard.run[0].claim.as_ref();
     let len: u64 = guard.run.iter().map(|p| p.len).sum();
     let mut fetch = Fetch::new(&source, &file, start..start + len, thread);
     fetch.is_exact = claim.is_some_and(|claim| claim.is_exact);

@@ -105,7 +105,8 @@ impl ReadAheadPart {
         let mut at = 0u64;
         for p in pieces {
             let end = at + p.bytes() as u64;
-            let (a, b) = (range.start.max(at), range.end.min(end));
+            let a = range.start.max(at);
+            let b = range.end.min(end);
             if a < b {
                 out.push(p.slice((a - at) as usize..(b - at) as usize));
             }

@@ -144,8 +144,10 @@ impl DataSource {
     /// Returns the file version to which `inode` currently refers.
     pub fn file(&self, inode: &Inode) -> FileRef {
         let dentry = self.peers.needs_places().then(|| inode.dentry()).flatten();
-        let (place, now) = (dentry.map(|at| Place { dir: at.parent.locator(), path: at.name }), inode.current());
-        let (content, reader) = (now.id(self.backend.source_id()), self.users.reader(&now.attr, Some(inode)));
+        let place = dentry.map(|at| Place { dir: at.parent.locator(), path: at.name });
+        let now = inode.current();
+        let content = now.id(self.backend.source_id());
+        let reader = self.users.reader(&now.attr, Some(inode));
         FileRef {
             content,
             locator: now.locator.clone(),
@@ -206,7 +208,8 @@ impl DataSource {
         known: Option<&Listing>,
         ListLimits { max, shared_max, is_brief }: ListLimits,
     ) -> Result<Listing> {
-        let (stamp, version) = (freshness.stamp(), known.map_or(0, |k| k.version));
+        let stamp = freshness.stamp();
+        let version = known.map_or(0, |k| k.version);
         let shared_max = if self.workers_only { max } else { shared_max.min(max) };
         let reply = if shared_max < max && known.is_some_and(|known| known.count() > shared_max as usize) {
             None
@@ -254,7 +257,8 @@ impl DataSource {
         max_age: Duration,
         what: ListAhead,
     ) -> Vec<(Bytes, Arc<Listing>)> {
-        let (stamp, max_age) = (freshness.stamp(), freshness.max_age.min(max_age));
+        let stamp = freshness.stamp();
+        let max_age = freshness.max_age.min(max_age);
         let reply = self.catalog.list_ahead(dir, max_age, what).await;
         let Ok(reply) = reply.inspect_err(|e| debug!(error = %e, "cannot list ahead")) else { return Vec::new() };
         let stamp = stamp.backdated(reply.age.min(max_age));
@@ -305,7 +309,8 @@ impl DataSource {
     /// # Errors
     /// Returns [`Kind::Stale`] if the link is gone, or the origin's error.
     pub async fn readlink(&self, link: &Node) -> Result<Bytes> {
-        let (Node { locator, version, attr }, backend) = (link, &self.backend);
+        let Node { locator, version, attr } = link;
+        let backend = &self.backend;
         let gone = || Error::new(Kind::Stale, "the symbolic link was removed or replaced since it was looked up");
         let read = async {
             if self.shared_listing() {

@@ -54,8 +54,10 @@ impl Traces {
         resumes: bool,
         tasks: &TaskGroup,
     ) -> Arc<Traces> {
-        let (names, origin) = (Catalog::shared(origin.backend.clone(), peers, config.workers_only), origin.clone());
-        let (peers, root) = (peers.clone(), origin.root.clone());
+        let names = Catalog::shared(origin.backend.clone(), peers, config.workers_only);
+        let origin = origin.clone();
+        let peers = peers.clone();
+        let root = origin.root.clone();
         let source = WarmTarget { names, peers, root, at: String::new(), path: String::new() };
         let (trace, has_changed, storing) = Default::default();
         let recording = config.record.clone().map(|name| Recording { name, trace, has_changed, storing });
@@ -93,10 +95,13 @@ impl Traces {
 
     async fn replay(&self, name: &TraceName) {
         let (Some(trace), Some(read_bytes)) = (self.load(name).await, &self.read_bytes) else { return };
-        let (trace, mut count, mut bytes) = (trace.resolve(&self.source).await, 0, 0);
+        let trace = trace.resolve(&self.source).await;
+        let mut count = 0;
+        let mut bytes = 0;
         let ahead = REPLAY_AHEAD_BYTES.min(self.source.peers.cache_bytes() / REPLAY_CACHE_SHARE);
         let fills = stream::iter(trace.ranges()).for_each_concurrent(FILLS, |(_, file, range)| {
-            (count, bytes) = (count + 1, bytes + range.end - range.start);
+            count = count + 1;
+            bytes = bytes + range.end - range.start;
             let due_at = u64::saturating_sub(bytes, ahead);
             async move {
                 while read_bytes.load(Relaxed) < due_at {
@@ -164,7 +169,8 @@ impl Traces {
 /// private, because it can have names from private directories.
 async fn replace_file(tree: &DynTree, dir: &Bytes, name: &str, text: Bytes) -> Result<()> {
     let temporary = format!("{name}~{:016x}", rand::random::<u64>());
-    let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+    let uid = nix::unistd::geteuid().as_raw();
+    let gid = nix::unistd::getegid().as_raw();
     let node = tree.create(dir, temporary.as_bytes(), &NewNode { kind: NewKind::File, mode: 0o600, uid, gid }).await?;
     let written = async {
         let file = tree.open(&node.locator, true).await?;

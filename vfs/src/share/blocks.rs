@@ -55,7 +55,8 @@ impl Blocks {
             if is_near && !take(offset) {
                 return;
             }
-            (self.passed, self.offered) = (self.passed + 1, self.offered + u64::from(is_near));
+            self.passed = self.passed + 1;
+            self.offered = self.offered + u64::from(is_near);
         }
     }
 }
@@ -66,8 +67,11 @@ mod tests {
 
     /// Returns how many of 1,000 blocks are offered after this many were read here and elsewhere.
     fn offered(here: u64, elsewhere: u64, ahead_max: u64) -> usize {
-        let (mut blocks, mut offsets) = (Blocks::new(700 * BLOCK), std::collections::HashSet::new());
-        (blocks.read_bytes, blocks.tally.others, blocks.span) = (here * BLOCK, elsewhere * BLOCK, 0..1000 * BLOCK);
+        let mut blocks = Blocks::new(700 * BLOCK);
+        let mut offsets = std::collections::HashSet::new();
+        blocks.read_bytes = here * BLOCK;
+        blocks.tally.others = elsewhere * BLOCK;
+        blocks.span = 0..1000 * BLOCK;
         blocks.offer(1000 * BLOCK, ahead_max, |offset| offset < 1000 * BLOCK && offsets.insert(offset));
         offsets.len()
     }
@@ -81,7 +85,8 @@ mod tests {
 
     #[test]
     fn the_guesses_stay_near_the_reads() {
-        let (mut blocks, mut offsets) = (Blocks::new(0), Vec::new());
+        let mut blocks = Blocks::new(0);
+        let mut offsets = Vec::new();
         blocks.read(&(0..100 * BLOCK));
         blocks.offer(1000 * BLOCK, u64::MAX, |offset| (offsets.push(offset / BLOCK), true).1);
         assert_eq!(offsets, Vec::from_iter(0..150));

@@ -409,7 +409,8 @@ impl Volumes {
                 );
                 continue;
             };
-            (*volume.limit.lock(), *volume.used.lock()) = (amount(reported.limit), amount(reported.used));
+            *volume.limit.lock() = amount(reported.limit);
+            *volume.used.lock() = amount(reported.used);
             has_io_limits |= volume.set_io_limits(io_limits_from_wire(reported.io_limits));
             table.by_path.insert(path, volume);
         }
@@ -424,7 +425,8 @@ impl Volumes {
         let spec: SourceSpec = serde_json::from_str(&reported.source_json).ok()?;
         let names =
             |path: &'_ str| path.split('/').filter(|name| !name.is_empty()).map(String::from).collect::<Vec<_>>();
-        let (ours, theirs) = (names(&self.spec.path), names(&format!("{}/{}", spec.path, reported.path)));
+        let ours = names(&self.spec.path);
+        let theirs = names(&format!("{}/{}", spec.path, reported.path));
         match theirs.strip_prefix(&ours[..]) {
             Some(below) => Some(below.join("/").into_bytes()),
             None => ours.starts_with(&theirs).then(Vec::new),
@@ -432,7 +434,8 @@ impl Volumes {
     }
 
     fn write_tally(&self, volume: &VolumeAccount, count: &UsageCounters) {
-        let (unacked, used) = (count.unacked, count.used);
+        let unacked = count.unacked;
+        let used = count.used;
         let mut slot = [0; SLOT_BYTES as usize];
         let words = [volume.id as i64, count.number as i64, unacked.bytes, unacked.files, used.bytes, used.files];
         for (at, word) in slot.chunks_exact_mut(8).zip(words) {
@@ -463,7 +466,8 @@ fn read_tally(tally: &File) -> Result<(u64, VolumeIndex)> {
     tally.read_exact_at(&mut bytes, 0)?;
     let count = |(at, slot): (u64, &[u8])| {
         let word = |i: usize| i64::from_le_bytes(slot[8 * i..8 * i + 8].try_into().unwrap_or_default());
-        let (unacked, used) = (Amount { bytes: word(2), files: word(3) }, Amount { bytes: word(4), files: word(5) });
+        let unacked = Amount { bytes: word(2), files: word(3) };
+        let used = Amount { bytes: word(4), files: word(5) };
         (word(0) as u64, (at, UsageCounters { number: word(1) as u64, unacked, used, ..UsageCounters::default() }))
     };
     let mut counts: HashMap<_, _> = (0..).zip(bytes.chunks_exact(SLOT_BYTES as usize)).map(count).collect();

@@ -123,7 +123,8 @@ impl VolumeOrigin {
     /// Resolves `path` to its parent, name and node. Returns `None` if it does not exist.
     async fn find<'p>(&self, path: &'p str) -> Result<Option<(Node, &'p str, Node)>> {
         let names = names_in(path)?;
-        let (mut node, mut place) = (self.backend.root().await?, None);
+        let mut node = self.backend.root().await?;
+        let mut place = None;
         for name in names {
             let found = absent_is_none(self.backend.lookup(&node.locator, name.as_bytes()).await)?;
             let Some(child) = found else { return Ok(None) };
@@ -167,7 +168,8 @@ impl VolumeOrigin {
     }
 
     async fn count_below(&self, top: Node) -> Result<Amount> {
-        let (mut sum, mut linked) = (Amount::ZERO, HashSet::new());
+        let mut sum = Amount::ZERO;
+        let mut linked = HashSet::new();
         let catalog = Catalog::at_origin(self.backend.clone());
         // The first name is that of the directory itself.
         let mut names = Walker { catalog: &catalog, max_age: Duration::ZERO, concurrency: 1 }.walk(top).skip(1);
@@ -242,7 +244,8 @@ impl VolumeOrigin {
         let Some((above, name, _)) = self.find(path).await? else { return Ok(()) };
         let mut aside = format!("archived-{name}");
         for n in 2.. {
-            let (from, to) = ((&above.locator, name.as_bytes()), (&above.locator, aside.as_bytes()));
+            let from = (&above.locator, name.as_bytes());
+            let to = (&above.locator, aside.as_bytes());
             match tree.rename(from, to, RenameMode::NoReplace).await {
                 // An earlier volume with the same name was already archived.
                 Err(e) if e.is(Kind::AlreadyExists) => aside = format!("archived-{name}-{n}"),

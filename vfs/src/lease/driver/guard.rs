@@ -84,7 +84,8 @@ impl LeaseGuard {
     /// Of several leases, stops guarding those that are `unneeded`.
     pub fn narrow(&self, unneeded: impl Fn(&Scope) -> bool) {
         if let GuardKind::Op(op) = self.kind {
-            let (mut inner, mut effects) = (self.shared.inner.lock(), Vec::new());
+            let mut inner = self.shared.inner.lock();
+            let mut effects = Vec::new();
             inner.table.narrow(self.shared.now(), op, unneeded, &mut effects);
             self.shared.apply_effects(&mut inner, effects);
         }

@@ -17,7 +17,8 @@ impl Leases {
     /// Asks the holder of a `file` about its changes. Returns `None` if the mount has no session,
     /// or if no answer has come in time.
     pub(crate) async fn peek(&self, file: &Scope) -> Option<Peeked> {
-        let (begun, (reply, mut answered)) = (Instant::now(), oneshot::channel());
+        let begun = Instant::now();
+        let (reply, mut answered) = oneshot::channel();
         // The answer to a predecessor's question must not pass for this one.
         let request = RequestId(rand::random());
         {

@@ -153,7 +153,8 @@ impl FsCore {
     /// unknown author. The next pod to change it would otherwise seem to be the only one.
     fn prune_authors(&self, authors: &Authors, pending: &[Pending]) {
         let open = self.files.inodes().into_iter().filter(|inode| self.files.has_writer(inode.id));
-        let (open, lost) = (open.map(|inode| inode.path()), self.writes.changes.lost());
+        let open = open.map(|inode| inode.path());
+        let lost = self.writes.changes.lost();
         let needed = pending.iter().chain(&lost).map(text).chain(open);
         let mut needed: HashSet<String> = needed.map(|path| path.trim_matches('/').into()).collect();
         let mut paths = authors.paths.lock();
@@ -165,7 +166,8 @@ impl FsCore {
     fn with_authors(&self, files: Vec<Pending>) -> Vec<Dirty> {
         let paths = self.authors.as_ref().map(|authors| authors.paths.lock());
         let shown = |file: Pending| {
-            let (path, Pending { bytes, error, is_closed, is_replicated, .. }) = (text(&file), file);
+            let path = text(&file);
+            let Pending { bytes, error, is_closed, is_replicated, .. } = file;
             let pods = paths.as_ref().map(|paths| paths.pods(&path)).unwrap_or_default();
             Dirty { path, bytes, error, closed: is_closed, replicated: is_replicated, pods }
         };
@@ -236,7 +238,8 @@ impl Vfs {
 
     /// Starts to flush what the `ended` pods have written to files that others keep open.
     pub fn flush_ended(&self, ended: &[String]) {
-        let (s, ended) = (self.shared.clone(), ended.to_vec());
+        let s = self.shared.clone();
+        let ended = ended.to_vec();
         let turn = s.authors.as_ref().filter(|_| !ended.is_empty()).map(|a| a.flushing.clone().try_lock_owned());
         let Some(Ok(turn)) = turn else { return };
         self.shared.tasks.spawn(async move {

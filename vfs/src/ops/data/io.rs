@@ -238,7 +238,8 @@ impl FileIo {
             return Ok(());
         }
         let dir = inode.last_dentry().map_or_else(|| self.namespace.root(), |at| at.parent).locator();
-        let (tree, guards) = (self.writes.tree()?, RequestGuards::none());
+        let tree = self.writes.tree()?;
+        let guards = RequestGuards::none();
         // Not every user may link to a file that they can read.
         let _ = self.source.users().housekeeper().run(self.silly.keep(tree, &guards, inode, &dir)).await;
         self.meta.invalidate(inode, Outdated::Identity);
@@ -266,7 +267,8 @@ impl FileIo {
             }
         };
         let pages_old = inode.pages_stale.swap(false, Ordering::AcqRel);
-        let (direct, skips_flush) = (how.direct, !how.needs_flush());
+        let direct = how.direct;
+        let skips_flush = !how.needs_flush();
         OpenOut { fh, direct, keeps_pages: !direct && !pages_old, skips_flush, backing: 0 }
     }
 
@@ -291,7 +293,8 @@ impl FileIo {
             return Err(Error::new(Kind::Invalid, "the file is not open for writing"));
         }
         // Without a lease, no recall would make the log send the data.
-        let (len, must_send) = (data.len() as u64, is_sync || freshness.ttl.is_zero());
+        let len = data.len() as u64;
+        let must_send = is_sync || freshness.ttl.is_zero();
         let inode = &handle.inode;
         if appends {
             self.recovery.wait_for_inherited_appends(request, inode.id).await;
@@ -366,7 +369,8 @@ impl FileIo {
     /// [`RequestGuards::while_valid`], because the upload fails if the object has changed. Other
     /// flushes need no lease, but the attributes that they return are cached only under a lease.
     async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
-        let (inode, active) = (&handle.inode, handle.inode.active());
+        let inode = &handle.inode;
+        let active = handle.inode.active();
         if active.may_be_unlisted.load(Ordering::SeqCst) {
             // If another mount recalls one of these again, that flushes the file.
             let needs = |b: &LeaseContext| {

@@ -114,7 +114,8 @@ impl Locks {
             return Ok(leasing.leases.locks().unlock(&file, LockOwner(owner), range.start, range.end).await);
         }
         let ask = async {
-            let (mut by, lock) = (self.requester(inode, owner, fh, range.pid).await?, lock_from_range(range));
+            let mut by = self.requester(inode, owner, fh, range.pid).await?;
+            let lock = lock_from_range(range);
             // Finding the kind of lock requires reading `/proc`, so do it only when it matters.
             let skips_flush = self.files.get(fh).is_ok_and(|handle| !handle.opening.needs_flush());
             if skips_flush || leasing.leases.locks().is_upgrade(&by, &lock) {

@@ -40,7 +40,8 @@ impl Versions {
     }
 
     async fn search(&self, inode: &Inode, old: &Content) -> Option<Node> {
-        let (parent, mut heads) = (inode.dentry()?.parent, HEADS_MAX);
+        let parent = inode.dentry()?.parent;
+        let mut heads = HEADS_MAX;
         let own = self.source.list(&parent.locator(), Freshness::NONE, Duration::ZERO, None, WHOLE_MAX.into()).await;
         if let Some(found) =
             self.pick(old, own.iter().flat_map(|listing| listing.entries()), inode.was_read(), &mut heads).await

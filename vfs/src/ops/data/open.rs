@@ -164,7 +164,8 @@ impl Tables {
         node.writers += u32::from(write);
         node.direct_readers += u32::from(handle.opening.reads_directly());
         if write && !node.writable {
-            (node.file, node.writable) = (file.clone(), true);
+            node.file = file.clone();
+            node.writable = true;
         }
         let append = node.append.clone();
         self.handles.insert(handle.fh, Arc::new(Handle { append, ..handle }));
@@ -269,7 +270,9 @@ impl OpenFiles {
     pub(crate) fn replace(&self, node: u64, file: Arc<dyn OpenFile>) {
         self.change(|t, journal| {
             for handle in t.handles.values_mut().filter(|h| h.inode.id == node) {
-                let (inode, append, actor) = (handle.inode.clone(), handle.append.clone(), handle.actor.clone());
+                let inode = handle.inode.clone();
+                let append = handle.append.clone();
+                let actor = handle.actor.clone();
                 let has_failed = handle.has_failed.load(Relaxed).into();
                 *handle = Arc::new(Handle { inode, append, actor, file: file.clone(), has_failed, ..**handle });
                 if let Some(journal) = journal {
@@ -336,7 +339,8 @@ impl OpenFiles {
 
     /// Returns the open inodes whose place is unknown.
     pub(crate) fn lost(&self) -> Vec<Arc<Inode>> {
-        let (t, mut seen) = (self.tables.lock(), HashSet::new());
+        let t = self.tables.lock();
+        let mut seen = HashSet::new();
         t.handles.values().filter(|h| h.inode.is_lost() && seen.insert(h.inode.id)).map(|h| h.inode.clone()).collect()
     }
 
@@ -382,7 +386,8 @@ impl OpenFiles {
     /// Each file is looked up in its turn. A caller that waits for one file must not keep the
     /// others beyond their close, because an open object stands for its key.
     pub(crate) fn writers(&self) -> impl Iterator<Item = (Arc<Inode>, Arc<dyn OpenFile>)> {
-        let (t, mut seen) = (self.tables.lock(), HashSet::new());
+        let t = self.tables.lock();
+        let mut seen = HashSet::new();
         let writers = t.handles.values().filter(|h| h.writes() && seen.insert(h.inode.id));
         let inodes = Vec::from_iter(writers.map(|h| h.inode.clone()));
         inodes.into_iter().filter_map(|inode| self.any(inode.id).map(|file| (inode, file)))
@@ -497,7 +502,8 @@ impl SillyRenamed {
 
 fn wire(handle: &Handle) -> state::Handle {
     let Opening { flags, by, direct, unique } = handle.opening;
-    let (dirty_file, user) = (handle.file.number(), convert::actor_to_wire(&handle.actor));
+    let dirty_file = handle.file.number();
+    let user = convert::actor_to_wire(&handle.actor);
     state::Handle { fh: handle.fh, node: handle.inode.id, flags, by, direct, unique, dirty_file, user, backing: 0 }
 }
 

@@ -159,7 +159,8 @@ impl KernelView {
         }
         let _alone = active.following.lock().await;
         self.announce_shrink(inode).await;
-        let (is_past_end, mut state) = (range.start > inode.size(), active.shrink.lock());
+        let is_past_end = range.start > inode.size();
+        let mut state = active.shrink.lock();
         let Some(shrink) = &mut *state else { return is_past_end && is_read_ahead };
         let is_first = !shrink.refused.iter().any(|earlier| earlier.start <= range.start && range.end <= earlier.end);
         let may_be_incomplete = shrink.is_settled && !is_read_ahead && !is_past_end;
@@ -181,7 +182,8 @@ impl KernelView {
     async fn raise_size(notifier: &dyn Downstream, inode: &Inode, size: u64) -> Result<()> {
         notifier.notify(Notification::RaiseSize { node: inode.id, size }, KERNEL_TIMEOUT).await?;
         if let Some(shrink) = inode.active().shrink.lock().as_mut().filter(|_| inode.size() == size) {
-            (shrink.is_announced, shrink.is_settled) = (true, true);
+            shrink.is_announced = true;
+            shrink.is_settled = true;
         }
         Ok(())
     }
@@ -189,7 +191,9 @@ impl KernelView {
     /// Raises the kernel's size of a read-only file. Its last page goes first, because that has
     /// zeros in place of the new bytes.
     pub(crate) async fn show_growth(&self, inode: &Inode) {
-        let (node, size, active) = (inode.id, inode.size(), inode.active());
+        let node = inode.id;
+        let size = inode.size();
+        let active = inode.active();
         let offset = active.served.lock().former_end.unwrap_or(0) as i64;
         if let Some(notifier) = self.notifier() {
             let dropped = notifier.notify(Notification::InvalidateInode { node, offset, length: 0 }, KERNEL_TIMEOUT);
@@ -321,8 +325,8 @@ impl KernelView {
         let resize_waits = self.wait_for(|| (active.waiting_resizes.load(SeqCst) > 0).then_some(()));
         let around_write = async {
             let write = || active.write.lock().as_ref().filter(|w| w.blocks_recalls).map(|w| w.range.clone());
-            let (write, page) =
-                (self.wait_for(write).await, notifier.abilities().map_or(1, |can| can.page_bytes.into()));
+            let write = self.wait_for(write).await;
+            let page = notifier.abilities().map_or(1, |can| can.page_bytes.into());
             if write.start >= page {
                 invalidate(0, write.start / page * page).await?;
             }

@@ -105,7 +105,8 @@ impl Passthrough {
         if flags & libc::O_ACCMODE != libc::O_RDONLY {
             return Err(Error::new(Kind::NotPermitted, "the mount is read-only"));
         }
-        let (now, is_limited) = (inode.current(), self.quota.volume_with_io_limits(inode).is_some());
+        let now = inode.current();
+        let is_limited = self.quota.volume_with_io_limits(inode).is_some();
         let file = match self.modes.of(inode.id) {
             Some(Some(OpenBacking { file: Some(file), .. })) if !is_intact(&file) => {
                 self.meta.expire_stale_inode(inode);
@@ -206,7 +207,8 @@ impl Vfs {
     /// Returns whether the user of a read-only file system must go on calling [`Vfs::open`]. After
     /// `false`, nothing is passed through any more.
     pub fn needs_opens(&self) -> bool {
-        let (s, passthrough) = (&self.shared, &self.shared.passthrough);
+        let s = &self.shared;
+        let passthrough = &self.shared.passthrough;
         if s.source.users().may_refuse() {
             return true;
         }

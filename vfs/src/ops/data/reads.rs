@@ -64,7 +64,8 @@ impl Reads {
     ) -> Result<(R::Data, RequestGuards)> {
         let active = inode.active();
         for _ in 0..CHANGES_MAX {
-            let (old, was_read) = (inode.current(), inode.was_read());
+            let old = inode.current();
+            let was_read = inode.was_read();
             let lost = match self.read_leased(call, inode, fh, range.clone(), for_cache).await {
                 Ok(read) if inode.note_read_of(&old) => return Ok(read),
                 Err(e) if !is_gone(&e) || self.files.has_writer(inode.id) => return Err(e),
@@ -293,7 +294,8 @@ impl FsCore {
         wanted: Range<u64>,
         for_cache: bool,
     ) -> Answer<R::Data> {
-        let (now, mut plan) = (inode.current(), None);
+        let now = inode.current();
+        let mut plan = None;
         let range = wanted.start..wanted.end.min(now.attr.size);
         if !range.is_empty() && (range == wanted || inode.active().shrink.lock().is_none()) {
             match self.reads.try_read(call, &inode, range.clone()) {

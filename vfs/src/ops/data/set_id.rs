@@ -64,7 +64,8 @@ impl FileIo {
     }
 
     async fn set_mode(&self, inode: &Arc<Inode>, mode: u32, guards: &RequestGuards) -> Result<()> {
-        let (change, pending) = (Change { mode: Some(mode), ..Change::default() }, inode.begin_change());
+        let change = Change { mode: Some(mode), ..Change::default() };
+        let pending = inode.begin_change();
         let node = match self.files.direct(inode) {
             Some(file) => guards.while_valid(file.set_attr(&change)).await?,
             None => guards.while_valid(self.writes.tree()?.set_attr(&inode.locator(), &change)).await?,

@@ -69,7 +69,8 @@ impl Versions {
         wanted: Range<u64>,
         mut plan: Option<ReadPlan>,
     ) -> Result<R::Data> {
-        let (active, mut _guards) = (inode.active(), None);
+        let active = inode.active();
+        let mut _guards = None;
         for attempt in 0..CHANGES_MAX {
             let old = inode.current();
             let range = wanted.start..wanted.end.min(old.attr.size);
@@ -164,11 +165,13 @@ impl Versions {
     }
 
     async fn look_for_growth(&self, inode: &Arc<Inode>, stamp: Stamp) -> Result<()> {
-        let (mut old, is_strict) = (inode.current(), self.meta.leasing.strict.is_some());
+        let mut old = inode.current();
+        let is_strict = self.meta.leasing.strict.is_some();
         // A recall finds only the inode that has the name.
         let nameless = if is_strict { stamp.expired() } else { stamp };
         let patience = if is_strict { Duration::MAX } else { STAT_TIMEOUT };
-        let (mut attr, mut is_current) = (old.attr.clone(), false);
+        let mut attr = old.attr.clone();
+        let mut is_current = false;
         for _ in 0..CHANGES_MAX {
             let Ok(found) = timeout(patience, self.source.getattr(&old.locator)).await else { break };
             let found = match unless_gone(found)?.filter(|new| self.is_same_file(&old, new)) {
@@ -248,7 +251,8 @@ impl Versions {
     /// # Errors
     /// Returns [`Kind::Stale`] if `new` is gone too, or the origin's error.
     async fn advance(&self, inode: &Inode, (new, is_copy): (&Node, bool), stamp: Stamp) -> Result<bool> {
-        let (old, active) = (inode.current(), inode.active());
+        let old = inode.current();
+        let active = inode.active();
         let is_same = self.is_same_file(&old, new);
         let is_nas_file = is_same && old.attr.fileid != 0;
         let is_unwritten = (old.attr.size, old.attr.mtime) == (new.attr.size, new.attr.mtime);
@@ -262,7 +266,8 @@ impl Versions {
         let has_grown = new.attr.size > old.attr.size;
         let sample = if is_untouched || has_grown && active.served.lock().is_log { SAMPLE } else { usize::MAX };
         let all = inode.witnesses(self.source.file(inode));
-        let (count, may_match) = (all.len(), is_same && new.attr.size >= old.attr.size);
+        let count = all.len();
+        let may_match = is_same && new.attr.size >= old.attr.size;
         let chosen = all.into_iter().enumerate().filter(|(n, _)| n % count.div_ceil(sample) == 0 || n + 1 == count);
         let checks = Vec::from_iter(chosen.map(|(n, (range, witness))| async move {
             Ok::<_, efc_common::Error>(match self.served_hash(inode, &range, witness).await? {
@@ -303,7 +308,8 @@ impl Versions {
 
     /// Reads a range of `new`. A NAS returns what the file holds by now.
     async fn fetch(&self, inode: &Inode, new: &Node, range: Range<u64>) -> Result<Bytes> {
-        let (Node { locator, version, attr }, length) = (new.clone(), range.end - range.start);
+        let Node { locator, version, attr } = new.clone();
+        let length = range.end - range.start;
         let reader = self.source.users().reader(&attr, Some(inode));
         if let Some(nas) = &self.nas {
             let data = reader.run(async { self.meta.open_node(nas, new).await?.read(range).await }).await?;

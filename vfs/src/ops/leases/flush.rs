@@ -86,7 +86,8 @@ impl FsCore {
         let guarded = Vec::from_iter(dirty.into_iter().filter_map(guard));
         let separate = Vec::from_iter(guarded.iter().map(|(_, file, _)| file.clone()));
         let flushes = guarded.into_iter().map(|(guard, file, size)| async move {
-            let (scope, class) = (Scope::File(dir.clone(), file.clone()), Class::of_file(size));
+            let scope = Scope::File(dir.clone(), file.clone());
+            let class = Class::of_file(size);
             let may_overtake = class == Class::Marker && !order_names(leasing, dir).is_empty();
             let is_kept = (class == Class::Large || may_overtake || self.recalls.is_unfinished(leasing, &scope))
                 && leasing.leases.split(&scope).await;
@@ -117,7 +118,8 @@ impl FsCore {
 
     /// Flushes a file in the background. Returns false if that is slow.
     async fn flush_briefly(self: &Arc<Self>, file: Scope, guard: LeaseGuard) -> bool {
-        let (shared, (running, ended)) = (self.clone(), oneshot::channel::<()>());
+        let shared = self.clone();
+        let (running, ended) = oneshot::channel::<()>();
         self.tasks.spawn(async move {
             if let Some(leasing) = &shared.leasing.strict {
                 shared.recalls.flush(leasing, &file, &[]).await;
@@ -195,7 +197,8 @@ impl Recalls {
     /// Flushes all changes in `scope`, except those to the files `apart`.
     async fn flush(&self, leasing: &LeaseContext, scope: &Scope, apart: &[FileKey]) {
         let is_apart = |inode: &Inode| matches!(leasing.target(&self.namespace, inode), Ok(LeaseTarget::InDir(_, file)) if apart.contains(&file));
-        let (begun, mut changed) = (Instant::now(), false);
+        let begun = Instant::now();
+        let mut changed = false;
         for (inode, file) in self.files.writers() {
             if !self.is_in(leasing, &inode, scope) || is_apart(&inode) {
                 continue;

@@ -100,12 +100,15 @@ impl LeaseContext {
         origin: &Origin,
         others: RenameChannel,
     ) -> LeaseContext {
-        let (source, paths, timeout) = (data.id(), data.path_locators(), config.read_timeout);
+        let source = data.id();
+        let paths = data.path_locators();
+        let timeout = config.read_timeout;
         let bucket = Some(origin.spec.bucket.clone()).filter(|bucket| !bucket.is_empty());
         let links = SourceId::of(&[b"links", &source.0]);
         let opens = config.open_lease_space(origin, source);
         let nodes = Mutex::new(KeyIndex { by_key: HashMap::new(), sweep_at: KEYS_MIN });
-        let (started, has_objects) = (Instant::now(), origin.objects.is_some());
+        let started = Instant::now();
+        let has_objects = origin.objects.is_some();
         LeaseContext { leases, source, links, opens, bucket, paths, has_objects, timeout, others, started, nodes }
     }
 
@@ -190,7 +193,8 @@ impl LeaseContext {
         };
         let mut wants = Vec::from_iter(dir.clone().into_iter().chain(own).map(LeaseSpec::change));
         if let Some((dir, name)) = dir.zip(path.last()) {
-            let (opens, name) = (dir.in_source(Config::open_leases_of(self.source)), FileKey::new(name.clone())?);
+            let opens = dir.in_source(Config::open_leases_of(self.source));
+            let name = FileKey::new(name.clone())?;
             wants.extend([dir, opens].map(|key| LeaseSpec::change_file(key, name.clone())));
         }
         Ok(wants)

@@ -102,7 +102,8 @@ impl LeasedCache for Weak<FsCore> {
         shared.tasks.spawn(async move { leasing.hold_open_leases(None).await });
         if shared.leasing.strict.is_some() {
             // Until it has these, they can cache what lacks the dirty files.
-            let (needs, leasing) = (shared.recovery.unflushed_leases(), shared.leasing.clone());
+            let needs = shared.recovery.unflushed_leases();
+            let leasing = shared.leasing.clone();
             shared.recalls.invalidate_everything().await;
             shared.tasks.spawn(async move {
                 let Some(leasing) = &leasing.strict else { return };
@@ -271,7 +272,8 @@ impl Recalls {
     pub(crate) async fn preserve_open_files(&self, leasing: &LeaseContext, scope: &Scope) {
         let Ok(tree) = self.writes.tree() else { return };
         leasing.finish_following().await;
-        let (key, mut open) = (leasing.regular_key(scope.dir()), Vec::new());
+        let key = leasing.regular_key(scope.dir());
+        let mut open = Vec::new();
         let name = if let Scope::File(_, file) = scope { Some(file.as_bytes()) } else { None };
         for dir in leasing.nodes(&self.namespace, &key) {
             match name {

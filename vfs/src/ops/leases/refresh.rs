@@ -66,7 +66,8 @@ impl Recalls {
     /// Marks the listings of `path`, its parent and all directories below `path` as stale. Returns
     /// the affected inodes.
     fn mark_listings_stale(&self, path: &[u8]) -> Result<Vec<Arc<Inode>>> {
-        let (namespace, meta) = (&self.namespace, &self.meta);
+        let namespace = &self.namespace;
+        let meta = &self.meta;
         let names = || path.split(|b| *b == b'/').filter(|n| !n.is_empty());
         if names().any(|name| matches!(name, b"." | b"..")) {
             return Err(Error::new(Kind::Invalid, "the path to refresh must not contain `.` or `..`"));
@@ -101,7 +102,8 @@ impl Recalls {
 
     async fn invalidate_inodes(&self, nodes: Vec<Arc<Inode>>) -> Result<usize> {
         // The names share one buffer. Separate ones would leave a hole beside each inode's memory.
-        let (mut names, mut text) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut text = Vec::new();
         for node in &nodes {
             let absent = node.dir.iter().flat_map(|dir| dir.absent()).map(|name| (node.id, name));
             for (parent, name) in node.dentries().into_iter().map(|d| (d.parent.id, d.name)).chain(absent) {

@@ -90,7 +90,8 @@ impl Recalls {
         if self.follow_files(leasing, renamed).await || is_object || self.leasing.strict.is_none() {
             return;
         }
-        let (via, to) = (&renamed.from, &renamed.to);
+        let via = &renamed.from;
+        let to = &renamed.to;
         if self.source.shared_listing() {
             leasing.others.directory_moved.lock().raise();
         }
@@ -116,7 +117,8 @@ impl Recalls {
         self.leasing.hold_open_leases_below(to);
         if let Some(above) = self.path_of(&renamed.dir) {
             let path = above.join(OsStr::from_bytes(&renamed.name));
-            let (namespace, renamed) = (self.namespace.clone(), renamed.clone());
+            let namespace = self.namespace.clone();
+            let renamed = renamed.clone();
             let rename = move || {
                 if let (Some(old), Some(parent)) = (moved.dentry(), namespace.dir_at(&renamed.dir)) {
                     namespace.renamed((&old.parent, &old.name), (&parent, &renamed.name), renamed.to);

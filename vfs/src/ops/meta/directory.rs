@@ -153,7 +153,8 @@ impl Directories {
 
     /// Looks up a name in the overlay, falling back to `listing`.
     pub(crate) fn find_in(&self, dir: &Inode, name: &[u8], listing: &Listing) -> LookupResult {
-        let (stamp, listed) = (listing.stamp(), listing.find(name).map(|e| e.node));
+        let stamp = listing.stamp();
+        let listed = listing.find(name).map(|e| e.node);
         let node = match self.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.asked)) {
             Some(ours) => ours.map(|ours| self.owner_of_name(ours, listed, stamp.asked)),
             None => listed,
@@ -405,7 +406,8 @@ impl Directories {
     async fn list_for_lookups(&self, dir: &Inode, freshness: Freshness) -> bool {
         let is_nfs = !self.source.shared_listing() && !self.source.path_locators();
         let Some(state) = dir.dir.as_ref().filter(|_| is_nfs && self.cached(dir).is_none()) else { return false };
-        let (locator, lookups) = (dir.locator(), state.count_lookup());
+        let locator = dir.locator();
+        let lookups = state.count_lookup();
         if self.adopt_guess(dir, &locator).is_some() {
             return true;
         }

@@ -113,7 +113,8 @@ impl Metadata {
         };
         let fresh = |freshness: Freshness| !freshness.ttl.is_zero() && inode.is_fresh();
         for _ in 0..ATTEMPTS {
-            let (target, place) = (leasing.target(&self.namespace, inode)?, leasing.scope_of_lost(inode));
+            let target = leasing.target(&self.namespace, inode)?;
+            let place = leasing.scope_of_lost(inode);
             let guards = match target.spec(mode) {
                 Some(want) => self.leasing.wait_with_open_lease(leasing, want, more(leasing)).await?,
                 None if target == LeaseTarget::Lost => RequestGuards::bypassing(),

@@ -137,7 +137,8 @@ pub(crate) struct ListAhead {
 
 impl ListAhead {
     pub(crate) fn new(source: Arc<DataSource>, leasing: Arc<Leasing>, cache: Arc<ListingCache>, is_on: bool) -> Self {
-        let ((cursors, claimed, subtrees), floor) = (Default::default(), Some(Instant::now()).into());
+        let (cursors, claimed, subtrees) = Default::default();
+        let floor = Some(Instant::now()).into();
         let walks =
             Walks { credit: CREDIT_FIRST, typical: PAGE, cursors, triggers: 0, running: 0, claimed, subtrees, floor };
         ListAhead { source, leasing, cache, is_enabled: is_on, walks: walks.into(), released: Notify::new() }
@@ -216,8 +217,10 @@ impl ListAhead {
 
     /// Starts as many guesses as the credit allows.
     fn advance(self: &Arc<Self>) {
-        let (mut walks, by_name) = (self.walks.lock(), self.leasing.namespace.follows());
-        let (has_room, floor) = (self.cache.free_bytes() >= FREE_BYTES_MIN, walks.floor);
+        let mut walks = self.walks.lock();
+        let by_name = self.leasing.namespace.follows();
+        let has_room = self.cache.free_bytes() >= FREE_BYTES_MIN;
+        let floor = walks.floor;
         let running_max = (self.cache.capacity() / ENTRY_BYTES / walks.typical as u64).clamp(1, CONCURRENT_GUESSES);
         while has_room && walks.running < running_max && walks.credit >= walks.typical {
             let Some((rank, mut cursor)) = walks.cursors.pop_first() else { break };
@@ -227,7 +230,8 @@ impl ListAhead {
                     && self.current(&listing.get(index).node.locator, floor).is_none()
             };
             let mut missing = listing.after(cursor.position, by_name).filter(|(_, index)| is_missing(*index));
-            let (me, paid) = (self.clone(), walks.typical);
+            let me = self.clone();
+            let paid = walks.typical;
             // A strict mount needs a directory's lease before it asks, so it must know the names.
             let may_flatten = cursor.subtree == Subtree::Untried && self.leasing.strict.is_none();
             let Some((position, index)) = missing.next() else { continue };
@@ -272,7 +276,8 @@ impl ListAhead {
 
     /// Lists what one request yields below the directory of `cursor`, and returns the cost.
     async fn list_subtree(&self, rank: Rank, cursor: Cursor) -> i64 {
-        let (freshness, floor) = (self.leasing.ttl_only().freshness, self.walks.lock().floor);
+        let freshness = self.leasing.ttl_only().freshness;
+        let floor = self.walks.lock().floor;
         let listed = self.source.list_ahead(&cursor.dir, freshness, floor.age(), Wanted::Subtree).await;
         let entries: usize = listed.iter().map(|(_, listing)| listing.count()).sum();
         let subtree = if listed.is_empty() { Subtree::Useless } else { Subtree::Listed };

@@ -104,7 +104,8 @@ impl Metadata {
             return Vec::new();
         }
         let Some(overlay) = &self.writes.overlay else { return Vec::new() };
-        let (locator, stamp) = (dir.locator(), listing.stamp());
+        let locator = dir.locator();
+        let stamp = listing.stamp();
         let is_missing = |e: &Entry| {
             overlay.find_overlay(&locator, &e.name, stamp.asked).is_none()
                 && overlay.complete_now(&e.node, stamp).is_none()

@@ -154,7 +154,8 @@ impl Metadata {
             entry.attr_ttl = Duration::ZERO;
         }
         if dir.dir.as_ref().is_some_and(|state| state.outdates(stamp)) {
-            (entry.entry_ttl, entry.attr_ttl) = (Duration::ZERO, Duration::ZERO);
+            entry.entry_ttl = Duration::ZERO;
+            entry.attr_ttl = Duration::ZERO;
         }
         (inode, entry)
     }
@@ -277,7 +278,8 @@ impl Metadata {
                 let stamp = found.stamp.of(&dir.current().attr);
                 // A successor could not take the absence back when it moves to a newer snapshot.
                 let kernels = if self.source.is_index() { Duration::ZERO } else { self.name_ttl(dir, stamp) };
-                let (asked, ours) = (stamp.asked, stamp.ttl());
+                let asked = stamp.asked;
+                let ours = stamp.ttl();
                 let names = dir.dir.as_ref().filter(|_| !guards.is_uncached() && !self.is_close_to_open);
                 let entry_ttl = names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, ours, kernels));
                 if !entry_ttl.is_zero() {
@@ -446,7 +448,8 @@ impl Metadata {
     }
 
     async fn refresh_once(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<Update> {
-        let (stamp, leased) = (freshness.stamp(), inode.dentry());
+        let stamp = freshness.stamp();
+        let leased = inode.dentry();
         let placed =
             if self.leasing.needs_name_check(inode) { self.verify_name(inode, freshness).await? } else { None };
         let open = self.files.any(inode.id);
@@ -558,7 +561,8 @@ impl Metadata {
             self.refresh(inode, freshness).await?;
             return Ok(true);
         }
-        let (stamp, leased) = (freshness.stamp(), inode.dentry());
+        let stamp = freshness.stamp();
+        let leased = inode.dentry();
         let Some(node) = self.verify_name(inode, freshness).await? else { return Ok(false) };
         if self.namespace.refresh(inode, &node, self.unless_moved(inode, leased, stamp)) == Update::NewVersion {
             self.kernel.mark_pages_stale(inode);

@@ -54,7 +54,8 @@ impl Metadata {
         let to_peek = || place().and_then(|at| self.to_peek(&at.parent, &at.name));
         let (Some(file), stamp) = (to_peek(), Freshness::NONE.stamp()) else { return Ok(None) };
         let Some(attr) = self.peek(&file).await.filter(|_| to_peek() == Some(file)) else { return Ok(None) };
-        let (now, node) = (inode.current(), Node { locator: inode.locator(), version: PEEKED.into(), attr });
+        let now = inode.current();
+        let node = Node { locator: inode.locator(), version: PEEKED.into(), attr };
         if !inode.can_follow(&now, &node) {
             return if now.version == PEEKED { gone() } else { Ok(None) };
         }
@@ -94,7 +95,8 @@ impl Metadata {
     /// withdraws the announcement.
     pub(crate) async fn guard_listing(&self, dir: &Inode) -> Result<RequestGuards> {
         let names = self.guard_names(dir).await?;
-        let (files, stamp) = (self.unconfirmed(dir), names.freshness.stamp());
+        let files = self.unconfirmed(dir);
+        let stamp = names.freshness.stamp();
         let Some(leasing) = self.leasing.strict.as_ref().filter(|_| !files.is_empty()) else { return Ok(names) };
         drop(names);
         let ask = async |file: LeaseSpec| match leasing.leases.peek(&file.scope).await {

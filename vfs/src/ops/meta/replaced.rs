@@ -33,7 +33,8 @@ use std::sync::atomic::Ordering::Relaxed;
 /// of zero is unknown.
 pub(crate) fn is_other_file(inode: &Inode, node: &Node) -> bool {
     let now = inode.current();
-    let (ours, theirs) = (now.attr.fileid, node.attr.fileid);
+    let ours = now.attr.fileid;
+    let theirs = node.attr.fileid;
     // Another program that stores the same content again drops the id, which changes nothing.
     let is_stored_again = now.version == node.version && theirs == implied_id(&node.version);
     !inode.can_follow(&now, node) || ours != 0 && theirs != 0 && ours != theirs && !is_stored_again
@@ -116,7 +117,8 @@ impl Metadata {
         let is_in_doubt = self.leasing.opens_only.is_some() && inode.was_read() && !inode.is_name_verified();
         if let Some(at) = inode.dentry().filter(|_| is_in_doubt) {
             // The inode must not follow its key here, because the kernel still trusts the old size.
-            let (node, by_key) = (self.find_newer(&at).await?, self.writes.quirks.identifies_by_key);
+            let node = self.find_newer(&at).await?;
+            let by_key = self.writes.quirks.identifies_by_key;
             if !self.namespace.is_same_file(inode, &node) || by_key && node.version != inode.current().version {
                 return gone();
             }

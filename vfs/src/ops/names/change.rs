@@ -300,7 +300,8 @@ impl Edits {
         self.quota.check_same_volume(inode, &at.dir)?;
         let guards = self.meta.acquire(std::slice::from_ref(inode), &needs).await?;
         let change = inode.begin_change();
-        let (file, dir) = (inode.locator(), at.dir.locator());
+        let file = inode.locator();
+        let dir = at.dir.locator();
         self.directories.will_change(&at.dir, Some(&at.name));
         let linked = guards.while_valid(request.begin(&self.handover, None)?.link(&file, &dir, &at.name)).await;
         self.dir_changed(&at.dir, &linked, &guards);
@@ -430,7 +431,8 @@ impl Edits {
             self.check_sticky(&to, &guards).await?;
             self.check_rename_kinds((&from, &to), mode, (&guards, has_parents)).await?;
         }
-        let (from_dir, to_dir) = (from.dir.locator(), to.dir.locator());
+        let from_dir = from.dir.locator();
+        let to_dir = to.dir.locator();
         let no_opens = self.hold_up_opens(&to, &guards).await?;
         let target = self.namespace.child(&to.dir, &to.name);
         if let Some(t) = target.as_ref().filter(|_| mode == RenameMode::Replace) {
@@ -469,7 +471,9 @@ impl Edits {
                 self.meta.renamed((&from.dir, &from.name), (&to.dir, &to.name), node);
             }
         };
-        let (is_dir, is_in_doubt, replaces) = (moved.is_some(), request.is_in_doubt(), self.replaced_at(&to));
+        let is_dir = moved.is_some();
+        let is_in_doubt = request.is_in_doubt();
+        let replaces = self.replaced_at(&to);
         let (old, new, shown) = ((&from_dir, &from.name[..]), (&to_dir, &to.name[..]), Notify::new());
         let rename = Rename { from: old, to: new, mode, is_dir, is_in_doubt, replaces, shown: Some(&shown) };
         let active = self.namespace.child(&from.dir, &from.name).map(|inode| inode.active());
@@ -563,7 +567,8 @@ impl Edits {
 
 /// Returns whether the previous mount process could have created `node` for the request `new`.
 fn matches_new_file(node: &Node, new: &NewNode) -> bool {
-    let (attr, mode) = (&node.attr, node.attr.mode.map(|mode| mode & 0o777));
+    let attr = &node.attr;
+    let mode = node.attr.mode.map(|mode| mode & 0o777);
     attr.kind == FileKind::File && attr.size == 0 && attr.uid == Some(new.uid) && mode == Some(new.mode & 0o777)
 }
 

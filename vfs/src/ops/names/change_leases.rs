@@ -131,7 +131,8 @@ impl Edits {
             let may_be_here =
                 Some(twin.locator()) == known || twin.last_dentry().is_some_and(|last| last.is(&at.dir, &at.name));
             if may_be_here && self.files.hidden_names(twin.id) == 0 {
-                let (tree, dir) = (self.writes.tree()?, at.dir.locator());
+                let tree = self.writes.tree()?;
+                let dir = at.dir.locator();
                 self.source.users().housekeeper().run(self.silly.keep(tree, guards, &twin, &dir)).await?;
             }
         }

@@ -138,8 +138,10 @@ impl Deferrals {
         mode: RenameMode,
         may_defer: bool,
     ) -> Result<Option<Node>> {
-        let (from, to) = (self.known(from), self.known(to));
-        let (moved, target) = (from.holder.clone(), to.holder.clone());
+        let from = self.known(from);
+        let to = self.known(to);
+        let moved = from.holder.clone();
+        let target = to.holder.clone();
         if let Some(node) = self.offer(Proposal::Rename { from, to, mode }, may_defer).await? {
             return Ok(Some(node));
         }

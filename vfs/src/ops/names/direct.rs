@@ -37,7 +37,8 @@ impl Warden for Vfs {
     }
 
     async fn admit(&self, change: &EntryChange, work: BoxFuture<'_, Result<()>>) -> Result<()> {
-        let (s, EntryChange { path, dir, old, usage }) = (&self.shared, change);
+        let s = &self.shared;
+        let EntryChange { path, dir, old, usage } = change;
         if *usage == Some(Amount::ZERO) && old.as_ref().is_some_and(|old| old.attr.kind == FileKind::Directory) {
             s.quota.check_no_volume_at(path)?;
         }

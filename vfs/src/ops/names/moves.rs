@@ -106,7 +106,8 @@ impl Edits {
             leasing.others.directory_moved.lock().raise();
             self.leasing.hold_open_leases_below(&to);
         }
-        let (source, by) = (self.source.id(), leasing.others.me);
+        let source = self.source.id();
+        let by = leasing.others.me;
         let renamed = Renamed { source, by, from, to, dir: dir.locator(), name: name.clone() };
         let hints = [Hint { renamed: Some(renamed), ..Hint::default() }];
         let sent = tokio::time::timeout(ANNOUNCE_TIMEOUT, leasing.others.master.hint(&hints)).await;

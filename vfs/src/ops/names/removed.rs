@@ -160,7 +160,8 @@ impl SillyDirs {
     }
 
     async fn ensure_area(&self, tree: &DynTree) -> Result<Bytes> {
-        let (root, name) = (self.namespace.root().locator(), self.area_name());
+        let root = self.namespace.root().locator();
+        let name = self.area_name();
         let area = self.check_area(ensure_directory(tree, &self.source, &root, &name).await?);
         if area.is_err() {
             // The server may have given our new directory to an anonymous user.
@@ -468,7 +469,8 @@ impl SillyDirs {
         if !others.is_empty() {
             touch(tree, &all).await?;
         }
-        let (mut dead, now) = (Vec::new(), Instant::now());
+        let mut dead = Vec::new();
+        let now = Instant::now();
         {
             let mut known = area.others.lock();
             let before = std::mem::take(&mut *known);

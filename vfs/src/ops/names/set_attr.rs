@@ -25,12 +25,14 @@ impl Edits {
         fh: Option<u64>,
         request: TrackedRequest,
     ) -> Result<(AttrOut, RequestGuards)> {
-        let (asked, change) = (change, self.without_setid_removal(inode, change));
+        let asked = change;
+        let change = self.without_setid_removal(inode, change);
         if change == Change::default() {
             return self.meta.getattr(inode).await;
         }
         self.ensure_root(inode).await?;
-        let (active, waits) = (inode.active(), usize::from(change.size.is_some()));
+        let active = inode.active();
+        let waits = usize::from(change.size.is_some());
         active.waiting_resizes.fetch_add(waits, SeqCst);
         self.kernel.page_activity.notify_waiters();
         let guards = self.meta.guard_change(inode).await;

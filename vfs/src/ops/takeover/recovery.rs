@@ -171,7 +171,8 @@ impl Recovery {
     /// Removes an inode after [`PROBE_DELAY`], if the kernel does not hold it then and it still has
     /// that many `lookups`.
     fn probe_later(self: &Arc<Self>, id: u64, lookups: u64) {
-        let (core, asked) = (Arc::downgrade(self), Instant::now());
+        let core = Arc::downgrade(self);
+        let asked = Instant::now();
         self.left.probes.lock().insert(id, asked);
         self.runtime.spawn(async move {
             tokio::time::sleep(PROBE_DELAY).await;
@@ -273,7 +274,8 @@ impl Recovery {
         let last = by_node.values().flatten().map(|h| h.fh).max().unwrap_or(0);
         self.files.next_handle.fetch_max(last + 1, Relaxed);
         let opened: Vec<_> = by_node.into_iter().map(|(node, handles)| (node, handles, files.remove(&node))).collect();
-        let (count, mut lost) = (opened.len(), 0);
+        let count = opened.len();
+        let mut lost = 0;
         let opened = stream::iter(opened).map(|(node, handles, fd)| async move {
             let inode = self.namespace.get(node)?;
             let write = handles.iter().any(|h| h.flags & libc::O_ACCMODE != libc::O_RDONLY);

@@ -21,7 +21,8 @@ use xxhash_rust::xxh3::Xxh3;
 impl FileInner {
     /// Returns the range that was added to the base, if no other content has changed.
     pub(super) fn added(&self) -> Option<Range<u64>> {
-        let (kept, size) = (self.extents.base_len(), self.extents.size());
+        let kept = self.extents.base_len();
+        let size = self.extents.size();
         (self.data_dirty && self.copied.is_none() && self.extents.is_base(&(0..kept))).then_some(kept..size)
     }
 }

@@ -197,7 +197,8 @@ impl ObjectHandle {
             inner.locator = self.core.store.objects.child(&inner.dir, &name, false)?;
             let theirs = absent_is_none(self.core.entries.head(&before.0).await)?;
             inner.build_on(theirs.as_ref());
-            (inner.data_dirty, inner.is_saving_copy) = (true, true);
+            inner.data_dirty = true;
+            inner.is_saving_copy = true;
             Ok((self.core.store_at(inner, &Condition::Absent).await?, theirs))
         };
         let stored = stored.await;
@@ -226,11 +227,13 @@ impl ObjectHandle {
 
     /// Saves the object that has the file's key as `name`, and stores the file in its place.
     async fn displace(&self, inner: &mut FileInner, name: &Bytes) -> Result<()> {
-        let (core, objects) = (&self.core, &self.core.store.objects);
+        let core = &self.core;
+        let objects = &self.core.store.objects;
         let theirs = absent_is_none(core.entries.head(&inner.locator).await)?;
         let saved = inner.stream.as_ref().and_then(|stream| stream.displaced.clone());
         if let Some((node, metadata)) = theirs.as_ref().filter(|(node, _)| saved.as_ref() != Some(&node.version)) {
-            let (from, to) = ((&node.locator, &node.version), objects.child(&inner.dir, name, false)?);
+            let from = (&node.locator, &node.version);
+            let to = objects.child(&inner.dir, name, false)?;
             let copy = objects.copy(from, &to, None, &Condition::Absent).await.map_err(gone_is_conflict)?;
             inner.stream.iter_mut().for_each(|stream| stream.displaced = Some(node.version.clone()));
             core.entries.names.set_present(&inner.dir, name, meta::apply(copy, metadata));
@@ -358,7 +361,8 @@ impl Core {
     }
 
     async fn upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
-        let (mut condition, mut may_repeat) = (condition.clone(), true);
+        let mut condition = condition.clone();
+        let mut may_repeat = true;
         let is_all_new = !inner.extents.needs_base();
         let (mut given, node) = loop {
             let mut failed = None;
@@ -423,7 +427,8 @@ impl Core {
     /// returns the object's metadata, unless the file has changed since.
     pub(super) async fn find_completion(&self, inner: &mut FileInner) -> Result<Option<(Node, Option<Metadata>)>> {
         let Some(stream) = &mut inner.stream else { return Ok(None) };
-        let (size, mark) = (inner.extents.size(), Vec::from_iter(stream.metadata.other.get(MARK).cloned()));
+        let size = inner.extents.size();
+        let mark = Vec::from_iter(stream.metadata.other.get(MARK).cloned());
         let Some((node, _)) = self.store.objects.made_by(&inner.locator, &mark).await? else {
             stream.may_be_complete = false;
             return Ok(None);
@@ -436,7 +441,8 @@ impl Core {
 
     /// Makes `node`, which the file's upload has made, its base. Returns the upload's metadata.
     fn end_upload(&self, inner: &mut FileInner, node: &Node) -> Metadata {
-        (inner.base, inner.copied) = (Some(Base::of(node)), None);
+        inner.base = Some(Base::of(node));
+        inner.copied = None;
         inner.extents.find_released_in_base();
         let stream = inner.stream.take().inspect(|stream| self.ledger.forget(&stream.upload));
         stream.map(|stream| stream.metadata.clone()).unwrap_or_default()
@@ -447,14 +453,16 @@ impl Core {
         let limits = self.store.limits().await?;
         let size = inner.extents.size();
         let layout = inner.stream.as_ref().ok_or_else(parts_lost)?.layout;
-        let (mut sending, mut others) = (Vec::new(), Vec::new());
+        let mut sending = Vec::new();
+        let mut others = Vec::new();
         for (number, range) in layout.parts(size) {
             match self.send_part(inner, number, range.clone()).await {
                 true => sending.push(number),
                 false => others.push((number, range)),
             }
         }
-        let (shared, stream) = (&*inner, inner.stream.as_ref().ok_or_else(parts_lost)?);
+        let shared = &*inner;
+        let stream = inner.stream.as_ref().ok_or_else(parts_lost)?;
         let zeros = self.store.upload_zero_object(&shared.extents, &others).await?;
         let sent = others.into_iter().map(|(number, range)| {
             let compose = limits.compose && (range.end - range.start >= limits.part_bytes_min);
@@ -469,7 +477,8 @@ impl Core {
         for number in sending {
             stream.wait_for(number).await?;
         }
-        let (id, done) = (stream.upload.id.clone(), stream.receipts());
+        let id = stream.upload.id.clone();
+        let done = stream.receipts();
         if !done.iter().map(|part| part.number).eq(layout.parts(size).map(|(number, _)| number)) {
             return Err(Error::new(Kind::Cancelled, "an upload lacks parts"));
         }

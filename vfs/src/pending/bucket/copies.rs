@@ -68,7 +68,9 @@ impl ObjectHandle {
         self.core.abort_upload(&mut inner).await;
         let condition = inner.base.as_ref().map_or(inner.condition.clone(), |b| Condition::Version(b.version.clone()));
         if !self.core.writeback.writes_back && !source.state.is_shared() {
-            (inner.condition, inner.base, inner.extents) = (condition, Some(base), DirtyExtents::new(size));
+            inner.condition = condition;
+            inner.base = Some(base);
+            inner.extents = DirtyExtents::new(size);
             inner.touch();
             inner.copied = Some(inner.edition);
             return Ok((size, self.state.publish(&self.core, &inner)));
@@ -91,7 +93,8 @@ impl ObjectHandle {
     /// Adds `range` of an object at `offset`, which must be the end. An object's ranges must come
     /// in order, from its start on.
     async fn join(&self, source: Base, range: Range<u64>, offset: u64) -> Result<Option<(u64, Node)>> {
-        let (limits, mut inner) = (self.core.store.limits().await?, self.lock_loaded().await?);
+        let limits = self.core.store.limits().await?;
+        let mut inner = self.lock_loaded().await?;
         let is_end = offset == inner.extents.size() && (offset == 0 || !inner.joined.is_empty());
         if !limits.compose || !is_end || inner.base.is_some() || range.is_empty() {
             return Ok(None);
@@ -103,9 +106,11 @@ impl ObjectHandle {
             _ if range.start > 0 || is_full => return Ok(None),
             _ => inner.joined.push((source, range.end)),
         }
-        let (joined, added) = (std::mem::take(&mut inner.joined), range.end - range.start);
+        let joined = std::mem::take(&mut inner.joined);
+        let added = range.end - range.start;
         inner.touch();
-        (inner.joined, inner.extents) = (joined, DirtyExtents::new(offset + added));
+        inner.joined = joined;
+        inner.extents = DirtyExtents::new(offset + added);
         Ok(Some((added, self.state.publish(&self.core, &inner))))
     }
 }
@@ -113,8 +118,10 @@ impl ObjectHandle {
 impl Core {
     /// Makes one attempt to commit a joined file.
     pub(super) async fn store_joined(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
-        let (metadata, objects) = (inner.begin_attempt(), &*self.store.objects);
-        let (locator, joined) = (&inner.locator, &inner.joined);
+        let metadata = inner.begin_attempt();
+        let objects = &*self.store.objects;
+        let locator = &inner.locator;
+        let joined = &inner.joined;
         let copy = |id, number: u32, _| async move {
             let (Base { locator: source, version, .. }, bytes) = &joined[number as usize - 1];
             match objects.part_copy(locator, &id, number, (source, version), 0..*bytes).await {
@@ -125,7 +132,8 @@ impl Core {
             let body: Body = self.store.backend.read(source, version, 0..*bytes).await?.try_collect().await?;
             objects.part(locator, &id, number, body.into()).await
         };
-        let (parts, concurrency) = (Parts::new(joined.len() as u64, 1), CONCURRENT_PARTS);
+        let parts = Parts::new(joined.len() as u64, 1);
+        let concurrency = CONCURRENT_PARTS;
         Ok(Upload { objects, locator, metadata: &metadata, condition, parts, concurrency }.run(copy).await?.0)
     }
 

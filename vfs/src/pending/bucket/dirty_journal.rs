@@ -113,7 +113,8 @@ impl DirtyJournal {
 
     /// Starts tracking an inherited file, whose record is already in the journal.
     pub(super) fn inherit(&self, inner: &FileInner, unclosed: bool) {
-        let (header, mut all) = (state::DirtyFile { unclosed, ..head(inner) }, self.all.lock());
+        let header = state::DirtyFile { unclosed, ..head(inner) };
+        let mut all = self.all.lock();
         all.records.insert(inner.number, JournaledFile { header, extents: inner.extents.clone() });
         if inner.staging.has_file() {
             all.files.insert(inner.number);

@@ -41,7 +41,8 @@ impl Entries {
         (cache, ttl): (Arc<AttributeCache>, Duration),
         space: Arc<StagingSpace>,
     ) -> Entries {
-        let (removals, metadata_cache) = (Removals::new(space), MetadataCache(cache));
+        let removals = Removals::new(space);
+        let metadata_cache = MetadataCache(cache);
         Entries { store, names: ChangedNames::new(ttl), removals, metadata_cache }
     }
 
@@ -232,7 +233,8 @@ impl Entries {
         if !self.names.dirty_files_in(dir).is_empty() {
             return Ok(None);
         }
-        let (mut pages, mut count) = (pages(&self.store.backend, dir), 0);
+        let mut pages = pages(&self.store.backend, dir);
+        let mut count = 0;
         loop {
             let asked = Instant::now();
             let Some(mut page) = absent_is_none(pages.try_next().await)?.flatten() else { return Ok(Some(count)) };

@@ -334,8 +334,13 @@ impl FileInner {
         self.staging.clear();
         self.attempts.clear();
         self.stream = None;
-        (self.copied, self.is_draft, self.joined) = (None, false, Vec::new());
-        (self.metadata, self.loaded, self.data_dirty, self.meta_dirty) = (metadata, true, false, false);
+        self.copied = None;
+        self.is_draft = false;
+        self.joined = Vec::new();
+        self.metadata = metadata;
+        self.loaded = true;
+        self.data_dirty = false;
+        self.meta_dirty = false;
     }
 
     /// Returns what must hold at the store for the changes to apply.
@@ -371,13 +376,17 @@ impl FileInner {
     /// Sets the modification and change times to now.
     fn stamp(&mut self) {
         let time = now();
-        (self.metadata.mtime, self.metadata.ctime, self.changed) = (Some(time), None, Some(time));
+        self.metadata.mtime = Some(time);
+        self.metadata.ctime = None;
+        self.changed = Some(time);
     }
 
     /// Marks the content as changed.
     pub(super) fn touch(&mut self) {
         self.stamp();
-        (self.data_dirty, self.metadata.is_described, self.joined) = (true, false, Vec::new());
+        self.data_dirty = true;
+        self.metadata.is_described = false;
+        self.joined = Vec::new();
         self.edition = edition();
     }
 

@@ -71,7 +71,8 @@ impl<'a> Expiry<'a> {
 
     /// The `Date` header would be cheaper, but it may come from a proxy with yet another clock.
     async fn read_clock(&self) -> Result<Time> {
-        let (objects, locator) = (&self.store.objects, self.store.removable_journal(self.home, TEMPORARY).await?);
+        let objects = &self.store.objects;
+        let locator = self.store.removable_journal(self.home, TEMPORARY).await?;
         objects.put(&locator, Vec::new(), &Metadata::default(), &Condition::Any).await?;
         let found = objects.head(&locator).await;
         check_deleted(objects.delete(&[locator]).await?)?;
@@ -99,7 +100,8 @@ impl ObjectTree {
     /// That round follows the recovery of its own renames, which needs their journals for itself.
     pub(super) async fn recover(&self, tasks: &TaskGroup, has_predecessor: bool) {
         tasks.spawn(self.clone().run_ledger_heartbeat());
-        let (tree, (first_round, first_round_ended)) = (self.clone(), oneshot::channel::<()>());
+        let tree = self.clone();
+        let (first_round, first_round_ended) = oneshot::channel::<()>();
         tasks.spawn(async move {
             if has_predecessor {
                 tree.core.resumed.notified().await;

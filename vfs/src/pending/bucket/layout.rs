@@ -58,8 +58,8 @@ impl PartLayout {
         let count = if self.grows == Some(true) { FIRST_PARTS } else { PARTS_MAX as u32 };
         let first = (1, 0..u64::from(count) * self.part_bytes, self.part_bytes);
         std::iter::successors(Some(first), |(number, bytes, length)| {
-            let (number, length) =
-                (number + ((bytes.end - bytes.start) / length) as u32, PART_BYTES_MAX.min(2 * length));
+            let number = number + ((bytes.end - bytes.start) / length) as u32;
+            let length = PART_BYTES_MAX.min(2 * length);
             (u64::from(number) <= PARTS_MAX)
                 .then(|| (number, bytes.end..bytes.end + u64::from(STEP_PARTS) * length, length))
         })
@@ -94,9 +94,11 @@ impl Store {
     /// Returns whether the parts of an upload may differ in length.
     pub(super) async fn takes_longer_parts(&self) -> Result<bool> {
         let probe = async {
-            let (objects, locator) = (&*self.objects, &self.removable_journal(&self.root, TEMPORARY).await?);
+            let objects = &*self.objects;
+            let locator = &self.removable_journal(&self.root, TEMPORARY).await?;
             let least = self.limits().await?.part_bytes_min;
-            let (metadata, condition) = (&Metadata::default(), &Condition::Any);
+            let metadata = &Metadata::default();
+            let condition = &Condition::Any;
             let send = |id, number: u32, _| async move {
                 let body = Body::from_iter(zeros([least, least + 1, 1][number as usize - 1]));
                 objects.part(locator, &id, number, body.into()).await

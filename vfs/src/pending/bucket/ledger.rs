@@ -221,7 +221,8 @@ impl Ledger {
             }
             other => other?,
         };
-        (written.at, written.tickets) = (Some((locator, version)), tickets);
+        written.at = Some((locator, version));
+        written.tickets = tickets;
         Ok(())
     }
 
@@ -241,7 +242,9 @@ impl Ledger {
     /// probing the store's features. `own` lists all objects below `.efc/`. Returns the number of
     /// those that are too young to tell.
     async fn sweep_probes(&self, own: &[Node], expiry: &Expiry<'_>) -> Result<usize> {
-        let (prefix, mut probes, mut young) = (journals(&self.store.root, TEMPORARY), Vec::new(), 0);
+        let prefix = journals(&self.store.root, TEMPORARY);
+        let mut probes = Vec::new();
+        let mut young = 0;
         for node in own.iter().filter(|node| node.locator.starts_with(&prefix)) {
             match expiry.has_passed(node.attr.mtime).await? {
                 true => probes.push(node.locator.clone()),
@@ -269,7 +272,8 @@ impl Ledger {
 
     /// Returns the entries of all ledgers that nobody has claimed, or `None` if one is changing.
     async fn unclaimed_entries(&self) -> Result<Option<Vec<LedgerEntry>>> {
-        let (store, mut all) = (&self.store, Vec::from_iter(self.open.lock().entries.values().cloned()));
+        let store = &self.store;
+        let mut all = Vec::from_iter(self.open.lock().entries.values().cloned());
         let ours = self.written.lock().await.at.as_ref().map(|(locator, _)| locator.clone());
         let is_other = |node: &Node| {
             node.locator.starts_with(&journals(&store.root, KIND)) && Some(&node.locator) != ours.as_ref()
@@ -337,11 +341,13 @@ impl ObjectTree {
     /// # Errors
     /// Returns the store's error, or [`Kind::Corrupt`] for an invalid ledger.
     pub(super) async fn sweep_uploads(&self, dead_after: Duration) -> Result<usize> {
-        let (store, ledger) = (&*self.core.store, &self.core.ledger);
+        let store = &*self.core.store;
+        let ledger = &self.core.ledger;
         let ours = ledger.written.lock().await.at.as_ref().map(|(locator, _)| locator.clone());
         let own = store.nodes_below(&journals(&store.root, "")).await?;
         let expiry = Expiry::new(store, &store.root, dead_after);
-        let (ledgers, mut left) = (journals(&store.root, KIND), ledger.sweep_probes(&own, &expiry).await?);
+        let ledgers = journals(&store.root, KIND);
+        let mut left = ledger.sweep_probes(&own, &expiry).await?;
         for locator in own.iter().map(|n| &n.locator).filter(|k| k.starts_with(&ledgers) && Some(*k) != ours.as_ref()) {
             left += usize::from(!ledger.sweep(locator, &expiry).await?);
         }

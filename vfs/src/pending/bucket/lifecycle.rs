@@ -51,13 +51,15 @@ pub(crate) fn open(
     let Some(objects) = origin.objects.clone() else {
         return Err(Error::new(Kind::Unsupported, "sources of this kind cannot be written to; mount with -o ro"));
     };
-    let (dir, memory) = (config.staging_dir.clone(), config.shares(origin).staged);
+    let dir = config.staging_dir.clone();
+    let memory = config.shares(origin).staged;
     let space = match before {
         Some((file, state)) => StagingSpace::inherited(dir, memory, config.staging_bytes, file.try_clone()?, state)?,
         None => StagingSpace::new(dir, memory, config.staging_bytes)?,
     };
     let owner = before.map_or_else(rand::random, |(_, state)| state.owner);
-    let (stores, root) = ((objects, origin.backend.clone()), origin.root.locator.clone());
+    let stores = (objects, origin.backend.clone());
+    let root = origin.root.locator.clone();
     let cache = (attributes.clone(), config.consistency.ttl());
     let tree = ObjectTree::new(stores, root, space, cache, tasks, config.writeback, owner);
     tree.core.entries.names.resize(config.shares(origin).names);

@@ -64,7 +64,9 @@ impl MetadataCache {
     /// Caches the reply to a request that was sent at `asked`, unless the entry has been replaced
     /// or invalidated since.
     pub(super) fn insert_fetched(&self, node: &Node, metadata: &Metadata, exists: bool, asked: Instant) {
-        let (stamp, metadata, version) = (Stamp::at(asked, self.0.ttl), metadata.clone(), node.version.clone());
+        let stamp = Stamp::at(asked, self.0.ttl);
+        let metadata = metadata.clone();
+        let version = node.version.clone();
         self.0.insert(&node.locator, CachedMetadata { metadata, exists, stamp, version }, stamp);
     }
 

@@ -152,8 +152,8 @@ impl ObjectTree {
         owner: u64,
     ) -> ObjectTree {
         let store = Arc::new(Store::new(interfaces, root, owner));
-        let (entries, ledger) =
-            (Arc::new(Entries::new(store.clone(), cache, space.clone())), Arc::new(Ledger::new(store.clone())));
+        let entries = Arc::new(Entries::new(store.clone(), cache, space.clone()));
+        let ledger = Arc::new(Ledger::new(store.clone()));
         let core = Core {
             renames: Renames { store: store.clone(), entries: entries.clone(), abandoned: Notify::new() },
             prepared: Arc::new(PreparedCopies::new(store.clone(), ledger.clone(), tasks.clone())),

@@ -69,7 +69,8 @@ impl ChangedNames {
     /// Creates an overlay for listings that are cached for `ttl`.
     pub(super) fn new(ttl: Duration) -> ChangedNames {
         let ttl = ttl + GRACE;
-        let (replaced, capacity) = (Floors::new(ttl, usize::MAX), u64::MAX);
+        let replaced = Floors::new(ttl, usize::MAX);
+        let capacity = u64::MAX;
         let (dirs, crowded, needed, bytes, unreported, changes) = Default::default();
         let state = OverlayState { dirs, replaced, crowded, needed, bytes, capacity, unreported, changes };
         ChangedNames { inner: Mutex::new(state), ttl }
@@ -87,7 +88,8 @@ impl ChangedNames {
 
     /// Keeps all further changes below `prefix` for as long as the result lives.
     pub(super) fn keep(&self, prefix: &Bytes) -> Arc<()> {
-        let (guard, needed) = (Arc::new(()), &mut self.inner.lock().needed);
+        let guard = Arc::new(());
+        let needed = &mut self.inner.lock().needed;
         needed.retain(|(.., guard)| guard.strong_count() > 0);
         needed.push((prefix.clone(), Instant::now(), Arc::downgrade(&guard)));
         guard
@@ -228,12 +230,15 @@ impl ChangedNames {
 impl OverlayState {
     /// Drops the changes that no valid listing lacks, and keeps the others within the capacity.
     fn sweep(&mut self, ttl: Duration) {
-        let (now, mut kept, mut droppable) = (Instant::now(), 0, Vec::new());
+        let now = Instant::now();
+        let mut kept = 0;
+        let mut droppable = Vec::new();
         self.needed.retain(|(.., guard)| guard.strong_count() > 0);
         for (dir, names) in &mut self.dirs {
             let needed = self.needed.iter().find(|(prefix, ..)| dir.starts_with(prefix)).map(|(_, since, _)| *since);
             let floor = self.crowded.get(dir).copied().unwrap_or_default();
-            let (is_settled, mut count) = (floor.age() > GRACE, 0);
+            let is_settled = floor.age() > GRACE;
+            let mut count = 0;
             names.retain(|_, NameChange { state, at }| {
                 let must_stay = matches!(state, NameState::Dirty(_)) || needed.is_some_and(|since| *at >= since);
                 let is_kept = must_stay || now - *at <= ttl && (floor.admits(*at) || !is_settled);
@@ -247,7 +252,8 @@ impl OverlayState {
         if droppable.iter().map(|(_, count)| count * CHANGE_BYTES).sum::<u64>() > self.capacity / 2 {
             droppable.into_iter().for_each(|(dir, _)| self.crowded.entry(dir).or_default().raise());
         }
-        (self.changes, self.bytes) = (0, kept * CHANGE_BYTES);
+        self.changes = 0;
+        self.bytes = kept * CHANGE_BYTES;
         self.dirs.retain(|_, names| !names.is_empty());
         self.crowded.retain(|_, floor| floor.age() <= ttl);
         self.replaced.sweep();
@@ -271,7 +277,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_full_overlay_outdates_the_listings_before_it_drops_their_changes() {
-        let (names, dir) = (ChangedNames::new(Duration::from_secs(3600)), Bytes::from("d/"));
+        let names = ChangedNames::new(Duration::from_secs(3600));
+        let dir = Bytes::from("d/");
         let capacity = 4 * SWEEP_EVERY as u64 * CHANGE_BYTES;
         names.resize(capacity);
         let mut changes = Vec::new();
@@ -285,7 +292,8 @@ mod tests {
         assert!(changes.iter().all(|(name, at)| names.find(&dir, name, *at).is_some() || !floor.admits(*at)));
         assert!(names.floor(&dir).is_none() && names.listing_floor(b"other/").is_none());
         // A listing or a rename that is in flight keeps the changes, even beyond the TTL.
-        let (_kept, begun) = (names.keep(&dir), Instant::now());
+        let _kept = names.keep(&dir);
+        let begun = Instant::now();
         for (name, _) in &changes {
             names.set_removed(&dir, name);
             tokio::time::advance(Duration::from_secs(1)).await;

@@ -81,8 +81,11 @@ impl Core {
         let offers = self.offers.get().filter(|offers| *offers.paused_until.lock() <= Instant::now())?.clone();
         let permit = offers.files.clone().try_acquire_owned().ok()?;
         let data = inner.staging.share().filter(|_| node.attr.size == inner.extents.size())?;
-        let (file, staged) = (FileRef::new(offers.peers.source(), node.clone()), inner.extents.extents().collect());
-        let (space, tasks, secret) = (self.space.clone(), self.writeback.tasks.clone(), inner.secrets[0]);
+        let file = FileRef::new(offers.peers.source(), node.clone());
+        let staged = inner.extents.extents().collect();
+        let space = self.space.clone();
+        let tasks = self.writeback.tasks.clone();
+        let secret = inner.secrets[0];
         let is_large = Class::of_file(file.size) == Class::Large;
         Some(async move {
             let (running, ended) = oneshot::channel::<()>();

@@ -200,8 +200,8 @@ impl Core {
                 other => return other,
             }
         }
-        let (source, target) =
-            (self.store.objects.child(from.0, from.1, false)?, self.store.objects.child(to.0, to.1, false)?);
+        let source = self.store.objects.child(from.0, from.1, false)?;
+        let target = self.store.objects.child(to.0, to.1, false)?;
         if source == target {
             return Ok((self.open_handle(&source).refresh().await?, None));
         }
@@ -237,7 +237,8 @@ impl Core {
         let moving = self.move_file(&moved, &mut inner, &target, condition, is_current, is_in_doubt);
         self.unlink_with(&replaced, &mut old, moving).await?;
         self.mark_removed(&replaced, &mut old);
-        (inner.dir, inner.name) = (to.0.clone(), Bytes::copy_from_slice(to.1));
+        inner.dir = to.0.clone();
+        inner.name = Bytes::copy_from_slice(to.1);
         self.rekey(&source, &moved.state, &mut inner);
         self.entries.names.set_removed(from.0, &Bytes::copy_from_slice(from.1));
         if !inner.is_dirty() {

@@ -41,7 +41,9 @@ pub(super) struct PreparedRename {
 
 impl Drop for PreparedRename {
     fn drop(&mut self) {
-        let (all, target, upload) = (self.all.clone(), self.target.clone(), self.upload.clone());
+        let all = self.all.clone();
+        let target = self.target.clone();
+        let upload = self.upload.clone();
         all.copies.lock().retain(|_, copy| copy.upload.id != upload.id);
         if all.ledger.is_open(&upload) {
             // After a failure, the upload stays in the ledger, and a later mount aborts it.

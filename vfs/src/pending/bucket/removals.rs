@@ -130,7 +130,8 @@ impl Removals {
     fn refused(&self, e: Error) {
         warn!(error = %e, "what was removed cannot be deleted, so it appears again");
         let mut queue = self.queue.lock();
-        (queue.last, queue.refused) = (None, Some(e));
+        queue.last = None;
+        queue.refused = Some(e);
     }
 }
 
@@ -138,7 +139,8 @@ impl Core {
     /// Removes `node`, which a lookup under the directory's lease has just found, in the
     /// background. Returns false if the caller must remove it now.
     pub(super) async fn remove_later(self: &Arc<Self>, dir: &Bytes, name: &Bytes, node: &Node) -> Result<bool> {
-        let (entries, is_dir) = (&self.entries, node.attr.kind == FileKind::Directory);
+        let entries = &self.entries;
+        let is_dir = node.attr.kind == FileKind::Directory;
         let is_in_series = {
             let queue = entries.removals.queue.lock();
             queue.pending.len() < PENDING_MAX && queue.last.is_some_and(|last| last.elapsed() < SERIES_GAP)
@@ -152,7 +154,8 @@ impl Core {
             entries.clear_for_removal(&node.locator).await?;
             entries.names.invalidate_subtree(&node.locator);
         }
-        let (number, locator) = (self.next_number.fetch_add(1, Relaxed), node.locator.clone());
+        let number = self.next_number.fetch_add(1, Relaxed);
+        let locator = node.locator.clone();
         let removal = Removal { number, locator, version: node.version.clone(), since: Instant::now() };
         if let Some(journal) = self.space.journal() {
             journal.record_removal(&removal);
@@ -195,7 +198,8 @@ impl Entries {
     /// # Errors
     /// Fails if the store cannot be reached. The removals then stay pending.
     pub(super) async fn finish_removals(&self) -> Result<()> {
-        let (removals, begun) = (&self.removals, Instant::now());
+        let removals = &self.removals;
+        let begun = Instant::now();
         let Some(last) = removals.queue.lock().pending.values().map(|r| r.number).max() else { return Ok(()) };
         let _only_one = removals.sending.lock().await;
         let abandoned = removals.abandoned.notified();
@@ -274,7 +278,8 @@ impl Entries {
     async fn delete_batch(&self, batch: &[Removal]) -> Result<bool> {
         let checks: Vec<_> = batch.iter().map(|removal| self.current_object(removal)).collect();
         let found: Vec<_> = stream::iter(checks).buffered(CONCURRENT_CHECKS).try_collect().await?;
-        let (mut unchanged, mut is_complete) = (Vec::new(), true);
+        let mut unchanged = Vec::new();
+        let mut is_complete = true;
         for (removal, node) in batch.iter().zip(found).filter_map(|(removal, node)| Some((removal, node?))) {
             if node.version == removal.version {
                 unchanged.push(node);

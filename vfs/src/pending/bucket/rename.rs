@@ -42,8 +42,8 @@ impl Core {
         no_replace: bool,
         shown: Option<&Notify>,
     ) -> Result<(Node, Option<RenameGuard<'_>>)> {
-        let (source, target) =
-            (self.store.objects.child(from.0, from.1, true)?, self.store.objects.child(to.0, to.1, true)?);
+        let source = self.store.objects.child(from.0, from.1, true)?;
+        let target = self.store.objects.child(to.0, to.1, true)?;
         if source == target {
             return Ok((directory(&source), None));
         }
@@ -141,9 +141,11 @@ impl Core {
     /// Copying a large directory is slow, so the first pass allows concurrent changes. The
     /// directory is then blocked, and a second pass copies the keys that changed in the meantime.
     async fn copy_and_follow(self: &Arc<Self>, journal: &RenameJournal<'_>) -> Result<(RenameGuard<'_>, Originals)> {
-        let (source, target) = (&journal.source, &journal.target);
+        let source = &journal.source;
+        let target = &journal.target;
         let _kept = self.entries.names.keep(source);
-        let (begun, mut copied) = (Instant::now(), Originals::new());
+        let begun = Instant::now();
+        let mut copied = Originals::new();
         let is_whole = journal.while_showing(journal.copy_below(&mut copied, &HashSet::new())).await?;
         let closed = self.rename_gate.close(source, target).await;
         let finish = async {
@@ -213,7 +215,9 @@ impl Core {
                 self.follow(&file.state, &mut inner, source, target);
                 continue;
             }
-            let (core, source, target) = (self.clone(), source.clone(), target.clone());
+            let core = self.clone();
+            let source = source.clone();
+            let target = target.clone();
             tokio::spawn(async move {
                 let mut inner = file.state.inner.lock().await;
                 core.follow(&file.state, &mut inner, &source, &target);
@@ -262,14 +266,17 @@ impl RenameJournal<'_> {
     /// Earlier copies of keys that no longer exist are deleted. Returns false if a file was missed
     /// because it changed concurrently.
     async fn copy_below(&self, copied: &mut Originals, changed: &HashSet<Bytes>) -> Result<bool> {
-        let (mut before, mut is_whole, mut from) = (std::mem::take(copied), true, None);
+        let mut before = std::mem::take(copied);
+        let mut is_whole = true;
+        let mut from = None;
         loop {
             let page = self.renames.store.objects.keys_below(&self.source, from).await?;
             if let Some((key, why)) = page.hidden.first() {
                 let text = format!("a key in the directory cannot be moved: {}: {why}", key.escape_ascii());
                 return Err(Error::new(Kind::Unsupported, text));
             }
-            let (mut missing, mut outdated) = (Vec::new(), Vec::new());
+            let mut missing = Vec::new();
+            let mut outdated = Vec::new();
             for node in page.entries.into_iter().map(|e| e.node) {
                 let is_changed = changed.contains(&marked_directory(&node).unwrap_or_else(|| node.locator.clone()));
                 match before.remove(&node.locator) {
@@ -304,7 +311,8 @@ impl RenameJournal<'_> {
             self.copy_key(&node).await.map(|()| Some((node.locator.clone(), Stamp::of(&node))))
         };
         let mut copies = stream::iter(nodes).map(copy).buffer_unordered(CONCURRENT_KEYS);
-        let (mut is_whole, mut failed) = (true, None);
+        let mut is_whole = true;
+        let mut failed = None;
         // After a failure, wait for the copies in flight. The rollback would miss a copy that
         // completes later.
         while let Some(done) = copies.next().await {
@@ -324,7 +332,8 @@ impl RenameJournal<'_> {
     }
 
     async fn copy_key(&self, node: &Node) -> Result<()> {
-        let (from, to) = ((&node.locator, &node.version), self.copy_of(&node.locator));
+        let from = (&node.locator, &node.version);
+        let to = self.copy_of(&node.locator);
         if let Some(dir) = marked_directory(node) {
             return self.copy_marker(&dir, Stamp::of(node)).await;
         }

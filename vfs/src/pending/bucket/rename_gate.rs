@@ -111,7 +111,8 @@ impl RenameGate {
     /// Prepares to rename `source` to `target`. Blocks new operations below `source`, and waits for
     /// running ones to finish.
     pub(super) async fn close(&self, source: &Bytes, target: &Bytes) -> RenameGuard<'_> {
-        let (source, target) = (source.clone(), target.clone());
+        let source = source.clone();
+        let target = target.clone();
         let rename = Arc::new(Move { source, target, ended: watch::Sender::new(None) });
         self.inner.lock().moves.push(rename.clone());
         let closed = RenameGuard { gate: self, rename, is_moved: false };
@@ -138,7 +139,8 @@ mod tests {
     #[tokio::test]
     async fn rename_waits_for_running_operations_and_redirects_later_ones() {
         let gate = RenameGate::default();
-        let (source, target) = (key("d/"), key("e/"));
+        let source = key("d/");
+        let target = key("e/");
         for is_moved in [true, false] {
             let (_, inside) = gate.enter([key("d/"), key("other/")]).await;
             let mut closing = Box::pin(gate.close(&source, &target));

@@ -148,7 +148,8 @@ pub(crate) async fn has_moved(
         Ok::<_, Error>((differs, differs && (marker.ctime.is_none() || mark.is_some())))
     };
     let has_arrived = async {
-        let (page, route) = (objects.keys_below(target, None).await?, format!("{:08x}-", route(via, target)));
+        let page = objects.keys_below(target, None).await?;
+        let route = format!("{:08x}-", route(via, target));
         for entry in page.entries.iter().take(WITNESSES) {
             let mark = absent_is_none(objects.head_marked(&entry.node.locator).await)?.and_then(|found| found.2);
             if mark.is_some_and(|mark| mark.get(8..17) == Some(&route)) {
@@ -206,7 +207,8 @@ impl<'a> RenameJournal<'a> {
         replaces: bool,
     ) -> Result<RenameJournal<'a>> {
         let id = u64::from(rand::random::<u32>()) << 32 | u64::from(route(source, target));
-        let (source, target) = (source.to_vec(), target.to_vec());
+        let source = source.to_vec();
+        let target = target.to_vec();
         let record = RenameRecord { source, target, phase: Phase::Copy, id, replaces, beat: 0 };
         let locator = renames.store.removable_journal(home, KIND).await?;
         RenameJournal::claim(renames, locator, record, Condition::Absent).await
@@ -246,7 +248,8 @@ impl<'a> RenameJournal<'a> {
             if is_fenced { Ok(version) } else { Err(taken_over()) }
         };
         let version = written.await.inspect_err(|_| self.is_lost.store(true, Relaxed))?;
-        (stored.condition, stored.sent) = (Condition::Version(version), sent);
+        stored.condition = Condition::Version(version);
+        stored.sent = sent;
         Ok(())
     }
 
@@ -387,8 +390,11 @@ impl<'a> RenameJournal<'a> {
         let is_moved = |node: &Node| {
             copied.get(&node.locator) == Some(&Stamp::of(node)) && copies.contains(&self.copy_of(&node.locator))
         };
-        let (mut left, mut markers, mut from) = (0, Vec::new(), None);
-        let (mut seen, mut has_shifted) = (HashSet::new(), false);
+        let mut left = 0;
+        let mut markers = Vec::new();
+        let mut from = None;
+        let mut seen = HashSet::new();
+        let mut has_shifted = false;
         loop {
             let page = self.renames.store.objects.keys_below(&self.source, from).await?;
             let nodes = page.entries.into_iter().map(|e| e.node).filter(|node| seen.insert(node.locator.clone()));
@@ -479,7 +485,8 @@ impl Renames {
             Err(e) if e.is(Kind::Conflict) => return Ok(false),
             claimed => claimed?,
         };
-        let (source, target) = (journal.source.escape_ascii(), journal.target.escape_ascii());
+        let source = journal.source.escape_ascii();
+        let target = journal.target.escape_ascii();
         info!(%source, %target, ?phase, "recovering an interrupted rename");
         let recovered = match phase {
             Phase::Copy => {
@@ -506,7 +513,8 @@ impl Renames {
     pub(super) async fn recover_renames(&self, home: &Bytes, dead_after: Option<Duration>) -> Result<usize> {
         let prefix = if dead_after.is_some() { journals(home, KIND) } else { self.store.own_journals(home, KIND) };
         let expiry = Expiry::new(&self.store, home, dead_after.unwrap_or_default());
-        let (mut left, mut failed) = (0, None);
+        let mut left = 0;
+        let mut failed = None;
         for node in self.store.nodes_below(&journals(home, "")).await? {
             if node.locator.starts_with(&prefix) {
                 match self.recover(home, &node.locator, &expiry, dead_after.is_none()).await {

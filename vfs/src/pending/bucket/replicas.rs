@@ -93,7 +93,8 @@ impl Replicator {
             return Err(needs_store("an upload has begun or failed"));
         }
         open.core.entries.finish_removals().await?;
-        let (set, file) = (self.sets.open().await?, Arc::downgrade(&open.state));
+        let set = self.sets.open().await?;
+        let file = Arc::downgrade(&open.state);
         let new = Replicated { file, set: set.clone(), turn: Arc::default(), sealed: None };
         let known = self.files.lock().entry(inner.number).or_insert(new).clone();
         if !Arc::ptr_eq(&known.set, &set) {
@@ -117,7 +118,9 @@ impl Replicator {
 
     /// Returns the checksum of each block.
     async fn send_content(&self, core: &Core, inner: &FileInner, set: &OpenSet) -> Result<Arc<[u32]>> {
-        let (number, edition, size) = (inner.number, inner.edition, inner.extents.size());
+        let number = inner.number;
+        let edition = inner.edition;
+        let size = inner.extents.size();
         let send = |block: std::ops::Range<u64>| async move {
             let bytes = join(inner.content(core, block.clone()).await?);
             let pieces = segments(block).zip(bytes.chunks(SEGMENT_BYTES as usize).map(|piece| bytes.slice_ref(piece)));
@@ -132,7 +135,8 @@ impl Replicator {
 
     /// Includes the mark of this mount's next commit, by which a worker knows that it is done.
     async fn describe(&self, core: &Core, inner: &FileInner, condition: Condition, sums: &[u32]) -> Result<Replica> {
-        let (mut metadata, mark) = (inner.metadata.clone(), worker_mark(core, inner));
+        let mut metadata = inner.metadata.clone();
+        let mark = worker_mark(core, inner);
         metadata.forget_content(true);
         metadata.other.insert(MARK.into(), mark.clone());
         let malformed = |e| Error::new(Kind::Invalid, "cannot encode the file's metadata").caused_by(e);
@@ -192,11 +196,13 @@ fn worker_mark(core: &Core, inner: &FileInner) -> String {
 impl ObjectTree {
     /// Turns replication on. Call this before the inherited files are committed.
     pub(super) fn start_replicating(&self, how: Replication) {
-        let (core, mut files) = (&self.core, HashMap::new());
+        let core = &self.core;
+        let mut files = HashMap::new();
         let sets = Sets::new(how, core.writeback.tasks.clone());
         if let Some(set) = sets.inherited() {
             for (number, file) in core.inherited.lock().iter() {
-                let (file, set) = (Arc::downgrade(file), set.clone());
+                let file = Arc::downgrade(file);
+                let set = set.clone();
                 files.insert(*number, Replicated { file, set, turn: Arc::default(), sealed: None });
             }
         }

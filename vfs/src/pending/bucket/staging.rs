@@ -66,7 +66,8 @@ impl Recent {
         let len = data.len() as u64;
         if offset != self.end {
             self.forget(space);
-            (self.start, self.end) = (offset, offset);
+            self.start = offset;
+            self.end = offset;
         }
         while !self.pieces.is_empty() && self.end - self.start + len > RECENT_BYTES_MAX {
             self.forget_first(space);
@@ -92,7 +93,8 @@ impl Recent {
         let mut at = self.start;
         let mut out = Vec::new();
         for piece in &self.pieces {
-            let (from, to) = (range.start.max(at), range.end.min(at + piece.len() as u64));
+            let from = range.start.max(at);
+            let to = range.end.min(at + piece.len() as u64);
             if from < to {
                 out.push(piece.slice((from - at) as usize..(to - at) as usize));
             }
@@ -209,7 +211,9 @@ impl Staging {
                 if offset != self.recent.end {
                     self.recent.forget(&self.space);
                 }
-                let (file, copy, in_memory) = (file.clone(), data.clone(), *in_memory);
+                let file = file.clone();
+                let copy = data.clone();
+                let in_memory = *in_memory;
                 let written = blocking(move || Ok(file.write(&copy, offset)?)).await;
                 self.finish_write(written, grown)?;
                 if !in_memory {
@@ -314,7 +318,8 @@ impl Staging {
         if let Some(journal) = self.space.journal() {
             journal.remove(self.number);
         }
-        let (space, held) = (self.space.clone(), self.used.swap(0, Relaxed));
+        let space = self.space.clone();
+        let held = self.used.swap(0, Relaxed);
         let quota = self.store.quota(&space);
         self.release_backing();
         quota.release(held);
@@ -365,7 +370,8 @@ impl Staging {
         if !quota.take(bytes) {
             return Err(staging_full());
         }
-        let (space, number) = (self.space.clone(), self.number);
+        let space = self.space.clone();
+        let number = self.number;
         let moved = blocking(move || {
             let file = space.file(in_memory, number)?;
             if let Some(slot) = slot {

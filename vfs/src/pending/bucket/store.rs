@@ -96,7 +96,8 @@ impl Store {
 
     /// Lists all objects below a directory, recursively.
     pub(super) async fn nodes_below(&self, dir: &Bytes) -> Result<Vec<Node>> {
-        let (mut all, mut from) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut from = None;
         loop {
             let page = self.objects.keys_below(dir, from).await?;
             all.extend(page.entries.into_iter().map(|e| e.node));

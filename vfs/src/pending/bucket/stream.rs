@@ -88,7 +88,9 @@ impl StreamingUpload {
         (metadata, layout): (Metadata, PartLayout),
         parts: BTreeMap<u32, Option<Bytes>>,
     ) -> StreamingUpload {
-        let (journal, parts, (recording, queue)) = (core.space.journal().cloned(), parts.into(), Default::default());
+        let journal = core.space.journal().cloned();
+        let parts = parts.into();
+        let (recording, queue) = Default::default();
         let receipts = Arc::new(Receipts { file: number, upload: upload.id.clone(), journal, parts, recording, queue });
         StreamingUpload {
             upload,
@@ -188,7 +190,8 @@ impl FileInner {
 
     /// Returns the content of `range`, if it has staged bytes and needs nothing from the store.
     fn local_content(&self, range: Range<u64>) -> Option<Payload> {
-        let (file, mut holes) = (self.staging.file()?, Vec::new());
+        let file = self.staging.file()?;
+        let mut holes = Vec::new();
         for piece in self.extents.pieces(range.clone()) {
             match piece {
                 ContentRange::Staged(_) => {}
@@ -272,11 +275,13 @@ impl Core {
         _ = stream.wait_for(number).await;
         let Some(local) = inner.local_content(range.clone()) else { return false };
         // The buffers of the latest writes spare us reading and decrypting, while memory allows.
-        let (budget, bytes) = (self.space.for_uploads(PART_BYTES_MIN).clone(), range.end - range.start);
+        let budget = self.space.for_uploads(PART_BYTES_MIN).clone();
+        let bytes = range.end - range.start;
         let recent = inner.staging.recent(&range).filter(|_| 2 * (budget.used() + bytes) <= budget.total());
         let recent = recent.and_then(|pieces| Some((pieces.into(), budget.try_reserve(bytes)?)));
         let Some(stream) = &mut inner.stream else { return false };
-        let (objects, locator) = (self.store.objects.clone(), stream.upload.locator.clone());
+        let objects = self.store.objects.clone();
+        let locator = stream.upload.locator.clone();
         let receipts = stream.receipts.clone();
         receipts.parts.lock().insert(number, None);
         let send = async move {
@@ -367,7 +372,8 @@ impl ObjectHandle {
     /// # Errors
     /// Fails if the store does not take such a part. Nothing is lost then.
     pub(super) async fn release_parts(&self, inner: &mut FileInner, spare: Spare, busy: &Range<u64>) -> Result<bool> {
-        let (core, size) = (&self.core, inner.extents.size());
+        let core = &self.core;
+        let size = inner.extents.size();
         if inner.may_be_complete() {
             core.find_completion(inner).await?;
         }
@@ -387,7 +393,8 @@ impl ObjectHandle {
             return Ok(false);
         }
         core.open_upload(inner, None, false).await?;
-        let (parts, mut wanted) = (select(inner), inner.staging.used().load(Relaxed).div_ceil(RELEASED_SHARE));
+        let parts = select(inner);
+        let mut wanted = inner.staging.used().load(Relaxed).div_ceil(RELEASED_SHARE);
         for (number, part) in parts.clone() {
             core.send_part(inner, number, part).await;
         }

@@ -78,7 +78,8 @@ impl FakeSupervisor {
 
 impl FakeMountProcess {
     async fn first(rig: &TreeFixture) -> FakeMountProcess {
-        let (supervisor, tree) = (FakeSupervisor::default(), rig.tree(rig.space()).await);
+        let supervisor = FakeSupervisor::default();
+        let tree = rig.tree(rig.space()).await;
         supervisor.serve(&tree, &tree.checkpoint(state::Checkpoint { format: 2, ..Default::default() }));
         FakeMountProcess { tree, supervisor }
     }
@@ -103,7 +104,8 @@ impl FakeMountProcess {
         let memory = File::from(self.tree.core.space.fd().try_clone_to_owned().expect("fd"));
         let space =
             StagingSpace::inherited(rig.dir.path().into(), rig.quotas.0, rig.quotas.1, memory, state).expect("space");
-        let (supervisor, tree) = (self.supervisor.clone(), rig.tree(space).await);
+        let supervisor = self.supervisor.clone();
+        let tree = rig.tree(space).await;
         supervisor.serve(&tree, state);
         FakeMountProcess { tree, supervisor }
     }
@@ -286,7 +288,8 @@ async fn run(rig: &TreeFixture, name: &str, ops: Vec<FileOp>) -> std::result::Re
                 file = process.tree.open(&locator, true).await.expect("open");
             }
             FileOp::Die => {
-                let (number, locator) = (file.number(), file.attr().await.expect("attr").locator);
+                let number = file.number();
+                let locator = file.attr().await.expect("attr").locator;
                 process = process.die(rig, vec![file]).await;
                 file = process.open_again(number, &locator).await;
             }
@@ -320,7 +323,8 @@ fn random_operations_match_a_byte_vector_model() {
 async fn a_file_is_copied_once_with_its_attributes() {
     let rig = rig(true).await;
     rig.server.put("b", "m/a", "content");
-    let (tree, a) = (&rig.tree, Bytes::from_static(b"m/a"));
+    let tree = &rig.tree;
+    let a = Bytes::from_static(b"m/a");
     let from = tree.open(&a, false).await.expect("open");
     let copies = || rig.server.stats().of("copy");
     for (name, is_removed) in [("kept", false), ("removed", true)] {
@@ -345,8 +349,8 @@ async fn a_file_is_copied_once_with_its_attributes() {
 #[tokio::test]
 async fn metadata_that_describes_old_content_is_removed_with_it() {
     let rig = rig(true).await;
-    let (tree, labels) =
-        (&rig.tree, |pairs: &[(&str, &str)]| pairs.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect());
+    let tree = &rig.tree;
+    let labels = |pairs: &[(&str, &str)]| pairs.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
     let former = Metadata {
         headers: labels(&[("content-encoding", "gzip")]),
         other: labels(&[("md5chksum", "x"), ("author", "me")]),
@@ -415,7 +419,8 @@ async fn a_commit_by_a_crashed_process_is_not_a_conflict() {
 async fn a_create_that_is_resent_after_a_crash_finds_its_file() {
     let rig = rig(true).await;
     let process = FakeMountProcess::first(&rig).await;
-    let (root, file) = (rig.root.clone(), new(NewKind::File));
+    let root = rig.root.clone();
+    let file = new(NewKind::File);
     process.tree.create(&root, b"f", &file).await.expect("create");
     let next = process.die(&rig, Vec::new()).await;
     next.tree.finish_resume(true).await;

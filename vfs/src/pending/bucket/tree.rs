@@ -140,7 +140,8 @@ impl Tree for ObjectTree {
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
-        let (is_in_doubt, replaces) = (self.is_in_doubt, super::Replaces::Anything);
+        let is_in_doubt = self.is_in_doubt;
+        let replaces = super::Replaces::Anything;
         self.rename_then(Rename { from, to, mode, is_dir: false, is_in_doubt, replaces, shown: None }, &|_| ()).await
     }
 
@@ -205,7 +206,8 @@ impl ChangeLog for ObjectTree {
     }
 
     async fn keep_root(&self) -> Result<()> {
-        let (core, root) = (&self.core, &self.core.store.root);
+        let core = &self.core;
+        let root = &self.core.store.root;
         match core.entries.ensure_marker(root).await {
             Ok(()) => {
                 let (above, name) = split(root);
@@ -241,7 +243,8 @@ impl ChangeLog for ObjectTree {
         self.core.flush_copies(from.0, from.1).await?;
         self.core.flush_copies(to.0, to.1).await?;
         let ([from_dir, to_dir], guard) = self.core.rename_gate.enter([from.0.clone(), to.0.clone()]).await;
-        let (from, to) = ((&from_dir, from.1), (&to_dir, to.1));
+        let from = (&from_dir, from.1);
+        let to = (&to_dir, to.1);
         if from_dir != to_dir {
             self.core.entries.mark_dir(&to_dir).await?;
         }
@@ -282,7 +285,9 @@ impl ChangeLog for ObjectTree {
             let error = file.failed.lock().clone();
             let is_closed = !file.is_open() || self.core.writeback.order.is_due(&file);
             let is_replicated = self.core.replicas.get().is_some_and(|replicas| replicas.has(&file));
-            let (path, bytes, since) = (Bytes::copy_from_slice(path), node.attr.size, file.dirty_since());
+            let path = Bytes::copy_from_slice(path);
+            let bytes = node.attr.size;
+            let since = file.dirty_since();
             let closed_at = self.core.writeback.order.closed_at(&file);
             Pending { path, bytes, unsent_bytes: bytes, since, closed_at, error, is_closed, is_replicated }
         };

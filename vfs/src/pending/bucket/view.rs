@@ -145,7 +145,8 @@ impl Overlay for ObjectTree {
     }
 
     async fn follow_rename(&self, [from, via, to]: [&Bytes; 3], moved: Option<&Inode>) -> Result<bool> {
-        let (entries, store) = (&self.core.entries, &self.core.store);
+        let entries = &self.core.entries;
+        let store = &self.core.store;
         // The message may be false, so the record of this mount's dirty files must stay for now.
         for dir in [from, to] {
             entries.metadata_cache.invalidate_below(dir);

@@ -55,7 +55,8 @@ pub(super) struct WritebackQueue {
 
 impl WritebackQueue {
     pub(super) fn new(tasks: TaskGroup, writes_back: bool) -> WritebackQueue {
-        let (order, permits) = (CloseOrder::default(), Semaphore::new(CONCURRENT_COMMITS));
+        let order = CloseOrder::default();
+        let permits = Semaphore::new(CONCURRENT_COMMITS);
         WritebackQueue { writes_back, order, tasks, permits, waiting: AtomicUsize::new(0) }
     }
 }
@@ -66,7 +67,8 @@ impl ObjectTree {
     pub(super) async fn abandon_dirty_files(&self) {
         let mut is_reachable = true;
         for file in self.core.entries.names.dirty_files_below(b"") {
-            let (is_held_back, open) = (self.core.writeback.order.is_blocked(&file), self.core.open_again(&file));
+            let is_held_back = self.core.writeback.order.is_blocked(&file);
+            let open = self.core.open_again(&file);
             let mut inner = file.inner.lock().await;
             let key = inner.locator.escape_ascii().to_string();
             if self.core.is_replicated(&file) {
@@ -151,7 +153,8 @@ impl Core {
 
     /// Like [`Core::commit_all`], but the commits go on if the caller stops waiting.
     pub(super) async fn commit_all_to_the_end(self: &Arc<Self>, files: Vec<Arc<FileState>>) -> Result<()> {
-        let (core, (done, outcome)) = (self.clone(), tokio::sync::oneshot::channel());
+        let core = self.clone();
+        let (done, outcome) = tokio::sync::oneshot::channel();
         self.writeback.tasks.spawn(async move { drop(done.send(core.commit_all(files).await)) });
         outcome.await.map_err(|_| Error::new(Kind::Cancelled, "the mount is stopping"))?
     }
@@ -174,7 +177,8 @@ impl Core {
 async fn commit_in_background(core: Arc<Core>, state: Arc<FileState>, delay: Duration) {
     let queue = &core.writeback;
     tokio::time::sleep(delay).await;
-    let (mut backoff, mut is_logged) = (Backoff::new(PAUSE_MIN, PAUSE_MAX), false);
+    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+    let mut is_logged = false;
     loop {
         let closes = state.closes.load(SeqCst);
         match commit_in_turn(&core, &state).await {

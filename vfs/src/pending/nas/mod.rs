@@ -194,7 +194,8 @@ impl LogCore {
     async fn make_room(self: &Arc<Self>, locator: &Bytes) -> Result<()> {
         loop {
             let oldest = {
-                let (mut state, most) = (self.state.lock(), self.bytes_max.load(Relaxed));
+                let mut state = self.state.lock();
+                let most = self.bytes_max.load(Relaxed);
                 let own = (state.bytes >= most / 4 * 3).then(|| state.oldest_step_of(locator)).flatten();
                 let is_greedy = own.is_some_and(|(_, bytes)| bytes >= most / 4 * 3);
                 if state.bytes < most && state.queue.steps.len() < STEPS_MAX && !is_greedy {
@@ -256,7 +257,9 @@ impl LogCore {
             Some(Operation { number, effect: Effect::SetAttr(old), .. }) => (*number, *old),
             _ => (template.number, Change::default()),
         };
-        let (mode, uid, gid) = (new.mode.or(old.mode), new.uid.or(old.uid), new.gid.or(old.gid));
+        let mode = new.mode.or(old.mode);
+        let uid = new.uid.or(old.uid);
+        let gid = new.gid.or(old.gid);
         let both =
             Change { mode, uid, gid, size: None, atime: new.atime.or(old.atime), mtime: new.mtime.or(old.mtime) };
         self.put(state, id, before, Operation { number, effect: Effect::SetAttr(both), ..template });
@@ -275,23 +278,32 @@ impl LogCore {
 
     /// Returns `before` as `change` leaves it.
     fn after(&self, before: &Node, change: &Deferral<'_>) -> Node {
-        let (mut attr, now) = (before.attr.clone(), Time::now());
+        let mut attr = before.attr.clone();
+        let now = Time::now();
         let time = |set| if let SetTime::At(time) = set { time } else { now };
         attr.ctime = now;
         match change {
             Deferral::Write { offset, data } => {
                 let size = attr.size.max(offset + data.len() as u64);
-                (attr.used, attr.size, attr.mtime) = (attr.used.map(|used| used + size - attr.size), size, now);
+                attr.used = attr.used.map(|used| used + size - attr.size);
+                attr.size = size;
+                attr.mtime = now;
             }
             Deferral::SetAttr(set) => {
-                (attr.mode, attr.uid, attr.gid) = (set.mode.or(attr.mode), set.uid.or(attr.uid), set.gid.or(attr.gid));
-                (attr.atime, attr.mtime) = (set.atime.map(time).or(attr.atime), set.mtime.map_or(attr.mtime, time));
+                attr.mode = set.mode.or(attr.mode);
+                attr.uid = set.uid.or(attr.uid);
+                attr.gid = set.gid.or(attr.gid);
+                attr.atime = set.atime.map(time).or(attr.atime);
+                attr.mtime = set.mtime.map_or(attr.mtime, time);
             }
             Deferral::Remove(_) if attr.kind == FileKind::Directory => attr.nlink = 0,
             Deferral::Remove(_) => attr.nlink = attr.nlink.saturating_sub(1),
             Deferral::Create { new, .. } => {
                 let (gid, mode) = new.group_and_mode(&before.attr);
-                let (mode, uid, gid, atime) = (Some(mode), Some(new.uid), Some(gid), Some(now));
+                let mode = Some(mode);
+                let uid = Some(new.uid);
+                let gid = Some(gid);
+                let atime = Some(now);
                 attr = Attr { mode, uid, gid, atime, ..Attr::object(0, now) };
             }
             Deferral::Rename { .. } => {}
@@ -304,10 +316,12 @@ impl LogCore {
 
     /// Adds a change to the log, which must have room, and returns the changed node.
     fn add(self: &Arc<Self>, actor: Actor, inode: u64, known: Node, change: Deferral<'_>) -> Result<Node> {
-        let (state, is_new) = (&mut *self.state.lock(), matches!(change, Deferral::Create { .. }));
+        let state = &mut *self.state.lock();
+        let is_new = matches!(change, Deferral::Create { .. });
         let before = state.view(&known.locator).cloned();
         let before = before.unwrap_or_else(|| state.identify(known));
-        let (node, number) = (self.after(&before, &change), state.next_number());
+        let node = self.after(&before, &change);
+        let number = state.next_number();
         if node.attr.kind == FileKind::Directory {
             state.release_inside(&node.locator);
         }

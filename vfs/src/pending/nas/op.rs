@@ -138,7 +138,8 @@ impl Operation {
                 replaces: replaces.clone().unwrap_or_default(),
             }),
         };
-        let (user, node) = (convert::actor_to_wire(&self.actor), Some(convert::node_to_wire(&self.node)));
+        let user = convert::actor_to_wire(&self.actor);
+        let node = Some(convert::node_to_wire(&self.node));
         state::Deferred { number: self.number, user, node, what: Some(what) }
     }
 

@@ -108,7 +108,8 @@ pub(super) struct Step {
 impl Step {
     /// Creates a step. `is_ordered` adds the order of `writeback`.
     pub(super) fn new(id: u64, operations: Vec<Operation>, is_ordered: bool) -> Step {
-        let (mut holds, mut needs) = (vec![Key::ANY, Key::node(id)], vec![Key::node(id)]);
+        let mut holds = vec![Key::ANY, Key::node(id)];
+        let mut needs = vec![Key::node(id)];
         for (at, _) in operations.iter().flat_map(Operation::names) {
             holds.extend([Key::name(at), Key::inside(&at.dir)]);
             needs.extend(Key::for_name(at));
@@ -179,7 +180,8 @@ impl StepQueue {
 
     /// Marks the steps that may start as running, and returns their numbers.
     pub(super) fn start(&mut self) -> Vec<u64> {
-        let (mut held, mut started) = (foldhash::HashSet::default(), Vec::new());
+        let mut held = foldhash::HashSet::default();
+        let mut started = Vec::new();
         for (number, step) in &mut self.steps {
             if self.running >= RUNNING_MAX {
                 break;
@@ -218,7 +220,8 @@ impl StepQueue {
         self.running -= 1;
         self.refused += usize::from(step.failures == 0);
         step.is_rejected = !matches!(error.kind(), Kind::Timeout | Kind::Unavailable);
-        (step.progress, step.is_in_doubt) = (StepState::Failed { error, retry_at }, true);
+        step.progress = StepState::Failed { error, retry_at };
+        step.is_in_doubt = true;
         step.failures += 1;
     }
 
@@ -239,7 +242,8 @@ impl StepQueue {
     /// Returns the error of a failed step that such a step is, or waits for.
     pub(super) fn is_held(&self, end: u64, needs: &[Key], waived: Option<Key>) -> Result<bool, Error> {
         let mut waived = waived.filter(|_| self.refused > 0 && self.steps.values().any(|step| step.is_rejected));
-        let (mut needs, mut is_held) = (foldhash::HashSet::from_iter(needs.iter().copied()), false);
+        let mut needs = foldhash::HashSet::from_iter(needs.iter().copied());
+        let mut is_held = false;
         for step in self.steps.range(..end).map(|(_, step)| step).rev() {
             let passed = waived.filter(|_| step.is_reported);
             if !step.holds.iter().any(|key| needs.contains(key) && Some(*key) != passed) {

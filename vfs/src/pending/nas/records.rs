@@ -41,7 +41,8 @@ impl Records {
     /// Adds or replaces a record. The reply to the request commits it.
     pub(super) fn put(&self, record: impl FnOnce() -> Deferred) {
         let Some(journal) = self.journal.get() else { return };
-        let (record, _changing) = (record(), journal.changing());
+        let record = record();
+        let _changing = journal.changing();
         journal.deferred(&record);
         self.all.lock().insert(record.number, record);
     }

@@ -154,7 +154,8 @@ impl Rules {
 
     /// Lets a user's further files be deferred if the server has `made` this one as it was asked.
     pub(super) fn note_created(&self, dir: &Inode, new: &NewNode, made: &Node) {
-        let (mut creators, (gid, mode)) = (self.creators.lock(), new.group_and_mode(&dir.current().attr));
+        let mut creators = self.creators.lock();
+        let (gid, mode) = new.group_and_mode(&dir.current().attr);
         let is_as_asked = [made.attr.uid, made.attr.gid, made.attr.mode] == [new.uid, gid, mode].map(Some);
         if self.defers_names && is_as_asked && creators.len() < CREATORS_MAX {
             creators.insert((new.uid, new.gid));

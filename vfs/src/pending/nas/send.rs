@@ -60,7 +60,9 @@ struct Turn {
 impl LogState {
     fn next_turn(&self, number: u64) -> Option<Turn> {
         let step = self.queue.steps.get(&number)?;
-        let (node, first, mut starts) = (self.nodes.get(&step.id)?, step.operations.front()?, HashSet::new());
+        let node = self.nodes.get(&step.id)?;
+        let first = step.operations.front()?;
+        let mut starts = HashSet::new();
         let joins = |op: &&Operation| {
             op.window().is_some_and(|w| starts.insert(w.start)) && op.actor.user() == first.actor.user()
         };
@@ -264,12 +266,14 @@ impl LogCore {
 
     /// Runs one turn at the server, and returns the node afterwards unless it was removed.
     async fn send(&self, turn: &Turn, first: &Operation, is_changed: bool) -> Result<Option<Node>> {
-        let (tree, attr) = (&self.tree, &first.node.attr);
+        let tree = &self.tree;
+        let attr = &first.node.attr;
         let holder = async |at: &Place| absent_is_none(self.backend.lookup(&at.dir, &at.name).await);
         let has = |found: &Option<Node>, locator: &Bytes| found.as_ref().is_some_and(|node| node.locator == locator);
         match &first.effect {
             Effect::Create { at, gid } => {
-                let (mode, uid) = (attr.mode.unwrap_or(0), attr.uid.unwrap_or(0));
+                let mode = attr.mode.unwrap_or(0);
+                let uid = attr.uid.unwrap_or(0);
                 self.create(turn, at, &NewNode { kind: NewKind::File, mode, uid, gid: *gid }).await.map(Some)
             }
             Effect::Remove(at) if turn.is_in_doubt && !has(&holder(at).await?, &turn.locator) => Ok(None),
@@ -314,7 +318,8 @@ impl LogCore {
         };
         let name = copy_name(&at.name, reason, libc::NAME_MAX as usize);
         let made = self.tree.create(&at.dir, &name, new).await?;
-        let (mut state, e) = (self.state.lock(), e.with("saved_as", name.escape_ascii()));
+        let mut state = self.state.lock();
+        let e = e.with("saved_as", name.escape_ascii());
         warn!(path = self.path(&state, turn.id), error = %e, "a new file is stored under another name");
         counter!("efc_nfs_delayed_errors_total", "outcome" => "conflict").increment(1);
         state.doubt_names();
@@ -326,7 +331,8 @@ impl LogCore {
     /// Sends written data. If the file `is_changed` by another client, the data is refused if it
     /// would overwrite other bytes.
     async fn write_windows(&self, turn: &Turn, is_changed: bool) -> Result<Node> {
-        let (file, mut writes) = (self.tree.open(&turn.locator, true).await?, Vec::new());
+        let file = self.tree.open(&turn.locator, true).await?;
+        let mut writes = Vec::new();
         for window in turn.operations.iter().filter_map(Operation::window) {
             writes.extend(self.records.read(window, &(0..u64::MAX))?);
             tokio::task::coop::consume_budget().await;
@@ -364,8 +370,8 @@ impl LogCore {
             state.retire(operation);
             match outcome.as_ref().filter(|_| operation.creates()) {
                 Some(made) => {
-                    let (node, what) =
-                        (Some(convert::node_to_wire(made)), deferred::What::Created(turn.locator.clone()));
+                    let node = Some(convert::node_to_wire(made));
+                    let what = deferred::What::Created(turn.locator.clone());
                     self.records.put(|| Deferred { number: operation.number, user: None, node, what: Some(what) });
                     state.created(turn.id, made, operation.number);
                 }
@@ -377,8 +383,10 @@ impl LogCore {
         if !keeps_base {
             node.base = outcome.as_ref().map(ContentStamp::of);
         }
-        let (is_unleased, ctime) = (node.is_unleased, node.view.as_ref().map(|view| view.attr.ctime));
-        let (inode, was_displaced) = (node.inode, node.lost.is_some() || state.refusal.is_some());
+        let is_unleased = node.is_unleased;
+        let ctime = node.view.as_ref().map(|view| view.attr.ctime);
+        let inode = node.inode;
+        let was_displaced = node.lost.is_some() || state.refusal.is_some();
         let next = state.next_turn(number);
         let is_clean = next.is_none() && state.finish(number, outcome.as_ref(), &self.records);
         if let Some(owner) = self.owner.get() {

@@ -75,7 +75,8 @@ impl LogCore {
     /// Waits for the steps that may be in or below `dir`, for its `fsync`. An error counts as
     /// reported only for the files in `dir`, because those further down may be another program's.
     pub(super) async fn sync_below(self: &Arc<Self>, dir: &Bytes) -> Result<()> {
-        let (top, mut inside) = (self.dir_prefix(dir), Vec::new());
+        let top = self.dir_prefix(dir);
+        let mut inside = Vec::new();
         let select = |state: &mut LogState| {
             let mut needs = Vec::from_iter(state.id_of(dir).map(Key::node));
             for step in state.queue.steps.values() {

@@ -157,7 +157,8 @@ impl LogState {
     /// Gives a node that may have a provisional locator the identity that it has now.
     pub(super) fn identify(&self, mut node: Node) -> Node {
         if let Some(made) = self.outcomes.since(0, &node.locator).filter(|made| made.locator != node.locator) {
-            (node.locator, node.attr.fileid) = (made.locator.clone(), made.attr.fileid);
+            node.locator = made.locator.clone();
+            node.attr.fileid = made.attr.fileid;
         }
         node
     }
@@ -168,10 +169,12 @@ impl LogState {
 
     /// Returns the node at `locator` and its id, and starts to track it if necessary.
     pub(super) fn track(&mut self, locator: &Bytes) -> (u64, &mut Tracked) {
-        let (locator, new) = (self.resolve(locator), self.next_number());
+        let locator = self.resolve(locator);
+        let new = self.next_number();
         let id = *self.ids.entry(locator.clone()).or_insert(new);
         let (birth, view, base, is_unleased, batch, steps, lost, inode, pin) = Default::default();
-        let (batch_since, is_closed) = (Instant::now(), true);
+        let batch_since = Instant::now();
+        let is_closed = true;
         let new = || Tracked {
             locator,
             birth,
@@ -312,7 +315,8 @@ impl LogState {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.birth = Some((std::mem::replace(&mut node.locator, made.locator.clone()), number));
         if let Some(view) = &mut node.view {
-            (view.locator, view.attr.fileid) = (made.locator.clone(), made.attr.fileid);
+            view.locator = made.locator.clone();
+            view.attr.fileid = made.attr.fileid;
         }
         self.ids.insert(made.locator.clone(), id);
     }
@@ -327,7 +331,8 @@ impl LogState {
             return false;
         }
         let view = node.view.take();
-        (node.is_unleased, node.was_interrupted) = (false, false);
+        node.is_unleased = false;
+        node.was_interrupted = false;
         let provisional = node.birth.as_ref().map(|(provisional, number)| {
             records.remove(*number);
             provisional.clone()

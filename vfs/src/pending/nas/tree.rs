@@ -56,7 +56,8 @@ impl NasLog {
     /// Fails once if another client has taken this name from a new file. Its creator would
     /// otherwise remove or publish the other client's file, such as a lock file.
     fn check_not_taken(&self, (dir, name): (&Bytes, &[u8])) -> Result<()> {
-        let (at, mut state) = (Place::new(dir, name), self.shared.state.lock());
+        let at = Place::new(dir, name);
+        let mut state = self.shared.state.lock();
         match state.taken.extract_if(.., |(taken, _)| *taken == at).count() {
             0 => Ok(()),
             _ => Err(Error::new(Kind::Io, "another client has taken this name; our file has become a conflict file")),
@@ -189,7 +190,8 @@ impl ChangeLog for NasLog {
     }
 
     fn follow(&self, inode: &Inode) {
-        let (mut state, now) = (self.shared.state.lock(), inode.current());
+        let mut state = self.shared.state.lock();
+        let now = inode.current();
         let id = state.id_of(&now.locator);
         id.and_then(|id| state.nodes.get_mut(&id)).into_iter().for_each(|node| node.inode = inode.id);
         let stored = state.view(&now.locator).or_else(|| state.outcomes.since(0, &now.locator));
@@ -255,7 +257,8 @@ impl ChangeLog for NasLog {
         };
         let due = BTreeMap::from_iter(steps.into_iter().filter(is_due).map(|(id, number, ..)| (id, number)));
         // One file's failure must not keep the others from being waited for.
-        let (mut failed, mut outcome) = (HashSet::new(), Ok(()));
+        let mut failed = HashSet::new();
+        let mut outcome = Ok(());
         for (id, last) in due {
             if let Err(e) = self.shared.wait_until(last + 1, &[Key::node(id)], None).await {
                 failed.insert(id);

@@ -59,7 +59,8 @@ impl Unsent {
         fs_err::create_dir_all(&self.dir)?;
         let path = self.dir.join(format!("{}-{:08x}", Time::now().secs, rand::random::<u32>()));
         let create = |path: &PathBuf| fs_err::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-        let (data, mut about) = (create(&path)?, format!("path: {}\nerror: {why}\n", abandoned.path));
+        let data = create(&path)?;
+        let mut about = format!("path: {}\nerror: {why}\n", abandoned.path);
         for window in windows {
             for (offset, part) in records.read(window, &(0..u64::MAX))? {
                 data.write_all_at(&part, offset)?;
@@ -75,7 +76,8 @@ impl Unsent {
 impl LogCore {
     /// Returns the path of the node `id` within the mount, for messages.
     pub(super) fn path(&self, state: &LogState, id: u64) -> String {
-        let (inode, owner) = (state.nodes.get(&id).map_or(0, |node| node.inode), self.owner.get());
+        let inode = state.nodes.get(&id).map_or(0, |node| node.inode);
+        let owner = self.owner.get();
         let place = state.operations(id).flat_map(Operation::names).map(|(at, _)| at).last();
         let by_name = place.and_then(|at| Some((owner?.dir_path(&at.dir)?, String::from_utf8_lossy(&at.name))));
         let by_name = by_name.map(|(dir, name)| format!("{}/{name}", dir.trim_end_matches('/')));
@@ -91,10 +93,12 @@ impl LogCore {
 
     /// Arranges for somebody to get the error `e` about the node `id`.
     pub(super) fn report(&self, state: &mut LogState, id: u64, e: &Error) {
-        let (path, number) = (self.path(state, id), state.next_number());
+        let path = self.path(state, id);
+        let number = state.next_number();
         let e = e.share().with("path", &path);
         let Some(node) = state.nodes.get_mut(&id) else { return };
-        let (wire, what) = (node.view.as_ref().map(convert::node_to_wire), deferred::What::Failure(e.to_string()));
+        let wire = node.view.as_ref().map(convert::node_to_wire);
+        let what = deferred::What::Failure(e.to_string());
         self.records.put(|| Deferred { number, user: None, node: wire, what: Some(what) });
         let failure = Arc::new(Failure { error: e, number, records: self.records.clone() });
         node.lost = node.is_open().then(|| failure.clone());
@@ -135,7 +139,8 @@ impl LogCore {
 
     /// Takes the operations of the node `id` out of the log. None of them may be running.
     pub(super) fn abandon(&self, state: &mut LogState, id: u64) -> Abandoned {
-        let (path, operations) = (self.path(state, id), state.take(id, &self.records));
+        let path = self.path(state, id);
+        let operations = state.take(id, &self.records);
         state.nodes.get(&id).inspect(|node| self.outdate(node.inode, &operations));
         Abandoned { path, operations, _saving: self.unsent.saving.clone().try_read_owned().ok() }
     }

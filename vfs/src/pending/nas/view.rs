@@ -77,7 +77,8 @@ impl LogCore {
     /// Lists a page of a directory. The first one has the names that the log has changed. They can
     /// reach the server before the last one, so the cursor lists them after the server's own.
     async fn list_changed(&self, dir: &Bytes, from: Option<&Bytes>) -> Result<ListPage> {
-        let (mut changed, mut entries) = (BTreeSet::new(), Vec::new());
+        let mut changed = BTreeSet::new();
+        let mut entries = Vec::new();
         let from = match from {
             Some(cursor) => {
                 let mut rest = &cursor[..];
@@ -227,10 +228,12 @@ impl LoggedFile {
     /// have left the log meanwhile, so that the server's data may be newer than they are.
     async fn read_merged(&self, range: Range<u64>) -> Result<(Bytes, bool)> {
         // The writes come first, because the log frees them once the server has them.
-        let (mut writes, mut is_new) = (Vec::new(), false);
+        let mut writes = Vec::new();
+        let mut is_new = false;
         let oldest = |state: &LogState| state.operations(self.id).next().map(|operation| operation.number);
         let (size, first) = {
-            let (log, state) = (&self.log.shared, self.log.shared.state.lock());
+            let log = &self.log.shared;
+            let state = self.log.shared.state.lock();
             for operation in state.operations(self.id) {
                 is_new |= operation.creates();
                 writes.extend(
@@ -270,8 +273,8 @@ impl LoggedFile {
             let uid = last.actor.ids().uid;
             (last.window().is_some() || last.creates()) && last.node.attr.uid == Some(uid) && (uid != 0 || is_new)
         };
-        let (last, view) =
-            (state.operations(self.id).last().filter(is_own).cloned(), state.view(&self.locator).cloned());
+        let last = state.operations(self.id).last().filter(is_own).cloned();
+        let view = state.view(&self.locator).cloned();
         if let Some((last, node)) = last.zip(view) {
             let atime = node.attr.atime.filter(|_| is_new).map(SetTime::At);
             let effect =

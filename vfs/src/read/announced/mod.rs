@@ -131,7 +131,8 @@ impl Announcements {
             let send = |what| async { drop(downstream.notify(what, PAGE_DROP_TIMEOUT).await) };
             stream::poll_fn(|cx| queued.poll_recv(cx)).for_each_concurrent(PAGE_DROPS, send).await;
         });
-        let ((all, has_any, accounts, loads, loading_bytes), windows) = (Default::default(), counter());
+        let (all, has_any, accounts, loads, loading_bytes) = Default::default();
+        let windows = counter();
         Arc::new(Announcements { reader, all, has_any, accounts, windows, loads, loading_bytes, page_drops })
     }
 
@@ -152,7 +153,8 @@ impl Announcements {
         }
         accounts.insert(uid, Arc::downgrade(&account));
         account.handles.fetch_add(1, Relaxed);
-        let ((used, loads, is_closed, sampled, last_end), last_read) = (Default::default(), Instant::now());
+        let (used, loads, is_closed, sampled, last_end) = Default::default();
+        let last_read = Instant::now();
         let progress = WindowState { order: Order::new(), used, loads, is_closed, last_read, sampled, last_end }.into();
         let new = Announcement { thread, window: counter(), progress, account, items: 0.into(), turn: Arc::default() };
         self.has_any.store(true, Relaxed);
@@ -182,7 +184,8 @@ impl Announcements {
             let all = (self.reader.budget.total() / ITEMS_BUDGET_SHARE / ITEM_BYTES) as usize;
             let of_user = all.saturating_sub(others.map(|other| other.items.load(Relaxed)).sum()) / 2;
             let siblings = account.items.load(Relaxed) - announcement.items.load(Relaxed);
-            let (most, items) = (ITEMS_MAX.min(of_user.saturating_sub(siblings)), order.unpassed() + more);
+            let most = ITEMS_MAX.min(of_user.saturating_sub(siblings));
+            let items = order.unpassed() + more;
             if items > most {
                 return Err(Error::new(Kind::ValueTooLarge, "too many announced items are unread").with("most", most));
             }
@@ -250,7 +253,8 @@ impl Announcements {
             self.fill_window(announcement, progress);
         }
         for other in all.values().filter(|_| is_starved) {
-            let (progress, share) = (&mut *other.progress.lock(), self.window_bytes(other));
+            let progress = &mut *other.progress.lock();
+            let share = self.window_bytes(other);
             while progress.last_read.elapsed() >= IDLE_AFTER
                 && progress.loads == 0
                 && other.window.used() > share
@@ -330,7 +334,8 @@ impl Announcements {
         };
         let claim = |len: u64| {
             let take = |counter: &ByteBudget| counter.try_reserve(len.max(CLAIM_BYTES_MIN));
-            let (window, _shares) = (owner.window.clone(), [take(&owner.window)?, take(&self.windows)?]);
+            let window = owner.window.clone();
+            let _shares = [take(&owner.window)?, take(&self.windows)?];
             Some(Claim { window, _shares, volume: of.volume.clone(), is_exact: *is_exact })
         };
         let bytes = range.end - range.start;
@@ -341,7 +346,9 @@ impl Announcements {
         parts.retain(|part| part.strong_count() > 0);
         parts.extend(runs.iter().flat_map(|guard| &guard.run).map(Arc::downgrade));
         let load = |guard| load_run(self.reader.source.clone(), of.file.clone(), guard, owner.thread);
-        let (loads, me, owner) = (join_all(runs.into_iter().map(load)), self.clone(), owner.clone());
+        let loads = join_all(runs.into_iter().map(load));
+        let me = self.clone();
+        let owner = owner.clone();
         progress.loads += 1;
         self.loads.fetch_add(1, Relaxed);
         self.loading_bytes.fetch_add(bytes, Relaxed);
@@ -367,7 +374,8 @@ impl Announcements {
     /// Drops a range of data that is too large to cache from the kernel's memory. The kernel
     /// would take it for the history of a stream, and enlarge the reads of its neighbours.
     fn drop_pages(&self, node: u64, range: Range<u64>) {
-        let (offset, length) = (range.start as i64, (range.end - range.start) as i64);
+        let offset = range.start as i64;
+        let length = (range.end - range.start) as i64;
         drop(self.page_drops.try_send(Notification::InvalidateInode { node, offset, length }));
     }
 }

@@ -137,7 +137,8 @@ impl<T> Order<T> {
     /// Takes the next load of an item, which lies within one block. It skips the blocks before
     /// `needed`, and returns `None` if all of that range is loading already.
     pub(super) fn take_load(&mut self, position: u64, needed: &Range<u64>) -> Option<Range<u64>> {
-        let (item, block) = (self.items.get_mut(&position)?, u64::from(BLOCK_BYTES));
+        let item = self.items.get_mut(&position)?;
+        let block = u64::from(BLOCK_BYTES);
         let start =
             Some(item.next.max(needed.start / block * block)).filter(|at| *at < needed.end.min(item.range.end))?;
         item.next = item.range.end.min((start / block + 1) * block);
@@ -208,7 +209,10 @@ mod tests {
 
     /// Lets eight readers take turns on batches. Returns the misses and the loads.
     fn run(batch: u64, is_read: impl Fn(u64) -> bool) -> (u64, u64) {
-        let (mut order, mut loaded, mut misses, mut loads) = (Order::new(), HashSet::new(), 0, 0);
+        let mut order = Order::new();
+        let mut loaded = HashSet::new();
+        let mut misses = 0;
+        let mut loads = 0;
         (0..FILES).for_each(|n| order.push((id(n), 100), WHOLE, n));
         let turns = (0..FILES).map(|n| n / (8 * batch) * 8 * batch + n % 8 * batch + n / 8 % batch);
         for n in turns.filter(|n| is_read(*n)) {
@@ -220,7 +224,8 @@ mod tests {
             if is_miss && loaded.len() >= WINDOW {
                 order.unload_passed(|n| assert!(loaded.remove(n)));
             }
-            (misses, loads) = (misses + u64::from(is_miss), loads + u64::from(is_miss));
+            misses = misses + u64::from(is_miss);
+            loads = loads + u64::from(is_miss);
             order.wish(n, is_miss);
             loaded.remove(&n);
             assert!(order.served(id(n), &(0..100)).is_some());

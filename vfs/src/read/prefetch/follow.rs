@@ -65,7 +65,10 @@ mod tests {
 
     /// Returns the number of reads that had to wait, of batches, and of files fetched in vain.
     fn run(order: impl Iterator<Item = usize>) -> (usize, usize, usize) {
-        let (mut follower, mut fetched, mut waits, mut batches) = (Follower::default(), HashSet::new(), 0, 0);
+        let mut follower = Follower::default();
+        let mut fetched = HashSet::new();
+        let mut waits = 0;
+        let mut batches = 0;
         for index in order {
             waits += usize::from(!fetched.remove(&index));
             if let Some(batch) = follower.read(1, index, usize::MAX) {

@@ -72,7 +72,8 @@ pub(super) struct OriginTimer {
 
 impl OriginTimer {
     pub(super) fn record(&mut self, was_slow: bool) {
-        (self.slow, self.timed) = (self.slow << 1 | u32::from(was_slow), u32::BITS.min(self.timed + 1));
+        self.slow = self.slow << 1 | u32::from(was_slow);
+        self.timed = u32::BITS.min(self.timed + 1);
     }
 
     pub(super) fn speed(&self) -> OriginSpeed {
@@ -129,7 +130,8 @@ impl Guesser {
             FileState::Guessed => self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes),
             FileState::Cached | FileState::Untouched => {}
         }
-        (self.reads, self.read_bytes) = (self.reads + 1, self.read_bytes.saturating_add(bytes));
+        self.reads = self.reads + 1;
+        self.read_bytes = self.read_bytes.saturating_add(bytes);
         self.is_large = bytes > PREFETCH_FILE_BYTES_MAX;
         let is_in_order = index.abs_diff(self.recent[0]) <= NEAR && !(self.is_large && index < self.recent[0]);
         self.streak = if is_in_order { WINDOW_MAX.min(self.streak + 1) } else { self.streak / 2 };
@@ -230,7 +232,9 @@ mod tests {
 
     /// Returns the number of unpredicted reads and the number of wasted guesses.
     fn run(order: impl Iterator<Item = usize>, is_slow: bool, ahead_max: u64) -> (usize, usize) {
-        let (mut guesser, mut guessed, mut missed) = (Guesser::new(FILES), HashSet::new(), 0);
+        let mut guesser = Guesser::new(FILES);
+        let mut guessed = HashSet::new();
+        let mut missed = 0;
         let mut timer = OriginTimer::default();
         for index in order {
             if !guessed.remove(&index) {
@@ -238,8 +242,8 @@ mod tests {
                 timer.record(is_slow);
             }
             guesser.read(index, 1);
-            let (pattern, credit) =
-                (guesser.pattern(timer.speed()), credit(guesser.read_bytes, share_of_files(guesser.read_bytes, FILES)));
+            let pattern = guesser.pattern(timer.speed());
+            let credit = credit(guesser.read_bytes, share_of_files(guesser.read_bytes, FILES));
             let most = if pattern == Some(Pattern::Shuffled) { ahead_max.min(credit) } else { ahead_max };
             let take = |index, ahead| (ahead < most).then(|| assert!(guessed.insert(index))).map(|()| 1);
             match pattern {

@@ -49,7 +49,9 @@ mod tests {
 
     /// Returns the number of reads that needed a request, and the number of located files.
     fn run(order: impl Iterator<Item = usize>) -> (usize, usize) {
-        let (mut locator, mut known, mut requests) = (Locator::default(), HashSet::new(), 0);
+        let mut locator = Locator::default();
+        let mut known = HashSet::new();
+        let mut requests = 0;
         for index in order {
             if known.contains(&index) {
                 locator.saved();

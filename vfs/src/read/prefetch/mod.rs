@@ -101,7 +101,8 @@ impl Prefetcher {
     /// Starts a prefetcher that fetches at most `ahead_max` unread bytes for each directory,
     /// tree or large file.
     pub fn start(reader: Arc<Reader>, surroundings: Arc<dyn Surroundings>, ahead_max: u64) -> Arc<Prefetcher> {
-        let ((queue, queued), last_miss) = (mpsc::channel(QUEUE_FILES), Instant::now().into());
+        let (queue, queued) = mpsc::channel(QUEUE_FILES);
+        let last_miss = Instant::now().into();
         let (predictor, locator, follower, obstacle) = Default::default();
         let me =
             Prefetcher { reader, surroundings, predictor, locator, follower, last_miss, obstacle, queue, ahead_max };
@@ -122,7 +123,8 @@ impl Prefetcher {
     /// Records that `range` of a file was read, and queues new guesses. `fetch` is what the read
     /// has waited for.
     pub fn read(self: &Arc<Self>, call: ReadCall, inode: &Inode, range: Range<u64>, fetch: Option<&FetchTrace>) {
-        let (size, miss) = (inode.size(), fetch.filter(|fetch| fetch.miss.is_some()));
+        let size = inode.size();
+        let miss = fetch.filter(|fetch| fetch.miss.is_some());
         if self.ahead_max == 0 || size == 0 {
             return;
         }
@@ -158,11 +160,12 @@ impl Prefetcher {
 
     fn follow(&self, thread: u32, inode: &Inode, dentry: &Dentry, is_far: bool) {
         let Some((listing, index)) = self.place(inode, dentry) else { return };
-        let (reader, mut memory) = (self.reader.clone(), self.memory_ahead());
+        let reader = self.reader.clone();
+        let mut memory = self.memory_ahead();
         let room = if is_far { memory / inode.size().max(1) } else { 0 };
         let Some(next) = self.follower.lock().read(dentry.parent.id, index, room as usize) else { return };
-        let (dir, entries) =
-            (dentry.parent.locator(), (next.start..next.end.min(listing.count())).map(|index| listing.get(index)));
+        let dir = dentry.parent.locator();
+        let entries = (next.start..next.end.min(listing.count())).map(|index| listing.get(index));
         let small = entries.filter(|entry| is_small(entry.node.attr.size) && self.is_stable(&entry.node));
         let far = small.map(|entry| reader.source.guess(&dir, entry)).filter(|file| reader.source.peers().is_far(file));
         let fits = |file: &FileRef| memory.checked_sub(file.size).map(|left| memory = left).is_some();
@@ -180,7 +183,8 @@ impl Prefetcher {
     fn locate_neighbours(&self, inode: &Inode, dentry: &Dentry) {
         let Some((listing, index)) = self.place(inode, dentry) else { return };
         let Some(group) = self.locator.lock().requested(dentry.parent.id, index) else { return };
-        let (source, dir) = (self.reader.source.clone(), dentry.parent.locator());
+        let source = self.reader.source.clone();
+        let dir = dentry.parent.locator();
         self.reader.tasks.spawn(async move {
             let entries = (group.start..group.end.min(listing.count())).map(|index| listing.get(index));
             let small = entries.filter(|e| e.node.attr.kind == FileKind::File && is_small(e.node.attr.size));
@@ -224,7 +228,8 @@ impl Prefetcher {
                 self.surroundings.listing(&dentry.parent.locator()).is_none().then_some(Obstacle::Unlisted);
             return;
         };
-        let (reader, mut predictor) = (&self.reader, self.predictor.lock());
+        let reader = &self.reader;
+        let mut predictor = self.predictor.lock();
         if std::mem::replace(&mut *self.last_miss.lock(), Instant::now()).elapsed() > IDLE {
             predictor.forget();
         }
@@ -236,7 +241,8 @@ impl Prefetcher {
         let outcome = predictor.read(scope, (&listing, index), &listings, &mut |file| self.queue_file(file, thread));
         self.note_share(outcome.share);
         for (dir, extent, files) in outcome.reports {
-            let (set, me) = (ContentId::of(&[&dir, &[extent as u8]]), self.clone());
+            let set = ContentId::of(&[&dir, &[extent as u8]]);
+            let me = self.clone();
             self.report(set, files, move |total| me.predictor.lock().answered(&dir, extent, total));
         }
     }
@@ -252,7 +258,8 @@ impl Prefetcher {
 
     /// Adds to the cluster's count of the reads of a `set`, and passes the sum to `answered`.
     fn report(&self, set: ContentId, amount: u64, answered: impl FnOnce(u64) + Send + 'static) {
-        let (source, _entered) = (self.reader.source.clone(), self.reader.runtime.enter());
+        let source = self.reader.source.clone();
+        let _entered = self.reader.runtime.enter();
         self.reader.tasks.spawn(async move {
             match source.peers().tally(set, amount).await {
                 Ok(total) => answered(total),
@@ -267,7 +274,8 @@ impl Prefetcher {
         if pattern == Pattern::Shuffled && self.queue.capacity() <= QUEUE_FILES / 2 {
             return None;
         }
-        let (slot, size) = (self.queue.try_reserve().ok()?, entry.node.attr.size);
+        let slot = self.queue.try_reserve().ok()?;
+        let size = entry.node.attr.size;
         // A window of large files would be huge.
         if size == 0 || !is_small(size) && pattern != Pattern::Shuffled || !self.is_stable(&entry.node) {
             return Some(0);
@@ -301,7 +309,8 @@ impl Prefetcher {
         let node = |index: usize| (index < listing.count()).then(|| listing.get(index).node);
         let size_of =
             |index| node(index).filter(|n| self.is_stable(n)).map(|n| n.attr.size).filter(|n| *n > PART_BYTES);
-        let (memory, mut predictor) = (self.memory_ahead(), self.predictor.lock());
+        let memory = self.memory_ahead();
+        let mut predictor = self.predictor.lock();
         let Some(scope) = self.enter(&mut predictor, &dentry) else { return };
         let loads = predictor.shards(scope).read((index, end, bytes), memory, size_of);
         drop(predictor);
@@ -312,7 +321,8 @@ impl Prefetcher {
 
     /// Records a read of a large file. It counts for its directory once half of it has been read.
     fn read_large(self: &Arc<Self>, thread: u32, inode: &Inode, range: &Range<u64>, miss: Option<&FetchTrace>) {
-        let (active, size) = (inode.active(), inode.size());
+        let active = inode.active();
+        let size = inode.size();
         let mut slot = active.blocks.lock();
         if let Some(fetch) = miss {
             if slot.is_none() {
@@ -373,7 +383,8 @@ mod tests {
     #[test]
     fn a_file_that_has_just_changed_on_a_nas_is_not_prefetched() {
         let mut node = crate::inodes::tests::file("f", "1");
-        (node.attr.size, node.attr.ctime) = (1, Time::now());
+        node.attr.size = 1;
+        node.attr.ctime = Time::now();
         assert!(!is_stable(&node, true) && is_stable(&node, false));
         node.attr.ctime.secs -= 2;
         assert!(is_stable(&node, true));

@@ -58,7 +58,8 @@ impl Guess {
     /// Splits the guess into one for each block.
     fn into_blocks(mut self) -> impl Iterator<Item = Guess> {
         self.range.clone().step_by(BLOCK_BYTES as usize).map(move |start| {
-            let (range, reason) = (start..self.file.size.min(start + BLOCK_BYTES as u64), self.reason.clone());
+            let range = start..self.file.size.min(start + BLOCK_BYTES as u64);
+            let reason = self.reason.clone();
             if let Reason::Neighbour { lookup, .. } = &mut self.reason {
                 *lookup = None;
             }
@@ -69,7 +70,8 @@ impl Guess {
 
 /// Sends the queued guesses until the prefetcher is dropped.
 pub(super) async fn send_all(prefetcher: Weak<Prefetcher>, mut queued: mpsc::Receiver<Guess>) {
-    let (prefetcher, fast_batches) = (&prefetcher, &Semaphore::new(FAST_CONCURRENT_BATCHES));
+    let prefetcher = &prefetcher;
+    let fast_batches = &Semaphore::new(FAST_CONCURRENT_BATCHES);
     let send = |batch| async move {
         if let Some(prefetcher) = prefetcher.upgrade() {
             Sender { prefetcher: &prefetcher, fast_batches }.send(batch).await;
@@ -105,7 +107,8 @@ impl Sender<'_> {
     /// Asks the workers to prefetch data that is about to be read. If their caches are full, loads
     /// it into the mount's own memory.
     async fn send_urgent(&self, batch: Vec<Guess>) {
-        let (reader, outcome) = (&self.prefetcher.reader, self.request(&batch).await);
+        let reader = &self.prefetcher.reader;
+        let outcome = self.request(&batch).await;
         let is_full = outcome.as_ref().is_err_and(|e| e.is(Kind::NoSpace));
         let fits = |guess: &Guess| match guess.reason {
             Reason::Neighbour { .. } => self.prefetcher.fits_in_memory(guess.file.size * WINDOW_MAX as u64),

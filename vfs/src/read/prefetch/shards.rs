@@ -49,7 +49,9 @@ impl Shards {
         run.bytes.0 += bytes;
         let sharers = 1 + self.0.iter().filter(|run| run.is_proven).count() as u64;
         let window = (run.bytes.0 + run.bytes.1).min(WINDOW_MAX_BYTES).min(memory / sharers);
-        let (mut left, mut next, mut loads) = (window.saturating_sub(size.saturating_sub(end)), index, Vec::new());
+        let mut left = window.saturating_sub(size.saturating_sub(end));
+        let mut next = index;
+        let mut loads = Vec::new();
         while run.is_proven && left >= PART_BYTES {
             next += run.stride;
             let Some(size) = size_of(next) else { break };
@@ -94,7 +96,9 @@ mod tests {
     /// Reads the first `mib` of files of 8 MiB. Returns how many MiB were not loaded ahead, and how
     /// many were loaded in vain.
     fn run(order: impl IntoIterator<Item = usize>, mib: u64) -> (usize, usize) {
-        let (mut shards, mut loaded, mut missed) = (Shards::default(), BTreeSet::new(), 0);
+        let mut shards = Shards::default();
+        let mut loaded = BTreeSet::new();
+        let mut missed = 0;
         for (index, part) in order.into_iter().flat_map(|index| (0..mib).map(move |part| (index, part))) {
             missed += usize::from(!loaded.remove(&(index, part)));
             for (next, range) in shards.read((index, (part + 1) * MIB, MIB), u64::MAX, |n| (n < 100).then_some(8 * MIB))

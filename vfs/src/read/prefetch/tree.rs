@@ -124,7 +124,8 @@ impl Scope {
         if kinds & !self.wanted.1 == 0 {
             return;
         }
-        let (kinds, count) = (kinds | self.wanted.1, listing.count());
+        let kinds = kinds | self.wanted.1;
+        let count = listing.count();
         // Equal steps could miss a kind, because the files of a sample follow each other.
         let spread = |n: usize| if count > NAMES_SAMPLED { crc32c(&n.to_le_bytes()) as usize % count } else { n };
         let sample = (0..count.min(NAMES_SAMPLED)).map(|n| listing.get(spread(n)));
@@ -224,7 +225,8 @@ impl Predictor {
         if self.bytes > BYTES_MAX {
             self.forget();
         }
-        let (mut parent, mut missing) = (None, Vec::new());
+        let mut parent = None;
+        let mut missing = Vec::new();
         while let Some(dir) = path.next().filter(|_| missing.len() < DEPTH_MAX) {
             parent = self.by_locator.get(&dir).copied();
             let Some(listing) = parent.is_none().then(|| listings(&dir)).flatten() else { break };
@@ -258,11 +260,14 @@ impl Predictor {
             parent.inspect(|parent| self.change(*parent, |scope| scope.known.0 += 1));
             self.scopes.len() - 1
         });
-        let (files, subdirs) = (listing.count(), listing.subdirs().len());
+        let files = listing.count();
+        let subdirs = listing.subdirs().len();
         if self.scopes[id].guesser.files() != files {
             self.bytes = self.bytes + files - self.scopes[id].guesser.files();
             self.change(id, |scope| {
-                (scope.guesser, scope.subdirs, scope.sweep) = (Guesser::new(files), subdirs, None);
+                scope.guesser = Guesser::new(files);
+                scope.subdirs = subdirs;
+                scope.sweep = None;
                 let (_, kinds) = std::mem::take(&mut scope.wanted);
                 scope.want(listing, kinds);
             });
@@ -273,9 +278,11 @@ impl Predictor {
     /// Applies `edit` to a scope, and updates the sums of its ancestors.
     fn change<T>(&mut self, id: usize, edit: impl FnOnce(&mut Scope) -> T) -> T {
         let scope = &mut self.scopes[id];
-        let (mut old_files, old_ahead) = (scope.files(), scope.guesser.ahead_bytes);
+        let mut old_files = scope.files();
+        let old_ahead = scope.guesser.ahead_bytes;
         let result = edit(scope);
-        let (new_ahead, mut at) = (scope.guesser.ahead_bytes, id);
+        let new_ahead = scope.guesser.ahead_bytes;
+        let mut at = id;
         loop {
             let scope = &mut self.scopes[at];
             scope.ahead_bytes = (scope.ahead_bytes + new_ahead).saturating_sub(old_ahead);
@@ -319,7 +326,8 @@ impl Predictor {
         listings: Listings,
         take: Take,
     ) -> Outcome {
-        let (dir, origin) = (self.scopes[id].locator.clone(), self.timer.speed());
+        let dir = self.scopes[id].locator.clone();
+        let origin = self.timer.speed();
         self.scope(&dir, None, listing);
         let Entry { name, node } = listing.get(index);
         let kind = kind_of(self.scopes[id].depth, &name);
@@ -327,9 +335,11 @@ impl Predictor {
         if self.change(id, |scope| scope.guesser.read(index, node.attr.size)) {
             self.count_read(id, kind, node.attr.size);
         }
-        let (is_paused, pattern) = (self.is_paused_for_read(), self.scopes[id].guesser.pattern(origin));
+        let is_paused = self.is_paused_for_read();
+        let pattern = self.scopes[id].guesser.pattern(origin);
         if let Some(pattern) = pattern.filter(|pattern| *pattern == Pattern::Ordered || !is_paused) {
-            let (of_files, credit) = (listing.count(), self.scopes[id].credit(Extent::Own));
+            let of_files = listing.count();
+            let credit = self.scopes[id].credit(Extent::Own);
             let file = |index, ahead_bytes| Candidate {
                 dir: &dir,
                 entry: listing.get(index),
@@ -366,13 +376,16 @@ impl Predictor {
     }
 
     fn count_read(&mut self, id: usize, kind: Kinds, bytes: u64) {
-        let (mut next, mut below) = (Some(id), 0);
+        let mut next = Some(id);
+        let mut below = 0;
         while let Some(scope) = next.map(|at| &mut self.scopes[at]) {
-            (scope.reads, scope.read_bytes) = (scope.reads + 1, scope.read_bytes.saturating_add(bytes));
+            scope.reads = scope.reads + 1;
+            scope.read_bytes = scope.read_bytes.saturating_add(bytes);
             scope.read_kinds |= kind;
             scope.entered += usize::from(below == 1);
             scope.busiest = scope.busiest.max(below);
-            (next, below) = (scope.parent, scope.reads);
+            next = scope.parent;
+            below = scope.reads;
         }
     }
 
@@ -383,10 +396,12 @@ impl Predictor {
         let Some(listing) = (sweep.listings)(&dir).filter(|_| sweep.steps > 0) else { return false };
         self.scope(&dir, None, &listing);
         let top = &self.scopes[sweep.top];
-        let (elsewhere, of_files) = (top.ahead_bytes.saturating_sub(self.scopes[id].guesser.ahead_bytes), top.files());
+        let elsewhere = top.ahead_bytes.saturating_sub(self.scopes[id].guesser.ahead_bytes);
+        let of_files = top.files();
         let kinds = top.read_kinds;
         let take = |index, here| {
-            let (entry, pattern) = (listing.get(index), Pattern::Shuffled);
+            let entry = listing.get(index);
+            let pattern = Pattern::Shuffled;
             let file = Candidate { dir: &dir, entry, index, pattern, of_files, ahead_bytes: elsewhere + here };
             sweep.credit.spend(file, sweep.take)
         };
@@ -446,7 +461,8 @@ mod tests {
         }
         let entry = |path: &&str| {
             let mut node = crate::inodes::tests::file("", "1");
-            (node.locator, node.attr.size) = (path.to_string().into(), 1);
+            node.locator = path.to_string().into();
+            node.attr.size = 1;
             node.attr.kind = if names.contains_key(path) { FileKind::Directory } else { FileKind::File };
             Entry { name: node.locator.clone(), node }
         };
@@ -455,7 +471,9 @@ mod tests {
         let all: HashMap<Bytes, _> =
             names.iter().map(|(dir, paths)| (dir.to_string().into(), Arc::new(listing(paths)))).collect();
         let listings = |dir: &Bytes| all.get(dir).cloned();
-        let (mut predictor, mut guessed, mut missed) = (Predictor::default(), HashSet::new(), 0);
+        let mut predictor = Predictor::default();
+        let mut guessed = HashSet::new();
+        let mut missed = 0;
         for path in reads {
             missed += usize::from(!guessed.remove(path.as_bytes()));
             predictor.timer.record(true);

@@ -229,7 +229,8 @@ impl ObjectHandle {
         }
         xattr.map_or(Ok(()), |xattr| xattr.apply(&mut inner.metadata, libc::S_IFREG))?;
         if meta::change(&mut inner.metadata, libc::S_IFREG, change) || xattr.is_some() {
-            (inner.meta_dirty, inner.changed) = (true, Some(now()));
+            inner.meta_dirty = true;
+            inner.changed = Some(now());
         }
         self.state.publish(&self.core, &inner);
         // No close follows that would replicate the new size.
@@ -273,7 +274,8 @@ impl ObjectHandle {
         if is_large && bytes > self.core.space.free_bytes() / 2 {
             return give_up("it needs more than half of the free `staging_size`");
         }
-        let (begun, batches) = (Instant::now(), chunks.len().div_ceil(CONCURRENT_CHUNKS) as u32);
+        let begun = Instant::now();
+        let batches = chunks.len().div_ceil(CONCURRENT_CHUNKS) as u32;
         for (done, batch) in (0..).zip(chunks.chunks(CONCURRENT_CHUNKS)) {
             // The kernel reports a close late, so the last reader may be gone by now.
             if !self.state.is_shared() {

@@ -123,7 +123,10 @@ impl Sets {
     }
 
     async fn choose(&self, session: SessionId, current: &mut Option<(Arc<OpenSet>, Instant)>) -> Result<Arc<OpenSet>> {
-        let (id, count, mut workers, mut refusal) = (rand::random(), self.how.count, Vec::new(), None);
+        let id = rand::random();
+        let count = self.how.count;
+        let mut workers = Vec::new();
+        let mut refusal = None;
         for worker in self.how.peers.replica_hosts(id, count + SPARE_WORKERS) {
             if workers.len() < count {
                 match self.how.peers.replicate(&worker, self.request(Some(session), id, Step::Open(true))).await {
@@ -160,8 +163,11 @@ impl Sets {
         if set.session.is_some_and(|of| of != session) {
             return Ok(());
         }
-        let (prefix, workers) = (self.how.root.as_bytes().clone(), workers.into_iter().map(|id| id.0).collect());
-        let (session, incarnation, id) = (session.0, incarnation.0, set.id.get().copied().unwrap_or(0));
+        let prefix = self.how.root.as_bytes().clone();
+        let workers = workers.into_iter().map(|id| id.0).collect();
+        let session = session.0;
+        let incarnation = incarnation.0;
+        let id = set.id.get().copied().unwrap_or(0);
         let wire = ReplicaSet { session, incarnation, id, prefix, workers, uploaded: false };
         self.how.master.set_replicas(&wire).await
     }
@@ -213,7 +219,10 @@ impl Sets {
         step: Step,
         turn: Arc<tokio::sync::Mutex<()>>,
     ) -> Result<()> {
-        let (me, set, turn, (done, outcome)) = (self.clone(), set.clone(), turn.lock_owned().await, oneshot::channel());
+        let me = self.clone();
+        let set = set.clone();
+        let turn = turn.lock_owned().await;
+        let (done, outcome) = oneshot::channel();
         self.tasks.spawn(async move {
             let is_release = matches!(step, Step::Release(_));
             let failed = me.send_each(&set, step).await;
