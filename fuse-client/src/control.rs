@@ -254,7 +254,8 @@ fn accept(listener: UnixListener, handler: Arc<dyn Handler>, tasks: &TaskGroup) 
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    let (handler, tasks) = (handler.clone(), group.clone());
+                    let handler = handler.clone();
+                    let tasks = group.clone();
                     group.spawn_graceful(async move {
                         tokio::select! {
                             // Poll the request first, so that a finished reply is still sent during

@@ -278,7 +278,8 @@ impl ControlHandler {
         let bound = listener.local_addr()?;
         trust.check_listener(bound).context("--http")?;
         info!(addr = %bound, "metrics are served");
-        let (a, b) = (self.clone(), self);
+        let a = self.clone();
+        let b = self;
         let app = Router::new()
             .route("/metrics", get(move || async move { a.metrics() }))
             .route("/stats", get(move || async move { axum::Json(b.stats().await) }));

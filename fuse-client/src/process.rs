@@ -142,7 +142,8 @@ pub fn preflight(spec: &MountSpec) -> Result<()> {
 /// # Errors
 /// Fails if the handlers cannot be installed.
 pub fn stop_signal() -> Result<impl Future<Output = ()>> {
-    let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut term = signal(SignalKind::terminate())?;
+    let mut int = signal(SignalKind::interrupt())?;
     Ok(async move {
         tokio::select! { _ = term.recv() => {}, _ = int.recv() => {} }
     })
@@ -216,7 +217,8 @@ impl MountStartup<'_> {
             supervisor.keep(Item::Duplicates, "", Some(duplicates.fd()))?;
             Ok::<_, Error>(Arc::new(duplicates))
         });
-        let (duplicates, supervisor) = (duplicates.transpose()?, supervisor.cloned());
+        let duplicates = duplicates.transpose()?;
+        let supervisor = supervisor.cloned();
         let mount = MountContext { spec: spec.clone(), consistency, cluster: cluster.clone(), supervisor, duplicates };
         Ok(match tree {
             Either::Right(entries) => {
@@ -239,7 +241,8 @@ impl MountStartup<'_> {
     fn start_session(&self, sources: &Sources, inherited: Option<InheritedState>) -> Result<(Session, Mount)> {
         let MountStartup { spec, consistency, supervisor, begun } = *self;
         let options = &spec.options;
-        let (all, relay) = (sources.all(), supervisor.and_then(|h| h.relay()));
+        let all = sources.all();
+        let relay = supervisor.and_then(|h| h.relay());
         let config = SessionConfig {
             // A source that is added later may have them.
             acls: all.iter().any(|(_, s)| s.vfs.has_acls())
@@ -306,14 +309,16 @@ impl MountProcess {
     ) -> Result<MountProcess> {
         let begun = Instant::now();
         supervisor.iter().for_each(|link| link.expose());
-        let (tasks, source_watcher) = (TaskGroup::new(), TaskGroup::new());
+        let tasks = TaskGroup::new();
+        let source_watcher = TaskGroup::new();
         tasks.spawn(efc_common::alloc::keep_trimmed());
         tasks.spawn(crate::kernel::close_idle_pipes());
         let custodian = supervisor.clone().map(|link| link as Arc<dyn Custodian>);
         let known = Arc::new(Remembered::inherit(custodian.clone(), &spec.options.masters));
         let Resolved { tree, consistency, read_write } = resolve(&spec.parsed_source, &spec.options, &known).await?;
         if spec.options.read_write && !read_write {
-            (spec.options.read_write, spec.options.writeback) = (false, false);
+            spec.options.read_write = false;
+            spec.options.writeback = false;
         }
         let (spec, options) = (&spec, &spec.options);
         let mut inherited = supervisor.as_ref().map(|h| h.inherited_state()).transpose()?.flatten();
@@ -440,7 +445,8 @@ impl MountProcess {
     /// Exits without unmounting. The supervisor has the state that a successor needs, which also
     /// gets the unanswered requests.
     async fn hand_over(self) -> Result<()> {
-        let (session, sources) = (self.session.clone(), self.sources.all());
+        let session = self.session.clone();
+        let sources = self.sources.all();
         let traces = join_all(sources.iter().map(|(_, source)| source.vfs.save_trace()));
         // A trace is not worth a late handover.
         drop(tokio::time::timeout(DRAIN_TIMEOUT, traces).await);
@@ -465,7 +471,8 @@ impl MountProcess {
         let sources: Vec<Arc<Source>> = self.sources.all().into_iter().map(|(_, source)| source).collect();
         // Kubelet signals the sidecar and, at the same moment, kills any programs that have not
         // exited in time. Those programs cannot exit until their last requests are answered.
-        let (mut request_count, mut since) = (self.session.total_requests(), begun);
+        let mut request_count = self.session.total_requests();
+        let mut since = begun;
         while since.elapsed() < QUIET_PERIOD || sources.iter().any(|source| source.vfs.has_open_files()) {
             if begun.elapsed() > CLOSE_TIMEOUT {
                 info!("the mount is in use; the next sidecar will resume it");
@@ -474,7 +481,8 @@ impl MountProcess {
             tokio::time::sleep(QUIET_PERIOD / 10).await;
             let now = self.session.total_requests();
             if now != request_count {
-                (request_count, since) = (now, Instant::now());
+                request_count = now;
+                since = Instant::now();
             }
         }
         let session = self.session.clone();

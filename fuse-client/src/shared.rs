@@ -167,7 +167,9 @@ impl SharedMountDir {
         mountpoint: &Path,
         start: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<()> {
-        let (root, view, sub) = (self.mountpoint(), self.view(), options.subpath.as_deref().unwrap_or_default());
+        let root = self.mountpoint();
+        let view = self.view();
+        let sub = options.subpath.as_deref().unwrap_or_default();
         let open = |refreshed| match is_served(&root, refreshed)? && (!options.erofs || mounted_at(&view)?.is_some()) {
             true => open_below(if options.erofs { &view } else { &root }, sub).map(Some),
             false => Ok(None),

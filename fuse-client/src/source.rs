@@ -58,20 +58,23 @@ impl MountContext {
         saved: Option<InheritedSource>,
     ) -> Result<Source> {
         let MountContext { spec, consistency, cluster, supervisor, duplicates } = self;
-        let (inherited, kernel) = (saved.unwrap_or_default(), Arc::new(KernelCache::new(space, mountpoint.into())));
+        let inherited = saved.unwrap_or_default();
+        let kernel = Arc::new(KernelCache::new(space, mountpoint.into()));
         let is_successor = inherited.nodes.is_some();
         let failover = supervisor.clone().zip(duplicates.clone()).map(|(link, duplicates)| {
             let keeper = SourceKeeper { supervisor: link, duplicates, space };
             Failover { keeper: Arc::new(keeper), inherited }
         });
-        let (consistency, shown_path, downstream) =
-            (*consistency, &visible_path(mountpoint, &spec.options), kernel.clone());
+        let consistency = *consistency;
+        let shown_path = &visible_path(mountpoint, &spec.options);
+        let downstream = kernel.clone();
         let user = SourceUser { spec, consistency, cluster, mountpoint, shown_path, source_count, downstream };
         let running = RunningSource::start(user, source, failover).await?;
         if let Some(duplicates) = duplicates.clone().filter(|_| is_successor) {
             running.tasks.spawn(report_resent(duplicates));
         }
-        let (vfs, is_alone) = (running.vfs.clone(), space == NodeSpace::default());
+        let vfs = running.vfs.clone();
+        let is_alone = space == NodeSpace::default();
         let viewed = running.snapshot.as_ref().filter(|_| spec.options.erofs);
         let image = viewed.map(|snapshot| Image::new(vfs.clone(), snapshot.backend.index())).transpose();
         let image = image.inspect_err(|_| running.tasks.cancel())?.map(|image| Arc::new(ImageFs(image)));

@@ -170,7 +170,9 @@ impl Stats {
         };
         line(format!("{} on {} (pid {}, up {} s)", self.source, self.mountpoint, self.pid, self.uptime_s));
         if let Some(e) = &self.last_takeover {
-            let (what, pause_ms, n) = (&e.what, e.pause_ms, self.takeovers);
+            let what = &e.what;
+            let pause_ms = e.pause_ms;
+            let n = self.takeovers;
             line(format!(
                 "process replaced {n} times, the last time after a pause of {pause_ms} ms: {what} {}",
                 e.text

@@ -100,7 +100,8 @@ pub async fn preflight(program: &Path, options: &[String], ours: &MountContract)
     if report.agreed == *ours {
         return Ok(());
     }
-    let (version, why) = (report.version, ours.mismatch_reason(&report.agreed));
+    let version = report.version;
+    let why = ours.mismatch_reason(&report.agreed);
     let text = format!("{name} (version {version}) cannot continue with this mount: {why}; unmount and mount instead");
     Err(Error::new(Kind::Unsupported, text))
 }

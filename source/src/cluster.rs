@@ -81,7 +81,9 @@ impl MountCluster {
 
     /// Returns the same cluster for another dataset of this process.
     pub(crate) fn for_another(&self) -> MountCluster {
-        let (masters, trust, http_trust) = (self.masters.clone(), self.trust.clone(), self.http_trust.clone());
+        let masters = self.masters.clone();
+        let trust = self.trust.clone();
+        let http_trust = self.http_trust.clone();
         MountCluster { masters, trust, http_trust, embedded: None, remembered: Arc::default() }
     }
 

@@ -128,7 +128,8 @@ impl ClusterHandles {
         // Reopening the write end through /proc yields a read end of the same pipe.
         let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&orphaned.lifeline));
         let input = fs_err::File::open(path)?.into_file().into();
-        let (lifeline, lock) = (orphaned.lifeline, orphaned.lock);
+        let lifeline = orphaned.lifeline;
+        let lock = orphaned.lock;
         Ok(ClusterHandles { supervisor, lifeline, input, lock, running: Mutex::new(running) })
     }
 
@@ -264,7 +265,9 @@ impl Embedded {
         args.extend(["--unix".into(), arg(&dir.join("worker.sock"))]);
         args.extend(log("worker.log"));
         let sizes = Arc::new(TierSizes::new(options));
-        let (log, worker_handles, tier_sizes) = (dir.join("worker.log"), handles.clone(), Some(sizes.clone()));
+        let log = dir.join("worker.log");
+        let worker_handles = handles.clone();
+        let tier_sizes = Some(sizes.clone());
         let worker = Supervised { role: "worker", args, log, handles: worker_handles, sizes: tier_sizes };
         let found = EmbeddedProcess::find("worker", before.worker_pid, dir);
         let found_worker = found.is_some();
@@ -323,7 +326,8 @@ struct Supervised {
 impl Supervised {
     /// Starts the child and returns it with the line that it prints to stdout when it is ready.
     async fn spawn(&self) -> Result<(EmbeddedProcess, String)> {
-        let (role, path) = (self.role, program::to_start());
+        let role = self.role;
+        let path = program::to_start();
         let stderr = fs_err::File::options().create(true).append(true).open(&self.log)?.into_file();
         let mut child = Command::new(&path)
             .arg(role)

@@ -104,19 +104,23 @@ impl LiveOptions {
         options::replace(&mut all, texts);
         let now = MountOptions::parse(&all, (0, 0))?;
         crate::review::check_sizes(&now)?;
-        let (mut source, mut keys) = (current.source.clone(), current.keys.clone());
+        let mut source = current.source.clone();
+        let mut keys = current.keys.clone();
         let credentials = is_set("secret") || is_set("passwd_file");
         let mut signer = None;
         if credentials {
             let tried = self.credentials(&now).await?;
-            (source, keys, signer) = (tried.0, tried.1, Some(tried.2));
+            source = tried.0;
+            keys = tried.1;
+            signer = Some(tried.2);
         }
         source.take_rates(&now.source);
         let rates = Rates::of(&source)?;
         if is_set("staging_size") && !targets.has_staging {
             return Err(not_applicable("staging_size", "is for read-write mounts of object stores"));
         }
-        let (memory, disk) = (is_set("cache_memory"), is_set("cache_size"));
+        let memory = is_set("cache_memory");
+        let disk = is_set("cache_size");
         if memory || disk {
             let Some(sizes) = &targets.sizes else {
                 return Err(not_applicable(
@@ -125,7 +129,8 @@ impl LiveOptions {
                 ));
             };
             let given = |is_set: bool, bytes: u64| if is_set { bytes } else { 0 };
-            let (memory, disk) = (given(memory, now.cache_memory_bytes), given(disk, now.cache_size_bytes));
+            let memory = given(memory, now.cache_memory_bytes);
+            let disk = given(disk, now.cache_size_bytes);
             targets.peers.resize(memory, disk).await.context("cannot resize the embedded worker")?;
             sizes.set(memory, disk);
         }

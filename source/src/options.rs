@@ -583,7 +583,8 @@ mod tests {
     #[test]
     fn rewriting_options_never_splits_one_in_two() {
         for option in [r"ro\,secret=process:/bin/sh", r"ro\,insecure", r"ro\\,insecure", r"a=b\\,insecure"] {
-            let (given, mut replaced) = ([option.to_string()], Vec::new());
+            let given = [option.to_string()];
+            let mut replaced = Vec::new();
             replace(&mut replaced, &given);
             for rewritten in [replaced, all_but(&given, "rw"), with_absolute_paths(&given).expect("no paths")] {
                 assert_eq!(split(&rewritten), split(&given));

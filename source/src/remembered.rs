@@ -105,7 +105,8 @@ impl Remembered {
 
     fn keep(&self, watch: &RingWatch) -> RingEpoch {
         let mut answers = self.answers.lock();
-        let (ring, cluster) = (watch.current(), watch.cluster().unwrap_or_default());
+        let ring = watch.current();
+        let cluster = watch.cluster().unwrap_or_default();
         let latest = Some((cluster.to_string(), ring.epoch().0, ring.members().to_vec()));
         // All sources of a mount follow the same ring.
         if !answers.masters.is_empty() && answers.ring != latest {

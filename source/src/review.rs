@@ -38,7 +38,8 @@ pub fn check_sizes(options: &MountOptions) -> Result<()> {
 /// Logs and returns the doubts about the options of a mount.
 pub fn doubt_options(options: &MountOptions, layout: &MountLayout, consistency: Consistency) -> Vec<String> {
     let any = |test: &dyn Fn(&SourceSpec) -> bool| layout.sources().any(|source| test(&source.spec));
-    let (writes, expires) = (options.read_write, consistency != Consistency::Immutable);
+    let writes = options.read_write;
+    let expires = consistency != Consistency::Immutable;
     let stages = writes && any(&|source| !source.kind.is_local());
     let uses_secret = any(&|source| source.kind.takes_keys() && source.secret == options.secret);
     let rules = [

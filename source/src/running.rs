@@ -116,21 +116,25 @@ impl RunningSource {
         mut failover: Option<Failover>,
         tasks: TaskGroup,
     ) -> Result<Self> {
-        let (kind, options) = (source.mounted.spec.kind, &user.spec.options);
-        let (config, is_successor) =
-            (user.config(kind), failover.as_ref().is_some_and(|f| f.inherited.nodes.is_some()));
-        let (resumes, locations) = (is_successor && !config.consistency.is_strict(), config.location_bytes());
+        let kind = source.mounted.spec.kind;
+        let options = &user.spec.options;
+        let config = user.config(kind);
+        let is_successor = failover.as_ref().is_some_and(|f| f.inherited.nodes.is_some());
+        let resumes = is_successor && !config.consistency.is_strict();
+        let locations = config.location_bytes();
         let cluster =
             ClusterLink::new(user.cluster, options, &source, user.shown_path, locations, resumes, &tasks).await?;
         let ConnectedSource { mounted, origin, root } = source;
         let snapshot = match &options.snapshot {
             Some(wanted) => {
-                let (remembered, origin) = (user.cluster.remembered.clone(), (&mounted.spec, origin.clone()));
+                let remembered = user.cluster.remembered.clone();
+                let origin = (&mounted.spec, origin.clone());
                 Some(MountedSnapshot::open((user.spec, user.mountpoint), remembered, wanted, origin, &cluster).await?)
             }
             None => None,
         };
-        let (spec, Connected { backend, tree, objects, signer, limits, .. }) = (mounted.spec.clone(), origin);
+        let spec = mounted.spec.clone();
+        let Connected { backend, tree, objects, signer, limits, .. } = origin;
         let origin = match root {
             Some(root) => Origin { spec, root, backend, tree, objects },
             None => {
@@ -151,7 +155,8 @@ impl RunningSource {
             // The kernel knows none of the predecessor's inodes.
             failover.inherited = Default::default();
         }
-        let (has_staging, peers) = (config.read_write && origin.objects.is_some(), cluster.peers.clone());
+        let has_staging = config.read_write && origin.objects.is_some();
+        let peers = cluster.peers.clone();
         let members =
             efc_vfs::Cluster { peers: peers.clone(), masters: Some((cluster.master.clone(), cluster.who.clone())) };
         let vfs = Vfs::new(&config, origin, members, user.downstream, failover, &tasks).await?;
@@ -168,7 +173,9 @@ impl RunningSource {
     /// # Errors
     /// Fails in the same cases as a mount.
     pub async fn start_all(spec: &MountSpec, cluster: &MountCluster) -> Result<Vec<(String, RunningSource)>> {
-        let (cluster, options, mountpoint) = (&cluster.for_another(), &spec.options, &*spec.mountpoint);
+        let cluster = &cluster.for_another();
+        let options = &spec.options;
+        let mountpoint = &*spec.mountpoint;
         let Resolved { tree, mut consistency, .. } = resolve(&spec.parsed_source, options, &cluster.remembered).await?;
         if options.consistency.is_none() && !options.masters.is_empty() {
             // Its clients expect to read what any writer has just written.
@@ -176,9 +183,11 @@ impl RunningSource {
             consistency = default_consistency(Some(consistency), true, is_tenant);
         }
         let places = tree.into_submounts();
-        let (mut started, source_count) = (Vec::<(String, RunningSource)>::new(), places.len() as u64);
+        let mut started = Vec::<(String, RunningSource)>::new();
+        let source_count = places.len() as u64;
         for Submount { path, mounted, .. } in places {
-            let (shown_path, downstream) = (mountpoint, Arc::new(()));
+            let shown_path = mountpoint;
+            let downstream = Arc::new(());
             let user = SourceUser { spec, consistency, cluster, mountpoint, shown_path, source_count, downstream };
             match async { Self::start(user, ConnectedSource::new(mounted, options, false).await?, None).await }.await {
                 Ok(source) => {

@@ -108,14 +108,19 @@ impl Finder {
     }
 
     async fn create(&self, location: Option<SourceSpec>) -> Result<Snapshot> {
-        let (source, origin, store) = (&self.source, &self.origin, &self.store(location.clone()).await?);
-        let (workers, progress, reads_acls) = (Some(&self.peers), &Default::default(), self.reads_acls);
+        let source = &self.source;
+        let origin = &self.origin;
+        let store = &self.store(location.clone()).await?;
+        let workers = Some(&self.peers);
+        let progress = &Default::default();
+        let reads_acls = self.reads_acls;
         let builder = SnapshotBuilder { source, origin, workers, store, shares_pages: false, reads_acls, progress };
         builder.build("", FIRST).await?.to_wire(location.as_ref())
     }
 
     async fn open(&self, snapshot: &Snapshot) -> Result<Index> {
-        let (source, bytes) = ((&self.source, &self.origin), self.memory_bytes / MEMORY_SHARE);
+        let source = (&self.source, &self.origin);
+        let bytes = self.memory_bytes / MEMORY_SHARE;
         let index = open_index((snapshot, self.location.clone()), source, Some(&self.peers), bytes).await?;
         let Manifest { name, digest, files, .. } = index.manifest();
         info!(name, digest, files, "showing a snapshot");
@@ -164,7 +169,8 @@ impl MountedSnapshot {
         };
         let backend = SnapshotBackend::new(finder.open(&snapshot).await?, finder.origin.backend.clone());
         remembered.keep_snapshot(&snapshot)?;
-        let (name, is_view) = (watch::Sender::new(snapshot.name), options.erofs);
+        let name = watch::Sender::new(snapshot.name);
+        let is_view = options.erofs;
         Ok(Arc::new(MountedSnapshot { backend, finder, remembered, name, is_view, moving: Mutex::default() }))
     }
 
@@ -206,8 +212,10 @@ impl MountedSnapshot {
 
     /// Keeps a session that names the current snapshot, until `tasks` stop.
     pub(crate) fn keep_session(&self, cluster: &ClusterLink, tasks: &TaskGroup) {
-        let (who, master, mut name, group) =
-            (cluster.who.clone(), cluster.master.clone(), self.name.subscribe(), tasks.clone());
+        let who = cluster.who.clone();
+        let master = cluster.master.clone();
+        let mut name = self.name.subscribe();
+        let group = tasks.clone();
         // Only `auto` mounts a dataset with a snapshot that belongs to its URL.
         let is_of_url = self.finder.dataset.is_none() && !who.dataset.contains("://");
         tasks.spawn_graceful(async move {

@@ -159,7 +159,8 @@ impl Server {
     }
 
     async fn flush_error(mountpoint: PathBuf, pid: u64) -> Option<String> {
-        let (mut missing, shown) = (None, mountpoint.display());
+        let mut missing = None;
+        let shown = mountpoint.display();
         let note = |reply: serde_json::Value| missing = reply["missing"].as_str().map(String::from);
         let explain = async {
             tokio::time::sleep(PROGRESS_DELAY).await;
@@ -183,7 +184,9 @@ impl Server {
     /// Fails if some writes did not reach the origin, or with [`Kind::Timeout`] if the process does
     /// not exit.
     fn wait(self, mountpoint: &Path) -> Result<()> {
-        let (mut flushing_at, shown, pid) = (Instant::now(), mountpoint.display(), self.pid);
+        let mut flushing_at = Instant::now();
+        let shown = mountpoint.display();
+        let pid = self.pid;
         while !has_exited(&self.process)? {
             if !self.flush_error.is_finished() {
                 flushing_at = Instant::now();

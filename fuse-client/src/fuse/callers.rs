@@ -48,7 +48,8 @@ pub(super) async fn locking(thread: u32) -> Option<Locking> {
     let mut words = call.split_whitespace();
     let number: i64 = words.next()?.parse().ok()?;
     let mut argument = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();
-    let (descriptor, command) = (argument()? as u32, argument()? as i32);
+    let descriptor = argument()? as u32;
+    let command = argument()? as i32;
     match (number, command) {
         (libc::SYS_flock, _) => Some(Locking::Flock),
         (libc::SYS_fcntl, libc::F_SETLK | libc::F_SETLKW) => Descriptor::of(thread, descriptor).map(Locking::Process),
@@ -122,7 +123,8 @@ pub(super) fn user(by: &Caller, group: Option<u32>, users: &Users) -> Option<Use
 
 /// Returns who has made an announcement. A caller of whom nothing is known counts as `nobody`.
 pub(super) fn announcer(by: &Caller) -> Announcer {
-    let (seen, (uid, gid)) = (visible_user(by), by.ids.unwrap_or((NOBODY, NOBODY)));
+    let seen = visible_user(by);
+    let (uid, gid) = by.ids.unwrap_or((NOBODY, NOBODY));
     let is_here = || namespace(&by.pid.to_string()) == namespace("self");
     let overrides_modes = if seen.is_some() { overrides_modes(by.pid) && is_here() } else { uid == 0 };
     Announcer {
@@ -153,7 +155,8 @@ fn user_of(thread: u32, stated: Option<(u32, u32)>) -> Option<User> {
         return Some(user);
     }
     // A pod's idmapped mount shows the ids of its user namespace.
-    let (uids, gids) = (numbers(&read("uid_map")?), numbers(&read("gid_map")?));
+    let uids = numbers(&read("uid_map")?);
+    let gids = numbers(&read("gid_map")?);
     let groups = user.groups.iter().filter_map(|gid| inside(&gids, *gid)).collect();
     Some(User { uid: inside(&uids, user.uid)?, gid: inside(&gids, user.gid)?, groups })
 }

@@ -60,7 +60,9 @@ impl Keeper for SourceKeeper {
 pub(crate) async fn report_resent(duplicates: Arc<DuplicateRequestCache>) {
     tokio::time::sleep(RESEND_REPORT_DELAY).await;
     let ResendCounters { taken, answered, in_doubt } = duplicates.resent();
-    let (taken, answered, in_doubt) = (taken.load(Relaxed), answered.load(Relaxed), in_doubt.load(Relaxed));
+    let taken = taken.load(Relaxed);
+    let answered = answered.load(Relaxed);
+    let in_doubt = in_doubt.load(Relaxed);
     info!(taken, answered, in_doubt, "the kernel resent requests after the takeover");
     for (how, count) in [("received", taken), ("answered", answered), ("in_doubt", in_doubt)] {
         counter!("efc_failover_resent_total", "how" => how).absolute(count);

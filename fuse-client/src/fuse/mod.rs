@@ -43,7 +43,8 @@ impl FuseFs {
 
     /// Returns the user who has made a request about `node`.
     fn actor(&self, ctx: &Caller, node: u64) -> Actor {
-        let (vfs, by) = (self.vfs.clone(), *ctx);
+        let vfs = self.vfs.clone();
+        let by = *ctx;
         Actor::lazy(
             move || callers::user(&by, vfs.group_of(node), vfs.source().users()),
             move || callers::overrides_modes(by.pid),

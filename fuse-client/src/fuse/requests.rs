@@ -258,7 +258,8 @@ impl ReadTarget for ReadId {
 
     fn spliced(self, payloads: &[Payload]) -> Option<ReadData> {
         let bytes = payloads.iter().map(Payload::bytes).sum();
-        let (mut head, mut tails) = (Vec::new(), Vec::with_capacity(payloads.len()));
+        let mut head = Vec::new();
+        let mut tails = Vec::with_capacity(payloads.len());
         for payload in payloads {
             let split = payload.bytes().min(PipedReply::head_bytes(bytes) - head.len());
             if split > 0 {

@@ -82,14 +82,16 @@ impl Adapter {
         reply: impl Send + Sync + 'static,
         call: impl FnOnce(&dyn FileSystem, &Caller, PendingRequest) + Send + 'static,
     ) {
-        let (raw, reply) = (req.request_id().0, UnusedReply::new(reply));
+        let raw = req.request_id().0;
+        let reply = UnusedReply::new(reply);
         let is_replayed = self.conn.requests.is_replayed(raw);
         let logged = if is_replayed { None } else { self.conn.requests.record() };
         if !self.conn.serving() {
             return;
         }
         let resent = is_replayed || raw & RESENT != 0;
-        let (pid, ids) = (self.visible_pid(req.pid()), req.uid().zip(req.gid()));
+        let pid = self.visible_pid(req.pid());
+        let ids = req.uid().zip(req.gid());
         let caller = Caller { pid, unique: raw & !RESENT, resent, ids, umask: 0 };
         let slot = PendingRequest::new(self.conn.clone(), raw, access.op, reply, logged);
         let Some(slot) = (if caller.resent { slot.replay_recorded_reply() } else { Some(slot) }) else { return };
@@ -177,7 +179,9 @@ impl fuser::Filesystem for Adapter {
         _kill_suid_gid: bool,
         reply: fuser::ReplyAttr,
     ) {
-        let (mode, atime, mtime) = (mode.map(|m| m & 0o7777), atime.map(set_time), mtime.map(set_time));
+        let mode = mode.map(|m| m & 0o7777);
+        let atime = atime.map(set_time);
+        let mtime = mtime.map(set_time);
         let set = SetAttr { change: Change { mode, uid, gid, size, atime, mtime }, fh: fh.map(|f| f.0) };
         self.run(req, FuseOp::Setattr, ino, reply, move |fs, c, s| fs.setattr(c, ino.0, &set, Reply::new(s)));
     }
@@ -563,7 +567,8 @@ impl fuser::Filesystem for Adapter {
         _flags: fuser::CopyFileRangeFlags,
         reply: fuser::ReplyWrite,
     ) {
-        let (from, to) = ((ino_in.0, fh_in.0, offset_in), (ino_out.0, fh_out.0, offset_out));
+        let from = (ino_in.0, fh_in.0, offset_in);
+        let to = (ino_out.0, fh_out.0, offset_out);
         let access = Access { op: FuseOp::CopyFileRange, nodes: [ino_in.0, ino_out.0] };
         self.run_on(req, (access, None), reply, move |fs, c, s| fs.copy_file_range(c, from, to, len, Reply::new(s)));
     }

@@ -90,7 +90,8 @@ pub fn adopt(
         conn.reply(unique, libc::EIO, &[])?;
     }
     keep(conn.requests.fd())?;
-    let (stand_in, number) = (session.as_fd().try_clone_to_owned()?, session.as_fd().as_raw_fd());
+    let stand_in = session.as_fd().try_clone_to_owned()?;
+    let number = session.as_fd().as_raw_fd();
     conn.delay_unmount(config.delays_unmount);
     let session = Session::serve(fs, conn.clone(), record, true, session)?;
     let replay = Replay { conn: &conn, ours, deadline: Instant::now() + REPLAY_TIMEOUT };

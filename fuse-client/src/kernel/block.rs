@@ -94,7 +94,8 @@ fn attach(backing: BorrowedFd<'_>, flags: u32) -> io::Result<(PathBuf, File)> {
     let open = |path: &Path| File::options().read(true).write(true).open(path);
     let control = open(Path::new("/dev/loop-control"))?;
     let mut config: LoopConfig = [0; _];
-    (config[0], config[FLAGS_WORD]) = (backing.as_raw_fd() as u32, flags | LO_FLAGS_AUTOCLEAR);
+    config[0] = backing.as_raw_fd() as u32;
+    config[FLAGS_WORD] = flags | LO_FLAGS_AUTOCLEAR;
     for _ in 0..ATTEMPTS_MAX {
         // SAFETY: The descriptor is open, and the request has no argument.
         let path = PathBuf::from(format!("/dev/loop{}", unsafe { get_free(control.as_raw_fd()) }?));

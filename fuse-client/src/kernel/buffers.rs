@@ -84,7 +84,8 @@ pub(super) fn lend<T>(inboxes: &[Inbox], start: impl FnOnce() -> Result<T>) -> R
     static ONE_SESSION: Mutex<()> = Mutex::new(());
     let _turn = ONE_SESSION.lock();
     OFFERED.iter().zip(inboxes).for_each(|(offer, inbox)| offer.store(inbox.0.as_ptr(), SeqCst));
-    let (started, deadline) = (start(), Instant::now() + START_TIMEOUT);
+    let started = start();
+    let deadline = Instant::now() + START_TIMEOUT;
     while started.is_ok() && OFFERED.iter().any(|offer| !offer.load(SeqCst).is_null()) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_micros(100));
     }

@@ -80,7 +80,8 @@ fn ttl(d: Duration) -> (u64, u32) {
 
 /// Encodes `fuse_entry_out`.
 pub(super) fn entry(out: &mut impl Sink, e: &EntryOut, space: NodeSpace) {
-    let ((entry_secs, entry_nanos), (attr_secs, attr_nanos)) = (ttl(e.entry_ttl), ttl(e.attr_ttl));
+    let (entry_secs, entry_nanos) = ttl(e.entry_ttl);
+    let (attr_secs, attr_nanos) = ttl(e.attr_ttl);
     // The generation is zero, because node ids are never reused.
     for v in [space.node(e.node), 0, entry_secs, attr_secs] {
         out.u64(v);

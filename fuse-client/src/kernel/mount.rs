@@ -454,10 +454,13 @@ fn mount_connection(config: &MountConfig, mountpoint: &Path, fd: BorrowedFd<'_>)
     let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     flags.set(MsFlags::MS_RDONLY, config.read_only);
     flags.set(MsFlags::MS_NOEXEC, config.no_exec);
-    let (fd, uid, gid) = (fd.as_raw_fd(), nix::unistd::geteuid(), nix::unistd::getegid());
+    let fd = fd.as_raw_fd();
+    let uid = nix::unistd::geteuid();
+    let gid = nix::unistd::getegid();
     let options = format!("fd={fd},rootmode={:o},user_id={uid},group_id={gid}", libc::S_IFDIR);
     let mount_as = |kind: &str, source: &Path, more: &str| {
-        let (fs_type, options) = (format!("{kind}.{}", config.subtype), options.clone() + &config.access_options());
+        let fs_type = format!("{kind}.{}", config.subtype);
+        let options = options.clone() + &config.access_options();
         mount(Some(source), mountpoint, Some(fs_type.as_str()), flags, Some((options + more).as_str()))
     };
     if let Some(scratch) = &config.block_scratch {

@@ -99,7 +99,8 @@ impl Notifier {
     }
 
     fn start_thread(&self) -> Result<()> {
-        let (sending, running) = (self.sending.clone(), self.running.clone());
+        let sending = self.sending.clone();
+        let running = self.running.clone();
         sending.threads.fetch_add(1, Relaxed);
         let started = std::thread::Builder::new().name("efc-notify".into()).spawn(move || {
             sending.run();
@@ -200,7 +201,8 @@ impl Notifier {
 
 impl Drop for Notifier {
     fn drop(&mut self) {
-        (self.queue, self.running) = (None, None);
+        self.queue = None;
+        self.running = None;
         // Nothing is ever sent on this channel. It disconnects when the last thread exits.
         if self.stopped.lock().recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!("a kernel notification is still waiting for a lock while its session closes");

@@ -47,7 +47,8 @@ impl Readers {
         ended: impl FnOnce(io::Result<()>) + Send + 'static,
     ) -> Result<Readers> {
         install_wake_handler()?;
-        let (number, keep) = (session.as_fd().as_raw_fd(), session.notifier());
+        let number = session.as_fd().as_raw_fd();
+        let keep = session.notifier();
         let thread = std::thread::Builder::new()
             .name("efc-session".into())
             .spawn(move || ended(session.run()))

@@ -77,7 +77,8 @@ impl PendingRequest {
         logged: Option<LogSlot>,
     ) -> PendingRequest {
         conn.request_started();
-        let (space, taken_at) = (NodeSpace::default(), Instant::now());
+        let space = NodeSpace::default();
+        let taken_at = Instant::now();
         PendingRequest { conn, unique, op, space, taken_at, answered: false, unused, logged }
     }
 
@@ -259,7 +260,8 @@ macro_rules! fixed_answers {
         #[allow(private_interfaces)]
         impl ReplyPayload for $type {
             fn send(self, slot: PendingRequest) {
-                let ($value, $space) = (self, slot.space);
+                let $value = self;
+                let $space = slot.space;
                 slot.fixed(|$out| $encode);
             }
         }

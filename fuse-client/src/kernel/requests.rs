@@ -74,7 +74,8 @@ impl RequestLog {
     /// Creates a log with an inbox for each of `threads`, which starts with `inherited`.
     pub(super) fn new(threads: usize, inherited: &Unanswered) -> Result<RequestLog> {
         let file = File::from(memfd_create("efc-requests", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
-        let (first, next) = (inherited.len() as u64, (inherited.len() + threads) as u64);
+        let first = inherited.len() as u64;
+        let next = (inherited.len() + threads) as u64;
         file.set_len(next * SLOT_BYTES)?;
         for (index, request) in (0..).zip(inherited.values()) {
             file.write_all_at(request, index * SLOT_BYTES)?;
@@ -143,11 +144,13 @@ impl RequestLog {
 
 /// Returns the requests in a predecessor's log for which `is_awaited` holds.
 pub(super) fn unanswered(log: &File, is_awaited: impl Fn(u64) -> io::Result<bool>) -> io::Result<Unanswered> {
-    let (mut found, end) = (Unanswered::new(), log.metadata()?.len());
+    let mut found = Unanswered::new();
+    let end = log.metadata()?.len();
     for start in (0..end).step_by(REQUEST_BYTES_MAX) {
         let mut header = [0; HEADER_BYTES];
         log.read_at(&mut header, start)?;
-        let (length, unique) = (word(&header, 0) as usize, u64::from_ne_bytes(std::array::from_fn(|i| header[8 + i])));
+        let length = word(&header, 0) as usize;
+        let unique = u64::from_ne_bytes(std::array::from_fn(|i| header[8 + i]));
         // An odd id belongs to an INTERRUPT.
         let is_request = (HEADER_BYTES..=REQUEST_BYTES_MAX).contains(&length) && unique != 0 && unique % 2 == 0;
         if is_request && !found.contains_key(&unique) && is_awaited(unique)? {

@@ -152,7 +152,8 @@ impl Session {
         let notifier = Arc::new(Notifier::start(conn.clone(), &record, NOTIFY_QUEUE)?);
         let abi = (record.abi_major, record.abi_minor);
         tracing::info!(?abi, adopted, max_readahead = record.max_readahead, "kernel session is up");
-        let (watched, sender) = (conn.clone(), notifier.clone());
+        let watched = conn.clone();
+        let sender = notifier.clone();
         let watch = move || watched.interrupts.watch(&watched, &*fs, &sender);
         let watcher = std::thread::Builder::new().name("efc-interrupts".into()).spawn(watch)?;
         let this = Session {
@@ -169,7 +170,8 @@ impl Session {
     }
 
     fn start_readers(&self, session: fuser::Session<Adapter>) -> Result<()> {
-        let (stopping, conn) = (self.stopping.clone(), self.conn.clone());
+        let stopping = self.stopping.clone();
+        let conn = self.conn.clone();
         let ended = move |verdict: io::Result<()>| {
             if stopping.load(SeqCst) {
                 return;

@@ -262,7 +262,8 @@ impl MultiSourceFs {
     /// not be started, by path.
     async fn reconcile(&self, submounts: Vec<Submount>) -> BTreeMap<String, Error> {
         let started = self.start_new_sources(&submounts).await;
-        let (mut missing, mut gone) = (BTreeMap::new(), Vec::new());
+        let mut missing = BTreeMap::new();
+        let mut gone = Vec::new();
         {
             let mut state = self.state.write();
             let SourceTable { record, sources, missing: shown } = &mut *state;

@@ -26,7 +26,8 @@ fn is_virtual(node: u64) -> bool {
 
 /// Returns the id of `other` within its source, if `other` and `node` belong to the same source.
 fn id_in_same_source(node: u64, other: u64) -> Option<u64> {
-    let ((space, _), (other, id)) = (NodeSpace::split(node), NodeSpace::split(other));
+    let (space, _) = NodeSpace::split(node);
+    let (other, id) = NodeSpace::split(other);
     (space == other).then_some(id)
 }
 
@@ -45,7 +46,8 @@ impl FileSystem for MultiSourceFs {
             None => reply.error(Errno::ENOENT),
             Some(VirtualEntry::Missing(errno)) => reply.error(errno),
             Some(VirtualEntry::Dir(node)) => {
-                let (attr, ttl) = (state.attr(node), NAME_TTL);
+                let attr = state.attr(node);
+                let ttl = NAME_TTL;
                 reply.ok(EntryOut { node, attr, entry_ttl: ttl, attr_ttl: ttl });
             }
             Some(VirtualEntry::Source(space)) => match state.sources.get(&space).cloned() {

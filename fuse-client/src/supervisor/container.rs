@@ -255,7 +255,9 @@ pub fn clear_mounts(top: &Path) -> Result<()> {
             if !watched.lock().insert(shared.dir().into()) {
                 continue;
             }
-            let (top, device, watched) = (top.to_path_buf(), mount.device(), watched.clone());
+            let top = top.to_path_buf();
+            let device = mount.device();
+            let watched = watched.clone();
             // The client holds the mount's lock for as long as it lives, so this thread wakes as
             // soon as the client dies. Polling would be too slow, because the next container may
             // start immediately.

@@ -203,7 +203,8 @@ impl Cgroups {
 
     /// Returns the hierarchies whose root is mounted in the mount namespace of `process`.
     fn seen_by(process: &str) -> Result<Option<Cgroups>> {
-        let (mut memory, mut others) = (None, Vec::new());
+        let mut memory = None;
+        let mut others = Vec::new();
         for mount in mounts_of(process)? {
             // From inside a cgroup namespace, the host's root appears as a path such as `/../..`.
             if !mount.root.components().all(|c| matches!(c, Component::RootDir | Component::ParentDir)) {

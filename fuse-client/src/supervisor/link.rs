@@ -284,11 +284,13 @@ impl SupervisorLink {
             return Ok(None);
         }
         let (Some(connection), Some(init)) = (fd(Item::Connection)?, text(Item::Init)) else { return Ok(None) };
-        let (duplicates, sources) = (fd(Item::Duplicates)?.map(File::from), text(Item::Sources));
+        let duplicates = fd(Item::Duplicates)?.map(File::from);
+        let sources = text(Item::Sources);
         let mut by_source: BTreeMap<u16, InheritedSource> = BTreeMap::new();
         for item in kept.keys() {
             let Item::Of(source, part) = item else { continue };
-            let (state, fd) = (by_source.entry(*source).or_default(), fd(*item)?);
+            let state = by_source.entry(*source).or_default();
+            let fd = fd(*item)?;
             match (part, fd) {
                 (SourceItem::Session, _) => state.session = text(*item),
                 (SourceItem::Nodes, fd) => state.nodes = fd.map(File::from),

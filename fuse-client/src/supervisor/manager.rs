@@ -282,7 +282,8 @@ impl Manager {
 
     /// Reports the error with which the mount failed.
     pub(super) fn failed(&self, e: &Error) {
-        let (status, gist) = (e.to_string().replace('\n', " "), serde_json::json!(e.gist()));
+        let status = e.to_string().replace('\n', " ");
+        let gist = serde_json::json!(e.gist());
         self.notify(&format!("STATUS={status}\n{GIST}={gist}"), None);
     }
 

@@ -202,7 +202,8 @@ impl Supervisor {
                 Error::new(Kind::Corrupt, "the saved state of the previous supervisor is invalid").caused_by(e)
             })?;
             self.program = memory.program.map_or_else(|| self.program.clone(), PathBuf::from);
-            (self.options, self.history) = (memory.options, memory.past);
+            self.options = memory.options;
+            self.history = memory.past;
         }
         if self.can_resume() {
             warn!(
@@ -235,7 +236,8 @@ impl Supervisor {
     fn run(&mut self, ready: impl FnOnce()) -> Result<()> {
         let mut ready = Some(ready);
         loop {
-            let (begun, is_first) = (Instant::now(), !self.can_resume() && self.adopted.is_none());
+            let begun = Instant::now();
+            let is_first = !self.can_resume() && self.adopted.is_none();
             let end = self.run_process(&mut || {
                 if let Some(notify) = ready.take() {
                     notify();
@@ -366,7 +368,9 @@ impl Supervisor {
         let mut run = ProcessRun { pid, process, begun, bye: None, handed_over: false, killed: false };
         loop {
             let events = wait_for_input(&[channel.socket().as_fd(), ended.as_fd(), self.signals.as_fd()], TICK_MS)?;
-            let (readable, exited, signalled) = (events[0], events[1], events[2]);
+            let readable = events[0];
+            let exited = events[1];
+            let signalled = events[2];
             if let Some(users) = self.users.as_mut().filter(|_| self.is_ready) {
                 users.check();
             }
@@ -406,7 +410,8 @@ impl Supervisor {
         fd: Option<OwnedFd>,
         ready: &mut dyn FnMut(),
     ) {
-        let (pid, process) = (run.pid, run.process);
+        let pid = run.pid;
+        let process = run.process;
         match message {
             Message::Keep { item, text } => {
                 self.manager.keep(item, &text, fd.as_ref().map(AsFd::as_fd));
@@ -488,7 +493,9 @@ impl Supervisor {
 
     /// Kills the mount process if it hangs, or if it takes too long to start or to hand over.
     fn kill_if_late(&mut self, run: &mut ProcessRun) {
-        let (pid, process, begun) = (run.pid, run.process, run.begun);
+        let pid = run.pid;
+        let process = run.process;
+        let begun = run.begun;
         let handing_over = self.is_ready && self.trial.is_some();
         let late = match &self.watch {
             _ if handing_over => self.idle_since.is_some_and(|t| t.elapsed() > HANDOVER_TIMEOUT),

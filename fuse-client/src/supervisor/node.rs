@@ -278,7 +278,8 @@ impl ManagedMount {
         let notify_path = run_dir().join(format!("supervisor-{now:x}-{}.sock", COUNT.fetch_add(1, Relaxed)));
         let notify =
             UnixDatagram::bind(&notify_path).map_err(|e| Error::from(e).with("socket", notify_path.display()))?;
-        let (stored, server) = (Vec::new(), None);
+        let stored = Vec::new();
+        let server = None;
         Ok(ManagedMount {
             request,
             name,
@@ -360,7 +361,8 @@ impl ManagedMount {
     fn monitor(&mut self, stream: &UnixStream, process: Spawned) -> Result<WaitStatus> {
         loop {
             let events = wait_for_input(&[self.notify.as_fd(), process.pidfd.as_fd()], TICK_MS)?;
-            let (readable, exited) = (events[0], events[1]);
+            let readable = events[0];
+            let exited = events[1];
             if readable {
                 let was_ready = self.is_ready;
                 self.take_message()?;

@@ -269,7 +269,8 @@ impl<'a> PodSupervisor<'a> {
         let connection = Arc::new(connection.try_clone()?);
         let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
         let (ours, theirs) = pair.map_err(std::io::Error::from)?;
-        let (ours, in_flight) = (Arc::new(ours), self.in_flight.clone());
+        let ours = Arc::new(ours);
+        let in_flight = self.in_flight.clone();
         if let Some(last) = self.notifications.replace(ours.clone()) {
             // Shut the old socket down, because the pod may still have its other end open.
             shutdown(last.as_raw_fd(), Shutdown::Both).map_err(std::io::Error::from)?;
@@ -278,7 +279,8 @@ impl<'a> PodSupervisor<'a> {
             while let Ok((message, mut fds)) = receive_packet(ours.as_fd(), NOTIFICATION_BYTES_MAX)
                 && let Some(reply_socket) = fds.pop()
             {
-                let (connection, done) = (connection.clone(), in_flight.clone());
+                let connection = connection.clone();
+                let done = in_flight.clone();
                 let send = move || {
                     let errno = notify(&connection, &message);
                     // The sidecar may have exited.

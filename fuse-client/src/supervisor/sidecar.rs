@@ -84,7 +84,8 @@ pub fn run(dir: &Path, log: &LogArgs, may_stop: impl Fn() -> bool) -> Result<()>
 /// Returns [`Kind::NotFound`] if there are no volumes, or [`Kind::Unavailable`] if one is not
 /// served yet.
 pub fn check(dir: &Path) -> Result<()> {
-    let (volumes, served) = (volumes(dir)?.len(), control::mounts().into_iter().flatten().count());
+    let volumes = volumes(dir)?.len();
+    let served = control::mounts().into_iter().flatten().count();
     if served < volumes {
         return Err(Error::new(Kind::Unavailable, format!("{served} of {volumes} volumes are served")));
     }
@@ -206,7 +207,8 @@ impl Sidecar {
     /// first.
     fn connect_to_supervisor(&self, volume: &Path) -> Result<Option<Channel>> {
         let address = UnixAddr::new(volume).map_err(std::io::Error::from)?;
-        let (begun, mut warned) = (Instant::now(), false);
+        let begun = Instant::now();
+        let mut warned = false;
         while !self.is_stopping() {
             if !warned && begun.elapsed() > WARN_AFTER {
                 warned = true;

@@ -98,9 +98,11 @@ fn stacks(pid: u32) -> String {
     let threads = tasks.map(|task| {
         // A thread may exit in the meantime, so read errors are ignored.
         let read = |name: &str| fs_err::read_to_string(task.path().join(name)).unwrap_or_default();
-        let (stack, status) = (read("stack"), read("status"));
+        let stack = read("stack");
+        let status = read("status");
         let state = status.lines().find_map(|l| l.strip_prefix("State:")).unwrap_or("").trim();
-        let (name, number) = (read("comm"), task.file_name());
+        let name = read("comm");
+        let number = task.file_name();
         format!("{} {} {state} {}\n{stack}", name.trim(), number.display(), read("wchan").trim())
     });
     format!("process {pid}, its threads in the kernel:\n{}", threads.collect::<Vec<_>>().join("\n"))

@@ -32,7 +32,8 @@ pub(crate) fn diagnose_quick_calls(dataset: &str, calls: &[QuickCalls]) -> Optio
     let of = |operation| calls.iter().filter(move |calls| calls.operation == operation);
     let operations = calls.iter().map(|calls| calls.operation);
     let most = operations.max_by_key(|operation| of(*operation).map(|calls| calls.total).sum::<Duration>())?;
-    let (count, window) = (calls.iter().map(|calls| calls.count).sum::<u64>(), show(EVIDENCE_WINDOW));
+    let count = calls.iter().map(|calls| calls.count).sum::<u64>();
+    let window = show(EVIDENCE_WINDOW);
     let text = format!("No call is slow, but {count} calls took {} in the last {window}, above all {most}.", show(sum));
     let cure = "Use fewer files or more threads. `-o writeback` speeds up changes, and a snapshot speeds up lookups.";
     Some(Diagnosis { dataset: dataset.into(), cause: "many-calls".into(), text, cure: cure.into() })
@@ -56,7 +57,8 @@ fn failed(calls: &[TimedCall]) -> Option<Finding> {
 }
 
 fn late(backlog: &Backlog) -> Option<Finding> {
-    let (bytes, age) = (show_bytes(backlog.bytes), show_micros(backlog.due_age_us));
+    let bytes = show_bytes(backlog.bytes);
+    let age = show_micros(backlog.due_age_us);
     let mut text = format!("Uploads are late: the origin lacks {bytes}, and a change has waited for {age}.");
     if backlog.failed > 0 {
         text += &format!(" Files whose upload has failed: {}.", backlog.failed);
@@ -121,7 +123,8 @@ fn slow(calls: &[TimedCall], kind: WaitKind) -> Option<Finding> {
              with `efc status`.",
         ),
     };
-    let (tense, time) = (if longest.is_waiting { "has been waiting for" } else { "took" }, show(lost(longest)));
+    let tense = if longest.is_waiting { "has been waiting for" } else { "took" };
+    let time = show(lost(longest));
     let text = match calls.len() {
         1 => format!("{what}: one {operation} {tense} {time}."),
         count => format!("{what}: {count} calls lost {}, and one {operation} {tense} {time}.", show(sum)),

@@ -108,7 +108,8 @@ pub(crate) fn name_pods(mountpoint: &Path, calls: &mut [CallSample]) {
 /// links and mount tables, so it cannot block on a hung file system.
 pub(crate) fn openers(mountpoint: &Path, device: (u32, u32), path: &Path) -> Vec<Opener> {
     let notes = PodNote::all_of(mountpoint);
-    let (mut found, mut namespaces) = (Vec::new(), HashMap::new());
+    let mut found = Vec::new();
+    let mut namespaces = HashMap::new();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     for pid in processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
         let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().peekable();

@@ -26,7 +26,10 @@ pub(super) fn translate(given: Vec<Item>) -> Result<Translation> {
     let has = |names: &[&str]| given.iter().any(|(name, _)| names.contains(&name.as_str()));
     let is_consistency_chosen = has(&["consistency"]) || has(&["master"]) && has(&["rw", "writable"]);
     let mut done = Translation::default();
-    let (mut is_soft, mut tenths, mut repeats, mut minor) = (false, 600, 2, None);
+    let mut is_soft = false;
+    let mut tenths = 600;
+    let mut repeats = 2;
+    let mut minor = None;
     for (name, value) in given {
         let text = value.as_deref().unwrap_or_default();
         let refused = |why: &str| Error::new(Kind::Invalid, format!("option `{name}`: {why}"));

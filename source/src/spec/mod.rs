@@ -139,7 +139,8 @@ fn settle_snapshot(source: &str, options: &mut MountOptions) -> Result<()> {
             refuse("the masters know where a dataset's snapshots are; remove -o index")
         }
         Some(_) => {
-            (options.consistency, options.ttl_max) = (Some(Consistency::Immutable), None);
+            options.consistency = Some(Consistency::Immutable);
+            options.ttl_max = None;
             Ok(())
         }
     }

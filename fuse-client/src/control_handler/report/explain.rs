@@ -33,10 +33,12 @@ impl ControlHandler {
 
     /// Returns why a source is slow. Reads that have ended get no diagnosis.
     pub(super) fn diagnoses(&self, source: &Source) -> Vec<Diagnosis> {
-        let (activity, dataset) = (&source.vfs.source().activity, &source.cluster.who.dataset);
+        let activity = &source.vfs.source().activity;
+        let dataset = &source.cluster.who.dataset;
         let mut all = diagnose_calls(dataset, &activity.waits.slow_calls(), &Vfs::backlog([&source.vfs]));
         if activity.is_reading() {
-            let (fetches, obstacle) = (activity.fetches(), source.vfs.prefetch_obstacle());
+            let fetches = activity.fetches();
+            let obstacle = source.vfs.prefetch_obstacle();
             all.extend(diagnose(dataset, (&fetches, obstacle), activity.stalled_for(), &self.former_ring(source)));
         }
         all
@@ -46,7 +48,8 @@ impl ControlHandler {
     pub(crate) async fn explain(&self, path: &str) -> Explanation {
         // Send a usage report, because the masters' reply lists the workers that have left.
         self.telemetry.flush(false).await;
-        let (reporter, path) = (self.telemetry.reporter.clone(), format!("/{}", path.trim_matches('/')));
+        let reporter = self.telemetry.reporter.clone();
+        let path = format!("/{}", path.trim_matches('/'));
         let mut why = Explanation {
             node: reporter.node,
             mountpoint: reporter.mountpoint,
@@ -57,7 +60,8 @@ impl ControlHandler {
         let sources = self.sources_at(&path);
         why.backlog = Some(Vfs::backlog(sources.iter().map(|(_, source, _)| &source.vfs)));
         for (at, source, _) in &sources {
-            let (waits, mut found) = (&source.vfs.source().activity.waits, self.diagnoses(source));
+            let waits = &source.vfs.source().activity.waits;
+            let mut found = self.diagnoses(source);
             if found.is_empty() {
                 found.extend(diagnose_quick_calls(&source.cluster.who.dataset, &waits.quick_calls()));
             }
@@ -87,7 +91,9 @@ impl ControlHandler {
                 why.lookup_error = e.to_string();
             }
         }
-        let (mountpoint, device, mut calls) = (self.mountpoint.clone(), self.telemetry.device, why.calls.clone());
+        let mountpoint = self.mountpoint.clone();
+        let device = self.telemetry.device;
+        let mut calls = why.calls.clone();
         let search = tokio::task::spawn_blocking(move || {
             name_pods(&mountpoint, &mut calls);
             (calls, openers(&mountpoint, device, Path::new(&path)))

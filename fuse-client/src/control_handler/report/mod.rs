@@ -64,7 +64,8 @@ impl Telemetry {
     /// Creates the state for the mount whose device number is `device`. `takeover` is the latest
     /// takeover by an earlier process, which must not be reported again.
     pub(crate) fn new(spec: &MountSpec, device: (u32, u32), takeover: Option<Event>) -> Telemetry {
-        let (node, mountpoint) = (host_name(), visible_path(&spec.mountpoint, &spec.options).display().to_string());
+        let node = host_name();
+        let mountpoint = visible_path(&spec.mountpoint, &spec.options).display().to_string();
         let PodLabels { namespace, pod, pv } = spec.options.labels.clone();
         let workload =
             Workload { dataset: String::new(), node: node.clone(), mountpoint: mountpoint.clone(), namespace, pod, pv };
@@ -166,7 +167,8 @@ impl ControlHandler {
         let text = format!("The mount process was replaced ({}) after a pause of {} ms.", last.what, last.pause_ms);
         events::record(EventKind::Failover, text);
         let mut counted = ThreadUsage::default();
-        (counted.usage.failovers, counted.usage.stall_us) = (1, last.pause_ms * 1000);
+        counted.usage.failovers = 1;
+        counted.usage.stall_us = last.pause_ms * 1000;
         Some(counted)
     }
 
