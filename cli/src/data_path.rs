@@ -276,13 +276,16 @@ impl Root {
             }
             Root::Dataset(name) => {
                 store.refuse_for(self)?;
-                let (dataset, mut places) = (get(&context.master()?, name).await?, Vec::new());
+                let dataset = get(&context.master()?, name).await?;
+                let mut places = Vec::new();
                 for mount in &dataset.mounts {
-                    let (spec, cache) = (source_of(&dataset.name, mount)?, cache_policy(&dataset));
+                    let spec = source_of(&dataset.name, mount)?;
+                    let cache = cache_policy(&dataset);
                     let mounted = ResolvedSource { spec, keys: None, cache, session: dataset.name.clone() };
                     places.push(Submount { path: mount.path.clone(), read_only: false, mounted });
                 }
-                let (snapshot, consistency) = (split(name).1.map(Into::into), dataset.consistency.parse()?);
+                let snapshot = split(name).1.map(Into::into);
+                let consistency = dataset.consistency.parse()?;
                 Ok(Sources { places, dataset: Some(dataset), snapshot, consistency })
             }
             Root::Mount(mountpoint) => sources_of_mount(mountpoint, context, store).await,

@@ -102,7 +102,8 @@ pub(crate) fn by_task(efc: Command) -> Command {
         }
         text + FOOTER
     };
-    let (short, long) = (list(false), list(true));
+    let short = list(false);
+    let long = list(true);
     efc.help_template("{about}\n\n{usage-heading} {usage}{after-help}").after_help(short).after_long_help(long)
 }
 
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn only_the_long_help_has_examples_and_the_commands_of_pods() {
-        let (short, long) = (command().render_help().to_string(), command().render_long_help().to_string());
+        let short = command().render_help().to_string();
+        let long = command().render_long_help().to_string();
         assert!(short.contains("  mount ") && !short.contains("efc mount s3://"), "{short}");
         assert!(long.contains("efc mount s3://"), "{long}");
         assert!(OF_PODS.iter().all(|name| long.contains(name) && !short.contains(&format!("  {name} "))), "{short}");

@@ -188,7 +188,8 @@ impl Progress {
 
     fn line(&self) -> String {
         let more = if self.complete.load(Relaxed) { "" } else { "+" };
-        let (bytes, total) = (self.bytes.load(Relaxed), self.bytes_total.load(Relaxed));
+        let bytes = self.bytes.load(Relaxed);
+        let total = self.bytes_total.load(Relaxed);
         let rate = bytes as f64 / self.elapsed().as_secs_f64().max(0.001);
         let left = match self.complete.load(Relaxed) && rate >= 1.0 {
             true => {

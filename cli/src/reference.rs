@@ -17,7 +17,8 @@ fn commands() -> Vec<(String, Command)> {
             add(format!("{name} {}", sub.get_name()), sub, all);
         }
     }
-    let (mut efc, mut all) = (command(), Vec::new());
+    let mut efc = command();
+    let mut all = Vec::new();
     efc.build();
     add("efc".into(), &efc, &mut all);
     all
@@ -102,7 +103,8 @@ const SHARED_FLAGS: &[(&str, &str)] = &[
 
 #[test]
 fn a_flag_has_one_meaning_in_all_commands() {
-    let (mut longs, mut shorts) = (BTreeMap::<_, (BTreeSet<_>, BTreeSet<_>)>::new(), BTreeMap::<_, BTreeSet<_>>::new());
+    let mut longs = BTreeMap::<_, (BTreeSet<_>, BTreeSet<_>)>::new();
+    let mut shorts = BTreeMap::<_, BTreeSet<_>>::new();
     for (name, command) in commands() {
         for arg in command.get_arguments().filter(|arg| !arg.is_positional() && arg.get_id() != "help") {
             let long = arg.get_long().unwrap_or_else(|| panic!("{name}: {arg} has no long form")).to_string();
@@ -143,7 +145,8 @@ fn a_variable_is_named_after_its_flag() {
 
 #[test]
 fn the_cache_has_the_same_names_and_defaults_in_a_worker_a_mount_and_the_chart() {
-    let (efc, values) = (command(), include_str!("../../k8s/chart/values.yaml"));
+    let efc = command();
+    let values = include_str!("../../k8s/chart/values.yaml");
     let worker = efc.find_subcommand("worker").expect("the command");
     for option in ["cache_memory", "cache_size"] {
         let flag = worker.get_arguments().find(|arg| arg.get_long() == Some(&option.replace('_', "-")));

@@ -191,8 +191,8 @@ impl Gateway {
                 format!("`{name}` is read-only: writing needs a gateway with -o rw, and a source that takes writes");
             return Err(Error::new(Kind::PermissionDenied, text));
         }
-        let (mut clients, mut label) =
-            (self.clients.lock(), format!("{}@{}", who.key.as_deref().unwrap_or("anonymous"), who.address));
+        let mut clients = self.clients.lock();
+        let mut label = format!("{}@{}", who.key.as_deref().unwrap_or("anonymous"), who.address);
         if clients.len() >= CLIENTS_MAX && !clients.contains_key(&label) {
             label = "other clients".into();
         }

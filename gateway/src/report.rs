@@ -23,14 +23,16 @@ impl Gateway {
 #[async_trait]
 impl Subject for Gateway {
     async fn report(&self) -> ReportRequest {
-        let (Reporter { node, mountpoint, .. }, buckets) = (self.reporter(), self.all_open());
+        let Reporter { node, mountpoint, .. } = self.reporter();
+        let buckets = self.all_open();
         let clients =
             HashMap::<u32, String>::from_iter(self.clients.lock().iter().map(|(label, id)| (*id, label.clone())));
-        let (sources, mut sums) =
-            (buckets.iter().flat_map(|bucket| &bucket.sources).map(|(_, source)| source), UsageSums::default());
+        let sources = buckets.iter().flat_map(|bucket| &bucket.sources).map(|(_, source)| source);
+        let mut sums = UsageSums::default();
         for source in sources.clone() {
             for (id, counted) in source.vfs.source().activity.take_threads() {
-                let (dataset, pod) = (source.dataset(), clients.get(&id).map_or("", String::as_str));
+                let dataset = source.dataset();
+                let pod = clients.get(&id).map_or("", String::as_str);
                 sums.add(
                     Workload { dataset, node: &node, mountpoint: &mountpoint, namespace: "gateway", pod, pv: "" },
                     counted.usage,
@@ -64,8 +66,10 @@ impl Subject for Gateway {
         };
         let trees =
             buckets.iter().find(is_live).into_iter().flat_map(|bucket| &bucket.sources).filter_map(|(path, source)| {
-                let (vfs, at) = (&source.vfs, path.trim_end_matches('/').to_string());
-                let (names, peers) = (vfs.source().catalog().clone(), vfs.source().peers().clone());
+                let vfs = &source.vfs;
+                let at = path.trim_end_matches('/').to_string();
+                let names = vfs.source().catalog().clone();
+                let peers = vfs.source().peers().clone();
                 Some(WarmTarget { names, peers, root: vfs.root(), path: part_of(&at, &job.path)?, at })
             });
         let trees = trees.collect();

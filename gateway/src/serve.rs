@@ -197,11 +197,9 @@ impl GatewayArgs {
         let cluster =
             MountCluster::start(options, Path::new(&settings.label), &self.log.log_level, (None, None), Arc::default())
                 .await?;
-        let (master, named, (open, clients)) = (
-            MasterClient::new(cluster.masters.clone(), &cluster.trust)?,
-            self.buckets.iter().cloned().collect(),
-            Default::default(),
-        );
+        let master = MasterClient::new(cluster.masters.clone(), &cluster.trust)?;
+        let named = self.buckets.iter().cloned().collect();
+        let (open, clients) = Default::default();
         let gateway = Arc::new(Gateway { settings, keys, named, cluster, master, started: Time::now(), open, clients });
         for (name, url) in &self.buckets {
             gateway.open(name).await.context(format!("cannot open {url}"))?;
@@ -227,7 +225,8 @@ impl GatewayArgs {
             }));
             let mut response: Response =
                 work.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response());
-            let (protocol, status) = (if is_hdfs { "webhdfs" } else { "s3" }, response.status());
+            let protocol = if is_hdfs { "webhdfs" } else { "s3" };
+            let status = response.status();
             counter!("efc_gateway_requests_total", "protocol" => protocol, "status" => status.as_str().to_string())
                 .increment(1);
             response.headers_mut().insert(efc_backend::object::GATEWAY_HEADER, HeaderValue::from_static("1"));
@@ -240,20 +239,23 @@ impl GatewayArgs {
     }
 
     async fn serve(self, orchestrator: &'static dyn Orchestrator) -> Result<()> {
-        let (mut parent, exposition) = (self.service.watch_parent()?, metrics::install()?);
-        let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut parent = self.service.watch_parent()?;
+        let exposition = metrics::install()?;
+        let mut term = signal(SignalKind::terminate())?;
+        let mut int = signal(SignalKind::interrupt())?;
         let bind = |address: SocketAddr| async move {
             TcpListener::bind(address).await.map_err(Error::from).context(format!("cannot listen on {address}"))
         };
-        let (listener, tasks) = (bind(self.listen).await?, TaskGroup::new());
+        let listener = bind(self.listen).await?;
+        let tasks = TaskGroup::new();
         let address = listener.local_addr()?;
         let gateway = self.start(address, orchestrator).await?;
         let mut addresses = serde_json::json!({ "listen": address });
         if let Some(http) = self.http {
             let (trust, group) = (self.trust.load()?, tasks.clone());
             trust.check_listener(http)?;
-            let (listener, app) =
-                (bind(http).await?, Router::new().route("/metrics", get(move || async move { exposition.render() })));
+            let listener = bind(http).await?;
+            let app = Router::new().route("/metrics", get(move || async move { exposition.render() }));
             addresses["http"] = listener.local_addr()?.to_string().into();
             tasks.spawn(async move { drop(efc_trust::http::serve(app, listener, &trust, Vec::new(), &group).await) });
         }

@@ -200,8 +200,8 @@ impl HdfsCall {
 
     /// Sends a client that is about to move data back to this gateway.
     fn redirect(&self) -> Response {
-        let (host, uri) =
-            (self.head.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default(), &self.head.uri);
+        let host = self.head.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+        let uri = &self.head.uri;
         let query =
             Vec::from_iter(uri.query().unwrap_or_default().split('&').filter(|pair| !pair.starts_with("noredirect=")));
         let location =
@@ -237,7 +237,8 @@ impl HdfsCall {
     }
 
     async fn summary(&self, top: Status) -> Result<Value> {
-        let (mut todo, [mut dirs, mut files, mut bytes]) = (vec![(self.path.clone(), top)], [0u64; 3]);
+        let mut todo = vec![(self.path.clone(), top)];
+        let [mut dirs, mut files, mut bytes] = [0u64; 3];
         while let Some((path, status)) = todo.pop() {
             if status.is_dir {
                 dirs += 1;
@@ -245,7 +246,8 @@ impl HdfsCall {
                     self.entries(&path).await?.into_iter().map(|(name, status)| (join(&path, &[&name]), status)),
                 );
             } else {
-                (files, bytes) = (files + 1, bytes + status.attr.size);
+                files = files + 1;
+                bytes = bytes + status.attr.size;
             }
         }
         Ok(
@@ -254,8 +256,8 @@ impl HdfsCall {
     }
 
     async fn read(&self, operation: &str) -> Result<Response> {
-        let (offset, length) =
-            (self.number("offset", 10)?.unwrap_or(0), self.number("length", 10)?.unwrap_or(u64::MAX));
+        let offset = self.number("offset", 10)?.unwrap_or(0);
+        let length = self.number("length", 10)?.unwrap_or(u64::MAX);
         let within =
             |status: &Status| offset.min(status.attr.size)..offset.saturating_add(length).min(status.attr.size);
         if operation == "OPEN" && !self.flag("noredirect") {
@@ -297,8 +299,8 @@ impl HdfsCall {
     async fn rename(&self) -> Result<Response> {
         let wanted = self.parameters.get("destination").and_then(|path| path.strip_prefix('/'));
         let wanted = parse(wanted.ok_or_else(|| invalid("destination must be an absolute path"))?)?;
-        let ((tree, from), elsewhere) =
-            (self.bucket.tree(&self.path)?, || Error::new(Kind::CrossDevice, "a rename must stay within one source"));
+        let (tree, from) = self.bucket.tree(&self.path)?;
+        let elsewhere = || Error::new(Kind::CrossDevice, "a rename must stay within one source");
         let to = wanted
             .strip_prefix(std::slice::from_ref(&self.bucket.name))
             .and_then(|to| to.strip_prefix(&tree.at[..]))
@@ -323,7 +325,8 @@ impl HdfsCall {
         if operation == "MKDIRS" && self.bucket.status(&self.path).await.is_ok_and(|status| status.is_dir) {
             return boolean(Ok(()));
         }
-        let ((tree, path), done) = (self.bucket.tree(&self.path)?, |()| StatusCode::OK.into_response());
+        let (tree, path) = self.bucket.tree(&self.path)?;
+        let done = |()| StatusCode::OK.into_response();
         let time = |name| {
             Ok::<_, Error>(
                 self.number(name, 10)?

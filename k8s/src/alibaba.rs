@@ -161,7 +161,8 @@ fn object_store(bucket: &str, all: &Attributes) -> Result<Translated> {
 
 /// Returns the options of a StrmVol volume, which only its two attributes tell from one of ossfs.
 fn strmvol(all: &Attributes) -> Result<Vec<String>> {
-    let (direct, limit) = (all.get("directMode"), all.get("resourceLimit"));
+    let direct = all.get("directMode");
+    let limit = all.get("resourceLimit");
     let mut options = Vec::from_iter(direct.or(limit).map(|_| "snapshot=auto".to_string()));
     match direct {
         Some("true") => options.extend(["prefetch=off".into(), "readahead=0".into()]),

@@ -33,7 +33,8 @@ impl Api {
             let outside = || Error::new(Kind::Invalid, format!("{name} is not set: this command must run in a pod"));
             std::env::var(name).map_err(|_| outside())
         };
-        let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+        let host = variable("KUBERNETES_SERVICE_HOST")?;
+        let port = variable("KUBERNETES_SERVICE_PORT")?;
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let authority = Certificate::from_pem(&read("ca.crt")?);
         let client = |authority| own_client(|client| client.no_proxy().tls_certs_only([authority]));

@@ -240,7 +240,8 @@ impl ControllerService {
         let all = self.master.list_workers().await?.workers;
         let live: Vec<u64> =
             all.iter().filter(|w| w.state() == WorkerState::WorkerLive).map(|w| w.capacity_bytes).collect();
-        let (limit, used) = (amount(volume.limit), amount(volume.used));
+        let limit = amount(volume.limit);
+        let used = amount(volume.used);
         Ok(ProfileInputs {
             size: limit.bytes.max(0) as u64,
             files: used.files.max(limit.files).max(0) as u64,
@@ -264,7 +265,9 @@ impl Controller for ControllerService {
         let bytes = size(request.capacity_range.as_ref()).map_err(|e| status(&e))?;
         let mut class = ClassParameters::new(&name, &request.parameters).map_err(|e| status(&e))?;
         let key = key_in(&request.secrets).map_err(|e| status(&e))?;
-        let (source, profile, mut options) = (class.source.clone(), class.profile, class.options.clone());
+        let source = class.source.clone();
+        let profile = class.profile;
+        let mut options = class.options.clone();
         let mut volume_context = HashMap::from([("source".to_string(), source)]);
         volume_context.extend(class.role.take().into_iter().flat_map(CloudRole::attributes));
         let mut volume = Volume { volume_id: name.clone(), ..Volume::default() };

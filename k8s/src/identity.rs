@@ -47,7 +47,8 @@ impl CloudRole {
         let (role, provider) = self.arns(std::env::var(PROVIDER_VARIABLE).ok())?;
         let audience = if provider.is_some() { "sts.aliyuncs.com" } else { "sts.amazonaws.com" };
         let token = Secret::new(pod.token(audience)?);
-        let (namespace, account) = (pod.namespace(), pod.account());
+        let namespace = pod.namespace();
+        let account = pod.account();
         let session = format!("efc-{namespace}-{account}").chars().take(SESSION_CHARS_MAX).collect();
         let failure = format!("the service account {namespace}/{account} cannot assume the role {role}");
         let identity = WebIdentity { role, provider, session, token };
@@ -80,7 +81,8 @@ mod tests {
 
     #[test]
     fn the_name_of_a_role_selects_its_cloud_and_account() {
-        let (own, usual) = ("acs:ram::1:oidc-provider/own", "acs:ram::2:oidc-provider/usual");
+        let own = "acs:ram::1:oidc-provider/own";
+        let usual = "acs:ram::2:oidc-provider/usual";
         for (name, provider, expected) in [
             ("arn:aws:iam::3:role/r", None, ("arn:aws:iam::3:role/r", None)),
             ("r", None, ("acs:ram::2:role/r", Some(usual))),

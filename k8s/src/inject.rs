@@ -101,7 +101,8 @@ impl Webhook {
     /// Answers an `AdmissionReview` (`admission.k8s.io/v1`) about a pod.
     async fn review(&self, review: &Value) -> Value {
         let request = &review["request"];
-        let (pod, namespace) = (&request["object"], request["namespace"].as_str().unwrap_or_default());
+        let pod = &request["object"];
+        let namespace = request["namespace"].as_str().unwrap_or_default();
         let mut response = json!({"uid": request["uid"], "allowed": true});
         let name = ["name", "generateName"].iter().find_map(|field| pod["metadata"][field].as_str());
         match self.changes(pod, namespace).await {

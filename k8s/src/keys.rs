@@ -97,7 +97,8 @@ impl Credential {
     /// Fails if the store or the token service refuses. The mount then keeps its key.
     pub(crate) fn renew(&self, volume: &VolumeSpec, pod: Pod<'_>, target: &Path) -> Result<()> {
         let Some(dir) = entries(&top(), "").find(|dir| dir.join(user(target)).exists()) else { return Ok(()) };
-        let (file, own) = (dir.join(KEY), dir.join(user(target)));
+        let file = dir.join(KEY);
+        let own = dir.join(user(target));
         match self {
             Credential::Role(role) => {
                 let due = read(&dir.join(DUE)).and_then(|text| text.parse().ok());
@@ -111,7 +112,8 @@ impl Credential {
             Credential::Key(key) => {
                 // Two Secrets may once have had the same key. The mount follows the one that
                 // changed last, for as long as a volume has it.
-                let (current, is_changed) = (read(&file).unwrap_or_default(), read(&own).as_ref() != Some(key));
+                let current = read(&file).unwrap_or_default();
+                let is_changed = read(&own).as_ref() != Some(key);
                 let is_wanted = || entries(&dir, USER).any(|user| read(&user).as_ref() == Some(&current));
                 if *key != current && (is_changed || !is_wanted()) {
                     Handle::current().block_on(check_successor(volume, &current, key))?;

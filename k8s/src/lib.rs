@@ -185,7 +185,8 @@ async fn serve_node(args: NodeArgs) -> Result<()> {
     let endpoint = socket_of(&args.endpoint);
     let registration = args.registration.clone();
     let secret = args.trust.pki.as_deref().map(certificate::copy).transpose()?;
-    let (node_id, incoming) = (args.node.clone(), listen(&endpoint)?);
+    let node_id = args.node.clone();
+    let incoming = listen(&endpoint)?;
     let api = api::Api::in_cluster().inspect_err(|e| warn!(error = %e, "Kubernetes will not know of pending uploads"));
     let guard = Arc::new(Guard::new(Charge::Driver, &node_id, api.ok()));
     let server = Server::builder()

@@ -154,7 +154,8 @@ impl Publication<'_> {
     }
 
     fn publish(&self, is_dead: bool) -> Result<()> {
-        let (target, (mut volume, credential)) = (self.target, self.volume()?);
+        let target = self.target;
+        let (mut volume, credential) = self.volume()?;
         if self.pod.has_inline_volume() {
             Handle::current().block_on(access::check_pod(&volume, self.pod))?;
         }
@@ -180,7 +181,8 @@ impl Publication<'_> {
     }
 
     fn mount(&self, volume: &VolumeSpec, is_dead: bool) -> Result<()> {
-        let (node, target) = (self.node, self.target);
+        let node = self.node;
+        let target = self.target;
         if is_dead {
             detach_all(target)?;
         }
@@ -208,8 +210,8 @@ impl Publication<'_> {
             make_read_only(target)?;
         }
         if !volume.by_sidecar {
-            let (uid, writes_back) =
-                (self.pod.attribute(POD_UID).into(), spec.options.writeback && !self.request.readonly);
+            let uid = self.pod.attribute(POD_UID).into();
+            let writes_back = spec.options.writeback && !self.request.readonly;
             let note = PodNote { uid, mountpoint, labels: self.labels(), writes_back };
             if writes_back {
                 Handle::current().block_on(self.guard.admit(&note.labels.namespace, &note.labels.pod, &note.uid));
@@ -328,7 +330,8 @@ impl Node for NodeService {
         }
         // The tokens are among the secrets if the CSIDriver has `serviceAccountTokenInSecrets`.
         request.volume_context.extend(request.secrets.remove_entry(TOKENS));
-        let (node, guard) = (self.args.clone(), self.guard.clone());
+        let node = self.args.clone();
+        let guard = self.guard.clone();
         self.run_exclusive(&target, move |target| {
             let pod = Pod(&request.volume_context);
             Publication { node: &node, guard: &guard, request: &request, capability: &capability, pod, target }.run()

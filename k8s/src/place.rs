@@ -190,7 +190,9 @@ impl PlaceArgs {
 
 impl Group {
     pub(crate) fn new(namespace: &str, name: &str, homes: Homes) -> Group {
-        let (namespace, name, spare_since) = (namespace.into(), name.into(), HashMap::new());
+        let namespace = namespace.into();
+        let name = name.into();
+        let spare_since = HashMap::new();
         Group { namespace, name, replicas: 0, movable: false, is_alone: false, homes, spare_since, failures: 0 }
     }
 
@@ -272,7 +274,8 @@ impl Group {
                 (is_led && master.is_pending()).then(|| *self.spare_since.entry(i).or_insert_with(Instant::now));
             let is_spare = since.is_some_and(|since| since.elapsed() > patience);
             let Some(step) = next_step(&masters, i, is_spare, self.movable) else { continue };
-            let (pod_path, version) = (self.pod_path(&master.name), &master.pod["metadata"]["resourceVersion"]);
+            let pod_path = self.pod_path(&master.name);
+            let version = &master.pod["metadata"]["resourceVersion"];
             match &step {
                 Step::Record(home) => {
                     api.merge(path, &self.record(&homes, i, home)).await?;
@@ -292,7 +295,8 @@ impl Group {
                         change["spec"]["affinity"] = json!({"nodeAffinity": affinity});
                     }
                     api.merge(&pod_path, &change).await?;
-                    let (namespace, pod) = (&self.namespace, &master.name);
+                    let namespace = &self.namespace;
+                    let pod = &master.name;
                     info!(namespace, pod, home = ?master.home, "released a master to the scheduler");
                 }
                 Step::Recreate => api.delete(&pod_path, version).await?,

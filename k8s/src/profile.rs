@@ -99,7 +99,8 @@ impl Profile {
             Profile::Checkpoint => {
                 let on_a_node = facts.cache / facts.workers.max(1);
                 let most = if facts.size == 0 { u64::MAX } else { facts.size.max(STAGING_MIN) };
-                let (staging, memory) = (mib(on_a_node.clamp(STAGING_MIN, most)), mib(memory_max));
+                let staging = mib(on_a_node.clamp(STAGING_MIN, most));
+                let memory = mib(memory_max);
                 let options = format!("staging_size={staging},memory={memory}");
                 (
                     options,

@@ -164,7 +164,10 @@ fn write_file(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 
 pub(crate) async fn save(context: &Context, args: BackupArgs) -> Result<()> {
     let reply = context.master()?.backup().await?;
-    let (cluster, datasets, volumes, created_ms) = (reply.cluster, reply.datasets, reply.volumes, now_us() / 1000);
+    let cluster = reply.cluster;
+    let datasets = reply.datasets;
+    let volumes = reply.volumes;
+    let created_ms = now_us() / 1000;
     let header = Header { cluster, created_ms, datasets, volumes, authorities: authorities(context)? };
     let bytes = encode(&header, &reply.parts)?;
     let path = match args.to.as_str() {
@@ -192,17 +195,20 @@ pub(crate) async fn save(context: &Context, args: BackupArgs) -> Result<()> {
 }
 
 pub(crate) async fn restore(context: &Context, args: RestoreArgs) -> Result<()> {
-    let (master, path) = (context.master()?, &args.from);
+    let master = context.master()?;
+    let path = &args.from;
     let bytes = args.store.read(path).await.map_err(|e| e.with("backup", path))?;
     let (header, parts) = decode(&bytes).map_err(|e| e.with("backup", path))?;
-    let (ours, theirs) = (authorities(context)?, &header.authorities);
+    let ours = authorities(context)?;
+    let theirs = &header.authorities;
     let is_foreign = !ours.is_empty() && !theirs.is_empty() && !ours.iter().any(|hash| theirs.contains(hash));
     if is_foreign && !args.other_authority {
         let text = "the backup is from a cluster with another certificate authority; if you have replaced the \
             authority since, add --other-authority";
         return Err(Error::new(Kind::Invalid, text).with("backup", path));
     }
-    let (backup, attempt) = (checksum(&bytes), rand::random());
+    let backup = checksum(&bytes);
+    let attempt = rand::random();
     for (i, part) in parts.iter().enumerate() {
         let request =
             RestoreRequest { backup: backup.clone(), attempt, part: (*part).into(), last: i + 1 == parts.len() };

@@ -123,7 +123,8 @@ async fn address(master: &MasterClient, has_certificate: bool) -> Result<String>
     let too_old = |_| Error::new(Kind::Unsupported, "the masters are too old to have a dashboard");
     let http: SocketAddr = status.http.parse().map_err(too_old)?;
     let own = status.masters.iter().find(|m| m.node == status.node).and_then(|m| m.addr.rsplit_once(':'));
-    let (host, port) = (own.map_or("localhost", |(host, _)| host), http.port());
+    let host = own.map_or("localhost", |(host, _)| host);
+    let port = http.port();
     if has_certificate && !http.ip().is_loopback() {
         return Ok(if http.ip().is_unspecified() {
             format!("https://{host}:{port}")
@@ -163,7 +164,8 @@ pub(crate) async fn top(context: &Context, args: TopArgs) -> Result<()> {
 }
 
 fn screen(Top { overview, workloads }: &Top, TopArgs { period, sort, .. }: &TopArgs) -> String {
-    let (usage, (saved_bytes, saved_requests)) = (&overview.usage, overview.usage.saved());
+    let usage = &overview.usage;
+    let (saved_bytes, saved_requests) = overview.usage.saved();
     let [read, written, downloaded, saved] =
         [usage.fetched_bytes(), usage.written_bytes, usage.downloaded_bytes, saved_bytes].map(show_bytes);
     let [used, capacity, pending] =

@@ -182,7 +182,8 @@ fn default_path() -> String {
 pub(crate) async fn run(context: &Context, command: DatasetCommand) -> Result<()> {
     match command {
         DatasetCommand::Create(a) => {
-            let (wanted, master) = (from_args(*a)?.to_wire()?, context.master()?);
+            let wanted = from_args(*a)?.to_wire()?;
+            let master = context.master()?;
             let doubts = try_join_all(wanted.mounts.iter().map(check_source)).await?;
             let created = master.create_dataset(wanted).await?;
             doubts.iter().flatten().for_each(|doubt| warn(doubt));

@@ -160,7 +160,8 @@ async fn check_masters(context: &Context) -> Finding {
 
 async fn measure(spec: SourceSpec) -> Result<OriginMeasurement> {
     let origin = connect_counted(&spec, None).await?;
-    let (backend, root) = (origin.backend.clone(), origin.backend.root().await?);
+    let backend = origin.backend.clone();
+    let root = origin.backend.root().await?;
     if let Some(doubt) = doubt_prefix(&spec, &origin, &root).await {
         warn(&doubt);
     }

@@ -161,7 +161,8 @@ async fn key(args: (&Context, &StoreArgs), path: &DataPath, offset: Option<u64>)
     };
     match node.attr.kind {
         FileKind::Directory => {
-            (key.kind, key.size) = ("directory", 0);
+            key.kind = "directory";
+            key.size = 0;
             if origin.backend.capabilities().shared_listing {
                 key.listing_owners = owners(ring, RingKey::directory(origin.id, &node.locator));
             }

@@ -81,7 +81,8 @@ pub(crate) async fn run(context: &Context, command: ShareCommand) -> Result<()> 
             return context.print(&serde_json::json!({ "deleted": name }), |_| format!("share {name} is deleted"));
         }
     }
-    let (cluster, mut workers) = (context.cluster().await?, Vec::new());
+    let cluster = context.cluster().await?;
+    let mut workers = Vec::new();
     for (worker, reply) in cluster.ask_workers(&CacheStat {}.into()).await? {
         workers.extend(reply.inspect_err(|e| warn(&format!("worker {}: {e}", worker.id))));
     }
@@ -111,7 +112,8 @@ impl SetArgs {
 fn warn_of_limits(shares: &[Share], workers: &[CacheStats], capacity: u64) {
     let reserved = shares.iter().fold(0, |sum, share| share.reserve_bytes.saturating_add(sum));
     if reserved > capacity {
-        let (reserved, capacity) = (show_bytes(reserved), show_bytes(capacity));
+        let reserved = show_bytes(reserved);
+        let capacity = show_bytes(capacity);
         warn(&format!("the shares reserve {reserved} of a cache of {capacity}, so each gets less; add workers"));
     }
     let unpaced = workers.iter().filter(|worker| worker.bandwidth == 0).count();
@@ -124,8 +126,9 @@ fn table(report: &SharesReport) -> String {
     let mut table = TextTable::new(&["SHARE", "USED", "RESERVED", "LIMIT", "WEIGHT", "DATASETS"]);
     let size = |bytes| if bytes == 0 { "-".into() } else { show_bytes(bytes) };
     for share in &report.shares {
-        let (used, reserved, limit) =
-            (show_bytes(share.used_bytes), size(share.reserve_bytes), size(share.limit_bytes));
+        let used = show_bytes(share.used_bytes);
+        let reserved = size(share.reserve_bytes);
+        let limit = size(share.limit_bytes);
         table.row([share.name.clone(), used, reserved, limit, share.weight.to_string(), share.datasets.join(",")]);
     }
     table.to_string()

@@ -135,7 +135,9 @@ impl Snapshots {
             Root::Store(_) if !context.has_masters() => None,
             _ => Some(ClusterView::connect(path.root.master(context).await?).await?),
         };
-        let (mut dataset, mut location, mut options) = (String::new(), None, PeersOptions::default());
+        let mut dataset = String::new();
+        let mut location = None;
+        let mut options = PeersOptions::default();
         let mut source = match path.root.sources(context, &args.store).await?.dataset.zip(cluster.as_ref()) {
             None => path.locate(context, &args.store).await?.into_source(),
             Some((found, cluster)) => {
@@ -193,9 +195,12 @@ impl Snapshots {
         {
             return Err(Error::new(Kind::AlreadyExists, format!("{} exists already", join(&self.dataset, name))));
         }
-        let (store, counts, shown) =
-            (self.store(self.location.clone()).await?, BuildProgress::default(), Progress::new());
-        let (source, origin, workers) = (&self.source, &self.origin, self.workers.as_ref());
+        let store = self.store(self.location.clone()).await?;
+        let counts = BuildProgress::default();
+        let shown = Progress::new();
+        let source = &self.source;
+        let origin = &self.origin;
+        let workers = self.workers.as_ref();
         let builder =
             SnapshotBuilder { source, origin, workers, store: &store, shares_pages, reads_acls, progress: &counts };
         let mut built = None;
@@ -281,7 +286,9 @@ async fn follow(counts: &BuildProgress, shown: &Progress) {
 }
 
 fn row((manifest, store): Found) -> SnapshotRow {
-    let (index, index_bytes, versioned) = (store.url(), manifest.index_bytes(), manifest.is_versioned);
+    let index = store.url();
+    let index_bytes = manifest.index_bytes();
+    let versioned = manifest.is_versioned;
     let Manifest { name, digest, source, created_ms, files, directories, bytes, hidden, added_bytes, .. } = manifest;
     SnapshotRow {
         name,
@@ -370,7 +377,8 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
     use SnapshotCommand::{Create, Delete, Diff, List, Show};
     let (Create { of, .. } | List { of } | Show { of, .. } | Diff { of, .. } | Delete { of, .. }) = &command;
     let tasks = TaskGroup::new();
-    let (_stop, snapshots) = (tasks.token().drop_guard(), Snapshots::open(context, of, &tasks).await?);
+    let _stop = tasks.token().drop_guard();
+    let snapshots = Snapshots::open(context, of, &tasks).await?;
     match &command {
         Create { name, full, .. } => {
             let reads_acls = of.store.parse()?.acls;

@@ -357,7 +357,8 @@ impl SyncJob<'_> {
     /// Tells the masters about the run. The copies are useful even if that fails.
     async fn record_mirror_run(&self, from: &Located, mirror: &SourceSpec, is_ok: bool) {
         let (Some(dataset), Some(cluster), false) = (&from.dataset, &self.cluster, self.args.dry_run) else { return };
-        let (failed, elapsed) = (self.tally.progress.failures().0, self.tally.progress.elapsed());
+        let failed = self.tally.progress.failures().0;
+        let elapsed = self.tally.progress.elapsed();
         let began_ms = now_us().saturating_sub(elapsed.as_micros() as u64) / 1000;
         let is_whole = self.args.filters.0.is_empty() && from.snapshot.is_none();
         let is_complete = is_whole && is_ok && failed == 0 && !self.stop.is_cancelled();
@@ -378,7 +379,8 @@ impl SyncJob<'_> {
     }
 
     async fn run(&self) -> Result<()> {
-        let (args, invalid) = (self.args, |text: &str| Error::new(Kind::Invalid, text));
+        let args = self.args;
+        let invalid = |text: &str| Error::new(Kind::Invalid, text);
         let mut from = self.locate(&args.source, &args.source_option).await?;
         // A snapshot names exact versions, so its mirror can stand in for a source that is down.
         let mirror = if from.snapshot.is_some() && !args.mirror { None } else { from.spec.mirror.take() };
@@ -419,14 +421,15 @@ impl SyncJob<'_> {
         self.add_workers(&mut source, &from, workers > 0).await?;
         self.add_workers(&mut destination, &to, !to.spec.kind.is_local()).await?;
         let SyncArgs { dry_run, delete, checksum, ignore_checksums: ignores_checksums, .. } = *args;
-        let (concurrency, stop) =
-            (args.concurrency.map_or(CONCURRENCY * workers.max(1), usize::from), self.stop.clone());
+        let concurrency = args.concurrency.map_or(CONCURRENCY * workers.max(1), usize::from);
+        let stop = self.stop.clone();
         let options = SyncOptions { dry_run, delete, checksum, ignores_checksums, stop, filter, concurrency };
         let mut sets = self.snapshots(&from, &source).await?;
         if from.snapshot.is_none() {
             sets.insert(0, Versions { tree: source.origin.backend.clone(), packs: Vec::new(), is_copied: true });
         } else if !args.mirror {
-            (source.origin.backend, source.origin.objects) = (sets[0].tree.clone(), None);
+            source.origin.backend = sets[0].tree.clone();
+            source.origin.objects = None;
         }
         let run = SyncRun::new(&source, &destination, &options, &self.tally)?;
         if args.mirror {
@@ -440,7 +443,8 @@ impl SyncJob<'_> {
 }
 
 async fn once(context: &Context, args: &SyncArgs) -> Result<()> {
-    let (is_verbose, changes) = (args.verbose || args.dry_run, context.is_json().then(Mutex::default));
+    let is_verbose = args.verbose || args.dry_run;
+    let changes = context.is_json().then(Mutex::default);
     let (counts, remarks) = Default::default();
     let tally = Tally { progress: Progress::new(), counts, remarks, is_verbose, changes };
     let cluster = if context.has_masters() { Some(context.cluster().await?) } else { None };
@@ -460,12 +464,14 @@ async fn once(context: &Context, args: &SyncArgs) -> Result<()> {
     for (_, source) in job.sources.into_inner() {
         source.shut_down().await?;
     }
-    let (Tally { progress, counts, remarks, changes, .. }, cancelled) = (job.tally, outcome?);
+    let Tally { progress, counts, remarks, changes, .. } = job.tally;
+    let cancelled = outcome?;
     let [vanished, unverified, outside_links] = remarks.map(AtomicU64::into_inner);
-    let ([copied, updated, deleted, unchanged], (failed, failures)) =
-        (counts.map(AtomicU64::into_inner), progress.failures());
+    let [copied, updated, deleted, unchanged] = counts.map(AtomicU64::into_inner);
+    let (failed, failures) = progress.failures();
     let bytes = if failed == 0 && !cancelled { &progress.bytes_total } else { &progress.bytes }.load(Relaxed);
-    let (elapsed_ms, changes) = (progress.elapsed().as_millis() as u64, changes.unwrap_or_default().into_inner());
+    let elapsed_ms = progress.elapsed().as_millis() as u64;
+    let changes = changes.unwrap_or_default().into_inner();
     let report = SyncReport {
         dry_run: args.dry_run,
         copied,
@@ -482,7 +488,9 @@ async fn once(context: &Context, args: &SyncArgs) -> Result<()> {
         failures,
     };
     context.print(&report, |_| {
-        let (start, bytes, time) = (if args.dry_run { "dry run: " } else { "" }, show_bytes(bytes), span(elapsed_ms));
+        let start = if args.dry_run { "dry run: " } else { "" };
+        let bytes = show_bytes(bytes);
+        let time = span(elapsed_ms);
         let remarks = [
             (vanished, "vanished from the source"),
             (unverified, "copied without a checksum from the source"),

@@ -96,7 +96,8 @@ struct WrittenCertificate {
 pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> {
     match command {
         TokenCommand::Create { role, datasets, name, validity } => {
-            let (key, name) = (NewKey::new()?, name.unwrap_or_default());
+            let key = NewKey::new()?;
+            let name = name.unwrap_or_default();
             let issued =
                 context.master()?.certify(Some((role, datasets.permissions())), &name, validity, key.public()).await?;
             let token = key.into_certificate(issued.0, issued.1).token();

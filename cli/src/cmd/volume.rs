@@ -180,8 +180,8 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
         VolumeCommand::Show { name } => context.print(&VolumeReport::new(master.get_volume(&name).await?)?, details),
         VolumeCommand::Set(a) => {
             let now = master.get_volume(&a.name).await?;
-            let (limit, io_limits) =
-                (a.settings.limit(amount(now.limit))?, a.settings.io_limits(io_limits_from_wire(now.io_limits))?);
+            let limit = a.settings.limit(amount(now.limit))?;
+            let io_limits = a.settings.io_limits(io_limits_from_wire(now.io_limits))?;
             shown(master.change_volume(&a.name, Some(limit), Some(io_limits)).await?, "was updated")
         }
         VolumeCommand::Count { name, secret } => {
@@ -249,7 +249,8 @@ fn table(volumes: &[VolumeReport]) -> String {
     let mut t = TextTable::new(&["NAME", "SOURCE", "SIZE", "USED", "", "FILES", "CREATED"]);
     for v in volumes {
         let part = percent(v.used.bytes.max(0) as u64, v.limit.bytes as u64);
-        let (size, files) = (show_limit(v.limit.bytes, show_bytes), v.used.files.to_string());
+        let size = show_limit(v.limit.bytes, show_bytes);
+        let files = v.used.files.to_string();
         t.row([v.name.clone(), v.source.clone(), size, bytes(v.used.bytes), part, files, ago(v.created_ms)]);
     }
     t.to_string()

@@ -151,7 +151,8 @@ pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
 }
 
 async fn warm(context: &Context, targets: &Targets, args: &WarmupArgs, progress: &Progress) -> Result<()> {
-    let (dry_run, replicas) = (args.dry_run, args.replicas());
+    let dry_run = args.dry_run;
+    let replicas = args.replicas();
     if !targets.direct.is_empty() {
         let cluster = context.cluster().await?;
         if cluster.ring.is_empty() && !dry_run {
@@ -195,8 +196,10 @@ async fn replay(
 ) -> Result<()> {
     let replicas = args.replicas();
     for path in &targets.direct {
-        let (cluster, tasks) = (context.cluster().await?, TaskGroup::new());
-        let (_stop, ring) = (tasks.token().drop_guard(), cluster.watch(&tasks));
+        let cluster = context.cluster().await?;
+        let tasks = TaskGroup::new();
+        let _stop = tasks.token().drop_guard();
+        let ring = cluster.watch(&tasks);
         // A trace is in the source, and names its files by their paths.
         let sources = Sources { snapshot: None, ..path.root.sources(context, &args.store).await? };
         let mut trees = Vec::new();
@@ -204,10 +207,13 @@ async fn replay(
             let at = place.path.trim_end_matches('/');
             let Some(part) = part_of(at, &data_path::show(&path.parts)) else { continue };
             let source = DatasetSource::open(&cluster, &ring, &sources, place).await?;
-            let (names, peers, root) = (source.catalog.clone(), source.peers.clone(), source.backend.root().await?);
+            let names = source.catalog.clone();
+            let peers = source.peers.clone();
+            let root = source.backend.root().await?;
             trees.push(WarmTarget { names, peers, root, at: at.into(), path: part });
         }
-        let (walk, top) = (Walk::of(Some(trace.clone()), replicas), PathBuf::from(path.root.to_string()));
+        let walk = Walk::of(Some(trace.clone()), replicas);
+        let top = PathBuf::from(path.root.to_string());
         let mut tracker = WarmupTracker::new(&top, progress);
         walk.run_showing(&trees, |counts| tracker.add(WarmupUpdate { counts, done: false })).await;
         tracker.add(WarmupUpdate { counts: walk.progress(), done: true });
@@ -327,7 +333,8 @@ impl WarmupTracker<'_> {
 
     /// Adds the progress made since the previous update.
     fn add(&mut self, WarmupUpdate { counts: update, done }: WarmupUpdate) {
-        let (progress, before) = (self.progress, &self.before);
+        let progress = self.progress;
+        let before = &self.before;
         let add = |to: &AtomicU64, now: u64, then: u64| to.fetch_add(now.saturating_sub(then), Ordering::Relaxed);
         // These two fall at the end of a warm-up whose data was evicted again.
         progress.files.fetch_add(update.files.wrapping_sub(before.files), Ordering::Relaxed);
@@ -384,7 +391,8 @@ fn read_list(file: &Path) -> Result<RangesOf<OsString>> {
 }
 
 fn group_paths(paths: RangesOf<OsString>) -> Result<Targets> {
-    let (mut targets, table) = (Targets::default(), mounts::table()?);
+    let mut targets = Targets::default();
+    let table = mounts::table()?;
     for (path, ranges) in paths {
         let path = DataPath::parse_with(&table, &path)?;
         match &path.root {
@@ -422,7 +430,8 @@ fn report(p: &Progress, dry_run: bool, cancelled: bool, blocks_counted: bool) ->
 fn show(r: &WarmupReport) -> String {
     if r.dry_run {
         let gets = r.gets_max.unwrap_or_default();
-        let (files, bytes) = (r.files_total, show_bytes(r.bytes_total));
+        let files = r.files_total;
+        let bytes = show_bytes(r.bytes_total);
         return format!("{files} files, {bytes}; loading them into an empty cache needs at most {gets} GETs");
     }
     format!(
@@ -458,8 +467,8 @@ mod tests {
 
     #[test]
     fn an_update_from_a_mount_adds_its_counts_and_failures() {
-        let (p, line) =
-            (Progress::new(), serde_json::json!({ "files": 2, "failed": 3, "errors": ["no"], "done": true }));
+        let p = Progress::new();
+        let line = serde_json::json!({ "files": 2, "failed": 3, "errors": ["no"], "done": true });
         WarmupTracker::new(Path::new("/mnt"), &p).add(serde_json::from_value(line).expect("an update"));
         assert_eq!(p.files.load(Ordering::Relaxed), 2);
         assert_eq!(p.failures(), (3, vec![Failure { path: "/mnt".into(), error: "no".into() }]));

@@ -76,7 +76,8 @@ impl DatasetSource {
         if sources.snapshot.is_some() {
             mounted.spec.allow_old_versions();
         }
-        let (id, source) = (mounted.spec.id(), ConnectedSource::for_command(mounted).await?);
+        let id = mounted.spec.id();
+        let source = ConnectedSource::for_command(mounted).await?;
         let peers = source.peers(ring.clone(), cluster.me.clone(), PeersOptions::default());
         let mut backend = source.origin.backend.clone();
         if let Some(wanted) = &sources.snapshot {

@@ -129,15 +129,18 @@ impl DatasetTree {
         ring: &Arc<RingWatch>,
         path: &DataPath,
     ) -> Result<(DatasetTree, Vec<Vec<u8>>)> {
-        let (mut root, mut parts) = (path.root.clone(), path.parts.clone());
+        let mut root = path.root.clone();
+        let mut parts = path.parts.clone();
         if let Root::Store(url) = &path.root {
             let address = TreeAddress { spec: store.source(url)?, below: Vec::new(), is_dataset: false };
             let is_file = SyncSide::find(address, false).await?.only.is_some();
             if let Some((above, name)) = url.trim_end_matches('/').rsplit_once('/').filter(|_| is_file) {
-                (root, parts) = (Root::Store(above.into()), names(name));
+                root = Root::Store(above.into());
+                parts = names(name);
             }
         }
-        let (sources, mut origins) = (root.sources(context, store).await?, Vec::new());
+        let sources = root.sources(context, store).await?;
+        let mut origins = Vec::new();
         for place in &sources.places {
             let opened = DatasetSource::open(cluster, ring, &sources, place).await;
             origins.push(opened.map_err(|e| e.with("source", place.mounted.spec.url()))?);

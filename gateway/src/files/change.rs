@@ -73,7 +73,8 @@ impl FileTree {
 
     /// Removes a file, or a symbolic link itself.
     pub(crate) async fn remove_file(&self, path: &Names) -> Result<()> {
-        let ((parent, name), _alone) = (split(path)?, self.files.of(path.into()).write_owned().await);
+        let (parent, name) = split(path)?;
+        let _alone = self.files.of(path.into()).write_owned().await;
         while_stale(|| async { self.remove_in(&self.walk_to_dir(parent, IfMissing::Fail).await?, name).await }).await
     }
 
@@ -92,7 +93,8 @@ impl FileTree {
         let attr_of = |node: &Pinned| self.vfs.known(node.id).map(|node| node.attr).ok_or_else(not_found);
         // The system labels every file by itself.
         let has_xattrs = self.vfs.xattr_names(dir.id).await?.iter().any(|name| !name.starts_with(b"security."));
-        let (new, attr) = (new_node(NewKind::Directory, DIR_MODE), attr_of(dir)?);
+        let new = new_node(NewKind::Directory, DIR_MODE);
+        let attr = attr_of(dir)?;
         let (gid, mode) = new.group_and_mode(&attr_of(parent)?);
         let is_alike = [(attr.uid, new.uid), (attr.gid, gid), (attr.mode, mode)]
             .into_iter()
@@ -126,7 +128,8 @@ impl FileTree {
             removed => return removed,
         }
         // Each directory comes after its parent.
-        let (mut dirs, mut next) = (vec![top.to_vec()], 0);
+        let mut dirs = vec![top.to_vec()];
+        let mut next = 0;
         while let Some(path) = dirs.get(next).cloned() {
             let clear = async {
                 for (name, is_dir) in self.entries(&path).await?.0 {
@@ -149,11 +152,12 @@ impl FileTree {
 
     /// Renames a file or a directory. The directory of `to` must exist.
     pub(crate) async fn rename(&self, from: &Names, to: &Names, mode: RenameMode) -> Result<()> {
-        let ((from_dir, from_name), (to_dir, to_name)) = (split(from)?, split(to)?);
+        let (from_dir, from_name) = split(from)?;
+        let (to_dir, to_name) = split(to)?;
         while_stale(|| async {
             let _kept = self.removals.read().await;
-            let (source, target) =
-                (self.walk_to_dir(from_dir, IfMissing::Fail).await?, self.walk_to_dir(to_dir, IfMissing::Fail).await?);
+            let source = self.walk_to_dir(from_dir, IfMissing::Fail).await?;
+            let target = self.walk_to_dir(to_dir, IfMissing::Fail).await?;
             let _both = self.lock_dirs(&source, &target).await;
             let moved = self.child(&source, from_name).await?.ok_or_else(not_found)?;
             // A second lookup of the same name could find a file that another mount has put there.

@@ -48,7 +48,8 @@ pub(crate) struct Draft {
 impl Drop for Draft {
     fn drop(&mut self) {
         let Some(name) = self.name.take() else { return };
-        let (file, dir) = (self.file.clone(), self.dir.clone());
+        let file = self.file.clone();
+        let dir = self.dir.clone();
         // A close before the removal would upload the draft. A later listing removes what stays.
         tokio::spawn(async move { file.tree.remove_in(&dir, &name).await });
     }
@@ -80,8 +81,8 @@ impl FileTree {
         let (parent, last) = split(path)?;
         while_stale(|| async {
             let _kept = self.removals.read().await;
-            let (dir, name) =
-                (self.walk_to_dir(parent, IfMissing::Stop).await?, format!("{UPLOAD_PREFIX}{}", new_id()));
+            let dir = self.walk_to_dir(parent, IfMissing::Stop).await?;
+            let name = format!("{UPLOAD_PREFIX}{}", new_id());
             let old = match self.walk_to_dir(parent, IfMissing::Fail).await {
                 Ok(parent) => self.child(&parent, last).await?.filter(|old| old.is(libc::S_IFREG)),
                 Err(_) => None,
@@ -109,7 +110,8 @@ impl FileTree {
         by: ClientId,
     ) -> Result<()> {
         let mut body = BodyReader::new(body);
-        let (first, mut spool) = (body.take(IO_BYTES as usize).await?, None);
+        let first = body.take(IO_BYTES as usize).await?;
+        let mut spool = None;
         if first.len() == IO_BYTES as usize {
             spool.insert(self.draft(path, Some(0o600), by).await?).write_rest(body).await?;
         }
@@ -151,10 +153,12 @@ impl Draft {
         let open =
             || async { OpenHandle::open(tree, tree.walk(path, IfMissing::Fail).await?, libc::O_RDONLY, *by).await };
         let file = while_stale(open).await?;
-        let (mut left, mut may_copy) = (0..tree.status_of(&file.node).await?.attr.size, true);
+        let mut left = 0..tree.status_of(&file.node).await?.attr.size;
+        let mut may_copy = true;
         while !left.is_empty() {
             let added = if may_copy {
-                let (from, to) = ((file.fh, left.start), (*fh, self.size));
+                let from = (file.fh, left.start);
+                let to = (*fh, self.size);
                 match tree.vfs.copy(&by.call(), node.id, from, to, left.end - left.start).await {
                     Err(e) if matches!(e.kind(), Kind::Unsupported | Kind::CrossDevice) => {
                         may_copy = false;
@@ -169,7 +173,8 @@ impl Draft {
             if added == 0 {
                 return Err(Error::new(Kind::Stale, "the file has changed while it was read"));
             }
-            (left.start, self.size) = (left.start + added, self.size + added);
+            left.start = left.start + added;
+            self.size = self.size + added;
         }
         Ok(())
     }
@@ -213,7 +218,8 @@ impl Draft {
     }
 
     async fn rename(&self, path: &Names, expected: &Expected, if_missing: IfMissing) -> Result<()> {
-        let (OpenHandle { tree, by, .. }, (parent, name)) = (&*self.file, split(path)?);
+        let OpenHandle { tree, by, .. } = &*self.file;
+        let (parent, name) = split(path)?;
         let unexpected = || Error::new(Kind::Conflict, "the file exists, or has another version than expected");
         let _kept = tree.removals.read().await;
         let dir = tree.walk_to_dir(parent, if_missing).await?;
@@ -223,8 +229,8 @@ impl Draft {
             Some(old) => tree.vfs.permit_removal(dir.id, old.id).await?,
             None => tree.vfs.permit(dir.id, Right::Write).await?,
         }
-        let (from, to) =
-            ((self.dir.id, self.name.as_deref().unwrap_or_default().as_bytes()), (dir.id, name.as_bytes()));
+        let from = (self.dir.id, self.name.as_deref().unwrap_or_default().as_bytes());
+        let to = (dir.id, name.as_bytes());
         let renamed = match (&old, expected) {
             (Some(old), _) if old.is(libc::S_IFDIR) => Err(Error::new(Kind::IsADirectory, "a directory has this name")),
             (Some(_), Expected::Nothing) => Err(unexpected()),

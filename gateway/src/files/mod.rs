@@ -247,7 +247,9 @@ impl FileTree {
         };
         let mut here =
             Pinned { id: Vfs::ROOT, attr: NodeAttr { mode: libc::S_IFDIR, ..NodeAttr::default() }, _lookup: None };
-        let (mut above, mut todo, mut links) = (Vec::new(), VecDeque::from(path.to_vec()), 0);
+        let mut above = Vec::new();
+        let mut todo = VecDeque::from(path.to_vec());
+        let mut links = 0;
         while let Some(name) = todo.pop_front() {
             if !here.is(libc::S_IFDIR) {
                 return Err(Error::new(Kind::NotADirectory, "a part of the path is not a directory"));
@@ -294,7 +296,8 @@ impl FileTree {
         let known = self.vfs.known(node.id).ok_or_else(not_found)?;
         if !node.is(libc::S_IFDIR) {
             // The version may have changed since the reply.
-            (attr.size, attr.mtime) = (known.attr.size, known.attr.mtime);
+            attr.size = known.attr.size;
+            attr.mtime = known.attr.mtime;
         }
         let of_store = etag_of(&known.version).filter(|_| self.kind.is_like_s3());
         let etag = of_store.unwrap_or_else(|| format!("{}-1", ContentId::of(&[&known.version])));
@@ -341,7 +344,8 @@ impl FileTree {
     /// Returns the sorted names in a directory, which need not be public. Those of directories end
     /// in `/`. A caller that `walks` will list those too.
     pub(crate) async fn list(&self, path: &Names, walks: bool) -> Result<Vec<String>> {
-        let ((all, dir), mut names) = (self.entries(path).await?, Vec::new());
+        let (all, dir) = self.entries(path).await?;
+        let mut names = Vec::new();
         if walks {
             self.vfs.expect_walk(dir.id).await?;
         }

@@ -23,7 +23,9 @@ pub(super) struct OpenHandle {
 
 impl Drop for OpenHandle {
     fn drop(&mut self) {
-        let (vfs, node, fh) = (self.tree.vfs.clone(), self.node.clone(), self.fh);
+        let vfs = self.tree.vfs.clone();
+        let node = self.node.clone();
+        let fh = self.fh;
         vfs.release(fh).deliver(move |_| drop(node));
     }
 }

@@ -71,7 +71,8 @@ impl Checksums {
                 return Err(s3_error!(BadDigest, "the body does not match its Content-MD5"));
             }
         }
-        let (sums, mut confirmed) = (self.others.finalize(), Attributes::new());
+        let sums = self.others.finalize();
+        let mut confirmed = Attributes::new();
         let sums = [
             sums.checksum_crc32,
             sums.checksum_crc32c,

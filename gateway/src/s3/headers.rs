@@ -42,10 +42,8 @@ pub(super) fn to_store(headers: &HeaderMap) -> Attributes {
 pub(super) fn mtime(attributes: &Attributes) -> Option<Time> {
     let text = attributes.get(MTIME)?;
     let (secs, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let (secs, nanos) = (
-        secs.parse().ok().filter(|secs| (0..=SECS_MAX).contains(secs))?,
-        format!("{fraction:0<9}").get(..9)?.parse().ok()?,
-    );
+    let secs = secs.parse().ok().filter(|secs| (0..=SECS_MAX).contains(secs))?;
+    let nanos = format!("{fraction:0<9}").get(..9)?.parse().ok()?;
     Some(Time { secs, nanos })
 }
 

@@ -83,7 +83,8 @@ pub(super) fn bounded(head: &Parts, body: Body, admission: &Arc<Mutex<Admission>
     if body.is_end_stream() || room.is_none() && !is_framed {
         return body;
     }
-    let (reader, admission) = (BodyReader::new(pieces(body.into_data_stream())), admission.clone());
+    let reader = BodyReader::new(pieces(body.into_data_stream()));
+    let admission = admission.clone();
     let place = if is_framed { Frame::Between } else { Frame::None };
     let body = BoundedBody { reader, admission, place, room, bytes: 0, tags: 0 };
     Body::from_stream(stream::try_unfold(body, |mut body| async move {
@@ -215,7 +216,8 @@ mod tests {
             &["3\r\nabc\r\n02;chunk-signature=0\r\nde\r\n0\r\nx-amz-checksum-crc32:0\r\n\r\n"],
             |bytes| {
                 let request = http::Request::put("/b/k").header("x-amz-content-sha256", "STREAMING-").body(());
-                let (head, _entered) = (request.expect("a request").into_parts().0, runtime.enter());
+                let head = request.expect("a request").into_parts().0;
+                let _entered = runtime.enter();
                 let body = bounded(&head, Body::from(bytes.to_vec()), &Arc::default()).into_data_stream();
                 if let Some(Ok(pieces)) = body.try_collect::<Vec<_>>().now_or_never() {
                     assert!(pieces.iter().all(|piece| piece.len() <= PIECE_BYTES + 16));

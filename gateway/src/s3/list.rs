@@ -132,14 +132,15 @@ impl KeyQuery {
     /// Returns the next keys and common prefixes, each with whether it is such a prefix. `levels`
     /// is empty afterwards if there are no more.
     async fn advance(&self, bucket: &ServedBucket, levels: &mut Vec<OpenDirectory>) -> Result<Vec<(String, bool)>> {
-        let (mut found, check) =
-            (Vec::<(String, bool)>::new(), |key: &str| parse_key(key).map_err(|_| unlistable(key)));
+        let mut found = Vec::<(String, bool)>::new();
+        let check = |key: &str| parse_key(key).map_err(|_| unlistable(key));
         while let Some(here) = levels.last_mut() {
             let Some(name) = here.names.get(here.next) else {
                 levels.pop();
                 continue;
             };
-            let (key, is_dir) = (format!("{}{name}", here.prefix), name.ends_with('/'));
+            let key = format!("{}{name}", here.prefix);
+            let is_dir = name.ends_with('/');
             here.next += 1;
             let Some(rest) = key.strip_prefix(&self.prefix) else { continue };
             let end = rest.find(&self.delimiter).filter(|_| !self.delimiter.is_empty());
@@ -170,7 +171,8 @@ impl KeyQuery {
             status => status.context(format!("cannot list {key:?}"))?,
         };
         if status.is_dir {
-            (status.attr.size, status.etag) = (0, EMPTY_ETAG.into());
+            status.attr.size = 0;
+            status.etag = EMPTY_ETAG.into();
         }
         Ok(Some(Object {
             key: self.shown(&key),
@@ -184,8 +186,8 @@ impl KeyQuery {
     }
 
     async fn page(&self, door: &S3Door, bucket: Arc<ServedBucket>, token_of: fn(String) -> String) -> Result<KeyPage> {
-        let (cursors, bucket) =
-            (&door.cursors, &*if self.walks() { door.gateway.for_walks(bucket).await? } else { bucket });
+        let cursors = &door.cursors;
+        let bucket = &*if self.walks() { door.gateway.for_walks(bucket).await? } else { bucket };
         let top = &self.prefix[..self.prefix.rfind('/').map_or(0, |at| at + 1)];
         let cursor = |token: &String| [&bucket.name, &self.prefix, &self.delimiter, token].map(String::clone);
         let mut levels = match self.token.as_ref().and_then(|token| cursors.remove(&cursor(token))) {
@@ -207,9 +209,11 @@ impl KeyQuery {
 }
 
 pub(super) async fn first_version(door: &S3Door, request: S3Request<ListObjectsInput>) -> Reply<ListObjectsOutput> {
-    let ((bucket, _), input) = (door.open(requester(&request), &request.input.bucket, false).await?, request.input);
+    let (bucket, _) = door.open(requester(&request), &request.input.bucket, false).await?;
+    let input = request.input;
     let mut query = KeyQuery::new(&input.prefix, &input.delimiter, input.max_keys, &input.encoding_type)?;
-    (query.after, query.token) = (input.marker.clone().unwrap_or_default(), input.marker);
+    query.after = input.marker.clone().unwrap_or_default();
+    query.token = input.marker;
     let page = query.page(door, bucket, |last| last).await.s3()?;
     Ok(S3Response::new(ListObjectsOutput {
         name: Some(input.bucket),
@@ -231,7 +235,8 @@ pub(super) async fn second_version(
     door: &S3Door,
     request: S3Request<ListObjectsV2Input>,
 ) -> Reply<ListObjectsV2Output> {
-    let ((bucket, _), input) = (door.open(requester(&request), &request.input.bucket, false).await?, request.input);
+    let (bucket, _) = door.open(requester(&request), &request.input.bucket, false).await?;
+    let input = request.input;
     let mut query = KeyQuery::new(&input.prefix, &input.delimiter, input.max_keys, &input.encoding_type)?;
     query.shows_owners = input.fetch_owner == Some(true);
     query.token = input.continuation_token.clone().filter(|token| !token.is_empty());

@@ -69,7 +69,8 @@ struct S3Door {
 }
 
 pub(crate) fn service(gateway: Arc<Gateway>, domains: &[String]) -> S3Service {
-    let (cursors, hosts) = (list::new_cursors(), hosts::HostNames::new(domains));
+    let cursors = list::new_cursors();
+    let hosts = hosts::HostNames::new(domains);
     let door = S3Door { gateway, cursors, hosts, completions: Arc::default() };
     let mut service = S3ServiceBuilder::new(door.clone());
     service.set_host(door.hosts.clone());
@@ -83,7 +84,8 @@ pub(crate) async fn answer(service: &S3Service, request: Request<axum::body::Bod
     let failed =
         || Response::builder().status(StatusCode::INTERNAL_SERVER_ERROR).body(Body::empty()).unwrap_or_default();
     let refuse = |e: S3Error| finished(e.to_http_response().unwrap_or_else(|_| failed()));
-    let ((head, body), admission) = (request.into_parts(), Arc::default());
+    let (head, body) = request.into_parts();
+    let admission = Arc::default();
     if let Err(e) = limits::check(&head) {
         return refuse(e);
     }
@@ -183,7 +185,8 @@ impl S3Auth for S3Door {
 #[async_trait]
 impl S3Access for S3Door {
     async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
-        let (headers, is_signed) = (request.headers(), request.credentials().is_some());
+        let headers = request.headers();
+        let is_signed = request.credentials().is_some();
         let query: Vec<(String, String)> =
             serde_urlencoded::from_str(request.uri().query().unwrap_or_default()).unwrap_or_default();
         let parameter = |name: &str| query.iter().find(|(given, _)| given == name).map(|(_, value)| value.as_str());
@@ -204,8 +207,8 @@ impl S3Access for S3Door {
         // The library reads and parses a document before it calls the operation.
         let operation = request.s3_op().name();
         if WRITES.contains(&operation) {
-            let (key, bucket) =
-                (request.credentials().map(|key| &*key.access_key), request.s3_path().get_bucket_name());
+            let key = request.credentials().map(|key| &*key.access_key);
+            let bucket = request.s3_path().get_bucket_name();
             self.gateway.check_key(key, bucket.unwrap_or_default(), true).s3()?;
         } else if [Method::PUT, Method::POST].contains(request.method()) && operation != "CreateBucket" {
             return Err(s3_error!(NotImplemented, "{operation} is not supported"));

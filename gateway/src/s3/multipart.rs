@@ -32,7 +32,8 @@ pub(super) async fn begin(
     door: &S3Door,
     request: S3Request<CreateMultipartUploadInput>,
 ) -> Reply<CreateMultipartUploadOutput> {
-    let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, true).await?, request.input);
+    let (bucket, by) = door.open(requester(&request), &request.input.bucket, true).await?;
+    let input = request.input;
     let (tree, path) = place(&bucket, &input.key)?;
     if input.key.ends_with('/') {
         return Err(s3_error!(InvalidArgument, "a key that ends in a slash is a directory, and has no content"));
@@ -66,7 +67,8 @@ fn stored_part(number: i32, info: &UploadInfo, (sums, md5): &(Attributes, String
 }
 
 pub(super) async fn upload(door: &S3Door, mut request: S3Request<UploadPartInput>) -> Reply<UploadPartOutput> {
-    let (body, input) = (request.input.body.take(), &request.input);
+    let body = request.input.body.take();
+    let input = &request.input;
     let (upload, info) = find(door, &request, [&input.bucket, &input.key, &input.upload_id]).await?;
     let mut draft = upload.draft(input.part_number).await?;
     let sums = receive(&mut draft, body, &request, Checksums::new(&request.headers, Some(&info.checksum))).await?;
@@ -95,14 +97,15 @@ pub(super) async fn copy(door: &S3Door, request: S3Request<UploadPartCopyInput>)
     })
     .await?;
     within(original.status.attr.size).ok_or_else(|| s3_error!(InvalidRange, "the range ends after the source"))?;
-    let (mut draft, mut sums) =
-        (upload.draft(input.part_number).await?, Checksums::new(&HeaderMap::new(), Some(&info.checksum)));
+    let mut draft = upload.draft(input.part_number).await?;
+    let mut sums = Checksums::new(&HeaderMap::new(), Some(&info.checksum));
     draft.write(original.bytes.inspect_ok(|piece| sums.update(piece))).await.s3()?;
     let part = stored_part(input.part_number, &info, &sums.verify(None)?);
     upload.add(draft, &part).await?;
     let [checksum_crc32, checksum_crc32c, checksum_crc64nvme, checksum_sha1, checksum_sha256] =
         info.checksum.fields(&part.sum);
-    let (e_tag, last_modified) = (Some(ETag::Strong(part.md5)), Some(timestamp(Time::now())));
+    let e_tag = Some(ETag::Strong(part.md5));
+    let last_modified = Some(timestamp(Time::now()));
     let result = CopyPartResult {
         e_tag,
         last_modified,
@@ -152,7 +155,8 @@ async fn finish(
     upload: &UploadPlace,
     request: &S3Request<CompleteMultipartUploadInput>,
 ) -> S3Result<(Status, Attributes)> {
-    let (input, info) = (&request.input, upload.info(&request.input.key).await?);
+    let input = &request.input;
+    let info = upload.info(&request.input.key).await?;
     let named = input.multipart_upload.as_ref().and_then(|all| all.parts.as_deref()).unwrap_or_default();
     let parts = select(upload.parts().await?, named, &info)?;
     let sizes = Vec::from_iter(upload.statuses(&parts).await?.iter().map(|status| status.attr.size));
@@ -227,7 +231,8 @@ pub(super) async fn abort(
 pub(super) async fn list_parts(door: &S3Door, request: S3Request<ListPartsInput>) -> Reply<ListPartsOutput> {
     let ListPartsInput { bucket, key, upload_id, max_parts, part_number_marker, .. } = &request.input;
     let (upload, info) = find(door, &request, [bucket, key, upload_id]).await?;
-    let (mut parts, max) = (upload.parts().await?, max_parts.unwrap_or(1000).clamp(0, 1000));
+    let mut parts = upload.parts().await?;
+    let max = max_parts.unwrap_or(1000).clamp(0, 1000);
     parts.retain(|part| part.number > part_number_marker.unwrap_or(0));
     parts.dedup_by_key(|part| part.number);
     let is_truncated = parts.len() > max as usize;
@@ -268,8 +273,10 @@ pub(super) async fn list(
     door: &S3Door,
     request: S3Request<ListMultipartUploadsInput>,
 ) -> Reply<ListMultipartUploadsOutput> {
-    let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, false).await?, request.input);
-    let (mut all, max) = (Vec::new(), input.max_uploads.unwrap_or(1000).clamp(0, 1000));
+    let (bucket, by) = door.open(requester(&request), &request.input.bucket, false).await?;
+    let input = request.input;
+    let mut all = Vec::new();
+    let max = input.max_uploads.unwrap_or(1000).clamp(0, 1000);
     for tree in bucket.trees.iter().filter(|tree| !tree.is_read_only()) {
         all.extend(find_all(tree, input.prefix.as_deref().unwrap_or_default(), by).await.s3()?);
     }
@@ -280,7 +287,8 @@ pub(super) async fn list(
     for (key, id) in &mut all {
         // A common prefix has no id.
         if let Some(at) = key[prefix.len()..].find(delimiter).filter(|_| !delimiter.is_empty()) {
-            (*key, *id) = (key[..prefix.len() + at + delimiter.len()].into(), String::new());
+            *key = key[..prefix.len() + at + delimiter.len()].into();
+            *id = String::new();
         }
     }
     all.retain(|upload| *upload > after);

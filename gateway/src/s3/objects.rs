@@ -61,7 +61,8 @@ pub(super) async fn open(
         }
         match bucket.find_key(key).await? {
             (path, mut status) if status.is_dir && key.ends_with('/') => {
-                (status.attr.size, status.etag) = (0, EMPTY_ETAG.into());
+                status.attr.size = 0;
+                status.etag = EMPTY_ETAG.into();
                 let mut attributes = match bucket.tree(&path) {
                     Ok((tree, path)) => tree.dir_attributes(path).await?,
                     Err(_) => Attributes::new(),
@@ -94,7 +95,8 @@ fn extent(range: Option<Range>, size: u64) -> S3Result<(ops::Range<u64>, Option<
 }
 
 pub(super) async fn get(door: &S3Door, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
-    let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, false).await?, &request.input);
+    let (bucket, by) = door.open(requester(&request), &request.input.bucket, false).await?;
+    let input = &request.input;
     let GetObjectInput { if_match, if_none_match, if_modified_since, if_unmodified_since, range, .. } = input;
     let conditions = ReadConditions { if_match, if_none_match, if_modified_since, if_unmodified_since };
     let content =
@@ -127,7 +129,8 @@ pub(super) async fn get(door: &S3Door, request: S3Request<GetObjectInput>) -> Re
 }
 
 pub(super) async fn head(door: &S3Door, request: S3Request<HeadObjectInput>) -> Reply<HeadObjectOutput> {
-    let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, false).await?, &request.input);
+    let (bucket, by) = door.open(requester(&request), &request.input.bucket, false).await?;
+    let input = &request.input;
     let HeadObjectInput { if_match, if_none_match, if_modified_since, if_unmodified_since, range, .. } = input;
     let conditions = ReadConditions { if_match, if_none_match, if_modified_since, if_unmodified_since };
     let Content { status, attributes, .. } = open((&bucket, by), &input.key, conditions, |_| 0..0).await?;
@@ -164,11 +167,12 @@ pub(super) async fn receive<T>(
 }
 
 pub(super) async fn put(door: &S3Door, mut request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
-    let ((bucket, by), body) =
-        (door.open(requester(&request), &request.input.bucket, true).await?, request.input.body.take());
-    let (input, mut attributes) = (&request.input, headers::to_store(&request.headers));
-    let ((tree, path), expected) =
-        (place(&bucket, &input.key)?, headers::expected(&input.if_match, &input.if_none_match)?);
+    let (bucket, by) = door.open(requester(&request), &request.input.bucket, true).await?;
+    let body = request.input.body.take();
+    let input = &request.input;
+    let mut attributes = headers::to_store(&request.headers);
+    let (tree, path) = place(&bucket, &input.key)?;
+    let expected = headers::expected(&input.if_match, &input.if_none_match)?;
     if input.key.ends_with('/') {
         if pieces(body.unwrap_or_else(|| Body::empty().into()))
             .try_any(|piece| async move { !piece.is_empty() })
@@ -217,7 +221,8 @@ pub(super) async fn open_original(
 }
 
 pub(super) async fn copy(door: &S3Door, request: S3Request<CopyObjectInput>) -> Reply<CopyObjectOutput> {
-    let ((bucket, by), input) = (door.open(requester(&request), &request.input.bucket, true).await?, &request.input);
+    let (bucket, by) = door.open(requester(&request), &request.input.bucket, true).await?;
+    let input = &request.input;
     let conditions = ReadConditions {
         if_match: &input.copy_source_if_match,
         if_none_match: &input.copy_source_if_none_match,
@@ -228,7 +233,8 @@ pub(super) async fn copy(door: &S3Door, request: S3Request<CopyObjectInput>) -> 
         |name| request.headers.get(name).map(|value| ETagCondition::parse_http_header(value.as_bytes())).transpose();
     let [if_match, if_none_match] = ["if-match", "if-none-match"]
         .map(|name| condition(name).map_err(|_| s3_error!(InvalidArgument, "{name} is malformed")));
-    let ((tree, path), expected) = (place(&bucket, &input.key)?, headers::expected(&if_match?, &if_none_match?)?);
+    let (tree, path) = place(&bucket, &input.key)?;
+    let expected = headers::expected(&if_match?, &if_none_match?)?;
     let original = open_original(door, requester(&request), &input.copy_source, conditions, |size| 0..size).await?;
     let replaces =
         input.metadata_directive.as_ref().is_some_and(|directive| directive.as_str() == MetadataDirective::REPLACE);
@@ -270,7 +276,8 @@ async fn remove(bucket: &ServedBucket, key: &str) -> efc_common::Result<Option<(
         bucket.tree(&path).map(|(tree, path)| tree.remove_file(path))?.await?;
         Ok(path.pop().map(|_| (path, false)))
     };
-    let (path, is_dir) = (parse_key(key)?, key.ends_with('/'));
+    let path = parse_key(key)?;
+    let is_dir = key.ends_with('/');
     let removal = async {
         if !is_dir {
             match unlink(path.clone()).await {
@@ -293,12 +300,14 @@ async fn prune(bucket: &ServedBucket, dir: &Names, mut is_named: bool) {
     while let Some((_, parent)) = path.split_last()
         && if is_named { tree.remove_dir(path).await } else { tree.remove_implied_dir(path).await }.is_ok()
     {
-        (path, is_named) = (parent, false);
+        path = parent;
+        is_named = false;
     }
 }
 
 pub(super) async fn delete(door: &S3Door, request: S3Request<DeleteObjectInput>) -> Reply<DeleteObjectOutput> {
-    let ((bucket, _), input) = (door.open(requester(&request), &request.input.bucket, true).await?, &request.input);
+    let (bucket, _) = door.open(requester(&request), &request.input.bucket, true).await?;
+    let input = &request.input;
     if input.if_match.is_some() || input.if_match_size.is_some() || input.if_match_last_modified_time.is_some() {
         return Err(s3_error!(NotImplemented, "a deletion takes no condition"));
     }
@@ -309,8 +318,8 @@ pub(super) async fn delete(door: &S3Door, request: S3Request<DeleteObjectInput>)
 }
 
 pub(super) async fn delete_many(door: &S3Door, request: S3Request<DeleteObjectsInput>) -> Reply<DeleteObjectsOutput> {
-    let ((bucket, _), Delete { objects, quiet }) =
-        (door.open(requester(&request), &request.input.bucket, true).await?, request.input.delete);
+    let (bucket, _) = door.open(requester(&request), &request.input.bucket, true).await?;
+    let Delete { objects, quiet } = request.input.delete;
     if objects.len() > DELETIONS_MAX {
         return Err(s3_error!(MalformedXML, "a request may delete at most {DELETIONS_MAX} keys"));
     }
@@ -327,7 +336,9 @@ pub(super) async fn delete_many(door: &S3Door, request: S3Request<DeleteObjectsI
         };
         (Some(object.key), outcome.s3())
     };
-    let (mut deleted, mut errors, mut dirs) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut deleted = Vec::new();
+    let mut errors = Vec::new();
+    let mut dirs = BTreeSet::new();
     for (key, outcome) in stream::iter(objects).map(one).buffered(CONCURRENT_DELETIONS).collect::<Vec<_>>().await {
         match outcome {
             Ok(dir) => {

@@ -14,7 +14,8 @@ pub(super) fn decode(text: &str) -> BTreeMap<String, String> {
 
 /// Checks the limits of S3.
 pub(super) fn check(text: &str) -> S3Result<()> {
-    let (tags, fits) = (decode(text), |text: &String, max| text.chars().count() <= max);
+    let tags = decode(text);
+    let fits = |text: &String, max| text.chars().count() <= max;
     let is_valid = tags.iter().all(|(key, value)| !key.is_empty() && fits(key, 128) && fits(value, 256));
     match is_valid && tags.len() <= 10 && tags.len() == text.split_terminator('&').count() {
         true => Ok(()),
@@ -40,7 +41,8 @@ pub(super) async fn set<T, R: Default>(
     let (bucket, by) = door.open(requester(request), bucket, true).await?;
     let pairs =
         Vec::from_iter(tags.iter().map(|tag| [&tag.key, &tag.value].map(|text| text.as_deref().unwrap_or_default())));
-    let (text, (tree, path)) = (serde_urlencoded::to_string(pairs).unwrap_or_default(), place(&bucket, key)?);
+    let text = serde_urlencoded::to_string(pairs).unwrap_or_default();
+    let (tree, path) = place(&bucket, key)?;
     check(&text)?;
     tree.set_tags(&path, &text, by).await.s3().map(|()| S3Response::new(R::default()))
 }

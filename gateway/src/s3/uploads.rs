@@ -97,7 +97,8 @@ async fn read_info(tree: &Arc<FileTree>, (home, id): (&Names, &str), by: ClientI
 
 /// Returns the key and the id of each upload in `tree` whose key may start with `prefix`.
 pub(super) async fn find_all(tree: &Arc<FileTree>, prefix: &str, by: ClientId) -> Result<Vec<(String, String)>> {
-    let (mut homes, mut found) = (vec![Vec::new()], Vec::new());
+    let mut homes = vec![Vec::new()];
+    let mut found = Vec::new();
     for _ in 0..HOMES_MAX {
         let Some(home) = homes.pop() else { return Ok(found) };
         let search = async {
@@ -140,7 +141,8 @@ impl UploadPlace {
         tree.permit_creation(dir).await?;
         let mut outcome = Err(Error::new(Kind::PermissionDenied, "no directory can take the parts"));
         for depth in (0..path.len()).filter(|depth| tree.volumes_at(&dir[..*depth]).0 == tree.volumes_at(dir).0) {
-            let (id, home) = (format!("{}{depth}", new_id()), dir[..depth].into());
+            let id = format!("{}{depth}", new_id());
+            let home = dir[..depth].into();
             let place = UploadPlace { tree: tree.clone(), id, home, path: path.into(), by };
             outcome = place.create(info).await.map(|()| place.id);
             if !outcome.as_ref().is_err_and(|e| e.is(Kind::PermissionDenied) || e.is(Kind::NotPermitted)) {

@@ -111,9 +111,11 @@ impl ColumnUpdater {
 
     /// Takes or renews the Lease, unless another client holds it.
     async fn claim(&self, api: &Api) -> Result<bool> {
-        let (name, me) = (format!("efc-columns-{}", self.name), format!("{}:{}", host_name(), std::process::id()));
+        let name = format!("efc-columns-{}", self.name);
+        let me = format!("{}:{}", host_name(), std::process::id());
         let path = format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases/{name}", self.namespace);
-        let (lease, now) = (api.get(&path).await?.unwrap_or_default(), Timestamp::now());
+        let lease = api.get(&path).await?.unwrap_or_default();
+        let now = Timestamp::now();
         if is_taken(&lease["spec"], &me, now) {
             return Ok(false);
         }
@@ -123,7 +125,8 @@ impl ColumnUpdater {
         let owner = json!({"apiVersion": "data.fluid.io/v1alpha1", "kind": "Dataset", "name": self.name, "uid": uid});
         let metadata =
             json!({"name": name, "resourceVersion": lease["metadata"]["resourceVersion"], "ownerReferences": [owner]});
-        let (renewed, period) = (format!("{now:.6}"), LEASE_PERIOD.as_secs());
+        let renewed = format!("{now:.6}");
+        let period = LEASE_PERIOD.as_secs();
         let spec = json!({"holderIdentity": me, "renewTime": renewed, "leaseDurationSeconds": period});
         let lease =
             json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata, "spec": spec});
@@ -131,7 +134,8 @@ impl ColumnUpdater {
     }
 
     async fn count(&self, cluster: &ClusterView) -> Result<Summary> {
-        let (mut total, mut cached) = (Some(Amount::ZERO), 0);
+        let mut total = Some(Amount::ZERO);
+        let mut cached = 0;
         for mount in RuntimeConfig::read(&self.config)?.sources() {
             match count_source(cluster, mount).await {
                 Ok((amount, here)) => (total, cached) = (total.map(|total| total + amount), cached + here),
@@ -158,15 +162,18 @@ async fn count_source(cluster: &ClusterView, mount: &FluidMount) -> Result<(Amou
     let _stop = tasks.token().drop_guard();
     let (spec, keys) = mount.source()?;
     let connected = connect_counted(&spec, keys.as_ref()).await?;
-    let (keys, backend) = (connected.keys_to_send().await?, connected.backend);
+    let keys = connected.keys_to_send().await?;
+    let backend = connected.backend;
     let peers = Peers::new(cluster.watch(&tasks), spec, keys, cluster.me.clone(), PeersOptions::default());
     let stat = async |node| {
-        let (amount, file) = (amount(&node), FileRef::new(backend.source_id(), node));
+        let amount = amount(&node);
+        let file = FileRef::new(backend.source_id(), node);
         // A worker that does not answer serves nothing. Two workers may hold the same segment after
         // a worker has joined or left, so cap the total at the size of the file.
         Ok((amount, peers.manage(&file, Action::Stat).await.map_or(0, |found| found.bytes.min(file.size))))
     };
-    let (catalog, root) = (Catalog::at_origin(backend.clone()), backend.root().await?);
+    let catalog = Catalog::at_origin(backend.clone());
+    let root = backend.root().await?;
     let replies = files(&catalog, root).map_ok(stat).try_buffer_unordered(CONCURRENT_FILES);
     replies.try_fold((Amount::ZERO, 0), async |sum, (file, here)| Ok((sum.0 + file, sum.1 + here))).await
 }

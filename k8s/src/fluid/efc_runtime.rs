@@ -312,7 +312,8 @@ fn find_master() -> Option<SocketAddr> {
     workers().chunks(CONCURRENT_QUERIES).find_map(|some| {
         let (sender, receiver) = channel();
         for worker in some {
-            let (worker, sender) = (*worker, sender.clone());
+            let worker = *worker;
+            let sender = sender.clone();
             std::thread::spawn(move || {
                 let reply = request(&worker, "who").ok().and_then(|reply| reply.parse().ok());
                 // A worker keeps reporting a dead master until the next one announces itself.
@@ -358,7 +359,8 @@ fn follow(mountpoint: &Path, mut current: Option<SocketAddr>) -> Result<()> {
             Ok(_) => {
                 info!(master = %found, "the mount has followed the master");
                 note_master(found);
-                (current, pause) = (Some(found), POLL_INTERVAL);
+                current = Some(found);
+                pause = POLL_INTERVAL;
             }
             Err(e) => {
                 warn!(error = %e, master = %found, "the mount cannot follow the master yet");

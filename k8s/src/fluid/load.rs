@@ -74,7 +74,8 @@ async fn run(walk: &Walk, trees: &[WarmTarget]) -> u64 {
     walk.run_showing(trees, |so_far| {
         if printed.elapsed() >= PRINT_INTERVAL {
             printed = Instant::now();
-            let (bytes, total) = (show_bytes(so_far.bytes), show_bytes(so_far.bytes_total));
+            let bytes = show_bytes(so_far.bytes);
+            let total = show_bytes(so_far.bytes_total);
             eprintln!("efc: {} of {} files, {bytes} of {total}", so_far.files, so_far.files_total);
         }
     })

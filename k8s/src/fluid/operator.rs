@@ -38,7 +38,8 @@ struct Managed {
 
 /// Runs until the task is cancelled.
 pub(super) async fn operate(api: &Api) {
-    let (mut all, mut logged) = (HashMap::new(), None::<Instant>);
+    let mut all = HashMap::new();
+    let mut logged = None::<Instant>;
     loop {
         if let Err(e) = operate_once(api, &mut all).await
             && logged.is_none_or(|at| at.elapsed() > REPEAT_AFTER)
@@ -51,11 +52,14 @@ pub(super) async fn operate(api: &Api) {
 }
 
 async fn operate_once(api: &Api, all: &mut HashMap<String, Managed>) -> Result<()> {
-    let (mut before, mut outcome, mut gated) = (std::mem::take(all), Ok(()), Vec::new());
+    let mut before = std::mem::take(all);
+    let mut outcome = Ok(());
+    let mut gated = Vec::new();
     for (version, kind, selector) in WORKLOADS {
         let resource = format!("{}s", kind.to_lowercase());
         for mut set in api.list(&format!("/apis/{version}/{resource}"), &format!("labelSelector={selector}")).await? {
-            (set["apiVersion"], set["kind"]) = (version.into(), kind.into());
+            set["apiVersion"] = version.into();
+            set["kind"] = kind.into();
             let [namespace, name, uid] = ["namespace", "name", "uid"].map(|field| text(&set["metadata"][field]));
             let path = format!("/apis/{version}/namespaces/{namespace}/{resource}/{name}");
             if !set["metadata"]["deletionTimestamp"].is_null() || set["spec"]["replicas"].as_u64() > Some(MASTERS_MAX) {
@@ -119,7 +123,8 @@ impl Managed {
     }
 
     async fn tend(&mut self, api: &Api, set: &Value) -> Result<()> {
-        let (version, replicas) = (&set["metadata"]["resourceVersion"], &set["spec"]["replicas"]);
+        let version = &set["metadata"]["resourceVersion"];
+        let replicas = &set["spec"]["replicas"];
         if *version == self.settled && set["status"]["readyReplicas"] == *replicas {
             return Ok(());
         }
@@ -144,7 +149,9 @@ impl Managed {
         if voters == self.budgeted {
             return Ok(());
         }
-        let (metadata, (namespace, name)) = (&set["metadata"], (&self.group.namespace, &self.group.name));
+        let metadata = &set["metadata"];
+        let namespace = &self.group.namespace;
+        let name = &self.group.name;
         let owner = json!({"apiVersion": set["apiVersion"], "kind": set["kind"], "name": name, "uid": metadata["uid"]});
         let budget = json!({
             "apiVersion": "policy/v1",
@@ -167,8 +174,10 @@ impl Managed {
         if !is_due && (outage.is_some() || self.warned_at.is_none()) {
             return Ok(());
         }
-        let (runtime, namespace) = (runtime_of(set), &self.group.namespace);
-        let (version, name) = (text(&runtime["apiVersion"]), text(&runtime["name"]));
+        let runtime = runtime_of(set);
+        let namespace = &self.group.namespace;
+        let version = text(&runtime["apiVersion"]);
+        let name = text(&runtime["name"]);
         let dataset = api.get(&format!("/apis/{version}/namespaces/{namespace}/datasets/{name}")).await?;
         let dataset = dataset.map(|dataset| ("Dataset", dataset["metadata"]["uid"].clone()));
         for (kind, uid) in dataset.into_iter().chain([(text(&runtime["kind"]), runtime["uid"].clone())]) {

@@ -386,7 +386,8 @@ mod tests {
             let config = RuntimeConfig::parse(text).expect("config");
             let sources: Vec<_> = config.mounts.iter().map(|m| (m.name.as_str(), m.mount_point.as_str())).collect();
             assert_eq!(sources, [("train", "s3://demo"), ("labels", "nfs://10.88.0.1/srv/nas/labels")]);
-            let (name, namespace) = (name.into(), "default".into());
+            let name = name.into();
+            let namespace = "default".into();
             let pod = PodEnv { name, namespace, component: component.into(), ..PodEnv::default() };
             arguments(&pod, Path::new("/f"), &config, |_| Ok(None)).expect("arguments").join(" ")
         };

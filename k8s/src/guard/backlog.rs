@@ -64,7 +64,8 @@ impl Backlog {
             Ok(Ok(Some(state))) => {
                 let is_new = |file: &&Dirty| self.state.lost.iter().all(|known| known.path != file.path);
                 self.newly_lost = state.lost.iter().filter(is_new).cloned().collect();
-                (self.state, self.is_silent) = (state, false);
+                self.state = state;
+                self.is_silent = false;
             }
             _ => self.is_silent = true,
         }

@@ -112,7 +112,8 @@ impl Guard {
     pub(crate) async fn run(&self, sight: Sight) {
         let (mounts, writers, pods, listed, adopted, busy, is_marked) = Default::default();
         let mut watch = Watch { guard: self, sight, mounts, writers, pods, listed, adopted, busy, is_marked };
-        let (mut failure, mut failed_at) = (String::new(), None::<Instant>);
+        let mut failure = String::new();
+        let mut failed_at = None::<Instant>;
         loop {
             if let Err(e) = watch.look().await {
                 warn!(error = %e, "cannot find the pods with pending uploads");
@@ -303,7 +304,9 @@ impl Watch<'_> {
 async fn give_up(writer: &mut WritingPod, mounts: &[Backlog]) {
     // A marker must not go ahead when the file that it waits for is discarded.
     writer.awaited.sort_by_key(|(_, file)| (file.error.is_some(), file.bytes));
-    let (mut discarded, mut left, mut works) = (Vec::new(), Vec::new(), true);
+    let mut discarded = Vec::new();
+    let mut left = Vec::new();
+    let mut works = true;
     for (socket, file) in &writer.awaited {
         let mount = mounts.iter().find(|mount| mount.socket == *socket);
         let mount = mount.filter(|_| works && file.pods == [writer.uid.as_str()]);

@@ -118,7 +118,9 @@ impl WritingPod {
     }
 
     fn collect_news(&mut self, mounts: &[&Backlog]) {
-        let (mut lost, mut refused, mut in_front) = (Vec::new(), Vec::new(), Vec::new());
+        let mut lost = Vec::new();
+        let mut refused = Vec::new();
+        let mut in_front = Vec::new();
         for mount in mounts {
             lost.extend(mount.newly_lost.iter().filter(|file| self.may_own(mount, file)));
             for file in mount.state.files.iter().filter(|file| file.error.is_some()) {
@@ -126,12 +128,15 @@ impl WritingPod {
             }
         }
         if !lost.is_empty() {
-            let (error, files) = (first_error(&lost), names(lost));
+            let error = first_error(&lost);
+            let files = names(lost);
             let cure = "Compare them with the files NAME.efc-conflict-*, and let only one program write each name";
             self.news.insert("WriteConflict", format!("The changes to {files} were not applied: {error}. {cure}."));
         }
         if !refused.is_empty() {
-            let (error, files, cure) = (first_error(&refused), names(refused), give_up_text());
+            let error = first_error(&refused);
+            let files = names(refused);
+            let cure = give_up_text();
             let text = format!("Cannot upload {files}: {error}. The mount retries, so repair the cause. {cure}");
             self.repeat("UploadRefused", text);
         }
