@@ -195,7 +195,7 @@ impl Inode {
         }
         let stamp = if state.changes().0 > 0 { stamp.expired() } else { stamp };
         let moved = now.version != node.version;
-        if let Some(active) = state.active.as_ref().filter(|_| moved) {
+        if moved && let Some(active) = &state.active {
             active.has_shrunk.store(node.attr.size < now.attr.size, Ordering::SeqCst);
         }
         let same = !moved && now.attr == node.attr && now.locator == node.locator;
@@ -283,7 +283,9 @@ impl Namespace {
         *inode.active().moved_to.lock() = to;
         if let Some(d) = inode.dentry() {
             inode.state.write().remove_name(&d.parent, &d.name);
-            d.parent.dir.iter().for_each(|dir| dir.children.lock().remove_node(&d.name, inode.id));
+            if let Some(dir) = &d.parent.dir {
+                dir.children.lock().remove_node(&d.name, inode.id);
+            }
         }
         let fileid = inode.attr().fileid;
         if inode.is_nameless() {
@@ -297,7 +299,7 @@ impl Namespace {
 
     /// Gives the name `at`, where a lookup has found `node`, to the lost inode of that object if it
     /// is `wanted`.
-    pub fn rejoin(&self, (dir, name): (&Arc<Inode>, &Bytes), node: &Node, wanted: impl Fn(&Inode) -> bool) {
+    pub fn rejoin(&self, dir: &Arc<Inode>, name: &Bytes, node: &Node, wanted: impl Fn(&Inode) -> bool) {
         let id = self.linked.lock().get(&node.attr.fileid).copied();
         let is_it = |i: &Arc<Inode>| i.is_lost() && !i.is_stale() && self.is_same_file(i, node) && wanted(i);
         let Some((inode, state)) = id.and_then(|id| self.get(id)).filter(is_it).zip(dir.dir.as_ref()) else { return };

@@ -23,7 +23,9 @@ const _: () = assert!(BATCH_IDS == SHARDS * PAGE_SLOTS);
 impl Batched for Namespace {
     fn batches(&self) -> BTreeSet<u64> {
         let mut batches = BTreeSet::new();
-        self.shards.iter().for_each(|shard| batches.extend(shard.read().pages()));
+        for shard in &self.shards {
+            batches.extend(shard.read().pages());
+        }
         batches
     }
 

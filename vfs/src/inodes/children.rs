@@ -83,7 +83,10 @@ impl Namespace {
             self.promises.fetch_sub(1, Relaxed);
         }
         // A successor takes the highest id of a name for its newest inode.
-        promised.filter(|_| children.get(name).is_none()).unwrap_or_else(|| self.next_id.fetch_add(1, Relaxed))
+        match promised {
+            Some(id) if children.get(name).is_none() => id,
+            _ => self.next_id.fetch_add(1, Relaxed),
+        }
     }
 
     /// Drops the promises to names that are no longer `listed`, once they outnumber the listing.

@@ -151,10 +151,12 @@ impl super::DirState {
 
     /// Records for `ttl` that the directory has only these names, unless there are too many. The
     /// caller must hold its lease.
-    pub fn know_all(&self, (count, names): (usize, impl Iterator<Item = Bytes>), ttl: Duration) {
+    pub fn know_all(&self, count: usize, names: impl Iterator<Item = Bytes>, ttl: Duration) {
         if count <= ALL_MAX {
             let mut all = AllNames::default();
-            names.for_each(|name| all.insert(&name));
+            for name in names {
+                all.insert(&name);
+            }
             let mut known = self.known.lock();
             known.admit(Instant::now(), ttl);
             known.all = Some(Box::new(all));
@@ -177,8 +179,9 @@ impl super::DirState {
     /// whether there are none.
     pub fn lacks(&self, name: Option<&[u8]>) -> bool {
         let known = self.known.lock();
-        let all = known.all.as_ref().filter(|_| known.begun.is_some_and(Stamp::is_fresh));
-        all.is_some_and(|all| name.map_or(all.0.is_empty(), |name| !all.0.contains(&all.hash(name))))
+        let Some(all) = &known.all else { return false };
+        known.begun.is_some_and(Stamp::is_fresh)
+            && name.map_or(all.0.is_empty(), |name| !all.0.contains(&all.hash(name)))
     }
 
     /// Invalidates all cached names by ending the generation.

@@ -129,7 +129,9 @@ impl Listing {
     /// name to `name`. This is much faster than [`Listing::get`].
     pub fn peek(&self, index: usize, name: &mut Vec<u8>) -> (FileKind, u64, bool) {
         name.clear();
-        self.entries.all.name(index).into_iter().for_each(|part| name.extend(part));
+        for part in self.entries.all.name(index) {
+            name.extend(part);
+        }
         self.entries.all.peek(index)
     }
 

@@ -590,7 +590,10 @@ impl Namespace {
     }
 
     fn forget_some(&self, id: u64, count: u64, may: impl Fn(u64) -> bool) -> Option<u64> {
-        let inode = self.get(id).filter(|_| id != ROOT_ID)?;
+        let inode = self.get(id)?;
+        if id == ROOT_ID {
+            return None;
+        }
         let _changing = self.changing();
         let take = |n: u64| (n > 0 && may(n)).then(|| n.saturating_sub(count));
         let before = inode.lookups.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).ok()?;

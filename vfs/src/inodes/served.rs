@@ -67,7 +67,8 @@ impl Served {
             *word |= 1 << (index % 64);
         }
         if self.witnesses.is_empty() && self.recent_count == size.div_ceil(SEGMENT) {
-            (self.recent, self.recent_count) = Default::default();
+            self.recent = BTreeMap::new();
+            self.recent_count = 0;
         }
     }
 }
@@ -211,7 +212,8 @@ impl Namespace {
     /// Makes an inode of a read-write mount stand for `node`, which has taken its name `at`. The
     /// inode is lost if that name has another one by now. Returns false if it has been read.
     pub fn turn_into(&self, inode: &Inode, at: Dentry, node: Node) -> bool {
-        let (_changing, Some(dir)) = (self.changing(), &at.parent.dir) else { return false };
+        let _changing = self.changing();
+        let Some(dir) = &at.parent.dir else { return false };
         let mut children = dir.children.lock();
         let mut state = inode.state.write();
         if inode.was_read() || !state.links().is_empty() {

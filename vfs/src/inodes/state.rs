@@ -285,7 +285,9 @@ impl InodeState {
         if self.active.as_ref().is_some_and(|u| u.can_discard(content.attr.size)) {
             self.active = None;
         }
-        self.active.iter().for_each(|active| _ = active.counted.set(counter.clone()));
+        if let Some(active) = &self.active {
+            _ = active.counted.set(counter.clone());
+        }
     }
 
     pub(super) fn active(&mut self) -> Arc<ActiveState> {
@@ -359,7 +361,8 @@ impl InodeState {
     fn set_first(&mut self, first: Option<Dentry>) {
         let content = self.content();
         if first.is_none() || self.active.is_some() {
-            let former = self.first().filter(|_| first.is_none() && content.attr.kind == FileKind::File);
+            let is_nameless_file = first.is_none() && content.attr.kind == FileKind::File;
+            let former = if is_nameless_file { self.first() } else { None };
             *self.active().former.lock() = former;
         }
         self.put(first, content.node(), content.stamp);

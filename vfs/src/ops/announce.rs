@@ -41,7 +41,9 @@ struct LookedUp<'a>(&'a Vfs, Vec<u64>);
 
 impl Drop for LookedUp<'_> {
     fn drop(&mut self) {
-        self.1.iter().rev().for_each(|node| self.0.forget(*node, 1));
+        for node in self.1.iter().rev() {
+            self.0.forget(*node, 1);
+        }
     }
 }
 

@@ -92,7 +92,8 @@ impl Vfs {
             let cache = &s.meta.acls.cache;
             let stamp = guards.freshness.stamp();
             let may_cache = s.writes.tree.is_none() && !guards.is_uncached();
-            if let Some((known, at)) = cache.get::<CachedHeaders>(&now.locator).filter(|_| may_cache)
+            if may_cache
+                && let Some((known, at)) = cache.get::<CachedHeaders>(&now.locator)
                 && known.version == now.version
                 && at.asked >= now.stamp.asked
             {
@@ -131,7 +132,7 @@ impl Vfs {
         self.shared.note_author(by, node, b"");
         self.shared.change_once(by, "setxattr", node, move |s, inode, request| async move {
             if let Some(change) = s.as_mode(&inode, thread, &name, to.as_ref().map(|(value, _)| value)).await? {
-                return Ok(((), s.edits.set_attr((&inode, thread), change, None, request).await?.1));
+                return Ok(((), s.edits.set_attr(&inode, thread, change, None, request).await?.1));
             }
             s.edits.ensure_root(&inode).await?;
             let guards = s.meta.guard_change(&inode).await?;
@@ -140,7 +141,7 @@ impl Vfs {
                 return gone();
             }
             if acl::is_acl(&name) {
-                s.edits.check_owner((&inode, thread), &guards).await?;
+                s.edits.check_owner(&inode, thread, &guards).await?;
             }
             let tree = request.begin(&s.handover, None)?;
             let locator = inode.locator();

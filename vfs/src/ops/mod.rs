@@ -134,9 +134,10 @@ impl Vfs {
     /// Returns whether no file is open and the kernel has forgotten the root. No process can then
     /// have its working directory in this source.
     pub fn is_unused(&self) -> bool {
-        let Some(notifier) = self.shared.kernel.notifier().filter(|_| self.shared.files.is_empty()) else {
+        let Some(notifier) = self.shared.kernel.notifier() else { return false };
+        if !self.shared.files.is_empty() {
             return false;
-        };
+        }
         // A file that was open when the source was removed stays cached, and keeps the root.
         let nodes = self.shared.namespace.all().iter().map(|inode| inode.id).take(budget::BATCH as usize).collect();
         self.shared.kernel.notify(Notification::Prune { nodes });

@@ -92,8 +92,11 @@ impl FsCore {
             let (entries, next) = self.source.list_page(&dir.locator(), from).await?;
             let entries = entries.into_iter().filter(|e| !is_own_name(&e.name)).collect();
             let open = OpenDir { listing: Arc::new(Listing::new(entries, 0, stamp)), start, next };
-            if open.next.is_none() && open.end() - STREAM_START < WHOLE_MAX.into() {
-                dir.dir.iter().for_each(|shrunk| shrunk.entries_min.store(0, Ordering::Relaxed));
+            if open.next.is_none()
+                && open.end() - STREAM_START < WHOLE_MAX.into()
+                && let Some(shrunk) = &dir.dir
+            {
+                shrunk.entries_min.store(0, Ordering::Relaxed);
             }
             if open.covers(offset) {
                 return Ok(open);
@@ -116,11 +119,19 @@ impl FsCore {
         let is_whole = open.start == 0;
         let stamp = listing.stamp();
         let is_outdated = dir.dir.as_ref().is_some_and(|state| state.outdates(stamp));
-        let guards = self.leasing.try_guard_names_since(dir, stamp.grants).filter(|_| !is_outdated);
-        if let Some(state) = self.meta.bucket_dir(dir).filter(|_| offset == 0 && is_whole) {
+        let mut guards = self.leasing.try_guard_names_since(dir, stamp.grants);
+        if is_outdated {
+            guards = None;
+        }
+        if let Some(state) = self.meta.bucket_dir(dir)
+            && offset == 0
+            && is_whole
+        {
             state.times.lock().compare(listing);
         }
-        dir.dir.iter().for_each(|state| state.was_listed.store(true, Ordering::Relaxed));
+        if let Some(state) = &dir.dir {
+            state.was_listed.store(true, Ordering::Relaxed);
+        }
         let parent = dir.dentry().map_or(dir.number(), |d| d.parent.number());
         // `.` and `..` carry only an inode number and a type. Node id 0 keeps the kernel from
         // counting them as lookups.
@@ -162,14 +173,14 @@ impl FsCore {
                 let e = listing.get(index);
                 match (self.directories.complete_listed(dir, e.clone(), stamp), &guards) {
                     (Some((node, stamp)), Some(guards))
-                        if page.plus() && !self.meta.contradicts(dir, (&e.name, &node), stamp) =>
+                        if page.plus() && !self.meta.contradicts(dir, &e.name, &node, stamp) =>
                     {
-                        self.meta.entry(guards, dir, (&e.name, &node), stamp).1
+                        self.meta.entry(guards, dir, &e.name, &node, stamp).1
                     }
-                    (whole, _) => hint(&name, index, type_hint((kind, size), whole.map(|(node, _)| node.attr.kind))),
+                    (whole, _) => hint(&name, index, type_hint(kind, size, whole.map(|(node, _)| node.attr.kind))),
                 }
             } else {
-                hint(&name, index, type_hint((kind, size), (!partial).then_some(kind)))
+                hint(&name, index, type_hint(kind, size, (!partial).then_some(kind)))
             };
             page.add(&name, open.start + next + DOTS, &entry);
         }
@@ -180,7 +191,7 @@ impl FsCore {
 
 /// Returns the type bits for an entry that is sent without attributes. `whole` is the confirmed
 /// type, if known. Otherwise a small object may be a symbolic link, so it gets type 0 (unknown).
-fn type_hint((kind, size): (FileKind, u64), whole: Option<FileKind>) -> u32 {
+fn type_hint(kind: FileKind, size: u64, whole: Option<FileKind>) -> u32 {
     match whole {
         Some(kind) => attr::type_bits(kind),
         None if kind == FileKind::File && size <= libc::PATH_MAX as u64 => 0,

@@ -75,7 +75,7 @@ impl Vfs {
             }
             for _ in 0..VERSIONS_MAX {
                 let Some(node) = &found.node else { break };
-                if !s.meta.is_former_link(node).await && !s.meta.contradicts(&dir, (&name, node), found.stamp) {
+                if !s.meta.is_former_link(node).await && !s.meta.contradicts(&dir, &name, node, found.stamp) {
                     break;
                 }
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
@@ -89,11 +89,13 @@ impl Vfs {
     /// cache the name for `ttl`.
     pub fn lookup_root(&self, ttl: Duration) -> Answer<EntryOut> {
         self.shared.dispatch("lookup", ROOT_ID, move |s, root| async move {
-            let (AttrOut { attr, ttl: attr_ttl }, guards) =
-                match s.leasing.try_guard_inode(&root).filter(|_| s.meta.attr_is_known(&root)) {
-                    Some(guards) => (s.meta.attr_out(&root, &guards), guards),
-                    None => s.meta.getattr(&root).await?,
-                };
+            let (AttrOut { attr, ttl: attr_ttl }, guards) = if let Some(guards) = s.leasing.try_guard_inode(&root)
+                && s.meta.attr_is_known(&root)
+            {
+                (s.meta.attr_out(&root, &guards), guards)
+            } else {
+                s.meta.getattr(&root).await?
+            };
             Ok((EntryOut { node: ROOT_ID, attr, entry_ttl: ttl, attr_ttl }, guards))
         })
     }
@@ -108,14 +110,13 @@ impl Vfs {
         let s = &self.shared;
         s.with_inode(node, |inode| {
             if s.meta.may_grow(&inode) {
-                return match s
-                    .leasing
-                    .guard_if_held(&inode)
-                    .filter(|_| inode.is_fresh() && !inode.pages_stale.load(SeqCst))
+                if let Some(guards) = s.leasing.guard_if_held(&inode)
+                    && inode.is_fresh()
+                    && !inode.pages_stale.load(SeqCst)
                 {
-                    Some(guards) => Answer::now(s.meta.attr_out(&inode, &guards), guards),
-                    None => s.dispatch("getattr", node, |s, inode| async move { s.versions.getattr(&inode).await }),
-                };
+                    return Answer::now(s.meta.attr_out(&inode, &guards), guards);
+                }
+                return s.dispatch("getattr", node, |s, inode| async move { s.versions.getattr(&inode).await });
             }
             if s.meta.attr_is_known(&inode)
                 && let Some(guards) = s.leasing.try_guard_inode(&inode)
@@ -139,7 +140,7 @@ impl Vfs {
                 return s.meta.getattr(&inode).await;
             }
             let actor = handle.map_or_else(Actor::current, |h| h.actor.clone());
-            actor.run(s.edits.set_attr((&inode, thread), change, fh, request)).await
+            actor.run(s.edits.set_attr(&inode, thread, change, fh, request)).await
         })
     }
 
@@ -165,7 +166,7 @@ impl Vfs {
         };
         self.shared.note_author(by, parent, &name);
         self.shared.change_once(by, operation, parent, move |s, dir, request| async move {
-            s.edits.create_node(NameInDir { dir, name }, (new, umask), request).await
+            s.edits.create_node(NameInDir { dir, name }, new, umask, request).await
         })
     }
 
@@ -183,13 +184,13 @@ impl Vfs {
 
     /// Renames an entry. `from` and `to` are each a directory and a name in it.
     pub fn rename(&self, by: &Caller, from: (u64, &[u8]), to: (u64, &[u8]), mode: RenameMode) -> Answer<()> {
-        self.rename_checked(by, from, to, (mode, None))
+        self.rename_checked(by, from, to, mode, None)
     }
 
     /// Like [`Vfs::rename`], but fails with [`Kind::Conflict`] unless `to` is a file with this
     /// version. With leases, no other mount can change it in between.
     pub fn replace(&self, by: &Caller, from: (u64, &[u8]), to: (u64, &[u8]), version: Bytes) -> Answer<()> {
-        self.rename_checked(by, from, to, (RenameMode::Replace, Some(version)))
+        self.rename_checked(by, from, to, RenameMode::Replace, Some(version))
     }
 
     fn rename_checked(
@@ -197,7 +198,8 @@ impl Vfs {
         by: &Caller,
         from: (u64, &[u8]),
         to: (u64, &[u8]),
-        how: (RenameMode, Option<Bytes>),
+        mode: RenameMode,
+        expected: Option<Bytes>,
     ) -> Answer<()> {
         let name = Bytes::copy_from_slice(from.1);
         let new_parent = to.0;
@@ -206,7 +208,7 @@ impl Vfs {
         self.shared.change_once(by, "rename", from.0, move |s, dir, request| async move {
             let to = NameInDir { dir: s.inode(new_parent)?, name: new_name };
             s.source.users().check_path(&to.dir).await?;
-            s.edits.rename(NameInDir { dir, name }, to, how, request).await
+            s.edits.rename(NameInDir { dir, name }, to, mode, expected, request).await
         })
     }
 
@@ -225,7 +227,7 @@ impl Vfs {
     pub fn statfs(&self, node: u64) -> Answer<StatsOut> {
         self.shared.dispatch("statfs", node, |s, inode| async move {
             let stats = s.source.statfs().await?;
-            let space = s.quota.volume_usage(&inode).map_or(stats, |usage| apply_quota(stats, usage));
+            let space = s.quota.volume_usage(&inode).map_or(stats, |(limit, used)| apply_quota(stats, limit, used));
             let name_bytes_max = s.source.name_bytes_max(&inode.locator());
             Ok((StatsOut { space, name_bytes_max }, RequestGuards::none()))
         })
@@ -325,7 +327,7 @@ impl Vfs {
         let how = self.opening(by, flags);
         self.shared.note_author(by, parent, &name);
         self.shared.change_once(by, "create", parent, move |s, dir, request| async move {
-            s.edits.create(NameInDir { dir, name }, (new, umask), how, request).await
+            s.edits.create(NameInDir { dir, name }, new, umask, how, request).await
         })
     }
 
@@ -402,14 +404,14 @@ impl Vfs {
                 match at.from_cache {
                     // As on a local disk, a write through a mapping leaves the mode alone.
                     true => guards.while_valid(writing).await,
-                    false => s.io.edit_content((&inode, thread), guards, writing).await,
+                    false => s.io.edit_content(&inode, thread, guards, writing).await,
                 }
             };
             let guards = if at.from_cache {
                 let guards = s.io.guard_page_writeback(&inode).await?;
                 write(&guards).await.map(|_| guards)?
             } else {
-                let written = s.io.write_with_pages((&inode, handle.opening.direct), range, write).await;
+                let written = s.io.write_with_pages(&inode, handle.opening.direct, range, write).await;
                 written.inspect_err(|_| handle.has_failed.store(true, SeqCst))?
             };
             s.source.activity.waits.count(thread, |counted| counted.usage.written_bytes += bytes);
@@ -424,7 +426,7 @@ impl Vfs {
             let handle = s.files.get(fh)?;
             let guards = s.meta.guard_change(&handle.inode).await?;
             s.locks.check_locks(fh)?;
-            s.io.edit_content((&handle.inode, thread), &guards, s.io.allocate(&handle, range, how, guards.freshness))
+            s.io.edit_content(&handle.inode, thread, &guards, s.io.allocate(&handle, range, how, guards.freshness))
                 .await?;
             Ok(((), guards))
         })
@@ -442,7 +444,7 @@ impl Vfs {
             let guards = s.meta.guard_change(&target.inode).await?;
             s.locks.check_locks(from.0).and(s.locks.check_locks(to.0))?;
             let copying = s.io.copy((&*source, from.1), (&*target, to.1), length, guards.freshness);
-            let copied = s.io.edit_content((&target.inode, thread), &guards, copying).await?;
+            let copied = s.io.edit_content(&target.inode, thread, &guards, copying).await?;
             s.source.activity.waits.count(thread, |counted| counted.usage.written_bytes += u64::from(copied));
             Ok((copied, guards))
         })
@@ -517,7 +519,7 @@ impl Vfs {
 
 /// Applies a volume's quota to the origin's statistics. The available space never exceeds that of
 /// the origin.
-fn apply_quota(origin: FsStats, (limit, used): (Amount, Amount)) -> FsStats {
+fn apply_quota(origin: FsStats, limit: Amount, used: Amount) -> FsStats {
     let left = |limit: i64, used: i64| (limit - used).max(0) as u64;
     let mut stats = origin;
     if limit.bytes > 0 {

@@ -102,8 +102,10 @@ impl Vfs {
         let staged = std::mem::take(&mut saved.staged);
         let journaling = |keeper| Journaling::start(keeper, &mut namespace, &*changes, state.as_ref(), staged);
         let failover = keeper.map(journaling).transpose()?;
-        if let Some(((master, _), last)) =
-            lessor.as_ref().zip(last).filter(|_| config.writeback && origin.tree.is_none())
+        if config.writeback
+            && origin.tree.is_none()
+            && let Some((master, _)) = &lessor
+            && let Some(last) = last
         {
             check_inherited_removals(master, last, &*changes).await;
         }
@@ -131,11 +133,11 @@ impl Vfs {
                 let leases = Leases::start(master.clone(), who, table, holder, tasks, succession);
                 LeaseContext::new(leases, &base.source, config, &origin, RenameChannel::new(master, &origin))
             });
-            FsCore::new(base, leases, (config, &origin), shares, tasks.clone())
+            FsCore::new(base, leases, config, &origin, shares, tasks.clone())
         });
         shared.writes.changes.begin(Box::new(Arc::downgrade(&shared)));
-        if let Some(((master, _), leasing)) =
-            cluster.masters.zip(shared.leasing.any()).filter(|_| config.write_replicas > 0)
+        if let Some(((master, _), leasing)) = cluster.masters.zip(shared.leasing.any())
+            && config.write_replicas > 0
         {
             let leases = leasing.leases.clone();
             let root = leasing.key_of(&origin.root.locator)?;
@@ -194,7 +196,9 @@ impl Vfs {
         let peers = self.source().peers();
         peers.report_reads();
         let flushed = shared.writes.changes.flush_before_exit().await;
-        if let Some(tree) = shared.writes.tree.as_ref().filter(|_| shared.writes.needs_silly_rename()) {
+        if let Some(tree) = &shared.writes.tree
+            && shared.writes.needs_silly_rename()
+        {
             drop(tokio::time::timeout(TIDYING_TIMEOUT, shared.silly.tidy_up(tree)).await);
         }
         if let Some(leasing) = shared.leasing.any() {
@@ -232,7 +236,8 @@ impl FsCore {
     fn new(
         base: Base,
         mut leases: Option<LeaseContext>,
-        (config, origin): (&Config, &Origin),
+        config: &Config,
+        origin: &Origin,
         shares: MemoryShares,
         tasks: TaskGroup,
     ) -> FsCore {
@@ -243,7 +248,7 @@ impl FsCore {
         let namespace = Arc::new(namespace);
         let writes = Arc::new(writes);
         let files = Arc::new(OpenFiles::new(failover.as_ref().map(|f| f.journal.clone())));
-        let strict = leases.take_if(|_| config.consistency.is_strict());
+        let strict = if config.consistency.is_strict() { leases.take() } else { None };
         let usual = Freshness { ttl_min: config.ttl_min, ..Freshness::from_ttl(ttl) };
         let leasing = part!(Leasing { strict, opens_only: leases, usual } uses namespace, files, tasks);
         let overlay = writes.overlay.clone();
@@ -273,13 +278,14 @@ impl FsCore {
         let recovery = part!(Recovery { left: Default::default() }
             uses namespace, source, files, runtime, writes, leasing, handover, kernel);
         let reads = part!(Reads { reader, prefetcher, announcements, traces } uses files, writes, quota, kernel, meta);
-        let direct = Some(origin).filter(|_| !config.workers_only);
+        let direct = if config.workers_only { None } else { Some(origin) };
         let nas = direct.and_then(|o| o.tree.clone());
         let objects = direct.and_then(|o| o.objects.clone());
         let versions = part!(Versions { nas, objects } uses source, kernel, meta, reads);
         let (obstacle, credit) = passthrough::terms(config, origin);
         let credit = credit.into();
-        let (refusal, timed_out) = Default::default();
+        let refusal = Default::default();
+        let timed_out = Default::default();
         let passthrough = part!(Passthrough { obstacle, credit, refusal, timed_out }
             uses source, modes, downstream, quota, handover, meta);
         let deferrals = part!(Deferrals { is_sync: config.is_sync }

@@ -79,7 +79,9 @@ impl Paths {
                 .chain(self.all.get_key_value(from))
                 .map(|(path, record)| (path[from.len()..].to_string(), [&record.pods[..], pods].concat())),
         );
-        moved.into_iter().for_each(|(rest, pods)| self.note(format!("{to}{rest}"), &pods));
+        for (rest, pods) in moved {
+            self.note(format!("{to}{rest}"), &pods);
+        }
     }
 
     fn pods(&self, path: &str) -> Vec<String> {
@@ -125,8 +127,11 @@ impl FsCore {
     /// empty.
     pub(crate) fn note_author(&self, by: &Caller, node: u64, name: &[u8]) {
         let Some(authors) = &self.authors else { return };
-        let (Some(path), pods) = (self.path_of(node, name), authors.pods_of(by)) else { return };
-        self.paths(authors).note(path, &pods);
+        let path = self.path_of(node, name);
+        let pods = authors.pods_of(by);
+        if let Some(path) = path {
+            self.paths(authors).note(path, &pods);
+        }
     }
 
     /// Like [`FsCore::note_author`], for a rename.
@@ -159,7 +164,9 @@ impl FsCore {
         let mut needed: HashSet<String> = needed.map(|path| path.trim_matches('/').into()).collect();
         let mut paths = authors.paths.lock();
         paths.all.retain(|path, record| needed.remove(path) || record.at.elapsed() < KEPT_FOR);
-        needed.into_iter().for_each(|path| paths.note(path, &[String::new()]));
+        for path in needed {
+            paths.note(path, &[String::new()]);
+        }
         paths.kept = Some(paths.all.len());
     }
 
@@ -226,7 +233,9 @@ impl Vfs {
             s.recalls.forget_below(path.as_bytes()).await?;
         }
         let pending = s.writes.changes.pending();
-        s.authors.iter().for_each(|authors| s.prune_authors(authors, &pending));
+        if let Some(authors) = &s.authors {
+            s.prune_authors(authors, &pending);
+        }
         Ok(s.with_authors(pending))
     }
 
@@ -240,8 +249,11 @@ impl Vfs {
     pub fn flush_ended(&self, ended: &[String]) {
         let s = self.shared.clone();
         let ended = ended.to_vec();
-        let turn = s.authors.as_ref().filter(|_| !ended.is_empty()).map(|a| a.flushing.clone().try_lock_owned());
-        let Some(Ok(turn)) = turn else { return };
+        if ended.is_empty() {
+            return;
+        }
+        let Some(authors) = &s.authors else { return };
+        let Ok(turn) = authors.flushing.clone().try_lock_owned() else { return };
         self.shared.tasks.spawn(async move {
             // The list of dirty files shows the error.
             if let Some(authors) = &s.authors

@@ -124,7 +124,9 @@ impl FileIo {
 
     /// Opens the file that has taken the name of `inode` since the kernel's lookup.
     async fn open_newer(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
-        let (Some(at), active, old) = (inode.last_dentry(), inode.active(), inode.current()) else { return gone() };
+        let Some(at) = inode.last_dentry() else { return gone() };
+        let active = inode.active();
+        let old = inode.current();
         let guards = self.meta.guard_open_at(&at).await?;
         let _no_removal = self.files.hold_up_removal(Some(&at)).await;
         let _alone = active.following.lock().await;
@@ -134,9 +136,12 @@ impl FileIo {
             }
             inode.forget_reads();
         }
-        let file = match self.files.any(inode.id).filter(|_| !inode.current().is_same_file(&old)) {
-            Some(file) => file,
-            None => self.meta.turn_into_newer(inode).await?,
+        let file = if let Some(file) = self.files.any(inode.id)
+            && !inode.current().is_same_file(&old)
+        {
+            file
+        } else {
+            self.meta.turn_into_newer(inode).await?
         };
         self.kernel.invalidate_size(inode).await;
         self.source.users().check(inode, Right::Read).await?;
@@ -174,7 +179,8 @@ impl FileIo {
         // Only its open file has a removed object, and that file has no access mode.
         let is_removed = |file: &Arc<dyn OpenFile>| file.staged_node().is_some_and(|node| node.attr.nlink == 0);
         let removed = || self.files.any(inode.id).filter(|file| self.writes.overlay.is_some() && is_removed(file));
-        let file = match self.files.share(inode.id, write).filter(|_| !must_reload).or_else(removed) {
+        let reusable = if must_reload { None } else { self.files.share(inode.id, write) };
+        let file = match reusable.or_else(removed) {
             Some(file) => file,
             None => self.writes.tree()?.open(&checked.locator, write).await?,
         };
@@ -262,7 +268,7 @@ impl FileIo {
                 if how.reads() {
                     users.note_reader(inode, actor.clone());
                 }
-                self.files.insert(fh, inode.clone(), (how, actor), file);
+                self.files.insert(fh, inode.clone(), how, actor, file);
                 (fh, how)
             }
         };
@@ -304,7 +310,7 @@ impl FileIo {
         if !appends {
             let reservation = self.quota.reserve_growth(inode, inode.size(), offset + len).await?;
             let change = inode.begin_change();
-            let node = self.deferrals.write(handle, None, (offset, data), must_send).await?;
+            let node = self.deferrals.write(handle, None, offset, data, must_send).await?;
             reservation.commit(&node);
             change.finish(node, freshness.ttl);
             return Ok(offset..offset + len);
@@ -325,7 +331,7 @@ impl FileIo {
             &self.handover,
             Some(attempt::What::Append(attempt::Append { node: inode.id, offset: end, length: len })),
         )?;
-        let node = self.deferrals.write(handle, Some(now), (end, data), must_send).await?;
+        let node = self.deferrals.write(handle, Some(now), end, data, must_send).await?;
         reservation.commit(&node);
         change.finish(node, freshness.ttl);
         self.recovery.appended(request);
@@ -354,7 +360,10 @@ impl FileIo {
     fn dir_if_dirty(&self, handle: &Handle, is_marker: bool) -> Option<Arc<Inode>> {
         let class = Class::of_file(handle.inode.size());
         let is_dirty = (class == Class::Marker) == is_marker && self.writes.is_dirty(&*handle.file);
-        Some(handle.inode.dentry().filter(|_| is_dirty)?.parent)
+        if !is_dirty {
+            return None;
+        }
+        Some(handle.inode.dentry()?.parent)
     }
 
     /// Keeps an empty file behind the files that other mounts have closed beside it.
@@ -420,9 +429,10 @@ impl FileIo {
             Some(node) => change.finish(node, guards.freshness.ttl),
             None => change.finish_unchanged(),
         }
-        let Some(dir) = self.dir_if_dirty(handle, false).filter(|_| self.writes.changes.order_name().is_some()) else {
+        let Some(dir) = self.dir_if_dirty(handle, false) else { return Ok(((), guards)) };
+        if self.writes.changes.order_name().is_none() {
             return Ok(((), guards));
-        };
+        }
         drop(guards);
         self.meta.note_closed(&dir).await.map(|()| ((), RequestGuards::none()))
     }
@@ -542,7 +552,8 @@ impl FileIo {
     /// the range that it has written. Afterwards, the kernel has no older data in that range.
     pub(crate) async fn write_with_pages(
         &self,
-        (inode, is_direct): (&Arc<Inode>, bool),
+        inode: &Arc<Inode>,
+        is_direct: bool,
         range: Range<u64>,
         write: impl AsyncFnOnce(&RequestGuards) -> Result<Range<u64>>,
     ) -> Result<RequestGuards> {
@@ -568,7 +579,9 @@ impl FileIo {
             self.kernel.invalidate_bypassed_pages(inode, range).await;
         }
         let guards = self.meta.guard_change(inode).await?;
-        active.0.write.lock().iter_mut().for_each(|pending| pending.blocks_recalls = false);
+        if let Some(pending) = active.0.write.lock().as_mut() {
+            pending.blocks_recalls = false;
+        }
         let written = write(&guards).await?;
         let outdated = if is_direct {
             self.files.uses_pages(inode.id).then_some(written)

@@ -109,7 +109,9 @@ impl Locks {
     ) -> Result<LockResult<()>> {
         let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
         if range.kind == libc::F_UNLCK {
-            self.losses_of(fh).into_iter().for_each(|lost| leasing.leases.locks().forget_loss(lost));
+            for lost in self.losses_of(fh) {
+                leasing.leases.locks().forget_loss(lost);
+            }
             let Some(file) = self.lock_file(inode) else { return Ok(Ok(())) };
             return Ok(leasing.leases.locks().unlock(&file, LockOwner(owner), range.start, range.end).await);
         }
@@ -120,7 +122,9 @@ impl Locks {
             let skips_flush = self.files.get(fh).is_ok_and(|handle| !handle.opening.needs_flush());
             if skips_flush || leasing.leases.locks().is_upgrade(&by, &lock) {
                 match self.kernel.downstream.locking(caller.pid).await {
-                    Some(Locking::Process(descriptor)) => by.watched = Some(descriptor).filter(|_| skips_flush),
+                    Some(Locking::Process(descriptor)) => {
+                        by.watched = if skips_flush { Some(descriptor) } else { None }
+                    }
                     Some(Locking::Flock) => by.release_first = leasing.leases.locks().is_upgrade(&by, &lock),
                     Some(Locking::OpenFile) | None => {}
                 }
@@ -133,7 +137,9 @@ impl Locks {
         };
         Ok(match verdict {
             Verdict::Granted => {
-                self.losses_of(fh).into_iter().for_each(|lost| leasing.leases.locks().forget_loss(lost));
+                for lost in self.losses_of(fh) {
+                    leasing.leases.locks().forget_loss(lost);
+                }
                 Ok(())
             }
             Verdict::Denied { .. } => Err(LockRefusal::Held),

@@ -64,7 +64,9 @@ impl OpenModes {
         let _changing = self.journal.as_ref().map(|journal| journal.changing());
         let mut tables = self.tables.lock();
         let backing = tables.insert(fh, node, choose);
-        self.journal.iter().for_each(|journal| journal.opened(&tables.record(fh, node)));
+        if let Some(journal) = &self.journal {
+            journal.opened(&tables.record(fh, node));
+        }
         backing
     }
 
@@ -74,10 +76,15 @@ impl OpenModes {
         let _changing = self.journal.as_ref().map(|journal| journal.changing());
         let mut tables = self.tables.lock();
         let node = tables.handles.remove(&fh)?;
-        self.journal.iter().for_each(|journal| journal.closed(fh));
+        if let Some(journal) = &self.journal {
+            journal.closed(fh);
+        }
         let (count, _) = tables.nodes.get_mut(&node)?;
         *count -= 1;
-        let (_, backing) = (*count == 0).then(|| tables.nodes.remove(&node))??;
+        if *count != 0 {
+            return None;
+        }
+        let (_, backing) = tables.nodes.remove(&node)?;
         backing.map(|open| open.id).inspect(|_| on_last(node))
     }
 
@@ -100,8 +107,11 @@ impl OpenModes {
     pub(crate) fn end(&self) {
         let _changing = self.journal.as_ref().map(|journal| journal.changing());
         let tables = self.tables.lock();
-        if tables.nodes.is_empty() && !self.has_ended.swap(true, SeqCst) {
-            self.journal.iter().for_each(|journal| journal.ended_opens());
+        if tables.nodes.is_empty()
+            && !self.has_ended.swap(true, SeqCst)
+            && let Some(journal) = &self.journal
+        {
+            journal.ended_opens();
         }
     }
 

@@ -217,7 +217,7 @@ impl OpenFiles {
     pub(crate) fn restore(&self, handle: &state::Handle, inode: Arc<Inode>, file: Arc<dyn OpenFile>) {
         let state::Handle { fh, flags, by, direct, unique, .. } = *handle;
         let actor = convert::actor_from_wire(handle.user.as_ref());
-        self.insert(fh, inode, (Opening { flags, by, direct, unique }, actor), file);
+        self.insert(fh, inode, Opening { flags, by, direct, unique }, actor, file);
         self.tables.lock().opened_by.insert(unique, fh);
     }
 
@@ -249,13 +249,7 @@ impl OpenFiles {
     }
 
     /// Adds a handle. If it is the inode's first writer, `file` becomes the inode's shared file.
-    pub(crate) fn insert(
-        &self,
-        fh: u64,
-        inode: Arc<Inode>,
-        (opening, actor): (Opening, Actor),
-        file: Arc<dyn OpenFile>,
-    ) {
+    pub(crate) fn insert(&self, fh: u64, inode: Arc<Inode>, opening: Opening, actor: Actor, file: Arc<dyn OpenFile>) {
         let handle =
             Handle { fh, inode, opening, file, actor, append: Arc::default(), has_failed: AtomicBool::new(false) };
         self.change(|t, journal| {

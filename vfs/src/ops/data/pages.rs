@@ -117,7 +117,8 @@ impl KernelView {
     /// Tells the kernel about a file that had `old_size` when it sent a READ that is still waiting.
     /// The caller holds [`ActiveState::following`](crate::inodes::ActiveState::following).
     pub(crate) async fn change_under_read(&self, inode: &Inode, old_size: u64) {
-        let (Some(notifier), size) = (self.notifier(), inode.size()) else { return };
+        let Some(notifier) = self.notifier() else { return };
+        let size = inode.size();
         if !self.announce_shrink(inode).await && size >= old_size {
             self.invalidate_size(inode).await;
         }
@@ -148,7 +149,8 @@ impl KernelView {
     /// It reads an *incomplete* page only once, so a failure would reach the program. Short writes
     /// leave such pages, and so does [`KernelView::raise_size`].
     pub(crate) async fn must_repeat(&self, inode: &Inode, range: Range<u64>, begun: Instant) -> bool {
-        let (active, Some(can)) = (inode.active(), self.downstream.abilities()) else { return false };
+        let active = inode.active();
+        let Some(can) = self.downstream.abilities() else { return false };
         if range.start > inode.size() {
             active.shrink.lock().get_or_insert_with(Shrink::settled);
         }
@@ -173,7 +175,9 @@ impl KernelView {
             return true;
         }
         shrink.lowered.raise();
-        state.take_if(|_| !is_past_end);
+        if !is_past_end {
+            *state = None;
+        }
         false
     }
 
@@ -181,7 +185,9 @@ impl KernelView {
     /// keep their order, so this also settles an earlier shrink.
     async fn raise_size(notifier: &dyn Downstream, inode: &Inode, size: u64) -> Result<()> {
         notifier.notify(Notification::RaiseSize { node: inode.id, size }, KERNEL_TIMEOUT).await?;
-        if let Some(shrink) = inode.active().shrink.lock().as_mut().filter(|_| inode.size() == size) {
+        if let Some(shrink) = inode.active().shrink.lock().as_mut()
+            && inode.size() == size
+        {
             shrink.is_announced = true;
             shrink.is_settled = true;
         }

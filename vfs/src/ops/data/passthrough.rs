@@ -120,7 +120,10 @@ impl Passthrough {
         };
         let mut is_first = false;
         let backing = self.modes.open(by.unique, inode.id, || {
-            let file = file.filter(|_| self.is_on() && inode.note_served(&now, &(0..now.attr.size)))?;
+            let file = file?;
+            if !self.is_on() || !inode.note_served(&now, &(0..now.attr.size)) {
+                return None;
+            }
             self.register(inode, file).inspect(|_| is_first = true)
         });
         let Some(OpenBacking { id, .. }) = backing else { return Ok(OpenOut { fh: by.unique, ..CACHED }) };
@@ -169,7 +172,8 @@ impl Passthrough {
     async fn why_not(&self, known: &Inode, file: &FileRef) -> Option<String> {
         // The name may have passed to a newer version since it was looked up.
         let is_same = known.current().id(self.source.id()) == file.content;
-        let reason = match self.modes.of(known.id).filter(|_| is_same) {
+        let mode = if is_same { self.modes.of(known.id) } else { None };
+        let reason = match mode {
             _ if self.quota.volume_with_io_limits(known).is_some() => "its volume has a limit on reads",
             Some(Some(_)) => return None,
             _ if file.size < BACKING_BYTES_MIN => {

@@ -72,12 +72,14 @@ impl Reads {
                 other => other.err(),
             };
             // Another mount may be about to remove the newer file too. Strict ones check at OPEN.
-            let at = inode.last_dentry().filter(|_| lost.is_some() && self.meta.leasing.strict.is_none());
+            let needs_open_lease = lost.is_some() && self.meta.leasing.strict.is_none();
+            let at = if needs_open_lease { inode.last_dentry() } else { None };
             let _open_lease =
                 OptionFuture::from(at.as_ref().map(|at| self.meta.guard_open_at(at))).await.transpose()?;
             let no_removal = self.files.hold_up_removal(inode.last_dentry().as_ref()).await;
             let alone = active.following.lock().await;
-            if let Some(e) = lost.filter(|_| inode.current().is_same_file(&old))
+            if let Some(e) = lost
+                && inode.current().is_same_file(&old)
                 && unless_gone(Box::pin(self.meta.turn_into_newer(inode)).await)?.is_none()
             {
                 drop((alone, no_removal));
@@ -246,7 +248,10 @@ impl Reads {
         if for_cache {
             self.kernel.filling_pages(inode, &range);
         }
-        self.try_read(call, inode, range.start..end).0.filter(|_| inode.note_read_of(&now))
+        match self.try_read(call, inode, range.start..end).0 {
+            Some(data) if inode.note_read_of(&now) => Some(data),
+            _ => None,
+        }
     }
 }
 

@@ -27,7 +27,8 @@ impl FileIo {
     /// Runs `work`, in which `thread` changes the content of `inode`.
     pub(crate) async fn edit_content<T>(
         &self,
-        (inode, thread): (&Arc<Inode>, u32),
+        inode: &Arc<Inode>,
+        thread: u32,
         guards: &RequestGuards,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {

@@ -101,12 +101,12 @@ impl Versions {
     /// Returns [`Kind::Stale`] if another attempt is futile.
     async fn catch_up(&self, inode: &Arc<Inode>, old: &Content, wanted: Option<&Range<u64>>) -> Result<Option<Bytes>> {
         if let Some(new) = self.successor(inode, old).await?
-            && let Some(data) = unless_gone(self.go_on_with(inode, old, (new, false), wanted).await)?
+            && let Some(data) = unless_gone(self.go_on_with(inode, old, new, false, wanted).await)?
         {
             return Ok(data);
         }
         if let Some(moved) = self.find_moved(inode, old).await
-            && let Some(data) = unless_gone(self.go_on_with(inode, old, (moved, old.attr.fileid == 0), wanted).await)?
+            && let Some(data) = unless_gone(self.go_on_with(inode, old, moved, old.attr.fileid == 0, wanted).await)?
         {
             return Ok(data);
         }
@@ -119,16 +119,20 @@ impl Versions {
         &self,
         inode: &Arc<Inode>,
         old: &Content,
-        (new, is_copy): (Node, bool),
+        new: Node,
+        is_copy: bool,
         wanted: Option<&Range<u64>>,
     ) -> Result<Option<Bytes>> {
         inode.active().served.lock().may_be_twin |= is_copy;
         let has_grown = self.nas.is_some() && self.is_same_file(old, &new) && new.attr.size > old.attr.size;
-        let wanted = wanted.filter(|_| has_grown).map_or(0..0, |r| r.start..r.end.min(new.attr.size));
+        let wanted = match wanted {
+            Some(r) if has_grown => r.start..r.end.min(new.attr.size),
+            _ => 0..0,
+        };
         let whole = wanted.start / SEGMENT * SEGMENT..wanted.end.next_multiple_of(SEGMENT).min(new.attr.size);
         // The data comes first, so that the comparison vouches for it.
         let data = if whole.is_empty() { None } else { unless_gone(self.fetch(inode, &new, whole.clone()).await)? };
-        match unless_gone(self.advance(inode, (&new, is_copy), Freshness::NONE.stamp()).await)? {
+        match unless_gone(self.advance(inode, &new, is_copy, Freshness::NONE.stamp()).await)? {
             Some(true) => self.kernel.change_under_read(inode, old.attr.size).await,
             Some(false) => return gone(),
             None => return Ok(None),
@@ -188,7 +192,7 @@ impl Versions {
             }
             if new.attr.size > old.attr.size {
                 self.meta.expire_stale_inode(inode);
-                match unless_gone(self.advance(inode, (&new, false), nameless).await)? {
+                match unless_gone(self.advance(inode, &new, false, nameless).await)? {
                     Some(true) => return Ok(()),
                     Some(false) => break,
                     None => continue,
@@ -250,7 +254,7 @@ impl Versions {
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if `new` is gone too, or the origin's error.
-    async fn advance(&self, inode: &Inode, (new, is_copy): (&Node, bool), stamp: Stamp) -> Result<bool> {
+    async fn advance(&self, inode: &Inode, new: &Node, is_copy: bool, stamp: Stamp) -> Result<bool> {
         let old = inode.current();
         let active = inode.active();
         let is_same = self.is_same_file(&old, new);

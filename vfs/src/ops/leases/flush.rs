@@ -101,7 +101,9 @@ impl FsCore {
     /// Flushes the changes to the name of an open lease. Whoever opens a file with several links
     /// takes no other lease on its name, and a deferred removal would give no notice.
     pub(super) async fn flush_name(&self, open: &Scope) {
-        if let Some((dir, Some(name))) = location(open).filter(|_| self.writes.needs_silly_rename()) {
+        if let Some((dir, Some(name))) = location(open)
+            && self.writes.needs_silly_rename()
+        {
             let wanted = |file| matches!(file, Unflushed::Name(other) if other == name);
             self.writes.changes.flush(&dir, &wanted).await.unwrap_or_else(|e| warn!(error = %e, "{UNFLUSHED}"));
         }
@@ -110,7 +112,11 @@ impl FsCore {
     /// Splits off the order name and returns it, if the origin still lacks a closed file in `dir`.
     async fn keep_order_name(&self, leasing: &LeaseContext, dir: &DirKey) -> Option<FileKey> {
         let changes = &self.writes.changes;
-        let name = FileKey::new(changes.order_name().filter(|_| changes.has_closed(&dir.key()))?).ok()?;
+        let name = changes.order_name()?;
+        if !changes.has_closed(&dir.key()) {
+            return None;
+        }
+        let name = FileKey::new(name).ok()?;
         let scope = Scope::File(dir.clone(), name.clone());
         let _guard = leasing.leases.guard_flush(&scope)?;
         leasing.leases.split(&scope).await.then_some(name)
@@ -133,9 +139,10 @@ impl FsCore {
 impl Metadata {
     /// Makes the next recall of `dir` announce the order name, after a file was closed there.
     pub(crate) async fn note_closed(&self, dir: &Inode) -> Result<()> {
-        let Some(name) = self.writes.changes.order_name().filter(|_| self.leasing.strict.is_some()) else {
+        let Some(name) = self.writes.changes.order_name() else { return Ok(()) };
+        if self.leasing.strict.is_none() {
             return Ok(());
-        };
+        }
         let needs = |b: &LeaseContext| {
             let key = b.dir(&self.namespace, dir)?;
             Ok(vec![LeaseSpec::change(key.clone()), LeaseSpec::change_file(key, FileKey::new(name.clone())?)])
@@ -146,9 +153,10 @@ impl Metadata {
     /// Waits until the origin has the files that other mounts have closed in `dir`. The
     /// caller must hold no guards.
     pub(crate) async fn await_closed_elsewhere(&self, dir: &Inode) -> Result<()> {
-        let Some(leasing) = self.leasing.strict.as_ref().filter(|_| self.writes.changes.order_name().is_some()) else {
+        let Some(leasing) = &self.leasing.strict else { return Ok(()) };
+        if self.writes.changes.order_name().is_none() {
             return Ok(());
-        };
+        }
         let names = self.acquire(&[], &|b| Ok(vec![self.leasing.names_lease(b, dir)?])).await?;
         let wants = order_names(leasing, &leasing.dir(&self.namespace, dir)?);
         drop(names);
@@ -167,7 +175,7 @@ impl Recalls {
     /// Any other may be a marker, which must be stored before it is seen.
     pub(super) fn describe(&self, scope: &Scope) -> Peeked {
         let (Some(leasing), Scope::File(dir, file)) = (&self.leasing.strict, scope) else { return Peeked::Flushed };
-        let overlay = self.writes.overlay.as_ref().filter(|_| self.writes.quirks.identifies_by_key);
+        let overlay = if self.writes.quirks.identifies_by_key { self.writes.overlay.as_ref() } else { None };
         let node = overlay.and_then(|overlay| overlay.find_overlay(&dir.key(), file.as_bytes(), Instant::now())?);
         let is_shown = |size| Class::of_file(size) == Class::Large || self.is_unfinished(leasing, scope);
         match node.filter(|node| self.writes.changes.is_placeholder(&node.version) && is_shown(node.attr.size)) {

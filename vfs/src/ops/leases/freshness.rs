@@ -321,7 +321,9 @@ impl RequestGuards {
 
     /// See [`LeaseGuard::narrow`].
     pub(crate) fn narrow(&self, unneeded: impl Fn(&Scope) -> bool) {
-        self.lease.iter().for_each(|lease| lease.narrow(&unneeded));
+        if let Some(lease) = &self.lease {
+            lease.narrow(&unneeded);
+        }
     }
 
     /// Runs a change at the origin, and cancels it if the lease expires first.
@@ -509,7 +511,8 @@ impl Leasing {
         &self,
         guards: &RequestGuards,
         dir: &Inode,
-        (name, node): (&Bytes, &Node),
+        name: &Bytes,
+        node: &Node,
         since: GrantCount,
     ) -> bool {
         let Some(leasing) = &self.strict else { return true };
@@ -571,7 +574,9 @@ impl Leasing {
 
     /// Returns the file `name` if the kernel knows it and the mount uses leases.
     pub(crate) fn file_at(&self, dir: &Inode, name: &Bytes) -> Vec<Arc<Inode>> {
-        let child = self.namespace.child(dir, name).filter(|c| c.dir.is_none());
-        child.filter(|_| self.strict.is_some()).into_iter().collect()
+        match self.namespace.child(dir, name) {
+            Some(child) if child.dir.is_none() && self.strict.is_some() => vec![child],
+            _ => Vec::new(),
+        }
     }
 }

@@ -52,7 +52,9 @@ impl Leasing {
         };
         tokio::select! {
             biased;
-            guard = held(leasing, wants) => guard.into_iter().for_each(|guard| guards.keep(guard)),
+            guard = held(leasing, wants) => if let Ok(guard) = guard {
+                guards.keep(guard);
+            },
             _ = timeout(limit, without_session) => {}
         }
         guards
@@ -70,9 +72,10 @@ impl Leasing {
         loop {
             let guards =
                 self.wait_for_leases(leasing, [want.clone()].into_iter().chain(open.clone()).collect()).await?;
-            let Some(open) = open.as_ref().filter(|_| guards.bypassing && begun.elapsed() < LEASE_TIMEOUT) else {
+            let Some(open) = &open else { return Ok(guards) };
+            if !guards.bypassing || begun.elapsed() >= LEASE_TIMEOUT {
                 return Ok(guards);
-            };
+            }
             if let Some(guard) = leasing.leases.try_guard(open) {
                 guards.keep(guard);
                 return Ok(guards);
@@ -118,7 +121,9 @@ impl Leasing {
     /// Acquires the open leases of the objects in a directory that has just moved to `prefix`.
     pub(crate) fn hold_open_leases_below(self: &Arc<Self>, prefix: &[u8]) {
         let below = self.files.inodes().into_iter().filter(|inode| inode.locator().starts_with(prefix));
-        below.for_each(|inode| self.hold_open_lease_later(&inode));
+        for inode in below {
+            self.hold_open_lease_later(&inode);
+        }
     }
 
     /// Like [`Leasing::hold_open_lease_later`], and drops `pending` once the mount has the lease.

@@ -285,7 +285,9 @@ impl Recalls {
         let is_there = |(dir, file): (DirKey, FileKey)| dir == key && name.is_none_or(|name| name == file.as_bytes());
         open.extend(self.files.lost().into_iter().filter(|lost| leasing.place_of_lost(lost).is_some_and(is_there)));
         if self.leasing.strict.is_none() {
-            open.iter().for_each(|inode| inode.set_name_verified(false));
+            for inode in &open {
+                inode.set_name_verified(false);
+            }
         }
         for inode in open.into_iter().filter(|i| i.kind == FileKind::File && self.files.is_open(i.id)) {
             // This recall follows a rename. An object that passed for removed would lose writes.

@@ -63,8 +63,14 @@ pub(crate) struct RenameChannel {
 impl RenameChannel {
     pub(crate) fn new(master: MasterClient, origin: &Origin) -> RenameChannel {
         let bucket = origin.objects.clone().map(|objects| (objects, origin.backend.clone()));
-        let (unconfirmed, following, directory_moved) = Default::default();
-        RenameChannel { master, me: rand::random(), bucket, unconfirmed, following, directory_moved }
+        RenameChannel {
+            master,
+            me: rand::random(),
+            bucket,
+            unconfirmed: Mutex::default(),
+            following: Arc::default(),
+            directory_moved: Mutex::default(),
+        }
     }
 }
 
@@ -97,7 +103,10 @@ impl Recalls {
         }
         let known_at = |locator: &Bytes| leasing.dir_at(&self.namespace, locator).filter(|dir| dir.id != ROOT_ID);
         let earlier = leasing.others.unconfirmed.lock().take_if(|(_, end)| *end == *via);
-        let from = &earlier.filter(|_| known_at(via).is_none()).map_or(via.clone(), |(start, _)| start);
+        let from = match &earlier {
+            Some((start, _)) if known_at(via).is_none() => start,
+            _ => via,
+        };
         let moved = known_at(from);
         let is_true = match (&self.writes.overlay, &moved, &leasing.others.bucket) {
             (Some(overlay), ..) => overlay.follow_rename([from, via, to], moved.as_deref()).await,
@@ -139,16 +148,17 @@ impl Recalls {
                 is_file = true;
                 let active = inode.active();
                 active.has_missed_rename.store(true, SeqCst);
-                if self.follow_file(leasing, &inode, to, (dir, name)).await {
+                if self.follow_file(leasing, &inode, to, dir, name).await {
                     active.has_missed_rename.store(false, SeqCst);
                 } else {
                     *leasing.others.unconfirmed.lock() = Some((was, to.clone()));
                 }
-            } else if let Some(to) =
-                moved_below(&was, via, to).filter(|_| inode.is_lost() && self.source.path_locators())
+            } else if let Some(to) = moved_below(&was, via, to)
+                && inode.is_lost()
+                && self.source.path_locators()
             {
                 let (dir, name) = leasing.split(&to);
-                self.follow_file(leasing, &inode, &to, (&dir, &name)).await;
+                self.follow_file(leasing, &inode, &to, &dir, &name).await;
             }
         }
         is_file
@@ -160,13 +170,14 @@ impl Recalls {
         leasing: &LeaseContext,
         inode: &Arc<Inode>,
         to: &Bytes,
-        (dir, name): (&Bytes, &Bytes),
+        dir: &Bytes,
+        name: &Bytes,
     ) -> bool {
         let found = match &self.writes.overlay {
             Some(overlay) => {
                 self.follow_object(leasing, &**overlay, inode, to).await.map(|node| (inode.dentry(), node))
             }
-            None => self.meta.name_checker(inode).run(self.confirm_move(inode, to, (dir, name))).await,
+            None => self.meta.name_checker(inode).run(self.confirm_move(inode, to, dir, name)).await,
         };
         let Some((former, node)) = found else { return false };
         match former.clone().zip(leasing.dir_at(&self.namespace, dir)) {
@@ -178,7 +189,9 @@ impl Recalls {
         }
         inode.invalidate();
         // No recall has ended the old name, and a new writer there must not get this file.
-        if let Some(at) = former.filter(|_| self.leasing.strict.is_none()) {
+        if let Some(at) = former
+            && self.leasing.strict.is_none()
+        {
             self.meta.invalidate(&at.parent, Outdated::Names);
             self.meta.invalidate_path(inode);
             self.kernel.notify(Notification::ExpireEntry { parent: at.parent.id, name: at.name });
@@ -194,7 +207,8 @@ impl Recalls {
         &self,
         inode: &Inode,
         to: &Bytes,
-        (dir, name): (&Bytes, &Bytes),
+        dir: &Bytes,
+        name: &Bytes,
     ) -> Option<(Option<Dentry>, Node)> {
         let node = self
             .source

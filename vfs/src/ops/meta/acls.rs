@@ -89,7 +89,9 @@ impl Metadata {
 
     /// Returns the ACLs of `inode`, whose lease `guards` hold.
     pub(crate) async fn acls_of(&self, inode: &Inode, guards: &RequestGuards) -> Result<Acls> {
-        if let Some(acls) = self.cached_acls(inode).filter(|_| !guards.is_uncached() || !self.acls.is_on) {
+        if let Some(acls) = self.cached_acls(inode)
+            && (!guards.is_uncached() || !self.acls.is_on)
+        {
             return Ok(acls);
         }
         let fetch = async |node: Node, inode: Option<u64>| {
@@ -106,9 +108,10 @@ impl Metadata {
     /// Returns the neighbours of `inode` whose lists are missing, if a program seems to be going
     /// through the listing. Files in a local directory are not worth it.
     fn nodes_ahead(&self, inode: &Inode) -> Vec<Entry> {
-        let Some(d) = inode.dentry().filter(|_| !self.source.path_locators() || self.source.shared_listing()) else {
+        let Some(d) = inode.dentry() else { return Vec::new() };
+        if self.source.path_locators() && !self.source.shared_listing() {
             return Vec::new();
-        };
+        }
         let Some(cached) = self.directories.cache.get(&d.parent.locator()) else { return Vec::new() };
         let is_missing = |e: &Entry| e.node.attr.kind != FileKind::Symlink && self.acls.get(&e.node, None).is_none();
         let mut ahead = entries_ahead(&cached.listing, &d.name, |_| true, is_missing);

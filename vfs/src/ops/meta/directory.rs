@@ -329,7 +329,7 @@ impl Directories {
                 return Ok(listing);
             }
             let is_walking = may_cache && self.ahead.miss(dir);
-            let listing = self.fetch((dir, state), &locator, freshness, (limit.unwrap_or(ENTRIES_MAX), is_brief)).await;
+            let listing = self.fetch(dir, state, &locator, freshness, limit.unwrap_or(ENTRIES_MAX), is_brief).await;
             if self.overlay.as_ref().and_then(|o| o.replaced(&locator)).is_none_or(|at| at < begun) {
                 let listing = Arc::new(listing?);
                 if may_cache {
@@ -344,10 +344,12 @@ impl Directories {
     /// Fetches a listing that is newer than all known changes to the directory.
     async fn fetch(
         &self,
-        (dir, state): (&Inode, &DirState),
+        dir: &Inode,
+        state: &DirState,
         locator: &Bytes,
         freshness: Freshness,
-        (max, is_brief): (u32, bool),
+        max: u32,
+        is_brief: bool,
     ) -> Result<Listing> {
         let known = self.listing(locator);
         let max_age = freshness.max_age.min(self.floor(state, locator).age());
@@ -405,7 +407,10 @@ impl Directories {
     /// led to it.
     async fn list_for_lookups(&self, dir: &Inode, freshness: Freshness) -> bool {
         let is_nfs = !self.source.shared_listing() && !self.source.path_locators();
-        let Some(state) = dir.dir.as_ref().filter(|_| is_nfs && self.cached(dir).is_none()) else { return false };
+        let Some(state) = &dir.dir else { return false };
+        if !is_nfs || self.cached(dir).is_some() {
+            return false;
+        }
         let locator = dir.locator();
         let lookups = state.count_lookup();
         if self.adopt_guess(dir, &locator).is_some() {
@@ -475,7 +480,7 @@ impl Directories {
 
     /// Caches that a directory which this mount has just created is empty. `absent` is the stamp of
     /// the lookup in `parent` that found its name free, and `stamp` is that of the creation.
-    pub(crate) fn created(&self, (parent, absent): (&Inode, Stamp), (dir, locator): (&Inode, Bytes), stamp: Stamp) {
+    pub(crate) fn created(&self, parent: &Inode, absent: Stamp, dir: &Inode, locator: Bytes, stamp: Stamp) {
         if self.is_valid(parent, absent) {
             let empty = Listing::new(Default::default(), 0, stamp.limited_by(absent));
             self.cache.insert(&locator, Some(dir.id), Arc::new(empty));
@@ -485,7 +490,8 @@ impl Directories {
     /// Returns the state of `dir` if this mount keeps track of all its names. That needs a lease,
     /// and only saves round trips to an NFS server.
     fn tracked<'a>(&self, dir: &'a Inode) -> Option<&'a DirState> {
-        dir.dir.as_deref().filter(|_| self.leasing.strict.is_some() && !self.source.path_locators())
+        let is_tracked = self.leasing.strict.is_some() && !self.source.path_locators();
+        if is_tracked { dir.dir.as_deref() } else { None }
     }
 
     /// Keeps the names of a directory's listing before this mount changes them. `new` is the name
@@ -494,7 +500,7 @@ impl Directories {
         let Some(state) = self.tracked(dir) else { return };
         if let Some(listing) = self.cached(dir) {
             let ttl = listing.stamp().of(&dir.current().attr).remaining().min(self.leasing.usual.ttl_min);
-            state.know_all((listing.count(), listing.names()), ttl);
+            state.know_all(listing.count(), listing.names(), ttl);
         }
         if let Some(name) = new {
             state.note_name(name, true);
@@ -507,7 +513,9 @@ impl Directories {
     /// Records that this mount has just made the empty directory `dir` on a NAS.
     pub(crate) fn made_empty(&self, dir: &Inode, freshness: Freshness) {
         let ttl = freshness.ttl.min(freshness.ttl_min);
-        self.tracked(dir).inspect(|state| state.know_all((0, std::iter::empty()), ttl));
+        if let Some(state) = self.tracked(dir) {
+            state.know_all(0, std::iter::empty(), ttl);
+        }
     }
 
     /// Returns whether this mount is creating one name after another. A lookup that finds nothing

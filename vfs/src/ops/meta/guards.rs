@@ -52,7 +52,9 @@ impl Metadata {
             if needs(leasing)? == wants {
                 return Ok(guards);
             }
-            changed.iter().for_each(|inode| inode.invalidate());
+            for inode in changed {
+                inode.invalidate();
+            }
         }
         Err(Error::new(Kind::Unavailable, "cannot acquire a lease because the file keeps being moved"))
     }
@@ -108,8 +110,9 @@ impl Metadata {
         mode: Mode,
         more: impl Fn(&LeaseContext) -> Option<LeaseSpec>,
     ) -> Result<RequestGuards> {
-        let Some(leasing) = self.leasing.strict.as_ref().filter(|_| !self.leasing.is_version(inode)) else {
-            return Ok(self.leasing.ttl_with_open_leases(|b| more(b).into_iter().collect()).await);
+        let leasing = match &self.leasing.strict {
+            Some(leasing) if !self.leasing.is_version(inode) => leasing,
+            _ => return Ok(self.leasing.ttl_with_open_leases(|b| more(b).into_iter().collect()).await),
         };
         let fresh = |freshness: Freshness| !freshness.ttl.is_zero() && inode.is_fresh();
         for _ in 0..ATTEMPTS {

@@ -137,10 +137,17 @@ pub(crate) struct ListAhead {
 
 impl ListAhead {
     pub(crate) fn new(source: Arc<DataSource>, leasing: Arc<Leasing>, cache: Arc<ListingCache>, is_on: bool) -> Self {
-        let (cursors, claimed, subtrees) = Default::default();
         let floor = Some(Instant::now()).into();
-        let walks =
-            Walks { credit: CREDIT_FIRST, typical: PAGE, cursors, triggers: 0, running: 0, claimed, subtrees, floor };
+        let walks = Walks {
+            credit: CREDIT_FIRST,
+            typical: PAGE,
+            cursors: BTreeMap::new(),
+            triggers: 0,
+            running: 0,
+            claimed: HashSet::new(),
+            subtrees: Vec::new(),
+            floor,
+        };
         ListAhead { source, leasing, cache, is_enabled: is_on, walks: walks.into(), released: Notify::new() }
     }
 
@@ -183,7 +190,10 @@ impl ListAhead {
     /// Records that a program waits for the listing of `dir`. Returns whether it seems to walk.
     pub(crate) fn miss(self: &Arc<Self>, dir: &Inode) -> bool {
         let may_guess = self.is_enabled && !self.source.peers().is_rate_limited();
-        let Some(dentry) = dir.dentry().filter(|_| may_guess) else { return false };
+        if !may_guess {
+            return false;
+        }
+        let Some(dentry) = dir.dentry() else { return false };
         let Some(parent) = &dentry.parent.dir else { return false };
         let Some(cached) = self.cache.get(&dentry.parent.locator()) else { return false };
         // A directory keeps its position, but not its id, when the kernel forgets it.
@@ -265,8 +275,10 @@ impl ListAhead {
         // A program that holds the lease may wait for the claim, so the lease must come first.
         let Some(guards) = self.leasing.guard_locator(&cursor.dir).await else { return 0 };
         let floor = self.walks.lock().floor;
-        let claim = self.try_claim(&cursor.dir).filter(|_| self.current(&cursor.dir, floor).is_none());
-        let Some(_claim) = claim else { return 0 };
+        let Some(_claim) = self.try_claim(&cursor.dir) else { return 0 };
+        if self.current(&cursor.dir, floor).is_some() {
+            return 0;
+        }
         let wanted = Wanted::UpTo(u32::try_from(SIZE_FACTOR * typical).unwrap_or(u32::MAX));
         let listed = self.source.list_ahead(&cursor.dir, guards.freshness, floor.age(), wanted).await;
         let Some((_, listing)) = listed.first() else { return SIZE_FACTOR * typical };
@@ -296,9 +308,10 @@ impl ListAhead {
     /// Lists the subtree below `dir` for a user who is about to walk it, unless it is cached.
     pub(crate) async fn list_below(&self, dir: &Bytes) {
         let floor = self.walks.lock().floor;
-        let Some(own) = self.current(dir, floor).filter(|_| self.is_enabled && self.source.shared_listing()) else {
+        let Some(own) = self.current(dir, floor) else { return };
+        if !self.is_enabled || !self.source.shared_listing() {
             return;
-        };
+        }
         let mut subdirs = (0..own.count()).filter(|index| own.kind(*index) == FileKind::Directory);
         let mut is_missing = |index| self.current(&own.get(index).node.locator, floor).is_none();
         if !subdirs.any(&mut is_missing) || !subdirs.any(is_missing) || self.cache.free_bytes() < FREE_BYTES_MIN {

@@ -56,9 +56,14 @@ impl Metadata {
 
     /// Answers a lookup from the caches, if it can. The caller must commit the journal.
     pub(crate) fn look_up_now(&self, dir: &Arc<Inode>, name: &Bytes) -> Option<(EntryOut, RequestGuards)> {
-        let guards = self.leasing.try_guard_lookup(dir, name).filter(|_| !self.is_close_to_open)?;
+        let guards = self.leasing.try_guard_lookup(dir, name)?;
+        if self.is_close_to_open {
+            return None;
+        }
         if let Some((entry, own)) = self.lookup_cached(dir, name) {
-            own.into_iter().for_each(|own| guards.keep_with(own));
+            if let Some(own) = own {
+                guards.keep_with(own);
+            }
             return Some((entry, guards));
         }
         let found = self.directories.find_cached(dir, name).filter(|found| {
@@ -75,8 +80,9 @@ impl Metadata {
         if self.is_close_to_open {
             return directories.complete(directories.find_at_origin(dir, name, guards.freshness).await?).await;
         }
-        let Some(overlay) = self.writes.overlay.as_ref().filter(|_| !guards.is_uncached()) else {
-            return directories.find(dir, name, guards.freshness).await;
+        let overlay = match &self.writes.overlay {
+            Some(overlay) if !guards.is_uncached() => overlay,
+            _ => return directories.find(dir, name, guards.freshness).await,
         };
         let Some(listing) = directories.get_for_lookup(dir, guards.freshness).await? else {
             return directories.find_at_origin(dir, name, guards.freshness).await;
@@ -111,7 +117,7 @@ impl Metadata {
                 && overlay.complete_now(&e.node, stamp).is_none()
         };
         let files = entries_ahead(listing, name, |e| e.node.attr.kind != FileKind::Directory, is_missing);
-        let is_leased = |e: &Entry| self.leasing.guard_entry(guards, dir, (&e.name, &e.node), guards.freshness.since);
+        let is_leased = |e: &Entry| self.leasing.guard_entry(guards, dir, &e.name, &e.node, guards.freshness.since);
         files.into_iter().filter(is_leased).map(|e| e.node).collect()
     }
 }

@@ -95,14 +95,16 @@ impl Metadata {
         &self,
         guards: &RequestGuards,
         dir: &Arc<Inode>,
-        (name, node): (&Bytes, &Node),
+        name: &Bytes,
+        node: &Node,
         stamp: Stamp,
     ) -> (Arc<Inode>, EntryOut) {
-        let cacheable = self.leasing.guard_entry(guards, dir, (name, node), stamp.grants);
+        let cacheable = self.leasing.guard_entry(guards, dir, name, node, stamp.grants);
         // The overlay caches an object's attributes too. If this request does not hold the entry's
         // lease, no recall would invalidate them.
-        if let Some(overlay) = self.writes.overlay.as_ref().filter(|_| !cacheable)
-            && !self.leasing.guard_entry(guards, dir, (name, node), guards.freshness.since)
+        if !cacheable
+            && let Some(overlay) = self.writes.overlay.as_ref()
+            && !self.leasing.guard_entry(guards, dir, name, node, guards.freshness.since)
         {
             overlay.forget_attributes(node);
         }
@@ -117,7 +119,7 @@ impl Metadata {
             let is_there = |file: Node| file.attr.nlink > 0 && file.locator == node.locator;
             let is_open =
                 |lost: &Inode| self.files.any(lost.id).and_then(|file| file.staged_node()).is_some_and(is_there);
-            self.namespace.rejoin((dir, name), node, is_open);
+            self.namespace.rejoin(dir, name, node, is_open);
         }
         let (inode, moved) = self.namespace.intern(dir, name, node, of_attr);
         if moved {
@@ -126,7 +128,7 @@ impl Metadata {
         if self.writes.changes.is_placeholder(&node.version) {
             self.writes.changes.follow(&inode);
         }
-        if let Some(leasing) = self.leasing.strict.as_ref().filter(|_| cacheable) {
+        if cacheable && let Some(leasing) = &self.leasing.strict {
             inode.set_name_verified(true);
             // `target` indexes the inode by its lease key, which lets a recall find the inode.
             drop(leasing.target(&self.namespace, &inode));
@@ -145,7 +147,7 @@ impl Metadata {
             state.note_name(name, true);
             state.cache_present(&inode, stamp.asked, of_name.ttl());
         }
-        let mut entry = self.entry_out((dir, &inode), cacheable || self.guard_cached_attr(guards, &inode), of_name);
+        let mut entry = self.entry_out(dir, &inode, cacheable || self.guard_cached_attr(guards, &inode), of_name);
         if !holds || differs_by_user || self.is_close_to_open && inode.dir.is_none() {
             entry.entry_ttl = Duration::ZERO;
         }
@@ -169,7 +171,7 @@ impl Metadata {
         self.leasing.guard_if_held(inode).map(|own| guards.keep_with(own)).is_some()
     }
 
-    fn entry_out(&self, (dir, inode): (&Inode, &Inode), cacheable: bool, stamp: Stamp) -> EntryOut {
+    fn entry_out(&self, dir: &Inode, inode: &Inode, cacheable: bool, stamp: Stamp) -> EntryOut {
         let (attr, attr_ttl) = self.attr_and_ttl(inode, stamp.remaining());
         let attr_ttl = if cacheable { attr_ttl } else { Duration::ZERO };
         EntryOut { node: inode.id, attr, entry_ttl: self.name_ttl(dir, stamp), attr_ttl }
@@ -209,7 +211,7 @@ impl Metadata {
         };
         if let Some(inode) = self.namespace.find_known(dir, name, self.ttl, is_ready) {
             let guards = self.leasing.guard_if_held(&inode);
-            let entry = self.entry_out((dir, &inode), guards.is_some(), inode.current().stamp);
+            let entry = self.entry_out(dir, &inode, guards.is_some(), inode.current().stamp);
             return Some((EntryOut { entry_ttl: Duration::ZERO, ..entry }, guards));
         }
         self.is_known_absent(dir, name).then(|| (EntryOut::default(), None))
@@ -217,7 +219,10 @@ impl Metadata {
 
     /// Returns whether `name` is cached as absent under the lease on `dir`.
     pub(crate) fn is_known_absent(&self, dir: &Inode, name: &[u8]) -> bool {
-        let Some(state) = dir.dir.as_ref().filter(|_| self.remembers_names()) else { return false };
+        let Some(state) = &dir.dir else { return false };
+        if !self.remembers_names() {
+            return false;
+        }
         let is_valid = name.len() <= libc::NAME_MAX as usize;
         state.is_absent(name, self.ttl) || is_valid && state.lacks(Some(name)) && self.directories.is_filling()
     }
@@ -262,8 +267,11 @@ impl Metadata {
     ) -> EntryOut {
         match found.node {
             Some(node) => {
-                let (inode, mut entry) = self.entry(guards, dir, (name, &node), found.stamp);
-                if let Some(state) = dir.dir.as_ref().filter(|_| inode.was_known() && !entry.entry_ttl.is_zero()) {
+                let (inode, mut entry) = self.entry(guards, dir, name, &node, found.stamp);
+                if let Some(state) = &dir.dir
+                    && inode.was_known()
+                    && !entry.entry_ttl.is_zero()
+                {
                     // This comes first, so that a refresh waits for the reply or outdates it.
                     if self.leasing.strict.is_none() {
                         state.note_renewal();
@@ -280,8 +288,11 @@ impl Metadata {
                 let kernels = if self.source.is_index() { Duration::ZERO } else { self.name_ttl(dir, stamp) };
                 let asked = stamp.asked;
                 let ours = stamp.ttl();
-                let names = dir.dir.as_ref().filter(|_| !guards.is_uncached() && !self.is_close_to_open);
-                let entry_ttl = names.map_or(Duration::ZERO, |names| names.cache_absent(name, asked, ours, kernels));
+                let may_cache = !guards.is_uncached() && !self.is_close_to_open;
+                let entry_ttl = match &dir.dir {
+                    Some(names) if may_cache => names.cache_absent(name, asked, ours, kernels),
+                    _ => Duration::ZERO,
+                };
                 if !entry_ttl.is_zero() {
                     self.namespace.record_absent(dir, name);
                 }
@@ -370,7 +381,9 @@ impl Metadata {
         if self.leasing.strict.is_some() && inode.dir.is_some() && self.source.shared_listing() {
             tokio::time::sleep(STAT_PATIENCE).await;
             if let Ok(node) = self.source.getattr(&inode.locator()).await {
-                self.writes.overlay.iter().for_each(|overlay| overlay.forget_attributes(&node));
+                if let Some(overlay) = &self.writes.overlay {
+                    overlay.forget_attributes(&node);
+                }
                 let attr = self.dir_times(inode, &node.attr).map_or(node.attr, |(attr, _)| attr);
                 return AttrOut { attr: self.node_attr(inode, &attr), ttl: Duration::ZERO };
             }
@@ -437,8 +450,14 @@ impl Metadata {
     /// has the result of this process's own upload, which is as valid as the inode's attributes.
     pub(crate) async fn resolve_placeholder(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
         let stamp = inode.current().stamp;
-        let ours = self.writes.overlay.as_ref().zip(inode.dentry()).filter(|_| stamp.is_fresh());
-        let stored = ours.and_then(|(overlay, d)| overlay.find_overlay(&d.parent.locator(), &d.name, stamp.asked)?);
+        let stored = if let Some(overlay) = &self.writes.overlay
+            && let Some(d) = inode.dentry()
+            && stamp.is_fresh()
+        {
+            overlay.find_overlay(&d.parent.locator(), &d.name, stamp.asked).flatten()
+        } else {
+            None
+        };
         let is_same = |node: &Node| inode.has_same_fileid(node) && !self.writes.changes.is_placeholder(&node.version);
         match stored.filter(is_same).map(|n| self.namespace.refresh(inode, &n, freshness.stamp().limited_by(stamp))) {
             Some(Update::NewVersion) => self.kernel.mark_pages_stale(inode),
@@ -471,7 +490,9 @@ impl Metadata {
         };
         let stamp = self.unless_moved(inode, leased, stamp);
         // The overlay has cached the reply too, and without a lease no recall would invalidate it.
-        if let Some(overlay) = self.writes.overlay.as_ref().filter(|_| stamp.ttl().is_zero()) {
+        if let Some(overlay) = &self.writes.overlay
+            && stamp.ttl().is_zero()
+        {
             overlay.forget_attributes(&node);
         }
         // An open file has just moved on to `node`, so that reply counts even if it is outdated.
@@ -555,7 +576,9 @@ impl Metadata {
     pub(crate) async fn revalidate(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<bool> {
         if inode.dentry().is_none() || self.writes.quirks.identifies_by_key {
             // The overlay would answer for a directory from its own cache.
-            if let Some(overlay) = self.writes.overlay.as_ref().filter(|_| inode.dir.is_some()) {
+            if inode.dir.is_some()
+                && let Some(overlay) = &self.writes.overlay
+            {
                 overlay.forget_attributes(&inode.current().node());
             }
             self.refresh(inode, freshness).await?;

@@ -35,12 +35,13 @@ impl Metadata {
         let stamp = Freshness::NONE.stamp();
         let Some(attr) = self.peek(&file).await else { return Ok(None) };
         let guards = self.guard_names(dir).await?;
-        let locator = self.writes.tree()?.child(&dir.locator(), name);
-        Ok(locator.filter(|_| self.to_peek(dir, name) == Some(file)).map(|locator| {
-            let node = Node { locator, version: PEEKED.into(), attr };
-            let (inode, entry) = self.entry(&RequestGuards::none(), dir, (name, &node), stamp);
-            (EntryOut { attr: self.peeked_attr(&inode, &node.attr), ..entry }, guards)
-        }))
+        let Some(locator) = self.writes.tree()?.child(&dir.locator(), name) else { return Ok(None) };
+        if self.to_peek(dir, name) != Some(file) {
+            return Ok(None);
+        }
+        let node = Node { locator, version: PEEKED.into(), attr };
+        let (inode, entry) = self.entry(&RequestGuards::none(), dir, name, &node, stamp);
+        Ok(Some((EntryOut { attr: self.peeked_attr(&inode, &node.attr), ..entry }, guards)))
     }
 
     /// Returns the attributes of an object that is closed here and dirty on another mount. It then
@@ -50,10 +51,14 @@ impl Metadata {
     /// Returns [`efc_common::Kind::Stale`] if its rights have changed since the last answer. The
     /// kernel then looks the name up again.
     pub(crate) async fn peek_attr(&self, inode: &Arc<Inode>) -> Result<Option<NodeAttr>> {
-        let place = || inode.dentry().filter(|_| inode.kind == FileKind::File);
+        let place = || if inode.kind == FileKind::File { inode.dentry() } else { None };
         let to_peek = || place().and_then(|at| self.to_peek(&at.parent, &at.name));
-        let (Some(file), stamp) = (to_peek(), Freshness::NONE.stamp()) else { return Ok(None) };
-        let Some(attr) = self.peek(&file).await.filter(|_| to_peek() == Some(file)) else { return Ok(None) };
+        let Some(file) = to_peek() else { return Ok(None) };
+        let stamp = Freshness::NONE.stamp();
+        let Some(attr) = self.peek(&file).await else { return Ok(None) };
+        if to_peek() != Some(file) {
+            return Ok(None);
+        }
         let now = inode.current();
         let node = Node { locator: inode.locator(), version: PEEKED.into(), attr };
         if !inode.can_follow(&now, &node) {
@@ -66,7 +71,10 @@ impl Metadata {
 
     /// Returns the scope of an object that is closed here, and whose lease this mount lacks.
     fn to_peek(&self, dir: &Inode, name: &Bytes) -> Option<Scope> {
-        let leasing = self.leasing.strict.as_ref().filter(|_| self.writes.quirks.identifies_by_key)?;
+        let leasing = self.leasing.strict.as_ref()?;
+        if !self.writes.quirks.identifies_by_key {
+            return None;
+        }
         let want = LeaseSpec::read_file(leasing.dir(&self.namespace, dir).ok()?, FileKey::new(name.clone()).ok()?);
         let is_closed_file = |known: Arc<Inode>| known.kind == FileKind::File && !self.files.is_open(known.id);
         (leasing.leases.try_guard(&want).is_none() && self.namespace.child(dir, name).is_none_or(is_closed_file))
@@ -97,7 +105,10 @@ impl Metadata {
         let names = self.guard_names(dir).await?;
         let files = self.unconfirmed(dir);
         let stamp = names.freshness.stamp();
-        let Some(leasing) = self.leasing.strict.as_ref().filter(|_| !files.is_empty()) else { return Ok(names) };
+        let Some(leasing) = &self.leasing.strict else { return Ok(names) };
+        if files.is_empty() {
+            return Ok(names);
+        }
         drop(names);
         let ask = async |file: LeaseSpec| match leasing.leases.peek(&file.scope).await {
             Some(Peeked::Dirty(_)) => None,
@@ -105,8 +116,10 @@ impl Metadata {
         };
         let answers = stream::iter(files).map(ask).buffer_unordered(CONCURRENT_PEEKS);
         let flushed: Vec<_> = answers.filter_map(ready).collect().await;
-        if flushed.is_empty() {
-            dir.dir.iter().for_each(|state| *state.confirmed.lock() = Some(Box::new(stamp)));
+        if flushed.is_empty()
+            && let Some(state) = &dir.dir
+        {
+            *state.confirmed.lock() = Some(Box::new(stamp));
         }
         drop(self.leasing.wait_for_leases(leasing, flushed).await?);
         self.guard_names(dir).await
@@ -117,9 +130,11 @@ impl Metadata {
     pub(crate) fn unconfirmed(&self, dir: &Inode) -> Vec<LeaseSpec> {
         let Some((leasing, state)) = self.leasing.strict.as_ref().zip(dir.dir.as_ref()) else { return Vec::new() };
         let is_valid = |stamp: &Stamp| stamp.is_fresh() && self.directories.admits(dir, stamp.asked);
-        let key = leasing.dir(&self.namespace, dir).ok();
-        let key = key.filter(|_| !state.confirmed.lock().as_deref().is_some_and(is_valid));
-        let mut files = key.map(|key| leasing.announced(key, None)).unwrap_or_default();
+        let Ok(key) = leasing.dir(&self.namespace, dir) else { return Vec::new() };
+        if state.confirmed.lock().as_deref().is_some_and(is_valid) {
+            return Vec::new();
+        }
+        let mut files = leasing.announced(key, None);
         files.retain(|want| !is_order_name(&want.scope));
         files
     }

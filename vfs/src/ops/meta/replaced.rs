@@ -54,7 +54,10 @@ impl Metadata {
     /// the same rights, this is left to their first read, which checks them.
     pub(crate) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
         let is_replaced = self.writes.quirks.identifies_by_key && is_other_file(inode, node);
-        let Some(file) = self.files.any(inode.id).filter(|_| is_replaced) else { return false };
+        if !is_replaced {
+            return false;
+        }
+        let Some(file) = self.files.any(inode.id) else { return false };
         if is_public(&node.attr, Right::Read)
             && self.namespace.is_same_file(inode, node)
             && !inode.was_read()
@@ -79,11 +82,16 @@ impl Metadata {
     /// # Errors
     /// Returns [`Kind::Stale`] or [`Kind::NotFound`] if that cannot be, or the origin's error.
     pub(crate) async fn turn_into_newer(&self, inode: &Arc<Inode>) -> Result<Arc<dyn OpenFile>> {
-        let Some(at) = inode.last_dentry().filter(|_| !inode.was_read()) else { return gone() };
+        let Some(at) = inode.last_dentry() else { return gone() };
+        if inode.was_read() {
+            return gone();
+        }
         let mut attempts = 0..CHANGES_MAX;
         let (node, file) = loop {
             let node = self.find_newer(&at).await?;
-            self.writes.overlay.iter().for_each(|overlay| overlay.forget_attributes(&node));
+            if let Some(overlay) = &self.writes.overlay {
+                overlay.forget_attributes(&node);
+            }
             let may_show = unless_gone(self.may_show(inode, &node).await)?;
             if may_show == Some(false) || self.writes.changes.is_placeholder(&node.version) || attempts.next().is_none()
             {
@@ -115,7 +123,7 @@ impl Metadata {
     /// Returns [`Kind::Stale`] if the name has another file or object, or the origin's error.
     pub(crate) async fn check_before_open(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
         let is_in_doubt = self.leasing.opens_only.is_some() && inode.was_read() && !inode.is_name_verified();
-        if let Some(at) = inode.dentry().filter(|_| is_in_doubt) {
+        if is_in_doubt && let Some(at) = inode.dentry() {
             // The inode must not follow its key here, because the kernel still trusts the old size.
             let node = self.find_newer(&at).await?;
             let by_key = self.writes.quirks.identifies_by_key;
@@ -193,8 +201,11 @@ impl Metadata {
 
     /// Returns whether an outdated reply has another file in place of a known one. It must not take
     /// the name from that file, and the name must not keep leading there either, so ask again.
-    pub(crate) fn contradicts(&self, dir: &Inode, (name, node): (&Bytes, &Node), stamp: Stamp) -> bool {
-        let Some(state) = dir.dir.as_ref().filter(|_| self.namespace.follows()) else { return false };
+    pub(crate) fn contradicts(&self, dir: &Inode, name: &Bytes, node: &Node, stamp: Stamp) -> bool {
+        let Some(state) = &dir.dir else { return false };
+        if !self.namespace.follows() {
+            return false;
+        }
         let known = || self.namespace.child(dir, name);
         match self.writes.quirks.identifies_by_key {
             true => {
@@ -218,12 +229,15 @@ impl Metadata {
         let moved = self.namespace.child(from.0, from.1);
         if let Some(dir) = moved.as_ref().filter(|moved| moved.dir.is_some() && self.source.path_locators()) {
             for lost in self.files.lost() {
-                let now = moved_below(&lost.locator(), &dir.locator(), &node.locator);
-                now.into_iter().for_each(|now| self.namespace.relocate(&lost, now));
+                if let Some(now) = moved_below(&lost.locator(), &dir.locator(), &node.locator) {
+                    self.namespace.relocate(&lost, now);
+                }
             }
         }
         self.namespace.renamed((from.0, from.1), (to.0, to.1), node.locator.clone());
-        if let Some(inode) = moved.filter(|_| self.writes.quirks.identifies_by_key) {
+        if let Some(inode) = moved
+            && self.writes.quirks.identifies_by_key
+        {
             // If the name had another file by now, the next reply shows which.
             let is_same = inode.has_same_fileid(node) || inode.current().version == node.version;
             inode.set_fileid(if is_same { node.attr.fileid } else { 0 });

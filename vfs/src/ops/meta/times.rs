@@ -12,7 +12,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 impl Metadata {
     /// Returns the state of `inode` if it is a directory in a bucket.
     pub(crate) fn bucket_dir<'a>(&self, inode: &'a Inode) -> Option<&'a DirState> {
-        inode.dir.as_deref().filter(|_| self.source.shared_listing())
+        let state = inode.dir.as_deref()?;
+        if self.source.shared_listing() { Some(state) } else { None }
     }
 
     /// For a directory in a bucket, returns `attr` with the times to show and how long they hold.
@@ -37,7 +38,10 @@ impl Metadata {
 
     /// Moves a directory's time if its names have changed since an application listed them.
     pub(crate) async fn compare_names(&self, inode: &Inode, guards: &RequestGuards) {
-        let Some(state) = self.bucket_dir(inode).filter(|_| self.needs_comparing(inode)) else { return };
+        let Some(state) = self.bucket_dir(inode) else { return };
+        if !self.needs_comparing(inode) {
+            return;
+        }
         let listed = tokio::time::timeout(LIST_TIMEOUT, self.directories.list(inode, guards.freshness)).await;
         let mut times = state.times.lock();
         match listed {

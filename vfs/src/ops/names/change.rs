@@ -75,7 +75,7 @@ impl Edits {
         if let Some(state) = &at.dir.dir {
             state.created(&at.name);
         }
-        self.meta.entry(guards, &at.dir, (&at.name, node), stamp)
+        self.meta.entry(guards, &at.dir, &at.name, node, stamp)
     }
 
     /// Updates what is cached about a directory after the origin has answered a change of names.
@@ -87,7 +87,8 @@ impl Edits {
     pub(crate) async fn create_node(
         &self,
         at: NameInDir,
-        (mut new, umask): (NewNode, u32),
+        mut new: NewNode,
+        umask: u32,
         request: TrackedRequest,
     ) -> Result<(EntryOut, RequestGuards)> {
         self.check_new_name(&at)?;
@@ -141,7 +142,7 @@ impl Edits {
         let is_leased = own.is_some() || inode.dir.is_none() || self.leasing.strict.is_none();
         self.meta.acls.insert(&node, is_leased.then_some(inode.id), acls, stamp);
         if let Some(own) = own {
-            found.inspect(|absent| self.directories.created((&at.dir, absent.stamp), (&inode, node.locator), stamp));
+            found.inspect(|absent| self.directories.created(&at.dir, absent.stamp, &inode, node.locator, stamp));
             self.directories.made_empty(&inode, own.freshness);
             guards.keep_with(own);
         }
@@ -206,7 +207,8 @@ impl Edits {
     pub(crate) async fn create(
         &self,
         at: NameInDir,
-        (mut new, umask): (NewNode, u32),
+        mut new: NewNode,
+        umask: u32,
         how: Opening,
         request: TrackedRequest,
     ) -> Result<(CreateOut, RequestGuards)> {
@@ -348,7 +350,7 @@ impl Edits {
         let tree = request.begin(&self.handover, None)?;
         self.directories.will_change(&at.dir, None);
         let found = found.and_then(|found| found.node);
-        let offer = self.deferrals.remove((&at, directory), found.as_ref(), is_known && !request.is_in_doubt());
+        let offer = self.deferrals.remove(&at, directory, found.as_ref(), is_known && !request.is_in_doubt());
         let is_deferred = guards.while_valid(offer).await?;
         let removed = match open {
             _ if is_deferred => Ok(()),
@@ -381,7 +383,9 @@ impl Edits {
             other => other?,
         }
         self.quota.credit_removal(&at.dir, freed);
-        at.dir.dir.iter().for_each(|state| state.note_name(&at.name, false));
+        if let Some(state) = &at.dir.dir {
+            state.note_name(&at.name, false);
+        }
         let gone = self.namespace.removed(&at.dir, &at.name, |dir, name| tree.child(dir, name));
         if let Some(inode) = gone {
             // The link count and ctime have changed, and so may the lease key of a hard link. For a
@@ -404,7 +408,8 @@ impl Edits {
         &self,
         from: NameInDir,
         to: NameInDir,
-        (mode, expected): (RenameMode, Option<Bytes>),
+        mode: RenameMode,
+        expected: Option<Bytes>,
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
         self.check_new_name(&to)?;
@@ -429,21 +434,23 @@ impl Edits {
         if !request.is_in_doubt() {
             self.check_sticky(&from, &guards).await?;
             self.check_sticky(&to, &guards).await?;
-            self.check_rename_kinds((&from, &to), mode, (&guards, has_parents)).await?;
+            self.check_rename_kinds(&from, &to, mode, &guards, has_parents).await?;
         }
         let from_dir = from.dir.locator();
         let to_dir = to.dir.locator();
         let no_opens = self.hold_up_opens(&to, &guards).await?;
         let target = self.namespace.child(&to.dir, &to.name);
-        if let Some(t) = target.as_ref().filter(|_| mode == RenameMode::Replace) {
+        if mode == RenameMode::Replace
+            && let Some(t) = &target
+        {
             self.handover.keep_file(t.id);
         }
         let moved = self.namespace.child(&from.dir, &from.name).filter(|i| i.dir.is_some()).map(|i| i.locator());
         let announced = moved.clone().or_else(|| self.file_open_elsewhere(&from));
-        let tree = self.begin_rename(&request, (&from, &to), mode)?;
+        let tree = self.begin_rename(&request, &from, &to, mode)?;
         // Other mounts ask the origin before they follow.
         let may_defer = !request.is_in_doubt() && announced.is_none();
-        let deferred = guards.while_valid(self.deferrals.rename((&from, &to), mode, may_defer)).await?;
+        let deferred = guards.while_valid(self.deferrals.rename(&from, &to, mode, may_defer)).await?;
         self.directories.will_change(&from.dir, None);
         self.directories.will_change(&to.dir, Some(&to.name));
         let kept = match &target {
@@ -467,14 +474,18 @@ impl Edits {
                 state.created(&to.name);
             }
             if mode != RenameMode::Exchange {
-                from.dir.dir.iter().for_each(|state| state.note_name(&from.name, false));
+                if let Some(state) = &from.dir.dir {
+                    state.note_name(&from.name, false);
+                }
                 self.meta.renamed((&from.dir, &from.name), (&to.dir, &to.name), node);
             }
         };
         let is_dir = moved.is_some();
         let is_in_doubt = request.is_in_doubt();
         let replaces = self.replaced_at(&to);
-        let (old, new, shown) = ((&from_dir, &from.name[..]), (&to_dir, &to.name[..]), Notify::new());
+        let old = (&from_dir, &from.name[..]);
+        let new = (&to_dir, &to.name[..]);
+        let shown = Notify::new();
         let rename = Rename { from: old, to: new, mode, is_dir, is_in_doubt, replaces, shown: Some(&shown) };
         let active = self.namespace.child(&from.dir, &from.name).map(|inode| inode.active());
         let renamed = guards.while_valid(async {
@@ -493,7 +504,11 @@ impl Edits {
             self.deferrals.dir_changed(dir, outcome, guards.freshness.ttl);
         }
         // A bucket may have replaced the target before it failed.
-        target.iter().filter(|_| renamed.is_err()).for_each(|t| self.meta.invalidate(t, Outdated::Identity));
+        if renamed.is_err()
+            && let Some(t) = &target
+        {
+            self.meta.invalidate(t, Outdated::Identity);
+        }
         let node = match (renamed, kept, &target) {
             (Ok(node), Some(hidden), Some(t)) => {
                 self.silly.finish_silly_rename(&tree, t, &hidden, true).await?;
@@ -514,18 +529,18 @@ impl Edits {
             let back = self.source.lookup(&from_dir, &from.name).await?;
             self.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator.clone()));
         } else if let Some(moved) = announced
-            && self.announce_rename(moved, node.locator.clone(), (&to.dir, &to.name)).await
+            && self.announce_rename(moved, node.locator.clone(), &to.dir, &to.name).await
             && !is_dir
         {
             self.await_followers(&from, &guards).await;
         }
-        self.invalidate_renamed(target, (&to, node), &guards);
+        self.invalidate_renamed(target, &to, node, &guards);
         Ok(((), guards))
     }
 
     /// Invalidates the attributes of a rename's previous target and of the `node` that is now at
     /// `to`.
-    fn invalidate_renamed(&self, target: Option<Arc<Inode>>, (to, node): (&NameInDir, Node), guards: &RequestGuards) {
+    fn invalidate_renamed(&self, target: Option<Arc<Inode>>, to: &NameInDir, node: Node, guards: &RequestGuards) {
         if let Some(t) = target {
             self.meta.invalidate(&t, Outdated::Identity);
             self.outdate_links(&t);
@@ -549,7 +564,8 @@ impl Edits {
     fn begin_rename(
         &self,
         request: &TrackedRequest,
-        (from, to): (&NameInDir, &NameInDir),
+        from: &NameInDir,
+        to: &NameInDir,
         mode: RenameMode,
     ) -> Result<DynTree> {
         let moved = self.namespace.child(&from.dir, &from.name);

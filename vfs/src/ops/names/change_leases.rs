@@ -55,11 +55,10 @@ impl Edits {
     /// would keep their old listings. Taking exclusive leases on the ancestors makes those mounts
     /// invalidate their listings.
     pub(crate) async fn ensure_root(&self, dir: &Inode) -> Result<()> {
-        let Some(leasing) =
-            self.leasing.strict.as_ref().filter(|_| dir.id == ROOT_ID && self.writes.quirks.implies_directories)
-        else {
+        let Some(leasing) = &self.leasing.strict else { return Ok(()) };
+        if dir.id != ROOT_ID || !self.writes.quirks.implies_directories {
             return Ok(());
-        };
+        }
         let make = async || {
             let mut wants = Vec::new();
             let mut below = dir.locator();

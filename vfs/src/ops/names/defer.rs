@@ -70,7 +70,8 @@ impl Deferrals {
         &self,
         handle: &Handle,
         now: Option<Node>,
-        (offset, data): (u64, Bytes),
+        offset: u64,
+        data: Bytes,
         must_send: bool,
     ) -> Result<Node> {
         let write = Proposal::Write { inode: &handle.inode, file: &*handle.file, now, offset, data: &data };
@@ -111,7 +112,8 @@ impl Deferrals {
     /// false, the entry has no deferred changes left, and the caller must remove it.
     pub(crate) async fn remove(
         &self,
-        (at, is_dir): (&NameInDir, bool),
+        at: &NameInDir,
+        is_dir: bool,
         found: Option<&Node>,
         may_defer: bool,
     ) -> Result<bool> {
@@ -134,7 +136,8 @@ impl Deferrals {
     /// has deferred changes left.
     pub(crate) async fn rename(
         &self,
-        (from, to): (&NameInDir, &NameInDir),
+        from: &NameInDir,
+        to: &NameInDir,
         mode: RenameMode,
         may_defer: bool,
     ) -> Result<Option<Node>> {
@@ -167,7 +170,9 @@ impl Deferrals {
             }
             (Outcome::Sent, None) => {
                 let after = self.writes.tree.as_ref().and_then(|tree| tree.changed_dir(&before.locator));
-                after.into_iter().for_each(|node| dir.begin_change().finish(node, ttl));
+                if let Some(node) = after {
+                    dir.begin_change().finish(node, ttl);
+                }
             }
         }
     }
@@ -196,7 +201,8 @@ impl LogOwner for Weak<FsCore> {
     }
 
     fn recall(&self, inode: u64, dirs: &[Bytes]) {
-        let (Some(s), dirs) = (self.upgrade(), dirs.to_vec()) else { return };
+        let Some(s) = self.upgrade() else { return };
+        let dirs = dirs.to_vec();
         s.tasks.clone().spawn(async move {
             let Some(leasing) = &s.leasing.strict else { return };
             let own = s.namespace.get(inode).and_then(|inode| s.leasing.inode_leases(leasing, &inode).ok());

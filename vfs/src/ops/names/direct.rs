@@ -24,8 +24,8 @@ fn growth(change: &EntryChange, old: Option<&Node>) -> Amount {
 
 impl Vfs {
     fn charged_volume(&self, change: &EntryChange) -> Option<Arc<VolumeAccount>> {
-        let (_, dir) = change.path.split_last().filter(|_| change.usage.is_some())?;
-        self.shared.quota.volumes.as_ref()?.at(|| dir.to_vec())
+        let (_, dir) = change.path.split_last()?;
+        if change.usage.is_some() { self.shared.quota.volumes.as_ref()?.at(|| dir.to_vec()) } else { None }
     }
 }
 

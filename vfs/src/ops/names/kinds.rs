@@ -31,9 +31,11 @@ impl Edits {
     /// directories.
     pub(crate) async fn check_rename_kinds(
         &self,
-        (from, to): (&NameInDir, &NameInDir),
+        from: &NameInDir,
+        to: &NameInDir,
         mode: RenameMode,
-        (guards, has_parents): (&RequestGuards, bool),
+        guards: &RequestGuards,
+        has_parents: bool,
     ) -> Result<()> {
         if !self.writes.quirks.ignores_name_conflicts || mode == RenameMode::Exchange {
             return Ok(());

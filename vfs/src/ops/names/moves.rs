@@ -100,7 +100,7 @@ impl Edits {
 
     /// Notifies other mounts that the node with locator `from` is now `name` in `dir`, with
     /// locator `to`. Returns whether the masters have passed that on.
-    pub(crate) async fn announce_rename(&self, from: Bytes, to: Bytes, (dir, name): (&Inode, &Bytes)) -> bool {
+    pub(crate) async fn announce_rename(&self, from: Bytes, to: Bytes, dir: &Inode, name: &Bytes) -> bool {
         let Some(leasing) = &self.leasing.strict else { return false };
         if self.writes.quirks.identifies_by_key && to.ends_with(b"/") {
             leasing.others.directory_moved.lock().raise();

@@ -130,7 +130,9 @@ impl SillyDirs {
         if !self.source.users().limits_root() {
             return vec![self.area(Actor::default())];
         }
-        self.files.silly_dirs().into_values().for_each(|user| drop(self.area(user.into())));
+        for user in self.files.silly_dirs().into_values() {
+            drop(self.area(user.into()));
+        }
         let mut areas = self.state.0.lock();
         areas.retain(|_, area| {
             Arc::strong_count(area) > 1 || !area.is_clean.load(Relaxed) || !area.others.lock().is_empty()
@@ -269,12 +271,12 @@ impl SillyDirs {
             None => SillyRenamed { dir: dir.clone(), name: [HIDDEN_PREFIX, name.as_bytes()].concat().into(), user },
         };
         // The hidden name keeps its directory from being empty.
-        inode
-            .dentry()
-            .iter()
-            .filter(|_| silly_dir.is_none())
-            .flat_map(|d| &d.parent.dir)
-            .for_each(|dir| dir.forget_names());
+        if silly_dir.is_none()
+            && let Some(d) = inode.dentry()
+            && let Some(dir) = &d.parent.dir
+        {
+            dir.forget_names();
+        }
         self.files.begin_silly_rename(inode.id, &hidden);
         self.handover.commit_journal();
         hidden

@@ -20,7 +20,8 @@ impl Edits {
     /// Handles SETATTR.
     pub(crate) async fn set_attr(
         &self,
-        (inode, thread): (&Arc<Inode>, u32),
+        inode: &Arc<Inode>,
+        thread: u32,
         change: Change,
         fh: Option<u64>,
         request: TrackedRequest,
@@ -47,7 +48,7 @@ impl Edits {
             self.check_object(inode, change.size.is_some(), &guards).await?;
         }
         if self.needs_owner(inode, &asked) {
-            self.check_owner((inode, thread), &guards).await?;
+            self.check_owner(inode, thread, &guards).await?;
         }
         let editor = match change {
             Change { size: Some(_), .. } => Some(Editor::OfContent(thread)),
@@ -88,7 +89,9 @@ impl Edits {
             // The kernel's own change of the mode may have brought a bit back.
             self.io.clear_set_id(inode, editor, &guards).await?;
         }
-        if let Some(state) = self.meta.bucket_dir(inode).filter(|_| change.mtime.is_some()) {
+        if let Some(state) = self.meta.bucket_dir(inode)
+            && change.mtime.is_some()
+        {
             state.times.lock().reset();
         }
         Ok((self.meta.attr_out(inode, &guards), guards))
@@ -129,7 +132,7 @@ impl Edits {
     ///
     /// # Errors
     /// Returns [`Kind::NotPermitted`], or the origin's error.
-    pub(crate) async fn check_owner(&self, (inode, thread): (&Arc<Inode>, u32), guards: &RequestGuards) -> Result<()> {
+    pub(crate) async fn check_owner(&self, inode: &Arc<Inode>, thread: u32, guards: &RequestGuards) -> Result<()> {
         // A server checks the calls that are made as a user.
         if !self.source.users().checks_permissions || Actor::current().user().is_some() {
             return Ok(());

@@ -161,7 +161,7 @@ pub(crate) struct Handover {
 impl Handover {
     /// Starts tracking a request. For a resent request, loads the predecessor's attempt.
     pub(crate) fn track(&self, by: &Caller) -> TrackedRequest {
-        let failover = self.failover.as_ref().filter(|_| by.resent);
+        let failover = if by.resent { self.failover.as_ref() } else { None };
         TrackedRequest { unique: by.unique, prior_attempt: failover.and_then(|f| f.keeper.begun_before(by.unique)) }
     }
 

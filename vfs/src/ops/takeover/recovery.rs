@@ -81,10 +81,14 @@ impl Recovery {
     /// Fails if the origin does not respond.
     pub(crate) async fn restore(&self, state: state::Checkpoint, files: HashMap<u64, OwnedFd>) -> Result<()> {
         let Some(failover) = &self.handover.failover else { return Ok(()) };
-        self.namespace.root().dir.iter().for_each(|root| root.note_renewal());
+        if let Some(root) = &self.namespace.root().dir {
+            root.note_renewal();
+        }
         for at in &state.absent {
             let Some(parent) = self.namespace.get(at.parent) else { continue };
-            parent.dir.iter().for_each(|dir| dir.inherit_absent(&at.name, self.leasing.usual.ttl));
+            if let Some(dir) = &parent.dir {
+                dir.inherit_absent(&at.name, self.leasing.usual.ttl);
+            }
         }
         let promised = failover.keeper.promised_nodes();
         *self.left.nodes.lock() = state.inodes.iter().map(|i| (i.id, i.lookups, promised.contains(&i.id))).collect();
@@ -94,7 +98,9 @@ impl Recovery {
         let behind = HashSet::<&Bytes>::from_iter(state.deferred.iter().flat_map(|d| &d.node).map(|n| &n.locator));
         let is_changed = |locator: &Bytes| is_provisional(locator) || behind.contains(locator);
         let changed = state.inodes.iter().filter(|i| i.node.as_ref().is_some_and(|n| is_changed(&n.locator)));
-        changed.filter_map(|i| self.namespace.get(i.id)).for_each(|inode| self.writes.changes.follow(&inode));
+        for inode in changed.filter_map(|i| self.namespace.get(i.id)) {
+            self.writes.changes.follow(&inode);
+        }
         if self.writes.quirks.is_remote && !(begun.is_empty() && state.deferred.is_empty()) {
             tokio::time::sleep(ORIGIN_DRAIN_DELAY).await;
         }
@@ -112,9 +118,10 @@ impl Recovery {
 
     /// Returns the leases that a bucket's dirty files need after a takeover or a lost session.
     pub(crate) fn unflushed_leases(&self) -> Vec<LeaseSpec> {
-        let Some(leasing) = self.leasing.strict.as_ref().filter(|_| self.writes.overlay.is_some()) else {
+        let Some(leasing) = &self.leasing.strict else { return Vec::new() };
+        if self.writes.overlay.is_none() {
             return Vec::new();
-        };
+        }
         let root = self.namespace.root().locator();
         let lease = |file: Pending| {
             let (dir, name) = leasing.split(&[&root[..], &file.path].concat().into());
@@ -270,7 +277,9 @@ impl Recovery {
             state.handles.clear();
         }
         let mut by_node: BTreeMap<u64, Vec<state::Handle>> = BTreeMap::new();
-        state.handles.into_iter().for_each(|h| by_node.entry(h.node).or_default().push(h));
+        for h in state.handles {
+            by_node.entry(h.node).or_default().push(h);
+        }
         let last = by_node.values().flatten().map(|h| h.fh).max().unwrap_or(0);
         self.files.next_handle.fetch_max(last + 1, Relaxed);
         let opened: Vec<_> = by_node.into_iter().map(|(node, handles)| (node, handles, files.remove(&node))).collect();
@@ -326,7 +335,9 @@ impl Recovery {
                     because its hidden name cannot be deleted");
             }
         }
-        files.into_keys().for_each(|node| self.handover.drop_file(node));
+        for node in files.into_keys() {
+            self.handover.drop_file(node);
+        }
     }
 
     /// Updates an inherited inode. The journal does not record writes, and a read without a lease
