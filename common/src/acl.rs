@@ -132,7 +132,9 @@ impl Acl {
     /// Returns the list after a `chmod` to `mode`.
     pub fn with_mode(mut self, mode: u32) -> Acl {
         for (class, shift) in self.classes() {
-            self.0.iter_mut().filter(|(whom, _)| *whom == class).for_each(|(_, bits)| *bits = mode >> shift & 7);
+            for (_, bits) in self.0.iter_mut().filter(|(whom, _)| *whom == class) {
+                *bits = mode >> shift & 7;
+            }
         }
         self
     }
@@ -173,7 +175,8 @@ impl Acls {
 
     /// Returns the lists of a new entry of this directory, which gets `mode`.
     pub fn inherited(&self, mode: u32, is_dir: bool) -> Acls {
-        Acls::new(self.default.clone().map(|acl| acl.with_mode(mode)), self.default.clone().filter(|_| is_dir))
+        let default = if is_dir { self.default.clone() } else { None };
+        Acls::new(self.default.clone().map(|acl| acl.with_mode(mode)), default)
     }
 }
 

@@ -24,7 +24,9 @@ impl Backoff {
 
     /// Returns the pause that follows `earlier` others.
     pub fn after(mut self, earlier: u32) -> Duration {
-        (0..earlier.min(u64::BITS)).for_each(|_| _ = self.pause());
+        for _ in 0..earlier.min(u64::BITS) {
+            self.pause();
+        }
         self.next
     }
 

@@ -65,7 +65,8 @@ impl Entries {
         self.starts.push((self.full.len() * CHUNK_BYTES + self.last.len()) as u32);
         let head = name.iter().zip(&self.model).take_while(|(a, b)| a == b).count();
         let tail = name[head..].iter().rev().zip(self.model.iter().rev()).take_while(|(a, b)| a == b).count();
-        [head, tail].into_iter().for_each(|length| put(&mut self.last, length as u64));
+        put(&mut self.last, head as u64);
+        put(&mut self.last, tail as u64);
         put_bytes(&mut self.last, &name[head..name.len() - tail]);
         pack(&mut self.last, &self.base, name, node);
     }
@@ -100,7 +101,9 @@ impl Entries {
     /// Removes the entries with these names. The entries must be sorted.
     pub fn remove<'a>(&mut self, names: impl Iterator<Item = &'a [u8]>) {
         let mut is_kept = vec![true; self.len()];
-        names.filter_map(|name| self.index_of(name)).for_each(|index| is_kept[index] = false);
+        for index in names.filter_map(|name| self.index_of(name)) {
+            is_kept[index] = false;
+        }
         let mut is_kept = is_kept.into_iter();
         self.starts.retain(|_| is_kept.next() == Some(true));
     }
@@ -145,7 +148,9 @@ impl Entries {
 
 impl Extend<Entry> for Entries {
     fn extend<T: IntoIterator<Item = Entry>>(&mut self, entries: T) {
-        entries.into_iter().for_each(|entry| self.push(&entry));
+        for entry in entries {
+            self.push(&entry);
+        }
     }
 }
 

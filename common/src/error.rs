@@ -194,8 +194,17 @@ impl Error {
             _ => Retry::Never,
         };
         let message = message.into();
-        let (retry_after, gist, context, source) = Default::default();
-        Error { inner: Box::new(ErrorDetails { kind, retry, retry_after, message, gist, context, source }) }
+        Error {
+            inner: Box::new(ErrorDetails {
+                kind,
+                retry,
+                retry_after: None,
+                message,
+                gist: Gist::default(),
+                context: Vec::new(),
+                source: None,
+            }),
+        }
     }
 
     /// Reconstructs another process's error from its exit code, text and [`Error::gist`].
@@ -299,7 +308,10 @@ impl Error {
 
     fn write(&self, f: &mut fmt::Formatter<'_>, as_summary: bool) -> fmt::Result {
         let ErrorDetails { message, gist, context, source, .. } = &*self.inner;
-        f.write_str(gist.summary.as_ref().filter(|_| as_summary).unwrap_or(message))?;
+        match &gist.summary {
+            Some(summary) if as_summary => f.write_str(summary)?,
+            _ => f.write_str(message)?,
+        }
         let shown = context.iter().filter(|(key, _)| !(as_summary && INCIDENTAL.contains(key)));
         let shown: Vec<String> = shown.map(|(key, value)| format!("{key}={value}")).collect();
         if !shown.is_empty() {

@@ -51,7 +51,9 @@ impl fmt::Display for WorkerId {
 pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() * 2);
     let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
-    bytes.iter().for_each(|byte| text.extend([digit(byte >> 4), digit(byte & 15)]));
+    for byte in bytes {
+        text.extend([digit(byte >> 4), digit(byte & 15)]);
+    }
     text
 }
 
@@ -104,8 +106,10 @@ impl ContentId {
     /// A file of a repository has one id in all commits that leave it unchanged. Its path still
     /// counts, because that decides who may read it.
     pub fn new(source: SourceId, locator: &[u8], version: &[u8], size: u64) -> Self {
-        let locator =
-            locator.get(COMMIT_CHARS..).filter(|_| version.starts_with(GIT_BLOB.as_bytes())).unwrap_or(locator);
+        let locator = match locator.get(COMMIT_CHARS..) {
+            Some(path) if version.starts_with(GIT_BLOB.as_bytes()) => path,
+            _ => locator,
+        };
         ContentId::of(&[&source.0, locator, version, &size.to_le_bytes()])
     }
 }

@@ -150,7 +150,9 @@ impl LockSet {
     pub fn undo(&mut self, lock: Lock, before: &LockSet) {
         let kept: Vec<Lock> = before.parts_of(lock).flat_map(|part| self.parts_of(part)).collect();
         self.clear(lock.start, lock.end);
-        kept.into_iter().for_each(|part| self.set(part));
+        for part in kept {
+            self.set(part);
+        }
     }
 
     /// Given another owner's `lock`, returns the first lock in this set that conflicts with it.

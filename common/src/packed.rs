@@ -90,11 +90,19 @@ pub fn pack(out: &mut Vec<u8>, base: &[u8], name: &[u8], node: &Node) {
     if head & CTIME != 0 {
         put_time(out, ctime);
     }
-    atime.iter().filter(|_| head & ATIME != 0).for_each(|t| put_time(out, t));
+    if head & ATIME != 0
+        && let Some(atime) = atime
+    {
+        put_time(out, atime);
+    }
     put(out, (*nlink).into());
-    [mode, uid, gid].into_iter().flatten().for_each(|n| put(out, (*n).into()));
+    for n in [mode, uid, gid].into_iter().flatten() {
+        put(out, (*n).into());
+    }
     put(out, *fileid);
-    used.iter().for_each(|n| put(out, *n));
+    if let Some(n) = used {
+        put(out, *n);
+    }
     if *rdev != 0 {
         put(out, (*rdev).into());
     }
@@ -132,7 +140,9 @@ pub fn unpack(from: &mut &[u8], base: &[u8], name: &[&[u8]]) -> Entry {
         bytes.extend(base);
     }
     let begin = bytes.len();
-    name.iter().for_each(|part| bytes.extend(*part));
+    for part in name {
+        bytes.extend(*part);
+    }
     let end = bytes.len();
     match path {
         0 => bytes.extend(take_bytes(from)),
