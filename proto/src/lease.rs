@@ -354,8 +354,9 @@ pub fn hint_from_wire(h: control::BucketHint) -> Result<Hint> {
     }
     let renamed = h.renamed.map(|r| {
         let is_long = [&r.from, &r.to, &r.dir].iter().any(|l| l.len() > LOCATOR_BYTES_MAX) || !valid_name(&r.name);
-        let (false, Ok(source)) = (is_long, <[u8; 16]>::try_from(&r.source[..])) else {
-            return corrupt("hint has an invalid directory rename");
+        let source = match <[u8; 16]>::try_from(&r.source[..]) {
+            Ok(source) if !is_long => source,
+            _ => return corrupt("hint has an invalid directory rename"),
         };
         let [from, to, dir, name] = [r.from, r.to, r.dir, r.name].map(|field| detached(&field));
         Ok(Renamed { source: SourceId(source), by: r.by, from, to, dir, name })

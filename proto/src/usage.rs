@@ -59,7 +59,9 @@ impl UsageTable {
             let is_match = indexes.iter().any(|index| has_text[*index as usize])
                 || pod.is_some_and(|(namespace, pod)| w.namespace == namespace && w.pod.starts_with(pod));
             let mut usage = is_match.then(Usage::default)?;
-            usage.counters().into_iter().zip(values).for_each(|(counter, value)| *counter = *value);
+            for (counter, value) in usage.counters().into_iter().zip(values) {
+                *counter = *value;
+            }
             Some((w, usage))
         })
     }
@@ -127,7 +129,9 @@ impl UsageSums {
     /// Returns the sum of all rows.
     pub fn total(&self) -> Usage {
         let mut total = Usage::default();
-        self.rows.values().for_each(|usage| total += *usage);
+        for usage in self.rows.values() {
+            total += *usage;
+        }
         total
     }
 
@@ -148,7 +152,9 @@ impl UsageSums {
 impl<'a> FromIterator<(Workload<&'a str>, Usage)> for UsageSums {
     fn from_iter<I: IntoIterator<Item = (Workload<&'a str>, Usage)>>(rows: I) -> Self {
         let mut sums = UsageSums::default();
-        rows.into_iter().for_each(|(workload, usage)| sums.add(workload, usage));
+        for (workload, usage) in rows {
+            sums.add(workload, usage);
+        }
         sums
     }
 }
