@@ -378,7 +378,9 @@ fn bodies(text: &str) -> Vec<String> {
     for line in text.lines().map(str::trim) {
         if line.starts_with("-----BEGIN") {
             bodies.push(String::new());
-        } else if let Some(body) = bodies.last_mut().filter(|_| !line.starts_with("-----END")) {
+        } else if !line.starts_with("-----END")
+            && let Some(body) = bodies.last_mut()
+        {
             body.push_str(line);
         }
     }

@@ -163,8 +163,14 @@ impl Default for Trust {
 
 impl Trust {
     fn new(mode: Mode) -> Trust {
-        let (logged_refusals, unauthenticated, revocations) = Default::default();
-        Trust { shared: Arc::new(TrustState { mode, logged_refusals, unauthenticated, revocations }) }
+        Trust {
+            shared: Arc::new(TrustState {
+                mode,
+                logged_refusals: Mutex::default(),
+                unauthenticated: Mutex::default(),
+                revocations: watch::Sender::default(),
+            }),
+        }
     }
 
     /// Learns revocations, each given as a role's name, a holder and a time. Connections with the

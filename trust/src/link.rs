@@ -90,7 +90,8 @@ impl Trust {
         let Some(configs) = self.configs() else { return Ok(None) };
         let mut first = [0];
         let n = socket.peek(&mut first).await.context("read from the peer")?;
-        Ok(Some(configs).filter(|_| n == 1 && first[0] == TLS_FIRST_BYTE))
+        let is_tls = n == 1 && first[0] == TLS_FIRST_BYTE;
+        Ok(is_tls.then_some(configs))
     }
 
     /// Spawns a task in `tasks` that accepts connections, and yields each one after its handshake.
