@@ -58,8 +58,10 @@ fn authentication_error(status: &Status) -> Option<Error> {
 /// Returns [`Kind::Invalid`] if `addr` is not `host:port`.
 pub(crate) fn endpoint(addr: &str) -> Result<Endpoint> {
     let bad = || Error::new(Kind::Invalid, format!("master address `{addr}` is not host:port"));
-    let port = addr.rsplit_once(':').and_then(|(host, port)| port.parse::<u16>().ok().filter(|_| !host.is_empty()));
-    port.ok_or_else(bad)?;
+    let is_valid = addr.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+    if !is_valid {
+        return Err(bad());
+    }
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|e| bad().caused_by(e))?;
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)

@@ -407,8 +407,10 @@ impl LeaseTask {
                 // number.
                 let try_next = e.is(Kind::Stale) && self.unrecorded > 0;
                 self.unrecorded = self.unrecorded.saturating_sub(1);
-                self.last =
-                    self.last.filter(|_| try_next).map(|(session, current)| (session, Incarnation(current.0 + 1)));
+                self.last = match self.last {
+                    Some((session, current)) if try_next => Some((session, Incarnation(current.0 + 1))),
+                    _ => None,
+                };
                 return Err(e);
             }
             reply => reply?,

@@ -144,7 +144,9 @@ impl MasterClient {
     /// in time.
     pub async fn register_worker(&self, request: RegisterWorkerRequest) -> Result<RegisterWorkerReply> {
         let reply = self.call(Route::Leader, &request, |mut c, r| async move { c.register_worker(r).await }).await?;
-        reply.ring.iter().for_each(|ring| self.learn_revocations(ring));
+        if let Some(ring) = &reply.ring {
+            self.learn_revocations(ring);
+        }
         Ok(reply)
     }
 

@@ -534,6 +534,8 @@ pub fn concat(chunks: &[Chunk]) -> Bytes {
         return one.bytes.clone();
     }
     let mut out = BytesMut::with_capacity(chunks.iter().map(|c| c.bytes.len()).sum());
-    chunks.iter().for_each(|c| out.extend_from_slice(&c.bytes));
+    for c in chunks {
+        out.extend_from_slice(&c.bytes);
+    }
     out.freeze()
 }

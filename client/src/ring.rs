@@ -53,8 +53,12 @@ impl RingWatch {
     /// Creates a watch whose ring never changes, for tests and for processes without a master.
     pub fn fixed(ring: Ring) -> Arc<RingWatch> {
         let (epoch, _) = watch::channel(ring.epoch());
-        let (draining, cluster) = Default::default();
-        Arc::new(RingWatch { ring: ArcSwap::from_pointee(ring), draining, cluster, epoch })
+        Arc::new(RingWatch {
+            ring: ArcSwap::from_pointee(ring),
+            draining: ArcSwap::default(),
+            cluster: ArcSwap::default(),
+            epoch,
+        })
     }
 
     /// Returns the current ring.

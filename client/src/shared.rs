@@ -90,7 +90,7 @@ impl SharedTiers {
         let start = out.len();
         let sums = &location.sums[first as usize..wide.end.div_ceil(GRANULE_BYTES) as usize];
         let is_valid = tier.is_sealed(location)
-            && copy(file, at + wide.start as u64, (wide.len(), tier.terms.may_block), out)
+            && copy(file, at + wide.start as u64, wide.len(), tier.terms.may_block, out)
             && tier.is_unchanged(location)
             && checksum::verify(&out[start..], sums).is_ok();
         if !is_valid {
@@ -126,15 +126,22 @@ impl SharedTiers {
         let valid = location.len <= SEGMENT_BYTES
             && location.sums.len() == location.len.div_ceil(GRANULE_BYTES) as usize
             && [location.at, location.appended_at].iter().all(|at| at.is_multiple_of(SEGMENT_BYTES as u64));
-        let Some(tier) = self.tier(location).filter(|_| valid && !part.is_empty() && part.end <= location.len) else {
-            return Err(Error::new(Kind::Corrupt, "worker sent an invalid memory location")
-                .with("at", location.at)
-                .with("bytes", location.len)
-                .with("part", format!("{}..{}", part.start, part.end)));
+        let contains_part = !part.is_empty() && part.end <= location.len;
+        let tier = match self.tier(location) {
+            Some(tier) if valid && contains_part => tier,
+            _ => {
+                return Err(Error::new(Kind::Corrupt, "worker sent an invalid memory location")
+                    .with("at", location.at)
+                    .with("bytes", location.len)
+                    .with("part", format!("{}..{}", part.start, part.end)));
+            }
         };
-        let whole = tier.whole.as_ref().filter(|_| in_whole_file(location.at / SEGMENT_BYTES as u64));
+        let file = match &tier.whole {
+            Some(whole) if in_whole_file(location.at / SEGMENT_BYTES as u64) => whole,
+            _ => &tier.data,
+        };
         let at = if location.appended_at == 0 { location.at } else { location.appended_at };
-        Ok((tier, whole.unwrap_or(&tier.data), at))
+        Ok((tier, file, at))
     }
 
     /// Reads `bytes` bytes at file offset `offset` into one buffer. `locations` lists the
@@ -169,7 +176,7 @@ impl SharedTiers {
 
 /// Appends `len` bytes at offset `at` of `file` to `out`, and returns whether it has got them all.
 /// If the file `may_block`, it yields only the pages that are cached.
-fn copy(file: &OwnedFd, at: u64, (len, may_block): (usize, bool), out: &mut Vec<u8>) -> bool {
+fn copy(file: &OwnedFd, at: u64, len: usize, may_block: bool, out: &mut Vec<u8>) -> bool {
     out.reserve(len);
     let target = libc::iovec { iov_base: out.spare_capacity_mut().as_mut_ptr().cast(), iov_len: len };
     let flags = if may_block { libc::RWF_NOWAIT } else { 0 };

@@ -36,9 +36,12 @@ impl MasterClient {
     /// # Errors
     /// Returns [`Kind::NotFound`] if there is none.
     pub async fn get_snapshot(&self, dataset: &str, wanted: &str) -> Result<Snapshot> {
-        let found = self.find_snapshots(named(dataset, wanted)).await?.pop().filter(|_| !wanted.is_empty());
+        let found = self.find_snapshots(named(dataset, wanted)).await?.pop();
         let text = || format!("dataset `{dataset}` has no snapshot `{wanted}`; see `efc snapshot list {dataset}`");
-        found.ok_or_else(|| Error::new(Kind::NotFound, text()))
+        match found {
+            Some(snapshot) if !wanted.is_empty() => Ok(snapshot),
+            _ => Err(Error::new(Kind::NotFound, text())),
+        }
     }
 
     /// Removes the record of a snapshot, but not its index.

@@ -64,7 +64,10 @@ impl Peers {
     /// Fails if any worker is unreachable or rejects the sizes.
     pub async fn resize(&self, memory_bytes: u64, disk_bytes: u64) -> Result<()> {
         let answers = self.stats_of(data::Resize { memory_bytes, disk_bytes }.into()).await;
-        answers.into_iter().try_for_each(|(id, result)| result.map(|_| ()).context(format!("worker {}", id.0)))
+        for (id, result) in answers {
+            result.context(format!("worker {}", id.0))?;
+        }
+        Ok(())
     }
 
     async fn stats_of(&self, message: Message) -> Vec<(WorkerId, Result<data::CacheStats>)> {

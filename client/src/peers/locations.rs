@@ -73,13 +73,12 @@ pub(super) struct LocationCache {
 impl LocationCache {
     /// Creates a cache that uses about `bytes` of memory when it is full.
     pub(super) fn new(bytes: u64) -> Self {
-        let (known, touched, first_reads, report_due) = Default::default();
         LocationCache {
-            known,
+            known: RwLock::default(),
             capacity: usize::try_from(bytes / ENTRY_BYTES).unwrap_or(usize::MAX),
-            touched,
-            first_reads,
-            report_due,
+            touched: Mutex::default(),
+            first_reads: Mutex::default(),
+            report_due: Notify::new(),
             direct_reads: counter!("efc_fuse_direct_reads_total"),
         }
     }
@@ -136,7 +135,9 @@ impl LocationCache {
             Payload::Shared(SharedRun::within(known.conn.clone(), known.location.clone(), part.clone()))
         });
         let Some(data) = take(payloads.collect()) else {
-            segments(range.clone()).for_each(|index| _ = self.known.write().swap_remove(&(content, index)));
+            for index in segments(range.clone()) {
+                _ = self.known.write().swap_remove(&(content, index));
+            }
             return None;
         };
         self.direct_reads.increment(1);

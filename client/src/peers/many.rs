@@ -131,8 +131,17 @@ struct Batch {
 
 impl Batch {
     fn new(peers: &Arc<PeersState>, remote: Option<Arc<Remote>>, flags: ReadFlags) -> Self {
-        let (reads, pending, alone) = Default::default();
-        Batch { peers: peers.clone(), flags, remote, reads, meta: 0, sent: None, pending, waiting: 0, alone }
+        Batch {
+            peers: peers.clone(),
+            flags,
+            remote,
+            reads: Vec::new(),
+            meta: 0,
+            sent: None,
+            pending: Vec::new(),
+            waiting: 0,
+            alone: VecDeque::new(),
+        }
     }
 
     fn push(&mut self, at: usize, item: ReadItem, read: data::Read, meta: usize) {

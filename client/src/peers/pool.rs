@@ -122,7 +122,9 @@ impl Pool {
         *lagged = Some((Instant::now(), pause));
         remote.log("cache worker is much slower than the others; avoiding it for a while", &format_args!("{pause:?}"));
         let slow = || Error::new(Kind::Unavailable, "worker is too slow").with("worker", &remote.member.id);
-        remote.connections().iter().for_each(|conn| conn.close(slow()));
+        for conn in &remote.connections() {
+            conn.close(slow());
+        }
         remote.probe_after(pause);
     }
 
@@ -177,8 +179,15 @@ impl Remote {
         let unix = settings.options.is_beside(&member).then(|| PathBuf::from(&member.unix));
         let slots =
             (0..settings.options.connections_per_worker.max(1)).map(|_| Mutex::new(PooledConnection::Empty)).collect();
-        let (turn, circuit_open, lagged) = Default::default();
-        Remote { settings, member, unix, slots, turn, circuit_open, lagged }
+        Remote {
+            settings,
+            member,
+            unix,
+            slots,
+            turn: AtomicUsize::new(0),
+            circuit_open: AtomicBool::new(false),
+            lagged: Mutex::new(None),
+        }
     }
 
     /// Returns the healthy connections.
@@ -235,7 +244,9 @@ impl Remote {
     }
 
     fn probe_after(self: &Arc<Self>, pause: Duration) {
-        self.slots.iter().for_each(|slot| *slot.lock() = PooledConnection::Empty);
+        for slot in &self.slots {
+            *slot.lock() = PooledConnection::Empty;
+        }
         self.settings.tasks.spawn(probe(Arc::downgrade(self), pause));
     }
 
@@ -319,7 +330,9 @@ async fn probe(remote: Weak<Remote>, pause: Duration) {
         match try_join_all(r.slots.iter().map(|_| connect(r.settings.clone(), r.member.clone(), r.unix.clone()))).await
         {
             Ok(all) => {
-                r.slots.iter().zip(all).for_each(|(slot, conn)| *slot.lock() = PooledConnection::Ready(conn));
+                for (slot, conn) in r.slots.iter().zip(all) {
+                    *slot.lock() = PooledConnection::Ready(conn);
+                }
                 r.circuit_open.store(false, Relaxed);
                 tracing::info!(worker = %r.member.id, "cache worker is reachable again");
                 return;

@@ -181,7 +181,9 @@ impl ReadStream {
         let relay = self.peers.relay(self.key(), readers);
         let route = self.route.get_or_insert_default();
         route.push_front((owner, Via::Owner));
-        relay.into_iter().for_each(|relay| route.push_front((relay, Via::Copy)));
+        if let Some(relay) = relay {
+            route.push_front((relay, Via::Copy));
+        }
     }
 
     async fn try_next_owner(&mut self) -> Result<ReadAttempt> {

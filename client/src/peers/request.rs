@@ -39,7 +39,9 @@ impl PeersState {
         if let Some((_, via)) = route.front_mut().filter(|(owner, _)| has_choice && !owner.is_beside()) {
             let host = self.host_worker();
             *via = if host.is_some() { Via::OwnerOrHost } else { Via::OwnerOrRing };
-            host.into_iter().for_each(|host| route.push_front((host, Via::CopyIfRepeated)));
+            if let Some(host) = host {
+                route.push_front((host, Via::CopyIfRepeated));
+            }
         }
         route
     }
@@ -57,7 +59,7 @@ impl PeersState {
         let owners = self.owners(key);
         for (rank, remote) in owners.iter().enumerate() {
             // Other requests are about what one particular worker has cached.
-            let next = owners.get(rank + 1).filter(|_| matches!(message, Message::List(_)));
+            let next = if matches!(message, Message::List(_)) { owners.get(rank + 1) } else { None };
             let second = next.map(|next| self.request_one(next, message, bulk_max));
             match self.hedged(remote, self.request_one(remote, message, bulk_max), second).await {
                 Err(e) if next_owner_may_help(&e) => {
