@@ -109,8 +109,8 @@ mod tests {
 
     fn volume(limit: i64, used: i64) -> VolumeRecord {
         let source = r#"{"kind":"file","endpoint":"","bucket":"","path":"/d"}"#.to_string();
-        let amounts = (bytes(limit), bytes(used));
-        VolumeRecord::new("v".into(), (source, String::new()), "keep".into(), amounts, 0).expect("a volume")
+        VolumeRecord::new("v".into(), source, String::new(), "keep".into(), bytes(limit), bytes(used), 0)
+            .expect("a volume")
     }
 
     #[test]

@@ -78,9 +78,15 @@ impl ChangedKeys {
                     self.add(bucket, key);
                     return;
                 }
-                fields.values().for_each(|v| self.visit(v, depth + 1));
+                for v in fields.values() {
+                    self.visit(v, depth + 1);
+                }
             }
-            Value::Array(all) => all.iter().for_each(|v| self.visit(v, depth + 1)),
+            Value::Array(all) => {
+                for v in all {
+                    self.visit(v, depth + 1);
+                }
+            }
             Value::String(text) if text.starts_with(['{', '[']) => {
                 if let Ok(inner) = serde_json::from_str::<Value>(text) {
                     self.visit(&inner, depth + 1);

@@ -73,7 +73,7 @@ async fn enter(node: &RaftNode, formation: &Formation, outage: &mut Outage) -> R
         if has_contact && node.is_voter() && node.recorded_addr().as_deref() == Some(node.advertise()) {
             return Ok(());
         }
-        if let (false, Formation::Peers(peers)) = (has_data, formation) {
+        if !has_data && let Formation::Peers(peers) = formation {
             create_if_all_are_new(node, peers, &answers).await?;
         }
         led_since = is_led(&answers).then(|| led_since.unwrap_or_else(Instant::now));

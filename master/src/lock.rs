@@ -51,7 +51,9 @@ struct OwnerLocks {
 impl OwnerLocks {
     fn recompute_effective(&mut self) {
         self.effective = self.held.clone();
-        self.granted.iter().for_each(|(_, lock)| self.effective.set(*lock));
+        for (_, lock) in &self.granted {
+            self.effective.set(*lock);
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -155,7 +157,9 @@ impl LockTable {
         owned.pid = pid;
         owned.unclaimed = false;
         owned.held = LockSet::default();
-        known.into_iter().for_each(|l| owned.held.set(l));
+        for l in known {
+            owned.held.set(l);
+        }
         let wanted: BTreeSet<u64> = wants.iter().map(|want| want.id).collect();
         owned.granted.retain(|(id, _)| wanted.contains(id));
         owned.waits.retain(|want| wanted.contains(&want.id));
@@ -292,7 +296,10 @@ impl LockTable {
             }
         }
         let entries = self.entries.entry(who.0).or_default();
-        let (Some(file), true) = (self.files.get_mut(name), *entries < ENTRIES_MAX) else {
+        if *entries >= ENTRIES_MAX {
+            return resolve(Verdict::TooMany);
+        }
+        let Some(file) = self.files.get_mut(name) else {
             return resolve(Verdict::TooMany);
         };
         let owned = file.owners.entry(who).or_default();
@@ -349,7 +356,9 @@ impl LockTable {
             }
             for file in self.by_owner.get(&owner).into_iter().flatten().filter_map(|name| self.files.get(name)) {
                 let waits = file.owners.get(&owner).map_or(&[][..], |o| &o.waits);
-                waits.iter().for_each(|w| next.extend(file.blockers(owner, &w.lock)));
+                for w in waits {
+                    next.extend(file.blockers(owner, &w.lock));
+                }
             }
         }
         false

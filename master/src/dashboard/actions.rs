@@ -113,7 +113,9 @@ async fn order_mount(telemetry: &Telemetry, visit: &Visit) -> Result<()> {
             if given.is_empty() {
                 return Err(Error::new(Kind::Invalid, "enter at least one limit"));
             }
-            given.iter().try_for_each(|name| parse_bytes(visit.field(name)).context(*name).map(drop))?;
+            for name in &given {
+                parse_bytes(visit.field(name)).context(*name)?;
+            }
             let rates = Vec::from_iter(given.iter().map(|name| format!("{name}={}", visit.field(name)))).join(",");
             (Action::Limit, rates.clone(), rates)
         }

@@ -107,7 +107,9 @@ impl Dashboard {
     /// Handles a browser's request. A follower first tries to forward it to the leader.
     async fn answer_browser(&self, visit: Visit) -> PageReply {
         let view = self.telemetry.node.view();
-        if let Some(leader) = view.leader_addr.filter(|_| !view.leads) {
+        if !view.leads
+            && let Some(leader) = view.leader_addr
+        {
             match self.telemetry.masters.page_at(&leader, visit.0.clone()).await {
                 Ok(reply) => return reply,
                 Err(e) if visit.post => return self.reply(&visit, Err(e)),

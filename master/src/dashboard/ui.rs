@@ -112,7 +112,7 @@ pub(super) fn command(text: &str) -> Markup {
 
 /// Renders a form that posts an action, next to the equivalent shell command `same_as`. The browser
 /// replaces each `{NAME}` in the command with the value of that field.
-pub(super) fn action(visit: &Visit, (name, id): (&str, &str), button: &str, fields: Markup, same_as: &str) -> Markup {
+pub(super) fn action(visit: &Visit, name: &str, id: &str, button: &str, fields: Markup, same_as: &str) -> Markup {
     let is_drastic = matches!(name, "delete" | "drain" | "upgrade");
     html! {
         form.fields id={ (name) "-" (id) } method="post" action=(ACTION_PATH)

@@ -106,8 +106,9 @@ async fn respond(dashboard: &Dashboard, from: &HttpPeer, head: &Parts, body: Bod
     match identify(dashboard, from, headers) {
         Some(peer) if !peer.is_one_of(MONITORING_ROLES) => return Err(trust.refused_role(&peer, "the dashboard")),
         Some(peer) => {
-            (visit.0.visitor, visit.0.operator, visit.0.signed_in) =
-                (peer.to_string(), peer.is_one_of(&[Role::Admin]), true)
+            visit.0.visitor = peer.to_string();
+            visit.0.operator = peer.is_one_of(&[Role::Admin]);
+            visit.0.signed_in = true;
         }
         None if is_loopback && names_loopback(text(headers, "host")) => {
             visit.0.visitor = "a visitor on the loopback".into();

@@ -412,7 +412,9 @@ impl Engine {
                 t.out.extend(wants.into_iter().map(|w| Effect::Notify { session, incarnation, notice: refuse(w) }));
             }
             (LeaseRequest::Acquire { request, wants }, None) => {
-                wants.into_iter().for_each(|w| self.acquire(t, session, request, w));
+                for w in wants {
+                    self.acquire(t, session, request, w);
+                }
             }
             (LeaseRequest::Cancel { wants }, None) => self.cancel(t, session, &wants),
             (LeaseRequest::Split { scope }, None) => self.split_for(t, session, scope),
@@ -463,7 +465,9 @@ impl Engine {
                 Scope::Subtree(prefix) => self.advance_below(t, &prefix),
             }
         }
-        touched.iter().for_each(|key| self.advance_all(t, key));
+        for key in &touched {
+            self.advance_all(t, key);
+        }
     }
 
     fn drop_waits(&mut self, t: &mut EventContext<'_>, session: SessionId) -> Vec<(RequestId, LeaseSpec)> {

@@ -139,7 +139,7 @@ impl Engine {
         let others = |w: &Waiter| w.session != session || w.want != *want;
         if let Scope::Subtree(_) = &want.scope {
             self.subtrees.retain(|s| s.waiter.as_ref().is_none_or(others));
-        } else if let Some(dir) = self.dirs.get_mut(want.scope.dir()).filter(|_| waits) {
+        } else if waits && let Some(dir) = self.dirs.get_mut(want.scope.dir()) {
             dir.queue.waiters.retain(others);
             if let Scope::File(_, f) = &want.scope
                 && let Some(split) = dir.files.get_mut(f)
@@ -152,7 +152,10 @@ impl Engine {
 
     /// Gives a session its own lease on a file that it holds through the directory.
     pub(super) fn split_for(&mut self, t: &mut EventContext<'_>, session: SessionId, scope: Scope) {
-        let (Scope::File(key, file), true) = (&scope, self.serves()) else { return };
+        if !self.serves() {
+            return;
+        }
+        let Scope::File(key, file) = &scope else { return };
         let Some(dir) = self.dirs.get_mut(key).filter(|dir| dir.holders.contains_key(&session)) else { return };
         if !dir.files.contains_key(file) && dir.files.len() < self.bounds.splits {
             dir.split(file);
@@ -184,7 +187,10 @@ impl Engine {
         let is_ending = self.hold(session, scope).map(|h| h.number <= number && h.mode == Mode::Exclusive);
         // A new leader may have got the files' claims, but not that of the directory.
         let is_news = matches!(scope, Scope::Dir(_)) && is_ending.unwrap_or(!files.is_empty());
-        let Some(dir) = self.dirs.get_mut(scope.dir()).filter(|_| is_news) else { return };
+        if !is_news {
+            return;
+        }
+        let Some(dir) = self.dirs.get_mut(scope.dir()) else { return };
         for (file, split) in &mut dir.files {
             if let Some(hold) = split.holders.get_mut(&session) {
                 hold.is_unflushed = !hold.implied && hold.mode == Mode::Exclusive && files.contains(file);
@@ -226,9 +232,12 @@ impl Engine {
 
     /// Downgrades the session's implied holds after its directory lease was downgraded to shared.
     fn weaken_implied(&mut self, session: SessionId, scope: &Scope) {
-        let Some(dir) = self.dirs.get_mut(scope.dir()).filter(|_| matches!(scope, Scope::Dir(_))) else { return };
+        let Scope::Dir(key) = scope else { return };
+        let Some(dir) = self.dirs.get_mut(key) else { return };
         let holds = dir.files.values_mut().filter_map(|s| s.holders.get_mut(&session));
-        holds.filter(|h| h.implied).for_each(|h| h.mode = Mode::Shared);
+        for h in holds.filter(|h| h.implied) {
+            h.mode = Mode::Shared;
+        }
     }
 
     fn forget(&mut self, session: SessionId, number: GrantNumber) {
@@ -293,7 +302,9 @@ impl Engine {
                     dir.split(file);
                 }
                 if let Some(split) = dir.files.get_mut(file) {
-                    dir.queue.waiters.remove(at).into_iter().for_each(|w| split.queue.insert(w));
+                    if let Some(w) = dir.queue.waiters.remove(at) {
+                        split.queue.insert(w);
+                    }
                     self.advance_file(t, key, file);
                     continue;
                 }
@@ -324,7 +335,9 @@ impl Engine {
         let at = queue.iter().position(|w| !barred(w));
         let found = at.map(|i| (i, queue[i].clone()));
         let passed: Vec<SessionId> = queue.iter().take(at.unwrap_or(queue.len())).map(|w| w.session).collect();
-        passed.into_iter().for_each(|session| self.recall_bars(t, scope.dir(), session));
+        for session in passed {
+            self.recall_bars(t, scope.dir(), session);
+        }
         found
     }
 

@@ -354,7 +354,9 @@ impl LeaseServer {
         let recipients: Vec<SessionId> =
             epoch.streams.iter().filter(|(_, s)| s.out.has_room()).map(|(id, _)| *id).collect();
         for session in &recipients {
-            hints.iter().for_each(|hint| epoch.send(*session, &ServerMessage::Hint(hint.clone())));
+            for hint in hints {
+                epoch.send(*session, &ServerMessage::Hint(hint.clone()));
+            }
         }
         recipients.len() as u64
     }
@@ -515,7 +517,11 @@ impl LeaderEpoch {
     fn receive_locks(&mut self, session: SessionId, incarnation: Incarnation, states: Vec<LockState>) {
         // An incarnation that has ended may not hold locks.
         if self.engine.is_up(session, incarnation) {
-            self.change_locks(|locks, out| states.into_iter().for_each(|state| locks.update(session, state, out)));
+            self.change_locks(|locks, out| {
+                for state in states {
+                    locks.update(session, state, out);
+                }
+            });
         }
     }
 

@@ -84,7 +84,9 @@ impl Engine {
     pub(super) fn recall_bars(&mut self, t: &mut EventContext<'_>, key: &DirKey, session: SessionId) {
         let bars = self.subtrees.iter().filter(|s| s.held().is_some() && s.session != session && key.is_in(&s.prefix));
         let bars: Vec<_> = bars.map(|s| (s.session, Scope::Subtree(s.prefix.clone()))).collect();
-        bars.iter().for_each(|(holder, scope)| self.recall(t, *holder, scope, false));
+        for (holder, scope) in &bars {
+            self.recall(t, *holder, scope, false);
+        }
     }
 
     pub(super) fn is_wanted_by_subtree(&self, session: SessionId, scope: &Scope) -> bool {
@@ -146,7 +148,9 @@ impl Engine {
             }));
         }
         self.subtrees[i].state = SubtreeState::Active(blockers);
-        holds.iter().for_each(|(holder, scope)| self.recall(t, *holder, scope, false));
+        for (holder, scope) in &holds {
+            self.recall(t, *holder, scope, false);
+        }
     }
 
     fn grant_subtree(&mut self, t: &mut EventContext<'_>, i: usize) {

@@ -63,8 +63,14 @@ pub(crate) struct Link {
 impl Network {
     /// Creates a network that waits for `backoff` before retrying an unreachable peer.
     pub(crate) fn new(backoff: Duration, trust: &Trust) -> Self {
-        let (channels, down) = Default::default();
-        Network { shared: Arc::new(NetworkState { channels, trust: trust.clone(), down, backoff }) }
+        Network {
+            shared: Arc::new(NetworkState {
+                channels: Mutex::default(),
+                trust: trust.clone(),
+                down: Mutex::default(),
+                backoff,
+            }),
+        }
     }
 
     pub(super) fn trust(&self) -> &Trust {

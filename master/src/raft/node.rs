@@ -253,7 +253,7 @@ impl RaftNode {
     /// Returns a [`Kind::NotLeader`] error that carries the leader's address, if it is known.
     pub(crate) fn not_leader(&self) -> Error {
         let view = self.view();
-        let leader = view.leader_addr.filter(|_| !view.leads);
+        let leader = if view.leads { None } else { view.leader_addr };
         Error::new(Kind::NotLeader, "this master is not the leader").with("leader", leader.unwrap_or_default())
     }
 

@@ -26,9 +26,8 @@ pub(super) fn check_text(what: &str, text: &str) -> Result<()> {
 /// Checks that `addr` has the form `host:port`.
 pub(super) fn check_addr(what: &str, addr: &str) -> Result<()> {
     check_text(what, addr)?;
-    let port = addr.rsplit_once(':').and_then(|(host, port)| port.parse::<u16>().ok().filter(|_| !host.is_empty()));
-    match port {
-        Some(1..) => Ok(()),
+    match addr.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && matches!(port.parse::<u16>(), Ok(1..)) => Ok(()),
         _ => Err(invalid(format!("{what} `{addr}` must be host:port"))),
     }
 }

@@ -50,8 +50,9 @@ impl MasterService {
 
     pub(super) async fn add_volume(&self, author: &str, v: control::Volume) -> Result<control::Volume> {
         self.node.require_leader()?;
-        let amounts = (amount(v.limit), amount(v.used));
-        let mut new = VolumeRecord::new(v.name, (v.source_json, v.path), v.on_delete, amounts, now_ms())?;
+        let limit = amount(v.limit);
+        let used = amount(v.used);
+        let mut new = VolumeRecord::new(v.name, v.source_json, v.path, v.on_delete, limit, used, now_ms())?;
         new.io_limits = io_limits_from_wire(v.io_limits);
         self.propose_volume(Command::CreateVolume(new), author).await
     }

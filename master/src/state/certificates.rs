@@ -76,7 +76,9 @@ impl Certificates {
             let text = format!("the cluster has revoked {REVOKED_NAMES_MAX} names already; replace the authority");
             return Err(CommandOutcome::refused(RefusalKind::Exhausted, text));
         }
-        roles.iter().for_each(|role| self.record(role, name, at_us));
+        for role in roles {
+            self.record(role, name, at_us);
+        }
         Ok(())
     }
 }
@@ -95,7 +97,8 @@ impl State {
         }
         let epoch = self.epoch.0;
         let id = WorkerId(name.into());
-        if let Some(worker) = self.workers.get(&id).filter(|_| roles.iter().any(|role| role == Role::Worker.name())) {
+        let is_worker = roles.iter().any(|role| role == Role::Worker.name());
+        if is_worker && let Some(worker) = self.workers.get(&id) {
             self.put_worker(&id, Some(WorkerRecord { gone: true, ..worker.clone() }));
         }
         self.epoch.0 = epoch + 1;

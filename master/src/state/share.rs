@@ -55,6 +55,8 @@ impl State {
 
     /// Takes a deleted dataset out of its share.
     pub(super) fn leave_share(&mut self, dataset: &str) {
-        self.shares.values_mut().for_each(|share| share.datasets.retain(|name| name != dataset));
+        for share in self.shares.values_mut() {
+            share.datasets.retain(|name| name != dataset);
+        }
     }
 }

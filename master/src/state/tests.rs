@@ -35,8 +35,8 @@ fn secret(n: u8) -> Secret {
 
 fn volume(n: u8, limit: i64) -> VolumeRecord {
     let source = format!(r#"{{"kind":"file","endpoint":"","bucket":"","path":"/d{n}"}}"#);
-    let amounts = (Amount { bytes: limit, files: 0 }, Amount::ZERO);
-    VolumeRecord::new(format!("v{n}"), (source, String::new()), "keep".into(), amounts, 1).expect("a volume")
+    let limit = Amount { bytes: limit, files: 0 };
+    VolumeRecord::new(format!("v{n}"), source, String::new(), "keep".into(), limit, Amount::ZERO, 1).expect("a volume")
 }
 
 fn volume_command() -> impl Strategy<Value = Command> {
@@ -152,8 +152,8 @@ fn volumes_cannot_overlap() {
     let mut s = State::default();
     let at = |name: &str, path: &str| {
         let source = r#"{"kind":"file","endpoint":"","bucket":"","path":"/d"}"#.to_string();
-        let amounts = (Amount::ZERO, Amount::ZERO);
-        VolumeRecord::new(name.into(), (source, path.into()), "keep".into(), amounts, 1).expect("a volume")
+        VolumeRecord::new(name.into(), source, path.into(), "keep".into(), Amount::ZERO, Amount::ZERO, 1)
+            .expect("a volume")
     };
     for (name, path, is_made) in
         [("a", "x/y", true), ("b", "x/y", false), ("c", "x", false), ("d", "x/y/z", false), ("e", "x/yy", true)]

@@ -52,9 +52,11 @@ impl VolumeRecord {
     /// [`Kind::Invalid`], with a message that names the field and explains the fix.
     pub(crate) fn new(
         name: String,
-        (source_json, path): (String, String),
+        source_json: String,
+        path: String,
         on_delete: String,
-        (limit, used): (Amount, Amount),
+        limit: Amount,
+        used: Amount,
         created_ms: u64,
     ) -> Result<VolumeRecord> {
         let invalid = |message: String| Error::new(Kind::Invalid, message);
@@ -76,8 +78,18 @@ impl VolumeRecord {
             return Err(invalid(format!("path `{path}` must be relative, without empty, `.` or `..` components")));
         }
         check_limit(limit)?;
-        let (io_limits, reports) = Default::default();
-        Ok(VolumeRecord { name, id: 0, source_json, path, on_delete, limit, used, io_limits, created_ms, reports })
+        Ok(VolumeRecord {
+            name,
+            id: 0,
+            source_json,
+            path,
+            on_delete,
+            limit,
+            used,
+            io_limits: IoLimits::default(),
+            created_ms,
+            reports: BTreeMap::new(),
+        })
     }
 
     /// Returns the id of the volume's origin, and the components of its path from the root of that

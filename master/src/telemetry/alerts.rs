@@ -144,7 +144,9 @@ impl Telemetry {
                 };
                 raise(Severity::Critical, "worker-gone", format!("Worker {id} is down."), &cure);
             }
-            if let Some(mounts) = avoided.get(id).filter(|_| worker.in_ring()) {
+            if let Some(mounts) = avoided.get(id)
+                && worker.in_ring()
+            {
                 let text = format!("Worker {id} is slow or unreachable. Mounts that avoid it: {mounts}.");
                 let cure = match may_drain(*mounts, healthy, all) {
                     true => format!("Check its host and its data port, or run `efc workers drain {id}`."),
@@ -152,7 +154,10 @@ impl Telemetry {
                 };
                 raise(Severity::Warning, "worker-degraded", text, &cure);
             }
-            let Some(stats) = latest.workers.get(id).filter(|_| !worker.gone) else { continue };
+            if worker.gone {
+                continue;
+            }
+            let Some(stats) = latest.workers.get(id) else { continue };
             for tier in stats.tiers.iter().filter(|tier| tier.ejected) {
                 let text = format!("Worker {id} stopped using {} after I/O errors.", tier.name);
                 raise(Severity::Critical, "disk-failed", text, "Repair the disk and restart the worker.");

@@ -49,7 +49,8 @@ impl Telemetry {
             write_metric(text, "efc_master_alerts", no_leader);
             return Ok(());
         }
-        let (rows, now) = (labelled(&self.exported.lock()), units::now_us());
+        let rows = labelled(&self.exported.lock());
+        let now = units::now_us();
         let by_tier = |value: fn(&Usage, ReadTier) -> f64| {
             rows.iter().flat_map(move |(labels, usage)| {
                 ReadTier::ALL.map(|t| (format!("{labels},tier=\"{}\"", t.name()), value(usage, t)))
@@ -89,7 +90,9 @@ impl Telemetry {
             backlogs.iter().map(|(l, b)| (l.clone(), b.age_us as f64 / 1e6)),
         );
         let mut alerts = BTreeMap::new();
-        self.alerts()?.iter().for_each(|alert| *alerts.entry(label("cause", &alert.cause)).or_default() += 1.0);
+        for alert in &self.alerts()? {
+            *alerts.entry(label("cause", &alert.cause)).or_default() += 1.0;
+        }
         write_metric(text, "efc_master_alerts", alerts);
         Ok(())
     }

@@ -100,7 +100,9 @@ impl History {
     fn add_up(&self, frames: impl Iterator<Item = (Series, u64)>, filter: RowFilter<'_>) -> Result<UsageSums> {
         let mut sums = UsageSums::default();
         for (series, start) in frames {
-            self.frame(series, start)?.matching(filter).for_each(|(w, usage)| sums.add(w, usage));
+            for (w, usage) in self.frame(series, start)?.matching(filter) {
+                sums.add(w, usage);
+            }
         }
         Ok(sums)
     }
@@ -164,7 +166,9 @@ impl History {
         let mut points: BTreeMap<u64, Point> = times.map(|at| (at, Point::default())).collect();
         for (level, start, weight) in self.cover(detail, period, level) {
             let mut total = Usage::default();
-            self.frame(detail(level), start)?.matching(filter).for_each(|(_, usage)| total += usage);
+            for (_, usage) in self.frame(detail(level), start)?.matching(filter) {
+                total += usage;
+            }
             // A coarse frame may span several points. Each point gets the frame's whole usage and
             // whole duration, and therefore shows the frame's average rate.
             for (_, point) in points.range_mut(step.start_of(start)..start + LEVELS[level].span_us) {

@@ -167,7 +167,11 @@ impl History {
 
     pub(crate) fn load(table: LocalTable) -> Result<History> {
         let mut index = HistoryIndex { series: Series::all().map(|_| SeriesIndex::default()).collect(), changes: 0 };
-        table.scan(|bytes| HistoryRecord::decode(bytes).iter().for_each(|record| index.insert(record)))?;
+        table.scan(|bytes| {
+            if let Ok(record) = HistoryRecord::decode(bytes) {
+                index.insert(&record);
+            }
+        })?;
         Ok(History { table, index: Mutex::new(index), boot: rand::random(), budget: BUDGET_BYTES })
     }
 
@@ -254,7 +258,7 @@ impl History {
         for (change, series, at_us, bytes) in changed {
             records.extend(self.read(series, at_us)?);
             next.change = change;
-            total = total + bytes;
+            total += bytes;
             if total >= COPY_BYTES {
                 break;
             }

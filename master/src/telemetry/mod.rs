@@ -119,9 +119,14 @@ impl Telemetry {
 
     /// Writes the queued events to the history. Blocks on disk I/O.
     pub(crate) fn store_events(&self) -> Result<()> {
-        events::take().into_iter().for_each(|(kind, text)| self.event(kind, &text, "/nodes"));
+        for (kind, text) in events::take() {
+            self.event(kind, &text, "/nodes");
+        }
         let queued = std::mem::take(&mut *self.queued_events.lock());
-        queued.iter().try_for_each(|(series, event)| self.history.put(*series, event.at_us, 0, event))
+        for (series, event) in &queued {
+            self.history.put(*series, event.at_us, 0, event)?;
+        }
+        Ok(())
     }
 
     /// Stores the queued events every second, and closes the current frame when its time is up.
@@ -153,7 +158,9 @@ impl Telemetry {
         // keep our counters for the next frame.
         if self.history.weights(Series::Datasets(0), start..now).is_empty() {
             let frame = std::mem::take(&mut self.latest.lock().open_frame);
-            frame.rows().for_each(|(workload, usage)| self.exported.lock().add(workload, usage));
+            for (workload, usage) in frame.rows() {
+                self.exported.lock().add(workload, usage);
+            }
             if leads || !frame.is_empty() {
                 self.history.put_frame(0, start, frame)?;
             }

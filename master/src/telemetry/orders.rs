@@ -139,7 +139,9 @@ impl Telemetry {
     /// Creates a job if its id is 0, and otherwise updates its state and progress. A finished job
     /// is left unchanged. Returns the stored job.
     pub(crate) fn update_job(&self, mut update: Job) -> Result<Job> {
-        update.progress.iter_mut().for_each(|progress| progress.errors.truncate(1));
+        if let Some(progress) = &mut update.progress {
+            progress.errors.truncate(1);
+        }
         if update.encoded_len() > JOB_BYTES_MAX {
             return Err(Error::new(Kind::Invalid, "the description of the job is too long"));
         }

@@ -145,7 +145,9 @@ impl Telemetry {
         let status = report.mount.unwrap_or_default();
         let id = address(peer, owner, &reporter)?;
         let named = status.datasets.iter().chain(status.diagnoses.iter().map(|d| &d.dataset)).map(String::as_str);
-        named.chain(usage.rows().map(|(w, _)| w.dataset)).try_for_each(|dataset| peer.check_dataset(dataset, false))?;
+        for dataset in named.chain(usage.rows().map(|(w, _)| w.dataset)) {
+            peer.check_dataset(dataset, false)?;
+        }
 
         let mut latest = self.latest.lock();
         // Reserve half of the slots for reporters that are not tenants.
@@ -205,7 +207,9 @@ impl Telemetry {
     pub(crate) fn avoided_workers(&self) -> HashMap<String, u32> {
         let mut counts = HashMap::new();
         for mount in self.latest.lock().mounts.values().filter(|mount| !mount.is_tenant && !mount.is_silent()) {
-            mount.status.avoided.iter().for_each(|id| *counts.entry(id.clone()).or_default() += 1);
+            for id in &mount.status.avoided {
+                *counts.entry(id.clone()).or_default() += 1;
+            }
         }
         counts
     }

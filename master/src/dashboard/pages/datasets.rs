@@ -82,7 +82,9 @@ fn rows<'a>(telemetry: &Telemetry, visit: &Visit, jobs: &'a [Job]) -> Result<Vec
         // A job's id is its start time in microseconds.
         let row =
             rows.get_mut(&job.dataset).filter(|row| row.dataset.as_ref().is_none_or(|d| d.created_ms <= job.id / 1000));
-        row.into_iter().for_each(|row| row.jobs.push(job));
+        if let Some(row) = row {
+            row.jobs.push(job);
+        }
     }
     Ok(rows.into_iter().filter(|(name, _)| ["", name].contains(&visit.field("id"))).collect())
 }
@@ -201,7 +203,8 @@ fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
             }
             @let measured = row.measurement().map(|job| (job, job.progress.clone().unwrap_or_default()));
             @let is_whole = measured.as_ref().is_some_and(|(_, p)| p.all_found && p.failed == 0);
-            @match (measured, row.snapshot.as_ref().filter(|_| !is_whole)) {
+            @let snapshot = if is_whole { None } else { row.snapshot.as_ref() };
+            @match (measured, snapshot) {
                 (measured, Some((snapshot, files, bytes))) => {
                     td.number { (show_bytes(*bytes)) } td.number { (count(*files)) }
                     td.number { @if let Some((_, p)) = measured { "≈ " (percent(Some(p.bytes as f64 / p.bytes_total as f64))) } }
@@ -248,7 +251,7 @@ fn job_row(visit: &Visit, job: &Job) -> Markup {
                 @if visit.operator { (job.path.trim_end_matches('/')) }
                 (first_error(visit, job))
                 @if is_running {
-                    (action(visit, ("cancel", &job.id.to_string()), "Cancel", html! {}, &format!("efc warmup --cancel {}", job.id)))
+                    (action(visit, "cancel", &job.id.to_string(), "Cancel", html! {}, &format!("efc warmup --cancel {}", job.id)))
                 }
             }
             td { span.badge.(class) { (state) } }
@@ -275,7 +278,7 @@ fn create_form(visit: &Visit) -> Markup {
         label { "Consistency" input name="consistency" required value="ttl=60"; }
     };
     let command = "efc dataset create {name} {source} --secret {secret} --consistency {consistency} {options}";
-    html! { section.card.stack { h2 { "New dataset" } (action(visit, ("create", ""), "Create", fields, command)) } }
+    html! { section.card.stack { h2 { "New dataset" } (action(visit, "create", "", "Create", fields, command)) } }
 }
 
 fn actions(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
@@ -284,10 +287,10 @@ fn actions(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
     html! {
         section.card.stack {
             h2 { "Actions" a href=(link("/workloads", [("dataset", name)])) { "Who reads it" } }
-            (action(visit, ("warm", name), "Warm up", path, &format!("efc warmup {root}/{{path}}")))
+            (action(visit, "warm", name, "Warm up", path, &format!("efc warmup {root}/{{path}}")))
             @if row.dataset.is_some() {
-                (action(visit, ("measure", name), "Measure all files", html! {}, &format!("efc cache stat {root}")))
-                (action(visit, ("delete", name), "Delete", html! {}, &format!("efc dataset delete {name}")))
+                (action(visit, "measure", name, "Measure all files", html! {}, &format!("efc cache stat {root}")))
+                (action(visit, "delete", name, "Delete", html! {}, &format!("efc dataset delete {name}")))
             }
         }
     }

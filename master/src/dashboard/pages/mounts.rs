@@ -176,9 +176,9 @@ fn change(visit: &Visit, mount: &LiveMount) -> Markup {
     html! {
         section.card.stack {
             h2 { "Change" }
-            (action(visit, ("refresh", id), "Refresh", path, &format!("efc refresh {at}/{{path}}")))
-            (action(visit, ("limit", id), "Set limits", limits, &set))
-            (action(visit, ("upgrade", id), "Upgrade to the installed program", html! {}, &format!("efc upgrade {at}")))
+            (action(visit, "refresh", id, "Refresh", path, &format!("efc refresh {at}/{{path}}")))
+            (action(visit, "limit", id, "Set limits", limits, &set))
+            (action(visit, "upgrade", id, "Upgrade to the installed program", html! {}, &format!("efc upgrade {at}")))
         }
     }
 }

@@ -18,7 +18,10 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Render
     workers.retain(|w| [&w.id.0, &w.host, &w.zone].iter().any(|text| text.contains(visit.field("q"))));
     workers.sort_by_key(WorkerRecord::in_ring);
     let stats = |w: &WorkerRecord| {
-        telemetry.latest.lock().workers.get(&w.id.0).filter(|_| !w.gone).cloned().unwrap_or_default()
+        if w.gone {
+            return Default::default();
+        }
+        telemetry.latest.lock().workers.get(&w.id.0).cloned().unwrap_or_default()
     };
     let avoided = telemetry.avoided_workers();
     let row = |w: &WorkerRecord| worker_row(visit, w, &stats(w), ring_bytes, avoided.contains_key(&w.id.0));
@@ -74,7 +77,7 @@ fn worker_row(visit: &Visit, worker: &WorkerRecord, stats: &CacheStats, ring_byt
                 @else if stats.tiers.iter().any(|tier| tier.name != "memory") { span.badge.good { "healthy" } }
                 @else { span.muted { "–" } }
             }
-            td { (action(visit, (verb, id), button, html! {}, &format!("efc workers {verb} {}", quoted(id)))) }
+            td { (action(visit, verb, id, button, html! {}, &format!("efc workers {verb} {}", quoted(id)))) }
         }
     }
 }

@@ -27,9 +27,9 @@ fn inside<'a>(mount: &LiveMount, path: &'a str) -> Option<&'a str> {
     };
     // A tenant (a client restricted to named datasets) could report a false source or mount point
     // to intercept queries about other users' paths. So only match the tenant's own dataset.
-    let own = mount.status.datasets.first().filter(|_| mount.is_tenant).map(|name| format!("dataset://{name}"));
     if mount.is_tenant {
-        below(&own?)
+        let name = mount.status.datasets.first()?;
+        below(&format!("dataset://{name}"))
     } else {
         below(&mount.status.source).or_else(|| below(&mount.reporter.mountpoint))
     }
@@ -52,12 +52,16 @@ async fn request_explanation(telemetry: &Telemetry, visit: &Visit, mount: &LiveM
     if mount.is_tenant {
         // Operators run the commands in a suggested fix (`cure`), so never show a fix that a tenant
         // supplied.
-        why.diagnoses.iter_mut().for_each(|diagnosis| diagnosis.cure.clear());
+        for diagnosis in &mut why.diagnoses {
+            diagnosis.cure.clear();
+        }
     }
     if !visit.operator {
         let paths = why.slowest.iter_mut().chain(&mut why.misses).map(|read| &mut read.path);
         let paths = paths.chain(why.calls.iter_mut().map(|call| &mut call.path));
-        paths.chain(why.openers.iter_mut().map(|opener| &mut opener.path)).for_each(|path| *path = "(hidden)".into());
+        for path in paths.chain(why.openers.iter_mut().map(|opener| &mut opener.path)) {
+            *path = "(hidden)".into();
+        }
     }
     why
 }

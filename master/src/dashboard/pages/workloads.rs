@@ -161,7 +161,9 @@ pub(super) fn select(telemetry: &Telemetry, visit: &Visit, period: &Period) -> R
     let is_workload = |w: &Workload<&str>, u: &Usage| !w.node.is_empty() || u.fetched_bytes() > 0 || u.wait_us() > 0;
     let mut rows = Vec::from_iter(sums.rows().filter(|(w, usage)| is_workload(w, usage)));
     let mut total = sums.total();
-    rows.iter_mut().for_each(|(workload, usage)| usage.waiting_us = waiting.get(workload).copied().unwrap_or(0));
+    for (workload, usage) in &mut rows {
+        usage.waiting_us = waiting.get(workload).copied().unwrap_or(0);
+    }
     total.waiting_us = last.total().waiting_us;
     let key = |usage: &Usage| if ascending { column.value(usage) } else { !column.value(usage) };
     rows.sort_by_cached_key(|(workload, usage)| (key(usage), *workload));
