@@ -75,7 +75,9 @@ impl Catalog {
 
     /// Records that segments with `label` have come from another worker.
     pub(crate) fn mark_used(&mut self, label: u64) {
-        self.stores.values_mut().flatten().filter(|k| k.label == label).for_each(|k| k.is_used = true);
+        for k in self.stores.values_mut().flatten().filter(|k| k.label == label) {
+            k.is_used = true;
+        }
     }
 
     /// Takes the complete list of a cluster's datasets. Returns the labels of the segments that no
@@ -86,10 +88,14 @@ impl Catalog {
             self.stores.clear();
         }
         self.names = datasets.iter().map(|d| (d.id, d.name.clone())).collect();
-        self.stores.values_mut().flatten().for_each(|k| k.is_deleted = true);
+        for k in self.stores.values_mut().flatten() {
+            k.is_deleted = true;
+        }
         let mounts = datasets.iter().flat_map(|d| &d.mounts);
         // An earlier process may have cached data under any of the first labels.
-        mounts.filter_map(|m| SourceSpec::from_record(&m.source_json).ok()).for_each(|spec| self.add(spec, is_first));
+        for spec in mounts.filter_map(|m| SourceSpec::from_record(&m.source_json).ok()) {
+            self.add(spec, is_first);
+        }
         let mut freed = HashSet::new();
         let mut waiting = 0;
         for known in self.stores.values_mut() {
@@ -120,7 +126,9 @@ impl Catalog {
             return (same.is_deleted, same.is_loose) = (false, false);
         }
         if !is_used {
-            known.iter_mut().filter(|k| k.is_used && k.spec.contains(&spec)).for_each(|k| k.is_mixed = true);
+            for k in known.iter_mut().filter(|k| k.is_used && k.spec.contains(&spec)) {
+                k.is_mixed = true;
+            }
         }
         known.push(Known { spec, label, is_deleted: false, is_loose: false, is_used, is_mixed: false });
     }

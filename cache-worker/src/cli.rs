@@ -227,7 +227,9 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
     }
     check_memory("--cache-memory", memory.0)?;
     let doubts = disks.iter().filter_map(|disk| doubt_disk("the quota of --cache-dir", &disk.path, disk.quota_bytes));
-    doubts.for_each(|doubt| warn(&doubt));
+    for doubt in doubts {
+        warn(&doubt);
+    }
     let memory = (memory.0 > 0).then_some(MemoryTier { quota_bytes: memory.0, path: memory.1 });
     let policy = match args.policy.as_str() {
         "scan" => Policy::ScanResistant,

@@ -309,7 +309,8 @@ impl Conn {
                 to.message(data::Attached { source_id }).await
             }
             Message::Read(read) if read.fill_only => {
-                service.fill(to, self.slot(read.slot, &read.locator)?, &read).await
+                let (source, keep) = self.slot(read.slot, &read.locator)?;
+                service.fill(to, source, keep, &read).await
             }
             Message::Read(read) => service.serve_read(to, self.plan_read(&read, 0)?).await,
             Message::ReadMany(m) if !m.prefetch.is_empty() => self.prefetch(to, m.prefetch).await,
@@ -424,8 +425,9 @@ impl Conn {
 
     async fn locate(&self, to: &Replier, files: &[data::Read]) -> Result<()> {
         let locate = |read| {
-            let file = Some(self.file(read)?).filter(|_| self.takes_locations(read));
-            Ok(file.and_then(|file| self.server.service.read_location(&file)).unwrap_or_default())
+            let file = self.file(read)?;
+            let location = if self.takes_locations(read) { self.server.service.read_location(&file) } else { None };
+            Ok(location.unwrap_or_default())
         };
         let files = files.iter().map(locate).collect::<Result<_>>()?;
         to.message(data::Data { last: true, files, ..Default::default() }).await
@@ -437,7 +439,8 @@ impl Conn {
     }
 
     fn plan_read(&self, read: &data::Read, item: u32) -> Result<ReadPlan> {
-        let wanted = self.server.service.plan_read(self.slot(read.slot, &read.locator)?, read, item, self.reader)?;
+        let (source, keep) = self.slot(read.slot, &read.locator)?;
+        let wanted = self.server.service.plan_read(source, keep, read, item, self.reader)?;
         Ok(wanted.with_locations(self.takes_locations(read)))
     }
 

@@ -117,7 +117,10 @@ impl Datasets {
         store: &Arc<Store>,
         is_due: impl FnOnce(Option<u64>) -> bool + Send,
     ) -> Result<()> {
-        let Some(master) = self.master.as_ref().filter(|_| store.encrypts()) else { return Ok(()) };
+        let Some(master) = &self.master else { return Ok(()) };
+        if !store.encrypts() {
+            return Ok(());
+        }
         // Serialize refreshes, so that an old reply cannot overwrite a newer one. A caller that
         // waited for the lock may find that the work is already done.
         let mut seen = self.seen.lock().await;
@@ -216,7 +219,9 @@ impl Datasets {
         let content = match master.with_deadline(MASTER_TIMEOUT).find_dataset(&which).await {
             Ok(dataset) => {
                 let mut sources = Access::default();
-                dataset.mounts.iter().try_for_each(|m| sources.add(&m.source_json, false))?;
+                for mount in &dataset.mounts {
+                    sources.add(&mount.source_json, false)?;
+                }
                 let cache = cache_policy(&dataset);
                 let keep =
                     InsertOptions { ttl: cache.ttl, pinned: cache.pin, dataset: dataset.id, ..Default::default() };

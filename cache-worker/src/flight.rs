@@ -309,7 +309,9 @@ impl FlightGuard {
     /// Ends the flight, passing `error` to its waiters if the fetch failed.
     pub(crate) fn end(self, error: Option<Error>) {
         if error.is_none() && !self.flight.file.is_relayed {
-            self.flight.segments.clone().for_each(|index| self.flights.fetched.insert(&self.flight.file.key(index)));
+            for index in self.flight.segments.clone() {
+                self.flights.fetched.insert(&self.flight.file.key(index));
+            }
         }
         self.flight.state.lock().error = error;
     }

@@ -116,8 +116,14 @@ impl Listings {
     /// Creates a cache that uses at most `budget` bytes, half for cached listings and half for
     /// running walks. A walk times out after `deadline`.
     pub(crate) fn new(budget: u64, deadline: Duration, tasks: TaskGroup) -> Arc<Self> {
-        let (table, walking, requests) = Default::default();
-        Arc::new(Listings { table, budget: budget as usize / 2, deadline, tasks, walking, requests })
+        Arc::new(Listings {
+            table: Mutex::default(),
+            budget: budget as usize / 2,
+            deadline,
+            tasks,
+            walking: AtomicU64::new(0),
+            requests: AtomicU64::new(0),
+        })
     }
 
     /// Returns the requested listing and whether this call started a walk. The listing was
@@ -186,7 +192,9 @@ impl Listings {
         let now = Some(Instant::now());
         if below {
             let inside = t.slots.iter_mut().filter(|((id, at, _), _)| *id == source.id && at.starts_with(dir));
-            inside.for_each(|(_, slot)| slot.changed = now);
+            for (_, slot) in inside {
+                slot.changed = now;
+            }
         }
         let ancestors = (0..=dir.len()).filter(|end| *end == 0 || dir[end - 1] == b'/');
         for (at, is_subtree) in ancestors.map(|end| (dir.slice(..end), true)).chain([(dir.clone(), false)]) {
@@ -241,7 +249,7 @@ impl Listings {
         let next = page.next.take();
         encoder.add(page);
         encoder.part.next = next;
-        encoder.part_bytes = encoder.part_bytes + 1;
+        encoder.part_bytes += 1;
         Ok(encoder.finish())
     }
 
@@ -252,8 +260,10 @@ impl Listings {
         let mut counted = WalkMemory { total: &self.walking, bytes: 0 };
         for _ in 0..SUBTREE_PAGES_MAX {
             let page = self.request(source.backend.list_subtree(dir, from)).await?;
-            from = page.next.filter(|_| page.dirs.len() >= SUBTREE_DIRS_MIN);
-            page.dirs.into_iter().for_each(|(dir, entries)| encoder.directory(dir, &entries));
+            from = if page.dirs.len() >= SUBTREE_DIRS_MIN { page.next } else { None };
+            for (dir, entries) in page.dirs {
+                encoder.directory(dir, &entries);
+            }
             if from.is_none() || counted.grow_to((encoder.bytes + encoder.part_bytes) as u64) > self.budget as u64 / 2 {
                 break;
             }

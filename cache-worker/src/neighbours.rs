@@ -88,10 +88,17 @@ fn count_moved(how: &'static str, bytes: usize) {
 impl Neighbours {
     pub(crate) fn new(me: Identity, ring: Arc<RingWatch>, store: Arc<Store>, hedge_after: Duration) -> Arc<Neighbours> {
         let id = WorkerId(me.peer.clone());
-        let (misses, has_handed_over) = Default::default();
         let exchange = Exchange::new(ring.clone(), me, hedge_after);
         let connect_wait = hedge_after.min(COPY_TIMEOUT);
-        Arc::new(Neighbours { id, ring, exchange, connect_wait, store, misses, has_handed_over })
+        Arc::new(Neighbours {
+            id,
+            ring,
+            exchange,
+            connect_wait,
+            store,
+            misses: Mutex::default(),
+            has_handed_over: tokio::sync::Mutex::new(false),
+        })
     }
 
     fn with_misses<T>(&self, member: &Member, change: impl FnOnce(&mut u32) -> T) -> T {

@@ -61,7 +61,8 @@ impl Origins {
     /// Takes the next piece of `stream`, or of a new request for `range`.
     async fn step(
         &self,
-        (file, range): (&FileVersion, &Range<u64>),
+        file: &FileVersion,
+        range: &Range<u64>,
         stream: Option<ByteStream>,
     ) -> Result<(Option<Bytes>, ByteStream)> {
         let mut stream = match stream {
@@ -76,7 +77,7 @@ impl Origins {
 
     /// Returns the first piece of a hedge for a wait that has `begun`. Never returns if the hedges
     /// fail or are not allowed.
-    async fn hedge(&self, (file, range): (&FileVersion, &Range<u64>), begun: Instant) -> (Option<Bytes>, ByteStream) {
+    async fn hedge(&self, file: &FileVersion, range: &Range<u64>, begun: Instant) -> (Option<Bytes>, ByteStream) {
         let spec = &file.source.spec;
         let times = &file.source.answer_times;
         let is_bucket = !spec.kind.is_nas() && !spec.kind.is_local();
@@ -88,7 +89,7 @@ impl Origins {
                 sleep(self.hedge_after / 4).await;
             }
             counter!("efc_hedges_total", "against" => "origin", "outcome" => "sent").increment(1);
-            let Ok(step) = self.step((file, range), None).await else { return pending().await };
+            let Ok(step) = self.step(file, range, None).await else { return pending().await };
             counter!("efc_hedges_total", "against" => "origin", "outcome" => "won").increment(1);
             step
         };
@@ -103,13 +104,13 @@ impl OriginRead<'_> {
         let is_first = self.stream.is_none();
         let begun = Instant::now();
         let left = self.left.clone();
-        let mut first = pin!(origins.step((self.file, &left), self.stream.take()));
+        let mut first = pin!(origins.step(self.file, &left, self.stream.take()));
         let (piece, stream) = match timeout(origins.hedge_after, &mut first).await {
             Ok(step) => step?,
             Err(_) => tokio::select! {
                 biased;
                 step = first => step?,
-                step = origins.hedge((self.file, &left), begun).boxed() => step,
+                step = origins.hedge(self.file, &left, begun).boxed() => step,
             },
         };
         if is_first {
@@ -123,7 +124,7 @@ impl OriginRead<'_> {
             usage.mirror_bytes += from_mirror;
             usage.unmirrored_bytes += from_source;
         }
-        self.left.start = self.left.start + bytes;
+        self.left.start += bytes;
         self.stream = Some(stream);
         Ok(piece)
     }

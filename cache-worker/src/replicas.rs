@@ -96,7 +96,8 @@ fn unknown_set() -> Error {
 fn recover(dir: PathBuf) -> Result<Option<(u64, HeldSet)>> {
     let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let [cluster, session, id, ref owner @ ..] = Vec::from_iter(name.split('-'))[..] else { return Ok(None) };
-    let (Ok(session), Ok(id), mut files) = (session.parse(), id.parse(), BTreeMap::new()) else { return Ok(None) };
+    let (Ok(session), Ok(id)) = (session.parse(), id.parse()) else { return Ok(None) };
+    let mut files = BTreeMap::new();
     for entry in fs_err::read_dir(&dir)? {
         let found = entry?.path();
         let stem = found.file_stem().and_then(|stem| stem.to_str()?.split_once('-'));
@@ -165,8 +166,14 @@ impl Replicas {
     fn create(&self, cluster: &str, session: u64, id: u64, owner: String) -> Result<()> {
         let mut held = self.held.lock();
         let has_room = !cluster.is_empty() && held.sets.len() < SETS_MAX && self.make_room(held.bytes);
-        let Some(top) = self.dir.as_ref().filter(|_| has_room) else {
-            return Err(Error::new(Kind::NoSpace, "this worker has no disk for replicas; start it with --cache-dir"));
+        let top = match &self.dir {
+            Some(top) if has_room => top,
+            _ => {
+                return Err(Error::new(
+                    Kind::NoSpace,
+                    "this worker has no disk for replicas; start it with --cache-dir",
+                ));
+            }
         };
         let dir = top.join(format!("{cluster}-{session}-{id}-{owner}"));
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;

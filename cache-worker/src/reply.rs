@@ -45,7 +45,9 @@ impl Replier {
         holds: Vec<Arc<Reservation>>,
     ) -> Result<()> {
         let head = frame::encode_head(self.request, 0, message, bulk)?;
-        if let Some((shares, dataset)) = self.link.as_ref().filter(|_| bulk > 0) {
+        if bulk > 0
+            && let Some((shares, dataset)) = &self.link
+        {
             shares.pace(*dataset, bulk as u64).await;
         }
         let gone = |_| Error::new(Kind::Cancelled, "the client has disconnected");

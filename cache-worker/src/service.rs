@@ -182,7 +182,8 @@ impl Service {
     /// client's name.
     pub(crate) fn plan_read(
         &self,
-        (source, keep): (Arc<AttachedSource>, InsertOptions),
+        source: Arc<AttachedSource>,
+        keep: InsertOptions,
         read: &data::Read,
         item: u32,
         reader: u16,
@@ -247,7 +248,9 @@ impl Service {
             let relayed = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.file.is_relayed);
             // The first segment goes out at once, so that its arrival shows the origin's latency.
             // Later segments wait for a whole frame.
-            if let Some(SegmentSource::InFlight { flight, .. }) = first.as_ref().filter(|_| at > w.first) {
+            if at > w.first
+                && let Some(SegmentSource::InFlight { flight, .. }) = first
+            {
                 wait_for_frame(flight, at..w.end(), is_whole_block && was_stable).await;
             }
             while at < w.end() && self.extend(&mut run, &mut w, at, to).await? {

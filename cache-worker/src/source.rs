@@ -127,8 +127,15 @@ impl Sources {
         if known.len() >= SOURCES_MAX {
             return Err(Error::new(Kind::Exhausted, "the worker serves too many sources").with("most", SOURCES_MAX));
         }
-        let (answer_times, origin, authors) = Default::default();
-        let source = Arc::new(AttachedSource { id, spec, backend, answer_times, keys, origin, authors });
+        let source = Arc::new(AttachedSource {
+            id,
+            spec,
+            backend,
+            answer_times: AnswerTimes::default(),
+            keys,
+            origin: OnceCell::new(),
+            authors: Mutex::default(),
+        });
         known.insert(name, source.clone());
         Ok(source)
     }

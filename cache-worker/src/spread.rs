@@ -77,7 +77,8 @@ impl Demand {
         let mut known = 0;
         let each = segments.filter_map(|index| self.record_one(SegmentKey { content, index }, reader, now_s));
         let merge = |a: Past, b: Past| Past { read_s: a.read_s.min(b.read_s), readers: a.readers.max(b.readers) };
-        each.inspect(|_| known += 1).reduce(merge).filter(|_| known > half)
+        let past = each.inspect(|_| known += 1).reduce(merge)?;
+        (known > half).then_some(past)
     }
 
     fn record_one(&self, key: SegmentKey, reader: u16, now_s: u32) -> Option<Past> {

@@ -89,7 +89,9 @@ impl Executor {
             return Ok(());
         }
         let reply = self.check(held.iter().map(|(set, _)| *set).collect()).await?;
-        reply.upload.iter().for_each(|id| self.start(*id, true, tasks));
+        for id in &reply.upload {
+            self.start(*id, true, tasks);
+        }
         for (set, cluster) in held.into_iter().filter(|(set, _)| reply.discard.contains(&set.id)) {
             // Masters that have lost their state cannot tell whether the mount has uploaded its
             // files.
@@ -164,8 +166,16 @@ impl Executor {
         let replicas = self.replicas.clone();
         let backend = origin.backend;
         let root = spec.path.clone();
-        let (lost, open) = Default::default();
-        let upload = state.get_or_init(|| SetUpload { replicas, set: id, dir, root, objects, backend, lost, open });
+        let upload = state.get_or_init(|| SetUpload {
+            replicas,
+            set: id,
+            dir,
+            root,
+            objects,
+            backend,
+            lost: Mutex::default(),
+            open: Mutex::default(),
+        });
         upload.abort_former(&files).await;
         let may_overtake = |a: &Replica, b: &Replica| !Class::of_file(b.size).waits_for(Class::of_file(a.size));
         for run in Vec::from_iter(files.chunk_by(may_overtake)) {
@@ -328,7 +338,8 @@ impl SetUpload {
         let stored = Upload { objects, locator, metadata, condition, parts, concurrency }.run(send).await;
         // After an outage the upload may still be open, and the next attempt needs the note.
         let id = self.open.lock().get(&file.number).map(|(_, id)| id.clone());
-        if let Some(id) = id.filter(|_| !stored.as_ref().is_err_and(|e| e.is(Kind::Timeout))) {
+        let has_timed_out = stored.as_ref().is_err_and(|e| e.is(Kind::Timeout));
+        if !has_timed_out && let Some(id) = id {
             _ = objects.delete(&[self.note_of(&id)]).await;
         }
         self.open.lock().remove(&file.number);

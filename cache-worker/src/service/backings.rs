@@ -58,7 +58,10 @@ fn next_due(wanted: &Mutex<VecDeque<Wanted>>, store: &Store) -> Option<Wanted> {
         let is_due = file.is_due || reads.is_some_and(|(_, since)| since.elapsed() >= POLL);
         if reads != file.reads || is_due {
             let mut all = wanted.lock();
-            all.iter_mut().filter(|w| w.content == file.content).for_each(|w| (w.reads, w.is_due) = (reads, is_due));
+            for w in all.iter_mut().filter(|w| w.content == file.content) {
+                w.reads = reads;
+                w.is_due = is_due;
+            }
         }
         is_due
     })
@@ -87,7 +90,9 @@ impl Service {
             all.truncate(WANTED_MAX);
         }
         let reply = Managed { backing: backing.into(), has_file: opened.is_some(), ..Managed::default() };
-        opened.iter().for_each(|(_, tier)| self.served.add(wire_tier(*tier), size as usize));
+        if let Some((_, tier)) = &opened {
+            self.served.add(wire_tier(*tier), size as usize);
+        }
         let parts = Vec::from_iter(opened.map(|(file, _)| PayloadPart::Descriptor(file)));
         to.send(&reply.into(), parts, 0, Vec::new()).await
     }
@@ -113,9 +118,11 @@ impl Service {
 
     /// Verifies the recovered backing files, and assembles the wanted ones. Never returns.
     pub(crate) async fn keep_assembling(&self) {
-        let recovered = self.store.backings().into_iter().filter(|_| self.backings.is_useful);
         let wanted = &self.backings.wanted;
-        wanted.lock().extend(recovered.map(|(content, size)| Wanted { content, size, reads: None, is_due: true }));
+        if self.backings.is_useful {
+            let recovered = self.store.backings().into_iter();
+            wanted.lock().extend(recovered.map(|(content, size)| Wanted { content, size, reads: None, is_due: true }));
+        }
         loop {
             let store = self.store.clone();
             let all = wanted.clone();

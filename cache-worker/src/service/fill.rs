@@ -19,7 +19,8 @@ impl Service {
     pub(crate) async fn fill(
         &self,
         to: &Replier,
-        (source, keep): (Arc<AttachedSource>, InsertOptions),
+        source: Arc<AttachedSource>,
+        keep: InsertOptions,
         read: &data::Read,
     ) -> Result<()> {
         let mut reply = data::Data { offset: read.offset, last: true, ..Default::default() };
@@ -29,7 +30,7 @@ impl Service {
             let end = read.offset.saturating_add(read.length.min(BLOCK_BYTES).into()).min(read.size);
             read.offset < end && segments(read.offset..end).all(|index| self.store.contains(&file.key(index)))
         } else {
-            let plan = || self.plan_read((source.clone(), InsertOptions { warmed: true, ..keep }), read, 0, 0);
+            let plan = || self.plan_read(source.clone(), InsertOptions { warmed: true, ..keep }, read, 0, 0);
             // The first attempt may join a reader's fetch, whose data the cache is free to refuse.
             let (is_cached, has_joined) = self.load(plan()?, &mut reply).await?;
             is_cached || has_joined && self.load(plan()?, &mut reply).await?.0
@@ -49,7 +50,8 @@ impl Service {
         // If the file was prefetched, mark it as used now. Otherwise, the first read after this
         // warm-up would count as served from the origin instead of as a hit.
         self.record_request(&w, |_| true);
-        let (mut before, mut has_joined): (Option<&Arc<Flight>>, _) = (None, false);
+        let mut before: Option<&Arc<Flight>> = None;
+        let mut has_joined = false;
         for piece in w.pieces.iter().flatten() {
             let SegmentSource::InFlight { flight, started } = piece else { continue };
             if before.replace(flight).is_some_and(|b| Arc::ptr_eq(b, flight)) {

@@ -147,8 +147,11 @@ impl Service {
             return self.place(&file, segment).await;
         }
         let id = ContentId::of(&[&file.content.0, &secret]);
-        let known = self.arrivals.0.lock().remove(&id);
-        let mut arrival = match known.filter(|_| offset > 0) {
+        let mut known = self.arrivals.0.lock().remove(&id);
+        if offset == 0 {
+            known = None;
+        }
+        let mut arrival = match known {
             Some(arrival) => arrival,
             None => Arrival::begin(&etag_of(&file.version).unwrap_or_default(), file.size, &parts, &self.budget)?,
         };

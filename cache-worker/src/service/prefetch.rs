@@ -140,7 +140,9 @@ impl Service {
         if is_first {
             // The mount that prefetched the file may know its location, and would count its own
             // read as the first one too.
-            segments(0..file.size).for_each(|index| self.store.revoke_location(&file.key(index)));
+            for index in segments(0..file.size) {
+                self.store.revoke_location(&file.key(index));
+            }
         }
         is_first
     }
@@ -203,7 +205,7 @@ impl Service {
             // data in `unread`.
             let mut unread = all.unread.lock();
             let has_space = self.store.has_space(&first, label, running)
-                || self.store.has_abandoned(&first, (label, running), |other| unread.has(other));
+                || self.store.has_abandoned(&first, label, running, |other| unread.has(other));
             if !has_space || needs_memory && !self.store.has_memory(running) || unread.young.len() >= UNREAD_MAX {
                 return Err(Error::new(Kind::NoSpace, "the cache is full of data that is in use or still unread"));
             }
@@ -220,8 +222,11 @@ impl Service {
             }
         }
         for (_, flight) in &started {
-            let give_up =
-                |_: &Error| started.iter().for_each(|(at, _)| _ = all.record_read((file.content, *at), false));
+            let give_up = |_: &Error| {
+                for (at, _) in &started {
+                    all.record_read((file.content, *at), false);
+                }
+            };
             flight.ended().await.inspect_err(give_up)?;
         }
         Ok(!started.is_empty())

@@ -28,7 +28,9 @@ impl Store {
 
     /// Replaces the shares. Blocks while it evicts what exceeds their limits.
     pub fn set_shares(&self, shares: &[ShareTerms]) {
-        self.tiers.all().for_each(|tier| tier.set_shares(shares));
+        for tier in self.tiers.all() {
+            tier.set_shares(shares);
+        }
     }
 
     /// Leaves `bytes` of the first disk's quota to other files, instead of what it has left before.

@@ -114,7 +114,9 @@ impl Store {
     /// Lets the backing files that programs have closed be evicted. Call this every second or so.
     /// May block on a disk.
     pub fn notice_closed_files(&self) {
-        self.tiers.all().for_each(|tier| tier.notice_closed_files());
+        for tier in self.tiers.all() {
+            tier.notice_closed_files();
+        }
     }
 
     /// Begins to assemble or verify a backing file. Returns `None` unless its state is
@@ -127,8 +129,9 @@ impl Store {
         let tiers = self.tiers.clone();
         let known = tiers.backing(content).map(|(tier, ..)| tier);
         let slab = known.or_else(|| tiers.tier_for(&tiers.unassembled(content, size)?, size, is_warmed));
-        let Some(slab) = slab.filter(|_| self.backing_state(content, size) == Backing::Pending).cloned() else {
-            return Ok(None);
+        let slab = match slab {
+            Some(slab) if self.backing_state(content, size) == Backing::Pending => slab.clone(),
+            _ => return Ok(None),
         };
         // Each file takes a descriptor, and connections need the rest.
         let count = tiers.all().map(|tier| tier.backing_count() as u64).sum::<u64>();
@@ -157,7 +160,9 @@ impl Assembly {
     pub fn step(&mut self) -> Result<bool> {
         if !self.unverified.is_empty() {
             let block = self.unverified.len().saturating_sub(STEP_SEGMENTS);
-            self.unverified.drain(block..).try_for_each(|segment| segment.read(0..segment.len()).map(drop))?;
+            for segment in self.unverified.drain(block..) {
+                segment.read(0..segment.len())?;
+            }
         } else if !self.missing.is_empty() {
             let block = Vec::from_iter(self.missing.drain(..self.missing.len().min(STEP_SEGMENTS)));
             self.append(block)?;
@@ -188,7 +193,9 @@ impl Assembly {
         drop(requests);
         drop(block);
         for tier in self.tiers.all().filter(|tier| !Arc::ptr_eq(tier, &self.slab)) {
-            moved.iter().for_each(|key| tier.discard(key));
+            for key in &moved {
+                tier.discard(key);
+            }
         }
         Ok(())
     }

@@ -187,16 +187,23 @@ pub(super) struct Backed {
 impl Backed {
     /// Counts one more entry.
     pub(super) fn add(&mut self, len: u32) {
-        self.segments = self.segments + 1;
-        self.cost = self.cost + cost(len);
+        self.segments += 1;
+        self.cost += cost(len);
     }
 }
 
 impl SlabTable {
     /// Returns the state of `file`. A new one counts as open, because it may have been recovered.
     pub(super) fn backed_of(&mut self, file: &Arc<BackingFile>) -> &mut Backed {
-        let (segments, cost, is_ready, is_assembling, is_parked) = Default::default();
-        let new = || Backed { file: file.clone(), segments, cost, is_ready, is_assembling, opens: 1, is_parked };
+        let new = || Backed {
+            file: file.clone(),
+            segments: 0,
+            cost: 0,
+            is_ready: false,
+            is_assembling: false,
+            opens: 1,
+            is_parked: false,
+        };
         self.backed.entry(file.content).or_insert_with(new)
     }
 
@@ -221,7 +228,9 @@ impl SlabTable {
         }
         let entries = self.entries_in(file.content);
         let Some(backed) = self.backed.remove(&file.content) else { return };
-        entries.iter().for_each(|entry| drop(self.unlink(&entry.key)));
+        for entry in &entries {
+            drop(self.unlink(&entry.key));
+        }
         self.resident += if backed.opens > 0 { backed.cost } else { 0 };
         self.retired.push(backed);
     }
@@ -239,7 +248,9 @@ impl SlabTable {
         backed.is_parked = backed.opens > 0 || backed.is_assembling || is_read || unpinned.len() < entries.len();
         let is_parked = backed.is_parked;
         if is_parked {
-            unpinned.iter().for_each(|entry| self.policy.park(entry.slot));
+            for entry in &unpinned {
+                self.policy.park(entry.slot);
+            }
         }
         is_parked
     }

@@ -267,7 +267,9 @@ impl Store {
             let [tier] = &self.tiers.disks[..] else { return Err(none("single disk")) };
             all.push((tier, quota));
         }
-        all.into_iter().for_each(|(tier, quota)| tier.resize(quota));
+        for (tier, quota) in all {
+            tier.resize(quota);
+        }
         Ok(())
     }
 
@@ -360,7 +362,8 @@ impl Store {
     pub fn has_abandoned(
         &self,
         key: &SegmentKey,
-        (label, bytes): (u64, u64),
+        label: u64,
+        bytes: u64,
         awaited: impl Fn(&SegmentKey) -> bool,
     ) -> bool {
         self.tiers.slowest_for(key).is_some_and(|tier| {

@@ -35,12 +35,16 @@ impl Store {
 
     /// Tells the eviction policy that another worker's copy of `key` has been read.
     pub fn count_copy_hit(&self, key: &SegmentKey) {
-        self.tiers.all().for_each(|tier| drop(tier.get(key, true)));
+        for tier in self.tiers.all() {
+            drop(tier.get(key, true));
+        }
     }
 
     /// Removes the copies of hot blocks that nobody reads any more. May block on a disk.
     pub fn drop_cooled(&self) {
-        self.tiers.all().for_each(|tier| tier.drop_cooled());
+        for tier in self.tiers.all() {
+            tier.drop_cooled();
+        }
     }
 
     /// Returns each key that is no copy. Pinned ones come first, then those in memory, and within a

@@ -130,7 +130,7 @@ impl Opener {
             .context("fadvise")?;
         let data_bytes = data.metadata().context("stat cache data file")?.len();
         check_punch(&data, data_bytes)?;
-        let secrets = self.secrets.as_ref().filter(|_| tier != Tier::Memory);
+        let secrets = if tier == Tier::Memory { None } else { self.secrets.as_ref() };
         let tags = path.join("tags");
         let encryption = secrets.map(|s| Encryption::open(&tags, s.clone())).transpose()?;
         if encryption.is_none() && tags.exists() {

@@ -89,12 +89,14 @@ impl SlabStorage {
 
     /// Returns the file of full-size segments if it contains `slot`.
     pub(super) fn whole_for(&self, slot: u32) -> Option<&WholeFile> {
-        Some(&self.folios.as_ref()?.whole).filter(|_| WholeFile::has(slot))
+        let folios = self.folios.as_ref()?;
+        if WholeFile::has(slot) { Some(&folios.whole) } else { None }
     }
 
     /// Returns the appender if it places the data of `slot`.
     pub(super) fn appender_for(&self, slot: u32) -> Option<&Appender> {
-        Some(&self.folios.as_ref()?.appender).filter(|_| !WholeFile::has(slot))
+        let folios = self.folios.as_ref()?;
+        if WholeFile::has(slot) { None } else { Some(&folios.appender) }
     }
 
     /// Returns the offset of the data of `slot` in its file.
@@ -146,7 +148,8 @@ impl SlabEntry {
     /// `verified` means that the data in `slot` is known to match the checksums.
     pub(super) fn new(
         shared: &Arc<SlabStorage>,
-        (slot, backing): (u32, Option<Arc<BackingFile>>),
+        slot: u32,
+        backing: Option<Arc<BackingFile>>,
         r: &IndexRecord,
         copy: Option<CopyTerms>,
         verified: bool,
@@ -254,7 +257,10 @@ impl Segment {
     /// tier is shared. Data in memory must also be verified, because the client may not do that.
     pub fn location(&self) -> Option<data::Location> {
         let is_shown = self.entry.backing.is_none() && (self.sendable() || self.tier() != Tier::Memory);
-        let share = self.entry.shared.share.as_ref().filter(|_| is_shown)?;
+        if !is_shown {
+            return None;
+        }
+        let share = self.entry.shared.share.as_ref()?;
         let slot = self.entry.slot as u64;
         // This guard keeps the slot from being reused, so the seal belongs to this segment.
         let seal = share.seals.get(slot)?;
@@ -284,7 +290,9 @@ impl Segment {
         assert!(range.start <= range.end && range.end <= e.len, "{range:?} is outside the segment");
         // Short segments are copied. They are far apart in the file, so mapping them would need up
         // to a page table for each.
-        if let Some(mapping) = e.shared.mapping.as_ref().filter(|_| e.len == SEGMENT_BYTES && e.backing.is_none())
+        if let Some(mapping) = &e.shared.mapping
+            && e.len == SEGMENT_BYTES
+            && e.backing.is_none()
             && let (file, offset) = self.file()
             // SAFETY: The segment fills its slot, and this guard keeps the slot from changing.
             && let Some(slot) = unsafe { mapping.slot(file, offset) }

@@ -125,7 +125,9 @@ impl Segment {
     /// Notes that a mount or the memory tier has the data of a disk segment too, so that the kernel
     /// need not keep its pages.
     pub fn note_doubled(&self) {
-        if let Some(share) = self.entry.storage().device_share().filter(|_| self.entry.backing.is_none()) {
+        if let Some(share) = self.entry.storage().device_share()
+            && self.entry.backing.is_none()
+        {
             share.doubled.lock()[1].push(self.entry.slot);
         }
     }
@@ -152,7 +154,9 @@ impl Store {
             let each_run = |slots: &mut [u32], call: &dyn Fn(u64, u64)| {
                 slots.sort_unstable();
                 let runs = slots.chunk_by(|one, next| *next <= one + 1);
-                runs.for_each(|run| call(slot_offset(run[0]), slot_offset(run[run.len() - 1] + 1 - run[0])));
+                for run in runs {
+                    call(slot_offset(run[0]), slot_offset(run[run.len() - 1] + 1 - run[0]));
+                }
             };
             // Both calls are hints. Dirty pages cannot be dropped, so they are written first.
             each_run(&mut due, &|at, bytes| _ = fadvise(&storage.data, at, NonZeroU64::new(bytes), Advice::DontNeed));

@@ -146,8 +146,8 @@ impl Slab {
             s.used += cost(r.len);
             s.resident += cost(r.len);
             s.generation = s.generation.max(r.generation);
-            let backing = backings.get(&r.key.content).filter(|_| r.is_backed).cloned();
-            let entry = Arc::new(SlabEntry::new(&self.shared, (*slot, backing), r, copy, false));
+            let backing = if r.is_backed { backings.get(&r.key.content).cloned() } else { None };
+            let entry = Arc::new(SlabEntry::new(&self.shared, *slot, backing, r, copy, false));
             s.link(entry.clone(), entry.candidate());
         }
         // Reverse the list, so that low slots are reused first and the files stay short.
@@ -351,9 +351,13 @@ impl Slab {
     pub(super) fn of_content(&self, content: ContentId, segments: u32, each: &mut dyn FnMut(&SlabEntry)) {
         let s = self.state.lock();
         if segments as usize > s.map.len() {
-            s.slots.iter().flatten().filter(|e| e.key.content == content).for_each(|e| each(e));
+            for e in s.slots.iter().flatten().filter(|e| e.key.content == content) {
+                each(e);
+            }
         } else {
-            (0..segments).filter_map(|index| s.find(&SegmentKey { content, index })).for_each(|e| each(e));
+            for e in (0..segments).filter_map(|index| s.find(&SegmentKey { content, index })) {
+                each(e);
+            }
         }
     }
 

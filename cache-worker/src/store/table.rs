@@ -209,7 +209,9 @@ impl SlabTable {
         if entry.pinned.load(Relaxed) {
             self.pinned -= bytes;
         }
-        entry.backing.iter().for_each(|backing| self.retire(backing));
+        if let Some(backing) = &entry.backing {
+            self.retire(backing);
+        }
     }
 
     /// Puts an entry into the table, and into the policy unless it is pinned.

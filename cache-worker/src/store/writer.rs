@@ -111,7 +111,9 @@ impl Writer {
     pub(super) fn offer_recovered(&self) {
         self.recovered.call_once(|| {
             let keys = self.state.tiers.memory.iter().flat_map(|memory| memory.keys());
-            keys.filter_map(|key| self.state.pending(&key)).for_each(|entry| self.offer(&entry, Fetched::OnDemand));
+            for entry in keys.filter_map(|key| self.state.pending(&key)) {
+                self.offer(&entry, Fetched::OnDemand);
+            }
         });
     }
 
@@ -260,7 +262,10 @@ impl Queue {
 
     /// Returns when the current burst stops delaying writes, or `None` if it does not delay them.
     fn delayed_until(&self, now: Instant) -> Option<Instant> {
-        let (first, latest) = self.burst.filter(|_| self.flushing == 0 && self.backlog_bytes < BURST_BYTES_MAX)?;
+        let (first, latest) = self.burst?;
+        if self.flushing != 0 || self.backlog_bytes >= BURST_BYTES_MAX {
+            return None;
+        }
         Some((first + BURST_MAX).min(latest + BURST_GAP)).filter(|until| now < *until)
     }
 }
@@ -306,7 +311,9 @@ impl WriterState {
             let bytes = job.finish();
             let mut q = self.queue.lock();
             // Stay busy until a cancelled copy is gone, so that `flush` waits for its removal.
-            if let Some(target) = target.filter(|_| q.cancelled) {
+            if q.cancelled
+                && let Some(target) = target
+            {
                 MutexGuard::unlocked(&mut q, || target.remove(&key, super::Removal::Requested));
             }
             q.backlog_bytes -= bytes;
@@ -322,7 +329,10 @@ impl WriterState {
                 return None;
             }
             let has_room = || self.tiers.memory.as_ref().is_some_and(|memory| memory.is_stable(true));
-            let delay = q.delayed_until(Instant::now()).filter(|_| has_room());
+            let delay = match q.delayed_until(Instant::now()) {
+                Some(until) if has_room() => Some(until),
+                _ => None,
+            };
             let write = if delay.is_none() { self.next_write(&mut q) } else { None };
             if let Some(job) = write.or_else(|| q.promotions.pop_front().map(Job::Promote)) {
                 q.begin(job.entry());

@@ -58,7 +58,9 @@ impl History {
         if self.0.len() < entries * SLOTS_PER_ENTRY_MIN {
             let larger = vec![Default::default(); 2 * self.0.len()];
             let known = std::mem::replace(&mut self.0, larger).into_iter().filter(|(_, stamps)| stamps[0] != 0);
-            known.for_each(|(hash, stamps)| self.set(hash, stamps));
+            for (hash, stamps) in known {
+                self.set(hash, stamps);
+            }
         }
     }
 

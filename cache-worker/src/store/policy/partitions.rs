@@ -82,17 +82,30 @@ pub(in crate::store) struct Partitions {
 
 impl Partitions {
     pub(in crate::store) fn new(kind: Policy, capacity: u64, clock: Arc<Clock>) -> Partitions {
-        let (parts, by_label, places, copies) = Default::default();
-        let mut all = Partitions { kind, capacity, clock, parts, by_label, places, copies };
+        let mut all = Partitions {
+            kind,
+            capacity,
+            clock,
+            parts: Vec::new(),
+            by_label: HashMap::default(),
+            places: HashMap::default(),
+            copies: Lists::default(),
+        };
         all.add_part();
         all
     }
 
     fn add_part(&mut self) -> usize {
-        let (terms, bytes, slots, free_ids) = Default::default();
         let policy = build(self.kind, self.capacity);
         let read_s = self.clock.now_s();
-        self.parts.push(Part { terms, policy, bytes, read_s, slots, free_ids });
+        self.parts.push(Part {
+            terms: ShareTerms::default(),
+            policy,
+            bytes: 0,
+            read_s,
+            slots: Vec::new(),
+            free_ids: Vec::new(),
+        });
         self.parts.len() - 1
     }
 
@@ -119,7 +132,9 @@ impl Partitions {
             let known = self.parts.iter().position(|part| part.terms.name == share.name).or_else(unused);
             let at = known.unwrap_or_else(|| self.add_part());
             self.parts[at].terms = share.clone();
-            share.labels.iter().for_each(|label| _ = self.by_label.entry(*label).or_insert(at));
+            for label in &share.labels {
+                self.by_label.entry(*label).or_insert(at);
+            }
         }
         self.resize(self.capacity);
     }

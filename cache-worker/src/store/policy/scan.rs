@@ -147,7 +147,7 @@ impl ScanResistant {
     /// Returns the residents that could be evicted next for `c`.
     fn tails(&self, c: Candidate, usable: &mut dyn FnMut(u32) -> bool) -> [Option<Tail>; 4] {
         let [warmed, once, twice, often] = [WARMED, ONCE, TWICE, OFTEN].map(|list| self.tail(list, usable));
-        let often = often.filter(|_| !c.spares_hot);
+        let often = if c.spares_hot { None } else { often };
         let is_oldest =
             |w: &Tail| [once, twice, often].iter().flatten().all(|t| t.last > w.last || self.is_reserved(t));
         [warmed.filter(is_oldest), once, twice, often]
@@ -208,8 +208,8 @@ impl ScanResistant {
         // Compare with half the window, because inserts in progress are not in the list yet.
         let is_window_full = c.trial && self.lists.bytes(WINDOW) + u64::from(c.cost) > self.window_bytes() / 2;
         let least_used = || tails.into_iter().flatten().min_by_key(|t| (self.is_reserved(t), self.renewed(t)));
-        self.displaced(c, &tails)
-            .or_else(|| window.filter(|_| is_window_full).or_else(least_used).or(window).map(|t| t.id))
+        let overflow = if is_window_full { window } else { None };
+        self.displaced(c, &tails).or_else(|| overflow.or_else(least_used).or(window).map(|t| t.id))
     }
 
     /// Returns the list for an entry that leaves or skips the window.
@@ -279,7 +279,9 @@ impl EvictionPolicy for ScanResistant {
         self.advance(node.cost);
         let list = if node.list == WINDOW { Self::list_for(node.stamps) } else { node.list };
         self.often_at = if list == OFTEN { self.now } else { self.often_at };
-        (list..=OFTEN).for_each(|list| self.renew(list, last));
+        for list in list..=OFTEN {
+            self.renew(list, last);
+        }
         self.lists.add(id, (list + 1).clamp(TWICE, OFTEN), node.hash, node.cost, [self.stamp(), node.stamps[0]]);
         true
     }

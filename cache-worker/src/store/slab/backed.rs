@@ -37,7 +37,8 @@ impl Slab {
 
     /// Returns whether any segment in the backing file of `content` has expired.
     pub(in super::super) fn has_expired(&self, content: ContentId) -> bool {
-        let (entries, now) = (self.state.lock().entries_in(content), self.clock.now_ms());
+        let entries = self.state.lock().entries_in(content);
+        let now = self.clock.now_ms();
         entries.iter().any(|entry| !entry.pinned.load(Relaxed) && (1..=now).contains(&entry.expires_ms))
     }
 
@@ -58,7 +59,9 @@ impl Slab {
             self.counters.removed(self.shared.tier, Removal::Ttl, entries.len() as u64);
         }
         s.live(file)?.opens += 1;
-        entries.iter().for_each(|entry| _ = s.hit(entry));
+        for entry in &entries {
+            _ = s.hit(entry);
+        }
         Some(opened)
     }
 
@@ -96,7 +99,9 @@ impl Slab {
         if files.is_empty() || self.ejected() {
             return;
         }
-        files.into_iter().filter_map(|file| file.unlink().err()).for_each(|e| self.io_error(&e));
+        for e in files.into_iter().filter_map(|file| file.unlink().err()) {
+            self.io_error(&e);
+        }
         // A file that was retired just now still has its name, and waits for the next call.
         let is_unused =
             |backed: &mut Backed| backed.opens == 0 && Arc::strong_count(&backed.file) == 1 && !backed.file.has_name();
@@ -184,13 +189,13 @@ impl Slab {
         let outcome = written.and_then(|()| s.live(file).map(drop).ok_or(BypassReason::Busy));
         for ((slot, record), r) in records.iter().zip(requests) {
             if outcome.is_err() {
-                s.used = s.used - cost(r.len);
-                s.resident = s.resident - cost(r.len);
+                s.used -= cost(r.len);
+                s.resident -= cost(r.len);
                 self.shared.freed.lock().push(FreedSlot { slot: *slot, len: 0 });
                 continue;
             }
             s.unlink(&r.key);
-            let entry = SlabEntry::new(&self.shared, (*slot, Some(file.clone())), record, r.copy, true);
+            let entry = SlabEntry::new(&self.shared, *slot, Some(file.clone()), record, r.copy, true);
             entry.copy_resolved.store(true, Relaxed);
             s.link(Arc::new(entry), r.candidate());
         }

@@ -35,7 +35,9 @@ impl Slab {
 
     /// Removes this damaged entry, but not a newer entry with the same key.
     fn remove_exactly(&self, entry: &Arc<SlabEntry>) -> bool {
-        entry.backing.iter().for_each(|file| file.mark_damaged());
+        if let Some(file) = &entry.backing {
+            file.mark_damaged();
+        }
         let mut s = self.state.lock();
         if !s.find(&entry.key).is_some_and(|e| Arc::ptr_eq(e, entry)) {
             return false;

@@ -206,7 +206,7 @@ impl Slab {
 
     /// Makes a written slot visible to lookups.
     fn publish(&self, slot: u32, record: &IndexRecord, r: &PutRequest<'_>) -> Result<Arc<SlabEntry>, BypassReason> {
-        let entry = Arc::new(SlabEntry::new(&self.shared, (slot, None), record, r.copy, true));
+        let entry = Arc::new(SlabEntry::new(&self.shared, slot, None, record, r.copy, true));
         let mut s = self.state.lock();
         // Give up if another writer stored the key first or the tier was ejected. Dropping the new
         // entry frees its slot, after the lock is released.
