@@ -99,7 +99,8 @@ pub(crate) trait Around: Send + Sync + 'static {
     fn read(
         self: Arc<Self>,
         inner: &DynBackend,
-        (locator, version): (&Bytes, &Bytes),
+        locator: &Bytes,
+        version: &Bytes,
         range: Range<u64>,
     ) -> impl Future<Output = Result<ByteStream>> + Send {
         async move { self.around_stream(range.clone(), || inner.read(locator, version, range.clone())).await }

@@ -51,7 +51,7 @@ impl Hasher {
                 while let Some(lacking) = left.last_mut() {
                     let (taken, rest) = bytes.split_at(bytes.len().min(*lacking as usize));
                     part.update(taken);
-                    *lacking = *lacking - taken.len() as u64;
+                    *lacking -= taken.len() as u64;
                     bytes = rest;
                     if *lacking > 0 {
                         break;
@@ -94,7 +94,9 @@ impl Verifier {
 
     /// Adds the next bytes of the file.
     pub fn update(&mut self, bytes: &[u8]) {
-        self.hashers.iter_mut().for_each(|hasher| hasher.update(bytes));
+        for hasher in &mut self.hashers {
+            hasher.update(bytes);
+        }
     }
 
     /// Returns whether the bytes have the origin's checksum.

@@ -88,7 +88,7 @@ pub async fn connect_counted(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Re
     let mut origin = connect_direct(spec, keys)?;
     if let Some(mirror) = &spec.mirror {
         // The caller's keys are those of its environment, which a worker does not have.
-        let keys = keys.filter(|_| mirror.kind == spec.kind);
+        let keys = if mirror.kind == spec.kind { keys } else { None };
         origin.backend = Mirror::wrap(origin.backend, mirror, |spec| Ok(connect_direct(spec, keys)?.backend));
     }
     Ok(origin)

@@ -117,7 +117,7 @@ fn next_page(url: &str, links: &str) -> Option<String> {
 }
 
 /// Returns the entries of the directory `path`, or `None` if one of them is malformed.
-fn entries_of(items: Vec<TreeItem>, (commit, path): (&str, &str), time: Time) -> Option<Vec<Entry>> {
+fn entries_of(items: Vec<TreeItem>, commit: &str, path: &str, time: Time) -> Option<Vec<Entry>> {
     let mut entries = Vec::new();
     for item in items {
         // Some mirrors list the whole tree.
@@ -206,7 +206,8 @@ impl Hub {
             host = self.pools.redirected(&host, url.scheme(), authority(&url))?;
             let mut response = self.send(&host, &url, range).await?;
             hash = hash.or(response.headers_mut().remove(LINKED_ETAG));
-            let Some(location) = response.headers().get(LOCATION).filter(|_| response.status().is_redirection()) else {
+            let location = if response.status().is_redirection() { response.headers().get(LOCATION) } else { None };
+            let Some(location) = location else {
                 response.headers_mut().extend(hash.map(|hash| (LINKED_ETAG, hash)));
                 return Ok((self.successful(response)?, url));
             };
@@ -284,10 +285,9 @@ impl Hub {
         let mut url = Some(self.api(&format!("tree/{commit}{}", encoded(path))));
         while let Some(page) = url {
             let (items, next): (Vec<TreeItem>, _) = self.document(&page).await?;
-            url = next.filter(|_| !items.is_empty());
+            url = if items.is_empty() { None } else { next };
             crate::progress::report();
-            entries
-                .extend(entries_of(items, (commit, path), time).ok_or_else(|| self.malformed("a malformed listing"))?);
+            entries.extend(entries_of(items, commit, path, time).ok_or_else(|| self.malformed("a malformed listing"))?);
             if entries.len() >= ENTRIES_MAX {
                 return Err(Error::new(Kind::TooLarge, "the directory has too many entries").with("max", ENTRIES_MAX));
             }
@@ -300,7 +300,8 @@ impl Hub {
     /// Requests a range of a file. `key` stands for its locator and its version.
     async fn download(
         &self,
-        (locator, version): (&Bytes, &Bytes),
+        locator: &Bytes,
+        version: &Bytes,
         key: &Bytes,
         range: &Range<u64>,
     ) -> Result<Response<Incoming>> {
@@ -375,7 +376,7 @@ impl Backend for Hub {
         if let Some(file) = self.paused.resume(&key, &range) {
             return file.read(range, self.paused.clone()).await;
         }
-        let response = self.download((locator, version), &key, &range).await?;
+        let response = self.download(locator, version, &key, &range).await?;
         let sent = response.headers().get(CONTENT_RANGE).and_then(|sent| sent.to_str().ok()).unwrap_or_default();
         let is_whole = response.status() == StatusCode::OK && sent.is_empty();
         let is_range = sent.starts_with(&format!("bytes {}-{}/", range.start, range.end - 1));
@@ -434,7 +435,7 @@ mod tests {
             let next = next_page("http://hub/tree?cursor=0", &String::from_utf8_lossy(bytes));
             assert!(next.is_none_or(|url| url.starts_with("http://hub/tree?")));
             let items = serde_json::from_slice(bytes).unwrap_or_default();
-            for entry in entries_of(items, (&commit, "d/"), Time::default()).unwrap_or_default() {
+            for entry in entries_of(items, &commit, "d/", Time::default()).unwrap_or_default() {
                 assert!(split(&entry.node.locator).is_ok_and(|(_, path)| path.starts_with("d/")));
             }
         });

@@ -49,7 +49,9 @@ fn file_bytes(copy: &Node) -> u64 {
 
 fn sum_of(name: &[u8], offset: u64, frame: &[u8]) -> [u8; SUM_BYTES as usize] {
     let mut sum = efc_crc::Crc32c::default();
-    [name, &offset.to_le_bytes(), frame].iter().for_each(|part| sum.update(part));
+    for part in [name, &offset.to_le_bytes(), frame] {
+        sum.update(part);
+    }
     sum.finish().to_be_bytes()
 }
 
@@ -133,8 +135,14 @@ impl Mirror {
         match connect(&spec) {
             Ok(store) => {
                 let copies = Cache::builder().max_capacity(COPIES_MAX).time_to_live(PAUSE).build();
-                let (failed_at, mirror_bytes, source_bytes) = Default::default();
-                let mirror = Mirror { spec, store, copies, failed_at, mirror_bytes, source_bytes };
+                let mirror = Mirror {
+                    spec,
+                    store,
+                    copies,
+                    failed_at: Mutex::default(),
+                    mirror_bytes: AtomicU64::default(),
+                    source_bytes: AtomicU64::default(),
+                };
                 Arc::new(Decorated::new(source, Arc::new(mirror)))
             }
             Err(e) => {
@@ -184,7 +192,8 @@ impl Around for Mirror {
     async fn read(
         self: Arc<Self>,
         source: &DynBackend,
-        (locator, version): (&Bytes, &Bytes),
+        locator: &Bytes,
+        version: &Bytes,
         range: Range<u64>,
     ) -> Result<ByteStream> {
         let name = name_of(source.source_id(), locator, version);

@@ -163,7 +163,8 @@ impl Around for Policy {
     async fn read(
         self: Arc<Self>,
         inner: &DynBackend,
-        (locator, version): (&Bytes, &Bytes),
+        locator: &Bytes,
+        version: &Bytes,
         range: Range<u64>,
     ) -> Result<ByteStream> {
         let pieces = self.retry(Request::Read, self.deadline, || inner.read(locator, version, range.clone())).await?;

@@ -37,7 +37,8 @@ impl NewNode {
     pub fn group_and_mode(&self, parent: &Attr) -> (u32, u32) {
         let inherits = parent.mode.unwrap_or(0) & libc::S_ISGID != 0;
         let bit = if inherits && self.kind == NewKind::Directory { libc::S_ISGID } else { 0 };
-        (parent.gid.filter(|_| inherits).unwrap_or(self.gid), self.mode & 0o7777 | bit)
+        let gid = if inherits { parent.gid.unwrap_or(self.gid) } else { self.gid };
+        (gid, self.mode & 0o7777 | bit)
     }
 
     /// Returns what is left to set on a node that was created with the attributes `made`.

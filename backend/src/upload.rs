@@ -65,7 +65,7 @@ impl Upload<'_> {
     {
         let (id, sent) = self.send(send).await?;
         let node = self.objects.complete(self.locator, &id, &sent, self.condition).await;
-        Ok((or_abort(self.objects, (self.locator, &id), node).await?, sent))
+        Ok((or_abort(self.objects, self.locator, &id, node).await?, sent))
     }
 
     /// Like [`Upload::run`], but leaves the completion to the caller.
@@ -79,7 +79,7 @@ impl Upload<'_> {
         let id = self.objects.begin(self.locator, self.metadata).await?;
         let sends = Vec::from_iter(self.parts.iter().map(|(number, range)| send(id.clone(), number, range)));
         let sent = stream::iter(sends).buffered(self.concurrency).try_collect().await;
-        or_abort(self.objects, (self.locator, &id), sent).await.map(|sent| (id, sent))
+        or_abort(self.objects, self.locator, &id, sent).await.map(|sent| (id, sent))
     }
 }
 
@@ -87,7 +87,7 @@ impl Upload<'_> {
 ///
 /// # Errors
 /// Returns the error in `outcome`.
-pub async fn or_abort<T>(objects: &dyn Objects, (locator, id): (&Bytes, &UploadId), outcome: Result<T>) -> Result<T> {
+pub async fn or_abort<T>(objects: &dyn Objects, locator: &Bytes, id: &UploadId, outcome: Result<T>) -> Result<T> {
     if outcome.is_err()
         && let Err(e) = objects.abort(locator, id).await
     {

@@ -50,7 +50,7 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
-        self.policy.clone().read(&self.inner, (locator, version), range).await
+        self.policy.clone().read(&self.inner, locator, version, range).await
     }
 
     async fn read_with_attributes(&self, file: &Node) -> Result<Option<(Node, Vec<Bytes>)>> {

@@ -43,7 +43,7 @@ impl NfsFile {
         while !data.is_empty() {
             let written = self.shared.of(&self.file).write(&self.file, offset, data.clone(), stable).await?;
             progress::report();
-            offset = offset + written.count as u64;
+            offset += written.count as u64;
             data = data.slice(written.count..);
             verifiers.extend((!written.stable).then_some(written.verifier));
             attributes = written.attributes;

@@ -56,7 +56,7 @@ impl Tree for Nfs {
         let is_about_owner = |e: &Error| sets_owner && e.is(Kind::NotPermitted);
         let created = created.map_err(|e| if is_about_owner(&e) { explain_chown_error(e) } else { e })?;
         shared.note_dir(dir, created.parent_attributes.clone());
-        match shared.finish((dir, name), new, created, sets_owner).await {
+        match shared.finish(dir, name, new, created, sets_owner).await {
             Ok(node) => Ok(node),
             // A retry finds the node and finishes it. The error may be marked `unsent`, meaning
             // that the server is unchanged. The node does exist, so `share` copies the error
@@ -99,7 +99,9 @@ impl Tree for Nfs {
             },
             RenameMode::Exchange => return Err(unsupported("exchanging two names")),
         }
-        [from.0, to.0].into_iter().for_each(|dir| self.shared.note_dir(dir, None));
+        for dir in [from.0, to.0] {
+            self.shared.note_dir(dir, None);
+        }
         let after = nfs.rename((from.0, from.1), (to.0, to.1)).await.map_err(|e| match e.kind() {
             // Some servers report a non-empty target directory this way (RFC 1813 section 3.3.14).
             Kind::AlreadyExists => Error::new(Kind::NotEmpty, "the target of the rename is not empty").caused_by(e),
@@ -195,7 +197,8 @@ impl NfsState {
     /// Sets any attributes of a new node that the creating call could not set.
     async fn finish(
         &self,
-        (dir, name): (&Bytes, &[u8]),
+        dir: &Bytes,
+        name: &[u8],
         new: &NewNode,
         created: CreateReply,
         sets_owner: bool,

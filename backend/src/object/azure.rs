@@ -76,7 +76,9 @@ pub(super) fn authorize(request: &mut Request<RequestBody>, keys: Option<&Static
         SAS => AzureCredential::SASToken(split_sas(secret.expose()).map_err(invalid)?),
         _ => AzureCredential::AccessKey(AzureAccessKey::try_new(secret.expose()).map_err(invalid)?),
     };
-    if let Some(source) = request.headers_mut().get_mut(COPY_SOURCE).filter(|_| id == SAS) {
+    if let Some(source) = request.headers_mut().get_mut(COPY_SOURCE)
+        && id == SAS
+    {
         let token = secret.expose().trim_start_matches('?');
         *source = header_value(&format!("{}?{token}", source.to_str().unwrap_or_default()))?;
     }
@@ -107,7 +109,9 @@ pub(super) async fn list(
     query.push(("include", b"metadata"));
     let mut page = parse_list(&String::from_utf8_lossy(&client.get(b"", &query).await?))?;
     if !fold {
-        page.objects.iter_mut().filter(|blob| blob.version.etag == FOLDER).for_each(|blob| blob.key.push(b'/'));
+        for blob in page.objects.iter_mut().filter(|blob| blob.version.etag == FOLDER) {
+            blob.key.push(b'/');
+        }
         page.objects.sort_by(|a, b| a.key.cmp(&b.key));
         page.objects.dedup_by(|a, b| a.key == b.key);
     }

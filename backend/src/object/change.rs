@@ -47,12 +47,12 @@ impl Objects for ObjectBackend {
         range: Range<u64>,
     ) -> Result<UploadedPart> {
         let expected = self.listed.version_for_get(source.0, source.1);
-        let refusal = match self.copy_part(locator, upload, number, (source.0, &expected), range.clone()).await {
+        let refusal = match self.copy_part(locator, upload, number, source.0, &expected, range.clone()).await {
             Err(e) if e.is(Kind::Stale) => e,
             answer => return answer,
         };
         let expected = self.find_get_version(source.0, source.1).await.ok_or(refusal)?;
-        self.copy_part(locator, upload, number, (source.0, &expected), range).await
+        self.copy_part(locator, upload, number, source.0, &expected, range).await
     }
 
     async fn complete(
@@ -88,12 +88,12 @@ impl Objects for ObjectBackend {
             return copy::by_parts(self, source, target, metadata, condition, copy::PART_BYTES).await;
         }
         let expected = self.listed.version_for_get(source.0, source.1);
-        let refusal = match self.copy_object((source.0, &expected), target, metadata, condition).await {
+        let refusal = match self.copy_object(source.0, &expected, target, metadata, condition).await {
             Err(e) if e.is(Kind::Stale) => e,
             answer => return answer,
         };
         let expected = self.find_get_version(source.0, source.1).await.ok_or(refusal)?;
-        self.copy_object((source.0, &expected), target, metadata, condition).await
+        self.copy_object(source.0, &expected, target, metadata, condition).await
     }
 
     async fn rename(&self, source: (&Bytes, &Bytes), target: &Bytes, condition: &Condition) -> Result<()> {

@@ -121,9 +121,14 @@ impl<'a> StoreRequest<'a> {
 impl Display for StoreRequest<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.key.escape_ascii())?;
-        self.query.iter().try_for_each(|(name, value)| write!(f, " {name}={}", value.escape_ascii()))?;
+        for (name, value) in self.query {
+            write!(f, " {name}={}", value.escape_ascii())?;
+        }
         let conditions = self.headers.iter().filter(|(name, _)| name.as_str().contains("if-"));
-        conditions.into_iter().try_for_each(|(name, value)| write!(f, " {name}: {}", value.as_bytes().escape_ascii()))
+        for (name, value) in conditions {
+            write!(f, " {name}: {}", value.as_bytes().escape_ascii())?;
+        }
+        Ok(())
     }
 }
 
@@ -236,7 +241,9 @@ impl BucketClient {
         self.store_time.store(response_date(response.headers()).unwrap_or(0), Relaxed);
         self.is_gateway.fetch_or(response.headers().contains_key(super::GATEWAY_HEADER), Relaxed);
         if response.status().is_success() {
-            held.iter().for_each(|held| credentials.accepted(held));
+            if let Some(held) = &held {
+                credentials.accepted(held);
+            }
             return Ok(response);
         }
         let (head, body) = response.into_parts();
@@ -429,7 +436,9 @@ impl BucketClient {
             call.query.iter().map(|(name, value)| ((*name).to_string(), sign::encode_query(value))).collect();
         query.sort();
         let mut headers = HeaderMap::with_capacity(call.headers.len() + COMMON_HEADERS);
-        call.headers.iter().for_each(|(name, value)| _ = headers.append(name, value.clone()));
+        for (name, value) in &call.headers {
+            headers.append(name, value.clone());
+        }
         if let Some(md5) = md5 {
             headers.insert(sign::CONTENT_MD5, sign::header_value(md5)?);
         }

@@ -40,7 +40,8 @@ impl ObjectBackend {
     /// Implements [`crate::objects::Objects::copy`] with a single CopyObject request.
     pub(super) async fn copy_object(
         &self,
-        (source, version): (&Bytes, &Bytes),
+        source: &Bytes,
+        version: &Bytes,
         target: &Bytes,
         m: Option<&Metadata>,
         condition: &Condition,

@@ -229,7 +229,7 @@ impl Credentials {
             if let Some(held) = s.fresh(loader.is_files()) {
                 return Ok(Some(held));
             }
-            let previous = s.current.clone().filter(|_| !s.refused);
+            let previous = if s.refused { None } else { s.current.clone() };
             s.flight.get_or_insert_with(|| start(Arc::clone(loader), previous)).clone()
         };
         let outcome = flight.clone().await;
@@ -290,7 +290,10 @@ impl RefreshState {
     /// Returns the current keys unless a refresh is due. If `files` is set, the keys come from
     /// secret files, which are also rechecked periodically.
     fn fresh(&self, files: bool) -> Option<Arc<LoadedKeys>> {
-        let held = self.current.as_ref().filter(|_| !self.refused)?;
+        if self.refused {
+            return None;
+        }
+        let held = self.current.as_ref()?;
         let now = SystemTime::now();
         let resting = self.next_check.is_some_and(|t| Instant::now() < t) && held.is_valid(now);
         (resting || !(files || held.wants_renewal(now))).then(|| Arc::clone(held))

@@ -36,8 +36,10 @@ pub fn options_from_env(source: &str, given: &BTreeMap<String, String>) -> Resul
 
 fn options(source: &str, given: &BTreeMap<String, String>, env: impl Env) -> Result<BTreeMap<String, String>> {
     let only = |found: &[(&str, Option<String>)]| {
-        let found = found.iter().filter(|_| !given.contains_key("endpoint") && !given.contains_key("account"));
-        Ok(found.filter_map(|(name, value)| Some((name.to_string(), value.clone()?))).collect())
+        if given.contains_key("endpoint") || given.contains_key("account") {
+            return Ok(BTreeMap::new());
+        }
+        Ok(found.iter().filter_map(|(name, value)| Some((name.to_string(), value.clone()?))).collect())
     };
     let (dialect, (endpoint, region)) = match source.split_once("://") {
         Some(("az", _)) => {
@@ -53,11 +55,11 @@ fn options(source: &str, given: &BTreeMap<String, String>, env: impl Env) -> Res
         Some(("oss", _)) => (Dialect::Oss, of_oss(&env)),
         _ => return Ok(BTreeMap::new()),
     };
-    let endpoint = endpoint.filter(|_| !given.contains_key("endpoint"));
+    let endpoint = if given.contains_key("endpoint") { None } else { endpoint };
     // A region in the endpoint's host name takes precedence over the environment.
     let used = endpoint.as_ref().or(given.get("endpoint"));
     let is_known = given.contains_key("region") || used.is_some_and(|e| region_in(dialect, host_of(e)).is_some());
-    let region = region.filter(|_| !is_known);
+    let region = if is_known { None } else { region };
     let found = [("endpoint", endpoint), ("region", region)];
     Ok(found.into_iter().filter_map(|(name, value)| Some((name.to_string(), value?))).collect())
 }
@@ -78,7 +80,7 @@ fn of_aws(env: impl Env) -> Result<(Option<String>, Option<String>)> {
         Error::new(Kind::Invalid, text).caused_by(e)
     })?;
     let text = |value: Option<&str>| value.filter(|v| !v.is_empty()).map(str::to_string);
-    let endpoint = s3_only.or_else(|| text(profile.as_ref()?.endpoint_url())).filter(|_| !ignores_endpoints);
+    let endpoint = if ignores_endpoints { None } else { s3_only.or_else(|| text(profile.as_ref()?.endpoint_url())) };
     Ok((endpoint, text(profile.as_ref().and_then(|p| p.region()))))
 }
 

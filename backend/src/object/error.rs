@@ -115,16 +115,20 @@ pub(crate) fn refused(about: &StoreInfo, status: StatusCode, headers: &HeaderMap
         d.code = "InvalidToken".into();
     }
     for name in ["x-amz-request-id", "x-oss-request-id", "x-ms-request-id"] {
-        if let (true, Some(v)) = (d.request_id.is_empty(), headers.get(name).and_then(|v| v.to_str().ok())) {
+        if d.request_id.is_empty()
+            && let Some(v) = headers.get(name).and_then(|v| v.to_str().ok())
+        {
             d.request_id = v.chars().take(QUOTE_CHARS).collect();
         }
     }
-    if let (true, Some(v)) = (d.region.is_empty(), headers.get("x-amz-bucket-region").and_then(|v| v.to_str().ok())) {
+    if d.region.is_empty()
+        && let Some(v) = headers.get("x-amz-bucket-region").and_then(|v| v.to_str().ok())
+    {
         d.region = v.chars().take(QUOTE_CHARS).collect();
     }
     let mut error = by_code(about, status, headers, &d).unwrap_or_else(|| by_status(about, status, &d));
     // MinIO names a minute even while it starts, which takes seconds.
-    let pause = crate::outgoing::pause_in(headers).filter(|_| d.code != "XMinioServerNotInitialized");
+    let pause = if d.code == "XMinioServerNotInitialized" { None } else { crate::outgoing::pause_in(headers) };
     error = error.with("status", status.as_u16()).with_retry_after(pause);
     if !d.code.is_empty() {
         error = error.with("code", &d.code);

@@ -43,7 +43,9 @@ fn fuzz_bucket_documents() {
             assert!(page.entries.iter().all(|entry| !matches!(&entry.name[..], b"" | b"." | b"..")
                 && !entry.name.iter().any(|b| b"/\0".contains(b))));
         }
-        listings().for_each(|listing| _ = subtree::page(b"d/", listing, true));
+        for listing in listings() {
+            _ = subtree::page(b"d/", listing, true);
+        }
         _ = history::search(&text, b"d/a", &Version { size: 12, mtime_secs: 1_767_225_601, etag: b"a".into() });
         let mut uploads = UploadsPage::default();
         let mut deleted = DeleteResultParser::default();

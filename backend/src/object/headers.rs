@@ -36,7 +36,9 @@ impl Metadata {
         all.extend(self.content_type.clone().map(|value| (CONTENT_TYPE.into(), value)));
         // Only other programs mean the attributes of a file as metadata.
         let is_foreign = !self.other.contains_key("efc-file");
-        all.extend(posix_texts(self).filter(|_| is_foreign).map(|(key, value)| (format!("{USER}{key}"), value)));
+        if is_foreign {
+            all.extend(posix_texts(self).map(|(key, value)| (format!("{USER}{key}"), value)));
+        }
         for (key, value) in &self.other {
             match key.as_str() {
                 CONTENT_FACTS => all.insert(key.clone(), value.clone()),
@@ -53,7 +55,8 @@ impl Metadata {
     /// # Errors
     /// Returns [`efc_common::Kind::ValueTooLarge`] if they do not fit. Nothing has changed then.
     pub fn set_http_headers(&mut self, all: HttpHeaders, limits: &ObjectLimits) -> Result<()> {
-        let (mut new, mut rest) = (Metadata { is_described: true, ..self.clone() }, HttpHeaders::new());
+        let mut new = Metadata { is_described: true, ..self.clone() };
+        let mut rest = HttpHeaders::new();
         let is_key = |key: &&str| {
             let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
             let is_allowed = key.bytes().all(|b| is_plain(b) || limits.takes_any_key && b"-.".contains(&b));

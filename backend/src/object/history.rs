@@ -54,7 +54,7 @@ pub(super) fn search(text: &str, key: &[u8], wanted: &Version) -> Result<(Option
     let count = versions.len();
     versions.retain(|fields| fields.get("Key").is_some_and(|text| decoded(text) == key));
     let goes_on = top.get("IsTruncated").is_some_and(|v| v == "true") && versions.len() == count;
-    let next = top.get("NextKeyMarker").zip(top.get("NextVersionIdMarker")).filter(|_| goes_on);
+    let next = if goes_on { top.get("NextKeyMarker").zip(top.get("NextVersionIdMarker")) } else { None };
     let is_wanted = |fields: &HashMap<String, String>| {
         fields.get("ETag").is_some_and(|etag| bare_etag(etag.as_bytes()) == wanted.etag)
             && fields.get("Size") == Some(&wanted.size.to_string())
@@ -83,7 +83,10 @@ impl ObjectBackend {
     pub(super) async fn find_in_history(&self, locator: &Bytes, version: &Bytes) -> Result<Option<String>> {
         let key = key_of(locator)?;
         let wanted = Version::decode(version)?;
-        let Some(ids) = self.history.as_ref().filter(|_| !wanted.etag.is_empty()) else { return Ok(None) };
+        let Some(ids) = &self.history else { return Ok(None) };
+        if wanted.etag.is_empty() {
+            return Ok(None);
+        }
         let mut after = None::<Markers>;
         loop {
             let mut query = vec![("versions", &b""[..]), ("encoding-type", b"url"), ("prefix", key)];

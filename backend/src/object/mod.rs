@@ -130,17 +130,16 @@ pub fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<ObjectBac
     let credentials = Credentials::new(spec, keys)?;
     let client = Arc::new(BucketClient::new(spec, credentials)?);
     let path = Bytes::copy_from_slice(spec.path.as_bytes());
-    let (conditions, rejects_copy_condition, listed, attribute_cache, lacks_list_v2) = Default::default();
     Ok(ObjectBackend {
         client,
         source: spec.id(),
         path,
-        conditions,
-        rejects_copy_condition,
-        listed,
-        attribute_cache,
+        conditions: tokio::sync::OnceCell::default(),
+        rejects_copy_condition: AtomicBool::default(),
+        listed: listed::EtagMap::default(),
+        attribute_cache: parking_lot::RwLock::default(),
         history: settings::flag(spec, OLD_VERSIONS)?.unwrap_or(false).then(Default::default),
-        lacks_list_v2,
+        lacks_list_v2: AtomicBool::default(),
         lacks_batch_delete: AtomicBool::new(!spec.kind.is_like_s3()),
     })
 }
@@ -205,7 +204,8 @@ impl Backend for ObjectBackend {
         }
         let object = listing.objects.into_iter().find(|o| o.key == key && (key != prefix || o.version.size > 0));
         let is_folder = object.as_ref().is_some_and(|object| object.version.etag == azure::FOLDER);
-        let node = match (segment.beside_directory, object.filter(|_| !is_folder), is_directory || is_folder) {
+        let object = if is_folder { None } else { object };
+        let node = match (segment.beside_directory, object, is_directory || is_folder) {
             (false, _, true) => directory::directory_node(below, 0),
             (false, Some(object), false) | (true, Some(object), true) => directory::file_node(object),
             _ => return Err(absent()),
@@ -340,15 +340,15 @@ impl ObjectBackend {
         };
         let expected = Version::decode(&self.listed.version_for_get(locator, version))?;
         let id = self.history.as_ref().and_then(|ids| ids.get(locator, version));
-        let refusal = match read::read(&self.client, (key, id.as_deref()), &expected, range.clone()).await {
+        let refusal = match read::read(&self.client, key, id.as_deref(), &expected, range.clone()).await {
             Err(e) if e.is(Kind::Stale) => e,
             answer => return answer,
         };
         if let Some(expected) = self.find_get_version(locator, version).await {
-            return read::read(&self.client, (key, None), &Version::decode(&expected)?, range).await;
+            return read::read(&self.client, key, None, &Version::decode(&expected)?, range).await;
         }
         let id = self.find_in_history(locator, version).await?.ok_or(refusal)?;
-        read::read(&self.client, (key, Some(&id)), &expected, range).await
+        read::read(&self.client, key, Some(&id), &expected, range).await
     }
 
     async fn list_like_s3(&self, prefix: &[u8], fold: bool, max: usize, token: &str) -> Result<ListResponse> {

@@ -69,11 +69,12 @@ impl ObjectBackend {
         locator: &Bytes,
         upload: &UploadId,
         number: u32,
-        (source, version): (&Bytes, &Bytes),
+        source: &Bytes,
+        version: &Bytes,
         range: Range<u64>,
     ) -> Result<UploadedPart> {
         self.check_source(source, version).await?;
-        self.copy_part_raw(locator, upload, number, (source, &Version::decode(version)?), range)
+        self.copy_part_raw(locator, upload, number, source, &Version::decode(version)?, range)
             .await
             .map_err(map_copy_error)
     }
@@ -84,7 +85,8 @@ impl ObjectBackend {
         locator: &Bytes,
         upload: &UploadId,
         number: u32,
-        (source, version): (&Bytes, &Version),
+        source: &Bytes,
+        version: &Version,
         range: Range<u64>,
     ) -> Result<UploadedPart> {
         if range.is_empty() || range.end > version.size {

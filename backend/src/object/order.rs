@@ -58,7 +58,10 @@ impl ObjectBackend {
             all.next = page.next;
             let is_long = all.len() >= max.min(PROOF_KEYS);
             let is_shuffled = fold && !all.is_sorted();
-            let Some(next) = all.next.as_ref().filter(|_| !is_long || is_shuffled) else { break };
+            if is_long && !is_shuffled {
+                break;
+            }
+            let Some(next) = &all.next else { break };
             if *next == token {
                 return Err(Error::new(Kind::Corrupt, "the server's listing does not advance"));
             }

@@ -144,7 +144,7 @@ impl ObjectBackend {
         let accepts_known = async { Ok::<_, Error>(is_s3 && !refuses(put(known.clone()).await, &other)?) };
 
         let version = Version { size: BODY.len() as u64, mtime_secs: 0, etag: OTHER_ETAG.to_vec() };
-        let copied = resent(|| self.copy_part_raw(locator, &ids[0], 1, (locator, &version), 0..version.size));
+        let copied = resent(|| self.copy_part_raw(locator, &ids[0], 1, locator, &version, 0..version.size));
         let parts =
             try_join_all(ids[1..].iter().map(|id| resent(|| self.upload_part(locator, id, 1, body.to_vec().into()))));
         let (accepts_known, copied, parts) = join!(accepts_known, copied, parts);

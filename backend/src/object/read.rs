@@ -33,7 +33,8 @@ pub(super) fn is_packed(headers: &HeaderMap) -> bool {
 /// See [`crate::Backend::read`]. `id` is the store's id for a version that is not the current one.
 pub(super) async fn read(
     client: &Arc<BucketClient>,
-    (key, id): (&[u8], Option<&str>),
+    key: &[u8],
+    id: Option<&str>,
     version: &Version,
     range: Range<u64>,
 ) -> Result<(HeaderMap, ByteStream)> {

@@ -73,7 +73,7 @@ impl ObjectBackend {
         let to = [scratch, b" to"].concat();
         let below: &[u8] = self.client.dialect.pick(b"", b"/object");
         let mut keys = vec![[&from, below].concat(), [&to, below].concat()];
-        let moved = self.try_rename((&from, &to), (&keys[0], &keys[1])).await;
+        let moved = self.try_rename(&from, &to, &keys[0], &keys[1]).await;
         if moved.as_ref().is_ok_and(|moved| *moved) && !below.is_empty() {
             keys.push([&to[..], b"/"].concat());
         }
@@ -91,7 +91,7 @@ impl ObjectBackend {
     }
 
     /// Returns whether renaming `from` to `to` moves the object `old` to `new`, with its version.
-    async fn try_rename(&self, (from, to): (&[u8], &[u8]), (old, new): (&[u8], &[u8])) -> Result<bool> {
+    async fn try_rename(&self, from: &[u8], to: &[u8], old: &[u8], new: &[u8]) -> Result<bool> {
         let body = [Bytes::from_static(b"rename")];
         let written = resent(|| self.client.put_raw(old, Vec::new(), &body)).await?;
         let etag = written.get(http::header::ETAG).cloned();

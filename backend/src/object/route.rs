@@ -26,7 +26,10 @@ impl Route {
     /// # Errors
     /// Returns [`efc_common::Kind::Invalid`] if the redirect would give up TLS.
     pub(super) fn redirect<B>(&self, pools: &Pools, key: &[u8], answer: &Response<B>) -> Result<Option<Route>> {
-        let location = answer.headers().get(LOCATION).filter(|_| matches!(answer.status().as_u16(), 302 | 307 | 308));
+        if !matches!(answer.status().as_u16(), 302 | 307 | 308) {
+            return Ok(None);
+        }
+        let location = answer.headers().get(LOCATION);
         let Some(to) = location.and_then(|l| Uri::try_from(l.as_bytes()).ok()) else { return Ok(None) };
         let mut path: Vec<u8> = percent_decode_str(to.path()).collect();
         if key.is_empty() && !path.ends_with(b"/") {

@@ -72,16 +72,20 @@ pub(crate) fn encode_query(bytes: &[u8]) -> String {
 }
 
 /// Returns the SHA-256 of a body in hexadecimal.
-pub(crate) fn hash(mut body: Payload) -> Result<String> {
+pub(crate) fn hash(body: Payload) -> Result<String> {
     let mut context = digest::Context::new(&digest::SHA256);
-    body.try_for_each(|chunk| chunk.map(|chunk| context.update(&chunk)))?;
+    for chunk in body {
+        context.update(&chunk?);
+    }
     Ok(hex(context.finish().as_ref()))
 }
 
 /// Returns the MD5 of a body in Base64, as Content-MD5 requires.
-pub(crate) fn md5(mut body: Payload) -> Result<String> {
+pub(crate) fn md5(body: Payload) -> Result<String> {
     let mut context = Md5::new();
-    body.try_for_each(|chunk| chunk.map(|chunk| context.update(&chunk)))?;
+    for chunk in body {
+        context.update(&chunk?);
+    }
     Ok(BASE64_STANDARD.encode(context.finalize()))
 }
 
@@ -302,7 +306,9 @@ fn signed_headers<'a>(
 fn header_lines(headers: &[(&str, &[u8])]) -> Vec<u8> {
     let mut text = Vec::with_capacity(headers.iter().map(|(name, value)| name.len() + value.len() + 2).sum());
     for (name, value) in headers {
-        [name.as_bytes(), b":", value, b"\n"].iter().for_each(|part| text.extend_from_slice(part));
+        for part in [name.as_bytes(), b":", value, b"\n"] {
+            text.extend_from_slice(part);
+        }
     }
     text
 }

@@ -35,7 +35,9 @@ pub(super) fn page(top: &[u8], listing: ListResponse, is_first: bool) -> Subtree
             }
         }
     }
-    let edges = objects.first().filter(|_| !is_first).into_iter().chain(objects.last().filter(|_| next.is_some()));
+    let first_edge = if is_first { None } else { objects.first() };
+    let last_edge = if next.is_some() { objects.last() } else { None };
+    let edges = first_edge.into_iter().chain(last_edge);
     let doubtful = Vec::from_iter(edges.map(|object| &object.key).chain(unusable.iter().map(|(key, _)| key)));
     let whole = dirs.into_iter().filter(|(dir, listed)| {
         listed.objects.iter().all(|object| object.key != *dir) && !doubtful.iter().any(|key| key.starts_with(dir))

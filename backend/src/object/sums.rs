@@ -74,7 +74,8 @@ impl ObjectBackend {
                 headers => headers?,
             };
             let is_part = text(&headers, "x-amz-mp-parts-count").parse() == Ok(count);
-            Ok::<Option<u64>, efc_common::Error>(text(&headers, "content-length").parse().ok().filter(|_| is_part))
+            let size = if is_part { text(&headers, "content-length").parse().ok() } else { None };
+            Ok::<Option<u64>, efc_common::Error>(size)
         };
         let Some(first) = size_of(1).await? else { return Ok(None) };
         let rest: Vec<_> = stream::iter(2..=count).map(size_of).buffered(CONCURRENT_HEADS).try_collect().await?;
@@ -103,7 +104,10 @@ impl ObjectBackend {
             // Other stores may hash the encrypted bytes.
             encryption => encryption == "AES256" && self.client.is_amazon(),
         };
-        let Some(sum) = from_hex(sum, 16).filter(|_| is_md5) else { return Ok(None) };
+        if !is_md5 {
+            return Ok(None);
+        }
+        let Some(sum) = from_hex(sum, 16) else { return Ok(None) };
         let hasher = match count.map(str::parse) {
             None => Some(Hasher::md5()),
             // Stores end an ETag in `-1` to say that it is no MD5.

@@ -56,7 +56,8 @@ impl StoreConnector {
     ) -> Result<(StoreConnector, Option<HeaderValue>)> {
         let host = store.host().unwrap_or_default().trim_matches(['[', ']']);
         let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let Some(proxy) = proxies.intercept(store).filter(|_| !is_loopback) else {
+        let proxy = if is_loopback { None } else { proxies.intercept(store) };
+        let Some(proxy) = proxy else {
             return Ok((StoreConnector { guard, timeout, proxy: None }, None));
         };
         if proxy.uri().scheme_str() != Some("http") {
@@ -68,7 +69,7 @@ impl StoreConnector {
             return Err(Error::new(Kind::Invalid, text));
         }
         tracing::debug!(proxy = %proxy.uri(), %store, "the store is reached through a proxy");
-        let auth = proxy.basic_auth().filter(|_| store.scheme_str() == Some("http")).cloned();
+        let auth = if store.scheme_str() == Some("http") { proxy.basic_auth().cloned() } else { None };
         Ok((StoreConnector { guard, timeout, proxy: Some(proxy) }, auth))
     }
 

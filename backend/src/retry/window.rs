@@ -69,7 +69,7 @@ impl WindowSlot<'_> {
         self.window.state.send_modify(|state| {
             if self.cuts.load(Relaxed) == state.cuts {
                 state.limit = LEAST.max(state.limit / 2.0);
-                state.cuts = state.cuts + 1;
+                state.cuts += 1;
             }
             self.cuts.store(state.cuts, Relaxed);
         });

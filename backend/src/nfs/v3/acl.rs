@@ -39,7 +39,8 @@ pub(super) async fn get(rpc: &RpcClient, object: &[u8]) -> Result<Acls> {
 
 pub(super) async fn set(
     rpc: &RpcClient,
-    (object, is_dir): (&[u8], bool),
+    object: &[u8],
+    is_dir: bool,
     access: &Acl,
     default: Option<&Acl>,
 ) -> Result<()> {

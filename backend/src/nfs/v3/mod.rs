@@ -137,7 +137,7 @@ impl Protocol for Nfs3 {
     }
 
     async fn set_acls(&self, object: &[u8], is_dir: bool, access: &Acl, default: Option<&Acl>) -> Result<()> {
-        acl::set(&self.1, (object, is_dir), access, default).await
+        acl::set(&self.1, object, is_dir, access, default).await
     }
 
     async fn create(&self, at: (&[u8], &[u8]), kind: &NewKind, with: &Change) -> Result<CreateReply> {

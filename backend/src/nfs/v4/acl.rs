@@ -51,7 +51,11 @@ pub(super) fn decode(r: &mut Reader, ids: &Ids) -> Result<(Acls, bool)> {
             _ => ids.of(Table::Groups, &name).map(Whom::Group),
         };
         let whom = SPECIAL.iter().find(|(_, text)| name == text.as_bytes()).map(|(whom, _)| *whom).or_else(named);
-        aces.extend(whom.filter(|_| kind <= DENY).map(|whom| Ace { kind, flags, rights, whom }));
+        if kind <= DENY
+            && let Some(whom) = whom
+        {
+            aces.push(Ace { kind, flags, rights, whom });
+        }
     }
     let own = Vec::from_iter(aces.iter().filter(|ace| ace.flags & INHERIT_ONLY == 0));
     let inherited = Vec::from_iter(aces.iter().filter(|ace| ace.flags & INHERITED != 0));

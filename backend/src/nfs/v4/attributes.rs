@@ -81,8 +81,16 @@ impl Values {
         let r = &mut Reader(r.opaque(usize::MAX)?);
         let stat = Stat { attr: Attr { partial: false, ..Attr::object(0, Time { secs: 0, nanos: 0 }) }, fsid: 0 };
         let io_sizes = IoSizes { read: u32::MAX, write: u32::MAX };
-        let (handle, usage, has_xattrs, acls, has_acls) = Default::default();
-        let mut v = Values { present, stat, handle, usage, io_sizes, has_xattrs, acls, has_acls };
+        let mut v = Values {
+            present,
+            stat,
+            handle: None,
+            usage: FsStats::default(),
+            io_sizes,
+            has_xattrs: false,
+            acls: None,
+            has_acls: false,
+        };
         let attr = &mut v.stat.attr;
         let mut left = present;
         while left != 0 {

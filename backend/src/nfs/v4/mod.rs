@@ -310,8 +310,10 @@ impl Protocol for Nfs4 {
 
     async fn acls(&self, object: &[u8]) -> Result<Acls> {
         let values = self.values(object, attributes::ACLS).await?;
-        let acls = values.acls.filter(|_| values.has_acls).map(|(acls, _)| acls);
-        acls.ok_or_else(|| Error::new(Kind::Unsupported, "the server keeps no ACLs here"))
+        match values.acls {
+            Some((acls, _)) if values.has_acls => Ok(acls),
+            _ => Err(Error::new(Kind::Unsupported, "the server keeps no ACLs here")),
+        }
     }
 
     async fn set_acls(&self, object: &[u8], _is_dir: bool, access: &Acl, default: Option<&Acl>) -> Result<()> {

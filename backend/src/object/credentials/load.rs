@@ -182,7 +182,10 @@ impl Sender {
     async fn send(&self, mut request: http::Request<Bytes>) -> reqsign_core::Result<http::Response<Bytes>> {
         let invalid = |text: &str| reqsign_core::Error::config_invalid(text);
         let host = request.uri().host().unwrap_or_default();
-        if let (Some(url), true) = (&self.aws_sts, host.starts_with("sts.") && host.contains(".amazonaws.com")) {
+        if let Some(url) = &self.aws_sts
+            && host.starts_with("sts.")
+            && host.contains(".amazonaws.com")
+        {
             let url = format!("{}/", url.trim_end_matches('/')).parse();
             *request.uri_mut() = url.map_err(|e| invalid("AWS_ENDPOINT_URL_STS is not a valid URL").with_source(e))?;
         }
