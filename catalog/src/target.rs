@@ -34,7 +34,9 @@ impl RecentDirs {
         };
         let list = async || {
             let mut listing = tree.names.list_if_small(dir, Duration::ZERO, WHOLE_MAX).await?;
-            listing.iter_mut().for_each(|listing| listing.entries.sort());
+            if let Some(listing) = &mut listing {
+                listing.entries.sort();
+            }
             Ok::<_, Error>(listing.map(|listing| listing.entries))
         };
         let Some(entries) = names.get_or_try_init(list).await? else {

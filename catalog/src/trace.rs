@@ -98,7 +98,9 @@ impl Trace {
 
     /// Adds all reads of a `later` trace.
     pub fn extend(&mut self, later: &Trace) {
-        later.ranges().for_each(|(file, range)| _ = self.add(&later.paths[file], range));
+        for (file, range) in later.ranges() {
+            _ = self.add(&later.paths[file], range);
+        }
     }
 
     /// Returns whether the trace takes no more reads.
@@ -131,8 +133,12 @@ impl Trace {
     fn decode(bytes: &[u8]) -> Option<Trace> {
         let text = str::from_utf8(bytes).ok()?;
         let (body, end) = text.split_at(text.rfind("\nend ")? + 1);
+        let lines = body.strip_prefix(HEADER)?.lines();
+        if end != last_line(body) {
+            return None;
+        }
         let mut trace = Trace::default();
-        for line in body.strip_prefix(HEADER).filter(|_| end == last_line(body))?.lines() {
+        for line in lines {
             let (offset, (length, path)) =
                 line.split_once(' ').and_then(|(a, rest)| Some((a, rest.split_once(' ')?)))?;
             let offset = offset.parse().ok().filter(|offset| *offset < FILE_BYTES_MAX)?;

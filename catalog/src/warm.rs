@@ -203,7 +203,9 @@ impl Walk {
             let Ok(Some(trace)) = trace else { continue };
             let trace = trace.resolve(tree).await;
             let mut left = HashMap::<Bytes, usize>::new();
-            trace.ranges().for_each(|(path, ..)| *left.entry(path).or_default() += 1);
+            for (path, ..) in trace.ranges() {
+                *left.entry(path).or_default() += 1;
+            }
             self.progress.lock().files_total += left.len() as u64;
             self.progress.lock().bytes_total += trace.ranges().map(|(.., range)| range.end - range.start).sum::<u64>();
             let fill = |(path, file, range): (Bytes, FileRef, Range<u64>)| async move {

@@ -127,8 +127,8 @@ impl SnapshotBuilder<'_> {
         };
         let is_taken = published.as_ref().is_err_and(|e| matches!(e.kind(), Kind::Conflict | Kind::AlreadyExists));
         // After any other error, the manifest may be there. A later deletion removes leftovers.
-        let unused = written.into_iter().filter(|_| built.is_err() || is_taken).map(pack_name);
-        for name in unused.chain([pin]) {
+        let unused = if built.is_err() || is_taken { written } else { Vec::new() };
+        for name in unused.into_iter().map(pack_name).chain([pin]) {
             if store.remove(&name).await.is_err() {
                 break;
             }

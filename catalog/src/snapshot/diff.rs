@@ -30,7 +30,9 @@ impl Rest<'_> {
     }
 
     fn skip(&mut self) {
-        self.pages.last_mut().into_iter().for_each(|(_, at)| *at += 1);
+        if let Some((_, at)) = self.pages.last_mut() {
+            *at += 1;
+        }
         self.pages.pop_if(|(tree, at)| *at == tree.page.keys.len());
     }
 

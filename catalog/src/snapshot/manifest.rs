@@ -101,7 +101,7 @@ impl Manifest {
 
     pub(super) fn hash(&self) -> Result<Vec<u8>> {
         let byte = |at: usize| u8::from_str_radix(self.digest.get(2 * at..2 * at + 2)?, 16).ok();
-        let bytes = (0..32).map(byte).collect::<Option<Vec<u8>>>().filter(|_| self.digest.len() == 64);
+        let bytes = if self.digest.len() == 64 { (0..32).map(byte).collect::<Option<Vec<u8>>>() } else { None };
         bytes.ok_or_else(|| damaged("its manifest has an invalid digest"))
     }
 

@@ -69,7 +69,9 @@ pub(super) fn key_in(dir: &[u8], name: &[u8]) -> Vec<u8> {
 /// Returns the key of the entry at `path`.
 pub(super) fn key_of(path: &[u8]) -> Vec<u8> {
     let mut key = path.to_vec();
-    key.iter_mut().rev().filter(|byte| **byte == b'/').take(1).for_each(|slash| *slash = 0);
+    if let Some(slash) = key.iter_mut().rfind(|byte| **byte == b'/') {
+        *slash = 0;
+    }
     key
 }
 
@@ -239,7 +241,10 @@ fn is_valid_key(key: &Bytes) -> bool {
 pub(super) fn inspect_page(source: &SourceSpec, bytes: &[u8]) -> Result<usize> {
     let stored = StoredPage::decode(bytes).map_err(|e| damaged("a page is malformed").caused_by(e))?;
     let page = Page::validate(stored)?;
-    let entries = (0..page.keys.len()).filter(|_| page.height == 0);
-    entries.into_iter().try_for_each(|at| page.entry(source, at, Totals::default()).map(drop))?;
+    if page.height == 0 {
+        for at in 0..page.keys.len() {
+            page.entry(source, at, Totals::default())?;
+        }
+    }
     Ok(page.keys.len())
 }

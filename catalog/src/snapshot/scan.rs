@@ -115,7 +115,7 @@ fn prefix_node(prefix: Bytes) -> Node {
 
 impl Scanner {
     pub(super) fn new(source: SourceSpec, origin: Connected, workers: Option<Peers>) -> Arc<Scanner> {
-        let workers = workers.filter(|_| !source.kind.is_local());
+        let workers = if source.kind.is_local() { None } else { workers };
         let heads = Semaphore::new(CONCURRENT_REQUESTS);
         Arc::new(Scanner { source, origin, workers, has_warned: AtomicBool::new(false), heads })
     }
@@ -163,14 +163,14 @@ impl Scanner {
             window.record(took);
             sorter.extend(&found.pairs)?;
             sum.alphabet.merge(found.alphabet);
-            sum.files = sum.files + found.files;
-            sum.hidden = sum.hidden + found.hidden;
+            sum.files += found.files;
+            sum.hidden += found.hidden;
             sum.bytes = sum.bytes.saturating_add(found.bytes);
             progress.found_files.store(sum.files, Relaxed);
             progress.found_bytes.store(sum.bytes, Relaxed);
             if let [Task::Keys { after: last, until, .. }] = &mut found.next[..] {
                 let idle = window.size.saturating_sub(running.len() + todo.len() + 1);
-                let keys = sum.alphabet.split((&found.first, last), until.as_deref(), self.source.path.len(), idle);
+                let keys = sum.alphabet.split(&found.first, last, until.as_deref(), self.source.path.len(), idle);
                 for after in keys.into_iter().rev() {
                     let from = Some(cursor_after(&after));
                     let until = until.replace(after.clone());
@@ -214,11 +214,13 @@ impl Scanner {
                 Err(e) => refusal = Some(e),
             }
         }
-        let page = match self.origin.objects.as_ref().filter(|_| is_flat) {
-            Some(objects) => objects.keys_below(dir, from).await?,
-            None => self.origin.backend.list(dir, from).await?,
+        let page = match &self.origin.objects {
+            Some(objects) if is_flat => objects.keys_below(dir, from).await?,
+            _ => self.origin.backend.list(dir, from).await?,
         };
-        if let Some(e) = refusal.filter(|_| !self.has_warned.swap(true, Relaxed)) {
+        if let Some(e) = refusal
+            && !self.has_warned.swap(true, Relaxed)
+        {
             tracing::warn!(error = %e, "listing without the workers wherever they fail");
         }
         Ok(page)
@@ -286,7 +288,9 @@ impl Scanner {
                 let is_of_top = key == marker_of(&Bytes::new());
                 markers.extend(dir.1.clone().or(is_of_top.then(Vec::new)).map(|path| (path, prefix)));
             }
-            if let Some(path) = dir.1.as_ref().filter(|_| key != dir.0 || entry.node.attr.size > 0) {
+            if let Some(path) = &dir.1
+                && (key != dir.0 || entry.node.attr.size > 0)
+            {
                 let path = [&path[..], b"/", &entry.name].concat();
                 _ = !is_reserved(&path) && self.add(&mut found, &path, &entry.node);
             }
@@ -319,7 +323,8 @@ impl Scanner {
 
     /// Returns the pairs for what the marker at `prefix` says about the directory at `path`.
     async fn read_marker(&self, path: Vec<u8>, prefix: Bytes) -> Result<Vec<u8>> {
-        let (Some(objects), mut found) = (&self.origin.objects, Found::default()) else { return Ok(Vec::new()) };
+        let Some(objects) = &self.origin.objects else { return Ok(Vec::new()) };
+        let mut found = Found::default();
         // The semaphore is never closed.
         let _turn = self.heads.acquire().await;
         let (node, has_attributes) = match objects.head(&prefix).await {

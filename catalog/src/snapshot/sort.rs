@@ -61,8 +61,15 @@ impl Sorter {
         let writable = || usual.into_iter().find(|dir| tempfile::tempfile_in(dir).is_ok()).unwrap_or(usual[0]);
         let dir = PathBuf::from(std::env::var_os("TMPDIR").unwrap_or_else(|| writable().into()));
         let file = tempfile::tempfile_in(&dir).context(no_room(&dir))?;
-        let (unsorted, runs, heads) = Default::default();
-        Ok(Sorter { file, file_bytes: 0, dir, run_bytes, unsorted, runs, heads })
+        Ok(Sorter {
+            file,
+            file_bytes: 0,
+            dir,
+            run_bytes,
+            unsorted: Vec::new(),
+            runs: Vec::new(),
+            heads: BinaryHeap::default(),
+        })
     }
 
     /// Adds the pairs in a buffer of [`put_pair`].
@@ -100,7 +107,10 @@ impl Sorter {
     pub(super) fn finish(&mut self) -> Result<()> {
         self.end_run()?;
         self.unsorted = Vec::new();
-        (0..self.runs.len()).try_for_each(|run| self.advance(run))
+        for run in 0..self.runs.len() {
+            self.advance(run)?;
+        }
+        Ok(())
     }
 
     fn advance(&mut self, number: usize) -> Result<()> {

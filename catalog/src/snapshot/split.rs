@@ -44,7 +44,8 @@ impl Alphabet {
     /// of the source. `first` and `last` are the page's keys, of which `fixed` bytes never vary.
     pub(super) fn split(
         self,
-        (first, last): (&[u8], &[u8]),
+        first: &[u8],
+        last: &[u8],
         until: Option<&[u8]>,
         fixed: usize,
         count: usize,

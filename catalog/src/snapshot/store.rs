@@ -95,7 +95,8 @@ impl IndexStore {
     /// # Errors
     /// Fails if an option or a credential of `location` is invalid.
     pub async fn new(
-        (source, origin): (&SourceSpec, &Connected),
+        source: &SourceSpec,
+        origin: &Connected,
         location: Option<SourceSpec>,
         workers: Option<&Peers>,
     ) -> Result<Arc<IndexStore>> {
@@ -104,7 +105,8 @@ impl IndexStore {
             Some(other) => {
                 let origin = connect_counted(&other, None).await.context("the location of the index")?;
                 let keys = origin.keys_to_send().await?;
-                let workers = workers.filter(|_| !other.kind.is_local()).map(|w| w.for_source(other.clone(), keys));
+                let workers =
+                    if other.kind.is_local() { None } else { workers.map(|w| w.for_source(other.clone(), keys)) };
                 (other, origin, workers)
             }
         };

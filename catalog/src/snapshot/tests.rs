@@ -48,7 +48,7 @@ fn long_name(number: u16) -> String {
 /// Stores `entries` as they are, with right hashes.
 async fn index_of(dir: &tempfile::TempDir, entries: Vec<RawEntry>) -> Result<Index> {
     let place = source(&format!("file://{}", dir.path().display()));
-    let store = IndexStore::new((&place, &connect_counted(&place, None).await?), None, None).await?;
+    let store = IndexStore::new(&place, &connect_counted(&place, None).await?, None, None).await?;
     let mut writer = TreeWriter::new(Default::default())?;
     let mut manifest = Manifest::default();
     entries.into_iter().try_for_each(|(key, record, totals)| writer.add(key.into(), record.into(), totals))?;
@@ -214,7 +214,7 @@ fn the_index_of_version_1_0_is_read_and_keeps_its_digest() -> Result<()> {
         let now = index_of(&dir, flat(&sample_files())).await?;
         assert_eq!(now.manifest().digest, manifest.digest);
         let place = source(&format!("file://{}", dir.path().display()));
-        let store = IndexStore::new((&place, &connect_counted(&place, None).await?), None, None).await?;
+        let store = IndexStore::new(&place, &connect_counted(&place, None).await?, None, None).await?;
         // The manifest names the pack's file and version, which were different then.
         manifest.packs.insert(manifest.top.0, Pack::of(&store.write(&pack_name(manifest.top.0), pack.into()).await?));
         let then = Index::open(store, source("file:///data"), manifest, 64 << 20).await?;
