@@ -55,7 +55,8 @@ pub(crate) async fn apply(
     attr: &Attr,
     extended: &[(Bytes, Bytes)],
     tree: &DynTree,
-    (locator, seen): (&Bytes, &Attr),
+    locator: &Bytes,
+    seen: &Attr,
 ) -> Result<()> {
     let held = tree.hold(locator, seen, false).await?;
     let (acls, plain): (Vec<_>, Vec<_>) = extended.iter().partition(|(name, _)| is_acl(name));
@@ -69,7 +70,7 @@ pub(crate) async fn apply(
             set => set.map_err(|e| e.with("attribute", name.escape_ascii()))?,
         }
     }
-    let mode = attr.mode.filter(|_| attr.kind != FileKind::Symlink);
+    let mode = if attr.kind == FileKind::Symlink { None } else { attr.mode };
     let all = Change { mode, uid: attr.uid, gid: attr.gid, mtime: time_of(attr).map(SetTime::At), ..Change::default() };
     if all == Change::default() {
         return Ok(());
@@ -91,7 +92,7 @@ fn mark_of(original: &Node) -> String {
 
 /// Returns whether the ETags show that `copy` was not made from this version of the object
 /// `original`. Stores derive the ETags of equal bytes in different ways, so a copy records it.
-pub(crate) fn is_other_version(original: &Node, (copy, metadata): (&Node, &Metadata)) -> bool {
+pub(crate) fn is_other_version(original: &Node, copy: &Node, metadata: &Metadata) -> bool {
     let is_md5 = |node: &Node| etag_of(&node.version).and_then(|etag| Verifier::of_etag(&etag)).is_some();
     let differs = |mark: &String| *mark != mark_of(original);
     original.version != copy.version && metadata.other.get(COPY_OF).map_or(is_md5(original) && is_md5(copy), differs)
@@ -101,12 +102,13 @@ pub(crate) fn is_other_version(original: &Node, (copy, metadata): (&Node, &Metad
 /// Everything else comes from `kept` if the object only changes its attributes.
 pub(crate) async fn metadata(
     from: &Connected,
-    (node, extended): (&Node, &[(Bytes, Bytes)]),
+    node: &Node,
+    extended: &[(Bytes, Bytes)],
     to: &DynObjects,
     kept: Option<Metadata>,
 ) -> Result<Metadata> {
     let attr = &node.attr;
-    let objects = from.objects.as_ref().filter(|_| attr.kind == FileKind::File);
+    let objects = if attr.kind == FileKind::File { from.objects.as_ref() } else { None };
     let mut kept = match (kept, objects) {
         (Some(kept), _) => kept,
         (None, Some(objects)) => {

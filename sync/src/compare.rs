@@ -130,8 +130,14 @@ impl SyncRun<'_> {
         let destination = there.as_ref().and_then(|there| to.identity(there));
         let later = Mutex::new(Later::default());
         let mut running = FuturesUnordered::new();
-        let (path, above, at) = Default::default();
-        let mut todo = vec![Pair { path, from: top.clone(), above, at, to: there, is_new }];
+        let mut todo = vec![Pair {
+            path: Vec::new(),
+            from: top.clone(),
+            above: Vec::new(),
+            at: Default::default(),
+            to: there,
+            is_new,
+        }];
         loop {
             while running.len() < CONCURRENT_DIRS
                 && let Some(pair) = todo.pop()
@@ -175,7 +181,9 @@ impl SyncRun<'_> {
 
     async fn prepare_in_tree(&self, tree: &DynTree, pair: &mut Pair) -> Result<(Bytes, bool)> {
         let Pair { path, from: Node { attr: from, .. }, at, to, is_new, .. } = pair;
-        if let Some(to) = to.as_ref().filter(|_| !*is_new) {
+        if let Some(to) = to.as_ref()
+            && !*is_new
+        {
             self.limit_directory(from, &to.attr, path.is_empty());
         }
         let mut is_right = to.as_ref().is_some_and(|to| attributes::agree(from, &to.attr));
@@ -229,9 +237,9 @@ impl SyncRun<'_> {
         let write = async {
             let kept_acls = if let Some(there) = &there { self.acls_to_keep(there).await? } else { Vec::new() };
             let extended = [self.allowed_xattrs(from).await?, kept_acls].concat();
-            let mut metadata = attributes::metadata(&self.from.origin, (from, &extended), objects, kept).await?;
+            let mut metadata = attributes::metadata(&self.from.origin, from, &extended, objects, kept).await?;
             metadata.other.insert(ATTRIBUTES_FLAG.into(), "1".into());
-            let dir = Some(&at.0).filter(|_| !path.is_empty());
+            let dir = if path.is_empty() { None } else { Some(&at.0) };
             let gate = self.to.gate(path, dir, to.as_ref(), Afterwards::Like(&from.attr));
             gate.pass(objects.put(&marker, Vec::new(), &metadata, &Condition::Any)).await?;
             // The first key below the top can make each directory above it appear.
@@ -282,7 +290,7 @@ impl SyncRun<'_> {
     }
 
     /// Returns what the source's directory `dir` has at `path` now, if it is of the wanted type.
-    async fn look_again(&self, path: &[u8], (dir, name): (&Bytes, &Bytes), wants_dir: bool) -> Result<Option<Entry>> {
+    async fn look_again(&self, path: &[u8], dir: &Bytes, name: &Bytes, wants_dir: bool) -> Result<Option<Entry>> {
         let found = match self.from.origin.backend.lookup(dir, name).await {
             Err(e) if is_race(&e) => None,
             node => Some(self.resolved(path, Entry { name: name.clone(), node: node? }).await?),
@@ -295,7 +303,7 @@ impl SyncRun<'_> {
     }
 
     /// Returns what the destination has at a name now. Fails if that is not of the wanted type.
-    async fn find_copy(&self, (dir, name): (&Bytes, &[u8]), wants_dir: bool) -> Result<Option<Node>> {
+    async fn find_copy(&self, dir: &Bytes, name: &[u8], wants_dir: bool) -> Result<Option<Node>> {
         // A dry run has not created the directory.
         if dir.is_empty() && self.to.origin.tree.is_some() {
             return Ok(None);
@@ -308,9 +316,12 @@ impl SyncRun<'_> {
 
     async fn sync_dir(&self, mut pair: Pair, later: &Mutex<Later>) -> Result<Vec<Pair>> {
         let outcome = self.compare_dir(pair.clone(), later).await;
-        let Some(above) = pair.above.last().filter(|_| outcome.as_ref().is_err_and(is_race)) else { return outcome };
-        let Some(now) = self.look_again(&pair.path, (above, &pair.at.1), true).await? else { return Ok(Vec::new()) };
-        pair.to = self.find_copy((&pair.at.0, &pair.at.1), true).await?;
+        let Some(above) = pair.above.last() else { return outcome };
+        if !outcome.as_ref().is_err_and(is_race) {
+            return outcome;
+        }
+        let Some(now) = self.look_again(&pair.path, above, &pair.at.1, true).await? else { return Ok(Vec::new()) };
+        pair.to = self.find_copy(&pair.at.0, &pair.at.1, true).await?;
         pair.from = now.node;
         pair.is_new = pair.to.is_none();
         self.compare_dir(pair, later).await
@@ -330,7 +341,7 @@ impl SyncRun<'_> {
             _ if !existed => HashMap::new(),
             // A bucket has no temporary files to look for.
             Some(name) if self.to.origin.objects.is_some() => HashMap::from_iter(
-                self.find_copy((dir, name.as_bytes()), false).await?.map(|to| (name.clone().into(), to)),
+                self.find_copy(dir, name.as_bytes(), false).await?.map(|to| (name.clone().into(), to)),
             ),
             _ => self.list_destination(dir).await?,
         };
@@ -387,7 +398,10 @@ impl SyncRun<'_> {
         for (name, node) in there {
             let extra = Extra { path: path_of(&name), dir: dir.clone(), entry: Entry { name, node } };
             let Entry { name, node } = &extra.entry;
-            if let Some(tree) = self.to.origin.tree.as_ref().filter(|_| is_sync_draft(name) && !self.options.dry_run) {
+            if let Some(tree) = &self.to.origin.tree
+                && is_sync_draft(name)
+                && !self.options.dry_run
+            {
                 // Another run that still writes a needless copy will find the finished one.
                 let is_idle = Time::now().secs.saturating_sub(node.attr.mtime.secs) > DRAFT_IDLE_SECS;
                 if is_idle || done.contains(&name[..draft_prefix(b"").len()]) {
@@ -398,7 +412,11 @@ impl SyncRun<'_> {
                 is_changed = true;
             }
         }
-        if let Some(to) = pair.to.filter(|_| is_changed && self.to.origin.tree.is_some() && !self.options.dry_run) {
+        if let Some(to) = pair.to
+            && is_changed
+            && self.to.origin.tree.is_some()
+            && !self.options.dry_run
+        {
             later.lock().dirs.insert(pair.path, (pair.from, to));
         }
         Ok(below)
@@ -433,8 +451,8 @@ impl SyncRun<'_> {
                     return outcome.map(|action| action != SyncAction::Keep || attempts > 1);
                 }
             }
-            let Some(now) = self.look_again(path, (dirs.0, &entry.name), false).await? else { return Ok(true) };
-            to = self.find_copy((dirs.1, &now.name), false).await?;
+            let Some(now) = self.look_again(path, dirs.0, &entry.name, false).await? else { return Ok(true) };
+            to = self.find_copy(dirs.1, &now.name, false).await?;
             entry = now;
         }
     }
@@ -467,7 +485,7 @@ impl SyncRun<'_> {
                 to = all.apply(stored);
                 metadata = Some(all);
             }
-            if self.has_same_content((&node, &target), (&to, metadata.as_ref())).await? {
+            if self.has_same_content(&node, &target, &to, metadata.as_ref()).await? {
                 if attributes::agree(&node.attr, &to.attr) {
                     self.observer.acted(SyncAction::Keep, path);
                     return Ok(SyncAction::Keep);
@@ -481,7 +499,7 @@ impl SyncRun<'_> {
         }
         let gate = self.to.gate(path, Some(dir), to.as_ref(), Afterwards::Like(&node.attr));
         let kept_acls = self.inherit(&mut node.attr, to).await?;
-        let mut order = Transfer::new(node, (dir.clone(), name), false);
+        let mut order = Transfer::new(node, dir.clone(), name, false);
         // The turns also limit the contents in memory.
         let _turn = content.is_some().then_some(turn);
         order.kept_acls = kept_acls;
@@ -514,7 +532,7 @@ impl SyncRun<'_> {
         if let Some(objects) = &self.to.origin.objects {
             fill_in(&mut node.attr, &to.attr);
             let extended = [self.allowed_xattrs(&node).await?, self.acls_to_keep(to).await?].concat();
-            let metadata = attributes::metadata(&self.from.origin, (&node, &extended), objects, kept).await?;
+            let metadata = attributes::metadata(&self.from.origin, &node, &extended, objects, kept).await?;
             objects.copy((&to.locator, &to.version), &to.locator, Some(&metadata), &Condition::Any).await?;
         }
         let Some(tree) = &self.to.origin.tree else { return Ok(()) };
@@ -522,14 +540,16 @@ impl SyncRun<'_> {
     }
 
     async fn update_in_tree(&self, tree: &DynTree, from: &Node, to: &Node) -> Result<()> {
-        attributes::apply(&from.attr, &self.allowed_xattrs(from).await?, tree, (&to.locator, &to.attr)).await
+        attributes::apply(&from.attr, &self.allowed_xattrs(from).await?, tree, &to.locator, &to.attr).await
     }
 
     /// `target` is that of a link, and `metadata` that of an object.
     async fn has_same_content(
         &self,
-        (from, target): (&Node, &Bytes),
-        (to, metadata): (&Node, Option<&Metadata>),
+        from: &Node,
+        target: &Bytes,
+        to: &Node,
+        metadata: Option<&Metadata>,
     ) -> Result<bool> {
         let source = &self.from.origin;
         let destination = &self.to.origin;
@@ -541,9 +561,9 @@ impl SyncRun<'_> {
                 sums_of(source, from, stop).await? == sums_of(destination, to, stop).await?
             }
             FileKind::File => {
-                let metadata = metadata.filter(|_| self.from.spec.kind.takes_keys());
+                let metadata = if self.from.spec.kind.takes_keys() { metadata } else { None };
                 from.attr.mtime == to.attr.mtime
-                    && !metadata.is_some_and(|all| attributes::is_other_version(from, (to, all)))
+                    && !metadata.is_some_and(|all| attributes::is_other_version(from, to, all))
             }
             _ => from.attr.rdev == to.attr.rdev,
         })

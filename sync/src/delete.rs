@@ -87,7 +87,8 @@ impl SyncRun<'_> {
     /// Fails if more than half of the samples are among `files`, below one directory that may be
     /// the source.
     async fn check_samples(&self, files: &[Extra]) -> Result<()> {
-        let (samples, mut counts) = (self.samples.lock().clone(), HashMap::<&[u8], usize>::new());
+        let samples = self.samples.lock().clone();
+        let mut counts = HashMap::<&[u8], usize>::new();
         for Extra { path, dir: there, entry: Entry { node, .. } } in files {
             for sample in samples.iter().filter(|sample| sample.size == node.attr.size) {
                 let Some(dir) = path.strip_suffix(&sample.path[..]) else { continue };

@@ -51,7 +51,9 @@ pub(crate) async fn md5(body: Body) -> Result<[u8; 16]> {
 pub(crate) async fn crc(body: Body) -> Result<u32> {
     let hash = |body: &Body| {
         let mut sum = efc_crc::Crc32c::default();
-        body.iter().for_each(|piece| sum.update(piece));
+        for piece in body {
+            sum.update(piece);
+        }
         sum.finish()
     };
     hashed(&body, hash).await
@@ -59,7 +61,9 @@ pub(crate) async fn crc(body: Body) -> Result<u32> {
 
 async fn feed(mut verifier: Verifier, body: &Body) -> Result<Verifier> {
     let hash = move |body: &Body| {
-        body.iter().for_each(|piece| verifier.update(piece));
+        for piece in body {
+            verifier.update(piece);
+        }
         verifier
     };
     hashed(body, hash).await
@@ -91,8 +95,17 @@ pub(crate) struct FileDownload<'a> {
 
 impl<'a> FileDownload<'a> {
     pub(crate) fn new(from: &'a Connected, file: &'a Node, stop: &'a CancellationToken, verifies: bool) -> Self {
-        let (reserved, checked, verifier, is_verified) = Default::default();
-        FileDownload { from, file, stop, verifies, content: None, reserved, checked, verifier, is_verified }
+        FileDownload {
+            from,
+            file,
+            stop,
+            verifies,
+            content: None,
+            reserved: watch::Sender::default(),
+            checked: watch::Sender::default(),
+            verifier: Mutex::default(),
+            is_verified: AtomicBool::default(),
+        }
     }
 
     /// Returns whether all chunks have been read, and have had the source's checksum.

@@ -69,7 +69,8 @@ impl Gate {
 
     /// Runs `work`, which makes the change.
     pub(crate) async fn pass<T: Send>(&self, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        let (Some((warden, change)), mut outcome) = (&self.0, None) else { return work.await };
+        let Some((warden, change)) = &self.0 else { return work.await };
+        let mut outcome = None;
         warden.admit(change, Box::pin(async { work.await.map(|done| outcome = Some(done)) })).await?;
         outcome.ok_or_else(|| Error::new(Kind::Cancelled, "a change was not made"))
     }

@@ -162,7 +162,6 @@ impl<'a> SyncRun<'a> {
             return Err(Error::new(Kind::Invalid, text));
         }
         let [turns, copies] = [(); 2].map(|()| Semaphore::new(options.concurrency.max(1)));
-        let (files, samples, has_failed, has_warned, has_missed, uploaded) = Default::default();
         Ok(SyncRun {
             from,
             to,
@@ -170,12 +169,12 @@ impl<'a> SyncRun<'a> {
             observer,
             turns,
             copies,
-            files,
-            samples,
-            has_failed,
-            has_warned,
-            has_missed,
-            uploaded,
+            files: AtomicU64::default(),
+            samples: Mutex::default(),
+            has_failed: AtomicBool::default(),
+            has_warned: AtomicBool::default(),
+            has_missed: AtomicBool::default(),
+            uploaded: Mutex::default(),
         })
     }
 
@@ -232,7 +231,9 @@ impl<'a> SyncRun<'a> {
     async fn transfer(&self, order: &Transfer, progress: &(dyn Fn(u64) + Sync)) -> Result<bool> {
         let stop = &self.options.stop;
         let workers = self.from.workers.as_ref().zip(self.to.workers.as_ref());
-        if let Some((workers, destination)) = workers.filter(|_| order.suits_worker(&self.to.origin)) {
+        if let Some((workers, destination)) = workers
+            && order.suits_worker(&self.to.origin)
+        {
             let remote = order.another_attempt();
             let key = RingKey::block(ContentId::of(&[&order.dir, &order.name]), 0);
             let request = workers.transfer(key, remote.to_wire(destination.describe_source().await?));
@@ -290,7 +291,9 @@ impl<'a> SyncRun<'a> {
             if is_download && !is_verified {
                 observer.remarked(Remark::Unverified, path);
             }
-            if let Some(objects) = self.to.origin.objects.as_ref().filter(|_| size > download::CHUNK_BYTES) {
+            if let Some(objects) = &self.to.origin.objects
+                && size > download::CHUNK_BYTES
+            {
                 self.uploaded.lock().insert(objects.child(dir, name, false)?);
             }
             Ok(())
@@ -301,7 +304,10 @@ impl<'a> SyncRun<'a> {
     /// Aborts the uploads of attempts that have died, and tells the workers about the changes.
     /// Another run that is still sending one of these files will find the finished copy.
     async fn finish(&self) {
-        let Some(objects) = self.to.origin.objects.as_ref().filter(|_| !self.options.dry_run) else { return };
+        if self.options.dry_run {
+            return;
+        }
+        let Some(objects) = &self.to.origin.objects else { return };
         let uploaded = std::mem::take(&mut *self.uploaded.lock());
         let abort = async {
             for upload in objects.open_uploads().await?.iter().filter(|upload| uploaded.contains(&upload.locator)) {

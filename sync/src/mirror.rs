@@ -43,7 +43,7 @@ fn is_copy(name: &[u8], node: &Node) -> bool {
 impl SyncRun<'_> {
     /// Returns the names of the damaged copies among those that may have changed, or among all.
     async fn find_damaged(&self, there: &HashMap<Bytes, Node>) -> Result<HashSet<Bytes>> {
-        let since = there.get(OWNER_FILE).filter(|_| !self.options.checksum).map(|marker| marker.attr.mtime);
+        let since = if self.options.checksum { None } else { there.get(OWNER_FILE).map(|marker| marker.attr.mtime) };
         let unchecked = there.iter().filter(|(name, copy)| is_copy(name, copy) && Some(copy.attr.mtime) >= since);
         let check = async |(name, copy): (&Bytes, &Node)| match is_intact(&self.to.origin.backend, copy).await {
             Err(e) if is_race(&e) => Ok(Some(name.clone())),
@@ -56,7 +56,10 @@ impl SyncRun<'_> {
 
     /// Writes the marker again, which tells the next run that all older copies were intact.
     async fn mark_checked(&self, owner: String, dir: &Bytes) -> Result<()> {
-        let Some(objects) = self.to.origin.objects.as_ref().filter(|_| !self.options.dry_run) else { return Ok(()) };
+        if self.options.dry_run {
+            return Ok(());
+        }
+        let Some(objects) = &self.to.origin.objects else { return Ok(()) };
         let marker = self.to.origin.backend.lookup(dir, OWNER_FILE).await?;
         // Somebody may have handed the mirror over meanwhile.
         self.claim(&owner, dir, &[(OWNER_FILE.into(), marker.clone())].into()).await?;
@@ -151,7 +154,7 @@ impl SyncRun<'_> {
                 if is_whole && !damaged.lock().contains(&name) {
                     return self.observer.acted(SyncAction::Keep, &path);
                 }
-                match self.copy(&path, Transfer::new(node, (dir.clone(), name.clone()), true)).await {
+                match self.copy(&path, Transfer::new(node, dir.clone(), name.clone(), true)).await {
                     Ok(()) => _ = damaged.lock().remove(&name),
                     // A mirror need not have a version that is gone.
                     Err(e) if is_live && e.is(Kind::Stale) => self.vanished(&path),

@@ -78,7 +78,10 @@ impl SyncRun<'_> {
 
     /// Returns the part of `from` that may be applied to what is `there`. `None` changes nothing.
     fn narrowed(&self, from: &Attr, there: &Attr) -> Attr {
-        let Some(old) = there.mode.filter(|_| self.has_claimed_rights()) else { return from.clone() };
+        let old = match there.mode {
+            Some(mode) if self.has_claimed_rights() => mode,
+            _ => return from.clone(),
+        };
         let kept = if there.kind == FileKind::Directory { SET_ID | STICKY } else { 0 };
         // Linux ignores an ACL whose mask is empty, so whom it has denied would count as others.
         let closed = |mode: u32| if mode & 0o070 == 0 && old & 0o070 != 0 { mode & !0o007 } else { mode };

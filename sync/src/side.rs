@@ -38,7 +38,10 @@ impl TreeAddress {
         if let Some(name) = above.below.pop() {
             return Some((above, name));
         }
-        let name = self.spec.names().last().filter(|_| !self.is_dataset)?;
+        if self.is_dataset {
+            return None;
+        }
+        let name = self.spec.names().last()?;
         above.spec.path.truncate(self.spec.path.trim_end_matches('/').len() - name.len());
         if !self.spec.kind.takes_keys() {
             above.spec.path = format!("/{}", above.spec.path.trim_matches('/'));
@@ -92,8 +95,18 @@ impl SyncSide {
         let reaches_all = follows_links && spec.kind.is_local() && !is_dataset;
         let reach = SourceSpec { path: if reaches_all { "/".into() } else { spec.path.clone() }, ..spec.clone() };
         let origin = connect_counted(&reach, None).await?;
-        let (workers, warden, only, has_met_fuse) = Default::default();
-        Ok(SyncSide { spec, origin, workers, warden, below, within, dataset_path, follows_links, only, has_met_fuse })
+        Ok(SyncSide {
+            spec,
+            origin,
+            workers: None,
+            warden: None,
+            below,
+            within,
+            dataset_path,
+            follows_links,
+            only: None,
+            has_met_fuse: AtomicBool::default(),
+        })
     }
 
     /// Connects to a tree that exists, or to a single file.

@@ -72,10 +72,20 @@ fn differs() -> Error {
 }
 
 impl Transfer {
-    pub(crate) fn new(file: Node, (dir, name): (Bytes, Bytes), is_bare: bool) -> Transfer {
+    pub(crate) fn new(file: Node, dir: Bytes, name: Bytes, is_bare: bool) -> Transfer {
         let temporary = temporary_name(&name);
-        let (ignores_checksums, kept_acls, content, gate, holds_back) = Default::default();
-        Transfer { file, dir, name, is_bare, temporary, ignores_checksums, kept_acls, content, gate, holds_back }
+        Transfer {
+            file,
+            dir,
+            name,
+            is_bare,
+            temporary,
+            ignores_checksums: false,
+            kept_acls: Vec::new(),
+            content: None,
+            gate: Gate::default(),
+            holds_back: false,
+        }
     }
 
     /// Returns whether a worker can make this copy. It holds no leases, so in a dataset it cannot
@@ -108,7 +118,7 @@ impl Transfer {
             return Err(Error::new(Kind::Invalid, "the name of a copy is malformed"));
         }
         let file = node_from_wire(file.unwrap_or_default())?;
-        Ok(Transfer { temporary, ignores_checksums, holds_back, ..Transfer::new(file, (dir, name), is_bare) })
+        Ok(Transfer { temporary, ignores_checksums, holds_back, ..Transfer::new(file, dir, name, is_bare) })
     }
 
     /// Makes the copy, which replaces any file of its name. Calls `progress` with further bytes.
@@ -137,7 +147,9 @@ impl Transfer {
             self.remove_temporary(to).await;
         }
         let mut held = outcome?;
-        if let Some(held) = held.take_if(|_| !self.holds_back) {
+        if !self.holds_back
+            && let Some(held) = held.take()
+        {
             self.publish(to, held, stop).await?;
         }
         Ok((attempt.download.is_verified(), held))
@@ -159,8 +171,8 @@ impl Transfer {
         let parts =
             Vec::from_iter((1..).zip(&held.etags).map(|(number, etag)| UploadedPart { number, etag: etag.to_vec() }));
         let copy = gate.pass(objects.complete(key, id, &parts, &Condition::Any)).await;
-        let copy = or_abort(&**objects, (key, id), copy).await?;
-        self.confirm((to, objects), copy, (&held.md5s, &held.etags), stop).await
+        let copy = or_abort(&**objects, key, id, copy).await?;
+        self.confirm(to, objects, copy, &held.md5s, &held.etags, stop).await
     }
 
     pub(crate) async fn remove_temporary(&self, to: &Connected) {
@@ -201,13 +213,14 @@ impl Transfer {
         let mut file = self.file.clone();
         file.attr.mode.get_or_insert(0o644);
         let extended = [attributes::extended(from, &file).await?, self.kept_acls.clone()].concat();
-        attributes::apply(&file.attr, &extended, tree, (&copy.locator, &copy.attr)).await
+        attributes::apply(&file.attr, &extended, tree, &copy.locator, &copy.attr).await
     }
 
     /// Gives `store` the bytes for the chunk at `offset` and their MD5, which it also returns.
     async fn send<T, F>(
         &self,
-        (offset, mut body): (u64, Body),
+        offset: u64,
+        mut body: Body,
         store: impl FnOnce(Body, [u8; 16]) -> F,
     ) -> Result<(String, T)>
     where
@@ -229,17 +242,17 @@ impl Transfer {
             Metadata::default()
         } else {
             let extended = [attributes::extended(from, &self.file).await?, self.kept_acls.clone()].concat();
-            attributes::metadata(from, (&self.file, &extended), objects, None).await?
+            attributes::metadata(from, &self.file, &extended, objects, None).await?
         };
         let put = |body| self.gate.pass(objects.put(key, body, metadata, &Condition::Any));
         match self.file.attr.kind {
             FileKind::Symlink => put(vec![from.backend.readlink(&self.file.locator).await?]).await.map(|_| None),
             FileKind::File if self.file.attr.size <= CHUNK_BYTES => {
                 let (sum, copy) =
-                    download.chunk(0..self.file.attr.size, |body| self.send((0, body), |body, _| put(body))).await?;
+                    download.chunk(0..self.file.attr.size, |body| self.send(0, body, |body, _| put(body))).await?;
                 progress(self.file.attr.size);
                 let etags = Vec::from_iter(etag_of(&copy.version).map(Bytes::from));
-                self.confirm((to, objects), copy, (&[sum], &etags), stop).await.map(|()| None)
+                self.confirm(to, objects, copy, &[sum], &etags, stop).await.map(|()| None)
             }
             FileKind::File => self.upload(attempt, (objects, key, metadata)).await.map(Some),
             _ => Err(Error::new(
@@ -252,9 +265,11 @@ impl Transfer {
     /// Deletes the object `copy` unless its chunks have these MD5s.
     async fn confirm(
         &self,
-        (to, objects): (&Connected, &DynObjects),
+        to: &Connected,
+        objects: &DynObjects,
         copy: Node,
-        (sums, etags): (&[String], &[Bytes]),
+        sums: &[String],
+        etags: &[Bytes],
         stop: &CancellationToken,
     ) -> Result<()> {
         let is_confirmed = sums.len() == etags.len()
@@ -285,7 +300,7 @@ impl Transfer {
             let offset = range.start;
             let bytes = range.end - range.start;
             let put = |body: Body, md5| objects.part(key, &id, number, Payload::from(body).with_md5(md5));
-            let (sum, part) = download.chunk(range, |body| self.send((offset, body), put)).await?;
+            let (sum, part) = download.chunk(range, |body| self.send(offset, body, put)).await?;
             sums.lock().insert(number, sum);
             progress(bytes);
             Ok(part)
@@ -329,7 +344,7 @@ mod tests {
             let to = connect(dir.path(), !is_source_slow).await;
             let top = from.backend.root().await.unwrap().locator;
             let file = from.backend.lookup(&top, b"original").await.unwrap();
-            let order = Transfer::new(file, (top, "copy".into()), false);
+            let order = Transfer::new(file, top, "copy".into(), false);
             let temporary = dir.path().join(str::from_utf8(&order.temporary).unwrap());
             let swap = async {
                 // The clock stands still until the copy waits for its slow side.
