@@ -55,7 +55,8 @@ impl MountCluster {
         options: &MountOptions,
         mountpoint: &Path,
         log_level: &str,
-        (supervisor, orphaned): (Option<Arc<dyn Custodian>>, Option<Orphaned>),
+        supervisor: Option<Arc<dyn Custodian>>,
+        orphaned: Option<Orphaned>,
         remembered: Arc<Remembered>,
     ) -> Result<MountCluster> {
         let trust = options.trust.load()?;
@@ -150,9 +151,9 @@ impl ClusterLink {
     ) -> Result<ClusterLink> {
         let masters = &cluster.masters;
         let master = cluster.master()?.with_deadline(CLUSTER_TIMEOUT);
-        let (first, cluster_id) = match cluster.remembered.ring().filter(|_| resumes) {
-            Some(known) => known,
-            None => {
+        let (first, cluster_id) = match cluster.remembered.ring() {
+            Some(known) if resumes => known,
+            _ => {
                 master.status().await.context(format!("contact the masters {}", masters.join(", ")))?;
                 // Other local users may read the cluster's state, but could never open a session.
                 if cluster.trust.own().is_none()

@@ -3,7 +3,6 @@
 use crate::options::MountOptions;
 use crate::spec::ResolvedSource;
 use efc_backend::connect::{Connected, connect_counted};
-use efc_backend::object::Signer;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::ring::RingWatch;
 use efc_client::wire::Identity;
@@ -43,7 +42,9 @@ impl ConnectedSource {
         let mut own = mounted.spec.clone();
         own.options.extend(own.is_hard().then(|| ("retry_timeout".into(), FOR_EVER.into())));
         let origin = connect_counted(&own, mounted.keys.as_ref()).await?;
-        origin.signer.iter().filter(|_| resumes).for_each(Signer::assume_accepted);
+        if resumes && let Some(signer) = &origin.signer {
+            signer.assume_accepted();
+        }
         let is_frozen = options.snapshot.is_some() || own.named_commit().is_some();
         let root = if is_frozen { None } else { Some(origin.backend.root().await?) };
         ConnectedSource { mounted, origin, root }.with_keys().await

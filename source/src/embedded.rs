@@ -62,7 +62,9 @@ impl TierSizes {
         if memory > 0 {
             self.memory.store(memory, Relaxed);
         }
-        if let (Some((_, quota)), true) = (&self.disk, disk > 0) {
+        if disk > 0
+            && let Some((_, quota)) = &self.disk
+        {
             quota.store(disk, Relaxed);
         }
     }
@@ -290,7 +292,9 @@ impl Embedded {
                 warn!("embedded cluster did not stop in time; its processes were killed");
             }
         }
-        self.handles.supervisor.iter().for_each(|supervisor| supervisor.release_cluster());
+        if let Some(supervisor) = &self.handles.supervisor {
+            supervisor.release_cluster();
+        }
     }
 }
 

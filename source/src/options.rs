@@ -285,7 +285,9 @@ pub fn replace(all: &mut Vec<String>, new: &[String]) {
     for (name, value) in split(new) {
         let replaced = if CREDENTIALS.contains(&name.as_str()) { &CREDENTIALS[..] } else { &[name.as_str()] };
         // `label` may be repeated, so keep the earlier ones. The last value of a label wins.
-        replaced.iter().filter(|name| **name != "label").for_each(|name| *all = all_but(all, name));
+        for name in replaced.iter().filter(|name| **name != "label") {
+            *all = all_but(all, name);
+        }
         all.push(text(name, value));
     }
 }

@@ -150,7 +150,9 @@ pub async fn resolve(source: &SourceArg, options: &MountOptions, remembered: &Re
         (Some(own), tree) => check_tenant(&own, tree, consistency, read_write)?,
         (None, MountLayout::One(mounted)) => mounted.spec.path = mounted.spec.canonical_path(),
         (None, MountLayout::Several(places)) => {
-            places.iter_mut().for_each(|p| p.mounted.spec.path = p.mounted.spec.canonical_path());
+            for p in places {
+                p.mounted.spec.path = p.mounted.spec.canonical_path();
+            }
         }
     }
     Ok(Resolved { tree, consistency, read_write })
@@ -172,7 +174,9 @@ pub(crate) fn default_consistency(offered: Option<Consistency>, read_write: bool
 /// Fails early if the masters and workers would refuse this mount. A tenant is a client whose
 /// certificate only gives access to specific datasets.
 fn check_tenant(own: &Peer, tree: &MountLayout, consistency: Consistency, write: bool) -> Result<()> {
-    tree.sources().try_for_each(|mounted| own.check_dataset(&mounted.session, write))?;
+    for mounted in tree.sources() {
+        own.check_dataset(&mounted.session, write)?;
+    }
     if consistency.is_strict() {
         let text = "the mount of a tenant gets no leases, so it cannot be strict: use -o consistency=ttl=60";
         return Err(Error::new(Kind::Invalid, text));

@@ -64,14 +64,19 @@ pub fn doubt_options(options: &MountOptions, layout: &MountLayout, consistency: 
     if stages && options.given.contains("staging_size") {
         doubts.extend(doubt_disk("option `staging_size`", &options.staging_dir(), options.staging_bytes));
     }
-    doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
+    for doubt in &doubts {
+        tracing::warn!("{doubt}");
+    }
     doubts
 }
 
 /// Returns a doubt if `source` is a prefix without objects. A bucket cannot tell a misspelt prefix
 /// from one that a job is about to fill.
 pub async fn doubt_prefix(source: &SourceSpec, origin: &Connected, root: &Node) -> Option<String> {
-    let objects = origin.objects.as_ref().filter(|_| !source.path.is_empty())?;
+    if source.path.is_empty() {
+        return None;
+    }
+    let objects = origin.objects.as_ref()?;
     let page = timeout(LIST_TIMEOUT, objects.keys_below(&root.locator, None)).await.ok()?.ok()?;
     let is_empty = page.entries.is_empty() && page.hidden.is_empty() && page.next.is_none();
     is_empty.then(|| format!("{} has no objects; check the prefix, unless it is new", source.url()))
@@ -82,7 +87,8 @@ pub async fn doubt_prefix(source: &SourceSpec, origin: &Connected, root: &Node) 
 /// # Errors
 /// Returns [`Kind::NotFound`] instead if the mount `is_frozen`, and so would stay empty for ever.
 pub async fn review_prefix(source: &ConnectedSource, is_frozen: bool) -> Result<Option<String>> {
-    let (Some(root), spec) = (&source.root, &source.mounted.spec) else { return Ok(None) };
+    let Some(root) = &source.root else { return Ok(None) };
+    let spec = &source.mounted.spec;
     if is_frozen {
         return require_objects(spec, &source.origin, root).await.map(|()| None);
     }

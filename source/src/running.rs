@@ -128,8 +128,17 @@ impl RunningSource {
         let snapshot = match &options.snapshot {
             Some(wanted) => {
                 let remembered = user.cluster.remembered.clone();
-                let origin = (&mounted.spec, origin.clone());
-                Some(MountedSnapshot::open((user.spec, user.mountpoint), remembered, wanted, origin, &cluster).await?)
+                let origin = origin.clone();
+                let opening = MountedSnapshot::open(
+                    user.spec,
+                    user.mountpoint,
+                    remembered,
+                    wanted,
+                    &mounted.spec,
+                    origin,
+                    &cluster,
+                );
+                Some(opening.await?)
             }
             None => None,
         };
@@ -151,7 +160,9 @@ impl RunningSource {
             None if config.takes_leases(&origin) => {}
             None => cluster.keep_session(&tasks),
         }
-        if let Some(failover) = failover.as_mut().filter(|_| options.erofs) {
+        if let Some(failover) = &mut failover
+            && options.erofs
+        {
             // The kernel knows none of the predecessor's inodes.
             failover.inherited = Default::default();
         }

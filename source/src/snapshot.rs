@@ -30,7 +30,8 @@ const FIRST: &str = "first";
 
 /// Returns the store of a source's index, which is at `location` or else in the source itself.
 async fn index_store(
-    (source, origin): (&SourceSpec, &Connected),
+    source: &SourceSpec,
+    origin: &Connected,
     mut location: Option<SourceSpec>,
     workers: Option<&Peers>,
 ) -> Result<Arc<IndexStore>> {
@@ -38,7 +39,7 @@ async fn index_store(
     if let Some(same) = location.as_mut().filter(|l| l.kind == source.kind && !source.secret.is_recordable()) {
         same.secret = source.secret.clone();
     }
-    IndexStore::new((source, origin), location, workers).await
+    IndexStore::new(source, origin, location, workers).await
 }
 
 /// Opens the index of a snapshot of `source`, and caches up to `bytes` of it. It is read through
@@ -47,13 +48,15 @@ async fn index_store(
 /// # Errors
 /// Fails if the index cannot be read.
 pub async fn open_index(
-    (snapshot, location): (&Snapshot, Option<SourceSpec>),
-    source: (&SourceSpec, &Connected),
+    snapshot: &Snapshot,
+    location: Option<SourceSpec>,
+    source: &SourceSpec,
+    origin: &Connected,
     workers: Option<&Peers>,
     bytes: u64,
 ) -> Result<Index> {
     let (manifest, own) = Manifest::from_wire(snapshot)?;
-    Index::open(index_store(source, own.or(location), workers).await?, source.0.clone(), manifest, bytes).await
+    Index::open(index_store(source, origin, own.or(location), workers).await?, source.clone(), manifest, bytes).await
 }
 
 /// Finds the snapshots of one source.
@@ -75,7 +78,7 @@ struct Finder {
 
 impl Finder {
     async fn store(&self, location: Option<SourceSpec>) -> Result<Arc<IndexStore>> {
-        index_store((&self.source, &self.origin), location.or(self.location.clone()), Some(&self.peers)).await
+        index_store(&self.source, &self.origin, location.or(self.location.clone()), Some(&self.peers)).await
     }
 
     async fn find(&self) -> Result<Snapshot> {
@@ -119,9 +122,9 @@ impl Finder {
     }
 
     async fn open(&self, snapshot: &Snapshot) -> Result<Index> {
-        let source = (&self.source, &self.origin);
         let bytes = self.memory_bytes / MEMORY_SHARE;
-        let index = open_index((snapshot, self.location.clone()), source, Some(&self.peers), bytes).await?;
+        let index =
+            open_index(snapshot, self.location.clone(), &self.source, &self.origin, Some(&self.peers), bytes).await?;
         let Manifest { name, digest, files, .. } = index.manifest();
         info!(name, digest, files, "showing a snapshot");
         Ok(index)
@@ -143,10 +146,12 @@ pub struct MountedSnapshot {
 impl MountedSnapshot {
     /// Opens the snapshot `wanted` of `source`, or the one that a predecessor has shown.
     pub(crate) async fn open(
-        (spec, mountpoint): (&MountSpec, &Path),
+        spec: &MountSpec,
+        mountpoint: &Path,
         remembered: Arc<Remembered>,
         wanted: &str,
-        (source, origin): (&SourceSpec, Connected),
+        source: &SourceSpec,
+        origin: Connected,
         cluster: &ClusterLink,
     ) -> Result<Arc<MountedSnapshot>> {
         let options = &spec.options;

@@ -88,9 +88,15 @@ impl MountSpec {
         let mut with = |name: &str, value: OsString| all.extend([name.into(), value]);
         with("--log-level", self.log.log_level.clone().into());
         with("--log-format", if self.log.log_format == Format::Json { "json" } else { "text" }.into());
-        self.log.log_file.iter().for_each(|file| with("--log-file", file.into()));
-        self.http.iter().for_each(|address| with("--http", address.into()));
-        self.option_texts.iter().for_each(|o| with("-o", o.into()));
+        if let Some(file) = &self.log.log_file {
+            with("--log-file", file.into());
+        }
+        if let Some(address) = &self.http {
+            with("--http", address.into());
+        }
+        for o in &self.option_texts {
+            with("-o", o.into());
+        }
         all
     }
 }

@@ -85,7 +85,9 @@ impl SourceArg {
 pub fn parse_source(text: &str, options: &MountOptions) -> Result<SourceArg> {
     let Some((name, path)) = source::dataset_of(text) else {
         let spec = SourceSpec::parse(text, options.source.clone(), options.secret.clone())?;
-        if let Some(name) = options.nfs_option.as_ref().filter(|_| !spec.kind.is_nas()) {
+        if let Some(name) = &options.nfs_option
+            && !spec.kind.is_nas()
+        {
             return Err(Error::new(Kind::Invalid, format!("option `{name}` applies only to nfs:// sources")));
         }
         return Ok(SourceArg::Store(spec));
