@@ -148,7 +148,9 @@ impl ControlHandler {
                 Err(e) => drop(refused.get_or_insert(e)),
             }
         }
-        if let Some(e) = refused.filter(|_| !taken) {
+        if let Some(e) = refused
+            && !taken
+        {
             return Err(e);
         }
         self.telemetry.set_options(&texts);

@@ -91,7 +91,9 @@ pub fn run(spec: &MountSpec, supervisor: Option<Arc<SupervisorLink>>, ready: imp
         ready();
         // A predecessor without the `master` option started its own (embedded) master and worker.
         // This process uses an external cluster, so let those two exit.
-        if let Some(supervisor) = supervisor.filter(|_| has_masters) {
+        if let Some(supervisor) = supervisor
+            && has_masters
+        {
             supervisor.release_cluster();
         }
         process.serve(stop).await
@@ -197,7 +199,7 @@ impl MountStartup<'_> {
                 add -o rw, or `writable` with mount(8) (local directories are written through)";
             return Err(Error::new(Kind::Invalid, text));
         }
-        if let (Either::Left(only), false) = (&tree, resumes) {
+        if !resumes && let Either::Left(only) = &tree {
             let is_frozen = !options.read_write && self.consistency == Consistency::Immutable;
             doubts.extend(review_prefix(only, is_frozen).await?);
         }
@@ -229,9 +231,7 @@ impl MountStartup<'_> {
             }
             Either::Left(opened) => {
                 let inherited = inherited.as_mut().and_then(|l| l.by_source.remove(&0));
-                Sources::One(Arc::new(
-                    mount.start(opened, (&spec.mountpoint, NodeSpace::default()), 1, inherited).await?,
-                ))
+                Sources::One(Arc::new(mount.start(opened, &spec.mountpoint, NodeSpace::default(), 1, inherited).await?))
             }
         })
     }
@@ -292,7 +292,11 @@ impl MountStartup<'_> {
             }
         };
         if let Some(supervisor) = supervisor {
-            session.request_log().filter(|_| !session.is_adopted()).map(keep_log).transpose()?;
+            if !session.is_adopted()
+                && let Some(log) = session.request_log()
+            {
+                keep_log(log)?;
+            }
             let record = InitRecord { device: Some(mount.device()), ..session.init_record().clone() };
             let record = String::from_utf8_lossy(&record.to_bytes()?).into_owned();
             supervisor.keep(Item::Init, &record, None)?;
@@ -308,7 +312,9 @@ impl MountProcess {
         supervisor: Option<Arc<SupervisorLink>>,
     ) -> Result<MountProcess> {
         let begun = Instant::now();
-        supervisor.iter().for_each(|link| link.expose());
+        if let Some(link) = &supervisor {
+            link.expose();
+        }
         let tasks = TaskGroup::new();
         let source_watcher = TaskGroup::new();
         tasks.spawn(efc_common::alloc::keep_trimmed());
@@ -320,7 +326,8 @@ impl MountProcess {
             spec.options.read_write = false;
             spec.options.writeback = false;
         }
-        let (spec, options) = (&spec, &spec.options);
+        let spec = &spec;
+        let options = &spec.options;
         let mut inherited = supervisor.as_ref().map(|h| h.inherited_state()).transpose()?.flatten();
         let startup = MountStartup { spec, consistency, supervisor: supervisor.as_ref(), begun };
         // Open the source first, so that a bad source fails before a cluster is started.
@@ -328,9 +335,11 @@ impl MountProcess {
         let is_sidecar = supervisor.as_ref().is_some_and(|h| h.is_sidecar());
         // A master and worker that a sidecar starts exit with its container. No successor could
         // adopt them, so they are not registered with the supervisor.
-        let orphaned = (custodian.filter(|_| !is_sidecar), inherited.as_mut().and_then(|l| l.cluster.take()));
-        let cluster =
-            Arc::new(MountCluster::start(options, &spec.mountpoint, &spec.log.log_level, orphaned, known).await?);
+        let custodian = if is_sidecar { None } else { custodian };
+        let orphaned = inherited.as_mut().and_then(|l| l.cluster.take());
+        let cluster = Arc::new(
+            MountCluster::start(options, &spec.mountpoint, &spec.log.log_level, custodian, orphaned, known).await?,
+        );
         let sources = startup.start_sources(tree, &cluster, &mut inherited).await?;
         let (session, mount) = startup.start_session(&sources, inherited)?;
         let session = Arc::new(session);
@@ -451,7 +460,9 @@ impl MountProcess {
         // A trace is not worth a late handover.
         drop(tokio::time::timeout(DRAIN_TIMEOUT, traces).await);
         let drained = tokio::task::spawn_blocking(move || session.drain(DRAIN_TIMEOUT)).await;
-        self.sources.all().iter().for_each(|(_, source)| source.vfs.commit_journal());
+        for (_, source) in &self.sources.all() {
+            source.vfs.commit_journal();
+        }
         info!(?drained, "handing the mount over to another process");
         if let Some(supervisor) = &self.supervisor {
             supervisor.report_handover()?;

@@ -364,7 +364,9 @@ impl UsageMonitor {
         let _ = Mount::existing(&self.location.view()).map(|view| view.unmount(true));
         let _ = fs_err::remove_dir(self.location.view());
         let _ = fs_err::remove_dir_all(self.location.certificate());
-        ["used", "lock"].iter().for_each(|name| drop(fs_err::remove_file(self.location.dir.join(name))));
+        for name in ["used", "lock"] {
+            let _ = fs_err::remove_file(self.location.dir.join(name));
+        }
         let _ = fs_err::remove_dir(&self.location.dir);
     }
 

@@ -53,7 +53,8 @@ impl MountContext {
     pub(crate) async fn start(
         &self,
         source: ConnectedSource,
-        (mountpoint, space): (&Path, NodeSpace),
+        mountpoint: &Path,
+        space: NodeSpace,
         source_count: u64,
         saved: Option<InheritedSource>,
     ) -> Result<Source> {
@@ -70,12 +71,12 @@ impl MountContext {
         let downstream = kernel.clone();
         let user = SourceUser { spec, consistency, cluster, mountpoint, shown_path, source_count, downstream };
         let running = RunningSource::start(user, source, failover).await?;
-        if let Some(duplicates) = duplicates.clone().filter(|_| is_successor) {
+        if is_successor && let Some(duplicates) = duplicates.clone() {
             running.tasks.spawn(report_resent(duplicates));
         }
         let vfs = running.vfs.clone();
         let is_alone = space == NodeSpace::default();
-        let viewed = running.snapshot.as_ref().filter(|_| spec.options.erofs);
+        let viewed = if spec.options.erofs { running.snapshot.as_ref() } else { None };
         let image = viewed.map(|snapshot| Image::new(vfs.clone(), snapshot.backend.index())).transpose();
         let image = image.inspect_err(|_| running.tasks.cancel())?.map(|image| Arc::new(ImageFs(image)));
         Ok(Source { running, fs: Arc::new(FuseFs { is_alone, vfs, kernel, duplicates: duplicates.clone() }), image })

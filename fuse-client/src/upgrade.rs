@@ -76,9 +76,9 @@ pub async fn preflight(program: &Path, options: &[String], ours: &MountContract)
     let name = program.display();
     let mut command = tokio::process::Command::new(program);
     command.args(std::env::args_os().skip(1)).env(PREFLIGHT, "1").stdin(Stdio::null());
-    options.iter().for_each(|o| {
+    for o in options {
         command.arg("-o").arg(o);
-    });
+    }
     let run = command.kill_on_drop(true).output();
     let late = |_| {
         Error::new(
@@ -90,7 +90,8 @@ pub async fn preflight(program: &Path, options: &[String], ours: &MountContract)
     let out = out.map_err(|e| Error::from(e).with("program", name.to_string()))?;
     let text = String::from_utf8_lossy(&out.stdout);
     let report = text.lines().last().and_then(|line| serde_json::from_str::<Preflight>(line).ok());
-    let Some(report) = report.filter(|_| out.status.success()) else {
+    let report = if out.status.success() { report } else { None };
+    let Some(report) = report else {
         let why = String::from_utf8_lossy(&out.stderr);
         // For an invalid option, the reason comes first and the last line only refers to `--help`.
         let reason = why.lines().find(|line| line.starts_with("error: ")).or(why.lines().last());

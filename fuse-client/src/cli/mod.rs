@@ -310,11 +310,13 @@ fn mount_options_help() -> String {
             writeln!(text, "  {left:24} {help}")
         };
     };
-    options::OPTIONS.iter().filter(|o| !o.help.is_empty()).for_each(|o| line(o.name, o.value, o.help));
-    source::OPTIONS.iter().filter(|o| !o.help.is_empty()).for_each(|o| {
+    for o in options::OPTIONS.iter().filter(|o| !o.help.is_empty()) {
+        line(o.name, o.value, o.help);
+    }
+    for o in source::OPTIONS.iter().filter(|o| !o.help.is_empty()) {
         let kinds: Vec<&str> = o.kinds.iter().map(|k| k.scheme()).collect();
         line(o.name, "VALUE", &format!("{} [{}]", o.help, kinds.join(" ")));
-    });
+    }
     text
 }
 

@@ -62,7 +62,9 @@ fn run_role(args: &MountArgs, orchestrator: &'static dyn Orchestrator) -> Result
     if let Some(done) = supervisor::run_replacement(&spec) {
         return done;
     }
-    if let (true, Some(service)) = (args.foreground, &args.supervisor) {
+    if args.foreground
+        && let Some(service) = &args.supervisor
+    {
         spec.log.install()?;
         return supervisor::container::run(&spec, service, || println!("mounted"));
     }
@@ -72,7 +74,10 @@ fn run_role(args: &MountArgs, orchestrator: &'static dyn Orchestrator) -> Result
     if !args.foreground && !args.daemon_child {
         let node =
             args.supervisor.clone().map(|socket| NodeSupervisor { socket, memory_limit: args.memory_limit.clone() });
-        return launch::mount(&spec, node.as_ref()).map(|doubts| doubts.iter().for_each(|doubt| warn(doubt)));
+        for doubt in launch::mount(&spec, node.as_ref())? {
+            warn(&doubt);
+        }
+        return Ok(());
     }
     if !supervisor::has_inherited_mount() {
         kernel::check(&spec.mountpoint)?;
@@ -105,7 +110,7 @@ fn foreground(spec: &MountSpec, child: bool) -> Result<()> {
     } else {
         process::run(spec, None, ready)
     };
-    if let (true, Err(e)) = (child, &done) {
+    if child && let Err(e) = &done {
         send_report(&StartupReport::failed(e));
     }
     done
@@ -117,7 +122,9 @@ fn serve_supervised(spec: &MountSpec, link: SupervisorLink) -> Result<()> {
     link.spawn_monitor(&spec.mountpoint)?;
     let ready = || link.ready();
     let done = process::run(spec, Some(link.clone()), ready);
-    if let (Err(e), true) = (&done, link.is_sidecar()) {
+    if link.is_sidecar()
+        && let Err(e) = &done
+    {
         // The supervisor is outside the pod, so also write the error to the container's log.
         eprintln!("efc: {e}");
     }

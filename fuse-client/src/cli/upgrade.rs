@@ -17,7 +17,9 @@ pub fn upgrade(args: &UpgradeArgs) -> Result<()> {
     let program = args.binary.as_ref().map(absolute_path).transpose()?;
     let event = replace_program(&mountpoint, program, &with_absolute_paths(&args.options)?)?;
     if !args.options.is_empty() {
-        doubts_of(&mountpoint).iter().for_each(|doubt| warn(doubt));
+        for doubt in doubts_of(&mountpoint) {
+            warn(&doubt);
+        }
     }
     args.report.output.print(&event, |Event { text, pid, pause_ms, .. }| {
         format!("{}: served by {text} (process {pid}) after a pause of {pause_ms} ms", mountpoint.display())

@@ -110,9 +110,15 @@ fn namespace(process: &str) -> Option<PathBuf> {
 /// as itself. It prefers that to a user with unknown groups, unless the server limits root.
 pub(super) fn user(by: &Caller, group: Option<u32>, users: &Users) -> Option<User> {
     let Some(mut user) = visible_user(by) else {
-        let (uid, gid) = by.ids.filter(|_| users.limits_root())?;
+        let (uid, gid) = by.ids?;
+        if !users.limits_root() {
+            return None;
+        }
         // If the kernel has checked the server's own mode, the user has that group or needs none.
-        let groups = Vec::from_iter(group.filter(|_| uid != 0 && users.keeps_permissions()));
+        let groups = match group {
+            Some(group) if uid != 0 && users.keeps_permissions() => vec![group],
+            _ => Vec::new(),
+        };
         return Some(User { uid, gid, groups });
     };
     if let Some(at) = user.groups.iter().position(|gid| Some(*gid) == group).filter(|at| *at >= GROUPS_MAX) {
@@ -183,7 +189,10 @@ fn has_idmapped_mount(theirs: &str, ours: &str) -> bool {
 /// Returns the process of a thread, or `None` if the thread has ended, even as a zombie.
 pub(super) fn process_of(thread: u32) -> Option<u32> {
     let [state, process] = status_fields(thread, ["State:", "Tgid:"]);
-    process.filter(|_| state.is_some_and(|state| !state.starts_with('Z')))?.parse().ok()
+    if state?.starts_with('Z') {
+        return None;
+    }
+    process?.parse().ok()
 }
 
 fn status_field(thread: u32, name: &str) -> Option<String> {

@@ -46,7 +46,9 @@ impl KernelCache {
             | Notification::RaiseSize { node, .. } => std::slice::from_mut(node),
             Notification::Prune { nodes } => &mut nodes[..],
         };
-        nodes.iter_mut().for_each(|node| *node = self.space.node(*node));
+        for node in nodes {
+            *node = self.space.node(*node);
+        }
         what
     }
 }
@@ -87,7 +89,9 @@ impl Downstream for KernelCache {
     }
 
     fn close_backing(&self, id: u32) {
-        self.session().iter().for_each(|session| session.close_backing(id));
+        if let Ok(session) = self.session() {
+            session.close_backing(id);
+        }
     }
 
     fn process_of(&self, thread: u32) -> Option<u32> {

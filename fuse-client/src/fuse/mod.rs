@@ -59,7 +59,8 @@ impl FuseFs {
     /// Replies with the answer of `change`, or with EROFS on a read-only mount.
     fn change<T: ReplyPayload + Send + 'static>(
         &self,
-        (ctx, node): (&Caller, u64),
+        ctx: &Caller,
+        node: u64,
         reply: Reply<T>,
         change: impl FnOnce(&Vfs) -> Answer<T>,
     ) {

@@ -35,7 +35,7 @@ impl FileSystem for FuseFs {
     }
 
     fn setattr(&self, ctx: &Caller, node: u64, set: &SetAttr, reply: Reply<AttrOut>) {
-        self.change((ctx, node), reply, |vfs| vfs.setattr(ctx, node, set.change, set.fh));
+        self.change(ctx, node, reply, |vfs| vfs.setattr(ctx, node, set.change, set.fh));
     }
 
     fn readlink(&self, ctx: &Caller, node: u64, reply: Reply<Bytes>) {
@@ -52,26 +52,26 @@ impl FileSystem for FuseFs {
             _ => return reply.error(Errno::EINVAL),
         };
         let ctx = &creator(ctx, owner);
-        self.change((ctx, dir), reply, |vfs| vfs.make(ctx, dir, name, new_node(kind, mode, owner)));
+        self.change(ctx, dir, reply, |vfs| vfs.make(ctx, dir, name, new_node(kind, mode, owner)));
     }
 
     fn mkdir(&self, ctx: &Caller, dir: u64, name: &[u8], mode: u32, owner: Owner, reply: Reply<EntryOut>) {
         let ctx = &creator(ctx, owner);
-        self.change((ctx, dir), reply, |vfs| vfs.make(ctx, dir, name, new_node(NewKind::Directory, mode, owner)));
+        self.change(ctx, dir, reply, |vfs| vfs.make(ctx, dir, name, new_node(NewKind::Directory, mode, owner)));
     }
 
     fn symlink(&self, ctx: &Caller, dir: u64, name: &[u8], target: &[u8], owner: Owner, reply: Reply<EntryOut>) {
         let kind = NewKind::Symlink(Bytes::copy_from_slice(target));
         let ctx = &creator(ctx, owner);
-        self.change((ctx, dir), reply, |vfs| vfs.make(ctx, dir, name, new_node(kind, 0o777, owner)));
+        self.change(ctx, dir, reply, |vfs| vfs.make(ctx, dir, name, new_node(kind, 0o777, owner)));
     }
 
     fn unlink(&self, ctx: &Caller, dir: u64, name: &[u8], reply: Reply<()>) {
-        self.change((ctx, dir), reply, |vfs| vfs.remove(ctx, dir, name, false));
+        self.change(ctx, dir, reply, |vfs| vfs.remove(ctx, dir, name, false));
     }
 
     fn rmdir(&self, ctx: &Caller, dir: u64, name: &[u8], reply: Reply<()>) {
-        self.change((ctx, dir), reply, |vfs| vfs.remove(ctx, dir, name, true));
+        self.change(ctx, dir, reply, |vfs| vfs.remove(ctx, dir, name, true));
     }
 
     fn rename(&self, ctx: &Caller, dir: u64, name: &[u8], to: u64, new_name: &[u8], flags: u32, reply: Reply<()>) {
@@ -81,16 +81,16 @@ impl FileSystem for FuseFs {
             libc::RENAME_EXCHANGE => RenameMode::Exchange,
             _ => return reply.error(Errno::EINVAL),
         };
-        self.change((ctx, dir), reply, |vfs| vfs.rename(ctx, (dir, name), (to, new_name), mode));
+        self.change(ctx, dir, reply, |vfs| vfs.rename(ctx, (dir, name), (to, new_name), mode));
     }
 
     fn link(&self, ctx: &Caller, node: u64, dir: u64, name: &[u8], reply: Reply<EntryOut>) {
-        self.change((ctx, dir), reply, |vfs| vfs.link(ctx, node, dir, name));
+        self.change(ctx, dir, reply, |vfs| vfs.link(ctx, node, dir, name));
     }
 
     fn create(&self, ctx: &Caller, dir: u64, name: &[u8], mode: u32, by: Owner, flags: i32, reply: Reply<CreateOut>) {
         let ctx = &creator(ctx, by);
-        self.change((ctx, dir), reply, |vfs| vfs.create(ctx, dir, name, new_node(NewKind::File, mode, by), flags));
+        self.change(ctx, dir, reply, |vfs| vfs.create(ctx, dir, name, new_node(NewKind::File, mode, by), flags));
     }
 
     fn open(&self, ctx: &Caller, node: u64, flags: i32, reply: Reply<OpenOut>) {
@@ -159,7 +159,7 @@ impl FileSystem for FuseFs {
             libc::FALLOC_FL_PUNCH_HOLE if keep_size => Allocate::PunchHole,
             _ => return reply.error(Errno::EOPNOTSUPP),
         };
-        self.change((ctx, node), reply, |vfs| vfs.allocate(ctx, node, fh, offset..offset + length, how));
+        self.change(ctx, node, reply, |vfs| vfs.allocate(ctx, node, fh, offset..offset + length, how));
     }
 
     fn copy_file_range(
@@ -207,11 +207,11 @@ impl FileSystem for FuseFs {
     }
 
     fn setxattr(&self, ctx: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32, reply: Reply<()>) {
-        self.change((ctx, node), reply, |vfs| vfs.set_xattr(ctx, node, name, Some((value, flags))));
+        self.change(ctx, node, reply, |vfs| vfs.set_xattr(ctx, node, name, Some((value, flags))));
     }
 
     fn removexattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: Reply<()>) {
-        self.change((ctx, node), reply, |vfs| vfs.set_xattr(ctx, node, name, None));
+        self.change(ctx, node, reply, |vfs| vfs.set_xattr(ctx, node, name, None));
     }
 
     fn getxattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: XattrReply) {

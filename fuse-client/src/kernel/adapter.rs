@@ -55,7 +55,7 @@ impl Adapter {
         reply: impl Send + Sync + 'static,
         call: impl FnOnce(&dyn FileSystem, &Caller, PendingRequest) + Send + 'static,
     ) {
-        self.run_on(req, (Access { op, nodes: [node.0, 0] }, None), reply, call);
+        self.run_on(req, Access { op, nodes: [node.0, 0] }, None, reply, call);
     }
 
     /// Runs one operation that adds a name to `parent`. `other` is a further node that it uses.
@@ -69,7 +69,7 @@ impl Adapter {
     ) {
         let name = Bytes::copy_from_slice(name.as_bytes());
         let access = Access { op, nodes: [parent.0, other.map_or(0, |node| node.0)] };
-        self.run_on(req, (access, Some((parent.0, name.clone()))), reply, move |fs, c, s| call(fs, c, &name, s));
+        self.run_on(req, access, Some((parent.0, name.clone())), reply, move |fs, c, s| call(fs, c, &name, s));
     }
 
     /// Takes responsibility for a request from `fuser`, and runs it. The request does not run if
@@ -78,7 +78,8 @@ impl Adapter {
     fn run_on(
         &self,
         req: &fuser::Request,
-        (access, new_name): (Access, Option<(u64, Bytes)>),
+        access: Access,
+        new_name: Option<(u64, Bytes)>,
         reply: impl Send + Sync + 'static,
         call: impl FnOnce(&dyn FileSystem, &Caller, PendingRequest) + Send + 'static,
     ) {
@@ -95,7 +96,7 @@ impl Adapter {
         let caller = Caller { pid, unique: raw & !RESENT, resent, ids, umask: 0 };
         let slot = PendingRequest::new(self.conn.clone(), raw, access.op, reply, logged);
         let Some(slot) = (if caller.resent { slot.replay_recorded_reply() } else { Some(slot) }) else { return };
-        self.conn.interrupts.admit(&*self.fs, (raw, req.pid()), (access, new_name), move |fs| match fs {
+        self.conn.interrupts.admit(&*self.fs, raw, req.pid(), access, new_name, move |fs| match fs {
             Some(fs) => call(fs, &caller, slot),
             None => slot.error(Errno(libc::EINTR)),
         });
@@ -149,7 +150,7 @@ impl fuser::Filesystem for Adapter {
         // Handle FORGET even while draining, because the kernel never resends it.
         self.conn.metrics.forgotten(1);
         let access = Access { op: FuseOp::Forget, nodes: [ino.0, 0] };
-        self.conn.interrupts.admit(&*self.fs, (0, 0), (access, None), move |fs| {
+        self.conn.interrupts.admit(&*self.fs, 0, 0, access, None, move |fs| {
             if let Some(fs) = fs {
                 fs.forget(ino.0, nlookup);
             }
@@ -570,7 +571,7 @@ impl fuser::Filesystem for Adapter {
         let from = (ino_in.0, fh_in.0, offset_in);
         let to = (ino_out.0, fh_out.0, offset_out);
         let access = Access { op: FuseOp::CopyFileRange, nodes: [ino_in.0, ino_out.0] };
-        self.run_on(req, (access, None), reply, move |fs, c, s| fs.copy_file_range(c, from, to, len, Reply::new(s)));
+        self.run_on(req, access, None, reply, move |fs, c, s| fs.copy_file_range(c, from, to, len, Reply::new(s)));
     }
 
     // ENOSYS makes the kernel stop sending the following requests. It falls back from STATX to

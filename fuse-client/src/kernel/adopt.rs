@@ -102,7 +102,9 @@ pub fn adopt(
         wake_threads();
         replay.pause()?;
     }
-    unanswered.keys().for_each(|unique| conn.repeat_interrupt(*unique));
+    for unique in unanswered.keys() {
+        conn.repeat_interrupt(*unique);
+    }
     Ok(session)
 }
 

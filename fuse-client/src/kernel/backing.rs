@@ -50,6 +50,8 @@ impl Session {
         // The kernel assigns ids in rising order.
         let Some(latest) = probe.and_then(|file| self.open_backing(file.as_fd()).ok()) else { return };
         let recent = latest.saturating_sub(STRAY_IDS_MAX)..=latest;
-        recent.filter(|id| !in_use.contains(id)).for_each(|id| self.close_backing(id));
+        for id in recent.filter(|id| !in_use.contains(id)) {
+            self.close_backing(id);
+        }
     }
 }

@@ -83,7 +83,9 @@ impl Drop for Inbox {
 pub(super) fn lend<T>(inboxes: &[Inbox], start: impl FnOnce() -> Result<T>) -> Result<T> {
     static ONE_SESSION: Mutex<()> = Mutex::new(());
     let _turn = ONE_SESSION.lock();
-    OFFERED.iter().zip(inboxes).for_each(|(offer, inbox)| offer.store(inbox.0.as_ptr(), SeqCst));
+    for (offer, inbox) in OFFERED.iter().zip(inboxes) {
+        offer.store(inbox.0.as_ptr(), SeqCst);
+    }
     let started = start();
     let deadline = Instant::now() + START_TIMEOUT;
     while started.is_ok() && OFFERED.iter().any(|offer| !offer.load(SeqCst).is_null()) && Instant::now() < deadline {

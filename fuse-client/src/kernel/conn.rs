@@ -232,7 +232,9 @@ impl Conn {
         }
         let length = payload.iter().map(|s| s.len()).sum::<usize>() + usize::from(faults);
         let mut message = out_header(code, 0, length)?.to_vec();
-        payload.iter().for_each(|s| message.extend_from_slice(s));
+        for s in payload {
+            message.extend_from_slice(s);
+        }
         match &self.relay {
             Some(relay) => relay.write(&[IoSlice::new(&message)]),
             None => write_notification(&self.fd, &message),
@@ -255,7 +257,9 @@ impl Conn {
         } else {
             // There are too many slices for one writev. This happens only with slices under 1 KiB.
             let mut whole = header.to_vec();
-            payload.iter().for_each(|s| whole.extend_from_slice(s));
+            for s in payload {
+                whole.extend_from_slice(s);
+            }
             writev(&self.fd, &[IoSlice::new(&whole)])
         }
     }

@@ -6,8 +6,6 @@
 
 use std::time::Duration;
 
-use efc_common::node::Time;
-
 use super::types::{
     AttrOut, CreateOut, EntryOut, LockOut, LseekOut, NodeAttr, NodeSpace, OpenOut, StatfsOut, WriteOut,
 };
@@ -65,8 +63,12 @@ pub(super) fn attr(out: &mut impl Sink, a: &NodeAttr, space: NodeSpace) {
         out.u64(v);
     }
     let times = [a.atime, a.mtime, a.ctime];
-    times.iter().for_each(|t: &Time| out.put(&t.secs.to_ne_bytes()));
-    times.iter().for_each(|t| out.u32(t.nanos));
+    for t in &times {
+        out.put(&t.secs.to_ne_bytes());
+    }
+    for t in &times {
+        out.u32(t.nanos);
+    }
     // The last word is `flags`. It is zero because EFC uses neither submounts nor DAX.
     for v in [a.mode, a.nlink, a.uid, a.gid, a.rdev, a.blksize, 0] {
         out.u32(v);
@@ -132,7 +134,9 @@ pub(super) fn lseek(out: &mut impl Sink, l: LseekOut) {
 
 /// Encodes `fuse_ioctl_out` with the result 0.
 pub(super) fn ioctl(out: &mut impl Sink) {
-    (0..4).for_each(|_| out.u32(0));
+    for _ in 0..4 {
+        out.u32(0);
+    }
 }
 
 /// Encodes `fuse_lk_out`.

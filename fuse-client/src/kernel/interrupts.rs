@@ -130,8 +130,10 @@ impl Interrupts {
     pub(super) fn admit(
         &self,
         fs: &dyn FileSystem,
-        (unique, thread): (u64, u32),
-        (access, new_name): (Access, Option<(u64, Bytes)>),
+        unique: u64,
+        thread: u32,
+        access: Access,
+        new_name: Option<(u64, Bytes)>,
         start: impl FnOnce(Option<&dyn FileSystem>) + Send + 'static,
     ) {
         let since = Instant::now();
@@ -241,7 +243,8 @@ impl Interrupts {
             if let Err(e) = conn.reply(unique, libc::EINTR, &[]) {
                 tracing::error!(error = %e, "the kernel refused EINTR; a killed process cannot exit");
             }
-            if let Some(name) = request.new_name.filter(|_| notifier.abilities().expires_names)
+            if let Some(name) = request.new_name
+                && notifier.abilities().expires_names
                 && let Err(e) = notifier.try_notify(name)
             {
                 tracing::warn!(error = %e, "cannot expire a name; it may look absent until its TTL expires");

@@ -31,7 +31,10 @@ pub struct MountInfo {
 /// source in the mount table. Returns `None` for any other mount.
 pub(super) fn image_of_view(fs_type: &str, source: &Path) -> Option<PathBuf> {
     let shared = crate::dirs::shared_mounts();
-    let key = source.strip_prefix(&shared).ok().filter(|_| fs_type == "erofs")?.iter().next()?;
+    if fs_type != "erofs" {
+        return None;
+    }
+    let key = source.strip_prefix(&shared).ok()?.iter().next()?;
     Some(shared.join(key).join("mnt"))
 }
 

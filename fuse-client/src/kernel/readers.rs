@@ -122,7 +122,7 @@ pub(super) fn wake_threads() {
     for task in tasks.flatten() {
         let is_reader = fs_err::read(task.path().join("comm")).is_ok_and(|name| name.starts_with(THREAD_NAME));
         let tid = task.file_name().to_str().and_then(|t| t.parse::<libc::pid_t>().ok());
-        if let (true, Some(tid)) = (is_reader, tid) {
+        if is_reader && let Some(tid) = tid {
             // SAFETY: The system call takes only integers. It fails harmlessly if the thread has
             // exited.
             unsafe { libc::syscall(libc::SYS_tgkill, std::process::id() as libc::pid_t, tid, WAKE as libc::c_int) };

@@ -102,8 +102,9 @@ impl PendingRequest {
         if !self.claim(payload.first().map_or(&[], |first| first)) {
             return self.finish(Ok(()), errno);
         }
-        let cache = self.conn.duplicates.as_ref().filter(|_| self.op.may_be_non_idempotent());
-        if let Some(duplicates) = cache {
+        if let Some(duplicates) = &self.conn.duplicates
+            && self.op.may_be_non_idempotent()
+        {
             duplicates.finish(self.unique & !RESENT, errno.map_or(0, |e| e.0), payload);
         }
         let sent = self.conn.reply(self.unique, errno.map_or(0, |e| e.0), payload);
@@ -123,7 +124,9 @@ impl PendingRequest {
         // successor.
         if !self.conn.is_closed() {
             self.unused.dispose();
-            if let Some(duplicates) = self.conn.duplicates.as_ref().filter(|_| self.op.may_be_non_idempotent()) {
+            if let Some(duplicates) = &self.conn.duplicates
+                && self.op.may_be_non_idempotent()
+            {
                 duplicates.release(self.unique & !RESENT);
             }
             if let Some(logged) = self.logged.take() {

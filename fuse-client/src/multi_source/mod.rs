@@ -213,7 +213,9 @@ impl MultiSourceFs {
                 let missing = this.reconcile(submounts).await;
                 // Save the layout even if it has no sources yet.
                 this.save_layout(&this.state.read().record);
-                if let Some((path, e)) = missing.into_iter().next().filter(|_| !follows) {
+                if let Some((path, e)) = missing.into_iter().next()
+                    && !follows
+                {
                     return Err(e.with("path in the mount", path));
                 }
             }
@@ -255,7 +257,7 @@ impl MultiSourceFs {
         saved: Option<InheritedSource>,
     ) -> Result<Source> {
         let mountpoint = self.mount.spec.mountpoint.join(path.trim_start_matches('/'));
-        self.mount.start(opened, (&mountpoint, NodeSpace(space)), source_count, saved).await
+        self.mount.start(opened, &mountpoint, NodeSpace(space), source_count, saved).await
     }
 
     /// Adds and removes sources to match `submounts`. Returns the errors of the sources that could
@@ -451,7 +453,9 @@ impl MultiSourceFs {
         let state = self.state.write();
         // Sources that start later get the session in `reconcile`.
         let _ = self.session.set(Arc::downgrade(session));
-        state.sources.values().for_each(|source| source.fs.set_session(session));
+        for source in state.sources.values() {
+            source.fs.set_session(session);
+        }
     }
 
     /// Returns the running sources with their paths. A removed source that is still in use has no

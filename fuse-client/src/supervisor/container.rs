@@ -201,7 +201,9 @@ impl Binding {
                 ready();
             }
             if tick % TICKS_PER_PROBE == 0 {
-                certificate.iter_mut().for_each(CertificateCopy::renew);
+                if let Some(certificate) = &mut certificate {
+                    certificate.renew();
+                }
                 if let Err(e) = Mount::existing(&self.kept)?.probe(PROBE_TIMEOUT)
                     && e.is(Kind::Unavailable)
                 {
@@ -264,7 +266,9 @@ pub fn clear_mounts(top: &Path) -> Result<()> {
             std::thread::Builder::new().name("efc-wait".into()).spawn(move || {
                 if let Ok(Some(_alone)) = shared.acquire_if_exists() {
                     let all = kernel::efc_mounts().unwrap_or_default();
-                    client_mounts_below(&top, &all).filter(|m| m.device() == device).for_each(clear);
+                    for mount in client_mounts_below(&top, &all).filter(|m| m.device() == device) {
+                        clear(mount);
+                    }
                 }
                 watched.lock().remove(shared.dir());
             })?;

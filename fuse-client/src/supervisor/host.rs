@@ -237,7 +237,9 @@ impl Cgroups {
         }
         // Remove the cgroups of stopped mounts. The kernel refuses to remove cgroups that are in
         // use.
-        fs::read_dir(parent)?.flatten().for_each(|e| drop(fs::remove_dir(e.path())));
+        for e in fs::read_dir(parent)?.flatten() {
+            drop(fs::remove_dir(e.path()));
+        }
         Ok(())
     }
 

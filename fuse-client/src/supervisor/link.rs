@@ -225,7 +225,9 @@ impl SupervisorLink {
     /// Publishes the mount's earlier takeovers in this process's metrics.
     pub fn expose(&self) {
         let history = self.history.lock();
-        history.pauses_ms.iter().for_each(|pause| observe(*pause));
+        for pause in &history.pauses_ms {
+            observe(*pause);
+        }
         expose(&history.failovers);
     }
 
@@ -262,8 +264,11 @@ impl SupervisorLink {
     /// Fails if the process has run out of descriptors.
     pub fn new_mount(&self) -> Result<Option<OwnedFd>> {
         let kept = self.kept.lock();
+        if super::can_resume(&kept) {
+            return Ok(None);
+        }
         let fd = kept.get(&Item::Connection).and_then(|(_, fd)| fd.as_ref());
-        Ok(fd.filter(|_| !super::can_resume(&kept)).map(OwnedFd::try_clone).transpose()?)
+        Ok(fd.map(OwnedFd::try_clone).transpose()?)
     }
 
     /// Returns whether a predecessor left enough state for a takeover.
@@ -350,7 +355,10 @@ impl SupervisorLink {
     pub(crate) fn drop_source(&self, space: u16) -> Result<()> {
         let is_its = |item: &Item| matches!(item, Item::Of(source, _) if *source == space);
         let items: Vec<Item> = self.kept.lock().keys().copied().filter(is_its).collect();
-        items.into_iter().try_for_each(|item| self.drop_item(item))
+        for item in items {
+            self.drop_item(item)?;
+        }
+        Ok(())
     }
 
     /// Sends a state update. A dead supervisor is not an error, because its replacement receives
@@ -448,7 +456,10 @@ impl Custodian for SupervisorLink {
 
     fn masters_answers(&self) -> Option<Vec<u8>> {
         let kept = self.kept.lock();
-        let fd = kept.get(&MASTERS_ANSWERS).filter(|_| super::can_resume(&kept))?.1.as_ref()?;
+        if !super::can_resume(&kept) {
+            return None;
+        }
+        let fd = kept.get(&MASTERS_ANSWERS)?.1.as_ref()?;
         let file = File::from(fd.try_clone().ok()?);
         let mut text = vec![0; file.metadata().ok()?.len() as usize];
         file.read_exact_at(&mut text, 0).ok().map(|()| text)

@@ -91,7 +91,7 @@ fn take_passed_fds() -> Vec<(String, OwnedFd)> {
     let var = |name| std::env::var(name).ok();
     // A manager may omit LISTEN_PID if it knows that no other process inherits the variables.
     let is_ours = var(LISTEN_PID).is_none_or(|pid| pid == std::process::id().to_string());
-    let count = var(LISTEN_FDS).and_then(|n| n.parse::<RawFd>().ok()).filter(|_| is_ours).unwrap_or(0);
+    let count = if is_ours { var(LISTEN_FDS).and_then(|n| n.parse::<RawFd>().ok()).unwrap_or(0) } else { 0 };
     let names = var(LISTEN_FDNAMES).unwrap_or_default();
     let numbers = FIRST_FD..FIRST_FD.saturating_add(count);
     let named = numbers.zip(names.split(':')).filter(|(_, name)| name.starts_with("efc-"));

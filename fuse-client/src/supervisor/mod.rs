@@ -229,7 +229,9 @@ impl Supervisor {
 
     fn supervise(mut self, ready: impl FnOnce()) -> Result<()> {
         let done = self.run(ready);
-        self.users.iter().for_each(UsageMonitor::detach_dead_view);
+        if let Some(users) = &self.users {
+            users.detach_dead_view();
+        }
         done.inspect_err(|e| self.manager.failed(e))
     }
 
@@ -371,7 +373,9 @@ impl Supervisor {
             let readable = events[0];
             let exited = events[1];
             let signalled = events[2];
-            if let Some(users) = self.users.as_mut().filter(|_| self.is_ready) {
+            if let Some(users) = &mut self.users
+                && self.is_ready
+            {
                 users.check();
             }
             // Handle messages first, so that the last ones are not lost when the process exits.

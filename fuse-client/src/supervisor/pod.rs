@@ -182,7 +182,9 @@ impl<'a> PodSupervisor<'a> {
                 events.get(2) == Some(&true) && channel.as_ref().is_some_and(|(at, _)| !self.handle_message(at));
             // A new connection also ends the previous one. A dead sidecar's socket stays open as
             // long as one of its threads is stuck in the kernel.
-            if let Some((last, since)) = channel.take_if(|_| is_over || events[0]) {
+            if (is_over || events[0])
+                && let Some((last, since)) = channel.take()
+            {
                 while !is_over && last.has_more()? && self.handle_message(&last) {}
                 drop(last);
                 self.handle_disconnect(since.elapsed())?;
@@ -218,7 +220,9 @@ impl<'a> PodSupervisor<'a> {
             // A crashed sidecar will be restarted, so keep the mount for it even if no pod uses the
             // mount. A sidecar that stopped on request is not expected back.
             let is_awaited = channel.is_some() || self.idle.is_some_and(|(_, how)| how != RESTART);
-            if let Some(users) = self.users.as_mut().filter(|_| !is_awaited) {
+            if let Some(users) = &mut self.users
+                && !is_awaited
+            {
                 users.check();
             }
             if events[1] && signals.read_signal().is_ok_and(|s| s.is_some()) {
@@ -238,7 +242,9 @@ impl<'a> PodSupervisor<'a> {
         let mut options = all_but(&all_but(&self.spec.option_texts, "sidecar"), "passwd_file");
         options::replace(&mut options, &self.changed);
         // The container that serves a shared mount has its own certificate.
-        if let Some(dir) = self.spec.options.trust.pki.as_ref().filter(|_| self.device.is_some()) {
+        if let Some(dir) = &self.spec.options.trust.pki
+            && self.device.is_some()
+        {
             options = all_but(&options, "pki");
             let given = SidecarCertificate::new(dir, who)?;
             channel.send(&Message::Certificate, Some(given.file.as_fd()))?;

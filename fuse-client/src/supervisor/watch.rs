@@ -30,7 +30,9 @@ impl Watchdog {
     /// Starts probing. The thread runs until the process exits.
     pub(super) fn start(mountpoint: &Path) -> Watchdog {
         let watch = Watchdog { base: Instant::now(), probe_start: Arc::default(), stopped_since: Cell::default() };
-        let (base, probe_start, path): (_, _, PathBuf) = (watch.base, watch.probe_start.clone(), mountpoint.into());
+        let base = watch.base;
+        let probe_start = watch.probe_start.clone();
+        let path: PathBuf = mountpoint.into();
         let probe = move || {
             // An unanswered probe blocks this thread in the kernel even after the process is
             // killed. The thread must not hold any descriptors then, or the FUSE connection would

@@ -75,7 +75,8 @@ pub(crate) fn describe(miss: Miss) -> String {
 /// newest first. The `obstacle` to prefetch is added if the reads wait for the origin.
 pub(crate) fn diagnose(
     dataset: &str,
-    (fetches, obstacle): (&[FetchTrace], Option<Obstacle>),
+    fetches: &[FetchTrace],
+    obstacle: Option<Obstacle>,
     stalled_for: Duration,
     ring: &FormerRing,
 ) -> Option<Diagnosis> {
@@ -92,12 +93,12 @@ pub(crate) fn diagnose(
         }
         None => slow_hits(fetches)?,
     };
-    let (text, cure) = match obstacle.filter(|_| matches!(cause, "cold" | "slow-origin" | "cache-too-small")) {
-        Some(obstacle) => {
+    let (text, cure) = match obstacle {
+        Some(obstacle) if matches!(cause, "cold" | "slow-origin" | "cache-too-small") => {
             let (why, help) = explain(obstacle);
             (format!("{text} Prefetch is off, because {why}."), format!("{help} {cure}"))
         }
-        None => (text, cure.into()),
+        _ => (text, cure.into()),
     };
     Some(Diagnosis { dataset: dataset.into(), cause: cause.into(), text, cure })
 }
@@ -228,8 +229,7 @@ mod tests {
                 ..FetchTrace::new(key)
             }
         };
-        diagnose("d", (&Vec::from_iter((0..100).map(RingKey).map(fetch)), None), Duration::ZERO, &former)
-            .map(|d| d.cause)
+        diagnose("d", &Vec::from_iter((0..100).map(RingKey).map(fetch)), None, Duration::ZERO, &former).map(|d| d.cause)
     }
 
     #[test]
@@ -248,6 +248,6 @@ mod tests {
     fn reads_that_fail_or_hang_are_not_called_healthy() {
         assert_eq!(cause(1, |_| Some(Miss::Failed(efc_common::Kind::Timeout))).as_deref(), Some("failing"));
         let ring = FormerRing::new(&Ring::default(), &[], Instant::now());
-        assert_eq!(diagnose("d", (&[], None), STALLED, &ring).map(|d| d.cause).as_deref(), Some("stalled"));
+        assert_eq!(diagnose("d", &[], None, STALLED, &ring).map(|d| d.cause).as_deref(), Some("stalled"));
     }
 }

@@ -39,7 +39,7 @@ impl ControlHandler {
         if activity.is_reading() {
             let fetches = activity.fetches();
             let obstacle = source.vfs.prefetch_obstacle();
-            all.extend(diagnose(dataset, (&fetches, obstacle), activity.stalled_for(), &self.former_ring(source)));
+            all.extend(diagnose(dataset, &fetches, obstacle, activity.stalled_for(), &self.former_ring(source)));
         }
         all
     }

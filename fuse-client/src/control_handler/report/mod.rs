@@ -146,7 +146,9 @@ impl ControlHandler {
         for (_, source) in self.sources.all() {
             let mut threads = source.vfs.source().activity.take_threads();
             if !is_report {
-                threads.iter_mut().for_each(|(_, counted)| counted.usage.waiting_us = 0);
+                for (_, counted) in &mut threads {
+                    counted.usage.waiting_us = 0;
+                }
             }
             threads.extend(self.new_takeover().map(|counted| (0, counted)));
             if !threads.is_empty() {
