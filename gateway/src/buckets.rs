@@ -64,9 +64,15 @@ impl ServedBucket {
     pub(crate) async fn find_key(&self, key: &str) -> Result<(Vec<String>, Status)> {
         let path = parse_key(key)?;
         let status = self.status(&path).await?;
-        let (dir, last) = path.split_last().filter(|_| !key.ends_with('/')).map_or((&path[..], ""), |(l, d)| (d, l));
+        if !status.is_dir {
+            return Ok((path, status));
+        }
+        let (dir, last) = match path.split_last() {
+            Some((last, dir)) if !key.ends_with('/') => (dir, last.as_str()),
+            _ => (&path[..], ""),
+        };
         let segment = if last.is_empty() { String::new() } else { segment_of(last) };
-        for is_beside in [false, true].into_iter().filter(|_| status.is_dir) {
+        for is_beside in [false, true] {
             let other = join(dir, &[&String::from_utf8_lossy(&names::encode(segment.as_bytes(), is_beside))]);
             match self.status(&other).await {
                 Ok(object) if !object.is_dir => return Ok((other, object)),

@@ -195,12 +195,20 @@ impl GatewayArgs {
         efc_common::alloc::tune_for(options.memory_bytes);
         let keys = Keys::new(self.keys.as_deref())?;
         let cluster =
-            MountCluster::start(options, Path::new(&settings.label), &self.log.log_level, (None, None), Arc::default())
+            MountCluster::start(options, Path::new(&settings.label), &self.log.log_level, None, None, Arc::default())
                 .await?;
         let master = MasterClient::new(cluster.masters.clone(), &cluster.trust)?;
         let named = self.buckets.iter().cloned().collect();
-        let (open, clients) = Default::default();
-        let gateway = Arc::new(Gateway { settings, keys, named, cluster, master, started: Time::now(), open, clients });
+        let gateway = Arc::new(Gateway {
+            settings,
+            keys,
+            named,
+            cluster,
+            master,
+            started: Time::now(),
+            open: Default::default(),
+            clients: Default::default(),
+        });
         for (name, url) in &self.buckets {
             gateway.open(name).await.context(format!("cannot open {url}"))?;
         }
@@ -208,7 +216,9 @@ impl GatewayArgs {
     }
 
     fn router(&self, gateway: &Arc<Gateway>, stopping: TaskGroup) -> Router {
-        let (gateway, s3, is_tls) = (gateway.clone(), s3::service(gateway.clone(), &self.domain), self.tls.is_some());
+        let gateway = gateway.clone();
+        let s3 = s3::service(gateway.clone(), &self.domain);
+        let is_tls = self.tls.is_some();
         let is_private = self.keys.is_none() && !self.anonymous;
         let answer = move |request: Request| async move {
             let is_hdfs = request.uri().path().starts_with(webhdfs::PREFIX);
@@ -252,7 +262,8 @@ impl GatewayArgs {
         let gateway = self.start(address, orchestrator).await?;
         let mut addresses = serde_json::json!({ "listen": address });
         if let Some(http) = self.http {
-            let (trust, group) = (self.trust.load()?, tasks.clone());
+            let trust = self.trust.load()?;
+            let group = tasks.clone();
             trust.check_listener(http)?;
             let listener = bind(http).await?;
             let app = Router::new().route("/metrics", get(move || async move { exposition.render() }));

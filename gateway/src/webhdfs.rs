@@ -246,8 +246,8 @@ impl HdfsCall {
                     self.entries(&path).await?.into_iter().map(|(name, status)| (join(&path, &[&name]), status)),
                 );
             } else {
-                files = files + 1;
-                bytes = bytes + status.attr.size;
+                files += 1;
+                bytes += status.attr.size;
             }
         }
         Ok(

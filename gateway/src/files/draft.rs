@@ -87,9 +87,9 @@ impl FileTree {
                 Ok(parent) => self.child(&parent, last).await?.filter(|old| old.is(libc::S_IFREG)),
                 Err(_) => None,
             };
-            let acl = match old.as_ref().filter(|_| mode.is_none() && self.vfs.has_acls()) {
-                Some(old) => self.vfs.xattr(old.id, acl::ACCESS).await?,
-                None => None,
+            let acl = match &old {
+                Some(old) if mode.is_none() && self.vfs.has_acls() => self.vfs.xattr(old.id, acl::ACCESS).await?,
+                _ => None,
             };
             let mode = mode.or(old.map(|old| old.attr.mode & 0o777)).unwrap_or(0o644);
             self.vfs.permit(dir.id, Right::Write).await?;
@@ -173,8 +173,8 @@ impl Draft {
             if added == 0 {
                 return Err(Error::new(Kind::Stale, "the file has changed while it was read"));
             }
-            left.start = left.start + added;
-            self.size = self.size + added;
+            left.start += added;
+            self.size += added;
         }
         Ok(())
     }

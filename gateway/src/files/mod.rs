@@ -299,7 +299,7 @@ impl FileTree {
             attr.size = known.attr.size;
             attr.mtime = known.attr.mtime;
         }
-        let of_store = etag_of(&known.version).filter(|_| self.kind.is_like_s3());
+        let of_store = if self.kind.is_like_s3() { etag_of(&known.version) } else { None };
         let etag = of_store.unwrap_or_else(|| format!("{}-1", ContentId::of(&[&known.version])));
         Ok(Status { is_dir: node.is(libc::S_IFDIR), attr, etag, version: known.version })
     }

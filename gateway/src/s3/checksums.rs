@@ -58,7 +58,9 @@ impl Checksums {
 
     pub(super) fn update(&mut self, data: &[u8]) {
         self.others.update(data);
-        self.md5.iter_mut().for_each(|md5| md5.update(data));
+        if let Some(md5) = &mut self.md5 {
+            md5.update(data);
+        }
     }
 
     /// Returns the checksums by their headers, and the MD5 in hexadecimal if there is one.
@@ -131,7 +133,9 @@ impl UploadChecksum {
             return Ok(BASE64_STANDARD.encode(&whole.to_be_bytes()[8 - bytes..]));
         }
         let mut sums = Checksums::new(&HeaderMap::new(), Some(self));
-        parts.for_each(|(sum, _)| sums.update(&sum));
+        for (sum, _) in parts {
+            sums.update(&sum);
+        }
         Ok(format!("{}-{count}", sums.verify(None)?.0.remove(&self.name).unwrap_or_default()))
     }
 }

@@ -43,7 +43,10 @@ impl HostNames {
     pub(super) async fn check(&self, host: &str, gateway: &Gateway) -> S3Result<()> {
         let host = without_port(host);
         let is_unknown = self.bucket_in(&host).is_none() && host.parse::<std::net::Ipv4Addr>().is_err();
-        let Some((first, rest)) = host.split_once('.').filter(|_| is_unknown) else { return Ok(()) };
+        if !is_unknown {
+            return Ok(());
+        }
+        let Some((first, rest)) = host.split_once('.') else { return Ok(()) };
         let ask = async {
             let names = tokio::time::timeout(MASTERS_TIMEOUT, gateway.all_buckets()).await;
             names.is_ok_and(|names| names.is_ok_and(|names| names.contains_key(first)))

@@ -125,7 +125,9 @@ impl BoundedBody {
     /// Returns the next piece, which is empty at the end.
     async fn next(&mut self) -> Result<Bytes> {
         // The library has passed on the previous chunk, unless it collects a document.
-        self.admission.lock().turn.take_if(|_| self.room.is_none() && matches!(self.place, Frame::Between));
+        if self.room.is_none() && matches!(self.place, Frame::Between) {
+            self.admission.lock().turn = None;
+        }
         let deadline = self.admission.lock().turn.as_ref().map(|(_, deadline)| *deadline);
         let too_slow = |_| Error::new(Kind::Timeout, "a large chunk or document arrives too slowly");
         let piece = match deadline {

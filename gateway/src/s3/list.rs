@@ -143,7 +143,7 @@ impl KeyQuery {
             let is_dir = name.ends_with('/');
             here.next += 1;
             let Some(rest) = key.strip_prefix(&self.prefix) else { continue };
-            let end = rest.find(&self.delimiter).filter(|_| !self.delimiter.is_empty());
+            let end = if self.delimiter.is_empty() { None } else { rest.find(&self.delimiter) };
             let item = end.map_or(&key[..], |at| &key[..self.prefix.len() + at + self.delimiter.len()]);
             let last = found.last().map_or(&self.after, |(last, _)| last);
             if is_dir && end.is_none() {
@@ -179,7 +179,7 @@ impl KeyQuery {
             size: Some(status.attr.size as i64),
             e_tag: etag(&status),
             last_modified: Some(timestamp(status.attr.mtime)),
-            owner: owner(status.attr.uid).filter(|_| self.shows_owners),
+            owner: if self.shows_owners { owner(status.attr.uid) } else { None },
             storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
             ..Default::default()
         }))
@@ -195,8 +195,10 @@ impl KeyQuery {
             None => vec![OpenDirectory::list(bucket, top, self.walks() && top == self.prefix).await?],
         };
         let found = self.advance(bucket, &mut levels).await?;
-        let next = found.last().filter(|_| !levels.is_empty()).map(|(last, _)| token_of(last.clone()));
-        next.iter().for_each(|token| cursors.insert(cursor(token), levels.clone()));
+        let next = if levels.is_empty() { None } else { found.last().map(|(last, _)| token_of(last.clone())) };
+        if let Some(token) = &next {
+            cursors.insert(cursor(token), levels.clone());
+        }
         let (prefixes, keys): (Vec<_>, Vec<_>) = found.into_iter().partition(|(_, is_prefix)| *is_prefix);
         let objects = stream::iter(keys).map(|(key, _)| self.describe(bucket, key)).buffered(CONCURRENT_LOOKUPS);
         let contents = objects.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();

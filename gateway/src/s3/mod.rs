@@ -139,7 +139,9 @@ fn refusal(e: Error) -> S3Error {
         _ => (Code::InternalError, None),
     };
     let mut error = S3Error::with_message(code, e.to_string());
-    status.into_iter().for_each(|status| error.set_status_code(status));
+    if let Some(status) = status {
+        error.set_status_code(status);
+    }
     error
 }
 

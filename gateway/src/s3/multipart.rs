@@ -286,7 +286,9 @@ pub(super) async fn list(
     all.retain(|(key, _)| key.starts_with(prefix));
     for (key, id) in &mut all {
         // A common prefix has no id.
-        if let Some(at) = key[prefix.len()..].find(delimiter).filter(|_| !delimiter.is_empty()) {
+        if let Some(at) = key[prefix.len()..].find(delimiter)
+            && !delimiter.is_empty()
+        {
             *key = key[..prefix.len() + at + delimiter.len()].into();
             *id = String::new();
         }

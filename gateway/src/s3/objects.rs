@@ -42,7 +42,8 @@ pub(super) fn place<'a>(bucket: &'a ServedBucket, key: &str) -> S3Result<(&'a Ar
 
 /// Reads the part of an object that `pick` chooses, if the conditions hold.
 pub(super) async fn open(
-    (bucket, by): (&ServedBucket, ClientId),
+    bucket: &ServedBucket,
+    by: ClientId,
     key: &str,
     conditions: ReadConditions<'_>,
     pick: impl Fn(u64) -> ops::Range<u64> + Sync,
@@ -99,8 +100,7 @@ pub(super) async fn get(door: &S3Door, request: S3Request<GetObjectInput>) -> Re
     let input = &request.input;
     let GetObjectInput { if_match, if_none_match, if_modified_since, if_unmodified_since, range, .. } = input;
     let conditions = ReadConditions { if_match, if_none_match, if_modified_since, if_unmodified_since };
-    let content =
-        open((&bucket, by), &input.key, conditions, |size| extent(*range, size).unwrap_or_default().0).await?;
+    let content = open(&bucket, by, &input.key, conditions, |size| extent(*range, size).unwrap_or_default().0).await?;
     let wants_sums = input.checksum_mode.is_some() && range.is_none();
     let mut headers = headers::stored(content.attributes, &content.status, wants_sums);
     let (range, content_range) = extent(*range, content.status.attr.size)?;
@@ -133,7 +133,7 @@ pub(super) async fn head(door: &S3Door, request: S3Request<HeadObjectInput>) -> 
     let input = &request.input;
     let HeadObjectInput { if_match, if_none_match, if_modified_since, if_unmodified_since, range, .. } = input;
     let conditions = ReadConditions { if_match, if_none_match, if_modified_since, if_unmodified_since };
-    let Content { status, attributes, .. } = open((&bucket, by), &input.key, conditions, |_| 0..0).await?;
+    let Content { status, attributes, .. } = open(&bucket, by, &input.key, conditions, |_| 0..0).await?;
     let headers = headers::stored(attributes, &status, input.checksum_mode.is_some() && range.is_none());
     let (range, content_range) = extent(*range, status.attr.size)?;
     let output = HeadObjectOutput {
@@ -212,7 +212,7 @@ pub(super) async fn open_original(
         return Err(s3_error!(NotImplemented, "the source of a copy must be BUCKET/KEY"));
     };
     let (bucket, by) = door.open(who, bucket, false).await?;
-    match open((&bucket, by), key, conditions, pick).await {
+    match open(&bucket, by, key, conditions, pick).await {
         Err(e) if *e.code() == S3ErrorCode::NotModified => {
             Err(s3_error!(PreconditionFailed, "the source has not changed"))
         }

@@ -25,7 +25,7 @@ pub(super) fn check(text: &str) -> S3Result<()> {
 
 pub(super) async fn get(door: &S3Door, request: S3Request<GetObjectTaggingInput>) -> Reply<GetObjectTaggingOutput> {
     let (bucket, by) = door.open(requester(&request), &request.input.bucket, false).await?;
-    let content = open((&bucket, by), &request.input.key, ReadConditions::NONE, |_| 0..0).await?;
+    let content = open(&bucket, by, &request.input.key, ReadConditions::NONE, |_| 0..0).await?;
     let tags = content.attributes.get(TAGS).map(|text| decode(text)).unwrap_or_default();
     let tag_set = tags.into_iter().map(|(key, value)| Tag { key: Some(key), value: Some(value) }).collect();
     Ok(S3Response::new(GetObjectTaggingOutput { tag_set, ..Default::default() }))

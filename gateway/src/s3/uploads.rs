@@ -90,7 +90,7 @@ async fn read_small(tree: &Arc<FileTree>, path: &Names, by: ClientId) -> Result<
     }
 }
 
-async fn read_info(tree: &Arc<FileTree>, (home, id): (&Names, &str), by: ClientId) -> Result<Option<UploadInfo>> {
+async fn read_info(tree: &Arc<FileTree>, home: &Names, id: &str, by: ClientId) -> Result<Option<UploadInfo>> {
     let json = read_small(tree, &uploads_in(home, &[id, INFO]), by).await?;
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
 }
@@ -103,7 +103,7 @@ pub(super) async fn find_all(tree: &Arc<FileTree>, prefix: &str, by: ClientId) -
         let Some(home) = homes.pop() else { return Ok(found) };
         let search = async {
             for id in names_in(tree, &home).await?.iter().filter_map(|name| name.strip_suffix('/')) {
-                found.extend(read_info(tree, (&home, id), by).await?.map(|info| (info.key, id.to_string())));
+                found.extend(read_info(tree, &home, id, by).await?.map(|info| (info.key, id.to_string())));
             }
             let (is_in_volume, has_volumes) = tree.volumes_at(&home);
             let is_last = tree.permit_creation(&home).await.is_ok() && (is_in_volume || !has_volumes);
@@ -188,7 +188,7 @@ impl UploadPlace {
 
     /// Fails unless the upload is open, and is for `key`.
     pub(super) async fn info(&self, key: &str) -> S3Result<UploadInfo> {
-        let info = read_info(&self.tree, (&self.home, &self.id), self.by).await.s3()?;
+        let info = read_info(&self.tree, &self.home, &self.id, self.by).await.s3()?;
         info.filter(|info| info.key == key).ok_or_else(no_upload)
     }
 
@@ -265,7 +265,10 @@ impl UploadPlace {
     pub(super) async fn outcome(&self, mark: String) -> Option<(Status, Attributes)> {
         let file = self.tree.read(&self.path, self.by, &|_| 0..0).await.ok()?;
         let mut is_made = file.attributes.get(UPLOAD) == Some(&mark);
-        for hour in [hour(), hour() - 1].into_iter().filter(|_| !self.tree.keeps_attributes()) {
+        for hour in [hour(), hour() - 1] {
+            if self.tree.keeps_attributes() {
+                continue;
+            }
             let receipt = read_small(&self.tree, &self.receipt(hour), self.by).await.ok()?;
             is_made |= receipt == Some(format!("{mark}{}", file.status.etag).into());
         }
