@@ -124,7 +124,10 @@ fn object_store(bucket: &str, all: &Attributes) -> Result<Translated> {
     match all.get("authType") {
         None => {}
         Some("rrsa") => {
-            let value = |name: &str| all.get(name).or(all.get("roleName").filter(|_| name == ROLE));
+            let value = |name: &str| match all.get(name) {
+                None if name == ROLE => all.get("roleName"),
+                given => given,
+            };
             let nameless = || Error::new(Kind::Invalid, "`authType: rrsa` needs `roleName` or `roleArn`");
             role = Some(CloudRole::of(value).ok_or_else(nameless)?);
         }

@@ -167,7 +167,10 @@ fn check_capabilities(capabilities: &[VolumeCapability]) -> Result<()> {
     if capabilities.is_empty() {
         return Err(invalid("volume_capabilities are missing".into()));
     }
-    capabilities.iter().try_for_each(|capability| mount_of(capability).map(drop))
+    for capability in capabilities {
+        mount_of(capability)?;
+    }
+    Ok(())
 }
 
 /// Creates the volume's directory at the origin and registers the volume with the masters.

@@ -86,7 +86,9 @@ impl Credential {
             None => top().join(format!("{scope}-{:x}", since_epoch(SystemTime::now()).as_nanos())),
         };
         write(&dir.join(KEY), &key)?;
-        due.iter().try_for_each(|due| write(&dir.join(DUE), due))?;
+        if let Some(due) = &due {
+            write(&dir.join(DUE), due)?;
+        }
         write(&dir.join(user(target)), &key)?;
         Ok(dir.join(KEY))
     }

@@ -332,8 +332,8 @@ impl Identity for Plugin {
             Type::Service(Service { r#type: service::Type::ControllerService.into() }),
             Type::VolumeExpansion(VolumeExpansion { r#type: volume_expansion::Type::Online.into() }),
         ];
-        let capabilities = all.into_iter().filter(|_| self.is_controller);
-        let capabilities = capabilities.map(|t| PluginCapability { r#type: Some(t) }).collect();
+        let capabilities = if self.is_controller { Vec::from(all) } else { Vec::new() };
+        let capabilities = capabilities.into_iter().map(|t| PluginCapability { r#type: Some(t) }).collect();
         Ok(Response::new(GetPluginCapabilitiesResponse { capabilities }))
     }
 

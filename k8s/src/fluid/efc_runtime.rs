@@ -76,7 +76,9 @@ pub(super) fn run(words: &[String]) -> Result<()> {
             let _ = fs_err::remove_file(SESSION_MANAGER);
             let listener =
                 UnixListener::bind(SESSION_MANAGER).map_err(|e| Error::from(e).with("path", SESSION_MANAGER))?;
-            listener.incoming().for_each(drop);
+            for connection in listener.incoming() {
+                drop(connection);
+            }
             Ok(())
         }
         ["stop_sessmgr"] => {
@@ -174,7 +176,9 @@ fn master(words: &[String], raw_options: &str) -> Result<()> {
     std::thread::Builder::new().name("efc-announce".into()).spawn(move || {
         loop {
             // Ignore errors, because a worker stays in the file for a while after it has exited.
-            workers().iter().for_each(|worker| drop(request(worker, &format!("master {address}"))));
+            for worker in &workers() {
+                drop(request(worker, &format!("master {address}")));
+            }
             std::thread::sleep(POLL_INTERVAL);
         }
     })?;
@@ -266,7 +270,9 @@ fn worker(raw_options: &str) -> Result<()> {
     std::thread::Builder::new().name("efc-meet".into()).spawn(move || {
         // Connections are served one at a time. The read timeout limits how long an idle one blocks
         // the others.
-        listener.incoming().flatten().for_each(|stream| drop(server.serve(&stream)));
+        for stream in listener.incoming().flatten() {
+            drop(server.serve(&stream));
+        }
     })?;
     let name = std::env::var("HOSTNAME").unwrap_or_else(|_| "worker".into());
     let bytes = capacity(&needed("cache_capacity_gb")?)?;

@@ -82,7 +82,9 @@ async fn run(walk: &Walk, trees: &[WarmTarget]) -> u64 {
     .await;
     let done = walk.progress();
     eprintln!("efc: {} files ({}) are cached", done.files, show_bytes(done.bytes));
-    done.errors.iter().for_each(|error| eprintln!("efc: failed: {}", error.escape_debug()));
+    for error in &done.errors {
+        eprintln!("efc: failed: {}", error.escape_debug());
+    }
     done.failed
 }
 

@@ -157,7 +157,10 @@ fn sources_in(path: PathBuf) -> ConfiguredSources {
 /// cluster.
 fn start_column_updates(pod: &PodEnv, path: &Path, args: &[String]) {
     let masters = args.iter().rev().find_map(|arg| arg.strip_prefix("master="));
-    let Some(masters) = masters.filter(|_| pod.component.is_empty() && !pod.runtime.is_empty()) else { return };
+    let Some(masters) = masters else { return };
+    if !pod.component.is_empty() || pod.runtime.is_empty() {
+        return;
+    }
     let columns = ColumnUpdater {
         config: path.into(),
         namespace: pod.namespace.clone(),
@@ -173,7 +176,9 @@ fn start_column_updates(pod: &PodEnv, path: &Path, args: &[String]) {
 pub(super) fn create_mountpoint(path: &Path) -> Result<()> {
     // Fluid mounts at `KIND-fuse` in a directory of the dataset. With any other name, the
     // directory above may not be the dataset's own.
-    if let Some(dir) = path.parent().filter(|_| path.to_string_lossy().ends_with("-fuse")) {
+    if let Some(dir) = path.parent()
+        && path.to_string_lossy().ends_with("-fuse")
+    {
         create_private(dir)?;
     }
     // Accessing an existing mount could hang, because it may be waiting for this process.

@@ -66,8 +66,14 @@ pub(crate) struct Sight {
 
 impl Guard {
     pub(crate) fn new(charge: Charge, node: &str, api: Option<Api>) -> Guard {
-        let (leaving, has_left, waits) = Default::default();
-        Guard { charge, node: node.into(), api, leaving, has_left, waits }
+        Guard {
+            charge,
+            node: node.into(),
+            api,
+            leaving: Mutex::default(),
+            has_left: Notify::default(),
+            waits: watch::Sender::default(),
+        }
     }
 
     /// Holds a pod that is about to start with a `writeback` volume. The guard retries a failure.
@@ -110,8 +116,17 @@ impl Guard {
 
     /// Guards the node until the task is cancelled.
     pub(crate) async fn run(&self, sight: Sight) {
-        let (mounts, writers, pods, listed, adopted, busy, is_marked) = Default::default();
-        let mut watch = Watch { guard: self, sight, mounts, writers, pods, listed, adopted, busy, is_marked };
+        let mut watch = Watch {
+            guard: self,
+            sight,
+            mounts: Vec::new(),
+            writers: HashMap::default(),
+            pods: HashMap::default(),
+            listed: None,
+            adopted: None,
+            busy: None,
+            is_marked: None,
+        };
         let mut failure = String::new();
         let mut failed_at = None::<Instant>;
         loop {
@@ -255,7 +270,8 @@ impl Watch<'_> {
             let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
             let claims = list(&pod["spec"]["volumes"]).filter_map(|v| v["persistentVolumeClaim"]["claimName"].as_str());
             let is_fluids = self.guard.charge == Charge::Fluid;
-            let volumes = Vec::from_iter(claims.filter(|_| is_fluids).map(|claim| format!("{namespace}-{claim}")));
+            let volumes =
+                if is_fluids { Vec::from_iter(claims.map(|claim| format!("{namespace}-{claim}"))) } else { Vec::new() };
             // It may have come and gone while no guard was running.
             let is_missed = self.adopted.is_none()
                 && matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
@@ -309,7 +325,7 @@ async fn give_up(writer: &mut WritingPod, mounts: &[Backlog]) {
     let mut works = true;
     for (socket, file) in &writer.awaited {
         let mount = mounts.iter().find(|mount| mount.socket == *socket);
-        let mount = mount.filter(|_| works && file.pods == [writer.uid.as_str()]);
+        let mount = if works && file.pods == [writer.uid.as_str()] { mount } else { None };
         works = match mount {
             Some(mount) => mount.discard(&file.path).await,
             None => works && file.bytes > 0,

@@ -99,7 +99,11 @@ impl WritingPod {
         self.is_uncertain = mounts.iter().any(|mount| mount.is_silent);
         self.awaited.clear();
         match self.ended {
-            Some(_) => mounts.iter().for_each(|mount| self.await_files(mount)),
+            Some(_) => {
+                for mount in &mounts {
+                    self.await_files(mount);
+                }
+            }
             None => self.doubtful.clear(),
         }
         self.collect_news(&mounts);
