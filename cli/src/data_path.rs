@@ -102,8 +102,10 @@ impl fmt::Display for DataPath {
 
 /// Returns where a path leads. A URL, or a path that leads nowhere, is returned as it is.
 pub(crate) fn follow_links(text: &OsStr) -> OsString {
-    let path = Some(Path::new(text)).filter(|_| !text.to_string_lossy().contains("://"));
-    path.and_then(|path| fs_err::canonicalize(path).ok()).map_or_else(|| text.into(), Into::into)
+    if text.to_string_lossy().contains("://") {
+        return text.into();
+    }
+    fs_err::canonicalize(Path::new(text)).map_or_else(|_| text.into(), Into::into)
 }
 
 /// Splits a path into its names.
@@ -318,7 +320,10 @@ impl DataPath {
     pub(crate) async fn locate(&self, context: &Context, store: &StoreArgs) -> Result<Located> {
         let Sources { places, dataset, snapshot, .. } = self.root.sources(context, store).await?;
         let inside = places.iter().filter_map(|place| Some((place, self.parts.strip_prefix(&names(&place.path)[..])?)));
-        let whole = places.first().filter(|_| places.len() == 1 && self.parts.is_empty()).map(|only| (only, &[][..]));
+        let whole = match &places[..] {
+            [only] if self.parts.is_empty() => Some((only, &[][..])),
+            _ => None,
+        };
         let holds_another =
             |own: &Submount| places.iter().any(|p| p.path != own.path && names(&p.path).starts_with(&self.parts));
         let found = inside.min_by_key(|(_, rest)| rest.len()).or(whole).filter(|(own, _)| !holds_another(own));

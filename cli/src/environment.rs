@@ -21,8 +21,11 @@ pub(crate) const VARIABLES: [&str; 10] = [
 
 /// Returns the variable that `name` is a misspelling of.
 fn meant_by(name: &str) -> Option<&'static str> {
+    if VARIABLES.contains(&name) {
+        return None;
+    }
     let known = VARIABLES.iter().filter_map(|variable| variable.strip_prefix("EFC_"));
-    closest(name.strip_prefix("EFC_").filter(|_| !VARIABLES.contains(&name))?, known)
+    closest(name.strip_prefix("EFC_")?, known)
 }
 
 /// Warns of misspelt variables.

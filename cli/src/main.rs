@@ -165,7 +165,9 @@ fn expand_link_name(mut args: Vec<OsString>) -> Vec<OsString> {
             args.drain(at..args.len().min(at + 2));
         }
         args.retain(|arg| !["-n", "-s", "-v"].iter().any(|flag| arg == flag));
-        args.iter_mut().filter(|arg| *arg == "-f").for_each(|arg| *arg = "--fake".into());
+        for arg in args.iter_mut().filter(|arg| *arg == "-f") {
+            *arg = "--fake".into();
+        }
     }
     args
 }

@@ -5,7 +5,9 @@ use crate::table::TextTable;
 /// Formats `name value` lines with the values aligned.
 pub(crate) fn fields(rows: &[(&str, String)]) -> String {
     let mut t = TextTable::new(&[]);
-    rows.iter().for_each(|(k, v)| t.row([(*k).to_string(), v.clone()]));
+    for (k, v) in rows {
+        t.row([(*k).to_string(), v.clone()]);
+    }
     t.to_string()
 }
 

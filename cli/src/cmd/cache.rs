@@ -168,7 +168,9 @@ async fn run_on_workers(context: &Context, request: Message) -> Result<()> {
         workers: all,
     };
     let silent: Vec<&WorkerCache> = report.workers.iter().filter(|w| w.error.is_some()).collect();
-    silent.iter().for_each(|w| warn(&format!("worker {}: {}", w.id, w.error.as_deref().unwrap_or_default())));
+    for w in &silent {
+        warn(&format!("worker {}: {}", w.id, w.error.as_deref().unwrap_or_default()));
+    }
     context.print(&report, workers_table)?;
     match (silent.len(), report.workers.len(), matches!(request, Message::EvictAll(_))) {
         (0, ..) => Ok(()),
@@ -295,9 +297,9 @@ async fn manage(found: &DatasetFile, action: Action, sum: &[AtomicU64; 3], progr
     match found.origin.peers.manage(&found.file, action).await {
         Ok(m) => {
             // Several workers may hold the same data.
-            sum.iter().zip([m.segments, m.bytes.min(size), m.pinned_bytes.min(size)]).for_each(|(n, add)| {
+            for (n, add) in sum.iter().zip([m.segments, m.bytes.min(size), m.pinned_bytes.min(size)]) {
                 n.fetch_add(add, Relaxed);
-            });
+            }
             progress.bytes.fetch_add(size, Relaxed);
             progress.files.fetch_add(u64::from(m.bytes >= size), Relaxed);
         }

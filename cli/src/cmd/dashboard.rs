@@ -99,7 +99,10 @@ async fn masters_of(context: &Context, mountpoint: Option<&PathBuf>) -> Result<M
 
 pub(crate) async fn open(context: &Context, args: DashboardArgs) -> Result<()> {
     let master = masters_of(context, args.mountpoint.as_ref()).await?;
-    let pki = context.trust.pki.as_ref().filter(|_| master.trust().own().is_some());
+    let pki = match &context.trust.pki {
+        Some(dir) if master.trust().own().is_some() => Some(dir),
+        _ => None,
+    };
     let mut url = match args.url {
         Some(url) => url.trim_end_matches('/').to_string(),
         None => address(&master, pki.is_some()).await?,

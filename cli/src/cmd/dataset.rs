@@ -186,7 +186,9 @@ pub(crate) async fn run(context: &Context, command: DatasetCommand) -> Result<()
             let master = context.master()?;
             let doubts = try_join_all(wanted.mounts.iter().map(check_source)).await?;
             let created = master.create_dataset(wanted).await?;
-            doubts.iter().flatten().for_each(|doubt| warn(doubt));
+            for doubt in doubts.iter().flatten() {
+                warn(doubt);
+            }
             let state = if doubts.iter().all(Option::is_none) { "is ready" } else { "was created" };
             context.print(&Dataset::from_wire(created)?, |d| format!("dataset {} {state}", d.name))
         }
@@ -391,9 +393,9 @@ fn show_table(d: &Dataset) -> String {
         let shown =
             |options: &BTreeMap<_, _>| Vec::from_iter(options.iter().map(|(k, v)| format!("{k}={v}"))).join(" ");
         t.row([m.path.clone(), m.source.clone(), m.secret.to_string(), shown(&m.options)]);
-        m.mirror
-            .iter()
-            .for_each(|m| t.row(["(mirror)".into(), m.source.clone(), m.secret.to_string(), shown(&m.options)]));
+        if let Some(m) = &m.mirror {
+            t.row(["(mirror)".into(), m.source.clone(), m.secret.to_string(), shown(&m.options)]);
+        }
     }
     let mirrors = d.mirror_status.as_ref().map(|status| status.describe(&d.name, ago)).unwrap_or_default();
     let mut head = vec![

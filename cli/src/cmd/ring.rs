@@ -233,7 +233,9 @@ fn key_table(k: &KeyReport) -> String {
         ("epoch", k.epoch.to_string()),
     ]);
     let mut t = TextTable::new(&["OFFSET", "LENGTH", "OWNERS"]);
-    k.blocks.iter().for_each(|b| t.row([b.offset.to_string(), b.length.to_string(), show(&b.owners)]));
+    for b in &k.blocks {
+        t.row([b.offset.to_string(), b.length.to_string(), show(&b.owners)]);
+    }
     format!("{head}\n{t}")
 }
 

@@ -163,11 +163,11 @@ impl Snapshots {
 
     /// Returns the masters, if they know the snapshots.
     fn registry(&self) -> Option<&MasterClient> {
-        self.master.as_ref().filter(|_| !self.dataset.is_empty())
+        if self.dataset.is_empty() { None } else { self.master.as_ref() }
     }
 
     async fn store(&self, location: Option<SourceSpec>) -> Result<Arc<IndexStore>> {
-        IndexStore::new((&self.source, &self.origin), location, None).await
+        IndexStore::new(&self.source, &self.origin, location, None).await
     }
 
     async fn find(&self, wanted: &str) -> Result<Found> {
@@ -280,7 +280,9 @@ async fn follow(counts: &BuildProgress, shown: &Progress) {
     loop {
         let found = [(&shown.files_total, &counts.found_files), (&shown.bytes_total, &counts.found_bytes)];
         let all = found.into_iter().chain([(&shown.files, &counts.files), (&shown.bytes, &counts.bytes)]);
-        all.for_each(|(to, from)| to.store(from.load(Relaxed), Relaxed));
+        for (to, from) in all {
+            to.store(from.load(Relaxed), Relaxed);
+        }
         tokio::time::sleep(SHOW_EVERY).await;
     }
 }

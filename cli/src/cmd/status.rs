@@ -65,7 +65,9 @@ pub(crate) struct MasterRow {
 
 pub(crate) async fn run(context: &Context) -> Result<()> {
     let report = fetch_status(&context.master()?).await?;
-    report.warnings.iter().for_each(|w| warn(w));
+    for w in &report.warnings {
+        warn(w);
+    }
     context.print(&report, table)
 }
 
@@ -131,7 +133,7 @@ pub(crate) async fn members(client: &MasterClient, group: &StatusReply) -> Vec<M
                 "learner"
             },
             // Only the leader tracks the progress of the other masters.
-            lag: Some(lag).filter(|_| group.leader),
+            lag: group.leader.then_some(lag),
             applied: reply.as_ref().ok().copied(),
             error: reply.err(),
         }

@@ -223,9 +223,9 @@ impl Observer for Tally {
 
     fn given_up(&self, bytes: u64, copied: u64) {
         let Progress { files_total, bytes_total, bytes: done, .. } = &self.progress;
-        [(files_total, 1), (bytes_total, bytes), (done, copied)]
-            .iter()
-            .for_each(|(sum, n)| _ = sum.fetch_sub(*n, Relaxed));
+        for (sum, n) in [(files_total, 1), (bytes_total, bytes), (done, copied)] {
+            sum.fetch_sub(n, Relaxed);
+        }
     }
 
     fn remarked(&self, remark: Remark, path: &[u8]) {
@@ -238,9 +238,10 @@ impl Observer for Tally {
     fn acted(&self, action: SyncAction, path: &[u8]) {
         self.counts[action as usize].fetch_add(1, Relaxed);
         self.progress.files.fetch_add((action == SyncAction::Copy).into(), Relaxed);
-        let Some(action) = ["copy", "update", "delete"].get(action as usize).filter(|_| self.is_verbose) else {
+        if !self.is_verbose {
             return;
-        };
+        }
+        let Some(action) = ["copy", "update", "delete"].get(action as usize) else { return };
         match &self.changes {
             Some(changes) => changes.lock().push(PathChange { action, path: shown(path) }),
             // A closed pipe must not end the run.
@@ -290,7 +291,9 @@ impl SyncJob<'_> {
         Located { dataset, .. }: &Located,
         has_workers: bool,
     ) -> Result<()> {
-        if let Some(cluster) = self.cluster.as_ref().filter(|_| has_workers) {
+        if let Some(cluster) = &self.cluster
+            && has_workers
+        {
             let cache = dataset.as_ref().map(cache_policy).unwrap_or_default();
             let options = PeersOptions { cache, deadline: TRANSFER_TIMEOUT, ..Default::default() };
             let keys = side.origin.keys_to_send().await?;
@@ -302,7 +305,10 @@ impl SyncJob<'_> {
 
     /// Joins the cluster as a mount of the destination would, if that is in a dataset.
     async fn warden(&self, to: &Located) -> Result<Option<Arc<dyn Warden>>> {
-        let Some(dataset) = to.dataset.as_ref().filter(|_| !self.args.dry_run) else { return Ok(None) };
+        if self.args.dry_run {
+            return Ok(None);
+        }
+        let Some(dataset) = &to.dataset else { return Ok(None) };
         if let Some(own) = self.context.trust.load()?.own() {
             own.check_dataset(&dataset.name, true)?;
             if !own.is_one_of(&[Role::Admin, Role::Client, Role::Tenant]) {
@@ -331,7 +337,7 @@ impl SyncJob<'_> {
         let mut sets = Vec::new();
         for snapshot in all {
             let snapshot = master.get_snapshot(&dataset.name, &snapshot.name).await?;
-            let tree = open_snapshot(&snapshot, (&side.spec, &side.origin), None).await?;
+            let tree = open_snapshot(&snapshot, &side.spec, &side.origin, None).await?;
             let packs = if snapshot.index_json.is_empty() { tree.index().manifest().pack_nodes() } else { Vec::new() };
             sets.push(Versions { tree, packs, is_copied: from.snapshot.is_some() });
         }
@@ -356,7 +362,10 @@ impl SyncJob<'_> {
 
     /// Tells the masters about the run. The copies are useful even if that fails.
     async fn record_mirror_run(&self, from: &Located, mirror: &SourceSpec, is_ok: bool) {
-        let (Some(dataset), Some(cluster), false) = (&from.dataset, &self.cluster, self.args.dry_run) else { return };
+        if self.args.dry_run {
+            return;
+        }
+        let (Some(dataset), Some(cluster)) = (&from.dataset, &self.cluster) else { return };
         let failed = self.tally.progress.failures().0;
         let elapsed = self.tally.progress.elapsed();
         let began_ms = now_us().saturating_sub(elapsed.as_micros() as u64) / 1000;
@@ -405,7 +414,10 @@ impl SyncJob<'_> {
         // Workers would look for a snapshot's links at the source.
         let is_remote =
             !from.spec.kind.is_local() && !to.spec.kind.is_local() && (args.mirror || from.snapshot.is_none());
-        let workers = self.cluster.as_ref().filter(|_| is_remote).map_or(0, |cluster| cluster.ring.members().len());
+        let workers = match &self.cluster {
+            Some(cluster) if is_remote => cluster.ring.members().len(),
+            _ => 0,
+        };
         if let Some(bytes) = args.bandwidth.filter(|bytes| *bytes > 0) {
             from.spec.options.insert("bandwidth".into(), bytes.div_ceil(workers.max(1) as u64).to_string());
         }
@@ -445,11 +457,23 @@ impl SyncJob<'_> {
 async fn once(context: &Context, args: &SyncArgs) -> Result<()> {
     let is_verbose = args.verbose || args.dry_run;
     let changes = context.is_json().then(Mutex::default);
-    let (counts, remarks) = Default::default();
-    let tally = Tally { progress: Progress::new(), counts, remarks, is_verbose, changes };
+    let tally = Tally {
+        progress: Progress::new(),
+        counts: Default::default(),
+        remarks: Default::default(),
+        is_verbose,
+        changes,
+    };
     let cluster = if context.has_masters() { Some(context.cluster().await?) } else { None };
-    let (sources, stop) = Default::default();
-    let job = SyncJob { context, args, sources, cluster, tasks: TaskGroup::new(), tally, stop };
+    let job = SyncJob {
+        context,
+        args,
+        sources: Mutex::default(),
+        cluster,
+        tasks: TaskGroup::new(),
+        tally,
+        stop: CancellationToken::default(),
+    };
     let mut work = Box::pin(job.run());
     let outcome = job.tally.progress.drive(&mut work).await;
     if matches!(outcome, Ok(true)) {

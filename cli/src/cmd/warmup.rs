@@ -343,7 +343,9 @@ impl WarmupTracker<'_> {
         add(&progress.bytes_total, update.bytes_total, before.bytes_total);
         add(&progress.origin_bytes, update.origin_bytes, before.origin_bytes);
         let new = update.errors.iter().filter(|e| !before.errors.contains(e));
-        new.for_each(|e| progress.fail_text(Failure { path: self.mountpoint.display().to_string(), error: e.clone() }));
+        for e in new {
+            progress.fail_text(Failure { path: self.mountpoint.display().to_string(), error: e.clone() });
+        }
         if done {
             progress.count_unlisted_failures(update.failed.saturating_sub(update.errors.len() as u64));
         }

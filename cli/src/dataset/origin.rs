@@ -50,10 +50,11 @@ pub(crate) struct DatasetSource {
 /// Fails if the index cannot be read.
 pub(crate) async fn open_snapshot(
     snapshot: &Snapshot,
-    (source, origin): (&SourceSpec, &Connected),
+    source: &SourceSpec,
+    origin: &Connected,
     workers: Option<&Peers>,
 ) -> Result<Arc<SnapshotBackend>> {
-    let index = open_index((snapshot, None), (source, origin), workers, INDEX_CACHE_BYTES).await?;
+    let index = open_index(snapshot, None, source, origin, workers, INDEX_CACHE_BYTES).await?;
     Ok(SnapshotBackend::new(index, origin.backend.clone()))
 }
 
@@ -84,7 +85,7 @@ impl DatasetSource {
             let text = "the masters do not know the snapshots of a URL; name the URL itself, or use a dataset";
             let dataset = sources.dataset.as_ref().ok_or_else(|| Error::new(Kind::Unsupported, text))?;
             let snapshot = cluster.master.get_snapshot(&dataset.name, wanted).await?;
-            backend = open_snapshot(&snapshot, (&source.mounted.spec, &source.origin), Some(&peers)).await?;
+            backend = open_snapshot(&snapshot, &source.mounted.spec, &source.origin, Some(&peers)).await?;
         }
         Ok(Arc::new(DatasetSource {
             path: names(&place.path),

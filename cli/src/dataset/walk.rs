@@ -134,7 +134,9 @@ impl DatasetTree {
         if let Root::Store(url) = &path.root {
             let address = TreeAddress { spec: store.source(url)?, below: Vec::new(), is_dataset: false };
             let is_file = SyncSide::find(address, false).await?.only.is_some();
-            if let Some((above, name)) = url.trim_end_matches('/').rsplit_once('/').filter(|_| is_file) {
+            if let Some((above, name)) = url.trim_end_matches('/').rsplit_once('/')
+                && is_file
+            {
                 root = Root::Store(above.into());
                 parts = names(name);
             }
@@ -206,13 +208,13 @@ impl DatasetTree {
         let below: Vec<Arc<DatasetSource>> =
             self.origins.iter().filter(|o| o.path.len() > parts.len() && o.path.starts_with(parts)).cloned().collect();
         match self.resolve(parts).await {
-            Ok((origin, node)) => self.visit(&origin, parts, (node, ranges), out).await,
+            Ok((origin, node)) => self.visit(&origin, parts, node, ranges, out).await,
             Err(e) if e.is(Kind::NotFound) && !below.is_empty() => {}
             Err(e) => out.progress.fail(&self.url(parts), &e),
         }
         for origin in below {
             match origin.backend.root().await {
-                Ok(node) => self.visit(&origin, &origin.path, (node, ranges), out).await,
+                Ok(node) => self.visit(&origin, &origin.path, node, ranges, out).await,
                 Err(e) => out.progress.fail(&self.url(&origin.path), &e),
             }
         }
@@ -223,7 +225,8 @@ impl DatasetTree {
         &self,
         origin: &Arc<DatasetSource>,
         parts: &[Vec<u8>],
-        (top, ranges): (Node, &[Range<u64>]),
+        top: Node,
+        ranges: &[Range<u64>],
         out: &WalkOutput<'_>,
     ) {
         let deeper = self.origins.iter().filter_map(|o| o.path.strip_prefix(parts));
