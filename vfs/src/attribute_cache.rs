@@ -72,8 +72,13 @@ impl AttributeCache {
     /// Creates a cache of `capacity` bytes.
     pub(crate) fn new(capacity: u64, ttl: Duration) -> Arc<AttributeCache> {
         let ttl = ttl.max(Duration::from_secs(1));
-        let (by_key, by_age) = Default::default();
-        let facts = Facts { by_key, by_age, bytes: 0, capacity, floors: Floors::new(ttl, FLOORS_MAX) };
+        let facts = Facts {
+            by_key: BTreeMap::new(),
+            by_age: BTreeMap::new(),
+            bytes: 0,
+            capacity,
+            floors: Floors::new(ttl, FLOORS_MAX),
+        };
         Arc::new(AttributeCache { facts: facts.into(), ttl })
     }
 

@@ -91,9 +91,12 @@ impl Layout {
             return Ok([unused, try_join_all(entries.iter().map(|entry| self.inode(entry))).await?.concat()].concat());
         }
         let rank = block - self.directories;
-        let Some(child) = self.index.entries(rank..rank + 1).await?.pop().filter(|_| rank > 0) else {
+        let Some(child) = self.index.entries(rank..rank + 1).await?.pop() else {
             return Ok(Vec::new());
         };
+        if rank == 0 {
+            return Ok(Vec::new());
+        }
         let dir = self.index.directory(child.dir()).await?;
         let children = self.index.children(child.dir(), b"").await?;
         self.directory(&dir, children.clone(), rank.saturating_sub(children.start)).await
@@ -111,7 +114,9 @@ impl Layout {
         out.put_u64_le(self.index.totals().entries);
         out.put_u64_le(manifest.created_ms / 1000);
         // The nanoseconds, the size, and the first blocks of the inodes and of extended attributes.
-        [0, self.end as u32, 1, 0].into_iter().for_each(|field| out.put_u32_le(field));
+        for field in [0, self.end as u32, 1, 0] {
+            out.put_u32_le(field);
+        }
         out
     }
 
@@ -131,11 +136,13 @@ impl Layout {
         };
         let mut out = Vec::with_capacity(INODE_BYTES as usize);
         let mode = (type_bits(attr.kind) | own.permissions(attr)) as u16;
-        [EXTENDED_AND_FLAT, 0, mode, 0].into_iter().for_each(|field| out.put_u16_le(field));
+        for field in [EXTENDED_AND_FLAT, 0, mode, 0] {
+            out.put_u16_le(field);
+        }
         out.put_u64_le(size);
-        [address as u32, nid(entry) as u32, own.uid(attr), own.gid(attr)]
-            .into_iter()
-            .for_each(|field| out.put_u32_le(field));
+        for field in [address as u32, nid(entry) as u32, own.uid(attr), own.gid(attr)] {
+            out.put_u32_le(field);
+        }
         out.put_i64_le(attr.mtime.secs);
         out.put_u32_le(attr.mtime.nanos);
         // One link tells `find` that a directory's subdirectories are not counted.

@@ -138,7 +138,9 @@ impl Log {
     fn complete(mut self, snapshot: &state::Checkpoint, keep: &KeepJournalFn) -> Result<Log> {
         self.message(SNAPSHOT, snapshot);
         // A program that does not know these must fail, but would skip them within the snapshot.
-        snapshot.deferred.iter().for_each(|change| self.message(DEFERRED, change));
+        for change in &snapshot.deferred {
+            self.message(DEFERRED, change);
+        }
         for file in &snapshot.dirty_files {
             file.released.first_chunk().inspect(|[start, end]| self.numbers(RELEASED, &[file.number, *start, *end]));
         }
@@ -171,7 +173,9 @@ impl Log {
     fn numbers(&mut self, kind: u8, numbers: &[u64]) {
         self.waiting.push(kind);
         self.waiting.extend((size_of_val(numbers) as u32).to_le_bytes());
-        numbers.iter().for_each(|n| self.waiting.extend(n.to_le_bytes()));
+        for n in numbers {
+            self.waiting.extend(n.to_le_bytes());
+        }
     }
 
     fn write(&mut self) -> Result<()> {
@@ -336,8 +340,12 @@ impl Journal {
         };
         if let Some(batch) = compaction.batches.pop_first() {
             let state::Checkpoint { inodes, absent, .. } = namespace.checkpoint_batch(batch);
-            inodes.iter().for_each(|inode| compaction.next.message(COPIED, inode));
-            absent.iter().for_each(|name| compaction.next.message(ABSENT, name));
+            for inode in &inodes {
+                compaction.next.message(COPIED, inode);
+            }
+            for name in &absent {
+                compaction.next.message(ABSENT, name);
+            }
             compaction.next.write()?;
         }
         if !compaction.batches.is_empty() {
@@ -440,8 +448,12 @@ impl ReplayState {
                 self.has_ended_opens = c.has_ended_opens;
                 self.nodes.extend(c.inodes.into_iter().map(|i| (i.id, (i.clone(), i.lookups.into()))));
                 self.handles.extend(c.handles.into_iter().map(|h| (h.fh, h)));
-                c.silly_renamed.into_iter().for_each(|p| self.silly_renamed.entry(p.node).or_default().push(p));
-                c.locks.into_iter().for_each(|l| self.lock(l));
+                for p in c.silly_renamed {
+                    self.silly_renamed.entry(p.node).or_default().push(p);
+                }
+                for l in c.locks {
+                    self.lock(l);
+                }
                 self.dirty_files.extend(c.dirty_files.into_iter().map(|d| (d.number, d)));
                 self.absent.extend(c.absent.into_iter().map(|at| (at.parent, at.name)));
                 self.owner = c.owner;
@@ -461,7 +473,11 @@ impl ReplayState {
                 self.known(id)?.1 -= i128::from(count);
             }
             // An operation can still update an inode that the kernel has already forgotten.
-            STALE => self.nodes.get_mut(&take_u64(&mut content)?).into_iter().for_each(|(node, _)| node.stale = true),
+            STALE => {
+                if let Some((node, _)) = self.nodes.get_mut(&take_u64(&mut content)?) {
+                    node.stale = true;
+                }
+            }
             MOVED => {
                 let node: state::Inode = decode(content)?;
                 if let Some((known, _)) = self.nodes.get_mut(&node.id) {

@@ -129,7 +129,9 @@ impl InheritedLocks {
         let bad = || Error::new(Kind::Corrupt, "cannot decode the locks of the previous mount process");
         let state = state_in(locks.state.clone().ok_or_else(bad)?).map_err(|e| bad().caused_by(e))?;
         let mut held = LockSet::default();
-        state.held.into_iter().for_each(|lock| held.set(lock));
+        for lock in state.held {
+            held.set(lock);
+        }
         let handles = locks.handles.iter().copied().collect();
         let closes = Some(Descriptor { number: locks.descriptor, inode: locks.inode }).filter(|d| d.inode != 0);
         let owner = OwnerLocks { pid: state.pid, watched: closes, held, handles, ..OwnerLocks::default() };
@@ -328,7 +330,9 @@ impl LockTracker {
             let mut inner = self.inner.lock();
             let of_file = inner.owners.iter_mut().filter(|((f, _), _)| f == file);
             let by: Vec<Key> = of_file.filter_map(|(key, o)| o.handles.remove(&handle).then(|| key.clone())).collect();
-            by.iter().for_each(|key| self.record(&inner, key));
+            for key in &by {
+                self.record(&inner, key);
+            }
             let by_none = |key: &&Key| inner.owners.get(*key).is_some_and(|o| o.handles.is_empty());
             by.iter().filter(by_none).map(|(_, owner)| *owner).collect()
         };
@@ -367,9 +371,13 @@ impl LockTracker {
         let mut inner = self.inner.lock();
         inner.incarnation = Some(incarnation);
         inner.window = SendWindow::default();
-        std::mem::take(&mut inner.doubted).into_iter().for_each(|handle| self.forget_loss(handle));
+        for handle in std::mem::take(&mut inner.doubted) {
+            self.forget_loss(handle);
+        }
         let keys: Vec<Key> = inner.owners.keys().cloned().collect();
-        keys.iter().for_each(|key| self.send_update(&mut inner, key));
+        for key in &keys {
+            self.send_update(&mut inner, key);
+        }
     }
 
     /// Treats all held locks as lost until the masters say whether the session has ended. It has

@@ -284,7 +284,7 @@ mod tests {
             }
             if at >= arrived {
                 arrived = requested;
-                trips = trips + 1;
+                trips += 1;
             }
         }
         (trips, requested / MIB)

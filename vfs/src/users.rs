@@ -303,7 +303,10 @@ async fn trusts_root(origin: &Origin, may_write: bool) -> Result<bool> {
     if !may_change || root.attr.uid == Some(0) && root.attr.mode.is_some_and(|mode| mode & 0o022 == 0) {
         return Ok(may_change);
     }
-    let Some(tree) = origin.tree.as_ref().filter(|_| may_write) else { return Ok(false) };
+    if !may_write {
+        return Ok(false);
+    }
+    let Some(tree) = &origin.tree else { return Ok(false) };
     let name = [HIDDEN_PREFIX, format!("probe-{:016x}", rand::random::<u64>()).as_bytes()].concat();
     let new = NewNode { kind: NewKind::File, mode: 0o600, uid: 0, gid: User::own().gid };
     // A full disk must not keep the mount from starting.

@@ -176,8 +176,8 @@ impl Ledger {
         let now = begun + total;
         let mut current = self.quick.iter_mut().rev().take_while(|calls| now - calls.since < LONG);
         if let Some(calls) = current.find(|calls| calls.operation == call.operation) {
-            calls.count = calls.count + 1;
-            calls.total = calls.total + total;
+            calls.count += 1;
+            calls.total += total;
         } else {
             self.quick.retain(|calls| now - calls.since < EVIDENCE_WINDOW);
             self.quick.push_back(QuickCalls { operation: call.operation, count: 1, total, since: now });
@@ -270,7 +270,9 @@ impl Waits {
     pub fn slow_calls(&self) -> Vec<TimedCall> {
         let mut state = self.0.lock();
         let now = Instant::now();
-        state.waiting.values_mut().for_each(|timed| timed.advance(now));
+        for timed in state.waiting.values_mut() {
+            timed.advance(now);
+        }
         state.waiting.values().filter(|timed| timed.total >= NOTICEABLE).chain(&state.ended).copied().collect()
     }
 }

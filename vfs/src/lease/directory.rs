@@ -158,7 +158,10 @@ impl DirLeases {
         if own.is_some_and(|l| l.refuses(want.mode)) {
             return None;
         }
-        own.and_then(|l| l.serves(want.mode)).or_else(|| self.lease.serves(want.mode).filter(|_| self.has_file(file)))
+        match own.and_then(|l| l.serves(want.mode)) {
+            None if self.has_file(file) => self.lease.serves(want.mode),
+            served => served,
+        }
     }
 
     /// Returns the files whose guards rely on the directory's lease.
@@ -235,7 +238,7 @@ impl DirLeases {
         match scope {
             Scope::File(_, file) => {
                 let own = self.files.get(file).and_then(|l| l.held);
-                own.or(self.lease.held.filter(|_| self.has_file(file)))
+                if self.has_file(file) { own.or(self.lease.held) } else { own }
             }
             _ => self.lease.held,
         }

@@ -155,8 +155,15 @@ impl Leases {
         let (link, news) = LeaseLink::start(master, who, last, tasks);
         let link = Arc::new(link);
         let table = LeaseTable::new(config);
-        let (waiters, peeks) = Default::default();
-        let inner = DriverState { table, waiters, peeks, ops: 0, session: None, closed: false, inherited: None };
+        let inner = DriverState {
+            table,
+            waiters: HashMap::default(),
+            peeks: HashMap::default(),
+            ops: 0,
+            session: None,
+            closed: false,
+            inherited: None,
+        };
         let (hints, hinted) = mpsc::channel(HINT_QUEUE_LEN);
         let (ordered, in_order) = mpsc::channel(HINT_QUEUE_LEN);
         let shared = Arc::new(LeaseDriver {
@@ -198,7 +205,9 @@ impl Leases {
                 leases.shared.inner.lock().inherited = None;
             });
         }
-        self.shared.stand_in.iter().for_each(StandIn::begin_cleanup);
+        if let Some(stand_in) = &self.shared.stand_in {
+            stand_in.begin_cleanup();
+        }
         match self.shared.last {
             None => self.shared.link.open(),
             Some((_, incarnation)) => self.shared.feed(&mut self.shared.inner.lock(), Event::Inherited { incarnation }),
@@ -306,7 +315,9 @@ impl Leases {
     /// Returns the session and its incarnation, unless its leases have expired.
     pub fn session(&self) -> Option<(SessionId, Incarnation)> {
         let inner = self.shared.inner.lock();
-        inner.session.filter(|_| self.shared.base + inner.table.valid_until() > Instant::now())
+        let session = inner.session?;
+        let is_valid = self.shared.base + inner.table.valid_until() > Instant::now();
+        is_valid.then_some(session)
     }
 
     /// Returns whether exactly this scope is leased. For a file, its directory's lease does not

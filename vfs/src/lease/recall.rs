@@ -104,14 +104,18 @@ impl LeaseTable {
             }
             self.begin_release(now, &scope, number, false, out);
             // The release also answers the file's recall, which this grant may have overtaken.
-            self.current_recall(&scope).into_iter().for_each(|recall| recall.demanded = true);
+            if let Some(recall) = self.current_recall(&scope) {
+                recall.demanded = true;
+            }
         }
         self.note_unflushed(now, &scope, unflushed, out);
     }
 
     fn send_release(&self, scope: &Scope, number: GrantNumber, keep_shared: bool, out: &mut Vec<Effect>) {
-        let files =
-            self.dirs.get(&DirLeasesKey::of(scope)).filter(|_| matches!(scope, Scope::Dir(_))).map(|d| &d.files);
+        let files = match scope {
+            Scope::Dir(_) => self.dirs.get(&DirLeasesKey::of(scope)).map(|d| &d.files),
+            _ => None,
+        };
         let unflushed =
             files.into_iter().flatten().filter(|(_, lease)| lease.is_unflushed).map(|(file, _)| file.clone());
         let scope = scope.clone();
@@ -345,7 +349,9 @@ impl DirLeases {
         }
         let excepted: HashSet<&FileKey> = exceptions.iter().collect();
         let joins = self.excluded.iter().any(|(file, n)| *n < number && !excepted.contains(file));
-        held.since = known.filter(|_| !joins).map_or(held.since, |h| h.since);
+        if !joins && let Some(known) = known {
+            held.since = known.since;
+        }
         self.lease.held = Some(held);
         let own = |dir_leases: &DirLeases, f: &FileKey| dir_leases.files.get(f).is_some_and(|l| l.held.is_some());
         let was_covered: Vec<FileKey> =

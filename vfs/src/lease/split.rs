@@ -61,7 +61,9 @@ impl LeaseTable {
     /// Records which files the flush of the directory `dir` has not waited for.
     pub(super) fn leave_unflushed(&mut self, dir: &DirKey, files: &[FileKey]) {
         let Some(leases) = self.dirs.get_mut(&DirLeasesKey::of(&Scope::Dir(dir.clone()))) else { return };
-        leases.files.iter_mut().for_each(|(file, lease)| lease.is_unflushed = files.contains(file));
+        for (file, lease) in &mut leases.files {
+            lease.is_unflushed = files.contains(file);
+        }
     }
 
     /// Returns the files in `dir` that others have announced, except those that were known to be
@@ -92,7 +94,7 @@ impl LeaseTable {
         }
         let awaited = leases.announced.iter().filter(|(_, flushed)| flushed.is_none()).map(|(file, _)| file.clone());
         let flushed = Vec::from_iter(awaited.filter(|file| leases.effective_lease(&of(file)).is_some()));
-        let outdated = leases.lease.held.filter(|_| !flushed.is_empty());
+        let outdated = if flushed.is_empty() { None } else { leases.lease.held };
         leases.announced.extend(flushed.into_iter().map(|file| (file, Some(now))));
         match outdated {
             Some(held) => self.begin_release(now, &key.scope(), held.number, false, out),

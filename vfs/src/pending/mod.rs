@@ -71,12 +71,14 @@ pub(crate) fn open(
         let text = "write_replicas is for s3:// and oss:// mounts with -o writeback and consistency=strict";
         return Err(Error::new(Kind::Invalid, text));
     }
-    if let Some(tree) = origin.tree.clone().filter(|_| config.holds_changes(origin)) {
-        let log = NasLog::new(config, (origin, tree), before, tasks)?;
+    if let Some(tree) = origin.tree.clone()
+        && config.holds_changes(origin)
+    {
+        let log = NasLog::new(config, origin, tree, before, tasks)?;
         return Ok((Arc::new(log.clone()), Arc::new(log)));
     }
     if !config.holds_changes(origin) {
-        let tree = origin.tree.clone().filter(|_| config.read_write);
+        let tree = if config.read_write { origin.tree.clone() } else { None };
         return Ok((Arc::new(WriteThrough(tree)), origin.backend.clone()));
     }
     bucket::open(config, origin, attributes, before, tasks)

@@ -37,7 +37,9 @@ impl Slots {
         let next = used.iter().max().map_or(0, |last| last + 1);
         file.set_len(slot_offset(next))?;
         let slots = Slots { file, free: Mutex::new(FreeSlots { next, free: Vec::new() }) };
-        (0..next).filter(|n| !used.contains(n)).for_each(|n| slots.release(n));
+        for n in (0..next).filter(|n| !used.contains(n)) {
+            slots.release(n);
+        }
         Ok(slots)
     }
 

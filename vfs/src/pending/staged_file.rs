@@ -132,9 +132,10 @@ fn punch_hole(file: &File, range: &Range<u64>) -> Result<()> {
 
 fn write_zeros(Range { start, end }: Range<u64>, write: impl Fn(&[u8], u64) -> Result<()>) -> Result<()> {
     let zeros = vec![0; (end - start).min(ZEROS_BYTES) as usize];
-    (start..end)
-        .step_by(ZEROS_BYTES as usize)
-        .try_for_each(|at| write(&zeros[..(end - at).min(ZEROS_BYTES) as usize], at))
+    for at in (start..end).step_by(ZEROS_BYTES as usize) {
+        write(&zeros[..(end - at).min(ZEROS_BYTES) as usize], at)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

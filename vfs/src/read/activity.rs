@@ -77,8 +77,15 @@ pub struct FetchTrace {
 impl FetchTrace {
     /// Starts the trace of a new fetch.
     pub fn new(key: RingKey) -> FetchTrace {
-        let (tier, latency, stages, miss) = Default::default();
-        FetchTrace { begun: Instant::now(), key, tier, latency, block_time: None, stages, miss }
+        FetchTrace {
+            begun: Instant::now(),
+            key,
+            tier: ReadTier::default(),
+            latency: Duration::ZERO,
+            block_time: None,
+            stages: Stages::default(),
+            miss: None,
+        }
     }
 }
 

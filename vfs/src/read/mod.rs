@@ -354,10 +354,11 @@ impl Reader {
             let mut is_adjacent = false;
             for Range { start, end } in split_parts(block) {
                 let part = self.parts.try_insert((file.content, start), end - start, claim(end - start));
-                match (runs.last_mut().filter(|_| is_adjacent), part.clone()) {
-                    (Some(guard), Some(part)) => guard.run.push(part),
-                    (None, Some(part)) => runs.push(LoadGuard { run: vec![part], done: 0, parts: self.parts.clone() }),
-                    (_, None) => {}
+                if let Some(part) = part.clone() {
+                    match runs.last_mut() {
+                        Some(guard) if is_adjacent => guard.run.push(part),
+                        _ => runs.push(LoadGuard { run: vec![part], done: 0, parts: self.parts.clone() }),
+                    }
                 }
                 is_adjacent = part.is_some();
             }
@@ -397,7 +398,9 @@ impl Reader {
         };
         self.source.peers().gather(files, take).await;
         let mut guessed = self.guessed.lock();
-        files.iter().for_each(|file| _ = guessed.remove(&file.content));
+        for file in files {
+            guessed.remove(&file.content);
+        }
     }
 }
 

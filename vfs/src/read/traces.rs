@@ -59,9 +59,13 @@ impl Traces {
         let peers = peers.clone();
         let root = origin.root.clone();
         let source = WarmTarget { names, peers, root, at: String::new(), path: String::new() };
-        let (trace, has_changed, storing) = Default::default();
-        let recording = config.record.clone().map(|name| Recording { name, trace, has_changed, storing });
-        let replay = config.replay.clone().filter(|_| !resumes);
+        let recording = config.record.clone().map(|name| Recording {
+            name,
+            trace: Mutex::default(),
+            has_changed: AtomicBool::new(false),
+            storing: tokio::sync::Mutex::new(()),
+        });
+        let replay = if resumes { None } else { config.replay.clone() };
         let me = Arc::new(Traces { origin, source, recording, read_bytes: replay.is_some().then(AtomicU64::default) });
         if let Some(name) = replay {
             let me = me.clone();
@@ -76,7 +80,9 @@ impl Traces {
 
     /// Records that `range` of a file was read.
     pub(crate) fn read(&self, inode: &Inode, range: &Range<u64>) {
-        self.read_bytes.iter().for_each(|bytes| _ = bytes.fetch_add(range.end - range.start, Relaxed));
+        if let Some(bytes) = &self.read_bytes {
+            bytes.fetch_add(range.end - range.start, Relaxed);
+        }
         let Some(recording) = &self.recording else { return };
         let path = [vec![Bytes::new()], inode.names_from_root()].concat().join(&b'/');
         if !path.is_empty() && recording.trace.lock().add(&path, range.clone()) {
@@ -100,7 +106,7 @@ impl Traces {
         let mut bytes = 0;
         let ahead = REPLAY_AHEAD_BYTES.min(self.source.peers.cache_bytes() / REPLAY_CACHE_SHARE);
         let fills = stream::iter(trace.ranges()).for_each_concurrent(FILLS, |(_, file, range)| {
-            count = count + 1;
+            count += 1;
             bytes = bytes + range.end - range.start;
             let due_at = u64::saturating_sub(bytes, ahead);
             async move {
@@ -118,7 +124,7 @@ impl Traces {
     }
 
     async fn keep_saving(&self, resumes: bool) {
-        if let Some(recording) = self.recording.as_ref().filter(|_| resumes) {
+        if resumes && let Some(recording) = &self.recording {
             let _storing = recording.storing.lock().await;
             if let Some(mut earlier) = self.load(&recording.name).await {
                 let mut trace = recording.trace.lock();

@@ -27,8 +27,16 @@ pub struct Blocks {
 
 impl Blocks {
     pub(crate) fn new(offset: u64) -> Blocks {
-        let (read_bytes, tally, is_slow, passed, offered, cached) = Default::default();
-        Blocks { read_bytes, tally, is_slow, first: offset / BLOCK, span: offset..offset, passed, offered, cached }
+        Blocks {
+            read_bytes: 0,
+            tally: Tally::default(),
+            is_slow: false,
+            first: offset / BLOCK,
+            span: offset..offset,
+            passed: 0,
+            offered: 0,
+            cached: 0,
+        }
     }
 
     pub(crate) fn read(&mut self, range: &Range<u64>) {
@@ -55,8 +63,8 @@ impl Blocks {
             if is_near && !take(offset) {
                 return;
             }
-            self.passed = self.passed + 1;
-            self.offered = self.offered + u64::from(is_near);
+            self.passed += 1;
+            self.offered += u64::from(is_near);
         }
     }
 }

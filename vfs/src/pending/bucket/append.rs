@@ -29,7 +29,9 @@ impl FileInner {
 
 fn attempt_name(range: &Range<u64>, data: &[Bytes]) -> String {
     let mut hash = Xxh3::new();
-    data.iter().for_each(|piece| hash.update(piece));
+    for piece in data {
+        hash.update(piece);
+    }
     format!("append-{}-{}-{:032x}", range.start, range.end, hash.digest128())
 }
 

@@ -235,7 +235,9 @@ impl ObjectHandle {
             let from = (&node.locator, &node.version);
             let to = objects.child(&inner.dir, name, false)?;
             let copy = objects.copy(from, &to, None, &Condition::Absent).await.map_err(gone_is_conflict)?;
-            inner.stream.iter_mut().for_each(|stream| stream.displaced = Some(node.version.clone()));
+            if let Some(stream) = &mut inner.stream {
+                stream.displaced = Some(node.version.clone());
+            }
             core.entries.names.set_present(&inner.dir, name, meta::apply(copy, metadata));
             tracing::warn!(key = %inner.locator.escape_ascii(), name = %name.escape_ascii(), "a file that did not fit \
                 into staging keeps its name; the version that it replaces was saved under another");
@@ -472,7 +474,9 @@ impl Core {
         if let Some(zeros) = zeros {
             check_deleted(self.store.objects.delete(&[zeros.locator]).await?)?;
         }
-        sent?.into_iter().for_each(|part| stream.add(part));
+        for part in sent? {
+            stream.add(part);
+        }
         let stream = inner.stream.as_mut().ok_or_else(parts_lost)?;
         for number in sending {
             stream.wait_for(number).await?;
@@ -500,7 +504,10 @@ impl Core {
         compose: bool,
         zeros: Option<&Node>,
     ) -> Result<UploadedPart> {
-        if let Some(base) = inner.base.as_ref().filter(|_| compose && inner.extents.is_base(&range)) {
+        if let Some(base) = &inner.base
+            && compose
+            && inner.extents.is_base(&range)
+        {
             let from = (&base.locator, &base.version);
             match self.store.objects.part_copy(&inner.locator, upload, number, from, range.clone()).await {
                 // Not every kind of object can be copied, but its bytes can be uploaded again.
@@ -510,8 +517,9 @@ impl Core {
         }
         let len = range.end - range.start;
         let is_hole = inner.extents.is_hole(&range);
-        if let Some(zeros) = zeros.filter(|_| is_hole)
-            && let Some(part) = self.store.part_of_zeros((&inner.locator, upload, number), zeros, len).await?
+        if is_hole
+            && let Some(zeros) = zeros
+            && let Some(part) = self.store.part_of_zeros(&inner.locator, upload, number, zeros, len).await?
         {
             return Ok(part);
         }

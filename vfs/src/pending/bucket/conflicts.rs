@@ -76,26 +76,28 @@ impl Conflicts {
         let _changing = self.journal.get().map(|journal| journal.changing());
         let mut all = self.all.lock();
         let taken = Vec::from_iter(all.extract_if(.., |number, node| wanted(*number, &node.locator)));
-        self.journal.get().inspect(|journal| taken.iter().for_each(|(number, _)| journal.sent(*number)));
+        if let Some(journal) = self.journal.get() {
+            for (number, _) in &taken {
+                journal.sent(*number);
+            }
+        }
         let Some((_, last)) = taken.last() else { return Ok(()) };
         Err(Error::new(Kind::Conflict, TEXT).with("key", last.locator.escape_ascii()).with("files", taken.len()))
     }
 
     /// Returns whether a file may be a marker for one that has lost its name.
     pub(super) fn is_announced_by(&self, inner: &FileInner) -> bool {
-        let Some(made) = inner.changed.filter(|_| inner.base.is_none() && inner.extents.size() == 0) else {
-            return false;
-        };
-        self.precedes((&inner.dir, made.secs), Some(inner.number))
+        let Some(made) = inner.changed else { return false };
+        inner.base.is_none() && inner.extents.size() == 0 && self.precedes(&inner.dir, made.secs, Some(inner.number))
     }
 
     /// Fails if a name that appears in `dir` now may announce a file that has lost its own.
     pub(super) fn check_announcement(&self, dir: &[u8]) -> Result<()> {
-        if self.precedes((dir, meta::now().secs), None) { Err(false_announcement(dir)) } else { Ok(()) }
+        if self.precedes(dir, meta::now().secs, None) { Err(false_announcement(dir)) } else { Ok(()) }
     }
 
     /// Returns whether a marker in `dir` from the time `secs` may be that of a file except `own`.
-    fn precedes(&self, (dir, secs): (&[u8], i64), own: Option<u64>) -> bool {
+    fn precedes(&self, dir: &[u8], secs: i64, own: Option<u64>) -> bool {
         let is_announced = |lost: &Node| may_announce((dir, secs), (&lost.locator, lost.attr.mtime.secs));
         self.all.lock().iter().any(|(number, lost)| Some(*number) != own && is_announced(lost))
     }

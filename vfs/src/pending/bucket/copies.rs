@@ -31,7 +31,10 @@ use std::sync::atomic::Ordering::Relaxed;
 impl FileInner {
     /// Returns the locator of the source object, if this file is a pending copy.
     pub(super) fn source(&self) -> Option<Bytes> {
-        self.base.as_ref().filter(|_| self.copied.is_some() && !self.removed).map(|base| base.locator.clone())
+        if self.copied.is_none() || self.removed {
+            return None;
+        }
+        self.base.as_ref().map(|base| base.locator.clone())
     }
 
     /// Returns true if nothing was written to the file since it was copied.
@@ -51,8 +54,10 @@ impl ObjectHandle {
         }
         let (base, size) = {
             let inner = source.lock_loaded().await?;
-            let base = inner.base.clone().filter(|_| !inner.data_dirty && !inner.removed);
-            (base.ok_or_else(unsupported)?, inner.extents.size())
+            if inner.data_dirty || inner.removed {
+                return Err(unsupported());
+            }
+            (inner.base.clone().ok_or_else(unsupported)?, inner.extents.size())
         };
         if joins {
             let joined = self.join(base, from.start..from.end.min(size), offset).await?;

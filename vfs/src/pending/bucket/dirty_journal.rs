@@ -368,22 +368,29 @@ fn map(record: &state::DirtyFile) -> Result<DirtyExtents> {
         [start, end] if start < end && end <= record.size => Ok(start..end),
         _ => Err(Error::new(Kind::Corrupt, "a journaled extent is incomplete, empty or out of range")),
     };
-    record.extents.chunks(2).try_for_each(|pair| range(pair).map(|range| map.write(range)))?;
-    record.released.chunks(2).try_for_each(|pair| range(pair).map(|range| _ = map.release(range)))?;
+    for pair in record.extents.chunks(2) {
+        map.write(range(pair)?);
+    }
+    for pair in record.released.chunks(2) {
+        _ = map.release(range(pair)?);
+    }
     Ok(map)
 }
 
 /// Continues the upload of a file, if it has one.
 fn upload(core: &Core, record: &state::DirtyFile) -> Result<Option<StreamingUpload>> {
-    let Some(upload) = record.upload.as_ref().filter(|_| !record.removed) else { return Ok(None) };
+    let Some(upload) = &record.upload else { return Ok(None) };
+    if record.removed {
+        return Ok(None);
+    }
     if !(1..=FILE_BYTES_MAX).contains(&upload.part_bytes) {
         return Err(Error::new(Kind::Corrupt, "a journaled upload has parts of an impossible length"));
     }
     let mut parts = BTreeMap::from_iter(upload.parts.iter().map(|part| (part.number, Some(part.etag.clone()))));
     parts.retain(|_, etag| *etag != Some(Bytes::new()));
     let open = core.ledger.resume(&upload.locator, UploadId(upload.id.clone()), !record.released.is_empty());
-    let shape = (metadata(&upload.metadata), PartLayout { part_bytes: upload.part_bytes, grows: upload.grows });
-    let mut stream = StreamingUpload::new((core, record.number), open, shape, parts);
+    let layout = PartLayout { part_bytes: upload.part_bytes, grows: upload.grows };
+    let mut stream = StreamingUpload::new(core, record.number, open, metadata(&upload.metadata), layout, parts);
     stream.may_be_complete = upload.may_be_complete;
     Ok(Some(stream))
 }

@@ -38,7 +38,8 @@ impl Entries {
     /// Creates an empty record, in which names stay for `ttl`.
     pub(super) fn new(
         store: Arc<Store>,
-        (cache, ttl): (Arc<AttributeCache>, Duration),
+        cache: Arc<AttributeCache>,
+        ttl: Duration,
         space: Arc<StagingSpace>,
     ) -> Entries {
         let removals = Removals::new(space);

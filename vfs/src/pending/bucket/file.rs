@@ -139,15 +139,21 @@ impl FileState {
     /// Creates the state for an existing object, whose metadata is loaded on first use.
     pub(super) fn existing(core: &Core, locator: &Bytes) -> Arc<FileState> {
         let (dir, name) = split(locator);
-        FileState::new(core, locator, (&dir, &name), None)
+        FileState::new(core, locator, &dir, &name, None)
     }
 
     /// Creates the state for a new file, which has no object yet.
-    pub(super) fn created(core: &Core, locator: &Bytes, at: (&Bytes, &Bytes), metadata: Metadata) -> Arc<FileState> {
-        FileState::new(core, locator, at, Some(metadata))
+    pub(super) fn created(
+        core: &Core,
+        locator: &Bytes,
+        dir: &Bytes,
+        name: &Bytes,
+        metadata: Metadata,
+    ) -> Arc<FileState> {
+        FileState::new(core, locator, dir, name, Some(metadata))
     }
 
-    fn new(core: &Core, locator: &Bytes, (dir, name): (&Bytes, &Bytes), new: Option<Metadata>) -> Arc<FileState> {
+    fn new(core: &Core, locator: &Bytes, dir: &Bytes, name: &Bytes, new: Option<Metadata>) -> Arc<FileState> {
         let is_new = new.is_some();
         let number = core.next_number.fetch_add(1, Relaxed);
         let inner = FileInner {

@@ -52,7 +52,9 @@ impl Store {
     /// Creates a part by copying from `zeros` on the server. Returns `None` if the store refuses.
     pub(super) async fn part_of_zeros(
         &self,
-        (locator, upload, number): (&Bytes, &UploadId, u32),
+        locator: &Bytes,
+        upload: &UploadId,
+        number: u32,
         zeros: &Node,
         len: u64,
     ) -> Result<Option<UploadedPart>> {

@@ -214,7 +214,9 @@ impl Ledger {
             Err(e) if e.is(Kind::Conflict) => {
                 tracing::warn!(error = %e, "another mount assumed that this one had died; uploads in flight \
                     will be sent again");
-                self.open.lock().entries.values_mut().for_each(|entry| entry.is_in_doubt = true);
+                for entry in self.open.lock().entries.values_mut() {
+                    entry.is_in_doubt = true;
+                }
                 let condition;
                 (locator, condition) = fresh();
                 self.store.put_journal(&locator, &record, &condition).await?

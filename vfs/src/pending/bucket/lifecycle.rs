@@ -110,7 +110,9 @@ impl ObjectTree {
                 }
             }
         }
-        files.into_keys().for_each(|number| journal.remove_lost(number));
+        for number in files.into_keys() {
+            journal.remove_lost(number);
+        }
     }
 
     pub(super) async fn flush_all(&self) -> Result<()> {

@@ -151,8 +151,10 @@ impl ObjectTree {
         writes_back: bool,
         owner: u64,
     ) -> ObjectTree {
-        let store = Arc::new(Store::new(interfaces, root, owner));
-        let entries = Arc::new(Entries::new(store.clone(), cache, space.clone()));
+        let (objects, backend) = interfaces;
+        let (cache, ttl) = cache;
+        let store = Arc::new(Store::new(objects, backend, root, owner));
+        let entries = Arc::new(Entries::new(store.clone(), cache, ttl, space.clone()));
         let ledger = Arc::new(Ledger::new(store.clone()));
         let core = Core {
             renames: Renames { store: store.clone(), entries: entries.clone(), abandoned: Notify::new() },

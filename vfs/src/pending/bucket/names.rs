@@ -71,8 +71,16 @@ impl ChangedNames {
         let ttl = ttl + GRACE;
         let replaced = Floors::new(ttl, usize::MAX);
         let capacity = u64::MAX;
-        let (dirs, crowded, needed, bytes, unreported, changes) = Default::default();
-        let state = OverlayState { dirs, replaced, crowded, needed, bytes, capacity, unreported, changes };
+        let state = OverlayState {
+            dirs: HashMap::default(),
+            replaced,
+            crowded: HashMap::default(),
+            needed: Vec::new(),
+            bytes: 0,
+            capacity,
+            unreported: HashMap::default(),
+            changes: 0,
+        };
         ChangedNames { inner: Mutex::new(state), ttl }
     }
 
@@ -250,7 +258,9 @@ impl OverlayState {
         }
         // The other half is for the changes that come during the grace period.
         if droppable.iter().map(|(_, count)| count * CHANGE_BYTES).sum::<u64>() > self.capacity / 2 {
-            droppable.into_iter().for_each(|(dir, _)| self.crowded.entry(dir).or_default().raise());
+            for (dir, _) in droppable {
+                self.crowded.entry(dir).or_default().raise();
+            }
         }
         self.changes = 0;
         self.bytes = kept * CHANGE_BYTES;

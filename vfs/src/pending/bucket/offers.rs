@@ -42,12 +42,16 @@ impl Offers {
     /// Sends the segments that lie within the `staged` extents.
     async fn send(
         &self,
-        (file, secret, parts): (FileRef, [u8; 16], Vec<Part>),
+        file: FileRef,
+        secret: [u8; 16],
+        parts: Vec<Part>,
         staged: Vec<(u64, u64)>,
         data: StagedData,
         space: &StagingSpace,
     ) {
-        let (file, data, size) = (&file, &data, file.size);
+        let file = &file;
+        let data = &data;
+        let size = file.size;
         let inside = move |(start, end): (u64, u64)| {
             let is_whole = move |index: &u32| (start..end).contains(&segment_range(size, *index).start);
             segments(start..end).filter(is_whole).filter(move |index| segment_range(size, *index).end <= end)
@@ -80,7 +84,10 @@ impl Core {
         }
         let offers = self.offers.get().filter(|offers| *offers.paused_until.lock() <= Instant::now())?.clone();
         let permit = offers.files.clone().try_acquire_owned().ok()?;
-        let data = inner.staging.share().filter(|_| node.attr.size == inner.extents.size())?;
+        let data = inner.staging.share()?;
+        if node.attr.size != inner.extents.size() {
+            return None;
+        }
         let file = FileRef::new(offers.peers.source(), node.clone());
         let staged = inner.extents.extents().collect();
         let space = self.space.clone();
@@ -90,7 +97,7 @@ impl Core {
         Some(async move {
             let (running, ended) = oneshot::channel::<()>();
             tasks.spawn(async move {
-                offers.send((file, secret, parts), staged, data, &space).await;
+                offers.send(file, secret, parts, staged, data, &space).await;
                 drop((running, permit));
             });
             if is_large {

@@ -48,7 +48,7 @@ impl Core {
         self.entries.check_name_free(dir, name)?;
         self.detach_removed(&locator).await?;
         let name = Bytes::copy_from_slice(name);
-        let state = FileState::created(self, &locator, (dir, &name), meta::with_new_id(metadata));
+        let state = FileState::created(self, &locator, dir, &name, meta::with_new_id(metadata));
         {
             let mut files = self.files.lock();
             if files.contains_key(&locator) {

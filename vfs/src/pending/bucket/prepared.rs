@@ -123,7 +123,8 @@ impl PreparedCopies {
         current: Option<&Metadata>,
         condition: &Condition,
     ) -> Result<(Node, bool)> {
-        let (prepared, from) = (self.copies.lock().remove(target), (&node.locator, &node.version));
+        let prepared = self.copies.lock().remove(target);
+        let from = (&node.locator, &node.version);
         let now = match current {
             Some(metadata) => metadata.clone(),
             None => self.store.objects.head(from.0).await.map_err(gone_is_stale)?.1,

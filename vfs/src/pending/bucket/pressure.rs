@@ -37,7 +37,8 @@ impl ObjectHandle {
     pub(super) async fn stage_or_wait(
         &self,
         inner: &mut FileInner,
-        (range, busy): (Range<u64>, &Range<u64>),
+        range: Range<u64>,
+        busy: &Range<u64>,
         data: Option<Bytes>,
     ) -> Result<()> {
         let mut freed = self.core.space.freed();

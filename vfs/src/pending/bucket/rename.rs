@@ -80,7 +80,7 @@ impl Core {
         let closed = match moved {
             Some(closed) => closed,
             None => {
-                let journal = self.renames.begin_journal((from.0, to.0), (&source, &target), replaces).await?;
+                let journal = self.renames.begin_journal(from.0, to.0, &source, &target, replaces).await?;
                 *journal.unshown.lock() = shown;
                 if replaces {
                     journal.note_shown();
@@ -202,7 +202,9 @@ impl Core {
             false => inner.dir = moved_key(&inner.dir, source, target),
         }
         let now = inner.locator.clone();
-        inner.base.iter_mut().for_each(|base| base.locator = now.clone());
+        if let Some(base) = &mut inner.base {
+            base.locator = now.clone();
+        }
         // A clean file reloads the copy's metadata on its next use.
         inner.loaded = inner.is_dirty();
         self.rekey(&was, file, inner);

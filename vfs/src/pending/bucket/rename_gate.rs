@@ -32,9 +32,9 @@ impl Move {
     async fn wait_and_translate(&self, key: &Bytes) -> Bytes {
         // The sender lives as long as `self`.
         let moved = self.ended.subscribe().wait_for(Option::is_some).await.is_ok_and(|ended| *ended == Some(true));
-        match key.strip_prefix(&self.source[..]).filter(|_| moved) {
-            Some(rest) => [&self.target, rest].concat().into(),
-            None => key.clone(),
+        match key.strip_prefix(&self.source[..]) {
+            Some(rest) if moved => [&self.target, rest].concat().into(),
+            _ => key.clone(),
         }
     }
 }

@@ -203,7 +203,8 @@ impl<'a> RenameJournal<'a> {
     async fn begin(
         renames: &'a Renames,
         home: &Bytes,
-        (source, target): (&Bytes, &Bytes),
+        source: &Bytes,
+        target: &Bytes,
         replaces: bool,
     ) -> Result<RenameJournal<'a>> {
         let id = u64::from(rand::random::<u32>()) << 32 | u64::from(route(source, target));
@@ -452,14 +453,16 @@ pub(super) struct Renames {
 impl Renames {
     pub(super) async fn begin_journal(
         &self,
-        (from, to): (&Bytes, &Bytes),
-        names: (&Bytes, &Bytes),
+        from: &Bytes,
+        to: &Bytes,
+        source: &Bytes,
+        target: &Bytes,
         replaces: bool,
     ) -> Result<RenameJournal<'_>> {
         let home = common_directory(from, to);
-        let begun = match RenameJournal::begin(self, &self.store.root, names, replaces).await {
+        let begun = match RenameJournal::begin(self, &self.store.root, source, target, replaces).await {
             Err(e) if e.is(Kind::PermissionDenied) && home != self.store.root => {
-                RenameJournal::begin(self, &home, names, replaces).await
+                RenameJournal::begin(self, &home, source, target, replaces).await
             }
             begun => begun,
         };

@@ -206,8 +206,12 @@ impl ObjectTree {
                 files.insert(*number, Replicated { file, set, turn: Arc::default(), sealed: None });
             }
         }
-        let (exposed, closes) = Default::default();
-        _ = core.replicas.set(Replicator { sets, files: files.into(), exposed, closes });
+        _ = core.replicas.set(Replicator {
+            sets,
+            files: files.into(),
+            exposed: Mutex::default(),
+            closes: AtomicU64::new(0),
+        });
         let tree = self.clone();
         core.writeback.tasks.spawn(async move {
             loop {
@@ -246,7 +250,7 @@ impl Core {
         file: &FileState,
         upload: impl Future<Output = Result<T>>,
     ) -> Result<Option<T>> {
-        let replicas = self.replicas.get().filter(|_| self.is_replicated(file));
+        let replicas = if self.is_replicated(file) { self.replicas.get() } else { None };
         let Some((sets, known)) = replicas.and_then(|all| Some((&all.sets, all.get(file.number)?))) else {
             return upload.await.map(Some);
         };

@@ -113,7 +113,9 @@ impl StagingSpace {
     /// Changes the quotas, in bytes. Data that is already staged stays until it is committed.
     pub(super) fn resize(&self, memory: u64, disk: u64) {
         let (memory, uploads) = divide(memory);
-        self.uploads.iter().zip(uploads).for_each(|(budget, bytes)| budget.resize(bytes));
+        for (budget, bytes) in self.uploads.iter().zip(uploads) {
+            budget.resize(bytes);
+        }
         self.memory.total.store(memory, Relaxed);
         self.disk.total.store(disk, Relaxed);
         self.freed.send_replace(());

@@ -25,7 +25,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn new((objects, backend): (DynObjects, DynBackend), root: Bytes, owner: u64) -> Store {
+    pub(super) fn new(objects: DynObjects, backend: DynBackend, root: Bytes, owner: u64) -> Store {
         Store {
             objects,
             backend,

@@ -76,22 +76,32 @@ pub(super) struct StreamingUpload {
 
 impl Drop for StreamingUpload {
     fn drop(&mut self) {
-        self.tasks.values().for_each(JoinHandle::abort);
+        for task in self.tasks.values() {
+            task.abort();
+        }
     }
 }
 
 impl StreamingUpload {
     /// Creates the state of an upload of the file `number`. The store already has the `parts`.
     pub(super) fn new(
-        (core, number): (&Core, u64),
+        core: &Core,
+        number: u64,
         upload: Upload,
-        (metadata, layout): (Metadata, PartLayout),
+        metadata: Metadata,
+        layout: PartLayout,
         parts: BTreeMap<u32, Option<Bytes>>,
     ) -> StreamingUpload {
         let journal = core.space.journal().cloned();
         let parts = parts.into();
-        let (recording, queue) = Default::default();
-        let receipts = Arc::new(Receipts { file: number, upload: upload.id.clone(), journal, parts, recording, queue });
+        let receipts = Arc::new(Receipts {
+            file: number,
+            upload: upload.id.clone(),
+            journal,
+            parts,
+            recording: Mutex::new(()),
+            queue: tokio::sync::Mutex::new(()),
+        });
         StreamingUpload {
             upload,
             metadata,
@@ -165,9 +175,10 @@ impl FileInner {
 
     /// Returns whether the store would have to show the file before `range` can be read or changed.
     pub(super) fn needs_commit_for(&self, range: Range<u64>) -> bool {
-        let Some(stream) = self.stream.as_ref().filter(|_| self.extents.has_released() && !self.removed) else {
+        let Some(stream) = &self.stream else { return false };
+        if !self.extents.has_released() || self.removed {
             return false;
-        };
+        }
         !stream.layout.holds(range.end) || self.extents.pieces(range).iter().any(is_released)
     }
 
@@ -202,7 +213,9 @@ impl FileInner {
         Some(Payload::local(range, move |chunk| {
             let mut data = BytesMut::from(file.read(chunk.clone())?);
             let at = |offset: u64| (offset.clamp(chunk.start, chunk.end) - chunk.start) as usize;
-            holes.iter().for_each(|hole| data[at(hole.start)..at(hole.end)].fill(0));
+            for hole in &holes {
+                data[at(hole.start)..at(hole.end)].fill(0);
+            }
             Ok(data.freeze())
         }))
     }
@@ -231,10 +244,13 @@ impl Core {
             None if !inner.extents.has_released() => {
                 let mut metadata = inner.begin_attempt();
                 // Without the final modification time, the store's own is the closest.
-                metadata.mtime = metadata.mtime.filter(|_| is_written);
+                if !is_written {
+                    metadata.mtime = None;
+                }
                 let upload = self.ledger.begin(&inner.locator, &metadata).await?;
-                let shape = (metadata, layout.unwrap_or(PartLayout::for_size(size)));
-                inner.stream = Some(StreamingUpload::new((self, inner.number), upload, shape, BTreeMap::new()));
+                let layout = layout.unwrap_or(PartLayout::for_size(size));
+                inner.stream =
+                    Some(StreamingUpload::new(self, inner.number, upload, metadata, layout, BTreeMap::new()));
             }
             _ => return Err(super::file::parts_lost()),
         }
@@ -253,7 +269,9 @@ impl Core {
     pub(super) async fn abort_upload(&self, inner: &mut FileInner) {
         let Some(mut stream) = inner.stream.take() else { return };
         self.space.journal().inspect(|journal| journal.forget_upload(inner.number));
-        stream.tasks.values().for_each(JoinHandle::abort);
+        for task in stream.tasks.values() {
+            task.abort();
+        }
         for task in std::mem::take(&mut stream.tasks).into_values() {
             _ = task.await;
         }
@@ -277,8 +295,12 @@ impl Core {
         // The buffers of the latest writes spare us reading and decrypting, while memory allows.
         let budget = self.space.for_uploads(PART_BYTES_MIN).clone();
         let bytes = range.end - range.start;
-        let recent = inner.staging.recent(&range).filter(|_| 2 * (budget.used() + bytes) <= budget.total());
-        let recent = recent.and_then(|pieces| Some((pieces.into(), budget.try_reserve(bytes)?)));
+        let recent = match inner.staging.recent(&range) {
+            Some(pieces) if 2 * (budget.used() + bytes) <= budget.total() => {
+                budget.try_reserve(bytes).map(|reserved| (pieces.into(), reserved))
+            }
+            _ => None,
+        };
         let Some(stream) = &mut inner.stream else { return false };
         let objects = self.store.objects.clone();
         let locator = stream.upload.locator.clone();

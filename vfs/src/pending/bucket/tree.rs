@@ -226,7 +226,10 @@ impl ChangeLog for ObjectTree {
     }
 
     async fn prepare_rename(&self, (file, size): (&Bytes, u64), to: (&Bytes, &[u8])) -> Option<Box<dyn Send + Sync>> {
-        let target = self.child(to.0, to.1).filter(|_| size > prepared::PART_BYTES)?;
+        let target = self.child(to.0, to.1)?;
+        if size <= prepared::PART_BYTES {
+            return None;
+        }
         let prepared =
             self.core.prepared.prepare_copy(file, target, || self.core.file(file).is_some_and(|f| f.is_dirty())).await;
         let prepared = prepared.inspect_err(|e| tracing::debug!(error = %e, "cannot prepare a rename")).ok()??;
@@ -327,7 +330,10 @@ impl ChangeLog for ObjectTree {
         }
         self.core.commit_ahead(None, ahead, own.as_deref()).await?;
         // A rename would publish the other writer's content.
-        let Some(moved) = key.filter(|_| ahead == Ahead::All) else { return Ok(()) };
+        let Some(moved) = key else { return Ok(()) };
+        if ahead != Ahead::All {
+            return Ok(());
+        }
         let told = self.core.conflicts.take(|_, lost| matches!(lost.strip_prefix(&moved[..]), Some([] | [b'/', ..])));
         // After ESTALE, the kernel would repeat the rename without telling the program.
         told.map_err(|e| Error::new(Kind::Io, "the rename would move another writer's file").caused_by(e))

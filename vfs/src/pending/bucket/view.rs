@@ -226,10 +226,11 @@ impl Overlay for ObjectTree {
     fn forget_attributes_below(&self, prefix: &Bytes) {
         self.core.entries.metadata_cache.invalidate_below(prefix);
         let files = self.core.files.lock();
-        files
-            .iter()
-            .filter(|(key, _)| key.starts_with(prefix))
-            .for_each(|(_, file)| file.is_suspect.store(true, Relaxed));
+        for (key, file) in files.iter() {
+            if key.starts_with(prefix) {
+                file.is_suspect.store(true, Relaxed);
+            }
+        }
     }
 
     async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {

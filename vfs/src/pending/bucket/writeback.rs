@@ -100,7 +100,9 @@ impl Core {
         // Queue the file even without room. If the caller's commit fails, later changes must still
         // wait for the file.
         let has_room = self.has_room();
-        if let Some(journal) = self.space.journal().filter(|_| Class::of_file(state.node().attr.size) == Class::Large) {
+        if let Some(journal) = self.space.journal()
+            && Class::of_file(state.node().attr.size) == Class::Large
+        {
             journal.record_close(state.number);
         }
         self.writeback.order.closed(state);

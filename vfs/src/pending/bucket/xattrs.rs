@@ -20,12 +20,17 @@ pub(super) struct XattrChange<'a> {
 impl XattrChange<'_> {
     /// Returns the headers that this gives to a file, which need no flag on its directory.
     pub(super) fn headers(&self) -> Option<HttpHeaders> {
-        serde_json::from_slice(self.to.filter(|_| self.name == HTTP_XATTR)?.0).ok()
+        if self.name != HTTP_XATTR {
+            return None;
+        }
+        serde_json::from_slice(self.to?.0).ok()
     }
 
     /// Changes the metadata of a node whose type bits are `kind`. On an error, it stays as it is.
     pub(super) fn apply(&self, m: &mut Metadata, kind: u32) -> Result<()> {
-        if let Some(headers) = self.headers().filter(|_| kind == libc::S_IFREG) {
+        if let Some(headers) = self.headers()
+            && kind == libc::S_IFREG
+        {
             return m.set_http_headers(headers, &self.limits);
         }
         let mut all = m.xattrs();
@@ -42,9 +47,14 @@ impl XattrChange<'_> {
             _ => {}
         }
         let value = self.to.map(|(value, _)| Bytes::copy_from_slice(value));
-        let access = value.as_deref().filter(|_| self.name == acl::ACCESS).map(Acl::decode).transpose()?;
+        let access = match &value {
+            Some(value) if self.name == acl::ACCESS => Some(Acl::decode(value)?),
+            _ => None,
+        };
         let is_kept = access.as_ref().is_none_or(|acl| !acl.is_minimal());
-        all.extend(value.filter(|_| is_kept).map(|value| (Bytes::copy_from_slice(self.name), value)));
+        if is_kept && let Some(value) = value {
+            all.push((Bytes::copy_from_slice(self.name), value));
+        }
         m.set_xattrs(&all, self.limits.metadata_bytes_max)?;
         if let Some(acl) = access {
             m.mode = Some(kind | m.mode.unwrap_or(0) & 0o7000 | acl.mode());

@@ -104,7 +104,8 @@ impl NasLog {
     /// Fails if there is no memory, or if the checkpoint is corrupt.
     pub(super) fn new(
         config: &Config,
-        (origin, tree): (&Origin, DynTree),
+        origin: &Origin,
+        tree: DynTree,
         before: Option<(&File, &Checkpoint)>,
         tasks: &TaskGroup,
     ) -> Result<NasLog> {
@@ -223,9 +224,11 @@ impl LogCore {
     fn write(
         &self,
         state: &mut LogState,
-        (id, before): (u64, &Node),
+        id: u64,
+        before: &Node,
         template: Operation,
-        (mut offset, mut data): (u64, Bytes),
+        mut offset: u64,
+        mut data: Bytes,
     ) -> Result<()> {
         while !data.is_empty() {
             let start = offset - offset % SLOT_BYTES;
@@ -251,7 +254,7 @@ impl LogCore {
     }
 
     /// Adds a change of attributes to the batch of the node `id`, merged with the last if it can.
-    fn set_attr(&self, state: &mut LogState, (id, before): (u64, &Node), template: Operation, new: Change) {
+    fn set_attr(&self, state: &mut LogState, id: u64, before: &Node, template: Operation, new: Change) {
         let last = state.nodes.get(&id).and_then(|node| node.batch.last());
         let (number, old) = match last.filter(|last| last.actor.user() == template.actor.user()) {
             Some(Operation { number, effect: Effect::SetAttr(old), .. }) => (*number, *old),
@@ -326,7 +329,9 @@ impl LogCore {
             state.release_inside(&node.locator);
         }
         let (id, tracked) = state.track(&node.locator);
-        if let Some(lost) = tracked.lost.as_ref().filter(|_| tracked.is_open()) {
+        if let Some(lost) = &tracked.lost
+            && tracked.is_open()
+        {
             return Err(lost.error.share());
         }
         // The times of a file that was closed while empty are set again after its writes.
@@ -343,9 +348,9 @@ impl LogCore {
         let operation = |effect| Operation { number, actor, node: node.clone(), effect };
         match change {
             Deferral::Write { offset, data } => {
-                self.write(state, (id, &before), operation(Effect::SetAttr(Change::default())), (offset, data))?;
+                self.write(state, id, &before, operation(Effect::SetAttr(Change::default())), offset, data)?;
             }
-            Deferral::SetAttr(set) => self.set_attr(state, (id, &before), operation(Effect::SetAttr(set)), set),
+            Deferral::SetAttr(set) => self.set_attr(state, id, &before, operation(Effect::SetAttr(set)), set),
             Deferral::Create { at, new } => self.put(state, id, &node, operation(Effect::Create { at, gid: new.gid })),
             Deferral::Remove(at) => self.put_alone(state, id, &before, operation(Effect::Remove(at))),
             Deferral::Rename { from, to, replaces } => {

@@ -152,13 +152,15 @@ impl Operation {
             deferred::What::Create(c) => Effect::Create { at: Place::from_wire(c.at.as_ref())?, gid: c.gid },
             deferred::What::Write(w) => {
                 let mut extents = DirtyExtents::default();
-                w.extents.as_chunks().0.iter().for_each(|[from, to]| extents.write(*from..SLOT_BYTES.min(*to)));
+                for [from, to] in w.extents.as_chunks().0 {
+                    extents.write(*from..SLOT_BYTES.min(*to));
+                }
                 Effect::Write(Window { start: w.start, slot: w.slot, extents })
             }
             deferred::What::SetAttr(set) => Effect::SetAttr(Change {
-                mode: node.attr.mode.filter(|_| set.mode),
-                uid: node.attr.uid.filter(|_| set.uid),
-                gid: node.attr.gid.filter(|_| set.gid),
+                mode: if set.mode { node.attr.mode } else { None },
+                uid: if set.uid { node.attr.uid } else { None },
+                gid: if set.gid { node.attr.gid } else { None },
                 size: None,
                 atime: time(set.atime_is_now, node.attr.atime.unwrap_or_default()),
                 mtime: time(set.mtime_is_now, node.attr.mtime),

@@ -127,7 +127,9 @@ impl Step {
                 _ => Class::Small,
             };
             holds.push(Key::class(&last.actor, class));
-            needs.extend(Key::ahead_of(&last.actor, class).filter(|_| is_ordered));
+            if is_ordered {
+                needs.extend(Key::ahead_of(&last.actor, class));
+            }
         }
         let operations = operations.into();
         Step {
@@ -241,11 +243,12 @@ impl StepQueue {
     /// # Errors
     /// Returns the error of a failed step that such a step is, or waits for.
     pub(super) fn is_held(&self, end: u64, needs: &[Key], waived: Option<Key>) -> Result<bool, Error> {
-        let mut waived = waived.filter(|_| self.refused > 0 && self.steps.values().any(|step| step.is_rejected));
+        let can_waive = waived.is_some() && self.refused > 0 && self.steps.values().any(|step| step.is_rejected);
+        let mut waived = if can_waive { waived } else { None };
         let mut needs = foldhash::HashSet::from_iter(needs.iter().copied());
         let mut is_held = false;
         for step in self.steps.range(..end).map(|(_, step)| step).rev() {
-            let passed = waived.filter(|_| step.is_reported);
+            let passed = if step.is_reported { waived } else { None };
             if !step.holds.iter().any(|key| needs.contains(key) && Some(*key) != passed) {
                 continue;
             }

@@ -60,7 +60,9 @@ impl Records {
         if let Some(Err(e)) = self.journal.get().map(|journal| journal.commit()) {
             return tracing::error!(error = %e, "cannot write the journal; a successor would repeat changes");
         }
-        ended.iter().filter_map(Operation::window).for_each(|window| self.slots.release(window.slot));
+        for window in ended.iter().filter_map(Operation::window) {
+            self.slots.release(window.slot);
+        }
     }
 
     /// Stores `data`, which belongs at `offset` in the file.

@@ -76,13 +76,15 @@ impl LogState {
             is_in_doubt: step.is_in_doubt || node.is_unleased,
             is_unleased: node.is_unleased,
             was_interrupted: node.was_interrupted,
-            expected: node.base.filter(|_| node.is_unleased && !is_provisional(&node.locator)),
+            expected: if node.is_unleased && !is_provisional(&node.locator) { node.base } else { None },
         })
     }
 
     /// Records that an attempt to change the node `id` has ended without a known outcome.
     fn interrupted(&mut self, id: u64) {
-        self.nodes.get_mut(&id).into_iter().for_each(|node| node.was_interrupted = true);
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.was_interrupted = true;
+        }
     }
 
     /// Restores a record that is not an operation.
@@ -112,7 +114,9 @@ impl LogState {
     pub(super) fn lose_leases(&mut self, wanted: impl Fn(&LogState, u64) -> bool) {
         let changed = self.nodes.iter().filter(|(id, node)| node.view.is_some() && wanted(self, **id));
         for id in Vec::from_iter(changed.map(|(id, _)| *id)) {
-            self.nodes.get_mut(&id).into_iter().for_each(|node| node.is_unleased = true);
+            if let Some(node) = self.nodes.get_mut(&id) {
+                node.is_unleased = true;
+            }
             self.release(id);
         }
     }
@@ -129,7 +133,9 @@ pub(super) fn restore(inherited: &[Deferred], records: &Arc<Records>, is_ordered
         let open = state.nodes.iter().filter(|(_, node)| !node.batch.is_empty());
         let mut sizes = Vec::from_iter(open.map(|(id, node)| (Reverse(node.view.as_ref().map(|v| v.attr.size)), *id)));
         sizes.sort_unstable();
-        sizes.into_iter().for_each(|(_, id)| state.close(id));
+        for (_, id) in sizes {
+            state.close(id);
+        }
     };
     for record in inherited {
         let Some(mut operation) = Operation::from_wire(record)? else {
@@ -175,11 +181,16 @@ fn changed_by_others() -> Error {
 impl LogCore {
     /// Starts every step that may run.
     pub(super) fn start_steps(self: &Arc<Self>, state: &mut LogState) {
-        let Some(owner) = self.owner.get().filter(|_| !state.queue.steps.is_empty()) else { return };
+        let Some(owner) = self.owner.get() else { return };
+        if state.queue.steps.is_empty() {
+            return;
+        }
         if !owner.has_leases() {
             state.lose_leases(|_, _| true);
         }
-        state.queue.start().into_iter().for_each(|number| self.tasks.spawn(self.clone().run(number)));
+        for number in state.queue.start() {
+            self.tasks.spawn(self.clone().run(number));
+        }
     }
 
     /// Sends the batches that have waited long enough, and looks after failed steps.
@@ -225,9 +236,10 @@ impl LogCore {
     /// A server does not say who has changed a file. If an interrupted attempt of ours has left its
     /// traces there, that explains the change, and the file must not stay half written.
     async fn is_changed_by_others(&self, turn: &Turn, first: &Operation) -> Result<bool> {
-        let Some(expected) = turn.expected.filter(|_| !matches!(first.effect, Effect::Remove(_))) else {
+        let Some(expected) = turn.expected else { return Ok(false) };
+        if matches!(first.effect, Effect::Remove(_)) {
             return Ok(false);
-        };
+        }
         let now = ContentStamp::of(&self.backend.getattr(&turn.locator).await?);
         if now == expected || !turn.was_interrupted {
             return Ok(now != expected);
@@ -305,7 +317,7 @@ impl LogCore {
     /// Creates a file. If another client has taken its name, it becomes a conflict file. The marker
     /// of such a file gets another name too.
     async fn create(&self, turn: &Turn, at: &Place, new: &NewNode) -> Result<Node> {
-        let doubtful = self.tree.in_doubt().filter(|_| turn.is_in_doubt);
+        let doubtful = if turn.is_in_doubt { self.tree.in_doubt() } else { None };
         let is_held_back = self.is_false_marker(turn.id, at);
         let (reason, e) = if is_held_back {
             ("unordered", Error::new(Kind::Io, "another client has overtaken a file that was closed earlier"))
@@ -337,10 +349,12 @@ impl LogCore {
             writes.extend(self.records.read(window, &(0..u64::MAX))?);
             tokio::task::coop::consume_budget().await;
         }
-        for (offset, data) in writes.iter().filter(|_| is_changed) {
-            let there = file.read(*offset..offset + data.len() as u64).await?;
-            if there.iter().zip(data).any(|(theirs, ours)| theirs != ours && *theirs != 0) {
-                return Err(changed_by_others());
+        if is_changed {
+            for (offset, data) in &writes {
+                let there = file.read(*offset..offset + data.len() as u64).await?;
+                if there.iter().zip(data).any(|(theirs, ours)| theirs != ours && *theirs != 0) {
+                    return Err(changed_by_others());
+                }
             }
         }
         file.write_durably(&writes).await
@@ -368,14 +382,14 @@ impl LogCore {
         state.queue.steps.get_mut(&number)?.operations.drain(..turn.operations.len());
         for operation in &turn.operations {
             state.retire(operation);
-            match outcome.as_ref().filter(|_| operation.creates()) {
-                Some(made) => {
+            match &outcome {
+                Some(made) if operation.creates() => {
                     let node = Some(convert::node_to_wire(made));
                     let what = deferred::What::Created(turn.locator.clone());
                     self.records.put(|| Deferred { number: operation.number, user: None, node, what: Some(what) });
                     state.created(turn.id, made, operation.number);
                 }
-                None => self.records.remove(operation.number),
+                _ => self.records.remove(operation.number),
             }
         }
         let node = state.nodes.get_mut(&turn.id)?;
@@ -390,7 +404,7 @@ impl LogCore {
         let next = state.next_turn(number);
         let is_clean = next.is_none() && state.finish(number, outcome.as_ref(), &self.records);
         if let Some(owner) = self.owner.get() {
-            outcome.inspect(|outcome| owner.stored(inode, outcome, ctime.filter(|_| is_clean)));
+            outcome.inspect(|outcome| owner.stored(inode, outcome, if is_clean { ctime } else { None }));
             // A predecessor does not record whether its leases had ended.
             if is_unleased || turn.is_in_doubt {
                 owner.recall(inode, &Operation::dirs(&turn.operations));

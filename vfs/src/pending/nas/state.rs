@@ -172,24 +172,23 @@ impl LogState {
         let locator = self.resolve(locator);
         let new = self.next_number();
         let id = *self.ids.entry(locator.clone()).or_insert(new);
-        let (birth, view, base, is_unleased, batch, steps, lost, inode, pin) = Default::default();
         let batch_since = Instant::now();
         let is_closed = true;
         let new = || Tracked {
             locator,
-            birth,
-            view,
-            base,
+            birth: None,
+            view: None,
+            base: None,
             was_interrupted: false,
-            is_unleased,
-            batch,
+            is_unleased: false,
+            batch: Vec::new(),
             batch_since,
-            steps,
+            steps: 0,
             direct_changes: 0,
             is_closed,
-            lost,
-            inode,
-            pin,
+            lost: None,
+            inode: 0,
+            pin: Arc::default(),
         };
         (id, self.nodes.entry(id).or_insert_with(new))
     }
@@ -248,13 +247,17 @@ impl LogState {
     /// Releases the batches that `wanted` selects.
     pub(super) fn release_all(&mut self, wanted: impl Fn(&Tracked) -> bool) {
         let ids = self.nodes.iter().filter(|(_, node)| !node.batch.is_empty() && wanted(node)).map(|(id, _)| *id);
-        Vec::from_iter(ids).into_iter().for_each(|id| self.release(id));
+        for id in Vec::from_iter(ids) {
+            self.release(id);
+        }
     }
 
     /// Releases the files that are about to be created in `dir`.
     pub(super) fn release_inside(&mut self, dir: &Bytes) {
         let ids = self.names.get(dir).into_iter().flat_map(|names| names.values().filter_map(|(_, id)| *id));
-        Vec::from_iter(ids).into_iter().for_each(|id| self.release(id));
+        for id in Vec::from_iter(ids) {
+            self.release(id);
+        }
     }
 
     /// Releases the batch of a file that has been closed.
@@ -278,7 +281,7 @@ impl LogState {
 
     /// Returns what a change of the current actor needs for the order of `writeback`.
     pub(super) fn ahead_of(&self, class: Class) -> Vec<Key> {
-        Key::ahead_of(&Actor::current(), class).filter(|_| self.is_ordered).collect()
+        if self.is_ordered { Key::ahead_of(&Actor::current(), class).collect() } else { Vec::new() }
     }
 
     /// Returns what the name `at` refers to, if an operation changes that.
@@ -339,7 +342,9 @@ impl LogState {
         });
         let recent = outcome.map(|outcome| (outcome.locator.clone(), outcome.clone()));
         let resolved = provisional.zip(outcome.cloned().or(view));
-        recent.into_iter().chain(resolved).for_each(|(locator, node)| self.outcomes.insert(locator, node));
+        for (locator, node) in recent.into_iter().chain(resolved) {
+            self.outcomes.insert(locator, node);
+        }
         true
     }
 
@@ -353,14 +358,18 @@ impl LogState {
             taken.extend(self.queue.steps.get_mut(&number).into_iter().flat_map(|step| step.operations.drain(..)));
             self.finish(number, None, records);
         }
-        taken.iter().for_each(|operation| self.retire(operation));
+        for operation in &taken {
+            self.retire(operation);
+        }
         self.doubt_names();
         taken
     }
 
     /// Makes every step check its names, because they may not refer to the expected files.
     pub(super) fn doubt_names(&mut self) {
-        self.queue.steps.values_mut().for_each(|step| step.is_in_doubt = true);
+        for step in self.queue.steps.values_mut() {
+            step.is_in_doubt = true;
+        }
     }
 
     /// Forgets the nodes that are neither open nor changed.

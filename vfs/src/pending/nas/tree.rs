@@ -55,7 +55,7 @@ impl NasLog {
 
     /// Fails once if another client has taken this name from a new file. Its creator would
     /// otherwise remove or publish the other client's file, such as a lock file.
-    fn check_not_taken(&self, (dir, name): (&Bytes, &[u8])) -> Result<()> {
+    fn check_not_taken(&self, dir: &Bytes, name: &[u8]) -> Result<()> {
         let at = Place::new(dir, name);
         let mut state = self.shared.state.lock();
         match state.taken.extract_if(.., |(taken, _)| *taken == at).count() {
@@ -101,7 +101,9 @@ impl Tree for NasLog {
     }
 
     fn changed_dir(&self, dir: &Bytes) -> Option<Node> {
-        self.tree.changed_dir(dir).filter(|_| self.shared.state.lock().view(dir).is_none())
+        let node = self.tree.changed_dir(dir)?;
+        let has_operations = self.shared.state.lock().view(dir).is_some();
+        if has_operations { None } else { Some(node) }
     }
 
     fn in_doubt(&self) -> Option<DynTree> {
@@ -130,13 +132,13 @@ impl Tree for NasLog {
 
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {
         self.wait_for_names(&[(dir, name)], Class::Removal).await?;
-        self.check_not_taken((dir, name))?;
+        self.check_not_taken(dir, name)?;
         self.tree.remove(dir, name, directory).await
     }
 
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
         self.wait_for_names(&[from, to], naming(to.1)).await?;
-        self.check_not_taken(from)?;
+        self.check_not_taken(from.0, from.1)?;
         self.shared.check_announcement(&Place::new(to.0, to.1), Time::now())?;
         let node = self.tree.rename(from, to, mode).await?;
         // An open file can have got new writes meanwhile.
@@ -162,7 +164,9 @@ impl Tree for NasLog {
         self.shared.give_up_released().await;
         let mut state = self.shared.state.lock();
         let (id, node) = state.track(locator);
-        node.lost = node.lost.take().filter(|_| node.is_open());
+        if !node.is_open() {
+            node.lost = None;
+        }
         let log = NasLog { shared: self.shared.clone(), tree: self.shared.tree.clone() };
         Ok(Arc::new(LoggedFile { log, id, locator: node.locator.clone(), pin: node.pin.clone() }))
     }
@@ -193,7 +197,9 @@ impl ChangeLog for NasLog {
         let mut state = self.shared.state.lock();
         let now = inode.current();
         let id = state.id_of(&now.locator);
-        id.and_then(|id| state.nodes.get_mut(&id)).into_iter().for_each(|node| node.inode = inode.id);
+        if let Some(node) = id.and_then(|id| state.nodes.get_mut(&id)) {
+            node.inode = inode.id;
+        }
         let stored = state.view(&now.locator).or_else(|| state.outcomes.since(0, &now.locator));
         if let Some((owner, stored)) = self.shared.owner.get().zip(stored.filter(|node| node.locator != now.locator)) {
             owner.stored(inode.id, stored, None);
@@ -218,7 +224,7 @@ impl ChangeLog for NasLog {
     }
 
     async fn rename_then(&self, rename: Rename<'_>, then: &(dyn for<'n> Fn(&'n Node) + Send + Sync)) -> Result<Node> {
-        let doubtful = Tree::in_doubt(self).filter(|_| rename.is_in_doubt);
+        let doubtful = if rename.is_in_doubt { Tree::in_doubt(self) } else { None };
         doubtful.as_deref().unwrap_or(self).rename(rename.from, rename.to, rename.mode).await.inspect(then)
     }
 

@@ -87,8 +87,8 @@ impl LogCore {
     /// Returns whether the server has refused a change to the node at `locator`.
     pub(super) fn has_failed(&self, locator: &Bytes) -> bool {
         let state = self.state.lock();
-        let id = state.id_of(locator).filter(|_| state.queue.refused > 0);
-        id.is_some_and(|id| state.queue.steps.values().any(|step| step.id == id && step.failures > 0))
+        let Some(id) = state.id_of(locator) else { return false };
+        state.queue.refused > 0 && state.queue.steps.values().any(|step| step.id == id && step.failures > 0)
     }
 
     /// Arranges for somebody to get the error `e` about the node `id`.
@@ -156,7 +156,9 @@ impl LogCore {
                 Ok(Some(saved)) => error!(path, error = %why, ?saved, "giving up data that the server lacks"),
                 Err(e) => error!(path, error = %why, cause = %e, "losing data that the server lacks"),
             }
-            abandoned.operations.iter().for_each(|operation| log.records.remove(operation.number));
+            for operation in &abandoned.operations {
+                log.records.remove(operation.number);
+            }
             log.records.commit(&abandoned.operations);
         };
         // It fails only while the runtime stops.
@@ -176,7 +178,9 @@ impl LogCore {
             }
             let was_refused = state.refusal.is_some();
             self.report(&mut state, id, &why);
-            state.refusal.take_if(|_| is_known && !was_refused);
+            if is_known && !was_refused {
+                state.refusal = None;
+            }
             let abandoned = self.abandon(&mut state, id);
             self.start_steps(&mut state);
             abandoned

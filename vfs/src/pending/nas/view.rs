@@ -48,7 +48,9 @@ impl LogCore {
             let state = self.state.lock();
             if state.outcomes.are_complete_since(count) {
                 for node in nodes(&mut reply) {
-                    state.newer(count, &node.locator).into_iter().for_each(|newer| *node = newer);
+                    if let Some(newer) = state.newer(count, &node.locator) {
+                        *node = newer;
+                    }
                 }
                 return Ok(reply);
             }
@@ -102,7 +104,9 @@ impl LogCore {
         page.entries.extend(entries);
         page.next = page.next.map(|next| {
             let mut cursor = Vec::new();
-            [&next].into_iter().chain(&changed).for_each(|field| put_bytes(&mut cursor, field));
+            for field in [&next].into_iter().chain(&changed) {
+                put_bytes(&mut cursor, field);
+            }
             cursor.into()
         });
         Ok(page)
@@ -257,7 +261,9 @@ impl LoggedFile {
         all.resize(all.len().max(len), 0);
         for (offset, data) in writes {
             let at = (offset - range.start) as usize;
-            all.get_mut(at..at + data.len()).into_iter().for_each(|part| part.copy_from_slice(&data));
+            if let Some(part) = all.get_mut(at..at + data.len()) {
+                part.copy_from_slice(&data);
+            }
         }
         Ok((all.freeze(), is_overtaken))
     }
@@ -276,7 +282,7 @@ impl LoggedFile {
         let last = state.operations(self.id).last().filter(is_own).cloned();
         let view = state.view(&self.locator).cloned();
         if let Some((last, node)) = last.zip(view) {
-            let atime = node.attr.atime.filter(|_| is_new).map(SetTime::At);
+            let atime = if is_new { node.attr.atime.map(SetTime::At) } else { None };
             let effect =
                 Effect::SetAttr(Change { atime, mtime: Some(SetTime::At(node.attr.mtime)), ..Change::default() });
             let operation = Operation { number: state.next_number(), node: node.clone(), effect, ..last };
@@ -400,7 +406,9 @@ impl LogCore {
         };
         let select = |state: &mut LogState| {
             let node = state.id_of(locator).and_then(|id| state.nodes.get_mut(&id));
-            node.into_iter().for_each(|node| node.direct_changes += 1);
+            if let Some(node) = node {
+                node.direct_changes += 1;
+            }
             Key::ahead_of(&Actor::current(), Class::Small).collect()
         };
         self.wait_as(size.is_some(), select).await?;

@@ -131,9 +131,17 @@ impl Announcements {
             let send = |what| async { drop(downstream.notify(what, PAGE_DROP_TIMEOUT).await) };
             stream::poll_fn(|cx| queued.poll_recv(cx)).for_each_concurrent(PAGE_DROPS, send).await;
         });
-        let (all, has_any, accounts, loads, loading_bytes) = Default::default();
         let windows = counter();
-        Arc::new(Announcements { reader, all, has_any, accounts, windows, loads, loading_bytes, page_drops })
+        Arc::new(Announcements {
+            reader,
+            all: RwLock::default(),
+            has_any: AtomicBool::new(false),
+            accounts: Mutex::default(),
+            windows,
+            loads: AtomicUsize::new(0),
+            loading_bytes: AtomicU64::new(0),
+            page_drops,
+        })
     }
 
     /// Returns the announcement of the handle `fh`. If there is none, `thread` starts it for the
@@ -153,9 +161,16 @@ impl Announcements {
         }
         accounts.insert(uid, Arc::downgrade(&account));
         account.handles.fetch_add(1, Relaxed);
-        let (used, loads, is_closed, sampled, last_end) = Default::default();
         let last_read = Instant::now();
-        let progress = WindowState { order: Order::new(), used, loads, is_closed, last_read, sampled, last_end }.into();
+        let progress = Mutex::new(WindowState {
+            order: Order::new(),
+            used: VecDeque::new(),
+            loads: 0,
+            is_closed: false,
+            last_read,
+            sampled: Default::default(),
+            last_end: Default::default(),
+        });
         let new = Announcement { thread, window: counter(), progress, account, items: 0.into(), turn: Arc::default() };
         self.has_any.store(true, Relaxed);
         Ok(all.entry(fh).or_insert(Arc::new(new)).clone())
@@ -178,7 +193,8 @@ impl Announcements {
     /// Returns [`Kind::ValueTooLarge`] if too many items would be unread.
     pub(crate) async fn make_room(&self, announcement: &Announcement, more: usize) -> Result<Reservation> {
         let items = {
-            let (order, account) = (&mut announcement.progress.lock().order, &announcement.account);
+            let order = &mut announcement.progress.lock().order;
+            let account = &announcement.account;
             let accounts = self.accounts.lock();
             let others = accounts.values().filter_map(Weak::upgrade).filter(|other| !Arc::ptr_eq(other, account));
             let all = (self.reader.budget.total() / ITEMS_BUDGET_SHARE / ITEM_BYTES) as usize;
@@ -190,7 +206,9 @@ impl Announcements {
                 return Err(Error::new(Kind::ValueTooLarge, "too many announced items are unread").with("most", most));
             }
             // Some of them stay for a reader that is only slow.
-            order.take_passed(items).iter_mut().for_each(|item| self.unload(&mut item.data));
+            for item in &mut order.take_passed(items) {
+                self.unload(&mut item.data);
+            }
             account.items.fetch_add(items, Relaxed);
             account.items.fetch_sub(announcement.items.swap(items, Relaxed), Relaxed);
             items
@@ -204,7 +222,7 @@ impl Announcements {
         let progress = &mut *to.progress.lock();
         let Some(of) = of else { return progress.order.skip() };
         let is_exact = !self.reader.source.workers_only && self.is_wasteful(progress, &of, &range);
-        progress.order.push((of.file.content, of.file.size), range, ItemData { of, is_exact, parts: Vec::new() });
+        progress.order.push(of.file.content, of.file.size, range, ItemData { of, is_exact, parts: Vec::new() });
         self.fill_window(to, progress);
     }
 
@@ -252,7 +270,10 @@ impl Announcements {
             progress.order.wish(position, is_miss);
             self.fill_window(announcement, progress);
         }
-        for other in all.values().filter(|_| is_starved) {
+        if !is_starved {
+            return;
+        }
+        for other in all.values() {
             let progress = &mut *other.progress.lock();
             let share = self.window_bytes(other);
             while progress.last_read.elapsed() >= IDLE_AFTER
@@ -368,7 +389,9 @@ impl Announcements {
     }
 
     fn unload(&self, item: &mut ItemData) {
-        item.parts.drain(..).filter_map(|part| part.upgrade()).for_each(|part| self.reader.parts.forget(&part));
+        for part in item.parts.drain(..).filter_map(|part| part.upgrade()) {
+            self.reader.parts.forget(&part);
+        }
     }
 
     /// Drops a range of data that is too large to cache from the kernel's memory. The kernel

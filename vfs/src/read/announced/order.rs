@@ -49,8 +49,15 @@ pub(super) struct Order<T> {
 
 impl<T> Order<T> {
     pub(super) fn new() -> Order<T> {
-        let (items, by_start, waiting, started, wishes) = Default::default();
-        Order { items, by_start, waiting, started, count: 0, wishes, recent: vec![0; RECENT_READS].into() }
+        Order {
+            items: BTreeMap::new(),
+            by_start: BTreeMap::new(),
+            waiting: BTreeSet::new(),
+            started: BTreeSet::new(),
+            count: 0,
+            wishes: VecDeque::new(),
+            recent: vec![0; RECENT_READS].into(),
+        }
     }
 
     pub(super) fn get(&mut self, position: u64) -> Option<&mut AnnouncedItem<T>> {
@@ -69,7 +76,7 @@ impl<T> Order<T> {
 
     /// Appends `range` of a file of `size` bytes. If an unused item starts in the same page, this
     /// only extends that one. The page cache will serve whatever is read twice.
-    pub(super) fn push(&mut self, (content, size): (ContentId, u64), range: Range<u64>, data: T) {
+    pub(super) fn push(&mut self, content: ContentId, size: u64, range: Range<u64>, data: T) {
         let wide = range.start / PAGE_BYTES * PAGE_BYTES..range.end.next_multiple_of(PAGE_BYTES).min(size);
         if range.start >= range.end.min(size) {
             return self.skip();
@@ -117,9 +124,12 @@ impl<T> Order<T> {
 
     /// Asks for loads at or after `position`, where a read has found its data loading or not.
     pub(super) fn wish(&mut self, position: u64, is_miss: bool) {
-        match is_miss {
-            true => (0..WISHES_OF_A_MISS).for_each(|_| self.wishes.push_front(position)),
-            false => self.wishes.push_back(position),
+        if is_miss {
+            for _ in 0..WISHES_OF_A_MISS {
+                self.wishes.push_front(position);
+            }
+        } else {
+            self.wishes.push_back(position);
         }
         self.wishes.truncate(WISHES_MAX);
     }
@@ -167,10 +177,14 @@ impl<T> Order<T> {
     pub(super) fn unload_passed(&mut self, mut unload: impl FnMut(&mut T)) {
         // Skipped items must not fill a small window.
         let ahead = self.started.split_off(&self.passed((self.started.len() / 8).max(8)));
-        std::mem::replace(&mut self.started, ahead).into_iter().for_each(|position| self.unload(position, &mut unload));
+        for position in std::mem::replace(&mut self.started, ahead) {
+            self.unload(position, &mut unload);
+        }
         // Otherwise they would be the earliest data that no reader has passed.
         let first = self.started.first().copied().unwrap_or(0).min(self.passed(8));
-        self.recent.iter_mut().for_each(|position| *position = first.max(*position));
+        for position in &mut self.recent {
+            *position = first.max(*position);
+        }
     }
 
     /// Calls `unload` on the last item that is loaded, and returns false if there is none.
@@ -213,7 +227,7 @@ mod tests {
         let mut loaded = HashSet::new();
         let mut misses = 0;
         let mut loads = 0;
-        (0..FILES).for_each(|n| order.push((id(n), 100), WHOLE, n));
+        (0..FILES).for_each(|n| order.push(id(n), 100, WHOLE, n));
         let turns = (0..FILES).map(|n| n / (8 * batch) * 8 * batch + n % 8 * batch + n / 8 % batch);
         for n in turns.filter(|n| is_read(*n)) {
             while let Some(next) = (loaded.len() < WINDOW).then(|| order.most_wanted()).flatten() {
@@ -224,8 +238,8 @@ mod tests {
             if is_miss && loaded.len() >= WINDOW {
                 order.unload_passed(|n| assert!(loaded.remove(n)));
             }
-            misses = misses + u64::from(is_miss);
-            loads = loads + u64::from(is_miss);
+            misses += u64::from(is_miss);
+            loads += u64::from(is_miss);
             order.wish(n, is_miss);
             loaded.remove(&n);
             assert!(order.served(id(n), &(0..100)).is_some());
@@ -253,13 +267,13 @@ mod tests {
     fn a_large_range_is_loaded_in_blocks_from_where_it_is_read() {
         const MIB: u64 = 1 << 20;
         let mut order = Order::new();
-        order.push((id(0), 100 * MIB), MIB + 1..13 * MIB + 1, ());
+        order.push(id(0), 100 * MIB, MIB + 1..13 * MIB + 1, ());
         assert_eq!([0, MIB, 14 * MIB].map(|at| order.read(id(0), &(at..at + 1))), [None, Some(0), None]);
         assert_eq!(order.take_load(0, &WHOLE), Some(MIB..4 * MIB));
         assert_eq!(order.take_load(0, &(MIB..2 * MIB)), None);
         assert_eq!(order.take_load(0, &(13 * MIB..14 * MIB)), Some(12 * MIB..13 * MIB + PAGE_BYTES));
         assert_eq!(order.most_wanted(), None);
-        order.push((id(0), 100 * MIB), MIB + 9..14 * MIB, ());
+        order.push(id(0), 100 * MIB, MIB + 9..14 * MIB, ());
         assert_eq!(order.take_load(0, &WHOLE), Some(13 * MIB + PAGE_BYTES..14 * MIB));
     }
 }

@@ -130,7 +130,7 @@ impl Guesser {
             FileState::Guessed => self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes),
             FileState::Cached | FileState::Untouched => {}
         }
-        self.reads = self.reads + 1;
+        self.reads += 1;
         self.read_bytes = self.read_bytes.saturating_add(bytes);
         self.is_large = bytes > PREFETCH_FILE_BYTES_MAX;
         let is_in_order = index.abs_diff(self.recent[0]) <= NEAR && !(self.is_large && index < self.recent[0]);

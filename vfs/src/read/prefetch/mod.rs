@@ -103,9 +103,17 @@ impl Prefetcher {
     pub fn start(reader: Arc<Reader>, surroundings: Arc<dyn Surroundings>, ahead_max: u64) -> Arc<Prefetcher> {
         let (queue, queued) = mpsc::channel(QUEUE_FILES);
         let last_miss = Instant::now().into();
-        let (predictor, locator, follower, obstacle) = Default::default();
-        let me =
-            Prefetcher { reader, surroundings, predictor, locator, follower, last_miss, obstacle, queue, ahead_max };
+        let me = Prefetcher {
+            reader,
+            surroundings,
+            predictor: Mutex::default(),
+            locator: Mutex::default(),
+            follower: Mutex::default(),
+            last_miss,
+            obstacle: Mutex::default(),
+            queue,
+            ahead_max,
+        };
         let me = Arc::new(me);
         me.reader.tasks.spawn(send::send_all(Arc::downgrade(&me), queued));
         me
@@ -238,7 +246,7 @@ impl Prefetcher {
         reader.guessed.lock().remove(&inode.current().id(reader.source.id()));
         let Some(scope) = self.enter(&mut predictor, dentry) else { return };
         let listings = |dir: &Bytes| self.surroundings.listing(dir);
-        let outcome = predictor.read(scope, (&listing, index), &listings, &mut |file| self.queue_file(file, thread));
+        let outcome = predictor.read(scope, &listing, index, &listings, &mut |file| self.queue_file(file, thread));
         self.note_share(outcome.share);
         for (dir, extent, files) in outcome.reports {
             let set = ContentId::of(&[&dir, &[extent as u8]]);
@@ -312,7 +320,7 @@ impl Prefetcher {
         let memory = self.memory_ahead();
         let mut predictor = self.predictor.lock();
         let Some(scope) = self.enter(&mut predictor, &dentry) else { return };
-        let loads = predictor.shards(scope).read((index, end, bytes), memory, size_of);
+        let loads = predictor.shards(scope).read(index, end, bytes, memory, size_of);
         drop(predictor);
         for (index, range) in loads {
             self.reader.load(&self.reader.source.guess(&dentry.parent.locator(), listing.get(index)), range, thread);
@@ -338,7 +346,11 @@ impl Prefetcher {
             let file = self.reader.source.file(inode);
             if let Some(bytes) = blocks.tally.take_report(blocks.read_bytes, SEGMENT_BYTES.into()) {
                 let active = active.clone();
-                let answered = move |total| active.blocks.lock().iter_mut().for_each(|b| b.tally.answered(total));
+                let answered = move |total| {
+                    if let Some(blocks) = &mut *active.blocks.lock() {
+                        blocks.tally.answered(total);
+                    }
+                };
                 self.report(file.content, bytes, answered);
             }
             self.note_share(Some(blocks.share(size)));

@@ -116,7 +116,9 @@ impl Sender<'_> {
             Reason::Scattered(_) => self.prefetcher.fits_in_memory(reader.budget.used()),
         };
         let (to_load, finished): (Vec<_>, Vec<_>) = batch.into_iter().partition(|guess| is_full && fits(guess));
-        finished.iter().for_each(|guess| _ = reader.guessed.lock().remove(&guess.file.content));
+        for guess in &finished {
+            reader.guessed.lock().remove(&guess.file.content);
+        }
         if outcome.is_err() && to_load.is_empty() {
             tokio::time::sleep(ERROR_PAUSE).await;
         }
@@ -135,7 +137,9 @@ impl Sender<'_> {
             Ok(()) => {}
             Err(e) if e.is(Kind::NoSpace) || e.is(Kind::Busy) => {
                 self.prefetcher.predictor.lock().pause();
-                batch.iter().for_each(|guess| self.withdraw(guess, Guesser::refused));
+                for guess in &batch {
+                    self.withdraw(guess, Guesser::refused);
+                }
             }
             Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
         }
@@ -170,7 +174,11 @@ impl Sender<'_> {
         for guess in cached.into_iter().map(|index| &batch[index]) {
             match &guess.reason {
                 Reason::Scattered(file) => {
-                    file.upgrade().inspect(|file| file.blocks.lock().iter_mut().for_each(|blocks| blocks.cached += 1));
+                    if let Some(file) = file.upgrade()
+                        && let Some(blocks) = &mut *file.blocks.lock()
+                    {
+                        blocks.cached += 1;
+                    }
                 }
                 _ if guess.range.end == guess.file.size => self.withdraw(guess, Guesser::was_cached),
                 _ => {}

@@ -40,7 +40,9 @@ impl Shards {
     /// together load at most `memory` bytes.
     pub(super) fn read(
         &mut self,
-        (index, end, bytes): (usize, u64, u64),
+        index: usize,
+        end: u64,
+        bytes: u64,
         memory: u64,
         size_of: impl Fn(usize) -> Option<u64>,
     ) -> Vec<(usize, Range<u64>)> {
@@ -101,8 +103,7 @@ mod tests {
         let mut missed = 0;
         for (index, part) in order.into_iter().flat_map(|index| (0..mib).map(move |part| (index, part))) {
             missed += usize::from(!loaded.remove(&(index, part)));
-            for (next, range) in shards.read((index, (part + 1) * MIB, MIB), u64::MAX, |n| (n < 100).then_some(8 * MIB))
-            {
+            for (next, range) in shards.read(index, (part + 1) * MIB, MIB, u64::MAX, |n| (n < 100).then_some(8 * MIB)) {
                 (range.start / MIB..range.end / MIB).for_each(|part| assert!(loaded.insert((next, part))));
             }
         }

@@ -165,7 +165,8 @@ impl Scope {
     /// new `kinds`, the sweep of the whole subtree starts again.
     fn sweep_files(
         &mut self,
-        (listing, kinds): (&Listing, Kinds),
+        listing: &Listing,
+        kinds: Kinds,
         steps: &mut usize,
         take: impl FnMut(usize, u64) -> Option<u64>,
     ) -> bool {
@@ -227,7 +228,9 @@ impl Predictor {
         }
         let mut parent = None;
         let mut missing = Vec::new();
-        while let Some(dir) = path.next().filter(|_| missing.len() < DEPTH_MAX) {
+        while let Some(dir) = path.next()
+            && missing.len() < DEPTH_MAX
+        {
             parent = self.by_locator.get(&dir).copied();
             let Some(listing) = parent.is_none().then(|| listings(&dir)).flatten() else { break };
             missing.push((dir, listing));
@@ -286,7 +289,8 @@ impl Predictor {
         loop {
             let scope = &mut self.scopes[at];
             scope.ahead_bytes = (scope.ahead_bytes + new_ahead).saturating_sub(old_ahead);
-            let (new_files, Some(parent)) = (scope.files(), scope.parent) else { return result };
+            let new_files = scope.files();
+            let Some(parent) = scope.parent else { return result };
             let above = &mut self.scopes[parent];
             let old_files = std::mem::replace(&mut old_files, above.files());
             above.known.1 = (above.known.1 + new_files).saturating_sub(old_files);
@@ -322,7 +326,8 @@ impl Predictor {
     pub(super) fn read(
         &mut self,
         id: usize,
-        (listing, index): (&Listing, usize),
+        listing: &Listing,
+        index: usize,
         listings: Listings,
         take: Take,
     ) -> Outcome {
@@ -351,7 +356,7 @@ impl Predictor {
             self.change(id, |scope| match pattern {
                 Pattern::Shuffled => {
                     let spend = |index, ahead| credit.spend(file(index, ahead), take);
-                    scope.sweep_files((listing, scope.read_kinds), &mut { GUESSES_PER_READ }, spend);
+                    scope.sweep_files(listing, scope.read_kinds, &mut { GUESSES_PER_READ }, spend);
                 }
                 _ => scope.guesser.window(|index, ahead| take(file(index, ahead))),
             });
@@ -379,7 +384,7 @@ impl Predictor {
         let mut next = Some(id);
         let mut below = 0;
         while let Some(scope) = next.map(|at| &mut self.scopes[at]) {
-            scope.reads = scope.reads + 1;
+            scope.reads += 1;
             scope.read_bytes = scope.read_bytes.saturating_add(bytes);
             scope.read_kinds |= kind;
             scope.entered += usize::from(below == 1);
@@ -393,7 +398,10 @@ impl Predictor {
     /// the subdirectory `from`.
     fn sweep(&mut self, id: usize, from: Option<usize>, sweep: &mut Sweep, depth: usize) -> bool {
         let dir = self.scopes[id].locator.clone();
-        let Some(listing) = (sweep.listings)(&dir).filter(|_| sweep.steps > 0) else { return false };
+        let Some(listing) = (sweep.listings)(&dir) else { return false };
+        if sweep.steps == 0 {
+            return false;
+        }
         self.scope(&dir, None, &listing);
         let top = &self.scopes[sweep.top];
         let elsewhere = top.ahead_bytes.saturating_sub(self.scopes[id].guesser.ahead_bytes);
@@ -405,7 +413,7 @@ impl Predictor {
             let file = Candidate { dir: &dir, entry, index, pattern, of_files, ahead_bytes: elsewhere + here };
             sweep.credit.spend(file, sweep.take)
         };
-        if !self.change(id, |scope| scope.sweep_files((&listing, kinds), &mut sweep.steps, take)) {
+        if !self.change(id, |scope| scope.sweep_files(&listing, kinds, &mut sweep.steps, take)) {
             return false;
         }
         let subdirs = listing.subdirs();
@@ -483,7 +491,7 @@ mod tests {
                 FileKind::Directory => Some(0),
                 _ => (file.ahead_bytes < ahead_max).then(|| assert!(guessed.insert(file.entry.name))).map(|()| 1),
             };
-            predictor.read(id, (listing, listing.index_of(path.as_bytes()).expect("a file")), &listings, &mut take);
+            predictor.read(id, listing, listing.index_of(path.as_bytes()).expect("a file"), &listings, &mut take);
         }
         (missed, guessed.len())
     }

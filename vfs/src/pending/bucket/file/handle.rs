@@ -188,7 +188,10 @@ impl ObjectHandle {
         let why = inner.set_aside.take();
         self.state.publish(&self.core, &inner);
         // A draft's own error says more.
-        why.filter(|_| outcome.is_ok() || !inner.is_draft).map_or(outcome, |why| Err(inner.conflict(&why)))
+        match why {
+            Some(why) if outcome.is_ok() || !inner.is_draft => Err(inner.conflict(&why)),
+            _ => outcome,
+        }
     }
 
     /// Changes attributes.
@@ -339,7 +342,7 @@ impl OpenFile for ObjectHandle {
         let end = offset.checked_add(data.len() as u64).filter(|end| *end <= FILE_BYTES_MAX);
         let range = offset..end.ok_or_else(too_large)?;
         let mut inner = self.lock_whole(|inner| inner.needs_commit_for(range.clone())).await?;
-        if let Err(e) = self.stage_or_wait(&mut inner, (range.clone(), &range), Some(data)).await {
+        if let Err(e) = self.stage_or_wait(&mut inner, range.clone(), &range, Some(data)).await {
             let is_new = inner.data_dirty
                 && !inner.extents.needs_base()
                 && self.core.writeback.order.ticket(&self.state).is_none();
@@ -380,7 +383,9 @@ impl OpenFile for ObjectHandle {
             }
             return Err(torn());
         }
-        if let Some(replicas) = self.core.replicas.get().filter(|_| self.state.is_dirty()) {
+        if let Some(replicas) = self.core.replicas.get()
+            && self.state.is_dirty()
+        {
             return self.outlive_host(replicas).await;
         }
         let is_done = !self.state.is_dirty() || self.core.commit_later(&self.state);
@@ -449,7 +454,7 @@ impl OpenFile for ObjectHandle {
                 else {
                     continue;
                 };
-                self.stage_or_wait(&mut inner, (range, &changed), None).await?;
+                self.stage_or_wait(&mut inner, range, &changed, None).await?;
                 inner.touch();
             }
         }

@@ -187,7 +187,10 @@ impl Sets {
     /// Returns whether the session of `set` has ended, and the workers have uploaded its files.
     pub(super) async fn was_uploaded(&self, set: &OpenSet) -> Result<bool> {
         let has_ended = set.session.is_some() && (self.how.session)().map(|(session, _)| session) != set.session;
-        let Some(id) = set.id.get().filter(|_| has_ended) else { return Ok(false) };
+        if !has_ended {
+            return Ok(false);
+        }
+        let Some(id) = set.id.get() else { return Ok(false) };
         let known = self.how.master.get_replicas(0, *id).await;
         Ok(known.context("cannot learn whether workers have uploaded the file")?.uploaded)
     }
