@@ -67,7 +67,7 @@ impl Agent {
         agent
     }
 
-    /// Sends a report and returns the delay until the next one. Set `last` to announce an unmount.
+    /// Sends a report and returns the delay until the next one. Set `last` to report an unmount.
     ///
     /// # Errors
     /// Fails if the masters are unreachable or reject the report.

@@ -54,7 +54,7 @@ use tokio_util::io::InspectReader;
 const OUT_BYTES_MAX: usize = 4 << 20;
 /// The size of the read buffer for headers and small messages. Large payloads bypass it.
 const STAGE_BYTES: usize = 4096;
-/// The limit on concurrent requests if the worker does not announce one.
+/// The limit on concurrent requests if the worker does not advertise one.
 const REQUESTS_DEFAULT: u32 = 16;
 /// The receive buffer size for Unix sockets, which the kernel does not tune automatically.
 const UNIX_BUFFER_BYTES: usize = 2 << 20;

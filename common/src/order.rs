@@ -1,6 +1,6 @@
 //! The order of write-back, which keeps a reader from being misled after a host has died.
 //!
-//! Programs announce finished work with an empty file or a rename, and remove such a *marker*
+//! Programs mark work as complete with an empty file or a rename, and remove such a *marker*
 //! before they replace its data. Three rules protect them, and still let small files travel
 //! concurrently:
 //!
@@ -8,8 +8,8 @@
 //! 2. A marker waits for everything ahead of it.
 //! 3. Only another removal may overtake a removal.
 //!
-//! If a closed file then loses its name to another writer, a marker must not announce that writer's
-//! content. See [`may_announce`].
+//! If a closed file then loses its name to another writer, a marker must not mark that writer's
+//! content as complete. See [`may_mark_complete`].
 //!
 //! A bucket's log, a NAS's log and a worker that uploads replicas each keep their own queue.
 
@@ -51,12 +51,13 @@ impl Class {
     }
 }
 
-/// Returns whether a marker may announce a file that has lost its name, unknown to its program.
+/// Returns whether a marker may mark a file as complete that has lost its name, unknown to its
+/// program.
 ///
 /// `marker` is the path of its directory, which ends in a slash, and when it was made. `lost` is
 /// the file's path and the time of the conflict. Times are in seconds. An empty path of the file
 /// stands for any.
-pub fn may_announce((dir, made): (&[u8], i64), (lost, at): (&[u8], i64)) -> bool {
+pub fn may_mark_complete((dir, made): (&[u8], i64), (lost, at): (&[u8], i64)) -> bool {
     (lost.is_empty() || lost.starts_with(dir)) && made <= at.saturating_add(MARKER_SECS)
 }
 
@@ -80,9 +81,9 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_announces_what_is_beside_or_below_it_for_a_minute() {
-        let announces = |dir: &str, made| may_announce((dir.as_bytes(), made), (b"run/7/weights", 100));
-        assert_eq!(["", "run/", "run/7/", "run/8/"].map(|dir| announces(dir, 100)), [true, true, true, false]);
-        assert_eq!([0, 160, 161].map(|made| announces("run/", made)), [true, true, false]);
+    fn a_marker_covers_what_is_beside_or_below_it_for_a_minute() {
+        let covers = |dir: &str, made| may_mark_complete((dir.as_bytes(), made), (b"run/7/weights", 100));
+        assert_eq!(["", "run/", "run/7/", "run/8/"].map(|dir| covers(dir, 100)), [true, true, true, false]);
+        assert_eq!([0, 160, 161].map(|made| covers("run/", made)), [true, true, false]);
     }
 }

@@ -19,7 +19,7 @@ use efc_client::master::MasterClient;
 use efc_common::block::{BLOCK_BYTES, split_blocks};
 use efc_common::checksum::crc32c;
 use efc_common::node::split_prefix;
-use efc_common::order::{Class, may_announce};
+use efc_common::order::{Class, may_mark_complete};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, Retry};
 use efc_proto::control::check_replicas_request::{Outcome, Set};
@@ -261,7 +261,7 @@ impl SetUpload {
         let (dir, _) = split_prefix(&file.locator);
         let is_marker = Class::of_file(file.size) == Class::Marker && file.version.is_none();
         // The mount has died before it could know of any conflict.
-        let is_held_back = is_marker && self.lost.lock().iter().any(|lost| may_announce((dir, 0), (lost, 0)));
+        let is_held_back = is_marker && self.lost.lock().iter().any(|lost| may_mark_complete((dir, 0), (lost, 0)));
         let stored = match is_held_back {
             true => Err(Error::new(Kind::Conflict, "a file that was closed earlier has lost its name")),
             false => self.store(&file, &file.locator, &condition).await,

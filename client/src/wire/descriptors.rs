@@ -1,6 +1,6 @@
 //! Receives the descriptors that a local worker attaches to its frames (`SCM_RIGHTS`).
 //!
-//! They arrive with the first byte of their frame. Whoever decodes a frame that announces
+//! They arrive with the first byte of their frame. Whoever decodes a frame that declares
 //! descriptors therefore finds them at the front of the queue.
 
 use efc_proto::shared::DESCRIPTORS_MAX;

@@ -198,7 +198,7 @@ fn a_name_that_another_client_has_taken_is_reported_and_both_files_stay() {
 }
 
 #[test]
-fn no_rename_or_link_announces_a_file_that_has_lost_its_name() {
+fn no_rename_or_link_marks_a_file_complete_that_has_lost_its_name() {
     let source = Source::new("nfs");
     let (m, other) = (source.mount(&["rw", "writeback"]), source.mount(&["rw", "consistency=ttl=0"]));
     sh(&m.path, PRIME);

@@ -172,7 +172,7 @@ fn a_stat_on_another_mount_shows_an_unfinished_file_and_publishes_nothing() {
 }
 
 #[test]
-fn a_new_mount_lists_no_announced_file_that_was_stored_and_removed() {
+fn a_new_mount_lists_no_unflushed_name_that_was_stored_and_removed() {
     let source = Source::new("s3");
     let (saver, other) = (writer(&source, &[]), source.mount(&["rw"]));
     let [here, there] = [&saver, &other].map(|mount| mount.path.join("run"));
@@ -189,7 +189,7 @@ fn a_new_mount_lists_no_announced_file_that_was_stored_and_removed() {
 }
 
 #[test]
-fn a_successor_announces_the_closed_file_of_a_shared_folder() {
+fn a_successor_reports_the_closed_file_of_a_shared_folder_as_unflushed() {
     let source = Source::new("s3");
     let (saver, other) = (writer(&source, &["writeback"]), source.mount(&["rw"]));
     hold(&source, "put", "run/model");

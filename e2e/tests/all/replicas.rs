@@ -211,7 +211,10 @@ fn a_worker_recognizes_what_the_mount_has_stored_at_a_later_attempt() -> Result<
     let keys = Vec::from_iter(f.server.keys("data").into_iter().filter(|key| key.starts_with(b"job/out-")));
     let has = |prefix: &str| keys.iter().any(|key| key.starts_with(prefix.as_bytes()));
     ensure!(keys.len() == 4 && has("job/out-other.efc-conflict-"), "{keys:?}");
-    ensure!(has("job/out-done.efc-conflict-"), "the marker must not announce the other writer's file: {keys:?}");
+    ensure!(
+        has("job/out-done.efc-conflict-"),
+        "the marker must not mark the other writer's file as complete: {keys:?}"
+    );
     Ok(())
 }
 

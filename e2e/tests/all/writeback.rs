@@ -459,7 +459,7 @@ fn has_key(server: &OssServer, prefix: &str) -> bool {
 }
 
 #[test]
-fn a_closed_file_that_loses_its_name_is_reported_and_not_announced() {
+fn a_closed_file_that_loses_its_name_is_reported_and_not_marked_complete() {
     let s = s3_with_bucket();
     let m = mount(&s, &[]);
     assert!(succeeds(&m.path, "mkdir synced moved left other"));

@@ -265,7 +265,7 @@ impl Conn {
     }
 }
 
-/// Writes a notification to the connection `fd`. If its header announces one more byte than it has,
+/// Writes a notification to the connection `fd`. If its header declares one more byte than it has,
 /// an unreadable byte follows, with which `notify.rs` raises a file's size.
 ///
 /// # Errors

@@ -1,6 +1,6 @@
 //! Detects the FUSE features of the running kernel for `efc doctor`.
 //!
-//! The kernel announces most features in its INIT request. To obtain one, the probe creates a FUSE
+//! The kernel advertises most features in its INIT request. To obtain one, the probe creates a FUSE
 //! superblock without mounting it (`fsopen`, Linux 5.2), reads the request, and discards the
 //! superblock.
 

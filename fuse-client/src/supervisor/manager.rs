@@ -69,7 +69,7 @@ struct Stored {
 pub(super) struct Manager {
     /// `None` if no manager started this process. Nothing is sent or stored then.
     socket: Option<(UnixDatagram, UnixAddr)>,
-    /// Whether the manager announces a descriptor store through [`FDSTORE`]. If not, the manager
+    /// Whether the manager advertises a descriptor store through [`FDSTORE`]. If not, the manager
     /// receives only status updates, even if it has a store. A mount process whose supervisor dies
     /// checks the same variable to decide whether the manager will restart the mount.
     stores: bool,

@@ -35,14 +35,14 @@ pub(super) struct Checksums {
 }
 
 impl Checksums {
-    /// Computes those that `headers` state or announce. A `part` also needs an MD5, and the
-    /// checksum of its upload.
+    /// Computes those that `headers` state, or declare as trailers. A `part` also needs an MD5, and
+    /// the checksum of its upload.
     pub(super) fn new(headers: &HeaderMap, part: Option<&UploadChecksum>) -> Checksums {
         let trailer = headers.get("x-amz-trailer").and_then(|names| names.to_str().ok()).unwrap_or_default();
         let wanted = part.map(|upload| upload.name.clone());
         let [crc32, crc32c, crc64nvme, sha1, sha256] = NAMES.map(|name| {
-            let is_announced = trailer.split(',').any(|one| one.trim().eq_ignore_ascii_case(name));
-            headers.contains_key(name) || is_announced || wanted.as_deref() == Some(name)
+            let is_in_trailer = trailer.split(',').any(|one| one.trim().eq_ignore_ascii_case(name));
+            headers.contains_key(name) || is_in_trailer || wanted.as_deref() == Some(name)
         });
         let others = ChecksumHasher {
             crc32: crc32.then(Default::default),

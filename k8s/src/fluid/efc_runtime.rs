@@ -5,7 +5,7 @@
 //! to nobody. The workers therefore act as a rendezvous. They accept one-line requests on the port
 //! that Fluid assigns:
 //!
-//! - The master announces itself to every worker with `master HOST:PORT`.
+//! - The master advertises itself to every worker with `master HOST:PORT`.
 //! - A client sends `who` to any worker. The reply is the master's address or an empty line.
 //!
 //! If the master's address changes, each worker starts again. Each mount that
@@ -50,7 +50,7 @@ const SUBTYPE: &str = "aliyun-alinas-efc";
 const FOLLOW: &str = "follow";
 /// The cache subdirectory on a host. Fluid removes it when the runtime is deleted.
 const TIER: &str = "tier_dadi";
-/// How often the master announces its address, and how often clients check it.
+/// How often the master advertises its address, and how often clients check it.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest backoff after a mount failed to switch to a new master.
 const FOLLOW_PAUSE_MAX: Duration = Duration::from_secs(300);
@@ -322,7 +322,7 @@ fn find_master() -> Option<SocketAddr> {
             let sender = sender.clone();
             std::thread::spawn(move || {
                 let reply = request(&worker, "who").ok().and_then(|reply| reply.parse().ok());
-                // A worker keeps reporting a dead master until the next one announces itself.
+                // A worker keeps reporting a dead master until the next one advertises itself.
                 if let Some(master) = reply.filter(|m| TcpStream::connect_timeout(m, RENDEZVOUS_TIMEOUT).is_ok()) {
                     // The receiver is gone if another worker replied first.
                     let _ = sender.send(master);
@@ -351,7 +351,7 @@ fn fuse(source: &str, mountpoint: &Path, raw_options: &str) -> Result<()> {
 /// Runs until the mount's supervisor, which is the parent process, exits.
 ///
 /// This also connects a mount that started without a master and has used a private cache so far.
-/// That happens in a new runtime, where the master cannot announce itself for about a minute,
+/// That happens in a new runtime, where the master cannot advertise itself for about a minute,
 /// until Kubernetes has delivered the workers' addresses.
 fn follow(mountpoint: &Path, mut current: Option<SocketAddr>) -> Result<()> {
     set_pdeathsig(Signal::SIGKILL).map_err(std::io::Error::from)?;

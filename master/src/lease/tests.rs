@@ -393,7 +393,7 @@ fn limits_are_enforced() {
 }
 
 #[test]
-fn a_holder_keeps_a_busy_file_and_later_grants_announce_it() {
+fn a_holder_keeps_a_busy_file_and_later_grants_name_it_as_unflushed() {
     let mut s = Scene::new();
     let (a, x) = (Scope::Dir(dir("a/")), Scope::File(dir("a/"), file("x")));
     s.acquire(1, LeaseSpec::change(dir("a/")));
@@ -404,15 +404,15 @@ fn a_holder_keeps_a_busy_file_and_later_grants_announce_it() {
     let number = s.numbers[&(1, a.clone())];
     let unflushed = vec![file("x")];
     assert_eq!(s.send(1, LeaseRequest::Release { scope: a, number, keep_shared: true, unflushed }), "2:ra/-x");
-    let announced = |s: &Scene| [1, 2].map(|to| s.engine.dirs[&dir("a/")].unflushed(SessionId(to)).len());
-    assert_eq!(announced(&s), [0, 1]);
+    let unflushed = |s: &Scene| [1, 2].map(|to| s.engine.dirs[&dir("a/")].unflushed(SessionId(to)).len());
+    assert_eq!(unflushed(&s), [0, 1]);
     // A successor inherits the file, but not the shared lease.
     s.on(Event::SessionUp { session: SessionId(1), incarnation: Incarnation(2) });
-    assert_eq!((announced(&s), s.engine.counts().leases), ([0, 1], 2));
+    assert_eq!((unflushed(&s), s.engine.counts().leases), ([0, 1], 2));
     let message =
         LeaseRequest::Release { scope: x, number: GrantNumber(u64::MAX), keep_shared: true, unflushed: vec![] };
     s.on(Event::Received { session: SessionId(1), incarnation: Incarnation(2), message });
-    assert_eq!(announced(&s), [0, 0]);
+    assert_eq!(unflushed(&s), [0, 0]);
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub struct DirState {
     pub(super) known: Mutex<known::KnownNames>,
     /// The times that the directory shows, if it is in a bucket.
     pub times: Mutex<times::DirTimes>,
-    /// When the names that other mounts have announced were last confirmed.
+    /// When the unflushed names of other mounts were last confirmed.
     pub confirmed: Mutex<Option<Box<Stamp>>>,
     /// Whether an application has read the directory's names.
     pub was_listed: AtomicBool,

@@ -115,7 +115,7 @@ pub struct PendingWrite {
 #[derive(Debug, Default)]
 pub struct Shrink {
     /// Whether its attributes have been invalidated.
-    pub is_announced: bool,
+    pub is_invalidated: bool,
     /// Whether no invalidation is left that could overtake a READ.
     pub is_settled: bool,
     /// The reads that were refused since.
@@ -129,7 +129,7 @@ pub struct Shrink {
 impl Shrink {
     /// Returns the state in which the kernel has processed all invalidations.
     pub fn settled() -> Shrink {
-        Shrink { is_announced: true, is_settled: true, ..Shrink::default() }
+        Shrink { is_invalidated: true, is_settled: true, ..Shrink::default() }
     }
 }
 
@@ -174,7 +174,7 @@ pub struct ActiveState {
     pub is_vanishing: AtomicBool,
     /// The name that the inode has lost last, while it has none.
     pub(super) former: Mutex<Option<Dentry>>,
-    /// Whether the file's latest announced rename has not been confirmed.
+    /// Whether the file's latest rename hint has not been confirmed.
     pub has_missed_rename: AtomicBool,
     /// The locator of the directory and the name that another mount has given a lost inode.
     pub moved_to: Mutex<Option<(Bytes, Bytes)>>,

@@ -116,8 +116,7 @@ impl LeaseTable {
         let dropped = |s: &Scope| dir_leases.lease(s).and_then(|l| l.recall.as_ref()).is_some_and(|r| r.invalidated);
         let mut recalled = needs.iter().flat_map(|n| dir_leases.recalled_scopes(n)).peekable();
         // The origin cannot answer for a file that another mount has yet to flush.
-        let is_awaited =
-            |need: &LeaseSpec| matches!(&need.scope, Scope::File(_, f) if dir_leases.announced.get(f) == Some(&None));
+        let is_awaited = |need: &LeaseSpec| matches!(&need.scope, Scope::File(_, f) if dir_leases.unflushed_elsewhere.get(f) == Some(&None));
         recalled.peek().is_some() && !recalled.any(|s| dropped(&s)) && !needs.iter().any(is_awaited)
     }
 }

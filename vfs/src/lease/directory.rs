@@ -135,7 +135,7 @@ pub(super) struct DirLeases {
     pub(super) excluded: BTreeMap<FileKey, GrantNumber>,
     /// The files that other mounts had not flushed when the directory's lease was granted, each
     /// with the time at which this mount got its lease, if it has since.
-    pub(super) announced: BTreeMap<FileKey, Option<Moment>>,
+    pub(super) unflushed_elsewhere: BTreeMap<FileKey, Option<Moment>>,
     pub(super) pending: BTreeMap<LeaseSpec, PendingRequest>,
     pub(super) waiters: VecDeque<OpId>,
     /// When an operation was last admitted.

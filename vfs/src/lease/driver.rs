@@ -301,10 +301,10 @@ impl Leases {
         self.shared.inner.lock().table.leave_unflushed(dir, files);
     }
 
-    /// Returns the files in `dir` that other mounts have announced, and that the origin may have
-    /// lacked `at` that time. `None` stands for any time.
-    pub(crate) fn announced(&self, dir: &DirKey, at: Option<Instant>) -> Vec<FileKey> {
-        self.shared.inner.lock().table.announced(dir, at.map_or(Moment::ZERO, |at| self.shared.moment(at)))
+    /// Returns the files in `dir` that other mounts have left unflushed, and that the origin may
+    /// have lacked `at` that time. `None` stands for any time.
+    pub(crate) fn unflushed_elsewhere(&self, dir: &DirKey, at: Option<Instant>) -> Vec<FileKey> {
+        self.shared.inner.lock().table.unflushed_elsewhere(dir, at.map_or(Moment::ZERO, |at| self.shared.moment(at)))
     }
 
     /// Returns when the held leases expire. A time in the past means that none is valid.
@@ -358,7 +358,7 @@ impl Leases {
         }
     }
 
-    /// Returns whether an announced rename has yet to be applied.
+    /// Returns whether a rename hint has yet to be applied.
     pub(crate) fn has_renames(&self) -> bool {
         self.shared.ordered_count.load(SeqCst) > 0
     }

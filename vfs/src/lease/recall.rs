@@ -375,7 +375,7 @@ impl DirLeases {
                 *known
             }
             _ => {
-                self.announced.clear();
+                self.unflushed_elsewhere.clear();
                 self.lease.floor = self.lease.floor.max(number);
                 let floor = self.lease.floor;
                 self.excluded.retain(|_, n| *n > floor);

@@ -5,9 +5,9 @@
 //! leases, and the directory is released without them.
 //!
 //! The origin may lack the name of a file that is left *unflushed*. The release therefore names
-//! it, and later grants of the directory *announce* it to the other mounts. They list the name, and
-//! need the file's lease to use it. Once they get that, the file has been flushed, and they give up
-//! the directory's lease to forget what they have cached without it.
+//! it, and later grants of the directory pass that name on to the other mounts. They list the name,
+//! and need the file's lease to use it. Once they get that, the file has been flushed, and they
+//! give up the directory's lease to forget what they have cached without it.
 
 use super::directory::DirLeasesKey;
 use super::event::Effect;
@@ -66,10 +66,11 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the files in `dir` that others have announced, except those that were known to be
-    /// flushed by the time `at`.
-    pub(super) fn announced(&self, dir: &DirKey, at: Moment) -> Vec<FileKey> {
-        let all = self.dirs.get(&DirLeasesKey::of(&Scope::Dir(dir.clone()))).into_iter().flat_map(|l| &l.announced);
+    /// Returns the files in `dir` that others have left unflushed, except those that were known to
+    /// be flushed by the time `at`.
+    pub(super) fn unflushed_elsewhere(&self, dir: &DirKey, at: Moment) -> Vec<FileKey> {
+        let all =
+            self.dirs.get(&DirLeasesKey::of(&Scope::Dir(dir.clone()))).into_iter().flat_map(|l| &l.unflushed_elsewhere);
         all.filter(|(_, flushed)| flushed.is_none_or(|flushed| flushed > at)).map(|(file, _)| file.clone()).collect()
     }
 
@@ -88,14 +89,17 @@ impl LeaseTable {
             match scope {
                 // This process has inherited the file.
                 Scope::File(..) => leases.lease_mut(scope).is_unflushed = true,
-                _ if leases.effective_lease(&of(&file)).is_none() => _ = leases.announced.entry(file).or_default(),
+                _ if leases.effective_lease(&of(&file)).is_none() => {
+                    leases.unflushed_elsewhere.entry(file).or_default();
+                }
                 _ => {}
             }
         }
-        let awaited = leases.announced.iter().filter(|(_, flushed)| flushed.is_none()).map(|(file, _)| file.clone());
+        let awaited =
+            leases.unflushed_elsewhere.iter().filter(|(_, flushed)| flushed.is_none()).map(|(file, _)| file.clone());
         let flushed = Vec::from_iter(awaited.filter(|file| leases.effective_lease(&of(file)).is_some()));
         let outdated = if flushed.is_empty() { None } else { leases.lease.held };
-        leases.announced.extend(flushed.into_iter().map(|file| (file, Some(now))));
+        leases.unflushed_elsewhere.extend(flushed.into_iter().map(|file| (file, Some(now))));
         match outdated {
             Some(held) => self.begin_release(now, &key.scope(), held.number, false, out),
             // The guards of a file that has got its own lease no longer delay the directory.

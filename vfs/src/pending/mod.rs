@@ -112,8 +112,9 @@ fn is_dirty_version(version: &Bytes) -> bool {
     version.starts_with(DIRTY_VERSION_PREFIX)
 }
 
-/// The refusal of a rename or a link in `dir` that [`efc_common::order::may_announce`] a lost file.
-fn false_announcement(dir: &[u8]) -> Error {
+/// The refusal of a rename or a link in `dir` that may mark a lost file as complete. See
+/// [`efc_common::order::may_mark_complete`].
+fn false_marker_error(dir: &[u8]) -> Error {
     let cure = "the new name could announce another writer's file; `sync` on the directory reports that once";
     Error::new(Kind::Io, cure).with("directory", dir.escape_ascii())
 }

@@ -59,12 +59,12 @@ pub(crate) struct History {
 pub(crate) struct Allowed {
     /// The states of the path, oldest first.
     pub(crate) states: Vec<Option<Contents>>,
-    /// Whether the name may appear absent. Writing to a file does not announce its creation.
+    /// Whether the name may appear absent. Writing to a file does not tell others of its creation.
     pub(crate) may_be_absent: bool,
     /// Whether the name may still lead to a file that has been removed.
     pub(crate) may_be_replaced: bool,
     /// Whether one of the later states comes from a writer that recalls no lease of this mount.
-    pub(crate) is_unannounced: bool,
+    pub(crate) has_unnotified_change: bool,
     /// What else a cached name leads to: the former holders of that name, and later states of the
     /// paths to which those files have moved.
     moved: Vec<Contents>,
@@ -144,9 +144,9 @@ impl History {
         let former = since(true).iter().filter(|step| step.at == at).filter_map(|step| step.state.clone());
         moved.extend(former.filter(|contents| contents.kind != FileKind::File || !was_here(contents)));
         let is_strict = |mount: usize| self.mounts[mount].config.consistency.is_strict();
-        let is_announced = |by: usize| by == mount || is_strict(by) && is_strict(mount);
-        let is_unannounced = here[1..].iter().any(|step| !step.by.is_some_and(is_announced));
-        Allowed { states, may_be_absent, may_be_replaced, is_unannounced, moved }
+        let is_notified = |by: usize| by == mount || is_strict(by) && is_strict(mount);
+        let has_unnotified_change = here[1..].iter().any(|step| !step.by.is_some_and(is_notified));
+        Allowed { states, may_be_absent, may_be_replaced, has_unnotified_change, moved }
     }
 
     /// Returns whether one file has held both contents.

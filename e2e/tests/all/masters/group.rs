@@ -253,7 +253,7 @@ async fn a_node_that_lags_behind_the_log_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_changed_is_announced() {
+async fn an_address_that_changed_is_advertised() {
     let root = tempfile::tempdir().expect("dir");
     let mut p = Proc::new(root.path(), 1, &["--listen".into(), "127.0.0.1:0".into()]);
     p.start().await;

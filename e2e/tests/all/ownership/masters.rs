@@ -151,9 +151,10 @@ async fn a_session_cannot_take_the_replica_set_of_another() -> Result<()> {
     Ok(())
 }
 
-/// Announces the rename of `out` to each of `targets`, all below the locator `top`, while a mount
-/// writes `out/result` and another has `out` open. `out` has been renamed to `earlier` once before.
-fn announce_false_renames(source: &Source, (top, end): (&str, &str), targets: &[&str]) -> Result<()> {
+/// Sends hints of a rename of `out` to each of `targets`, all below the locator `top`, while a
+/// mount writes `out/result` and another has `out` open. `out` has been renamed to `earlier` once
+/// before.
+fn send_false_rename_hints(source: &Source, (top, end): (&str, &str), targets: &[&str]) -> Result<()> {
     let (mount, reader) = (source.mount(&["rw"]), source.mount(&["ro", "consistency=strict"]));
     let (root, beside) = (mount.path.clone(), reader.path.clone());
     let (mut file, watched) = within(10 * LIMIT, move || {
@@ -199,11 +200,11 @@ fn announce_false_renames(source: &Source, (top, end): (&str, &str), targets: &[
 
 #[test]
 fn a_false_rename_moves_no_file_of_a_bucket() -> Result<()> {
-    announce_false_renames(&Source::new("s3"), ("", "/"), &["earlier", "public", "missing"])
+    send_false_rename_hints(&Source::new("s3"), ("", "/"), &["earlier", "public", "missing"])
 }
 
 #[test]
 fn a_false_rename_moves_no_file_of_a_directory() -> Result<()> {
     let source = Source::new("file");
-    announce_false_renames(&source, (&format!("{}/", source.dir.path().display()), ""), &["earlier", "public"])
+    send_false_rename_hints(&source, (&format!("{}/", source.dir.path().display()), ""), &["earlier", "public"])
 }

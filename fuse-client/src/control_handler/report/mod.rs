@@ -102,7 +102,7 @@ impl Telemetry {
         options::split(&self.options.lock()).into_iter().map(shown).collect()
     }
 
-    /// Sends a report immediately and waits briefly for the reply. `last` announces an unmount.
+    /// Sends a report immediately and waits briefly for the reply. `last` reports an unmount.
     pub(crate) async fn flush(&self, last: bool) {
         if let Some(agent) = self.agent.get().and_then(Weak::upgrade) {
             // Use a separate task, so that the timeout cannot cancel the report and lose its

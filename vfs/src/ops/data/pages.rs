@@ -119,7 +119,7 @@ impl KernelView {
     pub(crate) async fn change_under_read(&self, inode: &Inode, old_size: u64) {
         let Some(notifier) = self.notifier() else { return };
         let size = inode.size();
-        if !self.announce_shrink(inode).await && size >= old_size {
+        if !self.invalidate_size_once(inode).await && size >= old_size {
             self.invalidate_size(inode).await;
         }
         if size > old_size && !inode.was_read() {
@@ -130,12 +130,13 @@ impl KernelView {
 
     /// Invalidates the size once for each shrink, because a later invalidation could overtake a
     /// repeated READ. Those that are still queued go first. Returns false if there is no shrink.
-    async fn announce_shrink(&self, inode: &Inode) -> bool {
-        let was_announced = inode.active().shrink.lock().as_mut().map(|s| std::mem::replace(&mut s.is_announced, true));
-        if was_announced == Some(false) {
+    async fn invalidate_size_once(&self, inode: &Inode) -> bool {
+        let was_invalidated =
+            inode.active().shrink.lock().as_mut().map(|s| std::mem::replace(&mut s.is_invalidated, true));
+        if was_invalidated == Some(false) {
             self.invalidate_size(inode).await;
         }
-        was_announced.is_some()
+        was_invalidated.is_some()
     }
 
     /// Returns whether a READ that fills the pages of `range` must fail, so that it is sent again.
@@ -155,12 +156,14 @@ impl KernelView {
             active.shrink.lock().get_or_insert_with(Shrink::settled);
         }
         let is_read_ahead = range.end - range.start > can.page_bytes.into();
-        let Some(is_announced) = active.shrink.lock().as_ref().map(|shrink| shrink.is_announced) else { return false };
-        if range.end <= inode.size() || !is_read_ahead && !is_announced && self.files.writes_pages(inode.id) {
+        let Some(is_invalidated) = active.shrink.lock().as_ref().map(|shrink| shrink.is_invalidated) else {
+            return false;
+        };
+        if range.end <= inode.size() || !is_read_ahead && !is_invalidated && self.files.writes_pages(inode.id) {
             return false;
         }
         let _alone = active.following.lock().await;
-        self.announce_shrink(inode).await;
+        self.invalidate_size_once(inode).await;
         let is_past_end = range.start > inode.size();
         let mut state = active.shrink.lock();
         let Some(shrink) = &mut *state else { return is_past_end && is_read_ahead };
@@ -188,7 +191,7 @@ impl KernelView {
         if let Some(shrink) = inode.active().shrink.lock().as_mut()
             && inode.size() == size
         {
-            shrink.is_announced = true;
+            shrink.is_invalidated = true;
             shrink.is_settled = true;
         }
         Ok(())
@@ -224,10 +227,10 @@ impl KernelView {
             && self.downstream.abilities().is_some_and(|can| can.expires_names)
     }
 
-    /// Like [`KernelView::can_expire_names`], for the names in `dir`. The lookup of an announced
-    /// file can hold the directory's lock for as long as an upload takes.
+    /// Like [`KernelView::can_expire_names`], for the names in `dir`. The lookup of another mount's
+    /// unflushed file can hold the directory's lock for as long as an upload takes.
     pub(crate) fn can_expire_names_in(&self, dir: &Inode) -> bool {
-        self.can_expire_names() && self.leasing.announced(dir, None).is_empty()
+        self.can_expire_names() && self.leasing.unflushed_elsewhere(dir, None).is_empty()
     }
 
     /// Sends a notification to the kernel without waiting for it.

@@ -8,8 +8,8 @@
 //!
 //! With `writeback`, one rank's marker must not overtake the files that other ranks have closed. It
 //! cannot take those files' leases, because that would flush the open ones too. A mount with such
-//! files therefore announces one more name, its *order name*. The recall of that name's lease
-//! flushes only the closed files.
+//! files therefore reports one more unflushed name, its *order name*. The recall of that name's
+//! lease flushes only the closed files.
 
 use super::freshness::{LeaseContext, LeaseTarget};
 use super::recall::{Recalls, location};
@@ -44,9 +44,9 @@ const FLUSH_PAUSE: Duration = Duration::from_millis(500);
 const CLOCK_TICK: Duration = Duration::from_millis(12);
 const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
 
-/// Returns the leases of the order names that other mounts have announced in `dir`.
+/// Returns the leases of the order names that other mounts have reported in `dir`.
 fn order_names(leasing: &LeaseContext, dir: &DirKey) -> Vec<LeaseSpec> {
-    let mut wants = leasing.announced(dir.clone(), None);
+    let mut wants = leasing.leases_to_flush(dir.clone(), None);
     wants.retain(|want| is_order_name(&want.scope));
     wants
 }
@@ -137,7 +137,7 @@ impl FsCore {
 }
 
 impl Metadata {
-    /// Makes the next recall of `dir` announce the order name, after a file was closed there.
+    /// Makes the next recall of `dir` report the order name, after a file was closed there.
     pub(crate) async fn note_closed(&self, dir: &Inode) -> Result<()> {
         let Some(name) = self.writes.changes.order_name() else { return Ok(()) };
         if self.leasing.strict.is_none() {

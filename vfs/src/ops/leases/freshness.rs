@@ -150,7 +150,7 @@ impl LeaseContext {
         self.open_lease_at(namespace, &d.parent, &d.name)
     }
 
-    /// Returns where a lost file is, as far as its locator or an announcement says. The kernel may
+    /// Returns where a lost file is, as far as its locator or a rename hint says. The kernel may
     /// never have seen that directory.
     pub(crate) fn place_of_lost(&self, inode: &Inode) -> Option<(DirKey, FileKey)> {
         let locator = inode.is_lost().then(|| inode.locator())?;
@@ -200,10 +200,10 @@ impl LeaseContext {
         Ok(wants)
     }
 
-    /// Returns the leases that make other mounts flush the files which they have announced in
+    /// Returns the leases that make other mounts flush the files which they have left unflushed in
     /// `dir`, or only the one with this `name`.
-    pub(crate) fn announced(&self, dir: DirKey, name: Option<&Bytes>) -> Vec<LeaseSpec> {
-        let files = self.leases.announced(&dir, Some(Instant::now())).into_iter();
+    pub(crate) fn leases_to_flush(&self, dir: DirKey, name: Option<&Bytes>) -> Vec<LeaseSpec> {
+        let files = self.leases.unflushed_elsewhere(&dir, Some(Instant::now())).into_iter();
         let files = files.filter(|file| name.is_none_or(|name| name == file.as_bytes()));
         files.map(|file| LeaseSpec::read_file(dir.clone(), file)).collect()
     }
@@ -409,10 +409,10 @@ impl Leasing {
         Some(guards).filter(|guards| !guards.is_uncached())
     }
 
-    /// Returns the files that other mounts have announced in `dir` under its present lease. See
-    /// [`Leases::announced`] for `at`.
-    pub(crate) fn announced(&self, dir: &Inode, at: Option<Instant>) -> Vec<FileKey> {
-        let of = |b: &LeaseContext| Some(b.leases.announced(&b.dir(&self.namespace, dir).ok()?, at));
+    /// Returns the files that other mounts have left unflushed in `dir` under its present lease.
+    /// See [`Leases::unflushed_elsewhere`] for `at`.
+    pub(crate) fn unflushed_elsewhere(&self, dir: &Inode, at: Option<Instant>) -> Vec<FileKey> {
+        let of = |b: &LeaseContext| Some(b.leases.unflushed_elsewhere(&b.dir(&self.namespace, dir).ok()?, at));
         self.strict.as_ref().and_then(of).unwrap_or_default()
     }
 
@@ -431,10 +431,10 @@ impl Leasing {
     ///
     /// On a read-only mount, each version of a file has its own inode. A write by another mount
     /// then changes the result of the lookup, although that mount leases only the file. On any
-    /// mount, the same holds for the flush of an announced file.
+    /// mount, the same holds for the flush of a file that is unflushed elsewhere.
     pub(crate) fn version_lease(&self, leasing: &LeaseContext, dir: &Inode, name: &Bytes) -> Result<Option<LeaseSpec>> {
         if self.namespace.follows() {
-            return Ok(leasing.announced(leasing.dir(&self.namespace, dir)?, Some(name)).pop());
+            return Ok(leasing.leases_to_flush(leasing.dir(&self.namespace, dir)?, Some(name)).pop());
         }
         let dir = leasing.dir(&self.namespace, dir)?;
         Ok(Some(LeaseSpec::read_file(dir, FileKey::new(name.clone())?)))
@@ -559,7 +559,7 @@ impl Leasing {
         {
             wants.push(LeaseSpec::change(key.clone()));
             // A directory is not empty while another mount has a file there.
-            wants.extend(b.announced(key, None));
+            wants.extend(b.leases_to_flush(key, None));
         }
         Ok(wants)
     }

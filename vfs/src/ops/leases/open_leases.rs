@@ -103,7 +103,7 @@ impl Leasing {
         }
     }
 
-    /// Waits until the mount that has announced the removal of an object has succeeded or failed.
+    /// Waits until the mount that has begun to remove an object has succeeded or failed.
     /// A flush would otherwise take the removal for failed, and then conflict with it.
     pub(crate) async fn await_removal(&self, inode: &Inode) {
         let leasing = self.any().filter(|leasing| leasing.leases.valid_until() > Instant::now());

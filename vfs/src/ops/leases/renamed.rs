@@ -75,7 +75,7 @@ impl RenameChannel {
 }
 
 impl LeaseContext {
-    /// Waits until the open files have followed the renames that were announced so far.
+    /// Waits until the open files have followed the rename hints that have arrived so far.
     pub(crate) async fn finish_following(&self) {
         let begun = Instant::now();
         let is_following = || self.leases.has_renames() || Arc::strong_count(&self.others.following) > 1;
@@ -86,7 +86,7 @@ impl LeaseContext {
 }
 
 impl Recalls {
-    /// Applies a rename that another mount has announced, if the origin confirms it.
+    /// Applies another mount's rename hint, if the origin confirms it.
     pub(crate) async fn apply_remote_rename(&self, renamed: &Renamed) {
         let Some(leasing) = self.leasing.any() else { return };
         if renamed.source != self.source.id() || renamed.by == leasing.others.me || !self.stays_inside(renamed) {
@@ -120,7 +120,7 @@ impl Recalls {
         let Some(moved) = moved else { return };
         if !matches!(is_true, Ok(true)) {
             *leasing.others.unconfirmed.lock() = Some((from.clone(), to.clone()));
-            return info!(path = moved.path(), ?is_true, "the origin does not confirm an announced rename");
+            return info!(path = moved.path(), ?is_true, "the origin does not confirm a rename hint");
         }
         self.namespace.moved_away(&moved, renamed.to.clone());
         self.leasing.hold_open_leases_below(to);
@@ -251,7 +251,7 @@ impl Recalls {
         Some(node)
     }
 
-    /// Returns whether a file system has the directory `moved` under its announced name.
+    /// Returns whether a file system has the directory `moved` under the name in its hint.
     async fn has_new_name(&self, moved: &Inode, renamed: &Renamed) -> Result<bool> {
         let known = moved.attr();
         let found = Actor::owning(&known).run(self.source.lookup(&renamed.dir, &renamed.name)).await?;

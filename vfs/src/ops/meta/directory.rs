@@ -129,26 +129,26 @@ impl Directories {
         dir.dir.as_ref().is_some_and(|state| self.floor(state, &dir.locator()).admits(asked))
     }
 
-    /// Applies this mount's own changes to a listing, and adds what others have announced.
+    /// Applies this mount's own changes to a listing, and adds the unflushed names of others.
     fn with_overlay(&self, dir: &Inode, listing: Arc<Listing>) -> Arc<Listing> {
         let asked = listing.stamp().asked;
         let changes = self.overlay.as_ref().map_or(Vec::new(), |o| o.overlay(&dir.locator(), asked));
-        let mut announced = self.leasing.announced(dir, Some(asked));
-        // Any client can announce a name.
+        let mut unflushed = self.leasing.unflushed_elsewhere(dir, Some(asked));
+        // Any client can report a name as unflushed.
         let is_possible = |name: &Bytes| valid_name(name) && name.len() <= names::NAME_BYTES_MAX;
-        announced.retain(|file| is_possible(file.as_bytes()) && listing.find(file.as_bytes()).is_none());
-        if changes.is_empty() && announced.is_empty() {
+        unflushed.retain(|file| is_possible(file.as_bytes()) && listing.find(file.as_bytes()).is_none());
+        if changes.is_empty() && unflushed.is_empty() {
             return listing;
         }
         // Only a lookup gets their attributes. The size says that they are no symbolic links.
         let attr = Attr { partial: true, ..Attr::object(u32::MAX.into(), Time::default()) };
         let node = Node { locator: Bytes::new(), version: Bytes::new(), attr };
-        let announced = announced.iter().map(|file| Entry { name: file.as_bytes().clone(), node: node.clone() });
+        let unflushed = unflushed.iter().map(|file| Entry { name: file.as_bytes().clone(), node: node.clone() });
         let ours = changes.iter().filter_map(|(name, ours)| {
             let node = self.owner_of_name(ours.clone()?, listing.find(name).map(|e| e.node), asked);
             Some(Entry { name: name.clone(), node })
         });
-        Arc::new(listing.changed(changes.iter().map(|(name, _)| &name[..]), ours.chain(announced)))
+        Arc::new(listing.changed(changes.iter().map(|(name, _)| &name[..]), ours.chain(unflushed)))
     }
 
     /// Looks up a name in the overlay, falling back to `listing`.

@@ -99,8 +99,8 @@ impl Metadata {
 
     /// Acquires the guards for listing a directory.
     ///
-    /// An announced file may have been flushed since, and then removed at the origin. Its lease
-    /// withdraws the announcement.
+    /// A file that a grant has named as unflushed may have been flushed since, and then removed at
+    /// the origin. Its lease takes it off the unflushed names.
     pub(crate) async fn guard_listing(&self, dir: &Inode) -> Result<RequestGuards> {
         let names = self.guard_names(dir).await?;
         let files = self.unconfirmed(dir);
@@ -125,8 +125,8 @@ impl Metadata {
         self.guard_names(dir).await
     }
 
-    /// Returns the leases of the files that are announced in `dir`, unless their holders have
-    /// confirmed them within the TTL, and since the last recall or refresh.
+    /// Returns the leases of the files that others have left unflushed in `dir`, unless their
+    /// holders have confirmed them within the TTL, and since the last recall or refresh.
     pub(crate) fn unconfirmed(&self, dir: &Inode) -> Vec<LeaseSpec> {
         let Some((leasing, state)) = self.leasing.strict.as_ref().zip(dir.dir.as_ref()) else { return Vec::new() };
         let is_valid = |stamp: &Stamp| stamp.is_fresh() && self.directories.admits(dir, stamp.asked);
@@ -134,7 +134,7 @@ impl Metadata {
         if state.confirmed.lock().as_deref().is_some_and(is_valid) {
             return Vec::new();
         }
-        let mut files = leasing.announced(key, None);
+        let mut files = leasing.leases_to_flush(key, None);
         files.retain(|want| !is_order_name(&want.scope));
         files
     }

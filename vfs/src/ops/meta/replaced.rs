@@ -4,7 +4,7 @@
 //! takes its name. An open file must follow the first kind of change only. The two differ in the
 //! file id, which the write path keeps in the object's metadata.
 //!
-//! Other mounts announce a replacement (see `open_leases.rs`), so that the content can be saved in
+//! Other mounts warn of a replacement (see `open_leases.rs`), so that the content can be saved in
 //! time. This module handles the rest, where the old content survives only in caches.
 
 use super::Metadata;

@@ -446,10 +446,10 @@ impl Edits {
             self.handover.keep_file(t.id);
         }
         let moved = self.namespace.child(&from.dir, &from.name).filter(|i| i.dir.is_some()).map(|i| i.locator());
-        let announced = moved.clone().or_else(|| self.file_open_elsewhere(&from));
+        let to_hint = moved.clone().or_else(|| self.file_open_elsewhere(&from));
         let tree = self.begin_rename(&request, &from, &to, mode)?;
         // Other mounts ask the origin before they follow.
-        let may_defer = !request.is_in_doubt() && announced.is_none();
+        let may_defer = !request.is_in_doubt() && to_hint.is_none();
         let deferred = guards.while_valid(self.deferrals.rename(&from, &to, mode, may_defer)).await?;
         self.directories.will_change(&from.dir, None);
         self.directories.will_change(&to.dir, Some(&to.name));
@@ -528,8 +528,8 @@ impl Edits {
         if mode == RenameMode::Exchange {
             let back = self.source.lookup(&from_dir, &from.name).await?;
             self.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator.clone()));
-        } else if let Some(moved) = announced
-            && self.announce_rename(moved, node.locator.clone(), &to.dir, &to.name).await
+        } else if let Some(moved) = to_hint
+            && self.send_rename_hint(moved, node.locator.clone(), &to.dir, &to.name).await
             && !is_dir
         {
             self.await_followers(&from, &guards).await;

@@ -29,8 +29,8 @@ impl Edits {
         loop {
             let all = |b: &LeaseContext| {
                 let key = newer.as_ref().map(|locator| b.key_of(locator)).transpose()?;
-                let announced = key.clone().map(|key| b.announced(key, None)).unwrap_or_default();
-                Ok(needs(b)?.into_iter().chain(key.map(LeaseSpec::change)).chain(announced).collect())
+                let flushes = key.clone().map(|key| b.leases_to_flush(key, None)).unwrap_or_default();
+                Ok(needs(b)?.into_iter().chain(key.map(LeaseSpec::change)).chain(flushes).collect())
             };
             let guards = self.meta.acquire(&self.leasing.file_at(&at.dir, &at.name), &all).await?;
             let known = self.namespace.child(&at.dir, &at.name);
@@ -89,7 +89,7 @@ impl Edits {
     pub(crate) async fn guard_new_name(&self, at: &NameInDir) -> Result<RequestGuards> {
         let needs = |b: &LeaseContext| {
             let names = self.leasing.names_lease(b, &at.dir)?;
-            Ok([b.announced(names.scope.dir().clone(), Some(&at.name)), vec![names]].concat())
+            Ok([b.leases_to_flush(names.scope.dir().clone(), Some(&at.name)), vec![names]].concat())
         };
         self.meta.acquire(&[], &needs).await
     }

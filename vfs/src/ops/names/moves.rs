@@ -1,4 +1,5 @@
-//! Takes the leases for the rename of a directory, and announces renames (see `leases/renamed.rs`).
+//! Takes the leases for the rename of a directory, and sends rename hints (see
+//! `leases/renamed.rs`).
 //!
 //! An object store renames by copying, which can take minutes. Other mounts must be able to use the
 //! parent directories meanwhile, so the rename holds their leases only at its start and its end.
@@ -18,7 +19,7 @@ use tokio::sync::Notify;
 use tracing::{debug, warn};
 
 /// How long a rename waits for the masters to forward the message.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a rename waits for its new parent, and how long it holds it if the store stalls.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -100,7 +101,7 @@ impl Edits {
 
     /// Notifies other mounts that the node with locator `from` is now `name` in `dir`, with
     /// locator `to`. Returns whether the masters have passed that on.
-    pub(crate) async fn announce_rename(&self, from: Bytes, to: Bytes, dir: &Inode, name: &Bytes) -> bool {
+    pub(crate) async fn send_rename_hint(&self, from: Bytes, to: Bytes, dir: &Inode, name: &Bytes) -> bool {
         let Some(leasing) = &self.leasing.strict else { return false };
         if self.writes.quirks.identifies_by_key && to.ends_with(b"/") {
             leasing.others.directory_moved.lock().raise();
@@ -110,7 +111,7 @@ impl Edits {
         let by = leasing.others.me;
         let renamed = Renamed { source, by, from, to, dir: dir.locator(), name: name.clone() };
         let hints = [Hint { renamed: Some(renamed), ..Hint::default() }];
-        let sent = tokio::time::timeout(ANNOUNCE_TIMEOUT, leasing.others.master.hint(&hints)).await;
+        let sent = tokio::time::timeout(HINT_TIMEOUT, leasing.others.master.hint(&hints)).await;
         match &sent {
             Ok(Ok(sessions)) => debug!(sessions, "notified other mounts of a rename"),
             Ok(Err(e)) => debug!(error = %e, "cannot notify other mounts of a rename"),

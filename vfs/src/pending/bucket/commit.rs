@@ -53,7 +53,7 @@ impl ObjectHandle {
             *self.state.failed.lock() = Some(torn().to_string());
             return Err(torn());
         }
-        if self.core.conflicts.is_announced_by(inner) {
+        if self.core.conflicts.is_false_marker(inner) {
             return Err(self.set_aside(inner, "unordered", "a file that was closed earlier has lost its name").await);
         }
         let earlier = Vec::from_iter(inner.attempts.iter().cloned().chain(self.core.mark_of_replica(inner)));

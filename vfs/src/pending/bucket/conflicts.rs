@@ -2,15 +2,15 @@
 //!
 //! With write-back, `close` has succeeded long before a commit finds that another writer has taken
 //! the name. The next `sync` above the file reports that, and so does an unmount. Until then, the
-//! program must not announce the other writer's content as its own, by a marker or by a rename.
+//! program must not mark the other writer's content as complete, by a marker or by a rename.
 
 use super::file::FileInner;
-use super::{false_announcement, meta};
+use super::{false_marker_error, meta};
 use crate::journal::Journal;
 use crate::pending::Pending;
 use bytes::Bytes;
 use efc_common::node::{Attr, Node};
-use efc_common::order::may_announce;
+use efc_common::order::may_mark_complete;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert;
 use efc_proto::state::{Deferred, deferred};
@@ -86,19 +86,19 @@ impl Conflicts {
     }
 
     /// Returns whether a file may be a marker for one that has lost its name.
-    pub(super) fn is_announced_by(&self, inner: &FileInner) -> bool {
+    pub(super) fn is_false_marker(&self, inner: &FileInner) -> bool {
         let Some(made) = inner.changed else { return false };
         inner.base.is_none() && inner.extents.size() == 0 && self.precedes(&inner.dir, made.secs, Some(inner.number))
     }
 
-    /// Fails if a name that appears in `dir` now may announce a file that has lost its own.
-    pub(super) fn check_announcement(&self, dir: &[u8]) -> Result<()> {
-        if self.precedes(dir, meta::now().secs, None) { Err(false_announcement(dir)) } else { Ok(()) }
+    /// Fails if a name that appears in `dir` now may mark a file as complete that has lost its own.
+    pub(super) fn check_marker(&self, dir: &[u8]) -> Result<()> {
+        if self.precedes(dir, meta::now().secs, None) { Err(false_marker_error(dir)) } else { Ok(()) }
     }
 
     /// Returns whether a marker in `dir` from the time `secs` may be that of a file except `own`.
     fn precedes(&self, dir: &[u8], secs: i64, own: Option<u64>) -> bool {
-        let is_announced = |lost: &Node| may_announce((dir, secs), (&lost.locator, lost.attr.mtime.secs));
-        self.all.lock().iter().any(|(number, lost)| Some(*number) != own && is_announced(lost))
+        let is_marked = |lost: &Node| may_mark_complete((dir, secs), (&lost.locator, lost.attr.mtime.secs));
+        self.all.lock().iter().any(|(number, lost)| Some(*number) != own && is_marked(lost))
     }
 }

@@ -73,7 +73,7 @@ pub(crate) use replicas::Replication;
 
 use super::{
     Ahead, ChangeLog, Content, DIRTY_VERSION_PREFIX, Lifecycle, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
-    absent_is_none, false_announcement, is_dirty_version,
+    absent_is_none, false_marker_error, is_dirty_version,
 };
 use crate::attribute_cache::AttributeCache;
 use bytes::Bytes;

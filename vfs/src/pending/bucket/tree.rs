@@ -18,8 +18,8 @@ use tracing::warn;
 
 impl ObjectTree {
     /// Keeps a rename or a link from standing in for a marker that would be held back.
-    fn check_announcement(&self, dir: &[u8]) -> Result<()> {
-        if self.core.writeback.writes_back { self.core.conflicts.check_announcement(dir) } else { Ok(()) }
+    fn check_marker(&self, dir: &[u8]) -> Result<()> {
+        if self.core.writeback.writes_back { self.core.conflicts.check_marker(dir) } else { Ok(()) }
     }
 
     async fn is_at_store(&self, dir: &Bytes, name: &[u8]) -> Result<bool> {
@@ -105,7 +105,7 @@ impl Tree for ObjectTree {
                 self.core.entries.create_directory(dir, name, entries::metadata(new, libc::S_IFDIR, inherited()?)).await
             }
             NewKind::Symlink(target) => {
-                self.check_announcement(dir)?;
+                self.check_marker(dir)?;
                 match self.core.detach_removed(&self.core.store.objects.child(dir, name, false)?).await {
                     Ok(()) => self.core.entries.create_link(dir, name, target, new).await,
                     Err(e) => Err(e),
@@ -241,7 +241,7 @@ impl ChangeLog for ObjectTree {
         if mode == RenameMode::Exchange {
             return Err(Error::new(Kind::Unsupported, "object stores cannot swap two names"));
         }
-        self.check_announcement(to.0)?;
+        self.check_marker(to.0)?;
         self.core.entries.finish_removals().await?;
         self.core.flush_copies(from.0, from.1).await?;
         self.core.flush_copies(to.0, to.1).await?;

@@ -308,7 +308,7 @@ impl LogCore {
                         return Err(changed_by_others());
                     }
                 }
-                self.check_announcement(to, attr.ctime).map_err(|e| changed_by_others().caused_by(e))?;
+                self.check_marker(to, attr.ctime).map_err(|e| changed_by_others().caused_by(e))?;
                 tree.rename((&from.dir, &from.name), (&to.dir, &to.name), RenameMode::Replace).await.map(Some)
             }
         }

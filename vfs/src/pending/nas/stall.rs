@@ -3,7 +3,7 @@
 //! The order of `writeback` makes removals and truncations wait for a large file, so that a program
 //! which believes its new checkpoint to be saved cannot destroy the old one. They may therefore
 //! pass once a program has got the file's error. Nothing else does, because a change in any
-//! directory could announce the missing data.
+//! directory could mark the missing data as complete.
 
 use super::LogCore;
 use super::op::{Effect, Operation};

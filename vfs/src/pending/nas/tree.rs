@@ -64,8 +64,9 @@ impl NasLog {
         }
     }
 
-    /// Defers a new file that could announce one which has lost its name. It is such a marker
-    /// if it is still empty when it is sent. The server is asked what its create would have shown.
+    /// Defers a new file that could mark one as complete which has lost its name. It is such a
+    /// marker if it is still empty when it is sent. The server is asked what its create would have
+    /// shown.
     async fn hold_back(&self, at: Place, new: &NewNode) -> Result<Node> {
         let (holder, may_write, dir) =
             futures::join!(self.lookup(&at.dir, &at.name), self.allows(&at.dir, Right::Write), self.getattr(&at.dir));
@@ -116,7 +117,7 @@ impl Tree for NasLog {
         let class = if is_link || new.kind == NewKind::File { Class::Marker } else { Class::Small };
         self.wait_for_names(&[(dir, name)], class).await?;
         let at = Place::new(dir, name);
-        match self.shared.check_announcement(&at, Time::now()) {
+        match self.shared.check_marker(&at, Time::now()) {
             Err(e) if is_link => Err(e),
             Err(_) if new.kind == NewKind::File => self.hold_back(at, new).await,
             _ => self.tree.create(dir, name, new).await,
@@ -126,7 +127,7 @@ impl Tree for NasLog {
     async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
         let file = self.shared.flushed(file).await?;
         self.wait_for_names(&[(dir, name)], naming(name)).await?;
-        self.shared.check_announcement(&Place::new(dir, name), Time::now())?;
+        self.shared.check_marker(&Place::new(dir, name), Time::now())?;
         self.tree.link(&file, dir, name).await
     }
 
@@ -139,7 +140,7 @@ impl Tree for NasLog {
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
         self.wait_for_names(&[from, to], naming(to.1)).await?;
         self.check_not_taken(from.0, from.1)?;
-        self.shared.check_announcement(&Place::new(to.0, to.1), Time::now())?;
+        self.shared.check_marker(&Place::new(to.0, to.1), Time::now())?;
         let node = self.tree.rename(from, to, mode).await?;
         // An open file can have got new writes meanwhile.
         Ok(self.shared.state.lock().view(&node.locator).cloned().unwrap_or(node))

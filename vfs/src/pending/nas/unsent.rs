@@ -9,11 +9,11 @@ use super::send::is_overtaken;
 use super::state::LogState;
 use super::{LogCore, STEPS_MAX};
 use crate::Config;
-use crate::pending::false_announcement;
+use crate::pending::false_marker_error;
 use bytes::Bytes;
 use efc_common::metrics::counter;
 use efc_common::node::{HIDDEN_PREFIX, Time};
-use efc_common::order::may_announce;
+use efc_common::order::may_mark_complete;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert;
 use efc_proto::state::{Deferred, deferred};
@@ -114,20 +114,21 @@ impl LogCore {
     /// overtaken.
     pub(super) fn is_false_marker(&self, id: u64, at: &Place) -> bool {
         let view = self.state.lock().nodes.get(&id).and_then(|node| node.view.clone());
-        view.is_some_and(|view| view.attr.size == 0 && self.check_announcement(at, view.attr.ctime).is_err())
+        view.is_some_and(|view| view.attr.size == 0 && self.check_marker(at, view.attr.ctime).is_err())
     }
 
-    /// Fails if a name that a program has `made` may announce a file that another client has
-    /// overtaken.
-    pub(super) fn check_announcement(&self, at: &Place, made: Time) -> Result<()> {
+    /// Fails if a name that a program has `made` may mark a file as complete that another client
+    /// has overtaken.
+    pub(super) fn check_marker(&self, at: &Place, made: Time) -> Result<()> {
         let state = self.state.lock();
         if state.overtaken.is_empty() || at.name.starts_with(HIDDEN_PREFIX) {
             return Ok(());
         }
         let path = self.owner.get().and_then(|owner| owner.dir_path(&at.dir)).unwrap_or_default();
         let dir = format!("{}/", path.trim_end_matches('/')).into_bytes();
-        match state.overtaken.iter().any(|(lost, at)| may_announce((&dir, made.secs), (lost.as_bytes(), at.secs))) {
-            true => Err(false_announcement(&dir)),
+        match state.overtaken.iter().any(|(lost, at)| may_mark_complete((&dir, made.secs), (lost.as_bytes(), at.secs)))
+        {
+            true => Err(false_marker_error(&dir)),
             false => Ok(()),
         }
     }

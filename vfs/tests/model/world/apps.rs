@@ -189,7 +189,7 @@ impl World {
     fn has_outdated_object(&self, mount: &ModelMount, at: Place) -> bool {
         let since = |at, opened| self.history.borrow().allowed(at, mount.number, opened);
         let is_outdated = |&(place, opened): &(Place, Duration)| {
-            (place == at || !since(place, opened).is_one_file()) && since(at, opened).is_unannounced
+            (place == at || !since(place, opened).is_one_file()) && since(at, opened).has_unnotified_change
         };
         !self.store.lock().is_nas && mount.kernel.handles.lock().values().any(is_outdated)
     }

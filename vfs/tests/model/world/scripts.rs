@@ -40,7 +40,7 @@ async fn append(kernel: &Arc<Kernel>, at: Place) {
 }
 
 /// Renames a file after a recall, but without the message that would let other mounts follow it.
-async fn rename_unannounced(world: &World, from: Place, to: Place) {
+async fn rename_without_hint(world: &World, from: Place, to: Place) {
     world.mounts[0].kernel.chmod(from, 0o644).await.expect("chmod");
     let file = world.store.lock().keys.remove(&key_of(from)).expect("a file");
     world.store.lock().keys.insert(key_of(to), file);
@@ -54,7 +54,7 @@ fn a_moved_file_is_not_cached_under_the_lease_of_its_former_name() {
     play(NAS, (Strict(TTL), true), async |world, writer, reader| {
         create(writer, FILE).await;
         let file = reader.open(FILE, libc::O_RDONLY).await.expect("open");
-        rename_unannounced(world, FILE, ("", "a")).await;
+        rename_without_hint(world, FILE, ("", "a")).await;
         assert_eq!(reader.fstat(&file).await.expect("fstat").size, 3);
         append(writer, ("", "a")).await;
         assert_eq!(reader.fstat(&file).await.expect("fstat").size, 5);
@@ -68,7 +68,7 @@ fn attributes_that_were_fetched_without_a_lease_are_not_kept() {
         let file = reader.open(FILE, libc::O_RDONLY).await.expect("open");
         // The reader loses track of the file, and from then on asks for it without a lease.
         for (from, to) in [(FILE, ("d", "b")), (("d", "b"), FILE)] {
-            rename_unannounced(world, from, to).await;
+            rename_without_hint(world, from, to).await;
             // Idle leases end, so that no recall will clear the reader's cache.
             sleep(TTL * 3).await;
             reader.fstat(&file).await.expect("fstat");

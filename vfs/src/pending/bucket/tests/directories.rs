@@ -296,7 +296,7 @@ async fn a_store_that_renames_copies_only_to_replace() {
     assert_eq!(rig.server.keys("b").iter().filter(|key| key.starts_with(b"m/h/")).count(), 41);
 }
 
-/// A slow mount checks an announced rename only after the sender has gone on.
+/// A slow mount checks a rename hint only after the sender has gone on.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_check_confirms_the_move_of_the_known_directory_only() {
     let rig = rig(true).await;
