@@ -410,7 +410,7 @@ impl Conn {
     async fn prefetch(&self, to: &Replier, files: Vec<data::Read>) -> Result<()> {
         let fetches = files.into_iter().map(|read| async move {
             let file = self.file(&read)?;
-            let file = Arc::new(FileVersion { keep: InsertOptions { guessed: true, ..file.keep }, ..file });
+            let file = Arc::new(FileVersion { keep: InsertOptions { prefetched: true, ..file.keep }, ..file });
             let was_fetched = self.server.service.prefetch(&file, read.offset, read.needs_memory).await?;
             Ok((was_fetched, self.takes_locations(&read).then_some(file)))
         });

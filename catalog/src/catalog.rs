@@ -106,7 +106,7 @@ impl Catalog {
     }
 
     /// Returns listings that nobody needs yet, which are at most `max_age` old. Only workers list
-    /// subtrees. A guess is no reason to bypass them.
+    /// subtrees. A prefetch is no reason to bypass them.
     ///
     /// # Errors
     /// Fails if the directory is too large, or with the error from the workers or the origin.

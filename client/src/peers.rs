@@ -270,7 +270,8 @@ impl Peers {
         self.inner.ring.current().capacity_bytes()
     }
 
-    /// Returns whether the source has a rate limit now, for which guesses would compete with reads.
+    /// Returns whether the source has a rate limit now, for which prefetches would compete with
+    /// reads.
     pub fn is_rate_limited(&self) -> bool {
         self.inner.pool.is_rate_limited()
     }
@@ -359,7 +360,7 @@ impl Peers {
         self.fetch_listing(key, data::Scan { slot: pool::SLOT, dir: dir.clone(), from, flat }.into()).await
     }
 
-    /// Like [`Peers::list`], for a guess.
+    /// Like [`Peers::list`], for a prefetch.
     ///
     /// # Errors
     /// Also returns [`Kind::Busy`] if the directory is too large.

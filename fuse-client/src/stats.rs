@@ -97,7 +97,7 @@ pub struct Stats {
     pub ring_epoch: u64,
     /// Requests this process itself sent to the origin, by kind.
     pub origin_requests: BTreeMap<String, u64>,
-    /// The directories that were listed on a guess (`fetched`), and then entered (`used`).
+    /// The directories whose listings were prefetched (`fetched`), and then entered (`used`).
     #[serde(default)]
     pub listings_ahead: BTreeMap<String, u64>,
     /// How many times the mount process has been replaced.

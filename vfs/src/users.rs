@@ -277,7 +277,7 @@ impl Users {
         }
     }
 
-    /// Returns for whom the workers should read a file. A guess has no `inode`.
+    /// Returns for whom the workers should read a file. A prefetch has no `inode`.
     pub(crate) fn reader(&self, attr: &Attr, inode: Option<&Inode>) -> Actor {
         if !self.is_private(attr) {
             return Actor::default();

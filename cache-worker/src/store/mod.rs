@@ -125,7 +125,7 @@ pub struct InsertOptions {
     /// Whether a warm-up asked for the segment, so that the eviction policy must admit it.
     pub warmed: bool,
     /// Whether no reader has asked for the segment yet.
-    pub guessed: bool,
+    pub prefetched: bool,
     /// Set if another worker owns the segment, so that it may only use spare room.
     pub copy: Option<CopyTerms>,
 }
@@ -468,7 +468,7 @@ impl Store {
             secret,
             label: options.label,
             warmed: options.warmed,
-            guessed: options.guessed,
+            prefetched: options.prefetched,
             hits: 0,
             trial: true,
             spares_hot: false,
@@ -488,7 +488,7 @@ impl Store {
         let has_secret = self.tiers.secrets.as_ref().is_none_or(|secrets| secrets.has(request.secret));
         let spares_hot = copies && has_secret && !request.pinned && self.writer.backlog_bytes() > 0;
         let entry = memory.put(&PutRequest { spares_hot, ..*request }, &can_evict)?;
-        self.writer.offer(&entry, if request.guessed { Fetched::OnGuess } else { Fetched::OnDemand });
+        self.writer.offer(&entry, if request.prefetched { Fetched::ByPrefetch } else { Fetched::OnDemand });
         Ok(entry)
     }
 

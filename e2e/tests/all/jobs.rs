@@ -1,5 +1,5 @@
-//! Tests the guesses that whole jobs need: listings, trees of small files, shards and large files.
-//! Each must help the job that it is made for, and waste little on one that only samples.
+//! Tests the prefetches that whole jobs need: listings, trees of small files, shards and large
+//! files. Each must help the job that it is made for, and waste little on one that only samples.
 
 use anyhow::{Result, ensure};
 use efc_e2e::{Cluster, Mount, Source, WorkerSpec, wait_for, within};
@@ -116,10 +116,10 @@ fn a_few_visits_list_little_and_no_large_directory() -> Result<()> {
         small.into_iter().try_for_each(|path| write(&top.join(path), 1))?;
         make_flat(&top.join("mixed/large"), 12_000, 0)
     })?;
-    // Without requests for subtrees, each guess costs a request.
+    // Without requests for subtrees, each prefetch costs a request.
     let mount = store.mount("consistency=strict")?;
     store.read(&mount, &["mixed/a/f".into(), "mixed/b/f".into()])?;
-    wait_for("the guess to reach its limit", TIMEOUT, || Ok(store.s3.stats().list >= 8))?;
+    wait_for("the prefetch to reach its limit", TIMEOUT, || Ok(store.s3.stats().list >= 8))?;
     store.read(&mount, &[100, 200, 290].map(|n| format!("wide/{n:03}/f")))?;
     wait_for("the credit to be spent", TIMEOUT, || Ok(listed_ahead(&mount, "fetched")? >= 50))?;
     let (fetched, used) = (listed_ahead(&mount, "fetched")?, listed_ahead(&mount, "used")?);
@@ -146,7 +146,7 @@ fn a_listing_from_ahead_hides_no_change() -> Result<()> {
             let dir = ours.clone();
             let names = within(TIMEOUT, move || names_in(&dir))?;
             find(&ours, &[&names[0], &names[1]]);
-            wait_for("the guesses", TIMEOUT, || Ok(listed_ahead(&walker, "fetched")? >= fetched + 6))?;
+            wait_for("the prefetches", TIMEOUT, || Ok(listed_ahead(&walker, "fetched")? >= fetched + 6))?;
             let (dir, names_now) = (ours.clone(), names.clone());
             within(TIMEOUT, move || match round {
                 "recall" => fs::write(theirs.join(&names_now[5]).join("new"), ""),
@@ -303,7 +303,7 @@ fn ranks_that_each_read_a_128th_add_up_to_an_epoch() -> Result<()> {
         }
         ensure!(used[0] <= 1 && used[15] - used[13] >= 12, "{shape:?}: the ranks found {used:?} files prefetched");
         // Each file that is fetched twice counts once more than it is cached.
-        wait_for("the last guesses", TIMEOUT, || {
+        wait_for("the last prefetches", TIMEOUT, || {
             let cached = store.cluster.efc(&["cache", "stat"])?["workers"][0]["tiers"][0]["segments"].as_u64();
             Ok(cached == Some(store.s3.stats().get))
         })?;

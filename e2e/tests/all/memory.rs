@@ -94,8 +94,8 @@ fn read_from_a_distant_store(files: u64, small: u64) -> Result<()> {
     let m = Mount::start("s3://data", &[&c.option(), &endpoint, "memory=256MiB"], &server.target().env())?;
 
     read_in_parallel(&m, 0..files / 100, small, small_name)?;
-    let guessed = c.metric("efc_prefetch_bytes_total", "fetched")? as u64;
-    assert!(guessed <= files / 100 * small * 13 / 100, "reading 1% has led to {guessed} bytes of guesses");
+    let prefetched = c.metric("efc_prefetch_bytes_total", "fetched")? as u64;
+    assert!(prefetched <= files / 100 * small * 13 / 100, "reading 1% has led to {prefetched} bytes of prefetches");
     read_in_parallel(&m, files / 100..files, small, small_name)?;
     assert!(c.metric("efc_prefetch_bytes_total", "used")? as u64 > files * small / 2);
     read_in_parallel(&m, 0..STREAMS, large, |i| i.to_string())?;
@@ -344,11 +344,11 @@ fn filling_a_large_nfs_directory_does_not_list_it_again_and_again() -> Result<()
         }
         File::create(root.join("open"))
     })?;
-    let (guessed, root) = (readdirs()?, m.path.clone());
+    let (prefetched, root) = (readdirs()?, m.path.clone());
     // The server lacks the open file, which must be on exactly one page.
     assert_eq!(within(TIMEOUT, move || std::fs::read_dir(root).map(Iterator::count))?, OLD + 5 * 140 + 1);
-    let listed = readdirs()? - guessed;
-    assert!(guessed <= 4 * listed, "guesses took {guessed} requests, and a listing takes {listed}");
+    let listed = readdirs()? - prefetched;
+    assert!(prefetched <= 4 * listed, "prefetches took {prefetched} requests, and a listing takes {listed}");
     within(TIMEOUT, move || drop(open));
     m.finish(&[])
 }

@@ -252,9 +252,9 @@ impl FsCore {
         let usual = Freshness { ttl_min: config.ttl_min, ..Freshness::from_ttl(ttl) };
         let leasing = part!(Leasing { strict, opens_only: leases, usual } uses namespace, files, tasks);
         let overlay = writes.overlay.clone();
-        let guesses = ahead_max > 0;
+        let may_prefetch = ahead_max > 0;
         let directories =
-            Arc::new(Directories::new(source.clone(), overlay, leasing.clone(), shares.listings, guesses));
+            Arc::new(Directories::new(source.clone(), overlay, leasing.clone(), shares.listings, may_prefetch));
         let prefetcher = Prefetcher::start(reader.clone(), directories.clone(), ahead_max);
         let announcements = Announcements::new(reader.clone(), downstream.clone());
         let authors = config.writeback.then(|| Authors::new(downstream.clone()));

@@ -91,7 +91,7 @@ pub struct Reader {
     parts: Arc<Parts>,
     /// The small files that the prefetcher may yet load into `parts`. A read removes its file, so
     /// that a prefetcher that has fallen behind does not fetch the file a second time.
-    guessed: Mutex<HashSet<ContentId>>,
+    to_prefetch: Mutex<HashSet<ContentId>>,
     budget: ByteBudget,
     tasks: TaskGroup,
     runtime: Handle,
@@ -104,9 +104,9 @@ impl Reader {
     pub fn new(source: Arc<DataSource>, budget: ByteBudget, tasks: TaskGroup, config: ReadConfig) -> Self {
         let parts = Arc::new(Parts::new(budget.clone()));
         tasks.spawn(Parts::expire(Arc::downgrade(&parts)));
-        let guessed = Mutex::default();
+        let to_prefetch = Mutex::default();
         let config = Mutex::new(config);
-        Reader { source, parts, guessed, budget, tasks, runtime: Handle::current(), config }
+        Reader { source, parts, to_prefetch, budget, tasks, runtime: Handle::current(), config }
     }
 
     /// Changes the settings for subsequent reads.
@@ -150,8 +150,8 @@ impl Reader {
         let bytes = range.end - range.start;
         let count = |tier| self.source.activity.served(call.thread, tier, bytes);
         if range.start == 0 && size <= PART_BYTES && plan != ReadPlan::Announced {
-            self.guessed.lock().remove(&file.content);
-            // The prefetcher may have loaded this small file, and must learn that its guess was
+            self.to_prefetch.lock().remove(&file.content);
+            // The prefetcher may have loaded this small file, and must learn that its prefetch was
             // used. Only `read` reports that for a part, so make the caller call `read`.
             if self.parts.get(&(file.content, 0)).is_some() {
                 return (None, ReadPlan::Sequential { ahead: 0..0 });
@@ -213,7 +213,7 @@ impl Reader {
 
     /// Reads `range`, which must be within the file. On success, calls `on_served` with the trace
     /// of the slowest fetch, or with `None` if there was no fetch. An announced read does not call
-    /// it, because that must lead to no guesses.
+    /// it, because that must lead to no prefetches.
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if the file has changed at the origin, [`Kind::Timeout`] if the read
@@ -366,12 +366,12 @@ impl Reader {
         runs
     }
 
-    /// Loads a guessed file into read-ahead memory, if it is still unread and the budget allows.
-    async fn load_guess(&self, file: FileRef, thread: u32) {
-        // Insert the part under the lock, so that a read either cancels the guess or finds it.
+    /// Loads a predicted file into read-ahead memory, if it is still unread and the budget allows.
+    async fn load_prefetch(&self, file: FileRef, thread: u32) {
+        // Insert the part under the lock, so that a read either cancels the prefetch or finds it.
         let part = {
-            let mut guessed = self.guessed.lock();
-            guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size, None))
+            let mut to_prefetch = self.to_prefetch.lock();
+            to_prefetch.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size, None))
         };
         if let Some(part) = part {
             let guard = LoadGuard { run: vec![part], done: 0, parts: self.parts.clone() };
@@ -379,15 +379,16 @@ impl Reader {
         }
     }
 
-    /// Loads those of the guessed `files` that the workers have, and that are still unread when
+    /// Loads those of the predicted `files` that the workers have, and that are still unread when
     /// they arrive. No read waits for this, so a slow worker delays nobody.
     async fn gather(&self, files: &[FileRef], thread: u32) {
         let _in_flight = self.parts.reserve(files.iter().map(|file| file.size).sum()).await;
         let take = |at: usize, chunks: Vec<Chunk>| {
             let file = &files[at];
-            let mut guessed = self.guessed.lock();
-            let part =
-                guessed.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size, None));
+            let mut to_prefetch = self.to_prefetch.lock();
+            let part = to_prefetch
+                .take(&file.content)
+                .and_then(|content| self.parts.try_insert((content, 0), file.size, None));
             let Some(part) = part else { return };
             let mut fetch = Fetch::new(&self.source, file, 0..file.size, thread);
             let chunks = chunks.into_iter().flat_map(|chunk| chunk.try_map(|bytes| Ok(Payload::Buffer(bytes))));
@@ -397,9 +398,9 @@ impl Reader {
             self.parts.notify_loaded();
         };
         self.source.peers().gather(files, take).await;
-        let mut guessed = self.guessed.lock();
+        let mut to_prefetch = self.to_prefetch.lock();
         for file in files {
-            guessed.remove(&file.content);
+            to_prefetch.remove(&file.content);
         }
     }
 }

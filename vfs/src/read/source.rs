@@ -137,7 +137,7 @@ impl DataSource {
     }
 
     /// Refers to a file in the directory with the locator `dir` that nobody has asked for yet.
-    pub(super) fn guess(&self, dir: &Bytes, Entry { name, node }: Entry) -> FileRef {
+    pub(super) fn file_to_prefetch(&self, dir: &Bytes, Entry { name, node }: Entry) -> FileRef {
         FileRef { reader: self.users.reader(&node.attr, None), ..self.peers.file(node, dir, &name) }
     }
 
@@ -248,8 +248,9 @@ impl DataSource {
         Ok((page.entries, page.next))
     }
 
-    /// Lists `dir` or the directories below it on a guess, and returns each with its locator. The
-    /// listings are at most `max_age` old. A failure is left for a program's own request to find.
+    /// Lists `dir` or the directories below it as a prefetch, and returns each with its locator.
+    /// The listings are at most `max_age` old. A failure is left for a program's own request to
+    /// find.
     pub async fn list_ahead(
         &self,
         dir: &Bytes,

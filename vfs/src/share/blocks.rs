@@ -1,4 +1,4 @@
-//! Guesses the blocks of a large file that is read in no useful order, such as the samples of an
+//! Predicts the blocks of a large file that is read in no useful order, such as the samples of an
 //! HDF5 file or the tensors of a model. This module does no I/O.
 
 use super::{Tally, credit};
@@ -7,18 +7,18 @@ use std::ops::Range;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// The reads and guesses in one large file, since its first miss.
+/// The reads and prefetches in one large file, since its first miss.
 #[derive(Debug)]
 pub struct Blocks {
     pub(crate) read_bytes: u64,
     pub(crate) tally: Tally,
     /// Whether a read has waited for a slow origin.
     pub(crate) is_slow: bool,
-    /// Where the guesses start. Each mount has its own place, because its first read is random.
+    /// Where the prefetches start. Each mount has its own place, because its first read is random.
     first: u64,
     /// From the lowest byte that was read to the highest.
     span: Range<u64>,
-    /// The blocks that the guesses have passed, and those of them that were offered.
+    /// The blocks that the prefetches have passed, and those of them that were offered.
     passed: u64,
     offered: u64,
     /// The offered blocks that a worker already had.
@@ -85,14 +85,14 @@ mod tests {
     }
 
     #[test]
-    fn the_guesses_follow_the_share_that_the_cluster_has_read() {
+    fn the_prefetches_follow_the_share_that_the_cluster_has_read() {
         assert_eq!([10, 50, 100].map(|here| offered(here, 0, u64::MAX)), [1, 166, 1000]);
         assert_eq!(offered(10, 90, u64::MAX), 110);
         assert_eq!(offered(100, 0, 20 * BLOCK), 120);
     }
 
     #[test]
-    fn the_guesses_stay_near_the_reads() {
+    fn the_prefetches_stay_near_the_reads() {
         let mut blocks = Blocks::new(0);
         let mut offsets = Vec::new();
         blocks.read(&(0..100 * BLOCK));

@@ -1,21 +1,22 @@
-//! Decides how much may be guessed, from the share of a *set* that has been read (decision 0052).
-//! A set is the files of a directory or a tree, or the bytes of one file. This module does no I/O.
+//! Decides how much may be prefetched, from the share of a *set* that has been read (decision
+//! 0052). A set is the files of a directory or a tree, or the bytes of one file. This module does
+//! no I/O.
 //!
 //! Nothing tells a shuffled epoch from a sample until the sample ends. The *credit* for unread
-//! guesses therefore starts at zero, and grows with the square of the share. A guess that is used
-//! returns its credit.
+//! prefetches therefore starts at zero, and grows with the square of the share. A prefetch that is
+//! used returns its credit.
 
 mod blocks;
 
 pub use blocks::Blocks;
 
-/// The most bytes that may be guessed and unread for each byte read. The ratio gets there once 1/N
-/// of a set has been read, which pays for all the rest.
+/// The most bytes that may be prefetched and unread for each byte read. The ratio gets there once
+/// 1/N of a set has been read, which pays for all the rest.
 pub(crate) const RATIO_MAX: u64 = 11;
 /// A mount reports its reads whenever they have grown by 1/N.
 const REPORT_GROWTH: u64 = 8;
 
-/// Returns how many bytes may be guessed and unread, after `bytes` were read from a set of which
+/// Returns how many bytes may be prefetched and unread, after `bytes` were read from a set of which
 /// all readers together have consumed `share`.
 pub(crate) fn credit(bytes: u64, share: f64) -> u64 {
     (bytes as f64 * RATIO_MAX as f64 * (share * RATIO_MAX as f64).min(1.0).powi(2)) as u64

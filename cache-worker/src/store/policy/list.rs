@@ -17,8 +17,8 @@ pub(super) struct ListNode {
     pub(super) stamps: [u32; 2],
     /// The list that contains the entry, or [`ABSENT`].
     pub(super) list: u8,
-    /// Whether the first stamp is that of a guess, which no request has followed.
-    pub(super) is_guess: bool,
+    /// Whether the first stamp is that of a prefetch, which no request has followed.
+    pub(super) is_prefetch: bool,
 }
 
 /// The value of `ListNode::list` for an entry that is not in any list.
@@ -70,7 +70,7 @@ impl<const N: usize> Lists<N> {
     pub(super) fn add(&mut self, id: u32, list: u8, hash: u32, cost: u32, stamps: [u32; 2]) {
         self.unlink(id);
         let at = id as usize;
-        let node = ListNode { prev: NONE, next: NONE, cost, hash, stamps, list: ABSENT, is_guess: false };
+        let node = ListNode { prev: NONE, next: NONE, cost, hash, stamps, list: ABSENT, is_prefetch: false };
         if at >= self.nodes.len() {
             self.nodes.resize(at + 1, node);
         }
@@ -78,9 +78,9 @@ impl<const N: usize> Lists<N> {
         self.push(id, list);
     }
 
-    /// Sets [`ListNode::is_guess`] until the entry is added again.
-    pub(super) fn mark_as_guess(&mut self, id: u32) {
-        self.nodes[id as usize].is_guess = true;
+    /// Sets [`ListNode::is_prefetch`] until the entry is added again.
+    pub(super) fn mark_as_prefetch(&mut self, id: u32) {
+        self.nodes[id as usize].is_prefetch = true;
     }
 
     /// Moves an existing entry to the head of `list`.

@@ -51,7 +51,7 @@ pub(super) struct Candidate {
     /// Whether a warm-up asked for the entry. The policy must admit it.
     pub(super) warmed: bool,
     /// Whether no reader has asked for the entry yet.
-    pub(super) guessed: bool,
+    pub(super) prefetched: bool,
     /// The hits that the entry had in a faster tier while it waited for this one.
     pub(super) hits: u8,
     /// See [`super::InsertOptions::label`].
@@ -64,9 +64,9 @@ pub(super) struct Candidate {
 pub(super) trait EvictionPolicy: Send {
     /// Returns whether the candidate is worth storing.
     fn admit(&mut self, candidate: Candidate) -> bool;
-    /// Returns an entry that nobody reads any more, and that would give way to `_guess`, if the
-    /// policy knows that. The guess has not been seen yet.
-    fn abandoned_for(&self, _guess: Candidate) -> Option<u32> {
+    /// Returns an entry that nobody reads any more, and that would give way to `_prefetch`, if the
+    /// policy knows that. The prefetch has not been seen yet.
+    fn abandoned_for(&self, _prefetch: Candidate) -> Option<u32> {
         None
     }
     /// Starts tracking the entry in slot `id`, which was just stored, recovered, unpinned or

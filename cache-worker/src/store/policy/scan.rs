@@ -263,8 +263,8 @@ impl EvictionPolicy for ScanResistant {
             (false, false) => (Self::list_for([last, previous]), previous),
         };
         self.lists.add(id, list, c.hash, c.cost, [self.stamp(), previous]);
-        if c.guessed {
-            self.lists.mark_as_guess(id);
+        if c.prefetched {
+            self.lists.mark_as_prefetch(id);
         }
         self.history.fit(self.lists.len());
         self.spill();
@@ -300,9 +300,9 @@ impl EvictionPolicy for ScanResistant {
         let node = *self.lists.get(id)?;
         // The candidate's own record is still needed for its insert.
         let stamps = self.history.get(c.hash);
-        // The first read of a lost guess must not pass for a repeated request.
+        // The first read of a lost prefetch must not pass for a repeated request.
         let [last, previous] = node.stamps;
-        self.history.set(node.hash, if node.is_guess { [previous, 0, 0] } else { [last, previous, 0] });
+        self.history.set(node.hash, if node.is_prefetch { [previous, 0, 0] } else { [last, previous, 0] });
         self.history.set(c.hash, stamps);
         self.lists.unlink(id).then_some(id)
     }
@@ -324,8 +324,8 @@ impl EvictionPolicy for ScanResistant {
                 self.renew(list, last.min(t.last));
             }
         }
-        // Guesses and warm-ups come in bursts, during which even a busy job renews nothing.
-        self.marks.1 += if c.guessed || c.warmed { 0 } else { u64::from(c.cost) };
+        // Prefetches and warm-ups come in bursts, during which even a busy job renews nothing.
+        self.marks.1 += if c.prefetched || c.warmed { 0 } else { u64::from(c.cost) };
         if self.marks.1 >= (self.window_bytes() / 4).max(MARK_MISSES_MIN * u64::from(c.cost)) {
             self.marks = ([self.marks.0[1], self.now], 0);
         }

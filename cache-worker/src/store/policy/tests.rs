@@ -12,7 +12,7 @@ struct Sim {
     used: u64,
     trial: bool,
     warms: bool,
-    guesses: bool,
+    is_prefetching: bool,
     slot_of: HashMap<u64, u32>,
     key_of: HashMap<u32, (u64, u32)>,
     free: Vec<u32>,
@@ -35,7 +35,7 @@ impl Sim {
             used: 0,
             trial,
             warms: false,
-            guesses: false,
+            is_prefetching: false,
             slot_of: HashMap::new(),
             key_of: HashMap::new(),
             free: (0..entries * 2).rev().collect(),
@@ -55,7 +55,7 @@ impl Sim {
             full,
             trial: self.trial,
             warmed: self.warms,
-            guessed: self.guesses,
+            prefetched: self.is_prefetching,
             ..Candidate::default()
         };
         self.policy.seen(c);
@@ -78,18 +78,24 @@ impl Sim {
     }
 
     /// Stores `key` ahead of its reader if abandoned data makes room, and returns whether it did.
-    fn guess(&mut self, key: u64) -> bool {
+    fn prefetch(&mut self, key: u64) -> bool {
         let c = Candidate { hash: mix(key) as u32, cost: UNIT, ..Candidate::default() };
-        self.guesses = !self.slot_of.contains_key(&key) && self.policy.abandoned_for(c).is_some();
-        if self.guesses {
+        self.is_prefetching = !self.slot_of.contains_key(&key) && self.policy.abandoned_for(c).is_some();
+        if self.is_prefetching {
             self.access(key, UNIT);
         }
-        std::mem::take(&mut self.guesses)
+        std::mem::take(&mut self.is_prefetching)
     }
 
-    /// Reads an epoch while 32 of its files are guessed for each read. Returns the hit rate and the
-    /// fetches for each file. As with many ranks, the guesses include the files that were read.
-    fn pass_with_guesses(&mut self, files: Range<u64>, seed: u64, others: &mut dyn Iterator<Item = u64>) -> [f64; 2] {
+    /// Reads an epoch while 32 of its files are prefetched for each read. Returns the hit rate and
+    /// the fetches for each file. As with many ranks, the prefetches include the files that were
+    /// read.
+    fn pass_with_prefetches(
+        &mut self,
+        files: Range<u64>,
+        seed: u64,
+        others: &mut dyn Iterator<Item = u64>,
+    ) -> [f64; 2] {
         let mut hits = 0;
         let mut fetches = 0;
         let mut sweep = files.clone().peekable();
@@ -99,7 +105,7 @@ impl Sim {
             self.pass(others.next());
             for _ in 0..32 {
                 let is_cached = sweep.peek().is_some_and(|next| self.slot_of.contains_key(next));
-                fetches += u32::from(sweep.next_if(|next| is_cached || self.guess(*next)).is_some() && !is_cached);
+                fetches += u32::from(sweep.next_if(|next| is_cached || self.prefetch(*next)).is_some() && !is_cached);
             }
         }
         [hits, fetches].map(|count| f64::from(count) / order.len() as f64)
@@ -371,17 +377,18 @@ fn victims_are_usable_and_never_chosen_twice() {
 }
 
 #[test]
-fn guesses_replace_a_finished_job_but_no_data_that_is_in_use() {
+fn prefetches_replace_a_finished_job_but_no_data_that_is_in_use() {
     for trial in [true, false] {
         let old = 0..2400;
         let hot = 5000..5400;
         let none = &mut std::iter::empty();
-        let [hits, fetches] = Sim::after(std::slice::from_ref(&old), trial).pass_with_guesses(10_000..11_500, 0, none);
+        let [hits, fetches] =
+            Sim::after(std::slice::from_ref(&old), trial).pass_with_prefetches(10_000..11_500, 0, none);
         assert!(hits > 0.85 && fetches <= 1.05, "a new job: {hits}, {fetches}");
 
         let mut sim = Sim::after(&[old, hot.clone()], trial);
         let readers = &mut (0..).flat_map(|epoch| shuffled(hot.clone(), epoch));
-        let epochs = [0, 1, 2].map(|epoch| sim.pass_with_guesses(10_000..18_000, epoch, readers));
+        let epochs = [0, 1, 2].map(|epoch| sim.pass_with_prefetches(10_000..18_000, epoch, readers));
         assert!(epochs.iter().all(|[_, fetches]| *fetches <= 1.05), "a dataset that is too large: {epochs:?}");
         assert!(epochs[2][1] <= 0.85, "it must keep a part cached: {epochs:?}");
         assert!(hot.clone().all(|key| sim.slot_of.contains_key(&key)), "a hot set has lost data");

@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering::Relaxed;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in super::super) enum Fetched {
     OnDemand,
-    OnGuess,
+    ByPrefetch,
 }
 
 /// A segment to store, with its metadata.
@@ -37,8 +37,8 @@ pub(in super::super) struct PutRequest<'a> {
     pub(in super::super) label: u64,
     /// See [`Candidate::warmed`].
     pub(in super::super) warmed: bool,
-    /// See [`Candidate::guessed`].
-    pub(in super::super) guessed: bool,
+    /// See [`Candidate::prefetched`].
+    pub(in super::super) prefetched: bool,
     /// See [`Candidate::hits`].
     pub(in super::super) hits: u8,
     /// See [`Candidate::trial`].
@@ -64,7 +64,7 @@ impl<'a> PutRequest<'a> {
             secret: entry.secret,
             label: entry.label,
             warmed: false,
-            guessed: false,
+            prefetched: false,
             hits: entry.hits(),
             trial: false,
             spares_hot: false,
@@ -94,8 +94,15 @@ impl<'a> PutRequest<'a> {
     }
 
     pub(super) fn candidate(&self) -> Candidate {
-        let PutRequest { spares_hot, warmed, guessed, hits, trial, .. } = *self;
-        Candidate { spares_hot, warmed, guessed, hits, trial, ..candidate(&self.key, self.len, self.label, self.copy) }
+        let PutRequest { spares_hot, warmed, prefetched, hits, trial, .. } = *self;
+        Candidate {
+            spares_hot,
+            warmed,
+            prefetched,
+            hits,
+            trial,
+            ..candidate(&self.key, self.len, self.label, self.copy)
+        }
     }
 }
 
@@ -156,7 +163,7 @@ impl Slab {
         let full = s.resident + cost(len) > self.resident_limit(&s);
         let c = Candidate { full, promoted: self.tier() == Tier::Memory, ..entry.candidate() };
         if let Some(why) = fetched {
-            s.policy.seen(Candidate { guessed: why == Fetched::OnGuess, ..c });
+            s.policy.seen(Candidate { prefetched: why == Fetched::ByPrefetch, ..c });
         }
         s.policy.admit(c)
     }

@@ -53,7 +53,7 @@ const BUCKET_ENTRIES: [(u32, u32); 4] =
 /// After this many new names with less than this time between them, the mount is filling
 /// directories.
 const FILLING: (u32, Duration) = (3, Duration::from_secs(1));
-/// The most entries that are listed on a guess while a directory is being filled. They save lookups
+/// The most entries that are prefetched while a directory is being filled. They save lookups
 /// only for a few seconds.
 const CHANGING_ENTRIES_MAX: u32 = 8192;
 /// Each entry of a worker's reply needs this much of the cache's capacity, which is about four
@@ -82,19 +82,19 @@ pub(crate) struct Directories {
 }
 
 impl Directories {
-    /// Creates a cache for up to `bytes` of listings. `guesses` allows it to list ahead.
+    /// Creates a cache for up to `bytes` of listings. `may_prefetch` allows it to list ahead.
     pub(crate) fn new(
         source: Arc<DataSource>,
         overlay: Option<Arc<dyn Overlay>>,
         leasing: Arc<Leasing>,
         bytes: u64,
-        guesses: bool,
+        may_prefetch: bool,
     ) -> Self {
         // A new mount must not use older listings that workers fetched for other mounts.
         let mut refreshed = Floors::new(leasing.usual.ttl, REFRESHED_MAX);
         refreshed.raise(&Bytes::new(), true);
         let cache = Arc::new(ListingCache::new(bytes));
-        let ahead = Arc::new(ListAhead::new(source.clone(), leasing.clone(), cache.clone(), guesses));
+        let ahead = Arc::new(ListAhead::new(source.clone(), leasing.clone(), cache.clone(), may_prefetch));
         Directories {
             source,
             overlay,
@@ -325,7 +325,7 @@ impl Directories {
             // The caller's lease does not cover the new location of a renamed directory.
             let freshness = if locator == leased { freshness } else { Freshness::NONE };
             let may_cache = !freshness.ttl.is_zero();
-            if let Some(listing) = may_cache.then(|| self.adopt_guess(dir, &locator)).flatten() {
+            if let Some(listing) = may_cache.then(|| self.adopt_prefetched(dir, &locator)).flatten() {
                 return Ok(listing);
             }
             let is_walking = may_cache && self.ahead.miss(dir);
@@ -413,7 +413,7 @@ impl Directories {
         }
         let locator = dir.locator();
         let lookups = state.count_lookup();
-        if self.adopt_guess(dir, &locator).is_some() {
+        if self.adopt_prefetched(dir, &locator).is_some() {
             return true;
         }
         let (least, each) = if self.source.is_index() { INDEXED_PER_LOOKUP } else { (LOOKUPS_MIN, ENTRIES_PER_LOOKUP) };
@@ -431,8 +431,8 @@ impl Directories {
     }
 
     /// Makes a valid listing that was fetched ahead the directory's own.
-    fn adopt_guess(&self, dir: &Inode, locator: &Bytes) -> Option<Arc<Listing>> {
-        let listing = self.ahead.guessed(dir, locator).filter(|listing| self.is_valid(dir, listing.stamp()))?;
+    fn adopt_prefetched(&self, dir: &Inode, locator: &Bytes) -> Option<Arc<Listing>> {
+        let listing = self.ahead.prefetched(dir, locator).filter(|listing| self.is_valid(dir, listing.stamp()))?;
         self.cache.insert(locator, Some(dir.id), listing.clone());
         self.ahead.hit(&listing);
         Some(listing)

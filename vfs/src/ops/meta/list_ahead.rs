@@ -4,8 +4,9 @@
 //! subdirectories are then listed in parallel, in the order of a depth-first walk. A bucket can
 //! also list hundreds of small directories with one request.
 //!
-//! Guesses are paid from a credit, which a used guess refills several times over. A walk therefore
-//! speeds up at once, whereas a program that visits a few scattered directories runs out of credit.
+//! Prefetches are paid from a credit, which a used prefetch refills several times over. A walk
+//! therefore speeds up at once, whereas a program that visits a few scattered directories runs out
+//! of credit.
 //!
 //! These listings have no inode whose floors could reject them. They share one floor instead, which
 //! every invalidation of a directory raises.
@@ -33,13 +34,13 @@ use tokio::time::Instant;
 const PAGE: i64 = 1000;
 const CREDIT_FIRST: i64 = 64 * PAGE;
 const CREDIT_MAX: i64 = 256 * PAGE;
-/// A used guess earns this multiple of its cost.
+/// A used prefetch earns this multiple of its cost.
 const HIT_GAIN: i64 = 8;
-/// A directory that was not guessed earns 1/N of its cost, so that a new walk can start.
+/// A directory that was not prefetched earns 1/N of its cost, so that a new walk can start.
 const MISS_SHARE: i64 = 4;
-/// A guess is given up at this multiple of the cost of the last directory that was entered.
+/// A prefetch is given up at this multiple of the cost of the last directory that was entered.
 const SIZE_FACTOR: i64 = 4;
-const CONCURRENT_GUESSES: u64 = 32;
+const CONCURRENT_PREFETCHES: u64 = 32;
 const CONCURRENT_LEASES: usize = 128;
 /// A listing in flight is not packed yet, and may be larger than expected. Each expected entry
 /// therefore needs this much of the cache's capacity.
@@ -172,9 +173,9 @@ impl ListAhead {
         is_free.then(|| Claim(self, locator.clone()))
     }
 
-    /// Returns the guessed listing of `dir`, if the shared floor and the leases allow it. The
+    /// Returns the prefetched listing of `dir`, if the shared floor and the leases allow it. The
     /// caller must check the directory's own floors.
-    pub(crate) fn guessed(&self, dir: &Inode, locator: &Bytes) -> Option<Arc<Listing>> {
+    pub(crate) fn prefetched(&self, dir: &Inode, locator: &Bytes) -> Option<Arc<Listing>> {
         let CachedListing { listing, .. } = self.cache.get(locator).filter(|cached| cached.owner.is_none())?;
         let is_current = self.walks.lock().floor.admits(listing.stamp().asked);
         (is_current && self.leasing.try_guard_names_since(dir, listing.stamp().grants).is_some()).then_some(listing)
@@ -189,8 +190,8 @@ impl ListAhead {
 
     /// Records that a program waits for the listing of `dir`. Returns whether it seems to walk.
     pub(crate) fn miss(self: &Arc<Self>, dir: &Inode) -> bool {
-        let may_guess = self.is_enabled && !self.source.peers().is_rate_limited();
-        if !may_guess {
+        let may_prefetch = self.is_enabled && !self.source.peers().is_rate_limited();
+        if !may_prefetch {
             return false;
         }
         let Some(dentry) = dir.dentry() else { return false };
@@ -225,13 +226,13 @@ impl ListAhead {
         (listing.stamp().is_fresh() && (owner.is_some() || floor.admits(listing.stamp().asked))).then_some(listing)
     }
 
-    /// Starts as many guesses as the credit allows.
+    /// Starts as many prefetches as the credit allows.
     fn advance(self: &Arc<Self>) {
         let mut walks = self.walks.lock();
         let by_name = self.leasing.namespace.follows();
         let has_room = self.cache.free_bytes() >= FREE_BYTES_MIN;
         let floor = walks.floor;
-        let running_max = (self.cache.capacity() / ENTRY_BYTES / walks.typical as u64).clamp(1, CONCURRENT_GUESSES);
+        let running_max = (self.cache.capacity() / ENTRY_BYTES / walks.typical as u64).clamp(1, CONCURRENT_PREFETCHES);
         while has_room && walks.running < running_max && walks.credit >= walks.typical {
             let Some((rank, mut cursor)) = walks.cursors.pop_first() else { break };
             let Some(listing) = self.current(&cursor.dir, floor).filter(|l| !l.subdirs().is_empty()) else { continue };

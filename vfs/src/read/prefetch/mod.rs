@@ -1,20 +1,20 @@
 //! Fetches data that no program has asked for yet (decisions 0019, 0032 and 0052).
 //!
-//! The read path reports each read here, and three signals lead to guesses:
+//! The read path reports each read here, and three signals lead to prefetches:
 //!
-//! - `guess` and `tree` predict files from the misses in their directory and around it. Cache hits
-//!   are recorded, but cause no guesses.
+//! - `directory` and `tree` predict files from the misses in their directory and around it. Cache
+//!   hits are recorded, but cause no prefetches.
 //! - [`Blocks`] predicts the rest of a large file whose reads are scattered.
 //! - `shards` predicts the next large files of a directory, for the mount's read-ahead memory.
 //!
 //! [`share`] limits the first two by how much of the data the whole cluster is consuming.
 //!
-//! `send` asks the workers that own the guessed data to fetch it. `locate` saves the requests for
+//! `send` asks the workers that own the predicted data to fetch it. `locate` saves the requests for
 //! small files that a worker on this host has already, and `follow` saves the round trips for those
 //! on other hosts.
 
+mod directory;
 mod follow;
-mod guess;
 mod locate;
 mod send;
 mod shards;
@@ -28,16 +28,16 @@ use crate::share::{self, Blocks};
 use crate::streams::PART_BYTES;
 use async_trait::async_trait;
 use bytes::Bytes;
+use directory::Pattern;
 use efc_client::peers::FileRef;
 use efc_common::block::{PREFETCH_FILE_BYTES_MAX, SEGMENT_BYTES};
 use efc_common::id::ContentId;
 use efc_common::node::{Entry, FileKind, Node, Time};
 use efc_common::usage::ReadTier;
 use follow::Follower;
-use guess::Pattern;
 use locate::Locator;
 use parking_lot::Mutex;
-use send::{Guess, Reason};
+use send::{Prefetch, Reason};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ use tree::{Candidate, Predictor};
 /// An origin is slow if it takes at least this long to answer. A faster origin is about as good as
 /// a cache disk, so a sweep only fills free memory from it.
 const SLOW_US: u64 = 2000;
-/// The length of the queue of guesses. Sweeps leave half of it to ordered reads.
+/// The length of the queue of prefetches. Sweeps leave half of it to ordered reads.
 const QUEUE_FILES: usize = 256;
 /// Reads say nothing about those that follow a time without misses of this length.
 const IDLE: Duration = Duration::from_secs(600);
@@ -76,7 +76,7 @@ pub enum Obstacle {
     Disabled,
     /// The source has a rate limit.
     RateLimited,
-    /// A worker has refused a guess with this message.
+    /// A worker has refused a prefetch with this message.
     Refused(String),
     /// The mount has no listing of the files' directory.
     Unlisted,
@@ -93,7 +93,7 @@ pub struct Prefetcher {
     follower: Mutex<Follower>,
     last_miss: Mutex<Instant>,
     obstacle: Mutex<Option<Obstacle>>,
-    queue: mpsc::Sender<Guess>,
+    queue: mpsc::Sender<Prefetch>,
     ahead_max: u64,
 }
 
@@ -128,7 +128,7 @@ impl Prefetcher {
         }
     }
 
-    /// Records that `range` of a file was read, and queues new guesses. `fetch` is what the read
+    /// Records that `range` of a file was read, and queues new prefetches. `fetch` is what the read
     /// has waited for.
     pub fn read(self: &Arc<Self>, call: ReadCall, inode: &Inode, range: Range<u64>, fetch: Option<&FetchTrace>) {
         let size = inode.size();
@@ -175,10 +175,12 @@ impl Prefetcher {
         let dir = dentry.parent.locator();
         let entries = (next.start..next.end.min(listing.count())).map(|index| listing.get(index));
         let small = entries.filter(|entry| is_small(entry.node.attr.size) && self.is_stable(&entry.node));
-        let far = small.map(|entry| reader.source.guess(&dir, entry)).filter(|file| reader.source.peers().is_far(file));
+        let far = small
+            .map(|entry| reader.source.file_to_prefetch(&dir, entry))
+            .filter(|file| reader.source.peers().is_far(file));
         let fits = |file: &FileRef| memory.checked_sub(file.size).map(|left| memory = left).is_some();
         let files = Vec::from_iter(far.take_while(fits));
-        reader.guessed.lock().extend(files.iter().map(|file| file.content));
+        reader.to_prefetch.lock().extend(files.iter().map(|file| file.content));
         let _entered = self.reader.runtime.enter();
         self.reader.tasks.spawn(async move { reader.gather(&files, thread).await });
     }
@@ -207,7 +209,7 @@ impl Prefetcher {
         let dir = dentry.parent.locator();
         let is_known = self.predictor.lock().knows(&dir);
         if let Some(index) = is_known.then(|| self.surroundings.listing(&dir)?.index_of(&dentry.name)).flatten() {
-            self.predictor.lock().with_guesser(&dir, index, |guesser| guesser.hit(index, size));
+            self.predictor.lock().with_dir_predictor(&dir, index, |dir_predictor| dir_predictor.hit(index, size));
         }
     }
 
@@ -241,9 +243,9 @@ impl Prefetcher {
         if std::mem::replace(&mut *self.last_miss.lock(), Instant::now()).elapsed() > IDLE {
             predictor.forget();
         }
-        // A parallel reader may have caused a guess of this file while it was being read. Cancel
-        // that guess, so that the mount does not load the file again.
-        reader.guessed.lock().remove(&inode.current().id(reader.source.id()));
+        // A parallel reader may have caused a prefetch of this file while it was being read. Cancel
+        // that prefetch, so that the mount does not load the file again.
+        reader.to_prefetch.lock().remove(&inode.current().id(reader.source.id()));
         let Some(scope) = self.enter(&mut predictor, dentry) else { return };
         let listings = |dir: &Bytes| self.surroundings.listing(dir);
         let outcome = predictor.read(scope, &listing, index, &listings, &mut |file| self.queue_file(file, thread));
@@ -256,7 +258,7 @@ impl Prefetcher {
     }
 
     /// Notes how much has been read of the data around a miss. A refusal stays the obstacle until a
-    /// worker accepts a guess.
+    /// worker accepts a prefetch.
     fn note_share(&self, share: Option<f64>) {
         let mut obstacle = self.obstacle.lock();
         if !matches!(*obstacle, Some(Obstacle::Refused(_))) || share.is_some_and(|share| share::credit(1, share) == 0) {
@@ -291,13 +293,13 @@ impl Prefetcher {
         if ahead_bytes.saturating_add(size) > self.ahead_max {
             return None;
         }
-        let file = self.reader.source.guess(dir, entry.clone());
+        let file = self.reader.source.file_to_prefetch(dir, entry.clone());
         if pattern == Pattern::Ordered {
-            self.reader.guessed.lock().insert(file.content);
+            self.reader.to_prefetch.lock().insert(file.content);
         }
         let lookup = (pattern == Pattern::Ordered || of_files <= LOOKUPS_MAX).then(|| entry.into());
         let reason = Reason::Neighbour { dir: dir.clone(), index, pattern, lookup };
-        slot.send(Guess { range: 0..size, file, thread, reason });
+        slot.send(Prefetch { range: 0..size, file, thread, reason });
         Some(size)
     }
 
@@ -323,7 +325,11 @@ impl Prefetcher {
         let loads = predictor.shards(scope).read(index, end, bytes, memory, size_of);
         drop(predictor);
         for (index, range) in loads {
-            self.reader.load(&self.reader.source.guess(&dentry.parent.locator(), listing.get(index)), range, thread);
+            self.reader.load(
+                &self.reader.source.file_to_prefetch(&dentry.parent.locator(), listing.get(index)),
+                range,
+                thread,
+            );
         }
     }
 
@@ -356,8 +362,8 @@ impl Prefetcher {
             self.note_share(Some(blocks.share(size)));
             let take = |offset| {
                 let reason = Reason::Scattered(Arc::downgrade(&active));
-                let guess = Guess { file: file.clone(), range: offset..offset + 1, thread, reason };
-                self.queue.capacity() > QUEUE_FILES / 4 && self.queue.try_send(guess).is_ok()
+                let prefetch = Prefetch { file: file.clone(), range: offset..offset + 1, thread, reason };
+                self.queue.capacity() > QUEUE_FILES / 4 && self.queue.try_send(prefetch).is_ok()
             };
             if !self.predictor.lock().is_paused_for_read() || self.fits_in_memory(size) {
                 blocks.offer(size, self.ahead_max, take);
@@ -370,8 +376,8 @@ impl Prefetcher {
         }
     }
 
-    /// Returns whether guesses of this size fit in half of the memory budget for reads. Otherwise,
-    /// later ones would evict earlier ones before they are read.
+    /// Returns whether prefetches of this size fit in half of the memory budget for reads.
+    /// Otherwise, later ones would evict earlier ones before they are read.
     fn fits_in_memory(&self, bytes: u64) -> bool {
         bytes <= self.reader.budget.total() / 2
     }

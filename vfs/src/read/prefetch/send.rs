@@ -1,9 +1,9 @@
-//! Passes guesses on to the workers that own the data.
+//! Passes prefetches on to the workers that own the data.
 //!
 //! A worker whose cache is full refuses to prefetch. If the application will need the refused data
 //! within moments, the mount then loads it into its own read-ahead memory.
 
-use super::guess::{Guesser, OriginSpeed, Pattern, WINDOW_MAX};
+use super::directory::{DirPredictor, OriginSpeed, Pattern, WINDOW_MAX};
 use super::{Obstacle, Prefetcher};
 use crate::inodes::ActiveState;
 use bytes::Bytes;
@@ -32,12 +32,12 @@ const LOADS_PER_BATCH: usize = 3;
 const ERROR_PAUSE: Duration = Duration::from_secs(1);
 
 /// Data that will probably be read.
-pub(super) struct Guess {
+pub(super) struct Prefetch {
     pub(super) file: FileRef,
-    /// The guess covers each block that starts in this range.
+    /// The prefetch covers each block that starts in this range.
     pub(super) range: Range<u64>,
     pub(super) reason: Reason,
-    /// The application thread whose read led to this guess.
+    /// The application thread whose read led to this prefetch.
     pub(super) thread: u32,
 }
 
@@ -50,26 +50,26 @@ pub(super) enum Reason {
     Scattered(Weak<ActiveState>),
 }
 
-impl Guess {
+impl Prefetch {
     fn pattern(&self) -> Option<Pattern> {
         if let Reason::Neighbour { pattern, .. } = self.reason { Some(pattern) } else { None }
     }
 
-    /// Splits the guess into one for each block.
-    fn into_blocks(mut self) -> impl Iterator<Item = Guess> {
+    /// Splits the prefetch into one for each block.
+    fn into_blocks(mut self) -> impl Iterator<Item = Prefetch> {
         self.range.clone().step_by(BLOCK_BYTES as usize).map(move |start| {
             let range = start..self.file.size.min(start + BLOCK_BYTES as u64);
             let reason = self.reason.clone();
             if let Reason::Neighbour { lookup, .. } = &mut self.reason {
                 *lookup = None;
             }
-            Guess { file: self.file.clone(), range, reason, thread: self.thread }
+            Prefetch { file: self.file.clone(), range, reason, thread: self.thread }
         })
     }
 }
 
-/// Sends the queued guesses until the prefetcher is dropped.
-pub(super) async fn send_all(prefetcher: Weak<Prefetcher>, mut queued: mpsc::Receiver<Guess>) {
+/// Sends the queued prefetches until the prefetcher is dropped.
+pub(super) async fn send_all(prefetcher: Weak<Prefetcher>, mut queued: mpsc::Receiver<Prefetch>) {
     let prefetcher = &prefetcher;
     let fast_batches = &Semaphore::new(FAST_CONCURRENT_BATCHES);
     let send = |batch| async move {
@@ -77,7 +77,8 @@ pub(super) async fn send_all(prefetcher: Weak<Prefetcher>, mut queued: mpsc::Rec
             Sender { prefetcher: &prefetcher, fast_batches }.send(batch).await;
         }
     };
-    let blocks = stream::poll_fn(move |cx| queued.poll_recv(cx)).flat_map(|guess| stream::iter(guess.into_blocks()));
+    let blocks =
+        stream::poll_fn(move |cx| queued.poll_recv(cx)).flat_map(|prefetch| stream::iter(prefetch.into_blocks()));
     blocks.ready_chunks(BATCH_FILES).for_each_concurrent(CONCURRENT_BATCHES, send).await;
 }
 
@@ -87,18 +88,18 @@ struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    /// Sends urgent guesses separately, because one refused file fails a whole request.
-    async fn send(&self, mut batch: Vec<Guess>) {
-        let lookups = batch.iter_mut().filter_map(|guess| match &mut guess.reason {
+    /// Sends urgent prefetches separately, because one refused file fails a whole request.
+    async fn send(&self, mut batch: Vec<Prefetch>) {
+        let lookups = batch.iter_mut().filter_map(|prefetch| match &mut prefetch.reason {
             Reason::Neighbour { dir, lookup, .. } => Some((dir.clone(), *lookup.take()?)),
             Reason::Scattered(_) => None,
         });
         let lookups = join_all(lookups.map(|(dir, entry)| async move {
             self.prefetcher.surroundings.prepare_lookup(&dir, entry).await;
         }));
-        let is_urgent = |guess: &Guess| match guess.pattern() {
+        let is_urgent = |prefetch: &Prefetch| match prefetch.pattern() {
             Some(pattern) => pattern == Pattern::Ordered,
-            None => self.prefetcher.fits_in_memory(guess.file.size),
+            None => self.prefetcher.fits_in_memory(prefetch.file.size),
         };
         let (urgent, others) = batch.into_iter().partition(is_urgent);
         futures::join!(self.send_urgent(urgent), self.send_others(others), lookups);
@@ -106,61 +107,64 @@ impl Sender<'_> {
 
     /// Asks the workers to prefetch data that is about to be read. If their caches are full, loads
     /// it into the mount's own memory.
-    async fn send_urgent(&self, batch: Vec<Guess>) {
+    async fn send_urgent(&self, batch: Vec<Prefetch>) {
         let reader = &self.prefetcher.reader;
         let outcome = self.request(&batch).await;
         let is_full = outcome.as_ref().is_err_and(|e| e.is(Kind::NoSpace));
-        let fits = |guess: &Guess| match guess.reason {
-            Reason::Neighbour { .. } => self.prefetcher.fits_in_memory(guess.file.size * WINDOW_MAX as u64),
+        let fits = |prefetch: &Prefetch| match prefetch.reason {
+            Reason::Neighbour { .. } => self.prefetcher.fits_in_memory(prefetch.file.size * WINDOW_MAX as u64),
             // A job can have many such files, whose blocks must not evict each other.
             Reason::Scattered(_) => self.prefetcher.fits_in_memory(reader.budget.used()),
         };
-        let (to_load, finished): (Vec<_>, Vec<_>) = batch.into_iter().partition(|guess| is_full && fits(guess));
-        for guess in &finished {
-            reader.guessed.lock().remove(&guess.file.content);
+        let (to_load, finished): (Vec<_>, Vec<_>) = batch.into_iter().partition(|prefetch| is_full && fits(prefetch));
+        for prefetch in &finished {
+            reader.to_prefetch.lock().remove(&prefetch.file.content);
         }
         if outcome.is_err() && to_load.is_empty() {
             tokio::time::sleep(ERROR_PAUSE).await;
         }
-        let load = |guess: Guess| async move {
-            match guess.reason {
-                Reason::Scattered(_) => reader.load(&guess.file, guess.range, guess.thread),
-                Reason::Neighbour { .. } => reader.load_guess(guess.file, guess.thread).await,
+        let load = |prefetch: Prefetch| async move {
+            match prefetch.reason {
+                Reason::Scattered(_) => reader.load(&prefetch.file, prefetch.range, prefetch.thread),
+                Reason::Neighbour { .. } => reader.load_prefetch(prefetch.file, prefetch.thread).await,
             }
         };
         stream::iter(to_load).for_each_concurrent(LOADS_PER_BATCH, load).await;
     }
 
     /// Asks the workers to prefetch files that this mount may need much later or not at all.
-    async fn send_others(&self, batch: Vec<Guess>) {
+    async fn send_others(&self, batch: Vec<Prefetch>) {
         match self.request(&batch).await {
             Ok(()) => {}
             Err(e) if e.is(Kind::NoSpace) || e.is(Kind::Busy) => {
                 self.prefetcher.predictor.lock().pause();
-                for guess in &batch {
-                    self.withdraw(guess, Guesser::refused);
+                for prefetch in &batch {
+                    self.withdraw(prefetch, DirPredictor::refused);
                 }
             }
             Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
         }
     }
 
-    fn withdraw(&self, guess: &Guess, how: fn(&mut Guesser, usize, u64)) {
-        if let Reason::Neighbour { dir, index, .. } = &guess.reason {
-            self.prefetcher.predictor.lock().with_guesser(dir, *index, |guesser| how(guesser, *index, guess.file.size));
+    fn withdraw(&self, prefetch: &Prefetch, how: fn(&mut DirPredictor, usize, u64)) {
+        if let Reason::Neighbour { dir, index, .. } = &prefetch.reason {
+            self.prefetcher
+                .predictor
+                .lock()
+                .with_dir_predictor(dir, *index, |dir_predictor| how(dir_predictor, *index, prefetch.file.size));
         }
     }
 
-    async fn request(&self, batch: &[Guess]) -> Result<()> {
+    async fn request(&self, batch: &[Prefetch]) -> Result<()> {
         if batch.is_empty() {
             return Ok(());
         }
         let origin = self.prefetcher.predictor.lock().timer.speed();
         let _turn = OptionFuture::from((origin == OriginSpeed::Fast).then(|| self.fast_batches.acquire())).await;
-        let item = |guess: &Guess| PrefetchItem {
-            file: guess.file.clone(),
-            offset: guess.range.start,
-            needs_memory: guess.pattern() == Some(Pattern::Shuffled) && origin != OriginSpeed::Slow,
+        let item = |prefetch: &Prefetch| PrefetchItem {
+            file: prefetch.file.clone(),
+            offset: prefetch.range.start,
+            needs_memory: prefetch.pattern() == Some(Pattern::Shuffled) && origin != OriginSpeed::Slow,
         };
         let outcome = self.prefetcher.reader.source.peers().prefetch(&Vec::from_iter(batch.iter().map(item))).await;
         let mut obstacle = self.prefetcher.obstacle.lock();
@@ -171,8 +175,8 @@ impl Sender<'_> {
         }
         drop(obstacle);
         let cached = outcome.inspect_err(|e| tracing::debug!(error = %e, "a prefetch was refused"))?;
-        for guess in cached.into_iter().map(|index| &batch[index]) {
-            match &guess.reason {
+        for prefetch in cached.into_iter().map(|index| &batch[index]) {
+            match &prefetch.reason {
                 Reason::Scattered(file) => {
                     if let Some(file) = file.upgrade()
                         && let Some(blocks) = &mut *file.blocks.lock()
@@ -180,7 +184,7 @@ impl Sender<'_> {
                         blocks.cached += 1;
                     }
                 }
-                _ if guess.range.end == guess.file.size => self.withdraw(guess, Guesser::was_cached),
+                _ if prefetch.range.end == prefetch.file.size => self.withdraw(prefetch, DirPredictor::was_cached),
                 _ => {}
             }
         }

@@ -1,8 +1,8 @@
-//! Guesses which files of a tree will be read next. This module does no I/O.
+//! Predicts which files of a tree will be read next. This module does no I/O.
 //!
-//! Each directory has a [`Guesser`] for its own files, and counts the reads below it. Its files and
-//! its subtree are two sets, each with its own credit. The reads in the busiest subdirectory do not
-//! count for the subtree, because they say nothing about the others.
+//! Each directory has a [`DirPredictor`] for its own files, and counts the reads below it. Its
+//! files and its subtree are two sets, each with its own credit. The reads in the busiest
+//! subdirectory do not count for the subtree, because they say nothing about the others.
 //!
 //! A read sweeps its own directory first, and then ever more distant ones in the subtree that has
 //! the most credit.
@@ -10,7 +10,7 @@
 //! A sweep takes only the *kinds* of file that have been read. A job that reads each sample's label
 //! therefore does not fetch the images beside it or below it.
 
-use super::guess::{GUESSES_PER_READ, Guesser, OriginSpeed, OriginTimer, Pattern};
+use super::directory::{DirPredictor, OriginSpeed, OriginTimer, PREFETCHES_PER_READ, Pattern};
 use super::shards::Shards;
 use crate::inodes::listing::Listing;
 use crate::share::{RATIO_MAX, Tally, credit, share_of_files};
@@ -21,7 +21,7 @@ use efc_common::node::{Entry, FileKind};
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// After a worker has refused a guess, all but ordered guesses pause for this many reads.
+/// After a worker has refused a prefetch, all but ordered prefetches pause for this many reads.
 const REFUSED_READS: usize = 512;
 /// The number of directories that the sweep of one read may look at.
 const VISITS_PER_READ: usize = 64;
@@ -47,9 +47,9 @@ pub(super) struct Candidate<'a> {
     pub(super) entry: Entry,
     pub(super) index: usize,
     pub(super) pattern: Pattern,
-    /// The number of files that the guesses will cover.
+    /// The number of files that the prefetches will cover.
     pub(super) of_files: usize,
-    /// The unread bytes that have already been guessed for the same reason.
+    /// The unread bytes that have already been prefetched for the same reason.
     pub(super) ahead_bytes: u64,
 }
 
@@ -60,7 +60,7 @@ pub(super) enum Extent {
     Subtree,
 }
 
-/// What a read has led to, apart from guesses.
+/// What a read has led to, apart from prefetches.
 #[derive(Default)]
 pub(super) struct Outcome {
     /// The sets whose reads the cluster should learn of, each with the number of new ones.
@@ -70,7 +70,8 @@ pub(super) struct Outcome {
     pub(super) share: Option<f64>,
 }
 
-/// Returns the number of bytes that it will fetch for a file, or `None` to stop guessing for now.
+/// Returns the number of bytes that it will fetch for a file, or `None` to stop prefetching for
+/// now.
 pub(super) type Take<'a> = &'a mut dyn FnMut(Candidate) -> Option<u64>;
 
 /// A set of kinds of file. A kind is a depth and an extension. Kinds can share a bit, so a job that
@@ -91,7 +92,7 @@ struct Scope {
     /// The kinds that have been read in the whole subtree, and those that its sweep takes.
     read_kinds: Kinds,
     swept_kinds: Kinds,
-    guesser: Guesser,
+    dir_predictor: DirPredictor,
     shards: Shards,
     subdirs: usize,
     /// An estimate of how many of the directory's own files have certain kinds, and those kinds.
@@ -106,7 +107,7 @@ struct Scope {
     reads: usize,
     busiest: usize,
     read_bytes: u64,
-    /// The unread guesses in the whole subtree.
+    /// The unread prefetches in the whole subtree.
     ahead_bytes: u64,
     /// The subdirectory at which the sweep started, and how many it has finished.
     sweep: Option<(usize, usize)>,
@@ -136,7 +137,7 @@ impl Scope {
     /// Returns this mount's reads that are evidence for a set, their bytes, and the set's size.
     fn evidence(&self, extent: Extent) -> (u64, u64, usize) {
         match extent {
-            Extent::Own => (self.guesser.reads as u64, self.guesser.read_bytes, self.wanted.0),
+            Extent::Own => (self.dir_predictor.reads as u64, self.dir_predictor.read_bytes, self.wanted.0),
             Extent::Subtree if self.entered < ENTERED_MIN => (0, 0, 0),
             Extent::Subtree => {
                 let reads = (self.reads - self.busiest) as u64;
@@ -174,13 +175,17 @@ impl Scope {
         if kinds & !self.swept_kinds != 0 {
             self.swept_kinds |= kinds;
             self.sweep = self.sweep.map(|(start, _)| (start, 0));
-            self.guesser.restart_sweep();
+            self.dir_predictor.restart_sweep();
         }
-        self.guesser.sweep(steps, |index| self.swept_kinds & kind_of(self.depth, &listing.get(index).name) != 0, take)
+        self.dir_predictor.sweep(
+            steps,
+            |index| self.swept_kinds & kind_of(self.depth, &listing.get(index).name) != 0,
+            take,
+        )
     }
 }
 
-/// The bytes that a sweep may have guessed and unread, and those that have earned them.
+/// The bytes that a sweep may have prefetched and unread, and those that have earned them.
 #[derive(Clone, Copy)]
 struct Credit {
     bytes: u64,
@@ -210,7 +215,7 @@ struct Sweep<'a, 'b> {
     take: Take<'b>,
 }
 
-/// The reads and guesses of one source.
+/// The reads and prefetches of one source.
 #[derive(Default)]
 pub(super) struct Predictor {
     scopes: Vec<Scope>,
@@ -238,7 +243,7 @@ impl Predictor {
         missing.into_iter().rev().fold(parent, |parent, (dir, listing)| Some(self.scope(&dir, parent, &listing)))
     }
 
-    /// Forgets all reads and guesses.
+    /// Forgets all reads and prefetches.
     pub(super) fn forget(&mut self) {
         *self = Predictor { timer: std::mem::take(&mut self.timer), ..Predictor::default() };
     }
@@ -252,7 +257,7 @@ impl Predictor {
         &mut self.scopes[scope].shards
     }
 
-    /// Returns the scope of `dir`. Its guesses start over if `listing` has another length.
+    /// Returns the scope of `dir`. Its predictions start over if `listing` has another length.
     fn scope(&mut self, dir: &Bytes, parent: Option<usize>, listing: &Listing) -> usize {
         let id = self.by_locator.get(dir).copied().unwrap_or_else(|| {
             let locator = Bytes::copy_from_slice(dir);
@@ -265,10 +270,10 @@ impl Predictor {
         });
         let files = listing.count();
         let subdirs = listing.subdirs().len();
-        if self.scopes[id].guesser.files() != files {
-            self.bytes = self.bytes + files - self.scopes[id].guesser.files();
+        if self.scopes[id].dir_predictor.files() != files {
+            self.bytes = self.bytes + files - self.scopes[id].dir_predictor.files();
             self.change(id, |scope| {
-                scope.guesser = Guesser::new(files);
+                scope.dir_predictor = DirPredictor::new(files);
                 scope.subdirs = subdirs;
                 scope.sweep = None;
                 let (_, kinds) = std::mem::take(&mut scope.wanted);
@@ -282,9 +287,9 @@ impl Predictor {
     fn change<T>(&mut self, id: usize, edit: impl FnOnce(&mut Scope) -> T) -> T {
         let scope = &mut self.scopes[id];
         let mut old_files = scope.files();
-        let old_ahead = scope.guesser.ahead_bytes;
+        let old_ahead = scope.dir_predictor.ahead_bytes;
         let result = edit(scope);
-        let new_ahead = scope.guesser.ahead_bytes;
+        let new_ahead = scope.dir_predictor.ahead_bytes;
         let mut at = id;
         loop {
             let scope = &mut self.scopes[at];
@@ -298,19 +303,19 @@ impl Predictor {
         }
     }
 
-    /// Calls `edit` on the guesser of `dir`, if it has the file `index`.
-    pub(super) fn with_guesser(&mut self, dir: &Bytes, index: usize, edit: impl FnOnce(&mut Guesser)) {
-        if let Some(id) = self.by_locator.get(dir).filter(|id| index < self.scopes[**id].guesser.files()) {
-            self.change(*id, |scope| edit(&mut scope.guesser));
+    /// Calls `edit` on the predictor of `dir`, if it has the file `index`.
+    pub(super) fn with_dir_predictor(&mut self, dir: &Bytes, index: usize, edit: impl FnOnce(&mut DirPredictor)) {
+        if let Some(id) = self.by_locator.get(dir).filter(|id| index < self.scopes[**id].dir_predictor.files()) {
+            self.change(*id, |scope| edit(&mut scope.dir_predictor));
         }
     }
 
-    /// Pauses all but ordered guesses, because the cache has no room for them.
+    /// Pauses all but ordered prefetches, because the cache has no room for them.
     pub(super) fn pause(&mut self) {
         self.paused_reads = REFUSED_READS;
     }
 
-    /// Counts a read, and returns whether guesses are paused.
+    /// Counts a read, and returns whether prefetches are paused.
     pub(super) fn is_paused_for_read(&mut self) -> bool {
         self.paused_reads = self.paused_reads.saturating_sub(1);
         self.paused_reads > 0
@@ -321,8 +326,8 @@ impl Predictor {
         self.by_locator.get(dir).inspect(|id| self.scopes[**id].tallies[extent as usize].answered(total));
     }
 
-    /// Records that the file `index` of `listing` came from the origin, and passes new guesses to
-    /// `take`. `id` is the listing's scope.
+    /// Records that the file `index` of `listing` came from the origin, and passes new prefetches
+    /// to `take`. `id` is the listing's scope.
     pub(super) fn read(
         &mut self,
         id: usize,
@@ -337,11 +342,11 @@ impl Predictor {
         let Entry { name, node } = listing.get(index);
         let kind = kind_of(self.scopes[id].depth, &name);
         self.change(id, |scope| scope.want(listing, kind));
-        if self.change(id, |scope| scope.guesser.read(index, node.attr.size)) {
+        if self.change(id, |scope| scope.dir_predictor.read(index, node.attr.size)) {
             self.count_read(id, kind, node.attr.size);
         }
         let is_paused = self.is_paused_for_read();
-        let pattern = self.scopes[id].guesser.pattern(origin);
+        let pattern = self.scopes[id].dir_predictor.pattern(origin);
         if let Some(pattern) = pattern.filter(|pattern| *pattern == Pattern::Ordered || !is_paused) {
             let of_files = listing.count();
             let credit = self.scopes[id].credit(Extent::Own);
@@ -356,9 +361,9 @@ impl Predictor {
             self.change(id, |scope| match pattern {
                 Pattern::Shuffled => {
                     let spend = |index, ahead| credit.spend(file(index, ahead), take);
-                    scope.sweep_files(listing, scope.read_kinds, &mut { GUESSES_PER_READ }, spend);
+                    scope.sweep_files(listing, scope.read_kinds, &mut { PREFETCHES_PER_READ }, spend);
                 }
-                _ => scope.guesser.window(|index, ahead| take(file(index, ahead))),
+                _ => scope.dir_predictor.window(|index, ahead| take(file(index, ahead))),
             });
         }
         let path = Vec::from_iter(std::iter::successors(Some(id), |at| self.scopes[*at].parent));
@@ -369,7 +374,7 @@ impl Predictor {
             && !is_paused
         {
             let mut sweep =
-                Sweep { steps: GUESSES_PER_READ, visits: VISITS_PER_READ, top: path[top], credit, listings, take };
+                Sweep { steps: PREFETCHES_PER_READ, visits: VISITS_PER_READ, top: path[top], credit, listings, take };
             for (level, at) in path[..=top].iter().enumerate() {
                 self.sweep(*at, level.checked_sub(1).map(|below| path[below]), &mut sweep, 0);
             }
@@ -404,7 +409,7 @@ impl Predictor {
         }
         self.scope(&dir, None, &listing);
         let top = &self.scopes[sweep.top];
-        let elsewhere = top.ahead_bytes.saturating_sub(self.scopes[id].guesser.ahead_bytes);
+        let elsewhere = top.ahead_bytes.saturating_sub(self.scopes[id].dir_predictor.ahead_bytes);
         let of_files = top.files();
         let kinds = top.read_kinds;
         let take = |index, here| {
@@ -461,7 +466,7 @@ mod tests {
         path.rmatch_indices('/').map(|(at, _)| &path[..at])
     }
 
-    /// Returns the number of unpredicted reads and the number of wasted guesses.
+    /// Returns the number of unpredicted reads and the number of wasted prefetches.
     fn run(files: &[String], reads: &[String], ahead_max: u64) -> (usize, usize) {
         let mut names = BTreeMap::<&str, BTreeSet<&str>>::new();
         for file in files {
@@ -480,20 +485,20 @@ mod tests {
             names.iter().map(|(dir, paths)| (dir.to_string().into(), Arc::new(listing(paths)))).collect();
         let listings = |dir: &Bytes| all.get(dir).cloned();
         let mut predictor = Predictor::default();
-        let mut guessed = HashSet::new();
+        let mut prefetched = HashSet::new();
         let mut missed = 0;
         for path in reads {
-            missed += usize::from(!guessed.remove(path.as_bytes()));
+            missed += usize::from(!prefetched.remove(path.as_bytes()));
             predictor.timer.record(true);
             let id = predictor.enter(ancestors(path).map(|dir| dir.to_string().into()), &listings).expect("a scope");
             let listing = &all[&predictor.scopes[id].locator];
             let mut take = |file: Candidate| match file.entry.node.attr.kind {
                 FileKind::Directory => Some(0),
-                _ => (file.ahead_bytes < ahead_max).then(|| assert!(guessed.insert(file.entry.name))).map(|()| 1),
+                _ => (file.ahead_bytes < ahead_max).then(|| assert!(prefetched.insert(file.entry.name))).map(|()| 1),
             };
             predictor.read(id, listing, listing.index_of(path.as_bytes()).expect("a file"), &listings, &mut take);
         }
-        (missed, guessed.len())
+        (missed, prefetched.len())
     }
 
     const SHAPES: [&[usize]; 4] = [&[120, 40], &[20, 1300], &[10, 10, 10, 10], &[4000, 2]];
@@ -517,7 +522,7 @@ mod tests {
                 let reads = &reads[..files.len() / 100];
                 let wasted = run(&files, reads, u64::MAX).1;
                 // A sample can end in the middle of a directory that it was reading whole.
-                let allowed = reads.len() / 4 + shape[shape.len() - 1].min(super::super::guess::WINDOW_MAX);
+                let allowed = reads.len() / 4 + shape[shape.len() - 1].min(super::super::directory::WINDOW_MAX);
                 assert!(wasted <= allowed, "{shape:?}: {wasted} wasted for {} reads", reads.len());
             }
         }

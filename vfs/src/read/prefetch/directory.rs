@@ -1,9 +1,9 @@
-//! Guesses which files of one directory will be read next. Files are identified by their index in
+//! Predicts which files of one directory will be read next. Files are identified by their index in
 //! the listing. This module does no I/O.
 //!
-//! If files are read in listing order, the guesses form a window ahead of the reader. If they are
-//! read in random order, the guesser sweeps the directory as far as its credit goes. Only reads
-//! trigger guesses, so prefetching stops when reading stops.
+//! If files are read in listing order, the prefetches form a window ahead of the reader. If they
+//! are read in random order, the predictor sweeps the directory as far as its credit goes. Only
+//! reads trigger predictions, so prefetching stops when reading stops.
 
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 
@@ -25,8 +25,8 @@ const RECENT_READS: usize = 8;
 const FAR_SHARE: usize = 64;
 /// The maximum window size in files. The window grows by two files per read.
 pub(super) const WINDOW_MAX: usize = 256;
-/// Each random read allows this many guesses.
-pub(super) const GUESSES_PER_READ: usize = 32;
+/// Each random read allows this many prefetches.
+pub(super) const PREFETCHES_PER_READ: usize = 32;
 /// After this many misses on files that were read before, assume that the directory was evicted and
 /// start over.
 const REPEATS_MAX: usize = 64;
@@ -34,8 +34,8 @@ const REPEATS_MAX: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FileState {
     Untouched,
-    Guessed,
-    /// The file was guessed but needed no fetch. The page cache may hide its read.
+    Prefetched,
+    /// The file was predicted but needed no fetch. The page cache may hide its read.
     Cached,
     Read,
 }
@@ -43,7 +43,7 @@ enum FileState {
 /// The order in which an application reads a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pattern {
-    /// The reads follow the listing, and will reach the guessed files within moments.
+    /// The reads follow the listing, and will reach the prefetched files within moments.
     Ordered,
     /// The reads move through the listing but skip many files, like one rank of a distributed job.
     /// Only other mounts will read the skipped files, so they belong in the workers' cache.
@@ -85,9 +85,9 @@ impl OriginTimer {
     }
 }
 
-/// The reads and guesses in one directory.
+/// The reads and prefetches in one directory.
 #[derive(Debug, Default)]
-pub(super) struct Guesser {
+pub(super) struct DirPredictor {
     files: Vec<FileState>,
     pub(super) reads: usize,
     pub(super) read_bytes: u64,
@@ -103,13 +103,13 @@ pub(super) struct Guesser {
     /// the same directory start their sweeps at different files.
     sweep_start: Option<usize>,
     swept: usize,
-    /// The total size of the files that were guessed but not yet read.
+    /// The total size of the files that were prefetched but not yet read.
     pub(super) ahead_bytes: u64,
 }
 
-impl Guesser {
-    pub(super) fn new(files: usize) -> Guesser {
-        Guesser { files: vec![FileState::Untouched; files], ..Guesser::default() }
+impl DirPredictor {
+    pub(super) fn new(files: usize) -> DirPredictor {
+        DirPredictor { files: vec![FileState::Untouched; files], ..DirPredictor::default() }
     }
 
     pub(super) fn files(&self) -> usize {
@@ -123,11 +123,11 @@ impl Guesser {
             FileState::Read => {
                 self.repeats += 1;
                 if self.repeats > REPEATS_MAX {
-                    *self = Guesser::new(self.files.len());
+                    *self = DirPredictor::new(self.files.len());
                 }
                 return false;
             }
-            FileState::Guessed => self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes),
+            FileState::Prefetched => self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes),
             FileState::Cached | FileState::Untouched => {}
         }
         self.reads += 1;
@@ -148,24 +148,24 @@ impl Guesser {
         self.files[index] = FileState::Read;
     }
 
-    /// Withdraws a strided or shuffled guess that a worker has refused.
+    /// Withdraws a strided or shuffled prefetch that a worker has refused.
     pub(super) fn refused(&mut self, index: usize, bytes: u64) {
         self.withdraw(index, bytes, FileState::Untouched);
     }
 
-    /// Withdraws the guess of a file that a worker already had.
+    /// Withdraws the prefetch of a file that a worker already had.
     pub(super) fn was_cached(&mut self, index: usize, bytes: u64) {
         self.withdraw(index, bytes, FileState::Cached);
     }
 
     fn withdraw(&mut self, index: usize, bytes: u64, state: FileState) {
-        if self.files[index] == FileState::Guessed {
+        if self.files[index] == FileState::Prefetched {
             self.files[index] = state;
             self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes);
         }
     }
 
-    /// Returns the pattern of the reads, or `None` if they do not justify any guesses.
+    /// Returns the pattern of the reads, or `None` if they do not justify any prefetches.
     pub(super) fn pattern(&self, origin: OriginSpeed) -> Option<Pattern> {
         if self.is_large && self.streak >= ORDERED_LARGE_MIN {
             return None;
@@ -183,7 +183,7 @@ impl Guesser {
         is_due.then_some(Pattern::Shuffled)
     }
 
-    /// Guesses the files that follow the last read. `take` gets a file's index and the current
+    /// Predicts the files that follow the last read. `take` gets a file's index and the current
     /// `ahead_bytes`. It returns the number of bytes that it will fetch, or `None` to stop for now.
     pub(super) fn window(&mut self, mut take: impl FnMut(usize, u64) -> Option<u64>) {
         (self.recent[0]..self.files.len()).take(WINDOW_MAX.min(2 * self.streak)).all(|at| self.offer(at, &mut take));
@@ -195,7 +195,7 @@ impl Guesser {
     }
 
     /// Continues the sweep over the wanted files for at most `steps`, which it counts down. Returns
-    /// whether the sweep is complete. See [`Guesser::window`] for `take`.
+    /// whether the sweep is complete. See [`DirPredictor::window`] for `take`.
     pub(super) fn sweep(
         &mut self,
         steps: &mut usize,
@@ -216,7 +216,7 @@ impl Guesser {
         if self.files[index] == FileState::Untouched {
             let Some(bytes) = take(index, self.ahead_bytes) else { return false };
             self.ahead_bytes += bytes;
-            self.files[index] = FileState::Guessed;
+            self.files[index] = FileState::Prefetched;
         }
         true
     }
@@ -230,29 +230,29 @@ mod tests {
 
     const FILES: usize = 10_000;
 
-    /// Returns the number of unpredicted reads and the number of wasted guesses.
+    /// Returns the number of unpredicted reads and the number of wasted prefetches.
     fn run(order: impl Iterator<Item = usize>, is_slow: bool, ahead_max: u64) -> (usize, usize) {
-        let mut guesser = Guesser::new(FILES);
-        let mut guessed = HashSet::new();
+        let mut predictor = DirPredictor::new(FILES);
+        let mut prefetched = HashSet::new();
         let mut missed = 0;
         let mut timer = OriginTimer::default();
         for index in order {
-            if !guessed.remove(&index) {
+            if !prefetched.remove(&index) {
                 missed += 1;
                 timer.record(is_slow);
             }
-            guesser.read(index, 1);
-            let pattern = guesser.pattern(timer.speed());
-            let credit = credit(guesser.read_bytes, share_of_files(guesser.read_bytes, FILES));
+            predictor.read(index, 1);
+            let pattern = predictor.pattern(timer.speed());
+            let credit = credit(predictor.read_bytes, share_of_files(predictor.read_bytes, FILES));
             let most = if pattern == Some(Pattern::Shuffled) { ahead_max.min(credit) } else { ahead_max };
-            let take = |index, ahead| (ahead < most).then(|| assert!(guessed.insert(index))).map(|()| 1);
+            let take = |index, ahead| (ahead < most).then(|| assert!(prefetched.insert(index))).map(|()| 1);
             match pattern {
-                Some(Pattern::Shuffled) => _ = guesser.sweep(&mut { GUESSES_PER_READ }, |_| true, take),
-                Some(_) => guesser.window(take),
+                Some(Pattern::Shuffled) => _ = predictor.sweep(&mut { PREFETCHES_PER_READ }, |_| true, take),
+                Some(_) => predictor.window(take),
                 None => {}
             }
         }
-        (missed, guessed.len())
+        (missed, prefetched.len())
     }
 
     fn shuffled() -> impl Iterator<Item = usize> {
