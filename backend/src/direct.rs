@@ -23,7 +23,7 @@ pub struct EntryChange {
 
 /// Holds the leases and keeps the quotas of one source.
 #[async_trait]
-pub trait Warden: Send + Sync {
+pub trait ChangeAdmitter: Send + Sync {
     /// Fails with [`efc_common::Kind::NoQuota`] if `change` would be refused now.
     async fn check_quota(&self, change: &EntryChange) -> Result<()>;
 

@@ -264,7 +264,7 @@ impl Worker {
         let ring = RingWatch::start_quietly(master.clone(), &self.tasks);
         let neighbours = Neighbours::new(me, ring.clone(), self.store.clone(), config.hedge_after);
         self.tasks.spawn(service.shares.clone().keep_applying(ring, self.store.clone()));
-        self.tasks.spawn(service.replicas.clone().look_after(master.clone(), config.id.clone(), self.tasks.clone()));
+        self.tasks.spawn(service.replicas.clone().watch_orphans(master.clone(), config.id.clone(), self.tasks.clone()));
         service.fetcher.neighbours.get_or_init(|| neighbours.clone());
         self.tasks.spawn(neighbours.clone().keep_reporting_hits());
         self.tasks.spawn(neighbours.watch_for_drains());

@@ -54,7 +54,7 @@ pub(crate) struct Neighbours {
 }
 
 /// Whom a [`CopyRead`] asks.
-enum Asking {
+enum CopyTarget {
     /// The owner, which may name a lender.
     First,
     Lender(data::Lender),
@@ -67,7 +67,7 @@ pub(crate) struct CopyRead<'a> {
     neighbours: &'a Neighbours,
     flight: &'a Flight,
     next: u32,
-    asking: Asking,
+    target: CopyTarget,
     loan: Option<Loan<'a>>,
 }
 
@@ -150,7 +150,7 @@ impl Neighbours {
 
     /// Prepares to copy the segments of `flight`.
     pub(crate) fn copy<'a>(&'a self, flight: &'a Flight) -> CopyRead<'a> {
-        CopyRead { neighbours: self, flight, next: flight.segments.start, asking: Asking::First, loan: None }
+        CopyRead { neighbours: self, flight, next: flight.segments.start, target: CopyTarget::First, loan: None }
     }
 
     /// Tells the owners which of their segments this host reads from copies. They would otherwise
@@ -247,14 +247,14 @@ impl<'a> CopyRead<'a> {
     /// Returns [`Kind::Unavailable`] if the owner does not supply it.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         while self.next < self.flight.segments.end {
-            self.asking = match (self.ask().await, &self.asking) {
+            self.target = match (self.ask().await, &self.target) {
                 (Ok(Lent::Segment(bytes)), _) => {
                     self.next += 1;
                     count_moved("copied", bytes.len());
                     return Ok(Some(bytes));
                 }
-                (Ok(Lent::Elsewhere(lender)), Asking::First) => Asking::Lender(lender),
-                (_, Asking::Lender(_)) => Asking::Last,
+                (Ok(Lent::Elsewhere(lender)), CopyTarget::First) => CopyTarget::Lender(lender),
+                (_, CopyTarget::Lender(_)) => CopyTarget::Last,
                 (Ok(_), _) => return Err(no_copy()),
                 (Err(e), _) => return Err(no_copy().caused_by(e)),
             };
@@ -281,14 +281,14 @@ impl<'a> CopyRead<'a> {
         let mut member = placement::owners(&ring, ring_key(key)).into_iter().find(is_usable);
         let terms = flight.file.keep.copy;
         let range = flight.range();
-        match &self.asking {
-            Asking::First => {
+        match &self.target {
+            CopyTarget::First => {
                 let keeps = terms.is_none_or(|terms| all.store.takes_copy(&key, terms, range.end - range.start));
                 request.borrower = Some(data::Lender { worker: all.id.0.clone(), flight: flight.id, keeps });
                 request.is_warmup = flight.file.keep.warmed;
             }
-            Asking::Lender(lender) => (member, request.flight) = (ring.member(&lender.worker), lender.flight),
-            Asking::Last => {}
+            CopyTarget::Lender(lender) => (member, request.flight) = (ring.member(&lender.worker), lender.flight),
+            CopyTarget::Last => {}
         }
         // A mount can ask the owner itself, whereas a warm-up has no other way.
         let wait = if terms.is_some() { all.connect_wait } else { COPY_TIMEOUT };

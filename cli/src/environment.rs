@@ -20,7 +20,7 @@ pub(crate) const VARIABLES: [&str; 10] = [
 ];
 
 /// Returns the variable that `name` is a misspelling of.
-fn meant_by(name: &str) -> Option<&'static str> {
+fn intended_variable(name: &str) -> Option<&'static str> {
     if VARIABLES.contains(&name) {
         return None;
     }
@@ -31,7 +31,7 @@ fn meant_by(name: &str) -> Option<&'static str> {
 /// Warns of misspelt variables.
 pub(crate) fn check() {
     for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
-        if let Some(meant) = meant_by(&name).filter(|meant| env::var_os(format!("EFC_{meant}")).is_none()) {
+        if let Some(meant) = intended_variable(&name).filter(|meant| env::var_os(format!("EFC_{meant}")).is_none()) {
             warn(&format!("the variable {name} has no effect; did you mean EFC_{meant}?"));
         }
     }
@@ -43,10 +43,10 @@ mod tests {
 
     #[test]
     fn only_near_misses_are_reported() {
-        assert_eq!(["EFC_MASTERS", "EFC_LOGLEVEL"].map(meant_by), [Some("MASTER"), Some("LOG_LEVEL")]);
+        assert_eq!(["EFC_MASTERS", "EFC_LOGLEVEL"].map(intended_variable), [Some("MASTER"), Some("LOG_LEVEL")]);
         // Kubernetes sets the second one for a Service called efc-master.
         for name in ["EFC_MASTER", "EFC_MASTER_PORT", "EFC_BIN", "EFC_SERVER", "MASTER"] {
-            assert_eq!(meant_by(name), None, "{name}");
+            assert_eq!(intended_variable(name), None, "{name}");
         }
     }
 }

@@ -451,7 +451,7 @@ impl LeaseTask {
             // Leases expire, so the stream comes back before the other calls do.
             let is_redirect =
                 matches!(&ended, StreamEnd::Failed(e) if e.is(Kind::NotLeader)) && self.master.leader().is_some();
-            let spread = if is_redirect { Duration::ZERO } else { self.master.crowd_delay() / 3 };
+            let spread = if is_redirect { Duration::ZERO } else { self.master.retry_jitter() / 3 };
             match ended {
                 StreamEnd::Interrupted => return,
                 StreamEnd::Refused => {

@@ -34,7 +34,7 @@ use efc_source::remembered::Remembered;
 use efc_source::resolve::{MountLayout, Resolved, resolve};
 use efc_source::review::{check_sizes, doubt_options, review_prefix};
 use efc_source::spec::{MountSpec, SourceArg, Submount};
-use efc_source::{ConnectedSource, Custodian};
+use efc_source::{ConnectedSource, SuccessorStore};
 use futures::future::{Either, join_all, try_join_all};
 use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
@@ -319,8 +319,8 @@ impl MountProcess {
         let source_watcher = TaskGroup::new();
         tasks.spawn(efc_common::alloc::keep_trimmed());
         tasks.spawn(crate::kernel::close_idle_pipes());
-        let custodian = supervisor.clone().map(|link| link as Arc<dyn Custodian>);
-        let known = Arc::new(Remembered::inherit(custodian.clone(), &spec.options.masters));
+        let successor_store = supervisor.clone().map(|link| link as Arc<dyn SuccessorStore>);
+        let known = Arc::new(Remembered::inherit(successor_store.clone(), &spec.options.masters));
         let Resolved { tree, consistency, read_write } = resolve(&spec.parsed_source, &spec.options, &known).await?;
         if spec.options.read_write && !read_write {
             spec.options.read_write = false;
@@ -335,10 +335,11 @@ impl MountProcess {
         let is_sidecar = supervisor.as_ref().is_some_and(|h| h.is_sidecar());
         // A master and worker that a sidecar starts exit with its container. No successor could
         // adopt them, so they are not registered with the supervisor.
-        let custodian = if is_sidecar { None } else { custodian };
+        let successor_store = if is_sidecar { None } else { successor_store };
         let orphaned = inherited.as_mut().and_then(|l| l.cluster.take());
         let cluster = Arc::new(
-            MountCluster::start(options, &spec.mountpoint, &spec.log.log_level, custodian, orphaned, known).await?,
+            MountCluster::start(options, &spec.mountpoint, &spec.log.log_level, successor_store, orphaned, known)
+                .await?,
         );
         let sources = startup.start_sources(tree, &cluster, &mut inherited).await?;
         let (session, mount) = startup.start_session(&sources, inherited)?;

@@ -65,7 +65,7 @@ use efc_proto::csi::{
 };
 use efc_trust::TrustArgs;
 use futures::{Stream, stream};
-use guard::{Charge, Guard, Sight};
+use guard::{Charge, Guard, WatchPaths};
 use node::NodeService;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -206,7 +206,7 @@ async fn serve_node(args: NodeArgs) -> Result<()> {
     tokio::select! {
         served = server => served.map_err(server_error),
         refused = register => refused,
-        () = guard.run(Sight { table: "/proc/self/mountinfo", runs: None }) => Ok(()),
+        () = guard.run(WatchPaths { table: "/proc/self/mountinfo", runs: None }) => Ok(()),
     }
 }
 

@@ -351,7 +351,7 @@ impl Node for NodeService {
         self.run_exclusive(target, move |target| {
             // The bind mount keeps the mount trying, and keeps its key.
             if PodNote::read(target).is_some_and(|note| note.writes_back) {
-                Handle::current().block_on(guard.see_off(target, UPLOADS_TIMEOUT))?;
+                Handle::current().block_on(guard.wait_until_stored(target, UPLOADS_TIMEOUT))?;
             }
             unpublish(target)?;
             info!(volume = id, target = %target.display(), "withdrawn");

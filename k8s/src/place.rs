@@ -266,12 +266,12 @@ impl Group {
         let missing = || Error::new(Kind::NotFound, "the list of the masters' nodes is missing").with("path", path);
         let homes = api.get(path).await?.ok_or_else(missing)?;
         let masters = self.masters(api, &homes).await?;
-        let is_led = self.is_alone || masters.iter().any(Master::is_ready);
+        let has_leader = self.is_alone || masters.iter().any(Master::is_ready);
         let patience = if self.is_alone { MOVE_ALONE_AFTER } else { MOVE_AFTER };
-        self.spare_since.retain(|i, _| is_led && masters.get(*i).is_some_and(Master::is_pending));
+        self.spare_since.retain(|i, _| has_leader && masters.get(*i).is_some_and(Master::is_pending));
         for (i, master) in masters.iter().enumerate() {
             let since =
-                (is_led && master.is_pending()).then(|| *self.spare_since.entry(i).or_insert_with(Instant::now));
+                (has_leader && master.is_pending()).then(|| *self.spare_since.entry(i).or_insert_with(Instant::now));
             let is_spare = since.is_some_and(|since| since.elapsed() > patience);
             let Some(step) = next_step(&masters, i, is_spare, self.movable) else { continue };
             let pod_path = self.pod_path(&master.name);

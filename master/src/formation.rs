@@ -76,7 +76,7 @@ async fn enter(node: &RaftNode, formation: &Formation, outage: &mut Outage) -> R
         if !has_data && let Formation::Peers(peers) = formation {
             create_if_all_are_new(node, peers, &answers).await?;
         }
-        led_since = is_led(&answers).then(|| led_since.unwrap_or_else(Instant::now));
+        led_since = has_leader(&answers).then(|| led_since.unwrap_or_else(Instant::now));
         let is_passed_over = led_since.is_some_and(|since| !has_data || since.elapsed() > CONTACT_TIMEOUT);
         if has_contact || is_passed_over {
             let added = tokio::select! {
@@ -102,7 +102,7 @@ async fn enter(node: &RaftNode, formation: &Formation, outage: &mut Outage) -> R
     }
 }
 
-fn is_led(answers: &BTreeMap<String, HelloReply>) -> bool {
+fn has_leader(answers: &BTreeMap<String, HelloReply>) -> bool {
     answers.values().any(|hello| hello.initialised && !hello.leaderless)
 }
 
@@ -110,7 +110,7 @@ fn is_led(answers: &BTreeMap<String, HelloReply>) -> bool {
 async fn leader_lost(node: &RaftNode, formation: &Formation) -> Result<()> {
     loop {
         tokio::time::sleep(PAUSE_MAX).await;
-        if !is_led(&greet(node, formation).await?) && node.view().leader.is_none() {
+        if !has_leader(&greet(node, formation).await?) && node.view().leader.is_none() {
             return Ok(());
         }
     }

@@ -9,7 +9,7 @@ use crate::dirs::default_data_dir;
 use crate::embedded::{Embedded, TierSizes};
 use crate::options::MountOptions;
 use crate::remembered::Remembered;
-use crate::{ConnectedSource, Custodian, Orphaned};
+use crate::{ConnectedSource, Orphaned, SuccessorStore};
 use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions, host_name};
@@ -55,7 +55,7 @@ impl MountCluster {
         options: &MountOptions,
         mountpoint: &Path,
         log_level: &str,
-        supervisor: Option<Arc<dyn Custodian>>,
+        supervisor: Option<Arc<dyn SuccessorStore>>,
         orphaned: Option<Orphaned>,
         remembered: Arc<Remembered>,
     ) -> Result<MountCluster> {

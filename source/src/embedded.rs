@@ -12,7 +12,7 @@
 //! with the memory cache intact.
 
 use crate::options::MountOptions;
-use crate::{Custodian, Orphaned, program};
+use crate::{Orphaned, SuccessorStore, program};
 use efc_common::backoff::Backoff;
 use efc_common::error::Context as _;
 use efc_common::task::TaskGroup;
@@ -105,7 +105,7 @@ struct RunningChildren {
 /// The descriptors and process ids that a successor needs to adopt the cluster. The supervisor, if
 /// there is one, keeps a copy of them.
 struct ClusterHandles {
-    supervisor: Option<Arc<dyn Custodian>>,
+    supervisor: Option<Arc<dyn SuccessorStore>>,
     lifeline: OwnedFd,
     /// The read end of the lifeline, which the children get as their standard input.
     input: OwnedFd,
@@ -116,14 +116,14 @@ struct ClusterHandles {
 
 impl ClusterHandles {
     /// Creates the handles for a new cluster.
-    fn new(supervisor: Option<Arc<dyn Custodian>>, lock: OwnedFd) -> Result<ClusterHandles> {
+    fn new(supervisor: Option<Arc<dyn SuccessorStore>>, lock: OwnedFd) -> Result<ClusterHandles> {
         let (input, lifeline) =
             rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).map_err(std::io::Error::from)?;
         Ok(ClusterHandles { supervisor, lifeline, input, lock, running: Mutex::default() })
     }
 
     /// Adopts the handles of a cluster that a predecessor started.
-    fn adopt(supervisor: Option<Arc<dyn Custodian>>, orphaned: Orphaned) -> Result<ClusterHandles> {
+    fn adopt(supervisor: Option<Arc<dyn SuccessorStore>>, orphaned: Orphaned) -> Result<ClusterHandles> {
         let running = serde_json::from_str(&orphaned.running).map_err(|e| {
             Error::new(Kind::Corrupt, "the saved state of the embedded cluster is invalid").caused_by(e)
         })?;
@@ -223,7 +223,7 @@ impl Embedded {
         options: &MountOptions,
         dir: &Path,
         log_level: &str,
-        supervisor: Option<Arc<dyn Custodian>>,
+        supervisor: Option<Arc<dyn SuccessorStore>>,
         orphaned: Option<Orphaned>,
     ) -> Result<Embedded> {
         fs_err::create_dir_all(dir).map_err(|e| Error::from(e).with("data_dir", dir.display()))?;

@@ -10,14 +10,13 @@
 //!   are none.
 //! - [`RunningSource`] adds the file system, and [`live`] changes its options.
 //!
-//! A user that outlives its process implements [`Custodian`]. [`remembered`] then lets the
+//! A user that outlives its process implements [`SuccessorStore`]. [`remembered`] then lets the
 //! successor start without the masters.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod cluster;
 mod connected;
-mod custodian;
 pub mod dirs;
 pub mod embedded;
 pub mod live;
@@ -29,7 +28,8 @@ pub mod review;
 mod running;
 pub mod snapshot;
 pub mod spec;
+mod successor_store;
 
 pub use connected::ConnectedSource;
-pub use custodian::{Custodian, Orphaned};
 pub use running::{RunningSource, SourceUser};
+pub use successor_store::{Orphaned, SuccessorStore};

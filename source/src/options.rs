@@ -397,7 +397,7 @@ impl MountOptions {
 
     /// Returns whether the kernel should enforce the ACLs of sources that have them.
     pub fn enforces_acls(&self) -> bool {
-        self.acls && self.default_permissions && self.ownership.is_the_origins()
+        self.acls && self.default_permissions && self.ownership.has_no_overrides()
     }
 
     fn set_flag(&mut self, name: &str) {

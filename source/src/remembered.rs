@@ -4,7 +4,7 @@
 //! supervisor holds the latest copy of each. A successor starts from that copy and catches up with
 //! the masters in the background. It also needs the key that owns the mount's sessions.
 
-use crate::Custodian;
+use crate::SuccessorStore;
 use efc_client::ring::RingWatch;
 use efc_common::id::RingEpoch;
 use efc_common::ring::{Member, Ring};
@@ -32,13 +32,13 @@ struct Answers {
 /// The masters' latest answers to this mount. The default value knows and keeps nothing.
 #[derive(Default)]
 pub struct Remembered {
-    supervisor: Option<Arc<dyn Custodian>>,
+    supervisor: Option<Arc<dyn SuccessorStore>>,
     answers: Mutex<Answers>,
 }
 
 impl Remembered {
     /// Returns what the predecessor, if there was one, learnt from the same `masters`.
-    pub fn inherit(supervisor: Option<Arc<dyn Custodian>>, masters: &[String]) -> Remembered {
+    pub fn inherit(supervisor: Option<Arc<dyn SuccessorStore>>, masters: &[String]) -> Remembered {
         let kept = supervisor.as_ref().and_then(|link| link.masters_answers());
         let mut answers = kept.and_then(|json| serde_json::from_slice::<Answers>(&json).ok()).unwrap_or_default();
         if answers.masters != masters {

@@ -4,7 +4,7 @@
 //! reason is looked up again on both sides, and starts afresh.
 
 use crate::download::{interrupted, sums_of};
-use crate::gate::Afterwards;
+use crate::gate::UsageAfter;
 use crate::links::leaves_tree;
 use crate::rights::fill_in;
 use crate::side::new_directory;
@@ -106,7 +106,7 @@ impl SyncRun<'_> {
         }
         if let Some(tree) = &self.to.origin.tree {
             for (path, (from, to)) in later.dirs.iter().rev() {
-                let gate = self.to.gate(path, None, Some(to), Afterwards::Same);
+                let gate = self.to.gate(path, None, Some(to), UsageAfter::Same);
                 self.note(path, gate.pass(self.update_in_tree(tree, from, to)).await);
             }
         }
@@ -189,7 +189,7 @@ impl SyncRun<'_> {
         let mut is_right = to.as_ref().is_some_and(|to| attributes::agree(from, &to.attr));
         let dir = match to.clone() {
             None if !self.options.dry_run => {
-                let gate = self.to.gate(path, Some(&at.0), None, Afterwards::Like(from));
+                let gate = self.to.gate(path, Some(&at.0), None, UsageAfter::Like(from));
                 Some(gate.pass(tree.create(&at.0, &at.1, &new_directory(self.first_mode(from)))).await?)
             }
             found => found,
@@ -240,11 +240,11 @@ impl SyncRun<'_> {
             let mut metadata = attributes::metadata(&self.from.origin, from, &extended, objects, kept).await?;
             metadata.other.insert(ATTRIBUTES_FLAG.into(), "1".into());
             let dir = if path.is_empty() { None } else { Some(&at.0) };
-            let gate = self.to.gate(path, dir, to.as_ref(), Afterwards::Like(&from.attr));
+            let gate = self.to.gate(path, dir, to.as_ref(), UsageAfter::Like(&from.attr));
             gate.pass(objects.put(&marker, Vec::new(), &metadata, &Condition::Any)).await?;
             // The first key below the top can make each directory above it appear.
             for end in (0..locator.len()).filter(|at| dir.is_none() && (*at == 0 || locator[at - 1] == b'/')) {
-                self.to.gate(b"", Some(&locator.slice(..end)), None, Afterwards::Same).pass(async { Ok(()) }).await?;
+                self.to.gate(b"", Some(&locator.slice(..end)), None, UsageAfter::Same).pass(async { Ok(()) }).await?;
             }
             Ok(())
         };
@@ -290,7 +290,7 @@ impl SyncRun<'_> {
     }
 
     /// Returns what the source's directory `dir` has at `path` now, if it is of the wanted type.
-    async fn look_again(&self, path: &[u8], dir: &Bytes, name: &Bytes, wants_dir: bool) -> Result<Option<Entry>> {
+    async fn look_up_again(&self, path: &[u8], dir: &Bytes, name: &Bytes, wants_dir: bool) -> Result<Option<Entry>> {
         let found = match self.from.origin.backend.lookup(dir, name).await {
             Err(e) if is_race(&e) => None,
             node => Some(self.resolved(path, Entry { name: name.clone(), node: node? }).await?),
@@ -320,7 +320,7 @@ impl SyncRun<'_> {
         if !outcome.as_ref().is_err_and(is_race) {
             return outcome;
         }
-        let Some(now) = self.look_again(&pair.path, above, &pair.at.1, true).await? else { return Ok(Vec::new()) };
+        let Some(now) = self.look_up_again(&pair.path, above, &pair.at.1, true).await? else { return Ok(Vec::new()) };
         pair.to = self.find_copy(&pair.at.0, &pair.at.1, true).await?;
         pair.from = now.node;
         pair.is_new = pair.to.is_none();
@@ -451,7 +451,7 @@ impl SyncRun<'_> {
                     return outcome.map(|action| action != SyncAction::Keep || attempts > 1);
                 }
             }
-            let Some(now) = self.look_again(path, dirs.0, &entry.name, false).await? else { return Ok(true) };
+            let Some(now) = self.look_up_again(path, dirs.0, &entry.name, false).await? else { return Ok(true) };
             to = self.find_copy(dirs.1, &now.name, false).await?;
             entry = now;
         }
@@ -491,13 +491,13 @@ impl SyncRun<'_> {
                     return Ok(SyncAction::Keep);
                 }
                 if let Some(attr) = self.change_in_place(&node.attr, &to.attr) {
-                    let gate = self.to.gate(path, Some(dir), Some(&to), Afterwards::Same);
+                    let gate = self.to.gate(path, Some(dir), Some(&to), UsageAfter::Same);
                     let update = gate.pass(self.update(Node { attr, ..node }, &to, metadata));
                     return self.act(SyncAction::Update, path, update).await.map(|()| SyncAction::Update);
                 }
             }
         }
-        let gate = self.to.gate(path, Some(dir), to.as_ref(), Afterwards::Like(&node.attr));
+        let gate = self.to.gate(path, Some(dir), to.as_ref(), UsageAfter::Like(&node.attr));
         let kept_acls = self.inherit(&mut node.attr, to).await?;
         let mut order = Transfer::new(node, dir.clone(), name, false);
         // The turns also limit the contents in memory.

@@ -5,7 +5,7 @@
 //! An old copy looks the same, and a probe tells the two apart unless a cache is in the way.
 
 use crate::compare::Extra;
-use crate::gate::Afterwards;
+use crate::gate::UsageAfter;
 use crate::rights::is_on_fuse;
 use crate::side::new_directory;
 use crate::{SyncAction, SyncRun};
@@ -170,7 +170,7 @@ impl SyncRun<'_> {
     }
 
     async fn delete(&self, Extra { path, dir, entry }: &Extra) -> Result<()> {
-        let gate = self.to.gate(path, Some(dir), Some(&entry.node), Afterwards::Gone);
+        let gate = self.to.gate(path, Some(dir), Some(&entry.node), UsageAfter::Gone);
         self.act(SyncAction::Delete, path, gate.pass(self.remove(dir, entry))).await
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::SyncSide;
 use bytes::Bytes;
-use efc_backend::direct::{EntryChange, Warden};
+use efc_backend::direct::{ChangeAdmitter, EntryChange};
 use efc_common::amount::Amount;
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Error, Kind, Result};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 /// What an entry counts towards a quota after a change.
 #[derive(Clone, Copy)]
-pub(crate) enum Afterwards<'a> {
+pub(crate) enum UsageAfter<'a> {
     Same,
     Like(&'a Attr),
     Gone,
@@ -20,7 +20,7 @@ pub(crate) enum Afterwards<'a> {
 
 /// The way to one entry. Outside a dataset, it is open.
 #[derive(Clone, Default)]
-pub(crate) struct Gate(Option<(Arc<dyn Warden>, EntryChange)>);
+pub(crate) struct Gate(Option<(Arc<dyn ChangeAdmitter>, EntryChange)>);
 
 impl std::fmt::Debug for Gate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -35,19 +35,19 @@ impl SyncSide {
         path: &[u8],
         dir: Option<&Bytes>,
         old: Option<&Node>,
-        afterwards: Afterwards<'_>,
+        afterwards: UsageAfter<'_>,
     ) -> Gate {
         let usage = match afterwards {
-            Afterwards::Same => None,
-            Afterwards::Like(attr) => {
+            UsageAfter::Same => None,
+            UsageAfter::Like(attr) => {
                 Some(Amount { bytes: if attr.kind == FileKind::File { attr.size as i64 } else { 0 }, files: 1 })
             }
-            Afterwards::Gone => Some(Amount::ZERO),
+            UsageAfter::Gone => Some(Amount::ZERO),
         };
-        Gate(self.warden.clone().map(|warden| {
+        Gate(self.admitter.clone().map(|admitter| {
             let names = path.split(|b| *b == b'/').filter(|name| !name.is_empty());
             let path = self.within.iter().map(String::as_bytes).chain(names).map(Bytes::copy_from_slice).collect();
-            (warden, EntryChange { path, dir: dir.cloned(), old: old.cloned(), usage })
+            (admitter, EntryChange { path, dir: dir.cloned(), old: old.cloned(), usage })
         }))
     }
 }
@@ -58,20 +58,20 @@ impl Gate {
     }
 
     pub(crate) fn for_removal(&self) -> Gate {
-        Gate(self.0.clone().map(|(warden, change)| (warden, EntryChange { usage: Some(Amount::ZERO), ..change })))
+        Gate(self.0.clone().map(|(admitter, change)| (admitter, EntryChange { usage: Some(Amount::ZERO), ..change })))
     }
 
     /// Fails if the change would exceed a quota.
     pub(crate) async fn check_quota(&self) -> Result<()> {
-        let Some((warden, change)) = &self.0 else { return Ok(()) };
-        warden.check_quota(change).await
+        let Some((admitter, change)) = &self.0 else { return Ok(()) };
+        admitter.check_quota(change).await
     }
 
     /// Runs `work`, which makes the change.
     pub(crate) async fn pass<T: Send>(&self, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        let Some((warden, change)) = &self.0 else { return work.await };
+        let Some((admitter, change)) = &self.0 else { return work.await };
         let mut outcome = None;
-        warden.admit(change, Box::pin(async { work.await.map(|done| outcome = Some(done)) })).await?;
+        admitter.admit(change, Box::pin(async { work.await.map(|done| outcome = Some(done)) })).await?;
         outcome.ok_or_else(|| Error::new(Kind::Cancelled, "a change was not made"))
     }
 }

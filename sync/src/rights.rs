@@ -34,7 +34,7 @@ impl SyncRun<'_> {
     }
 
     /// Returns whether a set-id program of the source is what its owner has made it.
-    fn is_true_program(&self, file: &Node) -> bool {
+    fn is_authentic_program(&self, file: &Node) -> bool {
         // A mount of a bucket is `nosuid`, and a writer of a mirror decides what its files hold.
         let is_suid = || statvfs(&file.locator[..]).is_ok_and(|fs| !fs.f_flag.contains(StatVfsMountFlags::NOSUID));
         let spec = &self.from.spec;
@@ -54,7 +54,7 @@ impl SyncRun<'_> {
             node.attr.has_xattrs =
                 !self.has_claimed_rights() || !attributes::extended(&self.from.origin, &node).await?.is_empty();
         }
-        let keeps_set_id = || if is_dir { !self.has_claimed_rights() } else { self.is_true_program(&node) };
+        let keeps_set_id = || if is_dir { !self.has_claimed_rights() } else { self.is_authentic_program(&node) };
         if let Some(mode) = node.attr.mode.filter(|mode| mode & SET_ID != 0 && !keeps_set_id()) {
             static WARNING: Once = Once::new();
             WARNING

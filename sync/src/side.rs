@@ -4,9 +4,9 @@
 //! within it. Such a path is therefore looked up name by name, and never becomes part of a URL that
 //! a kernel or a NAS would resolve.
 
-use crate::gate::Afterwards;
+use crate::gate::UsageAfter;
 use efc_backend::connect::{Connected, connect_counted};
-use efc_backend::direct::Warden;
+use efc_backend::direct::ChangeAdmitter;
 use efc_backend::tree::{NewKind, NewNode};
 use efc_client::peers::Peers;
 use efc_common::error::Context as _;
@@ -59,7 +59,7 @@ pub struct SyncSide {
     /// The workers, if they share the copying.
     pub workers: Option<Peers>,
     /// Holds the leases and keeps the quotas of the dataset, if the tree is changed in one.
-    pub warden: Option<Arc<dyn Warden>>,
+    pub admitter: Option<Arc<dyn ChangeAdmitter>>,
     /// The names that lead from the top of `spec` to the tree.
     below: Vec<String>,
     /// Those from the top of the address that it was given by.
@@ -99,7 +99,7 @@ impl SyncSide {
             spec,
             origin,
             workers: None,
-            warden: None,
+            admitter: None,
             below,
             within,
             dataset_path,
@@ -200,13 +200,13 @@ impl SyncSide {
     pub(crate) async fn create_top(&self, mode: u32) -> Result<(Node, bool)> {
         let address = TreeAddress { spec: self.spec.clone(), below: self.below.clone(), is_dataset: false };
         let (above, name) = address.split().ok_or_else(|| Error::new(Kind::NotFound, "no such export"))?;
-        let parent = SyncSide { warden: self.warden.clone(), ..SyncSide::connect(above, false).await? };
+        let parent = SyncSide { admitter: self.admitter.clone(), ..SyncSide::connect(above, false).await? };
         let dir = match parent.top().await {
             Err(e) if e.is(Kind::NotFound) => Box::pin(parent.create_top(PARENT_MODE)).await?.0,
             found => found?,
         };
         let tree = parent.origin.tree.ok_or_else(|| Error::new(Kind::Unsupported, "it is read-only"))?;
-        let gate = self.gate(b"", Some(&dir.locator), None, Afterwards::Like(&dir.attr));
+        let gate = self.gate(b"", Some(&dir.locator), None, UsageAfter::Like(&dir.attr));
         let is_new = match gate.pass(tree.create(&dir.locator, name.as_bytes(), &new_directory(mode))).await {
             Err(e) if e.is(Kind::AlreadyExists) => false,
             created => created.map(|_| true)?,

@@ -29,7 +29,7 @@ pub struct Ownership {
 
 impl Ownership {
     /// Returns whether no option overrides the origin's owners and modes.
-    pub fn is_the_origins(&self) -> bool {
+    pub fn has_no_overrides(&self) -> bool {
         *self == Ownership { mount_uid: self.mount_uid, mount_gid: self.mount_gid, ..Ownership::default() }
     }
 

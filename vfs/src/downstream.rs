@@ -72,13 +72,13 @@ pub enum Locking {
 
 /// What decides whether a file keeps its set-id bits when a caller changes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum SetIdRights {
     /// The caller has `CAP_FSETID`.
     Privileged,
     /// The caller is in the file's group.
     Member,
     /// Neither is known to be true.
-    Stranger,
+    Unprivileged,
 }
 
 /// The cache and the callers that a file system serves.
@@ -154,13 +154,13 @@ pub trait Downstream: Send + Sync + 'static {
         None
     }
 
-    /// Returns how `thread` stands to a file of the group `_gid`.
-    fn standing(&self, _thread: u32, _gid: u32) -> Standing {
-        Standing::Stranger
+    /// Returns the rights of `thread` to keep the set-id bits of a file of the group `_gid`.
+    fn set_id_rights(&self, _thread: u32, _gid: u32) -> SetIdRights {
+        SetIdRights::Unprivileged
     }
 
     /// Returns whether `thread` is known to lack the rights of the owner `_uid`.
-    fn is_stranger_to(&self, _thread: u32, _uid: u32) -> bool {
+    fn lacks_owner_rights(&self, _thread: u32, _uid: u32) -> bool {
         false
     }
 

@@ -11,7 +11,7 @@
 //! Options such as `fs_group` hide the real modes and ACLs from the kernel. Its checks then prove
 //! nothing, so we treat every user like root, and ask about each node and each directory above it.
 
-use crate::inodes::{Content, Inode, rights};
+use crate::inodes::{Inode, InodeSnapshot, rights};
 use crate::{Config, Origin};
 use efc_backend::tree::{NewKind, NewNode};
 use efc_backend::{DynBackend, Right};
@@ -42,7 +42,7 @@ pub(crate) fn is_public(attr: &Attr, right: Right) -> bool {
 }
 
 /// Returns `dir` and the directories above it.
-fn upwards(dir: Option<Arc<Inode>>) -> impl Iterator<Item = Arc<Content>> {
+fn upwards(dir: Option<Arc<Inode>>) -> impl Iterator<Item = Arc<InodeSnapshot>> {
     std::iter::successors(dir, |dir| Some(dir.dentry()?.parent)).map(|dir| dir.current())
 }
 
@@ -229,7 +229,7 @@ impl Users {
     ///
     /// # Errors
     /// Returns the origin's error.
-    pub(crate) async fn allows(&self, node: &Content, right: Right) -> Result<bool> {
+    pub(crate) async fn allows(&self, node: &InodeSnapshot, right: Right) -> Result<bool> {
         if !self.asks() || is_public(&node.attr, right) || self.is_privileged() {
             return Ok(true);
         }
@@ -243,12 +243,12 @@ impl Users {
     ///
     /// # Errors
     /// Returns the origin's error.
-    pub(crate) async fn overrules(&self, node: &Content, right: Right) -> Result<bool> {
+    pub(crate) async fn overrules(&self, node: &InodeSnapshot, right: Right) -> Result<bool> {
         Ok(self.has_server() && self.ask(node, right, false).await?)
     }
 
     /// A consent may hold for the node's whole class only if the ACL of each node `is_checked`.
-    async fn ask(&self, node: &Content, right: Right, is_checked: bool) -> Result<bool> {
+    async fn ask(&self, node: &InodeSnapshot, right: Right, is_checked: bool) -> Result<bool> {
         let actor = Actor::current();
         let user = actor.ids();
         let attr = &node.attr;
@@ -290,7 +290,7 @@ impl Users {
 impl Config {
     /// Returns whether the kernel enforces the origin's own owners and modes.
     pub fn keeps_permissions(&self) -> bool {
-        self.checks_permissions && self.ownership.is_the_origins()
+        self.checks_permissions && self.ownership.has_no_overrides()
     }
 }
 

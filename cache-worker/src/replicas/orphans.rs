@@ -58,7 +58,7 @@ struct Executor {
 impl Replicas {
     /// Follows the masters' word on the sets of the worker with this id, for as long as `tasks`
     /// run.
-    pub(crate) async fn look_after(self: Arc<Self>, master: MasterClient, worker: String, tasks: TaskGroup) {
+    pub(crate) async fn watch_orphans(self: Arc<Self>, master: MasterClient, worker: String, tasks: TaskGroup) {
         let master = master.with_deadline(CONFIRM_EVERY);
         let executor = Arc::new(Executor { replicas: self.clone(), master, worker, busy: Mutex::default() });
         loop {

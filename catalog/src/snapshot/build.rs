@@ -216,7 +216,7 @@ impl SnapshotBuilder<'_> {
                     loser = (std::mem::replace(&mut node, loser.0), std::mem::replace(&mut record, loser.1));
                 }
                 if self.origin.objects.is_some() && loser.0.attr.kind != node.attr.kind {
-                    self.step_aside(sorter, &key, loser.0);
+                    self.rename_beside_dir(sorter, &key, loser.0);
                 }
             }
             let has_attributes = with_attributes.as_ref().is_some_and(|dir| key.starts_with(dir));
@@ -227,7 +227,7 @@ impl SnapshotBuilder<'_> {
     }
 
     /// Gives an object the name that it has beside a directory of its own name.
-    fn step_aside(&self, sorter: &mut Sorter, key: &[u8], mut node: Node) {
+    fn rename_beside_dir(&self, sorter: &mut Sorter, key: &[u8], mut node: Node) {
         let (dir, name) = split_key(key);
         let Some(segment) = names::decode(name) else { return };
         locate(self.source, key, &mut node);

@@ -7,7 +7,7 @@ use crate::output::span;
 use crate::progress::{Failure, Progress, interrupted};
 use crate::table::printable;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use efc_backend::direct::Warden;
+use efc_backend::direct::ChangeAdmitter;
 use efc_client::cluster::ClusterView;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_common::cli::absolute_path;
@@ -304,7 +304,7 @@ impl SyncJob<'_> {
     }
 
     /// Joins the cluster as a mount of the destination would, if that is in a dataset.
-    async fn warden(&self, to: &Located) -> Result<Option<Arc<dyn Warden>>> {
+    async fn admitter(&self, to: &Located) -> Result<Option<Arc<dyn ChangeAdmitter>>> {
         if self.args.dry_run {
             return Ok(None);
         }
@@ -429,7 +429,7 @@ impl SyncJob<'_> {
         // A destination that ends in the name of a single file is that file.
         let above = to.address().split().filter(|(_, name)| Some(name) == source.only.as_ref());
         let mut destination = SyncSide::connect(above.map_or_else(|| to.address(), |(above, _)| above), false).await?;
-        destination.warden = self.warden(&to).await?;
+        destination.admitter = self.admitter(&to).await?;
         self.add_workers(&mut source, &from, workers > 0).await?;
         self.add_workers(&mut destination, &to, !to.spec.kind.is_local()).await?;
         let SyncArgs { dry_run, delete, checksum, ignore_checksums: ignores_checksums, .. } = *args;

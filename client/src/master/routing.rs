@@ -111,7 +111,7 @@ impl MasterClient {
     }
 
     /// Returns a random delay that spreads the retries of all clients of the cluster.
-    pub(crate) fn crowd_delay(&self) -> Duration {
+    pub(crate) fn retry_jitter(&self) -> Duration {
         let most = CROWD_DELAY_MAX.min(DELAY_PER_CLIENT * self.shared.known.lock().clients);
         Backoff::new(most, most).jittered()
     }
@@ -176,7 +176,7 @@ impl MasterClient {
                     None => self.unavailable_error(error),
                 });
             }
-            let pause = jitter.max(self.crowd_delay().min(end.saturating_duration_since(Instant::now()) / 2));
+            let pause = jitter.max(self.retry_jitter().min(end.saturating_duration_since(Instant::now()) / 2));
             if pause > Duration::from_millis(1) {
                 tokio::time::sleep(pause).await;
             }

@@ -8,7 +8,7 @@
 
 use efc_common::user::{GROUPS_MAX, User};
 use efc_vfs::users::Users;
-use efc_vfs::{Announcer, Caller, Descriptor, Locking, Standing};
+use efc_vfs::{Announcer, Caller, Descriptor, Locking, SetIdRights};
 use rustix::thread::CapabilitySet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -65,19 +65,19 @@ pub(super) fn is_same_process(one: u32, other: u32) -> Option<bool> {
 
 /// Returns how a thread stands to a file of the group `gid`. Capabilities in another user namespace
 /// do not count.
-pub(super) fn standing(thread: u32, gid: u32) -> Standing {
+pub(super) fn set_id_rights(thread: u32, gid: u32) -> SetIdRights {
     if has_any(thread, CapabilitySet::FSETID) && namespace(&thread.to_string()) == namespace("self") {
-        return Standing::Privileged;
+        return SetIdRights::Privileged;
     }
     let is_member = user_of(thread, None).is_some_and(|user| user.gid == gid || user.groups.contains(&gid));
-    if is_member { Standing::Member } else { Standing::Stranger }
+    if is_member { SetIdRights::Member } else { SetIdRights::Unprivileged }
 }
 
 /// Returns whether a thread is known to lack the rights of a file's `owner`.
 ///
 /// A capability in another user namespace gives them only for the users who are mapped there. The
 /// map of an idmapped mount is known only if it is that of the thread's own namespace, as in a pod.
-pub(super) fn is_stranger_to(thread: u32, owner: u32) -> bool {
+pub(super) fn lacks_owner_rights(thread: u32, owner: u32) -> bool {
     let read = |path: String| fs_err::read_to_string(path).unwrap_or_default();
     let is_here = namespace(&thread.to_string()) == namespace("self");
     let is_capable = has_any(thread, CapabilitySet::FOWNER | CapabilitySet::CHOWN);

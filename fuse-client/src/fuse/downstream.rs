@@ -4,7 +4,7 @@ use super::callers;
 use crate::kernel::{NodeSpace, Session, drop_thread_fds};
 use async_trait::async_trait;
 use efc_common::{Error, Kind, Result};
-use efc_vfs::{Abilities, Downstream, Locking, Notification, Standing};
+use efc_vfs::{Abilities, Downstream, Locking, Notification, SetIdRights};
 use fs_err::File;
 use fs_err::os::unix::fs::OpenOptionsExt;
 use std::os::fd::BorrowedFd;
@@ -106,12 +106,12 @@ impl Downstream for KernelCache {
         callers::is_same_process(one, other)
     }
 
-    fn standing(&self, thread: u32, gid: u32) -> Standing {
-        callers::standing(thread, gid)
+    fn set_id_rights(&self, thread: u32, gid: u32) -> SetIdRights {
+        callers::set_id_rights(thread, gid)
     }
 
-    fn is_stranger_to(&self, thread: u32, uid: u32) -> bool {
-        callers::is_stranger_to(thread, uid)
+    fn lacks_owner_rights(&self, thread: u32, uid: u32) -> bool {
+        callers::lacks_owner_rights(thread, uid)
     }
 
     async fn is_writing(&self, thread: u32) -> bool {

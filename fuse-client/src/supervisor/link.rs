@@ -16,7 +16,7 @@ use efc_common::metrics::{counter, histogram};
 use efc_common::{Error, Kind, Result};
 use efc_source::options;
 use efc_source::program;
-use efc_source::{Custodian, Orphaned};
+use efc_source::{Orphaned, SuccessorStore};
 use efc_vfs::{InheritedSource, SourceItem};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -431,7 +431,7 @@ impl SupervisorLink {
     }
 }
 
-impl Custodian for SupervisorLink {
+impl SuccessorStore for SupervisorLink {
     fn keep_cluster(&self, lifeline: BorrowedFd<'_>, lock: BorrowedFd<'_>) -> Result<()> {
         self.keep(Item::Lifeline, "", Some(lifeline))?;
         self.keep(Item::DataDir, "", Some(lock))

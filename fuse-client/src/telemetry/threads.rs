@@ -50,11 +50,11 @@ impl Attribution {
     /// Adds the counters of `threads`, which used `dataset`, to their workloads. Returns whether
     /// one of them is new, and several pods share the mount.
     pub(crate) fn add(&mut self, dataset: &str, threads: Vec<(u32, ThreadUsage)>) -> bool {
-        let mut has_strangers = false;
+        let mut has_new_threads = false;
         let notes = LazyCell::new(|| PodNote::all_of(&self.mountpoint));
         for (id, counted) in threads {
             let known = self.threads.entry(id).or_insert_with(|| {
-                has_strangers |= notes.len() > 1;
+                has_new_threads |= notes.len() > 1;
                 let workload = match pod_of(id, &notes).cloned() {
                     Some(PodLabels { namespace, pod, pv }) => Workload { namespace, pod, pv, ..self.default.clone() },
                     None => self.default.clone(),
@@ -72,7 +72,7 @@ impl Attribution {
                 self.threads.remove(&id);
             }
         }
-        has_strangers
+        has_new_threads
     }
 
     /// Returns and resets all counters.

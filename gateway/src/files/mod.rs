@@ -14,7 +14,7 @@ mod read;
 
 pub(crate) use described::{Attributes, CHECKSUM, MTIME, TAGS, UPLOAD};
 pub(crate) use draft::{Draft, Expected};
-pub(crate) use read::Content;
+pub(crate) use read::FileBody;
 
 use bytes::Bytes;
 use efc_backend::Right;

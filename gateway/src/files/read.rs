@@ -76,7 +76,7 @@ impl OpenHandle {
 }
 
 /// A range of one version of a file.
-pub(crate) struct Content {
+pub(crate) struct FileBody {
     pub(crate) status: Status,
     pub(crate) attributes: Attributes,
     pub(crate) bytes: BoxStream<'static, Result<Bytes>>,
@@ -90,7 +90,7 @@ impl FileTree {
         path: &Names,
         by: ClientId,
         pick: &(dyn Fn(&Status) -> Range<u64> + Sync),
-    ) -> Result<Content> {
+    ) -> Result<FileBody> {
         let _complete = self.files.of(path.into()).read_owned().await;
         while_stale(|| async {
             let file = OpenHandle::open(self, self.walk(path, IfMissing::Fail).await?, libc::O_RDONLY, by).await?;
@@ -102,7 +102,7 @@ impl FileTree {
                 let pieces = file.read_unchanged(&mut left, &status).await?;
                 Ok::<_, Error>((!pieces.is_empty()).then(|| (stream::iter(pieces).map(Ok), (file, left, status))))
             });
-            Ok(Content { status, attributes, bytes: stream::iter(first).map(Ok).chain(rest.try_flatten()).boxed() })
+            Ok(FileBody { status, attributes, bytes: stream::iter(first).map(Ok).chain(rest.try_flatten()).boxed() })
         })
         .await
     }

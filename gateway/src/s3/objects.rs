@@ -7,7 +7,7 @@ use crate::body::pieces;
 use crate::buckets::{Requester, ServedBucket};
 use crate::files::path::{Names, parse_key};
 use crate::files::{
-    Attributes, CHECKSUM, ClientId, Content, Draft, Expected, FileTree, Status, TAGS, UPLOAD, not_found,
+    Attributes, CHECKSUM, ClientId, Draft, Expected, FileBody, FileTree, Status, TAGS, UPLOAD, not_found,
 };
 use efc_common::{Error, Kind};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -47,7 +47,7 @@ pub(super) async fn open(
     key: &str,
     conditions: ReadConditions<'_>,
     pick: impl Fn(u64) -> ops::Range<u64> + Sync,
-) -> S3Result<Content> {
+) -> S3Result<FileBody> {
     let pick = |status: &Status| if conditions.check(status).is_ok() { pick(status.attr.size) } else { 0..0 };
     let read = |path: Vec<String>| async move {
         let (tree, path) = bucket.tree(&path)?;
@@ -69,7 +69,7 @@ pub(super) async fn open(
                     Err(_) => Attributes::new(),
                 };
                 attributes.insert("content-type".into(), "application/x-directory".into());
-                Ok(Content { status, attributes, bytes: stream::empty().boxed() })
+                Ok(FileBody { status, attributes, bytes: stream::empty().boxed() })
             }
             (path, _) if path == parse_key(key)? => Err(not_found()),
             (path, _) => read(path).await,
@@ -133,7 +133,7 @@ pub(super) async fn head(door: &S3Door, request: S3Request<HeadObjectInput>) -> 
     let input = &request.input;
     let HeadObjectInput { if_match, if_none_match, if_modified_since, if_unmodified_since, range, .. } = input;
     let conditions = ReadConditions { if_match, if_none_match, if_modified_since, if_unmodified_since };
-    let Content { status, attributes, .. } = open(&bucket, by, &input.key, conditions, |_| 0..0).await?;
+    let FileBody { status, attributes, .. } = open(&bucket, by, &input.key, conditions, |_| 0..0).await?;
     let headers = headers::stored(attributes, &status, input.checksum_mode.is_some() && range.is_none());
     let (range, content_range) = extent(*range, status.attr.size)?;
     let output = HeadObjectOutput {
@@ -207,7 +207,7 @@ pub(super) async fn open_original(
     source: &CopySource,
     conditions: ReadConditions<'_>,
     pick: impl Fn(u64) -> ops::Range<u64> + Sync,
-) -> S3Result<Content> {
+) -> S3Result<FileBody> {
     let CopySource::Bucket { bucket, key, version_id: None } = source else {
         return Err(s3_error!(NotImplemented, "the source of a copy must be BUCKET/KEY"));
     };

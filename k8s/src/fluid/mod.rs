@@ -27,7 +27,7 @@ mod summary;
 pub use config::Fluid;
 
 use crate::api::Api;
-use crate::guard::{Charge, Guard, Sight};
+use crate::guard::{Charge, Guard, WatchPaths};
 use crate::run_until_stopped;
 use clap::Subcommand;
 use config::{Component, RuntimeConfig};
@@ -114,7 +114,7 @@ impl FluidCommand {
             }
             FluidCommand::Guard { node, sessions } => {
                 let guard = Guard::new(Charge::Fluid, &node, Some(Api::in_cluster()?));
-                run_until_stopped(guard.run(Sight { table: "/proc/1/mountinfo", runs: sessions }))
+                run_until_stopped(guard.run(WatchPaths { table: "/proc/1/mountinfo", runs: sessions }))
             }
             FluidCommand::Run => run::run(&config_path(), &RuntimeConfig::read(&config_path())?),
             FluidCommand::MountUfs => run_entry(summary::report_reachable),

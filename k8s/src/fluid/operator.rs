@@ -22,7 +22,7 @@ const WORKLOADS: [(&str, &str, &str); 2] = [
 const LEADERLESS_MAX: Duration = Duration::from_secs(15);
 /// Anybody can create a workload that looks like ours, and it must not hold the others up.
 const MASTERS_MAX: u64 = 9;
-const TEND_TIMEOUT: Duration = Duration::from_secs(10);
+const RECONCILE_TIMEOUT: Duration = Duration::from_secs(10);
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The masters of one runtime.
@@ -76,7 +76,7 @@ async fn operate_once(api: &Api, all: &mut HashMap<String, Managed>) -> Result<(
     }
     let tended = join_all(gated.iter_mut().map(async |(managed, set)| {
         let late = || Error::new(Kind::Timeout, "the masters keep changing").with("name", &set["metadata"]["name"]);
-        tokio::time::timeout(TEND_TIMEOUT, managed.tend(api, set)).await.unwrap_or_else(|_| Err(late()))
+        tokio::time::timeout(RECONCILE_TIMEOUT, managed.reconcile(api, set)).await.unwrap_or_else(|_| Err(late()))
     }));
     let outcome = tended.await.into_iter().fold(outcome, Result::and);
     all.extend(gated.into_iter().map(|(managed, set)| (text(&set["metadata"]["uid"]).into(), managed)));
@@ -122,7 +122,7 @@ impl Managed {
         Managed { group, settled: Value::Null, budgeted: 0, leaderless_since: None, warned_at: None }
     }
 
-    async fn tend(&mut self, api: &Api, set: &Value) -> Result<()> {
+    async fn reconcile(&mut self, api: &Api, set: &Value) -> Result<()> {
         let version = &set["metadata"]["resourceVersion"];
         let replicas = &set["spec"]["replicas"];
         if *version == self.settled && set["status"]["readyReplicas"] == *replicas {
@@ -134,12 +134,12 @@ impl Managed {
             if runtime_of(set)["kind"] == "EFCRuntime" { self.group.replicas.min(1) } else { self.group.replicas };
         self.group.is_alone = voters == 1;
         let masters = self.group.place(api).await?;
-        let is_led = voters == 0 || masters[..voters].iter().any(|master| master.is_ready());
+        let has_leader = voters == 0 || masters[..voters].iter().any(|master| master.is_ready());
         if masters.iter().all(|master| master.is_ready()) {
             self.settled = version.clone();
         }
         let states = Vec::from_iter(masters[..voters].iter().map(ToString::to_string));
-        let reported = self.report(api, set, (!is_led).then(|| states.join(", "))).await;
+        let reported = self.report(api, set, (!has_leader).then(|| states.join(", "))).await;
         let budgeted = self.keep_budget(api, set, voters).await;
         reported.and(budgeted).inspect_err(|_| self.settled = Value::Null)
     }

@@ -57,7 +57,7 @@ pub(crate) struct Guard {
 }
 
 /// Where a guard looks.
-pub(crate) struct Sight {
+pub(crate) struct WatchPaths {
     /// A mount table that has the mounts of all pods.
     pub(crate) table: &'static str,
     /// A directory whose subdirectories are further run directories.
@@ -101,7 +101,7 @@ impl Guard {
     ///
     /// # Errors
     /// Returns [`Kind::Unavailable`] with the names of the files if that takes over `patience`.
-    pub(crate) async fn see_off(&self, target: &Path, patience: Duration) -> Result<()> {
+    pub(crate) async fn wait_until_stored(&self, target: &Path, patience: Duration) -> Result<()> {
         let Some(uid) = pod_of(target) else { return Ok(()) };
         let mut waits = self.waits.subscribe();
         self.leaving.lock().insert(uid.clone());
@@ -115,10 +115,10 @@ impl Guard {
     }
 
     /// Guards the node until the task is cancelled.
-    pub(crate) async fn run(&self, sight: Sight) {
+    pub(crate) async fn run(&self, paths: WatchPaths) {
         let mut watch = Watch {
             guard: self,
-            sight,
+            paths,
             mounts: Vec::new(),
             writers: HashMap::default(),
             pods: HashMap::default(),
@@ -156,7 +156,7 @@ impl Guard {
 /// What a running guard knows.
 struct Watch<'a> {
     guard: &'a Guard,
-    sight: Sight,
+    paths: WatchPaths,
     mounts: Vec<Backlog>,
     /// By UID.
     writers: HashMap<String, WritingPod>,
@@ -174,7 +174,7 @@ struct Watch<'a> {
 
 impl Watch<'_> {
     fn sockets(&self) -> Vec<PathBuf> {
-        let more = self.sight.runs.iter().flat_map(fs_err::read_dir).flatten().flatten().map(|dir| dir.path());
+        let more = self.paths.runs.iter().flat_map(fs_err::read_dir).flatten().flatten().map(|dir| dir.path());
         more.chain([run_dir()]).flat_map(|dir| writeback_sockets(&dir)).collect()
     }
 
@@ -183,7 +183,7 @@ impl Watch<'_> {
         let (leaving, sockets) = (self.guard.leaving.lock().clone(), self.sockets());
         let mut bound = HashMap::<String, Vec<Binding>>::new();
         if !(sockets.is_empty() && self.writers.is_empty()) {
-            for (uid, binding) in bindings(&fs_err::read(self.sight.table)?, self.guard.charge == Charge::Fluid) {
+            for (uid, binding) in bindings(&fs_err::read(self.paths.table)?, self.guard.charge == Charge::Fluid) {
                 bound.entry(uid).or_default().push(binding);
             }
         }
@@ -238,7 +238,7 @@ impl Watch<'_> {
         let is_ready =
             |(_, writer): &(&String, &WritingPod)| writer.failed_at.is_none_or(|at| at.elapsed() > API_PAUSE);
         for uid in Vec::from_iter(self.writers.iter().filter(is_ready).map(|(uid, _)| uid.clone())) {
-            if let Err(e) = self.tell_of(api, &uid).await {
+            if let Err(e) = self.publish_status(api, &uid).await {
                 warn!(uid, error = %e, "cannot change a pod's finalizer");
                 self.pods.remove(&uid);
                 self.writers.entry(uid).and_modify(|writer| writer.failed_at = Some(Instant::now()));
@@ -286,7 +286,7 @@ impl Watch<'_> {
         Ok(())
     }
 
-    async fn tell_of(&mut self, api: &Api, uid: &str) -> Result<()> {
+    async fn publish_status(&mut self, api: &Api, uid: &str) -> Result<()> {
         let (Some(writer), Some(pod)) = (self.writers.get_mut(uid), self.pods.get_mut(uid)) else { return Ok(()) };
         if writer.ended.is_some() && !writer.is_done() && marks::is_given_up(pod) {
             give_up(writer, &self.mounts).await;

@@ -14,7 +14,7 @@ use efc_common::id::{Incarnation, SessionId};
 /// If a mount uses no leases and its process is replaced, the new process opens a new session and
 /// lets the old session expire. The mount itself stays up, so neither the opening nor the expiry
 /// should produce an event. The search would slow a large cluster down, which gets the events.
-fn has_twin(state: &State, client: &str) -> bool {
+fn has_other_session(state: &State, client: &str) -> bool {
     // A client is `HOST:PID:MOUNTPOINT`.
     let [host, _, mountpoint] = Vec::from_iter(client.splitn(3, ':'))[..] else { return false };
     let is_twin = |other: &str| other != client && other.splitn(3, ':').step_by(2).eq([host, mountpoint]);
@@ -58,11 +58,11 @@ fn describe(command: &Command, state: &State) -> Option<(EventKind, String, &'st
         Command::ChangeVolume { name, .. } => (Change, format!("Changed the limits of volume {name}."), ""),
         Command::DeleteVolume { name } => (Change, format!("Deleted volume {name}."), ""),
         Command::Restore { progress, .. } if progress.is_finished => (Change, "Restored a backup.".into(), "/datasets"),
-        Command::OpenSession { client, dataset, resume: SessionId(0), .. } if !has_twin(state, client) => {
+        Command::OpenSession { client, dataset, resume: SessionId(0), .. } if !has_other_session(state, client) => {
             (Join, format!("A mount of {dataset} joined from {client}."), "/mounts")
         }
         Command::CloseSession { session, .. } => (Leave, format!("{} left.", mount(session)?), "/mounts"),
-        Command::ExpireSession { session, .. } if !has_twin(state, &state.sessions().get(session)?.client) => {
+        Command::ExpireSession { session, .. } if !has_other_session(state, &state.sessions().get(session)?.client) => {
             (Death, format!("{} fell silent and lost its session.", mount(session)?), "/mounts")
         }
         _ => return None,

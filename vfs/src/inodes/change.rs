@@ -10,7 +10,7 @@
 //! the mount ignore earlier requests too (see [`super::DirState::refresh`]).
 
 use super::state::InodeState;
-use super::{CHANGED, Children, Content, Dentry, Inode, InodeMode, LOST, Namespace, ONE_VERSION};
+use super::{CHANGED, Children, Dentry, Inode, InodeMode, InodeSnapshot, LOST, Namespace, ONE_VERSION};
 use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use efc_common::node::{Attr, FileKind, Node};
@@ -179,7 +179,7 @@ impl Inode {
     ///
     /// Another mount's word for a file's rights may be false, and the kernel may check by any reply
     /// that it has had. The rights of an inode therefore never change by such a word, nor after it.
-    pub fn can_follow(&self, now: &Content, node: &Node) -> bool {
+    pub fn can_follow(&self, now: &InodeSnapshot, node: &Node) -> bool {
         let rights = |attr: &Attr| (super::rights(attr), attr.has_xattrs);
         self.kind == node.attr.kind
             && (!self.has(ONE_VERSION) || now.version == node.version)
@@ -273,12 +273,12 @@ impl Namespace {
     /// remains, the inode is marked as lost until a lookup finds it under its new name.
     pub fn detach_name(&self, inode: &Arc<Inode>) {
         if inode.dentry().is_some() {
-            self.move_out_of_sight(inode, None);
+            self.detach_moved(inode, None);
         }
     }
 
     /// Like [`Namespace::detach_name`], for a file whose new directory and name may be known.
-    pub fn move_out_of_sight(&self, inode: &Arc<Inode>, to: Option<(Bytes, Bytes)>) {
+    pub fn detach_moved(&self, inode: &Arc<Inode>, to: Option<(Bytes, Bytes)>) {
         let _changing = self.changing();
         *inode.active().moved_to.lock() = to;
         if let Some(d) = inode.dentry() {

@@ -151,7 +151,7 @@ impl super::DirState {
 
     /// Records for `ttl` that the directory has only these names, unless there are too many. The
     /// caller must hold its lease.
-    pub fn know_all(&self, count: usize, names: impl Iterator<Item = Bytes>, ttl: Duration) {
+    pub fn record_all_names(&self, count: usize, names: impl Iterator<Item = Bytes>, ttl: Duration) {
         if count <= ALL_MAX {
             let mut all = AllNames::default();
             for name in names {

@@ -44,7 +44,7 @@ use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 pub use provisional::{PROVISIONAL_PREFIX, is_provisional};
 use state::InodeState;
-pub use state::{ActiveState, Content, PendingWrite, Shrink};
+pub use state::{ActiveState, InodeSnapshot, PendingWrite, Shrink};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
@@ -157,7 +157,7 @@ impl Inode {
     }
 
     /// Returns a snapshot of the current locator, version and attributes.
-    pub fn current(&self) -> Arc<Content> {
+    pub fn current(&self) -> Arc<InodeSnapshot> {
         self.state.read().content()
     }
 
@@ -231,7 +231,7 @@ impl Inode {
 
     /// Returns whether this inode has the same version as `node` and is not stale. `now` is the
     /// inode's current content.
-    fn is_version(&self, now: &Content, node: &Node) -> bool {
+    fn is_version(&self, now: &InodeSnapshot, node: &Node) -> bool {
         // An object keeps its version in a chmod. The kernel can discard the attributes that a
         // lookup returns for a known inode, so new permissions need a new one, as on a NAS.
         let is_alike = self.dir.is_some() || rights(&now.attr) == rights(&node.attr);
@@ -429,9 +429,10 @@ impl Namespace {
     /// Returns whether `inode` follows the file `node`, in any version.
     pub fn is_same_file(&self, inode: &Inode, node: &Node) -> bool {
         let now = inode.current();
-        let has_id =
-            now.attr.fileid == node.attr.fileid || self.mode == InodeMode::Objects && !inode.is_stranger(&now, node);
-        inode.can_follow(&now, node) && now.locator == node.locator && has_id || inode.was_born_as(&node.locator)
+        let has_id = now.attr.fileid == node.attr.fileid
+            || self.mode == InodeMode::Objects && !inode.is_other_file_with_new_rights(&now, node);
+        inode.can_follow(&now, node) && now.locator == node.locator && has_id
+            || inode.had_provisional_locator(&node.locator)
     }
 
     /// Returns the inode for `name` in `dir`, which the origin describes as `node`. An existing

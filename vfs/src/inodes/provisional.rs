@@ -51,7 +51,7 @@ impl Inode {
     }
 
     /// Returns whether the inode once had the provisional `locator`.
-    pub(super) fn was_born_as(&self, locator: &Bytes) -> bool {
+    pub(super) fn had_provisional_locator(&self, locator: &Bytes) -> bool {
         is_provisional(locator) && self.active().born_as.lock().as_ref() == Some(locator)
     }
 }

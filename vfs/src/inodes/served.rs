@@ -3,7 +3,7 @@
 //! The kernel serves its pages without asking, so whatever a READ has returned counts as seen. Most
 //! files are read whole or not at all, and then one flag says everything.
 
-use super::{Content, Dentry, Inode, LOST, Namespace, READ, STALE, rights};
+use super::{Dentry, Inode, InodeSnapshot, LOST, Namespace, READ, STALE, rights};
 use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_client::peers::FileRef;
@@ -73,23 +73,23 @@ impl Served {
     }
 }
 
-impl Content {
+impl InodeSnapshot {
     /// Returns whether both have the same file id and locator. Origins reuse either of them.
-    pub fn is_same_file(&self, other: &Content) -> bool {
+    pub fn is_same_file(&self, other: &InodeSnapshot) -> bool {
         self.attr.fileid == other.attr.fileid && self.locator == other.locator
     }
 }
 
 impl Inode {
     /// Returns whether the inode still has the version and the location that it had `before`.
-    pub fn is_still(&self, before: &Content) -> bool {
+    pub fn is_still(&self, before: &InodeSnapshot) -> bool {
         let now = self.current();
         now.version == before.version && now.locator == before.locator
     }
 
     /// Records that `range` of the version `of` is about to be served. Returns false if the inode
     /// has moved on, so that the data must be read again.
-    pub fn note_served(&self, of: &Content, range: &Range<u64>) -> bool {
+    pub fn note_served(&self, of: &InodeSnapshot, range: &Range<u64>) -> bool {
         let active = self.active();
         let mut served = active.served.lock();
         if !self.is_still(of) {
@@ -103,7 +103,7 @@ impl Inode {
     }
 
     /// Like [`Inode::note_read`], but returns false if the inode may no longer be that `file`.
-    pub fn note_read_of(&self, file: &Content) -> bool {
+    pub fn note_read_of(&self, file: &InodeSnapshot) -> bool {
         let state = self.state.read();
         let is_same = state.content().is_same_file(file);
         if is_same {
@@ -171,7 +171,7 @@ impl Inode {
     /// Returns whether the object `node` is another file than `now`, with rights that may differ.
     /// The inode must not follow its key there, because a request may have passed the kernel's
     /// check of the former file.
-    pub fn is_stranger(&self, now: &Content, node: &Node) -> bool {
+    pub fn is_other_file_with_new_rights(&self, now: &InodeSnapshot, node: &Node) -> bool {
         let old = &now.attr;
         let new = &node.attr;
         // An id of zero is unknown. A program that stores the same content again drops the id.
@@ -211,7 +211,7 @@ impl Namespace {
 
     /// Makes an inode of a read-write mount stand for `node`, which has taken its name `at`. The
     /// inode is lost if that name has another one by now. Returns false if it has been read.
-    pub fn turn_into(&self, inode: &Inode, at: Dentry, node: Node) -> bool {
+    pub fn rebind(&self, inode: &Inode, at: Dentry, node: Node) -> bool {
         let _changing = self.changing();
         let Some(dir) = &at.parent.dir else { return false };
         let mut children = dir.children.lock();

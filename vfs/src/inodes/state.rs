@@ -22,7 +22,7 @@ use std::sync::{Arc, OnceLock};
 
 /// An immutable snapshot of an inode's metadata. An update replaces the whole snapshot.
 #[derive(Debug)]
-pub struct Content {
+pub struct InodeSnapshot {
     /// The locator with which the backend finds the file.
     pub locator: Bytes,
     /// The version of the file's content. Empty for directories.
@@ -36,10 +36,10 @@ pub struct Content {
     id: OnceLock<ContentId>,
 }
 
-impl Content {
-    fn new(name: Bytes, node: Node, stamp: Stamp) -> Arc<Content> {
+impl InodeSnapshot {
+    fn new(name: Bytes, node: Node, stamp: Stamp) -> Arc<InodeSnapshot> {
         let Node { locator, version, attr } = node;
-        Arc::new(Content { locator, version, attr, stamp, name, id: OnceLock::new() })
+        Arc::new(InodeSnapshot { locator, version, attr, stamp, name, id: OnceLock::new() })
     }
 
     /// Returns the id of this content in the cache, computing it on first use.
@@ -88,7 +88,7 @@ impl ParentDir {
 enum Form {
     /// The stamp, followed by the name and the node.
     Packed(Box<[u8]>),
-    Unpacked(Arc<Content>),
+    Unpacked(Arc<InodeSnapshot>),
 }
 
 /// The metadata and names of an inode.
@@ -213,7 +213,7 @@ impl InodeState {
         state
     }
 
-    pub(super) fn content(&self) -> Arc<Content> {
+    pub(super) fn content(&self) -> Arc<InodeSnapshot> {
         match &self.form {
             Form::Unpacked(content) => content.clone(),
             Form::Packed(packed) => {
@@ -222,7 +222,7 @@ impl InodeState {
                 let name = take_bytes(&mut from);
                 let base = self.parent.as_ref().map_or(&[][..], |p| &p.base[..]);
                 let Entry { name, node } = unpack(&mut from, base, &[name]);
-                Content::new(name, node, stamp)
+                InodeSnapshot::new(name, node, stamp)
             }
         }
     }
@@ -244,7 +244,7 @@ impl InodeState {
         self.parent = first.as_ref().map(|d| ParentDir::of(d, &node.locator));
         let name = first.map_or_else(Bytes::new, |d| d.name);
         self.form = match self.form {
-            Form::Unpacked(_) => Form::Unpacked(Content::new(name, node, stamp)),
+            Form::Unpacked(_) => Form::Unpacked(InodeSnapshot::new(name, node, stamp)),
             Form::Packed(_) => Form::Packed(self.packed(&name, &node, stamp)),
         };
     }

@@ -7,7 +7,7 @@ use super::{FsCore, Vfs};
 use crate::attribute_cache::Fact;
 use crate::errors::gone;
 use crate::inodes::Inode;
-use crate::{Caller, Standing};
+use crate::{Caller, SetIdRights};
 use bytes::Bytes;
 use efc_backend::tree::Change;
 use efc_backend::{HttpHeaders, Right, headers_among};
@@ -176,7 +176,8 @@ impl FsCore {
         let keeps_all = bits & libc::S_ISGID == 0
             || self.source.users().acts_for_callers()
             || thread == 0 && inode.dir.is_some()
-            || self.kernel.downstream.standing(thread, self.meta.ownership.gid(&attr)) != Standing::Stranger;
+            || self.kernel.downstream.set_id_rights(thread, self.meta.ownership.gid(&attr))
+                != SetIdRights::Unprivileged;
         if keeps_all { bits } else { bits & !libc::S_ISGID }
     }
 

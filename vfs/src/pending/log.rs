@@ -44,7 +44,7 @@ pub(crate) struct Quirks {
 
 /// Where the latest changes to an open file are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Content {
+pub(crate) enum WriteState {
     /// The origin has them, but may not have made them durable.
     Sent,
     /// Only this mount has them, so a flush changes the origin.
@@ -160,8 +160,8 @@ pub(crate) trait ChangeLog: Lifecycle {
     fn follow(&self, _inode: &Inode) {}
 
     /// Returns where the changes to one of the tree's open files are.
-    fn content(&self, _file: &dyn OpenFile) -> Content {
-        Content::Sent
+    fn content(&self, _file: &dyn OpenFile) -> WriteState {
+        WriteState::Sent
     }
 
     /// Returns whether `version` stands for local content, and so means nothing to the origin.

@@ -44,7 +44,7 @@ use tokio::time::Instant;
 
 /// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
 /// Linux NFS servers tick every 1 to 10 ms.
-pub const CLOCK_TICK: Duration = Duration::from_secs(1);
+pub const TIMESTAMP_GRANULARITY_MAX: Duration = Duration::from_secs(1);
 /// When the kernel retries a failed read, the retry gets 1/N of the read timeout.
 const RETRY_TIMEOUT_DIVISOR: u32 = 10;
 

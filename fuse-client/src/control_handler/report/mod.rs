@@ -37,7 +37,7 @@ use tokio::time::Instant;
 /// found while the thread is alive.
 const ATTRIBUTE_EVERY: Duration = Duration::from_secs(1);
 /// The same while new threads keep appearing on a mount of several pods, as those of a script do.
-const ATTRIBUTE_STRANGERS_EVERY: Duration = Duration::from_millis(20);
+const ATTRIBUTE_NEW_THREADS_EVERY: Duration = Duration::from_millis(20);
 /// An unmount or an upgrade waits this long for its last report.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 /// The maximum number of diagnoses in a status. The masters refuse a status over 32 KiB.
@@ -122,7 +122,7 @@ impl ControlHandler {
             let mut hurries_until = Instant::now();
             loop {
                 let hurries = Instant::now() < hurries_until;
-                tokio::time::sleep(if hurries { ATTRIBUTE_STRANGERS_EVERY } else { ATTRIBUTE_EVERY }).await;
+                tokio::time::sleep(if hurries { ATTRIBUTE_NEW_THREADS_EVERY } else { ATTRIBUTE_EVERY }).await;
                 if handler.attribute(false).await {
                     hurries_until = Instant::now() + ATTRIBUTE_EVERY;
                 }
@@ -142,7 +142,7 @@ impl ControlHandler {
     /// Moves the counters from threads to pods. Only a report says who is waiting now. Returns
     /// whether there were new threads whose pod cannot be found after their exit.
     async fn attribute(&self, is_report: bool) -> bool {
-        let mut has_strangers = false;
+        let mut has_new_threads = false;
         for (_, source) in self.sources.all() {
             let mut threads = source.vfs.source().activity.take_threads();
             if !is_report {
@@ -155,10 +155,10 @@ impl ControlHandler {
                 let attribution = self.telemetry.attribution.clone();
                 let added = spawn_blocking(move || attribution.lock().add(&source.cluster.who.dataset, threads));
                 // This only fails when the process is exiting.
-                has_strangers |= added.await.unwrap_or_default();
+                has_new_threads |= added.await.unwrap_or_default();
             }
         }
-        has_strangers
+        has_new_threads
     }
 
     /// Returns the counters for the takeover that started this process. They are returned only

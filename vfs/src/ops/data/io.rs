@@ -24,7 +24,7 @@ use crate::ops::names::quota::Quota;
 use crate::ops::names::removed::{SillyDirs, remove_silly_renamed};
 use crate::ops::takeover::failover::{Handover, TrackedRequest};
 use crate::ops::takeover::recovery::Recovery;
-use crate::pending::Content;
+use crate::pending::WriteState;
 use crate::read::source::DataSource;
 use crate::validity::Freshness;
 use crate::{Notification, OpenOut, WriteAt};
@@ -141,7 +141,7 @@ impl FileIo {
         {
             file
         } else {
-            self.meta.turn_into_newer(inode).await?
+            self.meta.rebind_to_newer(inode).await?
         };
         self.kernel.invalidate_size(inode).await;
         self.source.users().check(inode, Right::Read).await?;
@@ -440,7 +440,7 @@ impl FileIo {
     /// Handles RELEASE. The last handle of an unlinked file also removes its hidden names.
     pub(crate) async fn release(&self, fh: u64) {
         let Ok(handle) = self.files.get(fh) else { return };
-        if self.writes.changes.content(&*handle.file) != Content::Sent
+        if self.writes.changes.content(&*handle.file) != WriteState::Sent
             && let Err(e) = self.close(&handle, handle.file.release()).await
         {
             // No caller can receive this error. The data was written after the last flush, for

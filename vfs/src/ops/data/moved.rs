@@ -4,7 +4,7 @@
 //! mount therefore searches for the file, from its former directory outwards.
 
 use super::versions::Versions;
-use crate::inodes::{Content, Inode};
+use crate::inodes::{Inode, InodeSnapshot};
 use crate::pending::is_renamed_copy;
 use crate::validity::Freshness;
 use bytes::Bytes;
@@ -29,7 +29,7 @@ const HASH_BYTES_MIN: usize = 32;
 
 impl Versions {
     /// Returns the file that was `old` under its new name. A failed search is not repeated.
-    pub(super) async fn find_moved(&self, inode: &Inode, old: &Content) -> Option<Node> {
+    pub(super) async fn find_moved(&self, inode: &Inode, old: &InodeSnapshot) -> Option<Node> {
         let active = inode.active();
         if !self.source.path_locators() || active.served.lock().missing.as_ref() == Some(&old.version) {
             return None;
@@ -39,7 +39,7 @@ impl Versions {
         moved
     }
 
-    async fn search(&self, inode: &Inode, old: &Content) -> Option<Node> {
+    async fn search(&self, inode: &Inode, old: &InodeSnapshot) -> Option<Node> {
         let parent = inode.dentry()?.parent;
         let mut heads = HEADS_MAX;
         let own = self.source.list(&parent.locator(), Freshness::NONE, Duration::ZERO, None, WHOLE_MAX.into()).await;
@@ -82,7 +82,7 @@ impl Versions {
     /// `may_be_written`. This sends at most `heads` requests, and subtracts them.
     async fn pick(
         &self,
-        old: &Content,
+        old: &InodeSnapshot,
         entries: impl Iterator<Item = Entry>,
         may_be_written: bool,
         heads: &mut usize,

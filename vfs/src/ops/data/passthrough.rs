@@ -169,7 +169,7 @@ impl Passthrough {
     }
 
     /// Returns why `file` is not passed through. `known` is its inode, or else a directory above.
-    async fn why_not(&self, known: &Inode, file: &FileRef) -> Option<String> {
+    async fn reason_against(&self, known: &Inode, file: &FileRef) -> Option<String> {
         // The name may have passed to a newer version since it was looked up.
         let is_same = known.current().id(self.source.id()) == file.content;
         let mode = if is_same { self.modes.of(known.id) } else { None };
@@ -235,7 +235,7 @@ impl Vfs {
             let Some(child) = self.shared.namespace.child(&known, name.as_bytes()) else { break };
             known = child;
         }
-        match self.shared.passthrough.why_not(&known, file).await {
+        match self.shared.passthrough.reason_against(&known, file).await {
             None => "The file is passed through: the kernel reads this node's copy by itself.".into(),
             Some(reason) => format!("The file is read through the mount, because {reason}."),
         }

@@ -22,7 +22,7 @@ use crate::read::activity::ReadCall;
 use crate::read::announced::Announcements;
 use crate::read::prefetch::Prefetcher;
 use crate::read::traces::Traces;
-use crate::read::{CLOCK_TICK, ReadTarget, Reader};
+use crate::read::{ReadTarget, Reader, TIMESTAMP_GRANULARITY_MAX};
 use crate::streams::ReadPlan;
 use crate::validity::Freshness;
 use crate::waits::Call;
@@ -80,7 +80,7 @@ impl Reads {
             let alone = active.following.lock().await;
             if let Some(e) = lost
                 && inode.current().is_same_file(&old)
-                && unless_gone(Box::pin(self.meta.turn_into_newer(inode)).await)?.is_none()
+                && unless_gone(Box::pin(self.meta.rebind_to_newer(inode)).await)?.is_none()
             {
                 drop((alone, no_removal));
                 if self.writes.changes.is_placeholder(&inode.current().version) {
@@ -176,14 +176,14 @@ impl Reads {
 
     /// Returns the open file to read from if current or recent writes rule out the caches.
     ///
-    /// On a NAS, two writes within one [`CLOCK_TICK`] can produce the same version.
+    /// On a NAS, two writes within one [`TIMESTAMP_GRANULARITY_MAX`] can produce the same version.
     fn uncached(&self, inode: &Inode) -> Option<Arc<dyn OpenFile>> {
         if self.writes.quirks.has_exact_versions {
             // Object versions do not depend on a clock, so only dirty files bypass the caches.
             let any = || self.files.any(inode.id);
             return self.files.direct(inode).or_else(any).filter(|f| !f.is_clean());
         }
-        let racy = || inode.is_racy(CLOCK_TICK).then(|| self.files.any(inode.id)).flatten();
+        let racy = || inode.is_racy(TIMESTAMP_GRANULARITY_MAX).then(|| self.files.any(inode.id)).flatten();
         self.files.direct(inode).or_else(racy)
     }
 

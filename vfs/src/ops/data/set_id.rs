@@ -5,7 +5,7 @@
 //! knows no such rule and a file system sees a privileged process.
 
 use super::io::FileIo;
-use crate::Standing;
+use crate::SetIdRights;
 use crate::inodes::Inode;
 use crate::ops::leases::freshness::RequestGuards;
 use efc_backend::tree::Change;
@@ -47,9 +47,9 @@ impl FileIo {
             return Ok(());
         }
         let (Editor::OfContent(thread) | Editor::OfOwner(thread)) = editor;
-        let lost = match (self.kernel.downstream.standing(thread, self.meta.ownership.gid(&now.attr)), editor) {
-            (Standing::Privileged, Editor::OfContent(_)) => 0,
-            (Standing::Privileged | Standing::Member, _) if mode & libc::S_IXGRP == 0 => libc::S_ISUID,
+        let lost = match (self.kernel.downstream.set_id_rights(thread, self.meta.ownership.gid(&now.attr)), editor) {
+            (SetIdRights::Privileged, Editor::OfContent(_)) => 0,
+            (SetIdRights::Privileged | SetIdRights::Member, _) if mode & libc::S_IXGRP == 0 => libc::S_ISUID,
             _ => SET_ID,
         };
         if mode & lost == 0 {

@@ -4,7 +4,7 @@ use crate::inodes::Inode;
 use crate::ops::Vfs;
 use crate::ops::answer::{Answer, Held};
 use crate::ops::leases::freshness::RequestGuards;
-use crate::pending::{Ahead, ChangeLog, Content, Overlay, Quirks};
+use crate::pending::{Ahead, ChangeLog, Overlay, Quirks, WriteState};
 use crate::waits::Call;
 use efc_backend::tree::{DynTree, OpenFile};
 use efc_common::{Error, Kind, Result};
@@ -49,7 +49,7 @@ impl WritePath {
 
     /// Returns whether only this mount has the latest changes to `file`.
     pub(crate) fn is_dirty(&self, file: &dyn OpenFile) -> bool {
-        self.changes.content(file) == Content::Dirty
+        self.changes.content(file) == WriteState::Dirty
     }
 
     /// Uploads the closed files that a change must not overtake. `own` is the directory and name of

@@ -11,7 +11,7 @@ use super::reads::Reads;
 use crate::AttrOut;
 use crate::errors::{gone, unless_gone};
 use crate::inodes::served::{SEGMENT, Witness};
-use crate::inodes::{Content, Inode};
+use crate::inodes::{Inode, InodeSnapshot};
 use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
 use crate::ops::meta::Metadata;
 use crate::read::ReadTarget;
@@ -99,14 +99,19 @@ impl Versions {
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if another attempt is futile.
-    async fn catch_up(&self, inode: &Arc<Inode>, old: &Content, wanted: Option<&Range<u64>>) -> Result<Option<Bytes>> {
+    async fn catch_up(
+        &self,
+        inode: &Arc<Inode>,
+        old: &InodeSnapshot,
+        wanted: Option<&Range<u64>>,
+    ) -> Result<Option<Bytes>> {
         if let Some(new) = self.successor(inode, old).await?
-            && let Some(data) = unless_gone(self.go_on_with(inode, old, new, false, wanted).await)?
+            && let Some(data) = unless_gone(self.advance_to(inode, old, new, false, wanted).await)?
         {
             return Ok(data);
         }
         if let Some(moved) = self.find_moved(inode, old).await
-            && let Some(data) = unless_gone(self.go_on_with(inode, old, moved, old.attr.fileid == 0, wanted).await)?
+            && let Some(data) = unless_gone(self.advance_to(inode, old, moved, old.attr.fileid == 0, wanted).await)?
         {
             return Ok(data);
         }
@@ -115,10 +120,10 @@ impl Versions {
     }
 
     /// Does the work of `catch_up` with the file `new`, which may be known as a copy of `old`.
-    async fn go_on_with(
+    async fn advance_to(
         &self,
         inode: &Arc<Inode>,
-        old: &Content,
+        old: &InodeSnapshot,
         new: Node,
         is_copy: bool,
         wanted: Option<&Range<u64>>,
@@ -213,7 +218,7 @@ impl Versions {
 
     /// Hashes both ends of what may be a log whose reader has waited for a whole TTL, before the
     /// workers evict them.
-    async fn remember_ends(&self, inode: &Inode, now: &Content) -> Result<()> {
+    async fn remember_ends(&self, inode: &Inode, now: &InodeSnapshot) -> Result<()> {
         if !now.stamp.ttl().is_zero() && Time::now().secs.saturating_sub(now.attr.mtime.secs) < LOG_AGE_SECS_MAX {
             let mut all = inode.witnesses(self.source.file(inode)).into_iter();
             if let Some(last) = all.next_back().filter(|(range, _)| range.end == now.attr.size) {
@@ -240,7 +245,7 @@ impl Versions {
 
     /// Returns the file at the locator of `old`. If that is gone and nobody has read it, the one
     /// that has its name will do.
-    async fn successor(&self, inode: &Inode, old: &Content) -> Result<Option<Node>> {
+    async fn successor(&self, inode: &Inode, old: &InodeSnapshot) -> Result<Option<Node>> {
         let there = unless_gone(self.source.getattr(&old.locator).await)?;
         match inode.dentry() {
             Some(d) if there.is_none() && !inode.was_read() && !self.source.path_locators() => {
@@ -326,7 +331,7 @@ impl Versions {
 
     /// An object has no file id here, so whatever has its key may be the same file. A NAS gives an
     /// id to the next file at once, and only the handles differ.
-    fn is_same_file(&self, old: &Content, new: &Node) -> bool {
+    fn is_same_file(&self, old: &InodeSnapshot, new: &Node) -> bool {
         new.attr.kind == FileKind::File
             && new.attr.fileid == old.attr.fileid
             && (self.source.path_locators() || old.locator == new.locator)

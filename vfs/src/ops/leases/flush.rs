@@ -17,7 +17,7 @@ use crate::inodes::Inode;
 use crate::lease::LeaseGuard;
 use crate::ops::FsCore;
 use crate::ops::meta::Metadata;
-use crate::pending::{Ahead, Content, Unflushed, is_order_name};
+use crate::pending::{Ahead, Unflushed, WriteState, is_order_name};
 use efc_backend::tree::OpenFile;
 use efc_common::lease::{DirKey, FileKey, LeaseSpec, Mode, Peeked, Scope};
 use efc_common::order::Class;
@@ -41,7 +41,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 const FLUSH_PAUSE: Duration = Duration::from_millis(500);
 /// A delay longer than one tick of a server's clock. It ensures that the next writer's change gets
 /// a different timestamp, and therefore a different version.
-const CLOCK_TICK: Duration = Duration::from_millis(12);
+const NEW_TIMESTAMP_DELAY: Duration = Duration::from_millis(12);
 const UNFLUSHED: &str = "cannot flush changes to the origin; other mounts will continue without them";
 
 /// Returns the leases of the order names that other mounts have reported in `dir`.
@@ -211,7 +211,7 @@ impl Recalls {
             if !self.is_in(leasing, &inode, scope) || is_apart(&inode) {
                 continue;
             }
-            changed |= inode.is_racy(CLOCK_TICK);
+            changed |= inode.is_racy(NEW_TIMESTAMP_DELAY);
             while let Err(e) = self.flush_file(&inode, &*file).await {
                 if !self.files.is_open(inode.id) {
                     // The file was either closed, which reported the outcome, or removed, which
@@ -240,14 +240,14 @@ impl Recalls {
         {
             warn!(error = %e, "{UNFLUSHED}");
         }
-        changed = changed || self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(CLOCK_TICK));
+        changed = changed || self.nodes_in(leasing, scope).iter().any(|i| i.is_racy(NEW_TIMESTAMP_DELAY));
         if changed && !self.writes.quirks.has_exact_versions {
-            tokio::time::sleep(CLOCK_TICK).await;
+            tokio::time::sleep(NEW_TIMESTAMP_DELAY).await;
         }
     }
 
     pub(crate) async fn flush_file(&self, inode: &Arc<Inode>, file: &dyn OpenFile) -> Result<()> {
-        if self.writes.changes.content(file) == Content::Clean {
+        if self.writes.changes.content(file) == WriteState::Clean {
             return Ok(());
         }
         let change = inode.begin_change();

@@ -22,7 +22,7 @@ use crate::ops::meta::Metadata;
 use crate::ops::meta::invalidate::Outdated;
 use crate::ops::names::removed::SillyDirs;
 use crate::ops::takeover::failover::Handover;
-use crate::pending::{Content, split};
+use crate::pending::{WriteState, split};
 use crate::read::source::DataSource;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -226,7 +226,7 @@ impl Recalls {
     async fn invalidate_everything(&self) {
         self.writes.changes.lose_leases();
         for (inode, file) in self.files.writers() {
-            let is_pending = matches!(self.writes.changes.content(&*file), Content::Dirty | Content::Behind);
+            let is_pending = matches!(self.writes.changes.content(&*file), WriteState::Dirty | WriteState::Behind);
             inode.active().may_be_unlisted.fetch_or(is_pending, Ordering::SeqCst);
         }
         let mut invalidations = Invalidations::default();

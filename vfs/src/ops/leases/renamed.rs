@@ -184,7 +184,7 @@ impl Recalls {
             Some((at, parent)) => self.meta.renamed((&at.parent, &at.name), (&parent, name), &node),
             None => {
                 self.namespace.relocate(inode, to.clone());
-                self.namespace.move_out_of_sight(inode, Some((dir.clone(), name.clone())));
+                self.namespace.detach_moved(inode, Some((dir.clone(), name.clone())));
             }
         }
         inode.invalidate();

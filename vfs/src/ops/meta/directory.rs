@@ -19,7 +19,7 @@ use crate::inodes::listing::Listing;
 use crate::inodes::{DirState, Inode};
 use crate::ops::leases::freshness::Leasing;
 use crate::pending::Overlay;
-use crate::read::prefetch::Surroundings;
+use crate::read::prefetch::ListingSource;
 use crate::read::source::{DataSource, ListLimits};
 use crate::validity::{Floor, Floors, Freshness, Stamp};
 use async_trait::async_trait;
@@ -500,7 +500,7 @@ impl Directories {
         let Some(state) = self.tracked(dir) else { return };
         if let Some(listing) = self.cached(dir) {
             let ttl = listing.stamp().of(&dir.current().attr).remaining().min(self.leasing.usual.ttl_min);
-            state.know_all(listing.count(), listing.names(), ttl);
+            state.record_all_names(listing.count(), listing.names(), ttl);
         }
         if let Some(name) = new {
             state.note_name(name, true);
@@ -514,7 +514,7 @@ impl Directories {
     pub(crate) fn made_empty(&self, dir: &Inode, freshness: Freshness) {
         let ttl = freshness.ttl.min(freshness.ttl_min);
         if let Some(state) = self.tracked(dir) {
-            state.know_all(0, std::iter::empty(), ttl);
+            state.record_all_names(0, std::iter::empty(), ttl);
         }
     }
 
@@ -539,7 +539,7 @@ impl Directories {
 }
 
 #[async_trait]
-impl Surroundings for Directories {
+impl ListingSource for Directories {
     fn listing(&self, dir: &Bytes) -> Option<Arc<Listing>> {
         self.cache.get(dir).map(|cached| cached.listing)
     }

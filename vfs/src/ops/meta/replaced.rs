@@ -81,7 +81,7 @@ impl Metadata {
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] or [`Kind::NotFound`] if that cannot be, or the origin's error.
-    pub(crate) async fn turn_into_newer(&self, inode: &Arc<Inode>) -> Result<Arc<dyn OpenFile>> {
+    pub(crate) async fn rebind_to_newer(&self, inode: &Arc<Inode>) -> Result<Arc<dyn OpenFile>> {
         let Some(at) = inode.last_dentry() else { return gone() };
         if inode.was_read() {
             return gone();
@@ -104,7 +104,7 @@ impl Metadata {
         // A cached listing would give the name back to the former file.
         self.invalidate(&at.parent, Outdated::Names);
         self.kernel.will_resize(inode, node.attr.size < inode.size());
-        if self.files.is_bound(inode.id) || !self.namespace.turn_into(inode, at, node) {
+        if self.files.is_bound(inode.id) || !self.namespace.rebind(inode, at, node) {
             return gone();
         }
         inode.invalidate();
@@ -211,7 +211,7 @@ impl Metadata {
             true => {
                 let Some(known) = known() else { return false };
                 let now = known.current();
-                if known.can_follow(&now, node) && !known.is_stranger(&now, node) {
+                if known.can_follow(&now, node) && !known.is_other_file_with_new_rights(&now, node) {
                     return state.outdates(stamp) && self.files.is_open(known.id) && is_other_file(&known, node);
                 }
                 let ours = self.writes.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.asked));

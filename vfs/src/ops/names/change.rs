@@ -101,7 +101,7 @@ impl Edits {
         }
         self.ensure_root(&at.dir).await?;
         let guards = self.guard_new_name(&at).await?;
-        let found = self.look_first(&at, &guards, &request).await?;
+        let found = self.look_up_before_change(&at, &guards, &request).await?;
         let is_taken = match &found {
             Some(found) => found.node.is_some(),
             None => !request.is_in_doubt() && self.object_exists(&at, &guards).await?,
@@ -168,7 +168,7 @@ impl Edits {
     }
 
     /// Looks a name up before it is changed, if that is necessary.
-    async fn look_first(
+    async fn look_up_before_change(
         &self,
         at: &NameInDir,
         guards: &RequestGuards,
@@ -329,7 +329,7 @@ impl Edits {
         self.meta.await_closed_elsewhere(&at.dir).await?;
         let (guards, is_known) =
             if directory { self.guard_rmdir(&at).await? } else { (self.guard_unlink(&at).await?, true) };
-        let found = self.look_first(&at, &guards, &request).await?;
+        let found = self.look_up_before_change(&at, &guards, &request).await?;
         if found.as_ref().is_some_and(|found| found.node.is_none()) {
             return Err(Error::new(Kind::NotFound, "the name no longer exists"));
         }

@@ -7,7 +7,7 @@ use crate::errors::absent_is_none;
 use crate::ops::Vfs;
 use crate::volumes::VolumeAccount;
 use async_trait::async_trait;
-use efc_backend::direct::{EntryChange, Warden};
+use efc_backend::direct::{ChangeAdmitter, EntryChange};
 use efc_common::Result;
 use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
@@ -30,7 +30,7 @@ impl Vfs {
 }
 
 #[async_trait]
-impl Warden for Vfs {
+impl ChangeAdmitter for Vfs {
     async fn check_quota(&self, change: &EntryChange) -> Result<()> {
         let Some(volume) = self.charged_volume(change) else { return Ok(()) };
         self.shared.quota.reserve_in(volume, growth(change, change.old.as_ref())).await.map(drop)

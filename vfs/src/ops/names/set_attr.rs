@@ -142,7 +142,7 @@ impl Edits {
             self.meta.refresh(inode, guards.freshness).await?;
         }
         let owner = self.meta.ownership.uid(&inode.attr());
-        if inode.has_new_owner() && self.kernel.downstream.is_stranger_to(thread, owner) {
+        if inode.has_new_owner() && self.kernel.downstream.lacks_owner_rights(thread, owner) {
             return Err(Error::new(Kind::NotPermitted, "the file has another owner by now"));
         }
         Ok(())
@@ -154,9 +154,9 @@ impl Edits {
         let shown = self.meta.ownership.permissions(attr);
         let Some(new) = change.mode.filter(|new| clears_set_id(shown, *new)) else { return change };
         // An NFS server refuses this to a writer who is not the owner, and clears the bits itself.
-        let is_stranger = Actor::current().user().is_some_and(|user| user.uid != 0 && Some(user.uid) != attr.uid);
+        let is_other_user = Actor::current().user().is_some_and(|user| user.uid != 0 && Some(user.uid) != attr.uid);
         // The bits that options such as `fs_group` add must not reach the origin.
-        Change { mode: (!is_stranger).then(|| attr.mode.unwrap_or(shown) & !(shown ^ new)), ..change }
+        Change { mode: (!is_other_user).then(|| attr.mode.unwrap_or(shown) & !(shown ^ new)), ..change }
     }
 }
 

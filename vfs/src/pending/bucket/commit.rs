@@ -325,7 +325,7 @@ impl Core {
                 self.copy_from(inner, (&base.locator, &base.version), condition).await
             }
             _ if inner.extents.size() <= PUT_BYTES_MAX
-                && !inner.stream.as_ref().is_some_and(StreamingUpload::is_of_use)
+                && !inner.stream.as_ref().is_some_and(StreamingUpload::has_current_bytes)
                 && self.layout_of_growth(inner).await?.is_none() =>
             {
                 self.abort_upload(inner).await;

@@ -72,8 +72,8 @@ pub(crate) use rename_journal::has_moved;
 pub(crate) use replicas::Replication;
 
 use super::{
-    Ahead, ChangeLog, Content, DIRTY_VERSION_PREFIX, Lifecycle, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
-    absent_is_none, false_marker_error, is_dirty_version,
+    Ahead, ChangeLog, DIRTY_VERSION_PREFIX, Lifecycle, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
+    WriteState, absent_is_none, false_marker_error, is_dirty_version,
 };
 use crate::attribute_cache::AttributeCache;
 use bytes::Bytes;

@@ -280,7 +280,7 @@ impl Core {
 impl ObjectHandle {
     /// Makes a dirty file outlive this host, at the workers if possible and otherwise at the store.
     /// Returns the file's node if it was committed.
-    pub(super) async fn outlive_host(&self, replicas: &Replicator) -> Result<Option<Node>> {
+    pub(super) async fn replicate_or_commit(&self, replicas: &Replicator) -> Result<Option<Node>> {
         let is_safe = replicas.has(&self.state) || {
             let inner = self.lock_loaded().await?;
             !inner.is_dirty() || self.try_replicate(replicas, &inner).await

@@ -143,7 +143,7 @@ impl StreamingUpload {
     }
 
     /// Returns whether the store has any of the file's present bytes, or will soon.
-    pub(super) fn is_of_use(&self) -> bool {
+    pub(super) fn has_current_bytes(&self) -> bool {
         !self.receipts.parts.lock().is_empty()
     }
 

@@ -4,7 +4,7 @@ use super::conflicts::is_below;
 use super::file::FileState;
 use super::xattrs::{self, XattrChange};
 use super::{Ahead, ObjectTree, absent_is_none, directory, is_dirty_version, not_supported, split};
-use super::{ChangeLog, Content, Overlay, Pending, Proposal, Quirks, Rename, entries, prepared};
+use super::{ChangeLog, Overlay, Pending, Proposal, Quirks, Rename, WriteState, entries, prepared};
 use crate::pending::{ORDER_PREFIX, Unflushed, Wanted};
 use crate::users::Users;
 use async_trait::async_trait;
@@ -193,8 +193,8 @@ impl ChangeLog for ObjectTree {
         Some(Arc::new(self.clone()))
     }
 
-    fn content(&self, file: &dyn OpenFile) -> Content {
-        if file.is_clean() { Content::Clean } else { Content::Dirty }
+    fn content(&self, file: &dyn OpenFile) -> WriteState {
+        if file.is_clean() { WriteState::Clean } else { WriteState::Dirty }
     }
 
     fn is_placeholder(&self, version: &Bytes) -> bool {

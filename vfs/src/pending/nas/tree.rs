@@ -12,7 +12,7 @@ use super::{NasLog, bytes_max};
 use crate::errors::absent_is_none;
 use crate::inodes::Inode;
 use crate::journal::Journal;
-use crate::pending::{Ahead, ChangeLog, Content, Lifecycle, LogOwner, Pending, Proposal, Quirks, Rename};
+use crate::pending::{Ahead, ChangeLog, Lifecycle, LogOwner, Pending, Proposal, Quirks, Rename, WriteState};
 use crate::pending::{FINAL_FLUSH_TIMEOUT, RESUME_TIMEOUT, flush_patiently, is_upload};
 use crate::pending::{Unflushed, Wanted};
 use crate::users::Users;
@@ -229,9 +229,9 @@ impl ChangeLog for NasLog {
         doubtful.as_deref().unwrap_or(self).rename(rename.from, rename.to, rename.mode).await.inspect(then)
     }
 
-    fn content(&self, file: &dyn OpenFile) -> Content {
+    fn content(&self, file: &dyn OpenFile) -> WriteState {
         let is_behind = file.as_any().downcast_ref().is_some_and(LoggedFile::has_changes);
-        if is_behind { Content::Behind } else { Content::Clean }
+        if is_behind { WriteState::Behind } else { WriteState::Clean }
     }
 
     fn is_placeholder(&self, version: &Bytes) -> bool {

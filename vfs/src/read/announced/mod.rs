@@ -267,7 +267,7 @@ impl Announcements {
                 is_starved |= self.are_windows_full();
             }
             progress.last_read = Instant::now();
-            progress.order.wish(position, is_miss);
+            progress.order.request_loads(position, is_miss);
             self.fill_window(announcement, progress);
         }
         if !is_starved {

@@ -123,7 +123,7 @@ impl<T> Order<T> {
     }
 
     /// Asks for loads at or after `position`, where a read has found its data loading or not.
-    pub(super) fn wish(&mut self, position: u64, is_miss: bool) {
+    pub(super) fn request_loads(&mut self, position: u64, is_miss: bool) {
         if is_miss {
             for _ in 0..WISHES_OF_A_MISS {
                 self.wishes.push_front(position);
@@ -240,7 +240,7 @@ mod tests {
             }
             misses += u64::from(is_miss);
             loads += u64::from(is_miss);
-            order.wish(n, is_miss);
+            order.request_loads(n, is_miss);
             loaded.remove(&n);
             assert!(order.served(id(n), &(0..100)).is_some());
         }

@@ -20,7 +20,7 @@ mod send;
 mod shards;
 mod tree;
 
-use super::{CLOCK_TICK, Reader};
+use super::{Reader, TIMESTAMP_GRANULARITY_MAX};
 use crate::inodes::listing::Listing;
 use crate::inodes::{Dentry, Inode};
 use crate::read::activity::{FetchTrace, Miss, ReadCall};
@@ -60,7 +60,7 @@ const _: () = assert!(PREFETCH_FILE_BYTES_MAX <= PART_BYTES);
 
 /// What the prefetcher needs to know about the names around a file.
 #[async_trait]
-pub trait Surroundings: Send + Sync + 'static {
+pub trait ListingSource: Send + Sync + 'static {
     /// Returns the cached listing of the directory with the locator `dir`. A stale listing is
     /// harmless, because versions that no longer exist are not fetched.
     fn listing(&self, dir: &Bytes) -> Option<Arc<Listing>>;
@@ -87,7 +87,7 @@ pub enum Obstacle {
 /// Prefetches for one source.
 pub struct Prefetcher {
     reader: Arc<Reader>,
-    surroundings: Arc<dyn Surroundings>,
+    listing_source: Arc<dyn ListingSource>,
     predictor: Mutex<Predictor>,
     locator: Mutex<Locator>,
     follower: Mutex<Follower>,
@@ -100,12 +100,12 @@ pub struct Prefetcher {
 impl Prefetcher {
     /// Starts a prefetcher that fetches at most `ahead_max` unread bytes for each directory,
     /// tree or large file.
-    pub fn start(reader: Arc<Reader>, surroundings: Arc<dyn Surroundings>, ahead_max: u64) -> Arc<Prefetcher> {
+    pub fn start(reader: Arc<Reader>, listing_source: Arc<dyn ListingSource>, ahead_max: u64) -> Arc<Prefetcher> {
         let (queue, queued) = mpsc::channel(QUEUE_FILES);
         let last_miss = Instant::now().into();
         let me = Prefetcher {
             reader,
-            surroundings,
+            listing_source,
             predictor: Mutex::default(),
             locator: Mutex::default(),
             follower: Mutex::default(),
@@ -208,21 +208,21 @@ impl Prefetcher {
     fn hit(&self, dentry: &Dentry, size: u64) {
         let dir = dentry.parent.locator();
         let is_known = self.predictor.lock().knows(&dir);
-        if let Some(index) = is_known.then(|| self.surroundings.listing(&dir)?.index_of(&dentry.name)).flatten() {
+        if let Some(index) = is_known.then(|| self.listing_source.listing(&dir)?.index_of(&dentry.name)).flatten() {
             self.predictor.lock().with_dir_predictor(&dir, index, |dir_predictor| dir_predictor.hit(index, size));
         }
     }
 
     /// Returns the listing that has the inode's current version, and its index there.
     fn place(&self, inode: &Inode, dentry: &Dentry) -> Option<(Arc<Listing>, usize)> {
-        let listing = self.surroundings.listing(&dentry.parent.locator())?;
+        let listing = self.listing_source.listing(&dentry.parent.locator())?;
         let index = listing.index_of(&dentry.name)?;
         (listing.get(index).node.version == inode.current().version).then_some((listing, index))
     }
 
     fn enter(&self, predictor: &mut Predictor, dentry: &Dentry) -> Option<usize> {
         let ancestors = std::iter::successors(Some(dentry.parent.clone()), |dir| Some(dir.dentry()?.parent));
-        predictor.enter(ancestors.map(|dir| dir.locator()), &|dir| self.surroundings.listing(dir))
+        predictor.enter(ancestors.map(|dir| dir.locator()), &|dir| self.listing_source.listing(dir))
     }
 
     fn time_origin(&self, miss: &FetchTrace) {
@@ -235,7 +235,7 @@ impl Prefetcher {
     fn missed(self: &Arc<Self>, thread: u32, inode: &Inode, dentry: &Dentry) {
         let Some((listing, index)) = self.place(inode, dentry) else {
             *self.obstacle.lock() =
-                self.surroundings.listing(&dentry.parent.locator()).is_none().then_some(Obstacle::Unlisted);
+                self.listing_source.listing(&dentry.parent.locator()).is_none().then_some(Obstacle::Unlisted);
             return;
         };
         let reader = &self.reader;
@@ -247,7 +247,7 @@ impl Prefetcher {
         // that prefetch, so that the mount does not load the file again.
         reader.to_prefetch.lock().remove(&inode.current().id(reader.source.id()));
         let Some(scope) = self.enter(&mut predictor, dentry) else { return };
-        let listings = |dir: &Bytes| self.surroundings.listing(dir);
+        let listings = |dir: &Bytes| self.listing_source.listing(dir);
         let outcome = predictor.read(scope, &listing, index, &listings, &mut |file| self.queue_file(file, thread));
         self.note_share(outcome.share);
         for (dir, extent, files) in outcome.reports {
@@ -390,7 +390,7 @@ fn is_small(size: u64) -> bool {
 /// Returns whether `node` is a file that cannot change without getting a new version. If versions
 /// are timestamps, a file can change unnoticed until the server's clock has ticked.
 fn is_stable(node: &Node, has_timed_versions: bool) -> bool {
-    let is_recent = || Time::now().secs.abs_diff(node.attr.ctime.secs) <= CLOCK_TICK.as_secs();
+    let is_recent = || Time::now().secs.abs_diff(node.attr.ctime.secs) <= TIMESTAMP_GRANULARITY_MAX.as_secs();
     node.attr.kind == FileKind::File && !(has_timed_versions && is_recent())
 }
 

@@ -95,7 +95,7 @@ impl Sender<'_> {
             Reason::Scattered(_) => None,
         });
         let lookups = join_all(lookups.map(|(dir, entry)| async move {
-            self.prefetcher.surroundings.prepare_lookup(&dir, entry).await;
+            self.prefetcher.listing_source.prepare_lookup(&dir, entry).await;
         }));
         let is_urgent = |prefetch: &Prefetch| match prefetch.pattern() {
             Some(pattern) => pattern == Pattern::Ordered,

@@ -386,7 +386,7 @@ impl OpenFile for ObjectHandle {
         if let Some(replicas) = self.core.replicas.get()
             && self.state.is_dirty()
         {
-            return self.outlive_host(replicas).await;
+            return self.replicate_or_commit(replicas).await;
         }
         let is_done = !self.state.is_dirty() || self.core.commit_later(&self.state);
         if is_done && !self.state.snapshot.lock().presumed_removed {

@@ -15,7 +15,7 @@ pub struct Orphaned {
 }
 
 /// Outlives this process, and gives what it has kept to the next one.
-pub trait Custodian: Send + Sync {
+pub trait SuccessorStore: Send + Sync {
     /// Keeps the descriptors of an embedded cluster. See [`Orphaned`].
     ///
     /// # Errors
