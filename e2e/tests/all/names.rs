@@ -218,3 +218,28 @@ fn the_top_of_a_bucket_keeps_attributes_like_any_directory() -> Result<()> {
     writer.finish(&[])?;
     other.finish(&[])
 }
+
+#[test]
+fn keys_that_may_not_write_the_marker_of_the_top_can_still_copy_trees() -> Result<()> {
+    let source = Source::new("s3");
+    let store = source.s3.as_ref().expect("a store");
+    let tree = scratch("tree")?;
+    let (url, options) = source.address();
+    let target = store.target();
+    let sync = || {
+        let mut command = Command::new(program("efc").expect("efc"));
+        command.arg("sync").arg(tree.path()).args([&url, "--destination-option", &options[0]]).envs(target.env());
+        efc_e2e::run(&mut command);
+    };
+    sync();
+    store.fault(Fault::on("put", Action::Status { status: 403, code: "AccessDenied".into() }).keys(".efc/"));
+    fs::write(tree.path().join("synced"), "x")?;
+    fs::File::open(tree.path())?.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(1_500_000_000))?;
+    sync();
+    assert!(is_stored(&source, "synced"));
+
+    let mount = source.mount(&["rw"]);
+    assert_eq!(sh(&mount, "touch . && touch -d @1000000000 ."), "");
+    assert!(sh(&mount, "chmod 711 .").ends_with("Permission denied"));
+    mount.unmount()
+}

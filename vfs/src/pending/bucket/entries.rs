@@ -315,6 +315,20 @@ impl Entries {
         xattr: Option<&XattrChange<'_>>,
     ) -> Result<Node> {
         self.finish_removals().await?;
+        let is_time_of_top = locator.is_empty() && xattr.is_none() && meta::sets_only_times(change);
+        match self.rewrite_marker(locator, change, xattr).await {
+            // Keys can cover all of a bucket's data but not EFC's own directory, which has the top's
+            // marker. Tools that copy a tree set the times last, and must not fail for that.
+            Err(e) if is_time_of_top && e.is(Kind::PermissionDenied) => {
+                let mut metadata = self.visible_marker(locator).await?.unwrap_or_default();
+                meta::change(&mut metadata, libc::S_IFDIR, change);
+                Ok(meta::apply(directory(locator), &metadata))
+            }
+            rewritten => rewritten,
+        }
+    }
+
+    async fn rewrite_marker(&self, locator: &Bytes, change: &Change, xattr: Option<&XattrChange<'_>>) -> Result<Node> {
         let kept = self.marker(locator).await?;
         let mut there = kept.is_some();
         let mut metadata = kept.unwrap_or_default();
@@ -332,8 +346,7 @@ impl Entries {
             }
             there = true;
         }
-        // An access time alone is only cached locally. The call must still succeed, because tools
-        // that copy a tree set the times as their last step.
+        // An access time alone is only cached locally.
         self.metadata_cache.insert(&directory(locator), &metadata, there);
         Ok(meta::apply(directory(locator), &metadata))
     }
