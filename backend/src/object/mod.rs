@@ -178,7 +178,9 @@ impl Backend for ObjectBackend {
             }
             Err(e) if is_location_call_rejected(&e) => {
                 let listing = self.list_keys(&self.path, false, 1, "").await?;
-                Ok(directory::directory_node(self.path.to_vec(), marker_mtime(&self.path, &listing)))
+                let mut root = directory::directory_node(self.path.to_vec(), marker_mtime(&self.path, &listing));
+                root.attr.partial = self.path.is_empty() || has_marker(&self.path, &listing);
+                Ok(root)
             }
             Err(e) => Err(e),
         }

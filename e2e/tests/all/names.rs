@@ -1,7 +1,7 @@
 //! Tests which names a mount shows, and what EFC leaves at the origin.
 
 use anyhow::Result;
-use efc_e2e::{Mount, Source, program, within};
+use efc_e2e::{Mount, Source, program, wait_for, within};
 use efc_testkit::{Action, Fault, scratch};
 use nix::unistd::{PathconfVar, pathconf};
 use std::fs;
@@ -214,6 +214,14 @@ fn the_top_of_a_bucket_keeps_attributes_like_any_directory() -> Result<()> {
         assert_eq!(sh(&later, show), "750 1000:1001 1500000000\na", "{options:?}");
         assert_eq!(sh(&later, "ls -A; stat -c %u sub"), "sub\n1000", "{options:?}");
         later.finish(&[])?;
+    }
+    for options in [["ro", "consistency=ttl=1"], ["ro", "consistency=strict"]] {
+        let reader = source.mount(&options);
+        for mode in ["700", "755"] {
+            sh(&writer, &format!("chmod {mode} ."));
+            wait_for("the new mode", TIMEOUT / 4, || Ok(sh(&reader, "stat -c %a .") == mode))?;
+        }
+        reader.finish(&[])?;
     }
     writer.finish(&[])?;
     other.finish(&[])

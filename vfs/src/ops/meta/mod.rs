@@ -316,10 +316,14 @@ impl Metadata {
         if self.namespace.follows() {
             return inode.is_fresh();
         }
-        // One version of a file never changes, but a NAS directory can. A directory in an object
-        // store has all its attributes after a lookup. The root is never looked up, so its
-        // attributes may still be partial.
-        inode.kind != FileKind::Directory || self.source.shared_listing() && !inode.current().attr.partial
+        // One version of a file never changes, but a NAS directory can.
+        if inode.kind != FileKind::Directory {
+            return true;
+        }
+        // Lookups complete and renew the attributes of a directory in an object store. The root is
+        // never looked up.
+        let is_renewed = inode.id != ROOT_ID || inode.is_fresh();
+        self.source.shared_listing() && is_renewed && !inode.current().attr.partial
     }
 
     pub(crate) async fn getattr(&self, inode: &Arc<Inode>) -> Result<(AttrOut, RequestGuards)> {
