@@ -96,9 +96,13 @@ pub fn check_new(prefix: &[u8], name: &[u8]) -> Result<()> {
     let Ok(text) = str::from_utf8(&segment.bytes) else {
         return Err(refusal(Kind::Invalid, "the names in a bucket must be UTF-8"));
     };
-    // MinIO ignores white space when it looks for `.` and `..`.
-    if text.is_empty() || text.contains('\0') || matches!(text.trim(), "." | "..") {
+    // SeaweedFS takes a backslash for a slash. MinIO ignores white space around `.` and `..`.
+    let is_path_syntax = |part: &str| part.is_empty() || matches!(part.trim(), "." | "..");
+    if text.contains('\0') || text.split('\\').any(is_path_syntax) {
         return Err(refusal(Kind::Invalid, "stores refuse keys with NUL, an empty part, `.` or `..`"));
+    }
+    if text.ends_with("__XLDIR__") {
+        return Err(refusal(Kind::Invalid, "MinIO stores a key with this suffix as a directory"));
     }
     Ok(())
 }
@@ -232,6 +236,9 @@ mod tests {
         }
         for name in [&b"caf\xe9"[..], b". ", b" ..", b"%efc-dot", b"%efc-empty", b"a%efc-nul", b"%efc-x"] {
             assert_eq!(refusal(b"d/", name), Some(Kind::Invalid), "{name:?}");
+        }
+        for name in [r"..\x", r"x\.", r"\", r"x\", "a__XLDIR__"] {
+            assert_eq!(refusal(b"d/", name.as_bytes()), Some(Kind::Invalid), "{name}");
         }
         assert_eq!(refusal(b"", &[b'n'; 256]), Some(Kind::NameTooLong));
         let deep = b"d/".repeat(510);
