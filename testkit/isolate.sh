@@ -10,6 +10,8 @@ set -euo pipefail
 # Where mounts keep their state by default.
 STATE_DIRS=(/var/lib/efc /var/tmp/efc)
 
+[ $# -gt 0 ] || { echo "usage: $0 COMMAND..." >&2; exit 2; }
+
 if [ "$1" = --inside ]; then
   shift
   ip link set lo up
