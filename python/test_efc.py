@@ -78,6 +78,54 @@ class MakesIterators:
         return self.make()
 
 
+SHUFFLED = random.Random(1).sample(range(200), 200)
+BATCHES = [SHUFFLED[start : start + 8] for start in range(0, 200, 8)]
+
+
+def by_position(order, start=0):
+    position = start
+    while position < len(order):
+        yield order[position]
+        position += 1
+
+
+def through_table(positions, table):
+    for position in positions:
+        yield table[position]
+
+
+def sliced_batches(order, rank=0, ranks=1):
+    for number in range(rank, (len(order) + 7) // 8, ranks):
+        yield order[number * 8 : (number + 1) * 8]
+
+
+def appended_batches(indices):
+    batch = []
+    for index in indices:
+        batch.append(index)
+        if len(batch) == 8:
+            yield batch
+            batch = []
+    if batch:
+        yield batch
+
+
+def late_batches(indices):
+    """Notices that a batch is full only when it has taken the next index."""
+    batch = []
+    for index in indices:
+        if len(batch) == 8:
+            yield batch
+            batch = []
+        batch.append(index)
+    yield batch
+
+
+def epochs(count, length=200):
+    for epoch in range(count):
+        yield from random.Random(epoch).sample(range(length), length)
+
+
 def take(items, count):
     return list(itertools.islice(items, count))
 
@@ -219,6 +267,80 @@ class StandInTest(unittest.TestCase):
             self.assertGreaterEqual(len(self.located), min(1000, index + 75))
             self.assertLessEqual(len(self.located), index + 101)
         self.assertEqual(self.located, list(range(1000)))
+
+    def assert_predicts(self, make, first_window):
+        """An item is also announced when it is taken, so only the first window shows foresight."""
+        self.located.clear()
+        expected = list(make())
+        wrapped = self.announce(make())
+        seen = take(wrapped, 3)
+        self.assertEqual(self.located, expected[:first_window])
+        self.assertEqual(seen + list(wrapped), expected)
+        self.assertEqual(self.located, expected)
+        self.assertEqual(self.warnings, [])
+
+    def test_items_that_are_taken_by_position_are_predicted(self):
+        self.assert_predicts(lambda: by_position(SHUFFLED), 200)
+        self.assert_predicts(lambda: by_position(SHUFFLED, 150), 50)
+        self.assert_predicts(lambda: by_position(range(10**6), 10**6 - 50), 50)
+        self.assert_predicts(lambda: through_table(SHUFFLED, [str(n) for n in range(200)]), 200)
+
+    def test_batches_that_are_cut_from_a_list_are_predicted(self):
+        self.assert_predicts(lambda: sliced_batches(SHUFFLED), 25)
+        self.assert_predicts(lambda: sliced_batches(SHUFFLED, 1, 2), 12)
+        self.assert_predicts(lambda: appended_batches(SHUFFLED), 25)
+        self.assert_predicts(lambda: appended_batches(range(200)), 25)
+        self.assert_predicts(lambda: late_batches(SHUFFLED), 25)
+        self.assert_predicts(lambda: by_position(BATCHES), 25)
+
+    def test_a_batch_may_be_short_or_span_two_lists(self):
+        self.assert_predicts(lambda: sliced_batches(SHUFFLED[:99]), 12)
+        self.assert_predicts(lambda: appended_batches(epochs(3, 99)), 12)
+
+    def test_a_rank_that_strides_through_epochs_announces_only_its_own_items(self):
+        self.assert_predicts(lambda: itertools.islice(epochs(3), 0, None, 2), 100)
+        self.assert_predicts(lambda: itertools.islice(epochs(3), 2, None, 3), 66)
+
+    def test_sequences_that_begin_alike_cause_no_wrong_announcement(self):
+        with_gap = [*range(50), *range(60, 210)]
+        self.assert_predicts(lambda: through_table(range(200), with_gap), 50)
+
+    def test_items_of_mixed_types_are_located_as_they_are(self):
+        self.assert_predicts(lambda: iter([(1, 2), [3, 4], 5, [(6,), [7]]]), 4)
+
+    def test_short_lists_do_not_end_the_announcements(self):
+        lists = [[n, n + 1] for n in range(0, 20, 2)] + [SHUFFLED]
+        wrapped = self.announce(itertools.chain.from_iterable(lists))
+        seen = take(wrapped, 23)
+        self.assertEqual(self.located, seen[:20] + SHUFFLED)
+        self.assertEqual(self.warnings, [])
+
+    def test_items_that_are_computed_cause_a_warning(self):
+        wrapped = self.announce(f"/data/{index}" for index in SHUFFLED)
+        self.assertEqual(list(wrapped), [f"/data/{index}" for index in SHUFFLED])
+        self.assertEqual(self.located, [])
+        self.assert_one_warning("Pass a list")
+
+    def test_the_search_runs_no_code_of_the_job(self):
+        calls = []
+
+        class Spy(list):
+            def record(self, *args):
+                calls.append(args)
+
+            __len__ = __getitem__ = __eq__ = __iter__ = __getattribute__ = record
+
+        def sampler(dataset, others):
+            yield from SHUFFLED
+
+        self.assert_predicts(lambda: sampler(Spy(SHUFFLED), [Spy()] * 200), 200)
+        self.assertEqual(calls, [])
+
+    def test_a_huge_sequence_is_not_searched(self):
+        def sampler(dataset, endless):
+            yield from epochs(20, 10)
+
+        self.assert_predicts(lambda: sampler(range(10**15, 0, -1), range(10**30)), 10)
 
     def test_an_iterator_inside_an_item_is_not_used_up(self):
         (item,) = efc.announce([[iter(PATHS)]])

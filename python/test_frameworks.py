@@ -19,6 +19,7 @@ import warnings
 from pathlib import Path
 
 import efc
+import numpy
 import torch
 from torch.utils import data
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -65,6 +66,37 @@ class Stream(data.IterableDataset):
 class ReversedBatches(data.BatchSampler):
     def __iter__(self):
         yield from reversed(list(super().__iter__()))
+
+
+class BareBatches(data.BatchSampler):
+    pass
+
+
+def tensor_elements():
+    for index in torch.randperm(400):
+        yield int(index)
+
+
+def array_elements():
+    for index in numpy.random.default_rng(1).permutation(400):
+        yield int(index)
+
+
+def tensor_positions():
+    order = torch.randperm(400)
+    for position in range(400):
+        yield order[position].item()
+
+
+def tensor_slices():
+    order = torch.randperm(400)
+    for start in range(0, 400, BATCH):
+        yield order[start : start + BATCH].tolist()
+
+
+def tensor_pieces():
+    for batch in torch.randperm(400).split(BATCH):
+        yield batch.tolist()
 
 
 def record(job, announces):
@@ -138,7 +170,37 @@ SAMPLERS = {
 }
 
 
+CUSTOM_SAMPLERS = {
+    "tensor": lambda: torch.randperm(400),
+    "matrix": lambda: torch.randperm(400).view(-1, BATCH).numpy(),
+    "tensor subset": lambda: data.SubsetRandomSampler(torch.arange(100, 400)),
+    "tensor elements": tensor_elements,
+    "array elements": array_elements,
+    "tensor positions": tensor_positions,
+    "tensor slices": tensor_slices,
+    "tensor pieces": tensor_pieces,
+    "bare batches": lambda: BareBatches(data.RandomSampler(FILES), BATCH, False),
+    "whole batches": lambda: BareBatches(data.RandomSampler(FILES), 7, True),
+    "subset batches": lambda: BareBatches(SAMPLERS["subset"](), BATCH, False),
+}
+
+
 class PyTorchTest(JobTest):
+    def test_three_items_reveal_the_epoch_with_the_types_of_the_sampler(self):
+        for name, make in {**SAMPLERS, **CUSTOM_SAMPLERS}.items():
+            with self.subTest(name):
+                torch.manual_seed(1)
+                expected = [repr(item) for item in make()]
+                torch.manual_seed(1)
+                located = []
+                items = iter(efc.announce(make(), located.append))
+                seen = list(itertools.islice(items, 3))
+                known = 32 if name == "replacement" else len(expected)
+                self.assertEqual([repr(item) for item in located], expected[:known])
+                seen.extend(items)
+                self.assertEqual([repr(item) for item in seen], expected)
+                self.assertEqual([repr(item) for item in located], expected)
+
     def test_each_sampler_announces_its_epochs(self):
         def job(make, wrap):
             loader = data.DataLoader(FILES, BATCH, sampler=wrap(make()))
@@ -281,6 +343,10 @@ def accelerate_jobs():
     def custom_batches(wrap):
         return data.DataLoader(FILES, batch_sampler=wrap(Batches()))
 
+    def bare_batches(wrap):
+        sampler = data.RandomSampler(FILES, generator=torch.Generator().manual_seed(2))
+        return data.DataLoader(FILES, batch_sampler=wrap(BareBatches(sampler, BATCH, False)))
+
     def inside_custom_batches(wrap):
         return data.DataLoader(FILES, batch_sampler=ReversedBatches(wrap(range(400)), BATCH, False))
 
@@ -311,6 +377,7 @@ def accelerate_jobs():
         "replaced": functools.partial(two_epochs, shuffled, use_seedable_sampler=True, data_seed=3),
         "custom batches": functools.partial(two_epochs, custom_batches),
         "split custom batches": functools.partial(two_epochs, custom_batches, split_batches=True),
+        "bare batches": functools.partial(two_epochs, bare_batches),
         "inside custom batches": functools.partial(two_epochs, inside_custom_batches),
         "skipping": skipping,
         "resumed": resumed,
@@ -402,6 +469,9 @@ class AccelerateTest(TwoRanksTest):
     def test_a_replaced_sampler_causes_a_warning(self):
         self.assert_first_epoch_is_complete("replaced")
         self.assert_each_only_warns("replaced", "SeedableRandomSampler")
+
+    def test_a_subclass_of_the_batch_sampler_announces_the_share(self):
+        self.assert_each_announces_its_share("bare batches")
 
     def test_an_unknown_share_causes_a_warning(self):
         self.assert_each_only_warns("inside custom batches", "Pass that batch sampler")

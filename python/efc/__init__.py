@@ -21,7 +21,7 @@ import warnings
 import weakref
 from typing import Any, Callable, Iterable, Iterator, Tuple, TypeVar, Union
 
-from . import _frameworks, _order
+from . import _frameworks, _order, _sequences
 from ._frameworks import CannotAnnounce
 
 __all__ = ["Announced", "Place", "announce"]
@@ -45,10 +45,6 @@ _SPECIAL_METHODS = """
     __hash__ __len__ __length_hint__ __repr__ __reversed__ __setitem__ __str__
 """.split()
 
-_NO_LIST = (
-    "the items do not come straight from a list, and taking them early could change them. "
-    "Pass a list, or let __iter__ compute the order as a list and yield from that."
-)
 _NEVER_USED = (
     "this process never iterated over it. "
     "If a framework has replaced the sampler, pass one that it keeps, such as a DistributedSampler."
@@ -63,9 +59,9 @@ def announce(items: _Items, locate: Callable[[Any], _Places] | None = None, *, a
     of those, or None. Without it, the items themselves must have that form. It is called early, so
     it must have no side effects.
 
-    The wrapper looks at the list that `items` walks through, and announces about `ahead` reads from
-    it. If there is no such list, it announces nothing and warns. The mount decides how many reads
-    it prefetches. An announcement ends with its iteration or its process.
+    The wrapper looks at the list, array or tensor that `items` walks through, and announces about
+    `ahead` reads from it. If there is none, it stops announcing and warns. The mount decides how
+    many reads it prefetches. An announcement ends with its iteration or its process.
 
     PyTorch's `BatchSampler` is returned itself, with its sampler wrapped. `locate` then gets
     batches of one index.
@@ -256,7 +252,7 @@ class _Iteration:
         self.announcer = _Announcer(mounts)
         self.is_active = any(mounts.values())
         self.share: _frameworks.Share | None = None
-        self.order: _order.Order | None = None
+        self.forecast = _order.Forecast()
         # Positions count the items since the start of the iteration.
         self.position = -1
         self.next_to_announce = 0
@@ -273,7 +269,7 @@ class _Iteration:
                 self.share = _frameworks.share_of_caller(hint.belongs_to)
             self.advance(source, item)
             if self.pending_reads <= hint.ahead * 3 // 4:
-                self.refill(hint)
+                self.refill(hint, item)
         except Exception as error:
             self.is_active = False
             self.announcer.close()
@@ -281,23 +277,18 @@ class _Iteration:
 
     def advance(self, source: Iterator[Any], item: Any) -> None:
         self.position += 1
-        if self.order is not None and self.order.remaining() > 0:
-            self.order.index += 1
-        else:
-            self.order = _order.find(source, item)
-        # A sampler that filters or maps its list is noticed here.
-        if self.order is None or not self.order.is_at(item):
-            raise CannotAnnounce(_NO_LIST)
+        self.forecast.observe(source, item)
         while self.pending and self.pending[0][0] <= self.position:
             _, reads = self.pending.popleft()
             self.pending_reads -= reads
 
-    def refill(self, hint: _Hint) -> None:
-        last = self.position + self.order.remaining()
-        while self.pending_reads < hint.ahead and self.next_to_announce <= last:
+    def refill(self, hint: _Hint, current: Any) -> None:
+        while self.pending_reads < hint.ahead:
             position = self.next_to_announce
+            item = self.forecast.peek(position - self.position, current)
+            if item is _sequences.UNKNOWN:
+                break
             self.next_to_announce += 1
-            item = self.order.items[self.order.index + position - self.position]
             for part in self.share.select(position, item):
                 reads = max(1, self.add(hint, part))
                 self.pending.append((position, reads))
