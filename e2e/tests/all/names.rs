@@ -251,3 +251,17 @@ fn keys_that_may_not_write_the_marker_of_the_top_can_still_copy_trees() -> Resul
     assert!(sh(&mount, "chmod 711 .").ends_with("Permission denied"));
     mount.unmount()
 }
+
+#[test]
+fn a_marker_that_another_program_has_just_made_gets_the_flag_for_attributes() -> Result<()> {
+    let source = source_with("s3", &["d/old"])?;
+    let writer = source.mount(&["rw"]);
+    // The mount now remembers that the directory has no marker.
+    sh(&writer, "stat d");
+    source.s3.as_ref().expect("a store").put("b", "d/", "");
+    assert_eq!(sh(&writer, "umask 077; echo x >d/private"), "");
+    let reader = source.mount(&["ro"]);
+    assert_eq!(sh(&reader, "stat -c %a d/private"), "600");
+    writer.finish(&[])?;
+    reader.finish(&[])
+}

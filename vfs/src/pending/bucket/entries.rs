@@ -278,6 +278,18 @@ impl Entries {
     /// [`Metadata::signals_attributes`]). Call this before storing attributes that differ from the
     /// defaults.
     pub(super) async fn mark_dir(&self, dir: &Bytes) -> Result<()> {
+        // A marker that has appeared since we looked for it may lack the flag, so look once more.
+        for _ in 0..2 {
+            match self.write_flag(dir).await {
+                Err(e) if e.is(Kind::Conflict) => self.metadata_cache.invalidate(dir),
+                flagged => return flagged,
+            }
+        }
+        Ok(())
+    }
+
+    /// Does the work of `mark_dir`. Fails with [`Kind::Conflict`] if it finds an unexpected marker.
+    async fn write_flag(&self, dir: &Bytes) -> Result<()> {
         let locator = marker_of(dir);
         let mut there = self.marker(dir).await?;
         if there.as_ref().is_some_and(Metadata::signals_attributes) {
@@ -293,8 +305,6 @@ impl Entries {
         metadata.other.insert(ATTRIBUTES_FLAG.into(), "1".into());
         match self.store.objects.put(&locator, Vec::new(), &metadata, &condition).await {
             Ok(_) => self.metadata_cache.insert(&directory(dir), &metadata, true),
-            // Another mount created the marker first.
-            Err(e) if e.is(Kind::Conflict) => self.metadata_cache.invalidate(dir),
             // The credentials may allow writing files but not this marker, so carry on without it.
             Err(e) if e.is(Kind::PermissionDenied) => {
                 let key = locator.escape_ascii();
