@@ -43,7 +43,7 @@ pub(crate) const CHANGES_MAX: usize = 64;
 const SAMPLE: usize = 16;
 const CONCURRENT_SEGMENTS: usize = 8;
 /// How long GETATTR waits for the origin without leases. Cached data must outlast an outage.
-const STAT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const STAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A file that has been written within this time may be a log.
 const LOG_AGE_SECS_MAX: i64 = 86400;
 const RECALL_POLL: Duration = Duration::from_millis(5);

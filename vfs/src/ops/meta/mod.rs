@@ -19,6 +19,7 @@ use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::open::OpenFiles;
 use crate::ops::data::pages::KernelView;
 use crate::ops::data::uploads::WritePath;
+use crate::ops::data::versions::STAT_TIMEOUT;
 use crate::ops::leases::freshness::{Leasing, RequestGuards};
 use crate::ops::takeover::failover::Handover;
 use crate::read::source::DataSource;
@@ -308,7 +309,27 @@ impl Metadata {
 
     /// Returns whether GETATTR can be answered without a request to the origin.
     pub(crate) fn attr_is_known(&self, inode: &Inode) -> bool {
-        self.has_stored_attr(inode) && !self.needs_comparing(inode) && !self.kernel.may_lose_size(inode)
+        self.has_stored_attr(inode)
+            && !self.is_expired_root(inode)
+            && !self.needs_comparing(inode)
+            && !self.kernel.may_lose_size(inode)
+    }
+
+    /// Returns whether `inode` is the root of a read-only mount, and its mode or owner may have
+    /// changed. Lookups renew those of other directories.
+    fn is_expired_root(&self, inode: &Inode) -> bool {
+        let keeps_rights = self.source.shared_listing() && self.source.has_acls();
+        inode.id == ROOT_ID && !self.namespace.follows() && keeps_rights && !inode.is_fresh()
+    }
+
+    /// Fetches the root's attributes again. Every path leads through the root, so it keeps the old
+    /// ones for another TTL if the store does not answer.
+    async fn renew_root(&self, root: &Inode, stamp: Stamp) {
+        let fetched = tokio::time::timeout(STAT_TIMEOUT, self.source.getattr(&root.locator())).await;
+        match fetched {
+            Ok(Ok(node)) => root.set_attr(node.attr, stamp),
+            _ => root.set_attr(root.attr(), stamp),
+        }
     }
 
     /// Returns whether the cached copy of the origin's attributes is complete and valid.
@@ -320,10 +341,9 @@ impl Metadata {
         if inode.kind != FileKind::Directory {
             return true;
         }
-        // Lookups complete and renew the attributes of a directory in an object store. The root is
-        // never looked up.
-        let is_renewed = inode.id != ROOT_ID || inode.is_fresh();
-        self.source.shared_listing() && is_renewed && !inode.current().attr.partial
+        // A directory in an object store has all its attributes after a lookup. The root is never
+        // looked up, so its attributes may still be partial.
+        self.source.shared_listing() && !inode.current().attr.partial
     }
 
     pub(crate) async fn getattr(&self, inode: &Arc<Inode>) -> Result<(AttrOut, RequestGuards)> {
@@ -365,6 +385,8 @@ impl Metadata {
             if fresh.attr.kind == FileKind::Directory {
                 inode.set_attr(fresh.attr, stamp);
             }
+        } else if self.is_expired_root(inode) {
+            self.renew_root(inode, guards.freshness.stamp()).await;
         }
         self.compare_names(inode, &guards).await;
         if self.kernel.may_lose_size(inode) {
