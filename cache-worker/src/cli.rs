@@ -5,9 +5,7 @@ use crate::store::{DiskTier, MemoryTier, Policy, StoreConfig};
 use crate::{ConfiguredSources, Connector, Worker, WorkerConfig};
 use clap::Args;
 use efc_client::peers::host_name;
-use efc_common::cli::{
-    LogArgs, ServiceArgs, absolute_path, raise_descriptor_limit, report_ready, set_process_name, warn,
-};
+use efc_common::cli::{LogArgs, ServiceArgs, absolute_path, report_ready, set_process_name, warn};
 use efc_common::error::Context;
 use efc_common::host::{check_memory, doubt_disk};
 use efc_common::parent::Parent;
@@ -125,7 +123,6 @@ pub fn run(args: WorkerArgs) -> Result<()> {
     efc_common::alloc::tune(4 << 20, 16 << 20);
     set_process_name(c"efc-worker");
     args.log.install()?;
-    raise_descriptor_limit()?;
     let config = config(&args)?;
     let drain = parse_duration(&args.drain_timeout).context("--drain-timeout")?;
     let metrics = efc_common::metrics::install()?;

@@ -188,6 +188,8 @@ fn remove_option(args: &mut [OsString], name: &str) {
 
 fn main() -> ExitCode {
     keep_memory_out_of_core_dumps();
+    // A command that needs more descriptors than it can have reports that by itself.
+    let _ = efc_common::cli::raise_descriptor_limit();
     environment::check();
     let args = expand_link_name(std::env::args_os().collect());
     let cli = match command().try_get_matches_from(args).and_then(|m| Cli::from_arg_matches(&m)) {

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use efc_client::agent::Agent;
 use efc_client::master::MasterClient;
-use efc_common::cli::{LogArgs, ServiceArgs, raise_descriptor_limit, report_ready};
+use efc_common::cli::{LogArgs, ServiceArgs, report_ready};
 use efc_common::error::Context as _;
 use efc_common::metrics::{self, counter};
 use efc_common::node::Time;
@@ -153,7 +153,6 @@ impl GatewayArgs {
         self.log.install()?;
         // The arenas must be limited before the runtime starts, and the budget is not known yet.
         efc_common::alloc::tune_for(u64::MAX);
-        raise_descriptor_limit()?;
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let outcome = runtime.block_on(self.serve(orchestrator));
         runtime.shutdown_background();

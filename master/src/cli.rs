@@ -4,7 +4,7 @@
 use crate::Master;
 use crate::dashboard::Prices;
 use clap::Args;
-use efc_common::cli::{LogArgs, ServiceArgs, raise_descriptor_limit, report_ready, set_process_name};
+use efc_common::cli::{LogArgs, ServiceArgs, report_ready, set_process_name};
 use efc_common::{Result, metrics, units};
 use efc_trust::TrustArgs;
 use std::path::PathBuf;
@@ -165,7 +165,6 @@ pub fn run(mut args: MasterArgs) -> Result<()> {
     }
     set_process_name(c"efc-master");
     args.log.install()?;
-    raise_descriptor_limit()?;
     let raft = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     crate::raft::RAFT_RUNTIME.get_or_init(|| raft.handle().clone());
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(serve(args))

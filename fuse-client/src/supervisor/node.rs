@@ -140,7 +140,6 @@ pub fn listen(socket: &Path, host_dir: Option<&Path>) -> Result<()> {
     nix::sys::prctl::set_child_subreaper(true).map_err(std::io::Error::from)?;
     std::env::set_current_dir("/")?;
     crate::kernel::pin_mount_namespace();
-    efc_common::cli::raise_descriptor_limit()?;
     remove_stale_sockets()?;
     start_orphan_reaper()?;
     let listener = UnixListener::bind(&socket).map_err(with)?;

@@ -48,7 +48,6 @@ pub fn run(dir: &Path, log: &LogArgs, may_stop: impl Fn() -> bool) -> Result<()>
     let volumes = volumes(dir)?;
     let end = block(&[Signal::SIGTERM, Signal::SIGINT])?;
     start_orphan_reaper()?;
-    efc_common::cli::raise_descriptor_limit()?;
     let sidecar = Arc::new(Sidecar { level: log.log_level.clone(), children: Mutex::new(Some(BTreeMap::new())) });
     let serve = |volume: PathBuf| {
         let sidecar = sidecar.clone();
