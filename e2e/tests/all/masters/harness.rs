@@ -5,12 +5,11 @@ use efc_client::master::MasterClient;
 use efc_common::source::{SecretRef, SourceSpec};
 use efc_e2e::program;
 use efc_proto::control::{Dataset, Mount, StatusReply, WorkerInfo};
+use efc_testkit::port::Port;
 use efc_trust::Trust;
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
@@ -19,16 +18,10 @@ use tokio::time::timeout;
 /// The timeout for every step of these tests.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns a free port below the kernel's ephemeral range, so that it stays free during a restart.
+/// Returns a port that stays reserved until this process ends, and so also during a restart.
 pub(crate) fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let base = 10_000 + (std::process::id() % 2000) as u16 * 10;
-    loop {
-        let port = base.wrapping_add(NEXT.fetch_add(1, Relaxed)).clamp(10_000, 32_000);
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
+    let port = Port::lease().expect("a free port");
+    Box::leak(Box::new(port)).number()
 }
 
 /// One master process.
