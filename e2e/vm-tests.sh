@@ -16,13 +16,13 @@ mkfs.ext4 -q "$work/disk" 2G >/dev/null
 cat >"$work/guest" <<GUEST
 set -e
 modprobe -d "$kernel" -a crc32c_generic ext4 veth bridge
-mkdir /run/bin
-cp efc tests /run/bin
+mkdir /var/tmp/bin
+cp efc tests /var/tmp/bin
 mount -o loop disk /tmp
 chmod 1777 /tmp
 ip address add 10.0.0.1/32 dev lo
 export XDG_CACHE_HOME="${XDG_CACHE_HOME:-$HOME/.cache}" EFC_LEFT_OUT=/mnt/left-out
-exec /run/bin/tests --test-threads 1 --exact $*
+exec /var/tmp/bin/tests --test-threads 1 --color never --exact $*
 GUEST
 touch "$work/left-out"
 status=0

@@ -111,6 +111,18 @@ impl Writer {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_survivors_elect_a_leader_that_has_every_acknowledged_write() {
+    let mut group = Group::start(3, &[]).await;
+    let client = group.client();
+    let made = client.create_dataset(dataset("before")).await.expect("create");
+    let old = group.leader().await;
+    group.nodes[old].kill().await;
+    assert_ne!(group.leader().await, old);
+    assert_eq!(client.get_dataset("before").await.expect("get"), made);
+    client.create_dataset(dataset("after")).await.expect("create with the new leader");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_master_crashes() {
     let mut g = Group::start(3, &["--worker-expire", "3s", "--snapshot-logs", "200"]).await;
     let mut writer = Writer::start(g.client());
