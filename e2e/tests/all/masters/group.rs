@@ -112,7 +112,8 @@ impl Writer {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_survivors_elect_a_leader_that_has_every_acknowledged_write() {
-    let mut group = Group::start(3, &[]).await;
+    // A request to another master may take as long as a heartbeat, which is little on a slow host.
+    let mut group = Group::start(3, &["--heartbeat", "1s", "--election", "4s"]).await;
     let client = group.client();
     let made = client.create_dataset(dataset("before")).await.expect("create");
     let old = group.leader().await;

@@ -36,14 +36,15 @@ pub(crate) struct Proc {
 }
 
 impl Proc {
-    /// Configures master `id` with short timeouts, and with its data and log under `root`.
+    /// Configures master `id` with its data and log under `root`. Its timeouts are short, unless
+    /// `more` has others.
     pub(crate) fn new(root: &Path, id: u64, more: &[String]) -> Proc {
         let dir = root.join(format!("m{id}"));
         let log = root.join(format!("m{id}.log"));
-        let mut args: Vec<String> =
-            ["--heartbeat", "60ms", "--election", "1200ms", "--lifeline", "--http", "127.0.0.1:0"]
-                .map(String::from)
-                .to_vec();
+        let mut args: Vec<String> = ["--lifeline", "--http", "127.0.0.1:0"].map(String::from).to_vec();
+        if !more.iter().any(|arg| arg == "--heartbeat") {
+            args.extend(["--heartbeat", "60ms", "--election", "1200ms"].map(String::from));
+        }
         args.extend(["--node-id".into(), id.to_string(), "--data-dir".into(), dir.display().to_string()]);
         args.extend(["--log-file".into(), log.display().to_string()]);
         args.extend(more.iter().cloned());
