@@ -249,8 +249,8 @@ impl SyncRun<'_> {
             Ok(())
         };
         match self.act(SyncAction::Update, path, write).await {
-            // Keys can cover all of a bucket's data but not EFC's own directory, which has the top's
-            // marker. The files need only the flag that it has already.
+            // Keys can cover all of a bucket's data but not EFC's own directory, which has the
+            // top's marker. The files need only the flag that it has already.
             Err(e) if e.is(Kind::PermissionDenied) && locator.is_empty() && there.is_some() => {
                 tracing::warn!(error = %e, "the top of the bucket keeps its attributes; allow writing `.efc/`");
                 Ok(locator)

@@ -327,8 +327,8 @@ impl Entries {
         self.finish_removals().await?;
         let is_time_of_top = locator.is_empty() && xattr.is_none() && meta::sets_only_times(change);
         match self.rewrite_marker(locator, change, xattr).await {
-            // Keys can cover all of a bucket's data but not EFC's own directory, which has the top's
-            // marker. Tools that copy a tree set the times last, and must not fail for that.
+            // Keys can cover all of a bucket's data but not EFC's own directory, which has the
+            // top's marker. Tools that copy a tree set the times last, and must not fail for that.
             Err(e) if is_time_of_top && e.is(Kind::PermissionDenied) => {
                 let mut metadata = self.visible_marker(locator).await?.unwrap_or_default();
                 meta::change(&mut metadata, libc::S_IFDIR, change);
