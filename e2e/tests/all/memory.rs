@@ -229,7 +229,6 @@ fn listings_in_flight_are_part_of_the_budget() -> Result<()> {
 #[test]
 fn names_are_part_of_the_budget() -> Result<()> {
     const DIRS: u64 = 60;
-    const SOME: u64 = 20;
     const PER_DIR: u64 = 2500;
     const NAME_BYTES: u64 = 300;
     const OVER_BUDGET: &str = "cached names have filled";
@@ -242,8 +241,8 @@ fn names_are_part_of_the_budget() -> Result<()> {
     // Keep the one-time allocations of the first access out of the measurement.
     stat_all(&m.path, 0..1)?;
     let before = anonymous(m.pid())?;
-    assert_eq!(stat_all(&m.path, 1..SOME)?, (SOME - 1) * PER_DIR);
-    let each = (anonymous(m.pid())? - before) / ((SOME - 1) * PER_DIR);
+    assert_eq!(stat_all(&m.path, 1..DIRS)?, (DIRS - 1) * PER_DIR);
+    let each = (anonymous(m.pid())? - before) / ((DIRS - 1) * PER_DIR);
     println!("{each} bytes for each name");
     assert!(each <= NAME_BYTES + NAME_BYTES / 10, "{each} bytes for each name");
     // The number of known names proves nothing, because the host may reclaim inodes at any time.
