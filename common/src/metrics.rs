@@ -98,7 +98,7 @@ pub const TABLE: &[Metric] = &[
     m("efc_fuse_passthrough_opens_total", Series::Counter, "", "opens of files that the kernel reads by itself"),
     m("efc_fuse_inodes", Series::Gauge, "", "inodes that the kernel may still reference"),
     m("efc_fuse_hidden_names_total", Series::Counter, "reason", "origin names that cannot be shown, with the reason"),
-    m("efc_fuse_listings_ahead_total", Series::Counter, "outcome", "directories listed on a guess: fetched, used"),
+    m("efc_fuse_listings_ahead_total", Series::Counter, "outcome", "prefetched directory listings: fetched, used"),
     m(
         "efc_read_hits_total",
         Series::Counter,

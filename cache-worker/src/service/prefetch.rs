@@ -188,7 +188,7 @@ impl Service {
             return Err(Error::new(Kind::Busy, "prefetch is disabled for a source with a rate limit"));
         }
         if file.keep.pinned {
-            return Err(Error::new(Kind::NoSpace, "a wrong guess in a pinned dataset could never be evicted"));
+            return Err(Error::new(Kind::NoSpace, "unused prefetches of a pinned dataset are never evicted"));
         }
         let slot = all.slots.clone().acquire_owned().await.ok();
         // A file counts twice, because its connection's read buffer is up to twice as large.

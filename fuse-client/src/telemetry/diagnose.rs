@@ -169,7 +169,7 @@ fn cache_too_small(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
     let percent = 100 * evicted / misses.len();
     let text = format!("The data does not fit in the cache: {percent}% of the latest misses had been fetched before.");
     let cure = "Add workers, or give them more `--cache-memory` or `--cache-dir`. If they have free space, check the dataset's `--ttl`. \
-        No guess helps an epoch that is larger than the cache, but `efc.announce` in Python does.";
+        Prefetch cannot help an epoch that is larger than the cache, but `efc.announce` in Python can.";
     (evicted >= EVIDENCE_MIN && percent >= 20).then_some(("cache-too-small", text, cure))
 }
 

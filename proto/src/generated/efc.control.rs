@@ -173,7 +173,7 @@ pub struct BucketHint {
     #[prost(message, optional, tag = "3")]
     pub renamed: ::core::option::Option<DirRenamed>,
 }
-/// Announces a renamed directory. `from` and `to` are its old and new locators, `dir` is its new
+/// Reports a renamed directory. `from` and `to` are its old and new locators, `dir` is its new
 /// parent, and `name` is its new name. `by` identifies the mount that renamed it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DirRenamed {

@@ -115,7 +115,7 @@ fn is_dirty_version(version: &Bytes) -> bool {
 /// The refusal of a rename or a link in `dir` that may mark a lost file as complete. See
 /// [`efc_common::order::may_mark_complete`].
 fn false_marker_error(dir: &[u8]) -> Error {
-    let cure = "the new name could announce another writer's file; `sync` on the directory reports that once";
+    let cure = "the new name could mark another writer's file as complete; `sync` on the directory reports that once";
     Error::new(Kind::Io, cure).with("directory", dir.escape_ascii())
 }
 
