@@ -3,7 +3,7 @@
 //!
 //! A page shows at which position its keys differ, and with which characters. Later keys probably
 //! differ at earlier positions, with the same characters: after `img_004999` come `img_005`,
-//! `img_01` and `img_1`. A wrong guess costs one request, and never a key.
+//! `img_01` and `img_1`. A badly chosen split point costs one request, but never loses a key.
 
 use bytes::Bytes;
 

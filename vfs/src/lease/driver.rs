@@ -459,15 +459,20 @@ impl LeaseDriver {
         }
     }
 
-    /// Handles a message, unless it has to wait for a rename. A grant could let an operation use a
-    /// directory's former locator. Renewals and recalls pass.
+    /// Handles a message, or queues it behind a rename hint that is still being checked.
+    ///
+    /// Another mount renames a directory, sends the hint and releases its leases. If this mount
+    /// used the next grant before it had applied the hint, an operation would use the directory's
+    /// old locator. Grants therefore wait. Renewals and most recalls do not.
     fn receive(self: &Arc<Self>, news: LinkEvent) {
         let is_ordered = match &news {
             LinkEvent::Lease { incarnation, notice: LeaseNotice::Peek(peek) } => {
                 return self.on_peek(*incarnation, peek);
             }
             LinkEvent::Lease { notice: LeaseNotice::Recall { scope, .. }, .. } if !self.may_recall(scope) => return,
-            // The split's grant would have to wait, and its recall would cause the next split.
+            // The table would answer this recall by asking for a split. That grant would be queued
+            // behind the rename hint, so its own recall would arrive first and cause another split.
+            // Ask the masters for more time instead.
             LinkEvent::Lease { notice: LeaseNotice::Recall { scope, number, keep_shared }, .. }
                 if self.ordered_count.load(SeqCst) > 0
                     && self.inner.lock().table.splits_on_recall(scope, *number, *keep_shared) =>
@@ -489,8 +494,12 @@ impl LeaseDriver {
         }
     }
 
-    /// Returns whether the table may see a recall. It would give up an inherited lease that it does
-    /// not know yet without a flush, so that comes first. The masters repeat the recall meanwhile.
+    /// Returns whether a recall may be passed to the table.
+    ///
+    /// After a takeover, the masters still count the predecessor's exclusive leases as held, but
+    /// the table does not know them yet. It would release such a lease at once, and another mount
+    /// would miss the inherited dirty files. This therefore flushes the scope first. The masters
+    /// repeat the recall meanwhile.
     fn may_recall(self: &Arc<Self>, scope: &Scope) -> bool {
         let inner = &mut *self.inner.lock();
         let Some(recalled) = &mut inner.inherited else { return true };

@@ -103,7 +103,8 @@ impl LeaseTable {
                 continue;
             }
             self.begin_release(now, &scope, number, false, out);
-            // The release also answers the file's recall, which this grant may have overtaken.
+            // Another mount may want to change the file, and this grant may have overtaken that
+            // recall. The release answers the recall too, so preserve open files as for one.
             if let Some(recall) = self.current_recall(&scope) {
                 recall.demanded = true;
             }
@@ -133,8 +134,10 @@ impl LeaseTable {
             // A newer grant has replaced the recalled one.
             Some(held) if held.number > number => {}
             Some(_) => {
-                // Operations and flushes end by themselves if the origin makes no progress. Only a
-                // kernel that does not finish an invalidation is a reason to end the session.
+                // The masters end a session that ignores a recall for too long, so ask for more
+                // time. That is safe while the recall waits for operations or flushes, which time
+                // out by themselves. An invalidation can hang in the kernel for ever, so it gets
+                // none.
                 let recall = self.dirs.get(&key).and_then(|r| r.lease(&scope)).and_then(|l| l.recall.as_ref());
                 if recall.is_some_and(|r| !r.invalidating || r.invalidated || self.preparing > 0) {
                     out.push(Effect::Send(LeaseRequest::Delay { scope: scope.clone() }));

@@ -4,10 +4,13 @@
 //! that takes long, the mount has those files *split off*. Their guards then rely on their own
 //! leases, and the directory is released without them.
 //!
-//! The origin may lack the name of a file that is left *unflushed*. The release therefore names
-//! it, and later grants of the directory pass that name on to the other mounts. They list the name,
-//! and need the file's lease to use it. Once they get that, the file has been flushed, and they
-//! give up the directory's lease to forget what they have cached without it.
+//! A new file that is left *unflushed* does not exist at the origin yet, so other mounts would not
+//! list it. The release therefore carries its name, and later grants of the directory pass the name
+//! on.
+//!
+//! Another mount lists that name, and must take the file's lease to use it. That flushes the file.
+//! The other mount's cached listing still lacks the file, so it then releases the directory's lease
+//! to drop that listing.
 
 use super::directory::DirLeasesKey;
 use super::event::Effect;
@@ -51,8 +54,12 @@ impl LeaseTable {
     /// Returns whether a recall is answered by a request for the file's own lease, which the
     /// masters then recall in its place.
     ///
-    /// Only such a lease can be downgraded, and an open lease must have no gap. The recall may also
-    /// name a former grant of the directory, through which the mount still holds the file.
+    /// This concerns a file's open lease that the mount holds only through its directory. Such a
+    /// lease cannot be downgraded, only released. Another mount could then remove the file before
+    /// this mount has the lease again, and the open file would not be preserved.
+    ///
+    /// The same applies if the recall names an older grant of the directory, and the mount still
+    /// holds the file through a newer one.
     pub(super) fn splits_on_recall(&self, scope: &Scope, number: GrantNumber, keep_shared: bool) -> bool {
         let held = || self.dirs.get(&DirLeasesKey::of(scope))?.effective_lease(scope);
         self.is_implied_open_lease(scope) && (keep_shared || held().is_some_and(|held| held.number > number))

@@ -1,8 +1,8 @@
-//! Checks permissions for a door that has no kernel, such as a gateway.
+//! Checks permissions for a front end that has no kernel, such as a gateway.
 //!
 //! The workers and a snapshot's index answer without regard to users, and a bucket knows none. Such
-//! a door therefore asks here wherever a kernel would check, and gets what a mount would give to
-//! the user of this process.
+//! a front end therefore asks here wherever a kernel would check, and gets what a mount would give
+//! to the user of this process.
 
 use super::Vfs;
 use super::leases::freshness::RequestGuards;

@@ -22,7 +22,8 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The ways in which a tree differs from a local file system. Its callers must make up for them.
+/// The ways in which an origin differs from a local file system. The operations must compensate for
+/// them.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Quirks {
     /// Only its key identifies a file. Its id can change, and renaming a directory moves its keys
@@ -36,7 +37,8 @@ pub(crate) struct Quirks {
     pub has_exact_versions: bool,
     /// Opening a file for writing fetches its attributes from the origin.
     pub refreshes_on_open: bool,
-    /// Writing a small file needs no wait, unlike its copy at the origin.
+    /// Writes to a small file are deferred, so copying it by read and write is faster than waiting
+    /// for a server-side copy.
     pub defers_small_files: bool,
     /// A request may take effect after the process that sent it has died.
     pub is_remote: bool,
@@ -49,7 +51,8 @@ pub(crate) enum WriteState {
     Sent,
     /// Only this mount has them, so a flush changes the origin.
     Dirty,
-    /// The log is sending them by itself, under the lease that it took them with.
+    /// The log sends them in the background (write-behind), under the lease that was held when they
+    /// were made.
     Behind,
     /// The log has flushed them.
     Clean,
@@ -114,8 +117,10 @@ pub(crate) struct Rename<'a> {
     pub shown: Option<&'a Notify>,
 }
 
-/// What a pending file may replace under its new name. Its upload can outlast the lease of the
-/// rename, and must then spare what another strict mount has written.
+/// What a dirty file may overwrite under its new name after a rename.
+///
+/// With write-back, the rename returns and its lease may be released before the file is uploaded.
+/// Another strict mount can then write that name, and our late upload must not overwrite its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Replaces {
     /// Whatever it finds, because the mount promises no order among writers.
@@ -153,7 +158,8 @@ pub(crate) trait ChangeLog: Lifecycle {
         Ok(None)
     }
 
-    /// Learns how the origin has `made` a file in `dir` that the tree was asked for as `new`.
+    /// Reports that the origin has created the file `made` in `dir`, for the request `new`. The log
+    /// compares the two, to learn whether it can predict the owner and mode of further files.
     fn note_created(&self, _dir: &Inode, _new: &NewNode, _made: &Node) {}
 
     /// Has [`LogOwner::stored`] called for an inode that was made from a node with changes.
@@ -195,13 +201,14 @@ pub(crate) trait ChangeLog: Lifecycle {
         Vec::new()
     }
 
-    /// Returns the name whose lease stands for this mount's closed files in a directory, if it
-    /// keeps them in order with those of other mounts. See `ops/leases/flush.rs`.
+    /// Returns this mount's *order name*, if it keeps the order of write-back with other mounts. No
+    /// file has that name. Another mount takes its lease to make this mount flush its closed files
+    /// in a directory. See `ops/leases/flush.rs`.
     fn order_name(&self) -> Option<Bytes> {
         None
     }
 
-    /// Returns whether the order name stands for any file in `dir`.
+    /// Returns whether `dir` has closed files that a recall of the order name would flush.
     fn has_closed(&self, _dir: &Bytes) -> bool {
         false
     }
@@ -240,9 +247,12 @@ pub(crate) trait ChangeLog: Lifecycle {
         Ok(false)
     }
 
-    /// Waits for the offered changes to a node, and to its names if it is a directory. If the node
-    /// `is_doomed` to lose a name, changes that the origin refuses are given up unless others rely
-    /// on them. It then also waits for what a removal must not overtake.
+    /// Waits until the origin has the deferred changes to a node, and to its entries if it is a
+    /// directory.
+    ///
+    /// `is_doomed` means that the node is about to be unlinked or replaced. Changes that the origin
+    /// refuses are then dropped, unless a marker or a removal waits for them. The call then also
+    /// waits for the changes that a removal must not overtake.
     async fn flush_node(&self, _locator: &Bytes, _is_doomed: bool) -> Result<()> {
         Ok(())
     }
@@ -362,7 +372,8 @@ pub(crate) trait Lifecycle: Send + Sync + 'static {
     /// Starts to send offered changes. Call this once, before anything waits for them.
     fn begin(&self, _owner: Box<dyn LogOwner>) {}
 
-    /// Lets workers stand in for the origin on `close` and `fsync`. Call this before `resume`.
+    /// Lets `close` and `fsync` return once workers have replicas of the file. Call this before
+    /// `resume`.
     fn replicate(&self, _how: super::Replication) {}
 
     /// Reopens the inherited file with this number. Returns `None` if the journal did not have it.
@@ -378,9 +389,12 @@ pub(crate) trait Lifecycle: Send + Sync + 'static {
 
     /// Finishes a takeover after all inherited handles have been reopened.
     ///
-    /// If `all` is set, every dirty file is committed now. A mount that uses leases needs this: the
-    /// new process holds none yet, so other mounts can change the files once the predecessor's
-    /// leases expire. If `all` is not set, only write-back commits them, in the background.
+    /// A mount with leases sets `all`, to flush the inherited changes and wait briefly for them. If
+    /// the leader changes at the same time, it does not know the inherited leases, and other mounts
+    /// would miss those changes.
+    ///
+    /// A bucket's log leaves out large files. Without `all`, it flushes files only by write-back. A
+    /// NAS's log always flushes everything.
     async fn finish_resume(&self, _all: bool) {}
 
     /// Takes the log's share of new budgets, and returns how the memory is divided.
@@ -423,9 +437,10 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     /// Waits while a rename of `dir` or one of its ancestors has left its entries incomplete.
     async fn wait_for_renames(&self, dir: &Bytes);
 
-    /// Takes another mount's word that a directory has moved. `locators` are the known one, the one
-    /// before its last rename, and the new one. If this mount knows the directory as `moved`, asks
-    /// the origin whether that is true. If so, redirects the open files below it and returns true.
+    /// Handles a rename hint for a directory. `locators` are the one that this mount knows, the one
+    /// before the last rename, and the new one. If this mount has the directory as the inode
+    /// `moved`, asks the origin to confirm the rename. If it does, redirects the open files below
+    /// the directory and returns true.
     async fn follow_rename(&self, locators: [&Bytes; 3], moved: Option<&Inode>) -> Result<bool>;
 
     /// Redirects the open file at `from`, which another mount has renamed.
@@ -439,7 +454,8 @@ pub(crate) trait Overlay: Send + Sync + 'static {
     /// replaced or the overlay has no room for its changes.
     fn replaced(&self, dir: &Bytes) -> Option<Instant>;
 
-    /// Keeps a lack of room from outdating a listing of `dir` for as long as the result lives.
+    /// Keeps the overlay's changes to `dir` from being evicted while the result lives. Evicting
+    /// them would invalidate the listings that they correct.
     fn keep_changes(&self, dir: &Bytes) -> Arc<()>;
 
     /// Returns about how much memory the overlay takes, in bytes.

@@ -469,7 +469,8 @@ async fn load_run(source: Arc<DataSource>, file: FileRef, mut guard: LoadGuard, 
     let len: u64 = guard.run.iter().map(|p| p.len).sum();
     let mut fetch = Fetch::new(&source, &file, start..start + len, thread);
     fetch.is_exact = claim.is_some_and(|claim| claim.is_exact);
-    // A window can outlast the data in the memory of a worker.
+    // Announced data may be read much later, when the local worker has evicted it. It is therefore
+    // copied now, and not left in the worker's memory.
     let may_defer = claim.is_none();
     let mut have: Vec<Payload> = Vec::new();
     let mut have_len = 0u64;

@@ -135,8 +135,9 @@ impl Edits {
         let stamp = own.as_ref().unwrap_or(&guards).freshness.stamp();
         let (inode, entry) = self.add_entry(&guards, &at, &node, stamp);
         if inode.kind == FileKind::Symlink && self.source.path_locators() && !self.writes.quirks.has_exact_versions {
-            // A link that is made within the same tick of the clock can get the same file id. After
-            // a change, a recall waits for the next tick.
+            // If another mount replaces this symlink within one tick of the clock, the new one can
+            // get the same file id and look unchanged. Record a change, so that a recall waits for
+            // the next tick.
             inode.begin_change().finish(node.clone(), guards.freshness.ttl);
         }
         let is_leased = own.is_some() || inode.dir.is_none() || self.leasing.strict.is_none();
@@ -389,14 +390,16 @@ impl Edits {
         let gone = self.namespace.removed(&at.dir, &at.name, |dir, name| tree.child(dir, name));
         if let Some(inode) = gone {
             // The link count and ctime have changed, and so may the lease key of a hard link. For a
-            // directory, more than that would also outdate the listings of its neighbours.
+            // directory, invalidate only the attributes. `Identity` would also invalidate the
+            // listings of its siblings.
             self.meta.invalidate(&inode, if directory { Outdated::Attributes } else { Outdated::Identity });
             self.outdate_links(&inode);
         }
         Ok(((), guards))
     }
 
-    /// Keeps the listings with a file's other names from bringing back its former link count.
+    /// Makes the inode ignore attributes that were fetched before now. A cached listing with
+    /// another hard link to the file would otherwise restore the old link count.
     fn outdate_links(&self, inode: &Arc<Inode>) {
         if inode.dir.is_none() && inode.attr().nlink > 1 {
             drop(inode.begin_change());
@@ -448,7 +451,8 @@ impl Edits {
         let moved = self.namespace.child(&from.dir, &from.name).filter(|i| i.dir.is_some()).map(|i| i.locator());
         let to_hint = moved.clone().or_else(|| self.file_open_elsewhere(&from));
         let tree = self.begin_rename(&request, &from, &to, mode)?;
-        // Other mounts ask the origin before they follow.
+        // The receivers of a rename hint confirm it at the origin, so such a rename must be there
+        // before the hint is sent.
         let may_defer = !request.is_in_doubt() && to_hint.is_none();
         let deferred = guards.while_valid(self.deferrals.rename(&from, &to, mode, may_defer)).await?;
         self.directories.will_change(&from.dir, None);
@@ -550,7 +554,7 @@ impl Edits {
             self.meta.invalidate(&moved, Outdated::Identity);
             let is_object = self.writes.quirks.identifies_by_key && moved.dir.is_none();
             if is_object && !self.files.is_open(moved.id) && moved.current().version == node.version {
-                // The copy has just shown all attributes of the object.
+                // The rename has just returned all attributes of the object, so cache them.
                 moved.begin_change().finish(node, guards.freshness.ttl);
             }
         }

@@ -22,8 +22,10 @@ impl Edits {
     /// Acquires `needs`, which must cover the name `at`, and the lease of the directory that has
     /// this name now. Also returns whether the name refers to what the kernel has looked up.
     ///
-    /// On NFS, a directory's lease goes by its handle. Another mount may have made a new directory
-    /// under the name meanwhile, and may have deferred changes in it.
+    /// On NFS, a directory's lease is keyed by its file handle. After the kernel's lookup, another
+    /// mount may replace the directory and defer new files in the new one. With only the old
+    /// handle's lease, we would not make it flush them, and would remove a directory that only
+    /// looks empty.
     async fn guard_with_holder(&self, at: &NameInDir, needs: &Needs<'_>) -> Result<(RequestGuards, bool)> {
         let mut newer: Option<Bytes> = None;
         loop {
@@ -115,9 +117,11 @@ impl Edits {
     }
 
     /// Makes opens of the file at `at` wait until the result is dropped, because it is about to be
-    /// removed or replaced. The caller holds its leases, and keeps the file if it is open.
+    /// removed or replaced. The caller holds its leases, and preserves the file if it is open.
     ///
-    /// An inode that has turned into this file has no name (see `replaced.rs`), so it is kept here.
+    /// An open inode can have switched to this file after its own was replaced (see `replaced.rs`).
+    /// It has no dentry, so the caller does not find it by name. This function gives it a hidden
+    /// link instead, so that it survives the removal.
     pub(crate) async fn hold_up_opens(
         &self,
         at: &NameInDir,

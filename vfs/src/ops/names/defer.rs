@@ -207,7 +207,8 @@ impl LogOwner for Weak<FsCore> {
             let Some(leasing) = &s.leasing.strict else { return };
             let own = s.namespace.get(inode).and_then(|inode| s.leasing.inode_leases(leasing, &inode).ok());
             let names = dirs.iter().filter_map(|dir| leasing.key_of(dir).ok()).map(LeaseSpec::change);
-            // If the masters stay away, the TTL bounds what others see.
+            // Taking the leases recalls them from the other mounts. If the masters do not answer,
+            // those mounts see the change when their TTL expires.
             drop(s.leasing.wait_for_leases(leasing, names.chain(own.unwrap_or_default()).collect()).await);
         });
     }

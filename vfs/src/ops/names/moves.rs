@@ -45,8 +45,11 @@ impl Edits {
         self.meta.acquire(&[], &needs).await.map(Some)
     }
 
-    /// Acquires the new parent of a bucket's directory, so that no file takes the new name. Gives
-    /// up in time, because a rename of that parent may be ahead in the queue, waiting for this one.
+    /// Acquires the lease of the new parent of a bucket's directory, so that no other mount creates
+    /// a file with the new name.
+    ///
+    /// The caller already holds the subtree leases. A rename of that parent may be queued ahead of
+    /// us and wait for those, which would deadlock. This therefore gives up after a timeout.
     pub(crate) async fn claim_name(&self, to: &NameInDir) -> Option<RequestGuards> {
         tokio::time::timeout(CLAIM_TIMEOUT, self.guard_new_name(to)).await.ok()?.ok()
     }
@@ -88,10 +91,15 @@ impl Edits {
         file.map(|file| file.locator()).filter(|locator| !is_provisional(locator))
     }
 
-    /// Waits until the mounts that have a file open have followed its rename `from` that name, so
-    /// that they hear of its removal. They give up the open lease of the old name only then.
+    /// Waits until the other mounts that have a renamed file open hold the open lease of its new
+    /// name.
     ///
-    /// That recall looks like a removal, so the rename's `guards` must keep the name free.
+    /// Otherwise a removal of the new name right after the rename would recall nothing, and they
+    /// would lose the open file. They release the open lease of the old name `from` only once they
+    /// hold the new one, so this waits for that lease.
+    ///
+    /// They take that recall for the removal of whatever has the old name. The rename's `guards`
+    /// must therefore keep that name free.
     pub(crate) async fn await_followers(&self, from: &NameInDir, guards: &RequestGuards) {
         let Some(leasing) = &self.leasing.strict else { return };
         guards.narrow(|scope| leasing.is_open_lease(scope));

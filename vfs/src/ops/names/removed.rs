@@ -8,9 +8,9 @@
 //! A mount touches its silly-rename directory regularly as a heartbeat. If the heartbeat stops, any
 //! other mount removes the directory.
 //!
-//! If the server maps root, only a user can move that user's files. Each user then has a private
-//! *area* in place of [`SILLY_ROOT`]. For a user who may not create one, the file is hidden in its
-//! own directory, and ends when another mount removes that.
+//! If the server squashes root, only a user can move that user's files. Each user then has a
+//! private *area* in place of [`SILLY_ROOT`]. For a user who may not create one, the file is hidden
+//! in its own directory, and is lost if another mount removes that directory.
 //!
 //! Another mount may also unlink a file that is open here. It first recalls this mount's open lease
 //! (see `open_leases.rs`), and this module preserves the file before the lease is released.
@@ -66,8 +66,10 @@ async fn ensure_directory(tree: &DynTree, source: &DataSource, dir: &Bytes, name
     }
 }
 
-/// Whoever may change the root can give a user's directory the name of an area. Its content must
-/// not pass for that of a dead mount.
+/// Returns whether EFC may have made a directory of this name.
+///
+/// Anyone who can write to the root can rename a user's directory to the name of an area. Without
+/// this check, its subdirectories would be deleted as the leftovers of dead mounts.
 fn is_silly_dir_name(name: &[u8]) -> bool {
     name.len() == 16 && name.iter().all(u8::is_ascii_hexdigit)
 }
@@ -207,8 +209,10 @@ impl SillyDirs {
         }
     }
 
-    /// Returns whether a file may have no other name that lasts. While any mount hides files, an
-    /// unknown link could be a hidden one.
+    /// Returns whether unlinking an open file may delete it, so that it needs a silly rename.
+    ///
+    /// A link count above one does not rule that out. The other link may be another mount's hidden
+    /// name, which goes away when that mount closes the file.
     pub(crate) async fn may_be_last_name(&self, file: &Inode) -> bool {
         // No lease covers the removal of a hidden link, so the cached count may still include one.
         let is_single = async { !self.source.getattr(&file.locator()).await.is_ok_and(|now| now.attr.nlink > 1) };
@@ -378,7 +382,8 @@ impl SillyDirs {
     /// Removes hidden names whose mounts have found no better place for them. Their readers get
     /// ESTALE, as they do when a kernel's client removes a file.
     async fn remove_hidden(&self, tree: &DynTree, dir: &Bytes, names: Vec<Bytes>) -> Result<bool> {
-        // Nobody has removed a gateway's unfinished upload. A kernel's client keeps its own files.
+        // A gateway's unfinished upload is hidden but not removed, so it keeps the directory. So do
+        // this mount's own open files, as with the kernel's NFS client.
         if names.iter().any(|name| is_upload(name)) || self.files.hides_in(dir) {
             return Ok(false);
         }
@@ -466,8 +471,8 @@ impl SillyDirs {
         let mine = self.used_dirs();
         let others =
             Vec::from_iter(listing.entries().filter(|e| is_silly_dir_name(&e.name) && !mine.contains(&e.node.locator)));
-        // Silence counts only while the server takes heartbeats. In its grace period, it may list
-        // directories and still refuse those.
+        // During its grace period, a restarted server may answer listings but refuse heartbeats.
+        // Live mounts would then look dead. Go on only if the server accepts a change from us.
         if !others.is_empty() {
             touch(tree, &all).await?;
         }

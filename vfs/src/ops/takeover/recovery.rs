@@ -204,7 +204,8 @@ impl Recovery {
         self.writes.changes.recover_own_renames(&from.locator(), &to.locator()).await?;
         // A rename can change an object's file id, so it is enough that only the new name exists.
         let has_id = |n: &Node, id| self.writes.quirks.identifies_by_key || id != 0 && n.attr.fileid == id;
-        // A file that the server had yet to create had no id.
+        // If the file's creation was still deferred, the attempt has no file id. Compare with the
+        // inode that has the name instead.
         let is_known_as = |dir: &Inode, name: &Bytes, n: &Node| {
             r.fileid == 0 && namespace.child(dir, name).is_some_and(|known| namespace.is_same_file(&known, n))
         };
@@ -291,7 +292,8 @@ impl Recovery {
             let kept = fd.is_some();
             let file = match handles.iter().find_map(|h| self.writes.changes.resume(h.dirty_file)) {
                 Some(file) => {
-                    // The predecessor may have preserved another file that had taken the key.
+                    // If another file had replaced this one at its key, the staged state may
+                    // describe that file. A reader's inode must not take its attributes.
                     let own = file.staged_node().filter(|node| write || !is_other_file(&inode, node));
                     own.inspect(|node| self.catch_up(&inode, node));
                     Ok(file)
@@ -309,7 +311,7 @@ impl Recovery {
                 warn!(path = inode.path(), error = %e, "cannot reopen a file after the takeover");
                 Arc::new(LostFile(None))
             });
-            // The journal does not record reads.
+            // The journal does not record reads, so assume that the kernel has pages of the file.
             inode.note_read();
             for handle in &handles {
                 self.files.restore(handle, inode.clone(), file.clone());

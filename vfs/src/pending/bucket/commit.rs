@@ -7,8 +7,11 @@
 //! Every commit is conditional on the base version. If another writer replaced the object first,
 //! the local content is saved as `NAME.efc-conflict-HOST-SECONDS-ID` and the caller gets
 //! [`Kind::Conflict`]. Open descriptors then refer to that conflict copy. Any other failure leaves
-//! the file dirty for the next attempt. An upload that holds released parts (see `stream`) cannot
-//! change its key, so the other writer's object gets that name instead.
+//! the file dirty for the next attempt.
+//!
+//! A conflict ends differently for a file with *released* parts. Those parts have left staging and
+//! exist only in its multipart upload (see `stream`), which cannot move to another key. The other
+//! writer's object then becomes the conflict copy instead.
 //!
 //! A commit can succeed even though its reply is lost. The retry then finds a new object version,
 //! which looks like a conflict. To recognize its own object, each attempt puts a unique *mark* in
@@ -35,7 +38,8 @@ use std::ops::Range;
 
 /// The number of parts that one commit copies or assembles concurrently.
 pub(super) const CONCURRENT_PARTS: usize = 8;
-/// How often a conflict copy is tried while others keep replacing the object that it builds on.
+/// The most attempts to save a conflict copy. An attempt fails if the other writer replaces its
+/// object again while we read or copy it.
 const COPIES_MAX: usize = 8;
 
 /// Returns whether the store says that an upload has been completed or aborted.
@@ -56,6 +60,9 @@ impl ObjectHandle {
         if self.core.conflicts.is_false_marker(inner) {
             return Err(self.set_aside(inner, "unordered", "a file that was closed earlier has lost its name").await);
         }
+        // The reply to an earlier attempt may have been lost, or a worker may have uploaded the
+        // file's replica. The commit then conflicts with our own object. These marks identify such
+        // an object, so that the commit can be repeated on top of it.
         let earlier = Vec::from_iter(inner.attempts.iter().cloned().chain(self.core.mark_of_replica(inner)));
         let upload = async {
             let stored = self.core.store(inner).await;
@@ -68,6 +75,7 @@ impl ObjectHandle {
         let had_failed =
             std::mem::replace(&mut *self.state.failed.lock(), stored.as_ref().err().map(ToString::to_string)).is_some();
         match stored {
+            // The session has ended, and the workers have uploaded the file from its replicas.
             Ok(None) => {
                 self.core.abort_upload(inner).await;
                 self.follow_store(inner).await?;
@@ -102,8 +110,11 @@ impl ObjectHandle {
         inner.reset_to(node, metadata);
     }
 
-    /// Forgets a draft that has its real name, after its commit has failed with `e`. The caller may
-    /// be a recall, so the draft's `fsync` gets an error too.
+    /// Discards a gateway's upload (a draft) whose commit under its final name has failed with `e`.
+    ///
+    /// The client is told that the upload has failed, so no retry may store it later. If a recall
+    /// has started this commit, the client does not see the returned error. The draft's next
+    /// `fsync` therefore fails too.
     async fn drop_draft(&self, inner: &mut FileInner, e: Error) -> Error {
         self.core.abort_upload(inner).await;
         inner.staging.clear();
@@ -115,7 +126,8 @@ impl ObjectHandle {
         if e.is(Kind::Conflict) { inner.conflict("its key or one of its parts has just changed") } else { e }
     }
 
-    /// Drops the local changes, for whatever the store has under the file's key.
+    /// Discards the local changes, and reloads the file from the store. The file counts as removed
+    /// if its key is empty, or holds another file with other permissions.
     async fn follow_store(&self, inner: &mut FileInner) -> Result<()> {
         let names = &self.core.entries.names;
         match absent_is_none(self.core.entries.head(&inner.locator).await)? {
@@ -149,7 +161,9 @@ impl ObjectHandle {
     /// Resolves a conflict by saving the local content under a new name. Returns the error to
     /// report.
     async fn save_conflict_copy(&self, inner: &mut FileInner) -> Error {
-        // This comes first, because the files behind this one go on as soon as it is clean.
+        // Saving the copy makes this file clean, which unblocks the files that were closed after
+        // it. A marker among them, such as `_SUCCESS`, would then mark the other writer's content
+        // as complete. Record the conflict first, so that such a marker is held back.
         if self.core.writeback.order.ticket(&self.state).is_some() {
             self.core.conflicts.insert(inner);
         }
@@ -158,11 +172,15 @@ impl ObjectHandle {
         self.set_aside(inner, "conflict", "another writer changed the file").await
     }
 
-    /// Like [`ObjectHandle::save_copy`], and returns an error that says `why`. The caller may be a
-    /// recall or another file, so the file's own `fsync` or `close` gets that error too.
+    /// Saves the file under another name with [`ObjectHandle::save_copy`], and returns an error
+    /// that says `why`.
+    ///
+    /// If a recall or another file has started this commit, the writer does not see that error. The
+    /// file's next `fsync` or `close` therefore returns it too.
     async fn set_aside(&self, inner: &mut FileInner, reason: &str, why: &str) -> Error {
         let key = inner.locator.clone();
-        // This comes first, so that the file is journaled again as soon as it is clean.
+        // Saving the copy makes the file clean, and the journal drops a clean file unless this is
+        // set. Set it first, or a crash in between would lose the error.
         let earlier = inner.set_aside.replace(why.into());
         let mut saved = self.save_copy(inner, reason).await;
         for _ in 1..COPIES_MAX {
@@ -184,8 +202,8 @@ impl ObjectHandle {
         }
     }
 
-    /// Stores the local content as `NAME.efc-REASON-HOST-SECONDS-ID`, and returns that name. The
-    /// file then stands for the copy.
+    /// Stores the local content as `NAME.efc-REASON-HOST-SECONDS-ID`, and returns that name. Open
+    /// descriptors then refer to that copy.
     pub(super) async fn save_copy(&self, inner: &mut FileInner, reason: &str) -> Result<Bytes> {
         let name = copy_name(&inner.name, reason, efc_backend::names::new_name_bytes_max(&inner.dir));
         if inner.extents.has_released() {
@@ -225,7 +243,8 @@ impl ObjectHandle {
         }
     }
 
-    /// Saves the object that has the file's key as `name`, and stores the file in its place.
+    /// Resolves a conflict for a file with released parts, whose upload cannot move to another key.
+    /// Copies the other writer's object to `name`, and then overwrites it with this file.
     async fn displace(&self, inner: &mut FileInner, name: &Bytes) -> Result<()> {
         let core = &self.core;
         let objects = &self.core.store.objects;
@@ -248,7 +267,8 @@ impl ObjectHandle {
         let stored = core.store_at(inner, &condition).await;
         match &stored {
             Ok(node) => self.committed(inner, node),
-            // The next attempt must meet the conflict again.
+            // With the other writer's object as its base, the next commit would succeed, and the
+            // writer would never learn of the conflict.
             Err(_) if inner.extents.has_released() => inner.base = before,
             Err(_) => {}
         }
@@ -262,8 +282,11 @@ fn gone_is_conflict(e: Error) -> Error {
 }
 
 impl FileInner {
-    /// Takes the unchanged ranges from another writer's object, because the base may be gone. They
-    /// become zeros if that object may be private.
+    /// Makes the other writer's object the base, after a conflict.
+    ///
+    /// The ranges that this mount has not written came from the old base, which the other writer
+    /// has replaced. They now come from `theirs`. If that is another file with other permissions,
+    /// our user may have no right to read it, so they become zeros.
     fn build_on(&mut self, theirs: Option<&(Node, Metadata)>) {
         // The base of a pending copy is another file, which the conflict does not affect.
         if self.copied.is_none() {
@@ -362,12 +385,37 @@ impl Core {
         self.store.objects.put(&inner.locator, body, metadata, condition).await
     }
 
+    /// Commits the file as a multipart upload, and returns the new object.
+    ///
+    /// Usually this opens an upload or continues the one that `stream` has begun, sends the missing
+    /// parts, and *completes* it. Completion is the request that creates the object. The loop
+    /// recovers from three failures:
+    ///
+    /// 1. The store completes the upload, but the reply is lost or this process dies. A second
+    ///    completion then fails, because the upload is gone or `condition` no longer holds.
+    ///    [`Core::find_completion`] recognizes our own object by its mark.
+    /// 2. This mount stalls, so another mount takes it for dead and aborts the upload (see
+    ///    `ledger`). All parts are sent again in a new upload.
+    /// 3. A part is sent, rewritten and sent again, and the first request reaches the store last.
+    ///    The store then has the old bytes, and rejects our ETag with `InvalidPart`.
+    ///
+    /// Failures 2 and 3 share a single retry. Failure 3 gets it only if the file has released
+    /// parts, whose only copy is in the upload. Any other upload is aborted, and the next commit
+    /// starts over.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Conflict`] if another writer has changed the object, and [`parts_lost`] if
+    /// released parts cannot be recovered. Passes on the store's other errors.
     async fn upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         let mut condition = condition.clone();
         let mut may_repeat = true;
+        // Ask before the loop, because `end_upload` turns released parts into ranges of the base.
         let is_all_new = !inner.extents.needs_base();
+        // `given` is the metadata that the store has given the object.
         let (mut given, node) = loop {
             let mut failed = None;
+            // If an earlier attempt has sent the completion, find out its result before sending
+            // more.
             if !inner.may_be_complete() {
                 let layout = if inner.stream.is_none() { self.layout_of_growth(inner).await? } else { None };
                 self.open_upload(inner, layout, true).await?;
@@ -377,13 +425,20 @@ impl Core {
                 }
             }
             let is_gone = failed.as_ref().is_some_and(is_upload_gone);
+            // Our own earlier completion would explain a missing upload or a conflict. `failed` is
+            // `None` if the step above was skipped.
             let is_in_doubt = is_gone || failed.as_ref().is_none_or(|e| e.is(Kind::Conflict));
             match (if is_in_doubt { self.find_completion(inner).await? } else { None }, failed) {
+                // The upload was completed, and the object has the file's current content.
                 (Some((node, Some(given))), _) => break (given, node),
+                // It was completed, but the file has changed since. Replace that object.
                 (Some((node, None)), _) => condition = Condition::Version(node.version),
+                // The earlier completion had no effect, so continue the upload.
                 (None, None) => {}
+                // The upload was aborted, and it had the only copy of the released parts.
                 (None, Some(e)) if is_gone && inner.extents.has_released() => return Err(parts_lost().caused_by(e)),
-                // A part that an earlier attempt had sent has arrived after its replacement.
+                // An outdated part has overwritten its replacement, and we do not know which. A new
+                // upload would lack the released parts, so resend all that are still staged.
                 (None, Some(e)) if e.context("code") == Some("InvalidPart") && inner.extents.has_released() => {
                     if !std::mem::take(&mut may_repeat) {
                         return Err(parts_lost().caused_by(e));
@@ -392,21 +447,23 @@ impl Core {
                 }
                 (None, Some(e)) => {
                     self.restart_upload(inner).await;
-                    // Another mount may have taken this one for dead, and aborted the upload.
+                    // Only an aborted upload is retried here. Staging and the base still have all
+                    // of its bytes.
                     if !is_gone || !std::mem::take(&mut may_repeat) {
                         return Err(e);
                     }
                 }
             }
         };
+        // An object gets the metadata that its upload began with. If the file's metadata has
+        // changed since, as after a `chmod`, the object must be copied onto itself to update it.
         inner.metadata.forget_content(is_all_new);
         given.other.remove(MARK);
         let wanted = inner.metadata.clone();
         let late = Metadata { mtime: wanted.mtime, ..given.clone() };
         if given.mtime.is_none() && wanted.mtime == inner.changed && late == wanted {
-            // The object has the metadata from the start of the upload, and changing that takes a
-            // server-side copy. Only the time of the last write is missing here. The store's own
-            // timestamp is close enough, so skip the copy.
+            // Only the time of the last write is missing. The store's own timestamp is close
+            // enough, so skip the copy.
             inner.metadata.mtime = None;
         } else if given != wanted {
             let ours = Condition::Version(node.version.clone());
@@ -415,8 +472,11 @@ impl Core {
         Ok(node)
     }
 
-    /// Returns parts that spare a grown file the upload of its base, if the store can copy that.
-    /// Only OSS takes parts small enough for this to help a log.
+    /// Returns a layout of two parts for a file that has only been appended to. The store copies
+    /// the old bytes as the first part, so only the new bytes are uploaded.
+    ///
+    /// Returns `None` if the file or the store does not allow that. Only OSS accepts a first part
+    /// as small as a typical log file.
     async fn layout_of_growth(&self, inner: &FileInner) -> Result<Option<PartLayout>> {
         let Some((kept, layout)) = inner.added().and_then(|r| Some((r.start, PartLayout::for_growth(r)?))) else {
             return Ok(None);
@@ -425,8 +485,11 @@ impl Core {
         Ok((limits.append && limits.compose && kept >= limits.part_bytes_min).then_some(layout))
     }
 
-    /// Ends the file's upload if an earlier attempt has completed it, and returns its object. Also
-    /// returns the object's metadata, unless the file has changed since.
+    /// Checks whether a completion whose reply we never got has created the object. It has if the
+    /// object carries the upload's mark.
+    ///
+    /// If so, makes that object the file's base and returns it. The metadata comes with it only if
+    /// the object has the file's current content, so `None` there calls for another commit.
     pub(super) async fn find_completion(&self, inner: &mut FileInner) -> Result<Option<(Node, Option<Metadata>)>> {
         let Some(stream) = &mut inner.stream else { return Ok(None) };
         let size = inner.extents.size();
@@ -441,7 +504,8 @@ impl Core {
         Ok(Some((node, is_same.then_some(given))))
     }
 
-    /// Makes `node`, which the file's upload has made, its base. Returns the upload's metadata.
+    /// Forgets the completed upload, and makes its object `node` the file's base. Released parts
+    /// are read from that object from now on. Returns the metadata that the upload began with.
     fn end_upload(&self, inner: &mut FileInner, node: &Node) -> Metadata {
         inner.base = Some(Base::of(node));
         inner.copied = None;
@@ -455,6 +519,8 @@ impl Core {
         let limits = self.store.limits().await?;
         let size = inner.extents.size();
         let layout = inner.stream.as_ref().ok_or_else(parts_lost)?.layout;
+        // Parts that are in staging go out in background tasks. The `others` need bytes of the
+        // base, or are holes.
         let mut sending = Vec::new();
         let mut others = Vec::new();
         for (number, range) in layout.parts(size) {
@@ -486,6 +552,8 @@ impl Core {
         if !done.iter().map(|part| part.number).eq(layout.parts(size).map(|(number, _)| number)) {
             return Err(Error::new(Kind::Cancelled, "an upload lacks parts"));
         }
+        // If this process dies during the request, its successor must look for the object before it
+        // sends more parts.
         stream.may_be_complete = true;
         self.record_now(inner);
         let node = self.store.objects.complete(&inner.locator, &id, &done, condition).await?;
@@ -495,6 +563,10 @@ impl Core {
         Ok(node)
     }
 
+    /// Uploads a part that cannot be sent from staging alone.
+    ///
+    /// The store copies an unchanged part from the base if `compose` is set, and a hole from the
+    /// object `zeros`. Any other part is assembled in memory and sent.
     async fn part(
         &self,
         inner: &FileInner,

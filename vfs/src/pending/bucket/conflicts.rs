@@ -1,8 +1,14 @@
 //! Keeps the conflicts of closed files until a program has been told.
 //!
-//! With write-back, `close` has succeeded long before a commit finds that another writer has taken
-//! the name. The next `sync` above the file reports that, and so does an unmount. Until then, the
-//! program must not mark the other writer's content as complete, by a marker or by a rename.
+//! With write-back, this can happen:
+//!
+//! 1. A program closes `data`, and `close` succeeds before the upload.
+//! 2. Another writer stores its own `data`, so ours becomes a conflict file. It has *lost its
+//!    name*.
+//! 3. The program creates `_SUCCESS`, which would mark the other writer's content as complete.
+//!
+//! Such a *false marker* is therefore stored under another name, and a rename fails. That ends when
+//! a `sync` above the file or an unmount has reported the conflict.
 
 use super::file::FileInner;
 use super::{false_marker_error, meta};
@@ -85,18 +91,19 @@ impl Conflicts {
         Err(Error::new(Kind::Conflict, TEXT).with("key", last.locator.escape_ascii()).with("files", taken.len()))
     }
 
-    /// Returns whether a file may be a marker for one that has lost its name.
+    /// Returns whether this is a new empty file that may mark a conflicting file as complete.
     pub(super) fn is_false_marker(&self, inner: &FileInner) -> bool {
         let Some(made) = inner.changed else { return false };
         inner.base.is_none() && inner.extents.size() == 0 && self.precedes(&inner.dir, made.secs, Some(inner.number))
     }
 
-    /// Fails if a name that appears in `dir` now may mark a file as complete that has lost its own.
+    /// Fails if a rename or a link in `dir` could now mark a conflicting file as complete.
     pub(super) fn check_marker(&self, dir: &[u8]) -> Result<()> {
         if self.precedes(dir, meta::now().secs, None) { Err(false_marker_error(dir)) } else { Ok(()) }
     }
 
-    /// Returns whether a marker in `dir` from the time `secs` may be that of a file except `own`.
+    /// Returns whether a marker that was made in `dir` at the time `secs` may refer to a
+    /// conflicting file. The conflict of the file number `own` does not count.
     fn precedes(&self, dir: &[u8], secs: i64, own: Option<u64>) -> bool {
         let is_marked = |lost: &Node| may_mark_complete((dir, secs), (&lost.locator, lost.attr.mtime.secs));
         self.all.lock().iter().any(|(number, lost)| Some(*number) != own && is_marked(lost))

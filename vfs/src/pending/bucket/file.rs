@@ -67,8 +67,9 @@ pub(super) struct FileInner {
     /// Set for a *pending copy*, an uncommitted file whose base is another file's object. Holds the
     /// value that `edition` had when the two were identical.
     pub(super) copied: Option<u64>,
-    /// Whether this is a gateway's upload that has never been committed. Its client still has the
-    /// data, and must not find it in the store after an error.
+    /// Whether this is a gateway's upload that has never been committed. If its commit fails, the
+    /// client gets an error and still has the data. The draft is then discarded, so that a failed
+    /// upload never appears later.
     pub(super) is_draft: bool,
     /// The objects and their sizes that a draft consists of. See `copies`.
     pub(super) joined: Vec<(Base, u64)>,
@@ -81,7 +82,8 @@ pub(super) struct FileInner {
     pub(super) stream: Option<StreamingUpload>,
     /// The ids (marks) of the commit attempts whose result is unknown. See `begin_attempt`.
     pub(super) attempts: Vec<String>,
-    /// The secrets behind the marks of the latest attempt and of the next one.
+    /// The random values whose hashes are the marks of the latest attempt and of the next one. The
+    /// mount reveals one to a worker to prove that it wrote the object (see `offers`).
     pub(super) secrets: [[u8; 16]; 2],
     /// The parts of the latest upload, until the workers have been offered them.
     pub(super) parts: Vec<efc_proto::data::Part>,
@@ -91,10 +93,12 @@ pub(super) struct FileInner {
     /// Whether `removed` was only set because another mount was about to remove or replace the
     /// file. That operation may have failed.
     pub(super) presumed_removed: bool,
-    /// Why the file has lost its name, until its `fsync` or `close` reports that.
+    /// Why the file was saved under another name or discarded. The next `fsync` or `close` reports
+    /// this and clears it.
     pub(super) set_aside: Option<String>,
     /// Whether `locator` and `base` are those of a conflict copy that is not stored yet. The
-    /// journal keeps the former ones, so that a successor meets the same conflict.
+    /// journal keeps the original ones meanwhile. After a crash, the successor then detects the
+    /// conflict again and reports it.
     pub(super) is_saving_copy: bool,
     /// A number that changes with every change to the content. It is unique across all files.
     pub(super) edition: u64,
@@ -122,8 +126,9 @@ pub(super) struct FileState {
     pub(super) queued: AtomicBool,
     /// Whether a refresh has asked for the object to be examined before the file's next use.
     pub(super) is_suspect: AtomicBool,
-    /// Whether this is a large file whose last write has failed. Its program has not written all
-    /// that it wanted, so only `fsync` may publish it.
+    /// Whether the last write to this large file has failed, for example with ENOSPC. A commit on
+    /// `close` would replace the old object with an incomplete file, so `close` fails instead.
+    /// Another write, a truncation or `fsync` clears this.
     pub(super) is_torn: AtomicBool,
     /// How many times a background commit has been requested.
     pub(super) closes: AtomicUsize,
@@ -419,7 +424,8 @@ impl FileInner {
     /// Stages `data` in `range`, or zeros if `data` is `None`, and records the extent.
     pub(super) async fn stage(&mut self, range: Range<u64>, data: Option<Bytes>) -> Result<()> {
         let grown = self.extents.growth(&range);
-        // A hole in front of the range lengthens the last part.
+        // A write beyond the end also adds zeros to the former last part, so that part must be sent
+        // again too.
         self.stream.as_ref().inspect(|stream| stream.invalidate(range.start.min(self.extents.size())..range.end));
         match data {
             Some(data) => self.staging.write(range.start, data, grown).await?,

@@ -40,7 +40,7 @@ struct LedgerEntry {
     upload: Option<String>,
     #[serde(default)]
     has_only_copy: bool,
-    /// Whether a stored ledger says so.
+    /// Whether `has_only_copy` has reached the ledger object at the store.
     #[serde(skip)]
     is_protected: bool,
     /// Whether another mount may have aborted the upload.
@@ -153,7 +153,9 @@ impl Ledger {
         Upload { locator: locator.clone(), id, ticket: self.insert(entry) }
     }
 
-    /// Records that an upload is about to have the only copy of some bytes, or `had_only_copy`.
+    /// Records in the stored ledger that parts of an upload are about to be released from staging.
+    /// Other mounts then wait an hour longer before they abort it. `had_only_copy` says that some
+    /// parts have been released before.
     ///
     /// # Errors
     /// Returns the store's error. Its code is `NoSuchUpload` if the upload may have been aborted,
@@ -318,7 +320,9 @@ impl Ledger {
             let open = open.filter(|open| keys.contains(&open.locator[..]) && open.begun.secs >= from);
             doomed.extend(open.map(|open| (open.locator, open.id.0)));
         }
-        // A restarted job writes the same keys. Its mount has recorded them before it began.
+        // A job that was restarted on another mount uploads to the same keys, and its uploads must
+        // survive. That mount records each key in its ledger first, so spare what live ledgers
+        // name.
         let others = if doomed.is_empty() { Some(Vec::new()) } else { self.unclaimed_entries().await? };
         let Some(others) = others.filter(|all| !all.iter().any(|u| u.upload.is_none() && keys.contains(&u.key))) else {
             return Ok(false);

@@ -188,7 +188,8 @@ impl Lifecycle for ObjectTree {
         let dirty: Vec<_> = inherited.into_values().filter(|f| f.is_dirty()).collect();
         self.core.start_removing();
         self.core.requeue(dirty.clone());
-        // A large file would hold everything up, and must not show half written.
+        // Leave large files for later. Their upload would delay the takeover, and would expose a
+        // file that is still being written.
         let is_quick = |file: &Arc<FileState>| {
             let is_small = Class::of_file(file.node().attr.size) != Class::Large || file.has_only_attributes();
             is_small && !self.core.writeback.order.is_behind_large(file)

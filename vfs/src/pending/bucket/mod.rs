@@ -11,7 +11,7 @@
 //! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background,
 //!   and `order` keeps later changes from overtaking it. `removals` deletes in the background.
 //! - `conflicts` remembers the closed files that have lost their names to other writers.
-//! - `replicas` lets workers stand in for the store until then, and `offers` fills their caches.
+//! - `replicas` copies closed files to workers until they are stored. `offers` fills the cache.
 //! - `stream` uploads large files while they are written, in the parts of their `layout`. `ledger`
 //!   records open uploads.
 //! - `append` uploads only the end of a file that has grown.

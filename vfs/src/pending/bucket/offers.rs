@@ -20,14 +20,16 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// How long a commit waits. A reader that starts after it then stays behind the offers.
+/// How long the commit of a large file waits for its offer. A reader that starts right after the
+/// commit then finds the first segments cached.
 const HEAD_START: Duration = Duration::from_secs(2);
-/// How long the mount offers nothing after a slow answer, or an ETag that proves nothing.
+/// How long the mount offers nothing after a worker has timed out, or could not verify the data
+/// against the object's ETag.
 const PAUSE: Duration = Duration::from_secs(30);
 /// Each of these files may hold 1 MiB of memory. Further ones are not offered.
 const CONCURRENT_FILES: usize = 32;
 
-/// The way from one mount to the workers.
+/// Sends one mount's uploaded files to the workers' caches.
 pub(super) struct Offers {
     peers: Peers,
     files: Arc<Semaphore>,

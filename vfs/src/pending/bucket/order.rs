@@ -138,7 +138,8 @@ impl CloseOrder {
         let mut queue = self.0.lock();
         match queue.place(file).map(|(ticket, place)| (ticket, place.size)) {
             None => {}
-            // A shell closes a duplicate of the descriptor before `>` writes anything.
+            // For `>`, a shell closes a duplicate of the descriptor before anything is written.
+            // That close has queued an empty file, which must not be committed as a marker.
             Some((_, 0)) => queue.remove(file),
             Some((ticket, _)) if queue.is_awaited(ticket) => return false,
             Some((_, size)) => queue.put(file, None, size, true),

@@ -85,7 +85,8 @@ impl Core {
         if !open.state.is_shared() {
             return Ok(());
         }
-        // Released parts can only come back through the store, if there is room for them.
+        // Open descriptors need the whole content in staging, but released parts cannot be read
+        // from an open upload. Commit the file so that they can be downloaded, if they will fit.
         let fits = inner.extents.size() <= self.space.disk_bytes() / 4 * 3;
         if inner.extents.has_released() && fits && !open.is_torn() {
             open.commit(inner).await?;
@@ -116,7 +117,8 @@ impl Core {
         if !inner.removed {
             open.commit(&mut inner).await?;
             let detached = self.detach(&open, &mut inner).await;
-            // No lease covers what that has fetched, and the next object may have the same version.
+            // `detach` may have cached the object's metadata without a lease. If the other mount
+            // replaces it with the same bytes, the version stays, and that entry would look valid.
             self.entries.metadata_cache.invalidate(locator);
             detached?;
             inner.presumed_removed = true;

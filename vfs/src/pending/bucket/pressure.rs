@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// A write fails with ENOSPC if nothing is uploaded and no space is freed for this long.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The outcome of a search for space that publishes nothing.
+/// The result of trying to free space without committing an open file.
 #[derive(PartialEq, Eq)]
 enum Room {
     Freed,
@@ -94,7 +94,8 @@ impl ObjectHandle {
                     Err(e) => *file.failed.lock() = Some(e.to_string()),
                 }
             }
-            // A file that is locked will run out of space itself, or be free at the next look.
+            // Other files hold space that will be freed. A closed file is being uploaded. The
+            // writer of a locked file will release its own parts, or unlock it before our next try.
             if others > 0 {
                 return Ok(Room::Coming);
             }

@@ -8,8 +8,11 @@
 //! That also keeps a removal from deleting a later object of this mount.
 //!
 //! Other programs take no leases, so each object is checked just before it is deleted. If it has
-//! changed, or if the store refuses, it stays and gets its name back. So does every pending object
-//! when the mount has to give up a lease, because another mount may then write the same bytes.
+//! changed, or if the store refuses, the removal is dropped and the file reappears.
+//!
+//! All pending removals are dropped if the mount loses a lease before it can send them. Another
+//! mount could then write the same bytes under the same name. That object would have the same
+//! version, so it would pass the check and be deleted.
 
 use super::entries::Entries;
 use super::space::StagingSpace;

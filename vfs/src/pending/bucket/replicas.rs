@@ -41,7 +41,8 @@ const WATCH_EVERY: Duration = Duration::from_millis(500);
 struct Replicated {
     file: Weak<FileState>,
     set: Arc<OpenSet>,
-    /// Held while a step is on its way, so that none overtakes one whose caller has gone.
+    /// Held while a request about this file is in flight to the workers. A request outlives a
+    /// cancelled caller, and the next one must not overtake it.
     turn: Arc<tokio::sync::Mutex<()>>,
     /// What every worker has, and the checksums of its blocks.
     sealed: Option<(Node, Arc<[u32]>)>,
@@ -108,7 +109,8 @@ impl Replicator {
         let replica = self.describe(&open.core, inner, condition, &sums).await?;
         self.files.lock().entry(inner.number).and_modify(|known| known.sealed = None);
         self.sets.take_step(&set, Step::Seal(replica), known.turn).await?;
-        // The upload of an ended session's files may have begun without this one.
+        // If the session has ended meanwhile, a worker may have begun to upload the set before this
+        // replica arrived. It might never upload this one.
         if !self.sets.is_sound(&set) {
             return Err(Error::new(Kind::Unavailable, "the session or a worker was lost meanwhile"));
         }
@@ -133,7 +135,8 @@ impl Replicator {
         Ok(sums.into())
     }
 
-    /// Includes the mark of this mount's next commit, by which a worker knows that it is done.
+    /// Describes the replica for the workers. That includes the mark of this mount's next commit,
+    /// so that a worker can tell whether the mount has uploaded the file itself.
     async fn describe(&self, core: &Core, inner: &FileInner, condition: Condition, sums: &[u32]) -> Result<Replica> {
         let mut metadata = inner.metadata.clone();
         let mark = worker_mark(core, inner);
@@ -243,8 +246,11 @@ impl Core {
         self.replicas.get().and_then(|replicas| replicas.get(file.number)).is_some_and(|known| known.is_current(file))
     }
 
-    /// Runs the `upload` of `file`, unless workers have made it for an ended session. Others may
-    /// have removed the object since, and it must not come back.
+    /// Runs the `upload` of `file`. Returns `None` instead if the workers have uploaded its
+    /// replica.
+    ///
+    /// They do that when this mount loses its session. Another mount may then delete the object,
+    /// and our own late upload would bring the deleted file back.
     pub(super) async fn unless_uploaded<T>(
         &self,
         file: &FileState,

@@ -6,7 +6,8 @@
 //!
 //! When staging space runs out, uploaded parts are *released* from it. No store lets us read the
 //! parts of an open upload, so whatever needs such bytes must commit the file first. The journal
-//! has each part's *receipt*, which lets the next mount process continue the upload.
+//! has each part's *receipt* (its number and ETag), which lets the next mount process continue the
+//! upload.
 
 use super::Core;
 use super::commit::is_upload_gone;
@@ -49,7 +50,8 @@ struct Receipts {
     journal: Option<Arc<DirtyJournal>>,
     /// The parts whose bytes have not changed since they were sent, with the ETag once it is known.
     parts: Mutex<BTreeMap<u32, Option<Bytes>>>,
-    /// Held while a receipt or the whole file is journaled, so that neither undoes the other.
+    /// Held while a receipt or the whole file is journaled. Otherwise a receipt could be journaled
+    /// after the file's record was built but before it was written, and that record would erase it.
     recording: Mutex<()>,
     /// Lets one part at a time wait for memory, so that other files get their turn.
     queue: tokio::sync::Mutex<()>,
@@ -65,9 +67,11 @@ pub(super) struct StreamingUpload {
     /// The metadata that the finished object will have, with its mark.
     pub(super) metadata: Metadata,
     pub(super) layout: PartLayout,
-    /// Whether the upload's completion has been sent. No part follows until the outcome is known.
+    /// Whether the request that completes the upload has been sent, and may have created the
+    /// object. No part is sent until [`Core::find_completion`] has found out.
     pub(super) may_be_complete: bool,
-    /// The version of another writer's object that has been saved to make way for this upload.
+    /// The version of another writer's object that has already been saved as a conflict copy. A
+    /// retry of the commit does not copy it again.
     pub(super) displaced: Option<Bytes>,
     receipts: Arc<Receipts>,
     /// The latest task that has sent each part. A part must not be sent again while it runs.
@@ -147,7 +151,7 @@ impl StreamingUpload {
         !self.receipts.parts.lock().is_empty()
     }
 
-    /// Voids the parts that overlap `range`.
+    /// Forgets the receipts of the parts that overlap `range`, so that they are sent again.
     pub(super) fn invalidate(&self, range: Range<u64>) {
         let Receipts { file, upload, journal, parts, .. } = &*self.receipts;
         let mut parts = parts.lock();
@@ -173,7 +177,8 @@ impl FileInner {
         self.stream.as_ref().is_some_and(|stream| stream.may_be_complete)
     }
 
-    /// Returns whether the store would have to show the file before `range` can be read or changed.
+    /// Returns whether the file must be committed before `range` can be read or changed. That is so
+    /// if the range has released bytes, or if the file would outgrow an upload that has any.
     pub(super) fn needs_commit_for(&self, range: Range<u64>) -> bool {
         let Some(stream) = &self.stream else { return false };
         if !self.extents.has_released() || self.removed {
@@ -188,7 +193,8 @@ impl FileInner {
         self.needs_commit_for(part.map_or(size, |(_, part)| part.start)..size)
     }
 
-    /// Voids the receipts of all parts that can be sent again, after the store has refused one.
+    /// Forgets the receipts of all parts that are not released, so that they are sent again. Call
+    /// this when the store has rejected the ETag of an unknown part.
     pub(super) fn doubt_staged_parts(&mut self) {
         let Some(stream) = &mut self.stream else { return };
         stream.may_be_complete = false;
@@ -222,8 +228,13 @@ impl FileInner {
 }
 
 impl Core {
-    /// Makes sure that the file has an upload whose parts suffice for its size. A new one gets
-    /// `layout`, if there is one. `is_written` says that no further writes are expected.
+    /// Ensures that the file has an open multipart upload.
+    ///
+    /// An existing upload is replaced if the file has been renamed, or has outgrown the upload's
+    /// 10,000 parts. That fails if the upload has released parts.
+    ///
+    /// A new upload gets `layout`, if there is one. `is_written` says that no further writes are
+    /// expected.
     pub(super) async fn open_upload(
         &self,
         inner: &mut FileInner,
@@ -243,7 +254,8 @@ impl Core {
             }
             None if !inner.extents.has_released() => {
                 let mut metadata = inner.begin_attempt();
-                // Without the final modification time, the store's own is the closest.
+                // The upload's metadata cannot be changed afterwards, but later writes will change
+                // the mtime. Leave it out, so that the object shows the store's own timestamp.
                 if !is_written {
                     metadata.mtime = None;
                 }
@@ -258,7 +270,8 @@ impl Core {
         Ok(())
     }
 
-    /// Aborts the file's upload, unless that has the only copy of some bytes.
+    /// Aborts the file's upload, so that the next commit begins a new one. Keeps an upload with
+    /// released parts, because it has the only copy of them.
     pub(super) async fn restart_upload(&self, inner: &mut FileInner) {
         if !inner.extents.has_released() {
             self.abort_upload(inner).await;
@@ -282,14 +295,18 @@ impl Core {
         }
     }
 
-    /// Starts to send a part, unless the store has it or soon will. Returns false if the part needs
-    /// more than staging holds.
+    /// Starts to send a part from staging in the background, unless it is sent or in flight
+    /// already.
+    ///
+    /// Returns false if the caller must send the part, because it needs bytes that are not in
+    /// staging or is one hole.
     pub(super) async fn send_part(&self, inner: &mut FileInner, number: u32, range: Range<u64>) -> bool {
         let Some(stream) = &mut inner.stream else { return false };
         if stream.expects(number) {
             return true;
         }
-        // An outdated part must not arrive after its replacement. Its failure no longer matters.
+        // The part may have been rewritten while its old bytes are still in flight. If that request
+        // arrived last, the store would keep the old bytes. Wait for it, and ignore its result.
         _ = stream.wait_for(number).await;
         let Some(local) = inner.local_content(range.clone()) else { return false };
         // The buffers of the latest writes spare us reading and decrypting, while memory allows.
@@ -317,6 +334,7 @@ impl Core {
             };
             let etag = Bytes::from(objects.part(&locator, upload, number, body).await?.etag);
             let _recording = recording.lock();
+            // The entry is gone if the part was rewritten while this request was in flight.
             if let Some(receipt) = parts.lock().get_mut(&number) {
                 journal.as_ref().inspect(|journal| journal.record_part(*file, upload, number, etag.clone()));
                 *receipt = Some(etag);
@@ -341,7 +359,8 @@ impl ObjectHandle {
     pub(super) async fn advance(&self, inner: &mut FileInner, range: Range<u64>) {
         let staged = inner.staging.used().load(Relaxed);
         self.state.spare.store(Spare::Whole as u8, Relaxed);
-        // A stream would make the writer wait for the store, which replicas are there to avoid.
+        // A file whose upload has begun is not replicated, so its `close` would wait for the store.
+        // Begin no upload while the file can still be replicated.
         let may_replicate = || self.core.replicas.get().is_some_and(|replicas| replicas.is_ready());
         let range = match inner.stream {
             Some(_) => range,
@@ -362,7 +381,8 @@ impl ObjectHandle {
         self.core.open_upload(inner, None, false).await?;
         let Some(layout) = inner.stream.as_ref().map(|stream| stream.layout) else { return Ok(()) };
         for (number, part) in layout.overlapping(range) {
-            // A part that changes again is left to the commit, or each write would send it.
+            // Send each part only once here. Otherwise every small write into a full part would
+            // upload all of it again. The commit sends the parts that have changed.
             let is_new = inner.stream.as_ref().is_some_and(|stream| !stream.tasks.contains_key(&number));
             if is_new && inner.extents.growth(&part) == 0 {
                 self.core.send_part(inner, number, part).await;
@@ -406,7 +426,8 @@ impl ObjectHandle {
                 let is_free = part.end <= size && (part.end <= busy.start || busy.end <= part.start);
                 is_free && (is_whole || spare == Spare::Any && inner.local_content(part.clone()).is_some())
             };
-            // Once a part is released, the layout must last.
+            // An upload with released parts cannot be restarted with longer parts. Release nothing
+            // if the current write already goes beyond what this layout can hold.
             let layout = Some(layout.unwrap_or(PartLayout::for_size(size))).filter(|layout| layout.holds(busy.end));
             Vec::from_iter(layout.into_iter().flat_map(|layout| layout.overlapping(0..size)).filter(is_spare))
         };

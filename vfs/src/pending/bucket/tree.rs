@@ -329,7 +329,8 @@ impl ChangeLog for ObjectTree {
             return Ok(());
         }
         self.core.commit_ahead(None, ahead, own.as_deref()).await?;
-        // A rename would publish the other writer's content.
+        // If the renamed file has hit a conflict, its old name holds the other writer's content.
+        // The rename would publish that as ours, so it fails once.
         let Some(moved) = key else { return Ok(()) };
         if ahead != Ahead::All {
             return Ok(());

@@ -187,7 +187,8 @@ impl Overlay for ObjectTree {
     }
 
     fn has_removed(&self, dir: &Bytes, requested_at: Instant) -> bool {
-        // The queue comes first, because a removal that ends moves from there to the floors.
+        // A finished removal moves from the queue to the floors. Check the queue first, or one that
+        // finishes between the two checks would be missed.
         let entries = &self.core.entries;
         entries.removals.find(dir).is_some() || entries.names.floor(dir).is_some_and(|at| at >= requested_at)
     }

@@ -115,7 +115,8 @@ impl Core {
     /// The journal does not say when they were closed. It is safe to put the large files first and
     /// the empty ones last. Within each group, the time of the last change decides.
     pub(super) fn requeue(self: &Arc<Self>, mut files: Vec<Arc<FileState>>) {
-        // A large file that is still being written must not show yet. Its close will queue it.
+        // Committing a large file that is still being written would expose it half written. Its
+        // `close` will queue it.
         files.retain(|file| {
             let is_unclosed = self.space.journal().is_some_and(|journal| journal.is_unclosed(file.number));
             !(is_unclosed && file.is_open() && Class::of_file(file.node().attr.size) == Class::Large)

@@ -1,4 +1,5 @@
-//! The log of a NAS, which sends changes behind the application's back (decision 0036).
+//! The log of a NAS, which acknowledges changes first and sends them in the background
+//! (write-behind, decision 0036).
 //!
 //! An exclusive lease keeps other mounts from looking, so a change need not wait for the server.
 //! The file system offers each change to the log. Those that it does not take go through its tree,
@@ -148,7 +149,8 @@ impl LogCore {
         self.wait_as(false, select).await
     }
 
-    /// Like `wait`, but a call that `makes_room` passes the large files that have been reported.
+    /// Like `wait`. A removal or truncation sets `makes_room`, and then does not wait for a refused
+    /// large file whose error a program has already received. See `stall`.
     async fn wait_as(self: &Arc<Self>, makes_room: bool, select: impl FnOnce(&mut LogState) -> Vec<Key>) -> Result<()> {
         let (needs, end, was_healthy) = {
             let mut state = self.state.lock();

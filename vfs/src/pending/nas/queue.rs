@@ -101,7 +101,8 @@ pub(super) struct Step {
     pub(super) is_in_doubt: bool,
     /// Whether a program has got an error for this step.
     pub(super) is_reported: bool,
-    /// Whether its last failure was the server's answer. An outage is no reason to leave the order.
+    /// Whether the server has rejected the last attempt, as opposed to not answering. Only then may
+    /// a removal overtake the step (see `stall`).
     is_rejected: bool,
 }
 

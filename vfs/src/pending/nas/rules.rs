@@ -18,7 +18,8 @@ use efc_common::user::Actor;
 use parking_lot::Mutex;
 use std::collections::HashSet;
 
-/// Only the server knows how large a file may be, so it gets a write after a larger hole at once.
+/// A write further than this beyond the end of the file is not deferred. It may exceed the server's
+/// maximum file size, and the program must get that error.
 const HOLE_BYTES_MAX: u64 = 1 << 30;
 /// The most users whose files are created in the background.
 const CREATORS_MAX: usize = 4096;
@@ -48,7 +49,8 @@ pub(super) struct Rules {
     is_sync: bool,
     /// Whether names, and the attributes of closed files, may be deferred too.
     defers_names: bool,
-    /// The owners that the server has given new files to. It may map other users.
+    /// The uids and gids for which the server has created a file with exactly that owner. It may
+    /// squash others, so the owner of their files cannot be predicted.
     creators: Mutex<HashSet<(u32, u32)>>,
 }
 
@@ -133,7 +135,8 @@ impl Rules {
                 let Some(gone) = at.holder.as_ref().filter(|gone| gone.dir.is_some() == is_dir) else {
                     return Ok(None);
                 };
-                // Another mount may have had to hide an open file there.
+                // If the server squashes root, the directory may hold another mount's silly-renamed
+                // file, which listings hide. The RMDIR could then fail.
                 let is_empty = is_empty && !users.limits_root();
                 (may_change(users, &at).await? && if is_dir { is_empty } else { is_last_name(gone) })
                     .then(|| of(gone, Deferral::Remove(place(&at))))

@@ -5,7 +5,8 @@
 //! were running, none of which depend on each other.
 //!
 //! A step that the server refuses stays in the queue and is tried again, because the cause may
-//! pass. It is given up if another client has overtaken it.
+//! pass. It is dropped if another client has removed or changed the file meanwhile, which this
+//! module calls being *overtaken*.
 
 use super::LogCore;
 use super::op::{Effect, Operation, Place};
@@ -36,8 +37,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// How long a call may make no progress once its lease has ended. The masters wait that long before
 /// they grant the lease to another mount.
 const STALL_MAX: Duration = Duration::from_secs(2);
-/// A piece of a large write that has arrived is at least this long. Shorter runs of bytes, such as
-/// headers, are often the same in another client's data.
+/// How many bytes at the server must match ours to show that a large write has partly arrived.
+/// Shorter runs, such as headers, are often the same in another client's data.
 const TRACE_BYTES: usize = 32 << 10;
 /// The pauses before a failed step is tried again.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
@@ -214,8 +215,10 @@ impl LogCore {
                 let is_changed = self.is_changed_by_others(&turn, first).await?;
                 Ok::<_, Error>((self.send(&turn, first, is_changed).await?, is_changed))
             };
-            // A call can wait for hours, and must not then run without its checks. One that moves
-            // may finish, because what it has sent cannot be called back.
+            // A call can hang for hours while the server is down. The lease expires meanwhile, and
+            // another mount writes the file. The old call would then overwrite that data. A stalled
+            // call is therefore cancelled when its lease ends, and repeated with the check above. A
+            // call that makes progress may finish, because its bytes cannot be taken back.
             let lacks_checks =
                 || !turn.is_unleased && self.state.lock().nodes.get(&turn.id).is_some_and(|node| node.is_unleased);
             next = match unless_stalled(STALL_MAX, lacks_checks, Box::pin(first.actor.clone().run(send))).await {
@@ -233,8 +236,9 @@ impl LogCore {
 
     /// Returns whether another client has written to a file since its lease has ended.
     ///
-    /// A server does not say who has changed a file. If an interrupted attempt of ours has left its
-    /// traces there, that explains the change, and the file must not stay half written.
+    /// A server does not say who has changed a file. If an attempt of ours was interrupted, the new
+    /// mtime may be our own. Taking that for a conflict would leave the file half written, so this
+    /// looks for our own bytes in the file.
     async fn is_changed_by_others(&self, turn: &Turn, first: &Operation) -> Result<bool> {
         let Some(expected) = turn.expected else { return Ok(false) };
         if matches!(first.effect, Effect::Remove(_)) {
@@ -250,7 +254,8 @@ impl LogCore {
             }
             Effect::Write(_) if self.has_partly_arrived(turn).await? => Ok(false),
             Effect::Write(_) => {
-                // A server sets the time before it stores the bytes.
+                // A server updates the mtime before it stores the bytes. Our write may be between
+                // those steps, so wait and look again.
                 tokio::time::sleep(STALL_MAX).await;
                 Ok(!self.has_partly_arrived(turn).await?)
             }
@@ -264,7 +269,8 @@ impl LogCore {
         for window in turn.operations.iter().filter_map(Operation::window) {
             for (offset, data) in self.records.read(window, &(0..u64::MAX))? {
                 let there = match file.read(offset..offset + data.len() as u64).await {
-                    // The user may only write. A file that stays half written is the greater harm.
+                    // The user may not read the file, so we cannot tell. Assume that the change is
+                    // ours, because a half-written file is the greater harm.
                     Err(e) if e.is(Kind::PermissionDenied) => return Ok(true),
                     there => there?,
                 };
@@ -301,7 +307,8 @@ impl LogCore {
                     if has(&target, &turn.locator) {
                         return Ok(target);
                     }
-                    // A successor cannot resolve the locator of a new file that is complete.
+                    // The replaced file may be known only by its provisional locator. After a
+                    // takeover, the mapping to its real one can be gone, so accept any target.
                     let is_expected = |old: &Bytes| has(&target, old) || is_provisional(old);
                     let is_replaceable = target.is_none() || turn.replaces.as_ref().is_some_and(is_expected);
                     if !has(&source, &turn.locator) || !is_replaceable {
@@ -314,8 +321,8 @@ impl LogCore {
         }
     }
 
-    /// Creates a file. If another client has taken its name, it becomes a conflict file. The marker
-    /// of such a file gets another name too.
+    /// Creates a file. If another client has taken its name, it becomes a conflict file. An empty
+    /// file that may mark an overtaken file as complete also gets another name.
     async fn create(&self, turn: &Turn, at: &Place, new: &NewNode) -> Result<Node> {
         let doubtful = if turn.is_in_doubt { self.tree.in_doubt() } else { None };
         let is_held_back = self.is_false_marker(turn.id, at);

@@ -1,9 +1,15 @@
 //! Lets a user make room while the server refuses one of that user's files.
 //!
-//! The order of `writeback` makes removals and truncations wait for a large file, so that a program
-//! which believes its new checkpoint to be saved cannot destroy the old one. They may therefore
-//! pass once a program has got the file's error. Nothing else does, because a change in any
-//! directory could mark the missing data as complete.
+//! With `writeback`, removals and truncations wait for the large files that were closed before
+//! them. Otherwise a program could delete its old checkpoint while the new one is not stored. On a
+//! full server, that order would block for ever:
+//!
+//! 1. The server refuses the new checkpoint for lack of space.
+//! 2. The user removes old files to make room.
+//! 3. The removals wait for the checkpoint.
+//!
+//! Removals and truncations may therefore overtake a refused file once a program has received its
+//! error. No other change may, because it could mark the missing data as complete.
 
 use super::LogCore;
 use super::op::{Effect, Operation};

@@ -21,7 +21,8 @@ use tokio::time::Instant;
 
 /// The number of nodes whose last change is remembered.
 const RECENT_MAX: usize = 8192;
-/// For how long a program may still take a name that another client has got for its own.
+/// How long the mount remembers that another client has taken the name of a deferred new file. Its
+/// creator still believes that the name refers to its own file.
 const TAKEN_FOR: Duration = Duration::from_secs(60);
 
 /// Changes when a file is written. Unlike a version, it survives a new name, link or mode.

@@ -64,9 +64,10 @@ impl NasLog {
         }
     }
 
-    /// Defers a new file that could mark one as complete which has lost its name. It is such a
-    /// marker if it is still empty when it is sent. The server is asked what its create would have
-    /// shown.
+    /// Defers the creation of a file that could be a marker for a file that has hit a conflict.
+    ///
+    /// Only an empty file is a marker, and that is not known until it is sent. The caller must
+    /// still get EEXIST or EACCES now, so this first checks the name and the permission.
     async fn hold_back(&self, at: Place, new: &NewNode) -> Result<Node> {
         let (holder, may_write, dir) =
             futures::join!(self.lookup(&at.dir, &at.name), self.allows(&at.dir, Right::Write), self.getattr(&at.dir));
@@ -220,7 +221,8 @@ impl ChangeLog for NasLog {
             (Err(e), Some((id, is_reported))) => self.shared.give_up(id, e, is_reported).await?,
             (flushed, _) => flushed?,
         }
-        // The mount may hide an open file as itself, which keeps only its own order.
+        // The order of write-back is kept for each user. A silly rename may run as the mount's own
+        // user, and would then overtake the caller's files. Wait for those here.
         if is_doomed { self.wait_for_names(&[], Class::Removal).await } else { Ok(()) }
     }
 

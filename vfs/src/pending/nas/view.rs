@@ -76,8 +76,11 @@ impl LogCore {
         self.state.lock().view(locator).cloned()
     }
 
-    /// Lists a page of a directory. The first one has the names that the log has changed. They can
-    /// reach the server before the last one, so the cursor lists them after the server's own.
+    /// Lists a page of a directory. The first page includes the names that the log has changed.
+    ///
+    /// Those changes can reach the server before a later page is read, which would then list the
+    /// names again. The cursor therefore carries them after the server's own cursor, so that later
+    /// pages can skip them.
     async fn list_changed(&self, dir: &Bytes, from: Option<&Bytes>) -> Result<ListPage> {
         let mut changed = BTreeSet::new();
         let mut entries = Vec::new();
@@ -231,7 +234,8 @@ impl LoggedFile {
     /// Reads the server's data with the log's writes on top. Also returns whether some of those
     /// have left the log meanwhile, so that the server's data may be newer than they are.
     async fn read_merged(&self, range: Range<u64>) -> Result<(Bytes, bool)> {
-        // The writes come first, because the log frees them once the server has them.
+        // Copy the log's writes before reading from the server. In the other order, a write could
+        // reach the server and leave the log between the two steps, and the read would miss it.
         let mut writes = Vec::new();
         let mut is_new = false;
         let oldest = |state: &LogState| state.operations(self.id).next().map(|operation| operation.number);
@@ -288,8 +292,9 @@ impl LoggedFile {
             let operation = Operation { number: state.next_number(), node: node.clone(), effect, ..last };
             log.put(state, self.id, &node, operation);
         }
-        // A shell closes a new file once before it writes. Each such file would pass for a marker,
-        // and wait for all before it. If it stays empty, the release of its handle sends it.
+        // For `>`, a shell closes the new file once before it writes. Sent now, the empty file
+        // would count as a marker and wait for all earlier files. If it stays empty, the release of
+        // its handle sends it.
         if let Some(node) = state.nodes.get_mut(&self.id)
             && node.batch.first().is_some_and(Operation::creates)
             && node.view.as_ref().is_some_and(|view| view.attr.size == 0)

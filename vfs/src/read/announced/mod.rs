@@ -127,7 +127,7 @@ impl Announcements {
     pub(crate) fn new(reader: Arc<Reader>, downstream: Arc<dyn Downstream>) -> Arc<Announcements> {
         let (page_drops, mut queued) = mpsc::channel(PAGE_DROPS_QUEUED);
         reader.tasks.spawn(async move {
-            // Pages that stay are still valid.
+            // Ignore failures. The pages are not stale, so dropping them is only an optimization.
             let send = |what| async { drop(downstream.notify(what, PAGE_DROP_TIMEOUT).await) };
             stream::poll_fn(|cx| queued.poll_recv(cx)).for_each_concurrent(PAGE_DROPS, send).await;
         });
@@ -205,7 +205,7 @@ impl Announcements {
             if items > most {
                 return Err(Error::new(Kind::ValueTooLarge, "too many announced items are unread").with("most", most));
             }
-            // Some of them stay for a reader that is only slow.
+            // Free the items that the readers have skipped, but keep the latest for a slow reader.
             for item in &mut order.take_passed(items) {
                 self.unload(&mut item.data);
             }
@@ -226,8 +226,9 @@ impl Announcements {
         self.fill_window(to, progress);
     }
 
-    /// Returns whether the workers should not fetch the segments around `range`, because the rest
-    /// of those would be evicted before its turn.
+    /// Returns whether a miss should fetch only `range`, and not the whole segments around it. If
+    /// the sampled files exceed the cache, the rest of a segment would be evicted before it is
+    /// read.
     fn is_wasteful(&self, progress: &mut WindowState, of: &AnnouncedFile, range: &Range<u64>) -> bool {
         let FileRef { content, size, .. } = of.file;
         let is_in_order = std::mem::replace(&mut progress.last_end, (content, range.end)) == (content, range.start);
@@ -380,7 +381,8 @@ impl Announcements {
             progress.loads -= 1;
             me.loads.fetch_sub(1, Relaxed);
             me.loading_bytes.fetch_sub(bytes, Relaxed);
-            // Failures free the window, and would otherwise race through the whole list.
+            // A failed load frees its place in the window. Refilling it would start the next load
+            // at once, so an outage would use up the whole list.
             if is_loaded {
                 me.fill_window(&owner, progress);
             }
@@ -394,8 +396,10 @@ impl Announcements {
         }
     }
 
-    /// Drops a range of data that is too large to cache from the kernel's memory. The kernel
-    /// would take it for the history of a stream, and enlarge the reads of its neighbours.
+    /// Drops a range from the kernel's page cache, for a dataset that is too large to cache.
+    ///
+    /// When the kernel finds cached pages just before a read, it assumes a sequential reader and
+    /// reads ahead. In a shuffled epoch, that would fetch data which nobody has asked for.
     fn drop_pages(&self, node: u64, range: Range<u64>) {
         let offset = range.start as i64;
         let length = (range.end - range.start) as i64;

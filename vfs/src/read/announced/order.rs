@@ -1,10 +1,10 @@
 //! Tracks how far the readers of one announcement have come, and decides what to load next. This
 //! module does no I/O.
 //!
-//! Several processes share one order, each with its own batches, so there is no single position.
-//! Each read therefore asks for the first data after it that is not loading yet. A reader that had
-//! to wait asks for more, and so gains on those that did not. Any room that is left goes to the
-//! earliest data that no reader has passed.
+//! The processes of a DataLoader share one list, and each reads its own batches, so there is no
+//! single read position. Each read therefore requests the first item after it that is not loading
+//! yet. A read that missed requests more, so that its process catches up. Any room left in the
+//! window goes to the earliest items that the readers have not passed.
 
 use efc_common::block::BLOCK_BYTES;
 use efc_common::id::ContentId;
@@ -13,7 +13,7 @@ use std::ops::Range;
 
 /// The kernel reads whole pages.
 const PAGE_BYTES: u64 = 4096;
-/// The readers have passed whatever precedes all of this many of the latest reads.
+/// An item counts as *passed* if this many of the latest reads were all later in the list.
 const RECENT_READS: usize = 256;
 /// The loads that a read asks for if its data was not even loading. Any other asks for one.
 const WISHES_OF_A_MISS: usize = 16;
@@ -88,7 +88,8 @@ impl<T> Order<T> {
             }
             return self.skip();
         }
-        // The kernel may have a page already that the range shares with a neighbour.
+        // The first and last page may be shared with a neighbouring range. If the kernel has cached
+        // them, it sends no READ for them, so the item must not wait for one.
         let shared = u64::from(wide.start < range.start) + u64::from(range.end < wide.end);
         let unread = (wide.end - wide.start).saturating_sub(shared * PAGE_BYTES);
         self.by_start.insert((content, wide.start), self.count);
@@ -180,7 +181,8 @@ impl<T> Order<T> {
         for position in std::mem::replace(&mut self.started, ahead) {
             self.unload(position, &mut unload);
         }
-        // Otherwise they would be the earliest data that no reader has passed.
+        // Advance the recorded positions past the unloaded items. Otherwise `most_wanted` would
+        // load them again at once.
         let first = self.started.first().copied().unwrap_or(0).min(self.passed(8));
         for position in &mut self.recent {
             *position = first.max(*position);

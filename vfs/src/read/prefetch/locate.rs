@@ -3,7 +3,8 @@
 //!
 //! A request for one cached file costs more CPU time than the read itself, whereas a file whose
 //! location is known needs none (decision 0006). A read that needed a request therefore asks where
-//! its neighbours are. That is paid from a credit, so a sparse reader wastes little.
+//! its neighbours are. Those questions draw on a credit, which grows mainly when a location saves a
+//! request. A sparse reader therefore wastes little.
 
 use std::ops::Range;
 

@@ -127,7 +127,8 @@ impl Scope {
         }
         let kinds = kinds | self.wanted.1;
         let count = listing.count();
-        // Equal steps could miss a kind, because the files of a sample follow each other.
+        // Names often alternate, such as `1.jpg`, `1.txt`, `2.jpg`. A fixed stride could then see
+        // only one kind of file, so sample at pseudo-random positions.
         let spread = |n: usize| if count > NAMES_SAMPLED { crc32c(&n.to_le_bytes()) as usize % count } else { n };
         let sample = (0..count.min(NAMES_SAMPLED)).map(|n| listing.get(spread(n)));
         let found = sample.filter(|e| e.node.attr.kind == FileKind::File && kinds & kind_of(self.depth, &e.name) != 0);

@@ -120,8 +120,8 @@ impl ObjectHandle {
         self.state.publish(&self.core, inner);
     }
 
-    /// Takes over what others have changed in a clean file before a refresh. The file stays as it
-    /// is if another one has its key now.
+    /// Reloads a clean file if a refresh has marked it as suspect. The file stays as it is if its
+    /// key now holds a different file.
     async fn follow_refresh(&self, inner: &mut FileInner) -> Result<()> {
         if self.state.is_suspect.swap(false, Relaxed) && inner.loaded && !inner.is_dirty() && !inner.removed {
             let found = absent_is_none(self.core.entries.head(&inner.locator).await);
@@ -179,7 +179,8 @@ impl ObjectHandle {
         Ok(self.state.publish(&self.core, &inner))
     }
 
-    /// Returns `outcome` for an application, unless it has yet to learn of a conflict.
+    /// Returns `outcome`, unless an earlier commit has hit a conflict that the application has not
+    /// been told about. Returns that conflict instead, once.
     async fn or_conflict<T>(&self, outcome: Result<T>) -> Result<T> {
         if !self.state.snapshot.lock().is_set_aside {
             return outcome;
@@ -236,7 +237,8 @@ impl ObjectHandle {
             inner.changed = Some(now());
         }
         self.state.publish(&self.core, &inner);
-        // No close follows that would replicate the new size.
+        // Replicas are made on `close`, and none follows a truncation by path. The workers would
+        // keep the old content, so commit it now.
         let may_wait = change.size.is_none() || self.core.replicas.get().is_none();
         let try_queue = || {
             self.core.commit_later(&self.state) && may_wait || may_delay && self.core.commit_times_later(&self.state)
@@ -364,14 +366,16 @@ impl OpenFile for ObjectHandle {
             None => self.or_conflict(self.store().await).await,
             Some(_) => self.close().await.map(|node| node.unwrap_or_else(|| self.state.node())),
         };
-        // Shells ignore an error of `close`, so only `fsync` spares a later `sync` the report.
+        // A conflict is also reported by the next `sync` of a directory above the file. Cancel that
+        // report here, but not in `close`, whose errors shells ignore.
         secured.inspect_err(|e| {
             let _ = self.core.conflicts.take(|number, _| number == self.state.number && e.is(Kind::Conflict));
         })
     }
 
     async fn close(&self) -> Result<Option<Node>> {
-        // Another descriptor may yet repeat the write.
+        // Report the failed write but keep the data, because another descriptor may repeat the
+        // write. `release` discards it.
         let outcome = if self.is_torn() { Err(torn()) } else { self.release().await };
         self.or_conflict(outcome).await
     }
