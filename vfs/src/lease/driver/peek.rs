@@ -19,7 +19,8 @@ impl Leases {
     pub(crate) async fn peek(&self, file: &Scope) -> Option<Peeked> {
         let begun = Instant::now();
         let (reply, mut answered) = oneshot::channel();
-        // The answer to a predecessor's question must not pass for this one.
+        // Use a random id. With a counter, a late answer to the previous mount process could match
+        // this request.
         let request = RequestId(rand::random());
         {
             let peeks = &mut self.shared.inner.lock().peeks;

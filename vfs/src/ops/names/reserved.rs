@@ -63,7 +63,8 @@ impl Edits {
         }
         // These are still in use, and `removed.rs` moves them away.
         entries.retain(|entry| !entry.name.starts_with(HIDDEN_PREFIX));
-        // Whatever can keep the directory comes first, so that its traces then stay too.
+        // An index or a mirror's marker makes the removal fail. Look at those first, so that no
+        // trace is deleted from a directory that then stays.
         entries.sort_by_key(|entry| is_disposable(&entry.name));
         for entry in &entries {
             let is_dir = entry.node.attr.kind == FileKind::Directory;

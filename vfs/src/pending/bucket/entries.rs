@@ -49,7 +49,8 @@ impl Entries {
 
     /// Like [`ChangedNames::find`], but a pending removal overrides every listing.
     pub(super) fn find(&self, dir: &Bytes, name: &[u8], requested_at: Instant) -> Option<Option<Node>> {
-        // This comes first, because a removal that ends moves from the queue to the names.
+        // A finished removal moves from the queue to `names`. Check the queue first, or one that
+        // finishes between the two checks would be missed.
         let is_removed = self.removals.has_name(dir, name);
         self.names.find(dir, name, requested_at).or(is_removed.then_some(None))
     }
@@ -327,8 +328,9 @@ impl Entries {
         self.finish_removals().await?;
         let is_time_of_top = locator.is_empty() && xattr.is_none() && meta::sets_only_times(change);
         match self.rewrite_marker(locator, change, xattr).await {
-            // Keys can cover all of a bucket's data but not EFC's own directory, which has the
-            // top's marker. Tools that copy a tree set the times last, and must not fail for that.
+            // The marker of the bucket's root is in EFC's own directory, which the credentials may
+            // not cover. Tools that copy a tree set the root's times last, and must not fail for
+            // that.
             Err(e) if is_time_of_top && e.is(Kind::PermissionDenied) => {
                 let mut metadata = self.visible_marker(locator).await?.unwrap_or_default();
                 meta::change(&mut metadata, libc::S_IFDIR, change);

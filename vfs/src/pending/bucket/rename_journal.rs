@@ -229,7 +229,8 @@ impl<'a> RenameJournal<'a> {
             is_open: AtomicBool::new(true),
         };
         journal.write(None).await?;
-        // No heartbeat runs yet, so a very late reply would hide that another mount has taken over.
+        // If that reply took very long, another mount may have taken this one for dead and claimed
+        // the journal. No heartbeat runs yet that would notice, so write it again to find out.
         if journal.stored.lock().await.sent.elapsed() >= SILENCE_MAX {
             journal.write(None).await?;
         }

@@ -336,7 +336,8 @@ impl ChangeLog for ObjectTree {
             return Ok(());
         }
         let told = self.core.conflicts.take(|_, lost| matches!(lost.strip_prefix(&moved[..]), Some([] | [b'/', ..])));
-        // After ESTALE, the kernel would repeat the rename without telling the program.
+        // Return EIO. A conflict would be ESTALE, on which the kernel repeats the rename without
+        // telling the program.
         told.map_err(|e| Error::new(Kind::Io, "the rename would move another writer's file").caused_by(e))
     }
 

@@ -147,7 +147,8 @@ impl Overlay for ObjectTree {
     async fn follow_rename(&self, [from, via, to]: [&Bytes; 3], moved: Option<&Inode>) -> Result<bool> {
         let entries = &self.core.entries;
         let store = &self.core.store;
-        // The message may be false, so the record of this mount's dirty files must stay for now.
+        // The origin has not confirmed the rename hint yet. Invalidate only what can be fetched
+        // again, and keep the record of this mount's dirty files.
         for dir in [from, to] {
             entries.metadata_cache.invalidate_below(dir);
             entries.names.invalidate_listings(dir);
@@ -242,7 +243,8 @@ impl Overlay for ObjectTree {
         }
         let files: Vec<_> = self.core.files.lock().iter().map(|(key, file)| (key.clone(), file.clone())).collect();
         for (_, file) in files.iter().filter(|(key, _)| only.as_ref().map_or(key.starts_with(dir), |o| o == key)) {
-            // An upload holds the lock, and must not hold up the file's neighbours.
+            // An upload may hold this file's lock for minutes, and the whole directory would wait
+            // for it. Have the file checked at its next use instead.
             if only.is_none() && file.is_dirty() {
                 file.is_suspect.store(true, Relaxed)
             } else {
