@@ -42,6 +42,7 @@ use checksum::Verifier;
 use efc_common::Result;
 use efc_common::acl::Acls;
 use efc_common::id::SourceId;
+use efc_common::identity::Identity;
 use efc_common::node::{Entry, Node};
 use futures::stream::{self, BoxStream};
 use std::collections::BTreeMap;
@@ -77,6 +78,20 @@ pub struct Capabilities {
     pub is_index: bool,
     /// A response has shown that the origin is an EFC gateway, which caches names.
     pub is_gateway: bool,
+}
+
+impl Capabilities {
+    /// Returns how the origin identifies its files.
+    pub fn identity(self) -> Identity {
+        if self.shared_listing {
+            Identity::Key
+        } else if self.path_locators || self.is_index {
+            // An index keeps the file ids of any origin, but its locators may be paths.
+            Identity::PathAndId
+        } else {
+            Identity::Handle
+        }
+    }
 }
 
 /// One page of a directory listing.

@@ -312,6 +312,12 @@ pub trait OpenFile: Send + Sync + 'static {
         None
     }
 
+    /// Returns the file that [`Tree::open`] has found, if its locator is a path. A path can lead to
+    /// another file than the one that the caller has looked up.
+    fn opened_node(&self) -> Option<&Node> {
+        None
+    }
+
     /// Returns a descriptor that the next mount process can pass to [`Tree::reopen`]. Returns
     /// `None` if this tree needs no descriptors to reach unlinked files.
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {

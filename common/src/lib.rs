@@ -21,6 +21,7 @@ pub mod hedge;
 pub mod hint;
 pub mod host;
 pub mod id;
+pub mod identity;
 pub mod lease;
 pub mod limit;
 pub mod lock;

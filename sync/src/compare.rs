@@ -16,6 +16,7 @@ use efc_backend::tree::{Change, DynTree};
 use efc_backend::{ListPage, pages};
 use efc_catalog::Catalog;
 use efc_common::error::Context as _;
+use efc_common::identity::Identity;
 use efc_common::node::{Attr, Entry, FileKind, Node, Time};
 use efc_common::own_names::{OWNER_FILE, is_own_name, is_sync_draft};
 use efc_common::user::User;
@@ -86,7 +87,8 @@ impl SyncRun<'_> {
         self.observer.all_found();
         // All files vanish when a source is unmounted.
         let is_there = async || {
-            self.from.only.is_none() && self.from.top().await.is_ok_and(|now| now.attr.fileid == top.attr.fileid)
+            self.from.only.is_none()
+                && self.from.top().await.is_ok_and(|now| Identity::PathAndId.compare(&top, &now).is_same_file())
         };
         if self.has_missed.load(Relaxed) && !is_there().await {
             self.note::<()>(b"", Err(Error::new(Kind::Stale, "the source has gone during the run")));

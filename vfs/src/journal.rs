@@ -607,6 +607,7 @@ mod tests {
     use crate::inodes::tests::{dir, file, skip_ids, stamp};
     use crate::inodes::{InodeMode, Namespace};
     use bytes::Bytes;
+    use efc_common::identity::Identity;
     use proptest::prelude::*;
     use std::sync::Arc;
 
@@ -660,7 +661,7 @@ mod tests {
             ops in proptest::collection::vec((0u8..6, 0u8..3, 0u8..4, any::<bool>()), 0..120),
             cut in 0usize..40,
         ) {
-            let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+            let (ns, journal, kept) = journaled_namespace(InodeMode::Versions(Identity::Key));
             let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
             let mut held = std::collections::BTreeMap::from([(d.id, 1u64)]);
             let mut forgotten = Vec::new();
@@ -692,7 +693,7 @@ mod tests {
             }
             journal.commit().expect("commit");
             let whole = contents(&kept);
-            let back = Namespace::restore(&parse(&whole).expect("parse"), InodeMode::Versions).expect("restore");
+            let back = Namespace::restore(&parse(&whole).expect("parse"), InodeMode::Versions(Identity::Key)).expect("restore");
             prop_assert_eq!(back.len(), ns.len());
             for (a, b) in ns.checkpoint().inodes.into_iter().zip(back.checkpoint().inodes) {
                 prop_assert_eq!((a.id, a.lookups, a.stale, a.node), (b.id, b.lookups, b.stale, b.node));
@@ -710,7 +711,7 @@ mod tests {
 
     /// Parses a journal that consists of a snapshot followed by `records`.
     fn with_records(records: &[u8]) -> Result<state::Checkpoint> {
-        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions(Identity::Key));
         compact(&journal, &ns);
         let length = records.len() as u32;
         parse(&[&contents(&kept), &length.to_le_bytes()[..], records, &(!length).to_le_bytes()].concat())
@@ -729,7 +730,7 @@ mod tests {
 
     #[test]
     fn a_compacted_journal_supersedes_the_old_file() {
-        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions(Identity::Key));
         let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
         journal.commit().expect("commit");
         let old = kept.lock().take();
@@ -742,7 +743,7 @@ mod tests {
 
     #[test]
     fn a_commit_copies_only_one_batch() {
-        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions(Identity::Key));
         let look_up = |n: u64| ns.intern(&ns.root(), &n.to_string().into(), &file(&"f".repeat(999), "1"), stamp());
         (0..3 * BATCH_IDS).for_each(|n| drop(look_up(n)));
         let mut steps = 0;
@@ -757,20 +758,26 @@ mod tests {
 
     #[test]
     fn children_of_a_forgotten_directory_are_restored() {
-        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions(Identity::Key));
         let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
         let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), stamp()).0;
         ns.forget(d.id, 1);
         journal.commit().expect("commit");
-        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Versions).expect("restore");
+        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Versions(Identity::Key))
+            .expect("restore");
         assert_eq!(back.get(f.id).expect("restored inode").locator(), f.locator());
         // The restored namespace can itself be checkpointed and restored.
-        assert!(Namespace::restore(&back.checkpoint(), InodeMode::Versions).expect("restore").get(f.id).is_some());
+        assert!(
+            Namespace::restore(&back.checkpoint(), InodeMode::Versions(Identity::Key))
+                .expect("restore")
+                .get(f.id)
+                .is_some()
+        );
     }
 
     #[test]
     fn renamed_inodes_are_restored_with_their_paths_and_locators() {
-        let (ns, journal, kept) = journaled_namespace(InodeMode::Follow { paths: true });
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Follow(Identity::PathAndId));
         let root = ns.root();
         let name = |n: &'static str| Bytes::from_static(n.as_bytes());
         let numbered = |locator: &str, fileid, nlink| {
@@ -792,7 +799,7 @@ mod tests {
         ns.intern(&root, &name("link"), &numbered("/link", 8, 2), stamp());
         ns.renamed((&root, b"d"), (&root, &name("h")), name("/h"));
         journal.commit().expect("commit");
-        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow { paths: true })
+        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow(Identity::PathAndId))
             .expect("restore");
         assert_eq!(back.checkpoint(), ns.checkpoint());
         let again = |id| back.get(id).expect("restored inode");
@@ -803,14 +810,14 @@ mod tests {
         // Once its directory is forgotten, the location of a file is no longer valid.
         ns.forget(d.id, 1);
         journal.commit().expect("commit");
-        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow { paths: true })
+        let back = Namespace::restore(&parse(&contents(&kept)).expect("parse"), InodeMode::Follow(Identity::PathAndId))
             .expect("restore");
         assert!(back.get(f.id).expect("restored inode").is_lost());
     }
 
     #[test]
     fn replay_yields_the_latest_open_files_and_locks() {
-        let (ns, journal, kept) = journaled_namespace(InodeMode::Follow { paths: true });
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Follow(Identity::PathAndId));
         let handle =
             |fh| state::Handle { fh, node: 1, flags: 2, by: 3, direct: true, unique: fh, ..Default::default() };
         let locks = |owner, held: usize| {
@@ -836,7 +843,7 @@ mod tests {
 
     #[test]
     fn absent_names_survive_a_compaction() {
-        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions(Identity::Key));
         let root = ns.root();
         let name = Bytes::from_static(b"missing");
         root.dir.as_ref().expect("a directory").inherit_absent(&name, std::time::Duration::from_secs(60));
@@ -846,7 +853,7 @@ mod tests {
 
     #[test]
     fn a_failed_commit_keeps_its_records() {
-        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+        let (ns, journal, kept) = journaled_namespace(InodeMode::Versions(Identity::Key));
         ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp());
         let full = File::options().write(true).open("/dev/full").expect("open");
         let healthy = std::mem::replace(&mut journal.log.lock().file, full);
@@ -859,7 +866,7 @@ mod tests {
     /// Returns a journal in which version 1.0 wrote every kind of record.
     fn sample() -> Vec<u8> {
         efc_samples::sample("journal.bin", || {
-            let (ns, journal, kept) = journaled_namespace(InodeMode::Versions);
+            let (ns, journal, kept) = journaled_namespace(InodeMode::Versions(Identity::Key));
             let add = |name: &'static str| ns.intern(&ns.root(), &name.into(), &file(name, "1"), stamp()).0;
             let [a, b, c] = ["a", "b", "c"].map(add);
             journal.seen(a.id);
@@ -894,13 +901,13 @@ mod tests {
         };
         assert_eq!([handle.fh, renamed.node, dirty.number, deferred.number], [1; 4]);
         assert_eq!((dirty.size, &dirty.extents[..]), (9, &[5, 9][..]));
-        assert_eq!(Namespace::restore(&then, InodeMode::Versions).expect("restore").len(), 3);
+        assert_eq!(Namespace::restore(&then, InodeMode::Versions(Identity::Key)).expect("restore").len(), 3);
     }
 
     #[test]
     fn fuzz_journal() {
         efc_samples::fuzz(&[sample()], |bytes| {
-            _ = parse(bytes).and_then(|c| Namespace::restore(&c, InodeMode::Versions))
+            _ = parse(bytes).and_then(|c| Namespace::restore(&c, InodeMode::Versions(Identity::Key)))
         });
     }
 }

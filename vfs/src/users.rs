@@ -11,10 +11,11 @@
 //! Options such as `fs_group` hide the real modes and ACLs from the kernel. Its checks then prove
 //! nothing, so we treat every user like root, and ask about each node and each directory above it.
 
-use crate::inodes::{Inode, InodeSnapshot, rights};
+use crate::inodes::{Inode, InodeSnapshot};
 use crate::{Config, Origin};
 use efc_backend::tree::{NewKind, NewNode};
 use efc_backend::{DynBackend, Right};
+use efc_common::identity::rights;
 use efc_common::node::{Attr, FileKind, HIDDEN_PREFIX};
 use efc_common::user::{Actor, User};
 use efc_common::{Error, Kind, Result};

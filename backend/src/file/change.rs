@@ -14,6 +14,7 @@ use super::{File, Root, error, node, show, stat};
 use crate::tree::{Change, NewKind, NewNode, OpenFile, RenameMode, SetTime, Tree};
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_common::identity::{Identity, Relation};
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use rustix::fs::{
@@ -118,8 +119,8 @@ impl Tree for File {
 
     async fn open(&self, locator: &Bytes, write: bool) -> Result<Arc<dyn OpenFile>> {
         let at = locator.clone();
-        let fd = self.run(move |root| root.open_file(&at, write)).await?;
-        Ok(Arc::new(LocalFile::new(fd, locator.clone(), self.permits.clone())))
+        let (fd, found) = self.run(move |root| root.open_file(&at, write)).await?;
+        Ok(Arc::new(LocalFile::new(fd, locator.clone(), self.permits.clone()).opened_as(found)))
     }
 
     async fn hold(&self, locator: &Bytes, seen: &Attr, write: bool) -> Result<Arc<dyn OpenFile>> {
@@ -201,26 +202,28 @@ impl Root {
     fn hold(&self, locator: &[u8], seen: &Attr, write: bool) -> Result<OwnedFd> {
         let fd = self.open(locator, OFlags::PATH)?;
         let now = node(Bytes::new(), &stat(&fd).map_err(|e| error(e, locator))?).attr;
-        // Another user's new file can get the number of a removed one, but not its owner.
-        let is_same = match now.kind {
+        let is_same = match Identity::PathAndId.compare(seen, &now).relation {
+            Relation::Incompatible => false,
             // FUSE may number a directory anew once the kernel has forgotten it.
-            FileKind::Directory => {
-                now.fileid == seen.fileid
-                    || rustix::fs::fstatfs(&fd).is_ok_and(|fs| fs.f_type == libc::FUSE_SUPER_MAGIC)
+            Relation::OtherFile => {
+                now.kind == FileKind::Directory
+                    && rustix::fs::fstatfs(&fd).is_ok_and(|fs| fs.f_type == libc::FUSE_SUPER_MAGIC)
             }
-            _ => (now.fileid, now.uid) == (seen.fileid, seen.uid),
+            // Another user's new file can get the number of a removed one, but not its owner.
+            Relation::Unchanged | Relation::NewVersion => now.kind == FileKind::Directory || now.uid == seen.uid,
         };
-        if now.kind != seen.kind || !is_same {
+        if !is_same {
             return Err(replaced(locator));
         }
         if write { reopen(fd.as_fd(), OFlags::RDWR, locator) } else { Ok(fd) }
     }
 
-    fn open_file(&self, locator: &[u8], write: bool) -> Result<OwnedFd> {
+    fn open_file(&self, locator: &[u8], write: bool) -> Result<(OwnedFd, Node)> {
         let fd = self.open(locator, OFlags::PATH)?;
-        require_regular_file(fd.as_fd(), locator)?;
+        let stat = require_regular_file(fd.as_fd(), locator)?;
+        let found = node(Bytes::copy_from_slice(locator), &stat);
         let flags = if write { OFlags::RDWR } else { OFlags::RDONLY };
-        reopen(fd.as_fd(), flags, locator)
+        Ok((reopen(fd.as_fd(), flags, locator)?, found))
     }
 }
 
@@ -317,10 +320,10 @@ fn reopen(fd: BorrowedFd<'_>, flags: OFlags, locator: &[u8]) -> Result<OwnedFd> 
     rustix::fs::open(proc_path(fd), flags | OFlags::CLOEXEC, Mode::empty()).map_err(|e| error(e, locator))
 }
 
-fn require_regular_file(fd: BorrowedFd<'_>, locator: &[u8]) -> Result<()> {
+fn require_regular_file(fd: BorrowedFd<'_>, locator: &[u8]) -> Result<Statx> {
     let stat = stat(fd).map_err(|e| error(e, locator))?;
     match FileType::from_raw_mode(stat.stx_mode.into()) {
-        FileType::RegularFile => Ok(()),
+        FileType::RegularFile => Ok(stat),
         FileType::Directory => Err(Error::new(Kind::IsADirectory, format!("`{}` is a directory", show(locator)))),
         _ => Err(Error::new(Kind::Invalid, format!("`{}` is not a regular file", show(locator)))),
     }

@@ -33,6 +33,8 @@ const COPY_BYTES: u64 = 64 * 1024 * 1024;
 pub(super) struct LocalFile {
     fd: Arc<OwnedFd>,
     locator: Bytes,
+    /// See [`OpenFile::opened_node`].
+    opened: Option<Node>,
     permits: Arc<Semaphore>,
     /// Serializes changes to the file.
     changing: Arc<Turn<()>>,
@@ -47,11 +49,16 @@ impl LocalFile {
         LocalFile {
             fd: Arc::new(fd),
             locator,
+            opened: None,
             permits,
             changing: Arc::default(),
             syncing: Arc::default(),
             lost: Arc::default(),
         }
+    }
+
+    pub(super) fn opened_as(self, found: Node) -> LocalFile {
+        LocalFile { opened: Some(found), ..self }
     }
 
     /// Runs `work` on a blocking thread.
@@ -108,6 +115,10 @@ impl OpenFile for LocalFile {
             Ok(())
         };
         Ok(self.run_locked(&self.changing, write).await?.1)
+    }
+
+    fn opened_node(&self) -> Option<&Node> {
+        self.opened.as_ref()
     }
 
     async fn sync(&self, data_only: bool) -> Result<Node> {

@@ -22,6 +22,7 @@ use crate::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree,
 use crate::{DynBackend, pages};
 use async_trait::async_trait;
 use bytes::Bytes;
+use efc_common::identity::Identity;
 use efc_common::node::{Attr, Node};
 use efc_common::{Error, Kind, Result, Retry};
 use futures::TryStreamExt;
@@ -127,7 +128,7 @@ impl RetryTree {
         let swap = || async {
             if again.swap(true, Relaxed) {
                 let now = self.backend.lookup(to.0, to.1).await?;
-                if now.attr.fileid == before.attr.fileid {
+                if Identity::PathAndId.compare(&before, &now).is_same_file() {
                     return Ok(now);
                 }
             }
@@ -178,7 +179,7 @@ impl Tree for RetryTree {
             }
             let node = self.backend.lookup(dir, name).await?;
             let file = self.backend.getattr(file).await?;
-            if node.attr.fileid == file.attr.fileid { Ok(node) } else { Err(e) }
+            if Identity::PathAndId.compare(&file, &node).is_same_file() { Ok(node) } else { Err(e) }
         };
         self.retry_verified(Request::Link, || self.inner.link(file, dir, name), verify).await
     }

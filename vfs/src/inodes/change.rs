@@ -10,9 +10,10 @@
 //! the mount ignore earlier requests too (see [`super::DirState::refresh`]).
 
 use super::state::InodeState;
-use super::{CHANGED, Children, Dentry, Inode, InodeMode, InodeSnapshot, LOST, Namespace, ONE_VERSION};
+use super::{CHANGED, Children, Dentry, Inode, InodeMode, LOST, Namespace};
 use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
+use efc_common::identity::{Identity, Relation, is_provisional};
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
@@ -90,7 +91,8 @@ impl ChangeGuard {
             changes.overlapped = false;
         }
         let before = state.content();
-        match outcome.filter(|(node, _)| self.inode.can_follow(&before, node)) {
+        let is_compatible = |node: &Node| self.inode.compare_snapshot(&before, node).relation != Relation::Incompatible;
+        match outcome.filter(|(node, _)| is_compatible(node)) {
             Some((mut node, ttl)) => {
                 if !alone && node.attr.ctime < before.attr.ctime {
                     node = before.node();
@@ -172,25 +174,12 @@ impl Inode {
         cached.is_fresh() && (running > 0 || cached.outranks(stamp)) || stamp.is_fresh() && cached.follows(stamp)
     }
 
-    /// Returns whether `node` can be a later state of this inode, whose content is `now`.
-    ///
-    /// The kernel expects that neither the kind nor the target of a link ever changes. A link in a
-    /// bucket has no identity but its key, so only its version tells it from the next one.
-    ///
-    /// Another mount's word for a file's rights may be false, and the kernel may check by any reply
-    /// that it has had. The rights of an inode therefore never change by such a word, nor after it.
-    pub fn can_follow(&self, now: &InodeSnapshot, node: &Node) -> bool {
-        let rights = |attr: &Attr| (super::rights(attr), attr.has_xattrs);
-        self.kind == node.attr.kind
-            && (!self.has(ONE_VERSION) || now.version == node.version)
-            && (now.version != PEEKED && node.version != PEEKED || rights(&now.attr) == rights(&node.attr))
-    }
-
     /// Applies a reply from the origin, unless it is outdated or about something else.
     pub(super) fn update(&self, node: &Node, stamp: Stamp) -> Update {
         let mut state = self.state.write();
         let now = state.content();
-        if self.outdates(&state, stamp) || !self.can_follow(&now, node) {
+        let comparison = self.compare_snapshot(&now, node);
+        if self.outdates(&state, stamp) || comparison.relation == Relation::Incompatible {
             return Update::Ignored;
         }
         let stamp = if state.changes().0 > 0 { stamp.expired() } else { stamp };
@@ -198,7 +187,7 @@ impl Inode {
         if moved && let Some(active) = &state.active {
             active.has_shrunk.store(node.attr.size < now.attr.size, Ordering::SeqCst);
         }
-        let same = !moved && now.attr == node.attr && now.locator == node.locator;
+        let same = !moved && now.attr == node.attr && !comparison.has_moved;
         if !same || stamp.outlasts(now.stamp) {
             self.note_rights(&now.attr, &node.attr);
             self.note_owner(&now.attr, &node.attr);
@@ -213,12 +202,6 @@ impl Inode {
     /// Content must not be cached by version until the tick has passed.
     pub fn is_racy(&self, pause: Duration) -> bool {
         self.has(CHANGED) && self.state.read().changes().1.age() < pause
-    }
-
-    /// Returns whether the inode has the same type and nonzero file id as `node`.
-    pub fn has_same_fileid(&self, node: &Node) -> bool {
-        let fileid = self.current().attr.fileid;
-        fileid != 0 && fileid == node.attr.fileid && self.kind == node.attr.kind
     }
 
     /// Replaces the locator, which is the file's key, handle or path at the origin.
@@ -251,10 +234,10 @@ impl Inode {
 impl Namespace {
     /// Applies a reply from the origin to an inode that follows its file.
     pub fn refresh(&self, inode: &Arc<Inode>, node: &Node, stamp: Stamp) -> Update {
-        let fileid = || (self.mode == InodeMode::Objects).then(|| inode.current().attr.fileid);
-        let before = fileid();
+        let may_change_id = self.mode == InodeMode::Follow(Identity::Key) && inode.dir.is_none();
+        let has_new_id = may_change_id && node.attr.fileid != 0 && !inode.compare(node).ids_match;
         let update = inode.update(node, stamp);
-        if fileid() != before {
+        if has_new_id && update != Update::Ignored {
             // A successor tells by the id whether a key still has the same file.
             self.record(inode);
         }
@@ -301,7 +284,7 @@ impl Namespace {
     /// is `wanted`.
     pub fn rejoin(&self, dir: &Arc<Inode>, name: &Bytes, node: &Node, wanted: impl Fn(&Inode) -> bool) {
         let id = self.linked.lock().get(&node.attr.fileid).copied();
-        let is_it = |i: &Arc<Inode>| i.is_lost() && !i.is_stale() && self.is_same_file(i, node) && wanted(i);
+        let is_it = |i: &Arc<Inode>| i.is_lost() && !i.is_stale() && i.may_follow(node) && wanted(i);
         let Some((inode, state)) = id.and_then(|id| self.get(id)).filter(is_it).zip(dir.dir.as_ref()) else { return };
         let _changing = self.changing();
         let mut children = state.children.lock();
@@ -317,19 +300,21 @@ impl Namespace {
     /// Returns the existing inode of `node` if it is known under another hard link, or if it lost
     /// its name because another client moved it.
     ///
-    /// Origins reuse the file ids of removed files, so the locators must also match unless they are
-    /// paths. An inode that stands for one version must also have the same version.
+    /// Origins reuse the file ids of removed files, so the index only offers a candidate. An object
+    /// has no hard links, and gets its name back only through [`Namespace::rejoin`].
     pub(super) fn find_by_fileid(&self, node: &Node) -> Option<Arc<Inode>> {
-        if node.attr.kind == FileKind::Directory || node.attr.fileid == 0 {
+        if node.attr.kind == FileKind::Directory || node.attr.fileid == 0 || self.mode.identity() == Identity::Key {
             return None;
         }
         let id = *self.linked.lock().get(&node.attr.fileid)?;
-        let may = |i: &Arc<Inode>| i.kind == node.attr.kind && (node.attr.nlink > 1 || i.is_lost());
-        self.get(id).filter(may).filter(|i| match self.mode {
-            InodeMode::Follow { paths } => paths || i.locator() == node.locator,
-            InodeMode::Versions => !i.is_stale() && i.current().version == node.version,
-            InodeMode::Objects => false,
-        })
+        let candidate = self.get(id)?;
+        let may_have_this_name = node.attr.nlink > 1 || candidate.is_lost();
+        let comparison = candidate.compare(node);
+        let is_match = match self.mode {
+            InodeMode::Follow(_) => comparison.is_proven_same_file(),
+            InodeMode::Versions(_) => comparison.relation == Relation::Unchanged && !candidate.is_stale(),
+        };
+        (may_have_this_name && is_match).then_some(candidate)
     }
 
     /// Indexes a file by its file id if it has several hard links.
@@ -434,7 +419,7 @@ impl Namespace {
     fn move_tree(&self, inode: &Arc<Inode>, locator: Bytes) {
         let old = inode.locator();
         // The server may have created a new file since its rename was deferred.
-        if old == locator || super::is_provisional(&locator) {
+        if old == locator || is_provisional(&locator) {
             return;
         }
         inode.relocate(locator.clone());
@@ -470,7 +455,7 @@ mod tests {
     }
 
     fn following() -> Namespace {
-        Namespace::new(dir("/o"), InodeMode::Follow { paths: true })
+        Namespace::new(dir("/o"), InodeMode::Follow(Identity::PathAndId))
     }
 
     fn numbered(locator: &str, version: &str, fileid: u64, nlink: u32) -> Node {
@@ -539,7 +524,7 @@ mod tests {
 
     #[test]
     fn hard_links_of_one_version_share_an_inode() {
-        let ns = Namespace::new(dir("/o"), InodeMode::Versions);
+        let ns = Namespace::new(dir("/o"), InodeMode::Versions(Identity::PathAndId));
         let id = |n, version| ns.intern(&ns.root(), &name(n), &numbered(n, version, 7, 2), stamp()).0.id;
         let old = id("a", "1");
         assert_eq!((id("b", "1"), id("a", "1")), (old, old));
@@ -590,7 +575,7 @@ mod tests {
 
     #[test]
     fn a_reused_file_id_gets_a_new_inode() {
-        let ns = Namespace::new(dir("root"), InodeMode::Follow { paths: false });
+        let ns = Namespace::new(dir("root"), InodeMode::Follow(Identity::Handle));
         let root = ns.root();
         let (old, _) = ns.intern(&root, &name("a"), &numbered("handle 7.1", "1", 7, 1), stamp());
         ns.detach_name(&old);

@@ -120,14 +120,14 @@ impl Namespace {
             }
             last = saved.id;
             let node = convert::node_from_wire(saved.node.clone().ok_or_else(|| corrupt("node without content"))?)?;
-            let inode = Inode::new(saved.id, None, node, Stamp::now(Duration::ZERO), saved.lookups);
+            let inode = Inode::new(saved.id, nodes.identity(), None, node, Stamp::now(Duration::ZERO), saved.lookups);
             for (_, flag) in [(saved.stale, STALE), (saved.lost, LOST), (saved.own_number, OWN_NUMBER)]
                 .into_iter()
                 .filter(|(is, _)| *is)
             {
                 inode.set(flag);
             }
-            if nodes == InodeMode::Versions && inode.size() > 0 {
+            if matches!(nodes, InodeMode::Versions(_)) && inode.size() > 0 {
                 // The journal does not record reads.
                 inode.note_read();
             }
@@ -197,15 +197,16 @@ fn check_no_cycles(known: &HashMap<u64, Arc<Inode>>) -> Result<()> {
 mod tests {
     use super::super::tests::{dir, file, stamp};
     use super::*;
+    use efc_common::identity::Identity;
 
     #[test]
     fn a_successor_finds_the_same_nodes_under_the_same_ids() {
-        let ns = Namespace::new(dir("p/"), InodeMode::Versions);
+        let ns = Namespace::new(dir("p/"), InodeMode::Versions(Identity::Key));
         let name = |n: &'static str| Bytes::from_static(n.as_bytes());
         let d = ns.intern(&ns.root(), &name("d"), &dir("p/d/"), stamp()).0;
         let old = ns.intern(&d, &name("f"), &file("p/d/f", "1"), stamp()).0;
         let new = ns.intern(&d, &name("f"), &file("p/d/f", "2"), stamp()).0;
-        let back = Namespace::restore(&ns.checkpoint(), InodeMode::Versions).expect("restore");
+        let back = Namespace::restore(&ns.checkpoint(), InodeMode::Versions(Identity::Key)).expect("restore");
         assert_eq!(back.len(), ns.len());
         for i in [&d, &old, &new] {
             let j = back.get(i.id).expect("known");
@@ -223,13 +224,13 @@ mod tests {
 
     #[test]
     fn broken_checkpoints_are_refused() {
-        let ns = Namespace::new(dir(""), InodeMode::Versions);
+        let ns = Namespace::new(dir(""), InodeMode::Versions(Identity::Key));
         ns.intern(&ns.root(), &Bytes::from_static(b"f"), &file("f", "1"), stamp());
         let good = ns.checkpoint();
         let refuse = |change: &dyn Fn(&mut state::Checkpoint)| {
             let mut c = good.clone();
             change(&mut c);
-            assert!(Namespace::restore(&c, InodeMode::Versions).is_err_and(|e| e.is(Kind::Corrupt)));
+            assert!(Namespace::restore(&c, InodeMode::Versions(Identity::Key)).is_err_and(|e| e.is(Kind::Corrupt)));
         };
         refuse(&|c| c.format = 9);
         refuse(&|c| c.inodes.reverse());

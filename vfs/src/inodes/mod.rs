@@ -23,6 +23,7 @@ pub mod change;
 pub mod checkpoint;
 mod children;
 mod dir;
+mod identity;
 mod known;
 pub mod listing;
 mod provisional;
@@ -40,14 +41,14 @@ use change::Update;
 use checkpoint::{wire, wire_new};
 use children::Children;
 pub use dir::DirState;
+use efc_common::identity::{Identity, is_provisional};
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-pub use provisional::{PROVISIONAL_PREFIX, is_provisional};
 use state::InodeState;
 pub use state::{ActiveState, InodeSnapshot, PendingWrite, Shrink};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 use table::InodeTable;
 
@@ -67,21 +68,17 @@ const ACTIVE_HEAP_BYTES: usize = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InodeMode {
     /// One version of the file (read-only mounts).
-    Versions,
+    Versions(Identity),
     /// The file itself, across all its versions (read-write mounts).
-    Follow {
-        /// Whether locators (the origin's addresses of files) are paths, so that each name has its
-        /// own. Otherwise, a file has a single locator that is never reused.
-        paths: bool,
-    },
-    /// Like `Follow`, for the objects of a bucket. An inode follows its key to any file with the
-    /// same rights, unless the file system takes its name away (see `ops/meta/replaced.rs`).
-    Objects,
+    Follow(Identity),
 }
 
-/// Returns the stored mode, owner and group.
-pub(crate) fn rights(attr: &Attr) -> [Option<u32>; 3] {
-    [attr.mode, attr.uid, attr.gid]
+impl InodeMode {
+    fn identity(self) -> Identity {
+        match self {
+            InodeMode::Versions(identity) | InodeMode::Follow(identity) => identity,
+        }
+    }
 }
 
 /// A name of an inode in a directory.
@@ -106,12 +103,12 @@ pub struct Inode {
     pub id: u64,
     /// The file type.
     pub kind: FileKind,
+    /// How the origin identifies files.
+    pub identity: Identity,
     state: RwLock<InodeState>,
     lookups: AtomicU64,
     /// A combination of [`STALE`], [`LOST`], [`READ`] and [`VERIFIED`].
     flags: AtomicU8,
-    /// Whether the kernel may hold pages of an older version, which the next open must invalidate.
-    pub pages_stale: AtomicBool,
     /// What has changed since the inode was made, so that the kernel's checks may rest on former
     /// values. See [`Inode::has_new_rights`] and [`Inode::has_new_owner`].
     new_rights: AtomicU8,
@@ -136,20 +133,20 @@ const CHANGED: u8 = 16;
 /// See [`Inode::number`].
 const SHOWS_FILEID: u8 = 32;
 const OWN_NUMBER: u8 = 64;
-/// See [`Inode::can_follow`].
-const ONE_VERSION: u8 = 128;
+/// See [`Inode::has_stale_pages`].
+const STALE_PAGES: u8 = 128;
 
 impl Inode {
-    fn new(id: u64, name: Option<Dentry>, node: Node, stamp: Stamp, lookups: u64) -> Self {
+    fn new(id: u64, identity: Identity, name: Option<Dentry>, node: Node, stamp: Stamp, lookups: u64) -> Self {
         let kind = node.attr.kind;
         let flags = if is_provisional(&node.locator) { OWN_NUMBER } else { 0 }.into();
         Inode {
             id,
             kind,
+            identity,
             state: RwLock::new(InodeState::new(name, node, stamp)),
             lookups: AtomicU64::new(lookups),
             flags,
-            pages_stale: AtomicBool::new(false),
             new_rights: AtomicU8::new(0),
             name_generation: AtomicU32::new(0),
             dir: (kind == FileKind::Directory).then(Box::default),
@@ -229,16 +226,6 @@ impl Inode {
         self.state.write().active()
     }
 
-    /// Returns whether this inode has the same version as `node` and is not stale. `now` is the
-    /// inode's current content.
-    fn is_version(&self, now: &InodeSnapshot, node: &Node) -> bool {
-        // An object keeps its version in a chmod. The kernel can discard the attributes that a
-        // lookup returns for a known inode, so new permissions need a new one, as on a NAS.
-        let is_alike = self.dir.is_some() || rights(&now.attr) == rights(&node.attr);
-        let is_same = self.kind == node.attr.kind && now.locator == node.locator && now.version == node.version;
-        is_same && is_alike && !self.has(STALE)
-    }
-
     fn has(&self, flag: u8) -> bool {
         self.flags.load(Ordering::Acquire) & flag != 0
     }
@@ -256,6 +243,21 @@ impl Inode {
     /// Records that the kernel has dropped the file's pages while nobody had it open.
     pub fn forget_reads(&self) {
         self.flags.fetch_and(!READ, Ordering::AcqRel);
+    }
+
+    /// Returns whether the kernel may hold pages of an older version, which the next open must drop.
+    pub fn has_stale_pages(&self) -> bool {
+        self.has(STALE_PAGES)
+    }
+
+    /// See [`Inode::has_stale_pages`].
+    pub fn note_stale_pages(&self) {
+        self.set(STALE_PAGES);
+    }
+
+    /// Like [`Inode::has_stale_pages`], for a caller that makes the kernel drop those pages.
+    pub fn take_stale_pages(&self) -> bool {
+        self.flags.fetch_and(!STALE_PAGES, Ordering::AcqRel) & STALE_PAGES != 0
     }
 
     /// Returns whether [`Namespace::mark_stale`] was called for this inode.
@@ -303,7 +305,7 @@ impl Namespace {
     pub fn new(root: Node, nodes: InodeMode) -> Self {
         let ns = Namespace::empty(ROOT_ID + 1, nodes);
         // The kernel never forgets the root.
-        ns.insert(Arc::new(Inode::new(ROOT_ID, None, root, Stamp::now(Duration::ZERO), 1)));
+        ns.insert(Arc::new(Inode::new(ROOT_ID, nodes.identity(), None, root, Stamp::now(Duration::ZERO), 1)));
         ns
     }
 
@@ -347,14 +349,12 @@ impl Namespace {
 
     /// Returns whether [`Inode::number`] is the origin's file id.
     pub fn shows_fileids(&self) -> bool {
-        self.mode == InodeMode::Follow { paths: false }
+        self.mode == InodeMode::Follow(Identity::Handle)
     }
 
     fn insert(&self, inode: Arc<Inode>) {
         if self.shows_fileids() {
             inode.set(SHOWS_FILEID);
-        } else if self.mode == InodeMode::Objects && inode.kind == FileKind::Symlink {
-            inode.set(ONE_VERSION);
         }
         let bytes = INODE_BYTES + inode.state.read().packed_bytes() + inode.dir.as_deref().map_or(0, size_of_val);
         let bytes = u16::try_from(bytes).unwrap_or(u16::MAX);
@@ -423,16 +423,7 @@ impl Namespace {
 
     /// Returns whether inodes follow their files across versions.
     pub fn follows(&self) -> bool {
-        self.mode != InodeMode::Versions
-    }
-
-    /// Returns whether `inode` follows the file `node`, in any version.
-    pub fn is_same_file(&self, inode: &Inode, node: &Node) -> bool {
-        let now = inode.current();
-        let has_id = now.attr.fileid == node.attr.fileid
-            || self.mode == InodeMode::Objects && !inode.is_other_file_with_new_rights(&now, node);
-        inode.can_follow(&now, node) && now.locator == node.locator && has_id
-            || inode.had_provisional_locator(&node.locator)
+        matches!(self.mode, InodeMode::Follow(_))
     }
 
     /// Returns the inode for `name` in `dir`, which the origin describes as `node`. An existing
@@ -450,16 +441,14 @@ impl Namespace {
         let known = children.get(name).and_then(|id| self.get(id));
         if let Some(known) = known {
             let now = known.current();
-            let same = if self.follows() { self.is_same_file(&known, node) } else { known.is_version(&now, node) };
+            let same = if self.follows() { known.may_follow(node) } else { known.is_version(&now, node) };
             if same && known.try_add_lookup() {
                 if let Some(journal) = &self.journal {
                     journal.seen(known.id);
                 }
                 let moved = match self.mode {
-                    InodeMode::Follow { .. } | InodeMode::Objects => {
-                        self.refresh(&known, node, stamp) == Update::NewVersion
-                    }
-                    InodeMode::Versions => {
+                    InodeMode::Follow(_) => self.refresh(&known, node, stamp) == Update::NewVersion,
+                    InodeMode::Versions(_) => {
                         if known.dir.is_some() || now.attr != node.attr || stamp.outlasts(now.stamp) {
                             known.renew(&node.version, node.attr.clone(), stamp);
                         }
@@ -501,7 +490,7 @@ impl Namespace {
         }
         let id = self.new_id(&mut children, name);
         let dentry = Dentry { parent: dir.clone(), name: name.clone() };
-        let inode = Arc::new(Inode::new(id, Some(dentry), node.clone(), stamp, 1));
+        let inode = Arc::new(Inode::new(id, self.mode.identity(), Some(dentry), node.clone(), stamp, 1));
         self.insert(inode.clone());
         children.insert(name, id);
         if let Some(journal) = &self.journal {
@@ -609,7 +598,7 @@ impl Namespace {
         for d in names {
             if let Some(dir) = &d.parent.dir {
                 // Only the inode knew that its entry in the listing is outdated.
-                if inode.has(CHANGED) && self.mode != InodeMode::Objects {
+                if inode.has(CHANGED) && inode.identity != Identity::Key {
                     dir.refresh();
                 }
                 dir.children.lock().remove_node(&d.name, id);

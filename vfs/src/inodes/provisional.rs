@@ -5,17 +5,11 @@
 
 use super::{CHANGED, Inode, Namespace, OWN_NUMBER, SHOWS_FILEID};
 use bytes::Bytes;
+use efc_common::identity::is_provisional;
 use efc_common::node::{Attr, Node, Time};
 
-/// The start of a provisional locator.
-pub const PROVISIONAL_PREFIX: &[u8] = b"\xffnew-";
 /// Keeps the numbers of new files apart from those of the server.
 const OWN_NUMBERS: u64 = 0x7efc << 32;
-
-/// Returns whether `locator` means nothing to the origin.
-pub fn is_provisional(locator: &[u8]) -> bool {
-    locator.starts_with(PROVISIONAL_PREFIX)
-}
 
 impl Inode {
     /// Returns the inode number that applications see.
@@ -102,11 +96,12 @@ mod tests {
     use super::*;
     use crate::inodes::InodeMode;
     use crate::inodes::tests::{dir, stamp};
+    use efc_common::identity::Identity;
 
     #[test]
     fn a_directory_keeps_the_time_of_its_deferred_names_until_the_server_has_another() {
         let at = |secs| Attr { mtime: Time { secs, nanos: 0 }, ctime: Time { secs, nanos: 0 }, ..dir("/o").attr };
-        let root = Namespace::new(Node { attr: at(1), ..dir("/o") }, InodeMode::Versions).root();
+        let root = Namespace::new(Node { attr: at(1), ..dir("/o") }, InodeMode::Versions(Identity::Key)).root();
         let shown = |stored| <[Time; 2]>::from(root.shown_times(&at(stored))).map(|time| time.secs);
         for secs in [5, 6] {
             root.defer_names(at(secs).ctime);

@@ -3,11 +3,12 @@
 //! The kernel serves its pages without asking, so whatever a READ has returned counts as seen. Most
 //! files are read whole or not at all, and then one flag says everything.
 
-use super::{Dentry, Inode, InodeSnapshot, LOST, Namespace, READ, STALE, rights};
+use super::{Dentry, Inode, InodeSnapshot, LOST, Namespace, READ, STALE};
 use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_client::peers::FileRef;
 use efc_common::block::SEGMENT_BYTES;
+use efc_common::identity::rights;
 use efc_common::node::{Attr, Node};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -73,20 +74,7 @@ impl Served {
     }
 }
 
-impl InodeSnapshot {
-    /// Returns whether both have the same file id and locator. Origins reuse either of them.
-    pub fn is_same_file(&self, other: &InodeSnapshot) -> bool {
-        self.attr.fileid == other.attr.fileid && self.locator == other.locator
-    }
-}
-
 impl Inode {
-    /// Returns whether the inode still has the version and the location that it had `before`.
-    pub fn is_still(&self, before: &InodeSnapshot) -> bool {
-        let now = self.current();
-        now.version == before.version && now.locator == before.locator
-    }
-
     /// Records that `range` of the version `of` is about to be served. Returns false if the inode
     /// has moved on, so that the data must be read again.
     pub fn note_served(&self, of: &InodeSnapshot, range: &Range<u64>) -> bool {
@@ -105,7 +93,7 @@ impl Inode {
     /// Like [`Inode::note_read`], but returns false if the inode may no longer be that `file`.
     pub fn note_read_of(&self, file: &InodeSnapshot) -> bool {
         let state = self.state.read();
-        let is_same = state.content().is_same_file(file);
+        let is_same = self.identity.compare(file, &*state.content()).is_same_file_in_place();
         if is_same {
             self.note_read();
         }
@@ -166,25 +154,6 @@ impl Inode {
     /// Returns whether another client has changed the owner since then.
     pub fn has_new_owner(&self) -> bool {
         self.new_rights.load(Acquire) & OWNER != 0
-    }
-
-    /// Returns whether the object `node` is another file than `now`, with rights that may differ.
-    /// The inode must not follow its key there, because a request may have passed the kernel's
-    /// check of the former file.
-    pub fn is_other_file_with_new_rights(&self, now: &InodeSnapshot, node: &Node) -> bool {
-        let old = &now.attr;
-        let new = &node.attr;
-        // An id of zero is unknown. A program that stores the same content again drops the id.
-        let is_stored_again = now.version == node.version && new.mode.is_none();
-        if old.fileid == new.fileid || old.fileid == 0 || new.fileid == 0 || is_stored_again {
-            return false;
-        }
-        let mut above = std::iter::successors(self.dentry(), |d| d.parent.dentry());
-        rights(old) != rights(new)
-            || old.has_xattrs
-            || new.has_xattrs
-            || self.has_new_rights()
-            || above.any(|d| d.parent.has_new_rights())
     }
 
     /// Returns the inode's name, or the last one that it had.

@@ -12,6 +12,7 @@ use crate::streams::Streams;
 use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use efc_common::id::{ContentId, SourceId};
+use efc_common::identity::is_provisional;
 use efc_common::node::{Attr, Entry, FileKind, Node, Time};
 use efc_common::packed::{base_of, pack, put_bytes, take_bytes, unpack};
 use efc_common::user::Actor;
@@ -50,7 +51,7 @@ impl InodeSnapshot {
     /// Returns `node` with this snapshot's locator, and with its file id if the node is older than
     /// that.
     pub(super) fn with_identity(&self, mut node: Node) -> Node {
-        if super::is_provisional(&node.locator) {
+        if is_provisional(&node.locator) {
             node.attr.fileid = self.attr.fileid;
         }
         Node { locator: self.locator.clone(), ..node }

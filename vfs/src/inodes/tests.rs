@@ -30,7 +30,7 @@ pub(crate) fn dir(locator: &str) -> Node {
 
 #[test]
 fn a_name_counts_with_its_length_until_it_is_forgotten() {
-    let ns = Namespace::new(dir(""), InodeMode::Versions);
+    let ns = Namespace::new(dir(""), InodeMode::Versions(Identity::Key));
     let empty = ns.bytes();
     let [short, long] = [10, 250].map(|length| {
         let name = "n".repeat(length);
@@ -46,7 +46,7 @@ fn a_name_counts_with_its_length_until_it_is_forgotten() {
 
 #[test]
 fn a_promised_number_is_used_once_and_goes_with_its_directory() {
-    let ns = Namespace::new(dir(""), InodeMode::Objects);
+    let ns = Namespace::new(dir(""), InodeMode::Follow(Identity::Key));
     let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
     let f = ns.promise_number(&d, b"f");
     let g = ns.promise_number(&d, b"g");
@@ -61,7 +61,7 @@ fn a_promised_number_is_used_once_and_goes_with_its_directory() {
 
 #[test]
 fn the_same_version_keeps_its_node_and_a_new_one_gets_another() {
-    let ns = Namespace::new(dir(""), InodeMode::Versions);
+    let ns = Namespace::new(dir(""), InodeMode::Versions(Identity::Key));
     let root = ns.root();
     let name = Bytes::from_static(b"f");
     let a = ns.intern(&root, &name, &file("f", "1"), stamp()).0;
@@ -78,7 +78,7 @@ fn the_same_version_keeps_its_node_and_a_new_one_gets_another() {
 
 #[test]
 fn a_stale_node_is_replaced_even_if_the_listing_is_old() {
-    let ns = Namespace::new(dir(""), InodeMode::Versions);
+    let ns = Namespace::new(dir(""), InodeMode::Versions(Identity::Key));
     let name = Bytes::from_static(b"f");
     let a = ns.intern(&ns.root(), &name, &file("f", "1"), stamp()).0;
     assert!(ns.mark_stale(&a) && !ns.mark_stale(&a));
@@ -87,7 +87,7 @@ fn a_stale_node_is_replaced_even_if_the_listing_is_old() {
 
 #[test]
 fn paths_start_at_the_mount_root() {
-    let ns = Namespace::new(dir(""), InodeMode::Versions);
+    let ns = Namespace::new(dir(""), InodeMode::Versions(Identity::Key));
     let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
     let f = ns.intern(&d, &Bytes::from_static(b"f"), &file("d/f", "1"), stamp()).0;
     assert_eq!((ns.root().path(), f.path()), ("/".into(), "/d/f".into()));
@@ -97,7 +97,7 @@ fn paths_start_at_the_mount_root() {
 fn only_recently_used_inodes_stay_unpacked() {
     // Reference counts and the allocator add 24 bytes, and a typical name adds another 100.
     assert!(size_of::<Inode>() <= 72);
-    let ns = Namespace::new(dir(""), InodeMode::Follow { paths: true });
+    let ns = Namespace::new(dir(""), InodeMode::Follow(Identity::PathAndId));
     let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
     let name = |n: usize| Bytes::from(format!("f{n}"));
     let node = |n: usize| file(&format!("d/f{n}"), &n.to_string());
@@ -123,7 +123,7 @@ proptest! {
     /// Random look-ups and forgets leave exactly the nodes with a positive count.
     #[test]
     fn counts_balance(ops in proptest::collection::vec((0u8..6, 0u8..3, any::<bool>()), 0..200)) {
-        let ns = Namespace::new(dir(""), InodeMode::Versions);
+        let ns = Namespace::new(dir(""), InodeMode::Versions(Identity::Key));
         let root = ns.root();
         let mut held: HashMap<u64, u64> = HashMap::new();
         for (n, version, forget) in ops {

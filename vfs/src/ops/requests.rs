@@ -112,7 +112,7 @@ impl Vfs {
             if s.meta.may_grow(&inode) {
                 if let Some(guards) = s.leasing.guard_if_held(&inode)
                     && inode.is_fresh()
-                    && !inode.pages_stale.load(SeqCst)
+                    && !inode.has_stale_pages()
                 {
                     return Answer::now(s.meta.attr_out(&inode, &guards), guards);
                 }

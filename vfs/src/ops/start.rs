@@ -81,11 +81,8 @@ impl Vfs {
         origin.backend.limit_cache(for_origin);
         let before = saved.staging.as_ref().zip(state.as_ref());
         let (changes, backend) = pending::open(config, &origin, &attributes, before, tasks)?;
-        let mode = match config.read_write {
-            true if changes.quirks().identifies_by_key => InodeMode::Objects,
-            true => InodeMode::Follow { paths: origin.backend.capabilities().path_locators },
-            false => InodeMode::Versions,
-        };
+        let identity = origin.backend.capabilities().identity();
+        let mode = if config.read_write { InodeMode::Follow(identity) } else { InodeMode::Versions(identity) };
         let volumes = match config.has_volumes {
             true => Some(Volumes::new(&masters()?.0, &origin.spec, saved.volumes.take())?),
             false => None,

@@ -13,7 +13,7 @@ mod nas;
 mod slots;
 mod staged_file;
 
-pub(crate) use bucket::{Replication, has_moved, implied_id, is_renamed_copy, is_upload, split, was_first_at};
+pub(crate) use bucket::{Replication, has_moved, is_renamed_copy, is_upload, split, was_first_at};
 pub(crate) use log::{
     Ahead, ChangeLog, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename, Replaces, Unflushed,
     Wanted, WriteState,

@@ -319,8 +319,13 @@ impl DataSource {
                 return Ok(Bytes::from(content.try_collect::<Vec<_>>().await?.concat()));
             }
             let target = backend.readlink(locator).await?;
-            let is_other = self.path_locators() && backend.getattr(locator).await?.attr.fileid != attr.fileid;
-            if is_other { Err(gone()) } else { Ok(target) }
+            if self.path_locators() {
+                let now = backend.getattr(locator).await?;
+                if !backend.capabilities().identity().compare(link, &now).is_same_file() {
+                    return Err(gone());
+                }
+            }
+            Ok(target)
         };
         read.await.map_err(|e| match e.kind() {
             Kind::NotFound | Kind::NotADirectory | Kind::Invalid => gone().caused_by(e),

@@ -13,12 +13,11 @@ use super::pages::{KERNEL_TIMEOUT, KernelView};
 use super::uploads::WritePath;
 use super::versions::CHANGES_MAX;
 use crate::errors::{gone, is_gone, unless_gone};
-use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite, is_provisional};
+use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite};
 use crate::ops::dispatch::log;
 use crate::ops::leases::freshness::{LeaseContext, Leasing, RequestGuards};
 use crate::ops::meta::Metadata;
 use crate::ops::meta::invalidate::Outdated;
-use crate::ops::meta::replaced::is_other_file;
 use crate::ops::names::defer::Deferrals;
 use crate::ops::names::quota::Quota;
 use crate::ops::names::removed::{SillyDirs, remove_silly_renamed};
@@ -105,8 +104,8 @@ impl FileIo {
                 opened => break opened,
             };
             match Box::pin(self.open_newer(inode, how)).await {
-                // Another open has turned the inode first.
-                Err(_) if !inode.current().is_same_file(&old) && attempts.next().is_some() => {}
+                // Another open has given the inode the newer file first.
+                Err(_) if !inode.change_since(&old).is_same_file_in_place() && attempts.next().is_some() => {}
                 newer => break newer.map_err(|_| lost),
             }
         };
@@ -137,7 +136,7 @@ impl FileIo {
             inode.forget_reads();
         }
         let file = if let Some(file) = self.files.any(inode.id)
-            && !inode.current().is_same_file(&old)
+            && !inode.change_since(&old).is_same_file_in_place()
         {
             file
         } else {
@@ -150,88 +149,138 @@ impl FileIo {
         Ok((self.register_handle(inode, how, file), guards))
     }
 
+    /// Opens the file that `inode` stands for, and never one that has taken its name.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] or [`Kind::NotFound`] if that file is gone, or if the kernel has
+    /// checked outdated permissions. Returns the origin's error if it refuses the user.
     async fn open_inode(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
-        let write = how.writes();
-        let looked_up = inode.current();
-        let guards = self.meta.guard_open(inode).await?;
-        // The recall may have come before the kernel had made an inode from the lookup's reply.
-        if inode.current().attr != looked_up.attr && !self.files.is_open(inode.id) {
-            self.kernel.invalidate_size(inode).await;
-        }
-        if write && (self.leasing.strict.is_none() || !self.writes.quirks.refreshes_on_open) {
-            self.meta.check_permissions(inode, &guards).await?;
-        } else if self.leasing.strict.is_none() {
-            self.meta.check_before_open(inode, guards.freshness).await?;
-        }
-        for (_, right) in [(how.reads(), Right::Read), (write, Right::Write)].into_iter().filter(|(is, _)| *is) {
-            self.source.users().check(inode, right).await?;
-        }
-        let active = inode.active();
+        let guards = self.acquire_open_leases(inode).await?;
+        self.check_access(inode, how, &guards).await?;
+
+        // From here on, a removal on this mount waits, so that it sees the new handle and keeps the
+        // file for it.
         let _no_removal = self.files.hold_up_removal(inode.last_dentry().as_ref()).await;
-        // An object's content outlasts its name only if it was open then.
-        if self.writes.overlay.is_some() && inode.is_nameless() && !self.files.is_open(inode.id) {
-            return gone();
-        }
-        let was_hidden = self.files.hidden_names(inode.id) > 0;
-        // Readers can keep a former writer's file open, whose attributes may be outdated by now.
-        let must_reload = write && self.writes.quirks.refreshes_on_open && self.files.direct(inode).is_none();
+        let had_hidden_name = self.files.hidden_names(inode.id) > 0;
         let checked = inode.current();
-        // Only its open file has a removed object, and that file has no access mode.
-        let is_removed = |file: &Arc<dyn OpenFile>| file.staged_node().is_some_and(|node| node.attr.nlink == 0);
-        let removed = || self.files.any(inode.id).filter(|file| self.writes.overlay.is_some() && is_removed(file));
-        let reusable = if must_reload { None } else { self.files.share(inode.id, write) };
-        let file = match reusable.or_else(removed) {
-            Some(file) => file,
-            None => self.writes.tree()?.open(&checked.locator, write).await?,
-        };
-        if how.appends() {
-            file.expect_appends().await;
-        }
-        let is_other = |node: Node| is_other_file(inode, &node) || node.attr.nlink == 0 && !inode.is_nameless();
-        if inode.is_stale() || write && file.staged_node().is_some_and(is_other) {
+        let file = self.open_at_origin(inode, &checked.locator, how).await?;
+
+        // Another request may be giving the inode a newer file. `file` would then be the wrong one.
+        let active = inode.active();
+        let _not_rebinding = active.following.lock().await;
+        if !inode.change_since(&checked).is_same_file() {
             return gone();
         }
-        // A local directory opens whatever the path holds now, which must match the cached pages.
-        let is_by_path = !self.writes.quirks.identifies_by_key && self.source.path_locators();
-        if is_by_path && !write && inode.was_read() && is_other_file(inode, &file.attr().await?) {
-            return gone();
-        }
-        // This also waits for another open that is turning the inode into a newer file.
-        let _alone = active.following.lock().await;
-        let has_turned = match self.source.path_locators() {
-            true => is_by_path && checked.attr.fileid != inode.attr().fileid,
-            false => !is_provisional(&checked.locator) && checked.locator != inode.locator(),
-        };
-        if has_turned {
-            return gone();
-        }
-        if inode.pages_stale.load(Ordering::Acquire) && !self.files.is_open(inode.id) {
+
+        if inode.has_stale_pages() && !self.files.is_open(inode.id) {
+            // The reply makes the kernel drop all pages, so nobody holds any of the file's bytes.
             inode.forget_reads();
         }
-        let how = Opening { direct: self.kernel.is_direct(inode, how, guards.bypassing), ..how };
-        // A direct reader must not see a cached size. The kernel has no cached size if several
-        // mounts contend for the file, or if the file already has a direct reader.
-        if how.reads_directly()
-            && !guards.bypassing
-            && !self.leasing.is_contended(inode)
-            && !self.files.is_read_directly(inode.id)
-        {
-            self.kernel.invalidate_size(inode).await;
+        let direct = self.kernel.is_direct(inode, how, guards.bypassing);
+        let how = Opening { direct, ..how };
+        if how.reads_directly() && !guards.bypassing {
+            self.kernel.prepare_direct_reads(inode).await;
         }
         if guards.bypassing {
+            // The leases are being recalled, so this request has run without its open lease.
             self.leasing.hold_open_lease_later(inode);
         }
         let opened = self.register_handle(inode, how, file);
-        // Without leases, a hidden name is the only sign that another mount has removed the file.
-        let had_hidden = (active.is_vanishing.swap(false, SeqCst) || was_hidden) && self.leasing.strict.is_none();
-        if (had_hidden || inode.is_nameless())
-            && let Err(e) = Box::pin(self.keep_nameless(inode)).await
-        {
-            inode.pages_stale.fetch_or(!opened.keeps_pages, SeqCst);
+
+        // A NAS deletes a file with its last name, so a file that has lost its name needs a hidden
+        // one. Only a strict mount always learns of that loss. For another, a hidden name now or at
+        // the last close is the only sign of it.
+        let had_hidden_name = active.is_vanishing.swap(false, SeqCst) || had_hidden_name;
+        let may_lack_name = inode.is_nameless() || had_hidden_name && self.leasing.strict.is_none();
+        if may_lack_name && let Err(e) = Box::pin(self.keep_nameless(inode)).await {
+            if !opened.keeps_pages {
+                // The kernel will never get the reply that drops them.
+                inode.note_stale_pages();
+            }
             self.release(opened.fh).await;
             return Err(e);
         }
         Ok((opened, guards))
+    }
+
+    /// Acquires the file's lease, and the open lease whose recall warns of a removal.
+    /// On a strict mount, this also refreshes the inode's attributes.
+    async fn acquire_open_leases(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
+        let looked_up = inode.current();
+        let guards = self.meta.guard_open(inode).await?;
+        // The kernel makes its inode some time after the reply to LOOKUP. A recall in between finds
+        // no inode to invalidate, and the kernel then caches that reply's outdated attributes.
+        if inode.current().attr != looked_up.attr && !self.files.is_open(inode.id) {
+            self.kernel.invalidate_size(inode).await;
+        }
+        Ok(guards)
+    }
+
+    /// Repeats the kernel's permission check where its cached attributes are not good enough, and
+    /// asks the origin if that checks users itself.
+    async fn check_access(&self, inode: &Arc<Inode>, how: Opening, guards: &RequestGuards) -> Result<()> {
+        let users = self.source.users();
+        if how.writes() {
+            self.meta.check_before_writing(inode, guards).await?;
+        } else {
+            self.meta.check_before_reading(inode, guards.freshness).await?;
+        }
+        if how.reads() {
+            users.check(inode, Right::Read).await?;
+        }
+        if how.writes() {
+            users.check(inode, Right::Write).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the origin's open file for a new handle of `inode`, whose locator is `locator`.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if the locator leads to another file by now, or the origin's error.
+    async fn open_at_origin(&self, inode: &Arc<Inode>, locator: &Bytes, how: Opening) -> Result<Arc<dyn OpenFile>> {
+        // Only an open file still leads to a file that has lost its path.
+        if self.meta.has_lost_locator(inode) && !self.files.is_open(inode.id) {
+            return gone();
+        }
+        let file = match self.reusable_file(inode, how) {
+            Some(file) => file,
+            None => self.writes.tree()?.open(locator, how.writes()).await?,
+        };
+        if how.appends() {
+            file.expect_appends().await;
+        }
+        if inode.is_stale() {
+            return gone();
+        }
+        if file.opened_node().is_some_and(|found| !inode.compare(found).is_same_file()) {
+            // The kernel's second lookup must not find this inode again.
+            self.meta.invalidate_path(inode);
+            return gone();
+        }
+        // A writer's staged file has just been loaded, and its changes would go to that object.
+        if how.writes()
+            && let Some(staged) = file.staged_node()
+        {
+            let was_removed_elsewhere = staged.attr.nlink == 0 && !inode.is_nameless();
+            if was_removed_elsewhere || !inode.compare(&staged).is_same_file() {
+                return gone();
+            }
+        }
+        Ok(file)
+    }
+
+    /// Returns the open file of the inode's other handles, if a new handle can share it.
+    fn reusable_file(&self, inode: &Inode, how: Opening) -> Option<Arc<dyn OpenFile>> {
+        let shared = self.files.any(inode.id)?;
+        match shared.staged_node() {
+            // The store no longer has this object, and a staged file has no access mode.
+            Some(staged) if staged.attr.nlink == 0 => Some(shared),
+            // Readers have kept a former writer's file open, and others may have changed the object
+            // since. Opening it again reloads it.
+            Some(_) if how.writes() && self.files.direct(inode).is_none() => None,
+            _ => self.files.share(inode.id, how.writes()),
+        }
     }
 
     /// Gives a hidden name to a file that was opened after it had lost its own. It may have moved,
@@ -272,7 +321,7 @@ impl FileIo {
                 (fh, how)
             }
         };
-        let pages_old = inode.pages_stale.swap(false, Ordering::AcqRel);
+        let pages_old = inode.take_stale_pages();
         let direct = how.direct;
         let skips_flush = !how.needs_flush();
         OpenOut { fh, direct, keeps_pages: !direct && !pages_old, skips_flush, backing: 0 }
@@ -449,7 +498,7 @@ impl FileIo {
         }
         // The next open must drop incomplete pages, or `must_repeat` would fail their only READ.
         if self.files.writes_pages(handle.inode.id) && handle.inode.active().shrink.lock().is_some() {
-            handle.inode.pages_stale.store(true, SeqCst);
+            handle.inode.note_stale_pages();
         }
         // Deferred writes would fail once the hidden name is gone.
         if self.files.hidden_names(handle.inode.id) > 0 {
@@ -565,7 +614,7 @@ impl FileIo {
                 if !inode.is_fresh() {
                     unless_gone(Box::pin(self.meta.refresh(inode, guards.freshness)).await)?;
                 }
-                inode.pages_stale.store(true, SeqCst);
+                inode.note_stale_pages();
             }
             return write(&guards).await.map(|_| guards);
         }

@@ -9,7 +9,8 @@ use crate::pending::is_renamed_copy;
 use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_catalog::WHOLE_MAX;
-use efc_common::node::{Attr, Entry, FileKind, Node};
+use efc_common::identity::Identity;
+use efc_common::node::{Entry, FileKind, Node};
 use futures::future::join_all;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -90,15 +91,18 @@ impl Versions {
         let mut files = entries.filter(|entry| entry.node.attr.kind == FileKind::File);
         if old.attr.fileid != 0 {
             // Some file systems reuse an id at once. Only served bytes or the time would show that.
-            let is_it = |new: &Attr| new.fileid == old.attr.fileid && (may_be_written || new.mtime == old.attr.mtime);
-            return files.find(|entry| is_it(&entry.node.attr)).map(|entry| entry.node);
+            let is_it = |entry: &Entry| {
+                let comparison = Identity::PathAndId.compare(old, &entry.node);
+                comparison.is_proven_same_file() && (may_be_written || !comparison.was_written)
+            };
+            return files.find(is_it).map(|entry| entry.node);
         }
         let mut alike = Vec::from_iter(files.filter(|entry| entry.node.attr.size == old.attr.size));
         let same = alike.iter().find(|entry| entry.node.version == old.version && old.version.len() >= HASH_BYTES_MIN);
         let node = match same {
             Some(entry) => entry.node.clone(),
             None => {
-                alike.retain(|entry| entry.node.locator != old.locator);
+                alike.retain(|entry| Identity::Key.compare(old, &entry.node).has_moved);
                 alike.sort_by_key(|entry| Reverse((old.locator.ends_with(&entry.name), entry.node.attr.mtime)));
                 let objects = self.objects.as_ref()?;
                 alike.truncate(CANDIDATES_MAX.min(*heads));

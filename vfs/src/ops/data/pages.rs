@@ -22,7 +22,7 @@ use efc_common::{Kind, Result};
 use futures::TryFutureExt;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{self, SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -75,7 +75,7 @@ impl KernelView {
     /// Asks the kernel to invalidate an inode's pages. The next open invalidates them too, in case
     /// the notification is late or lost.
     pub(crate) fn mark_pages_stale(&self, inode: &Inode) {
-        inode.pages_stale.store(true, Ordering::Release);
+        inode.note_stale_pages();
         let pages = Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 };
         if self.files.uses_pages(inode.id) {
             if self.awaits_repetition(inode) {
@@ -213,7 +213,9 @@ impl KernelView {
         let _no_growth = active.following.lock().await;
         let has_grown = inode.size() != size;
         active.served.lock().former_end = has_grown.then_some(size);
-        inode.pages_stale.store(has_grown, SeqCst);
+        if !has_grown {
+            inode.take_stale_pages();
+        }
     }
 
     /// Returns the downstream, or `None` if it has no cache to notify.
@@ -264,6 +266,15 @@ impl KernelView {
         }
     }
 
+    /// Makes the kernel forget the size of a file that gets its first direct reader. That reader sees
+    /// each write at once, so `fstat` must not give it an older size. The kernel caches no size of a
+    /// contended file.
+    pub(crate) async fn prepare_direct_reads(&self, inode: &Inode) {
+        if !self.leasing.is_contended(inode) && !self.files.is_read_directly(inode.id) {
+            self.invalidate_size(inode).await;
+        }
+    }
+
     /// Records that a READ is about to fill the pages of `range`.
     pub(crate) fn filling_pages(&self, inode: &Inode, range: &Range<u64>) {
         if self.leasing.strict.is_none() {
@@ -285,7 +296,7 @@ impl KernelView {
     pub(crate) fn may_lose_size(&self, inode: &Inode) -> bool {
         self.leasing.strict.is_some()
             && self.files.is_open(inode.id)
-            && (inode.pages_stale.load(SeqCst) || self.leasing.is_contended(inode))
+            && (inode.has_stale_pages() || self.leasing.is_contended(inode))
     }
 
     /// Raises the kernel's size of a file to the current one, which no invalidation can undo.

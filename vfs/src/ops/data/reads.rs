@@ -16,7 +16,6 @@ use crate::ops::answer::{Answer, Held};
 use crate::ops::dispatch::log;
 use crate::ops::leases::freshness::RequestGuards;
 use crate::ops::meta::Metadata;
-use crate::ops::meta::replaced::is_other_file;
 use crate::ops::names::quota::Quota;
 use crate::read::activity::ReadCall;
 use crate::read::announced::Announcements;
@@ -79,7 +78,7 @@ impl Reads {
             let no_removal = self.files.hold_up_removal(inode.last_dentry().as_ref()).await;
             let alone = active.following.lock().await;
             if let Some(e) = lost
-                && inode.current().is_same_file(&old)
+                && inode.change_since(&old).is_same_file_in_place()
                 && unless_gone(Box::pin(self.meta.rebind_to_newer(inode)).await)?.is_none()
             {
                 drop((alone, no_removal));
@@ -170,7 +169,7 @@ impl Reads {
     async fn read_open<R: ReadTarget>(&self, inode: &Inode, file: &dyn OpenFile, range: Range<u64>) -> Result<R::Data> {
         let data = self.meta.source.users().reader(&inode.current().attr, Some(inode)).run(file.read(range)).await?;
         // An open object loads or preserves whatever its key holds at that time.
-        let is_other = file.staged_node().is_some_and(|node| is_other_file(inode, &node));
+        let is_other = file.staged_node().is_some_and(|node| !inode.compare(&node).is_same_file());
         if is_other && !self.files.has_writer(inode.id) { gone() } else { Ok(R::copied(vec![data])) }
     }
 

@@ -25,13 +25,12 @@ use efc_backend::tree::DynTree;
 use efc_client::peers::FileRef;
 use efc_common::id::ContentId;
 use efc_common::lease::Mode;
-use efc_common::node::{Attr, FileKind, Node, Time};
+use efc_common::node::{Attr, Node, Time};
 use efc_common::{Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
@@ -129,7 +128,8 @@ impl Versions {
         wanted: Option<&Range<u64>>,
     ) -> Result<Option<Bytes>> {
         inode.active().served.lock().may_be_twin |= is_copy;
-        let has_grown = self.nas.is_some() && self.is_same_file(old, &new) && new.attr.size > old.attr.size;
+        let has_grown =
+            self.nas.is_some() && inode.identity.compare(old, &new).is_same_file() && new.attr.size > old.attr.size;
         let wanted = match wanted {
             Some(r) if has_grown => r.start..r.end.min(new.attr.size),
             _ => 0..0,
@@ -165,7 +165,7 @@ impl Versions {
         }
         // A read that has locked a page may be waiting for either.
         drop(alone);
-        if inode.pages_stale.load(SeqCst) {
+        if inode.has_stale_pages() {
             drop(guards);
             self.kernel.show_growth(inode).await;
             return Ok((self.meta.attr_out(inode, &RequestGuards::none()), RequestGuards::none()));
@@ -183,12 +183,12 @@ impl Versions {
         let mut is_current = false;
         for _ in 0..CHANGES_MAX {
             let Ok(found) = timeout(patience, self.source.getattr(&old.locator)).await else { break };
-            let found = match unless_gone(found)?.filter(|new| self.is_same_file(&old, new)) {
+            let found = match unless_gone(found)?.filter(|new| inode.identity.compare(&*old, new).is_same_file()) {
                 None if old.attr.fileid != 0 && inode.was_read() => self.find_moved(inode, &old).await,
                 found => found,
             };
             let Some(new) = found else { break };
-            if new.locator != old.locator {
+            if inode.identity.compare(&*old, &new).has_moved {
                 self.meta.expire_stale_inode(inode);
                 // The workers have the served bytes under the former path.
                 drop(inode.witnesses(self.source.file(inode)));
@@ -262,13 +262,12 @@ impl Versions {
     async fn advance(&self, inode: &Inode, new: &Node, is_copy: bool, stamp: Stamp) -> Result<bool> {
         let old = inode.current();
         let active = inode.active();
-        let is_same = self.is_same_file(&old, new);
-        let is_nas_file = is_same && old.attr.fileid != 0;
-        let is_unwritten = (old.attr.size, old.attr.mtime) == (new.attr.size, new.attr.mtime);
-        let is_untouched = is_nas_file && is_unwritten || is_copy || old.version == new.version;
+        let comparison = inode.identity.compare(&*old, new);
+        let is_untouched = comparison.has_same_content() || is_copy || old.version == new.version;
         let may_be_twin = active.served.lock().may_be_twin;
-        let has_right =
-            is_untouched || is_nas_file && inode.was_read() || !may_be_twin && self.meta.may_show(inode, new).await?;
+        let has_right = is_untouched
+            || comparison.is_proven_same_file() && inode.was_read()
+            || !may_be_twin && self.meta.may_show(inode, new).await?;
         if !has_right || active.served.lock().rejected.as_ref() == Some(&new.version) {
             return Ok(false);
         }
@@ -276,7 +275,7 @@ impl Versions {
         let sample = if is_untouched || has_grown && active.served.lock().is_log { SAMPLE } else { usize::MAX };
         let all = inode.witnesses(self.source.file(inode));
         let count = all.len();
-        let may_match = is_same && new.attr.size >= old.attr.size;
+        let may_match = comparison.is_same_file() && new.attr.size >= old.attr.size;
         let chosen = all.into_iter().enumerate().filter(|(n, _)| n % count.div_ceil(sample) == 0 || n + 1 == count);
         let checks = Vec::from_iter(chosen.map(|(n, (range, witness))| async move {
             Ok::<_, efc_common::Error>(match self.served_hash(inode, &range, witness).await? {
@@ -290,7 +289,7 @@ impl Versions {
         }
         if has_grown && count > 0 {
             active.served.lock().former_end.get_or_insert(old.attr.size);
-            inode.pages_stale.store(true, SeqCst);
+            inode.note_stale_pages();
         }
         self.kernel.will_resize(inode, new.attr.size < old.attr.size);
         if !self.meta.namespace.advance(inode, new.clone(), stamp) {
@@ -321,19 +320,11 @@ impl Versions {
         let length = range.end - range.start;
         let reader = self.source.users().reader(&attr, Some(inode));
         if let Some(nas) = &self.nas {
-            let data = reader.run(async { self.meta.open_node(nas, new).await?.read(range).await }).await?;
+            let data = reader.run(async { self.meta.open_node(inode, nas, new).await?.read(range).await }).await?;
             return if data.len() as u64 == length { Ok(data) } else { gone() };
         }
         let content = ContentId::new(self.source.id(), &locator, &version, attr.size);
         let file = FileRef { content, locator, version, size: attr.size, reader, ..self.source.file(inode) };
         self.reads.reader.copy(&file, range).await
-    }
-
-    /// An object has no file id here, so whatever has its key may be the same file. A NAS gives an
-    /// id to the next file at once, and only the handles differ.
-    fn is_same_file(&self, old: &InodeSnapshot, new: &Node) -> bool {
-        new.attr.kind == FileKind::File
-            && new.attr.fileid == old.attr.fileid
-            && (self.source.path_locators() || old.locator == new.locator)
     }
 }

@@ -234,7 +234,7 @@ impl Recalls {
             self.forget_names(&inode, &mut invalidations);
             if self.files.is_open(inode.id) {
                 // The kernel will discard the size in the reply to a GETATTR that is waiting now.
-                inode.pages_stale.store(true, Ordering::SeqCst);
+                inode.note_stale_pages();
             }
             // Notify the kernel even if the inode is already invalid. This function runs twice when
             // the session with the masters is lost, and a late reply may have refilled the kernel's
@@ -312,7 +312,7 @@ impl Recalls {
             let last = inode.last_dentry().filter(|d| d.parent.id == dir.id).map(|d| d.name);
             let Some(name) = name.or(last.as_ref()) else { continue };
             if let Ok(node) = self.source.lookup(&dir.locator(), name).await {
-                found.extend(self.namespace.is_same_file(&inode, &node).then_some(inode));
+                found.extend(inode.may_follow(&node).then_some(inode));
             }
         }
         found

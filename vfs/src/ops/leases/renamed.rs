@@ -17,7 +17,7 @@ use crate::errors::unless_gone;
 use crate::inodes::change::moved_below;
 use crate::inodes::{Dentry, Inode, ROOT_ID};
 use crate::ops::meta::invalidate::Outdated;
-use crate::pending::{Overlay, has_moved, implied_id, was_first_at};
+use crate::pending::{Overlay, has_moved, was_first_at};
 use crate::validity::Floor;
 use crate::{Notification, Origin};
 use bytes::Bytes;
@@ -27,6 +27,7 @@ use efc_client::master::MasterClient;
 use efc_common::Result;
 use efc_common::access::may_climb;
 use efc_common::hint::Renamed;
+use efc_common::identity::implied_id;
 use efc_common::node::Node;
 use efc_common::user::Actor;
 use parking_lot::Mutex;
@@ -215,11 +216,11 @@ impl Recalls {
             .lookup(dir, name)
             .await
             .ok()
-            .filter(|node| node.locator == to && inode.has_same_fileid(node))?;
+            .filter(|node| node.locator == to && inode.compare(node).is_proven_same_file())?;
         // The message may be about another hard link, or name the same place in another way.
         for at in inode.dentries() {
             let there = unless_gone(self.source.lookup(&at.parent.locator(), &at.name).await).ok()?;
-            if there.is_none_or(|node| !inode.has_same_fileid(&node)) {
+            if there.is_none_or(|node| !inode.compare(&node).is_proven_same_file()) {
                 return Some((Some(at), node));
             }
         }
@@ -238,7 +239,8 @@ impl Recalls {
         let find = async |key: &Bytes| {
             let found = unless_gone(self.source.getattr(key).await);
             found.map(|node| {
-                node.inspect(|node| overlay.forget_attributes(node)).filter(|node| inode.has_same_fileid(node))
+                node.inspect(|node| overlay.forget_attributes(node))
+                    .filter(|node| inode.compare(node).is_proven_same_file())
             })
         };
         let (Ok(None), Ok(Some(node))) = futures::join!(find(&old.locator), find(to)) else { return None };
@@ -255,7 +257,7 @@ impl Recalls {
     async fn has_new_name(&self, moved: &Inode, renamed: &Renamed) -> Result<bool> {
         let known = moved.attr();
         let found = Actor::owning(&known).run(self.source.lookup(&renamed.dir, &renamed.name)).await?;
-        Ok(found.locator == renamed.to && found.attr.fileid == known.fileid && known.fileid != 0)
+        Ok(found.locator == renamed.to && moved.compare(&found).is_proven_same_file())
     }
 
     fn stays_inside(&self, Renamed { from, to, dir, name, .. }: &Renamed) -> bool {

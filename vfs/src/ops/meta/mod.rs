@@ -14,7 +14,7 @@ pub(super) mod times;
 
 use crate::errors::is_gone;
 use crate::inodes::change::{PEEKED, Update};
-use crate::inodes::{Dentry, Inode, Namespace, ROOT_ID, rights};
+use crate::inodes::{Dentry, Inode, Namespace, ROOT_ID};
 use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::open::OpenFiles;
 use crate::ops::data::pages::KernelView;
@@ -28,6 +28,7 @@ use crate::{AttrOut, EntryOut, IO_BYTES, NodeAttr, Ownership, attr};
 use acls::AclCache;
 use bytes::Bytes;
 use directory::{Directories, LookupResult};
+use efc_common::identity::rights;
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::task::TaskGroup;
 use efc_common::user::Actor;
@@ -117,7 +118,7 @@ impl Metadata {
             self.notice_replacement(&known, node);
         }
         if self.writes.quirks.identifies_by_key && cacheable {
-            let is_there = |file: Node| file.attr.nlink > 0 && file.locator == node.locator;
+            let is_there = |file: Node| file.attr.nlink > 0 && !dir.identity.compare(&file, node).has_moved;
             let is_open =
                 |lost: &Inode| self.files.any(lost.id).and_then(|file| file.staged_node()).is_some_and(is_there);
             self.namespace.rejoin(dir, name, node, is_open);
@@ -457,7 +458,7 @@ impl Metadata {
                 Update::NewVersion if was_expired && self.leasing.strict.is_some() => {
                     // The kernel's attributes have expired too, and the next open drops the pages.
                     // A needless invalidation would make the kernel discard the new size.
-                    inode.pages_stale.store(true, Ordering::SeqCst);
+                    inode.note_stale_pages();
                     if self.files.is_open(inode.id) && !inode.active().has_no_pages.load(Ordering::SeqCst) {
                         self.kernel.mark_pages_stale(inode);
                     }
@@ -484,7 +485,9 @@ impl Metadata {
         } else {
             None
         };
-        let is_same = |node: &Node| inode.has_same_fileid(node) && !self.writes.changes.is_placeholder(&node.version);
+        let is_same = |node: &Node| {
+            inode.compare(node).is_proven_same_file() && !self.writes.changes.is_placeholder(&node.version)
+        };
         match stored.filter(is_same).map(|n| self.namespace.refresh(inode, &n, freshness.stamp().limited_by(stamp))) {
             Some(Update::NewVersion) => self.kernel.mark_pages_stale(inode),
             _ => self.refresh(inode, freshness).await?,
@@ -502,7 +505,7 @@ impl Metadata {
             (_, Some(file)) => file.attr().await?,
             (Some(node), None) => node,
             (None, None) => match self.source.getattr(&inode.locator()).await {
-                Ok(node) if !self.namespace.is_same_file(inode, &node) => match self.files.any(inode.id) {
+                Ok(node) if !inode.may_follow(&node) => match self.files.any(inode.id) {
                     Some(file) => file.attr().await?,
                     None => return Err(Error::new(Kind::Stale, "the file has been replaced by another file")),
                 },
@@ -528,9 +531,9 @@ impl Metadata {
         if counts && self.notice_replacement(inode, &node) {
             return Ok(Update::Ignored);
         }
-        let before = inode.attr().fileid;
+        let has_new_id = !inode.compare(&node).ids_match;
         let update = self.namespace.refresh(inode, &node, stamp);
-        if inode.attr().fileid != before && self.files.is_open(inode.id) {
+        if has_new_id && self.files.is_open(inode.id) {
             self.handover.commit_journal();
         }
         Ok(update)
@@ -554,7 +557,7 @@ impl Metadata {
         let found = loop {
             let Some((dir, name)) = place() else { return Ok(None) };
             let there = match self.name_checker(inode).run(self.source.lookup(&dir, &name)).await {
-                Ok(node) if self.namespace.is_same_file(inode, &node) => break Some(node),
+                Ok(node) if inode.may_follow(&node) => break Some(node),
                 // A user who cannot reach this name may have the file open, or use another link.
                 Err(e)
                     if e.is(Kind::PermissionDenied)
@@ -570,7 +573,7 @@ impl Metadata {
             drop(inode.active().renaming.lock().await);
             if place() == Some((dir, name)) {
                 // The stored locator may be the path of another hard link, which has been removed.
-                let linked = there.filter(|node| self.source.path_locators() && inode.has_same_fileid(node));
+                let linked = there.filter(|node| inode.compare(node).is_proven_same_file());
                 break linked.inspect(|node| self.namespace.relocate(inode, node.locator.clone()));
             }
         };

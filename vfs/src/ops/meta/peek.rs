@@ -14,12 +14,12 @@ use crate::validity::{Freshness, Stamp};
 use crate::{EntryOut, NodeAttr};
 use bytes::Bytes;
 use efc_common::Result;
+use efc_common::identity::Relation;
 use efc_common::lease::{FileKey, LeaseSpec, Peeked, Scope};
 use efc_common::node::{Attr, FileKind, Node};
 use futures::{StreamExt, stream};
 use std::future::ready;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 
 /// The limit for one listing. The leader drops the questions that flood a holder.
 const CONCURRENT_PEEKS: usize = 16;
@@ -61,10 +61,10 @@ impl Metadata {
         }
         let now = inode.current();
         let node = Node { locator: inode.locator(), version: PEEKED.into(), attr };
-        if !inode.can_follow(&now, &node) {
+        if inode.compare(&node).relation == Relation::Incompatible {
             return if now.version == PEEKED { gone() } else { Ok(None) };
         }
-        inode.pages_stale.store(true, SeqCst);
+        inode.note_stale_pages();
         self.namespace.refresh(inode, &node, stamp);
         Ok(Some(self.peeked_attr(inode, &node.attr)))
     }

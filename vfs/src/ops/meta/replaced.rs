@@ -12,10 +12,10 @@ use super::invalidate::Outdated;
 use crate::Notification;
 use crate::errors::{gone, unless_gone};
 use crate::inodes::change::moved_below;
-use crate::inodes::{Dentry, Inode, rights};
+use crate::inodes::{Dentry, Inode};
 use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::versions::CHANGES_MAX;
-use crate::pending::implied_id;
+use crate::ops::leases::freshness::RequestGuards;
 use crate::users::is_public;
 use crate::validity::{Freshness, Stamp};
 use async_trait::async_trait;
@@ -23,22 +23,12 @@ use bytes::Bytes;
 use efc_backend::Right;
 use efc_backend::tree::{Allocate, Change, DynTree, OpenFile};
 use efc_common::acl::Acls;
+use efc_common::identity::{Relation, rights};
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-
-/// Returns whether `node` is another file than the one that `inode` last stood for. A file id
-/// of zero is unknown.
-pub(crate) fn is_other_file(inode: &Inode, node: &Node) -> bool {
-    let now = inode.current();
-    let ours = now.attr.fileid;
-    let theirs = node.attr.fileid;
-    // Another program that stores the same content again drops the id, which changes nothing.
-    let is_stored_again = now.version == node.version && theirs == implied_id(&node.version);
-    !inode.can_follow(&now, node) || ours != 0 && theirs != 0 && ours != theirs && !is_stored_again
-}
 
 impl Metadata {
     /// Returns whether the inode's locator may refer to another file by now.
@@ -53,13 +43,13 @@ impl Metadata {
     /// through an outdated listing, and must not fail for that. Unless that file is public and has
     /// the same rights, this is left to their first read, which checks them.
     pub(crate) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
-        let is_replaced = self.writes.quirks.identifies_by_key && is_other_file(inode, node);
+        let is_replaced = self.writes.quirks.identifies_by_key && !inode.compare(node).is_same_file();
         if !is_replaced {
             return false;
         }
         let Some(file) = self.files.any(inode.id) else { return false };
         if is_public(&node.attr, Right::Read)
-            && self.namespace.is_same_file(inode, node)
+            && inode.may_follow(node)
             && !inode.was_read()
             && self.fits_inode(inode, node)
             && self.files.direct(inode).is_none()
@@ -97,7 +87,7 @@ impl Metadata {
             {
                 return gone();
             }
-            if let Some(file) = may_show.and(unless_gone(self.open_node(self.writes.tree()?, &node).await)?) {
+            if let Some(file) = may_show.and(unless_gone(self.open_node(inode, self.writes.tree()?, &node).await)?) {
                 break (node, file);
             }
         };
@@ -114,20 +104,36 @@ impl Metadata {
         Ok(file)
     }
 
-    /// Fetches what a mount that is not strict must know before it opens a file for reading.
+    /// Verifies the permissions by which the kernel has let a writer open a file. A strict mount
+    /// saves that request if opening the file fetches its attributes anyway.
+    ///
+    /// # Errors
+    /// See [`Metadata::check_permissions`].
+    pub(crate) async fn check_before_writing(&self, inode: &Arc<Inode>, guards: &RequestGuards) -> Result<()> {
+        if self.leasing.strict.is_some() && self.writes.quirks.refreshes_on_open {
+            return Ok(());
+        }
+        self.check_permissions(inode, guards).await
+    }
+
+    /// Fetches what a mount must know before it opens a file for reading. A strict mount has done
+    /// that when it took the file's lease.
     ///
     /// A file that has been read cannot turn into a newer one later. Its name is therefore looked
     /// up again if another mount has recalled the open lease since the last `open`.
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if the name has another file or object, or the origin's error.
-    pub(crate) async fn check_before_open(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
+    pub(crate) async fn check_before_reading(&self, inode: &Arc<Inode>, freshness: Freshness) -> Result<()> {
+        if self.leasing.strict.is_some() {
+            return Ok(());
+        }
         let is_in_doubt = self.leasing.opens_only.is_some() && inode.was_read() && !inode.is_name_verified();
         if is_in_doubt && let Some(at) = inode.dentry() {
             // The inode must not follow its key here, because the kernel still trusts the old size.
             let node = self.find_newer(&at).await?;
             let by_key = self.writes.quirks.identifies_by_key;
-            if !self.namespace.is_same_file(inode, &node) || by_key && node.version != inode.current().version {
+            if !inode.may_follow(&node) || by_key && node.version != inode.current().version {
                 return gone();
             }
         }
@@ -149,11 +155,13 @@ impl Metadata {
         gone()
     }
 
-    /// Opens `node` for reading. A path in a local directory may lead to another file by now.
-    pub(crate) async fn open_node(&self, tree: &DynTree, node: &Node) -> Result<Arc<dyn OpenFile>> {
+    /// Opens `node`, a successor of `inode`, for reading. Its path may lead to another file by now.
+    pub(crate) async fn open_node(&self, inode: &Inode, tree: &DynTree, node: &Node) -> Result<Arc<dyn OpenFile>> {
         let file = tree.open(&node.locator, false).await?;
-        let is_by_path = self.source.path_locators() && !self.source.shared_listing();
-        if is_by_path && file.attr().await?.attr.fileid != node.attr.fileid { gone() } else { Ok(file) }
+        match file.opened_node() {
+            Some(found) if !inode.identity.compare(node, found).is_same_file() => gone(),
+            _ => Ok(file),
+        }
     }
 
     /// Returns whether both have the same mode and owners. An object has those that it shows.
@@ -210,17 +218,14 @@ impl Metadata {
         match self.writes.quirks.identifies_by_key {
             true => {
                 let Some(known) = known() else { return false };
-                let now = known.current();
-                if known.can_follow(&now, node) && !known.is_other_file_with_new_rights(&now, node) {
-                    return state.outdates(stamp) && self.files.is_open(known.id) && is_other_file(&known, node);
+                if known.may_follow(node) {
+                    let is_other_file = known.compare(node).relation == Relation::OtherFile;
+                    return is_other_file && state.outdates(stamp) && self.files.is_open(known.id);
                 }
                 let ours = self.writes.overlay.as_ref().and_then(|o| o.find_overlay(&dir.locator(), name, stamp.asked));
                 ours.is_some() || known.is_outdated(stamp)
             }
-            false => {
-                !state.names_floor().admits(stamp.asked)
-                    && known().is_some_and(|known| !self.namespace.is_same_file(&known, node))
-            }
+            false => !state.names_floor().admits(stamp.asked) && known().is_some_and(|known| !known.may_follow(node)),
         }
     }
 
@@ -239,7 +244,7 @@ impl Metadata {
             && self.writes.quirks.identifies_by_key
         {
             // If the name had another file by now, the next reply shows which.
-            let is_same = inode.has_same_fileid(node) || inode.current().version == node.version;
+            let is_same = inode.compare(node).ids_match || inode.current().version == node.version;
             inode.set_fileid(if is_same { node.attr.fileid } else { 0 });
             self.namespace.record_identity(&inode);
         }

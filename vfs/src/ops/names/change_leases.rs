@@ -42,8 +42,11 @@ impl Edits {
             }
             let found = unless_gone(self.directories.find(&at.dir, &at.name, guards.freshness).await)?;
             let found = found.and_then(|found| found.node).filter(|node| node.attr.kind == FileKind::Directory);
+            let is_same = match (&known, &found) {
+                (Some(known), Some(found)) => known.compare(found).is_same_file_in_place(),
+                (known, found) => known.is_none() && found.is_none(),
+            };
             let found = found.map(|dir| dir.locator);
-            let is_same = found == known.map(|inode| inode.locator());
             if is_same || found.is_none() || found == newer {
                 return Ok((guards, is_same));
             }

@@ -2,7 +2,7 @@
 
 use super::change::NameInDir;
 use crate::Notification;
-use crate::inodes::{Inode, Namespace, is_provisional};
+use crate::inodes::{Inode, Namespace};
 use crate::ops::FsCore;
 use crate::ops::data::open::{Handle, OpenFiles};
 use crate::ops::data::uploads::WritePath;
@@ -14,6 +14,7 @@ use crate::read::source::DataSource;
 use bytes::Bytes;
 use efc_backend::tree::{DynTree, NewNode, RenameMode};
 use efc_common::Result;
+use efc_common::identity::is_provisional;
 use efc_common::lease::LeaseSpec;
 use efc_common::node::{Node, Time};
 use std::sync::{Arc, Weak};

@@ -5,12 +5,13 @@
 //! parent directories meanwhile, so the rename holds their leases only at its start and its end.
 
 use super::change::{Edits, NameInDir};
-use crate::inodes::{Inode, is_provisional};
+use crate::inodes::Inode;
 use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
 use crate::ops::leases::renamed::FOLLOW_TIMEOUT;
 use bytes::Bytes;
 use efc_common::Result;
 use efc_common::hint::{Hint, Renamed};
+use efc_common::identity::is_provisional;
 use efc_common::lease::LeaseSpec;
 use efc_common::node::FileKind;
 use std::pin::pin;

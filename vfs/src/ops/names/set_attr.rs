@@ -6,7 +6,6 @@ use crate::errors::gone;
 use crate::inodes::Inode;
 use crate::ops::data::set_id::Editor;
 use crate::ops::leases::freshness::RequestGuards;
-use crate::ops::meta::replaced::is_other_file;
 use crate::ops::takeover::failover::TrackedRequest;
 use crate::pending::Proposal;
 use efc_backend::tree::{Change, SetTime};
@@ -78,12 +77,14 @@ impl Edits {
         if let Some(reservation) = reservation {
             reservation.commit(&node);
         }
-        let is_other = is_other_file(inode, &node);
+        let is_other = !inode.compare(&node).is_same_file();
         if is_other && self.files.is_open(inode.id) {
             // The kernel's pages belong to the old file, so the inode must not take this version.
             return gone();
         }
-        inode.pages_stale.fetch_or(is_other, SeqCst);
+        if is_other {
+            inode.note_stale_pages();
+        }
         guard.finish(node, guards.freshness.ttl);
         if let Some(editor @ Editor::OfContent(_)) = editor {
             // The kernel's own change of the mode may have brought a bit back.

@@ -3,20 +3,21 @@
 
 use super::failover::{Handover, TrackedRequest};
 use crate::inodes::change::Update;
-use crate::inodes::{Inode, Namespace, is_provisional};
+use crate::inodes::{Inode, Namespace};
 use crate::ops::data::open::{OpenFiles, SillyRenamed};
 use crate::ops::data::pages::KernelView;
 use crate::ops::data::uploads::WritePath;
 use crate::ops::leases::freshness::Leasing;
-use crate::ops::meta::replaced::{LostFile, is_other_file};
+use crate::ops::meta::replaced::LostFile;
 use crate::ops::names::removed::remove_silly_renamed;
 use crate::pending::Pending;
 use crate::read::source::DataSource;
 use crate::validity::Freshness;
 use bytes::Bytes;
 use efc_backend::tree::OpenFile;
+use efc_common::identity::{Identity, is_provisional};
 use efc_common::lease::{FileKey, LeaseSpec};
-use efc_common::node::Node;
+use efc_common::node::{Attr, Node};
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert;
 use efc_proto::state::{self, attempt};
@@ -26,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::{Relaxed, Release};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -203,11 +204,14 @@ impl Recovery {
         let (Some(from), Some(to)) = (namespace.get(r.from), namespace.get(r.to)) else { return Ok(()) };
         self.writes.changes.recover_own_renames(&from.locator(), &to.locator()).await?;
         // A rename can change an object's file id, so it is enough that only the new name exists.
-        let has_id = |n: &Node, id| self.writes.quirks.identifies_by_key || id != 0 && n.attr.fileid == id;
+        let has_id = |n: &Node, id| {
+            let moved = Attr { fileid: id, ..n.attr.clone() };
+            from.identity == Identity::Key || from.identity.compare(&moved, &n.attr).ids_match
+        };
         // If the file's creation was still deferred, the attempt has no file id. Compare with the
         // inode that has the name instead.
         let is_known_as = |dir: &Inode, name: &Bytes, n: &Node| {
-            r.fileid == 0 && namespace.child(dir, name).is_some_and(|known| namespace.is_same_file(&known, n))
+            r.fileid == 0 && namespace.child(dir, name).is_some_and(|known| known.may_follow(n))
         };
         let is_it =
             |n: &Node| has_id(n, r.fileid) || is_known_as(&from, &r.name, n) || is_known_as(&to, &r.new_name, n);
@@ -294,7 +298,7 @@ impl Recovery {
                 Some(file) => {
                     // If another file had replaced this one at its key, the staged state may
                     // describe that file. A reader's inode must not take its attributes.
-                    let own = file.staged_node().filter(|node| write || !is_other_file(&inode, node));
+                    let own = file.staged_node().filter(|node| write || inode.compare(node).is_same_file());
                     own.inspect(|node| self.catch_up(&inode, node));
                     Ok(file)
                 }
@@ -346,7 +350,7 @@ impl Recovery {
     /// trusts the inode's size and version.
     fn catch_up(&self, inode: &Arc<Inode>, node: &Node) {
         if self.namespace.refresh(inode, node, Freshness::NONE.stamp()) == Update::NewVersion {
-            inode.pages_stale.store(true, Release);
+            inode.note_stale_pages();
         }
     }
 
@@ -364,11 +368,7 @@ impl Recovery {
         }
         let file = tree.open(&inode.locator(), write).await?;
         let node = file.attr().await?;
-        let is_other = match self.writes.quirks.identifies_by_key {
-            true => is_other_file(inode, &node),
-            false => inode.attr().fileid != 0 && !inode.has_same_fileid(&node),
-        };
-        if is_other {
+        if !inode.compare(&node).is_same_file() {
             return Err(Error::new(Kind::Stale, "the file has been replaced by another file"));
         }
         if self.leasing.strict.is_none() {

@@ -91,7 +91,8 @@ impl Core {
             return Ok(None);
         }
         let found = absent_is_none(self.store.objects.head(&inner.locator).await)?;
-        let Some((node, _)) = found.filter(|(_, stored)| meta::is_same_file(stored, &inner.metadata)) else {
+        let Some((node, _)) = found.filter(|(_, stored)| meta::compare(&inner.metadata, stored).is_proven_same_file())
+        else {
             return Ok(None);
         };
         for range in ranges.into_iter().filter(|range| range.end == node.attr.size) {

@@ -9,7 +9,8 @@ use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_backend::objects::Metadata;
 use efc_backend::tree::{Change, SetTime};
-use efc_common::node::{FileKind, Node, Time};
+use efc_common::identity::{Comparison, Identity, implied_id};
+use efc_common::node::{Attr, FileKind, Node, Time};
 use std::sync::Arc;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
@@ -104,21 +105,20 @@ pub(super) fn with_new_id(mut m: Metadata) -> Metadata {
     m
 }
 
-/// Returns whether both have the same file id.
-pub(super) fn is_same_file(one: &Metadata, other: &Metadata) -> bool {
-    one.other.get(FILE_ID) == other.other.get(FILE_ID)
+/// Compares the file with the metadata `ours` with the object that has its key now.
+pub(super) fn compare(ours: &Metadata, theirs: &Metadata) -> Comparison {
+    let attr = |m: &Metadata| {
+        let blank = Attr::object(0, Time::default());
+        Attr { fileid: number(m, FILE_ID), mode: m.mode, uid: m.uid, gid: m.gid, ..blank }
+    };
+    Identity::Key.compare(&attr(ours), &attr(theirs))
 }
 
 /// Returns whether a descriptor of the file with the metadata `ours` may reach the object that has
 /// taken its key. Nobody has checked its user's rights to a different file.
 pub(super) fn is_alike(ours: &Metadata, theirs: &Metadata) -> bool {
-    let rights = |m: &Metadata| (m.mode, m.uid, m.gid, m.xattrs());
-    is_same_file(ours, theirs) || rights(ours) == rights(theirs)
-}
-
-/// Returns the id of an object that another program has stored. All mounts derive the same one.
-pub(crate) fn implied_id(version: &[u8]) -> u64 {
-    xxh3_64(version)
+    let comparison = compare(ours, theirs);
+    comparison.is_proven_same_file() || !comparison.rights_differ && ours.xattrs() == theirs.xattrs()
 }
 
 /// Gives an object its [`implied_id`] if it has none. The first change in place stores it.

@@ -67,7 +67,7 @@ mod writeback;
 mod xattrs;
 
 pub(super) use lifecycle::open;
-pub(crate) use meta::{implied_id, is_renamed_copy, was_first_at};
+pub(crate) use meta::{is_renamed_copy, was_first_at};
 pub(crate) use rename_journal::has_moved;
 pub(crate) use replicas::Replication;
 

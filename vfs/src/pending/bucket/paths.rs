@@ -30,7 +30,9 @@ impl ObjectHandle {
         }
         let found = absent_is_none(self.core.entries.head(&inner.locator).await)?;
         // Another file with the same content has the same version.
-        let version = found.filter(|(_, now)| meta::is_same_file(&inner.metadata, now)).map(|(node, _)| node.version);
+        let version = found
+            .filter(|(_, now)| meta::compare(&inner.metadata, now).is_proven_same_file())
+            .map(|(node, _)| node.version);
         inner.removed = version.is_none() || version != inner.base.as_ref().map(|base| base.version.clone());
         inner.presumed_removed = false;
         if !inner.removed {

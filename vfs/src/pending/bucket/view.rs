@@ -16,6 +16,7 @@ use efc_backend::objects::{is_forbidden, with_private_mode};
 use efc_backend::tree::{OpenFile, Tree};
 use efc_backend::{Backend, ByteStream, Capabilities, FsStats, HttpHeaders, ListPage};
 use efc_common::id::SourceId;
+use efc_common::identity::{Identity, Relation};
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
@@ -30,7 +31,10 @@ impl ObjectTree {
     /// it answers for it once the object is gone.
     async fn fetch_node(&self, locator: &Bytes) -> Result<Node> {
         let node = self.core.entries.head(locator).await.map(|(node, metadata)| meta::apply(node, &metadata))?;
-        let is_earlier = |known: Node| known.attr.fileid == node.attr.fileid && known.version != node.version;
+        let is_earlier = |known: Node| {
+            let comparison = Identity::Key.compare(&known, &node);
+            comparison.relation == Relation::NewVersion && comparison.ids_match
+        };
         if let Some(file) = self.core.file(locator).filter(|file| !file.is_dirty() && is_earlier(file.node())) {
             file.invalidate().await;
         }

@@ -60,7 +60,7 @@ impl ObjectHandle {
         let is_clean = !inner.is_dirty() && !inner.removed;
         if is_clean {
             let (node, metadata) = self.core.entries.head(&inner.locator).await?;
-            if meta::apply(node.clone(), &metadata).attr.fileid != inner.node(&self.core).attr.fileid {
+            if !meta::compare(&inner.metadata, &metadata).is_proven_same_file() {
                 self.core.mark_removed(&self, &mut inner);
                 let new = self.core.open_handle(&inner.locator);
                 drop(inner);
@@ -126,7 +126,9 @@ impl ObjectHandle {
         if self.state.is_suspect.swap(false, Relaxed) && inner.loaded && !inner.is_dirty() && !inner.removed {
             let found = absent_is_none(self.core.entries.head(&inner.locator).await);
             let found = found.inspect_err(|_| self.state.is_suspect.store(true, Relaxed))?;
-            if let Some((node, metadata)) = found.filter(|(_, now)| meta::is_same_file(&inner.metadata, now)) {
+            if let Some((node, metadata)) =
+                found.filter(|(_, now)| meta::compare(&inner.metadata, now).is_proven_same_file())
+            {
                 self.adopt(inner, &node, metadata);
             }
         }
