@@ -37,6 +37,7 @@ pub mod read_list;
 pub mod ring;
 pub mod snapshot;
 pub mod source;
+pub mod span;
 pub mod spelling;
 pub mod task;
 pub mod units;

@@ -128,7 +128,8 @@ pub fn install(level: &str, format: Format, file: Option<&Path>) -> Result<()> {
     let tail =
         tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| TailWriter).with_filter(AbortedReplyFilter);
     let twice = || Error::new(Kind::AlreadyExists, "a logger is already installed");
-    tracing_subscriber::registry().with(filter).with(lines).with(tail).try_init().map_err(|e| twice().caused_by(e))?;
+    // The first layer formats the fields of a span for both, and the tail must get no colours.
+    tracing_subscriber::registry().with(filter).with(tail).with(lines).try_init().map_err(|e| twice().caused_by(e))?;
     FILTER.set(handle).map_err(|_| twice())
 }
 

@@ -3,6 +3,7 @@
 //! A [`TaskGroup`] can stop its tasks and wait for them, which keeps them from outliving the
 //! component that they serve. A few short tasks are spawned detached and have no owner.
 
+use crate::span::{self, TimedSpan};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use tokio_util::task::TaskTracker;
 
 /// A type-erased future. The compiler instantiates tokio's task machinery for each type of spawned
 /// future. Without boxing, those instantiations made up an eighth of the FUSE client's code.
-type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A set of tasks with one stop signal. Clones share the set.
 #[derive(Debug, Clone, Default)]
@@ -37,6 +38,23 @@ impl TaskGroup {
         F: Future<Output = ()> + Send + 'static,
     {
         self.spawn_stoppable(Box::pin(future));
+    }
+
+    /// Like [`TaskGroup::spawn`], for work that the current request has caused. The task logs in
+    /// the span of that request. A task that serves later requests too must not use this.
+    pub fn spawn_in_current_span<F>(&self, future: F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.spawn_stoppable(span::carry(Box::pin(future)));
+    }
+
+    /// Like [`TaskGroup::spawn`], for the task that serves the request of `span`.
+    pub fn spawn_request<F>(&self, span: TimedSpan, future: F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.spawn_stoppable(span.around(Box::pin(future)));
     }
 
     fn spawn_stoppable(&self, task: Task) {
