@@ -18,6 +18,7 @@ use bytes::Bytes;
 use efc_common::id::{GIT_BLOB, SourceId};
 use efc_common::node::{Attr, Entry, Node, Time, VERSION_BYTES_MAX};
 use efc_common::source::{SourceSpec, StaticKeys, is_commit};
+use efc_common::span::{self, TimedSpan};
 use efc_common::{Error, Kind, Result, Retry};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::header::{AUTHORIZATION, CONTENT_RANGE, ETAG, HOST, LINK, LOCATION, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
@@ -193,6 +194,13 @@ impl Hub {
             request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
         }
         let request = request.body(RequestBody::default()).map_err(|_| self.malformed("a malformed address"))?;
+        // The rest of the URL stays out of the log, because a redirect leads to a signed one.
+        let _span = TimedSpan::begin(tracing::debug_span!(
+            target: span::TARGET,
+            "hub",
+            host = url.host_str(),
+            range = range.map(tracing::field::debug),
+        ));
         let response = tokio::time::timeout(self.timeout, host.request(request)).await;
         response.map_err(|e| self.broken(e))?.map_err(|e| self.broken(e))
     }

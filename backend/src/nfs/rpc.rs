@@ -24,6 +24,7 @@ use super::xdr::{Reader, garbled};
 use crate::progress::{SendMeter, while_sending};
 use crate::tree::unsent;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use efc_common::span::{self, TimedSpan};
 use efc_common::task::TaskGroup;
 use efc_common::user::{Actor, GROUPS_MAX, User};
 use efc_common::{Error, Kind, Result, Retry};
@@ -193,6 +194,14 @@ impl RpcClient {
     ) -> Result<Reader> {
         let (slot, queue) = &self.slots[self.next_slot.fetch_add(1, Relaxed) % self.slots.len()];
         let xid = self.xid.fetch_add(1, Relaxed);
+        let _span = TimedSpan::begin(tracing::debug_span!(
+            target: span::TARGET,
+            "rpc",
+            xid,
+            program = self.program.name,
+            procedure,
+            to = %self.address,
+        ));
         let frame = self.encode(xid, procedure, arguments, payload.len() + tail.len())?;
         let _forget = WaitingGuard(slot, xid);
         let answer =

@@ -38,6 +38,7 @@ use bytes::Bytes;
 use efc_common::error::Reason;
 use efc_common::node::Time;
 use efc_common::source::{SourceKind, SourceSpec};
+use efc_common::span::{self, TimedSpan};
 use efc_common::{Error, Kind, Result, Retry};
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
 use http::uri::PathAndQuery;
@@ -51,7 +52,7 @@ use std::fmt::{self, Display};
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::{Duration, UNIX_EPOCH};
-use tracing::trace;
+use tracing::{debug, debug_span, trace};
 
 /// The maximum number of redirects that one request follows.
 const REDIRECTS_MAX: usize = 4;
@@ -114,6 +115,12 @@ impl<'a> StoreRequest<'a> {
             body: Payload::default(),
             extra_timeout: Duration::ZERO,
         }
+    }
+
+    /// Returns the value of the `Range` header.
+    fn range(&self) -> Option<&str> {
+        let (_, value) = self.headers.iter().find(|(name, _)| name == RANGE)?;
+        value.to_str().ok()
     }
 }
 
@@ -326,6 +333,13 @@ impl BucketClient {
             connection.connection_metadata().as_ref()?.get_extras(&mut extras);
             Some(extras.get::<Weak<SendMeter>>()?.upgrade()?.delivered())
         };
+        let span = TimedSpan::begin(debug_span!(
+            target: span::TARGET,
+            "store",
+            op = %call.method,
+            key = %call.key.escape_ascii(),
+            range = call.range(),
+        ));
         trace!(request = %call, "sending request to the store");
         let patience = self.timeout + call.extra_timeout;
         let Some(answer) = progress::while_sending(patience, delivered, route.host.request(request)).await else {
@@ -333,12 +347,17 @@ impl BucketClient {
             let ms = patience.as_millis();
             return Err(Error::new(Kind::Timeout, format!("{endpoint} did not answer within {ms} ms")));
         };
-        let answer = answer.map_err(|e| {
+        let mut answer = answer.map_err(|e| {
             let connecting = e.is_connect();
             error::unreachable(&self.about, e, connecting)
         })?;
         let status = answer.status();
         trace!(request = %call, status = status.as_u16(), "received response from the store");
+        span.note(|| debug!(target: span::TARGET, status = status.as_u16(), "answered"));
+        // A download goes on after the headers, so its reader takes the span from here.
+        if span.is_on() {
+            answer.extensions_mut().insert(span);
+        }
         // A store that refuses a request may leave its body unread and close the connection without
         // notice, as MinIO does after a failed precondition. The next request must not use it.
         if (status == StatusCode::PRECONDITION_FAILED || !status.is_success() && call.body.bytes() > 0)

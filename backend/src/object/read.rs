@@ -14,6 +14,7 @@ use super::version::{Version, bare_etag};
 use super::{google, last_modified};
 use crate::ByteStream;
 use bytes::Bytes;
+use efc_common::span::TimedSpan;
 use efc_common::{Error, Kind, Result, Retry};
 use futures::{StreamExt, stream};
 use http::header::{self, HeaderName, HeaderValue};
@@ -85,8 +86,9 @@ pub(super) async fn read(
         response.headers_mut().insert(header::ETAG, generation);
     }
     check(response.status(), response.headers(), version, &range)?;
-    let (head, body) = response.into_parts();
-    let state = Body { client: Arc::clone(client), body, left: range.end - range.start };
+    let (mut head, body) = response.into_parts();
+    let span = head.extensions.remove().unwrap_or_default();
+    let state = Body { client: Arc::clone(client), body, left: range.end - range.start, _span: span };
     Ok((head.headers, stream::try_unfold(state, Body::step).boxed()))
 }
 
@@ -149,6 +151,8 @@ struct Body {
     client: Arc<BucketClient>,
     body: Incoming,
     left: u64,
+    /// Makes the request's duration in the log include the download.
+    _span: TimedSpan,
 }
 
 impl Body {
