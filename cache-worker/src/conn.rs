@@ -25,6 +25,7 @@ use crate::store::{InsertOptions, blocking};
 use bytes::Bytes;
 use efc_common::limit::ByteBudget;
 use efc_common::metrics::counter;
+use efc_common::span::{self, TimedSpan};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
@@ -42,6 +43,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
+use tracing::debug_span;
 
 /// The maximum number of reply frames queued for the socket.
 const REPLIES_MAX: usize = 16;
@@ -49,6 +51,8 @@ const REPLIES_MAX: usize = 16;
 const WINDOW_BYTES: u64 = 8 << 20;
 /// The maximum number of sources attached per connection.
 const SLOTS_MAX: usize = 64;
+/// The maximum length of a client's name in the log.
+const CLIENT_CHARS_MAX: usize = 256;
 /// How long a frame may take to arrive after its first byte.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of reads in a batch that are served concurrently.
@@ -71,6 +75,8 @@ pub(crate) struct Conn {
     peer: Peer,
     /// Whether the peer received the tiers' descriptors and can read them directly.
     shares_memory: bool,
+    /// The client's name, escaped for the log.
+    client: String,
     /// A hash of the client's name.
     reader: u16,
     /// The dataset of the source that was attached last, whose share pays for the replies.
@@ -102,6 +108,7 @@ where
         server,
         peer,
         shares_memory,
+        client: name.escape_debug().take(CLIENT_CHARS_MAX).collect(),
         reader: efc_common::checksum::crc32c(name.as_bytes()) as u16,
         dataset: AtomicU64::new(0),
         slots: Mutex::default(),
@@ -233,6 +240,12 @@ impl Conn {
 
     /// Handles a request inline or spawns a task for it. An error closes the connection.
     async fn dispatch(self: &Arc<Self>, head: Head) -> Result<()> {
+        let span = TimedSpan::begin(debug_span!(
+            target: span::TARGET,
+            "serve",
+            request = %format_args!("{}/{}", self.client, head.request),
+            op = %head.message.name(),
+        ));
         let link = self.peer.ip.map(|_| (self.server.service.shares.clone(), self.dataset.load(Relaxed)));
         let to = Replier::new(self.out.clone(), head.request, self.window.clone(), link);
         let requested = Duration::from_millis(head.deadline_ms as u64);
@@ -279,7 +292,7 @@ impl Conn {
         let Ok(turn) = self.request_permits.clone().acquire_owned().await else { return Ok(()) };
         let busy = self.server.begin_request();
         let me = self.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_request(span, async move {
             let _held = (turn, busy);
             let request = async {
                 match (looked_up, head.message) {

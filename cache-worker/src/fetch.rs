@@ -20,7 +20,7 @@ use efc_common::block::segment_len;
 use efc_common::checksum::GranuleHasher;
 use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::task::TaskGroup;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, span};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -115,13 +115,14 @@ impl Fetcher {
         permits: impl Clone + Send + 'static,
     ) {
         for guard in self.flights.join(file, first, pieces) {
-            self.tasks.spawn(self.clone().run(guard, permits.clone()));
+            self.tasks.spawn_in_current_span(self.clone().run(guard, permits.clone()));
         }
     }
 
     async fn run(self: Arc<Self>, guard: FlightGuard, _permits: impl Send) {
         let flight = &guard.flight;
         let range = flight.range();
+        tracing::debug!(target: span::TARGET, content = %flight.file.content, ?range, "fetching");
         let Ok(turn) = self.fetch_permits.acquire().await else { return };
         let hold = Arc::new(self.budget.reserve(range.end - range.start).await);
         let outcome = flight.file.reader.clone().run(self.stream(flight, hold)).await;

@@ -20,7 +20,7 @@ use efc_common::id::{ContentId, SegmentKey};
 use efc_common::limit::Reservation;
 use efc_common::metrics::{Counter, counter};
 use efc_common::user::Actor;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, span};
 use efc_proto::{convert, data};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -28,6 +28,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
+use tracing::debug;
 
 /// One version of one file at its source.
 pub(crate) struct FileVersion {
@@ -272,6 +273,7 @@ impl Flights {
                 // The buffers of a flight that lingers will never reach the store.
                 if let Some(flight) = active.get(&key).filter(|f| !file.keep.warmed || !f.state.lock().has_ended) {
                     self.joined.increment(1);
+                    debug!(target: span::TARGET, content = %file.content, range = ?flight.range(), "joining a fetch");
                     *piece = Some(SegmentSource::InFlight { flight: flight.clone(), started: false });
                 } else if self.store.contains(&key) {
                     // The segment was stored after the caller's lookup.

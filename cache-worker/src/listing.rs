@@ -166,7 +166,7 @@ impl Listings {
                     let me = self.clone();
                     let source = source.clone();
                     let request = request.clone();
-                    self.tasks.spawn(async move { me.walk(source, request, tx).await });
+                    self.tasks.spawn_in_current_span(async move { me.walk(source, request, tx).await });
                     rx
                 }
             };

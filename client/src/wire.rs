@@ -26,6 +26,7 @@ use efc_common::error::Context;
 use efc_common::id::SourceId;
 use efc_common::policy::CachePolicy;
 use efc_common::source::{SourceSpec, StaticKeys};
+use efc_common::span::{self, TimedSpan};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
@@ -49,6 +50,7 @@ use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::io::InspectReader;
+use tracing::debug_span;
 
 /// The maximum amount of request data queued for the socket.
 const OUT_BYTES_MAX: usize = 4 << 20;
@@ -59,6 +61,10 @@ const REQUESTS_DEFAULT: u32 = 16;
 /// The receive buffer size for Unix sockets, which the kernel does not tune automatically.
 const UNIX_BUFFER_BYTES: usize = 2 << 20;
 const NOT_RECEIVING: u64 = u64::MAX;
+
+/// The id of the next request. All connections share it, so that the name of this process and an id
+/// identify one request in the logs of both sides.
+static NEXT_REQUEST: AtomicU64 = AtomicU64::new(1);
 
 /// Where a worker listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,6 +122,7 @@ struct Waiter {
     frames_left: usize,
     /// The descriptor that came with the latest reply.
     file: Option<OwnedFd>,
+    span: TimedSpan,
 }
 
 /// The state shared by a [`Connection`], its background tasks and its pending requests.
@@ -130,7 +137,6 @@ struct ConnectionState {
     /// The tiers that a local worker has shared. They are cleared when the connection breaks,
     /// because they would otherwise keep a dead worker's memory allocated.
     shared: ArcSwapOption<SharedTiers>,
-    next: AtomicU64,
     started: Instant,
     last_received_ms: AtomicU64,
     /// When the payload that is arriving began, or [`NOT_RECEIVING`].
@@ -142,6 +148,8 @@ struct ConnectionState {
 /// An open connection to a worker. Dropping it fails the requests in flight.
 pub struct Connection {
     inner: Arc<ConnectionState>,
+    /// The name by which the worker knows this process.
+    client: String,
     hello: data::Hello,
     peer: Peer,
     handshake_time: Duration,
@@ -187,10 +195,10 @@ impl Connection {
                 let peer = s.peer().clone();
                 match s.split() {
                     Halves::Clear(r, w) => {
-                        Self::start(endpoint, r, WriteHalf::Tcp(w), peer, Descriptors::default()).await
+                        Self::start(endpoint, me, r, WriteHalf::Tcp(w), peer, Descriptors::default()).await
                     }
                     Halves::Tls(r, w) => {
-                        Self::start(endpoint, r, WriteHalf::Tls(w.into()), peer, Descriptors::default()).await
+                        Self::start(endpoint, me, r, WriteHalf::Tls(w.into()), peer, Descriptors::default()).await
                     }
                 }
             }
@@ -201,7 +209,7 @@ impl Connection {
                 s.write_all(&greeting(me, true)?).await.context("send handshake to worker")?;
                 let (r, w) = s.into_split();
                 let files = Descriptors::default();
-                Self::start(endpoint, UnixReader(r, files.clone()), WriteHalf::Unix(w), Peer::LOCAL, files).await
+                Self::start(endpoint, me, UnixReader(r, files.clone()), WriteHalf::Unix(w), Peer::LOCAL, files).await
             }
         }
     }
@@ -210,6 +218,7 @@ impl Connection {
     /// tasks.
     async fn start<R>(
         endpoint: &Endpoint,
+        me: &Identity,
         reader: R,
         half: WriteHalf,
         peer: Peer,
@@ -226,7 +235,6 @@ impl Connection {
             waiters: Mutex::default(),
             broken: OnceLock::new(),
             shared: ArcSwapOption::empty(),
-            next: AtomicU64::new(1),
             started: Instant::now(),
             last_received_ms: AtomicU64::new(0),
             payload_began_ms: AtomicU64::new(NOT_RECEIVING),
@@ -258,7 +266,7 @@ impl Connection {
         });
         stop.disarm();
         inner.share(shared);
-        Ok(Arc::new(Connection { inner, hello, peer, handshake_time, request_permits, tasks }))
+        Ok(Arc::new(Connection { inner, client: me.peer.clone(), hello, peer, handshake_time, request_permits, tasks }))
     }
 
     /// Returns the id that the worker reported in the handshake.
@@ -359,7 +367,14 @@ impl Connection {
         bulk_max: usize,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Replies> {
-        let request = self.inner.next.fetch_add(1, Relaxed);
+        let request = NEXT_REQUEST.fetch_add(1, Relaxed);
+        let span = TimedSpan::begin(debug_span!(
+            target: span::TARGET,
+            "worker",
+            request = %format_args!("{}/{request}", self.client),
+            op = %message.name(),
+            to = %self.worker().escape_debug(),
+        ));
         let left_ms = deadline.saturating_duration_since(Instant::now()).as_millis().clamp(1, u32::MAX as u128);
         let head = frame::encode_head(request, left_ms as u32, message, 0)?;
         let items = if let Message::ReadMany(m) = message { m.items.len() } else { 1 };
@@ -367,7 +382,8 @@ impl Connection {
         // The byte and frame limits bound this channel, so the reader task never has to wait for a
         // slow caller.
         let frames_left = 2 * items + bulk_max / GRANULE_BYTES as usize + 2;
-        self.inner.waiters.lock().insert(request, Waiter { replies: tx, bulk_left: bulk_max, frames_left, file: None });
+        let waiter = Waiter { replies: tx, bulk_left: bulk_max, frames_left, file: None, span };
+        self.inner.waiters.lock().insert(request, waiter);
         let replies = Replies { inner: self.inner.clone(), request, replies: rx, deadline, _permit: permit };
         // Check after registering the waiter, so that either a concurrent `fail` sees the waiter or
         // this check sees the error.
@@ -433,6 +449,18 @@ pub struct Replies {
 }
 
 impl Replies {
+    /// Calls `log` inside the request's span, unless that is off.
+    pub(crate) fn note(&self, log: impl FnOnce()) {
+        // This spares the lock while spans are off.
+        if !tracing::enabled!(target: span::TARGET, tracing::Level::DEBUG) {
+            return;
+        }
+        let span = self.inner.waiters.lock().get(&self.request).map(|waiter| waiter.span.clone());
+        if let Some(span) = span {
+            span.note(log);
+        }
+    }
+
     /// Returns the descriptor that came with the latest reply.
     pub(crate) fn take_file(&self) -> Option<OwnedFd> {
         self.inner.waiters.lock().get_mut(&self.request)?.file.take()
@@ -456,7 +484,9 @@ impl Replies {
 
 impl Drop for Replies {
     fn drop(&mut self) {
-        self.inner.waiters.lock().remove(&self.request);
+        // The waiter may log the end of its span, which must not happen under the lock.
+        let waiter = self.inner.waiters.lock().remove(&self.request);
+        drop(waiter);
     }
 }
 

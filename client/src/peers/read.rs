@@ -18,7 +18,7 @@ use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
 use efc_common::checksum;
 use efc_common::ring::RingKey;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, span};
 use efc_proto::data::{self, Via};
 use efc_proto::frame::{Frame, Message};
 use efc_proto::status::from_fail;
@@ -27,6 +27,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use tracing::debug;
 
 /// Yields the data of one read in order, as it arrives.
 pub struct ReadStream {
@@ -203,6 +204,7 @@ impl ReadStream {
         let message = data::Read { by_location: self.evicted.is_none(), ..read }.into();
         let bulk_max = reply_bytes(&self.file, &self.left);
         let (conn, replies) = self.peers.send(&remote, &message, self.deadline, bulk_max, &mut fresh).await?;
+        replies.note(|| debug!(target: span::TARGET, content = %self.file.content, range = ?self.left, "fetching"));
         Ok(ReadAttempt { remote, via, conn, replies, fresh, wide: widen(self.left.clone(), self.file.size) })
     }
 
