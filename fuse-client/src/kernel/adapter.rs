@@ -14,8 +14,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use efc_backend::tree::{Change, SetTime};
 use efc_common::node::Time;
+use efc_common::span;
 use fuser::{FileHandle, INodeNo, LockOwner, OpenFlags, TimeOrNow};
 use parking_lot::Mutex;
+use tracing::debug_span;
 
 use super::FileSystem;
 use super::conn::Conn;
@@ -94,11 +96,18 @@ impl Adapter {
         let pid = self.visible_pid(req.pid());
         let ids = req.uid().zip(req.gid());
         let caller = Caller { pid, unique: raw & !RESENT, resent, ids, umask: 0 };
+        let inode = access.nodes[0];
+        let span = debug_span!(target: span::TARGET, "fuse", id = caller.unique, op = %access.op.name(), inode);
+        let _entered = span.clone().entered();
         let slot = PendingRequest::new(self.conn.clone(), raw, access.op, reply, logged);
         let Some(slot) = (if caller.resent { slot.replay_recorded_reply() } else { Some(slot) }) else { return };
-        self.conn.interrupts.admit(&*self.fs, raw, req.pid(), access, new_name, move |fs| match fs {
-            Some(fs) => call(fs, &caller, slot),
-            None => slot.error(Errno(libc::EINTR)),
+        self.conn.interrupts.admit(&*self.fs, raw, req.pid(), access, new_name, move |fs| {
+            // A request that was held back starts on another thread.
+            let _entered = span.enter();
+            match fs {
+                Some(fs) => call(fs, &caller, slot),
+                None => slot.error(Errno(libc::EINTR)),
+            }
         });
     }
 }

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use bytes::Bytes;
+use efc_common::span;
 use efc_vfs::DirPage;
 
 use super::conn::Conn;
@@ -134,6 +135,9 @@ impl PendingRequest {
             }
         }
         self.conn.metrics.record_reply(self.op, self.taken_at, errno);
+        if self.unique != 0 {
+            span::log_done(self.taken_at, errno.map(|e| e.0));
+        }
     }
 
     /// Sends the reply that the previous process recorded for this resent request. If there is

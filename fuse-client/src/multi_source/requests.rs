@@ -15,6 +15,7 @@ use efc_backend::FsStats;
 use efc_vfs::{DirPage, Vfs};
 use futures::future::join_all;
 use std::sync::Arc;
+use tracing::Instrument;
 
 /// The maximum name length in a virtual directory, in bytes.
 const NAME_MAX: u32 = 255;
@@ -226,7 +227,7 @@ impl FileSystem for MultiSourceFs {
             return self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.statfs(ctx, node, reply));
         }
         let sources = self.sources();
-        self.runtime.spawn(async move {
+        let work = async move {
             let all = join_all(sources.iter().map(|(_, source)| source.vfs.source().statfs())).await;
             // Sources whose statfs fails are left out of the sum.
             let sum = all.into_iter().flatten().fold(FsStats::default(), |sum, one| FsStats {
@@ -237,7 +238,8 @@ impl FileSystem for MultiSourceFs {
                 free_files: sum.free_files.saturating_add(one.free_files),
             });
             reply.ok(statfs_out(&sum, NAME_MAX));
-        });
+        };
+        self.runtime.spawn(work.in_current_span());
     }
 
     fn setxattr(&self, ctx: &Caller, node: u64, name: &[u8], value: &[u8], flags: i32, reply: Reply<()>) {

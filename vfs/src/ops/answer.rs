@@ -9,7 +9,7 @@ use super::leases::freshness::RequestGuards;
 use super::{FsCore, inline};
 use crate::waits::Call;
 use efc_common::user::Actor;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, span};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 use std::sync::Arc;
@@ -72,7 +72,7 @@ impl<T: Send + 'static> Answer<T> {
                     }
                 };
                 let _entered = core.runtime.enter();
-                inline::start(work.boxed(), &core.runtime, &core.tasks);
+                inline::start(span::carry(work.boxed()), &core.runtime, &core.tasks);
             }
         }
     }

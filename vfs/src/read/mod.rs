@@ -29,7 +29,7 @@ use efc_common::limit::ByteBudget;
 use efc_common::ring::RingKey;
 use efc_common::task::TaskGroup;
 use efc_common::usage::ReadTier;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, span};
 use fetch::Fetch;
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -41,6 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
+use tracing::debug;
 
 /// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
 /// Linux NFS servers tick every 1 to 10 ms.
@@ -227,6 +228,8 @@ impl Reader {
         on_served: impl FnOnce(Option<&FetchTrace>),
     ) -> Result<R::Data> {
         let file = self.source.file(inode);
+        // Another request may be fetching the data already. Its lines have the same `content`.
+        debug!(target: span::TARGET, path = inode.path(), content = %file.content, ?range, "waiting for data");
         let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), ..Default::default() };
         let is_announced = plan == ReadPlan::Announced;
         let work = async {
@@ -342,7 +345,7 @@ impl Reader {
         // This also runs on kernel request threads, which are outside the runtime.
         let _entered = self.runtime.enter();
         for guard in self.insert_parts(file, whole, |_| None) {
-            self.tasks.spawn(load_run(self.source.clone(), file.clone(), guard, thread).map(drop));
+            self.tasks.spawn_in_current_span(load_run(self.source.clone(), file.clone(), guard, thread).map(drop));
         }
     }
 
