@@ -51,6 +51,7 @@ mod secrets;
 mod several;
 mod shared;
 mod snapshots;
+mod spans;
 mod splice;
 mod stores;
 mod sync;
