@@ -184,9 +184,6 @@ impl Inode {
         }
         let stamp = if state.changes().0 > 0 { stamp.expired() } else { stamp };
         let moved = now.version != node.version;
-        if moved && let Some(active) = &state.active {
-            active.has_shrunk.store(node.attr.size < now.attr.size, Ordering::SeqCst);
-        }
         let same = !moved && now.attr == node.attr && !comparison.has_moved;
         if !same || stamp.outlasts(now.stamp) {
             self.note_rights(&now.attr, &node.attr);

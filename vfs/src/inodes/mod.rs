@@ -26,6 +26,7 @@ mod dir;
 mod identity;
 mod known;
 pub mod listing;
+pub mod pages;
 mod provisional;
 pub mod served;
 mod state;
@@ -45,7 +46,7 @@ use efc_common::identity::{Identity, is_provisional};
 use efc_common::node::{Attr, FileKind, Node};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use state::InodeState;
-pub use state::{ActiveState, InodeSnapshot, PendingWrite, Shrink};
+pub use state::{ActiveState, InodeSnapshot};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering};
@@ -224,6 +225,11 @@ impl Inode {
             return active.clone();
         }
         self.state.write().active()
+    }
+
+    /// Like [`Inode::active`], but allocates nothing.
+    pub fn active_if_any(&self) -> Option<Arc<ActiveState>> {
+        self.state.read().active.clone()
     }
 
     fn has(&self, flag: u8) -> bool {

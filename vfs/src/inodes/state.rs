@@ -5,6 +5,7 @@
 //! only I/O or hard links need is allocated on demand, in [`ActiveState`].
 
 use super::change::Changes;
+use super::pages::PageState;
 use super::served::Served;
 use super::{Dentry, Inode};
 use crate::share::Blocks;
@@ -17,8 +18,7 @@ use efc_common::node::{Attr, Entry, FileKind, Node, Time};
 use efc_common::packed::{base_of, pack, put_bytes, take_bytes, unpack};
 use efc_common::user::Actor;
 use parking_lot::Mutex;
-use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 /// An immutable snapshot of an inode's metadata. An update replaces the whole snapshot.
@@ -101,39 +101,6 @@ pub(super) struct InodeState {
     pub(super) active: Option<Arc<ActiveState>>,
 }
 
-/// An application's write that the kernel's pages may not reflect yet.
-#[derive(Debug)]
-pub struct PendingWrite {
-    /// The bytes that it writes.
-    pub range: Range<u64>,
-    /// Whether it waits for a lease, and may keep a page locked meanwhile.
-    pub blocks_recalls: bool,
-    /// The part of `range` that reads have put into the page cache since the write began.
-    pub refilled: Option<Range<u64>>,
-}
-
-/// How far the kernel has been told that a file has become shorter.
-#[derive(Debug, Default)]
-pub struct Shrink {
-    /// Whether its attributes have been invalidated.
-    pub is_invalidated: bool,
-    /// Whether no invalidation is left that could overtake a READ.
-    pub is_settled: bool,
-    /// The reads that were refused since.
-    pub refused: Vec<Range<u64>>,
-    /// Raised at each refusal.
-    pub last_refusal: Floor,
-    /// Raised when a read past the end is answered.
-    pub lowered: Floor,
-}
-
-impl Shrink {
-    /// Returns the state in which the kernel has processed all invalidations.
-    pub fn settled() -> Shrink {
-        Shrink { is_invalidated: true, is_settled: true, ..Shrink::default() }
-    }
-}
-
 /// The state that an inode needs only while it is in use or has several names.
 #[derive(Debug, Default)]
 pub struct ActiveState {
@@ -141,36 +108,24 @@ pub struct ActiveState {
     pub streams: Mutex<Streams>,
     /// The progress of prefetching the whole file, once a read has waited for the origin.
     pub blocks: Mutex<Option<Box<Blocks>>>,
-    /// The ranges of reads that wait for a lease. The kernel keeps empty pages locked for them.
-    pub waiting_reads: Mutex<Vec<Range<u64>>>,
+    /// What the kernel's page cache may hold of the file. Lock nothing else while holding this.
+    pub pages: Mutex<PageState>,
+    /// Held by the READ that waits for the kernel to process all notifications.
+    pub flushing: tokio::sync::Mutex<()>,
     /// With leases, writers lock this exclusively and direct readers share it. Readers thus see
     /// only complete changes that the attributes already reflect.
     pub content: Arc<tokio::sync::RwLock<()>>,
     /// Held while this mount renames the file, until the namespace has the new name.
     pub renaming: tokio::sync::Mutex<()>,
     pub(super) changes: Mutex<Changes>,
-    /// The number of size changes that wait for a lease. Until they finish, the kernel can neither
-    /// write back nor invalidate dirty pages.
-    pub waiting_resizes: AtomicUsize,
-    /// The number of page invalidations in flight. Each one waits for the kernel to write back
-    /// dirty mapped pages.
-    pub invalidating: AtomicUsize,
-    /// Whether the kernel has cached no data since its pages were last invalidated.
-    pub has_no_pages: AtomicBool,
     /// Whether the file had pending changes when its leases ended. Others may not know them.
     pub may_be_unlisted: AtomicBool,
-    /// The write in progress, on mounts with leases.
-    pub write: Mutex<Option<PendingWrite>>,
     /// The user who has last opened the file for reading, if the origin needs to know.
     pub reader: Mutex<Option<Actor>>,
     /// What a read-only mount has served of the file.
     pub served: Mutex<Served>,
     /// Held while the inode moves on to another version or file, until the kernel knows that.
     pub following: tokio::sync::Mutex<()>,
-    /// Set while the kernel may have too large a size (see `pages.rs`).
-    pub shrink: Mutex<Option<Shrink>>,
-    /// Whether the latest version from the origin is shorter than the one before.
-    pub has_shrunk: AtomicBool,
     /// Whether the file had a hidden name at its last close, and so is about to vanish.
     pub is_vanishing: AtomicBool,
     /// The name that the inode has lost last, while it has none.
@@ -197,11 +152,10 @@ impl ActiveState {
     fn can_discard(self: &Arc<Self>, size: u64) -> bool {
         Arc::strong_count(self) == 1
             && Arc::strong_count(&self.content) == 1
-            && self.waiting_reads.lock().is_empty()
+            && self.pages.lock().can_discard()
             && self.changes.lock().can_discard()
             && self.links.lock().is_empty()
             && self.served.try_lock().is_some_and(|served| served.is_empty())
-            && self.shrink.lock().is_none()
             && self.moved_to.lock().is_none()
             && self.streams.lock().are_finished(size)
     }
@@ -237,6 +191,9 @@ impl InodeState {
 
     /// Replaces the metadata and keeps the names.
     pub(super) fn set(&mut self, node: Node, stamp: Stamp) {
+        if node.attr.kind == FileKind::File && node.attr.size < self.content().attr.size {
+            self.active().pages.lock().shrunk();
+        }
         self.put(self.first(), node, stamp);
     }
 

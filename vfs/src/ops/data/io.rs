@@ -9,11 +9,11 @@
 
 use super::locks::Locks;
 use super::open::{Handle, OpenFiles, Opening};
-use super::pages::{KERNEL_TIMEOUT, KernelView};
+use super::pages::KernelView;
 use super::uploads::WritePath;
 use super::versions::CHANGES_MAX;
 use crate::errors::{gone, is_gone, unless_gone};
-use crate::inodes::{ActiveState, Inode, Namespace, PendingWrite};
+use crate::inodes::{ActiveState, Inode, Namespace};
 use crate::ops::dispatch::log;
 use crate::ops::leases::freshness::{LeaseContext, Leasing, RequestGuards};
 use crate::ops::meta::Metadata;
@@ -50,12 +50,12 @@ const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most bytes that one COPY_FILE_RANGE copies, so that it cannot starve other requests.
 const COPY_BYTES_MAX: u64 = 64 << 20;
 
-/// Clears [`ActiveState::write`] when a write ends. The kernel sends one at a time for each file.
-struct Registration(Arc<ActiveState>);
+/// Tells the inode's page state when a write ends, however it ends.
+struct RunningWrite<'a>(&'a ActiveState);
 
-impl Drop for Registration {
+impl Drop for RunningWrite<'_> {
     fn drop(&mut self) {
-        *self.0.write.lock() = None;
+        self.0.pages.lock().end_write();
     }
 }
 
@@ -86,7 +86,7 @@ impl FileIo {
         tokio::select! {
             biased;
             guards = self.meta.guard_change(inode) => guards,
-            () = self.kernel.wait_for(|| (active.invalidating.load(Ordering::SeqCst) > 0).then_some(())) => Ok(RequestGuards::none()),
+            () = self.kernel.wait_for(|| active.pages.lock().is_invalidating().then_some(())) => Ok(RequestGuards::none()),
             () = tokio::time::sleep(WRITE_BACK_TIMEOUT) => Ok(RequestGuards::none()),
         }
     }
@@ -130,9 +130,7 @@ impl FileIo {
         let _no_removal = self.files.hold_up_removal(Some(&at)).await;
         let _alone = active.following.lock().await;
         if !self.files.is_open(inode.id) {
-            if let Some(notifier) = self.kernel.notifier() {
-                self.kernel.invalidate_all_pages(notifier, inode).await?;
-            }
+            self.kernel.invalidate_all_pages(inode).await?;
             inode.forget_reads();
         }
         let file = if let Some(file) = self.files.any(inode.id)
@@ -172,9 +170,8 @@ impl FileIo {
             return gone();
         }
 
-        if inode.has_stale_pages() && !self.files.is_open(inode.id) {
-            // The reply makes the kernel drop all pages, so nobody holds any of the file's bytes.
-            inode.forget_reads();
+        if !self.files.is_open(inode.id) {
+            self.kernel.prepare_first_handle(inode).await;
         }
         let direct = self.kernel.is_direct(inode, how, guards.bypassing);
         let how = Opening { direct, ..how };
@@ -386,11 +383,8 @@ impl FileIo {
         self.recovery.appended(request);
         if end != offset {
             // The data was appended at a different offset than the kernel assumed.
-            self.kernel.notify(Notification::InvalidateInode {
-                node: inode.id,
-                offset: offset.min(end) as i64,
-                length: 0,
-            });
+            let pages = Notification::InvalidateInode { node: inode.id, offset: offset.min(end) as i64, length: 0 };
+            self.kernel.send_later(inode, pages);
         }
         Ok(end..end + len)
     }
@@ -496,10 +490,6 @@ impl FileIo {
             // example through a mapping.
             log("release", &handle.inode, &e);
         }
-        // The next open must drop incomplete pages, or `must_repeat` would fail their only READ.
-        if self.files.writes_pages(handle.inode.id) && handle.inode.active().shrink.lock().is_some() {
-            handle.inode.note_stale_pages();
-        }
         // Deferred writes would fail once the hidden name is gone.
         if self.files.hidden_names(handle.inode.id) > 0 {
             handle.inode.active().is_vanishing.store(true, SeqCst);
@@ -586,13 +576,8 @@ impl FileIo {
     /// Makes mappings and other mounts hand over their writes, which would otherwise pass for
     /// holes. Returns whether they have.
     async fn collect_writes(&self, inode: &Arc<Inode>) -> bool {
-        if self.files.has_writer(inode.id)
-            && let Some(notifier) = self.kernel.notifier()
-        {
-            let pages = Notification::InvalidateInode { node: inode.id, offset: 0, length: 0 };
-            if notifier.notify(pages, KERNEL_TIMEOUT).await.is_err() {
-                return false;
-            }
+        if self.files.has_writer(inode.id) && !self.kernel.write_back_mappings(inode).await {
+            return false;
         }
         self.meta.guard_without_pages(inode).await.is_ok_and(|guards| !guards.bypassing)
     }
@@ -606,6 +591,9 @@ impl FileIo {
         range: Range<u64>,
         write: impl AsyncFnOnce(&RequestGuards) -> Result<Range<u64>>,
     ) -> Result<RequestGuards> {
+        let active = inode.active();
+        active.pages.lock().begin_write(range.clone(), !is_direct);
+        let _running = RunningWrite(&active);
         if self.leasing.strict.is_none() {
             let guards = self.meta.guard_change(inode).await?;
             // The write's new version hides others' changes to cached pages. A bucket would report
@@ -618,9 +606,6 @@ impl FileIo {
             }
             return write(&guards).await.map(|_| guards);
         }
-        let active = Registration(inode.active());
-        *active.0.write.lock() =
-            Some(PendingWrite { range: range.clone(), blocks_recalls: !is_direct, refilled: None });
         if !is_direct {
             self.kernel.page_activity.notify_waiters();
         } else if self.files.uses_pages(inode.id) && !self.kernel.maps_direct_files() {
@@ -628,18 +613,13 @@ impl FileIo {
             self.kernel.invalidate_bypassed_pages(inode, range).await;
         }
         let guards = self.meta.guard_change(inode).await?;
-        if let Some(pending) = active.0.write.lock().as_mut() {
-            pending.blocks_recalls = false;
-        }
+        active.pages.lock().write_has_lease();
         let written = write(&guards).await?;
-        let outdated = if is_direct {
-            self.files.uses_pages(inode.id).then_some(written)
-        } else {
-            active.0.has_no_pages.store(false, SeqCst);
-            active.0.write.lock().as_ref().and_then(|pending| pending.refilled.clone())
-        };
-        if let Some(outdated) = outdated {
-            self.kernel.invalidate_bypassed_pages(inode, outdated).await;
+        if !is_direct {
+            let refilled = active.pages.lock().wrote_pages();
+            self.kernel.invalidate_bypassed_pages(inode, refilled).await;
+        } else if self.files.uses_pages(inode.id) {
+            self.kernel.invalidate_bypassed_pages(inode, written).await;
         }
         Ok(guards)
     }

@@ -113,8 +113,6 @@ struct OpenNode {
     direct_readers: u32,
     /// Whether a handle has used the page cache. Opening a file for direct I/O drops older pages.
     uses_pages: bool,
-    /// Whether a writer has used it.
-    writes_pages: bool,
     file: Arc<dyn OpenFile>,
     writable: bool,
     append: Arc<tokio::sync::Mutex<()>>,
@@ -149,7 +147,6 @@ impl Tables {
             writers: 0,
             direct_readers: 0,
             uses_pages: false,
-            writes_pages: false,
             file: file.clone(),
             writable: write,
             append: handle.append.clone(),
@@ -160,7 +157,6 @@ impl Tables {
         });
         node.handles += 1;
         node.uses_pages |= !handle.opening.direct;
-        node.writes_pages |= write && !handle.opening.direct;
         node.writers += u32::from(write);
         node.direct_readers += u32::from(handle.opening.reads_directly());
         if write && !node.writable {
@@ -395,11 +391,6 @@ impl OpenFiles {
     /// Returns whether the inode is open, and reads may be served from the page cache.
     pub(crate) fn uses_pages(&self, node: u64) -> bool {
         self.tables.lock().nodes.get(&node).is_some_and(|n| n.uses_pages)
-    }
-
-    /// Returns whether the inode is open, and short writes may have left incomplete pages.
-    pub(crate) fn writes_pages(&self, node: u64) -> bool {
-        self.tables.lock().nodes.get(&node).is_some_and(|n| n.writes_pages)
     }
 
     /// Returns whether the inode has an open handle.

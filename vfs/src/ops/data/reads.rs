@@ -5,7 +5,7 @@
 
 use super::io::VERSIONS_MAX;
 use super::open::OpenFiles;
-use super::pages::KernelView;
+use super::pages::{KernelView, LockedRead};
 use super::uploads::WritePath;
 use super::versions::CHANGES_MAX;
 use crate::ReadAt;
@@ -29,7 +29,7 @@ use efc_backend::tree::OpenFile;
 use efc_common::lease::Mode;
 use efc_common::{Kind, Result};
 use futures::FutureExt;
-use futures::future::OptionFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use std::ops::Range;
 use std::sync::Arc;
 use tracing::trace;
@@ -105,24 +105,17 @@ impl Reads {
         for_cache: bool,
     ) -> Result<(R::Data, RequestGuards)> {
         let active = inode.active();
-        if for_cache {
-            active.waiting_reads.lock().push(range.clone());
+        let guards = if for_cache {
+            active.pages.lock().set_read_waiting(&range, true);
             self.kernel.page_activity.notify_waiters();
-        }
-        let guards = match for_cache {
-            true => self.meta.guard_inode(inode, Mode::Shared).await,
-            false => self.meta.guard_without_pages(inode).await,
-        };
-        if for_cache {
-            let mut waiting = active.waiting_reads.lock();
-            if let Some(at) = waiting.iter().position(|r| *r == range) {
-                waiting.swap_remove(at);
-            }
-        }
-        let guards = guards?;
-        if for_cache {
+            let guards = self.meta.guard_inode(inode, Mode::Shared).await;
+            active.pages.lock().set_read_waiting(&range, false);
+            let guards = guards?;
             self.kernel.filling_pages(inode, &range);
-        }
+            guards
+        } else {
+            self.meta.guard_without_pages(inode).await?
+        };
         let direct = self.files.get(fh).is_ok_and(|h| h.opening.direct);
         let _whole = if direct { Some(active.content.read().await) } else { None };
         let data = self.read_now(call, inode, fh, range, guards.freshness).await?;
@@ -241,7 +234,7 @@ impl Reads {
         }
         let now = inode.current();
         let end = range.end.min(now.attr.size);
-        if range.start >= end || end < range.end && inode.active().shrink.lock().is_some() {
+        if range.start >= end || end < range.end && inode.active().pages.lock().may_be_too_large() {
             return None;
         }
         if for_cache {
@@ -273,20 +266,28 @@ impl FsCore {
         {
             return Answer::now(data, guards);
         }
+        let mut locked = if at.for_cache { self.kernel.begin_read(&inode, range.clone()) } else { None };
         Answer::later(self, Some(Call::new("read", inode.id)), |s| async move {
             let read = s.reads.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
             let read = read.and_then(|read| s.locks.check_locks(fh).map(|()| read));
             let (value, guards) = read.inspect_err(|e| log("read", &inode, e))?;
-            if at.for_cache && s.kernel.must_repeat(&inode, range.clone(), call.0.begun).await {
+            if let Some(locked) = &mut locked
+                && locked.must_repeat().await
+            {
                 return gone();
             }
             trace!(path = inode.path(), ?range, size = inode.size(), "read");
-            let must_drop = guards.bypassing && !s.kernel.awaits_repetition(&inode);
+            if !guards.bypassing {
+                return Ok(Held { value, afterwards: after_reply(locked), guards });
+            }
             // A read that ran during a recall must not leave its data cached. Even a direct I/O
             // handle fills the page cache if the file is memory-mapped. `guards` delays the release
             // of the lease until this invalidation ends.
-            let invalidate = || async move { s.kernel.invalidate_bypassed_pages(&inode, range).await }.boxed();
-            Ok(Held { value, afterwards: must_drop.then(invalidate), guards })
+            let invalidate = async move {
+                drop(locked);
+                s.kernel.invalidate_bypassed_pages(&inode, range).await;
+            };
+            Ok(Held { value, afterwards: Some(invalidate.boxed()), guards })
         })
     }
 
@@ -301,19 +302,28 @@ impl FsCore {
         let now = inode.current();
         let mut plan = None;
         let range = wanted.start..wanted.end.min(now.attr.size);
-        if !range.is_empty() && (range == wanted || inode.active().shrink.lock().is_none()) {
+        if !range.is_empty() && (range == wanted || !inode.active().pages.lock().may_be_too_large()) {
             match self.reads.try_read(call, &inode, range.clone()) {
                 (Some(data), _) if inode.note_served(&now, &range) => return Answer::unguarded(data),
                 (_, missed) => plan = Some(missed),
             }
         }
+        let mut locked = if for_cache { self.kernel.begin_read(&inode, wanted.clone()) } else { None };
         Answer::later(self, Some(Call::new("read", inode.id)), |s| async move {
-            let read = s.versions.read(call, &inode, wanted.clone(), plan).await;
+            let read = s.versions.read(call, &inode, wanted, plan).await;
             let data = read.inspect_err(|e| log("read", &inode, e))?;
-            if for_cache && s.kernel.must_repeat(&inode, wanted, call.0.begun).await {
+            if let Some(locked) = &mut locked
+                && locked.must_repeat().await
+            {
                 return gone();
             }
-            Ok(Held::new(data, RequestGuards::none()))
+            Ok(Held { value: data, afterwards: after_reply(locked), guards: RequestGuards::none() })
         })
     }
+}
+
+/// Returns the work that ends a READ after its reply, if it must stay registered until then.
+fn after_reply(locked: Option<LockedRead>) -> Option<BoxFuture<'static, ()>> {
+    let locked = locked.filter(LockedRead::outlasts_reply)?;
+    Some(async move { drop(locked) }.boxed())
 }

@@ -156,7 +156,7 @@ impl Versions {
         let active = inode.active();
         let alone = active.following.lock().await;
         let guards = self.guard(inode).await?;
-        if (guards.is_uncached() || !inode.is_fresh()) && !self.kernel.awaits_repetition(inode) {
+        if guards.is_uncached() || !inode.is_fresh() {
             match self.look_for_growth(inode, guards.freshness.stamp()).await {
                 Err(e) if self.meta.leasing.strict.is_some() && !e.is(Kind::PermissionDenied) => return Err(e),
                 Err(e) => debug!(path = inode.path(), error = %e, "cannot tell whether a file has grown"),
@@ -291,7 +291,6 @@ impl Versions {
             active.served.lock().former_end.get_or_insert(old.attr.size);
             inode.note_stale_pages();
         }
-        self.kernel.will_resize(inode, new.attr.size < old.attr.size);
         if !self.meta.namespace.advance(inode, new.clone(), stamp) {
             return gone();
         }

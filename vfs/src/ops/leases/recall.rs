@@ -16,7 +16,7 @@ use crate::inodes::{Inode, Namespace};
 use crate::lease::LeasedCache;
 use crate::ops::FsCore;
 use crate::ops::data::open::OpenFiles;
-use crate::ops::data::pages::{KERNEL_TIMEOUT, KernelView};
+use crate::ops::data::pages::{KERNEL_TIMEOUT, KernelView, attributes_of};
 use crate::ops::data::uploads::WritePath;
 use crate::ops::meta::Metadata;
 use crate::ops::meta::invalidate::Outdated;
@@ -130,7 +130,7 @@ pub(super) fn location(scope: &Scope) -> Option<(Bytes, Option<&[u8]>)> {
 struct Invalidations {
     /// Pairs of a parent's node id and a name.
     names: Vec<(u64, Bytes)>,
-    attributes: Vec<u64>,
+    attributes: Vec<Arc<Inode>>,
     pages: Vec<Arc<Inode>>,
 }
 
@@ -208,7 +208,7 @@ impl Recalls {
         self.meta.invalidate(&inode, Outdated::Identity);
         if !self.namespace.follows() && inode.dir.is_none() {
             // The inode stands for one version, so its pages stay valid. An open file may grow.
-            invalidations.attributes.extend(was_valid.then_some(inode.id));
+            invalidations.attributes.extend(was_valid.then_some(inode));
             return;
         }
         // A read-only mount gets no OPEN requests, so any file that was read may be open.
@@ -219,7 +219,7 @@ impl Recalls {
         match inode.kind {
             _ if !was_valid => {}
             FileKind::File if may_be_open => invalidations.pages.push(inode),
-            _ => invalidations.attributes.push(inode.id),
+            _ => invalidations.attributes.push(inode),
         }
     }
 
@@ -249,19 +249,22 @@ impl Recalls {
 
     async fn invalidate_in_kernel(&self, invalidations: Invalidations) {
         let Some(notifier) = self.kernel.notifier() else { return };
-        let names = invalidations.names.into_iter().filter(|_| self.kernel.can_expire_names());
-        let names = names.map(|(parent, name)| Notification::ExpireEntry { parent, name });
-        let attributes = invalidations.attributes.into_iter();
-        let attributes = attributes.map(|node| Notification::InvalidateInode { node, offset: -1, length: 0 });
-        let mut all = names.chain(attributes).peekable();
-        while all.peek().is_some() {
-            let batch = join_all(all.by_ref().take(BATCH).map(|what| notifier.notify(what, KERNEL_TIMEOUT)));
-            if batch.await.into_iter().any(is_unmounted) {
+        let names = if self.kernel.can_expire_names() { &invalidations.names[..] } else { &[] };
+        for batch in names.chunks(BATCH) {
+            let expiries = batch.iter().cloned().map(|(parent, name)| Notification::ExpireEntry { parent, name });
+            let outcomes = join_all(expiries.map(|expiry| notifier.notify(expiry, KERNEL_TIMEOUT))).await;
+            if outcomes.into_iter().any(is_unmounted) {
+                return;
+            }
+        }
+        for batch in invalidations.attributes.chunks(BATCH) {
+            let sent = batch.iter().map(|inode| self.kernel.send(inode, attributes_of(inode), KERNEL_TIMEOUT));
+            if join_all(sent).await.into_iter().any(is_unmounted) {
                 return;
             }
         }
         for inode in &invalidations.pages {
-            if is_unmounted(self.kernel.invalidate_all_pages(notifier, inode).await) {
+            if is_unmounted(self.kernel.invalidate_all_pages(inode).await) {
                 return;
             }
         }
@@ -341,13 +344,13 @@ impl Recalls {
 
 /// Returns whether a notification failed because the kernel session has ended. Logs any other
 /// failure.
-fn is_unmounted(result: Result<()>) -> bool {
+fn is_unmounted<T>(result: Result<T>) -> bool {
     match result {
         Err(e) if e.is(Kind::Unavailable) => true,
         Err(e) => {
             warn!(error = %e, "cannot invalidate the kernel's cache; it may be stale until its TTL expires");
             false
         }
-        Ok(()) => false,
+        Ok(_) => false,
     }
 }

@@ -8,6 +8,7 @@ use super::recall::Recalls;
 use crate::Notification;
 use crate::inodes::{Inode, ROOT_ID};
 use crate::ops::Vfs;
+use crate::ops::data::pages::attributes_of;
 use crate::ops::meta::FALLBACK_NAME_TTL;
 use crate::ops::meta::invalidate::Outdated;
 use crate::validity::Stamp;
@@ -135,8 +136,7 @@ impl Recalls {
             for node in &nodes {
                 // Invalidate only the attributes. The pages are invalidated later if the version
                 // has changed.
-                let attributes = Notification::InvalidateInode { node: node.id, offset: -1, length: 0 };
-                notifier.notify(attributes, KERNEL_TIMEOUT).await?;
+                self.kernel.send(node, attributes_of(node), KERNEL_TIMEOUT).await?;
             }
         }
         Ok(nodes.len())

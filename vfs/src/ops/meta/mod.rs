@@ -36,7 +36,6 @@ use efc_common::{Error, Kind, Result};
 use invalidate::Outdated;
 use links::Links;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The attribute TTL on a read-only mount for what cannot grow, because nothing else changes there.
@@ -459,7 +458,7 @@ impl Metadata {
                     // The kernel's attributes have expired too, and the next open drops the pages.
                     // A needless invalidation would make the kernel discard the new size.
                     inode.note_stale_pages();
-                    if self.files.is_open(inode.id) && !inode.active().has_no_pages.load(Ordering::SeqCst) {
+                    if self.files.is_open(inode.id) && !inode.active().pages.lock().is_empty() {
                         self.kernel.mark_pages_stale(inode);
                     }
                     return Ok(());

@@ -93,7 +93,6 @@ impl Metadata {
         };
         // A cached listing would give the name back to the former file.
         self.invalidate(&at.parent, Outdated::Names);
-        self.kernel.will_resize(inode, node.attr.size < inode.size());
         if self.files.is_bound(inode.id) || !self.namespace.rebind(inode, at, node) {
             return gone();
         }

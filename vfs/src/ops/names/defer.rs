@@ -1,10 +1,10 @@
 //! Offers each change to the log, which may acknowledge it before the origin has it.
 
 use super::change::NameInDir;
-use crate::Notification;
 use crate::inodes::{Inode, Namespace};
 use crate::ops::FsCore;
 use crate::ops::data::open::{Handle, OpenFiles};
+use crate::ops::data::pages::attributes_of;
 use crate::ops::data::uploads::WritePath;
 use crate::ops::meta::Metadata;
 use crate::ops::meta::directory::Directories;
@@ -197,7 +197,7 @@ impl LogOwner for Weak<FsCore> {
         for inode in dirs.chain(s.namespace.get(inode)) {
             s.meta.invalidate(&inode, Outdated::Names);
             s.meta.invalidate(&inode, Outdated::Identity);
-            s.kernel.notify(Notification::InvalidateInode { node: inode.id, offset: -1, length: 0 });
+            s.kernel.send_later(&inode, attributes_of(&inode));
         }
     }
 

@@ -13,7 +13,6 @@ use efc_common::node::SET_ID;
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 
 impl Edits {
     /// Handles SETATTR.
@@ -32,11 +31,14 @@ impl Edits {
         }
         self.ensure_root(inode).await?;
         let active = inode.active();
-        let waits = usize::from(change.size.is_some());
-        active.waiting_resizes.fetch_add(waits, SeqCst);
-        self.kernel.page_activity.notify_waiters();
+        if change.size.is_some() {
+            active.pages.lock().set_resize_waiting(true);
+            self.kernel.page_activity.notify_waiters();
+        }
         let guards = self.meta.guard_change(inode).await;
-        active.waiting_resizes.fetch_sub(waits, SeqCst);
+        if change.size.is_some() {
+            active.pages.lock().set_resize_waiting(false);
+        }
         let guards = guards?;
         fh.map_or(Ok(()), |fh| self.locks.check_locks(fh))?;
         // Another file may have the path by now, and the kernel has not checked that one.
@@ -86,6 +88,9 @@ impl Edits {
             inode.note_stale_pages();
         }
         guard.finish(node, guards.freshness.ttl);
+        if change.size.is_some() {
+            active.pages.lock().truncated();
+        }
         if let Some(editor @ Editor::OfContent(_)) = editor {
             // The kernel's own change of the mode may have brought a bit back.
             self.io.clear_set_id(inode, editor, &guards).await?;

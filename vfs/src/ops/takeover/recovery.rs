@@ -317,6 +317,7 @@ impl Recovery {
             });
             // The journal does not record reads, so assume that the kernel has pages of the file.
             inode.note_read();
+            inode.active().pages.lock().left_incomplete(0..u64::MAX);
             for handle in &handles {
                 self.files.restore(handle, inode.clone(), file.clone());
                 if handle.flags & libc::O_ACCMODE != libc::O_WRONLY {
