@@ -579,7 +579,7 @@ impl FileIo {
         if self.files.has_writer(inode.id) && !self.kernel.write_back_mappings(inode).await {
             return false;
         }
-        self.meta.guard_without_pages(inode).await.is_ok_and(|guards| !guards.bypassing)
+        self.meta.guard_without_pages(inode).await.is_ok_and(|guards| !guards.bypassing && !inode.is_lost())
     }
 
     /// Acquires the guards for an application's write of `range`, and runs `write`, which returns

@@ -77,7 +77,7 @@ pub(crate) enum LeaseTarget {
     InDir(DirKey, FileKey),
     /// This mount removed the file's last name. No other mount can reach it, so it needs no lease.
     Nameless,
-    /// Another client moved the file to an unknown location, so it cannot be cached.
+    /// Another client has taken the file's name. [`LeaseContext::scope_of_lost`] has its lease.
     Lost,
 }
 
@@ -303,11 +303,6 @@ impl RequestGuards {
     /// Returns an empty set of guards that allows no caching.
     pub(crate) fn none() -> RequestGuards {
         RequestGuards::unleased(Freshness::NONE)
-    }
-
-    /// Like [`RequestGuards::none`], but the kernel must not keep the pages that it reads either.
-    pub(crate) fn bypassing() -> RequestGuards {
-        RequestGuards { bypassing: true, ..RequestGuards::none() }
     }
 
     pub(crate) fn keep(&self, guard: LeaseGuard) {

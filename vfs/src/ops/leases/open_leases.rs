@@ -60,18 +60,17 @@ impl Leasing {
         guards
     }
 
-    /// Guards `want`, and the `open` lease if there is one. A reader may bypass the recall of the
+    /// Guards a file's lease `want` and its `open` lease. A reader may bypass the recall of the
     /// first. It waits for the second, because that recall has already preserved the open files.
     pub(crate) async fn wait_with_open_lease(
         &self,
         leasing: &LeaseContext,
-        want: LeaseSpec,
+        want: Option<LeaseSpec>,
         open: Option<LeaseSpec>,
     ) -> Result<RequestGuards> {
         let begun = Instant::now();
         loop {
-            let guards =
-                self.wait_for_leases(leasing, [want.clone()].into_iter().chain(open.clone()).collect()).await?;
+            let guards = self.wait_for_leases(leasing, want.iter().chain(&open).cloned().collect()).await?;
             let Some(open) = &open else { return Ok(guards) };
             if !guards.bypassing || begun.elapsed() >= LEASE_TIMEOUT {
                 return Ok(guards);

@@ -151,8 +151,12 @@ impl Recalls {
     /// Returns whether a file is covered by the directory lease `scope` and has no separate lease.
     fn is_covered(&self, leasing: &LeaseContext, inode: &Inode, scope: &Scope) -> bool {
         let Ok(LeaseTarget::InDir(dir, file)) = leasing.target(&self.namespace, inode) else { return false };
-        let own = Scope::File(dir, file);
-        own.dir() == scope.dir() && !leasing.leases.has(&own)
+        self.includes(leasing, scope, &Scope::File(dir, file))
+    }
+
+    /// Returns whether `part` is `scope`, or a file of that directory without a separate lease.
+    fn includes(&self, leasing: &LeaseContext, scope: &Scope, part: &Scope) -> bool {
+        scope == part || matches!(scope, Scope::Dir(dir) if dir == part.dir()) && !leasing.leases.has(part)
     }
 
     /// Returns the inodes whose attributes a scope covers.
@@ -183,6 +187,12 @@ impl Recalls {
         for inode in self.nodes_in(leasing, scope) {
             let was_valid = inode.is_name_verified() || inode.is_fresh();
             self.invalidate_inode(inode, was_valid, &mut invalidations);
+        }
+        // A lost file is in no directory, and keeps its pages although its attributes are never valid.
+        for inode in self.files.lost() {
+            if leasing.scope_of_lost(&inode).is_some_and(|own| self.includes(leasing, scope, &own)) {
+                self.invalidate_inode(inode, true, &mut invalidations);
+            }
         }
         self.invalidate_tree(scope).await;
         self.invalidate_in_kernel(invalidations).await;

@@ -181,6 +181,10 @@ impl Recalls {
             None => self.meta.name_checker(inode).run(self.confirm_move(inode, to, dir, name)).await,
         };
         let Some((former, node)) = found else { return false };
+        if inode.is_lost() {
+            // No lease may have covered its pages, and the lease of its new name would vouch for them.
+            self.kernel.mark_pages_stale(inode);
+        }
         match former.clone().zip(leasing.dir_at(&self.namespace, dir)) {
             Some((at, parent)) => self.meta.renamed((&at.parent, &at.name), (&parent, name), &node),
             None => {

@@ -101,7 +101,7 @@ impl Metadata {
             return Ok(self.leasing.ttl_with_open_leases(|b| Vec::from_iter(open(b))).await);
         };
         let file = LeaseSpec::read_file(leasing.dir(&self.namespace, &at.parent)?, FileKey::new(at.name.clone())?);
-        self.leasing.wait_with_open_lease(leasing, file, open(leasing)).await
+        self.leasing.wait_with_open_lease(leasing, Some(file), open(leasing)).await
     }
 
     async fn guard_inode_with(
@@ -118,14 +118,12 @@ impl Metadata {
         for _ in 0..ATTEMPTS {
             let target = leasing.target(&self.namespace, inode)?;
             let place = leasing.scope_of_lost(inode);
-            let guards = match target.spec(mode) {
-                Some(want) => self.leasing.wait_with_open_lease(leasing, want, more(leasing)).await?,
-                None if target == LeaseTarget::Lost => RequestGuards::bypassing(),
-                None => self.leasing.ttl_only(),
-            };
-            // No recall would find this inode, but the lease still orders the file's writers.
-            if let Some(scope) = place.clone() {
-                guards.keep_with(self.leasing.wait_for_leases(leasing, vec![LeaseSpec { scope, mode }]).await?);
+            let want = target.spec(mode).or(place.clone().map(|scope| LeaseSpec { scope, mode }));
+            let mut guards = self.leasing.wait_with_open_lease(leasing, want, more(leasing)).await?;
+            if target == LeaseTarget::Lost {
+                // Only a lookup could confirm the place, so each request fetches the attributes. The
+                // pages stay until a recall or a new version drops them.
+                guards.freshness = Freshness::NONE;
             }
             // Whoever has removed the name may not have known of a hidden link and its lease.
             if let (LeaseTarget::Key(_), Some(open)) = (&target, more(leasing))
