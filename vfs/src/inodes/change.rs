@@ -48,6 +48,8 @@ impl Changes {
 pub enum Update {
     /// The reply was ignored, because the cached state may be newer.
     Ignored,
+    /// The reply was ignored, because the inode has the reply to a later request.
+    Superseded,
     /// The version is unchanged.
     SameVersion,
     /// The version has changed, so the kernel's pages are stale.
@@ -185,6 +187,11 @@ impl Inode {
         let stamp = if state.changes().0 > 0 { stamp.expired() } else { stamp };
         let moved = now.version != node.version;
         let same = !moved && now.attr == node.attr && !comparison.has_moved;
+        // A late reply with a smaller size would make `tail -f` take a log for truncated. That holds
+        // even if neither reply may be cached, because the inode answers requests that are running.
+        if !same && stamp.asked < now.stamp.asked {
+            return Update::Superseded;
+        }
         if !same || stamp.outlasts(now.stamp) {
             self.note_rights(&now.attr, &node.attr);
             self.note_owner(&now.attr, &node.attr);
@@ -234,7 +241,7 @@ impl Namespace {
         let may_change_id = self.mode == InodeMode::Follow(Identity::Key) && inode.dir.is_none();
         let has_new_id = may_change_id && node.attr.fileid != 0 && !inode.compare(node).ids_match;
         let update = inode.update(node, stamp);
-        if has_new_id && update != Update::Ignored {
+        if has_new_id && matches!(update, Update::SameVersion | Update::NewVersion) {
             // A successor tells by the id whether a key still has the same file.
             self.record(inode);
         }
@@ -516,6 +523,16 @@ mod tests {
         let (f, _) = ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), listed);
         ns.refresh(&f, &file("/o/f", "2"), Stamp::at(Instant::now(), TTL));
         ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), listed);
+        assert_eq!(f.current().version, "2");
+    }
+
+    #[test]
+    fn a_late_reply_does_not_undo_a_later_one_that_may_not_be_cached() {
+        let ns = following();
+        let uncached = |age| Stamp::at(Instant::now() - Duration::from_secs(age), Duration::ZERO);
+        let (f, _) = ns.intern(&ns.root(), &name("f"), &file("/o/f", "1"), uncached(3));
+        assert_eq!(ns.refresh(&f, &file("/o/f", "2"), uncached(1)), Update::NewVersion);
+        assert_eq!(ns.refresh(&f, &file("/o/f", "1"), uncached(2)), Update::Superseded);
         assert_eq!(f.current().version, "2");
     }
 

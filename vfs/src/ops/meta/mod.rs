@@ -453,7 +453,7 @@ impl Metadata {
             match self.refresh_once(inode, freshness).await? {
                 // The fetch raced with a local change, so try again.
                 Update::Ignored if !inode.is_fresh() => {}
-                Update::Ignored | Update::SameVersion => return Ok(()),
+                Update::Ignored | Update::Superseded | Update::SameVersion => return Ok(()),
                 Update::NewVersion if was_expired && self.leasing.strict.is_some() => {
                     // The kernel's attributes have expired too, and the next open drops the pages.
                     // A needless invalidation would make the kernel discard the new size.
