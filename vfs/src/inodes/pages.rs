@@ -67,6 +67,8 @@ struct PageRead {
     /// Whether it can no longer be refused, because it is a last attempt or is being answered.
     is_final: bool,
     waits_for_lease: bool,
+    /// Whether its part of the file has changed since it began to fetch the data.
+    is_outdated: bool,
 }
 
 /// An application's write that the kernel's pages may not reflect yet.
@@ -160,7 +162,7 @@ impl PageState {
     pub fn begin_read(&mut self, range: Range<u64>, page_bytes: u64) {
         // Only read-ahead asks for several pages at once.
         let is_last_attempt = range.end - range.start <= page_bytes && overlaps(&range, &self.incomplete);
-        self.reads.push(PageRead { range, is_final: is_last_attempt, waits_for_lease: false });
+        self.reads.push(PageRead { range, is_final: is_last_attempt, waits_for_lease: false, is_outdated: false });
     }
 
     fn read_mut(&mut self, range: &Range<u64>) -> Option<&mut PageRead> {
@@ -179,9 +181,27 @@ impl PageState {
         self.reads.iter().any(|read| read.waits_for_lease && overlaps(&read.range, range))
     }
 
-    /// Records that a READ is about to fill the pages of `range`.
+    /// Records that the file has new bytes in `range`.
+    ///
+    /// No invalidation can reach the pages that a slow READ has locked. A program that waits for them
+    /// would get the former bytes, or zeros if the kernel has learned of a larger size meanwhile.
+    pub fn changed(&mut self, range: &Range<u64>) {
+        for read in &mut self.reads {
+            read.is_outdated |= overlaps(&read.range, range);
+        }
+    }
+
+    /// Returns whether a READ must fetch its data again. See [`PageState::changed`].
+    pub fn is_outdated(&self, range: &Range<u64>) -> bool {
+        self.reads.iter().any(|read| read.range == *range && read.is_outdated)
+    }
+
+    /// Records that a READ is about to fetch the data for the pages of `range`.
     pub fn filling(&mut self, range: &Range<u64>) {
         self.is_empty = false;
+        if let Some(read) = self.read_mut(range) {
+            read.is_outdated = false;
+        }
         if let Some(write) = &mut self.write {
             let both = range.start.max(write.range.start)..range.end.min(write.range.end);
             widen(&mut write.refilled, both);
@@ -283,8 +303,7 @@ impl PageState {
         }
     }
 
-    /// Returns whether the kernel has cached no data since its pages were last invalidated. Only
-    /// mounts with leases track this.
+    /// Returns whether the kernel has cached no data since its pages were last invalidated.
     pub fn is_empty(&self) -> bool {
         self.is_empty
     }

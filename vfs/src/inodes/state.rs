@@ -191,8 +191,11 @@ impl InodeState {
 
     /// Replaces the metadata and keeps the names.
     pub(super) fn set(&mut self, node: Node, stamp: Stamp) {
-        if node.attr.kind == FileKind::File && node.attr.size < self.content().attr.size {
+        let old_size = self.content().attr.size;
+        if node.attr.kind == FileKind::File && node.attr.size < old_size {
             self.active().pages.lock().shrunk();
+        } else if let Some(active) = &self.active {
+            active.pages.lock().changed(&(old_size..node.attr.size));
         }
         self.put(self.first(), node, stamp);
     }

@@ -619,6 +619,7 @@ impl FileIo {
             let refilled = active.pages.lock().wrote_pages();
             self.kernel.invalidate_bypassed_pages(inode, refilled).await;
         } else if self.files.uses_pages(inode.id) {
+            active.pages.lock().changed(&written);
             self.kernel.invalidate_bypassed_pages(inode, written).await;
         }
         Ok(guards)

@@ -398,13 +398,6 @@ impl KernelView {
         Some(LockedRead { kernel: self.clone(), inode: inode.clone(), active, range, verdict: None })
     }
 
-    /// Records that a READ is about to fill the pages of `range`.
-    pub(crate) fn filling_pages(&self, inode: &Inode, range: &Range<u64>) {
-        if self.leasing.strict.is_some() {
-            inode.active().pages.lock().filling(range);
-        }
-    }
-
     /// Waits until `check` returns a value, calling it whenever [`KernelView::page_activity`] is
     /// signalled.
     pub(crate) async fn wait_for<T>(&self, check: impl Fn() -> Option<T>) -> T {

@@ -110,16 +110,23 @@ impl Reads {
             self.kernel.page_activity.notify_waiters();
             let guards = self.meta.guard_inode(inode, Mode::Shared).await;
             active.pages.lock().set_read_waiting(&range, false);
-            let guards = guards?;
-            self.kernel.filling_pages(inode, &range);
-            guards
+            guards?
         } else {
             self.meta.guard_without_pages(inode).await?
         };
         let direct = self.files.get(fh).is_ok_and(|h| h.opening.direct);
         let _whole = if direct { Some(active.content.read().await) } else { None };
-        let data = self.read_now(call, inode, fh, range, guards.freshness).await?;
-        Ok((data, guards))
+        let mut attempts = 1..CHANGES_MAX;
+        loop {
+            if for_cache {
+                active.pages.lock().filling(&range);
+            }
+            let data = self.read_now(call, inode, fh, range.clone(), guards.freshness).await?;
+            let is_outdated = for_cache && active.pages.lock().is_outdated(&range);
+            if !is_outdated || attempts.next().is_none() {
+                return Ok((data, guards));
+            }
+        }
     }
 
     async fn read_now<R: ReadTarget>(
@@ -238,7 +245,7 @@ impl Reads {
             return None;
         }
         if for_cache {
-            self.kernel.filling_pages(inode, &range);
+            inode.active().pages.lock().filling(&range);
         }
         match self.try_read(call, inode, range.start..end).0 {
             Some(data) if inode.note_read_of(&now) => Some(data),
