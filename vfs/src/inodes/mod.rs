@@ -23,6 +23,7 @@ pub mod change;
 pub mod checkpoint;
 mod children;
 mod dir;
+pub mod ends;
 mod identity;
 mod known;
 pub mod listing;
@@ -44,6 +45,7 @@ use children::Children;
 pub use dir::DirState;
 use efc_common::identity::{Identity, is_provisional};
 use efc_common::node::{Attr, FileKind, Node};
+use ends::ServedEnds;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use state::InodeState;
 pub use state::{ActiveState, InodeSnapshot};
@@ -59,7 +61,7 @@ const SHARDS: u64 = 32;
 /// The maximum number of inodes that stay unpacked.
 const UNPACKED_MAX: usize = 1024;
 /// The memory of an inode besides its packed name and node, in bytes.
-const INODE_BYTES: usize = 190;
+const INODE_BYTES: usize = 206;
 /// The memory of a listed name that has only an inode number, in bytes.
 const PROMISE_BYTES: u64 = 30;
 /// The memory that a typical [`ActiveState`] points to, in bytes.
@@ -116,6 +118,8 @@ pub struct Inode {
     /// The generation of the parent's name cache in which this inode was last seen (see
     /// `known.rs`).
     name_generation: AtomicU32,
+    /// What a read-only mount has served at both ends of the file.
+    pub ends: ServedEnds,
     /// The directory state, or `None` if the inode is not a directory.
     pub dir: Option<Box<DirState>>,
 }
@@ -150,6 +154,7 @@ impl Inode {
             flags,
             new_rights: AtomicU8::new(0),
             name_generation: AtomicU32::new(0),
+            ends: ServedEnds::default(),
             dir: (kind == FileKind::Directory).then(Box::default),
         }
     }

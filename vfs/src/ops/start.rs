@@ -113,7 +113,8 @@ impl Vfs {
         let source = Arc::new(source.of_mount(users, changes.clone()));
         let readahead_bytes = config.readahead_bytes;
         let is_hard = origin.spec.is_hard();
-        let read = ReadConfig { readahead_bytes, deadline: config.read_timeout, is_hard };
+        let records_ends = !config.read_write && !source.is_index();
+        let read = ReadConfig { readahead_bytes, deadline: config.read_timeout, is_hard, records_ends };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
         let ahead_max = origin.spec.prefetch_bytes()?;
         let writes =

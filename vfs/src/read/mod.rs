@@ -19,6 +19,7 @@ pub mod source;
 pub(crate) mod traces;
 
 use crate::inodes::Inode;
+use crate::inodes::ends::{FINGERPRINT_BYTES, Fingerprint};
 use crate::streams::{PART_BYTES, ReadPlan};
 use activity::{FetchTrace, Miss, ReadCall};
 use bytes::Bytes;
@@ -84,6 +85,8 @@ pub struct ReadConfig {
     pub deadline: Duration,
     /// Whether reads ignore `deadline`, and wait for the origin.
     pub is_hard: bool,
+    /// Whether reads record [`Inode::ends`]. This cannot be changed later.
+    pub records_ends: bool,
 }
 
 /// Serves the reads of one source.
@@ -97,6 +100,7 @@ pub struct Reader {
     tasks: TaskGroup,
     runtime: Handle,
     config: Mutex<ReadConfig>,
+    records_ends: bool,
 }
 
 impl Reader {
@@ -106,8 +110,9 @@ impl Reader {
         let parts = Arc::new(Parts::new(budget.clone()));
         tasks.spawn(Parts::expire(Arc::downgrade(&parts)));
         let to_prefetch = Mutex::default();
+        let records_ends = config.records_ends;
         let config = Mutex::new(config);
-        Reader { source, parts, to_prefetch, budget, tasks, runtime: Handle::current(), config }
+        Reader { source, parts, to_prefetch, budget, tasks, runtime: Handle::current(), config, records_ends }
     }
 
     /// Changes the settings for subsequent reads.
@@ -149,6 +154,7 @@ impl Reader {
             inode.active().streams.lock().plan(range.clone(), size, readahead.min(self.budget.total() / 2))
         };
         let bytes = range.end - range.start;
+        let reply = |payloads| self.reply(to, inode, &file, range.start, payloads);
         let count = |tier| self.source.activity.served(call.thread, tier, bytes);
         if range.start == 0 && size <= PART_BYTES && plan != ReadPlan::Announced {
             self.to_prefetch.lock().remove(&file.content);
@@ -162,7 +168,7 @@ impl Reader {
         let is_loaded = plan == ReadPlan::Random && size > PART_BYTES && first.is_some();
         let plan = if is_loaded { ReadPlan::Sequential { ahead: 0..0 } } else { plan };
         if plan == ReadPlan::Random {
-            let direct = self.source.peers().read_shared(file.content, &range, |payloads| reply_data(to, payloads));
+            let direct = self.source.peers().read_shared(file.content, &range, reply);
             let Some(DirectRead { data, prefetched }) = direct else { return (None, plan) };
             if prefetched {
                 let key = RingKey::block(file.content, range.start);
@@ -199,7 +205,7 @@ impl Reader {
         if let ReadPlan::Sequential { ahead } = &plan {
             self.load(&file, ahead.clone(), call.thread);
         }
-        match reply_data(to, pieces) {
+        match reply(pieces) {
             Some(data) => {
                 count(ReadTier::Client);
                 if plan != ReadPlan::Announced {
@@ -232,6 +238,7 @@ impl Reader {
         debug!(target: span::TARGET, path = inode.path(), content = %file.content, ?range, "waiting for data");
         let mut read = PartialRead { thread: call.thread, pieces: Vec::with_capacity(1), ..Default::default() };
         let is_announced = plan == ReadPlan::Announced;
+        let reply = |payloads| self.reply(to, inode, &file, range.start, payloads);
         let work = async {
             match plan {
                 ReadPlan::Sequential { ahead } => {
@@ -248,12 +255,12 @@ impl Reader {
                 }
                 ReadPlan::Random => self.read_exact(&file, range.clone(), true, &mut read).await?,
             }
-            if let Some(data) = reply_data(to, std::mem::take(&mut read.pieces)) {
+            if let Some(data) = reply(std::mem::take(&mut read.pieces)) {
                 return Ok(data);
             }
             // The local worker has evicted the data in the meantime.
             self.read_exact(&file, range.clone(), false, &mut read).await?;
-            reply_data(to, std::mem::take(&mut read.pieces)).ok_or_else(missing)
+            reply(std::mem::take(&mut read.pieces)).ok_or_else(missing)
         };
         let used = inode.active();
         let second = used.streams.lock().is_retry();
@@ -282,6 +289,35 @@ impl Reader {
         }
         self.source.activity.waited(call, inode, range, read.slowest);
         outcome
+    }
+
+    /// Turns the `payloads` of `file` from `offset` on into a reply, and records the file's ends if
+    /// they are among them. Returns `None` if the local worker has evicted the data.
+    fn reply<R: ReadTarget>(
+        &self,
+        to: R,
+        inode: &Inode,
+        file: &FileRef,
+        offset: u64,
+        payloads: Vec<Payload>,
+    ) -> Option<R::Data> {
+        if self.records_ends {
+            let bytes: usize = payloads.iter().map(Payload::bytes).sum();
+            let part = |payload: &Payload| payload.bytes().min(FINGERPRINT_BYTES);
+            if let Some(first) = payloads.first()
+                && offset == 0
+            {
+                let head = first.slice(0..part(first)).into_buffer()?;
+                inode.ends.record_head(Fingerprint::of(&head));
+            }
+            if let Some(last) = payloads.last()
+                && offset + bytes as u64 == file.size
+            {
+                let tail = last.slice(last.bytes() - part(last)..last.bytes()).into_buffer()?;
+                inode.ends.record_tail(Fingerprint::of(&tail), file.size);
+            }
+        }
+        reply_data(to, payloads)
     }
 
     /// Returns a copy of `range`, for which no program waits. Fails like [`Reader::read`].

@@ -1,15 +1,21 @@
 //! Keeps a file of a read-only mount readable when its version is gone (decision 0002).
 //!
-//! The inode *advances* to the origin's version if that has the bytes which it has served, because
-//! its readers then see exactly that version. This covers a file that nobody has read yet, a change
-//! of its attributes, and an append. A rewrite fails the comparison, and uncached reads get ESTALE.
+//! A program has a file open, and another one changes it. Reads that miss the cache now fail at the
+//! origin, because they name the former version. Many such changes are harmless: a `chmod`, an
+//! append, or any change to a file that nobody has read yet.
 //!
-//! An inode that has advanced gives up its name, so the next `open` owes nothing to a comparison.
+//! The mount therefore compares the bytes that it has served with the origin's version. If they
+//! agree, the inode *advances* to that version, and its readers have seen nothing else. After a
+//! rewrite they differ, and uncached reads get ESTALE.
+//!
+//! A comparison may be only a sample. An inode that has advanced therefore gives up its name, so that
+//! the next `open` gets a new inode without old pages.
 
 use super::pages::KernelView;
 use super::reads::Reads;
 use crate::AttrOut;
 use crate::errors::{gone, unless_gone};
+use crate::inodes::ends::Fingerprint;
 use crate::inodes::served::{SEGMENT, Witness};
 use crate::inodes::{Inode, InodeSnapshot};
 use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
@@ -25,7 +31,7 @@ use efc_backend::tree::DynTree;
 use efc_client::peers::FileRef;
 use efc_common::id::ContentId;
 use efc_common::lease::Mode;
-use efc_common::node::{Attr, Node, Time};
+use efc_common::node::{Attr, Node};
 use efc_common::{Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::future::ready;
@@ -43,8 +49,6 @@ const SAMPLE: usize = 16;
 const CONCURRENT_SEGMENTS: usize = 8;
 /// How long GETATTR waits for the origin without leases. Cached data must outlast an outage.
 pub(crate) const STAT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A file that has been written within this time may be a log.
-const LOG_AGE_SECS_MAX: i64 = 86400;
 const RECALL_POLL: Duration = Duration::from_millis(5);
 
 /// Serves the files of a read-only mount.
@@ -207,26 +211,11 @@ impl Versions {
                 attr = Attr { size: attr.size, mtime: attr.mtime, ..new.attr.clone() };
             }
             is_current = new.version == old.version && self.meta.shows_alike(&old.attr, &new.attr);
-            drop(timeout(STAT_TIMEOUT, self.remember_ends(inode, &old)).await);
             break;
         }
         let named = inode.dentry().and_then(|d| self.meta.namespace.child(&d.parent, &d.name));
         let has_name = is_current && !inode.is_stale() && named.is_some_and(|named| named.id == inode.id);
         inode.renew(&old.version, attr, if has_name { stamp } else { nameless });
-        Ok(())
-    }
-
-    /// Hashes both ends of what may be a log whose reader has waited for a whole TTL, before the
-    /// workers evict them.
-    async fn remember_ends(&self, inode: &Inode, now: &InodeSnapshot) -> Result<()> {
-        if !now.stamp.ttl().is_zero() && Time::now().secs.saturating_sub(now.attr.mtime.secs) < LOG_AGE_SECS_MAX {
-            let mut all = inode.witnesses(self.source.file(inode)).into_iter();
-            if let Some(last) = all.next_back().filter(|(range, _)| range.end == now.attr.size) {
-                for (range, witness) in all.take(1).chain([last]) {
-                    self.served_hash(inode, &range, witness).await?;
-                }
-            }
-        }
         Ok(())
     }
 
@@ -280,7 +269,8 @@ impl Versions {
         let checks = Vec::from_iter(chosen.map(|(n, (range, witness))| async move {
             Ok::<_, efc_common::Error>(match self.served_hash(inode, &range, witness).await? {
                 Some(hash) => hash == xxh3_64(&self.fetch(inode, new, range).await?),
-                None => is_untouched || has_grown && n > 0 && n + 1 < count,
+                None if is_untouched || !has_grown => is_untouched,
+                None => self.has_served_ends(inode, new, range, n + 1 == count).await?,
             })
         }));
         if count > 0 && !(may_match && stream::iter(checks).buffered(CONCURRENT_SEGMENTS).try_all(ready).await?) {
@@ -297,6 +287,29 @@ impl Versions {
         inode.set_name_verified(false);
         active.served.lock().is_log |= has_grown && count > 0;
         self.meta.handover.commit_journal();
+        Ok(true)
+    }
+
+    /// Stands in for the comparison of a `segment` whose served bytes are lost. Only the first bytes of
+    /// the file can still be checked, and the last ones if the segment `is_last` of those served.
+    async fn has_served_ends(&self, inode: &Inode, new: &Node, segment: Range<u64>, is_last: bool) -> Result<bool> {
+        let mut ends = Vec::new();
+        if segment.start == 0 {
+            ends.extend(inode.ends.head());
+        }
+        if is_last {
+            // The follower of a log may be on its way to the new end, so a former one will do.
+            let is_log = inode.active().served.lock().is_log;
+            match inode.ends.tail() {
+                Some((range, fingerprint)) if is_log || range.end == segment.end => ends.push((range, fingerprint)),
+                _ => return Ok(false),
+            }
+        }
+        for (range, fingerprint) in ends {
+            if Fingerprint::of(&self.fetch(inode, new, range).await?) != fingerprint {
+                return Ok(false);
+            }
+        }
         Ok(true)
     }
 
