@@ -78,8 +78,12 @@ impl Backend for SnapshotBackend {
         self.entry(&[path_in(dir)?, b"/", name].concat()).await.map(shown)
     }
 
+    /// A regular file is described as the origin has it now, which may differ from the snapshot.
     async fn getattr(&self, locator: &Bytes) -> Result<Node> {
-        self.entry(path_in(locator)?).await.map(shown)
+        match locator.strip_prefix(TAG) {
+            Some(path) => self.entry(path).await.map(shown),
+            None => self.origin.getattr(locator).await,
+        }
     }
 
     /// The cursor is the first name of the page.

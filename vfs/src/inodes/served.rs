@@ -133,6 +133,13 @@ impl Inode {
         }
     }
 
+    /// Replaces the version with another name for the same content.
+    pub fn set_version(&self, version: Bytes) {
+        let mut state = self.state.write();
+        let now = state.content();
+        state.set(Node { version, ..now.node() }, now.stamp);
+    }
+
     pub(super) fn note_rights(&self, old: &Attr, new: &Attr) {
         if !old.partial && rights(old) != rights(new) {
             self.new_rights.fetch_or(ANY_RIGHT, AcqRel);

@@ -32,7 +32,7 @@ use efc_client::peers::FileRef;
 use efc_common::id::ContentId;
 use efc_common::lease::Mode;
 use efc_common::node::{Attr, Node};
-use efc_common::{Kind, Result};
+use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::future::ready;
 use std::ops::Range;
@@ -79,11 +79,15 @@ impl Versions {
             let range = wanted.start..wanted.end.min(old.attr.size);
             match self.reads.read_cached(call, inode, range.clone(), plan.take()).await {
                 Ok(data) if range.is_empty() || inode.note_served(&old, &range) => return Ok(data),
-                Err(e) if inode.is_still(&old) && (!e.is(Kind::Stale) || self.source.is_index()) => return Err(e),
+                Err(e) if inode.is_still(&old) && !e.is(Kind::Stale) => return Err(e),
                 _ => _guards = None,
             }
             let _alone = active.following.lock().await;
             if !inode.is_still(&old) {
+                continue;
+            }
+            if self.source.is_index() {
+                self.renew_version(inode, &old).await?;
                 continue;
             }
             self.meta.expire_stale_inode(inode);
@@ -95,6 +99,21 @@ impl Versions {
             }
         }
         gone()
+    }
+
+    /// Gives a file of a snapshot the origin's version, if only its ctime has changed. A `chmod` or a
+    /// new link does that on a NAS. The file keeps the attributes that the snapshot has recorded.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if the file has been written or removed, or the origin's error.
+    async fn renew_version(&self, inode: &Inode, old: &InodeSnapshot) -> Result<()> {
+        match unless_gone(self.source.getattr(&old.locator).await)? {
+            Some(new) if inode.compare(&new).has_same_content() && new.version != old.version => {
+                inode.set_version(new.version);
+                Ok(())
+            }
+            _ => Err(Error::new(Kind::Stale, "the file has changed since the snapshot was taken")),
+        }
     }
 
     /// Tries once to advance an inode whose version `old` is gone. If the file has grown, this may
@@ -267,7 +286,7 @@ impl Versions {
         let may_match = comparison.is_same_file() && new.attr.size >= old.attr.size;
         let chosen = all.into_iter().enumerate().filter(|(n, _)| n % count.div_ceil(sample) == 0 || n + 1 == count);
         let checks = Vec::from_iter(chosen.map(|(n, (range, witness))| async move {
-            Ok::<_, efc_common::Error>(match self.served_hash(inode, &range, witness).await? {
+            Ok::<_, Error>(match self.served_hash(inode, &range, witness).await? {
                 Some(hash) => hash == xxh3_64(&self.fetch(inode, new, range).await?),
                 None if is_untouched || !has_grown => is_untouched,
                 None => self.has_served_ends(inode, new, range, n + 1 == count).await?,
