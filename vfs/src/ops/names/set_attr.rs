@@ -42,7 +42,7 @@ impl Edits {
         let guards = guards?;
         fh.map_or(Ok(()), |fh| self.locks.check_locks(fh))?;
         // Another file may have the path by now, and the kernel has not checked that one.
-        if inode.dir.is_none() && self.meta.has_lost_locator(inode) && !self.files.is_open(inode.id) {
+        if self.meta.has_lost_locator(inode) && !self.files.is_open(inode.id) {
             return gone();
         }
         if fh.is_none() {
@@ -103,8 +103,8 @@ impl Edits {
         Ok((self.meta.attr_out(inode, &guards), guards))
     }
 
-    /// Verifies the rights by which the kernel has allowed a change to an object's attributes, if
-    /// the mount has no leases. No server would, and the key may have another file by now.
+    /// Verifies the rights by which the kernel has allowed a change to an object's attributes.
+    /// No server would, and the key may have another file by now, or none.
     /// `is_by_path` means that the change surely came without a descriptor.
     ///
     /// # Errors
@@ -115,8 +115,11 @@ impl Edits {
         is_by_path: bool,
         guards: &RequestGuards,
     ) -> Result<()> {
-        if self.leasing.strict.is_some() || !self.writes.quirks.identifies_by_key {
+        if !self.writes.quirks.identifies_by_key {
             Ok(())
+        } else if self.leasing.strict.is_some() {
+            // Another mount may have removed a directory, and the change would store it again.
+            self.refresh_directory(inode, guards).await
         } else if is_by_path || inode.dir.is_none() && !self.files.is_open(inode.id) {
             self.meta.check_permissions(inode, guards).await
         } else {
@@ -143,13 +146,19 @@ impl Edits {
         if !self.source.users().checks_permissions || Actor::current().user().is_some() {
             return Ok(());
         }
-        // The guards have refreshed a file, but not a directory.
-        if self.leasing.strict.is_some() && inode.dir.is_some() && !inode.is_name_verified() && !inode.is_fresh() {
-            self.meta.refresh(inode, guards.freshness).await?;
-        }
+        self.refresh_directory(inode, guards).await?;
         let owner = self.meta.ownership.uid(&inode.attr());
         if inode.has_new_owner() && self.kernel.downstream.lacks_owner_rights(thread, owner) {
             return Err(Error::new(Kind::NotPermitted, "the file has another owner by now"));
+        }
+        Ok(())
+    }
+
+    /// Fetches the attributes of a directory whose lease has been recalled since the last lookup. The
+    /// `guards` of a change do that only for files.
+    async fn refresh_directory(&self, inode: &Arc<Inode>, guards: &RequestGuards) -> Result<()> {
+        if self.leasing.strict.is_some() && inode.dir.is_some() && !inode.is_name_verified() && !inode.is_fresh() {
+            self.meta.refresh(inode, guards.freshness).await?;
         }
         Ok(())
     }

@@ -40,6 +40,9 @@ impl ObjectHandle {
             files.entry(inner.locator.clone()).or_insert_with(|| self.state.clone());
         }
         self.state.publish(&self.core, inner);
+        if !inner.removed && inner.meta_dirty {
+            self.core.entries.mark_dir(&inner.dir).await?;
+        }
         Ok(())
     }
 }

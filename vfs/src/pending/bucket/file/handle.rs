@@ -230,7 +230,9 @@ impl ObjectHandle {
                 inner.meta_dirty = true;
             }
         }
-        if meta::sets_custom_attributes(change) || xattr.is_some_and(|xattr| xattr.headers().is_none()) {
+        let is_custom = meta::sets_custom_attributes(change) || xattr.is_some_and(|xattr| xattr.headers().is_none());
+        // A removed file is in no directory, and a marker would bring a removed directory back.
+        if is_custom && !inner.removed {
             self.core.entries.mark_dir(&inner.dir).await?;
         }
         xattr.map_or(Ok(()), |xattr| xattr.apply(&mut inner.metadata, libc::S_IFREG))?;
