@@ -21,6 +21,7 @@
 //! A page that is in the cache without its data is *incomplete*. A failed READ leaves such pages,
 //! and so do a short write and a raised size. The READ of an incomplete page is the kernel's *last
 //! attempt*, whose failure would reach the program (`filemap_update_page`). It is never refused.
+//! So one race remains: a last attempt that is overtaken before the mount knows of the truncation.
 
 use crate::validity::Floor;
 use std::ops::Range;
@@ -66,6 +67,8 @@ struct PageRead {
     range: Range<u64>,
     /// Whether it can no longer be refused, because it is a last attempt or is being answered.
     is_final: bool,
+    /// Whether it is the last attempt for a page that was refused a moment ago.
+    is_repetition: bool,
     waits_for_lease: bool,
     /// Whether its part of the file has changed since it began to fetch the data.
     is_outdated: bool,
@@ -95,7 +98,10 @@ pub struct PageState {
     /// Whether the kernel has cached no data since its pages were last invalidated.
     is_empty: bool,
     epoch: PageEpoch,
-    last_refusal: Floor,
+    /// Covers the READs that were refused in a row.
+    refused: Range<u64>,
+    /// Raised at each refusal and each repetition, because another repetition may follow.
+    repeating: Floor,
     reads: Vec<PageRead>,
     /// The kernel sends one write at a time for each file.
     write: Option<PageWrite>,
@@ -162,7 +168,18 @@ impl PageState {
     pub fn begin_read(&mut self, range: Range<u64>, page_bytes: u64) {
         // Only read-ahead asks for several pages at once.
         let is_last_attempt = range.end - range.start <= page_bytes && overlaps(&range, &self.incomplete);
-        self.reads.push(PageRead { range, is_final: is_last_attempt, waits_for_lease: false, is_outdated: false });
+        let is_repetition = is_last_attempt && self.expects_repetition() && overlaps(&range, &self.refused);
+        self.reads.push(PageRead {
+            range,
+            is_final: is_last_attempt,
+            is_repetition,
+            waits_for_lease: false,
+            is_outdated: false,
+        });
+    }
+
+    fn expects_repetition(&self) -> bool {
+        self.repeating.age() < REPETITION_TIME
     }
 
     fn read_mut(&mut self, range: &Range<u64>) -> Option<&mut PageRead> {
@@ -226,7 +243,7 @@ impl PageState {
             if self.size == KernelSize::Overtaken {
                 return Verdict::FlushFirst;
             }
-            self.last_refusal.raise();
+            self.refuse(range);
             return Verdict::Refuse;
         }
         if let Some(read) = self.read_mut(range) {
@@ -235,10 +252,21 @@ impl PageState {
         Verdict::AnswerUndisturbed
     }
 
+    /// Records that a READ is refused, so that nothing overtakes its repetition.
+    pub fn refuse(&mut self, range: &Range<u64>) {
+        if !self.expects_repetition() {
+            self.refused = 0..0;
+        }
+        widen(&mut self.refused, range.clone());
+        self.repeating.raise();
+    }
+
     /// Ends a READ that has got this `verdict`, or that has failed without one.
     pub fn end_read(&mut self, range: &Range<u64>, verdict: Option<Verdict>, size: u64) {
-        if let Some(index) = self.reads.iter().position(|read| read.range == *range) {
-            self.reads.remove(index);
+        let index = self.reads.iter().position(|read| read.range == *range);
+        let read = index.map(|index| self.reads.remove(index));
+        if read.is_some_and(|read| read.is_repetition) {
+            self.repeating.raise();
         }
         match verdict {
             Some(Verdict::Answer) => {}
@@ -260,16 +288,21 @@ impl PageState {
 impl PageState {
     /// Returns whether a READ that starts before `offset` must lower the kernel's size to `size`,
     /// and cannot be refused if it is overtaken.
-    pub fn has_final_read_before(&self, offset: u64, size: u64) -> bool {
-        let is_it = |read: &PageRead| read.is_final && read.range.start < offset && size < read.range.end;
-        self.may_be_too_large() && self.reads.iter().any(is_it)
+    fn has_final_read_before(&self, offset: u64, size: u64) -> bool {
+        self.reads.iter().any(|read| read.is_final && read.range.start < offset && size < read.range.end)
     }
 
     /// Returns whether a notification must wait, because it could overtake a READ that cannot be
-    /// refused. The file has `size` bytes.
+    /// refused. That READ may still be on its way. The file has `size` bytes.
     pub fn holds_notifications(&self, size: u64) -> bool {
-        let expects_last_attempt = self.may_be_too_large() && self.last_refusal.age() < REPETITION_TIME;
-        expects_last_attempt || self.has_final_read_before(u64::MAX, size)
+        self.holds_reply(u64::MAX, size)
+    }
+
+    /// Like [`PageState::holds_notifications`], for the short reply to a READ at `offset`. It changes
+    /// the kernel's size, and so overtakes the READ that has the true end of the file.
+    pub fn holds_reply(&self, offset: u64, size: u64) -> bool {
+        let may_overtake = self.expects_repetition() || self.has_final_read_before(offset, size);
+        self.may_be_too_large() && offset > size && may_overtake
     }
 
     /// Records that a notification is being sent. Pass the result back once the kernel has

@@ -604,7 +604,9 @@ impl FileIo {
                 }
                 inode.note_stale_pages();
             }
-            return write(&guards).await.map(|_| guards);
+            write(&guards).await?;
+            self.kernel.await_last_attempts(inode).await;
+            return Ok(guards);
         }
         if !is_direct {
             self.kernel.page_activity.notify_waiters();
@@ -622,6 +624,7 @@ impl FileIo {
             active.pages.lock().changed(&written);
             self.kernel.invalidate_bypassed_pages(inode, written).await;
         }
+        self.kernel.await_last_attempts(inode).await;
         Ok(guards)
     }
 }

@@ -38,10 +38,15 @@ const CLEAN_INVALIDATION_TIME: Duration = Duration::from_millis(50);
 /// How long to wait for the kernel to invalidate pages that were read during a lease recall. A
 /// timeout means that another read has locked the pages and is waiting for the lease.
 const BYPASS_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a raised size may take to reach the kernel. It can be queued behind a few invalidations
+/// that wait for a page, and each of those holds the queue up for a moment.
+const RAISE_TIME: Duration = Duration::from_millis(200);
 /// How long to wait for the kernel to invalidate a file's size. This invalidation takes no lock.
 const SIZE_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a READ may hold notifications back. It could itself be waiting for their sender.
 const HOLD_BACK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often one READ waits for the kernel to process all notifications.
+const FLUSHES_MAX: usize = 4;
 
 /// Returns the notification that invalidates the attributes, and the pages from `offset` on.
 fn pages_from(inode: &Inode, offset: u64) -> Notification {
@@ -92,17 +97,25 @@ impl LockedRead {
         if verdict == Verdict::FlushFirst {
             // READs take turns, because a second flush could overtake the repetition of the first.
             let _alone = active.flushing.lock().await;
-            if judge() == Verdict::FlushFirst {
-                kernel.flush_notifications(inode, false).await;
-            }
             verdict = judge();
+            // Another notification can follow the flush, and so make it useless.
+            for _ in 0..FLUSHES_MAX {
+                if verdict != Verdict::FlushFirst {
+                    break;
+                }
+                kernel.flush_notifications(inode, false).await;
+                verdict = judge();
+            }
         }
-        if verdict == Verdict::AnswerUndisturbed {
-            // This reply changes the kernel's size, and so would overtake a READ further ahead.
-            kernel.hold_back(inode, |pages, size| pages.has_final_read_before(range.start, size)).await;
+        match verdict {
+            Verdict::Answer | Verdict::Refuse => {}
+            Verdict::AnswerUndisturbed => {
+                kernel.hold_back(inode, |pages, size| pages.holds_reply(range.start, size)).await;
+            }
+            // The file keeps changing. The repetition may be overtaken, but this READ already is.
+            Verdict::FlushFirst => active.pages.lock().refuse(range),
         }
         self.verdict = Some(verdict);
-        // After a flush, `FlushFirst` means that the file keeps changing. A reply would be worse.
         matches!(verdict, Verdict::Refuse | Verdict::FlushFirst)
     }
 
@@ -143,6 +156,11 @@ impl KernelView {
         }
     }
 
+    /// Waits until a change to the kernel's attributes of `inode` can overtake no last attempt.
+    pub(crate) async fn await_last_attempts(&self, inode: &Inode) {
+        self.hold_back(inode, PageState::holds_notifications).await;
+    }
+
     /// Sends a notification about `inode` once that harms no READ, and waits up to `limit` for the
     /// kernel to process it.
     ///
@@ -150,7 +168,7 @@ impl KernelView {
     /// See [`Downstream::notify`].
     pub(crate) async fn send(&self, inode: &Inode, what: Notification, limit: Duration) -> Result<PageEpoch> {
         let Some(notifier) = self.notifier() else { return Ok(PageEpoch::default()) };
-        self.hold_back(inode, PageState::holds_notifications).await;
+        self.await_last_attempts(inode).await;
         let epoch = inode.active_if_any().map(|active| active.pages.lock().notifying());
         notifier.notify(what, limit).await?;
         Ok(epoch.unwrap_or_default())
@@ -228,7 +246,7 @@ impl KernelView {
     pub(crate) async fn invalidate_all_pages(&self, inode: &Inode) -> Result<()> {
         let Some(can) = self.downstream.abilities() else { return Ok(()) };
         let active = inode.active();
-        self.hold_back(inode, PageState::holds_notifications).await;
+        self.await_last_attempts(inode).await;
         active.pages.lock().begin_invalidation();
         self.page_activity.notify_waiters();
         let whole = async {
@@ -266,6 +284,9 @@ impl KernelView {
 impl KernelView {
     /// Raises the kernel's size of a file, which leaves its last page incomplete.
     async fn raise_size(&self, inode: &Inode, size: u64, limit: Duration) -> Result<()> {
+        // The file can become shorter during this wait.
+        self.await_last_attempts(inode).await;
+        let size = size.min(inode.size());
         let last_byte = size.saturating_sub(1)..size;
         let active = inode.active();
         active.pages.lock().left_incomplete(last_byte.clone());
@@ -323,6 +344,7 @@ impl KernelView {
     /// Raises the kernel's size of a file to the current one, which no invalidation can undo.
     pub(crate) async fn push_size(&self, inode: &Inode) {
         let active = inode.active();
+        self.await_last_attempts(inode).await;
         let no_truncation = active.content.read().await;
         // The old last page may still be cached, and would show zeros in place of this write.
         let is_writing = active.pages.lock().is_writing();
@@ -336,7 +358,7 @@ impl KernelView {
             (pages.is_writing() || pages.has_waiting_read(&(0..u64::MAX))).then_some(())
         };
         let held_up = async {
-            sleep(CLEAN_INVALIDATION_TIME).await;
+            sleep(RAISE_TIME).await;
             drop(no_truncation);
             self.wait_for(may_be_blocked).await;
         };
