@@ -2,7 +2,11 @@
 //!
 //! It caches names and attributes for as long as the answers allow, and the target of a link until
 //! it is invalidated. It locks directories, repeats a system call once after ESTALE, and resends
-//! requests to the successor of a dead process.
+//! requests to the successor of a dead process. `kernel/pages.rs` adds the page cache.
+
+mod pages;
+
+pub(crate) use pages::{PAGE, UNAVOIDABLE_ZERO};
 
 use crate::chance::{event, moment, pause};
 use crate::process::ModelProcess;
@@ -12,10 +16,13 @@ use efc_backend::tree::{Change, NewKind, NewNode, RenameMode};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::{
-    Abilities, Answer, AttrOut, Buffers, Caller, Downstream, EntryOut, NodeAttr, Notification, ReadAt, Vfs, WriteAt,
+    Abilities, Answer, AttrOut, Buffers, Caller, Downstream, EntryOut, NodeAttr, Notification, OpenOut, ReadAt, Vfs,
+    WriteAt,
 };
+use pages::Pages;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -25,12 +32,25 @@ use tokio::time::{Instant, sleep};
 /// A directory and a name in it.
 pub(crate) type Place = (&'static str, &'static str);
 
+/// How long a blocked notification holds up those behind it.
+const BLOCKED_NOTIFICATION_TIME: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy)]
+struct CachedAttr {
+    attr: NodeAttr,
+    until: Instant,
+    /// The tick of the last update or invalidation, which is `attr_version` in Linux.
+    changed: u64,
+    /// Whether a truncation or an extending write is running. No reply sets the size meanwhile.
+    is_size_unstable: bool,
+}
+
 /// A node that the kernel knows. Dropping it sends FORGET.
 pub(crate) struct KnownNode {
     id: u64,
     lookups: AtomicU64,
-    /// The attributes, when they expire, and the tick of their last update or invalidation.
-    attr: Mutex<(NodeAttr, Instant, u64)>,
+    attr: Mutex<CachedAttr>,
+    pages: Pages,
     /// The target of a symbolic link, once it has been read.
     target: Mutex<Option<Bytes>>,
     /// Changes to a directory exclude its lookups, but not the revalidation of cached names.
@@ -39,9 +59,21 @@ pub(crate) struct KnownNode {
 }
 
 impl KnownNode {
+    fn new(id: u64, attr: NodeAttr, forgets: mpsc::UnboundedSender<(u64, u64)>) -> Arc<KnownNode> {
+        Arc::new(KnownNode {
+            id,
+            lookups: 0.into(),
+            attr: Mutex::new(CachedAttr { attr, until: Instant::now(), changed: 0, is_size_unstable: false }),
+            pages: Pages::default(),
+            target: None.into(),
+            lock: RwLock::new(()),
+            forgets,
+        })
+    }
+
     /// Fails unless the node is of this type.
     fn require(&self, type_bits: u32) -> Result<()> {
-        let is_right = self.attr.lock().0.mode & libc::S_IFMT == type_bits;
+        let is_right = self.attr.lock().attr.mode & libc::S_IFMT == type_bits;
         is_right.then_some(()).ok_or_else(|| Error::new(Kind::Invalid, "the name is of another kind"))
     }
 }
@@ -66,11 +98,23 @@ pub(crate) struct Descriptor {
     node: Arc<KnownNode>,
     /// `None` on a read-only mount, which gets no OPEN requests.
     fh: Option<u64>,
+    /// Whether reads and writes bypass the page cache.
+    is_direct: bool,
+    /// Shared by the READs that run in the background.
+    in_use: Arc<RwLock<()>>,
+}
+
+impl Descriptor {
+    fn new(node: Arc<KnownNode>, open: Option<OpenOut>) -> Descriptor {
+        let is_direct = open.is_some_and(|open| open.direct);
+        Descriptor { node, fh: open.map(|open| open.fh), is_direct, in_use: Arc::default() }
+    }
 }
 
 pub(crate) struct Kernel {
     mount: usize,
-    expires_names: bool,
+    /// Whether this is Linux 6.6 or later, and not 6.1. See [`Abilities`].
+    is_recent: bool,
     pub(crate) process: watch::Sender<Option<ModelProcess>>,
     root: Arc<KnownNode>,
     nodes: Mutex<BTreeMap<u64, Weak<KnownNode>>>,
@@ -79,6 +123,12 @@ pub(crate) struct Kernel {
     pub(crate) handles: Mutex<BTreeMap<u64, (Place, Duration)>>,
     /// Orders requests and updates.
     ticks: AtomicU64,
+    /// The number of READs that have been sent for the page cache.
+    pub(crate) page_reads: AtomicU64,
+    /// The files whose size the reply that is being applied has changed.
+    resized: Mutex<Vec<Arc<KnownNode>>>,
+    /// Held by the notification whose turn it is.
+    notifying: tokio::sync::Mutex<()>,
 }
 
 fn absent() -> Error {
@@ -95,20 +145,22 @@ async fn system_call<T>(call: impl AsyncFn(bool) -> Result<T>) -> Result<T> {
 
 /// Requests and caches.
 impl Kernel {
-    pub(crate) fn new(mount: usize, expires_names: bool) -> Arc<Kernel> {
+    pub(crate) fn new(mount: usize, is_recent: bool) -> Arc<Kernel> {
         let (forgets, mut forgotten) = mpsc::unbounded_channel();
-        let attr = Mutex::new((NodeAttr { mode: libc::S_IFDIR, ..NodeAttr::default() }, Instant::now(), 0));
-        let root = Arc::new(KnownNode {
-            id: Vfs::ROOT,
-            lookups: 0.into(),
-            attr,
-            target: None.into(),
-            lock: RwLock::new(()),
-            forgets,
+        let root = KnownNode::new(Vfs::ROOT, NodeAttr { mode: libc::S_IFDIR, ..NodeAttr::default() }, forgets);
+        let kernel = Arc::new(Kernel {
+            mount,
+            is_recent,
+            process: Default::default(),
+            nodes: Mutex::new(BTreeMap::from([(root.id, Arc::downgrade(&root))])),
+            root,
+            names: Default::default(),
+            handles: Default::default(),
+            ticks: Default::default(),
+            page_reads: Default::default(),
+            resized: Default::default(),
+            notifying: Default::default(),
         });
-        let nodes = Mutex::new(BTreeMap::from([(root.id, Arc::downgrade(&root))]));
-        let (process, names, handles, ticks) = Default::default();
-        let kernel = Arc::new(Kernel { mount, expires_names, process, root, nodes, names, handles, ticks });
         let forgetting = kernel.clone();
         tokio::spawn(async move {
             while let Some((node, count)) = forgotten.recv().await {
@@ -140,17 +192,25 @@ impl Kernel {
         let mut by = Caller { pid: 1, unique: self.tick(), ..Caller::default() };
         loop {
             let ModelProcess { vfs, tasks, keeper } = self.serving().await;
-            let ((reply, replied), kernel, apply, alive) =
-                (oneshot::channel(), self.clone(), apply.clone(), tasks.clone());
+            let (reply, replied) = oneshot::channel();
+            let kernel = self.clone();
+            let apply = apply.clone();
+            let alive = tasks.clone();
             send(&vfs, &by).deliver(move |result| {
                 if !alive.is_stopped() {
                     keeper.attempts.lock().remove(&by.unique);
-                    let _ = reply.send(result.map(|value| apply(&kernel, value, by.unique)));
+                    let result = result.map(|value| apply(&kernel, value, by.unique));
+                    let _ = reply.send((result, std::mem::take(&mut *kernel.resized.lock())));
                 }
             });
             tokio::select! {
                 biased;
-                Ok(result) = replied => return result,
+                Ok((result, resized)) = replied => {
+                    for node in resized {
+                        node.pages.invalidate(0..u64::MAX).await;
+                    }
+                    return result;
+                }
                 () = tasks.stopped() => by.resent = true,
             }
             event!("    m{} resends a request", self.mount);
@@ -162,26 +222,29 @@ impl Kernel {
     }
 
     /// Caches attributes, unless the node has been updated or invalidated since the tick `sent`.
-    fn cache_attr(&self, node: &KnownNode, AttrOut { attr, ttl }: AttrOut, sent: u64) {
+    fn cache_attr(&self, node: &Arc<KnownNode>, AttrOut { attr, ttl }: AttrOut, sent: u64) {
         let mut cached = node.attr.lock();
-        assert_eq!(cached.0.mode & libc::S_IFMT, attr.mode & libc::S_IFMT, "node {} changes its kind", node.id);
-        if cached.2 < sent {
-            *cached = (attr, Instant::now() + ttl, self.tick());
+        assert_eq!(cached.attr.mode & libc::S_IFMT, attr.mode & libc::S_IFMT, "node {} changes its kind", node.id);
+        if cached.changed > sent || cached.is_size_unstable {
+            return;
         }
+        if cached.attr.size != attr.size {
+            event!("    m{} takes the size {} from a reply", self.mount, attr.size);
+            self.note_new_size(node);
+        }
+        *cached = CachedAttr { attr, until: Instant::now() + ttl, changed: self.tick(), ..*cached };
     }
 
     fn expire_attr(&self, node: &KnownNode) {
         let mut cached = node.attr.lock();
-        *cached = (cached.0, Instant::now(), self.tick());
+        cached.until = Instant::now();
+        cached.changed = self.tick();
     }
 
     /// Counts the lookup that `entry` stands for, and caches its attributes.
     fn node_of(&self, entry: &EntryOut, sent: u64) -> Option<Arc<KnownNode>> {
         let id = Some(entry.node).filter(|id| *id != 0)?;
-        let node = self.known(id).unwrap_or_else(|| {
-            let (attr, forgets) = (Mutex::new((entry.attr, Instant::now(), 0)), self.root.forgets.clone());
-            Arc::new(KnownNode { id, lookups: 0.into(), attr, target: None.into(), lock: RwLock::new(()), forgets })
-        });
+        let node = self.known(id).unwrap_or_else(|| KnownNode::new(id, entry.attr, self.root.forgets.clone()));
         self.nodes.lock().insert(id, Arc::downgrade(&node));
         node.lookups.fetch_add(1, Relaxed);
         self.cache_attr(&node, AttrOut { attr: entry.attr, ttl: entry.attr_ttl }, sent);
@@ -247,7 +310,8 @@ impl Kernel {
     }
 
     async fn attr(self: &Arc<Self>, node: &Arc<KnownNode>) -> Result<NodeAttr> {
-        let ((attr, until, _), target) = (*node.attr.lock(), node.clone());
+        let CachedAttr { attr, until, .. } = *node.attr.lock();
+        let target = node.clone();
         if until > Instant::now() {
             return Ok(attr);
         }
@@ -259,7 +323,7 @@ impl Kernel {
         let target = node.clone();
         let cache = move |k: &Kernel, out, sent| {
             k.cache_attr(&target, out, sent);
-            if target.attr.lock().0 != out.attr {
+            if target.attr.lock().attr != out.attr {
                 k.expire_attr(&target);
             }
         };
@@ -272,6 +336,11 @@ impl Kernel {
         for _ in 0..2 {
             self.names.lock().retain(|_, name| name.node.as_ref().is_some_and(|node| Arc::strong_count(node) > 1));
         }
+    }
+
+    /// Drops a file's pages, as under memory pressure.
+    pub(crate) fn reclaim_pages(&self, file: &Descriptor) {
+        file.node.pages.reclaim();
     }
 }
 
@@ -312,10 +381,13 @@ impl Kernel {
         // The kernel needs the mode to check permissions.
         self.attr(&node).await?;
         if self.serving().await.vfs.is_read_only() {
-            return Ok(Descriptor { node, fh: None });
+            return Ok(Descriptor::new(node, None));
         }
-        let fh = self.request(|vfs, by| vfs.open(by, node.id, flags), |_, open, _| open.fh).await?;
-        Ok(Descriptor { node, fh: Some(fh) })
+        let open = self.request(|vfs, by| vfs.open(by, node.id, flags), |_, open, _| open).await?;
+        if !open.keeps_pages {
+            node.pages.invalidate(0..u64::MAX).await;
+        }
+        Ok(Descriptor::new(node, Some(open)))
     }
 
     /// Looks a path up in a thread that gets no core to apply the reply until `meanwhile` is over.
@@ -343,7 +415,7 @@ impl Kernel {
             self.request(send, move |k, made, sent| {
                 let node = k.cache_name(&parent, name.into(), &made.entry, sent).expect("a new node");
                 k.handles.lock().insert(made.open.fh, (at, moment()));
-                Descriptor { node, fh: Some(made.open.fh) }
+                Descriptor::new(node, Some(made.open))
             })
             .await
         })
@@ -379,13 +451,14 @@ impl Kernel {
         .await
     }
 
-    /// Reads a whole file.
+    /// Reads a whole file without the page cache.
     pub(crate) async fn read(self: &Arc<Self>, file: &Descriptor) -> Result<Bytes> {
         self.attr(&file.node).await?;
         let (fh, at) = (file.fh.unwrap_or(0), ReadAt { offset: 0, size: 4096, for_cache: false });
         self.request(|vfs, by| vfs.read(by, file.node.id, fh, at, Buffers), |_, data, _| data.concat().into()).await
     }
 
+    /// Writes without the page cache.
     pub(crate) async fn write(self: &Arc<Self>, file: &Descriptor, offset: u64, data: Bytes) -> Result<()> {
         let (node, fh, at) = (
             file.node.clone(),
@@ -423,6 +496,7 @@ impl Kernel {
 
     pub(crate) async fn release(self: &Arc<Self>, file: Descriptor) {
         let fh = file.fh.expect("a handle");
+        drop(file.in_use.write().await);
         self.request(|vfs, _| vfs.release(fh), |_, (), _| ()).await.expect("release");
         self.handles.lock().remove(&fh);
     }
@@ -487,24 +561,43 @@ pub(crate) struct Notifier {
 }
 
 impl Notifier {
+    /// Applies notifications in order, except that a blocked one is soon passed by the others.
     async fn apply(self, what: Notification) {
+        let turn = self.kernel.notifying.lock().await;
         pause(&[0, 1, 10]).await;
+        let mut applying = pin!(self.apply_now(what));
+        let is_blocked = tokio::time::timeout(BLOCKED_NOTIFICATION_TIME, &mut applying).await.is_err();
+        drop(turn);
+        if is_blocked {
+            applying.await;
+        }
+    }
+
+    async fn apply_now(&self, what: Notification) {
         let kernel = &self.kernel;
         match what {
             _ if self.process.is_stopped() => {}
-            Notification::InvalidateInode { node, offset, .. } => {
+            Notification::InvalidateInode { node, offset, length } => {
                 let Some(node) = kernel.known(node) else { return };
+                event!("    m{} invalidates node {} from {offset}, {length} bytes", kernel.mount, node.id);
                 kernel.expire_attr(&node);
-                node.target.lock().take_if(|_| offset >= 0);
+                if let Ok(start) = u64::try_from(offset) {
+                    *node.target.lock() = None;
+                    node.pages.invalidate(start..if length > 0 { start + length as u64 } else { u64::MAX }).await;
+                }
+            }
+            Notification::RaiseSize { node, size } => {
+                let Some(node) = kernel.known(node) else { return };
+                kernel.raise_size(&node, size).await;
             }
             Notification::ExpireEntry { parent, name } => {
-                let Some(dir) = kernel.known(parent).filter(|_| kernel.expires_names) else { return };
+                let Some(dir) = kernel.known(parent).filter(|_| kernel.is_recent) else { return };
                 let _alone = dir.lock.write().await;
                 if let Some(cached) = kernel.names.lock().get_mut(&(parent, name)) {
                     cached.until = Instant::now();
                 }
             }
-            Notification::RaiseSize { .. } | Notification::Prune { .. } => {}
+            Notification::Prune { .. } => {}
         }
     }
 }
@@ -512,7 +605,8 @@ impl Notifier {
 #[async_trait]
 impl Downstream for Notifier {
     fn abilities(&self) -> Option<Abilities> {
-        Some(Abilities { expires_names: self.kernel.expires_names, maps_direct_files: true, page_bytes: 4096 })
+        let is_recent = self.kernel.is_recent;
+        Some(Abilities { expires_names: is_recent, maps_direct_files: is_recent, page_bytes: PAGE as u32 })
     }
 
     fn try_notify(&self, what: Notification) -> Result<()> {

@@ -17,7 +17,13 @@
 //!
 //! A second test lets all mounts open, remove and replace one file (see `world/removals.rs`).
 //!
-//! Both leave out workers, the page cache, locks, quotas and users' hard links.
+//! A third one reads a changing file through a model of the page cache (see `world/pages.rs`):
+//!
+//! - No read fails, shows zeros that the file never had, or is older than a strict mount allows.
+//! - The size of a log never goes back.
+//! - A file that has lost its name keeps its pages.
+//!
+//! All three leave out workers, locks, quotas and users' hard links.
 //!
 //! A failure prints its seed. `EFC_SIM_SEED=n` replays that seed and prints its events, and
 //! `EFC_SIM_LOG=debug` adds the log. `EFC_SIM_SEEDS=n` sets the number of seeds.
@@ -39,6 +45,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 const SEEDS: u64 = 200;
 const MAIN_TEST: &str = "mounts_keep_their_promises_whatever_happens";
 const REMOVALS_TEST: &str = "open_files_outlast_their_removal";
+const PAGES_TEST: &str = "the_page_cache_shows_only_what_the_file_has_held";
 /// Events that the seeds must contain, so that the checks cannot pass for lack of trouble.
 const TROUBLE: [&str; 16] = [
     "Dirty(Some",
@@ -104,6 +111,12 @@ fn mounts_keep_their_promises_whatever_happens() {
 #[test]
 fn open_files_outlast_their_removal() {
     explore(REMOVALS_TEST, world::removals::run, &["has read", "has removed", "origin: link", "holds back"]);
+}
+
+#[test]
+fn the_page_cache_shows_only_what_the_file_has_held() {
+    let trouble = ["lowers its size", "raises its size", "last attempt", "gets no data", "mapped file", "the log"];
+    explore(PAGES_TEST, world::pages::run, &trouble);
 }
 
 /// Longer runs have found faults with these. A change of timing can make a seed miss its race.

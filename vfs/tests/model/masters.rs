@@ -7,10 +7,10 @@ use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind};
 use efc_master::lease::{Bounds, Effect, Engine, Event};
 use efc_proto::control::{
-    CloseSessionReply, KeepSessionReply, LeaseClientMessage, LeaseServerMessage, OpenSessionReply, OpenSessionRequest,
-    SessionRef,
+    CloseSessionReply, HintReply, HintRequest, KeepSessionReply, LeaseClientMessage, LeaseServerMessage,
+    OpenSessionReply, OpenSessionRequest, SessionRef,
 };
-use efc_proto::lease::{ClientMessage, ServerMessage, Welcome, down_to_wire, up_from_wire};
+use efc_proto::lease::{ClientMessage, ServerMessage, Welcome, down_to_wire, hint_from_wire, up_from_wire};
 use efc_proto::status::to_status;
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::future::ready;
@@ -41,14 +41,22 @@ pub(crate) struct Leader {
     streams: BTreeMap<SessionId, (Incarnation, UnboundedSender<ServerMessage>)>,
     /// The number of the latest incarnation of any session.
     incarnations: u64,
+    /// Whether mounts hear of each other's renames. They must be correct without that too.
+    pub(crate) passes_hints: bool,
 }
 
 impl Leader {
     pub(crate) fn start() -> Arc<Mutex<Leader>> {
         let welcome = Welcome { term: 0, lease: LEASE, margin: LEASE / 5 };
         let engine = Engine::new(welcome.times(), Bounds::default());
-        let mut leader =
-            Leader { engine, welcome, sessions: BTreeMap::new(), streams: BTreeMap::new(), incarnations: 0 };
+        let mut leader = Leader {
+            engine,
+            welcome,
+            sessions: BTreeMap::new(),
+            streams: BTreeMap::new(),
+            incarnations: 0,
+            passes_hints: false,
+        };
         leader.replace();
         let leader = Arc::new(Mutex::new(leader));
         let ticking = leader.clone();
@@ -155,6 +163,9 @@ impl LeaderLink {
             Some("CloseSession") => {
                 Grpc::new(ProstCodec::default()).unary(service_fn(|r| ready(self.close(r))), request).await
             }
+            Some("Hint") if self.leader.lock().passes_hints => {
+                Grpc::new(ProstCodec::default()).unary(service_fn(|r| ready(self.hint(r))), request).await
+            }
             Some("Talk") => {
                 Grpc::new(ProstCodec::default()).streaming(service_fn(|r| self.clone().talk(r)), request).await
             }
@@ -197,6 +208,17 @@ impl LeaderLink {
         let request = request.into_inner();
         self.leader.lock().end(SessionId(request.session), Incarnation(request.incarnation));
         Ok(Response::new(CloseSessionReply {}))
+    }
+
+    fn hint(&self, request: Request<HintRequest>) -> Result<Response<HintReply>, Status> {
+        let leader = self.leader.lock();
+        for hint in request.into_inner().hints {
+            let hint = hint_from_wire(hint).expect("a valid hint");
+            for (session, incarnation) in &leader.sessions {
+                leader.send(*session, *incarnation, ServerMessage::Hint(hint.clone()));
+            }
+        }
+        Ok(Response::new(HintReply { sessions: leader.sessions.len() as u64 }))
     }
 
     async fn talk(

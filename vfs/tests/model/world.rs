@@ -3,6 +3,7 @@
 mod apps;
 mod folder;
 mod lost_session;
+pub(crate) mod pages;
 pub(crate) mod removals;
 mod rivals;
 mod scripts;
@@ -130,14 +131,14 @@ impl World {
         world
     }
 
-    /// Returns a world without files. Each of the `mounts` says whether its kernel expires names.
+    /// Returns a world without files. Each of the `mounts` says whether its kernel is recent.
     fn empty(is_nas: bool, mounts: Vec<(Config, bool)>) -> World {
         let store = Store { is_nas, ..Store::default() };
-        let mount = |(number, (config, expires_names))| {
+        let mount = |(number, (config, is_recent))| {
             let Config { consistency, read_write, writeback, .. } = &config;
-            event!("m{number}: {consistency:?}, rw {read_write}, writeback {writeback}, new kernel {expires_names}");
+            event!("m{number}: {consistency:?}, rw {read_write}, writeback {writeback}, new kernel {is_recent}");
             let (is_cut, mishap) = Default::default();
-            ModelMount { number, config, kernel: Kernel::new(number, expires_names), is_cut, mishap }
+            ModelMount { number, config, kernel: Kernel::new(number, is_recent), is_cut, mishap }
         };
         let world = World {
             store: Arc::new(Mutex::new(store)),
