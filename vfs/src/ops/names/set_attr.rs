@@ -8,7 +8,8 @@ use crate::ops::data::set_id::Editor;
 use crate::ops::leases::freshness::RequestGuards;
 use crate::ops::takeover::failover::TrackedRequest;
 use crate::pending::Proposal;
-use efc_backend::tree::{Change, SetTime};
+use efc_backend::tree::{Change, OpenFile, SetTime};
+use efc_common::identity::Identity;
 use efc_common::node::SET_ID;
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
@@ -69,12 +70,10 @@ impl Edits {
         let may_defer = !guards.is_uncached() && !request.is_in_doubt();
         let proposal = Proposal::SetAttr { inode, change: &change, has_writer: self.files.has_writer(inode.id) };
         let deferred = if may_defer { guards.while_valid(self.deferrals.offer(proposal, true)).await? } else { None };
-        let node = match (deferred, self.files.direct(inode)) {
+        let node = match (deferred, self.file_to_change(inode, &change)) {
             (Some(node), _) => node,
-            (_, Some(file)) if needs_open_file(&change) || inode.is_nameless() => {
-                guards.while_valid(file.set_attr(&change)).await?
-            }
-            _ => guards.while_valid(tree.set_attr(&inode.locator(), &change)).await?,
+            (None, Some(file)) => guards.while_valid(file.set_attr(&change)).await?,
+            (None, None) => guards.while_valid(tree.set_attr(&inode.locator(), &change)).await?,
         };
         if let Some(reservation) = reservation {
             reservation.commit(&node);
@@ -101,6 +100,17 @@ impl Edits {
             state.times.lock().reset();
         }
         Ok((self.meta.attr_out(inode, &guards), guards))
+    }
+
+    /// Returns the open file through which a change must go, or `None` if the locator will do.
+    fn file_to_change(&self, inode: &Inode, change: &Change) -> Option<Arc<dyn OpenFile>> {
+        // A path may lead to another file by now, or to none. The kernel does not say whether the call
+        // was `fchmod`, which must work either way.
+        if inode.identity == Identity::PathAndId && change.size.is_none() {
+            return self.files.any(inode.id);
+        }
+        let file = self.files.direct(inode)?;
+        (needs_open_file(change) || inode.is_nameless()).then_some(file)
     }
 
     /// Verifies the rights by which the kernel has allowed a change to an object's attributes.
