@@ -2,6 +2,7 @@
 //! an open file stays that file, and an open log grows.
 
 use efc_e2e::{Mount, Source, sized, wait_for, within};
+use nix::libc;
 use rustix::fs::{Advice, fadvise};
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Read, Write};
@@ -557,6 +558,123 @@ fn an_open_file_outlasts_a_chmod_a_rename_and_a_removal_in_a_row() {
                     .and_then(|()| fs::remove_file(there.join(to)))
                     .expect("mv");
                 assert_eq!(byte_at(&open, 19 << 20), Ok(b'o'), "{to}");
+            }
+        });
+    }
+}
+
+/// The address of a mapping of [`LARGE`] bytes, which lasts until the drop.
+struct Mapping(usize);
+
+impl Mapping {
+    fn new(file: &File) -> Mapping {
+        // SAFETY: This creates a new mapping that nothing references.
+        let at =
+            unsafe { libc::mmap(std::ptr::null_mut(), LARGE, libc::PROT_READ, libc::MAP_PRIVATE, file.as_raw_fd(), 0) };
+        assert_ne!(at, libc::MAP_FAILED);
+        Mapping(at as usize)
+    }
+
+    fn has_only(&self, byte: u8) -> bool {
+        // SAFETY: The range is mapped, and nobody changes the file.
+        let bytes = unsafe { std::slice::from_raw_parts(self.0 as *const u8, LARGE) };
+        bytes.iter().step_by(4096).all(|other| *other == byte)
+    }
+}
+
+impl Drop for Mapping {
+    fn drop(&mut self) {
+        // SAFETY: `new` has mapped this range, and nothing references it.
+        unsafe { libc::munmap(self.0 as *mut libc::c_void, LARGE) };
+    }
+}
+
+#[test]
+fn a_file_that_has_lost_its_name_keeps_its_pages() {
+    for kind in KINDS {
+        let source = Source::new(kind);
+        let writer = source.mount(&["rw"]);
+        let reader = source.mount(&["rw"]);
+        for how in ["replaced", "removed", "moved"] {
+            let there = writer.path.join(how);
+            let here = reader.path.join(how);
+            let mapping = within(TIMEOUT, move || {
+                fs::write(&there, vec![b'o'; LARGE]).expect("write");
+                let mapping = Mapping::new(&File::open(here).expect("open"));
+                match how {
+                    "replaced" => replace(&there, b"new"),
+                    "removed" => fs::remove_file(&there).expect("unlink"),
+                    _ => fs::rename(&there, there.with_extension("old")).expect("rename"),
+                }
+                std::sync::Arc::new(mapping)
+            });
+            let reads_of_a_pass = || {
+                let reads = || reader.fuse_requests().expect("stats").0.get("read").copied().unwrap_or(0);
+                let before = reads();
+                let mapping = mapping.clone();
+                assert!(within(TIMEOUT, move || mapping.has_only(b'o')));
+                reads() - before
+            };
+            wait_for(&format!("{kind}, {how}: a pass without READ"), TIMEOUT / 4, || Ok(reads_of_a_pass() == 0))
+                .expect("the pages stay");
+        }
+        reader.finish(&[]).expect("log");
+        writer.finish(&[]).expect("log");
+    }
+}
+
+#[test]
+fn a_log_grows_after_its_bytes_were_evicted_and_a_rewritten_file_does_not() {
+    for kind in KINDS {
+        let source = Source::new(kind);
+        let writer = source.mount(&["rw"]);
+        let reader = source.mount(&["ro,consistency=strict,prefetch=off"]);
+        let old = "old\n".repeat(200_000);
+        let changes =
+            [("appended", old.clone()), ("header", old.replacen('o', "n", 1)), ("end", format!("{}\n\n", &old[2..]))];
+        for (name, start) in changes {
+            let there = writer.path.join(name);
+            let here = reader.path.join(name);
+            let content = old.clone();
+            let file = within(TIMEOUT, move || {
+                fs::write(&there, &content).expect("write");
+                let file = File::open(here).expect("open");
+                assert!(std::io::read_to_string(&file).expect("read") == content);
+                file
+            });
+            source.cluster.efc(&["cache", "evict", "--all"]).expect("evict");
+            let there = writer.path.join(name);
+            let more = within(TIMEOUT, move || {
+                let mut changed = File::options().write(true).open(there).expect("open");
+                changed.write_all(format!("{start}more").as_bytes()).expect("write");
+                drop(changed);
+                // The writer has given the workers the new version, but not the old one.
+                std::io::read_to_string(&file).expect("read")
+            });
+            assert_eq!(more, if name == "appended" { "more" } else { "" }, "{kind}, {name}");
+        }
+        reader.finish(&[]).expect("log");
+        writer.finish(&[]).expect("log");
+    }
+}
+
+#[test]
+fn a_change_through_a_descriptor_brings_no_removed_directory_back() {
+    for kind in KINDS {
+        with_readers(kind, &["rw", "rw,consistency=ttl=60"], |there, here| {
+            for name in ["own", "other"] {
+                fs::create_dir_all(there.join(name).join("dir")).expect("mkdir");
+                fs::write(there.join(name).join("dir/file"), "x").expect("write");
+            }
+            for (name, remover) in [("own", here), ("other", there)] {
+                let file = File::options().read(true).write(true).open(here.join(name).join("dir/file")).expect("open");
+                let dir = File::open(here.join(name).join("dir")).expect("open");
+                fs::remove_dir_all(remover.join(name).join("dir")).expect("rm -r");
+                file.set_permissions(Permissions::from_mode(0o600)).expect("fchmod");
+                // The directory is gone, so this may fail.
+                drop(dir.set_permissions(Permissions::from_mode(0o700)));
+                drop(file);
+                fs::remove_dir(remover.join(name)).expect("the parent is empty");
             }
         });
     }
