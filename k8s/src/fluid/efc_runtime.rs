@@ -173,7 +173,7 @@ fn master(words: &[String], raw_options: &str) -> Result<()> {
     let address = SocketAddr::new(own_address()?, MASTER_PORT);
     note_master(address);
     remove_other_states()?;
-    std::thread::Builder::new().name("efc-announce".into()).spawn(move || {
+    std::thread::Builder::new().name("efc-tell-master".into()).spawn(move || {
         loop {
             // Ignore errors, because a worker stays in the file for a while after it has exited.
             for worker in &workers() {
