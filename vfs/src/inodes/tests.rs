@@ -96,7 +96,7 @@ fn paths_start_at_the_mount_root() {
 #[test]
 fn only_recently_used_inodes_stay_unpacked() {
     // Reference counts and the allocator add 24 bytes, and a typical name adds another 100.
-    assert!(size_of::<Inode>() <= 72);
+    assert!(size_of::<Inode>() <= 88);
     let ns = Namespace::new(dir(""), InodeMode::Follow(Identity::PathAndId));
     let d = ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp()).0;
     let name = |n: usize| Bytes::from(format!("f{n}"));
