@@ -30,8 +30,8 @@ pub fn rights(attr: &Attr) -> [Option<u32>; 3] {
 /// How a source identifies its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Identity {
-    /// By a handle, as NFS does. A file keeps its handle through renames. The server gives a removed
-    /// file's id to the next file at once, but never its handle.
+    /// By a handle, as NFS does. A file keeps its handle through renames. The server gives a
+    /// removed file's id to the next file at once, but never its handle.
     Handle,
     /// By a file id, as a local directory does. The locator is a path, so each hard link has its
     /// own, and a rename changes it.

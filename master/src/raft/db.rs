@@ -34,17 +34,17 @@ const OPEN_FILES_MAX: i32 = 64;
 /// Identifies a data directory and the master that owns it. It is written when the directory is
 /// created, and when the group is rebuilt from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct StoreIdentity {
     /// The master's node id.
     pub(crate) node: u64,
     /// A random, non-zero id of the data directory.
     pub(crate) store: u64,
 }
 
-impl Identity {
+impl StoreIdentity {
     /// Returns an identity of `node` that no group knows.
-    pub(super) fn new(node: u64) -> Identity {
-        Identity { node, store: rand::random_range(1..u64::MAX) }
+    pub(super) fn new(node: u64) -> StoreIdentity {
+        StoreIdentity { node, store: rand::random_range(1..u64::MAX) }
     }
 }
 
@@ -64,7 +64,7 @@ impl Db {
     /// # Errors
     /// [`Kind::Invalid`] if the directory belongs to another master, [`Kind::Busy`] if another
     /// process has it open, or an I/O error.
-    pub(crate) fn open(dir: &Path, node: u64) -> Result<(Self, Identity)> {
+    pub(crate) fn open(dir: &Path, node: u64) -> Result<(Self, StoreIdentity)> {
         // The database holds the secrets of datasets, so other users must not read it.
         let path = dir.join(DIRECTORY);
         fs_err::create_dir_all(&path)
@@ -102,10 +102,10 @@ impl Db {
             e.with("data-dir", dir.display())
         })?;
         let db = Db { db: Arc::new(db) };
-        let identity = match db.get::<Identity>("meta", b"identity")? {
+        let identity = match db.get::<StoreIdentity>("meta", b"identity")? {
             Some(i) => i,
             None => {
-                let made = Identity::new(node);
+                let made = StoreIdentity::new(node);
                 db.put("meta", b"identity", &made, true)?;
                 made
             }

@@ -3,7 +3,7 @@
 //! [`RaftNode`] runs openraft on top of the database and the network. The rest of the master uses
 //! it to propose commands, read the replicated state and find the leader.
 
-use super::db::{Db, Identity};
+use super::db::{Db, StoreIdentity};
 use super::log_store::LogStore;
 use super::machine::Machine;
 use super::network::Network;
@@ -126,8 +126,8 @@ impl RaftNode {
     }
 
     /// Returns the ids of this node and of its data directory.
-    pub(crate) fn identity(&self) -> Identity {
-        Identity { node: self.id, store: self.store.load(SeqCst) }
+    pub(crate) fn identity(&self) -> StoreIdentity {
+        StoreIdentity { node: self.id, store: self.store.load(SeqCst) }
     }
 
     /// Returns the address at which others reach this node.

@@ -10,7 +10,7 @@
 //! - Its term jumps into a later *generation*. The leader adds no master that has data of another
 //!   generation, and a master that hears of a later generation sets its data aside.
 
-use super::db::{DIRECTORY, Identity};
+use super::db::{DIRECTORY, StoreIdentity};
 use super::group::{HELLO_TIMEOUT, voters_of};
 use super::log_store::LogStore;
 use super::node::RaftNode;
@@ -112,7 +112,7 @@ impl RaftNode {
         tokio::time::sleep(lease).await;
         self.census().await.allow_rebuild(assume_lost)?;
 
-        let identity = Identity::new(self.id);
+        let identity = StoreIdentity::new(self.id);
         tokio::task::block_in_place(|| self.db.put("meta", b"identity", &identity, true))?;
         self.store.store(identity.store, SeqCst);
         let request = self.first_entries().await?;

@@ -187,8 +187,9 @@ impl Inode {
         let stamp = if state.changes().0 > 0 { stamp.expired() } else { stamp };
         let moved = now.version != node.version;
         let same = !moved && now.attr == node.attr && !comparison.has_moved;
-        // A late reply with a smaller size would make `tail -f` take a log for truncated. That holds
-        // even if neither reply may be cached, because the inode answers requests that are running.
+        // A late reply with a smaller size would make `tail -f` take a log for truncated. That
+        // holds even if neither reply may be cached, because the inode answers requests that are
+        // running.
         if !same && stamp.asked < now.stamp.asked {
             return Update::Superseded;
         }

@@ -1,10 +1,11 @@
 //! Remembers how a file began and ended when a read-only mount served it.
 //!
 //! A program follows a log, and the cache evicts the bytes that it has read. When the log grows,
-//! nothing else is left to show that this was an append and not a rewrite. Any file may be a log, so
-//! the record is small enough for every inode.
+//! nothing else is left to show that this was an append and not a rewrite. Any file may be a log,
+//! so the record is small enough for every inode.
 //!
-//! Concurrent reads may mix their records. Such a record matches nothing, which is the safe outcome.
+//! Concurrent reads may mix their records. Such a record matches nothing, which is the safe
+//! outcome.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;

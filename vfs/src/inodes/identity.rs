@@ -64,8 +64,8 @@ impl Inode {
     }
 
     /// Returns whether a user could have passed the kernel's check of this inode without any right
-    /// to `other`, although both have the same mode and owners. Either may have an ACL, or the check
-    /// may date from before a `chmod` of the file or of a directory above it.
+    /// to `other`, although both have the same mode and owners. Either may have an ACL, or the
+    /// check may date from before a `chmod` of the file or of a directory above it.
     fn may_hide_other_rights(&self, other: &Node) -> bool {
         let mut above = std::iter::successors(self.dentry(), |d| d.parent.dentry());
         self.current().attr.has_xattrs

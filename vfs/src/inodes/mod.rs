@@ -256,7 +256,8 @@ impl Inode {
         self.flags.fetch_and(!READ, Ordering::AcqRel);
     }
 
-    /// Returns whether the kernel may hold pages of an older version, which the next open must drop.
+    /// Returns whether the kernel may hold pages of an older version, which the next open must
+    /// drop.
     pub fn has_stale_pages(&self) -> bool {
         self.has(STALE_PAGES)
     }

@@ -39,7 +39,8 @@ enum KernelSize {
     Trusted,
     /// It may be too large. No READ has been overtaken, so the next short reply lowers it.
     TooLarge,
-    /// It may be too large, and any READ may be overtaken, even one that the kernel has yet to send.
+    /// It may be too large, and any READ may be overtaken, even one that the kernel has yet to
+    /// send.
     Overtaken,
     /// It may be too large. The kernel has processed all notifications, so only the READs that it
     /// has sent before may have been overtaken.
@@ -200,8 +201,9 @@ impl PageState {
 
     /// Records that the file has new bytes in `range`.
     ///
-    /// No invalidation can reach the pages that a slow READ has locked. A program that waits for them
-    /// would get the former bytes, or zeros if the kernel has learned of a larger size meanwhile.
+    /// No invalidation can reach the pages that a slow READ has locked. A program that waits for
+    /// them would get the former bytes, or zeros if the kernel has learned of a larger size
+    /// meanwhile.
     pub fn changed(&mut self, range: &Range<u64>) {
         for read in &mut self.reads {
             read.is_outdated |= overlaps(&read.range, range);
@@ -298,8 +300,8 @@ impl PageState {
         self.holds_reply(u64::MAX, size)
     }
 
-    /// Like [`PageState::holds_notifications`], for the short reply to a READ at `offset`. It changes
-    /// the kernel's size, and so overtakes the READ that has the true end of the file.
+    /// Like [`PageState::holds_notifications`], for the short reply to a READ at `offset`. It
+    /// changes the kernel's size, and so overtakes the READ that has the true end of the file.
     pub fn holds_reply(&self, offset: u64, size: u64) -> bool {
         let may_overtake = self.expects_repetition() || self.has_final_read_before(offset, size);
         self.may_be_too_large() && offset > size && may_overtake

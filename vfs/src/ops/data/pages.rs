@@ -230,7 +230,8 @@ impl KernelView {
         }
     }
 
-    /// Makes the kernel write back the pages that mappings have changed, and returns whether it did.
+    /// Makes the kernel write back the pages that mappings have changed, and returns whether it
+    /// did.
     pub(crate) async fn write_back_mappings(&self, inode: &Inode) -> bool {
         self.send(inode, pages_from(inode, 0), KERNEL_TIMEOUT).await.is_ok()
     }
@@ -391,8 +392,8 @@ impl KernelView {
     }
 
     /// Makes the kernel forget the size of a file that gets its first direct reader. That reader
-    /// sees each write at once, so `fstat` must not give it an older size. The kernel caches no size
-    /// of a contended file.
+    /// sees each write at once, so `fstat` must not give it an older size. The kernel caches no
+    /// size of a contended file.
     pub(crate) async fn prepare_direct_reads(&self, inode: &Inode) {
         if !self.leasing.is_contended(inode) && !self.files.is_read_directly(inode.id) {
             self.invalidate_size(inode).await;

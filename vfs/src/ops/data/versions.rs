@@ -8,8 +8,8 @@
 //! agree, the inode *advances* to that version, and its readers have seen nothing else. After a
 //! rewrite they differ, and uncached reads get ESTALE.
 //!
-//! A comparison may be only a sample. An inode that has advanced therefore gives up its name, so that
-//! the next `open` gets a new inode without old pages.
+//! A comparison may be only a sample. An inode that has advanced therefore gives up its name, so
+//! that the next `open` gets a new inode without old pages.
 
 use super::pages::KernelView;
 use super::reads::Reads;
@@ -101,8 +101,8 @@ impl Versions {
         gone()
     }
 
-    /// Gives a file of a snapshot the origin's version, if only its ctime has changed. A `chmod` or a
-    /// new link does that on a NAS. The file keeps the attributes that the snapshot has recorded.
+    /// Gives a file of a snapshot the origin's version, if only its ctime has changed. A `chmod` or
+    /// a new link does that on a NAS. The file keeps the attributes that the snapshot has recorded.
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if the file has been written or removed, or the origin's error.
@@ -309,8 +309,9 @@ impl Versions {
         Ok(true)
     }
 
-    /// Stands in for the comparison of a `segment` whose served bytes are lost. Only the first bytes of
-    /// the file can still be checked, and the last ones if the segment `is_last` of those served.
+    /// Stands in for the comparison of a `segment` whose served bytes are lost. Only the first
+    /// bytes of the file can still be checked, and the last ones if the segment `is_last` of those
+    /// served.
     async fn has_served_ends(&self, inode: &Inode, new: &Node, segment: Range<u64>, is_last: bool) -> Result<bool> {
         let mut ends = Vec::new();
         if segment.start == 0 {

@@ -188,7 +188,8 @@ impl Recalls {
             let was_valid = inode.is_name_verified() || inode.is_fresh();
             self.invalidate_inode(inode, was_valid, &mut invalidations);
         }
-        // A lost file is in no directory, and keeps its pages although its attributes are never valid.
+        // A lost file is in no directory, and keeps its pages although its attributes are never
+        // valid.
         for inode in self.files.lost() {
             if leasing.scope_of_lost(&inode).is_some_and(|own| self.includes(leasing, scope, &own)) {
                 self.invalidate_inode(inode, true, &mut invalidations);

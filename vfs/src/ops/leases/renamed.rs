@@ -182,7 +182,8 @@ impl Recalls {
         };
         let Some((former, node)) = found else { return false };
         if inode.is_lost() {
-            // No lease may have covered its pages, and the lease of its new name would vouch for them.
+            // No lease may have covered its pages, and the lease of its new name would vouch for
+            // them.
             self.kernel.mark_pages_stale(inode);
         }
         match former.clone().zip(leasing.dir_at(&self.namespace, dir)) {

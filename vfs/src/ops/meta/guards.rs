@@ -121,8 +121,8 @@ impl Metadata {
             let want = target.spec(mode).or(place.clone().map(|scope| LeaseSpec { scope, mode }));
             let mut guards = self.leasing.wait_with_open_lease(leasing, want, more(leasing)).await?;
             if target == LeaseTarget::Lost {
-                // Only a lookup could confirm the place, so each request fetches the attributes. The
-                // pages stay until a recall or a new version drops them.
+                // Only a lookup could confirm the place, so each request fetches the attributes.
+                // The pages stay until a recall or a new version drops them.
                 guards.freshness = Freshness::NONE;
             }
             // Whoever has removed the name may not have known of a hidden link and its lease.

@@ -2,7 +2,8 @@
 //!
 //! The kernel caches a target for as long as it knows the inode, and an invalidation would come too
 //! late for the next call. An inode therefore stands for one target, and a link that takes its name
-//! gets another inode (see [`efc_common::identity::Relation::Incompatible`]). Reading a target then needs no lease.
+//! gets another inode (see [`efc_common::identity::Relation::Incompatible`]). Reading a target then
+//! needs no lease.
 //!
 //! If the link is replaced between its lookup and READLINK, ESTALE makes the kernel start again. It
 //! does that only once, so for a while lookups fetch the target of a link before they reply.

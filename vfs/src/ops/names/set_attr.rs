@@ -104,8 +104,8 @@ impl Edits {
 
     /// Returns the open file through which a change must go, or `None` if the locator will do.
     fn file_to_change(&self, inode: &Inode, change: &Change) -> Option<Arc<dyn OpenFile>> {
-        // A path may lead to another file by now, or to none. The kernel does not say whether the call
-        // was `fchmod`, which must work either way.
+        // A path may lead to another file by now, or to none. The kernel does not say whether the
+        // call was `fchmod`, which must work either way.
         if inode.identity == Identity::PathAndId && change.size.is_none() {
             return self.files.any(inode.id);
         }
@@ -164,8 +164,8 @@ impl Edits {
         Ok(())
     }
 
-    /// Fetches the attributes of a directory whose lease has been recalled since the last lookup. The
-    /// `guards` of a change do that only for files.
+    /// Fetches the attributes of a directory whose lease has been recalled since the last lookup.
+    /// The `guards` of a change do that only for files.
     async fn refresh_directory(&self, inode: &Arc<Inode>, guards: &RequestGuards) -> Result<()> {
         if self.leasing.strict.is_some() && inode.dir.is_some() && !inode.is_name_verified() && !inode.is_fresh() {
             self.meta.refresh(inode, guards.freshness).await?;

@@ -62,7 +62,8 @@ impl Pages {
         Some(LockedPage { page, index, _guard: guard })
     }
 
-    /// Waits for a page's lock. Returns `None` if the page is absent, or has been dropped meanwhile.
+    /// Waits for a page's lock. Returns `None` if the page is absent, or has been dropped
+    /// meanwhile.
     async fn lock(&self, index: u64) -> Option<LockedPage> {
         let page = self.get(index)?;
         let guard = page.lock.clone().lock_owned().await;
@@ -214,9 +215,9 @@ impl Kernel {
     /// Takes the size from a short reply, unless the READ was overtaken since the tick `sent`.
     /// Returns the byte that fills the rest of its pages. Follows `fuse_read_update_size`.
     ///
-    /// A mount is to blame for zeros only if the READ `is_protected`. It can refuse a READ of several
-    /// pages, and hold its notifications back for a repetition. It can do nothing about the kernel's
-    /// own truncation, which locks no reader out.
+    /// A mount is to blame for zeros only if the READ `is_protected`. It can refuse a READ of
+    /// several pages, and hold its notifications back for a repetition. It can do nothing about the
+    /// kernel's own truncation, which locks no reader out.
     fn lower_size(&self, node: &KnownNode, size: u64, sent: u64, is_protected: bool) -> u8 {
         let mut cached = node.attr.lock();
         if size >= cached.attr.size {

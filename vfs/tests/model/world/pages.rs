@@ -71,7 +71,8 @@ async fn follow_a_log() {
     let writer = &play.world.mounts[0];
     let mut followers = Vec::new();
     for mount in &play.world.mounts[1..] {
-        // Without workers, a read-only mount can tell an append only if it has served the former end.
+        // Without workers, a read-only mount can tell an append only if it has served the former
+        // end.
         for reopens in [false, mount.config.read_write] {
             let file = mount.kernel.open(FILE, libc::O_RDONLY).await.expect("open");
             let printed = play.read(mount, &file, 0..FILE_BYTES_MAX).await;
