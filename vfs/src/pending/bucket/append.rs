@@ -23,7 +23,8 @@ impl FileInner {
     pub(super) fn added(&self) -> Option<Range<u64>> {
         let kept = self.extents.base_len();
         let size = self.extents.size();
-        (self.data_dirty && self.copied.is_none() && self.extents.is_base(&(0..kept))).then_some(kept..size)
+        (self.changes.has_content() && !self.changes.has_foreign_base() && self.extents.is_base(&(0..kept)))
+            .then_some(kept..size)
     }
 }
 

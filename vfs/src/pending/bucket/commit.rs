@@ -18,13 +18,15 @@
 //! the object's metadata.
 
 use super::append::is_rejection;
-use super::file::{Base, FileInner, ObjectHandle, parts_lost, torn};
+use super::file::{Base, Changes, FileInner, Layers, ObjectHandle, Presence, parts_lost, torn};
 use super::layout::{PUT_BYTES_MAX, PartLayout};
+use super::ledger::Upload;
 use super::store::check_deleted;
 use super::stream::StreamingUpload;
 use super::{Core, absent_is_none, meta};
 use crate::errors::is_gone;
 use crate::pending::copy_name;
+use crate::pending::extents::DirtyExtents;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, MARK, Metadata, UploadedPart};
 use efc_common::events::{self, EventKind};
@@ -90,8 +92,12 @@ impl ObjectHandle {
                 OptionFuture::from(offered).await;
                 Ok(())
             }
-            Err(e) if inner.is_draft && !super::is_upload(&inner.name) => Err(self.drop_draft(inner, e).await),
-            Err(e) if e.is(Kind::Conflict) && !inner.data_dirty => Err(self.discard_on_conflict(inner, e).await),
+            Err(e) if inner.is_gateway_upload && !super::is_upload(&inner.name) => {
+                Err(self.drop_upload(inner, e).await)
+            }
+            Err(e) if e.is(Kind::Conflict) && !inner.changes.has_content() => {
+                Err(self.discard_on_conflict(inner, e).await)
+            }
             Err(e) if e.is(Kind::Conflict) => Err(self.save_conflict_copy(inner).await),
             Err(e) => {
                 // The caller gets only an errno, and a shell ignores even that from `close`.
@@ -110,12 +116,12 @@ impl ObjectHandle {
         inner.reset_to(node, metadata);
     }
 
-    /// Discards a gateway's upload (a draft) whose commit under its final name has failed with `e`.
+    /// Discards a gateway's upload whose commit under its final name has failed with `e`.
     ///
     /// The client is told that the upload has failed, so no retry may store it later. If a recall
-    /// has started this commit, the client does not see the returned error. The draft's next
+    /// has started this commit, the client does not see the returned error. The file's next
     /// `fsync` therefore fails too.
-    async fn drop_draft(&self, inner: &mut FileInner, e: Error) -> Error {
+    async fn drop_upload(&self, inner: &mut FileInner, e: Error) -> Error {
         self.core.abort_upload(inner).await;
         inner.staging.clear();
         inner.set_aside = Some(e.to_string());
@@ -137,7 +143,7 @@ impl ObjectHandle {
                 names.set_present(&inner.dir, &inner.name, meta::apply(node, &theirs));
             }
             None => {
-                inner.removed = true;
+                inner.presence = Presence::Removed;
                 self.state.publish(&self.core, inner);
                 names.set_removed(&inner.dir, &inner.name);
             }
@@ -210,37 +216,27 @@ impl ObjectHandle {
             return self.displace(inner, &name).await.map(|()| inner.name.clone());
         }
         self.core.abort_upload(inner).await;
-        let before = (inner.locator.clone(), inner.name.clone(), inner.base.clone());
-        let stored = async {
-            inner.locator = self.core.store.objects.child(&inner.dir, &name, false)?;
-            let theirs = absent_is_none(self.core.entries.head(&before.0).await)?;
-            inner.build_on(theirs.as_ref());
-            inner.data_dirty = true;
-            inner.is_saving_copy = true;
-            Ok((self.core.store_at(inner, &Condition::Absent).await?, theirs))
-        };
-        let stored = stored.await;
-        inner.is_saving_copy = false;
-        match stored {
-            Ok((node, theirs)) => {
-                inner.name = name.clone();
-                self.committed(inner, &node);
-                self.core.rekey(&before.0, &self.state, inner);
-                self.core.record_now(inner);
-                match theirs {
-                    Some((node, m)) => {
-                        self.core.entries.names.set_present(&inner.dir, &before.1, meta::apply(node, &m))
-                    }
-                    None => self.core.entries.names.set_removed(&inner.dir, &before.1),
-                }
-                self.core.release_replicas(inner).await;
-                Ok(name)
-            }
-            Err(e) => {
-                (inner.locator, inner.name, inner.base) = before;
-                Err(e)
-            }
+        let key = inner.locator.clone();
+        let target = self.core.store.objects.child(&inner.dir, &name, false)?;
+        let theirs = absent_is_none(self.core.entries.head(&key).await)?;
+        let (extents, base) = inner.rebased_on(theirs.as_ref());
+        // The journal keeps the original key until the copy exists. After a crash, the successor
+        // then detects the conflict again and reports it.
+        let metadata = self.core.mark(inner);
+        let layers = Layers { extents: &extents, staging: &inner.staging, base: base.as_ref() };
+        let node = self.core.store_new(layers, &target, &metadata).await.map_err(gone_is_conflict)?;
+
+        let former_name = std::mem::replace(&mut inner.name, name.clone());
+        inner.locator = target;
+        self.committed(inner, &node);
+        self.core.rekey(&key, &self.state, inner);
+        self.core.record_now(inner);
+        match theirs {
+            Some((node, m)) => self.core.entries.names.set_present(&inner.dir, &former_name, meta::apply(node, &m)),
+            None => self.core.entries.names.set_removed(&inner.dir, &former_name),
         }
+        self.core.release_replicas(inner).await;
+        Ok(name)
     }
 
     /// Resolves a conflict for a file with released parts, whose upload cannot move to another key.
@@ -262,7 +258,7 @@ impl ObjectHandle {
                 into staging keeps its name; the version that it replaces was saved under another");
         }
         let before = inner.base.clone();
-        inner.build_on(theirs.as_ref());
+        (inner.extents, inner.base) = inner.rebased_on(theirs.as_ref());
         let condition = theirs.map_or(Condition::Absent, |(node, _)| Condition::Version(node.version));
         let stored = core.store_at(inner, &condition).await;
         match &stored {
@@ -282,19 +278,21 @@ fn gone_is_conflict(e: Error) -> Error {
 }
 
 impl FileInner {
-    /// Makes the other writer's object the base, after a conflict.
+    /// Returns the extents and the base that the file has on top of the other writer's object.
     ///
     /// The ranges that this mount has not written came from the old base, which the other writer
     /// has replaced. They now come from `theirs`. If that is another file with other permissions,
     /// our user may have no right to read it, so they become zeros.
-    fn build_on(&mut self, theirs: Option<&(Node, Metadata)>) {
+    fn rebased_on(&self, theirs: Option<&(Node, Metadata)>) -> (DirtyExtents, Option<Base>) {
+        let mut extents = self.extents.clone();
         // The base of a pending copy is another file, which the conflict does not affect.
-        if self.copied.is_none() {
-            let may_read = |m: &Metadata| m.mode.is_none() || meta::is_alike(&self.metadata, m);
-            let theirs = theirs.filter(|(_, m)| self.extents.needs_base() && may_read(m)).map(|(node, _)| node);
-            self.extents.rebase(theirs.map_or(0, |node| node.attr.size));
-            self.base = theirs.map(Base::of);
+        if self.changes.has_foreign_base() {
+            return (extents, self.base.clone());
         }
+        let may_read = |m: &Metadata| m.mode.is_none() || meta::is_alike(&self.metadata, m);
+        let theirs = theirs.filter(|(_, m)| self.extents.needs_base() && may_read(m)).map(|(node, _)| node);
+        extents.rebase(theirs.map_or(0, |node| node.attr.size));
+        (extents, theirs.map(Base::of))
     }
 }
 
@@ -324,7 +322,7 @@ impl Core {
         let Some(node) = made else { return Ok(false) };
         tracing::info!(key = %inner.locator.escape_ascii(), "an earlier commit of this file had succeeded");
         inner.base = Some(Base::of(&node));
-        inner.copied = None;
+        inner.changes.take_own_base();
         Ok(true)
     }
 
@@ -337,14 +335,16 @@ impl Core {
     /// base version no longer exists.
     async fn store_at(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         self.entries.finish_removals().await?;
-        if !inner.joined.is_empty() {
-            return self.store_joined(inner, condition).await.map_err(gone_is_conflict);
+        if let Changes::Joined(joined) = &inner.changes {
+            let joined = joined.clone();
+            let metadata = inner.begin_attempt();
+            return self.store_joined(&joined, &inner.locator, &metadata, condition).await.map_err(gone_is_conflict);
         }
         if let Some(node) = self.append(inner, condition).await? {
             return Ok(node);
         }
         let outcome = match inner.base.clone() {
-            Some(base) if !inner.data_dirty || inner.is_copy() => {
+            Some(base) if !inner.changes.has_content() || inner.is_copy() => {
                 self.copy_from(inner, (&base.locator, &base.version), condition).await
             }
             _ if inner.extents.size() <= PUT_BYTES_MAX
@@ -353,7 +353,7 @@ impl Core {
             {
                 self.abort_upload(inner).await;
                 let metadata = self.mark(inner);
-                self.put(inner, &metadata, condition).await
+                self.put(inner.layers(), &inner.locator, &metadata, condition).await
             }
             _ => self.upload(inner, condition).await,
         };
@@ -378,11 +378,31 @@ impl Core {
         self.store.objects.copy(from, &inner.locator, Some(&metadata), condition).await
     }
 
-    async fn put(&self, inner: &FileInner, metadata: &Metadata, condition: &Condition) -> Result<Node> {
-        let size = inner.extents.size();
+    async fn put(&self, content: Layers<'_>, key: &Bytes, metadata: &Metadata, condition: &Condition) -> Result<Node> {
+        let size = content.extents.size();
         let _permit = self.reserve_upload(size).await;
-        let body = if size > 0 { inner.content(self, 0..size).await? } else { Vec::new() };
-        self.store.objects.put(&inner.locator, body, metadata, condition).await
+        let body = if size > 0 { content.read(self, 0..size).await? } else { Vec::new() };
+        self.store.objects.put(key, body, metadata, condition).await
+    }
+
+    /// Stores `content` under a `key` that no object has. Unlike a commit, this cannot be resumed.
+    async fn store_new(&self, content: Layers<'_>, key: &Bytes, metadata: &Metadata) -> Result<Node> {
+        let size = content.extents.size();
+        if size <= PUT_BYTES_MAX {
+            return self.put(content, key, metadata, &Condition::Absent).await;
+        }
+        let upload = self.ledger.begin(key, metadata).await?;
+        let stored = async {
+            let parts = Vec::from_iter(PartLayout::for_size(size).parts(size));
+            let parts = self.upload_parts(content, &upload, parts).await?;
+            self.store.objects.complete(key, &upload.id, &parts, &Condition::Absent).await
+        };
+        let stored = stored.await;
+        // An upload that stays in the ledger is aborted by a later mount.
+        if stored.is_ok() || self.store.objects.abort(key, &upload.id).await.is_ok() {
+            self.ledger.forget(&upload);
+        }
+        stored
     }
 
     /// Commits the file as a multipart upload, and returns the new object.
@@ -508,7 +528,7 @@ impl Core {
     /// are read from that object from now on. Returns the metadata that the upload began with.
     fn end_upload(&self, inner: &mut FileInner, node: &Node) -> Metadata {
         inner.base = Some(Base::of(node));
-        inner.copied = None;
+        inner.changes.take_own_base();
         inner.extents.find_released_in_base();
         let stream = inner.stream.take().inspect(|stream| self.ledger.forget(&stream.upload));
         stream.map(|stream| stream.metadata.clone()).unwrap_or_default()
@@ -516,7 +536,6 @@ impl Core {
 
     /// Sends the parts that the store lacks, and completes the upload.
     async fn complete_upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
-        let limits = self.store.limits().await?;
         let size = inner.extents.size();
         let layout = inner.stream.as_ref().ok_or_else(parts_lost)?.layout;
         // Parts that are in staging go out in background tasks. The `others` need bytes of the
@@ -529,18 +548,8 @@ impl Core {
                 false => others.push((number, range)),
             }
         }
-        let shared = &*inner;
         let stream = inner.stream.as_ref().ok_or_else(parts_lost)?;
-        let zeros = self.store.upload_zero_object(&shared.extents, &others).await?;
-        let sent = others.into_iter().map(|(number, range)| {
-            let compose = limits.compose && (range.end - range.start >= limits.part_bytes_min);
-            self.part(shared, &stream.upload.id, number, range, compose, zeros.as_ref())
-        });
-        let sent: Result<Vec<UploadedPart>> = stream::iter(sent).buffered(CONCURRENT_PARTS).try_collect().await;
-        if let Some(zeros) = zeros {
-            check_deleted(self.store.objects.delete(&[zeros.locator]).await?)?;
-        }
-        for part in sent? {
+        for part in self.upload_parts(inner.layers(), &stream.upload, others).await? {
             stream.add(part);
         }
         let stream = inner.stream.as_mut().ok_or_else(parts_lost)?;
@@ -563,40 +572,60 @@ impl Core {
         Ok(node)
     }
 
-    /// Uploads a part that cannot be sent from staging alone.
+    /// Uploads the `parts` of `content`, each given by its number and its range.
+    async fn upload_parts(
+        &self,
+        content: Layers<'_>,
+        upload: &Upload,
+        parts: Vec<(u32, Range<u64>)>,
+    ) -> Result<Vec<UploadedPart>> {
+        let limits = self.store.limits().await?;
+        let zeros = self.store.upload_zero_object(content.extents, &parts).await?;
+        let sent = parts.into_iter().map(|(number, range)| {
+            let compose = limits.compose && (range.end - range.start >= limits.part_bytes_min);
+            self.part(content, upload, number, range, compose, zeros.as_ref())
+        });
+        let sent = stream::iter(sent).buffered(CONCURRENT_PARTS).try_collect().await;
+        if let Some(zeros) = zeros {
+            check_deleted(self.store.objects.delete(&[zeros.locator]).await?)?;
+        }
+        sent
+    }
+
+    /// Uploads one part.
     ///
     /// The store copies an unchanged part from the base if `compose` is set, and a hole from the
     /// object `zeros`. Any other part is assembled in memory and sent.
     async fn part(
         &self,
-        inner: &FileInner,
-        upload: &efc_backend::objects::UploadId,
+        content: Layers<'_>,
+        upload: &Upload,
         number: u32,
         range: Range<u64>,
         compose: bool,
         zeros: Option<&Node>,
     ) -> Result<UploadedPart> {
-        if let Some(base) = &inner.base
+        if let Some(base) = content.base
             && compose
-            && inner.extents.is_base(&range)
+            && content.extents.is_base(&range)
         {
             let from = (&base.locator, &base.version);
-            match self.store.objects.part_copy(&inner.locator, upload, number, from, range.clone()).await {
+            match self.store.objects.part_copy(&upload.locator, &upload.id, number, from, range.clone()).await {
                 // Not every kind of object can be copied, but its bytes can be uploaded again.
                 Err(e) if is_rejection(&e) => {}
                 copied => return copied,
             }
         }
         let len = range.end - range.start;
-        let is_hole = inner.extents.is_hole(&range);
+        let is_hole = content.extents.is_hole(&range);
         if is_hole
             && let Some(zeros) = zeros
-            && let Some(part) = self.store.part_of_zeros(&inner.locator, upload, number, zeros, len).await?
+            && let Some(part) = self.store.part_of_zeros(&upload.locator, &upload.id, number, zeros, len).await?
         {
             return Ok(part);
         }
         let _permit = if is_hole { None } else { Some(self.reserve_upload(len).await) };
-        let body = inner.content(self, range).await?;
-        self.store.objects.part(&inner.locator, upload, number, body.into()).await
+        let body = content.read(self, range).await?;
+        self.store.objects.part(&upload.locator, &upload.id, number, body.into()).await
     }
 }

@@ -15,10 +15,10 @@
 use super::Core;
 use super::append::is_rejection;
 use super::commit::CONCURRENT_PARTS;
-use super::file::{Base, FileInner, ObjectHandle};
+use super::file::{Base, Changes, FileInner, ObjectHandle};
 use crate::pending::extents::DirtyExtents;
 use bytes::Bytes;
-use efc_backend::objects::{Body, Condition};
+use efc_backend::objects::{Body, Condition, Metadata};
 use efc_backend::tree::OpenFile;
 use efc_backend::upload::{Parts, Upload};
 use efc_common::node::Node;
@@ -31,7 +31,7 @@ use std::sync::atomic::Ordering::Relaxed;
 impl FileInner {
     /// Returns the locator of the source object, if this file is a pending copy.
     pub(super) fn source(&self) -> Option<Bytes> {
-        if self.copied.is_none() || self.removed {
+        if !self.changes.has_foreign_base() || self.is_removed() {
             return None;
         }
         self.base.as_ref().map(|base| base.locator.clone())
@@ -39,7 +39,7 @@ impl FileInner {
 
     /// Returns true if nothing was written to the file since it was copied.
     pub(super) fn is_copy(&self) -> bool {
-        self.copied == Some(self.edition)
+        matches!(self.changes, Changes::Copy { is_written: false })
     }
 }
 
@@ -48,13 +48,13 @@ impl ObjectHandle {
     pub(super) async fn copy_whole(&self, source: &dyn OpenFile, from: Range<u64>, offset: u64) -> Result<(u64, Node)> {
         let unsupported = || Error::new(Kind::Unsupported, "the store can only copy a whole file into an empty file");
         let Some(source) = source.as_any().downcast_ref::<ObjectHandle>() else { return Err(unsupported()) };
-        let joins = self.state.inner.lock().await.is_draft;
+        let joins = self.state.inner.lock().await.is_gateway_upload;
         if Arc::ptr_eq(&source.state, &self.state) || !joins && (from.start > 0 || offset > 0) {
             return Err(unsupported());
         }
         let (base, size) = {
             let inner = source.lock_loaded().await?;
-            if inner.data_dirty || inner.removed {
+            if inner.changes.has_content() || inner.is_removed() {
                 return Err(unsupported());
             }
             (inner.base.clone().ok_or_else(unsupported)?, inner.extents.size())
@@ -67,17 +67,17 @@ impl ObjectHandle {
         self.before_change().await?;
         self.core.commit_ahead(None, super::Ahead::Large, None).await?;
         let mut inner = self.lock_loaded().await?;
-        if from.end < size || inner.extents.size() > 0 || inner.removed {
+        if from.end < size || inner.extents.size() > 0 || inner.is_removed() {
             return Err(unsupported());
         }
         self.core.abort_upload(&mut inner).await;
-        let condition = inner.base.as_ref().map_or(inner.condition.clone(), |b| Condition::Version(b.version.clone()));
+        let condition = inner.commit_condition();
         if !self.core.writeback.writes_back && !source.state.is_shared() {
             inner.condition = condition;
             inner.base = Some(base);
             inner.extents = DirtyExtents::new(size);
             inner.touch();
-            inner.copied = Some(inner.edition);
+            inner.changes = Changes::Copy { is_written: false };
             return Ok((size, self.state.publish(&self.core, &inner)));
         }
         self.core.entries.finish_removals().await?;
@@ -100,33 +100,36 @@ impl ObjectHandle {
     async fn join(&self, source: Base, range: Range<u64>, offset: u64) -> Result<Option<(u64, Node)>> {
         let limits = self.core.store.limits().await?;
         let mut inner = self.lock_loaded().await?;
-        let is_end = offset == inner.extents.size() && (offset == 0 || !inner.joined.is_empty());
+        let mut joined = if let Changes::Joined(joined) = &inner.changes { joined.clone() } else { Vec::new() };
+        let is_end = offset == inner.extents.size() && (offset == 0 || !joined.is_empty());
         if !limits.compose || !is_end || inner.base.is_some() || range.is_empty() {
             return Ok(None);
         }
-        let is_full = inner.joined.len() >= limits.parts_max as usize;
-        match inner.joined.last_mut() {
+        let is_full = joined.len() >= limits.parts_max as usize;
+        match joined.last_mut() {
             Some((last, bytes)) if last.locator == source.locator && *bytes == range.start => *bytes = range.end,
             Some((_, bytes)) if *bytes < limits.part_bytes_min => return Ok(None),
             _ if range.start > 0 || is_full => return Ok(None),
-            _ => inner.joined.push((source, range.end)),
+            _ => joined.push((source, range.end)),
         }
-        let joined = std::mem::take(&mut inner.joined);
         let added = range.end - range.start;
         inner.touch();
-        inner.joined = joined;
+        inner.changes = Changes::Joined(joined);
         inner.extents = DirtyExtents::new(offset + added);
         Ok(Some((added, self.state.publish(&self.core, &inner))))
     }
 }
 
 impl Core {
-    /// Makes one attempt to commit a joined file.
-    pub(super) async fn store_joined(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
-        let metadata = inner.begin_attempt();
+    /// Makes one attempt to store the objects `joined` as one at `locator`.
+    pub(super) async fn store_joined(
+        &self,
+        joined: &[(Base, u64)],
+        locator: &Bytes,
+        metadata: &Metadata,
+        condition: &Condition,
+    ) -> Result<Node> {
         let objects = &*self.store.objects;
-        let locator = &inner.locator;
-        let joined = &inner.joined;
         let copy = |id, number: u32, _| async move {
             let (Base { locator: source, version, .. }, bytes) = &joined[number as usize - 1];
             match objects.part_copy(locator, &id, number, (source, version), 0..*bytes).await {
@@ -139,7 +142,7 @@ impl Core {
         };
         let parts = Parts::new(joined.len() as u64, 1);
         let concurrency = CONCURRENT_PARTS;
-        Ok(Upload { objects, locator, metadata: &metadata, condition, parts, concurrency }.run(copy).await?.0)
+        Ok(Upload { objects, locator, metadata, condition, parts, concurrency }.run(copy).await?.0)
     }
 
     /// Commits the pending copies of the entry `name` in `dir`, or of anything below that entry.

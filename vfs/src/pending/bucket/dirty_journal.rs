@@ -9,7 +9,7 @@
 //! and freed only after [`DirtyJournal::commit`] has published the removal of its record. The
 //! exception is a file that can no longer be restored anyway.
 
-use super::file::{Base, FILE_BYTES_MAX, FileInner};
+use super::file::{Base, Changes, FILE_BYTES_MAX, FileInner, Presence};
 use super::layout::PartLayout;
 use super::removals::Removal;
 use super::staging::{StagedLocation, Staging};
@@ -128,7 +128,8 @@ impl DirtyJournal {
         let mut all = self.all.lock();
         let slot = inner.staging.slot();
         // Replay lets released ranges override all writes, and only a removed file has both.
-        let is_simple = |w: &&mut JournaledFile| w.header.slot == slot && !(inner.removed && w.extents.has_released());
+        let is_simple =
+            |w: &&mut JournaledFile| w.header.slot == slot && !(inner.is_removed() && w.extents.has_released());
         let Some(written) = all.records.get_mut(&inner.number).filter(is_simple) else { return false };
         self.journal.wrote(inner.number, range, time);
         journal::apply_write(&mut written.header, range, time);
@@ -261,32 +262,21 @@ impl FileInner {
             locator: record.locator.clone(),
             dir: record.dir.clone(),
             name: record.name.clone(),
-            // A file can be removed before it was ever loaded. It must not pass for an empty file.
-            loaded: record.base.is_some() || record.data_dirty,
+            changes: changes(record),
+            presence: presence(record),
             base: base(record),
             condition: condition(record),
-            // If the base (the object that the changes apply to) has a different key, this file is
-            // an uncommitted copy. A copy is unmodified while `copied` equals the file's `edition`,
-            // which changes with each write. The journal stores neither, so assume that the copy
-            // was modified and use 0, which is never an edition.
-            copied: base(record).filter(|b| b.locator != record.locator).map(|_| 0),
-            is_draft: false,
-            joined: Vec::new(),
+            is_gateway_upload: false,
             metadata: metadata(&record.metadata),
             changed: time(record.changed),
             extents: map,
             staging,
-            data_dirty: record.data_dirty,
-            meta_dirty: record.meta_dirty,
             stream: upload(core, record)?,
             attempts: record.attempts.clone(),
             secrets: rand::random(),
             parts: Vec::new(),
             is_log: false,
-            removed: record.removed,
-            presumed_removed: record.name_released,
             set_aside: record.set_aside.clone(),
-            is_saving_copy: false,
             edition: edition(),
         };
         if let Some(journal) = core.space.journal() {
@@ -330,15 +320,35 @@ fn head(inner: &FileInner) -> state::DirtyFile {
         condition: Some(state::dirty_file::Condition { what }),
         metadata: Some(wire_metadata(&inner.metadata)),
         changed: inner.changed.map(wire_time),
-        data_dirty: inner.data_dirty,
-        meta_dirty: inner.meta_dirty,
-        removed: inner.removed,
-        name_released: inner.presumed_removed,
+        data_dirty: inner.changes.has_content(),
+        meta_dirty: inner.changes.has_any(),
+        removed: inner.is_removed(),
+        name_released: inner.presence == Presence::PerhapsRemoved,
         set_aside: inner.set_aside.clone(),
         attempts: inner.attempts.clone(),
         slot: inner.staging.slot(),
         upload: inner.stream.as_ref().map(|stream| wire_upload(inner.number, stream)),
         ..state::DirtyFile::default()
+    }
+}
+
+fn changes(record: &state::DirtyFile) -> Changes {
+    match &record.base {
+        // The journal does not say whether a copy has been written, so assume that.
+        Some(base) if record.data_dirty && base.locator != record.locator => Changes::Copy { is_written: true },
+        _ if record.data_dirty => Changes::Staged,
+        // A file can be removed before it was ever loaded. It must not pass for an empty file.
+        None => Changes::Unloaded,
+        Some(_) if record.meta_dirty => Changes::Attributes,
+        Some(_) => Changes::Clean,
+    }
+}
+
+fn presence(record: &state::DirtyFile) -> Presence {
+    match (record.removed, record.name_released) {
+        (false, _) => Presence::Present,
+        (true, true) => Presence::PerhapsRemoved,
+        (true, false) => Presence::Removed,
     }
 }
 

@@ -8,8 +8,10 @@
 //! change they must call [`FileState::publish`], so that lookups and the failover journal see it.
 
 mod handle;
+mod states;
 
 pub(super) use handle::ObjectHandle;
+pub(super) use states::{Changes, Presence};
 
 use super::holes::zeros;
 use super::meta::{self, now};
@@ -57,28 +59,20 @@ pub(super) struct FileInner {
     pub(super) locator: Bytes,
     pub(super) dir: Bytes,
     pub(super) name: Bytes,
-    /// Whether the base, size and metadata are valid. True once they have been fetched from the
-    /// store, or if the file was created locally.
-    pub(super) loaded: bool,
+    pub(super) changes: Changes,
+    pub(super) presence: Presence,
     pub(super) base: Option<Base>,
-    /// For a new file or a pending copy (see `copied`), the condition that its commit sends to the
+    /// For a new file or a pending copy, the condition that its commit sends to the
     /// store.
     pub(super) condition: Condition,
-    /// Set for a *pending copy*, an uncommitted file whose base is another file's object. Holds the
-    /// value that `edition` had when the two were identical.
-    pub(super) copied: Option<u64>,
     /// Whether this is a gateway's upload that has never been committed. If its commit fails, the
-    /// client gets an error and still has the data. The draft is then discarded, so that a failed
+    /// client gets an error and still has the data. It is then discarded, so that a failed
     /// upload never appears later.
-    pub(super) is_draft: bool,
-    /// The objects and their sizes that a draft consists of. See `copies`.
-    pub(super) joined: Vec<(Base, u64)>,
+    pub(super) is_gateway_upload: bool,
     pub(super) metadata: Metadata,
     pub(super) changed: Option<Time>,
     pub(super) extents: DirtyExtents,
     pub(super) staging: Staging,
-    pub(super) data_dirty: bool,
-    pub(super) meta_dirty: bool,
     pub(super) stream: Option<StreamingUpload>,
     /// The ids (marks) of the commit attempts whose result is unknown. See `begin_attempt`.
     pub(super) attempts: Vec<String>,
@@ -89,17 +83,9 @@ pub(super) struct FileInner {
     pub(super) parts: Vec<efc_proto::data::Part>,
     /// Whether the file was opened with `O_APPEND`. The journal omits this hint.
     pub(super) is_log: bool,
-    pub(super) removed: bool,
-    /// Whether `removed` was only set because another mount was about to remove or replace the
-    /// file. That operation may have failed.
-    pub(super) presumed_removed: bool,
     /// Why the file was saved under another name or discarded. The next `fsync` or `close` reports
     /// this and clears it.
     pub(super) set_aside: Option<String>,
-    /// Whether `locator` and `base` are those of a conflict copy that is not stored yet. The
-    /// journal keeps the original ones meanwhile. After a crash, the successor then detects the
-    /// conflict again and reports it.
-    pub(super) is_saving_copy: bool,
     /// A number that changes with every change to the content. It is unique across all files.
     pub(super) edition: u64,
 }
@@ -109,7 +95,7 @@ struct FileSnapshot {
     node: Node,
     /// When the file became dirty, if it is.
     dirty_since: Option<Instant>,
-    presumed_removed: bool,
+    presence: Presence,
     is_set_aside: bool,
     /// The locator of the source object, if the file is a pending copy.
     source: Option<Bytes>,
@@ -166,27 +152,24 @@ impl FileState {
             locator: locator.clone(),
             dir: dir.clone(),
             name: name.clone(),
-            loaded: is_new,
+            changes: if is_new { Changes::Staged } else { Changes::Unloaded },
+            presence: Presence::Present,
             base: None,
             condition: Condition::Absent,
-            copied: None,
-            is_draft: is_new && super::is_upload(name) && core.space.journal().is_none() && !core.writeback.writes_back,
-            joined: Vec::new(),
+            is_gateway_upload: is_new
+                && super::is_upload(name)
+                && core.space.journal().is_none()
+                && !core.writeback.writes_back,
             changed: new.as_ref().and_then(|metadata| metadata.mtime),
             metadata: new.unwrap_or_default(),
             extents: DirtyExtents::new(0),
             staging: Staging::new(core.space.clone(), number),
-            data_dirty: is_new,
-            meta_dirty: is_new,
             stream: None,
             attempts: Vec::new(),
             secrets: rand::random(),
             parts: Vec::new(),
             is_log: false,
-            removed: false,
-            presumed_removed: false,
             set_aside: None,
-            is_saving_copy: false,
             edition: edition(),
         };
         if is_new {
@@ -217,8 +200,8 @@ impl FileState {
     /// A dirty file keeps its base, since its commit is conditional on that version.
     pub(super) async fn invalidate(&self) {
         let mut inner = self.inner.lock().await;
-        if !inner.is_dirty() && !inner.removed {
-            inner.loaded = false;
+        if !inner.is_dirty() && !inner.is_removed() {
+            inner.changes = Changes::Unloaded;
         }
     }
 
@@ -240,7 +223,7 @@ impl FileState {
     /// Returns whether the content is clean, even if attributes are dirty. Returns false if the
     /// file is locked.
     pub(super) fn has_only_attributes(&self) -> bool {
-        self.inner.try_lock().is_ok_and(|inner| !inner.data_dirty)
+        self.inner.try_lock().is_ok_and(|inner| !inner.changes.has_content())
     }
 
     /// Returns whether this file is a pending copy of `locator` or of any object below it.
@@ -290,7 +273,7 @@ impl FileState {
         if was && !inner.is_dirty() {
             core.writeback.order.leave(self);
         }
-        if inner.removed {
+        if inner.is_removed() {
             return node;
         }
         match (inner.is_dirty(), was) {
@@ -304,22 +287,32 @@ impl FileState {
 
 impl FileInner {
     pub(super) fn is_dirty(&self) -> bool {
-        !self.removed && (self.data_dirty || self.meta_dirty)
+        !self.is_removed() && self.changes.has_any()
+    }
+
+    /// Returns whether the file counts as removed, even if that is not certain.
+    pub(super) fn is_removed(&self) -> bool {
+        self.presence != Presence::Present
+    }
+
+    /// Returns whether the base, the size and the metadata are valid.
+    pub(super) fn is_loaded(&self) -> bool {
+        !matches!(self.changes, Changes::Unloaded)
     }
 
     fn snapshot(&self, core: &Core) -> FileSnapshot {
         FileSnapshot {
             node: self.node(core),
             dirty_since: self.is_dirty().then(Instant::now),
-            presumed_removed: self.presumed_removed,
+            presence: self.presence,
             is_set_aside: self.set_aside.is_some(),
             source: self.source(),
         }
     }
 
-    /// Returns the error for a file that has been stored under another name, or a dropped draft.
+    /// Returns the error for a file that has been stored under another name, or a dropped upload.
     pub(super) fn conflict(&self, why: &str) -> Error {
-        if self.is_draft {
+        if self.is_gateway_upload {
             return Error::new(Kind::Unavailable, format!("the upload was not stored: {why}"));
         }
         Error::new(Kind::Conflict, format!("{why}; the local content was saved as {}", self.name.escape_ascii()))
@@ -328,13 +321,13 @@ impl FileInner {
     /// Returns the file's node. While the content is dirty, each edition has its own version.
     pub(super) fn node(&self, core: &Core) -> Node {
         let version = match &self.base {
-            Some(base) if !self.data_dirty => base.version.clone(),
+            Some(base) if !self.changes.has_content() => base.version.clone(),
             _ => core.dirty_version(self.edition),
         };
         let mtime = self.base.as_ref().map(|b| b.mtime).unwrap_or_default();
         let mut attr = Attr::object(self.extents.size(), mtime);
         attr.ctime = self.changed.unwrap_or(mtime);
-        attr.nlink = u32::from(!self.removed);
+        attr.nlink = u32::from(!self.is_removed());
         meta::apply(Node { locator: self.locator.clone(), version, attr }, &self.metadata)
     }
 
@@ -345,19 +338,15 @@ impl FileInner {
         self.staging.clear();
         self.attempts.clear();
         self.stream = None;
-        self.copied = None;
-        self.is_draft = false;
-        self.joined = Vec::new();
+        self.is_gateway_upload = false;
         self.metadata = metadata;
-        self.loaded = true;
-        self.data_dirty = false;
-        self.meta_dirty = false;
+        self.changes = Changes::Clean;
     }
 
     /// Returns what must hold at the store for the changes to apply.
     pub(super) fn commit_condition(&self) -> Condition {
         match &self.base {
-            Some(base) if self.copied.is_none() => Condition::Version(base.version.clone()),
+            Some(base) if !self.changes.has_foreign_base() => Condition::Version(base.version.clone()),
             _ => self.condition.clone(),
         }
     }
@@ -365,7 +354,7 @@ impl FileInner {
     /// Starts a commit attempt. Returns the file's metadata with a unique mark, which later shows
     /// whether this attempt created the object.
     pub(super) fn begin_attempt(&mut self) -> Metadata {
-        if self.data_dirty {
+        if self.changes.has_content() {
             self.metadata.forget_content(!self.extents.needs_base());
         }
         self.secrets = [self.secrets[1], rand::random()];
@@ -395,30 +384,19 @@ impl FileInner {
     /// Marks the content as changed.
     pub(super) fn touch(&mut self) {
         self.stamp();
-        self.data_dirty = true;
+        self.changes.write();
         self.metadata.is_described = false;
-        self.joined = Vec::new();
         self.edition = edition();
     }
 
-    /// Reads `range`, which must be within the file, from staging and the base.
+    /// Returns what the content consists of.
+    pub(super) fn layers(&self) -> Layers<'_> {
+        Layers { extents: &self.extents, staging: &self.staging, base: self.base.as_ref() }
+    }
+
+    /// See [`Layers::read`].
     pub(super) async fn content(&self, core: &Core, range: Range<u64>) -> Result<Vec<Bytes>> {
-        let mut out = Vec::new();
-        for piece in self.extents.pieces(range) {
-            match piece {
-                ContentRange::Staged(r) => out.extend(self.staging.pieces(r).await?),
-                ContentRange::Zero(r) => out.extend(zeros(r.end - r.start)),
-                ContentRange::Released(_) => return Err(parts_lost()),
-                ContentRange::Base(r) => {
-                    let Some(base) = &self.base else {
-                        return Err(Error::new(Kind::Stale, "the base object of the file is gone"));
-                    };
-                    let stream = core.store.backend.read(&base.locator, &base.version, r).await;
-                    out.extend(stream.map_err(gone_is_stale)?.try_collect::<Vec<_>>().await.map_err(gone_is_stale)?);
-                }
-            }
-        }
-        Ok(out)
+        self.layers().read(core, range).await
     }
 
     /// Stages `data` in `range`, or zeros if `data` is `None`, and records the extent.
@@ -441,6 +419,37 @@ impl FileInner {
         self.staging.free(freed);
         self.stream.as_ref().inspect(|stream| stream.invalidate(old.min(size)..old.max(size)));
         self.touch();
+    }
+}
+
+/// A file's content, which is staged writes on top of an object.
+#[derive(Clone, Copy)]
+pub(super) struct Layers<'a> {
+    /// Says where each range comes from.
+    pub(super) extents: &'a DirtyExtents,
+    pub(super) staging: &'a Staging,
+    pub(super) base: Option<&'a Base>,
+}
+
+impl Layers<'_> {
+    /// Reads `range`, which must be within the file.
+    pub(super) async fn read(self, core: &Core, range: Range<u64>) -> Result<Vec<Bytes>> {
+        let mut out = Vec::new();
+        for piece in self.extents.pieces(range) {
+            match piece {
+                ContentRange::Staged(r) => out.extend(self.staging.pieces(r).await?),
+                ContentRange::Zero(r) => out.extend(zeros(r.end - r.start)),
+                ContentRange::Released(_) => return Err(parts_lost()),
+                ContentRange::Base(r) => {
+                    let Some(base) = self.base else {
+                        return Err(Error::new(Kind::Stale, "the base object of the file is gone"));
+                    };
+                    let stream = core.store.backend.read(&base.locator, &base.version, r).await;
+                    out.extend(stream.map_err(gone_is_stale)?.try_collect::<Vec<_>>().await.map_err(gone_is_stale)?);
+                }
+            }
+        }
+        Ok(out)
     }
 }
 

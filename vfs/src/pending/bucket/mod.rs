@@ -183,7 +183,7 @@ impl Core {
     /// Records a file's current state in the journal, or removes a record that nobody needs.
     fn record(&self, inner: &FileInner) {
         let Some(journal) = self.space.journal() else { return };
-        if inner.is_dirty() || inner.removed || inner.set_aside.is_some() {
+        if inner.is_dirty() || inner.is_removed() || inner.set_aside.is_some() {
             journal.record(inner)
         } else {
             journal.remove(inner.number)
@@ -193,9 +193,7 @@ impl Core {
     /// Like `record`, but also commits the journal. Call this before a step that a successor must
     /// know about.
     fn record_now(&self, inner: &FileInner) {
-        if !inner.is_saving_copy {
-            self.record(inner);
-        }
+        self.record(inner);
         if let Some(journal) = self.space.journal() {
             journal.commit();
         }

@@ -7,7 +7,7 @@
 //! Removing a file does not fail if the object is already gone.
 
 use super::entries::{conflict_is_exists, exists};
-use super::file::{FileInner, FileState, ObjectHandle};
+use super::file::{FileInner, FileState, ObjectHandle, Presence};
 use super::rename_gate::RenameGuard;
 use super::{Core, Rename, Replaces, absent_is_none, meta, split};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ impl ObjectHandle {
     /// A file is detached when another mount is about to remove or replace it. If that operation
     /// fails, the file still has its name, and later writes must reach the store.
     pub(super) async fn try_reattach(&self, inner: &mut FileInner) -> Result<()> {
-        if !inner.presumed_removed || !(inner.data_dirty || inner.meta_dirty) {
+        if inner.presence != Presence::PerhapsRemoved || !inner.changes.has_any() {
             return Ok(());
         }
         let found = absent_is_none(self.core.entries.head(&inner.locator).await)?;
@@ -33,14 +33,15 @@ impl ObjectHandle {
         let version = found
             .filter(|(_, now)| meta::compare(&inner.metadata, now).is_proven_same_file())
             .map(|(node, _)| node.version);
-        inner.removed = version.is_none() || version != inner.base.as_ref().map(|base| base.version.clone());
-        inner.presumed_removed = false;
-        if !inner.removed {
+        let has_key = version.is_some() && version == inner.base.as_ref().map(|base| base.version.clone());
+        inner.presence = if has_key { Presence::Present } else { Presence::Removed };
+        if has_key {
             let mut files = self.core.files.lock();
             files.entry(inner.locator.clone()).or_insert_with(|| self.state.clone());
         }
         self.state.publish(&self.core, inner);
-        if !inner.removed && inner.meta_dirty {
+        if has_key {
+            // Changes to its attributes have left the directory alone meanwhile.
             self.core.entries.mark_dir(&inner.dir).await?;
         }
         Ok(())
@@ -74,7 +75,7 @@ impl Core {
         }
         let open = self.open_handle(locator);
         let mut inner = open.state.inner.lock().await;
-        if inner.removed {
+        if inner.is_removed() {
             return Ok(());
         }
         if inner.is_dirty() || absent_is_none(self.entries.head(locator).await)?.is_some() {
@@ -96,7 +97,7 @@ impl Core {
         if inner.extents.has_released() && fits && !open.is_torn() {
             open.commit(inner).await?;
         }
-        if !inner.loaded {
+        if !inner.is_loaded() {
             match open.load(inner).await {
                 Err(e) if e.is(Kind::NotFound) || is_forbidden(&e) => return Ok(()),
                 loaded => loaded?,
@@ -119,14 +120,14 @@ impl Core {
         let open = self.open_handle(locator);
         open.commit_predecessors().await?;
         let mut inner = open.state.inner.lock().await;
-        if !inner.removed {
+        if !inner.is_removed() {
             open.commit(&mut inner).await?;
             let detached = self.detach(&open, &mut inner).await;
             // `detach` may have cached the object's metadata without a lease. If the other mount
             // replaces it with the same bytes, the version stays, and that entry would look valid.
             self.entries.metadata_cache.invalidate(locator);
             detached?;
-            inner.presumed_removed = true;
+            inner.presence = Presence::PerhapsRemoved;
             self.mark_removed(&open, &mut inner);
         }
         Ok(())
@@ -141,7 +142,7 @@ impl Core {
         inner: &mut FileInner,
         taking: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        inner.removed = true;
+        inner.presence = Presence::Removed;
         self.record_now(inner);
         // From now on, readers must use the preserved content. Those of a dirty file already do.
         if !open.state.is_dirty() {
@@ -149,7 +150,7 @@ impl Core {
         }
         let taken = taking.await;
         if taken.is_err() {
-            inner.removed = false;
+            inner.presence = Presence::Present;
             open.state.publish(self, inner);
         }
         taken
@@ -158,7 +159,9 @@ impl Core {
     /// Marks a file as removed and takes it out of the file table, because its object has been or
     /// is about to be deleted or replaced.
     pub(super) fn mark_removed(&self, open: &ObjectHandle, inner: &mut FileInner) {
-        inner.removed = true;
+        if inner.presence == Presence::Present {
+            inner.presence = Presence::Removed;
+        }
         open.state.publish(self, inner);
         let mut files = self.files.lock();
         if files.get(&inner.locator).is_some_and(|s| Arc::ptr_eq(s, &open.state)) {
@@ -172,7 +175,7 @@ impl Core {
         if self.file(&locator).is_some() {
             let open = self.open_handle(&locator);
             let mut inner = open.state.inner.lock().await;
-            if !inner.removed {
+            if !inner.is_removed() {
                 self.detach(&open, &mut inner).await?;
                 if !is_local(&inner) {
                     self.unlink_with(&open, &mut inner, self.entries.remove_one(dir, &locator)).await?;
@@ -342,5 +345,5 @@ fn hides_object(file: &FileInner) -> bool {
 
 /// Returns whether the store has nothing under a file's key.
 pub(super) fn is_local(file: &FileInner) -> bool {
-    file.loaded && file.base.is_none() && file.attempts.is_empty() && !hides_object(file)
+    file.is_loaded() && file.base.is_none() && file.attempts.is_empty() && !hides_object(file)
 }

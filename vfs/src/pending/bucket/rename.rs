@@ -7,6 +7,7 @@
 //! breaks off leaves either the old tree or the new one.
 
 use super::entries::exists;
+use super::file::Changes;
 use super::file::{FileInner, FileState, ObjectHandle};
 use super::journal::DEAD_AFTER;
 use super::rename_gate::RenameGuard;
@@ -192,7 +193,7 @@ impl Core {
     /// Updates the keys of an open or dirty file after it or its directory was renamed.
     pub(super) fn follow(&self, file: &Arc<FileState>, inner: &mut FileInner, source: &Bytes, target: &Bytes) {
         // An upload cannot move to another key.
-        if inner.removed || !inner.locator.starts_with(source) || inner.extents.has_released() {
+        if inner.is_removed() || !inner.locator.starts_with(source) || inner.extents.has_released() {
             return;
         }
         let was = inner.locator.clone();
@@ -206,7 +207,9 @@ impl Core {
             base.locator = now.clone();
         }
         // A clean file reloads the copy's metadata on its next use.
-        inner.loaded = inner.is_dirty();
+        if !inner.is_dirty() {
+            inner.changes = Changes::Unloaded;
+        }
         self.rekey(&was, file, inner);
     }
 

@@ -67,7 +67,10 @@ pub(super) struct Replicator {
 /// Returns the condition under which a worker may store the file, if it can do that at all.
 fn replica_condition(inner: &FileInner) -> Option<Condition> {
     let condition = inner.commit_condition();
-    let is_whole = inner.is_dirty() && inner.data_dirty && inner.copied.is_none() && !inner.extents.needs_base();
+    let is_whole = inner.is_dirty()
+        && inner.changes.has_content()
+        && !inner.changes.has_foreign_base()
+        && !inner.extents.needs_base();
     (is_whole && !matches!(condition, Condition::Any)).then_some(condition)
 }
 

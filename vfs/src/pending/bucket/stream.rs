@@ -181,7 +181,7 @@ impl FileInner {
     /// if the range has released bytes, or if the file would outgrow an upload that has any.
     pub(super) fn needs_commit_for(&self, range: Range<u64>) -> bool {
         let Some(stream) = &self.stream else { return false };
-        if !self.extents.has_released() || self.removed {
+        if !self.extents.has_released() || self.is_removed() {
             return false;
         }
         !stream.layout.holds(range.end) || self.extents.pieces(range).iter().any(is_released)

@@ -44,7 +44,7 @@ impl ObjectTree {
         // The first attempt has left the file dirty. `change` then relies on the close of any other
         // handle, but a reader's close commits nothing.
         let is_repeated = self.is_in_doubt && !self.core.writeback.writes_back;
-        if is_repeated && open.state.is_dirty() && !open.state.inner.lock().await.data_dirty {
+        if is_repeated && open.state.is_dirty() && !open.state.inner.lock().await.changes.has_content() {
             return open.sync(false).await;
         }
         Ok(node)

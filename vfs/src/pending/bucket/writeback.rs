@@ -75,7 +75,7 @@ impl ObjectTree {
                 warn!(key, "this file could not be stored; the workers that hold its replicas will go on trying");
                 continue;
             }
-            if is_reachable && is_held_back && inner.data_dirty && inner.extents.size() > 0 {
+            if is_reachable && is_held_back && inner.changes.has_content() && inner.extents.size() > 0 {
                 match open.save_copy(&mut inner, "unordered").await {
                     Ok(name) => {
                         let name = name.escape_ascii();

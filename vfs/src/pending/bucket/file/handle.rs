@@ -1,6 +1,6 @@
 //! Implements the operations on an open object store file. The parent module holds its state.
 
-use super::{FILE_BYTES_MAX, FileInner, FileState, gone_is_stale, join, too_large, torn};
+use super::{FILE_BYTES_MAX, FileInner, FileState, Presence, gone_is_stale, join, too_large, torn};
 use crate::pending::bucket::meta::{self, now};
 use crate::pending::bucket::xattrs::XattrChange;
 use crate::pending::bucket::{Core, absent_is_none};
@@ -47,7 +47,7 @@ impl ObjectHandle {
     pub(in crate::pending::bucket) async fn ensure_loaded(&self) -> Result<bool> {
         let mut inner = self.state.inner.lock().await;
         self.follow_refresh(&mut inner).await?;
-        if inner.loaded { Ok(false) } else { self.load(&mut inner).await.map(|()| true) }
+        if inner.is_loaded() { Ok(false) } else { self.load(&mut inner).await.map(|()| true) }
     }
 
     /// Returns a handle to the file that has this one's key now, and whether it has been fetched.
@@ -57,7 +57,7 @@ impl ObjectHandle {
             return Ok((self, true));
         }
         let mut inner = self.state.inner.lock().await;
-        let is_clean = !inner.is_dirty() && !inner.removed;
+        let is_clean = !inner.is_dirty() && !inner.is_removed();
         if is_clean {
             let (node, metadata) = self.core.entries.head(&inner.locator).await?;
             if !meta::compare(&inner.metadata, &metadata).is_proven_same_file() {
@@ -78,9 +78,9 @@ impl ObjectHandle {
     }
 
     async fn refresh_locked(&self, inner: &mut FileInner) -> Result<Node> {
-        if !inner.removed && !inner.is_dirty() {
+        if !inner.is_removed() && !inner.is_dirty() {
             self.load(inner).await?;
-        } else if inner.removed && !inner.loaded {
+        } else if inner.is_removed() && !inner.is_loaded() {
             return Err(Error::new(Kind::Stale, "the file is removed"));
         }
         Ok(inner.node(&self.core))
@@ -123,7 +123,7 @@ impl ObjectHandle {
     /// Reloads a clean file if a refresh has marked it as suspect. The file stays as it is if its
     /// key now holds a different file.
     async fn follow_refresh(&self, inner: &mut FileInner) -> Result<()> {
-        if self.state.is_suspect.swap(false, Relaxed) && inner.loaded && !inner.is_dirty() && !inner.removed {
+        if self.state.is_suspect.swap(false, Relaxed) && inner.is_loaded() && !inner.is_dirty() && !inner.is_removed() {
             let found = absent_is_none(self.core.entries.head(&inner.locator).await);
             let found = found.inspect_err(|_| self.state.is_suspect.store(true, Relaxed))?;
             if let Some((node, metadata)) =
@@ -139,8 +139,8 @@ impl ObjectHandle {
     pub(in crate::pending::bucket) async fn lock_loaded(&self) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
         let mut inner = self.state.inner.lock().await;
         self.follow_refresh(&mut inner).await?;
-        if !inner.loaded {
-            if inner.removed {
+        if !inner.is_loaded() {
+            if inner.is_removed() {
                 return Err(Error::new(Kind::Stale, "the file is removed"));
             }
             self.load(&mut inner).await.map_err(gone_is_stale)?;
@@ -190,9 +190,9 @@ impl ObjectHandle {
         let mut inner = self.state.inner.lock().await;
         let why = inner.set_aside.take();
         self.state.publish(&self.core, &inner);
-        // A draft's own error says more.
+        // An upload's own error says more.
         match why {
-            Some(why) if outcome.is_ok() || !inner.is_draft => Err(inner.conflict(&why)),
+            Some(why) if outcome.is_ok() || !inner.is_gateway_upload => Err(inner.conflict(&why)),
             _ => outcome,
         }
     }
@@ -219,7 +219,7 @@ impl ObjectHandle {
         let defer_to_close = inner.is_dirty() || (!by_path && change.size.is_some());
         let may_delay = meta::sets_only_times(change)
             && xattr.is_none()
-            && !inner.data_dirty
+            && !inner.changes.has_content()
             && self.core.entries.has_written(&inner);
         if let Some(size) = change.size {
             if size != inner.extents.size() || size == 0 && inner.base.is_none() {
@@ -227,17 +227,17 @@ impl ObjectHandle {
             } else {
                 // Build tools rely on the new time even when the length stays the same.
                 inner.stamp();
-                inner.meta_dirty = true;
+                inner.changes.set_attributes();
             }
         }
         let is_custom = meta::sets_custom_attributes(change) || xattr.is_some_and(|xattr| xattr.headers().is_none());
         // A removed file is in no directory, and a marker would bring a removed directory back.
-        if is_custom && !inner.removed {
+        if is_custom && !inner.is_removed() {
             self.core.entries.mark_dir(&inner.dir).await?;
         }
         xattr.map_or(Ok(()), |xattr| xattr.apply(&mut inner.metadata, libc::S_IFREG))?;
         if meta::change(&mut inner.metadata, libc::S_IFREG, change) || xattr.is_some() {
-            inner.meta_dirty = true;
+            inner.changes.set_attributes();
             inner.changed = Some(now());
         }
         self.state.publish(&self.core, &inner);
@@ -349,7 +349,7 @@ impl OpenFile for ObjectHandle {
         let range = offset..end.ok_or_else(too_large)?;
         let mut inner = self.lock_whole(|inner| inner.needs_commit_for(range.clone())).await?;
         if let Err(e) = self.stage_or_wait(&mut inner, range.clone(), &range, Some(data)).await {
-            let is_new = inner.data_dirty
+            let is_new = inner.changes.has_content()
                 && !inner.extents.needs_base()
                 && self.core.writeback.order.ticket(&self.state).is_none();
             self.state.is_torn.store(is_new && Class::of_file(inner.extents.size()) == Class::Large, Relaxed);
@@ -397,7 +397,7 @@ impl OpenFile for ObjectHandle {
             return self.replicate_or_commit(replicas).await;
         }
         let is_done = !self.state.is_dirty() || self.core.commit_later(&self.state);
-        if is_done && !self.state.snapshot.lock().presumed_removed {
+        if is_done && self.state.snapshot.lock().presence != Presence::PerhapsRemoved {
             return Ok(None);
         }
         self.store().await.map(Some)
@@ -425,7 +425,7 @@ impl OpenFile for ObjectHandle {
                 // A handle that was opened after the request may belong to a newer object.
                 Err(e) if e.is(Kind::NotFound) && self.state.opens.load(Relaxed) > opens => {}
                 // Another client deleted the object. Keep reporting the last known attributes.
-                Err(e) if e.is(Kind::NotFound) && inner.loaded => {
+                Err(e) if e.is(Kind::NotFound) && inner.is_loaded() => {
                     self.core.mark_removed(self, &mut inner);
                     return Ok(self.state.node());
                 }
