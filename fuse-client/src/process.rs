@@ -342,7 +342,8 @@ impl MountProcess {
                 .await?,
         );
         let sources = startup.start_sources(tree, &cluster, &mut inherited).await?;
-        let (session, mount) = startup.start_session(&sources, inherited)?;
+        let (mut session, mount) = startup.start_session(&sources, inherited)?;
+        session.set_device(mount.device());
         let session = Arc::new(session);
         sources.set_session(&session);
         if let (Sources::Several(several), SourceArg::List(list)) = (&sources, &spec.parsed_source) {

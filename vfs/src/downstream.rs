@@ -81,6 +81,34 @@ pub enum SetIdRights {
     Unprivileged,
 }
 
+/// The close of one descriptor of a file that is open for writing.
+#[derive(Debug, Clone)]
+pub struct Closing {
+    /// The thread that closes it.
+    pub thread: u32,
+    /// The file's inode number.
+    pub ino: u64,
+    /// The process that has opened the file.
+    pub opener: u32,
+    /// The processes that have written to it.
+    pub writers: Vec<u32>,
+    /// How long ago it was opened, if that is known.
+    pub age: Option<Duration>,
+}
+
+/// Who still has a descriptor for writing a file after a close.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Holders {
+    /// Nobody was found.
+    Nobody,
+    /// The closing process has a duplicate.
+    Closer,
+    /// Another process has one.
+    Others,
+    /// The processes cannot be seen.
+    Unknown,
+}
+
 /// The cache and the callers that a file system serves.
 ///
 /// The default methods describe a user that caches nothing, and `()` is such a user.
@@ -152,6 +180,16 @@ pub trait Downstream: Send + Sync + 'static {
     /// Returns whether two calling threads belong to one process, or `None` if that is unknown.
     fn is_same_process(&self, _one: u32, _other: u32) -> Option<bool> {
         None
+    }
+
+    /// Returns whether a thread is known to have received a fatal signal.
+    fn is_killed(&self, _thread: u32) -> bool {
+        false
+    }
+
+    /// Looks for the descriptors that remain after a close.
+    async fn holders(&self, _closing: Closing) -> Holders {
+        Holders::Unknown
     }
 
     /// Returns the rights of `thread` to keep the set-id bits of a file of the group `_gid`.

@@ -41,7 +41,7 @@ pub mod waits;
 
 pub use attr::Ownership;
 pub use config::{Cluster, Config, MemoryShares, Origin, PassthroughMode};
-pub use downstream::{Abilities, Downstream, Locking, Notification, SetIdRights};
+pub use downstream::{Abilities, Closing, Downstream, Holders, Locking, Notification, SetIdRights};
 pub use keeper::{Failover, InheritedSource, Keeper, SourceItem};
 pub use lock::Descriptor;
 pub use lock_table::LockTable;

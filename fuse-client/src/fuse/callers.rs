@@ -195,6 +195,11 @@ pub(super) fn process_of(thread: u32) -> Option<u32> {
     process?.parse().ok()
 }
 
+/// Returns the parent of a process.
+pub(super) fn parent_of(process: u32) -> Option<u32> {
+    status_field(process, "PPid:")?.parse().ok()
+}
+
 fn status_field(thread: u32, name: &str) -> Option<String> {
     let [field] = status_fields(thread, [name]);
     field

@@ -1,17 +1,22 @@
 //! Lets a source's file system update the kernel's caches.
 
 use super::callers;
+use super::holders::{self, FileId};
 use crate::kernel::{NodeSpace, Session, drop_thread_fds};
 use async_trait::async_trait;
 use efc_common::{Error, Kind, Result};
-use efc_vfs::{Abilities, Downstream, Locking, Notification, SetIdRights};
+use efc_vfs::{Abilities, Closing, Downstream, Holders, Locking, Notification, SetIdRights};
 use fs_err::File;
 use fs_err::os::unix::fs::OpenOptionsExt;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tracing::warn;
+
+/// How long a close waits for the search for other descriptors. Parts of `/proc` block while a
+/// process calls `exec`, which may itself be waiting for that close.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The kernel as seen by one source, which uses its own node numbers.
 pub(crate) struct KernelCache {
@@ -104,6 +109,28 @@ impl Downstream for KernelCache {
 
     fn is_same_process(&self, one: u32, other: u32) -> Option<bool> {
         callers::is_same_process(one, other)
+    }
+
+    fn is_killed(&self, thread: u32) -> bool {
+        self.session().is_ok_and(|session| session.is_killed(thread))
+    }
+
+    async fn holders(&self, closing: Closing) -> Holders {
+        // After a takeover, a resent close can arrive a moment before the session is attached.
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        while self.session.get().is_none() && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        let Some(device) = self.session().ok().and_then(|session| session.device()) else { return Holders::Unknown };
+        if closing.thread == 0 {
+            return Holders::Unknown;
+        }
+        let file = FileId { device, ino: self.space.node(closing.ino) };
+        let search = tokio::task::spawn_blocking(move || holders::search(file, &closing));
+        match tokio::time::timeout(SEARCH_TIMEOUT, search).await {
+            Ok(Ok(holders)) => holders,
+            _ => Holders::Unknown,
+        }
     }
 
     fn set_id_rights(&self, thread: u32, gid: u32) -> SetIdRights {

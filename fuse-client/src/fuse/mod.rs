@@ -7,6 +7,7 @@
 mod callers;
 mod downstream;
 pub(crate) mod errno;
+mod holders;
 mod image;
 mod keeper;
 mod requests;

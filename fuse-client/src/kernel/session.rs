@@ -125,6 +125,21 @@ pub struct Session {
 }
 
 impl Session {
+    /// Records the mount's device number, which is known only once it has been mounted.
+    pub fn set_device(&mut self, device: (u32, u32)) {
+        self.record.device = Some(device);
+    }
+
+    /// Returns the mount's device number as `(major, minor)`, if it is known.
+    pub fn device(&self) -> Option<(u32, u32)> {
+        self.record.device
+    }
+
+    /// Returns whether a thread that has sent a request has received a fatal signal.
+    pub fn is_killed(&self, thread: u32) -> bool {
+        self.conn.is_killed(thread)
+    }
+
     /// Waits for INIT and starts serving a new mount. `fd` is the mount's /dev/fuse descriptor.
     ///
     /// # Errors
