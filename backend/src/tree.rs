@@ -330,8 +330,8 @@ pub trait OpenFile: Send + Sync + 'static {
         0
     }
 
-    /// Records that the file was opened with `O_APPEND`, so that it will probably keep growing.
-    async fn expect_appends(&self) {}
+    /// Records whether the latest writer uses `O_APPEND`, so that it will probably keep growing.
+    async fn expect_appends(&self, _appends: bool) {}
 
     /// Returns the current attributes. For an unlinked file, `nlink` is 0.
     async fn attr(&self) -> Result<Node>;

@@ -140,7 +140,7 @@ fn an_upload_holds_up_only_its_own_file() {
 }
 
 #[test]
-fn a_stat_on_another_mount_shows_an_unfinished_file_and_publishes_nothing() {
+fn a_stat_on_another_mount_shows_a_small_unfinished_file_and_publishes_nothing() {
     for options in [&["writeback"][..], &[]] {
         let source = Source::new("s3");
         let (saver, other) = (writer(&source, options), source.mount(&["rw"]));
@@ -150,11 +150,11 @@ fn a_stat_on_another_mount_shows_an_unfinished_file_and_publishes_nothing() {
         let open = within(TIMEOUT, move || {
             assert_eq!(fs::read(dir.join("config")).expect("read"), b"config");
             let open = names.map(|name| File::create(here.join(name)).expect("create"));
-            for mibs in [0, 1, 3, 20] {
-                open.iter().for_each(|file| file.write_all_at(&content(mibs), 0).expect("write"));
+            for bytes in [0, 10, MIB - 1] {
+                open.iter().for_each(|file| file.write_all_at(&vec![7; bytes], 0).expect("write"));
                 assert!(Command::new("ls").arg("-l").arg(&dir).output().expect("ls").status.success());
                 let sizes = names.map(|name| fs::metadata(dir.join(name)).expect("stat").len());
-                assert_eq!(sizes, [(mibs * MIB) as u64; 2]);
+                assert_eq!(sizes, [bytes as u64; 2]);
             }
             open[0].set_permissions(fs::Permissions::from_mode(0o640)).expect("chmod");
             assert_eq!(fs::metadata(dir.join("model")).expect("stat").mode() & 0o777, 0o640);
@@ -164,7 +164,7 @@ fn a_stat_on_another_mount_shows_an_unfinished_file_and_publishes_nothing() {
         assert_eq!(names.map(stored), [None, Some(6)], "{options:?}");
         // A reader needs the data itself.
         within(TIMEOUT, move || {
-            assert!(names.iter().all(|name| fs::read(there.join(name)).expect("read") == content(20)));
+            assert!(names.iter().all(|name| fs::read(there.join(name)).expect("read") == vec![7; MIB - 1]));
             drop(open);
         });
         [saver, other].into_iter().for_each(|mount| mount.unmount().expect("unmount"));
@@ -178,7 +178,7 @@ fn a_new_mount_lists_no_unflushed_name_that_was_stored_and_removed() {
     let [here, there] = [&saver, &other].map(|mount| mount.path.join("run"));
     within(TIMEOUT, move || {
         let file = File::create(here.join("model")).expect("create");
-        file.write_all_at(&content(2), 0).expect("write");
+        file.write_all_at(b"model", 0).expect("write");
         assert_eq!(names(&there), ["config", "model"]);
     });
     assert!(store(&source).remove("b", "run/model"));
@@ -225,10 +225,10 @@ fn a_marker_waits_for_the_closed_files_of_other_mounts_but_not_for_open_ones() {
         let open = within(PROMPTLY, move || {
             let [closed, open] = ["closed", "open"].map(|name| File::create(here.join(name)).expect("create"));
             [&closed, &open].into_iter().for_each(|file| file.write_all_at(&content(2), 0).expect("write"));
-            // The other mount first hears of both files while they are open.
-            assert_eq!(names(&dir), ["closed", "config", "open"]);
+            // The other mount first lists the directory while both files are drafts.
+            assert_eq!(names(&dir), ["config"]);
             drop(closed);
-            assert_eq!(names(&dir), ["closed", "config", "open"]);
+            assert_eq!(names(&dir), ["closed", "config"]);
             open
         });
         let (stepped, has_stepped) = std::sync::mpsc::channel();
@@ -292,7 +292,7 @@ fn an_unfinished_file_stays_unpublished_in_a_crowded_folder_and_when_it_is_rewri
         latest.sync_all().expect("fsync");
         let files = Vec::from_iter((0..130).map(|n| File::create(here.join(n.to_string())).expect("create")));
         files[0].write_all_at(&content(2), 0).expect("write");
-        assert_eq!(names(&there).len(), 133);
+        assert_eq!(names(&there).len(), 132, "all files but the draft");
         files
     });
     assert!(store(&source).get("b", "run/0").is_none(), "a listing has published an open file");
@@ -353,7 +353,7 @@ fn kill_and_upgrade_while_writing(options: &[&str]) {
         // Another rank saves into the same folder.
         within(TIMEOUT, move || {
             fs::write(dir.join("config"), "again").expect("write");
-            assert_eq!(names(&dir), ["config", "model"]);
+            assert_eq!(names(&dir), ["config"], "step {step}");
         });
         assert!(store(&source).get("b", "run/model").is_none(), "the file was published in step {step}");
     }

@@ -537,9 +537,12 @@ fn closed_by_children(m: &Path, behind: &OriginView) {
     drop(f);
     assert_eq!(behind.get("parent").as_deref(), Some(&b"half and half"[..]));
     // A background job keeps writing after the shell that opened the file has exited.
-    let script = format!("exec >{}; (sleep 1; echo late) & echo early", m.join("orphan").display());
-    assert!(Command::new("sh").args(["-c", &script]).status().expect("sh").success());
-    assert_eq!(behind.get("orphan").as_deref(), Some(&b"early\n"[..]));
+    let script = format!("exec 3<&0 >{}; (read _ <&3; echo late) & echo early", m.join("orphan").display());
+    let mut shell = Command::new("sh").args(["-c", &script]).stdin(std::process::Stdio::piped()).spawn().expect("sh");
+    let go_on = shell.stdin.take();
+    assert!(shell.wait().expect("sh").success());
+    assert!(!behind.exists("orphan"), "the shell's close is not the last one");
+    drop(go_on);
     let late = || Ok(behind.get("orphan").as_deref() == Some(&b"early\nlate\n"[..]));
     wait_for("what was written last", TIMEOUT, late).expect("late");
 }

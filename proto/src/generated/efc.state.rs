@@ -229,9 +229,21 @@ pub struct DirtyFile {
     /// The file has not been closed since it grew beyond 1 MiB.
     #[prost(bool, tag = "21")]
     pub unclosed: bool,
+    /// Set if a writer has begun the file empty, and it is not published.
+    #[prost(message, optional, tag = "22")]
+    pub save: ::core::option::Option<dirty_file::Save>,
 }
 /// Nested message and enum types in `DirtyFile`.
 pub mod dirty_file {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Save {
+        /// The size of the object that the file will replace.
+        #[prost(uint64, optional, tag = "1")]
+        pub former_bytes: ::core::option::Option<u64>,
+        /// It has had its last close or an fsync.
+        #[prost(bool, tag = "2")]
+        pub is_finished: bool,
+    }
     #[derive(Clone, PartialEq, ::prost::Message)]
     pub struct Upload {
         #[prost(string, tag = "1")]

@@ -74,6 +74,8 @@ pub trait LeasedCache: Send + Sync + 'static {
     async fn apply_hints(&self, _hints: Vec<Hint>) {}
     /// Applies a rename by another mount. Later grants wait for it, so it must need no lease.
     async fn renamed(&self, _renamed: &Renamed) {}
+    /// Runs once it is certain that the masters have ended a session, and were not just away.
+    async fn session_ended(&self) {}
     /// Invalidates everything, because the session has ended. This is called a second time if
     /// operations of that session were still running.
     async fn invalidate_all(&self);
@@ -88,6 +90,8 @@ struct DriverState {
     ops: u64,
     /// The session, if there is one, and the incarnation (one lifetime of it) that messages name.
     session: Option<(SessionId, Incarnation)>,
+    /// Whether this process has ever had one.
+    had_session: bool,
     closed: bool,
     /// The scopes that were recalled before this process had asked for the leases that it has
     /// inherited, each with whether it has been flushed. `None` once it has them all.
@@ -161,6 +165,7 @@ impl Leases {
             peeks: HashMap::default(),
             ops: 0,
             session: None,
+            had_session: false,
             closed: false,
             inherited: None,
         };
@@ -526,6 +531,11 @@ impl LeaseDriver {
                 inner.session = Some((session, incarnation));
                 if let Some(keep) = &self.keep {
                     keep(session, incarnation);
+                }
+                let had_session = std::mem::replace(&mut inner.had_session, true);
+                if !resumed && had_session {
+                    let driver = self.clone();
+                    self.tasks.spawn(async move { driver.cache.session_ended().await });
                 }
                 if !resumed {
                     self.locks.lost();

@@ -139,8 +139,12 @@ impl Vfs {
             if has_failed && s.kernel.downstream.is_writing(thread).await {
                 return s.meta.getattr(&inode).await;
             }
-            let actor = handle.map_or_else(Actor::current, |h| h.actor.clone());
-            actor.run(s.edits.set_attr(&inode, thread, change, fh, request)).await
+            let Some(handle) = handle else { return s.edits.set_attr(&inode, thread, change, fh, request).await };
+            let changed = handle.actor.clone().run(s.edits.set_attr(&inode, thread, change, fh, request)).await;
+            if let Some(end) = change.size.filter(|size| *size > inode.size()) {
+                s.io.fail_save_if_refused(&handle, end, &changed).await;
+            }
+            changed
         })
     }
 
@@ -407,12 +411,18 @@ impl Vfs {
                     false => s.io.edit_content(&inode, thread, guards, writing).await,
                 }
             };
+            let end = range.end;
             let guards = if at.from_cache {
                 let guards = s.io.guard_page_writeback(&inode).await?;
-                write(&guards).await.map(|_| guards)?
+                let written = write(&guards).await;
+                s.io.fail_save_if_refused(&handle, end, &written).await;
+                written.map(|_| guards)?
             } else {
+                s.io.begin_write(&handle, thread)?;
                 let written = s.io.write_with_pages(&inode, handle.opening.direct, range, write).await;
-                written.inspect_err(|_| handle.has_failed.store(true, SeqCst))?
+                handle.has_failed.fetch_or(written.is_err(), SeqCst);
+                s.io.fail_save_if_refused(&handle, end, &written).await;
+                written?
             };
             s.source.activity.waits.count(thread, |counted| counted.usage.written_bytes += bytes);
             Ok(((), guards))
@@ -424,11 +434,17 @@ impl Vfs {
         let thread = by.pid;
         self.shared.dispatch("fallocate", node, move |s, _| async move {
             let handle = s.files.get(fh)?;
-            let guards = s.meta.guard_change(&handle.inode).await?;
-            s.locks.check_locks(fh)?;
-            s.io.edit_content(&handle.inode, thread, &guards, s.io.allocate(&handle, range, how, guards.freshness))
-                .await?;
-            Ok(((), guards))
+            let end = range.end;
+            let allocate = async {
+                let guards = s.meta.guard_change(&handle.inode).await?;
+                s.locks.check_locks(fh)?;
+                let allocating = s.io.allocate(&handle, range, how, guards.freshness);
+                s.io.edit_content(&handle.inode, thread, &guards, allocating).await?;
+                Ok(((), guards))
+            };
+            let allocated = allocate.await;
+            s.io.fail_save_if_refused(&handle, end, &allocated).await;
+            allocated
         })
     }
 
@@ -439,12 +455,19 @@ impl Vfs {
         self.shared.dispatch("copy_file_range", node, move |s, _| async move {
             let source = s.files.get(from.0)?;
             let target = s.files.get(to.0)?;
-            // Taking the lease makes other mounts flush their changes to the source file.
-            drop(s.meta.guard_inode(&source.inode, Mode::Shared).await?);
-            let guards = s.meta.guard_change(&target.inode).await?;
-            s.locks.check_locks(from.0).and(s.locks.check_locks(to.0))?;
-            let copying = s.io.copy((&*source, from.1), (&*target, to.1), length, guards.freshness);
-            let copied = s.io.edit_content(&target.inode, thread, &guards, copying).await?;
+            s.io.begin_write(&target, thread)?;
+            let copy = async {
+                // Taking the lease makes other mounts flush their changes to the source file.
+                drop(s.meta.guard_inode(&source.inode, Mode::Shared).await?);
+                let guards = s.meta.guard_change(&target.inode).await?;
+                s.locks.check_locks(from.0).and(s.locks.check_locks(to.0))?;
+                let copying = s.io.copy((&*source, from.1), (&*target, to.1), length, guards.freshness);
+                Ok((s.io.edit_content(&target.inode, thread, &guards, copying).await?, guards))
+            };
+            let copied: efc_common::Result<_> = copy.await;
+            let end = to.1.saturating_add(length.min(source.inode.size()));
+            s.io.fail_save_if_refused(&target, end, &copied).await;
+            let (copied, guards) = copied?;
             s.source.activity.waits.count(thread, |counted| counted.usage.written_bytes += u64::from(copied));
             Ok((copied, guards))
         })

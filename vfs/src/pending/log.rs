@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::tree::{Change, DynTree, NewNode, OpenFile, RenameMode};
 use efc_client::peers::Peers;
+use efc_common::amount::Amount;
 use efc_common::node::{Node, Time};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -56,6 +57,51 @@ pub(crate) enum WriteState {
     Behind,
     /// The log has flushed them.
     Clean,
+}
+
+/// How far the writer of a dirty object has come. See `bucket/drafts.rs`.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SaveProgress {
+    /// Whether a writer has begun the file empty, and nothing of it has been published.
+    pub(crate) is_begun: bool,
+    /// Whether it is also so large that flushes leave it alone.
+    pub(crate) is_draft: bool,
+    /// Whether it will replace an object that is not empty.
+    pub(crate) has_former: bool,
+    /// Whether it has only grown, and may be stored while it is open.
+    pub(crate) is_log: bool,
+}
+
+impl SaveProgress {
+    /// Returns whether a flush would replace a whole file with a part of a draft.
+    pub(crate) fn protects_former(self) -> bool {
+        self.is_draft && self.has_former
+    }
+}
+
+/// Why a file cannot be written whole.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Failure {
+    /// A write that would have reached the offset `end` has returned an error.
+    Write { end: u64 },
+    /// A signal has killed the writer.
+    Killed,
+    /// The masters have ended the mount's session, so the job may have moved on to another node.
+    SessionEnded,
+    /// The mount ends, or has lost the file's descriptors.
+    Stopped,
+}
+
+impl Failure {
+    /// Completes the sentence "The file was not stored, because".
+    pub(crate) fn reason(self) -> &'static str {
+        match self {
+            Failure::Write { .. } => "a write to it has failed",
+            Failure::Killed => "a signal has killed its writer",
+            Failure::SessionEnded => "its mount has lost the session with the masters",
+            Failure::Stopped => "its mount has stopped before it was closed",
+        }
+    }
 }
 
 /// A dirty file, which has changes that have not reached the origin yet.
@@ -170,18 +216,32 @@ pub(crate) trait ChangeLog: Lifecycle {
         WriteState::Sent
     }
 
+    /// Returns how far the writer of one of the tree's open files has come.
+    fn progress(&self, _file: &dyn OpenFile) -> SaveProgress {
+        SaveProgress::default()
+    }
+
+    /// Lets the next flush publish a file, even if it is a draft.
+    async fn finish_save(&self, _file: &dyn OpenFile) {}
+
+    /// Takes its name from a draft, if this `failure` means that it must never be published.
+    /// Returns the quota that this frees, which is negative if the former object takes more.
+    async fn fail_save(&self, _file: &dyn OpenFile, _failure: Failure) -> Option<Amount> {
+        None
+    }
+
     /// Returns whether `version` stands for local content, and so means nothing to the origin.
     fn is_placeholder(&self, _version: &Bytes) -> bool {
         false
     }
 
-    /// Ensures that the mounted directory exists even when it is empty. This matters only for
+    /// Ensures that a directory exists even when it is empty. This matters only for
     /// object stores, where a directory otherwise vanishes with its last object.
     ///
     /// # Errors
     /// Returns the origin's error. It is not an error if the directory already exists or the access
     /// key may not create it.
-    async fn keep_root(&self) -> Result<()> {
+    async fn keep_dir(&self, _dir: &Bytes) -> Result<()> {
         Ok(())
     }
 

@@ -15,8 +15,8 @@ mod staged_file;
 
 pub(crate) use bucket::{Replication, has_moved, is_renamed_copy, is_upload, split, was_first_at};
 pub(crate) use log::{
-    Ahead, ChangeLog, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename, Replaces, Unflushed,
-    Wanted, WriteState,
+    Ahead, ChangeLog, Failure, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
+    SaveProgress, Unflushed, Wanted, WriteState,
 };
 
 use crate::attribute_cache::AttributeCache;

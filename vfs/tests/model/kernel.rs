@@ -16,8 +16,8 @@ use efc_backend::tree::{Change, NewKind, NewNode, RenameMode};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::{
-    Abilities, Answer, AttrOut, Buffers, Caller, Downstream, EntryOut, NodeAttr, Notification, OpenOut, ReadAt, Vfs,
-    WriteAt,
+    Abilities, Answer, AttrOut, Buffers, Caller, Closing, Downstream, EntryOut, Holders, NodeAttr, Notification,
+    OpenOut, ReadAt, Vfs, WriteAt,
 };
 use pages::Pages;
 use parking_lot::Mutex;
@@ -127,6 +127,8 @@ pub(crate) struct Kernel {
     pub(crate) page_reads: AtomicU64,
     /// The files whose size the reply that is being applied has changed.
     resized: Mutex<Vec<Arc<KnownNode>>>,
+    /// Who keeps the file that is being closed, and whether a signal has killed its closer.
+    closing: Mutex<(Holders, bool)>,
     /// Held by the notification whose turn it is.
     notifying: tokio::sync::Mutex<()>,
 }
@@ -159,6 +161,7 @@ impl Kernel {
             ticks: Default::default(),
             page_reads: Default::default(),
             resized: Default::default(),
+            closing: Mutex::new((Holders::Nobody, false)),
             notifying: Default::default(),
         });
         let forgetting = kernel.clone();
@@ -494,6 +497,15 @@ impl Kernel {
         flushed
     }
 
+    /// Closes one descriptor of a file, which leaves these `holders`. The caller sends RELEASE.
+    pub(crate) async fn close_as(self: &Arc<Self>, file: &Descriptor, holders: Holders, is_killed: bool) -> Result<()> {
+        let fh = file.fh.expect("a handle");
+        *self.closing.lock() = (holders, is_killed);
+        let flushed = self.request(|vfs, by| vfs.flush(by, file.node.id, fh, 1), |_, (), _| ()).await;
+        *self.closing.lock() = (Holders::Nobody, false);
+        flushed
+    }
+
     pub(crate) async fn release(self: &Arc<Self>, file: Descriptor) {
         let fh = file.fh.expect("a handle");
         drop(file.in_use.write().await);
@@ -617,6 +629,18 @@ impl Downstream for Notifier {
     async fn notify(&self, what: Notification, timeout: Duration) -> Result<()> {
         let applied = tokio::time::timeout(timeout, tokio::spawn(self.clone().apply(what))).await;
         applied.map(drop).map_err(|_| Error::new(Kind::Timeout, "the kernel is waiting for a request"))
+    }
+
+    fn process_of(&self, thread: u32) -> Option<u32> {
+        Some(thread)
+    }
+
+    fn is_killed(&self, _thread: u32) -> bool {
+        self.kernel.closing.lock().1
+    }
+
+    async fn holders(&self, _closing: Closing) -> Holders {
+        self.kernel.closing.lock().0
     }
 
     fn holds(&self, node: u64) -> Result<bool> {

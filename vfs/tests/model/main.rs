@@ -23,7 +23,9 @@
 //! - The size of a log never goes back.
 //! - A file that has lost its name keeps its pages.
 //!
-//! All three leave out workers, locks, quotas and users' hard links.
+//! A fourth one checks that a bucket only ever holds whole checkpoints (see `world/drafts.rs`).
+//!
+//! All of them leave out workers, locks, quotas and users' hard links.
 //!
 //! A failure prints its seed. `EFC_SIM_SEED=n` replays that seed and prints its events, and
 //! `EFC_SIM_LOG=debug` adds the log. `EFC_SIM_SEEDS=n` sets the number of seeds.
@@ -46,6 +48,7 @@ const SEEDS: u64 = 200;
 const MAIN_TEST: &str = "mounts_keep_their_promises_whatever_happens";
 const REMOVALS_TEST: &str = "open_files_outlast_their_removal";
 const PAGES_TEST: &str = "the_page_cache_shows_only_what_the_file_has_held";
+const DRAFTS_TEST: &str = "a_checkpoint_is_whole_or_absent";
 /// Events that the seeds must contain, so that the checks cannot pass for lack of trouble.
 const TROUBLE: [&str; 16] = [
     "Dirty(Some",
@@ -117,6 +120,12 @@ fn open_files_outlast_their_removal() {
 fn the_page_cache_shows_only_what_the_file_has_held() {
     let trouble = ["lowers its size", "raises its size", "last attempt", "gets no data", "mapped file", "the log"];
     explore(PAGES_TEST, world::pages::run, &trouble);
+}
+
+#[test]
+fn a_checkpoint_is_whole_or_absent() {
+    let trouble = ["killed Some", "failed true", "goes down", "fences", "takes over", "duplicate", "has loaded"];
+    explore(DRAFTS_TEST, world::drafts::run, &trouble);
 }
 
 /// Longer runs have found faults with these. A change of timing can make a seed miss its race.

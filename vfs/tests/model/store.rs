@@ -38,6 +38,10 @@ pub(crate) struct Store {
     pub(crate) keys: BTreeMap<Bytes, usize>,
     /// All files that have ever existed.
     pub(crate) files: Vec<StoredFile>,
+    /// Each key that has got a new file, with that file's number.
+    pub(crate) published: Vec<(Bytes, usize)>,
+    /// Whether all requests fail.
+    pub(crate) is_down: bool,
     /// The mounts whose writes to a NAS take effect, but get no reply for now.
     pub(crate) stalled: Vec<usize>,
 }
@@ -58,6 +62,7 @@ impl Store {
     /// Makes `key` name a new file.
     pub(crate) fn put(&mut self, key: &Bytes, data: Bytes, metadata: Metadata) -> Result<Node> {
         self.keys.insert(key.clone(), self.files.len());
+        self.published.push((key.clone(), self.files.len()));
         self.files.push(StoredFile { data, metadata, changed: Time::now() });
         self.node(key)
     }
@@ -89,7 +94,8 @@ impl Store {
             return Ok(self.nas_node(self.keys[key]));
         }
         let attr = Attr::object(file.data.len() as u64, Time { nanos: 0, ..file.changed });
-        Ok(Node { locator: key.clone(), version: key_in(b"etag:", &file.data), attr })
+        let version = format!("etag:{:016x}", xxhash_rust::xxh3::xxh3_64(&file.data)).into();
+        Ok(Node { locator: key.clone(), version, attr })
     }
 
     pub(crate) fn nas_node(&self, number: usize) -> Node {
@@ -171,7 +177,12 @@ impl StoreLink {
         let (mount, store, key) = (self.mount, self.store.clone(), key.clone());
         let request = async move {
             sleep(Duration::from_millis(there)).await;
-            let reply = effect(&mut store.lock(), &key);
+            let is_down = store.lock().is_down;
+            let reply = if is_down {
+                Err(Error::new(Kind::Unavailable, "the store is down"))
+            } else {
+                effect(&mut store.lock(), &key)
+            };
             let (outcome, held) =
                 (reply.as_ref().map(drop).map_err(Error::kind), if is_held { "holds back" } else { "" });
             event!("    origin: {verb} {key:?} from m{mount}, sent {there} ms ago: {outcome:?}; {held} {back} ms");

@@ -1,6 +1,7 @@
 //! Sets up a run, and plays its applications, its operator and its mishaps.
 
 mod apps;
+pub(crate) mod drafts;
 mod folder;
 mod lost_session;
 pub(crate) mod pages;

@@ -13,7 +13,7 @@ use super::pages::KernelView;
 use super::uploads::WritePath;
 use super::versions::CHANGES_MAX;
 use crate::errors::{gone, is_gone, unless_gone};
-use crate::inodes::{ActiveState, Inode, Namespace};
+use crate::inodes::{ActiveState, Inode, Namespace, ROOT_ID};
 use crate::ops::dispatch::log;
 use crate::ops::leases::freshness::{LeaseContext, Leasing, RequestGuards};
 use crate::ops::meta::Metadata;
@@ -23,7 +23,7 @@ use crate::ops::names::quota::Quota;
 use crate::ops::names::removed::{SillyDirs, remove_silly_renamed};
 use crate::ops::takeover::failover::{Handover, TrackedRequest};
 use crate::ops::takeover::recovery::Recovery;
-use crate::pending::WriteState;
+use crate::pending::{WriteState, split};
 use crate::read::source::DataSource;
 use crate::validity::Freshness;
 use crate::{Notification, OpenOut, WriteAt};
@@ -31,6 +31,7 @@ use bytes::Bytes;
 use efc_backend::Right;
 use efc_backend::objects::is_forbidden;
 use efc_backend::tree::{Allocate, OpenFile};
+use efc_common::lease::LeaseSpec;
 use efc_common::node::{FileKind, Node};
 use efc_common::order::Class;
 use efc_common::user::Actor;
@@ -46,6 +47,8 @@ use tokio::sync::OwnedRwLockWriteGuard;
 pub(crate) const VERSIONS_MAX: usize = 8;
 /// How long the kernel's write-back of memory-mapped pages waits for a lease.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a flush waits for the check that the directory of an unlisted file still exists.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most bytes that one COPY_FILE_RANGE copies, so that it cannot starve other requests.
 const COPY_BYTES_MAX: u64 = 64 << 20;
@@ -153,6 +156,9 @@ impl FileIo {
     /// Returns [`Kind::Stale`] or [`Kind::NotFound`] if that file is gone, or if the kernel has
     /// checked outdated permissions. Returns the origin's error if it refuses the user.
     async fn open_inode(&self, inode: &Arc<Inode>, how: Opening) -> Result<(OpenOut, RequestGuards)> {
+        if how.writes() {
+            Box::pin(self.admit_writer(inode)).await?;
+        }
         let guards = self.acquire_open_leases(inode).await?;
         self.check_access(inode, how, &guards).await?;
 
@@ -244,8 +250,8 @@ impl FileIo {
             Some(file) => file,
             None => self.writes.tree()?.open(locator, how.writes()).await?,
         };
-        if how.appends() {
-            file.expect_appends().await;
+        if how.writes() {
+            file.expect_appends(how.appends()).await;
         }
         if inode.is_stale() {
             return gone();
@@ -391,6 +397,8 @@ impl FileIo {
 
     /// Handles FSYNC.
     pub(crate) async fn sync(&self, handle: &Handle, data_only: bool) -> Result<((), RequestGuards)> {
+        self.locks.check_locks(handle.fh)?;
+        self.writes.changes.finish_save(&*handle.file).await;
         self.hold_back_marker(handle).await?;
         let guards = self.guard_flush(handle).await?;
         self.locks.check_locks(handle.fh)?;
@@ -415,12 +423,44 @@ impl FileIo {
         self.meta.await_closed_elsewhere(&dir).await
     }
 
+    /// Creates a directory of a bucket if it does not exist.
+    ///
+    /// Its first file would create the directory implicitly, but other mounts would keep their old
+    /// listings of its ancestors. Taking exclusive leases on the ancestors makes those mounts
+    /// invalidate their listings.
+    pub(crate) async fn ensure_dir(&self, dir: &Inode) -> Result<()> {
+        let Some(leasing) = self.leasing.strict.as_ref().filter(|_| self.writes.quirks.implies_directories) else {
+            return Ok(());
+        };
+        let mut wants = Vec::new();
+        let mut below = dir.locator();
+        while !below.is_empty() {
+            let (above, name) = split(&below);
+            match self.source.lookup(&above, &name).await {
+                Err(e) if e.is(Kind::NotFound) => wants.push(LeaseSpec::change(leasing.key_of(&above)?)),
+                // The access key may be restricted to the mounted directory.
+                Err(e) if !e.is(Kind::PermissionDenied) => return Err(e),
+                _ => break,
+            }
+            below = above;
+        }
+        if wants.is_empty() {
+            return Ok(());
+        }
+        let guards = self.leasing.wait_for_leases(leasing, wants.clone()).await?;
+        guards.while_valid(self.writes.changes.keep_dir(&dir.locator())).await?;
+        for above in wants.iter().flat_map(|want| leasing.nodes(&self.namespace, want.scope.dir())) {
+            self.meta.invalidate(&above, Outdated::Names);
+        }
+        Ok(())
+    }
+
     /// Acquires the guards for a flush.
     ///
     /// Flushing staged data changes the origin, so it needs an exclusive lease. It does not need
     /// [`RequestGuards::while_valid`], because the upload fails if the object has changed. Other
     /// flushes need no lease, but the attributes that they return are cached only under a lease.
-    async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
+    pub(super) async fn guard_flush(&self, handle: &Handle) -> Result<RequestGuards> {
         let inode = &handle.inode;
         let active = handle.inode.active();
         if active.may_be_unlisted.load(Ordering::SeqCst) {
@@ -430,6 +470,11 @@ impl FileIo {
                 Ok(names.into_iter().chain(self.leasing.inode_leases(b, inode)?).collect())
             };
             self.meta.acquire(&[], &needs).await?;
+            // Another mount may have removed a directory that looked empty. The file brings it back
+            // anyway, so a store that is down must not hold up the close.
+            if let Some(at) = inode.dentry().filter(|at| at.parent.id != ROOT_ID) {
+                drop(tokio::time::timeout(RESTORE_TIMEOUT, Box::pin(self.ensure_dir(&at.parent))).await);
+            }
             active.may_be_unlisted.store(false, Ordering::SeqCst);
         }
         if self.writes.is_dirty(&*handle.file) {
@@ -442,22 +487,8 @@ impl FileIo {
         Ok(self.leasing.guard_if_held(inode).unwrap_or_else(RequestGuards::none))
     }
 
-    /// Handles FLUSH, which reports that thread `by` closed a descriptor.
-    ///
-    /// Closing a staged file uploads it. A child process may close an inherited descriptor while
-    /// its parent is still writing, which must neither upload a partial file nor take the report of
-    /// a conflict. As long as the opener is alive, closes by other processes are therefore ignored.
-    /// RELEASE reports the final close.
-    pub(crate) async fn closed_by(&self, handle: &Handle, by: u32) -> Result<((), RequestGuards)> {
-        let is_inherited = || self.kernel.downstream.is_same_process(handle.opening.by, by) == Some(false);
-        let is_staged = self.writes.quirks.identifies_by_key && handle.writes();
-        if is_staged && is_inherited() {
-            return Ok(((), RequestGuards::none()));
-        }
-        self.close(handle, handle.file.close()).await
-    }
-
-    async fn close(
+    /// Ends a handle with `closing`, which flushes its file.
+    pub(super) async fn close(
         &self,
         handle: &Handle,
         closing: impl Future<Output = Result<Option<Node>>>,
@@ -483,7 +514,12 @@ impl FileIo {
     /// Handles RELEASE. The last handle of an unlinked file also removes its hidden names.
     pub(crate) async fn release(&self, fh: u64) {
         let Ok(handle) = self.files.get(fh) else { return };
-        if self.writes.changes.content(&*handle.file) != WriteState::Sent
+        let is_begun_by_other = self.writes.changes.progress(&*handle.file).is_begun && !self.may_finish(&handle);
+        if handle.writes() && !is_begun_by_other {
+            self.writes.changes.finish_save(&*handle.file).await;
+        }
+        if !is_begun_by_other
+            && self.writes.changes.content(&*handle.file) != WriteState::Sent
             && let Err(e) = self.close(&handle, handle.file.release()).await
         {
             // No caller can receive this error. The data was written after the last flush, for

@@ -1,6 +1,7 @@
 //! Opens, reads, writes, flushes and locks files.
 
 pub(super) mod authors;
+pub(super) mod drafts;
 pub(super) mod io;
 pub(super) mod locks;
 pub(super) mod modes;

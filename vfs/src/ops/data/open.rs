@@ -8,6 +8,7 @@
 //! name until their last close. Handles and hidden names are journaled, so that a successor process
 //! can restore them.
 
+use super::drafts::HandleUse;
 use crate::LockTable;
 use crate::inodes::{Dentry, Inode};
 use crate::journal::Journal;
@@ -85,6 +86,8 @@ pub(crate) struct Handle {
     pub(crate) append: Arc<tokio::sync::Mutex<()>>,
     /// Whether a write through this handle has failed.
     pub(crate) has_failed: AtomicBool,
+    /// Who has written through this handle, if its file is an object.
+    pub(crate) used: Arc<Mutex<HandleUse>>,
 }
 
 impl Handle {
@@ -214,7 +217,11 @@ impl OpenFiles {
         let state::Handle { fh, flags, by, direct, unique, .. } = *handle;
         let actor = convert::actor_from_wire(handle.user.as_ref());
         self.insert(fh, inode, Opening { flags, by, direct, unique }, actor, file);
-        self.tables.lock().opened_by.insert(unique, fh);
+        let mut tables = self.tables.lock();
+        tables.opened_by.insert(unique, fh);
+        if let Some(restored) = tables.handles.get(&fh) {
+            *restored.used.lock() = HandleUse::inherited();
+        }
     }
 
     /// Restores a hidden name that the previous mount process created or was about to create.
@@ -246,8 +253,9 @@ impl OpenFiles {
 
     /// Adds a handle. If it is the inode's first writer, `file` becomes the inode's shared file.
     pub(crate) fn insert(&self, fh: u64, inode: Arc<Inode>, opening: Opening, actor: Actor, file: Arc<dyn OpenFile>) {
-        let handle =
-            Handle { fh, inode, opening, file, actor, append: Arc::default(), has_failed: AtomicBool::new(false) };
+        let has_failed = AtomicBool::new(false);
+        let used = Arc::new(Mutex::new(HandleUse::opened_now()));
+        let handle = Handle { fh, inode, opening, file, actor, append: Arc::default(), has_failed, used };
         self.change(|t, journal| {
             if let Some(journal) = journal {
                 journal.opened(&wire(&handle));
@@ -264,7 +272,8 @@ impl OpenFiles {
                 let append = handle.append.clone();
                 let actor = handle.actor.clone();
                 let has_failed = handle.has_failed.load(Relaxed).into();
-                *handle = Arc::new(Handle { inode, append, actor, file: file.clone(), has_failed, ..**handle });
+                let used = handle.used.clone();
+                *handle = Arc::new(Handle { inode, append, actor, file: file.clone(), has_failed, used, ..**handle });
                 if let Some(journal) = journal {
                     journal.opened(&wire(handle));
                 }
@@ -381,6 +390,20 @@ impl OpenFiles {
         let writers = t.handles.values().filter(|h| h.writes() && seen.insert(h.inode.id));
         let inodes = Vec::from_iter(writers.map(|h| h.inode.clone()));
         inodes.into_iter().filter_map(|inode| self.any(inode.id).map(|file| (inode, file)))
+    }
+
+    /// Returns all handles that are open for writing.
+    pub(crate) fn all_writers(&self) -> Vec<Arc<Handle>> {
+        self.tables.lock().handles.values().filter(|handle| handle.writes()).cloned().collect()
+    }
+
+    /// Returns the handles of an inode that are open for writing, if there are `at_least` so many.
+    pub(crate) fn writers_of(&self, node: u64, at_least: u32) -> Vec<Arc<Handle>> {
+        let tables = self.tables.lock();
+        if tables.nodes.get(&node).is_none_or(|node| node.writers < at_least) {
+            return Vec::new();
+        }
+        tables.handles.values().filter(|handle| handle.inode.id == node && handle.writes()).cloned().collect()
     }
 
     /// Returns whether any handle reads the inode with direct I/O.

@@ -6,6 +6,9 @@
 //! and nor is an object that is still open, because that would show it half written. See
 //! `lease/split.rs`.
 //!
+//! The recall of a draft's own lease does not flush it either, unless another mount wants to change
+//! the file. A reader gets the lease, and reads the former object under it.
+//!
 //! With `writeback`, one rank's marker must not overtake the files that other ranks have closed. It
 //! cannot take those files' leases, because that would flush the open ones too. A mount with such
 //! files therefore reports one more unflushed name, its *order name*. The recall of that name's
@@ -26,6 +29,7 @@ use futures::future::join_all;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -52,14 +56,37 @@ fn order_names(leasing: &LeaseContext, dir: &DirKey) -> Vec<LeaseSpec> {
 }
 
 impl FsCore {
-    /// Uses the leases of large dirty files. After a writer's pause, their release would otherwise
-    /// show the files half written.
-    pub(crate) fn keep_leases_of_writers(&self) {
+    /// Uses the leases of files that are being written. After a writer's pause, their release would
+    /// otherwise show the files half written.
+    ///
+    /// A draft may have given up its lease to a reader. It needs a shared one, whose recall tells
+    /// of another writer.
+    pub(crate) fn keep_leases_of_writers(self: &Arc<Self>) {
         for (inode, file) in self.files.writers() {
-            if self.writes.is_dirty(&*file) && Class::of_file(inode.size()) == Class::Large {
-                drop(self.leasing.try_guard(|b| Ok(b.target(&self.namespace, &inode)?.spec(Mode::Exclusive))));
+            let progress = self.writes.changes.progress(&*file);
+            let is_large = self.writes.is_dirty(&*file) && Class::of_file(inode.size()) == Class::Large;
+            if !progress.is_begun && !is_large {
+                continue;
+            }
+            let held = self.leasing.try_guard(|b| Ok(b.target(&self.namespace, &inode)?.spec(Mode::Exclusive)));
+            if held.is_none() && progress.is_draft {
+                let shared = self.clone();
+                self.tasks.spawn(async move { drop(shared.meta.guard_inode(&inode, Mode::Shared).await) });
             }
         }
+    }
+
+    /// Publishes the drafts in `scope`, because another mount is about to change it. The recall of
+    /// a directory concerns only its names.
+    pub(super) async fn publish_drafts(&self, leasing: &LeaseContext, scope: &Scope) {
+        let drafts = self.recalls.drafts_in(leasing, scope);
+        if matches!(scope, Scope::Dir(_)) || drafts.is_empty() {
+            return;
+        }
+        for (_, file) in drafts {
+            self.writes.changes.finish_save(&*file).await;
+        }
+        self.recalls.flush(leasing, scope, &[]).await;
     }
 
     /// Does the work of [`crate::lease::LeasedCache::flush`].
@@ -72,6 +99,13 @@ impl FsCore {
         {
             let flushed = self.writes.changes.flush_ahead(Ahead::Below(&dir), None).await;
             return flushed.unwrap_or_else(|e| warn!(error = %e, "{UNFLUSHED}"));
+        }
+        // Other mounts must not list a draft. They may cache that, until its publication recalls
+        // the directory's lease.
+        let mut drafts = Vec::new();
+        for (inode, _) in self.recalls.drafts_in(leasing, scope) {
+            inode.active().may_be_unlisted.store(true, SeqCst);
+            drafts.extend(inode.dentry().map(|at| at.name));
         }
         let Scope::Dir(dir) = scope else { return self.recalls.flush(leasing, scope, &[]).await };
         let mut dirty = Vec::from_iter(self.recalls.dirty_files(leasing, dir));
@@ -95,7 +129,8 @@ impl FsCore {
         });
         let (unflushed, ()) = futures::join!(join_all(flushes), self.recalls.flush(leasing, scope, &separate));
         let order = self.keep_order_name(leasing, dir).await;
-        leasing.leases.leave_unflushed(dir, &Vec::from_iter(unflushed.into_iter().flatten().chain(order)));
+        let unflushed = unflushed.into_iter().flatten().filter(|file| !drafts.contains(file.as_bytes()));
+        leasing.leases.leave_unflushed(dir, &Vec::from_iter(unflushed.chain(order)));
     }
 
     /// Flushes the changes to the name of an open lease. Whoever opens a file with several links
@@ -171,10 +206,23 @@ impl Recalls {
             && self.nodes_in(leasing, scope).iter().any(|inode| self.files.has_writer(inode.id))
     }
 
-    /// Answers a peek at the file `scope`. Only a large or unfinished object shows its attributes.
-    /// Any other may be a marker, which must be stored before it is seen.
+    /// Returns the drafts within `scope`.
+    fn drafts_in(&self, leasing: &LeaseContext, scope: &Scope) -> Vec<(Arc<Inode>, Arc<dyn OpenFile>)> {
+        let mut drafts = Vec::from_iter(self.files.writers());
+        drafts.retain(|(inode, file)| {
+            self.writes.changes.progress(&**file).is_draft && self.is_in(leasing, inode, scope)
+        });
+        drafts
+    }
+
+    /// Answers a peek at the file `scope`. A draft does not show at all. Only a large or unfinished
+    /// object shows its attributes. Any other may be a marker, which must be stored before it is
+    /// seen.
     pub(super) fn describe(&self, scope: &Scope) -> Peeked {
         let (Some(leasing), Scope::File(dir, file)) = (&self.leasing.strict, scope) else { return Peeked::Flushed };
+        if !self.drafts_in(leasing, scope).is_empty() {
+            return Peeked::Flushed;
+        }
         let overlay = if self.writes.quirks.identifies_by_key { self.writes.overlay.as_ref() } else { None };
         let node = overlay.and_then(|overlay| overlay.find_overlay(&dir.key(), file.as_bytes(), Instant::now())?);
         let is_shown = |size| Class::of_file(size) == Class::Large || self.is_unfinished(leasing, scope);

@@ -62,6 +62,8 @@ impl LeasedCache for Weak<FsCore> {
         let Some(shared) = self.upgrade() else { return };
         if let Some(leasing) = shared.leasing.any().filter(|b| b.is_open_lease(scope)) {
             shared.recalls.preserve_open_files(leasing, scope).await;
+        } else if let Some(leasing) = &shared.leasing.strict {
+            shared.publish_drafts(leasing, scope).await;
         }
     }
 
@@ -69,6 +71,14 @@ impl LeasedCache for Weak<FsCore> {
         let Some(shared) = self.upgrade() else { return };
         if shared.leasing.any().is_some_and(|b| b.is_open_lease(scope)) {
             shared.leasing.hold_open_leases(Some(scope)).await;
+        } else if matches!(scope, Scope::File(..)) {
+            shared.keep_leases_of_writers();
+        }
+    }
+
+    async fn session_ended(&self) {
+        if let Some(shared) = self.upgrade().filter(|shared| shared.leasing.strict.is_some()) {
+            shared.fail_drafts().await;
         }
     }
 

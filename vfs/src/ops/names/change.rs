@@ -33,6 +33,7 @@ use bytes::Bytes;
 use efc_backend::tree::{DynTree, NewKind, NewNode, RenameMode};
 use efc_common::acl::Acls;
 use efc_common::amount::Amount;
+use efc_common::lease::{FileKey, LeaseSpec};
 use efc_common::node::{Attr, FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::attempt;
@@ -101,6 +102,7 @@ impl Edits {
         }
         self.ensure_root(&at.dir).await?;
         let guards = self.guard_new_name(&at).await?;
+        self.reveal_draft(&at, &guards).await?;
         let found = self.look_up_before_change(&at, &guards, &request).await?;
         let is_taken = match &found {
             Some(found) => found.node.is_some(),
@@ -168,6 +170,22 @@ impl Edits {
         }
     }
 
+    /// Forgets that a name is absent, if this mount's request for its lease has just published
+    /// another mount's draft. No listing shows a draft, and no recall tells of that publication.
+    async fn reveal_draft(&self, at: &NameInDir, guards: &RequestGuards) -> Result<()> {
+        let Some(leasing) = self.leasing.strict.as_ref().filter(|_| self.needs_lookup_first()) else { return Ok(()) };
+        let cached = self.directories.find_cached(&at.dir, &at.name);
+        let Some(absent) = cached.filter(|found| found.node.is_none()) else { return Ok(()) };
+        let lease = LeaseSpec::read_file(leasing.dir(&self.namespace, &at.dir)?, FileKey::new(at.name.clone())?);
+        if leasing.leases.try_guard_since(&lease, Some(absent.stamp.grants)).is_some() {
+            return Ok(());
+        }
+        if self.directories.find_at_origin(&at.dir, &at.name, guards.freshness).await?.node.is_some() {
+            self.meta.invalidate(&at.dir, Outdated::Names);
+        }
+        Ok(())
+    }
+
     /// Looks a name up before it is changed, if that is necessary.
     async fn look_up_before_change(
         &self,
@@ -220,6 +238,7 @@ impl Edits {
         }
         self.ensure_root(&at.dir).await?;
         let guards = self.guard_create(&at).await?;
+        self.reveal_draft(&at, &guards).await?;
         let must_be_new = how.flags & libc::O_EXCL != 0;
         let sure = !(request.is_in_doubt() && must_be_new);
         let is_taken = sure && self.object_exists(&at, &guards).await?;
@@ -257,7 +276,7 @@ impl Edits {
         let write = how.writes();
         let file = tree.open(&node.locator, write).await?;
         if how.appends() {
-            file.expect_appends().await;
+            file.expect_appends(true).await;
         }
         if !write && let Some(made) = file.close().await? {
             // A read-only handle does not flush when it is closed, so the call above flushed the
@@ -416,6 +435,9 @@ impl Edits {
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
         self.check_new_name(&to)?;
+        if let Some(moved) = self.namespace.child(&from.dir, &from.name) {
+            Box::pin(self.io.close_left(&moved)).await;
+        }
         self.writes.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
         self.meta.await_closed_elsewhere(&to.dir).await?;
         if self.recovery.was_renamed(&request) {
@@ -432,6 +454,7 @@ impl Edits {
             None => (self.guard_rename(&from, &to).await?, true),
         };
         let claim = if has_parents { None } else { self.claim_name(&to).await };
+        self.reveal_draft(&to, &guards).await?;
         self.check_version(&to, expected).await?;
         let replaced = if mode == RenameMode::Replace { self.quota.freed_usage_at(&to) } else { Amount::ZERO };
         if !request.is_in_doubt() {

@@ -4,9 +4,8 @@ use super::change::{Edits, NameInDir};
 use crate::errors::unless_gone;
 use crate::inodes::{Inode, ROOT_ID};
 use crate::ops::leases::freshness::{LeaseContext, Needs, RequestGuards};
-use crate::pending::split;
 use bytes::Bytes;
-use efc_common::lease::LeaseSpec;
+use efc_common::lease::{FileKey, LeaseSpec};
 use efc_common::node::FileKind;
 use efc_common::{Error, Kind, Result};
 use tokio::sync::OwnedRwLockWriteGuard;
@@ -55,34 +54,11 @@ impl Edits {
     }
 
     /// Creates the mounted directory of a bucket if it does not exist yet.
-    ///
-    /// Creating the first file would create the directory implicitly, but mounts of its ancestors
-    /// would keep their old listings. Taking exclusive leases on the ancestors makes those mounts
-    /// invalidate their listings.
     pub(crate) async fn ensure_root(&self, dir: &Inode) -> Result<()> {
-        let Some(leasing) = &self.leasing.strict else { return Ok(()) };
-        if dir.id != ROOT_ID || !self.writes.quirks.implies_directories {
+        if dir.id != ROOT_ID || self.leasing.strict.is_none() {
             return Ok(());
         }
-        let make = async || {
-            let mut wants = Vec::new();
-            let mut below = dir.locator();
-            while !below.is_empty() {
-                let (above, name) = split(&below);
-                match self.source.lookup(&above, &name).await {
-                    Err(e) if e.is(Kind::NotFound) => wants.push(LeaseSpec::change(leasing.key_of(&above)?)),
-                    // The access key may be restricted to the mounted directory.
-                    Err(e) if !e.is(Kind::PermissionDenied) => return Err(e),
-                    _ => break,
-                }
-                below = above;
-            }
-            if wants.is_empty() {
-                return Ok(());
-            }
-            self.leasing.wait_for_leases(leasing, wants).await?.while_valid(self.writes.changes.keep_root()).await
-        };
-        self.root_exists.get_or_try_init(make).await.copied()
+        self.root_exists.get_or_try_init(|| self.io.ensure_dir(dir)).await.copied()
     }
 
     /// Acquires the guards for removing a directory, and returns whether it is the known one.
@@ -94,7 +70,13 @@ impl Edits {
     pub(crate) async fn guard_new_name(&self, at: &NameInDir) -> Result<RequestGuards> {
         let needs = |b: &LeaseContext| {
             let names = self.leasing.names_lease(b, &at.dir)?;
-            Ok([b.leases_to_flush(names.scope.dir().clone(), Some(&at.name)), vec![names]].concat())
+            let dir = names.scope.dir().clone();
+            // Only a writer makes another mount publish a draft that has this name.
+            let flushes = match self.writes.quirks.identifies_by_key {
+                true => vec![LeaseSpec::change_file(dir, FileKey::new(at.name.clone())?)],
+                false => b.leases_to_flush(dir, Some(&at.name)),
+            };
+            Ok([flushes, vec![names]].concat())
         };
         self.meta.acquire(&[], &needs).await
     }

@@ -517,13 +517,15 @@ impl SillyDirs {
 }
 
 impl FsCore {
-    /// Maintains the open leases, sends heartbeats and cleans up after dead mounts until shutdown.
+    /// Maintains the open leases, stores logs, sends heartbeats and cleans up after dead mounts
+    /// until shutdown.
     pub(crate) async fn maintain_open_files(this: Weak<FsCore>) {
         // The leases must not wait for the heartbeat, which waits for a server that is down.
         let leases = repeat(&this, |shared| async move {
             shared.keep_leases_of_writers();
             shared.leasing.hold_open_leases(None).await;
         });
+        let logs = repeat(&this, |shared| async move { shared.io.store_logs().await });
         let heartbeats = repeat(&this, |shared| async move {
             if !shared.writes.needs_silly_rename() {
                 return;
@@ -534,7 +536,7 @@ impl FsCore {
                 }
             }
         });
-        futures::join!(leases, heartbeats);
+        futures::join!(leases, logs, heartbeats);
     }
 }
 

@@ -49,8 +49,8 @@ impl Core {
             return Ok(None);
         };
         let is_candidate = match condition {
-            Condition::Absent => inner.is_log && inner.base.is_none(),
-            Condition::Version(_) => inner.is_log || range.start > 0,
+            Condition::Absent => inner.is_opened_to_append && inner.base.is_none(),
+            Condition::Version(_) => inner.is_opened_to_append || range.start > 0,
             Condition::Any => false,
         };
         let has_set_time = inner.metadata.mtime != inner.changed;

@@ -10,15 +10,16 @@
 //! the file dirty for the next attempt.
 //!
 //! A conflict ends differently for a file with *released* parts. Those parts have left staging and
-//! exist only in its multipart upload (see `stream`), which cannot move to another key. The other
-//! writer's object then becomes the conflict copy instead.
+//! exist only in its multipart upload (see `stream`), which cannot move to another key. A draft
+//! is then given up. For any other file, the other writer's object becomes the conflict copy.
 //!
 //! A commit can succeed even though its reply is lost. The retry then finds a new object version,
 //! which looks like a conflict. To recognize its own object, each attempt puts a unique *mark* in
 //! the object's metadata.
 
 use super::append::is_rejection;
-use super::file::{Base, Changes, FileInner, Layers, ObjectHandle, Presence, parts_lost, torn};
+use super::drafts::failed_draft;
+use super::file::{Base, Changes, FileInner, Layers, ObjectHandle, Presence, Save, parts_lost};
 use super::layout::{PUT_BYTES_MAX, PartLayout};
 use super::ledger::Upload;
 use super::store::check_deleted;
@@ -50,15 +51,14 @@ pub(super) fn is_upload_gone(e: &Error) -> bool {
 }
 
 impl ObjectHandle {
-    /// Uploads all changes to the store. Does nothing if the file is clean.
+    /// Uploads all changes to the store. Does nothing if the file is clean. This publishes a draft
+    /// too, which [`ObjectHandle::store`] does not.
     pub(super) async fn commit(&self, inner: &mut FileInner) -> Result<()> {
         if !inner.is_dirty() {
             return Ok(());
         }
-        if self.is_torn() {
-            *self.state.failed.lock() = Some(torn().to_string());
-            return Err(torn());
-        }
+        // A caller that commits a draft has no other way to go on.
+        inner.finish_save();
         if self.core.conflicts.is_false_marker(inner) {
             return Err(self.set_aside(inner, "unordered", "a file that was closed earlier has lost its name").await);
         }
@@ -172,6 +172,11 @@ impl ObjectHandle {
         // as complete. Record the conflict first, so that such a marker is held back.
         if self.core.writeback.order.ticket(&self.state).is_some() {
             self.core.conflicts.insert(inner);
+        }
+        if inner.save == Save::Finished && inner.extents.has_released() {
+            events::record(EventKind::Conflict, "Two writers saved the same file. Only the first version was kept.");
+            self.drop_draft(inner, "another writer has taken its name, and it did not fit into `staging_size`");
+            return Error::new(Kind::Conflict, "another writer changed the file").caused_by(failed_draft());
         }
         let text = "Two writers changed the same file. Both versions were kept, and the log names them.";
         events::record(EventKind::Conflict, text);
@@ -398,9 +403,9 @@ impl Core {
             self.store.objects.complete(key, &upload.id, &parts, &Condition::Absent).await
         };
         let stored = stored.await;
-        // An upload that stays in the ledger is aborted by a later mount.
-        if stored.is_ok() || self.store.objects.abort(key, &upload.id).await.is_ok() {
-            self.ledger.forget(&upload);
+        match stored {
+            Ok(_) => self.ledger.forget(&upload),
+            Err(_) => self.abort_at_store(&upload).await,
         }
         stored
     }
@@ -419,9 +424,7 @@ impl Core {
     /// 3. A part is sent, rewritten and sent again, and the first request reaches the store last.
     ///    The store then has the old bytes, and rejects our ETag with `InvalidPart`.
     ///
-    /// Failures 2 and 3 share a single retry. Failure 3 gets it only if the file has released
-    /// parts, whose only copy is in the upload. Any other upload is aborted, and the next commit
-    /// starts over.
+    /// Failures 2 and 3 share a single retry.
     ///
     /// # Errors
     /// Returns [`Kind::Conflict`] if another writer has changed the object, and [`parts_lost`] if
@@ -457,13 +460,13 @@ impl Core {
                 (None, None) => {}
                 // The upload was aborted, and it had the only copy of the released parts.
                 (None, Some(e)) if is_gone && inner.extents.has_released() => return Err(parts_lost().caused_by(e)),
-                // An outdated part has overwritten its replacement, and we do not know which. A new
-                // upload would lack the released parts, so resend all that are still staged.
-                (None, Some(e)) if e.context("code") == Some("InvalidPart") && inner.extents.has_released() => {
-                    if !std::mem::take(&mut may_repeat) {
-                        return Err(parts_lost().caused_by(e));
-                    }
+                // An outdated part has overwritten its replacement, and we do not know which. Send
+                // all that are still staged again.
+                (None, Some(e)) if e.context("code") == Some("InvalidPart") && std::mem::take(&mut may_repeat) => {
                     inner.doubt_staged_parts();
+                }
+                (None, Some(e)) if e.context("code") == Some("InvalidPart") && inner.extents.has_released() => {
+                    return Err(parts_lost().caused_by(e));
                 }
                 (None, Some(e)) => {
                     self.restart_upload(inner).await;

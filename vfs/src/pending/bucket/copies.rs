@@ -15,7 +15,7 @@
 use super::Core;
 use super::append::is_rejection;
 use super::commit::CONCURRENT_PARTS;
-use super::file::{Base, Changes, FileInner, ObjectHandle};
+use super::file::{Base, Changes, FileInner, ObjectHandle, Save};
 use crate::pending::extents::DirtyExtents;
 use bytes::Bytes;
 use efc_backend::objects::{Body, Condition, Metadata};
@@ -78,6 +78,8 @@ impl ObjectHandle {
             inner.extents = DirtyExtents::new(size);
             inner.touch();
             inner.changes = Changes::Copy { is_written: false };
+            // A copy is whole from the start.
+            inner.save = Save::None;
             return Ok((size, self.state.publish(&self.core, &inner)));
         }
         self.core.entries.finish_removals().await?;

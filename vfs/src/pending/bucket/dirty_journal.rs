@@ -9,7 +9,7 @@
 //! and freed only after [`DirtyJournal::commit`] has published the removal of its record. The
 //! exception is a file that can no longer be restored anyway.
 
-use super::file::{Base, Changes, FILE_BYTES_MAX, FileInner, Presence};
+use super::file::{Base, Changes, FILE_BYTES_MAX, FileInner, Presence, Save};
 use super::layout::PartLayout;
 use super::removals::Removal;
 use super::staging::{StagedLocation, Staging};
@@ -264,6 +264,7 @@ impl FileInner {
             name: record.name.clone(),
             changes: changes(record),
             presence: presence(record),
+            save: save(record),
             base: base(record),
             condition: condition(record),
             is_gateway_upload: false,
@@ -275,7 +276,7 @@ impl FileInner {
             attempts: record.attempts.clone(),
             secrets: rand::random(),
             parts: Vec::new(),
-            is_log: false,
+            is_opened_to_append: false,
             set_aside: record.set_aside.clone(),
             edition: edition(),
         };
@@ -326,6 +327,7 @@ fn head(inner: &FileInner) -> state::DirtyFile {
         name_released: inner.presence == Presence::PerhapsRemoved,
         set_aside: inner.set_aside.clone(),
         attempts: inner.attempts.clone(),
+        save: wire_save(inner),
         slot: inner.staging.slot(),
         upload: inner.stream.as_ref().map(|stream| wire_upload(inner.number, stream)),
         ..state::DirtyFile::default()
@@ -336,11 +338,33 @@ fn changes(record: &state::DirtyFile) -> Changes {
     match &record.base {
         // The journal does not say whether a copy has been written, so assume that.
         Some(base) if record.data_dirty && base.locator != record.locator => Changes::Copy { is_written: true },
-        _ if record.data_dirty => Changes::Staged,
+        // A large file with changes in place must not pass for a log.
+        _ if record.data_dirty => {
+            Changes::Staged { has_only_grown: record.extents.first().is_none_or(|start| *start >= record.base_len) }
+        }
         // A file can be removed before it was ever loaded. It must not pass for an empty file.
         None => Changes::Unloaded,
         Some(_) if record.meta_dirty => Changes::Attributes,
         Some(_) => Changes::Clean,
+    }
+}
+
+fn save(record: &state::DirtyFile) -> Save {
+    match &record.save {
+        None => Save::None,
+        Some(save) if !save.is_finished => Save::Begun { former_bytes: save.former_bytes },
+        Some(_) if record.removed => Save::Failed,
+        Some(_) => Save::Finished,
+    }
+}
+
+fn wire_save(inner: &FileInner) -> Option<state::dirty_file::Save> {
+    match inner.save {
+        Save::None => None,
+        Save::Begun { former_bytes } => Some(state::dirty_file::Save { former_bytes, is_finished: false }),
+        // The record of a removed file would say that it has failed.
+        Save::Finished if inner.is_removed() => None,
+        Save::Finished | Save::Failed => Some(state::dirty_file::Save { former_bytes: None, is_finished: true }),
     }
 }
 

@@ -11,7 +11,7 @@ mod handle;
 mod states;
 
 pub(super) use handle::ObjectHandle;
-pub(super) use states::{Changes, Presence};
+pub(super) use states::{Changes, Presence, Save};
 
 use super::holes::zeros;
 use super::meta::{self, now};
@@ -19,8 +19,8 @@ use super::staging::Staging;
 use super::stream::{Spare, StreamingUpload};
 use super::{Core, split};
 use crate::errors::gone_is_stale;
-use crate::pending::edition;
 use crate::pending::extents::{ContentRange, DirtyExtents};
+use crate::pending::{SaveProgress, edition};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, MARK, Metadata, mark_of};
 use efc_common::node::{Attr, Node, Time};
@@ -61,6 +61,7 @@ pub(super) struct FileInner {
     pub(super) name: Bytes,
     pub(super) changes: Changes,
     pub(super) presence: Presence,
+    pub(super) save: Save,
     pub(super) base: Option<Base>,
     /// For a new file or a pending copy, the condition that its commit sends to the
     /// store.
@@ -82,7 +83,7 @@ pub(super) struct FileInner {
     /// The parts of the latest upload, until the workers have been offered them.
     pub(super) parts: Vec<efc_proto::data::Part>,
     /// Whether the file was opened with `O_APPEND`. The journal omits this hint.
-    pub(super) is_log: bool,
+    pub(super) is_opened_to_append: bool,
     /// Why the file was saved under another name or discarded. The next `fsync` or `close` reports
     /// this and clears it.
     pub(super) set_aside: Option<String>,
@@ -97,6 +98,8 @@ struct FileSnapshot {
     dirty_since: Option<Instant>,
     presence: Presence,
     is_set_aside: bool,
+    has_failed: bool,
+    progress: SaveProgress,
     /// The locator of the source object, if the file is a pending copy.
     source: Option<Bytes>,
 }
@@ -112,10 +115,6 @@ pub(super) struct FileState {
     pub(super) queued: AtomicBool,
     /// Whether a refresh has asked for the object to be examined before the file's next use.
     pub(super) is_suspect: AtomicBool,
-    /// Whether the last write to this large file has failed, for example with ENOSPC. A commit on
-    /// `close` would replace the old object with an incomplete file, so `close` fails instead.
-    /// Another write, a truncation or `fsync` clears this.
-    pub(super) is_torn: AtomicBool,
     /// How many times a background commit has been requested.
     pub(super) closes: AtomicUsize,
     /// The error of the last commit, if it failed.
@@ -147,13 +146,14 @@ impl FileState {
     fn new(core: &Core, locator: &Bytes, dir: &Bytes, name: &Bytes, new: Option<Metadata>) -> Arc<FileState> {
         let is_new = new.is_some();
         let number = core.next_number.fetch_add(1, Relaxed);
-        let inner = FileInner {
+        let mut inner = FileInner {
             number,
             locator: locator.clone(),
             dir: dir.clone(),
             name: name.clone(),
-            changes: if is_new { Changes::Staged } else { Changes::Unloaded },
+            changes: if is_new { Changes::Staged { has_only_grown: true } } else { Changes::Unloaded },
             presence: Presence::Present,
+            save: Save::None,
             base: None,
             condition: Condition::Absent,
             is_gateway_upload: is_new
@@ -168,11 +168,12 @@ impl FileState {
             attempts: Vec::new(),
             secrets: rand::random(),
             parts: Vec::new(),
-            is_log: false,
+            is_opened_to_append: false,
             set_aside: None,
             edition: edition(),
         };
         if is_new {
+            inner.begin_save();
             core.record(&inner);
         }
         FileState::of(core, inner)
@@ -183,7 +184,6 @@ impl FileState {
         core.copies.fetch_add(usize::from(shown.source.is_some()), Relaxed);
         Arc::new(FileState {
             is_suspect: AtomicBool::new(false),
-            is_torn: AtomicBool::new(false),
             number: inner.number,
             staged: inner.staging.used().clone(),
             spare: AtomicU8::new(Spare::Whole as u8),
@@ -213,6 +213,11 @@ impl FileState {
     /// Returns whether the file has uncommitted changes.
     pub(super) fn is_dirty(&self) -> bool {
         self.dirty_since().is_some()
+    }
+
+    /// Returns how far the file's writer has come.
+    pub(super) fn progress(&self) -> SaveProgress {
+        self.snapshot.lock().progress
     }
 
     /// Returns when the oldest uncommitted change was made.
@@ -306,6 +311,8 @@ impl FileInner {
             dirty_since: self.is_dirty().then(Instant::now),
             presence: self.presence,
             is_set_aside: self.set_aside.is_some(),
+            has_failed: self.save == Save::Failed,
+            progress: self.progress(),
             source: self.source(),
         }
     }
@@ -341,6 +348,7 @@ impl FileInner {
         self.is_gateway_upload = false;
         self.metadata = metadata;
         self.changes = Changes::Clean;
+        self.save = Save::None;
     }
 
     /// Returns what must hold at the store for the changes to apply.
@@ -383,8 +391,13 @@ impl FileInner {
 
     /// Marks the content as changed.
     pub(super) fn touch(&mut self) {
+        self.note_write(false);
+    }
+
+    /// Like [`FileInner::touch`], for a change that `keeps_bytes` if it only adds to the end.
+    fn note_write(&mut self, keeps_bytes: bool) {
         self.stamp();
-        self.changes.write();
+        self.changes.write(keeps_bytes);
         self.metadata.is_described = false;
         self.edition = edition();
     }
@@ -419,6 +432,9 @@ impl FileInner {
         self.staging.free(freed);
         self.stream.as_ref().inspect(|stream| stream.invalidate(old.min(size)..old.max(size)));
         self.touch();
+        if size == 0 && !self.changes.has_foreign_base() {
+            self.changes = Changes::Staged { has_only_grown: true };
+        }
     }
 }
 
@@ -456,10 +472,6 @@ impl Layers<'_> {
 pub(super) fn parts_lost() -> Error {
     let text = "the file did not fit into `staging_size`, and the upload that held the rest is gone; remove it and write it again";
     Error::new(Kind::Io, text)
-}
-
-pub(super) fn torn() -> Error {
-    Error::new(Kind::Io, "the last write to the file has failed, so it is not stored; write it again")
 }
 
 pub(super) fn too_large() -> Error {

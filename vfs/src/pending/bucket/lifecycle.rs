@@ -8,7 +8,7 @@ use super::staging::StagedLocation;
 use super::{Ahead, ChangeLog, Lifecycle, ObjectTree, Replication};
 use crate::attribute_cache::AttributeCache;
 use crate::journal::Journal;
-use crate::pending::{FINAL_FLUSH_TIMEOUT, flush_patiently};
+use crate::pending::{FINAL_FLUSH_TIMEOUT, Failure, flush_patiently};
 use crate::{Config, Keeper, MemoryShares, Origin, SourceItem};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -186,6 +186,10 @@ impl Lifecycle for ObjectTree {
         self.core.resumed.notify_one();
         let inherited = std::mem::take(&mut *self.core.inherited.lock());
         let dirty: Vec<_> = inherited.into_values().filter(|f| f.is_dirty()).collect();
+        for file in dirty.iter().filter(|file| !file.is_open()) {
+            // No close will finish a draft whose descriptors could not be restored.
+            self.core.open_again(file).fail_save(Failure::Stopped).await;
+        }
         self.core.start_removing();
         self.core.requeue(dirty.clone());
         // Leave large files for later. Their upload would delay the takeover, and would expose a
@@ -226,6 +230,9 @@ impl Lifecycle for ObjectTree {
     }
 
     async fn flush_before_exit(&self) -> Result<()> {
+        for file in self.core.entries.names.dirty_files_below(b"") {
+            self.core.open_again(&file).fail_save(Failure::Stopped).await;
+        }
         if let Err(e) = flush_patiently(FINAL_FLUSH_TIMEOUT, || self.flush_all(), || self.pending().len()).await {
             if self.core.writeback.writes_back {
                 self.abandon_dirty_files().await;

@@ -10,6 +10,7 @@
 //!   changed. They share a `space`, which `pressure` frees when it runs out.
 //! - `commit` uploads a file on `close` or `fsync`. `writeback` does so in the background,
 //!   and `order` keeps later changes from overtaking it. `removals` deletes in the background.
+//! - `drafts` keeps a large file from the store until its writer has finished.
 //! - `conflicts` remembers the closed files that have lost their names to other writers.
 //! - `replicas` copies closed files to workers until they are stored. `offers` fills the cache.
 //! - `stream` uploads large files while they are written, in the parts of their `layout`. `ledger`
@@ -36,6 +37,7 @@ mod commit;
 mod conflicts;
 mod copies;
 mod dirty_journal;
+mod drafts;
 mod entries;
 mod file;
 mod holes;
@@ -119,6 +121,8 @@ struct Core {
     replicas: OnceLock<replicas::Replicator>,
     /// The number of files with a pending server-side copy.
     copies: AtomicUsize,
+    /// The number of requests that writes have stopped waiting for. See `stream`.
+    stalled: AtomicUsize,
     /// A random id of this process, which makes dirty versions unique.
     instance: u64,
     next_number: AtomicU64,
@@ -170,6 +174,7 @@ impl ObjectTree {
             offers: OnceLock::new(),
             replicas: OnceLock::new(),
             copies: AtomicUsize::new(0),
+            stalled: AtomicUsize::new(0),
             instance: rand::random(),
             next_number: AtomicU64::new(1),
             inherited: Mutex::default(),

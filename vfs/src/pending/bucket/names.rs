@@ -118,6 +118,15 @@ impl ChangedNames {
         self.insert(dir, name, NameState::Removed);
     }
 
+    /// Records that only a new listing can tell what has `name`.
+    pub(super) fn forget(&self, dir: &Bytes, name: &Bytes) {
+        let mut inner = self.inner.lock();
+        if let Some(names) = inner.dirs.get_mut(dir) {
+            names.remove(name);
+        }
+        inner.crowded.entry(dir.clone()).or_default().raise();
+    }
+
     /// Records that the removal of `name` has reached the store, unless a new file has the name.
     pub(super) fn confirm_removed(&self, dir: &Bytes, name: &Bytes) {
         let mut inner = self.inner.lock();

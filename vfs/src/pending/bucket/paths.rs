@@ -7,7 +7,7 @@
 //! Removing a file does not fail if the object is already gone.
 
 use super::entries::{conflict_is_exists, exists};
-use super::file::{FileInner, FileState, ObjectHandle, Presence};
+use super::file::{FileInner, FileState, ObjectHandle, Presence, Save};
 use super::rename_gate::RenameGuard;
 use super::{Core, Rename, Replaces, absent_is_none, meta, split};
 use bytes::Bytes;
@@ -94,7 +94,7 @@ impl Core {
         // Open descriptors need the whole content in staging, but released parts cannot be read
         // from an open upload. Commit the file so that they can be downloaded, if they will fit.
         let fits = inner.extents.size() <= self.space.disk_bytes() / 4 * 3;
-        if inner.extents.has_released() && fits && !open.is_torn() {
+        if inner.extents.has_released() && fits {
             open.commit(inner).await?;
         }
         if !inner.is_loaded() {
@@ -244,9 +244,17 @@ impl Core {
             Replaces::Current if inner.base.is_none() => current_state(self, &target, &old).await?,
             _ => Condition::Any,
         };
+        let is_unsaved = matches!(inner.save, Save::Begun { .. }) && inner.base.is_none();
+        let former = match is_unsaved && !matches!(condition, Condition::Absent) {
+            true => self.store.objects.head(&target).await.ok(),
+            false => None,
+        };
         let moving = self.move_file(&moved, &mut inner, &target, condition, is_current, is_in_doubt);
         self.unlink_with(&replaced, &mut old, moving).await?;
         self.mark_removed(&replaced, &mut old);
+        if is_unsaved {
+            inner.save = Save::Begun { former_bytes: former.map(|(node, _)| node.attr.size) };
+        }
         inner.dir = to.0.clone();
         inner.name = Bytes::copy_from_slice(to.1);
         self.rekey(&source, &moved.state, &mut inner);

@@ -2,7 +2,8 @@
 //!
 //! A writer first waits for closed files, or releases parts that the store has (see `stream`). Only
 //! if neither helps is a file committed before it is closed, because that shows it half written.
-//! The largest file goes first each time. This module never waits for another file's lock, so
+//! The largest file goes first each time, but never a draft that would replace a former object.
+//! This module never waits for another file's lock, so
 //! writers cannot deadlock.
 
 use super::Core;
@@ -53,15 +54,18 @@ impl ObjectHandle {
                 since = Instant::now();
                 continue;
             }
-            let largest = self.core.staged(&self.state).first().map_or(0, |(held, _)| *held);
+            let others = self.core.staged(&self.state);
+            let largest =
+                others.iter().find(|(_, file)| !file.progress().protects_former()).map_or(0, |(held, _)| *held);
             let own = inner.staging.used().load(Relaxed);
             // The upload that this file must not overtake will free space too.
             let must_wait = room == Room::Coming || self.core.writeback.order.is_blocked(&self.state);
-            if own > 0 && own >= largest && inner.is_dirty() && !must_wait {
+            let may_commit = inner.is_dirty() && !inner.progress().protects_former();
+            if own > 0 && own >= largest && may_commit && !must_wait {
                 tracing::info!(key = %inner.locator.escape_ascii(), error = %e, "staging is full; committing a \
                     file before it is closed");
                 self.commit(inner).await?;
-            } else if largest == 0 && !must_wait {
+            } else if others.is_empty() && !must_wait {
                 return Err(e);
             } else if timeout(PAUSE, freed.changed()).await.is_err()
                 && (room == Room::Coming || !self.core.commit_largest(&self.state).await)
@@ -125,7 +129,7 @@ impl Core {
     pub(super) async fn commit_largest(self: &Arc<Self>, except: &Arc<FileState>) -> bool {
         for (_, state) in self.staged(except) {
             let Ok(mut inner) = state.inner.try_lock() else { continue };
-            if self.writeback.order.is_blocked(&state) {
+            if self.writeback.order.is_blocked(&state) || inner.progress().protects_former() {
                 continue;
             }
             tracing::info!(key = %inner.locator.escape_ascii(), "committing an open file to free staging space \

@@ -74,7 +74,12 @@ impl Core {
         if !is_empty {
             return Err(not_empty());
         }
-        self.commit_all(self.entries.names.dirty_files_below(&source)).await?;
+        // The copies are made at the store, so even a draft must be there first.
+        let dirty = self.entries.names.dirty_files_below(&source);
+        for file in &dirty {
+            self.open_again(file).finish_save().await;
+        }
+        self.commit_all(dirty).await?;
         self.entries.keep_dir(from.0).await?;
         let marker = self.entries.marker(&source).await?.unwrap_or_default();
         let moved = if replaces { None } else { self.move_natively(from.0, &source, &target).await? };

@@ -20,16 +20,22 @@ use bytes::{Bytes, BytesMut};
 use efc_backend::objects::{Metadata, UploadId, UploadedPart};
 use efc_backend::payload::{Payload, SENDING_BYTES};
 use efc_backend::upload::PART_BYTES_MIN;
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, span};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 /// A smaller file takes little longer to PUT than a multipart upload takes to complete.
 const AHEAD_BYTES_MIN: u64 = 4 << 20;
+/// How long a write waits for the store to begin an upload.
+const BEGIN_PATIENCE: Duration = Duration::from_secs(2);
 /// One release frees about 1/N of a file's staged data. The rest can still be read and changed.
 const RELEASED_SHARE: u64 = 8;
 
@@ -172,6 +178,23 @@ impl StreamingUpload {
 }
 
 impl FileInner {
+    /// Returns the metadata of a new upload. `is_written` says that no further writes are expected.
+    fn begin_upload(&mut self, is_written: bool) -> Metadata {
+        let mut metadata = self.begin_attempt();
+        // The upload's metadata cannot be changed afterwards, but later writes will change the
+        // mtime. Leave it out, so that the object shows the store's own timestamp.
+        if !is_written {
+            metadata.mtime = None;
+        }
+        metadata
+    }
+
+    /// Returns whether the file may have an upload before its commit, if the store allows that.
+    fn may_stream(&self) -> bool {
+        // A gateway's upload gets its real key before it is committed.
+        self.is_dirty() && self.staging.has_file() && !super::is_upload(&self.name)
+    }
+
     /// See [`StreamingUpload::may_be_complete`].
     pub(super) fn may_be_complete(&self) -> bool {
         self.stream.as_ref().is_some_and(|stream| stream.may_be_complete)
@@ -253,12 +276,7 @@ impl Core {
                 stream.layout.grows = Some(self.store.takes_longer_parts().await?);
             }
             None if !inner.extents.has_released() => {
-                let mut metadata = inner.begin_attempt();
-                // The upload's metadata cannot be changed afterwards, but later writes will change
-                // the mtime. Leave it out, so that the object shows the store's own timestamp.
-                if !is_written {
-                    metadata.mtime = None;
-                }
+                let metadata = inner.begin_upload(is_written);
                 let upload = self.ledger.begin(&inner.locator, &metadata).await?;
                 let layout = layout.unwrap_or(PartLayout::for_size(size));
                 inner.stream =
@@ -280,19 +298,62 @@ impl Core {
 
     /// Aborts the file's upload, if it has one.
     pub(super) async fn abort_upload(&self, inner: &mut FileInner) {
-        let Some(mut stream) = inner.stream.take() else { return };
+        let Some(stream) = inner.stream.take() else { return };
         self.space.journal().inspect(|journal| journal.forget_upload(inner.number));
+        self.abort_stream(stream).await;
+    }
+
+    /// Aborts an upload that no file has any more.
+    pub(super) async fn abort_stream(&self, mut stream: StreamingUpload) {
         for task in stream.tasks.values() {
             task.abort();
         }
         for task in std::mem::take(&mut stream.tasks).into_values() {
             _ = task.await;
         }
-        match self.store.objects.abort(&stream.upload.locator, &stream.upload.id).await {
-            Ok(()) => self.ledger.forget(&stream.upload),
+        self.abort_at_store(&stream.upload).await;
+    }
+
+    /// Makes the store drop the parts of an upload.
+    pub(super) async fn abort_at_store(&self, upload: &Upload) {
+        match self.store.objects.abort(&upload.locator, &upload.id).await {
+            Ok(()) => self.ledger.forget(upload),
             // The upload stays in the ledger, so a later mount will abort it.
             Err(e) => tracing::debug!(error = %e, "cannot abort an upload"),
         }
+    }
+
+    /// Begins an upload for a write that does not need it. Returns `None` if the file cannot have
+    /// one, or if the store is slow to answer.
+    ///
+    /// In an outage, the request fails only after `retry_timeout`. It therefore goes on in the
+    /// background, and no further write tries until it has ended.
+    async fn begin_unless_stalled(self: &Arc<Self>, locator: Bytes, metadata: Metadata) -> Result<Option<Upload>> {
+        let (begun, outcome) = oneshot::channel();
+        let core = self.clone();
+        let begin = async move {
+            let mut upload = pin!(async {
+                if !core.takes_streams().await? {
+                    return Ok(None);
+                }
+                core.ledger.begin(&locator, &metadata).await.map(Some)
+            });
+            let unwanted = match timeout(BEGIN_PATIENCE, &mut upload).await {
+                Ok(upload) => begun.send(upload).err(),
+                Err(_) => {
+                    core.stalled.fetch_add(1, Relaxed);
+                    drop(begun);
+                    let late = upload.await;
+                    core.stalled.fetch_sub(1, Relaxed);
+                    Some(late)
+                }
+            };
+            if let Some(Ok(Some(upload))) = unwanted {
+                core.abort_at_store(&upload).await;
+            }
+        };
+        self.writeback.tasks.spawn(span::carry(Box::pin(begin)));
+        outcome.await.unwrap_or(Ok(None))
     }
 
     /// Starts to send a part from staging in the background, unless it is sent or in flight
@@ -347,9 +408,11 @@ impl Core {
 
     /// Returns whether the file may have an upload before its commit.
     async fn may_stream(&self, inner: &FileInner) -> Result<bool> {
-        // A gateway's upload gets its real key before it is committed.
-        let is_possible = inner.is_dirty() && inner.staging.has_file() && !super::is_upload(&inner.name);
-        Ok(is_possible && self.store.limits().await?.part_bytes_min <= PART_BYTES_MIN)
+        Ok(inner.may_stream() && self.takes_streams().await?)
+    }
+
+    async fn takes_streams(&self) -> Result<bool> {
+        Ok(self.store.limits().await?.part_bytes_min <= PART_BYTES_MIN)
     }
 }
 
@@ -375,10 +438,25 @@ impl ObjectHandle {
     }
 
     async fn send_filled(&self, inner: &mut FileInner, range: Range<u64>) -> Result<()> {
-        if inner.may_be_complete() || !self.core.may_stream(inner).await? {
+        let core = &self.core;
+        if inner.may_be_complete() || !inner.may_stream() {
             return Ok(());
         }
-        self.core.open_upload(inner, None, false).await?;
+        if inner.stream.is_none() && !inner.extents.has_released() {
+            if core.stalled.load(Relaxed) > 0 {
+                return Ok(());
+            }
+            let metadata = inner.begin_upload(false);
+            let Some(upload) = core.begin_unless_stalled(inner.locator.clone(), metadata.clone()).await? else {
+                // No object can have the mark of this attempt.
+                inner.attempts.pop();
+                return Ok(());
+            };
+            let layout = PartLayout::for_size(inner.extents.size());
+            inner.stream = Some(StreamingUpload::new(core, inner.number, upload, metadata, layout, BTreeMap::new()));
+            core.record_now(inner);
+        }
+        core.open_upload(inner, None, false).await?;
         let Some(layout) = inner.stream.as_ref().map(|stream| stream.layout) else { return Ok(()) };
         for (number, part) in layout.overlapping(range) {
             // Send each part only once here. Otherwise every small write into a full part would

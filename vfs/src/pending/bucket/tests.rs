@@ -25,6 +25,17 @@ use std::fs::File;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use tokio::time::Instant;
 
+/// Stands in for `ops`, which knows when a writer has finished.
+trait Finish: OpenFile {
+    /// Lets the next flush publish the file, even if it is a draft.
+    async fn finished(&self) -> &Self {
+        self.as_any().downcast_ref::<file::ObjectHandle>().expect("an object").finish_save().await;
+        self
+    }
+}
+
+impl<T: OpenFile + ?Sized> Finish for T {}
+
 const TTL: Duration = Duration::from_secs(60);
 
 /// A test server with the bucket `b`, and a tree that is mounted at its prefix `m/`.
@@ -274,12 +285,12 @@ async fn run(rig: &TreeFixture, name: &str, ops: Vec<FileOp>) -> std::result::Re
                 prop_assert!(got == *model.get(at as usize..end).unwrap_or(&[]), "read {n} bytes at {at}");
             }
             FileOp::Sync => {
-                let node = file.sync(false).await.expect("sync");
+                let node = file.secure(false).await.expect("sync");
                 prop_assert_eq!(node.attr.size, model.len() as u64);
                 prop_assert!(rig.stored(name).is_some_and(|b| b == model), "wrong data after sync");
             }
             FileOp::Reopen => {
-                file.close().await.expect("close");
+                file.finished().await.close().await.expect("close");
                 let locator = rig.tree.child(&rig.root, name.as_bytes()).expect("child");
                 drop(file);
                 prop_assert!(process.tree.core.file(&locator).is_none(), "a clean, closed file is still tracked");
@@ -296,7 +307,7 @@ async fn run(rig: &TreeFixture, name: &str, ops: Vec<FileOp>) -> std::result::Re
         }
         prop_assert_eq!(file.attr().await.expect("attr").attr.size, model.len() as u64);
     }
-    file.close().await.expect("close");
+    file.finished().await.close().await.expect("close");
     prop_assert!(rig.stored(name).is_some_and(|b| b == model), "wrong data after close");
     Ok(())
 }
@@ -383,7 +394,7 @@ async fn a_commit_by_a_crashed_process_is_not_a_conflict() {
         let rig = rig(true).await;
         let process = FakeMountProcess::first(&rig).await;
         let file = rig.create_in(&process.tree, "f", &vec![7; len]).await;
-        file.sync(false).await.expect("first sync");
+        file.finished().await.sync(false).await.expect("first sync");
         file.write(0, Bytes::from(vec![8; len])).await.expect("write");
         // The store applies the commit but drops the reply, and the process dies during the retry.
         for what in ["put", "complete"] {
@@ -444,7 +455,7 @@ async fn a_failed_commit_keeps_the_data_for_a_retry() {
         let file = rig.create("f", &vec![7; len]).await;
         rig.server.fault(Fault::on("put", Action::Status { status: 403, code: "AccessDenied".into() }));
         rig.server.fault(Fault::on("complete", Action::Status { status: 403, code: "AccessDenied".into() }));
-        assert!(file.close().await.is_err());
+        assert!(file.finished().await.close().await.is_err());
         drop(file);
         let locator = rig.tree.child(&rig.root, b"f").expect("child");
         let node = rig.tree.getattr(&locator).await.expect("the dirty file should still exist");

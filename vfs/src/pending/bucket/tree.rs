@@ -2,15 +2,18 @@
 
 use super::conflicts::is_below;
 use super::file::FileState;
+use super::file::ObjectHandle;
 use super::xattrs::{self, XattrChange};
 use super::{Ahead, ObjectTree, absent_is_none, directory, is_dirty_version, not_supported, split};
 use super::{ChangeLog, Overlay, Pending, Proposal, Quirks, Rename, WriteState, entries, prepared};
+use crate::pending::{Failure, SaveProgress};
 use crate::pending::{ORDER_PREFIX, Unflushed, Wanted};
 use crate::users::Users;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::Backend as _;
 use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode, Tree};
+use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
@@ -197,6 +200,20 @@ impl ChangeLog for ObjectTree {
         if file.is_clean() { WriteState::Clean } else { WriteState::Dirty }
     }
 
+    fn progress(&self, file: &dyn OpenFile) -> SaveProgress {
+        file.as_any().downcast_ref::<ObjectHandle>().map(|open| open.state.progress()).unwrap_or_default()
+    }
+
+    async fn finish_save(&self, file: &dyn OpenFile) {
+        if let Some(open) = file.as_any().downcast_ref::<ObjectHandle>().filter(|open| open.state.progress().is_begun) {
+            open.finish_save().await;
+        }
+    }
+
+    async fn fail_save(&self, file: &dyn OpenFile, failure: Failure) -> Option<Amount> {
+        file.as_any().downcast_ref::<ObjectHandle>()?.fail_save(failure).await
+    }
+
     fn is_placeholder(&self, version: &Bytes) -> bool {
         is_dirty_version(version)
     }
@@ -205,18 +222,18 @@ impl ChangeLog for ObjectTree {
         self.open(&new.locator, true).await.map(Some)
     }
 
-    async fn keep_root(&self) -> Result<()> {
+    async fn keep_dir(&self, dir: &Bytes) -> Result<()> {
         let core = &self.core;
-        let root = &self.core.store.root;
-        match core.entries.ensure_marker(root).await {
+        core.entries.metadata_cache.invalidate(dir);
+        match core.entries.ensure_marker(dir).await {
             Ok(()) => {
-                let (above, name) = split(root);
-                core.entries.names.set_present(&above, &name, directory(root));
+                let (above, name) = split(dir);
+                core.entries.names.set_present(&above, &name, directory(dir));
                 Ok(())
             }
             // The credentials may allow writing files but not this marker, so carry on without it.
             Err(e) if e.is(Kind::PermissionDenied) => {
-                let key = root.escape_ascii();
+                let key = dir.escape_ascii();
                 warn!(%key, error = %e, "cannot write the directory marker, so mounts of parent directories will see \
                     this directory late");
                 Ok(())

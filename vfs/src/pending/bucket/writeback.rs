@@ -110,6 +110,13 @@ impl Core {
         has_room
     }
 
+    /// Queues a dirty file for a background commit, even without write-back.
+    pub(super) fn commit_soon(self: &Arc<Self>, state: &Arc<FileState>) {
+        if !self.commit_later(state) {
+            self.enqueue(state, Duration::ZERO);
+        }
+    }
+
     /// Queues the dirty files of the previous mount process, if write-back is on.
     ///
     /// The journal does not say when they were closed. It is safe to put the large files first and
@@ -119,7 +126,8 @@ impl Core {
         // `close` will queue it.
         files.retain(|file| {
             let is_unclosed = self.space.journal().is_some_and(|journal| journal.is_unclosed(file.number));
-            !(is_unclosed && file.is_open() && Class::of_file(file.node().attr.size) == Class::Large)
+            let is_large = Class::of_file(file.node().attr.size) == Class::Large;
+            !(is_unclosed && file.is_open() && is_large || file.progress().is_draft)
         });
         files.sort_by_cached_key(|file| {
             let attr = file.node().attr;

@@ -1,6 +1,7 @@
 //! Implements the operations on an open object store file. The parent module holds its state.
 
-use super::{FILE_BYTES_MAX, FileInner, FileState, Presence, gone_is_stale, join, too_large, torn};
+use super::{FILE_BYTES_MAX, FileInner, FileState, Presence, Save, gone_is_stale, join, too_large};
+use crate::pending::bucket::drafts::failed_draft;
 use crate::pending::bucket::meta::{self, now};
 use crate::pending::bucket::xattrs::XattrChange;
 use crate::pending::bucket::{Core, absent_is_none};
@@ -10,7 +11,6 @@ use bytes::Bytes;
 use efc_backend::objects::Metadata;
 use efc_backend::tree::{Allocate, Change, OpenFile};
 use efc_common::node::Node;
-use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
 use futures::future::try_join_all;
 use std::any::Any;
@@ -86,11 +86,6 @@ impl ObjectHandle {
         Ok(inner.node(&self.core))
     }
 
-    /// See [`FileState::is_torn`].
-    pub(in crate::pending::bucket) fn is_torn(&self) -> bool {
-        self.state.is_torn.load(Relaxed) && self.state.is_dirty()
-    }
-
     /// Discards all local changes. A file that has no object then no longer exists.
     pub(in crate::pending::bucket) async fn discard(&self) -> Result<()> {
         let mut inner = self.state.inner.lock().await;
@@ -102,7 +97,6 @@ impl ObjectHandle {
             self.core.mark_removed(self, &mut inner);
             self.core.entries.names.set_removed(&inner.dir, &inner.name);
         }
-        self.state.is_torn.store(false, Relaxed);
         Ok(())
     }
 
@@ -158,6 +152,7 @@ impl ObjectHandle {
             tracing::info!(key = %inner.locator.escape_ascii(), "a program needs bytes that have left staging; \
                 committing a file before it is closed");
             drop(inner);
+            self.finish_save().await;
             Box::pin(self.store()).await?;
         }
     }
@@ -173,17 +168,26 @@ impl ObjectHandle {
         }
     }
 
-    /// Commits the file in its turn, and returns its node.
+    /// Commits the file in its turn, unless it is a draft. Returns its node.
     pub(in crate::pending::bucket) async fn store(&self) -> Result<Node> {
+        // A draft's writer may hold the lock for long, and nothing needs to go ahead of it.
+        if self.state.progress().is_draft {
+            return Ok(self.state.node());
+        }
         let mut inner = self.lock_in_order().await?;
         self.try_reattach(&mut inner).await?;
-        self.commit(&mut inner).await?;
+        if !inner.is_draft() {
+            self.commit(&mut inner).await?;
+        }
         Ok(self.state.publish(&self.core, &inner))
     }
 
     /// Returns `outcome`, unless an earlier commit has hit a conflict that the application has not
-    /// been told about. Returns that conflict instead, once.
+    /// been told about. Returns that conflict instead, once. A failed draft always fails.
     async fn or_conflict<T>(&self, outcome: Result<T>) -> Result<T> {
+        if self.state.snapshot.lock().has_failed {
+            return outcome.and(Err(failed_draft()));
+        }
         if !self.state.snapshot.lock().is_set_aside {
             return outcome;
         }
@@ -197,6 +201,16 @@ impl ObjectHandle {
         }
     }
 
+    /// Commits a closed draft before a new save discards it, because that save may fail. If the
+    /// store does not take it, or other files must go first, the new save goes ahead.
+    async fn store_finished_save(&self) {
+        let is_finished = self.state.is_dirty() && self.state.inner.lock().await.save == Save::Finished;
+        let is_stuck = self.state.failed.lock().is_some() || self.core.writeback.order.is_blocked(&self.state);
+        if is_finished && !is_stuck {
+            drop(Box::pin(self.store()).await);
+        }
+    }
+
     /// Changes attributes.
     ///
     /// `by_path` means that the caller has no descriptor, so no `close` will follow. The change is
@@ -207,8 +221,11 @@ impl ObjectHandle {
         xattr: Option<&XattrChange<'_>>,
         by_path: bool,
     ) -> Result<Node> {
+        let begins_save = change.size == Some(0) && !by_path;
+        if begins_save {
+            self.store_finished_save().await;
+        }
         if change.size.is_some() {
-            self.state.is_torn.store(false, Relaxed);
             self.before_change().await?;
         }
         if change.size.is_some_and(|size| size > FILE_BYTES_MAX) {
@@ -221,6 +238,10 @@ impl ObjectHandle {
             && xattr.is_none()
             && !inner.changes.has_content()
             && self.core.entries.has_written(&inner);
+        if (begins_save || !by_path && change.size.is_some() && inner.extents.size() == 0) && inner.begin_save() {
+            // The content that was closed is gone, and the next close queues the file again.
+            self.core.writeback.order.leave(&self.state);
+        }
         if let Some(size) = change.size {
             if size != inner.extents.size() || size == 0 && inner.base.is_none() {
                 inner.resize(size);
@@ -343,19 +364,16 @@ impl OpenFile for ObjectHandle {
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<Node> {
-        self.state.is_torn.store(false, Relaxed);
         self.before_change().await?;
         let end = offset.checked_add(data.len() as u64).filter(|end| *end <= FILE_BYTES_MAX);
         let range = offset..end.ok_or_else(too_large)?;
         let mut inner = self.lock_whole(|inner| inner.needs_commit_for(range.clone())).await?;
-        if let Err(e) = self.stage_or_wait(&mut inner, range.clone(), &range, Some(data)).await {
-            let is_new = inner.changes.has_content()
-                && !inner.extents.needs_base()
-                && self.core.writeback.order.ticket(&self.state).is_none();
-            self.state.is_torn.store(is_new && Class::of_file(inner.extents.size()) == Class::Large, Relaxed);
-            return Err(e);
+        let size = inner.extents.size();
+        if size == 0 && inner.begin_save() {
+            self.core.record(&inner);
         }
-        inner.touch();
+        self.stage_or_wait(&mut inner, range.clone(), &range, Some(data)).await?;
+        inner.note_write(offset >= size);
         self.advance(&mut inner, range.clone()).await;
         Ok(self.state.publish_write(&self.core, &inner, &range))
     }
@@ -365,7 +383,7 @@ impl OpenFile for ObjectHandle {
     }
 
     async fn secure(&self, _data_only: bool) -> Result<Node> {
-        self.state.is_torn.store(false, Relaxed);
+        self.finish_save().await;
         let secured = match self.core.replicas.get() {
             None => self.or_conflict(self.store().await).await,
             Some(_) => self.close().await.map(|node| node.unwrap_or_else(|| self.state.node())),
@@ -378,18 +396,12 @@ impl OpenFile for ObjectHandle {
     }
 
     async fn close(&self) -> Result<Option<Node>> {
-        // Report the failed write but keep the data, because another descriptor may repeat the
-        // write. `release` discards it.
-        let outcome = if self.is_torn() { Err(torn()) } else { self.release().await };
-        self.or_conflict(outcome).await
+        self.or_conflict(self.release().await).await
     }
 
     async fn release(&self) -> Result<Option<Node>> {
-        if self.is_torn() {
-            if !self.state.is_shared() {
-                self.discard().await?;
-            }
-            return Err(torn());
+        if self.state.progress().is_draft {
+            return Ok(None);
         }
         if let Some(replicas) = self.core.replicas.get()
             && self.state.is_dirty()
@@ -403,8 +415,13 @@ impl OpenFile for ObjectHandle {
         self.store().await.map(Some)
     }
 
-    async fn expect_appends(&self) {
-        self.state.inner.lock().await.is_log = true;
+    async fn expect_appends(&self, appends: bool) {
+        let mut inner = self.state.inner.lock().await;
+        inner.is_opened_to_append = appends;
+        if appends {
+            inner.finish_save();
+            self.state.publish(&self.core, &inner);
+        }
     }
 
     fn is_clean(&self) -> bool {
@@ -446,6 +463,9 @@ impl OpenFile for ObjectHandle {
         let changed = if matches!(how, Allocate::Reserve { .. }) { range.end..range.end } else { range.clone() };
         let mut inner = self.lock_whole(|inner| inner.needs_commit_for(changed.clone())).await?;
         let size = inner.extents.size();
+        if size == 0 {
+            inner.begin_save();
+        }
         let (zeros, new_size) = match how {
             Allocate::Reserve { keep_size: true } => return Ok(self.state.publish(&self.core, &inner)),
             Allocate::Reserve { keep_size: false } => (0..0, size.max(range.end)),

@@ -1,4 +1,4 @@
-//! The states of a file's content and of its name. `docs/design/writes.md` draws the transitions.
+//! The states of a file's content, name and save. `docs/design/writes.md` draws the transitions.
 
 use super::Base;
 
@@ -12,7 +12,10 @@ pub(in crate::pending::bucket) enum Changes {
     /// Only its metadata has changed.
     Attributes,
     /// Its content is its base with the staged writes on top. A new file has no base.
-    Staged,
+    Staged {
+        /// Whether it has only grown since it was clean or empty.
+        has_only_grown: bool,
+    },
     /// Like `Staged`, but the base is another file's object. See `copies`.
     Copy {
         /// Whether it has been written since it was copied.
@@ -25,7 +28,7 @@ pub(in crate::pending::bucket) enum Changes {
 impl Changes {
     /// Returns whether the store lacks the file's content.
     pub(in crate::pending::bucket) fn has_content(&self) -> bool {
-        matches!(self, Changes::Staged | Changes::Copy { .. } | Changes::Joined(_))
+        matches!(self, Changes::Staged { .. } | Changes::Copy { .. } | Changes::Joined(_))
     }
 
     /// Returns whether the store lacks the file's content or its metadata.
@@ -45,15 +48,19 @@ impl Changes {
         }
     }
 
-    /// Records a change to the content.
-    pub(in crate::pending::bucket) fn write(&mut self) {
-        *self = if self.has_foreign_base() { Changes::Copy { is_written: true } } else { Changes::Staged };
+    /// Records a change to the content, which `keeps_bytes` if it only adds to the end.
+    pub(in crate::pending::bucket) fn write(&mut self, keeps_bytes: bool) {
+        *self = match self {
+            Changes::Copy { .. } => Changes::Copy { is_written: true },
+            Changes::Staged { has_only_grown } => Changes::Staged { has_only_grown: *has_only_grown && keeps_bytes },
+            _ => Changes::Staged { has_only_grown: keeps_bytes },
+        };
     }
 
     /// Records that an object of the file itself has become the base.
     pub(in crate::pending::bucket) fn take_own_base(&mut self) {
         if self.has_foreign_base() {
-            *self = Changes::Staged;
+            *self = Changes::Staged { has_only_grown: false };
         }
     }
 }
@@ -67,4 +74,20 @@ pub(in crate::pending::bucket) enum Presence {
     PerhapsRemoved,
     /// It lives on only for its descriptors.
     Removed,
+}
+
+/// How far a writer has come with replacing a file's whole content. See `drafts`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::pending::bucket) enum Save {
+    /// Nobody is doing that. Any changes build on what the store has.
+    None,
+    /// A writer has begun the file empty, and nothing of it has been published.
+    Begun {
+        /// The size of the object that it will replace.
+        former_bytes: Option<u64>,
+    },
+    /// The file was a draft, and is due to be published.
+    Finished,
+    /// The file was a draft, and will never be published. It counts as removed.
+    Failed,
 }

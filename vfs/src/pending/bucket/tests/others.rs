@@ -196,7 +196,7 @@ async fn an_upload_begins_again_when_the_file_outgrows_its_parts() {
     let layout = state.inner.lock().await.stream.as_ref().expect("an upload").layout;
     assert_eq!((layout.parts(100 << 30).count(), rig.server.open_uploads("b")), (1600, 1));
     file.set_attr(&Change { size: Some(70 << 20), ..Change::default() }).await.expect("truncate");
-    file.close().await.expect("close");
+    file.finished().await.close().await.expect("close");
     let stored = rig.stored("f").expect("stored object");
     assert!(stored.len() == 70 << 20 && stored[(17 << 20) - 1..].starts_with(b"\x01more\0"));
 }
@@ -207,7 +207,7 @@ async fn an_append_by_a_crashed_process_happens_once() {
         let rig = rig(false).await;
         let process = FakeMountProcess::first(&rig).await;
         let file = rig.create_in(&process.tree, "log", before).await;
-        file.expect_appends().await;
+        file.expect_appends(true).await;
         process.tree.core.store.limits().await.expect("probe");
         if !before.is_empty() {
             file.sync(false).await.expect("first sync");
@@ -232,7 +232,7 @@ async fn an_append_by_a_crashed_process_happens_once() {
 async fn an_append_after_another_writer_is_a_conflict() {
     let rig = rig(false).await;
     let ours = rig.create("log", b"one ").await;
-    ours.expect_appends().await;
+    ours.expect_appends(true).await;
     ours.sync(false).await.expect("sync");
     ours.write(4, "two".into()).await.expect("write");
     let theirs = rig.tree(rig.space()).await.open(&"m/log".into(), true).await.expect("open");

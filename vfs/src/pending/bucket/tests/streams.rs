@@ -41,7 +41,7 @@ async fn a_patched_header_and_a_cut_tail_leave_one_version() {
     file.write(3, "header".into()).await.expect("patch");
     file.set_attr(&Change { size: Some(16 << 20), ..Change::default() }).await.expect("truncate");
     assert_eq!(rig.stored("f"), None);
-    file.close().await.expect("close");
+    file.finished().await.close().await.expect("close");
     let mut expected = content(16);
     expected[3..9].copy_from_slice(b"header");
     assert!(rig.stored("f").is_some_and(|stored| stored == expected));
@@ -69,7 +69,7 @@ async fn released_bytes_can_still_be_read_changed_and_renamed() {
                 name = "g";
             }
         }
-        file.close().await.expect("close");
+        file.finished().await.close().await.expect("close");
         assert!(rig.stored(name).is_some_and(|stored| stored == expected), "{step}");
         assert_eq!(rig.server.open_uploads("b"), 0, "{step}");
     }
@@ -84,7 +84,7 @@ async fn writers_that_share_the_staging_space_each_publish_once() {
         let file = rig.create(&format!("f{n}"), b"").await;
         write(&*file, 0..45).await;
         assert_eq!(rig.stored(&format!("f{n}")), None);
-        file.close().await.expect("close");
+        file.finished().await.close().await.expect("close");
         assert!(rig.stored(&format!("f{n}")).is_some_and(|stored| stored == content(45)));
     };
     futures::future::join_all((0..4).map(save)).await;
@@ -109,7 +109,7 @@ async fn a_successor_sends_no_finished_part_again() {
     assert_eq!(rig.stored("f"), None);
     rig.server.reset_stats();
     write(&*file, SIZE..SIZE + 1).await;
-    file.close().await.expect("close");
+    file.finished().await.close().await.expect("close");
     assert!(rig.stored("f").is_some_and(|stored| stored[0] == b'x' && stored[1..] == content(SIZE + 1)[1..]));
     assert_eq!([rig.server.stats().of("part"), rig.server.stats().of("complete")], [2, 1]);
 }
@@ -121,21 +121,21 @@ async fn a_completion_whose_reply_was_lost_is_found() {
         rig.server.fault(Fault::on("complete", Action::Drop).times(1));
         rig.server.fault(Fault::on("complete", status(403, "AccessDenied")).after(1));
         rig.server.fault(Fault::on("head", status(403, "AccessDenied")));
-        assert!(file.sync(false).await.is_err() && rig.stored("f").is_some());
+        assert!(file.finished().await.sync(false).await.is_err() && rig.stored("f").is_some());
         rig.server.clear_faults();
         let number = file.number();
         let file = process.die(&rig, vec![file]).await.open_again(number, &Bytes::new()).await;
         let size = SIZE + usize::from(is_changed);
         write(&*file, SIZE..size).await;
         rig.server.reset_stats();
-        file.sync(false).await.expect("sync");
+        file.finished().await.sync(false).await.expect("sync");
         assert!(rig.stored("f").is_some_and(|stored| stored == content(size)));
         assert_eq!(rig.server.keys("b").iter().filter(|key| key.starts_with(b"m/f")).count(), 1);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_failed_write_only_a_repetition_or_fsync_publishes_the_file() {
+async fn after_a_failed_write_nothing_publishes_the_file() {
     for next in ["write", "fsync", "release"] {
         let (rig, process, file) = written().await;
         rig.server.fault(Fault::on("part", status(403, "AccessDenied")));
@@ -154,18 +154,21 @@ async fn after_a_failed_write_only_a_repetition_or_fsync_publishes_the_file() {
         drop(inner);
         drop(state);
         rig.server.clear_faults();
-        assert!(file.close().await.is_err() && process.tree.flush_all().await.is_err() && rig.stored("f").is_none());
-        let stored = match next {
+        let failure = crate::pending::Failure::Write { end: ((size + 1) * MIB) as u64 };
+        process.tree.fail_save(&*file, failure).await.expect("a draft");
+        match next {
             "write" => {
-                write(&*file, size..size + 1).await;
-                file.close().await.map(|_| size + 1)
+                drop(file.write(0, "more".into()).await);
+                assert!(file.finished().await.close().await.is_err());
             }
-            "fsync" => file.secure(false).await.map(|_| size),
-            _ => file.release().await.map(|_| 0),
-        };
+            "fsync" => assert!(file.secure(false).await.is_err()),
+            _ => drop(file.finished().await.release().await),
+        }
         process.tree.flush_all().await.expect(next);
-        assert_eq!((stored.is_ok(), rig.server.open_uploads("b")), (next != "release", 0), "{next}");
-        assert!(rig.stored("f").map(|stored| stored.to_vec()) == stored.ok().map(content), "{next}");
+        while rig.server.open_uploads("b") > 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!(rig.stored("f"), None, "{next}");
     }
 }
 
@@ -180,13 +183,24 @@ async fn a_part_that_arrives_after_its_replacement_is_replaced_again() {
         let late = vec![Bytes::from(vec![7; 8 * MIB])].into();
         process.tree.core.store.objects.part(&stream.upload.locator, &stream.upload.id, 1, late).await.expect("a part");
     }
-    file.close().await.expect("close");
+    file.finished().await.close().await.expect("close");
     assert!(rig.stored("f").is_some_and(|stored| stored == content(SIZE)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_conflict_keeps_both_versions() {
+async fn a_draft_with_released_parts_loses_a_conflict() {
     let (rig, _process, file) = written().await;
+    rig.server.put("b", "m/f", "theirs");
+    assert!(file.finished().await.close().await.is_err_and(|e| e.is(Kind::Conflict)));
+    assert_eq!(rig.stored("f").expect("their object"), "theirs");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_conflict_keeps_both_versions_of_a_file_that_is_no_draft() {
+    let rig = rig_with(true, 64 << 20, STAGING).await;
+    let file = rig.create("f", b"").await;
+    file.expect_appends(true).await;
+    write(&*file, 0..SIZE).await;
     rig.server.put("b", "m/f", "theirs");
     assert!(file.close().await.is_err_and(|e| e.is(Kind::Conflict)));
     assert!(rig.stored("f").is_some_and(|stored| stored == content(SIZE)));
@@ -201,12 +215,18 @@ async fn an_aborted_upload_is_an_error_until_the_file_is_written_again() {
     assert_eq!(rig.tree.sweep_uploads(Duration::from_nanos(1)).await.expect("sweep"), 1);
     assert_eq!(rig.tree.sweep_uploads(Duration::ZERO).await.expect("sweep"), 0);
     for _ in 0..2 {
-        assert!(file.sync(false).await.is_err_and(|e| e.is(Kind::Io) && e.to_string().contains("staging_size")));
+        assert!(
+            file.finished()
+                .await
+                .sync(false)
+                .await
+                .is_err_and(|e| e.is(Kind::Io) && e.to_string().contains("staging_size"))
+        );
     }
     assert_eq!(rig.stored("f"), None);
     file.set_attr(&Change { size: Some(0), ..Change::default() }).await.expect("truncate");
     write(&*file, 0..SIZE).await;
-    file.close().await.expect("close");
+    file.finished().await.close().await.expect("close");
     assert!(rig.stored("f").is_some_and(|stored| stored == content(SIZE)));
 }
 
@@ -215,7 +235,7 @@ async fn a_removed_file_leaves_no_parts() {
     let (rig, process, file) = written().await;
     process.tree.remove(&rig.root, b"f", false).await.expect("remove");
     assert!(file.read(9 << 20..10 << 20).await.is_err());
-    file.close().await.expect("close");
+    file.finished().await.close().await.expect("close");
     assert_eq!((rig.stored("f"), rig.server.open_uploads("b"), rig.server.stats().of("complete")), (None, 0, 0));
 }
 
@@ -260,14 +280,14 @@ async fn an_idle_file_is_committed_when_writers_need_staging_space() {
         for i in 0..12 {
             file.write(i * PIECE as u64, vec![n; PIECE].into()).await.expect("write");
         }
-        file.close().await.expect("close");
+        file.finished().await.close().await.expect("close");
     };
     futures::future::join_all((0..6).map(write)).await;
     for n in 0..6 {
         assert!(rig.stored(&format!("f{n}")).is_some_and(|b| b == vec![n; 12 * PIECE]), "f{n}");
     }
     held.write(8 << 20, Bytes::from_static(b"end")).await.expect("write after the commit");
-    held.close().await.expect("close");
+    held.finished().await.close().await.expect("close");
     let whole = [&vec![9; 8 << 20][..], b"end"].concat();
     assert!(rig.stored("held").is_some_and(|b| b == whole));
 }
@@ -281,7 +301,7 @@ async fn a_large_hole_uploads_only_one_part() {
         rig.tree.core.store.limits().await.expect("limits");
         rig.server.reset_stats();
         file.set_attr(&Change { size: Some(100 << 20), ..Change::default() }).await.expect("truncate");
-        file.close().await.expect("close");
+        file.finished().await.close().await.expect("close");
         let behind = rig.stored("f").expect("stored object");
         assert!(behind.len() == 100 << 20 && behind.starts_with(b"begin") && behind[5..].iter().all(|b| *b == 0));
         let stats = rig.server.stats();
@@ -324,7 +344,7 @@ async fn sweep_aborts_only_the_uploads_of_dead_mounts() {
         let open = rig.tree.core.store.objects.open_uploads().await.expect("list");
         let upload = open.into_iter().find(|u| u.locator == key).expect("the upload should start before close").id;
         rig.tree.core.store.objects.abort(&key, &upload).await.expect("abort");
-        file.close().await.expect("close should upload the file again");
+        file.finished().await.close().await.expect("close should upload the file again");
         assert!(rig.stored("big").is_some_and(|b| b == vec![7; 30 << 20]));
         next.core.ledger.forget(&own);
         next.flush_all().await.expect("end");

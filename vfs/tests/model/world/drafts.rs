@@ -1,0 +1,140 @@
+//! Mounts that overwrite one checkpoint in turn, while others keep reading it.
+//!
+//! Writers are killed, the store goes down, sessions end and mount processes die. Whatever the
+//! store ever holds under the checkpoint's name must be one whole save.
+
+use super::{ModelMount, RUN_TIMEOUT, World, any_config, key_of};
+use crate::chance::{event, one_of, pause};
+use crate::kernel::{Descriptor, Place};
+use bytes::Bytes;
+use efc_common::{Kind, Result};
+use efc_vfs::{Config, Holders};
+use futures::future::{join, join_all};
+use std::cell::Cell;
+use std::time::Duration;
+use tokio::time::timeout;
+
+const FILE: Place = ("d", "a");
+const SAVES: u8 = 4;
+/// A save writes its number at each of these offsets. The holes keep the files cheap.
+const OFFSETS: [u64; 4] = [0, 1 << 20, (1 << 20) + 10, (1 << 20) + 20];
+
+pub(crate) async fn run() {
+    let config = |number| {
+        let config = any_config(number < 2 || rand::random(), number < 2 || rand::random_bool(0.7));
+        (Config { read_timeout: Duration::from_secs(12), ..config }, rand::random_bool(0.8))
+    };
+    let world = World::empty(false, (0..3).map(config).collect());
+    world.store.lock().put(&key_of(FILE), whole_save(1), Default::default()).expect("a file");
+    world.start().await;
+    let saver = Cell::new(0);
+    let saves = async {
+        for number in 2..2 + SAVES {
+            saver.set(rand::random_range(0..2));
+            // A program that has the file open on the saver's own mount follows each write.
+            let _no_reader = world.mounts[saver.get()].mishap.lock().await;
+            world.save_checkpoint(&world.mounts[saver.get()], number).await;
+            pause(&[0, 500, 5_000]).await;
+        }
+        world.is_over.set(true);
+    };
+    let readers = join_all(world.mounts.iter().map(|mount| world.keep_loading(mount)));
+    timeout(RUN_TIMEOUT, join(saves, readers)).await.expect("a call has hung");
+    for mount in &world.mounts {
+        drop(mount.kernel.serving().await.vfs.shut_down().await);
+    }
+    world.check_published();
+}
+
+fn whole_save(number: u8) -> Bytes {
+    let mut data = vec![0; OFFSETS[OFFSETS.len() - 1] as usize + 1];
+    for offset in OFFSETS {
+        data[offset as usize] = number;
+    }
+    data.into()
+}
+
+impl World {
+    /// Checks every object that has ever had the checkpoint's key, and returns the latest's number.
+    fn check_published(&self) -> u8 {
+        let store = self.store.lock();
+        let mut latest = 0;
+        for (_, file) in store.published.iter().filter(|(key, _)| *key == key_of(FILE)) {
+            let data = &store.files[*file].data;
+            latest = data.first().copied().unwrap_or(0);
+            assert!(*data == whole_save(latest), "the store has published {} bytes of save {latest}", data.len());
+        }
+        latest
+    }
+
+    async fn save_checkpoint(&self, mount: &ModelMount, number: u8) {
+        let kernel = &mount.kernel;
+        let killed_at = rand::random_bool(0.25).then(|| rand::random_range(0..OFFSETS.len()));
+        event!("m{} begins save {number}", mount.number);
+        let Ok(file) = kernel.open(FILE, libc::O_WRONLY).await else { return };
+        if kernel.resize(&file, 0).await.is_err() {
+            return drop(kernel.close(file).await);
+        }
+        let writes = async {
+            let mut has_failed = false;
+            for offset in &OFFSETS[..killed_at.unwrap_or(OFFSETS.len())] {
+                pause(&[0, 50, 2_000]).await;
+                if rand::random_bool(0.3) {
+                    event!("m{} closes a duplicate", mount.number);
+                    has_failed |= kernel.close_as(&file, Holders::Closer, false).await.is_err();
+                }
+                // A program's clean-up goes on writing after an error.
+                has_failed |= kernel.pwrite(&file, *offset, vec![number].into()).await.is_err();
+            }
+            has_failed
+        };
+        let (has_failed, ()) = join(writes, self.disturb_save(mount)).await;
+        let closed = kernel.close_as(&file, Holders::Nobody, killed_at.is_some()).await;
+        event!("m{} ends save {number}: killed {killed_at:?}, failed {has_failed}, {closed:?}", mount.number);
+        self.store.lock().is_down = false;
+        kernel.release(file).await;
+        let latest = self.check_published();
+        if has_failed || killed_at.is_some() {
+            assert!(latest != number && (closed.is_err() || !has_failed), "a failed save has succeeded");
+        } else if closed.is_ok() && !mount.config.writeback {
+            assert_eq!(latest, number, "a closed save is not at the store");
+        }
+    }
+
+    async fn disturb_save(&self, mount: &ModelMount) {
+        pause(&[0, 100, 3_000]).await;
+        match rand::random_range(0..8) {
+            0 | 1 => self.take_over(mount).await,
+            2 => self.cut_off(mount, 0..one_of(&[3_000, 30_000])).await,
+            // A write then waits longer for its lease than it may.
+            3 | 4 => self.cut_off(mount, 25_000..40_000).await,
+            5 => {
+                event!("the store goes down");
+                self.store.lock().is_down = true;
+            }
+            _ => {}
+        }
+    }
+
+    async fn keep_loading(&self, mount: &ModelMount) {
+        while !self.is_over.get() {
+            pause(&[100, 3_000]).await;
+            let Ok(_no_save) = mount.mishap.try_lock() else { continue };
+            drop(mount.kernel.list("d").await);
+            let Ok(file) = mount.kernel.open(FILE, libc::O_RDONLY).await else { continue };
+            match self.load(mount, &file).await {
+                Ok(found) => event!("m{} has loaded {found:?}", mount.number),
+                Err(e) => assert!(matches!(e.kind(), Kind::Stale | Kind::Unavailable | Kind::Timeout), "{e}"),
+            }
+            drop(mount.kernel.close(file).await);
+        }
+    }
+
+    /// Reads the last byte of a save, which only a whole one has.
+    async fn load(&self, mount: &ModelMount, file: &Descriptor) -> Result<u8> {
+        let last = OFFSETS[OFFSETS.len() - 1];
+        let data = mount.kernel.pread(file, last..last + 1).await?;
+        assert!(data.first().is_some_and(|byte| *byte != 0), "m{} has read half a save", mount.number);
+        Ok(data[0])
+    }
+}
