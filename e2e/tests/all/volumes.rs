@@ -34,7 +34,7 @@ fn volume(source: &Source, args: &[&str]) -> Value {
 }
 
 /// Creates the directory `team` through a mount and turns it into a volume with the given limits.
-fn create_volume(source: &Source, mount: &Mount, limits: &[&str]) -> PathBuf {
+pub(crate) fn create_volume(source: &Source, mount: &Mount, limits: &[&str]) -> PathBuf {
     let dir = mount.path.join("team");
     let made = dir.clone();
     within(TIMEOUT, move || fs::create_dir(made).expect("mkdir"));
