@@ -148,7 +148,11 @@ fn inserted_segments_can_be_read_back() {
             let (file, offset) = s.file();
             let mut raw = vec![0; want.len()];
             assert_eq!(rustix::io::pread(file, &mut raw[..], offset), Ok(want.len()));
-            assert_eq!(raw == want, place != TierKind::Encrypted, "{place:?} {n}: must be plaintext unless encrypted");
+            // One byte in 256 equals its ciphertext.
+            if place != TierKind::Encrypted || want.len() >= 16 {
+                let is_plain = raw == want;
+                assert_eq!(is_plain, place != TierKind::Encrypted, "{place:?} {n}: must be plaintext unless encrypted");
+            }
         }
         let stats = store.stats();
         assert_eq!((stats.tiers[0].segments, stats.hits, stats.misses), (50, 50, 1), "{place:?}");
