@@ -43,7 +43,8 @@ enum KernelSize {
     /// send.
     Overtaken,
     /// It may be too large. The kernel has processed all notifications, so only the READs that it
-    /// has sent before may have been overtaken.
+    /// has sent before may have been overtaken. Nothing shows which those are, so all are refused
+    /// once. Their last attempts are new.
     Flushed,
 }
 
@@ -227,18 +228,21 @@ impl PageState {
         }
     }
 
-    /// Decides what to do with a registered READ whose data is at hand. The file has `size` bytes.
+    /// Decides what to do with a registered READ whose data is at hand, and records the decision.
+    /// The file has `size` bytes.
     pub fn judge(&mut self, range: &Range<u64>, size: u64) -> Verdict {
         let is_past_end = range.start > size;
         if is_past_end && !self.may_be_too_large() {
-            // The kernel reads nothing past the size that it knows.
+            // The kernel reads nothing past the size that it knows. This state has missed the
+            // shrink, as after a takeover, and so has sent no notification about it.
             self.size = KernelSize::TooLarge;
         }
         if range.end <= size || !self.may_be_too_large() {
             return Verdict::Answer;
         }
-        // An empty reply would lower the kernel's size only to the start of this READ, and would
-        // overtake the READ that has the true end.
+        // The kernel would ignore the size in a reply that was overtaken. An empty reply would
+        // lower the kernel's size only to the start of this READ, and would overtake the READ that
+        // has the true end.
         let would_mislead = is_past_end || self.size != KernelSize::TooLarge;
         let is_final = self.read_mut(range).is_none_or(|read| read.is_final);
         if would_mislead && !is_final {
@@ -274,6 +278,7 @@ impl PageState {
             Some(Verdict::Answer) => {}
             Some(Verdict::AnswerUndisturbed) if range.start > size => self.overtake(),
             Some(Verdict::AnswerUndisturbed) if self.size == KernelSize::Overtaken => {}
+            // Nothing has been sent since the flush, which came before this last attempt.
             Some(Verdict::AnswerUndisturbed) => self.size = KernelSize::Trusted,
             Some(Verdict::Refuse | Verdict::FlushFirst) | None => self.left_incomplete(range.clone()),
         }

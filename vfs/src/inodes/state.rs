@@ -126,7 +126,7 @@ pub struct ActiveState {
     pub served: Mutex<Served>,
     /// Held while the inode moves on to another version or file, until the kernel knows that.
     pub following: tokio::sync::Mutex<()>,
-    /// Whether the file had a hidden name at its last close, and so is about to vanish.
+    /// Whether the file had a hidden name when a handle was last released, and so may vanish.
     pub is_vanishing: AtomicBool,
     /// The name that the inode has lost last, while it has none.
     pub(super) former: Mutex<Option<Dentry>>,
@@ -194,8 +194,9 @@ impl InodeState {
         let old_size = self.content().attr.size;
         if node.attr.kind == FileKind::File && node.attr.size < old_size {
             self.active().pages.lock().shrunk();
-        } else if let Some(active) = &self.active {
-            active.pages.lock().changed(&(old_size..node.attr.size));
+        }
+        if let Some(active) = &self.active {
+            active.pages.lock().changed(&(old_size.min(node.attr.size)..old_size.max(node.attr.size)));
         }
         self.put(self.first(), node, stamp);
     }

@@ -165,11 +165,13 @@ impl FileIo {
         // From here on, a removal on this mount waits, so that it sees the new handle and keeps the
         // file for it.
         let _no_removal = self.files.hold_up_removal(inode.last_dentry().as_ref()).await;
+        // Another handle's RELEASE may remove that name while the origin opens the file.
         let had_hidden_name = self.files.hidden_names(inode.id) > 0;
         let checked = inode.current();
         let file = self.open_at_origin(inode, &checked.locator, how).await?;
 
         // Another request may be giving the inode a newer file. `file` would then be the wrong one.
+        // The lock stays until the handle is registered, after which the inode keeps its file.
         let active = inode.active();
         let _not_rebinding = active.following.lock().await;
         if !inode.change_since(&checked).is_same_file() {
@@ -192,7 +194,7 @@ impl FileIo {
 
         // A NAS deletes a file with its last name, so a file that has lost its name needs a hidden
         // one. Only a strict mount always learns of that loss. For another, a hidden name now or at
-        // the last close is the only sign of it.
+        // the latest RELEASE is the only sign of it.
         let had_hidden_name = active.is_vanishing.swap(false, SeqCst) || had_hidden_name;
         let may_lack_name = inode.is_nameless() || had_hidden_name && self.leasing.strict.is_none();
         if may_lack_name && let Err(e) = Box::pin(self.keep_nameless(inode)).await {
@@ -200,6 +202,7 @@ impl FileIo {
                 // The kernel will never get the reply that drops them.
                 inode.note_stale_pages();
             }
+            active.is_vanishing.fetch_or(had_hidden_name, SeqCst);
             self.release(opened.fh).await;
             return Err(e);
         }
@@ -286,8 +289,9 @@ impl FileIo {
         }
     }
 
-    /// Gives a hidden name to a file that was opened after it had lost its own. It may have moved,
-    /// but it may also last only until some mount closes it.
+    /// Tries to give a hidden name to a file that was opened after it had lost its own. It may have
+    /// moved, but it may also last only until some mount closes it. If the link fails, it is enough
+    /// that the file still has some name.
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if the file is gone, or the origin's error.

@@ -85,8 +85,8 @@ pub(crate) struct LockedRead {
 
 impl LockedRead {
     /// Returns whether the READ must fail although its data is at hand, so that the kernel repeats
-    /// it. That happens only near the end of a file that has become shorter, where the reply could
-    /// make the kernel show zeros. `inodes/pages.rs` has the sequence of events.
+    /// it. That happens only at or past the end of a file that has become shorter, where the reply
+    /// could make the kernel show zeros. `inodes/pages.rs` has the sequence of events.
     pub(crate) async fn must_repeat(&mut self) -> bool {
         let LockedRead { kernel, inode, active, range, .. } = &*self;
         let judge = || {
@@ -112,7 +112,8 @@ impl LockedRead {
             Verdict::AnswerUndisturbed => {
                 kernel.hold_back(inode, |pages, size| pages.holds_reply(range.start, size)).await;
             }
-            // The file keeps changing. The repetition may be overtaken, but this READ already is.
+            // The file keeps changing, or the kernel does not answer. The repetition may be
+            // overtaken, but this READ already is.
             Verdict::FlushFirst => active.pages.lock().refuse(range),
         }
         self.verdict = Some(verdict);

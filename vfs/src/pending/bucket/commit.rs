@@ -390,7 +390,8 @@ impl Core {
         self.store.objects.put(key, body, metadata, condition).await
     }
 
-    /// Stores `content` under a `key` that no object has. Unlike a commit, this cannot be resumed.
+    /// Stores `content` under a `key` that no object has. Unlike a commit, no successor can
+    /// continue this.
     async fn store_new(&self, content: Layers<'_>, key: &Bytes, metadata: &Metadata) -> Result<Node> {
         let size = content.extents.size();
         if size <= PUT_BYTES_MAX {
@@ -427,13 +428,14 @@ impl Core {
     /// Failures 2 and 3 share a single retry.
     ///
     /// # Errors
-    /// Returns [`Kind::Conflict`] if another writer has changed the object, and [`parts_lost`] if
-    /// released parts cannot be recovered. Passes on the store's other errors.
+    /// Returns [`Kind::Conflict`] or [`Kind::Stale`] if another writer has changed the object, and
+    /// [`parts_lost`] if released parts cannot be recovered. Passes on the store's other errors.
     async fn upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         let mut condition = condition.clone();
         let mut may_repeat = true;
         // Ask before the loop, because `end_upload` turns released parts into ranges of the base.
         let is_all_new = !inner.extents.needs_base();
+        let has_released = inner.extents.has_released();
         // `given` is the metadata that the store has given the object.
         let (mut given, node) = loop {
             let mut failed = None;
@@ -472,8 +474,13 @@ impl Core {
                     self.restart_upload(inner).await;
                     // Only an aborted upload is retried here. Staging and the base still have all
                     // of its bytes.
-                    if !is_gone || !std::mem::take(&mut may_repeat) {
+                    if !is_gone {
                         return Err(e);
+                    }
+                    if !std::mem::take(&mut may_repeat) {
+                        // The caller would take "not found" for another writer's change to the
+                        // base.
+                        return Err(Error::new(Kind::Unavailable, "the upload keeps being aborted").caused_by(e));
                     }
                 }
             }
@@ -490,7 +497,12 @@ impl Core {
             inner.metadata.mtime = None;
         } else if given != wanted {
             let ours = Condition::Version(node.version.clone());
-            return self.copy_from(inner, (&node.locator, &node.version), &ours).await;
+            match self.copy_from(inner, (&node.locator, &node.version), &ours).await {
+                // The file was stored, and has been replaced since. Its released parts are gone
+                // with it, so a conflict file could not be whole.
+                Err(e) if has_released && (e.is(Kind::Conflict) || is_gone(&e)) => {}
+                copied => return copied,
+            }
         }
         Ok(node)
     }

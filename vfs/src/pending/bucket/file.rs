@@ -71,6 +71,7 @@ pub(super) struct FileInner {
     /// upload never appears later.
     pub(super) is_gateway_upload: bool,
     pub(super) metadata: Metadata,
+    /// The ctime, if this mount has changed the file. It equals the mtime if a write came last.
     pub(super) changed: Option<Time>,
     pub(super) extents: DirtyExtents,
     pub(super) staging: Staging,
