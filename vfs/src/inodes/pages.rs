@@ -109,6 +109,7 @@ pub struct PageState {
     write: Option<PageWrite>,
     waiting_resizes: u32,
     running_invalidations: u32,
+    running_raises: u32,
 }
 
 fn overlaps(one: &Range<u64>, other: &Range<u64>) -> bool {
@@ -338,9 +339,25 @@ impl PageState {
 
     /// Records that a notification of this `epoch` has dropped all pages.
     pub fn dropped(&mut self, epoch: PageEpoch) {
-        if epoch == self.epoch {
+        if epoch == self.epoch && self.running_raises == 0 {
             self.incomplete = 0..0;
         }
+    }
+
+    /// Records the start of a notification that raises the kernel's size, until
+    /// [`PageState::end_raise`]. It may wait for the page of the `last_byte`, and add that page
+    /// after a later invalidation has passed.
+    pub fn begin_raise(&mut self, last_byte: Range<u64>) {
+        self.running_raises += 1;
+        self.left_incomplete(last_byte);
+        self.overtake();
+    }
+
+    /// See [`PageState::begin_raise`].
+    pub fn end_raise(&mut self) {
+        self.running_raises -= 1;
+        // An invalidation that is still running may have passed the page already.
+        self.advance_epoch();
     }
 
     /// Returns whether the kernel has cached no data since its pages were last invalidated.
@@ -408,7 +425,7 @@ impl PageState {
 
     /// Returns whether the default state could replace this one.
     pub(super) fn can_discard(&self) -> bool {
-        !self.may_be_too_large() && self.incomplete.is_empty() && self.reads.is_empty()
+        !self.may_be_too_large() && self.incomplete.is_empty() && self.reads.is_empty() && self.running_raises == 0
     }
 }
 

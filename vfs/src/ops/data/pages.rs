@@ -26,7 +26,7 @@ use efc_common::{Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
@@ -289,13 +289,18 @@ impl KernelView {
         // The file can become shorter during this wait.
         self.await_last_attempts(inode).await;
         let size = size.min(inode.size());
-        let last_byte = size.saturating_sub(1)..size;
+        let Some(notifier) = self.notifier().map(|_| self.downstream.clone()) else { return Ok(()) };
         let active = inode.active();
-        active.pages.lock().left_incomplete(last_byte.clone());
-        let raised = self.send(inode, Notification::RaiseSize { node: inode.id, size }, limit).await;
-        // An invalidation that was sent earlier has not dropped the new page.
-        active.pages.lock().left_incomplete(last_byte);
-        raised.map(drop)
+        active.pages.lock().begin_raise(size.saturating_sub(1)..size);
+        // The kernel goes on with the notification if the caller stops waiting for it.
+        let raise = Notification::RaiseSize { node: inode.id, size };
+        let (done, outcome) = oneshot::channel();
+        self.leasing.tasks.spawn(async move {
+            let raised = notifier.notify(raise, limit).await;
+            active.pages.lock().end_raise();
+            drop(done.send(raised));
+        });
+        outcome.await.unwrap_or(Ok(()))
     }
 
     /// Tells the kernel about a file that had `old_size` when it sent a READ that is still waiting.
