@@ -138,6 +138,9 @@ fn the_seeds_of_former_faults_pass() {
     for seed in seeds {
         assert!(events_of(MAIN_TEST, seed).contains("origin:"));
     }
+    for seed in [13000, 17489] {
+        assert!(events_of(PAGES_TEST, seed).contains("origin:"));
+    }
 }
 
 #[test]

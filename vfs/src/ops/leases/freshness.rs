@@ -426,9 +426,15 @@ impl Leasing {
     ///
     /// On a read-only mount, each version of a file has its own inode. A write by another mount
     /// then changes the result of the lookup, although that mount leases only the file. On any
-    /// mount, the same holds for the flush of a file that is unflushed elsewhere.
+    /// mount, the same holds for the flush of a file that is unflushed elsewhere. The reply for an
+    /// open file that has shrunk lowers the kernel's size, so an outdated one would cut a read
+    /// short.
     pub(crate) fn version_lease(&self, leasing: &LeaseContext, dir: &Inode, name: &Bytes) -> Result<Option<LeaseSpec>> {
-        if self.namespace.follows() {
+        let has_shrunk = |file: Arc<Inode>| {
+            file.active_if_any().is_some_and(|active| active.pages.lock().may_be_too_large())
+                && self.files.is_open(file.id)
+        };
+        if self.namespace.follows() && !self.namespace.child(dir, name).is_some_and(has_shrunk) {
             return Ok(leasing.leases_to_flush(leasing.dir(&self.namespace, dir)?, Some(name)).pop());
         }
         let dir = leasing.dir(&self.namespace, dir)?;
