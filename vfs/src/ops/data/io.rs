@@ -189,6 +189,8 @@ impl FileIo {
         if guards.bypassing {
             // The leases are being recalled, so this request has run without its open lease.
             self.leasing.hold_open_lease_later(inode);
+            // The recall may have found the file closed, and left its pages for the next open.
+            inode.note_stale_pages();
         }
         let opened = self.register_handle(inode, how, file);
 
