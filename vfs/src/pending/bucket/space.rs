@@ -29,6 +29,10 @@ use tokio::time::Instant;
 
 /// A disk that was full is tried again after this time.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
+/// A write to the page cache that takes longer has waited for the disk.
+const SLOW_WRITE: Duration = Duration::from_millis(20);
+/// How long writes stay off the callers' threads after such a wait.
+const SLOW_PAUSE: Duration = Duration::from_secs(1);
 
 /// The memory and disk space that all dirty files of a source share.
 pub(super) struct StagingSpace {
@@ -42,6 +46,8 @@ pub(super) struct StagingSpace {
     pub(super) slots: Slots,
     /// When a write last failed because the disk itself was full.
     pub(super) full: Mutex<Option<Instant>>,
+    /// When a write last kept its caller's thread waiting. Such a write holds this lock.
+    slow: Mutex<Option<Instant>>,
     pub(super) freed: watch::Sender<()>,
     /// The journal of dirty files, if failover is enabled.
     journal: OnceLock<Arc<DirtyJournal>>,
@@ -105,6 +111,7 @@ impl StagingSpace {
             disk: quota(disk),
             slots,
             full: Mutex::default(),
+            slow: Mutex::default(),
             freed: watch::Sender::new(()),
             journal: OnceLock::new(),
         }
@@ -175,6 +182,22 @@ impl StagingSpace {
     /// Returns whether the disk itself was recently full, regardless of the quota.
     pub(super) fn is_disk_full(&self) -> bool {
         self.full.lock().is_some_and(|at| at.elapsed() < FULL_PAUSE)
+    }
+
+    /// Runs a `write` to a staging file at once, or returns `None` if another thread must run it.
+    ///
+    /// Such a write usually ends in the page cache, and the handoff would cost more than the write.
+    /// But a slow disk must not take all the threads that answer requests. Only one at a time may
+    /// therefore write, and none does for a while after a slow write.
+    pub(super) fn on_this_thread<T>(&self, write: impl FnOnce() -> T) -> Option<T> {
+        let mut slow = self.slow.try_lock()?;
+        if slow.is_some_and(|at| at.elapsed() < SLOW_PAUSE) {
+            return None;
+        }
+        let begun = Instant::now();
+        let written = write();
+        *slow = (begun.elapsed() > SLOW_WRITE).then(Instant::now);
+        Some(written)
     }
 
     pub(super) fn read_slot(&self, slot: u32, range: Range<u64>) -> Result<Bytes> {

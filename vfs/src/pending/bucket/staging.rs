@@ -211,10 +211,15 @@ impl Staging {
                 if offset != self.recent.end {
                     self.recent.forget(&self.space);
                 }
-                let file = file.clone();
-                let copy = data.clone();
                 let in_memory = *in_memory;
-                let written = blocking(move || Ok(file.write(&copy, offset)?)).await;
+                let written = match self.space.on_this_thread(|| file.write(&data, offset)) {
+                    Some(written) => written.map_err(Error::from),
+                    None => {
+                        let file = file.clone();
+                        let data = data.clone();
+                        blocking(move || Ok(file.write(&data, offset)?)).await
+                    }
+                };
                 self.finish_write(written, grown)?;
                 if !in_memory {
                     self.recent.add(&self.space, offset, data);
@@ -428,6 +433,17 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + '
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slow_disk_takes_at_most_one_thread_and_not_for_long() {
+        let space = StagingSpace::new("unused".into(), 0, 0).expect("space");
+        let slow_write = || {
+            std::thread::sleep(std::time::Duration::from_millis(50));
+            space.on_this_thread(|| "beside it")
+        };
+        assert_eq!(space.on_this_thread(slow_write), Some(None));
+        assert_eq!(space.on_this_thread(|| "after it"), None);
+    }
 
     #[tokio::test]
     async fn data_spills_to_disk_until_the_disk_quota_is_reached() {
