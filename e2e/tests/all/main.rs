@@ -57,6 +57,7 @@ mod splice;
 mod stores;
 mod sync;
 mod traces;
+mod traffic;
 mod trust;
 mod unordered;
 mod users;

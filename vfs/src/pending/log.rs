@@ -18,6 +18,7 @@ use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state::Checkpoint;
 use std::collections::HashMap;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -233,6 +234,17 @@ pub(crate) trait ChangeLog: Lifecycle {
     /// Returns whether `version` stands for local content, and so means nothing to the origin.
     fn is_placeholder(&self, _version: &Bytes) -> bool {
         false
+    }
+
+    /// Returns whether the log has stored this `version` of a file, and still knows `range` of it
+    /// better than the caches do. [`ChangeLog::read_written`] then reads it.
+    fn remembers(&self, _locator: &Bytes, _version: &Bytes, _range: Range<u64>) -> bool {
+        false
+    }
+
+    /// Reads a `range` within a file's `version`, from the origin where the log does not know it.
+    async fn read_written(&self, _locator: &Bytes, _version: &Bytes, _range: Range<u64>) -> Result<Vec<Bytes>> {
+        Err(Error::new(Kind::Unsupported, "this source remembers no content"))
     }
 
     /// Ensures that a directory exists even when it is empty. This matters only for

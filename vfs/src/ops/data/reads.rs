@@ -148,7 +148,7 @@ impl Reads {
                     break;
                 }
             }
-            match self.read_cached(call, inode, range.start..range.end.min(inode.size()), None).await {
+            match self.read_stored(call, inode, range.clone()).await {
                 // A removal has overtaken this read, and has preserved the content.
                 Err(e) if is_gone(&e) && self.uncached(inode).is_some() => {}
                 Err(e) if e.is(Kind::Stale) && !inode.is_stale() => self.meta.refresh(inode, freshness).await?,
@@ -158,6 +158,21 @@ impl Reads {
         // The file has no fixed version, so read it without the caches.
         let handle = self.files.get(fh)?;
         self.read_open::<R>(inode, &*handle.file, range).await
+    }
+
+    /// Reads a file that the origin has. What this mount has just stored needs no request.
+    async fn read_stored<R: ReadTarget>(
+        &self,
+        call: (ReadCall, R),
+        inode: &Inode,
+        range: Range<u64>,
+    ) -> Result<R::Data> {
+        let now = inode.current();
+        let range = range.start..range.end.min(now.attr.size);
+        if !range.is_empty() && self.writes.changes.remembers(&now.locator, &now.version, range.clone()) {
+            return self.writes.changes.read_written(&now.locator, &now.version, range).await.map(R::copied);
+        }
+        self.read_cached(call, inode, range, None).await
     }
 
     /// Returns whether a NAS may lack the file's latest version.
@@ -242,6 +257,9 @@ impl Reads {
         let now = inode.current();
         let end = range.end.min(now.attr.size);
         if range.start >= end || end < range.end && inode.active().pages.lock().may_be_too_large() {
+            return None;
+        }
+        if self.writes.changes.remembers(&now.locator, &now.version, range.start..end) {
             return None;
         }
         if for_cache {

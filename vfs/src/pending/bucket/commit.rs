@@ -19,11 +19,13 @@
 
 use super::append::is_rejection;
 use super::drafts::failed_draft;
-use super::file::{Base, Changes, FileInner, Layers, ObjectHandle, Presence, Save, parts_lost};
+use super::file::{Base, Changes, FileInner, Layers, ObjectHandle, Presence, Save, join, parts_lost};
 use super::layout::{PUT_BYTES_MAX, PartLayout};
 use super::ledger::Upload;
+use super::offers::Proof;
 use super::store::check_deleted;
 use super::stream::StreamingUpload;
+use super::written::KnownRanges;
 use super::{Core, absent_is_none, meta};
 use crate::errors::is_gone;
 use crate::pending::copy_name;
@@ -33,11 +35,12 @@ use efc_backend::objects::{Condition, MARK, Metadata, UploadedPart};
 use efc_common::events::{self, EventKind};
 use efc_common::limit::Reservation;
 use efc_common::node::Node;
+use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Part;
-use futures::future::OptionFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The number of parts that one commit copies or assembles concurrently.
 pub(super) const CONCURRENT_PARTS: usize = 8;
@@ -66,6 +69,8 @@ impl ObjectHandle {
         // file's replica. The commit then conflicts with our own object. These marks identify such
         // an object, so that the commit can be repeated on top of it.
         let earlier = Vec::from_iter(inner.attempts.iter().cloned().chain(self.core.mark_of_replica(inner)));
+        let known = self.core.written.known_ranges(inner);
+        let unchanged = if inner.changes.has_content() { None } else { inner.base.clone() };
         let upload = async {
             let stored = self.core.store(inner).await;
             if stored.as_ref().is_err_and(|e| e.is(Kind::Conflict)) && self.core.adopt_attempt(inner, &earlier).await? {
@@ -86,10 +91,12 @@ impl ObjectHandle {
             }
             Ok(Some(node)) => {
                 self.core.release_replicas(inner).await;
-                let offered = self.core.offer(inner, &node);
+                match unchanged {
+                    Some(original) => self.core.offers.copied(&original, &node),
+                    None => self.core.remember(inner, &node, known),
+                }
                 self.committed(inner, &node);
                 self.state.publish(&self.core, inner);
-                OptionFuture::from(offered).await;
                 Ok(())
             }
             Err(e) if inner.is_gateway_upload && !super::is_upload(&inner.name) => {
@@ -358,7 +365,7 @@ impl Core {
             {
                 self.abort_upload(inner).await;
                 let metadata = self.mark(inner);
-                self.put(inner.layers(), &inner.locator, &metadata, condition).await
+                self.put(inner.layers(), &inner.locator, &metadata, condition, inner.is_opened_to_append).await
             }
             _ => self.upload(inner, condition).await,
         };
@@ -383,11 +390,49 @@ impl Core {
         self.store.objects.copy(from, &inner.locator, Some(&metadata), condition).await
     }
 
-    async fn put(&self, content: Layers<'_>, key: &Bytes, metadata: &Metadata, condition: &Condition) -> Result<Node> {
+    /// Stores `content` with one request. A small file or a log then stays in memory.
+    async fn put(
+        &self,
+        content: Layers<'_>,
+        key: &Bytes,
+        metadata: &Metadata,
+        condition: &Condition,
+        is_log: bool,
+    ) -> Result<Node> {
         let size = content.extents.size();
         let _permit = self.reserve_upload(size).await;
         let body = if size > 0 { content.read(self, 0..size).await? } else { Vec::new() };
-        self.store.objects.put(key, body, metadata, condition).await
+        let node = self.store.objects.put(key, body.clone(), metadata, condition).await?;
+        if is_log || Class::of_file(size) != Class::Large {
+            self.written.keep_whole(&node, join(body));
+        }
+        Ok(node)
+    }
+
+    /// Keeps the `known` ranges of a file that has been stored as `node`, and offers them to the
+    /// workers. The caller must clear the staged data before the file changes again.
+    fn remember(&self, inner: &mut FileInner, node: &Node, known: KnownRanges) {
+        let proof = Proof { secret: inner.secrets[0], parts: std::mem::take(&mut inner.parts) };
+        // The parts of a gateway's upload are not read again.
+        if inner.dir.split(|b| *b == b'/').any(super::is_upload) || node.attr.size != inner.extents.size() {
+            return;
+        }
+        let file = inner.staging.disk_file();
+        let needs_file = self.written.keep_ranges(node, known, file.as_ref());
+        let held = match file {
+            Some(file) if needs_file => self.offers.hold(file, inner.staging.used().load(Relaxed)),
+            _ => None,
+        };
+        self.offers.stored(node, proof, held, inner.is_opened_to_append);
+    }
+
+    /// Reads `range` of a stored object, and downloads only what this mount does not remember.
+    pub(super) async fn read_stored(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<Vec<Bytes>> {
+        let fetch = |range| async move { self.store.backend.read(locator, version, range).await?.try_collect().await };
+        match self.written.get(locator, version) {
+            Some(written) => written.read(range, fetch).await,
+            None => fetch(range).await,
+        }
     }
 
     /// Stores `content` under a `key` that no object has. Unlike a commit, no successor can
@@ -395,7 +440,7 @@ impl Core {
     async fn store_new(&self, content: Layers<'_>, key: &Bytes, metadata: &Metadata) -> Result<Node> {
         let size = content.extents.size();
         if size <= PUT_BYTES_MAX {
-            return self.put(content, key, metadata, &Condition::Absent).await;
+            return self.put(content, key, metadata, &Condition::Absent, false).await;
         }
         let upload = self.ledger.begin(key, metadata).await?;
         let stored = async {
@@ -511,13 +556,14 @@ impl Core {
     /// the old bytes as the first part, so only the new bytes are uploaded.
     ///
     /// Returns `None` if the file or the store does not allow that. Only OSS accepts a first part
-    /// as small as a typical log file.
+    /// as small as a typical log file. Elsewhere, one PUT is quicker while it suffices.
     async fn layout_of_growth(&self, inner: &FileInner) -> Result<Option<PartLayout>> {
         let Some((kept, layout)) = inner.added().and_then(|r| Some((r.start, PartLayout::for_growth(r)?))) else {
             return Ok(None);
         };
         let limits = self.store.limits().await?;
-        Ok((limits.append && limits.compose && kept >= limits.part_bytes_min).then_some(layout))
+        let needs_parts = limits.append || inner.extents.size() > PUT_BYTES_MAX;
+        Ok((needs_parts && limits.compose && kept >= limits.part_bytes_min).then_some(layout))
     }
 
     /// Checks whether a completion whose reply we never got has created the object. It has if the

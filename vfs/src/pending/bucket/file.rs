@@ -25,7 +25,6 @@ use bytes::Bytes;
 use efc_backend::objects::{Condition, MARK, Metadata, mark_of};
 use efc_common::node::{Attr, Node, Time};
 use efc_common::{Error, Kind, Result};
-use futures::TryStreamExt;
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
@@ -461,8 +460,7 @@ impl Layers<'_> {
                     let Some(base) = self.base else {
                         return Err(Error::new(Kind::Stale, "the base object of the file is gone"));
                     };
-                    let stream = core.store.backend.read(&base.locator, &base.version, r).await;
-                    out.extend(stream.map_err(gone_is_stale)?.try_collect::<Vec<_>>().await.map_err(gone_is_stale)?);
+                    out.extend(core.read_stored(&base.locator, &base.version, r).await.map_err(gone_is_stale)?);
                 }
             }
         }

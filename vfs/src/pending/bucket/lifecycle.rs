@@ -2,7 +2,6 @@
 
 use super::dirty_journal::{self, DirtyJournal};
 use super::file::{FileInner, FileState};
-use super::offers::Offers;
 use super::space::StagingSpace;
 use super::staging::StagedLocation;
 use super::{Ahead, ChangeLog, Lifecycle, ObjectTree, Replication};
@@ -158,7 +157,7 @@ impl Lifecycle for ObjectTree {
     }
 
     async fn start(&self, peers: &Peers, has_predecessor: bool, tasks: &TaskGroup) {
-        _ = self.core.offers.set(Offers::new(peers.clone()));
+        self.core.offers.start(peers.clone());
         self.recover(tasks, has_predecessor).await;
         // A predecessor may have died before it reported its changes.
         let changed = has_predecessor.then(|| self.core.store.root.clone());
@@ -245,6 +244,7 @@ impl Lifecycle for ObjectTree {
 
     async fn report_before_exit(&self, peers: &Peers) {
         let _ = tokio::time::timeout(REPORT_TIMEOUT, report_changes(self, peers, Duration::ZERO)).await;
+        self.core.offers.finish().await;
     }
 }
 

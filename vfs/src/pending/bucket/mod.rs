@@ -12,7 +12,8 @@
 //!   and `order` keeps later changes from overtaking it. `removals` deletes in the background.
 //! - `drafts` keeps a large file from the store until its writer has finished.
 //! - `conflicts` remembers the closed files that have lost their names to other writers.
-//! - `replicas` copies closed files to workers until they are stored. `offers` fills the cache.
+//! - `replicas` copies closed files to workers until they are stored.
+//! - `written` remembers what has just been stored, and `offers` fills the cache with it.
 //! - `stream` uploads large files while they are written, in the parts of their `layout`. `ledger`
 //!   records open uploads.
 //! - `append` uploads only the end of a file that has grown.
@@ -66,6 +67,7 @@ mod tests;
 mod tree;
 mod view;
 mod writeback;
+mod written;
 mod xattrs;
 
 pub(super) use lifecycle::open;
@@ -87,6 +89,7 @@ use efc_common::{Error, Kind};
 use entries::Entries;
 use file::{FileInner, FileState, ObjectHandle};
 use ledger::Ledger;
+use offers::Offers;
 use parking_lot::Mutex;
 use prepared::PreparedCopies;
 use rename_gate::RenameGate;
@@ -99,6 +102,7 @@ use std::time::Duration;
 use store::Store;
 use tokio::sync::Notify;
 use writeback::WritebackQueue;
+use written::WrittenFiles;
 
 pub(crate) fn is_upload(name: &[u8]) -> bool {
     name.starts_with(crate::UPLOAD_PREFIX.as_bytes())
@@ -117,7 +121,8 @@ struct Core {
     space: Arc<StagingSpace>,
     writeback: WritebackQueue,
     conflicts: conflicts::Conflicts,
-    offers: OnceLock<Arc<offers::Offers>>,
+    written: Arc<WrittenFiles>,
+    offers: Arc<Offers>,
     replicas: OnceLock<replicas::Replicator>,
     /// The number of files with a pending server-side copy.
     copies: AtomicUsize,
@@ -160,8 +165,15 @@ impl ObjectTree {
         let store = Arc::new(Store::new(objects, backend, root, owner));
         let entries = Arc::new(Entries::new(store.clone(), cache, ttl, space.clone()));
         let ledger = Arc::new(Ledger::new(store.clone()));
+        let written = Arc::new(WrittenFiles::new(space.clone()));
+        let offers = Arc::new(Offers::new(written.clone(), space.clone(), tasks.clone()));
         let core = Core {
-            renames: Renames { store: store.clone(), entries: entries.clone(), abandoned: Notify::new() },
+            renames: Renames {
+                store: store.clone(),
+                entries: entries.clone(),
+                offers: offers.clone(),
+                abandoned: Notify::new(),
+            },
             prepared: Arc::new(PreparedCopies::new(store.clone(), ledger.clone(), tasks.clone())),
             store,
             entries,
@@ -171,7 +183,8 @@ impl ObjectTree {
             space,
             writeback: WritebackQueue::new(tasks.clone(), writes_back),
             conflicts: Default::default(),
-            offers: OnceLock::new(),
+            written,
+            offers,
             replicas: OnceLock::new(),
             copies: AtomicUsize::new(0),
             stalled: AtomicUsize::new(0),

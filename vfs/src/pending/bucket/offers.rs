@@ -1,110 +1,300 @@
-//! Gives the workers what a commit has uploaded, so that its readers cause no request to the store
+//! Gives the workers what this mount has stored, so that its readers cause no request to the store
 //! (decision 0041).
 //!
-//! This runs in the background, and only the commit of a large file waits briefly for it. Nothing
-//! depends on the outcome, so the first refusal or failure ends it.
+//! No program waits for this. The offer of a large file begins only after the save has ended, and
+//! under the name that the file has by then. The data comes from `written`. After a later rename,
+//! it comes from what the workers have cached under the former name.
+//!
+//! Nothing depends on the outcome, so the first refusal or failure ends an offer.
 
-use super::Core;
-use super::file::FileInner;
+use super::file::{Base, join};
 use super::space::StagingSpace;
-use super::staging::StagedData;
-use efc_client::peers::{FileRef, Peers};
-use efc_common::block::{segment_range, segments};
+use super::written::{Written, WrittenFiles};
+use crate::pending::staged_file::StagedFile;
+use bytes::Bytes;
+use efc_client::peers::{FileRef, Peers, ReadFlags, concat};
+use efc_common::block::{BLOCK_BYTES, segment_range, segments};
 use efc_common::node::Node;
 use efc_common::order::Class;
-use efc_common::{Error, Kind};
+use efc_common::task::TaskGroup;
+use efc_common::{Error, Kind, Result};
 use efc_proto::data::Part;
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::future::{pending, ready};
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
 
-/// How long the commit of a large file waits for its offer. A reader that starts right after the
-/// commit then finds the first segments cached.
-const HEAD_START: Duration = Duration::from_secs(2);
+/// How long after its last commit a save counts as ended. Programs rename their files by then.
+const SAVE_GAP: Duration = Duration::from_secs(1);
+/// How long an offer waits for the end of a save at most.
+const PATIENCE: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(100);
 /// How long the mount offers nothing after a worker has timed out, or could not verify the data
 /// against the object's ETag.
 const PAUSE: Duration = Duration::from_secs(30);
-/// Each of these files may hold 1 MiB of memory. Further ones are not offered.
-const CONCURRENT_FILES: usize = 32;
+/// How long an exit waits for the remaining offers.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Further files are not offered.
+const OFFERS_MAX: usize = 4096;
+/// Each staging file takes a descriptor. Offers stop waiting once half of these are in use.
+const HELD_FILES_MAX: usize = 128;
+const CONCURRENT_SMALL_FILES: usize = 16;
+const CONCURRENT_LARGE_FILES: usize = 2;
+/// A renamed file counts as uncached once this many blocks in a row are.
+const MISSES_MAX: u32 = 8;
 
-/// Sends one mount's uploaded files to the workers' caches.
+/// What shows a worker on another host that this mount has uploaded an object, and which bytes.
+#[derive(Default)]
+pub(super) struct Proof {
+    /// Its hash is the object's write mark.
+    pub(super) secret: [u8; 16],
+    pub(super) parts: Vec<Part>,
+}
+
+#[derive(Default)]
+struct HeldTotals {
+    files: AtomicUsize,
+    bytes: AtomicU64,
+}
+
+/// Keeps the staging file of a stored object for its offer. No quota counts it any more.
+pub(super) struct HeldFile {
+    _file: Arc<StagedFile>,
+    bytes: u64,
+    totals: Arc<HeldTotals>,
+}
+
+impl Drop for HeldFile {
+    fn drop(&mut self) {
+        self.totals.files.fetch_sub(1, Relaxed);
+        self.totals.bytes.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+/// One object that the workers are going to get.
+struct Offer {
+    node: Node,
+    proof: Proof,
+    held: Option<Arc<HeldFile>>,
+    /// An object with the same content, which the workers may have cached.
+    original: Option<Node>,
+    cancelled: Notify,
+}
+
+/// Sends one mount's stored files to the workers' caches.
 pub(super) struct Offers {
-    peers: Peers,
-    files: Arc<Semaphore>,
+    peers: OnceLock<Peers>,
+    written: Arc<WrittenFiles>,
+    space: Arc<StagingSpace>,
+    tasks: TaskGroup,
+    /// The unfinished offers by their keys.
+    open: Mutex<HashMap<Bytes, Arc<Offer>>>,
+    held: Arc<HeldTotals>,
+    small_files: Semaphore,
+    large_files: Semaphore,
+    /// When the last large file was stored.
+    last_save: Mutex<Instant>,
     paused_until: Mutex<Instant>,
+    is_exiting: watch::Sender<bool>,
 }
 
 impl Offers {
-    pub(super) fn new(peers: Peers) -> Arc<Offers> {
-        Arc::new(Offers { peers, files: Semaphore::new(CONCURRENT_FILES).into(), paused_until: Instant::now().into() })
+    pub(super) fn new(written: Arc<WrittenFiles>, space: Arc<StagingSpace>, tasks: TaskGroup) -> Offers {
+        Offers {
+            peers: OnceLock::new(),
+            written,
+            space,
+            tasks,
+            open: Mutex::default(),
+            held: Arc::default(),
+            small_files: Semaphore::new(CONCURRENT_SMALL_FILES),
+            large_files: Semaphore::new(CONCURRENT_LARGE_FILES),
+            last_save: Instant::now().into(),
+            paused_until: Instant::now().into(),
+            is_exiting: watch::Sender::new(false),
+        }
     }
 
-    /// Sends the segments that lie within the `staged` extents.
-    async fn send(
-        &self,
-        file: FileRef,
-        secret: [u8; 16],
-        parts: Vec<Part>,
-        staged: Vec<(u64, u64)>,
-        data: StagedData,
-        space: &StagingSpace,
-    ) {
-        let file = &file;
-        let data = &data;
-        let size = file.size;
-        let inside = move |(start, end): (u64, u64)| {
-            let is_whole = move |index: &u32| (start..end).contains(&segment_range(size, *index).start);
-            segments(start..end).filter(is_whole).filter(move |index| segment_range(size, *index).end <= end)
-        };
-        let read = |range| async move {
-            // The data no longer counts against the quota, so it must give way to new writes.
-            if space.free_bytes() < data.disk_bytes() {
-                return Err(Error::new(Kind::NoSpace, "new writes need the staging space"));
+    /// Names the workers. Nothing is offered before.
+    pub(super) fn start(&self, peers: Peers) {
+        _ = self.peers.set(peers);
+    }
+
+    /// Keeps a staging `file` of `bytes` for [`Offers::stored`], unless too many are kept.
+    pub(super) fn hold(&self, file: Arc<StagedFile>, bytes: u64) -> Option<HeldFile> {
+        let others = self.held.files.fetch_add(1, Relaxed);
+        self.held.bytes.fetch_add(bytes, Relaxed);
+        let held = HeldFile { _file: file, bytes, totals: self.held.clone() };
+        (others < HELD_FILES_MAX).then_some(held)
+    }
+
+    /// Offers what `written` has of the new object `node`. A log will soon have another version.
+    pub(super) fn stored(self: &Arc<Self>, node: &Node, proof: Proof, held: Option<HeldFile>, is_log: bool) {
+        let offer =
+            Offer { node: node.clone(), proof, held: held.map(Arc::new), original: None, cancelled: Notify::new() };
+        self.begin(offer, is_log);
+    }
+
+    /// Lets the data of `original` follow to `copy`, which the store has made from it.
+    ///
+    /// The mount cannot prove the bytes of a copy, so only the worker of its own host takes them.
+    pub(super) fn copied(self: &Arc<Self>, original: &Base, copy: &Node) {
+        if original.locator == copy.locator && original.version == copy.version {
+            return;
+        }
+        self.written.copied(original, copy);
+        if !self.peers.get().is_some_and(Peers::has_worker_beside) {
+            return;
+        }
+        let unfinished = self.cancel(&original.locator).filter(|offer| offer.node.version == original.version);
+        let held = unfinished.as_ref().and_then(|offer| offer.held.clone());
+        let cached = unfinished.and_then(|offer| offer.original.clone()).unwrap_or_else(|| Node {
+            locator: original.locator.clone(),
+            version: original.version.clone(),
+            attr: copy.attr.clone(),
+        });
+        let proof = Proof::default();
+        self.begin(Offer { node: copy.clone(), proof, held, original: Some(cached), cancelled: Notify::new() }, false);
+    }
+
+    /// Forgets the content of a key that has been removed.
+    pub(super) fn removed(&self, locator: &Bytes) {
+        self.cancel(locator);
+        self.written.forget(locator);
+    }
+
+    /// Sends the remaining offers at once, and waits briefly for them.
+    pub(super) async fn finish(&self) {
+        self.is_exiting.send_replace(true);
+        let ended = async {
+            while !self.open.lock().is_empty() {
+                sleep(POLL / 10).await;
             }
-            data.read(range).await
         };
-        let indexes = Vec::from_iter(staged.into_iter().flat_map(inside));
-        if let Err(e) = self.peers.offer(file, (&secret, &parts), indexes, read).await {
-            tracing::debug!(key = %file.locator.escape_ascii(), error = %e, "an upload did not go into the cache");
+        _ = timeout(EXIT_TIMEOUT, ended).await;
+    }
+
+    fn cancel(&self, locator: &Bytes) -> Option<Arc<Offer>> {
+        self.open.lock().remove(locator).inspect(|offer| offer.cancelled.notify_one())
+    }
+
+    fn begin(self: &Arc<Self>, offer: Offer, is_log: bool) {
+        self.cancel(&offer.node.locator);
+        let Some(peers) = self.peers.get().cloned() else { return };
+        let is_large = Class::of_file(offer.node.attr.size) == Class::Large;
+        if is_large && !is_log {
+            *self.last_save.lock() = Instant::now();
+        }
+        let offer = Arc::new(offer);
+        {
+            let mut open = self.open.lock();
+            if offer.node.attr.size == 0 || open.len() >= OFFERS_MAX {
+                return;
+            }
+            open.insert(offer.node.locator.clone(), offer.clone());
+        }
+        let offers = self.clone();
+        self.tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                () = offer.cancelled.notified() => {}
+                () = offers.until_space_is_needed(&offer) => {}
+                () = offers.send_in_turn(&peers, &offer, is_large, is_log) => {}
+            }
+            let mut open = offers.open.lock();
+            if open.get(&offer.node.locator).is_some_and(|latest| Arc::ptr_eq(latest, &offer)) {
+                open.remove(&offer.node.locator);
+            }
+        });
+    }
+
+    /// Returns once the offer's staging file must give way to new writes.
+    async fn until_space_is_needed(&self, offer: &Offer) {
+        if offer.held.is_none() {
+            return pending().await;
+        }
+        while self.space.free_bytes() >= self.held.bytes.load(Relaxed) && !self.space.is_disk_full() {
+            sleep(POLL).await;
+        }
+    }
+
+    /// Returns whether offers should leave the CPU and the network to a save.
+    fn yields_to_save(&self) -> bool {
+        let is_saving = self.space.is_uploading() || self.last_save.lock().elapsed() < SAVE_GAP;
+        is_saving && self.held.files.load(Relaxed) < HELD_FILES_MAX / 2
+    }
+
+    async fn send_in_turn(&self, peers: &Peers, offer: &Offer, is_large: bool, is_log: bool) {
+        let begun = Instant::now();
+        let mut is_exiting = self.is_exiting.subscribe();
+        if is_log {
+            _ = timeout(SAVE_GAP, is_exiting.wait_for(|is_exiting| *is_exiting)).await;
+        }
+        // The semaphores are never closed.
+        let _turn = if is_large { &self.large_files } else { &self.small_files }.acquire().await;
+        while is_large && self.yields_to_save() && begun.elapsed() < PATIENCE && !*is_exiting.borrow() {
+            sleep(POLL).await;
+        }
+        if Instant::now() < *self.paused_until.lock() {
+            return;
+        }
+        if let Err(e) = Box::pin(self.send(peers, offer)).await {
+            tracing::debug!(key = %offer.node.locator.escape_ascii(), error = %e, "an upload did not go into the cache");
             if e.is(Kind::Timeout) || e.is(Kind::Unsupported) {
                 *self.paused_until.lock() = Instant::now() + PAUSE;
             }
         }
     }
+
+    async fn send(&self, peers: &Peers, offer: &Offer) -> Result<()> {
+        let file = FileRef::new(peers.source(), offer.node.clone());
+        let written = self.written.get(&file.locator, &file.version).filter(|written| !written.staged().is_empty());
+        match (written, &offer.original) {
+            (Some(written), _) => send_written(peers, &file, &offer.proof, &written).await,
+            (None, Some(original)) => send_cached(peers, &file, &FileRef::new(peers.source(), original.clone())).await,
+            (None, None) => Ok(()),
+        }
+    }
 }
 
-impl Core {
-    /// Prepares to offer the content of a file that has been stored as `node`. The caller must
-    /// clear the staged data before it changes the file, and only then await the result.
-    pub(super) fn offer(&self, inner: &mut FileInner, node: &Node) -> Option<impl Future<Output = ()> + use<>> {
-        let parts = std::mem::take(&mut inner.parts);
-        // The parts of a gateway's upload are not read again.
-        if inner.dir.split(|b| *b == b'/').any(super::is_upload) {
-            return None;
-        }
-        let offers = self.offers.get().filter(|offers| *offers.paused_until.lock() <= Instant::now())?.clone();
-        let permit = offers.files.clone().try_acquire_owned().ok()?;
-        let data = inner.staging.share()?;
-        if node.attr.size != inner.extents.size() {
-            return None;
-        }
-        let file = FileRef::new(offers.peers.source(), node.clone());
-        let staged = inner.extents.extents().collect();
-        let space = self.space.clone();
-        let tasks = self.writeback.tasks.clone();
-        let secret = inner.secrets[0];
-        let is_large = Class::of_file(file.size) == Class::Large;
-        Some(async move {
-            let (running, ended) = oneshot::channel::<()>();
-            tasks.spawn(async move {
-                offers.send(file, secret, parts, staged, data, &space).await;
-                drop((running, permit));
-            });
-            if is_large {
-                _ = timeout(HEAD_START, ended).await;
+/// Sends the segments that lie within the staged ranges.
+async fn send_written(peers: &Peers, file: &FileRef, proof: &Proof, written: &Written) -> Result<()> {
+    let mut indexes = Vec::new();
+    for staged in written.staged() {
+        for index in segments(staged.clone()) {
+            let segment = segment_range(file.size, index);
+            if staged.start <= segment.start && segment.end <= staged.end {
+                indexes.push(index);
             }
-        })
+        }
     }
+    let gone = |_| ready(Err(Error::new(Kind::NotFound, "the staged data is gone")));
+    let read = |range| async move { written.read(range, gone).await.map(join) };
+    peers.offer(file, (&proof.secret, &proof.parts), indexes, read).await
+}
+
+/// Sends the blocks that the workers have cached of `original`.
+async fn send_cached(peers: &Peers, file: &FileRef, original: &FileRef) -> Result<()> {
+    let mut misses = 0;
+    for start in (0..file.size).step_by(BLOCK_BYTES as usize) {
+        let block = start..file.size.min(start + u64::from(BLOCK_BYTES));
+        let data = match peers.read(original, block.clone(), ReadFlags { cached_only: true })?.collect().await {
+            Ok(chunks) => concat(&chunks),
+            Err(e) if e.is(Kind::NotFound) && misses + 1 < MISSES_MAX => {
+                misses += 1;
+                continue;
+            }
+            Err(e) => return Err(e),
+        };
+        misses = 0;
+        let read =
+            |range: Range<u64>| ready(Ok(data.slice((range.start - start) as usize..(range.end - start) as usize)));
+        peers.offer(file, (&[], &[]), segments(block).collect(), read).await?;
+    }
+    Ok(())
 }

@@ -182,6 +182,7 @@ impl Core {
                 }
                 self.mark_removed(&open, &mut inner);
                 self.entries.names.set_removed(dir, &known);
+                self.offers.removed(&locator);
                 self.abort_upload(&mut inner).await;
                 self.release_replicas(&inner).await;
                 return Ok(());
@@ -189,6 +190,7 @@ impl Core {
         }
         self.entries.remove_one(dir, &locator).await?;
         self.entries.names.set_removed(dir, &known);
+        self.offers.removed(&locator);
         Ok(())
     }
 
@@ -290,6 +292,7 @@ impl Core {
         if self.entries.rename_natively(&inner.dir, from, target, &condition).await? {
             inner.locator = target.clone();
             let node = inner.node(self);
+            self.offers.copied(&base, &node);
             open.committed(inner, &node);
             inner.changed = Some(meta::now());
             return Ok(());
@@ -315,6 +318,8 @@ impl Core {
         if has_ours {
             inner.metadata = meta::renamed(&original, inner.metadata.clone(), target);
         }
+        self.offers.copied(&base, &node);
+        self.offers.removed(&base.locator);
         inner.locator = target.clone();
         open.committed(inner, &node);
         inner.changed = Some(meta::now());

@@ -7,8 +7,7 @@
 //! breaks off leaves either the old tree or the new one.
 
 use super::entries::exists;
-use super::file::Changes;
-use super::file::{FileInner, FileState, ObjectHandle};
+use super::file::{Base, Changes, FileInner, FileState, ObjectHandle};
 use super::journal::DEAD_AFTER;
 use super::rename_gate::RenameGuard;
 use super::rename_journal::{CONCURRENT_KEYS, Originals, RenameJournal, Stamp, marked_directory, moved_key};
@@ -355,6 +354,8 @@ impl RenameJournal<'_> {
             Err(e) if e.is(Kind::Invalid) => self.renames.store.objects.copy(from, &to, None, &Condition::Absent).await,
             copied => copied,
         };
-        copied.map(drop).map_err(|e| if e.is(Kind::Conflict) { not_empty().caused_by(e) } else { e })
+        let copy = copied.map_err(|e| if e.is(Kind::Conflict) { not_empty().caused_by(e) } else { e })?;
+        self.renames.offers.copied(&Base::of(node), &copy);
+        Ok(())
     }
 }

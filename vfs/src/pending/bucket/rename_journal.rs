@@ -19,6 +19,7 @@
 
 use super::entries::Entries;
 use super::journal::{DEAD_AFTER, Expiry, JournalStatus};
+use super::offers::Offers;
 use super::store::{Store, check_deleted, journals};
 use super::{ObjectTree, absent_is_none};
 use bytes::Bytes;
@@ -447,6 +448,7 @@ fn taken_over() -> Error {
 pub(super) struct Renames {
     pub(super) store: Arc<Store>,
     pub(super) entries: Arc<Entries>,
+    pub(super) offers: Arc<Offers>,
     /// Signalled when a rename of this mount leaves its journal behind.
     pub(super) abandoned: Notify,
 }

@@ -159,6 +159,11 @@ impl StagingSpace {
         self.memory.used.load(Relaxed) > self.memory.total.load(Relaxed) / 5 * 4
     }
 
+    /// Returns the bytes that staged data leaves unused until memory [is scarce](Self::is_scarce).
+    pub(super) fn spare_memory(&self) -> u64 {
+        if self.is_scarce() { 0 } else { self.memory.total.load(Relaxed) / 5 }
+    }
+
     /// Returns the budget for the memory that an upload of `bytes` takes.
     pub(super) fn for_uploads(&self, bytes: u64) -> &ByteBudget {
         &self.uploads[usize::from(bytes > SLOT_BYTES)]

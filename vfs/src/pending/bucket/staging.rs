@@ -104,30 +104,6 @@ impl Recent {
     }
 }
 
-/// What a file had staged when it was committed. No quota counts it.
-pub(super) enum StagedData {
-    Memory(Bytes),
-    /// With the bytes that it takes on the disk.
-    File(Arc<StagedFile>, u64),
-}
-
-impl StagedData {
-    pub(super) fn disk_bytes(&self) -> u64 {
-        if let StagedData::File(_, bytes) = self { *bytes } else { 0 }
-    }
-
-    /// Reads `range`, all of which must have been staged.
-    pub(super) async fn read(&self, range: Range<u64>) -> Result<Bytes> {
-        match self {
-            StagedData::Memory(bytes) => Ok(bytes.slice(range.start as usize..range.end as usize)),
-            StagedData::File(file, _) => {
-                let file = file.clone();
-                blocking(move || Ok(file.read(range)?)).await
-            }
-        }
-    }
-}
-
 /// The staged data of one file, stored at its file offsets.
 pub(super) struct Staging {
     space: Arc<StagingSpace>,
@@ -279,13 +255,10 @@ impl Staging {
         }
     }
 
-    /// Returns the staged data in a form that outlives [`Staging::clear`], but not a write.
-    pub(super) fn share(&self) -> Option<StagedData> {
-        match &self.store {
-            Backing::Memory(slot, end) => self.space.read_slot(*slot, 0..*end).ok().map(StagedData::Memory),
-            Backing::File { file, in_memory: false } => Some(StagedData::File(file.clone(), self.used.load(Relaxed))),
-            Backing::None | Backing::File { .. } => None,
-        }
+    /// Returns the staging file if it is on the disk. Its data outlives [`Staging::clear`], but not
+    /// a write.
+    pub(super) fn disk_file(&self) -> Option<Arc<StagedFile>> {
+        if let Backing::File { file, in_memory: false } = &self.store { Some(file.clone()) } else { None }
     }
 
     /// Reads staged data, from the retained write buffers if possible.
@@ -300,10 +273,7 @@ impl Staging {
         match &self.store {
             Backing::Memory(slot, end) if range.end <= *end => self.space.read_slot(*slot, range),
             Backing::None | Backing::Memory(..) => Err(Error::new(Kind::Corrupt, "the range to read is not staged")),
-            Backing::File { file, .. } => {
-                let file = file.clone();
-                blocking(move || Ok(file.read(range)?)).await
-            }
+            Backing::File { file, .. } => read_staged(file.clone(), range).await,
         }
     }
 
@@ -405,6 +375,11 @@ impl Staging {
             }
         }
     }
+}
+
+/// Reads `range` of a staging file on a thread that may block.
+pub(super) async fn read_staged(file: Arc<StagedFile>, range: Range<u64>) -> Result<Bytes> {
+    blocking(move || Ok(file.read(range)?)).await
 }
 
 fn staging_full() -> Error {

@@ -16,6 +16,7 @@ use efc_backend::tree::{Change, DynTree, NewKind, NewNode, OpenFile, RenameMode,
 use efc_common::amount::Amount;
 use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
+use std::ops::Range;
 use std::sync::Arc;
 use tracing::warn;
 
@@ -216,6 +217,14 @@ impl ChangeLog for ObjectTree {
 
     fn is_placeholder(&self, version: &Bytes) -> bool {
         is_dirty_version(version)
+    }
+
+    fn remembers(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> bool {
+        self.core.written.get(locator, version).is_some_and(|written| written.serves(range))
+    }
+
+    async fn read_written(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<Vec<Bytes>> {
+        self.core.read_stored(locator, version, range).await
     }
 
     async fn open_unflushed(&self, new: &Node) -> Result<Option<Arc<dyn OpenFile>>> {

@@ -1,0 +1,124 @@
+//! Counts what the write patterns of training frameworks cost a bucket.
+
+use efc_e2e::{Mount, Source, wait_for, within};
+use efc_testkit::oss::OssServer;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const MIB: usize = 1 << 20;
+/// More than all the replies without file data in one test.
+const REPLY_BYTES: u64 = 64 << 10;
+
+fn store(source: &Source) -> &OssServer {
+    source.s3.as_ref().expect("a bucket")
+}
+
+/// Returns bytes in which a misplaced part would show.
+fn content(bytes: usize) -> Vec<u8> {
+    let mut data = vec![0; bytes];
+    for (number, page) in data.chunks_mut(4096).enumerate() {
+        page.fill((number % 251) as u8 + 1);
+    }
+    data
+}
+
+/// Runs `work` with the path of a mount, and fails the test if it fails or hangs.
+fn on<T: Send + 'static>(mount: &Mount, work: impl FnOnce(&Path) -> std::io::Result<T> + Send + 'static) -> T {
+    let top = mount.path.clone();
+    within(TIMEOUT, move || work(&top)).expect("work on the mount")
+}
+
+fn append(path: &Path, data: &[u8]) -> std::io::Result<()> {
+    let mut file = File::options().append(true).create(true).open(path)?;
+    file.write_all(data)?;
+    Ok(nix::unistd::close(file)?)
+}
+
+/// Waits until the workers have been given `bytes` in all.
+fn await_offers(source: &Source, bytes: usize) {
+    let offered = || Ok(source.cluster.metric("efc_cache_moved_bytes_total", "uploaded")? >= bytes as f64);
+    wait_for("the offers", TIMEOUT, offered).expect("offers");
+}
+
+#[test]
+fn an_append_downloads_nothing_of_a_log_of_any_size() {
+    for bytes in [100, 3 * MIB, 21 * MIB] {
+        let source = Source::new("s3");
+        let mount = source.mount(&["rw"]);
+        on(&mount, move |top| {
+            append(&top.join("log"), &content(bytes))?;
+            for _ in 0..3 {
+                append(&top.join("log"), b"line")?;
+            }
+            Ok(())
+        });
+        let cost = store(&source).stats();
+        assert_eq!(cost.of("get"), 0, "{bytes} bytes: {cost:?}");
+        assert!(store(&source).get("b", "log").expect("log") == [&content(bytes)[..], b"linelineline"].concat());
+        mount.unmount().expect("unmount");
+    }
+}
+
+#[test]
+fn the_holes_of_a_new_file_never_come_back_from_the_store() {
+    const BYTES: usize = 40 * MIB;
+    let source = Source::new("s3");
+    let mount = source.mount(&["rw"]);
+    let read = on(&mount, |top| {
+        let path = top.join("tokens");
+        File::create(&path)?.set_len(BYTES as u64)?;
+        // Each commit has other holes, and some of its parts mix holes with new bytes.
+        for offset in [5, 20 * MIB as u64] {
+            File::options().write(true).open(&path)?.write_all_at(b"x", offset)?;
+        }
+        fs::read(path)
+    });
+    let mut expected = vec![0; BYTES];
+    expected[5] = b'x';
+    expected[20 * MIB] = b'x';
+    assert!(read == expected && store(&source).get("b", "tokens").expect("stored") == expected);
+    let cost = store(&source).stats();
+    assert!(cost.bytes_out < REPLY_BYTES, "{cost:?}");
+    mount.unmount().expect("unmount");
+}
+
+#[test]
+fn a_checkpoint_stays_cached_whenever_and_wherever_it_is_renamed() {
+    const BYTES: usize = 17 * MIB + 5;
+    let source = Source::new("s3");
+    let saver = source.mount(&["rw"]);
+    let other = source.mount(&["rw"]);
+    on(&saver, |top| {
+        fs::create_dir(top.join("1.tmp"))?;
+        fs::write(top.join("1.tmp/part"), content(BYTES))?;
+        fs::rename(top.join("1.tmp/part"), top.join("1.tmp/weights"))?;
+        fs::rename(top.join("1.tmp"), top.join("1"))
+    });
+    let is_cached = |path: &str| {
+        let path = other.path.join(path).display().to_string();
+        let cached = || Ok(source.cluster.efc(&["cache", "stat", &path])?["cached_bytes"] == BYTES);
+        wait_for("the cached checkpoint", TIMEOUT, cached).expect("cached");
+    };
+    is_cached("1/weights");
+    // This mount has never had the data.
+    on(&other, |top| fs::rename(top.join("1"), top.join("best")));
+    is_cached("best/weights");
+    assert!(on(&other, |top| fs::read(top.join("best/weights"))) == content(BYTES));
+    assert_eq!(store(&source).stats().of("get"), 0);
+    for mount in [saver, other] {
+        mount.unmount().expect("unmount");
+    }
+}
+
+#[test]
+fn an_unmount_right_after_a_save_still_fills_the_cache() {
+    let source = Source::new("s3");
+    let mount = source.mount(&["rw"]);
+    on(&mount, |top| fs::write(top.join("weights"), content(2 * MIB)));
+    mount.unmount().expect("unmount");
+    await_offers(&source, 2 * MIB);
+}
