@@ -231,6 +231,9 @@ pub enum Condition {
     Absent,
     /// The key must hold this version.
     Version(Bytes),
+    /// Like `Version`, but the store may also accept the change if the key does not exist. That
+    /// saves a request on stores that cannot refuse it.
+    VersionIfPresent(Bytes),
 }
 
 /// The id of a multipart upload.

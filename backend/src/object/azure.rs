@@ -195,7 +195,9 @@ impl Blobs {
         match condition {
             Condition::Any => {}
             Condition::Absent => headers.push(self.0.client.absent_header()),
-            Condition::Version(version) => headers.push(if_match(header::IF_MATCH, &Version::decode(version)?.etag)?),
+            Condition::Version(version) | Condition::VersionIfPresent(version) => {
+                headers.push(if_match(header::IF_MATCH, &Version::decode(version)?.etag)?)
+            }
         }
         Ok(headers)
     }

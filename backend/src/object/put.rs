@@ -192,7 +192,9 @@ impl ObjectBackend {
         let is_untested = self.conditions.get().is_some_and(|known| known.is_untested);
         match condition {
             Condition::Absent if is_untested => Ok(Some(self.client.absent_header())),
-            Condition::Version(version) if is_untested && self.client.dialect == Dialect::S3 => {
+            Condition::Version(version) | Condition::VersionIfPresent(version)
+                if is_untested && self.client.dialect == Dialect::S3 =>
+            {
                 let etag = Version::decode(version)?.etag;
                 if etag.is_empty() { Ok(None) } else { if_match(header::IF_MATCH, &etag).map(Some) }
             }
@@ -206,10 +208,10 @@ impl ObjectBackend {
         match condition {
             Condition::Any => Ok(Vec::new()),
             Condition::Absent if self.conditions().await?.absent => Ok(vec![self.client.absent_header()]),
-            Condition::Version(version) => {
+            Condition::Version(version) | Condition::VersionIfPresent(version) => {
                 let etag = Version::decode(version)?.etag;
                 if !etag.is_empty() && self.client.dialect == Dialect::S3 && self.conditions().await?.version {
-                    if !self.conditions().await?.removal {
+                    if matches!(condition, Condition::Version(_)) && !self.conditions().await?.removal {
                         self.check(locator, condition).await?;
                     }
                     return Ok(vec![if_match(header::IF_MATCH, &etag)?]);
@@ -232,9 +234,11 @@ impl ObjectBackend {
         };
         match (condition, found) {
             (Condition::Any, _) | (Condition::Absent, None) => Ok(()),
-            (Condition::Version(wanted), Some(found)) if *wanted == found => Ok(()),
+            (Condition::Version(wanted) | Condition::VersionIfPresent(wanted), Some(found)) if *wanted == found => {
+                Ok(())
+            }
             (Condition::Absent, Some(_)) => Err(Error::new(Kind::Conflict, "the object exists already")),
-            (Condition::Version(_), _) => {
+            (Condition::Version(_) | Condition::VersionIfPresent(_), _) => {
                 Err(Error::new(Kind::Conflict, "the object no longer has the expected version"))
             }
         }
@@ -329,7 +333,7 @@ pub(super) fn map_condition_error(e: Error, condition: &Condition) -> Error {
     let failed = match condition {
         Condition::Any => false,
         Condition::Absent => e.is(Kind::Stale),
-        Condition::Version(_) => {
+        Condition::Version(_) | Condition::VersionIfPresent(_) => {
             e.is(Kind::Stale) || (e.is(Kind::NotFound) && matches!(e.context("code"), None | Some("NoSuchKey")))
         }
     };

@@ -122,3 +122,46 @@ fn an_unmount_right_after_a_save_still_fills_the_cache() {
     mount.unmount().expect("unmount");
     await_offers(&source, 2 * MIB);
 }
+
+#[test]
+fn a_record_in_a_reopened_log_costs_one_request() {
+    let source = Source::new("s3");
+    let mounts = [source.mount(&["rw"]), source.mount(&["rw"])];
+    on(&mounts[0], |top| append(&top.join("log"), b"a"));
+    store(&source).reset_stats();
+    on(&mounts[0], |top| {
+        for _ in 0..10 {
+            append(&top.join("log"), b"a")?;
+        }
+        Ok(())
+    });
+    let cost = store(&source).stats();
+    assert_eq!((cost.of("put"), cost.total()), (10, 10), "{cost:?}");
+
+    for (mount, record) in mounts.iter().zip([b"a", b"b"]).cycle().take(4) {
+        on(mount, move |top| append(&top.join("log"), record));
+    }
+    assert_eq!(store(&source).get("b", "log").expect("log"), "aaaaaaaaaaaabab");
+    for mount in mounts {
+        mount.unmount().expect("unmount");
+    }
+}
+
+#[test]
+fn a_reopened_log_overwrites_no_other_programs_object_and_outlasts_its_removal() {
+    let source = Source::new("s3");
+    let mount = source.mount(&["rw"]);
+    on(&mount, |top| append(&top.join("log"), b"a"));
+    store(&source).remove("b", "log");
+    on(&mount, |top| append(&top.join("log"), b"b"));
+    assert_eq!(store(&source).get("b", "log").expect("log"), "ab");
+
+    store(&source).put("b", "log", "theirs");
+    let refused = on(&mount, |top| Ok(append(&top.join("log"), b"c").expect_err("a conflict")));
+    assert_eq!(refused.raw_os_error(), Some(libc::ESTALE));
+    on(&mount, |top| append(&top.join("log"), b"d"));
+    assert_eq!(store(&source).get("b", "log").expect("log"), "theirsd");
+    let keys = store(&source).keys("b");
+    assert_eq!(keys.iter().filter(|key| key.starts_with(b"log.efc-conflict-")).count(), 1);
+    mount.unmount().expect("unmount");
+}

@@ -257,6 +257,12 @@ pub(crate) trait ChangeLog: Lifecycle {
         Ok(())
     }
 
+    /// Opens a file for writing without asking the origin, if the log has stored it last. The
+    /// caller must hold its exclusive lease.
+    async fn reopen_own(&self, _locator: &Bytes) -> Result<Option<Arc<dyn OpenFile>>> {
+        Ok(None)
+    }
+
     /// Opens a new file if it reaches the origin only when it is flushed.
     async fn open_unflushed(&self, _new: &Node) -> Result<Option<Arc<dyn OpenFile>>> {
         Ok(None)

@@ -15,7 +15,9 @@ use std::ops::Range;
 fn check(store: &Store, key: &Bytes, condition: &Condition) -> Result<()> {
     match (condition, store.file(key).and_then(|_| store.node(key))) {
         (Condition::Any, _) | (Condition::Absent, Err(_)) => Ok(()),
-        (Condition::Version(version), Ok(node)) if node.version == version => Ok(()),
+        (Condition::Version(version) | Condition::VersionIfPresent(version), Ok(node)) if node.version == version => {
+            Ok(())
+        }
         _ => Err(Error::new(Kind::Conflict, "the condition failed")),
     }
 }

@@ -216,14 +216,19 @@ impl FileIo {
         others.is_empty() || is_writing(handle) && !others.iter().any(|other| is_writing(other))
     }
 
+    /// Returns whether this is a strict mount, and no other one may use the file at the moment.
+    pub(super) fn holds_exclusive_lease(&self, inode: &Inode) -> bool {
+        let held = || self.leasing.try_guard(|b| Ok(b.target(&self.namespace, inode)?.spec(Mode::Exclusive)));
+        self.leasing.strict.is_some() && held().is_some()
+    }
+
     /// Prepares an object for a new writer, whose changes must build on the latest save.
     pub(super) async fn admit_writer(&self, inode: &Arc<Inode>) -> Result<()> {
         if !self.writes.quirks.identifies_by_key {
             return Ok(());
         }
         self.close_left(inode).await;
-        let held = self.leasing.try_guard(|b| Ok(b.target(&self.namespace, inode)?.spec(Mode::Exclusive)));
-        if held.is_some() || inode.is_nameless() {
+        if self.leasing.strict.is_none() || self.holds_exclusive_lease(inode) || inode.is_nameless() {
             return Ok(());
         }
         // This publishes another mount's draft. Nothing recalls the shared lease under which this

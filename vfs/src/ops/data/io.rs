@@ -251,7 +251,13 @@ impl FileIo {
         if self.meta.has_lost_locator(inode) && !self.files.is_open(inode.id) {
             return gone();
         }
-        let file = match self.reusable_file(inode, how) {
+        let mut known = self.reusable_file(inode, how);
+        // Loggers reopen their file for each record. Other writers replace what they open, so they
+        // must know of other programs' changes, which no lease reports.
+        if known.is_none() && how.appends() && self.holds_exclusive_lease(inode) {
+            known = self.writes.changes.reopen_own(locator).await?;
+        }
+        let file = match known {
             Some(file) => file,
             None => self.writes.tree()?.open(locator, how.writes()).await?,
         };

@@ -50,7 +50,7 @@ impl Core {
         };
         let is_candidate = match condition {
             Condition::Absent => inner.is_opened_to_append && inner.base.is_none(),
-            Condition::Version(_) => inner.is_opened_to_append || range.start > 0,
+            Condition::Version(_) | Condition::VersionIfPresent(_) => inner.is_opened_to_append || range.start > 0,
             Condition::Any => false,
         };
         let has_set_time = inner.metadata.mtime != inner.changed;

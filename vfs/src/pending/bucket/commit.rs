@@ -363,13 +363,37 @@ impl Core {
                 && !inner.stream.as_ref().is_some_and(StreamingUpload::has_current_bytes)
                 && self.layout_of_growth(inner).await?.is_none() =>
             {
-                self.abort_upload(inner).await;
-                let metadata = self.mark(inner);
-                self.put(inner.layers(), &inner.locator, &metadata, condition, inner.is_opened_to_append).await
+                self.put_file(inner, condition).await
             }
             _ => self.upload(inner, condition).await,
         };
         outcome.map_err(gone_is_conflict)
+    }
+
+    /// Returns whether the file's base is assumed, and nothing has put that in doubt since.
+    pub(super) fn trusts_base(&self, inner: &FileInner) -> bool {
+        let is_cached = |base: &Base| self.entries.cached(&base.locator, &base.version).is_some();
+        inner.is_base_assumed && inner.is_loaded() && !inner.is_removed() && inner.base.as_ref().is_some_and(is_cached)
+    }
+
+    /// Makes one commit attempt with a single PUT.
+    async fn put_file(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
+        self.abort_upload(inner).await;
+        let metadata = self.mark(inner);
+        let put = async |condition: &Condition| {
+            self.put(inner.layers(), &inner.locator, &metadata, condition, inner.is_opened_to_append).await
+        };
+        match condition {
+            // Another program may have removed the log before it was opened. That is no conflict,
+            // because the `open` would have made a new one.
+            Condition::Version(version) if self.trusts_base(inner) => {
+                match put(&Condition::VersionIfPresent(version.clone())).await {
+                    Err(e) if e.is(Kind::Conflict) => put(&Condition::Absent).await,
+                    stored => stored,
+                }
+            }
+            _ => put(condition).await,
+        }
     }
 
     /// Returns the metadata for a new attempt, and journals its mark in case this process crashes.

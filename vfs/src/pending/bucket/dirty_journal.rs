@@ -266,6 +266,7 @@ impl FileInner {
             presence: presence(record),
             save: save(record),
             base: base(record),
+            is_base_assumed: false,
             condition: condition(record),
             is_gateway_upload: false,
             metadata: metadata(&record.metadata),
@@ -310,7 +311,9 @@ fn head(inner: &FileInner) -> state::DirtyFile {
     let what = match &inner.condition {
         Condition::Any => None,
         Condition::Absent => Some(condition::What::Absent(true)),
-        Condition::Version(version) => Some(condition::What::Version(version.clone())),
+        Condition::Version(version) | Condition::VersionIfPresent(version) => {
+            Some(condition::What::Version(version.clone()))
+        }
     };
     state::DirtyFile {
         number: inner.number,

@@ -80,6 +80,15 @@ impl Entries {
         Ok((node, metadata))
     }
 
+    /// Returns the cached metadata of an object's `version`. Recalls, refreshes and the `ttl` end
+    /// it.
+    pub(super) fn cached(&self, locator: &Bytes, version: &Bytes) -> Option<Metadata> {
+        if self.removals.find(locator).is_some() {
+            return None;
+        }
+        self.metadata_cache.get(locator, version).map(|known| known.metadata.clone())
+    }
+
     /// Returns the metadata of a directory's marker, or `None` if it has no marker.
     pub(super) async fn marker(&self, dir: &Bytes) -> Result<Option<Metadata>> {
         if let Some(known) = self.metadata_cache.dir(dir) {

@@ -62,6 +62,9 @@ pub(super) struct FileInner {
     pub(super) presence: Presence,
     pub(super) save: Save,
     pub(super) base: Option<Base>,
+    /// Whether the base is this mount's own last commit, and the store was not asked for a newer
+    /// one.
+    pub(super) is_base_assumed: bool,
     /// For a new file or a pending copy, the condition that its commit sends to the
     /// store.
     pub(super) condition: Condition,
@@ -155,6 +158,7 @@ impl FileState {
             presence: Presence::Present,
             save: Save::None,
             base: None,
+            is_base_assumed: false,
             condition: Condition::Absent,
             is_gateway_upload: is_new
                 && super::is_upload(name)
@@ -341,6 +345,7 @@ impl FileInner {
     /// Discards all staged data and makes `node` the base of a clean file.
     pub(super) fn reset_to(&mut self, node: &Node, metadata: Metadata) {
         self.base = Some(Base::of(node));
+        self.is_base_assumed = false;
         self.extents = DirtyExtents::new(node.attr.size);
         self.staging.clear();
         self.attempts.clear();

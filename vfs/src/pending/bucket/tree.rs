@@ -18,6 +18,7 @@ use efc_common::node::{FileKind, Node};
 use efc_common::{Error, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use tracing::warn;
 
 impl ObjectTree {
@@ -225,6 +226,14 @@ impl ChangeLog for ObjectTree {
 
     async fn read_written(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<Vec<Bytes>> {
         self.core.read_stored(locator, version, range).await
+    }
+
+    async fn reopen_own(&self, locator: &Bytes) -> Result<Option<Arc<dyn OpenFile>>> {
+        let (dir, name) = split(locator);
+        self.core.flush_copies(&dir, &name).await?;
+        let ([locator], _guard) = self.core.rename_gate.enter([locator.clone()]).await;
+        let open = self.core.open_handle(&locator);
+        if open.assume_own_commit(Duration::MAX).await { Ok(Some(Arc::new(open))) } else { Ok(None) }
     }
 
     async fn open_unflushed(&self, new: &Node) -> Result<Option<Arc<dyn OpenFile>>> {

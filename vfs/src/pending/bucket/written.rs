@@ -128,6 +128,12 @@ impl WrittenFiles {
         (written.node.version == version).then_some(written)
     }
 
+    /// Returns the object that this mount has last stored at `locator`, and how long ago.
+    pub(super) fn latest(&self, locator: &Bytes) -> Option<(Node, Duration)> {
+        let (written, stamp) = self.cache.get::<Written>(locator)?;
+        Some((written.node.clone(), stamp.asked.elapsed()))
+    }
+
     fn insert(&self, written: Written) {
         let locator = written.node.locator.clone();
         self.cache.resize(self.space.spare_memory());

@@ -50,6 +50,24 @@ impl ObjectHandle {
         if inner.is_loaded() { Ok(false) } else { self.load(&mut inner).await.map(|()| true) }
     }
 
+    /// Loads a clean file without a request, if this mount has stored it at most `age_max` ago.
+    /// Returns whether it did.
+    ///
+    /// The caller must hold the file's exclusive lease, so that no other mount has changed the file
+    /// unnoticed. Other programs may have, so the next change must be conditional.
+    pub(in crate::pending::bucket) async fn assume_own_commit(&self, age_max: Duration) -> bool {
+        let mut inner = self.state.inner.lock().await;
+        let Some((node, age)) = self.core.written.latest(&inner.locator) else { return false };
+        let Some(metadata) = self.core.entries.cached(&inner.locator, &node.version) else { return false };
+        let is_same = !inner.is_loaded() || meta::compare(&inner.metadata, &metadata).is_proven_same_file();
+        if age > age_max || !is_same || inner.is_dirty() || inner.is_removed() {
+            return false;
+        }
+        self.adopt(&mut inner, &node, metadata);
+        inner.is_base_assumed = true;
+        true
+    }
+
     /// Returns a handle to the file that has this one's key now, and whether it has been fetched.
     /// An open file whose key another program has given to another file counts as removed.
     pub(in crate::pending::bucket) async fn into_current(self) -> Result<(ObjectHandle, bool)> {
@@ -436,6 +454,9 @@ impl OpenFile for ObjectHandle {
     async fn attr(&self) -> Result<Node> {
         // Without the lock, a writer could load a new object before the file is marked as removed.
         let mut inner = self.state.inner.lock().await;
+        if self.core.trusts_base(&inner) {
+            return Ok(inner.node(&self.core));
+        }
         loop {
             let opens = self.state.opens.load(Relaxed);
             match self.refresh_locked(&mut inner).await {
