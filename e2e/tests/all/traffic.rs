@@ -4,8 +4,9 @@ use efc_e2e::{Mount, Source, wait_for, within};
 use efc_testkit::oss::OssServer;
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -164,4 +165,66 @@ fn a_reopened_log_overwrites_no_other_programs_object_and_outlasts_its_removal()
     let keys = store(&source).keys("b");
     assert_eq!(keys.iter().filter(|key| key.starts_with(b"log.efc-conflict-")).count(), 1);
     mount.unmount().expect("unmount");
+}
+
+#[test]
+fn exactly_one_of_two_nodes_commits_a_version_by_link() {
+    for (options, bytes) in [("rw", 9), ("rw,writeback", 9), ("rw,consistency=ttl=60", 9), ("rw", 17 * MIB)] {
+        let source = Source::new("s3");
+        let mounts = [source.mount(&[options]), source.mount(&[options])];
+        for version in 0..3 {
+            let both_ready = Arc::new(Barrier::new(2));
+            let commit = |node: u8| {
+                let both_ready = both_ready.clone();
+                on(&mounts[usize::from(node)], move |top| {
+                    let temporary = top.join(format!("{version}#{node}"));
+                    fs::write(&temporary, vec![node; bytes])?;
+                    both_ready.wait();
+                    let linked = fs::hard_link(&temporary, top.join(version.to_string()));
+                    fs::remove_file(temporary)?;
+                    Ok(linked.err().and_then(|e| e.raw_os_error()))
+                })
+            };
+            let errors = std::thread::scope(|scope| {
+                [0, 1].map(|node| scope.spawn(move || commit(node))).map(|thread| thread.join().expect("commit"))
+            });
+            let winner = errors.iter().position(Option::is_none).expect("a winner");
+            assert_eq!(errors[1 - winner], Some(libc::EEXIST), "{options}");
+            assert!(store(&source).get("b", version.to_string()).expect("stored") == vec![winner as u8; bytes]);
+        }
+        for mount in mounts {
+            mount.unmount().expect("unmount");
+        }
+        assert_eq!(store(&source).keys("b"), [b"0", b"1", b"2"], "{options}");
+        assert_eq!(store(&source).open_uploads("b"), 0);
+    }
+}
+
+#[test]
+fn a_link_is_a_separate_file_with_the_same_content_and_attributes() {
+    let source = Source::new("s3");
+    let mount = source.mount(&["rw"]);
+    on(&mount, |top| {
+        fs::create_dir(top.join("d"))?;
+        let mut open = File::create(top.join("first"))?;
+        open.write_all(b"early")?;
+        open.set_permissions(fs::Permissions::from_mode(0o600))?;
+        fs::hard_link(top.join("first"), top.join("d/second"))?;
+        let first = open.metadata()?;
+        let second = fs::metadata(top.join("d/second"))?;
+        assert_eq!((second.mode(), second.modified()?), (first.mode(), first.modified()?));
+        assert_eq!((first.nlink(), second.nlink()), (1, 1));
+        assert_ne!(first.ino(), second.ino());
+        open.write_all(b" and late")?;
+        drop(open);
+        std::os::unix::fs::symlink("first", top.join("symbolic"))?;
+        fs::hard_link(top.join("symbolic"), top.join("symbolic too"))
+    });
+    let reader = source.mount(&["ro"]);
+    assert_eq!(on(&reader, |top| fs::read(top.join("d/second"))), b"early");
+    assert_eq!(on(&reader, |top| fs::metadata(top.join("d/second"))).mode() & 0o777, 0o600);
+    assert_eq!(on(&reader, |top| fs::read(top.join("symbolic too"))), b"early and late");
+    for mount in [mount, reader] {
+        mount.unmount().expect("unmount");
+    }
 }

@@ -345,7 +345,7 @@ fn object_names(m: &Path, behind: &OriginView) {
     fs::rename(d.join("a"), m.join("b")).expect("rename");
     assert!(!d.join("a").exists() && behind.exists("b") && !behind.exists("d/a"));
     assert_eq!(fs::read(m.join("b")).expect("read"), b"hello");
-    assert_eq!(fs::hard_link(m.join("b"), d.join("c")).expect_err("no links").raw_os_error(), Some(libc::EPERM));
+    assert_eq!(fs::hard_link(m.join("b"), &d).expect_err("a taken name").raw_os_error(), Some(libc::EEXIST));
     symlink("b", m.join("s")).expect("symlink");
     assert_eq!(fs::read_link(m.join("s")).expect("readlink"), Path::new("b"));
     assert_eq!(fs::read(m.join("s")).expect("through the link"), b"hello");

@@ -19,7 +19,7 @@ use crate::ops::data::locks::Locks;
 use crate::ops::data::open::{OpenFiles, Opening};
 use crate::ops::data::pages::KernelView;
 use crate::ops::data::uploads::WritePath;
-use crate::ops::leases::freshness::{LeaseContext, Leasing, RequestGuards};
+use crate::ops::leases::freshness::{Leasing, RequestGuards};
 use crate::ops::meta::Metadata;
 use crate::ops::meta::directory::{Directories, LookupResult};
 use crate::ops::meta::invalidate::Outdated;
@@ -72,7 +72,13 @@ pub(crate) struct Edits {
 
 impl Edits {
     /// Adds a newly created or found node to the namespace and builds its entry for the kernel.
-    fn add_entry(&self, guards: &RequestGuards, at: &NameInDir, node: &Node, stamp: Stamp) -> (Arc<Inode>, EntryOut) {
+    pub(super) fn add_entry(
+        &self,
+        guards: &RequestGuards,
+        at: &NameInDir,
+        node: &Node,
+        stamp: Stamp,
+    ) -> (Arc<Inode>, EntryOut) {
         if let Some(state) = &at.dir.dir {
             state.created(&at.name);
         }
@@ -80,7 +86,7 @@ impl Edits {
     }
 
     /// Updates what is cached about a directory after the origin has answered a change of names.
-    fn dir_changed<T>(&self, dir: &Arc<Inode>, outcome: &Result<T>, guards: &RequestGuards) {
+    pub(super) fn dir_changed<T>(&self, dir: &Arc<Inode>, outcome: &Result<T>, guards: &RequestGuards) {
         self.deferrals.dir_changed(dir, Outcome::of(outcome, false), guards.freshness.ttl);
     }
 
@@ -172,7 +178,7 @@ impl Edits {
 
     /// Forgets that a name is absent, if this mount's request for its lease has just published
     /// another mount's draft. No listing shows a draft, and no recall tells of that publication.
-    async fn reveal_draft(&self, at: &NameInDir, guards: &RequestGuards) -> Result<()> {
+    pub(super) async fn reveal_draft(&self, at: &NameInDir, guards: &RequestGuards) -> Result<()> {
         let Some(leasing) = self.leasing.strict.as_ref().filter(|_| self.needs_lookup_first()) else { return Ok(()) };
         let cached = self.directories.find_cached(&at.dir, &at.name);
         let Some(absent) = cached.filter(|found| found.node.is_none()) else { return Ok(()) };
@@ -204,7 +210,7 @@ impl Edits {
     ///
     /// Without leases, this bypasses the cache, which may be as old as the `ttl`. Another client's
     /// file must not be mistaken for a new one.
-    async fn object_exists(&self, at: &NameInDir, guards: &RequestGuards) -> Result<bool> {
+    pub(super) async fn object_exists(&self, at: &NameInDir, guards: &RequestGuards) -> Result<bool> {
         if self.needs_lookup_first() {
             return Ok(self.directories.find(&at.dir, &at.name, guards.freshness).await?.node.is_some());
         }
@@ -304,38 +310,6 @@ impl Edits {
             Some(inode) => self.meta.check_permissions(&inode, guards).await,
             None => Ok(()),
         }
-    }
-
-    /// Handles LINK.
-    pub(crate) async fn link(
-        &self,
-        inode: &Arc<Inode>,
-        at: NameInDir,
-        request: TrackedRequest,
-    ) -> Result<(EntryOut, RequestGuards)> {
-        let needs = |b: &LeaseContext| {
-            let mut wants = self.leasing.inode_leases(b, inode)?;
-            wants.push(self.leasing.names_lease(b, &at.dir)?);
-            Ok(wants)
-        };
-        self.check_new_name(&at)?;
-        self.quota.check_same_volume(inode, &at.dir)?;
-        let guards = self.meta.acquire(std::slice::from_ref(inode), &needs).await?;
-        let change = inode.begin_change();
-        let file = inode.locator();
-        let dir = at.dir.locator();
-        self.directories.will_change(&at.dir, Some(&at.name));
-        let linked = guards.while_valid(request.begin(&self.handover, None)?.link(&file, &dir, &at.name)).await;
-        self.dir_changed(&at.dir, &linked, &guards);
-        let node = linked?;
-        change.finish(node.clone(), guards.freshness.ttl);
-        self.namespace.note_links(inode, &node.attr);
-        let entry = self.add_entry(&guards, &at, &node, guards.freshness.stamp()).1;
-        if self.leasing.strict.is_some() {
-            // A hard-linked file has its own lease key, so the old lease no longer covers it.
-            self.meta.invalidate(inode, Outdated::Identity);
-        }
-        Ok((entry, guards))
     }
 
     /// Handles UNLINK and RMDIR.

@@ -66,19 +66,21 @@ impl Edits {
         self.guard_with_holder(at, &|b| self.entry_leases(b, at)).await
     }
 
+    /// Returns the leases needed to add a name.
+    pub(super) fn new_name_leases(&self, b: &LeaseContext, at: &NameInDir) -> Result<Vec<LeaseSpec>> {
+        let names = self.leasing.names_lease(b, &at.dir)?;
+        let dir = names.scope.dir().clone();
+        // Only a writer makes another mount publish a draft that has this name.
+        let flushes = match self.writes.quirks.identifies_by_key {
+            true => vec![LeaseSpec::change_file(dir, FileKey::new(at.name.clone())?)],
+            false => b.leases_to_flush(dir, Some(&at.name)),
+        };
+        Ok([flushes, vec![names]].concat())
+    }
+
     /// Acquires the guards for adding a name.
     pub(crate) async fn guard_new_name(&self, at: &NameInDir) -> Result<RequestGuards> {
-        let needs = |b: &LeaseContext| {
-            let names = self.leasing.names_lease(b, &at.dir)?;
-            let dir = names.scope.dir().clone();
-            // Only a writer makes another mount publish a draft that has this name.
-            let flushes = match self.writes.quirks.identifies_by_key {
-                true => vec![LeaseSpec::change_file(dir, FileKey::new(at.name.clone())?)],
-                false => b.leases_to_flush(dir, Some(&at.name)),
-            };
-            Ok([flushes, vec![names]].concat())
-        };
-        self.meta.acquire(&[], &needs).await
+        self.meta.acquire(&[], &|b| self.new_name_leases(b, at)).await
     }
 
     /// Acquires the guards for creating and opening a file.

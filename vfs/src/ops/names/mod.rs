@@ -5,6 +5,7 @@ pub(super) mod change_leases;
 pub(super) mod defer;
 mod direct;
 pub(super) mod kinds;
+mod links;
 pub(super) mod moves;
 pub(super) mod quota;
 pub(super) mod removed;

@@ -67,8 +67,13 @@ impl Quota {
 
     /// Reserves quota for a new entry in `dir`. Commit the reservation with [`ONE_FILE`].
     pub(crate) async fn reserve_entry(&self, dir: &Inode) -> Result<QuotaReservation> {
+        self.reserve_usage(dir, ONE_FILE).await
+    }
+
+    /// Reserves quota for a new entry in `dir` that has this `usage` from the start.
+    pub(super) async fn reserve_usage(&self, dir: &Inode, usage: Amount) -> Result<QuotaReservation> {
         match self.volume(dir) {
-            Some((_, volume)) => self.reserve_in(volume, ONE_FILE).await,
+            Some((_, volume)) => self.reserve_in(volume, usage).await,
             None => Ok(QuotaReservation::NOTHING),
         }
     }

@@ -461,7 +461,7 @@ impl Core {
 
     /// Stores `content` under a `key` that no object has. Unlike a commit, no successor can
     /// continue this.
-    async fn store_new(&self, content: Layers<'_>, key: &Bytes, metadata: &Metadata) -> Result<Node> {
+    pub(super) async fn store_new(&self, content: Layers<'_>, key: &Bytes, metadata: &Metadata) -> Result<Node> {
         let size = content.extents.size();
         if size <= PUT_BYTES_MAX {
             return self.put(content, key, metadata, &Condition::Absent, false).await;

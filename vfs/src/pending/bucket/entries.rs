@@ -183,7 +183,8 @@ impl Entries {
         self.record_created(dir, name, node, &metadata)
     }
 
-    fn record_created(&self, dir: &Bytes, name: &[u8], node: Node, metadata: &Metadata) -> Result<Node> {
+    /// Records that the store has the new entry `node`, and returns it with its attributes.
+    pub(super) fn record_created(&self, dir: &Bytes, name: &[u8], node: Node, metadata: &Metadata) -> Result<Node> {
         self.metadata_cache.insert(&node, metadata, true);
         let node = meta::apply(node, metadata);
         self.names.set_present(dir, &Bytes::copy_from_slice(name), node.clone());

@@ -22,6 +22,7 @@
 //!   and times, and `xattrs` adds extended attributes. `view` combines them with the store.
 //! - `store` is the bucket, and `entries` changes its directories and links.
 //! - `paths` creates, removes and renames files. `prepared` copies large files ahead of that.
+//! - `links` makes the exclusive copies that stand in for hard links.
 //! - `rename` moves directories, while `rename_gate` blocks conflicting operations. Its
 //!   `rename_journal` and the `ledger` are each a `journal` at the store, for crash recovery.
 //! - `dirty_journal` records dirty files, so that the next mount process (the successor) can resume
@@ -46,6 +47,7 @@ mod journal;
 mod layout;
 mod ledger;
 mod lifecycle;
+mod links;
 mod meta;
 mod names;
 mod offers;

@@ -130,8 +130,10 @@ impl Tree for ObjectTree {
         }
     }
 
-    async fn link(&self, _file: &Bytes, _dir: &Bytes, _name: &[u8]) -> Result<Node> {
-        Err(not_supported("hard links"))
+    async fn link(&self, file: &Bytes, dir: &Bytes, name: &[u8]) -> Result<Node> {
+        self.check_marker(dir)?;
+        let ([file, dir], _guard) = self.core.rename_gate.enter([file.clone(), dir.clone()]).await;
+        self.core.link_file(&file, &dir, name, self.is_in_doubt).await
     }
 
     async fn remove(&self, dir: &Bytes, name: &[u8], directory: bool) -> Result<()> {

@@ -161,7 +161,10 @@ impl ObjectHandle {
     }
 
     /// Like `lock_loaded`, but commits the file first for as long as it `needs` that.
-    async fn lock_whole(&self, needs: impl Fn(&FileInner) -> bool) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
+    pub(in crate::pending::bucket) async fn lock_whole(
+        &self,
+        needs: impl Fn(&FileInner) -> bool,
+    ) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
         loop {
             let inner = self.lock_loaded().await?;
             if !needs(&inner) {
