@@ -11,6 +11,9 @@ use std::ops::Range;
 pub const PARTS_MAX: u64 = 10_000;
 /// The shortest part. It is a whole number of cache blocks.
 pub const PART_BYTES_MIN: u64 = 8 << 20;
+/// How many parts of one object a store is asked to copy at once. The retry layer lowers that for
+/// all objects together if the store throttles, as it does for uploads.
+pub const CONCURRENT_COPIES: usize = 64;
 
 /// The division of an object into parts of one length.
 #[derive(Debug, Clone, Copy)]

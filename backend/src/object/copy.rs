@@ -12,7 +12,7 @@ use super::multipart::{copy_extra_timeout, map_copy_error};
 use super::version::{Version, key_of};
 use super::{document, metadata};
 use crate::objects::{Condition, Metadata, Objects};
-use crate::upload::{Parts, Upload};
+use crate::upload::{CONCURRENT_COPIES, Parts, Upload};
 use bytes::Bytes;
 use efc_common::node::Node;
 use efc_common::{Kind, Result};
@@ -26,8 +26,6 @@ use std::sync::atomic::Ordering::Relaxed;
 pub(crate) const SINGLE_BYTES_MAX: u64 = 1 << 30;
 /// The default size of a copied part.
 pub(crate) const PART_BYTES: u64 = 512 << 20;
-/// The number of parts that are copied concurrently.
-const CONCURRENT_PARTS: usize = 4;
 /// The errors with which stores refuse a conditional copy.
 const REFUSALS: [Kind; 3] = [Kind::Stale, Kind::Unsupported, Kind::Invalid];
 
@@ -128,7 +126,7 @@ pub async fn by_parts(
         }
     };
     let parts = Parts::new(size, part_bytes);
-    let upload = Upload { objects, locator: target, metadata: m, condition, parts, concurrency: CONCURRENT_PARTS };
+    let upload = Upload { objects, locator: target, metadata: m, condition, parts, concurrency: CONCURRENT_COPIES };
     let copy = |id, number, range| async move { objects.part_copy(target, &id, number, source, range).await };
     Ok(upload.run(copy).await?.0)
 }

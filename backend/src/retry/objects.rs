@@ -61,11 +61,20 @@ pub(crate) struct Retry {
     /// The marks of unfinished uploads.
     marks: Mutex<HashMap<UploadId, String>>,
     window: Window,
+    /// Copied parts do not use our link, so uploads need not wait for them.
+    copy_window: Window,
 }
 
 impl Retry {
     pub(crate) fn new(inner: DynObjects, backend: DynBackend, policy: Arc<Policy>) -> Retry {
-        Retry { inner, backend, policy, marks: Mutex::default(), window: Window::default() }
+        Retry {
+            inner,
+            backend,
+            policy,
+            marks: Mutex::default(),
+            window: Window::default(),
+            copy_window: Window::default(),
+        }
     }
 
     /// Retries a call that must not take effect twice. If a retry fails permanently, `done` checks
@@ -196,15 +205,7 @@ impl Objects for Retry {
 
     async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Payload) -> Result<UploadedPart> {
         let slot = progress::throttled(self.window.enter()).await;
-        let attempt = || async {
-            let sent = self.inner.part(locator, upload, number, body.clone()).await;
-            match &sent {
-                Ok(_) => slot.succeeded(),
-                Err(e) if e.retry() == Verdict::Later => slot.failed(),
-                Err(_) => {}
-            }
-            sent
-        };
+        let attempt = || slot.observe(self.inner.part(locator, upload, number, body.clone()));
         self.policy.around(Request::Part, attempt).await
     }
 
@@ -217,7 +218,8 @@ impl Objects for Retry {
         range: Range<u64>,
     ) -> Result<UploadedPart> {
         let extra = copy_extra_timeout(range.end.saturating_sub(range.start));
-        let call = || self.inner.part_copy(locator, upload, number, source, range.clone());
+        let slot = self.copy_window.enter().await;
+        let call = || slot.observe(self.inner.part_copy(locator, upload, number, source, range.clone()));
         self.policy.retry(Request::Copy, self.policy.deadline + extra, call).await
     }
 

@@ -5,6 +5,7 @@
 //! window (RFC 5681): it doubles with each round of parts until one fails, halves then, and grows
 //! by one for each round afterwards.
 
+use efc_common::{Result, Retry};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::sync::{Mutex, watch};
 
@@ -54,8 +55,19 @@ impl Window {
 }
 
 impl WindowSlot<'_> {
+    /// Runs one `attempt` to send the part, and adapts the limit to its outcome.
+    pub(super) async fn observe<T>(&self, attempt: impl Future<Output = Result<T>>) -> Result<T> {
+        let outcome = attempt.await;
+        match &outcome {
+            Ok(_) => self.succeeded(),
+            Err(e) if e.retry() == Retry::Later => self.failed(),
+            Err(_) => {}
+        }
+        outcome
+    }
+
     /// Records that the store has taken the part.
-    pub(super) fn succeeded(&self) {
+    fn succeeded(&self) {
         self.window.state.send_modify(|state| {
             // A window that is mostly unused says nothing about the store.
             if f64::from(2 * state.in_flight) >= state.limit {
@@ -65,7 +77,7 @@ impl WindowSlot<'_> {
     }
 
     /// Records a transient failure. All attempts that were under way at that time count as one.
-    pub(super) fn failed(&self) {
+    fn failed(&self) {
         self.window.state.send_modify(|state| {
             if self.cuts.load(Relaxed) == state.cuts {
                 state.limit = LEAST.max(state.limit / 2.0);

@@ -32,6 +32,7 @@ use crate::pending::copy_name;
 use crate::pending::extents::DirtyExtents;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, MARK, Metadata, UploadedPart};
+use efc_backend::upload::CONCURRENT_COPIES;
 use efc_common::events::{self, EventKind};
 use efc_common::limit::Reservation;
 use efc_common::node::Node;
@@ -42,7 +43,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The number of parts that one commit copies or assembles concurrently.
+/// The number of parts that one commit assembles concurrently.
 pub(super) const CONCURRENT_PARTS: usize = 8;
 /// The most attempts to save a conflict copy. An attempt fails if the other writer replaces its
 /// object again while we read or copy it.
@@ -666,11 +667,19 @@ impl Core {
     ) -> Result<Vec<UploadedPart>> {
         let limits = self.store.limits().await?;
         let zeros = self.store.upload_zero_object(content.extents, &parts).await?;
-        let sent = parts.into_iter().map(|(number, range)| {
+        let mut copied = Vec::new();
+        let mut assembled = Vec::new();
+        for (number, range) in parts {
             let compose = limits.compose && (range.end - range.start >= limits.part_bytes_min);
-            self.part(content, upload, number, range, compose, zeros.as_ref())
-        });
-        let sent = stream::iter(sent).buffered(CONCURRENT_PARTS).try_collect().await;
+            let list = if compose && content.extents.is_base(&range) { &mut copied } else { &mut assembled };
+            list.push(self.part(content, upload, number, range, compose, zeros.as_ref()));
+        }
+        let copied = stream::iter(copied).buffer_unordered(CONCURRENT_COPIES);
+        let assembled = stream::iter(assembled).buffer_unordered(CONCURRENT_PARTS);
+        let mut sent: Result<Vec<UploadedPart>> = stream::select(copied, assembled).try_collect().await;
+        if let Ok(parts) = &mut sent {
+            parts.sort_by_key(|part| part.number);
+        }
         if let Some(zeros) = zeros {
             check_deleted(self.store.objects.delete(&[zeros.locator]).await?)?;
         }

@@ -167,16 +167,18 @@ impl ObjectTree {
         let store = Arc::new(Store::new(objects, backend, root, owner));
         let entries = Arc::new(Entries::new(store.clone(), cache, ttl, space.clone()));
         let ledger = Arc::new(Ledger::new(store.clone()));
+        let prepared = Arc::new(PreparedCopies::new(store.clone(), ledger.clone(), tasks.clone()));
         let written = Arc::new(WrittenFiles::new(space.clone()));
         let offers = Arc::new(Offers::new(written.clone(), space.clone(), tasks.clone()));
         let core = Core {
             renames: Renames {
                 store: store.clone(),
                 entries: entries.clone(),
+                copies: prepared.clone(),
                 offers: offers.clone(),
                 abandoned: Notify::new(),
             },
-            prepared: Arc::new(PreparedCopies::new(store.clone(), ledger.clone(), tasks.clone())),
+            prepared,
             store,
             entries,
             ledger,

@@ -11,17 +11,18 @@ use super::{absent_is_none, meta};
 use crate::errors::gone_is_stale;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, NativeRename, UploadedPart};
+use efc_backend::upload::{CONCURRENT_COPIES, Parts};
 use efc_common::node::Node;
 use efc_common::task::TaskGroup;
 use efc_common::{Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The smallest size of a copied part. A store copies a smaller file within about a second.
 pub(super) const PART_BYTES: u64 = 64 << 20;
-const CONCURRENT_PARTS: usize = 8;
 
 /// An upload to the new name that has all its parts.
 struct PreparedCopy {
@@ -97,27 +98,49 @@ impl PreparedCopies {
         }
         let (original, metadata) = self.store.objects.head(source).await?;
         let metadata = for_copy(&original, metadata, &target);
-        let upload = self.ledger.begin(&target, &metadata).await?;
-        let prepared = PreparedRename { all: self.clone(), target: target.clone(), upload: upload.clone() };
-        let size = original.attr.size;
-        let length = PART_BYTES.max(size.div_ceil(limits.parts_max.into()));
-        let copy = |number: u32| {
-            let start = u64::from(number - 1) * length;
-            let from = (source, &original.version);
-            self.store.objects.part_copy(&target, &upload.id, number, from, start..size.min(start + length))
-        };
-        let copies: Vec<_> =
-            (1..=limits.parts_max).take_while(|n| u64::from(n - 1) * length < size).map(copy).collect();
-        let parts = stream::iter(copies).buffered(CONCURRENT_PARTS).try_collect().await?;
+        let (prepared, parts) = self.copy_whole(&original, &target, &metadata).await?;
+        let upload = prepared.upload.clone();
         self.copies.lock().insert(target, PreparedCopy { original, metadata, upload, parts });
         Ok(Some(prepared))
+    }
+
+    /// Copies `original` into a new upload to `target`, which only needs to be completed.
+    async fn copy_whole(
+        self: &Arc<Self>,
+        original: &Node,
+        target: &Bytes,
+        metadata: &Metadata,
+    ) -> Result<(PreparedRename, Vec<UploadedPart>)> {
+        let upload = self.ledger.begin(target, metadata).await?;
+        let prepared = PreparedRename { all: self.clone(), target: target.clone(), upload };
+        let parts = Parts::new(original.attr.size, PART_BYTES).iter().collect();
+        let parts = self.store.copy_parts(original, &prepared.upload, parts).await?;
+        Ok((prepared, parts))
+    }
+
+    /// Copies the object `original` to `target`. A large one is copied in many parts at once.
+    pub(super) async fn copy(
+        self: &Arc<Self>,
+        original: &Node,
+        target: &Bytes,
+        metadata: &Metadata,
+        condition: &Condition,
+    ) -> Result<Node> {
+        if original.attr.size <= PART_BYTES || !self.store.limits().await?.compose {
+            let from = (&original.locator, &original.version);
+            return self.store.objects.copy(from, target, Some(metadata), condition).await;
+        }
+        let (prepared, parts) = self.copy_whole(original, target, metadata).await?;
+        let node = self.store.objects.complete(target, &prepared.upload.id, &parts, condition).await?;
+        self.ledger.forget(&prepared.upload);
+        Ok(node)
     }
 
     /// Copies a file that is being renamed, by completing its prepared upload if there is one.
     /// The object's `current` metadata saves a request. Also returns whether the copy has got the
     /// metadata of [`meta::renamed`].
     pub(super) async fn copy_renamed(
-        &self,
+        self: &Arc<Self>,
         node: &Node,
         target: &Bytes,
         current: Option<&Metadata>,
@@ -139,10 +162,30 @@ impl PreparedCopies {
             self.ledger.forget(&upload);
             return Ok((node, true));
         }
-        match self.store.objects.copy(from, target, Some(&metadata), condition).await {
+        match self.copy(node, target, &metadata, condition).await {
             // The object's metadata may leave no room for ours.
             Err(e) if e.is(Kind::Invalid) => Ok((self.store.objects.copy(from, target, None, condition).await?, false)),
             copied => Ok((copied?, true)),
         }
+    }
+}
+
+impl Store {
+    /// Has the store copy ranges of `original` into `upload`, each as the part with its number.
+    pub(super) async fn copy_parts(
+        &self,
+        original: &Node,
+        upload: &Upload,
+        parts: Vec<(u32, Range<u64>)>,
+    ) -> Result<Vec<UploadedPart>> {
+        let from = (&original.locator, &original.version);
+        let mut copies = Vec::new();
+        for (number, range) in parts {
+            copies.push(self.objects.part_copy(&upload.locator, &upload.id, number, from, range));
+        }
+        let copies = stream::iter(copies).buffer_unordered(CONCURRENT_COPIES);
+        let mut copied: Vec<UploadedPart> = copies.try_collect().await?;
+        copied.sort_by_key(|part| part.number);
+        Ok(copied)
     }
 }

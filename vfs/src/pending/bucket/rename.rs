@@ -349,7 +349,7 @@ impl RenameJournal<'_> {
         let mut metadata = meta::renamed(node, self.renames.store.objects.head(from.0).await?.1, &to);
         metadata.other.insert(MARK.into(), self.mark(Stamp::of(node)));
         metadata.keep_tags_of(from.0);
-        let copied = match self.renames.store.objects.copy(from, &to, Some(&metadata), &Condition::Absent).await {
+        let copied = match self.renames.copies.copy(node, &to, &metadata, &Condition::Absent).await {
             // The metadata may leave no room for the mark. A recovery then keeps both objects.
             Err(e) if e.is(Kind::Invalid) => self.renames.store.objects.copy(from, &to, None, &Condition::Absent).await,
             copied => copied,

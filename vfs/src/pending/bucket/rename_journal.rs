@@ -20,6 +20,7 @@
 use super::entries::Entries;
 use super::journal::{DEAD_AFTER, Expiry, JournalStatus};
 use super::offers::Offers;
+use super::prepared::PreparedCopies;
 use super::store::{Store, check_deleted, journals};
 use super::{ObjectTree, absent_is_none};
 use bytes::Bytes;
@@ -448,6 +449,7 @@ fn taken_over() -> Error {
 pub(super) struct Renames {
     pub(super) store: Arc<Store>,
     pub(super) entries: Arc<Entries>,
+    pub(super) copies: Arc<PreparedCopies>,
     pub(super) offers: Arc<Offers>,
     /// Signalled when a rename of this mount leaves its journal behind.
     pub(super) abandoned: Notify,
