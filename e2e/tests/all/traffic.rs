@@ -1,7 +1,7 @@
 //! Counts what the write patterns of training frameworks cost a bucket.
 
 use efc_e2e::{Mount, Source, wait_for, within};
-use efc_testkit::oss::OssServer;
+use efc_testkit::oss::{Action, Fault, OssServer};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -226,5 +226,76 @@ fn a_link_is_a_separate_file_with_the_same_content_and_attributes() {
     assert_eq!(on(&reader, |top| fs::read(top.join("symbolic too"))), b"early and late");
     for mount in [mount, reader] {
         mount.unmount().expect("unmount");
+    }
+}
+
+/// Writes 40 MiB to the draft `temporary`, and waits until the store has its five parts.
+fn upload_draft(source: &Source, mount: &Mount) -> File {
+    let file = on(mount, |top| {
+        let mut file = File::create(top.join("temporary"))?;
+        file.write_all(&content(40 * MIB))?;
+        Ok(file)
+    });
+    wait_for("the parts", TIMEOUT, || Ok(store(source).open_parts("b") == 5)).expect("parts");
+    file
+}
+
+#[test]
+fn a_draft_that_is_renamed_is_uploaded_once_and_stays_a_draft() {
+    for options in ["rw", "rw,writeback"] {
+        let source = Source::new("s3");
+        store(&source).put("b", "model", "former");
+        let mount = source.mount(&[options]);
+        let file = upload_draft(&source, &mount);
+        let mut file = on(&mount, move |top| {
+            // The store now lacks a part in the middle.
+            file.write_all_at(b"changed", 9 * MIB as u64)?;
+            fs::rename(top.join("temporary"), top.join("model"))?;
+            Ok(file)
+        });
+        assert_eq!(store(&source).get("b", "model").expect("former"), "former");
+        assert!(store(&source).get("b", "temporary").is_none());
+        on(&mount, move |_| {
+            file.write_all(b"end")?;
+            file.sync_all()
+        });
+        mount.unmount().expect("unmount");
+        let mut expected = [&content(40 * MIB)[..], b"end"].concat();
+        expected[9 * MIB..][..7].copy_from_slice(b"changed");
+        assert!(store(&source).get("b", "model").expect("model") == expected);
+        let cost = store(&source).stats();
+        assert!(cost.bytes_in < 48 * MIB as u64 + REPLY_BYTES, "{cost:?}");
+        assert_eq!(store(&source).open_uploads("b"), 0);
+    }
+}
+
+#[test]
+fn a_renamed_draft_survives_a_refusal_or_a_crash_at_each_step() {
+    let refusal = Action::Status { status: 403, code: "AccessDenied".into() };
+    let steps = [("complete", "temporary"), ("initiate", "model"), ("part_copy", "model"), ("delete", "temporary")];
+    for (operation, key) in steps {
+        for crashes in [false, true] {
+            let source = Source::new("s3");
+            let mount = source.mount(&["rw"]);
+            let file = upload_draft(&source, &mount);
+            let action = if crashes { Action::Latency { ms: 500 } } else { refusal.clone() };
+            store(&source).fault(Fault::on(operation, action).keys(key).times(1));
+            let top = mount.path.clone();
+            let rename = move || fs::rename(top.join("temporary"), top.join("model"));
+            let renaming = std::thread::spawn(rename.clone());
+            wait_for(operation, TIMEOUT, || Ok(store(&source).stats().faults > 0)).expect("the fault");
+            if crashes {
+                mount.kill_server();
+            }
+            let renamed = within(TIMEOUT, move || renaming.join().expect("rename"));
+            assert_eq!(renamed.is_err(), operation == "delete" && !crashes, "{operation}: {renamed:?}");
+            if renamed.is_err() {
+                within(TIMEOUT, rename).expect("the second rename");
+            }
+            within(TIMEOUT, move || nix::unistd::close(file)).expect("close");
+            mount.unmount().expect("unmount");
+            assert!(store(&source).get("b", "model").expect("model") == content(40 * MIB), "{operation}");
+            assert!(!store(&source).keys("b").iter().any(|key| key.starts_with(b"temporary")), "{operation}");
+        }
     }
 }

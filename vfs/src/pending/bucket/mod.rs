@@ -22,6 +22,7 @@
 //!   and times, and `xattrs` adds extended attributes. `view` combines them with the store.
 //! - `store` is the bucket, and `entries` changes its directories and links.
 //! - `paths` creates, removes and renames files. `prepared` copies large files ahead of that.
+//! - `moving` takes the uploaded parts of a renamed file to its new key.
 //! - `links` makes the exclusive copies that stand in for hard links.
 //! - `rename` moves directories, while `rename_gate` blocks conflicting operations. Its
 //!   `rename_journal` and the `ledger` are each a `journal` at the store, for crash recovery.
@@ -49,6 +50,7 @@ mod ledger;
 mod lifecycle;
 mod links;
 mod meta;
+mod moving;
 mod names;
 mod offers;
 mod order;

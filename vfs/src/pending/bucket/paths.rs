@@ -282,10 +282,8 @@ impl Core {
         is_in_doubt: bool,
     ) -> Result<()> {
         let Some(base) = inner.base.clone() else {
-            self.abort_upload(inner).await;
-            meta::move_lock(&mut inner.metadata, &inner.locator, target);
+            Box::pin(self.move_unstored(inner, target)).await?;
             inner.condition = condition;
-            inner.locator = target.clone();
             return Ok(());
         };
         let from = (&base.locator, &base.version);

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -61,6 +61,8 @@ struct Receipts {
     recording: Mutex<()>,
     /// Lets one part at a time wait for memory, so that other files get their turn.
     queue: tokio::sync::Mutex<()>,
+    /// While this is set, parts that have waited for memory give up.
+    is_settling: AtomicBool,
 }
 
 fn is_released(piece: &ContentRange) -> bool {
@@ -111,6 +113,7 @@ impl StreamingUpload {
             parts,
             recording: Mutex::new(()),
             queue: tokio::sync::Mutex::new(()),
+            is_settling: AtomicBool::new(false),
         });
         StreamingUpload {
             upload,
@@ -168,6 +171,23 @@ impl StreamingUpload {
         }
     }
 
+    /// Waits for the parts that are on their way, and drops those that have not left yet.
+    pub(super) async fn settle(&mut self) {
+        /// Ends the state even if the caller is cancelled.
+        struct Settling(Arc<Receipts>);
+        impl Drop for Settling {
+            fn drop(&mut self) {
+                self.0.is_settling.store(false, Relaxed);
+            }
+        }
+        self.receipts.is_settling.store(true, Relaxed);
+        let _settling = Settling(self.receipts.clone());
+        while let Some(number) = self.tasks.keys().next().copied() {
+            // A part that has failed has no receipt, so it is sent again.
+            _ = self.wait_for(number).await;
+        }
+    }
+
     /// Waits until a part is no longer on its way, and returns the outcome once.
     pub(super) async fn wait_for(&mut self, number: u32) -> Result<()> {
         let Some(task) = self.tasks.get_mut(&number) else { return Ok(()) };
@@ -179,7 +199,7 @@ impl StreamingUpload {
 
 impl FileInner {
     /// Returns the metadata of a new upload. `is_written` says that no further writes are expected.
-    fn begin_upload(&mut self, is_written: bool) -> Metadata {
+    pub(super) fn begin_upload(&mut self, is_written: bool) -> Metadata {
         let mut metadata = self.begin_attempt();
         // The upload's metadata cannot be changed afterwards, but later writes will change the
         // mtime. Leave it out, so that the object shows the store's own timestamp.
@@ -385,7 +405,7 @@ impl Core {
         let receipts = stream.receipts.clone();
         receipts.parts.lock().insert(number, None);
         let send = async move {
-            let Receipts { file, upload, journal, parts, recording, queue } = &*receipts;
+            let Receipts { file, upload, journal, parts, recording, queue, is_settling } = &*receipts;
             let (body, _memory) = match recent {
                 Some(recent) => recent,
                 None => {
@@ -393,6 +413,9 @@ impl Core {
                     (local, budget.reserve(SENDING_BYTES).await)
                 }
             };
+            if is_settling.load(Relaxed) {
+                return Err(Error::new(Kind::Cancelled, "the file is being renamed"));
+            }
             let etag = Bytes::from(objects.part(&locator, upload, number, body).await?.etag);
             let _recording = recording.lock();
             // The entry is gone if the part was rewritten while this request was in flight.
