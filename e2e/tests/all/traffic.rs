@@ -299,3 +299,25 @@ fn a_renamed_draft_survives_a_refusal_or_a_crash_at_each_step() {
         }
     }
 }
+
+#[test]
+fn a_small_file_is_renamed_and_read_with_one_copy_and_one_deletion() {
+    let source = Source::new("s3");
+    let mount = source.mount(&["rw"]);
+    // Only a stall of seconds between the close and the rename adds a request.
+    let mut fewest = u64::MAX;
+    for _ in 0..3 {
+        on(&mount, |top| fs::write(top.join("config.lock"), "ours"));
+        store(&source).reset_stats();
+        on(&mount, |top| fs::rename(top.join("config.lock"), top.join("config")));
+        assert_eq!(on(&mount, |top| fs::read(top.join("config"))), b"ours");
+        fewest = fewest.min(store(&source).stats().total());
+    }
+    assert_eq!(fewest, 2);
+
+    on(&mount, |top| fs::write(top.join("config.lock"), "ours"));
+    store(&source).put("b", "config.lock", "theirs");
+    on(&mount, |top| fs::rename(top.join("config.lock"), top.join("config")));
+    assert_eq!(store(&source).get("b", "config").expect("config"), "theirs");
+    mount.unmount().expect("unmount");
+}

@@ -10,6 +10,7 @@ use super::entries::{conflict_is_exists, exists};
 use super::file::{FileInner, FileState, ObjectHandle, Presence, Save};
 use super::rename_gate::RenameGuard;
 use super::{Core, Rename, Replaces, absent_is_none, meta, split};
+use crate::errors::is_gone;
 use bytes::Bytes;
 use efc_backend::objects::Metadata;
 use efc_backend::objects::{Condition, is_forbidden};
@@ -17,6 +18,10 @@ use efc_backend::tree::RenameMode;
 use efc_common::node::Node;
 use efc_common::{Kind, Result};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// For how long after its commit a file is renamed without asking for its metadata.
+const JUST_STORED: Duration = Duration::from_secs(2);
 
 impl ObjectHandle {
     /// Undoes `detach_file` if the file was changed after it was detached, and the store still has
@@ -198,10 +203,8 @@ impl Core {
     ///
     /// For a directory, this also returns a guard that blocks operations below it. Drop the guard
     /// once the new location has been recorded.
-    pub(super) async fn rename(
-        self: &Arc<Self>,
-        Rename { from, to, mode, is_dir, is_in_doubt, replaces, shown }: Rename<'_>,
-    ) -> Result<(Node, Option<RenameGuard<'_>>)> {
+    pub(super) async fn rename(self: &Arc<Self>, rename: Rename<'_>) -> Result<(Node, Option<RenameGuard<'_>>)> {
+        let Rename { from, to, mode, is_dir, is_in_doubt, replaces, shown } = rename;
         let no_replace = mode == RenameMode::NoReplace;
         if no_replace {
             self.entries.check_name_free(to.0, to.1)?;
@@ -217,11 +220,37 @@ impl Core {
         if source == target {
             return Ok((self.open_handle(&source).refresh().await?, None));
         }
+        // Programs rename a file right after its close. The copy fails if another program has
+        // replaced it in that moment, so the store need not be asked first.
+        let has_lease = replaces != Replaces::Anything && !is_in_doubt;
+        let open = self.open_handle(&source);
+        if has_lease && open.assume_own_commit(JUST_STORED).await {
+            match self.rename_file(open, true, &source, &target, rename).await {
+                Err(e) if is_gone(&e) => self.entries.metadata_cache.invalidate(&source),
+                renamed => return renamed.map(|node| (node, None)),
+            }
+        } else {
+            drop(open);
+        }
         let (moved, is_current) = match self.open_handle(&source).into_current().await {
             Err(e) if e.is(Kind::NotFound) => return self.rename_directory(from, to, no_replace, shown).await,
             other => other?,
         };
-        let replaced = self.open_handle(&target);
+        Ok((self.rename_file(moved, is_current, &source, &target, rename).await?, None))
+    }
+
+    /// Renames the file `moved` from the key `source` to `target`. `is_current` means that its
+    /// metadata is up to date.
+    async fn rename_file(
+        self: &Arc<Self>,
+        moved: ObjectHandle,
+        is_current: bool,
+        source: &Bytes,
+        target: &Bytes,
+        Rename { from, to, mode, is_in_doubt, replaces, .. }: Rename<'_>,
+    ) -> Result<Node> {
+        let no_replace = mode == RenameMode::NoReplace;
+        let replaced = self.open_handle(target);
         // Lock both files in key order to avoid deadlocks.
         let (mut inner, mut old) = if source < target {
             let first = moved.state.inner.lock().await;
@@ -237,21 +266,21 @@ impl Core {
             moved.commit(&mut inner).await?;
         }
         self.detach(&replaced, &mut old).await?;
-        if no_replace && inner.base.is_none() && absent_is_none(self.store.objects.head(&target).await)?.is_some() {
+        if no_replace && inner.base.is_none() && absent_is_none(self.store.objects.head(target).await)?.is_some() {
             return Err(exists());
         }
         let condition = match replaces {
             _ if no_replace => Condition::Absent,
             Replaces::Nothing if inner.base.is_none() => Condition::Absent,
-            Replaces::Current if inner.base.is_none() => current_state(self, &target, &old).await?,
+            Replaces::Current if inner.base.is_none() => current_state(self, target, &old).await?,
             _ => Condition::Any,
         };
         let is_unsaved = matches!(inner.save, Save::Begun { .. }) && inner.base.is_none();
         let former = match is_unsaved && !matches!(condition, Condition::Absent) {
-            true => self.store.objects.head(&target).await.ok(),
+            true => self.store.objects.head(target).await.ok(),
             false => None,
         };
-        let moving = self.move_file(&moved, &mut inner, &target, condition, is_current, is_in_doubt);
+        let moving = self.move_file(&moved, &mut inner, target, condition, is_current, is_in_doubt);
         self.unlink_with(&replaced, &mut old, moving).await?;
         self.mark_removed(&replaced, &mut old);
         if is_unsaved {
@@ -259,7 +288,7 @@ impl Core {
         }
         inner.dir = to.0.clone();
         inner.name = Bytes::copy_from_slice(to.1);
-        self.rekey(&source, &moved.state, &mut inner);
+        self.rekey(source, &moved.state, &mut inner);
         self.entries.names.set_removed(from.0, &Bytes::copy_from_slice(from.1));
         if !inner.is_dirty() {
             self.entries.names.set_present(&inner.dir, &inner.name, inner.node(self));
@@ -267,7 +296,7 @@ impl Core {
         self.abort_upload(&mut old).await;
         self.release_replicas(&old).await;
         moved.rename_replicas(&mut inner).await;
-        Ok((inner.node(self), None))
+        Ok(inner.node(self))
     }
 
     /// Moves a file's content to the key `target`. `is_current` means that its metadata has just
