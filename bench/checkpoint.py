@@ -97,7 +97,8 @@ def main():
         sh(f"ip link set dev {host.name} mtu {MTU}")
         host.run(f"ip link set dev eth0 mtu {MTU}")
     sh(f"ip link set dev hub mtu {MTU}")
-    admin(f"dataset create efc s3://efc -o endpoint={FAR}")
+    # Over plain HTTP, EFC would hash what it uploads. It does not over HTTPS, and JuiceFS never does.
+    admin(f"dataset create efc s3://efc -o endpoint={FAR},payload_hash=false")
     step = start_ranks(hosts, os.environ["TORCH_PYTHON"], args.mib)
     limit = total / HOSTS / (args.link_mb * 1e6)
     print(f"The links need {limit:.1f} s.\n{'tool':20}{'saved':>16}{'in the store':>16}")

@@ -71,6 +71,8 @@ INPUTS = ["flat", "images", "tree", "env", "model", "table", "shards", "filler"]
 CACHES = {"empty": 2048, "full": 512}
 
 EFC = "efc mount s3://bkt {mount} -o endpoint={url},data_dir={cache}/efc,cache_memory={mib}MiB"
+# Over plain HTTP, EFC would hash what it uploads. It does not over HTTPS, and JuiceFS never does.
+EFC += ",payload_hash=false"
 JUICEFS = "juicefs mount -d sqlite3://{work}/jfs.db {mount} --no-usage-report --no-bgjob --backup-meta 0"
 JUICEFS += " --cache-dir {cache} --cache-size {mib} --log {cache}/log --bucket {url}/jfs"
 RCLONE = "rclone mount :s3,provider=Minio,env_auth,endpoint=\\'{url}\\':bkt {mount} --daemon --read-only"
