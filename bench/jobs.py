@@ -136,23 +136,31 @@ def make_data(data):
     shell(f"find {data}/env -name tests -prune -exec rm -r {{}} +")
 
 
-class Bench:
-    def __init__(self, work, rtt_ms, limit_s):
+def counters():
+    """Returns the requests by method, and the bytes by direction, that have passed the distant relay."""
+    with socket.create_connection(("127.0.0.1", COUNTERS_PORT)) as relay:
+        return json.loads(relay.makefile().readline())
+
+
+def counted_since(before):
+    return {name: count - before.get(name, 0) for name, count in counters().items()}
+
+
+class Store:
+    """MinIO behind a near and a distant relay, and one mount of it at a time."""
+
+    def __init__(self, work, rtt_ms):
         import boto3
 
-        self.limit_s, self.expected = limit_s, {}
-        self.work, self.data, self.mount, self.rtt_ms = work, work / "data", work / "mnt", rtt_ms
-        os.environ.update(M=str(self.mount), D=str(self.data), PYTHONDONTWRITEBYTECODE="1")
+        self.work = work
+        self.mount = work / "mnt"
+        self.rtt_ms = rtt_ms
+        os.environ.update(M=str(self.mount), PYTHONDONTWRITEBYTECODE="1")
         os.environ.update(AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=SECRET, AWS_REGION="us-east-1")
         os.environ.update(AWSACCESSKEYID=KEY, AWSSECRETACCESSKEY=SECRET)
         os.environ.update(MINIO_ROOT_USER=KEY, MINIO_ROOT_PASSWORD=SECRET, MINIO_BROWSER="off", MINIO_UPDATE="off")
         shell("ip link set lo up && ip address add 10.0.0.1/32 dev lo")
         shell(f"mount -t tmpfs none /run && mount -t tmpfs none /dev/shm && mkdir -p {work}/mnt {work}/local")
-        if not self.data.exists():
-            shutil.rmtree(work / "partial", ignore_errors=True)
-            make_data(work / "partial")
-            (work / "partial").rename(self.data)
-        shell("mkdir -p $D/filler && cd $D/filler && for n in $(seq 10); do [ -e $n ] || head -c 64M /dev/urandom >$n; done")
         log = open(work / "minio.log", "w")
         minio = subprocess.Popen(["minio", "server", "--address", "127.0.0.1:9000", work / "store"], stdout=log, stderr=log)
         subprocess.Popen(["efc-lag", "9001", "9000", "0"])
@@ -165,13 +173,53 @@ class Bench:
         if not self.bucket.creation_date:
             self.bucket.create()
 
+    def format_juicefs(self):
+        if not (self.work / "jfs.db").exists():
+            store = f"--storage minio --bucket {STORE}/jfs --access-key {KEY} --secret-key {SECRET}"
+            shell(f"juicefs format {store} --trash-days 0 sqlite3://{self.work}/jfs.db jfs")
+
+    def attach(self, command, url, job="", cache="empty"):
+        shutil.rmtree(CACHE, ignore_errors=True)
+        CACHE.mkdir()
+        command = command.format(mount=self.mount, cache=CACHE, work=self.work, url=url, job=job, mib=CACHES[cache])
+        # A daemon would keep a pipe open.
+        with open(self.work / "mount.log", "w") as log:
+            if subprocess.call(command, shell=True, stdout=log, stderr=log):
+                sys.exit(f"`{command}` failed; see {log.name}")
+
+    def detach(self):
+        shell("efc umount $M || umount $M || umount -l $M")
+
+    def await_uploads(self):
+        """Returns once the store has what a write-back mode holds."""
+        shell("sync $M")
+        while any(files for staging in CACHE.glob("*/rawstaging") for _, _, files in os.walk(staging)):
+            time.sleep(0.02)  # `juicefs umount --flush` would look only once a second.
+
+    def trips(self, near_s, far_s):
+        """Returns the serial round trips of a job that has taken these times through the two relays."""
+        return round((far_s - near_s) * 1000 / self.rtt_ms)
+
+
+class Bench(Store):
+    def __init__(self, work, rtt_ms, limit_s):
+        super().__init__(work, rtt_ms)
+        self.limit_s = limit_s
+        self.expected = {}
+        self.data = work / "data"
+        os.environ.update(D=str(self.data))
+        if not self.data.exists():
+            shutil.rmtree(work / "partial", ignore_errors=True)
+            make_data(work / "partial")
+            (work / "partial").rename(self.data)
+        shell("mkdir -p $D/filler && cd $D/filler && for n in $(seq 10); do [ -e $n ] || head -c 64M /dev/urandom >$n; done")
+
     def fill(self, command, inputs):
         """Gives a tool's store the input directories, and undoes what earlier jobs have written."""
         command = command.removesuffix(" --writeback")
         if command in (LOCAL, JUICEFS):
-            if command == JUICEFS and not (self.work / "jfs.db").exists():
-                store = f"--storage minio --bucket {STORE}/jfs --access-key {KEY} --secret-key {SECRET}"
-                shell(f"juicefs format {store} --trash-days 0 sqlite3://{self.work}/jfs.db jfs")
+            if command == JUICEFS:
+                self.format_juicefs()
             self.attach(command, STORE)
             shell("cd $M && rm -rf u g c doomed && mkdir doomed && tar xf $D/src.tar -C doomed")
             shell(f"cd $M && for d in {' '.join(inputs)}; do [ -d $d ] || cp -r $D/$d .; done")
@@ -184,41 +232,19 @@ class Bench:
         upload = self.bucket.meta.client.upload_file
         list(ThreadPoolExecutor(4).map(lambda key: upload(str(files[key]), "bkt", key), missing))
 
-    def attach(self, command, url, job="", cache="empty"):
-        shutil.rmtree(CACHE, ignore_errors=True)
-        CACHE.mkdir()
-        command = command.format(mount=self.mount, cache=CACHE, work=self.work, url=url, job=job, mib=CACHES[cache])
-        # A daemon would keep a pipe open.
-        with open(self.work / "mount.log", "w") as log:
-            if subprocess.call(command, shell=True, stdout=log, stderr=log):
-                sys.exit(f"`{command}` failed; see {log.name}")
-        if cache == "full" and not command.startswith("s3fs"):  # Its cache has no limit.
-            shell("ls -d $M/filler/* | xargs -P 4 -n 1 cat >/dev/null && sleep 1")
-        if job == "cached":
-            shell(f"{MODEL} && sleep 2 && dd if=$M/model/model.safetensors iflag=nocache count=0")
-
-    def detach(self):
-        shell("efc umount $M || umount $M || umount -l $M")
-
-    def await_uploads(self):
-        """Returns once the store has what a write-back mode holds."""
-        shell("sync $M")
-        while any(files for staging in CACHE.glob("*/rawstaging") for _, _, files in os.walk(staging)):
-            time.sleep(0.02)  # `juicefs umount --flush` would look only once a second.
-
     def run(self, command, job, url, cache="empty"):
         """Runs a job on a new mount.
 
         Returns the seconds until it has ended and until the store has its changes, and the growth of the
         relay's counters. A job that reaches the limit is killed, and has exactly that time.
         """
-
-        def counters():
-            return json.loads(socket.create_connection(("127.0.0.1", COUNTERS_PORT)).makefile().readline())
-
         if job in WRITING:
             self.fill(command, [])
         self.attach(command, url, job, cache)
+        if cache == "full" and not command.startswith("s3fs"):  # Its cache has no limit.
+            shell("ls -d $M/filler/* | xargs -P 4 -n 1 cat >/dev/null && sleep 1")
+        if job == "cached":
+            shell(f"{MODEL} && sleep 2 && dd if=$M/model/model.safetensors iflag=nocache count=0")
         before, begun = counters(), time.monotonic()
         done = subprocess.run(["timeout", "-s", "KILL", str(self.limit_s), "sh", "-c", JOBS[job]], text=True, capture_output=True)
         seconds = stored = min(time.monotonic() - begun, self.limit_s)
@@ -227,7 +253,7 @@ class Bench:
             stored = time.monotonic() - begun
         self.detach()
         time.sleep(0.5)
-        used = {name: count - before.get(name, 0) for name, count in counters().items()}
+        used = counted_since(before)
         if seconds < self.limit_s:
             self.check(command, job, done)
         return seconds, stored, used
@@ -254,7 +280,7 @@ class Bench:
         result = {"far_s": far, "stored_s": stored, "mib": used.get("down", 0) >> 20, "requests": requests}
         if counts_trips and far < self.limit_s:
             near = self.run(command, job, NEAR, cache)[1]
-            result |= {"near_s": near, "trips": round((stored - near) * 1000 / self.rtt_ms)}
+            result |= {"near_s": near, "trips": self.trips(near, stored)}
         return result
 
 
@@ -269,11 +295,15 @@ def schedule(args):
                     yield {"run": number, "job": job, "tool": tools[(number + turn) % len(tools)], "cache": cache}
 
 
-def begin(args):
-    """Returns the description of this run, with the results that an interrupted one has left."""
+def settings_of(args):
     programs = sorted({tool.split("-")[0] for tool in args.tools})
     versions = [subprocess.getoutput(f"{program} --version").splitlines()[0] for program in programs]
-    settings = {"cores": os.cpu_count(), "versions": versions, "rtt_ms": args.rtt_ms, "limit_s": args.limit_s}
+    return {"cores": os.cpu_count(), "versions": versions, "rtt_ms": args.rtt_ms, "limit_s": args.limit_s}
+
+
+def begin(args):
+    """Returns the description of this run, with the results that an interrupted one has left."""
+    settings = settings_of(args)
     if not args.resume:
         return settings | {"results": []}
     run = json.loads(args.json.read_text())
