@@ -51,6 +51,12 @@ pub fn mark_of(secret: &[u8]) -> String {
     efc_common::id::ContentId::of(&[MARK.as_bytes(), secret]).to_string()[..16].into()
 }
 
+/// Returns whether a write `mark` proves that the holder of `secret` has made its object. The mark
+/// of a copy in a directory's rename begins with other fields.
+pub fn is_mark_of(mark: &str, secret: &[u8]) -> bool {
+    mark.rsplit('-').next() == Some(&mark_of(secret))
+}
+
 /// The metadata key that flags a directory whose objects have POSIX attributes. See
 /// [`Metadata::signals_attributes`].
 pub const ATTRIBUTES_FLAG: &str = "efc-attributes";

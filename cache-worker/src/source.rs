@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::{Connected, connect_counted};
-use efc_backend::objects::{DynObjects, mark_of};
+use efc_backend::objects::{DynObjects, is_mark_of};
 use efc_common::hedge::AnswerTimes;
 use efc_common::id::{ContentId, SourceId};
 use efc_common::node::Node;
@@ -73,7 +73,11 @@ impl AttachedSource {
         let is_content = |node: Node| ContentId::new(self.id, locator, &node.version, node.attr.size) == content;
         let ask = || async {
             let Some(objects) = self.objects().await? else { return Ok::<_, Error>(false) };
-            Ok(objects.made_by(locator, &[mark_of(secret)]).await?.is_some_and(|(node, _)| is_content(node)))
+            match objects.head_marked(locator).await {
+                Ok((node, _, mark)) => Ok(mark.is_some_and(|mark| is_mark_of(&mark, secret)) && is_content(node)),
+                Err(e) if e.is(Kind::NotFound) => Ok(false),
+                Err(e) => Err(e),
+            }
         };
         let refused = || Error::new(Kind::PermissionDenied, "only the writer of an object may offer its data");
         check.get_or_try_init(ask).await?.then_some(()).ok_or_else(refused)
@@ -193,7 +197,7 @@ pub(crate) fn refusal(what: &str, spec: &SourceSpec) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use efc_backend::objects::{Condition, MARK, Metadata};
+    use efc_backend::objects::{Condition, MARK, Metadata, mark_of};
     use efc_testkit::{OssOptions, OssServer};
 
     #[test]

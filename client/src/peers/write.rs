@@ -71,11 +71,6 @@ impl Peers {
         stream::iter(segments).map(Ok).try_for_each_concurrent(at_once, offer).await
     }
 
-    /// Returns whether this host has a worker, which takes offers without a proof.
-    pub fn has_worker_beside(&self) -> bool {
-        self.inner.host_worker().is_some_and(|worker| worker.is_beside())
-    }
-
     /// Returns up to `count` reachable workers for the replica set `set`. Each is on a host of its
     /// own, and none is on this one.
     pub fn replica_hosts(&self, set: u64, count: usize) -> Vec<WorkerId> {

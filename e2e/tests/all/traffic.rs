@@ -1,6 +1,6 @@
 //! Counts what the write patterns of training frameworks cost a bucket.
 
-use efc_e2e::{Mount, Source, wait_for, within};
+use efc_e2e::{Cluster, Mount, Source, WorkerSpec, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssServer};
 use std::fs::{self, File};
 use std::io::Write;
@@ -89,29 +89,29 @@ fn the_holes_of_a_new_file_never_come_back_from_the_store() {
 
 #[test]
 fn a_checkpoint_stays_cached_whenever_and_wherever_it_is_renamed() {
-    const BYTES: usize = 17 * MIB + 5;
-    let source = Source::new("s3");
-    let saver = source.mount(&["rw"]);
-    let other = source.mount(&["rw"]);
-    on(&saver, |top| {
-        fs::create_dir(top.join("1.tmp"))?;
-        fs::write(top.join("1.tmp/part"), content(BYTES))?;
-        fs::rename(top.join("1.tmp/part"), top.join("1.tmp/weights"))?;
-        fs::rename(top.join("1.tmp"), top.join("1"))
-    });
-    let is_cached = |path: &str| {
-        let path = other.path.join(path).display().to_string();
-        let cached = || Ok(source.cluster.efc(&["cache", "stat", &path])?["cached_bytes"] == BYTES);
-        wait_for("the cached checkpoint", TIMEOUT, cached).expect("cached");
-    };
-    is_cached("1/weights");
-    // This mount has never had the data.
-    on(&other, |top| fs::rename(top.join("1"), top.join("best")));
-    is_cached("best/weights");
-    assert!(on(&other, |top| fs::read(top.join("best/weights"))) == content(BYTES));
-    assert_eq!(store(&source).stats().of("get"), 0);
-    for mount in [saver, other] {
-        mount.unmount().expect("unmount");
+    // A worker on another host takes only the bytes that it can check against an ETag.
+    for (is_remote, bytes) in [(false, 17 * MIB + 5), (true, 5 * MIB), (true, 65 * MIB)] {
+        let worker = WorkerSpec { memory: "400MiB".into(), remote: is_remote, ..WorkerSpec::default() };
+        let source = Source { cluster: Cluster::start(1, &[worker]).expect("cluster"), ..Source::new("s3") };
+        let saver = source.mount(&["rw"]);
+        let other = source.mount(&["rw"]);
+        on(&saver, move |top| {
+            fs::create_dir(top.join("1.tmp"))?;
+            fs::write(top.join("1.tmp/part"), content(bytes))?;
+            fs::rename(top.join("1.tmp/part"), top.join("1.tmp/weights"))?;
+            fs::rename(top.join("1.tmp"), top.join("1"))
+        });
+        await_offers(&source, bytes);
+        assert!(on(&other, |top| fs::read(top.join("1/weights"))) == content(bytes));
+        // This mount has to take the data from the workers.
+        on(&other, |top| fs::rename(top.join("1"), top.join("best")));
+        await_offers(&source, 2 * bytes);
+        let reader = source.mount(&["ro"]);
+        assert!(on(&reader, |top| fs::read(top.join("best/weights"))) == content(bytes));
+        assert_eq!(store(&source).stats().range_gets, 0, "{bytes} bytes");
+        for mount in [saver, other, reader] {
+            mount.unmount().expect("unmount");
+        }
     }
 }
 

@@ -22,7 +22,7 @@ use super::drafts::failed_draft;
 use super::file::{Base, Changes, FileInner, Layers, ObjectHandle, Presence, Save, join, parts_lost};
 use super::layout::{PUT_BYTES_MAX, PartLayout};
 use super::ledger::Upload;
-use super::offers::Proof;
+use super::offers::{Proof, describe};
 use super::store::check_deleted;
 use super::stream::StreamingUpload;
 use super::written::KnownRanges;
@@ -38,7 +38,6 @@ use efc_common::limit::Reservation;
 use efc_common::node::Node;
 use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
-use efc_proto::data::Part;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
@@ -92,9 +91,10 @@ impl ObjectHandle {
             }
             Ok(Some(node)) => {
                 self.core.release_replicas(inner).await;
+                let proof = Proof { secret: inner.secrets[0], parts: std::mem::take(&mut inner.parts) };
                 match unchanged {
-                    Some(original) => self.core.offers.copied(&original, &node),
-                    None => self.core.remember(inner, &node, known),
+                    Some(original) => self.core.offers.copied(&original, &node, proof),
+                    None => self.core.remember(inner, &node, known, proof),
                 }
                 self.committed(inner, &node);
                 self.state.publish(&self.core, inner);
@@ -436,14 +436,13 @@ impl Core {
 
     /// Keeps the `known` ranges of a file that has been stored as `node`, and offers them to the
     /// workers. The caller must clear the staged data before the file changes again.
-    fn remember(&self, inner: &mut FileInner, node: &Node, known: KnownRanges) {
-        let proof = Proof { secret: inner.secrets[0], parts: std::mem::take(&mut inner.parts) };
+    fn remember(&self, inner: &FileInner, node: &Node, known: KnownRanges, proof: Proof) {
         // The parts of a gateway's upload are not read again.
         if inner.dir.split(|b| *b == b'/').any(super::is_upload) || node.attr.size != inner.extents.size() {
             return;
         }
         let file = inner.staging.disk_file();
-        let needs_file = self.written.keep_ranges(node, known, file.as_ref());
+        let needs_file = self.written.keep_ranges(node, proof.parts.clone(), known, file.as_ref());
         let held = match file {
             Some(file) if needs_file => self.offers.hold(file, inner.staging.used().load(Relaxed)),
             _ => None,
@@ -652,9 +651,7 @@ impl Core {
         stream.may_be_complete = true;
         self.record_now(inner);
         let node = self.store.objects.complete(&inner.locator, &id, &done, condition).await?;
-        let parts = layout.parts(size).zip(done);
-        inner.parts =
-            parts.map(|((_, range), part)| Part { bytes: range.end - range.start, etag: part.etag.into() }).collect();
+        inner.parts = describe(layout.parts(size), &done);
         Ok(node)
     }
 

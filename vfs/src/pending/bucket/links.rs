@@ -12,7 +12,7 @@ use super::file::FileInner;
 use super::offers::Proof;
 use super::{Core, absent_is_none, meta};
 use bytes::Bytes;
-use efc_backend::objects::{MARK, Metadata, mark_of};
+use efc_backend::objects::Metadata;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
@@ -63,9 +63,7 @@ impl Core {
         }
         let shown = inner.node(self);
         let metadata = inner.metadata_of_link(&shown);
-        let secret = rand::random::<[u8; 16]>();
-        let mut marked = metadata.clone();
-        marked.other.insert(MARK.into(), mark_of(&secret));
+        let (proof, marked) = Proof::for_object(&metadata);
         let node = match self.store_new(inner.layers(), &target, &marked).await.map_err(conflict_is_exists) {
             Err(e) if is_in_doubt && e.is(Kind::AlreadyExists) => {
                 let (node, found) = absent_is_none(self.entries.head(&target).await)?.ok_or_else(exists)?;
@@ -78,8 +76,8 @@ impl Core {
         };
         let is_in_memory = self.written.get(&node.locator, &node.version).is_some();
         match &inner.base {
-            Some(base) if !is_in_memory && !inner.changes.has_content() => self.offers.copied(base, &node),
-            _ => self.offers.stored(&node, Proof { secret, parts: Vec::new() }, None, false),
+            Some(base) if !is_in_memory && !inner.changes.has_content() => self.offers.copied(base, &node, proof),
+            _ => self.offers.stored(&node, proof, None, false),
         }
         self.entries.record_created(dir, name, node, &metadata)
     }

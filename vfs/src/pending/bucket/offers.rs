@@ -12,6 +12,7 @@ use super::space::StagingSpace;
 use super::written::{Written, WrittenFiles};
 use crate::pending::staged_file::StagedFile;
 use bytes::Bytes;
+use efc_backend::objects::{MARK, Metadata, UploadedPart, mark_of};
 use efc_client::peers::{FileRef, Peers, ReadFlags, concat};
 use efc_common::block::{BLOCK_BYTES, segment_range, segments};
 use efc_common::node::Node;
@@ -49,11 +50,34 @@ const CONCURRENT_LARGE_FILES: usize = 2;
 const MISSES_MAX: u32 = 8;
 
 /// What shows a worker on another host that this mount has uploaded an object, and which bytes.
-#[derive(Default)]
+#[derive(Default, Clone)]
 pub(super) struct Proof {
-    /// Its hash is the object's write mark.
+    /// Its hash ends the object's write mark.
     pub(super) secret: [u8; 16],
     pub(super) parts: Vec<Part>,
+}
+
+impl Proof {
+    /// Returns a new proof, and `metadata` with the write mark that it needs.
+    pub(super) fn for_object(metadata: &Metadata) -> (Proof, Metadata) {
+        let secret = rand::random::<[u8; 16]>();
+        let mut marked = metadata.clone();
+        let mark = match marked.other.get(MARK) {
+            Some(fields) => format!("{fields}-{}", mark_of(&secret)),
+            None => mark_of(&secret),
+        };
+        marked.other.insert(MARK.into(), mark);
+        (Proof { secret, parts: Vec::new() }, marked)
+    }
+}
+
+/// Describes the parts of an upload to the workers, from their `ranges` and their receipts.
+pub(super) fn describe(ranges: impl Iterator<Item = (u32, Range<u64>)>, receipts: &[UploadedPart]) -> Vec<Part> {
+    let mut parts = Vec::new();
+    for ((_, range), receipt) in ranges.zip(receipts) {
+        parts.push(Part { bytes: range.end - range.start, etag: receipt.etag.clone().into() });
+    }
+    parts
 }
 
 #[derive(Default)]
@@ -141,14 +165,14 @@ impl Offers {
     }
 
     /// Lets the data of `original` follow to `copy`, which the store has made from it.
-    ///
-    /// The mount cannot prove the bytes of a copy, so only the worker of its own host takes them.
-    pub(super) fn copied(self: &Arc<Self>, original: &Base, copy: &Node) {
-        if original.locator == copy.locator && original.version == copy.version {
-            return;
+    pub(super) fn copied(self: &Arc<Self>, original: &Base, copy: &Node, mut proof: Proof) {
+        // Some stores give a copy the ETag that the original's parts have made.
+        if let Some(written) = self.written.get(&original.locator, &copy.version) {
+            proof.parts = written.parts.clone();
         }
-        self.written.copied(original, copy);
-        if !self.peers.get().is_some_and(Peers::has_worker_beside) {
+        self.written.copied(original, copy, proof.parts.clone());
+        let is_same_object = original.locator == copy.locator && original.version == copy.version;
+        if is_same_object && !self.open.lock().contains_key(&copy.locator) {
             return;
         }
         let unfinished = self.cancel(&original.locator).filter(|offer| offer.node.version == original.version);
@@ -158,7 +182,6 @@ impl Offers {
             version: original.version.clone(),
             attr: copy.attr.clone(),
         });
-        let proof = Proof::default();
         self.begin(Offer { node: copy.clone(), proof, held, original: Some(cached), cancelled: Notify::new() }, false);
     }
 
@@ -245,7 +268,8 @@ impl Offers {
         }
         if let Err(e) = Box::pin(self.send(peers, offer)).await {
             tracing::debug!(key = %offer.node.locator.escape_ascii(), error = %e, "an upload did not go into the cache");
-            if e.is(Kind::Timeout) || e.is(Kind::Unsupported) {
+            // Nobody may know the parts behind a copy's ETag, which says nothing about new uploads.
+            if e.is(Kind::Timeout) || e.is(Kind::Unsupported) && offer.original.is_none() {
                 *self.paused_until.lock() = Instant::now() + PAUSE;
             }
         }
@@ -256,7 +280,10 @@ impl Offers {
         let written = self.written.get(&file.locator, &file.version).filter(|written| !written.staged().is_empty());
         match (written, &offer.original) {
             (Some(written), _) => send_written(peers, &file, &offer.proof, &written).await,
-            (None, Some(original)) => send_cached(peers, &file, &FileRef::new(peers.source(), original.clone())).await,
+            (None, Some(original)) => {
+                let original = FileRef::new(peers.source(), original.clone());
+                send_cached(peers, &file, &offer.proof, &original).await
+            }
             (None, None) => Ok(()),
         }
     }
@@ -279,7 +306,7 @@ async fn send_written(peers: &Peers, file: &FileRef, proof: &Proof, written: &Wr
 }
 
 /// Sends the blocks that the workers have cached of `original`.
-async fn send_cached(peers: &Peers, file: &FileRef, original: &FileRef) -> Result<()> {
+async fn send_cached(peers: &Peers, file: &FileRef, proof: &Proof, original: &FileRef) -> Result<()> {
     let mut misses = 0;
     for start in (0..file.size).step_by(BLOCK_BYTES as usize) {
         let block = start..file.size.min(start + u64::from(BLOCK_BYTES));
@@ -294,7 +321,7 @@ async fn send_cached(peers: &Peers, file: &FileRef, original: &FileRef) -> Resul
         misses = 0;
         let read =
             |range: Range<u64>| ready(Ok(data.slice((range.start - start) as usize..(range.end - start) as usize)));
-        peers.offer(file, (&[], &[]), segments(block).collect(), read).await?;
+        peers.offer(file, (&proof.secret, &proof.parts), segments(block).collect(), read).await?;
     }
     Ok(())
 }

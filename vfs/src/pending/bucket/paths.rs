@@ -8,6 +8,7 @@
 
 use super::entries::{conflict_is_exists, exists};
 use super::file::{FileInner, FileState, ObjectHandle, Presence, Save};
+use super::offers::Proof;
 use super::rename_gate::RenameGuard;
 use super::{Core, Rename, Replaces, absent_is_none, meta, split};
 use crate::errors::is_gone;
@@ -319,7 +320,7 @@ impl Core {
         if self.entries.rename_natively(&inner.dir, from, target, &condition).await? {
             inner.locator = target.clone();
             let node = inner.node(self);
-            self.offers.copied(&base, &node);
+            self.offers.copied(&base, &node, Proof::default());
             open.committed(inner, &node);
             inner.changed = Some(meta::now());
             return Ok(());
@@ -328,10 +329,10 @@ impl Core {
         let original = Node { locator: base.locator.clone(), version: base.version.clone(), ..inner.node(self) };
         let current = is_current.then_some(&inner.metadata);
         let copied = self.prepared.copy_renamed(&original, target, current, &condition).await;
-        let (node, has_ours) = match copied.map_err(conflict_is_exists) {
+        let (node, proof) = match copied.map_err(conflict_is_exists) {
             Err(e) if is_in_doubt && e.is(Kind::AlreadyExists) => {
                 let there = absent_is_none(self.store.objects.head(target).await)?.map(|(node, _)| node);
-                (there.filter(|node| node.version == base.version).ok_or(e)?, true)
+                (there.filter(|node| node.version == base.version).ok_or(e)?, Some(Proof::default()))
             }
             other => other?,
         };
@@ -342,10 +343,10 @@ impl Core {
             self.entries.names.set_present(&dir, &name, node);
             return Err(e);
         }
-        if has_ours {
+        if proof.is_some() {
             inner.metadata = meta::renamed(&original, inner.metadata.clone(), target);
         }
-        self.offers.copied(&base, &node);
+        self.offers.copied(&base, &node, proof.unwrap_or_default());
         self.offers.removed(&base.locator);
         inner.locator = target.clone();
         open.committed(inner, &node);

@@ -6,6 +6,7 @@
 //! has changed meanwhile, the rename copies it as usual.
 
 use super::ledger::{Ledger, Upload};
+use super::offers::{Proof, describe};
 use super::store::Store;
 use super::{absent_is_none, meta};
 use crate::errors::gone_is_stale;
@@ -21,8 +22,10 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The smallest size of a copied part. A store copies a smaller file within about a second.
-pub(super) const PART_BYTES: u64 = 64 << 20;
+/// The largest file that is copied with one request, which takes about a second.
+pub(super) const SINGLE_COPY_BYTES_MAX: u64 = 64 << 20;
+/// The smallest size of a copied part. A worker holds a whole part while it checks an offer.
+const PART_BYTES: u64 = 32 << 20;
 
 /// An upload to the new name that has all its parts.
 struct PreparedCopy {
@@ -31,6 +34,7 @@ struct PreparedCopy {
     metadata: Metadata,
     upload: Upload,
     parts: Vec<UploadedPart>,
+    proof: Proof,
 }
 
 /// Aborts an upload to `target` when it is dropped, unless the rename has completed it.
@@ -98,9 +102,9 @@ impl PreparedCopies {
         }
         let (original, metadata) = self.store.objects.head(source).await?;
         let metadata = for_copy(&original, metadata, &target);
-        let (prepared, parts) = self.copy_whole(&original, &target, &metadata).await?;
+        let (prepared, parts, proof) = self.copy_whole(&original, &target, &metadata).await?;
         let upload = prepared.upload.clone();
-        self.copies.lock().insert(target, PreparedCopy { original, metadata, upload, parts });
+        self.copies.lock().insert(target, PreparedCopy { original, metadata, upload, parts, proof });
         Ok(Some(prepared))
     }
 
@@ -110,12 +114,14 @@ impl PreparedCopies {
         original: &Node,
         target: &Bytes,
         metadata: &Metadata,
-    ) -> Result<(PreparedRename, Vec<UploadedPart>)> {
-        let upload = self.ledger.begin(target, metadata).await?;
+    ) -> Result<(PreparedRename, Vec<UploadedPart>, Proof)> {
+        let (mut proof, marked) = Proof::for_object(metadata);
+        let upload = self.ledger.begin(target, &marked).await?;
         let prepared = PreparedRename { all: self.clone(), target: target.clone(), upload };
-        let parts = Parts::new(original.attr.size, PART_BYTES).iter().collect();
-        let parts = self.store.copy_parts(original, &prepared.upload, parts).await?;
-        Ok((prepared, parts))
+        let ranges = Parts::new(original.attr.size, PART_BYTES);
+        let parts = self.store.copy_parts(original, &prepared.upload, ranges.iter().collect()).await?;
+        proof.parts = describe(ranges.iter(), &parts);
+        Ok((prepared, parts, proof))
     }
 
     /// Copies the object `original` to `target`. A large one is copied in many parts at once.
@@ -125,27 +131,28 @@ impl PreparedCopies {
         target: &Bytes,
         metadata: &Metadata,
         condition: &Condition,
-    ) -> Result<Node> {
-        if original.attr.size <= PART_BYTES || !self.store.limits().await?.compose {
+    ) -> Result<(Node, Proof)> {
+        if original.attr.size <= SINGLE_COPY_BYTES_MAX || !self.store.limits().await?.compose {
             let from = (&original.locator, &original.version);
-            return self.store.objects.copy(from, target, Some(metadata), condition).await;
+            let (proof, marked) = Proof::for_object(metadata);
+            return Ok((self.store.objects.copy(from, target, Some(&marked), condition).await?, proof));
         }
-        let (prepared, parts) = self.copy_whole(original, target, metadata).await?;
+        let (prepared, parts, proof) = self.copy_whole(original, target, metadata).await?;
         let node = self.store.objects.complete(target, &prepared.upload.id, &parts, condition).await?;
         self.ledger.forget(&prepared.upload);
-        Ok(node)
+        Ok((node, proof))
     }
 
     /// Copies a file that is being renamed, by completing its prepared upload if there is one.
-    /// The object's `current` metadata saves a request. Also returns whether the copy has got the
-    /// metadata of [`meta::renamed`].
+    /// The object's `current` metadata saves a request. The proof is missing if the copy has not
+    /// got the metadata of [`meta::renamed`].
     pub(super) async fn copy_renamed(
         self: &Arc<Self>,
         node: &Node,
         target: &Bytes,
         current: Option<&Metadata>,
         condition: &Condition,
-    ) -> Result<(Node, bool)> {
+    ) -> Result<(Node, Option<Proof>)> {
         let prepared = self.copies.lock().remove(target);
         let from = (&node.locator, &node.version);
         let now = match current {
@@ -154,18 +161,18 @@ impl PreparedCopies {
         };
         let metadata = for_copy(node, now, target);
         // The access time in `current` may be only a local one.
-        if let Some(PreparedCopy { original, metadata: given, upload, parts }) = prepared
+        if let Some(PreparedCopy { original, metadata: given, upload, parts, proof }) = prepared
             && (&original.locator, &original.version) == from
             && metadata == (Metadata { atime: metadata.atime, ..given })
         {
             let node = self.store.objects.complete(target, &upload.id, &parts, condition).await?;
             self.ledger.forget(&upload);
-            return Ok((node, true));
+            return Ok((node, Some(proof)));
         }
         match self.copy(node, target, &metadata, condition).await {
             // The object's metadata may leave no room for ours.
-            Err(e) if e.is(Kind::Invalid) => Ok((self.store.objects.copy(from, target, None, condition).await?, false)),
-            copied => Ok((copied?, true)),
+            Err(e) if e.is(Kind::Invalid) => Ok((self.store.objects.copy(from, target, None, condition).await?, None)),
+            copied => copied.map(|(node, proof)| (node, Some(proof))),
         }
     }
 }

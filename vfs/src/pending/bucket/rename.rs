@@ -9,6 +9,7 @@
 use super::entries::exists;
 use super::file::{Base, Changes, FileInner, FileState, ObjectHandle};
 use super::journal::DEAD_AFTER;
+use super::offers::Proof;
 use super::rename_gate::RenameGuard;
 use super::rename_journal::{CONCURRENT_KEYS, Originals, RenameJournal, Stamp, marked_directory, moved_key};
 use super::{Core, absent_is_none, directory, meta, split};
@@ -351,11 +352,14 @@ impl RenameJournal<'_> {
         metadata.keep_tags_of(from.0);
         let copied = match self.renames.copies.copy(node, &to, &metadata, &Condition::Absent).await {
             // The metadata may leave no room for the mark. A recovery then keeps both objects.
-            Err(e) if e.is(Kind::Invalid) => self.renames.store.objects.copy(from, &to, None, &Condition::Absent).await,
+            Err(e) if e.is(Kind::Invalid) => {
+                let copied = self.renames.store.objects.copy(from, &to, None, &Condition::Absent).await;
+                copied.map(|copy| (copy, Proof::default()))
+            }
             copied => copied,
         };
-        let copy = copied.map_err(|e| if e.is(Kind::Conflict) { not_empty().caused_by(e) } else { e })?;
-        self.renames.offers.copied(&Base::of(node), &copy);
+        let (copy, proof) = copied.map_err(|e| if e.is(Kind::Conflict) { not_empty().caused_by(e) } else { e })?;
+        self.renames.offers.copied(&Base::of(node), &copy, proof);
         Ok(())
     }
 }

@@ -324,7 +324,9 @@ impl<'a> RenameJournal<'a> {
             let original = originals.get(&moved_key(key, &self.target, &self.source));
             let is_copy = match mark {
                 Some(mark) if outdated => mark.starts_with(&self.mark_prefix()),
-                Some(mark) => original.into_iter().chain([&Stamp::NONE]).any(|stamp| mark == self.mark(*stamp)),
+                Some(mark) => {
+                    original.into_iter().chain([&Stamp::NONE]).any(|stamp| mark.starts_with(&self.mark(*stamp)))
+                }
                 // Stores with real directories may keep no metadata for them.
                 None => original.is_some() && marked_directory(&node).is_some(),
             };

@@ -264,7 +264,7 @@ impl ChangeLog for ObjectTree {
 
     async fn prepare_rename(&self, (file, size): (&Bytes, u64), to: (&Bytes, &[u8])) -> Option<Box<dyn Send + Sync>> {
         let target = self.child(to.0, to.1)?;
-        if size <= prepared::PART_BYTES {
+        if size <= prepared::SINGLE_COPY_BYTES_MAX {
             return None;
         }
         let prepared =

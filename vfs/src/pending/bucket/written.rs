@@ -20,12 +20,15 @@ use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_common::Result;
 use efc_common::node::Node;
+use efc_proto::data::Part;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The most holes and staged ranges that are remembered of one object.
 const RANGES_MAX: usize = 4096;
+/// The memory that the length and the ETag of a part take.
+const PART_RECORD_BYTES: usize = 96;
 
 /// Where the staged ranges of a stored object still are, at their offsets in the file.
 #[derive(Clone)]
@@ -45,6 +48,8 @@ pub(super) struct KnownRanges {
 #[derive(Clone)]
 pub(super) struct Written {
     pub(super) node: Node,
+    /// The parts of its upload, if it had several.
+    pub(super) parts: Vec<Part>,
     known: KnownRanges,
     kept: Kept,
 }
@@ -53,7 +58,7 @@ impl Fact for Written {
     fn heap_bytes(&self) -> usize {
         let data = if let Kept::Memory(data) = &self.kept { data.len() } else { 0 };
         let ranges = self.known.staged.len() + self.known.holes.len();
-        size_of::<Written>() + data + ranges * size_of::<Range<u64>>()
+        size_of::<Written>() + data + ranges * size_of::<Range<u64>>() + self.parts.len() * PART_RECORD_BYTES
     }
 }
 
@@ -145,7 +150,7 @@ impl WrittenFiles {
         let size = data.len() as u64;
         if size <= self.space.spare_memory() / 4 * 3 {
             let known = KnownRanges { staged: Vec::from([0..size]), holes: Vec::new() };
-            self.insert(Written { node: node.clone(), known, kept: Kept::Memory(data) });
+            self.insert(Written { node: node.clone(), parts: Vec::new(), known, kept: Kept::Memory(data) });
         }
     }
 
@@ -170,19 +175,25 @@ impl WrittenFiles {
 
     /// Remembers the `known` ranges of the object `node`. The staged ones last as long as `file`.
     /// Returns false if all of its content is known already.
-    pub(super) fn keep_ranges(&self, node: &Node, known: KnownRanges, file: Option<&Arc<StagedFile>>) -> bool {
+    pub(super) fn keep_ranges(
+        &self,
+        node: &Node,
+        parts: Vec<Part>,
+        known: KnownRanges,
+        file: Option<&Arc<StagedFile>>,
+    ) -> bool {
         if self.get(&node.locator, &node.version).is_some_and(|written| matches!(written.kept, Kept::Memory(_))) {
             return false;
         }
         let kept = Kept::File(file.map(Arc::downgrade).unwrap_or_default());
-        self.insert(Written { node: node.clone(), known, kept });
+        self.insert(Written { node: node.clone(), parts, known, kept });
         true
     }
 
     /// Learns that the object `copy` has the content of `original`.
-    pub(super) fn copied(&self, original: &Base, copy: &Node) {
+    pub(super) fn copied(&self, original: &Base, copy: &Node, parts: Vec<Part>) {
         if let Some(written) = self.get(&original.locator, &original.version) {
-            self.insert(Written { node: copy.clone(), ..Written::clone(&written) });
+            self.insert(Written { node: copy.clone(), parts, ..Written::clone(&written) });
         }
     }
 
@@ -203,7 +214,7 @@ mod tests {
     async fn a_read_fetches_only_what_is_unknown() {
         let node = Node { locator: "key".into(), version: "1".into(), attr: Attr::object(10, Default::default()) };
         let known = KnownRanges { staged: vec![1..3, 7..8], holes: vec![3..5, 9..10] };
-        let in_memory = Written { node, known, kept: Kept::Memory("abcdefghij".into()) };
+        let in_memory = Written { node, parts: Vec::new(), known, kept: Kept::Memory("abcdefghij".into()) };
         let released = Written { kept: Kept::File(Weak::new()), ..in_memory.clone() };
         let fetch = |range: Range<u64>| async move { Ok(vec![Bytes::from("?".repeat(range.count()))]) };
         assert_eq!(in_memory.read(0..10, fetch).await.expect("read").concat(), b"?bc\0\0??h?\0");
