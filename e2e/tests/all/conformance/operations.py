@@ -1,4 +1,4 @@
-"""Tries operations in a mount that has the file `first`. Prints `yes` or the error for each.
+"""Tries operations in a mount that has the file `first`. Prints the outcome of each.
 
 An operation that succeeds without its effect fails the whole run.
 """
@@ -40,6 +40,14 @@ def removed_while_open():
         return file.read() == b"0123" and "removed" not in os.listdir()
 
 
+def linked():
+    os.link(first, "hard")
+    assert pathlib.Path("hard").read_bytes() == first.read_bytes()
+    if os.path.samefile(first, "hard"):
+        return True
+    return "a copy"
+
+
 def read_mapped():
     with open(first) as file:
         return mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)[:] == first.read_bytes()
@@ -62,11 +70,12 @@ for operation, works in {
     "Set times": lambda: os.utime(first, (5, 6)) or first.stat().st_mtime == 6,
     "Extended attributes": lambda: os.setxattr(first, "user.a", b"v") or os.getxattr(first, "user.a") == b"v",
     "Symbolic link": lambda: os.symlink("first", "soft") or os.readlink("soft") == "first",
-    "Hard link": lambda: os.link(first, "hard") or os.path.samefile(first, "hard"),
+    "Hard link": linked,
     "FIFO": lambda: os.mkfifo("fifo") or stat.S_ISFIFO(os.stat("fifo").st_mode),
 }.items():
     try:
-        assert works(), operation
-        print(operation, "yes", sep="\t")
+        outcome = works()
+        assert outcome, operation
+        print(operation, "a copy" if outcome == "a copy" else "yes", sep="\t")
     except OSError as error:
         print(operation, errno.errorcode[error.errno], sep="\t")
