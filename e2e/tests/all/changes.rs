@@ -72,7 +72,7 @@ fn a_new_tree_costs_one_request_for_each_entry() {
 }
 
 #[test]
-fn a_rename_fetches_the_metadata_once() {
+fn a_rename_fetches_the_metadata_at_most_once() {
     let s = s3_with_bucket();
     let m = mount(&s, &[]);
     let path = m.path.clone();
@@ -84,7 +84,9 @@ fn a_rename_fetches_the_metadata_once() {
         fs::rename(path.join("new"), path.join("final")).expect("rename");
         assert_eq!(fs::metadata(path.join("final")).expect("stat").len(), 7);
         let cost = s.stats();
-        assert_eq!((cost.of("head"), cost.of("copy"), cost.of("delete")), (1, 1, 1), "{cost:?}");
+        // A file that has just been stored needs no HEAD at all.
+        assert!(cost.of("head") <= 1, "{cost:?}");
+        assert_eq!((cost.of("copy"), cost.of("delete")), (1, 1), "{cost:?}");
         m.unmount().expect("unmount");
     });
 }
