@@ -424,7 +424,7 @@ impl Conn {
         let fetches = files.into_iter().map(|read| async move {
             let file = self.file(&read)?;
             let file = Arc::new(FileVersion { keep: InsertOptions { prefetched: true, ..file.keep }, ..file });
-            let was_fetched = self.server.service.prefetch(&file, read.offset, read.needs_memory).await?;
+            let was_fetched = self.server.service.prefetch(&file, read.offset).await?;
             Ok((was_fetched, self.takes_locations(&read).then_some(file)))
         });
         let fetched = futures::future::join_all(fetches).await.into_iter().collect::<Result<Vec<_>>>()?;

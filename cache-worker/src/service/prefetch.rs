@@ -171,14 +171,13 @@ impl Service {
     }
 
     /// Fetches what is neither cached nor being fetched of the block at `offset`, and returns
-    /// whether there was any. This does not count as a hit for the eviction policy. With
-    /// `needs_memory`, free disk space is not enough.
+    /// whether there was any. This does not count as a hit for the eviction policy.
     ///
     /// # Errors
     /// Returns [`Kind::NoSpace`] if the cache is full of data in use, too many prefetched files are
     /// unread, or the file would be pinned. Returns [`Kind::Busy`] if the source is rate-limited.
     /// Errors from the origin are passed on.
-    pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>, offset: u64, needs_memory: bool) -> Result<bool> {
+    pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>, offset: u64) -> Result<bool> {
         let all = &self.prefetches;
         if offset >= file.size || !offset.is_multiple_of(BLOCK_BYTES.into()) {
             return Err(Error::new(Kind::Invalid, "a prefetch must start at a block of the file"));
@@ -206,7 +205,7 @@ impl Service {
             let mut unread = all.unread.lock();
             let has_space = self.store.has_space(&first, label, running)
                 || self.store.has_abandoned(&first, label, running, |other| unread.has(other));
-            if !has_space || needs_memory && !self.store.has_memory(running) || unread.young.len() >= UNREAD_MAX {
+            if !has_space || unread.young.len() >= UNREAD_MAX {
                 return Err(Error::new(Kind::NoSpace, "the cache is full of data that is in use or still unread"));
             }
             for run in missing.chunk_by(|a, b| a + 1 == *b) {

@@ -372,7 +372,7 @@ impl Store {
     }
 
     /// Returns whether the memory tier could store `bytes` more without evicting anything.
-    pub fn has_memory(&self, bytes: u64) -> bool {
+    fn has_memory(&self, bytes: u64) -> bool {
         self.tiers.memory.as_ref().is_some_and(|tier| bytes <= tier.space().free_bytes)
     }
 

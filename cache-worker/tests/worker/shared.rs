@@ -5,7 +5,6 @@ use crate::support::*;
 use bytes::Bytes;
 use efc_client::peers::{FileRef, Payload, Peers, PeersOptions, PrefetchItem, ReadFlags, Replicas};
 use efc_client::wire::{Connection, Endpoint};
-use efc_common::Kind;
 use efc_common::block::SEGMENT_BYTES;
 use efc_common::policy::CachePolicy;
 use efc_proto::data;
@@ -162,8 +161,8 @@ async fn spliced_data_survives_its_eviction_and_evicted_data_is_not_spliced() {
     }
 }
 
-fn to_prefetch(file: &FileRef, needs_memory: bool) -> PrefetchItem {
-    PrefetchItem { file: file.clone(), offset: 0, needs_memory }
+fn to_prefetch(file: &FileRef) -> PrefetchItem {
+    PrefetchItem { file: file.clone(), offset: 0 }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,7 +171,7 @@ async fn a_prefetched_file_needs_no_request_and_only_its_first_read_counts_as_a_
     let (_worker, _, peers) = local_worker(dir.path(), 128 << 20, &origin).await;
     let data = pattern(1, (SEG + 777) as usize);
     let [mine, taken] = ["mine", "taken"].map(|name| origin.put(name, "1", data.clone()));
-    peers.prefetch(&[to_prefetch(&mine, false), to_prefetch(&taken, false)]).await.expect("prefetch");
+    peers.prefetch(&[to_prefetch(&mine), to_prefetch(&taken)]).await.expect("prefetch");
     let is_first = |file: &FileRef| peers.read_shared(file.content, &(0..file.size), Some).map(|read| read.prefetched);
     assert_eq!([is_first(&mine), is_first(&mine)], [Some(true), Some(false)]);
     assert!(read_shared(&peers, &mine, 0..mine.size) == Some(data));
@@ -190,27 +189,6 @@ async fn a_prefetched_file_needs_no_request_and_only_its_first_read_counts_as_a_
         sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(origin.reads.lock().len(), 2);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prefetch_that_needs_memory_is_refused_although_the_disk_has_space() {
-    let (dir, origin) = (tempfile::tempdir().expect("dir"), FakeOrigin::new());
-    let store = StoreConfig { disks: disk(dir.path(), 64 << 20).disks, ..memory(4 << 20) };
-    let worker = start(config("w", store), &origin).await;
-    let peers = peers(&[&worker]);
-    let mut refused = Vec::new();
-    for i in 0..20 {
-        let file = origin.put(&format!("f{i}"), "1", pattern(i, SEG as usize));
-        if let Err(e) = peers.prefetch(&[to_prefetch(&file, true)]).await {
-            assert!(e.is(Kind::NoSpace), "{e}");
-            refused.push(to_prefetch(&file, false));
-        }
-    }
-    // The quota equals 16 files, and the tier may spend a little of it on its own layout.
-    assert!((4..=6).contains(&refused.len()), "{} files were refused", refused.len());
-    assert_eq!(peers.cache_stat().await[0].1.as_ref().expect("stats").evictions, 0);
-    peers.prefetch(&refused).await.expect("the disk has space");
-    assert_eq!(origin.reads.lock().len(), 20);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

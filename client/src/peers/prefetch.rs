@@ -23,8 +23,6 @@ pub struct PrefetchItem {
     pub file: FileRef,
     /// The start of the block, in bytes.
     pub offset: u64,
-    /// Whether the file is only worth fetching if the worker has free memory for it.
-    pub needs_memory: bool,
 }
 
 /// The items for one worker, each with its index among all items.
@@ -50,7 +48,7 @@ impl Peers {
     /// Returns [`Kind::Invalid`] if a worker is too old. Can also fail like a read.
     pub async fn locate(&self, files: impl Iterator<Item = FileRef>) -> Result<()> {
         let unknown = files.filter(|file| !self.inner.locations.knows(file.content));
-        let items = Vec::from_iter(unknown.map(|file| PrefetchItem { file, offset: 0, needs_memory: false }));
+        let items = Vec::from_iter(unknown.map(|file| PrefetchItem { file, offset: 0 }));
         let request = |locate| ReadMany { locate, ..ReadMany::default() };
         let host = self.inner.host_worker();
         let beside =
@@ -101,7 +99,6 @@ impl Peers {
         remote.check_circuit()?;
         let read = |(_, item): &(usize, &PrefetchItem)| Read {
             by_location: true,
-            needs_memory: item.needs_memory,
             ..wire_read(
                 &item.file,
                 &(item.offset..item.file.size.min(item.offset + BLOCK_BYTES as u64)),

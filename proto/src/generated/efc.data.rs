@@ -105,7 +105,7 @@ pub struct Read {
     /// The client understands `Location.appended_at`. Without this, `by_location` has no effect.
     #[prost(bool, tag = "10")]
     pub knows_appended: bool,
-    /// In a prefetch, fails with `no_space` unless the memory tier has room for the file.
+    /// Ignored.
     #[prost(bool, tag = "11")]
     pub needs_memory: bool,
     /// If the origin checks users, a miss is fetched as this one instead of as the worker.

@@ -12,8 +12,6 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 pub struct Blocks {
     pub(crate) read_bytes: u64,
     pub(crate) tally: Tally,
-    /// Whether a read has waited for a slow origin.
-    pub(crate) is_slow: bool,
     /// Where the prefetches start. Each mount has its own place, because its first read is random.
     first: u64,
     /// From the lowest byte that was read to the highest.
@@ -30,7 +28,6 @@ impl Blocks {
         Blocks {
             read_bytes: 0,
             tally: Tally::default(),
-            is_slow: false,
             first: offset / BLOCK,
             span: offset..offset,
             passed: 0,

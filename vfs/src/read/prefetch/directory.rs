@@ -13,16 +13,6 @@ const NEAR: usize = 16;
 const ORDERED_MIN: usize = 8;
 /// After this many large files in order, read-ahead continues into the next ones by itself.
 const ORDERED_LARGE_MIN: usize = 3;
-/// Unless the origin has proved slow, a sweep saves less. It then needs more than this many reads,
-/// most of which must be jumps.
-const FAST_READS_MIN: usize = 16;
-/// The number of timed reads that can prove an origin slow.
-const TIMED_MIN: u32 = 8;
-/// A read is a jump if it is far from each of this many previous reads. Several readers that move
-/// through the listing do not jump.
-const RECENT_READS: usize = 8;
-/// A distance is far if it exceeds [`NEAR`] and 1/N of the directory.
-const FAR_SHARE: usize = 64;
 /// The maximum window size in files. The window grows by two files per read.
 pub(super) const WINDOW_MAX: usize = 256;
 /// Each random read allows this many prefetches.
@@ -52,39 +42,6 @@ pub(super) enum Pattern {
     Shuffled,
 }
 
-/// What the reads have shown about the origin's latency.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OriginSpeed {
-    /// Most timed reads were fast.
-    Fast,
-    /// There were too few timed reads, or they disagree.
-    Unclear,
-    /// Nearly all timed reads were slow.
-    Slow,
-}
-
-/// Whether each of the latest reads that waited for the origin was slow.
-#[derive(Debug, Default)]
-pub(super) struct OriginTimer {
-    slow: u32,
-    timed: u32,
-}
-
-impl OriginTimer {
-    pub(super) fn record(&mut self, was_slow: bool) {
-        self.slow = self.slow << 1 | u32::from(was_slow);
-        self.timed = u32::BITS.min(self.timed + 1);
-    }
-
-    pub(super) fn speed(&self) -> OriginSpeed {
-        match self.slow.count_ones() {
-            slow if self.timed >= TIMED_MIN && slow * 8 >= self.timed * 7 => OriginSpeed::Slow,
-            slow if slow * 2 < self.timed => OriginSpeed::Fast,
-            _ => OriginSpeed::Unclear,
-        }
-    }
-}
-
 /// The reads and prefetches in one directory.
 #[derive(Debug, Default)]
 pub(super) struct DirPredictor {
@@ -94,9 +51,8 @@ pub(super) struct DirPredictor {
     /// Whether the latest read was that of a large file.
     is_large: bool,
     repeats: usize,
-    /// The indexes of the latest reads, newest first.
-    recent: [usize; RECENT_READS],
-    jumps: usize,
+    /// The index of the latest read.
+    latest: usize,
     /// Increases by one for each read in order, and halves for each read out of order.
     streak: usize,
     /// The index at which the sweep started. It is the index of a random read, so mounts that read
@@ -133,12 +89,9 @@ impl DirPredictor {
         self.reads += 1;
         self.read_bytes = self.read_bytes.saturating_add(bytes);
         self.is_large = bytes > PREFETCH_FILE_BYTES_MAX;
-        let is_in_order = index.abs_diff(self.recent[0]) <= NEAR && !(self.is_large && index < self.recent[0]);
+        let is_in_order = index.abs_diff(self.latest) <= NEAR && !(self.is_large && index < self.latest);
         self.streak = if is_in_order { WINDOW_MAX.min(self.streak + 1) } else { self.streak / 2 };
-        let far = NEAR.max(self.files.len() / FAR_SHARE);
-        self.jumps += usize::from(self.recent.iter().all(|other| index.abs_diff(*other) > far));
-        self.recent.rotate_right(1);
-        self.recent[0] = index;
+        self.latest = index;
         true
     }
 
@@ -166,27 +119,26 @@ impl DirPredictor {
     }
 
     /// Returns the pattern of the reads, or `None` if they do not justify any prefetches.
-    pub(super) fn pattern(&self, origin: OriginSpeed) -> Option<Pattern> {
+    /// Unless the job `is_waiting`, only reads in order do.
+    pub(super) fn pattern(&self, is_waiting: bool) -> Option<Pattern> {
         if self.is_large && self.streak >= ORDERED_LARGE_MIN {
             return None;
         }
-        let behind = &self.files[self.recent[0].saturating_sub(NEAR)..=self.recent[0]];
+        let behind = &self.files[self.latest.saturating_sub(NEAR)..=self.latest];
         let is_dense = || behind.iter().filter(|file| **file == FileState::Read).count() * 4 >= behind.len() * 3;
         if self.streak >= ORDERED_MIN && is_dense() {
             return Some(Pattern::Ordered);
         }
-        // With a fast origin, fetching the skipped files costs more than the window saves.
-        if self.streak >= ORDERED_MIN && origin == OriginSpeed::Slow {
-            return Some(Pattern::Strided);
+        if !is_waiting {
+            return None;
         }
-        let is_due = origin == OriginSpeed::Slow || self.reads > FAST_READS_MIN && self.jumps * 2 > self.reads;
-        is_due.then_some(Pattern::Shuffled)
+        Some(if self.streak >= ORDERED_MIN { Pattern::Strided } else { Pattern::Shuffled })
     }
 
     /// Predicts the files that follow the last read. `take` gets a file's index and the current
     /// `ahead_bytes`. It returns the number of bytes that it will fetch, or `None` to stop for now.
     pub(super) fn window(&mut self, mut take: impl FnMut(usize, u64) -> Option<u64>) {
-        (self.recent[0]..self.files.len()).take(WINDOW_MAX.min(2 * self.streak)).all(|at| self.offer(at, &mut take));
+        (self.latest..self.files.len()).take(WINDOW_MAX.min(2 * self.streak)).all(|at| self.offer(at, &mut take));
     }
 
     /// Makes the sweep look at all files again.
@@ -203,7 +155,7 @@ impl DirPredictor {
         mut take: impl FnMut(usize, u64) -> Option<u64>,
     ) -> bool {
         let count = self.files.len();
-        let start = *self.sweep_start.get_or_insert(self.recent[0]);
+        let start = *self.sweep_start.get_or_insert(self.latest);
         while *steps > 0 && self.swept < count {
             let index = (start + self.swept) % count;
             let is_taken = !is_wanted(index) || self.offer(index, &mut take);
@@ -231,18 +183,16 @@ mod tests {
     const FILES: usize = 10_000;
 
     /// Returns the number of unpredicted reads and the number of wasted prefetches.
-    fn run(order: impl Iterator<Item = usize>, is_slow: bool, ahead_max: u64) -> (usize, usize) {
+    fn run(order: impl Iterator<Item = usize>, ahead_max: u64) -> (usize, usize) {
         let mut predictor = DirPredictor::new(FILES);
         let mut prefetched = HashSet::new();
         let mut missed = 0;
-        let mut timer = OriginTimer::default();
         for index in order {
             if !prefetched.remove(&index) {
                 missed += 1;
-                timer.record(is_slow);
             }
             predictor.read(index, 1);
-            let pattern = predictor.pattern(timer.speed());
+            let pattern = predictor.pattern(true);
             let credit = credit(predictor.read_bytes, share_of_files(predictor.read_bytes, FILES));
             let most = if pattern == Some(Pattern::Shuffled) { ahead_max.min(credit) } else { ahead_max };
             let take = |index, ahead| (ahead < most).then(|| assert!(prefetched.insert(index))).map(|()| 1);
@@ -261,52 +211,16 @@ mod tests {
 
     #[test]
     fn an_epoch_is_predicted_in_any_order() {
-        assert_eq!(run(0..FILES, true, u64::MAX), (ORDERED_MIN, 0));
-        let (missed, wasted) = run(shuffled(), true, u64::MAX);
+        assert_eq!(run(0..FILES, u64::MAX), (ORDERED_MIN, 0));
+        let (missed, wasted) = run(shuffled(), u64::MAX);
         assert!(missed < FILES / 13 && wasted == 0, "{missed} missed, {wasted} wasted");
     }
 
     #[test]
-    fn the_speed_follows_the_latest_reads() {
-        let mut timer = OriginTimer::default();
-        let mut speed_after = |reads: u32, was_slow| {
-            (0..reads).for_each(|_| timer.record(was_slow));
-            timer.speed()
-        };
-        assert_eq!(speed_after(TIMED_MIN - 1, true), OriginSpeed::Unclear);
-        assert_eq!(speed_after(100, true), OriginSpeed::Slow);
-        assert_eq!(speed_after(20, false), OriginSpeed::Fast);
-    }
-
-    #[test]
     fn waste_is_bounded() {
-        assert!(run(shuffled().take(FILES / 100), true, u64::MAX).1 < FILES / 100 / 8);
-        assert!(run(shuffled().take(FILES / 20), true, u64::MAX).1 < FILES / 6);
-        assert!(run(0..FILES / 2, true, u64::MAX).1 <= WINDOW_MAX);
-        assert_eq!(run(shuffled().take(FILES / 2), true, 10).1, 10);
-    }
-
-    #[test]
-    fn a_fast_origin_needs_more_evidence() {
-        assert_eq!(run(0..FILES, false, u64::MAX), (ORDERED_MIN, 0));
-        assert_eq!(run(shuffled().take(FAST_READS_MIN), false, u64::MAX), (FAST_READS_MIN, 0));
-        let (missed, wasted) = run(shuffled(), false, u64::MAX);
-        assert!(missed < FILES / 10 && wasted == 0, "{missed} missed, {wasted} wasted");
-    }
-
-    #[test]
-    fn readers_that_move_through_the_listing_do_not_sweep_a_fast_origin() {
-        let orders: [Vec<usize>; 4] = [
-            (0..FILES).step_by(2).collect(),
-            // One of eight ranks, whose four readers finish in reverse order.
-            (0..FILES / 8 - 2).map(|i| (i ^ 3) * 8).collect(),
-            // A sorted sample with uneven gaps.
-            (0..FILES / 10).map(|i| i / 2 * 20 + i % 2).collect(),
-            // Two sequential readers in different places.
-            (0..800).map(|i| i % 2 * 5000 + i / 2).collect(),
-        ];
-        for order in orders {
-            assert_eq!(run(order.iter().copied(), false, u64::MAX), (order.len(), 0), "{:?}", &order[..8]);
-        }
+        assert!(run(shuffled().take(FILES / 100), u64::MAX).1 < FILES / 100 / 8);
+        assert!(run(shuffled().take(FILES / 20), u64::MAX).1 < FILES / 6);
+        assert!(run(0..FILES / 2, u64::MAX).1 <= WINDOW_MAX);
+        assert_eq!(run(shuffled().take(FILES / 2), 10).1, 10);
     }
 }

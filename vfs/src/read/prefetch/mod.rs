@@ -23,7 +23,7 @@ mod tree;
 use super::{Reader, TIMESTAMP_GRANULARITY_MAX};
 use crate::inodes::listing::Listing;
 use crate::inodes::{Dentry, Inode};
-use crate::read::activity::{FetchTrace, Miss, ReadCall};
+use crate::read::activity::{FetchTrace, ReadCall};
 use crate::share::{self, Blocks};
 use crate::streams::PART_BYTES;
 use async_trait::async_trait;
@@ -45,9 +45,6 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tree::{Candidate, Predictor};
 
-/// An origin is slow if it takes at least this long to answer. A faster origin is about as good as
-/// a cache disk, so a sweep only fills free memory from it.
-const SLOW_US: u64 = 2000;
 /// The length of the queue of prefetches. Sweeps leave half of it to ordered reads.
 const QUEUE_FILES: usize = 256;
 /// Reads say nothing about those that follow a time without misses of this length.
@@ -132,25 +129,23 @@ impl Prefetcher {
     /// has waited for.
     pub fn read(self: &Arc<Self>, call: ReadCall, inode: &Inode, range: Range<u64>, fetch: Option<&FetchTrace>) {
         let size = inode.size();
-        let miss = fetch.filter(|fetch| fetch.miss.is_some());
+        let is_miss = fetch.is_some_and(|fetch| fetch.miss.is_some());
         if self.ahead_max == 0 || size == 0 {
             return;
         }
         if size > PREFETCH_FILE_BYTES_MAX {
-            self.read_large(call.thread, inode, &range, miss);
+            self.read_large(call.thread, inode, &range, is_miss);
             // Looking at one read for each part keeps small reads cheap.
             let parts = range.end / PART_BYTES - range.start / PART_BYTES;
             let bytes = parts * PART_BYTES + if range.end == size { size % PART_BYTES } else { 0 };
             if bytes > 0 {
-                self.load_next_shards(call.thread, inode, range.end, bytes, miss.is_some());
+                self.load_next_shards(call.thread, inode, range.end, bytes, is_miss);
             }
         } else if let Some(dentry) = (range.start == 0).then(|| inode.dentry()).flatten() {
-            match miss {
-                Some(fetch) => {
-                    self.time_origin(fetch);
-                    self.missed(call.thread, inode, &dentry);
-                }
-                None => self.hit(&dentry, size),
+            if is_miss {
+                self.missed(call.thread, inode, &dentry);
+            } else {
+                self.hit(&dentry, size);
             }
             match fetch {
                 None => self.locator.lock().saved(),
@@ -223,12 +218,6 @@ impl Prefetcher {
     fn enter(&self, predictor: &mut Predictor, dentry: &Dentry) -> Option<usize> {
         let ancestors = std::iter::successors(Some(dentry.parent.clone()), |dir| Some(dir.dentry()?.parent));
         predictor.enter(ancestors.map(|dir| dir.locator()), &|dir| self.listing_source.listing(dir))
-    }
-
-    fn time_origin(&self, miss: &FetchTrace) {
-        if miss.miss != Some(Miss::Prefetched) {
-            self.predictor.lock().timer.record(miss.stages.origin_us >= SLOW_US);
-        }
     }
 
     /// Records that a file has come from the origin.
@@ -334,21 +323,18 @@ impl Prefetcher {
     }
 
     /// Records a read of a large file. It counts for its directory once half of it has been read.
-    fn read_large(self: &Arc<Self>, thread: u32, inode: &Inode, range: &Range<u64>, miss: Option<&FetchTrace>) {
+    fn read_large(self: &Arc<Self>, thread: u32, inode: &Inode, range: &Range<u64>, is_miss: bool) {
         let active = inode.active();
         let size = inode.size();
         let mut slot = active.blocks.lock();
-        if let Some(fetch) = miss {
-            if slot.is_none() {
-                self.time_origin(fetch);
-            }
-            slot.get_or_insert_with(|| Blocks::new(range.start).into()).is_slow |= fetch.stages.origin_us >= SLOW_US;
+        if is_miss && slot.is_none() {
+            *slot = Some(Blocks::new(range.start).into());
         }
         let Some(blocks) = slot.as_mut() else { return };
         let was_read = blocks.read_bytes >= size / 2;
         blocks.read(range);
         let is_read = blocks.read_bytes >= size / 2;
-        if blocks.is_slow && active.streams.lock().are_scattered(blocks.read_bytes, size) {
+        if active.streams.lock().are_scattered(blocks.read_bytes, size) {
             let file = self.reader.source.file(inode);
             if let Some(bytes) = blocks.tally.take_report(blocks.read_bytes, SEGMENT_BYTES.into()) {
                 let active = active.clone();

@@ -3,7 +3,7 @@
 //! A worker whose cache is full refuses to prefetch. If the application will need the refused data
 //! within moments, the mount then loads it into its own read-ahead memory.
 
-use super::directory::{DirPredictor, OriginSpeed, Pattern, WINDOW_MAX};
+use super::directory::{DirPredictor, Pattern, WINDOW_MAX};
 use super::{Obstacle, Prefetcher};
 use crate::inodes::ActiveState;
 use bytes::Bytes;
@@ -11,21 +11,17 @@ use efc_client::peers::{FileRef, PrefetchItem};
 use efc_common::block::BLOCK_BYTES;
 use efc_common::node::Entry;
 use efc_common::{Kind, Result};
-use futures::future::{OptionFuture, join_all};
+use futures::future::join_all;
 use futures::{StreamExt, stream};
 use std::ops::Range;
 use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
 /// The maximum number of files per request. A connection allows only a limited number of concurrent
 /// requests, and batching leaves most of them for application reads.
 const BATCH_FILES: usize = 8;
 const CONCURRENT_BATCHES: usize = 24;
-/// The limit for a fast origin, which needs few requests to stay busy. More would only spread the
-/// work over more buffers than fit in the CPU's caches. With 16 batches, the worker used
-/// an eighth more CPU time.
-const FAST_CONCURRENT_BATCHES: usize = 4;
 /// The number of files per batch that the mount loads concurrently. Each load is one request.
 const LOADS_PER_BATCH: usize = 3;
 /// How long a failed batch delays the next one.
@@ -71,10 +67,9 @@ impl Prefetch {
 /// Sends the queued prefetches until the prefetcher is dropped.
 pub(super) async fn send_all(prefetcher: Weak<Prefetcher>, mut queued: mpsc::Receiver<Prefetch>) {
     let prefetcher = &prefetcher;
-    let fast_batches = &Semaphore::new(FAST_CONCURRENT_BATCHES);
     let send = |batch| async move {
         if let Some(prefetcher) = prefetcher.upgrade() {
-            Sender { prefetcher: &prefetcher, fast_batches }.send(batch).await;
+            Sender { prefetcher: &prefetcher }.send(batch).await;
         }
     };
     let blocks =
@@ -84,7 +79,6 @@ pub(super) async fn send_all(prefetcher: Weak<Prefetcher>, mut queued: mpsc::Rec
 
 struct Sender<'a> {
     prefetcher: &'a Prefetcher,
-    fast_batches: &'a Semaphore,
 }
 
 impl Sender<'_> {
@@ -159,13 +153,7 @@ impl Sender<'_> {
         if batch.is_empty() {
             return Ok(());
         }
-        let origin = self.prefetcher.predictor.lock().timer.speed();
-        let _turn = OptionFuture::from((origin == OriginSpeed::Fast).then(|| self.fast_batches.acquire())).await;
-        let item = |prefetch: &Prefetch| PrefetchItem {
-            file: prefetch.file.clone(),
-            offset: prefetch.range.start,
-            needs_memory: prefetch.pattern() == Some(Pattern::Shuffled) && origin != OriginSpeed::Slow,
-        };
+        let item = |prefetch: &Prefetch| PrefetchItem { file: prefetch.file.clone(), offset: prefetch.range.start };
         let outcome = self.prefetcher.reader.source.peers().prefetch(&Vec::from_iter(batch.iter().map(item))).await;
         let mut obstacle = self.prefetcher.obstacle.lock();
         match &outcome {

@@ -10,7 +10,7 @@
 //! A sweep takes only the *kinds* of file that have been read. A job that reads each sample's label
 //! therefore does not fetch the images beside it or below it.
 
-use super::directory::{DirPredictor, OriginSpeed, OriginTimer, PREFETCHES_PER_READ, Pattern};
+use super::directory::{DirPredictor, PREFETCHES_PER_READ, Pattern};
 use super::shards::Shards;
 use crate::inodes::listing::Listing;
 use crate::share::{RATIO_MAX, Tally, credit, share_of_files};
@@ -23,6 +23,8 @@ use std::sync::Arc;
 
 /// After a worker has refused a prefetch, all but ordered prefetches pause for this many reads.
 const REFUSED_READS: usize = 512;
+/// A program that misses fewer files than this loses too little time to be worth a sweep.
+const MISSES_MIN: usize = 8;
 /// The number of directories that the sweep of one read may look at.
 const VISITS_PER_READ: usize = 64;
 /// Ancestors beyond this many are ignored, and so are deeper directories in a sweep.
@@ -222,7 +224,8 @@ pub(super) struct Predictor {
     scopes: Vec<Scope>,
     by_locator: HashMap<Bytes, usize>,
     bytes: usize,
-    pub(super) timer: OriginTimer,
+    /// The reads that have come from the origin.
+    misses: usize,
     paused_reads: usize,
 }
 
@@ -246,7 +249,7 @@ impl Predictor {
 
     /// Forgets all reads and prefetches.
     pub(super) fn forget(&mut self) {
-        *self = Predictor { timer: std::mem::take(&mut self.timer), ..Predictor::default() };
+        *self = Predictor { misses: self.misses, ..Predictor::default() };
     }
 
     /// Returns whether a read in the directory `dir` has missed the cache.
@@ -338,7 +341,8 @@ impl Predictor {
         take: Take,
     ) -> Outcome {
         let dir = self.scopes[id].locator.clone();
-        let origin = self.timer.speed();
+        self.misses += 1;
+        let is_waiting = self.misses >= MISSES_MIN;
         self.scope(&dir, None, listing);
         let Entry { name, node } = listing.get(index);
         let kind = kind_of(self.scopes[id].depth, &name);
@@ -347,7 +351,7 @@ impl Predictor {
             self.count_read(id, kind, node.attr.size);
         }
         let is_paused = self.is_paused_for_read();
-        let pattern = self.scopes[id].dir_predictor.pattern(origin);
+        let pattern = self.scopes[id].dir_predictor.pattern(is_waiting);
         if let Some(pattern) = pattern.filter(|pattern| *pattern == Pattern::Ordered || !is_paused) {
             let of_files = listing.count();
             let credit = self.scopes[id].credit(Extent::Own);
@@ -371,7 +375,7 @@ impl Predictor {
         let credits = path.iter().map(|at| self.scopes[*at].credit(Extent::Subtree)).enumerate();
         if let Some((top, credit)) = credits.max_by_key(|(_, credit)| credit.bytes)
             && credit.bytes > 0
-            && origin == OriginSpeed::Slow
+            && is_waiting
             && !is_paused
         {
             let mut sweep =
@@ -490,7 +494,6 @@ mod tests {
         let mut missed = 0;
         for path in reads {
             missed += usize::from(!prefetched.remove(path.as_bytes()));
-            predictor.timer.record(true);
             let id = predictor.enter(ancestors(path).map(|dir| dir.to_string().into()), &listings).expect("a scope");
             let listing = &all[&predictor.scopes[id].locator];
             let mut take = |file: Candidate| match file.entry.node.attr.kind {
