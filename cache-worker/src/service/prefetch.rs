@@ -23,7 +23,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 /// Prefetched files are grouped into generations of this length. A file counts as wasted if it is
 /// still unread when the next generation ends.
@@ -57,6 +57,9 @@ pub(crate) struct Prefetches {
     /// The share of the memory for data in flight that prefetches may use.
     buffers: ByteBudget,
     running_bytes: AtomicU64,
+    /// Its holder is the next prefetch to start, and waits for `has_ended`.
+    next_in_line: tokio::sync::Mutex<()>,
+    has_ended: Notify,
     unread: Mutex<Unread>,
     tallies: Cache<ContentId, Arc<AtomicU64>>,
     fetched: Total,
@@ -65,11 +68,12 @@ pub(crate) struct Prefetches {
 }
 
 /// Subtracts a file's size from `running_bytes` when its prefetch ends.
-struct RunningPrefetch<'a>(&'a AtomicU64, u64);
+struct RunningPrefetch<'a>(&'a Prefetches, u64);
 
 impl Drop for RunningPrefetch<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Relaxed);
+        self.0.running_bytes.fetch_sub(self.1, Relaxed);
+        self.0.has_ended.notify_one();
     }
 }
 
@@ -84,6 +88,8 @@ impl Prefetches {
             slots: Arc::new(Semaphore::new((concurrency * 3 / 4).max(1))),
             buffers: ByteBudget::new(inflight_bytes / 4 * 3),
             running_bytes: 0.into(),
+            next_in_line: tokio::sync::Mutex::new(()),
+            has_ended: Notify::new(),
             unread,
             tallies: Cache::builder().max_capacity(TALLIES_MAX).time_to_idle(TALLY_IDLE).build(),
             fetched,
@@ -170,6 +176,24 @@ impl Service {
         (file.size <= PREFETCH_FILE_BYTES_MAX).then(|| segments(0..file.size).map(locate).collect())?
     }
 
+    /// Adds `bytes` to the running prefetches, and returns their sum. A full tier takes only a few
+    /// at a time, so this waits for others to end. A refusal would stop the mount's prefetches.
+    async fn take_turn(&self, key: &SegmentKey, label: u64, bytes: u64) -> u64 {
+        let all = &self.prefetches;
+        let _turn = all.next_in_line.lock().await;
+        loop {
+            let running = all.running_bytes.load(Relaxed) + bytes;
+            let is_alone = running == bytes;
+            if is_alone
+                || running <= self.store.replaceable_bytes(key, label)
+                || self.store.has_space(key, label, running)
+            {
+                return all.running_bytes.fetch_add(bytes, Relaxed) + bytes;
+            }
+            all.has_ended.notified().await;
+        }
+    }
+
     /// Fetches what is neither cached nor being fetched of the block at `offset`, and returns
     /// whether there was any. This does not count as a hit for the eviction policy.
     ///
@@ -195,9 +219,9 @@ impl Service {
         let missing =
             Vec::from_iter(segments(offset..offset + bytes).filter(|at| !self.store.contains(&file.key(*at))));
         let Some(first) = missing.first().map(|index| file.key(*index)) else { return Ok(false) };
-        let running = all.running_bytes.fetch_add(bytes, Relaxed) + bytes;
-        let _running = RunningPrefetch(&all.running_bytes, bytes);
         let label = self.fetcher.label(file);
+        let running = self.take_turn(&first, label, bytes).await;
+        let _running = RunningPrefetch(all, bytes);
         let mut started = Vec::new();
         {
             // Start the fetch under this lock, so that any reader joining the fetch also finds the

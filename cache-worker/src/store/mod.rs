@@ -357,8 +357,8 @@ impl Store {
     }
 
     /// Returns whether `key` with this `label` would replace a segment of the slowest tier that
-    /// nobody reads any more, and that is not `awaited`. One segment says little about the next, so
-    /// the `bytes` in flight must not exceed an eighth of the tier.
+    /// nobody reads any more, and that is not `awaited`. The `bytes` in flight must not exceed
+    /// [`Store::replaceable_bytes`].
     pub fn has_abandoned(
         &self,
         key: &SegmentKey,
@@ -366,9 +366,14 @@ impl Store {
         bytes: u64,
         awaited: impl Fn(&SegmentKey) -> bool,
     ) -> bool {
-        self.tiers.slowest_for(key).is_some_and(|tier| {
-            bytes <= tier.space_for(label).total_bytes / 8 && tier.has_abandoned(key, label, awaited)
-        })
+        bytes <= self.replaceable_bytes(key, label)
+            && self.tiers.slowest_for(key).is_some_and(|tier| tier.has_abandoned(key, label, awaited))
+    }
+
+    /// Returns how many bytes may be on their way to replace abandoned segments. One segment says
+    /// little about the next, so that is only an eighth of the slowest tier.
+    pub fn replaceable_bytes(&self, key: &SegmentKey, label: u64) -> u64 {
+        self.tiers.slowest_for(key).map_or(0, |tier| tier.space_for(label).total_bytes / 8)
     }
 
     /// Returns whether the memory tier could store `bytes` more without evicting anything.

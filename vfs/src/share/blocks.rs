@@ -1,7 +1,7 @@
 //! Predicts the blocks of a large file that is read in no useful order, such as the samples of an
 //! HDF5 file or the tensors of a model. This module does no I/O.
 
-use super::{Tally, credit};
+use super::{Pause, Tally, credit};
 use efc_common::block::BLOCK_BYTES;
 use std::ops::Range;
 
@@ -12,6 +12,7 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 pub struct Blocks {
     pub(crate) read_bytes: u64,
     pub(crate) tally: Tally,
+    pub(crate) pause: Pause,
     /// Where the prefetches start. Each mount has its own place, because its first read is random.
     first: u64,
     /// From the lowest byte that was read to the highest.
@@ -28,6 +29,7 @@ impl Blocks {
         Blocks {
             read_bytes: 0,
             tally: Tally::default(),
+            pause: Pause::default(),
             first: offset / BLOCK,
             span: offset..offset,
             passed: 0,

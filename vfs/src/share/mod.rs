@@ -9,6 +9,8 @@
 mod blocks;
 
 pub use blocks::Blocks;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The most bytes that may be prefetched and unread for each byte read. The ratio gets there once
 /// 1/N of a set has been read, which pays for all the rest.
@@ -48,6 +50,23 @@ impl Tally {
     pub(crate) fn answered(&mut self, total: u64) {
         // A lying worker must not cause an overflow.
         self.others = self.others.max(total.min(u64::MAX / 4).saturating_sub(self.reported));
+    }
+}
+
+/// Holds prefetches back for a second after a worker has refused one. Its cache may have room by
+/// then, and the refusal says nothing about a later job.
+#[derive(Debug, Default)]
+pub(crate) struct Pause {
+    until: Option<Instant>,
+}
+
+impl Pause {
+    pub(crate) fn begin(&mut self) {
+        self.until = Some(Instant::now() + Duration::from_secs(1));
+    }
+
+    pub(crate) fn lasts(&self) -> bool {
+        self.until.is_some_and(|until| Instant::now() < until)
     }
 }
 

@@ -351,7 +351,7 @@ impl Prefetcher {
                 let prefetch = Prefetch { file: file.clone(), range: offset..offset + 1, thread, reason };
                 self.queue.capacity() > QUEUE_FILES / 4 && self.queue.try_send(prefetch).is_ok()
             };
-            if !self.predictor.lock().is_paused_for_read() || self.fits_in_memory(size) {
+            if !blocks.pause.lasts() || self.fits_in_memory(size) {
                 blocks.offer(size, self.ahead_max, take);
             }
         }

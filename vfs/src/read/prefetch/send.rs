@@ -6,6 +6,7 @@
 use super::directory::{DirPredictor, Pattern, WINDOW_MAX};
 use super::{Obstacle, Prefetcher};
 use crate::inodes::ActiveState;
+use crate::share::Blocks;
 use bytes::Bytes;
 use efc_client::peers::{FileRef, PrefetchItem};
 use efc_common::block::BLOCK_BYTES;
@@ -131,12 +132,20 @@ impl Sender<'_> {
         match self.request(&batch).await {
             Ok(()) => {}
             Err(e) if e.is(Kind::NoSpace) || e.is(Kind::Busy) => {
-                self.prefetcher.predictor.lock().pause();
                 for prefetch in &batch {
+                    self.pause(prefetch);
                     self.withdraw(prefetch, DirPredictor::refused);
                 }
             }
             Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
+        }
+    }
+
+    /// Pauses the large file of a refused prefetch, or else the sweeps.
+    fn pause(&self, prefetch: &Prefetch) {
+        match &prefetch.reason {
+            Reason::Neighbour { .. } => self.prefetcher.predictor.lock().pause.begin(),
+            Reason::Scattered(file) => with_blocks(file, |blocks| blocks.pause.begin()),
         }
     }
 
@@ -165,17 +174,20 @@ impl Sender<'_> {
         let cached = outcome.inspect_err(|e| tracing::debug!(error = %e, "a prefetch was refused"))?;
         for prefetch in cached.into_iter().map(|index| &batch[index]) {
             match &prefetch.reason {
-                Reason::Scattered(file) => {
-                    if let Some(file) = file.upgrade()
-                        && let Some(blocks) = &mut *file.blocks.lock()
-                    {
-                        blocks.cached += 1;
-                    }
-                }
+                Reason::Scattered(file) => with_blocks(file, |blocks| blocks.cached += 1),
                 _ if prefetch.range.end == prefetch.file.size => self.withdraw(prefetch, DirPredictor::was_cached),
                 _ => {}
             }
         }
         Ok(())
+    }
+}
+
+/// Calls `edit` on the predictor of a large file, if that is still being read.
+fn with_blocks(file: &Weak<ActiveState>, edit: impl FnOnce(&mut Blocks)) {
+    if let Some(file) = file.upgrade()
+        && let Some(blocks) = &mut *file.blocks.lock()
+    {
+        edit(blocks);
     }
 }

@@ -13,7 +13,7 @@
 use super::directory::{DirPredictor, PREFETCHES_PER_READ, Pattern};
 use super::shards::Shards;
 use crate::inodes::listing::Listing;
-use crate::share::{RATIO_MAX, Tally, credit, share_of_files};
+use crate::share::{Pause, RATIO_MAX, Tally, credit, share_of_files};
 use bytes::Bytes;
 use efc_common::block::PREFETCH_FILE_BYTES_MAX;
 use efc_common::checksum::crc32c;
@@ -21,8 +21,6 @@ use efc_common::node::{Entry, FileKind};
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// After a worker has refused a prefetch, all but ordered prefetches pause for this many reads.
-const REFUSED_READS: usize = 512;
 /// A program that misses fewer files than this loses too little time to be worth a sweep.
 const MISSES_MIN: usize = 8;
 /// The number of directories that the sweep of one read may look at.
@@ -226,7 +224,7 @@ pub(super) struct Predictor {
     bytes: usize,
     /// The reads that have come from the origin.
     misses: usize,
-    paused_reads: usize,
+    pub(super) pause: Pause,
 }
 
 impl Predictor {
@@ -314,17 +312,6 @@ impl Predictor {
         }
     }
 
-    /// Pauses all but ordered prefetches, because the cache has no room for them.
-    pub(super) fn pause(&mut self) {
-        self.paused_reads = REFUSED_READS;
-    }
-
-    /// Counts a read, and returns whether prefetches are paused.
-    pub(super) fn is_paused_for_read(&mut self) -> bool {
-        self.paused_reads = self.paused_reads.saturating_sub(1);
-        self.paused_reads > 0
-    }
-
     /// Takes the cluster's answer to a report.
     pub(super) fn answered(&mut self, dir: &Bytes, extent: Extent, total: u64) {
         self.by_locator.get(dir).inspect(|id| self.scopes[**id].tallies[extent as usize].answered(total));
@@ -350,7 +337,7 @@ impl Predictor {
         if self.change(id, |scope| scope.dir_predictor.read(index, node.attr.size)) {
             self.count_read(id, kind, node.attr.size);
         }
-        let is_paused = self.is_paused_for_read();
+        let is_paused = self.pause.lasts();
         let pattern = self.scopes[id].dir_predictor.pattern(is_waiting);
         if let Some(pattern) = pattern.filter(|pattern| *pattern == Pattern::Ordered || !is_paused) {
             let of_files = listing.count();
