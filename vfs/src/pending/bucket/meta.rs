@@ -24,6 +24,10 @@ const LOCK_OFFSET: &str = "efc-lock";
 /// copy can get another ETag. Like any checksum, it is dropped when the content changes.
 pub(super) const ORIGINALS: &str = "efc-checksum";
 
+/// A store's times count whole seconds, so a change in the second of the upload keeps the time. The
+/// other second allows for a store whose clock is behind.
+const SETTLE_SECS: i64 = 2;
+
 /// The cache entry for one file or directory.
 #[derive(Debug, Clone)]
 pub(super) struct CachedMetadata {
@@ -34,6 +38,8 @@ pub(super) struct CachedMetadata {
     pub(super) stamp: Stamp,
     /// Empty for a directory.
     version: Bytes,
+    /// The store's own time of the object, if any later change must give it another.
+    settled_secs: Option<i64>,
 }
 
 impl Fact for CachedMetadata {
@@ -57,18 +63,33 @@ impl MetadataCache {
         self.get(locator, &Bytes::new())
     }
 
+    /// Returns the entry for a `listed` object however old it is, if the listing shows that the
+    /// object is unchanged. New metadata keeps the version, but moves the store's time.
+    pub(super) fn confirmed_by(&self, listed: &Node) -> Option<Arc<CachedMetadata>> {
+        let (known, _) = self.0.get::<CachedMetadata>(&listed.locator)?;
+        let is_unchanged = known.version == listed.version && known.settled_secs == Some(listed.attr.mtime.secs);
+        (listed.attr.partial && is_unchanged).then_some(known)
+    }
+
     /// Caches the result of a change that this mount has just made.
     pub(super) fn insert(&self, node: &Node, metadata: &Metadata, exists: bool) {
-        self.insert_fetched(node, metadata, exists, Instant::now());
+        self.insert_with(node, metadata, exists, Instant::now(), None);
     }
 
     /// Caches the reply to a request that was sent at `asked`, unless the entry has been replaced
     /// or invalidated since.
     pub(super) fn insert_fetched(&self, node: &Node, metadata: &Metadata, exists: bool, asked: Instant) {
+        let asked_secs = now().secs - asked.elapsed().as_secs_f64().round() as i64;
+        let stored_secs = node.attr.mtime.secs;
+        let is_settled = node.attr.kind != FileKind::Directory && stored_secs.saturating_add(SETTLE_SECS) <= asked_secs;
+        self.insert_with(node, metadata, exists, asked, is_settled.then_some(stored_secs));
+    }
+
+    fn insert_with(&self, node: &Node, metadata: &Metadata, exists: bool, asked: Instant, settled_secs: Option<i64>) {
         let stamp = Stamp::at(asked, self.0.ttl);
         let metadata = metadata.clone();
         let version = node.version.clone();
-        self.0.insert(&node.locator, CachedMetadata { metadata, exists, stamp, version }, stamp);
+        self.0.insert(&node.locator, CachedMetadata { metadata, exists, stamp, version, settled_secs }, stamp);
     }
 
     pub(super) fn invalidate(&self, locator: &Bytes) {

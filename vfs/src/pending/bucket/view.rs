@@ -207,7 +207,11 @@ impl Overlay for ObjectTree {
         if let Some(ours) = pending.filter(|ours| ours.version == node.version) {
             return Some((ours, stamp));
         }
-        let known = self.core.entries.metadata_cache.get(&node.locator, &node.version)?;
+        let cache = &self.core.entries.metadata_cache;
+        if let Some(known) = cache.confirmed_by(node) {
+            return Some((meta::apply(node.clone(), &known.metadata), stamp));
+        }
+        let known = cache.get(&node.locator, &node.version)?;
         Some((meta::apply(node.clone(), &known.metadata), stamp.limited_by(known.stamp)))
     }
 
