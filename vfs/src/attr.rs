@@ -2,7 +2,11 @@
 //!
 //! Mount options override the origin's values. Defaults apply when neither provides a value.
 
+use crate::IO_BYTES;
 use efc_common::node::{Attr, FileKind};
+
+/// The smallest buffer with which `cat` and `cp` read anyway.
+const SAMPLE_BYTES: u32 = 128 << 10;
 
 /// Owner and mode options of a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -72,6 +76,14 @@ pub(crate) fn type_bits(kind: FileKind) -> u32 {
 /// allocated space.
 pub(crate) fn blocks(attr: &Attr) -> u64 {
     attr.used.unwrap_or(attr.size).div_ceil(512)
+}
+
+/// Returns `st_blksize`, which Python and C take as the size of their buffers.
+///
+/// A program that takes one line from a large file reads a whole buffer, so that must be small. A
+/// new file is empty when it is opened, so its writer still gets a large one.
+pub(crate) fn preferred_io_bytes(attr: &Attr) -> u32 {
+    if attr.size > u64::from(IO_BYTES) { SAMPLE_BYTES } else { IO_BYTES }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use efc_common::node::Time;
 use std::time::Duration;
 
-/// The preferred I/O size reported to applications, in bytes.
+/// The most efficient size of a read or a write, in bytes.
 pub const IO_BYTES: u32 = 1 << 20;
 
 /// Starts the names under which a gateway keeps unfinished uploads. They are hidden like those of

@@ -24,7 +24,7 @@ use crate::ops::leases::freshness::{Leasing, RequestGuards};
 use crate::ops::takeover::failover::Handover;
 use crate::read::source::DataSource;
 use crate::validity::{Freshness, Stamp};
-use crate::{AttrOut, EntryOut, IO_BYTES, NodeAttr, Ownership, attr};
+use crate::{AttrOut, EntryOut, NodeAttr, Ownership, attr};
 use acls::AclCache;
 use bytes::Bytes;
 use directory::{Directories, LookupResult};
@@ -87,7 +87,7 @@ impl Metadata {
             uid: own.uid(attr),
             gid: own.gid(attr),
             rdev: attr.rdev,
-            blksize: IO_BYTES,
+            blksize: attr::preferred_io_bytes(attr),
         }
     }
 
