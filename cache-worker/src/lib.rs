@@ -391,8 +391,13 @@ async fn refresh_gauges(server: Arc<Server>) {
         let store = server.service.store.clone();
         let before = std::mem::replace(&mut sent, service.shares.sent.get());
         gauge!("efc_cache_sent_bytes_per_second").set((sent - before) as f64 / GAUGES_EVERY.as_secs_f64());
+        let tidy = move || {
+            store.drop_cooled();
+            store.drop_doubled_pages();
+            store.regrow();
+        };
         // It fails only while the runtime stops.
-        let _ = store::blocking(move || (store.drop_cooled(), store.drop_doubled_pages())).await;
+        let _ = store::blocking(tidy).await;
         gauge!("efc_budget_used_bytes", "budget" => "inflight").set(service.budget.used() as f64);
         gauge!("efc_budget_total_bytes", "budget" => "inflight").set(service.budget.total() as f64);
         counter!("efc_budget_waits_total", "budget" => "inflight").absolute(service.budget.waits());

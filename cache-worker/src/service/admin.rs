@@ -77,6 +77,7 @@ impl Service {
             pinned: t.pinned_bytes,
             ejected: t.ejected,
             copies: t.copy_bytes,
+            lacking: t.lacking_bytes,
         });
         let [served_memory_bytes, served_disk_bytes, served_origin_bytes] = self.served.bytes();
         data::CacheStats {

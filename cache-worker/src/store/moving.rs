@@ -47,6 +47,14 @@ impl Store {
         }
     }
 
+    /// Lets the tiers whose file systems were full use the room that they have now. May block on a
+    /// disk.
+    pub fn regrow(&self) {
+        for tier in self.tiers.all() {
+            tier.regrow();
+        }
+    }
+
     /// Returns each key that is no copy. Pinned ones come first, then those in memory, and within a
     /// tier those that its policy values most.
     pub fn hottest_first(&self) -> Vec<SegmentKey> {

@@ -267,7 +267,27 @@ fn tier_shrinks_to_fit_a_file_system_smaller_than_its_quota() {
 }
 
 #[test]
-fn full_disk_is_ejected_and_memory_keeps_serving() {
+fn a_tier_uses_its_quota_again_once_its_file_system_has_room() {
+    let fs = TmpfsMount::new(32 << 20);
+    let store = open(TierKind::Disk.config(&fs.path().join("cache"), 16 << 20)).expect("open");
+    let image = fs.path().join("image");
+    std::fs::write(&image, content(1, 40 << 20)).expect_err("fill the disk");
+    for n in 0..20 {
+        assert!(matches!(insert(&store, n), Inserted::Bypassed(_)));
+        store.regrow();
+    }
+    assert!(store.stats().tiers[0].lacking_bytes > 15 << 20);
+    std::fs::remove_file(&image).expect("remove");
+    store.regrow();
+    assert_eq!(store.stats().tiers[0].lacking_bytes, 0);
+    for n in 0..50 {
+        insert(&store, n);
+    }
+    assert_eq!(served(&store, 0..50).len(), 50);
+}
+
+#[test]
+fn memory_serves_while_a_disk_is_full() {
     let fs = TmpfsMount::new(8 << 20);
     let mut config = TierKind::Memfd.config(fs.path(), 16 << 20);
     config.disks = TierKind::Disk.config(&fs.path().join("cache"), 64 << 20).disks;
@@ -281,7 +301,7 @@ fn full_disk_is_ejected_and_memory_keeps_serving() {
         store.flush();
     }
     let stats = store.stats();
-    assert!(stats.tiers[1].ejected && !stats.tiers[0].ejected, "{stats:?}");
+    assert!(stats.tiers[1].lacking_bytes > 60 << 20 && !stats.tiers[1].ejected, "{stats:?}");
     assert_eq!(served(&store, 20..40).len(), 20);
     drop(store);
     std::fs::remove_dir_all(fs.path().join("cache")).expect("remove");

@@ -384,6 +384,7 @@ impl Slab {
             tier: self.shared.tier,
             name: self.name.clone(),
             capacity_bytes: self.quota.load(Relaxed),
+            lacking_bytes: self.quota.load(Relaxed).saturating_sub(s.limit),
             used_bytes: s.used + self.overhead_bytes(s.free.charged(None)),
             segments: s.map.len() as u64,
             pinned_bytes: s.pinned,

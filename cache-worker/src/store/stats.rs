@@ -28,6 +28,8 @@ pub struct TierStats {
     pub name: String,
     /// The tier's quota.
     pub capacity_bytes: u64,
+    /// The part of the quota for which the file system has had no room.
+    pub lacking_bytes: u64,
     /// The space in use, including the index.
     pub used_bytes: u64,
     /// The number of segments that lookups can find.
@@ -71,7 +73,7 @@ impl Store {
             let of =
                 |f: fn(&TierStats) -> u64| tiers.iter().filter(|t| t.tier.label() == label).map(f).sum::<u64>() as f64;
             gauge!("efc_cache_used_bytes", "tier" => label).set(of(|t| t.used_bytes));
-            gauge!("efc_cache_capacity_bytes", "tier" => label).set(of(|t| t.capacity_bytes));
+            gauge!("efc_cache_capacity_bytes", "tier" => label).set(of(|t| t.capacity_bytes - t.lacking_bytes));
         }
         gauge!("efc_cache_copy_bytes").set(tiers.iter().map(|t| t.copy_bytes).sum::<u64>() as f64);
         let c = &self.tiers.counters;

@@ -118,6 +118,8 @@ struct Tier {
     copy_bytes: u64,
     /// Whether the tier was disabled after an I/O error.
     ejected: bool,
+    /// The part of `capacity_bytes` for which the file system has had no room.
+    lacking_bytes: u64,
 }
 
 /// The JSON output of `efc cache stat|evict|pin|unpin PATH...`.
@@ -198,6 +200,7 @@ fn worker(w: &WorkerInfo, reply: Result<data::CacheStats>) -> WorkerCache {
         pinned_bytes: t.pinned,
         copy_bytes: t.copies,
         ejected: t.ejected,
+        lacking_bytes: t.lacking,
     };
     WorkerCache {
         tiers: s.tiers.into_iter().map(tier).collect(),
@@ -217,7 +220,13 @@ fn workers_table(r: &CacheReport) -> String {
     let mut t = TextTable::new(&["WORKER", "TIER", "CAPACITY", "USED", "USED%", "SEGMENTS", "PINNED", "COPIES"]);
     for w in &r.workers {
         for tier in &w.tiers {
-            let name = if tier.ejected { format!("{} (out of use)", tier.name) } else { tier.name.clone() };
+            let name = if tier.ejected {
+                format!("{} (out of use)", tier.name)
+            } else if tier.lacking_bytes > 0 {
+                format!("{} (no room for {})", tier.name, show_bytes(tier.lacking_bytes))
+            } else {
+                tier.name.clone()
+            };
             t.row([
                 w.id.clone(),
                 name,

@@ -162,6 +162,12 @@ impl Telemetry {
                 let text = format!("Worker {id} stopped using {} after I/O errors.", tier.name);
                 raise(Severity::Critical, "disk-failed", text, "Repair the disk and restart the worker.");
             }
+            for tier in stats.tiers.iter().filter(|tier| tier.lacking > 0 && !tier.ejected) {
+                let lacking = efc_common::units::show_bytes(tier.lacking);
+                let text =
+                    format!("Worker {id} cannot use {lacking} of {}, because its file system is full.", tier.name);
+                raise(Severity::Warning, "disk-full", text, "Free some space there, or lower the quota.");
+            }
             if stats.tiers.iter().any(|tier| tier.pinned > tier.capacity / 100 * 85) {
                 let cure = "Release some with `efc cache unpin`, or give the worker more capacity.";
                 raise(Severity::Warning, "pinned-full", format!("Worker {id} is full of pinned data."), cure);

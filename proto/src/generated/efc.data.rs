@@ -766,6 +766,9 @@ pub struct TierStats {
     /// The part of `used` that holds copies of other workers' data.
     #[prost(uint64, tag = "7")]
     pub copies: u64,
+    /// The part of `capacity` for which the file system has had no room.
+    #[prost(uint64, tag = "8")]
+    pub lacking: u64,
 }
 /// Evicts every segment that is not pinned.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

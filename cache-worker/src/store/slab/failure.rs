@@ -1,7 +1,7 @@
 //! Handles the failures of a slab (one cache tier).
 //!
-//! An entry that is corrupt or unreadable is removed. A full file system lowers the tier's limit,
-//! and repeated I/O errors disable the tier.
+//! An entry that is corrupt or unreadable is removed. A full file system lowers the tier's limit
+//! until it has room again. Repeated I/O errors disable the tier.
 
 use super::super::counters::Removal;
 use super::super::segment::SlabEntry;
@@ -13,6 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// The number of consecutive I/O errors after which a tier is ejected (disabled).
 const ERRORS_MAX: u32 = 8;
+/// What a tier leaves of its file system when it grows again.
+const SPARE_BYTES: u64 = 4 << 20;
 
 impl Slab {
     /// Removes and counts an entry that failed checksum verification.
@@ -50,12 +52,7 @@ impl Slab {
     /// Records an I/O error, and ejects the tier after [`ERRORS_MAX`] consecutive errors.
     pub(super) fn io_error(&self, e: &std::io::Error) {
         if matches!(e.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded) {
-            // The file system filled up before the quota was reached, so lower the limit to trigger
-            // eviction. Always allow one segment, so that writes are still attempted.
-            let mut s = self.state.lock();
-            let slots = s.free.charged(None);
-            let least = self.overhead_bytes(slots + INDEX_SLACK_SLOTS) + SEGMENT_BYTES as u64;
-            s.limit = s.limit.min((s.used + self.overhead_bytes(slots)).max(least));
+            return self.shrink_to_fit();
         }
         let n = self.shared.errors.fetch_add(1, Relaxed) + 1;
         if n == 1 {
@@ -63,10 +60,36 @@ impl Slab {
         }
         if n >= ERRORS_MAX && !self.ejected.swap(true, Relaxed) {
             tracing::error!(tier = self.name, errors = n, error = %e,
-                "cache tier disabled after repeated errors; replace the disk or free up space, then restart the \
-                 worker");
+                "cache tier disabled after repeated errors; replace the disk, then restart the worker");
             self.eject();
         }
+    }
+
+    /// Lowers the limit to what the tier uses, because its file system is full. New segments then
+    /// evict others. One segment always fits the limit, so that writes are still attempted.
+    fn shrink_to_fit(&self) {
+        let mut s = self.state.lock();
+        let slots = s.free.charged(None);
+        let least = self.overhead_bytes(slots + INDEX_SLACK_SLOTS) + SEGMENT_BYTES as u64;
+        let fitting = (s.used + self.overhead_bytes(slots)).max(least);
+        if s.limit == self.quota.load(Relaxed) && fitting < s.limit {
+            tracing::warn!(tier = self.name, "the file system of a cache tier is full; using less than its quota");
+        }
+        s.limit = s.limit.min(fitting);
+    }
+
+    /// Raises a lowered limit as far as the file system has room now. May block on a disk.
+    pub(in super::super) fn regrow(&self) {
+        if self.state.lock().limit >= self.quota.load(Relaxed) {
+            return;
+        }
+        let Ok(fs) = rustix::fs::fstatvfs(&self.shared.data) else { return };
+        // A tmpfs without a size reports no blocks.
+        let free = if fs.f_blocks == 0 { u64::MAX } else { fs.f_bavail.saturating_mul(fs.f_frsize) };
+        let mut s = self.state.lock();
+        let used = s.used + self.overhead_bytes(s.free.charged(None));
+        let fitting = used.saturating_add(free).saturating_sub(SPARE_BYTES);
+        s.limit = s.limit.max(fitting).min(self.quota.load(Relaxed));
     }
 
     /// Disables the tier. It serves and stores nothing until the store is reopened.

@@ -223,9 +223,6 @@ impl Slab {
             return existing.ok_or(BypassReason::Ejected);
         }
         s.link(entry.clone(), r.candidate());
-        // A full file system lowers the limit. Raise it again slowly, so that one failed write does
-        // not shrink the tier permanently.
-        s.limit = (s.limit + cost(r.len) / 64).min(self.quota.load(Relaxed));
         Ok(entry)
     }
 
