@@ -116,7 +116,7 @@ pub struct PeersOptions {
     pub hedge_after: Duration,
     /// The timeout for connecting, including the handshake.
     pub connect: Duration,
-    /// The number of pooled connections per worker.
+    /// The number of connections per worker that stay open. Load adds more.
     pub connections_per_worker: usize,
     /// The name of this host. Workers on the same host are reached through their Unix socket.
     pub host: String,

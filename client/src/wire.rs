@@ -42,7 +42,7 @@ use std::fmt;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWriteExt, BufReader};
@@ -60,6 +60,8 @@ const STAGE_BYTES: usize = 4096;
 const REQUESTS_DEFAULT: u32 = 16;
 /// The receive buffer size for Unix sockets, which the kernel does not tune automatically.
 const UNIX_BUFFER_BYTES: usize = 2 << 20;
+/// What a request adds to a connection's load, apart from its bytes.
+const REQUEST_LOAD_BYTES: usize = 32 << 10;
 const NOT_RECEIVING: u64 = u64::MAX;
 
 /// The id of the next request. All connections share it, so that the name of this process and an id
@@ -133,6 +135,8 @@ struct ConnectionState {
     flush: Notify,
     half: WriteHalf,
     waiters: Mutex<HashMap<u64, Waiter>>,
+    /// See [`Connection::load_bytes`].
+    load_bytes: AtomicUsize,
     broken: OnceLock<Error>,
     /// The tiers that a local worker has shared. They are cleared when the connection breaks,
     /// because they would otherwise keep a dead worker's memory allocated.
@@ -233,6 +237,7 @@ impl Connection {
             flush: Notify::new(),
             half,
             waiters: Mutex::default(),
+            load_bytes: AtomicUsize::new(0),
             broken: OnceLock::new(),
             shared: ArcSwapOption::empty(),
             started: Instant::now(),
@@ -320,6 +325,11 @@ impl Connection {
         self.inner.started.elapsed().saturating_sub(last_received)
     }
 
+    /// Returns the bytes that the unfinished requests send and expect.
+    pub(crate) fn load_bytes(&self) -> usize {
+        self.inner.load_bytes.load(Relaxed)
+    }
+
     /// Returns for how long a payload has been arriving, if one is.
     pub(crate) fn receiving_for(&self) -> Option<Duration> {
         let began = self.inner.payload_began_ms.load(Relaxed);
@@ -384,7 +394,12 @@ impl Connection {
         let frames_left = 2 * items + bulk_max / GRANULE_BYTES as usize + 2;
         let waiter = Waiter { replies: tx, bulk_left: bulk_max, frames_left, file: None, span };
         self.inner.waiters.lock().insert(request, waiter);
-        let replies = Replies { inner: self.inner.clone(), request, replies: rx, deadline, _permit: permit };
+        // A listing may be huge, but hardly ever is.
+        let expected = if matches!(message, Message::List(_) | Message::Scan(_)) { 0 } else { bulk_max };
+        let load_bytes = REQUEST_LOAD_BYTES + head.len() + expected;
+        self.inner.load_bytes.fetch_add(load_bytes, Relaxed);
+        let replies =
+            Replies { inner: self.inner.clone(), request, replies: rx, deadline, load_bytes, _permit: permit };
         // Check after registering the waiter, so that either a concurrent `fail` sees the waiter or
         // this check sees the error.
         match self.inner.broken.get() {
@@ -445,6 +460,7 @@ pub struct Replies {
     request: u64,
     replies: mpsc::UnboundedReceiver<Result<Frame>>,
     deadline: Instant,
+    load_bytes: usize,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -484,6 +500,7 @@ impl Replies {
 
 impl Drop for Replies {
     fn drop(&mut self) {
+        self.inner.load_bytes.fetch_sub(self.load_bytes, Relaxed);
         // The waiter may log the end of its span, which must not happen under the lock.
         let waiter = self.inner.waiters.lock().remove(&self.request);
         drop(waiter);

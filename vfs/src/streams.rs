@@ -10,7 +10,7 @@
 //! stream is therefore expected to end where the file's other streams did, until it goes further.
 //!
 //! A stream keeps an origin busy only if its read-ahead window covers the bandwidth-delay product.
-//! The delay is the time for a whole 4 MiB block, because object stores limit the speed of each
+//! The delay is the time for a whole 4 MiB block, because stores and clouds limit the speed of each
 //! connection. As in BBR (Cardwell et al., 2016), the estimate uses the shortest delay seen. Longer
 //! delays come from queues, which a larger window would only lengthen.
 
@@ -82,7 +82,7 @@ struct SequentialStream {
     ahead: u64,
     /// The size of the read-ahead window. Zero until the stream is known to be sequential.
     window: u64,
-    /// Present once the stream has read a whole block from the origin.
+    /// Present once the stream has read a whole block over the network.
     estimate: Option<Box<WindowEstimate>>,
     /// The value of `Streams::clock` at the last read.
     used: u64,
@@ -169,7 +169,7 @@ impl Streams {
         Self::refill(s)
     }
 
-    /// Records that the read at `offset` got a block that took `delay` to fetch from the origin.
+    /// Records that the read at `offset` got a block that took `delay` to cross the network.
     ///
     /// The window size is re-estimated each time the stream has read a full window.
     pub fn measured(&mut self, offset: u64, delay: Duration, now: Instant) {

@@ -6,6 +6,10 @@
 //!
 //! The circuit of a worker that lags opens too. A probe cannot tell whether that has ended, so the
 //! worker gets requests again after a pause, which doubles each time.
+//!
+//! One task does all the TLS of a connection, and clouds limit each connection's rate. A worker on
+//! another host therefore gets *extra* connections while all others are busy. They are optional: a
+//! failure to open one costs no request, and idle ones are closed.
 
 use super::PeersOptions;
 use crate::ring::RingWatch;
@@ -26,7 +30,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{Instant, timeout};
 
 /// The number by which requests refer to the pool's source. Every new connection registers
 /// (attaches) the source with its worker under this number.
@@ -40,6 +45,15 @@ const AVOID_MAX: Duration = Duration::from_secs(60);
 /// At most one worker in this many is avoided, and at least one may be. If more of them lag, the
 /// fault is probably ours, and their data would all come from the origin.
 const AVOIDED_ONE_IN: usize = 4;
+/// The most connections to one worker, including the extra ones.
+const CONNECTIONS_MAX: usize = 16;
+/// A connection is busy from this load on.
+const BUSY_BYTES: usize = 1 << 20;
+/// How long a request waits for an extra connection, before it queues on a busy one.
+const EXTRA_WAIT: Duration = Duration::from_millis(20);
+/// An extra connection is closed after this long without a reply. A failed one is not tried again
+/// for as long.
+const EXTRA_IDLE: Duration = Duration::from_secs(10);
 
 /// A source, and the keys with which workers reach it.
 pub(super) type KeyedSource = (SourceSpec, Option<StaticKeys>);
@@ -168,6 +182,9 @@ pub(super) struct Remote {
     member: Member,
     unix: Option<PathBuf>,
     slots: Vec<Mutex<PooledConnection>>,
+    extras: Mutex<Vec<Arc<Connection>>>,
+    /// One permit for each extra connection that is open, opening or has just failed.
+    extra_permits: Arc<Semaphore>,
     turn: AtomicUsize,
     circuit_open: AtomicBool,
     /// When the worker last lagged, and for how long it was avoided then.
@@ -177,13 +194,17 @@ pub(super) struct Remote {
 impl Remote {
     fn new(settings: Arc<PoolSettings>, member: Member) -> Self {
         let unix = settings.options.is_beside(&member).then(|| PathBuf::from(&member.unix));
-        let slots =
+        let slots: Vec<_> =
             (0..settings.options.connections_per_worker.max(1)).map(|_| Mutex::new(PooledConnection::Empty)).collect();
+        // A worker on this host shares its memory, so its connections carry little.
+        let extras_max = if unix.is_some() { 0 } else { CONNECTIONS_MAX.saturating_sub(slots.len()) };
         Remote {
             settings,
             member,
             unix,
             slots,
+            extras: Mutex::default(),
+            extra_permits: Arc::new(Semaphore::new(extras_max)),
             turn: AtomicUsize::new(0),
             circuit_open: AtomicBool::new(false),
             lagged: Mutex::new(None),
@@ -196,7 +217,9 @@ impl Remote {
             PooledConnection::Ready(conn) if conn.broken().is_none() => Some(conn.clone()),
             _ => None,
         };
-        self.slots.iter().filter_map(ready).collect()
+        let mut all = Vec::from_iter(self.slots.iter().filter_map(ready));
+        all.extend(self.extras.lock().iter().filter(|conn| conn.broken().is_none()).cloned());
+        all
     }
 
     fn same_address(&self, m: &Member) -> bool {
@@ -247,12 +270,43 @@ impl Remote {
         for slot in &self.slots {
             *slot.lock() = PooledConnection::Empty;
         }
+        self.extras.lock().clear();
         self.settings.tasks.spawn(probe(Arc::downgrade(self), pause));
+    }
+
+    /// Returns the connection that can take a request soonest, if `usual` is busy.
+    async fn least_loaded(self: &Arc<Self>, usual: Arc<Connection>) -> Arc<Connection> {
+        if usual.load_bytes() < BUSY_BYTES {
+            return usual;
+        }
+        // Take the first one with room, so that the later ones become idle when the demand falls.
+        let all = self.connections();
+        if let Some(free) = all.iter().find(|conn| conn.load_bytes() < BUSY_BYTES) {
+            return free.clone();
+        }
+        if let Ok(permit) = self.extra_permits.clone().try_acquire_owned() {
+            let (opened, extra) = oneshot::channel();
+            let connecting = connect(self.settings.clone(), self.member.clone(), None);
+            self.settings.tasks.spawn(keep_extra(Arc::downgrade(self), connecting, opened, permit));
+            if let Ok(Ok(extra)) = timeout(EXTRA_WAIT, extra).await {
+                return extra;
+            }
+        }
+        self.connections().into_iter().min_by_key(|conn| conn.load_bytes()).unwrap_or(usual)
     }
 
     /// Returns a connection and whether it is new. If `fresh` is set, an established connection is
     /// not reused. Opens the circuit if connecting fails.
     pub(super) async fn connection(self: &Arc<Self>, fresh: bool) -> Result<(Arc<Connection>, bool)> {
+        let (conn, is_new) = self.next_pooled(fresh).await?;
+        if is_new {
+            return Ok((conn, true));
+        }
+        Ok((self.least_loaded(conn).await, false))
+    }
+
+    /// Like [`Remote::connection`], for the connections that are always kept.
+    async fn next_pooled(self: &Arc<Self>, fresh: bool) -> Result<(Arc<Connection>, bool)> {
         self.check_circuit()?;
         let slot = &self.slots[self.turn.fetch_add(1, Relaxed) % self.slots.len()];
         let connecting = {
@@ -316,6 +370,36 @@ async fn connect(
         Ok(conn)
     };
     attempt.await.map_err(Arc::new)
+}
+
+/// Adds an extra connection to `remote`, sends it to `opened`, and removes it once it is idle.
+async fn keep_extra(
+    remote: Weak<Remote>,
+    connecting: impl Future<Output = std::result::Result<Arc<Connection>, Arc<Error>>>,
+    opened: oneshot::Sender<Arc<Connection>>,
+    _permit: OwnedSemaphorePermit,
+) {
+    let conn = match connecting.await {
+        Ok(conn) => conn,
+        Err(e) => {
+            tracing::debug!(error = %e, "cannot open an extra connection to a worker");
+            drop(opened);
+            return tokio::time::sleep(EXTRA_IDLE).await;
+        }
+    };
+    if let Some(remote) = remote.upgrade() {
+        remote.extras.lock().push(conn.clone());
+    }
+    let kept = Arc::downgrade(&conn);
+    _ = opened.send(conn);
+    let is_in_use =
+        |conn: Arc<Connection>| conn.broken().is_none() && (conn.load_bytes() > 0 || conn.silent_for() < EXTRA_IDLE);
+    while kept.upgrade().is_some_and(is_in_use) {
+        tokio::time::sleep(EXTRA_IDLE / 10).await;
+    }
+    if let Some(remote) = remote.upgrade() {
+        remote.extras.lock().retain(|conn| !std::ptr::eq(Arc::as_ptr(conn), kept.as_ptr()));
+    }
 }
 
 /// Retries connecting after `pause`, and closes the circuit on success. Stops if the [`Remote`] is

@@ -65,8 +65,8 @@ pub struct FetchTrace {
     pub tier: ReadTier,
     /// The time until the first bytes arrived.
     pub latency: Duration,
-    /// The time until the last bytes arrived. It is only set if the origin sent a whole 4 MiB block
-    /// for this fetch.
+    /// The time until the last bytes arrived. It is only set if the origin or another host's worker
+    /// sent a whole 4 MiB block for this fetch.
     pub block_time: Option<Duration>,
     /// The time spent in each stage.
     pub stages: Stages,

@@ -31,8 +31,9 @@ pub(super) struct Fetch<'a> {
     remaining: Range<u64>,
     thread: u32,
     step: FetchPhase,
-    /// Whether the range is a whole block, none of which was already cached or being fetched.
-    is_full_miss: bool,
+    /// Whether the range is a whole block, all of which has crossed a network since it was
+    /// requested.
+    is_timed: bool,
     /// Whether a miss goes straight to the origin. A worker would fetch and cache whole segments.
     pub(super) is_exact: bool,
     /// Time up to this instant has been attributed to a stage of `trace`.
@@ -46,14 +47,14 @@ impl<'a> Fetch<'a> {
         let trace = FetchTrace::new(RingKey::block(file.content, range.start));
         source.activity.fetch_begins(trace.begun);
         let step = FetchPhase::Start;
-        let is_full_miss = range.end - range.start == u64::from(BLOCK_BYTES);
+        let is_timed = range.end - range.start == u64::from(BLOCK_BYTES);
         Fetch {
             source,
             file,
             remaining: range,
             thread,
             step,
-            is_full_miss,
+            is_timed,
             is_exact: false,
             traced_until: trace.begun,
             trace,
@@ -108,7 +109,7 @@ impl<'a> Fetch<'a> {
 
     pub(super) fn take_chunk(&mut self, chunk: Chunk<Payload>, failed_at: Option<Instant>) -> Payload {
         self.source.note_worker_reply();
-        self.is_full_miss &= chunk.tier == Tier::Origin && !chunk.head_start;
+        self.is_timed &= (chunk.tier == Tier::Origin || !chunk.local) && !chunk.head_start;
         self.trace.stages.retries_us += failed_at.map_or(0, |at| self.lap(at));
         let lap = self.lap(Instant::now());
         let stages = &mut self.trace.stages;
@@ -146,7 +147,7 @@ impl<'a> Fetch<'a> {
         self.remaining.start += payload.bytes() as u64;
         self.source.activity.delivered(self.thread, tier, payload.bytes() as u64);
         if self.remaining.is_empty() {
-            self.trace.block_time = self.is_full_miss.then(|| self.traced_until - self.trace.begun);
+            self.trace.block_time = self.is_timed.then(|| self.traced_until - self.trace.begun);
             self.source.activity.fetched(self.trace.clone());
         }
         payload

@@ -200,7 +200,7 @@ impl Reader {
         }
         for (part, _) in &parts {
             self.parts.remove_if_done(part);
-            part.trace.get().inspect(|fetch| measure_origin(inode, range.start, fetch));
+            part.trace.get().inspect(|fetch| measure_delay(inode, range.start, fetch));
         }
         if let ReadPlan::Sequential { ahead } = &plan {
             self.load(&file, ahead.clone(), call.thread);
@@ -284,7 +284,7 @@ impl Reader {
         }
         if outcome.is_ok() && !is_announced {
             let miss = read.slowest.as_ref().filter(|fetch| fetch.miss.is_some());
-            miss.inspect(|fetch| measure_origin(inode, range.start, fetch));
+            miss.inspect(|fetch| measure_delay(inode, range.start, fetch));
             on_served(read.slowest.as_ref());
         }
         self.source.activity.waited(call, inode, range, read.slowest);
@@ -448,8 +448,8 @@ fn missing() -> Error {
     Error::new(Kind::Io, "fetched data is missing")
 }
 
-/// Tells the stream at `offset` how long the origin took, so that it can size its window.
-fn measure_origin(inode: &Inode, offset: u64, fetch: &FetchTrace) {
+/// Tells the stream at `offset` how long its block took, so that it can size its window.
+fn measure_delay(inode: &Inode, offset: u64, fetch: &FetchTrace) {
     if let Some(block_time) = fetch.block_time {
         inode.active().streams.lock().measured(offset, block_time, Instant::now());
     }
