@@ -19,6 +19,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The part of `--memory-limit` that is reserved for code, stacks, connections and tables.
 const BASE_BYTES: u64 = 32 << 20;
+/// The default of `--inflight` on a small host.
+const INFLIGHT_BYTES: u64 = 256 << 20;
 /// How long requests in flight may take to finish when another process replaces this one.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of threads for blocking work, such as tier reads and writes.
@@ -84,9 +86,10 @@ pub struct WorkerArgs {
     /// A label that `efc workers` and the dashboard show, such as the rack
     #[arg(long, default_value = "")]
     zone: String,
-    /// Memory for data in flight from origins and disks to clients
-    #[arg(long, value_name = "SIZE", default_value = "256MiB")]
-    inflight: String,
+    /// Memory for data in flight from origins and disks to clients [default: 256MiB for each 16
+    /// cores and 64GiB of memory, from 256MiB to 2GiB]
+    #[arg(long, value_name = "SIZE")]
+    inflight: Option<String>,
     /// Memory for directory listings
     #[arg(long, value_name = "SIZE", default_value = "128MiB")]
     listings: String,
@@ -202,7 +205,10 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
             quota_bytes: parse_bytes(size).context(format!("the quota of {path}"))?,
         });
     }
-    let mut inflight = parse_bytes(&args.inflight).context("--inflight")?;
+    let mut inflight = match &args.inflight {
+        Some(size) => parse_bytes(size).context("--inflight")?,
+        None => INFLIGHT_BYTES * efc_common::host::scale(),
+    };
     let mut listings = parse_bytes(&args.listings).context("--listings")?;
     if let Some(limit) = &args.memory_limit {
         let limit = parse_bytes(limit).context("--memory-limit")?;

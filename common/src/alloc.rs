@@ -1,6 +1,7 @@
 //! Tunes glibc's allocator (`mallopt(3)`) for processes that pass large buffers between threads.
 
 use crate::metrics::gauge;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// Configures the allocator to reuse large buffers.
@@ -8,14 +9,16 @@ use std::time::Duration;
 /// With the defaults, every received 1 MiB buffer is mapped and faulted in again. In measurements,
 /// this cost up to three times the CPU on the receive path.
 ///
-/// The number of arenas is limited so that threads can reuse each other's freed buffers. That needs
-/// a first call before other threads exist. Allocations below `mmap_bytes` come from the heap. Up
-/// to `trim_bytes` of free memory stay at the top of the heap.
+/// The number of arenas is limited so that threads can reuse each other's freed buffers. A large
+/// host gets more, because each has one lock. That needs a first call before other threads exist.
+/// Allocations below `mmap_bytes` come from the heap. Up to `trim_bytes` of free memory stay at the
+/// top of the heap.
 pub fn tune(mmap_bytes: i32, trim_bytes: i32) {
+    static ARENAS: LazyLock<i32> = LazyLock::new(|| 2 * crate::host::scale() as i32);
     // SAFETY: these calls only set allocator parameters. The first never changes, and glibc's own
     // `free` changes the others while threads allocate. A rejected value has no effect.
     unsafe {
-        libc::mallopt(libc::M_ARENA_MAX, 2);
+        libc::mallopt(libc::M_ARENA_MAX, *ARENAS);
         libc::mallopt(libc::M_TRIM_THRESHOLD, trim_bytes);
         libc::mallopt(libc::M_MMAP_THRESHOLD, mmap_bytes);
     }

@@ -22,7 +22,11 @@ use tokio::time::Instant;
 /// The size of a part, which is the unit of read-ahead. Only the last part of a file is shorter.
 pub const PART_BYTES: u64 = 1 << 20;
 /// The number of streams tracked per inode. The least recently used one is replaced.
-const STREAMS_MAX: usize = 8;
+const STREAMS_MIN: u64 = 8;
+const STREAMS_MAX: u64 = 64;
+/// A file gets more streams only as it grows. A random read would otherwise often land near one of
+/// them, and look sequential.
+const FILE_BYTES_PER_STREAM: u64 = 16 << 20;
 /// Reads must return to an earlier part of a file this often before they count as scattered. Any
 /// program that follows an index or a footer does so a few times.
 const RETURNS_MIN: u64 = 5;
@@ -195,7 +199,8 @@ impl Streams {
         let window = if eager { WINDOW_MIN_BYTES.min(window_max_bytes) } else { 0 };
         let is_return = 2 * self.list.iter().filter(|s| s.start > read.start).count() > self.list.len();
         self.starts = (self.starts.0 + 1, self.starts.1 + u64::from(is_return));
-        if self.list.len() == STREAMS_MAX
+        let streams_max = (file_bytes / FILE_BYTES_PER_STREAM).clamp(STREAMS_MIN, STREAMS_MAX);
+        if self.list.len() as u64 >= streams_max
             && let Some(oldest) = self.list.iter().enumerate().min_by_key(|(_, s)| s.used).map(|(i, _)| i)
         {
             self.list.swap_remove(oldest);
@@ -288,6 +293,18 @@ mod tests {
             }
         }
         (trips, requested / MIB)
+    }
+
+    #[test]
+    fn many_readers_of_one_large_file_all_get_read_ahead() {
+        let mut streams = Streams::default();
+        for step in 0..40 {
+            for reader in 0..64 {
+                let at = reader * 64 * MIB + step * MIB / 4;
+                let plan = streams.plan(at..at + MIB / 4, 4096 * MIB, 16 * MIB);
+                assert!(step < 16 || plan != ReadPlan::Random, "read {step} of reader {reader}");
+            }
+        }
     }
 
     #[test]

@@ -90,7 +90,11 @@ pub const OPTIONS: &[MountOption] = &[
         "SIZE",
         "capacity of the staging directory; when it is full, writers wait for uploads (default 10GiB)",
     ),
-    live("readahead", "SIZE", "maximum read-ahead for a sequential stream (default 128MiB; 0 = off)"),
+    live(
+        "readahead",
+        "SIZE",
+        "maximum read-ahead for a sequential stream (default 128MiB, and up to 1GiB on large hosts; 0 = off)",
+    ),
     o("record", "NAME", "store which files and ranges are read, as a trace in the root of the source"),
     o("replay", "NAME", "fetch what this trace has recorded, ahead of the job"),
     o(
