@@ -83,8 +83,9 @@ pub struct WorkerArgs {
     /// Eviction policy: scan (resists scans), arc or lru
     #[arg(long, default_value = "scan")]
     policy: String,
-    /// A label that `efc workers` and the dashboard show, such as the rack
-    #[arg(long, default_value = "")]
+    /// Availability zone; each zone caches the data for its own mounts [default: the content of
+    /// /run/efc/node/zone, or else none]
+    #[arg(long, default_value = "", hide_default_value = true)]
     zone: String,
     /// Memory for data in flight from origins and disks to clients [default: 256MiB for each 16
     /// cores and 64GiB of memory, from 256MiB to 2GiB]

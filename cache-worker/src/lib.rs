@@ -100,7 +100,7 @@ pub struct WorkerConfig {
     pub unix: Option<PathBuf>,
     /// The `host:port` of the metrics and health endpoints.
     pub http: Option<String>,
-    /// A label that `efc workers` and the dashboard show.
+    /// The availability zone. If it is empty, [`efc_common::host::zone`] counts.
     pub zone: String,
     /// The configuration of the cache tiers.
     pub store: StoreConfig,
@@ -262,7 +262,7 @@ impl Worker {
         let me = Identity { peer: config.id.clone(), trust: config.trust.clone(), ..Identity::default() };
         let service = &self.server.service;
         let ring = RingWatch::start_quietly(master.clone(), &self.tasks);
-        let neighbours = Neighbours::new(me, ring.clone(), self.store.clone(), config.hedge_after);
+        let neighbours = Neighbours::new(me, ring.clone(), self.store.clone(), config);
         self.tasks.spawn(service.shares.clone().keep_applying(ring, self.store.clone()));
         self.tasks.spawn(service.replicas.clone().watch_orphans(master.clone(), config.id.clone(), self.tasks.clone()));
         service.fetcher.neighbours.get_or_init(|| neighbours.clone());

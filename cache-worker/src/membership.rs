@@ -33,11 +33,21 @@ pub(crate) struct Membership {
     info: WorkerInfo,
     /// The current incarnation and heartbeat interval. Both are zero before the first registration.
     registration: Mutex<(Incarnation, Duration)>,
+    /// The zone of the last registration.
+    registered_zone: Mutex<String>,
 }
 
 impl Membership {
     pub(crate) fn new(master: MasterClient, server: Arc<Server>, info: WorkerInfo) -> Arc<Self> {
-        Arc::new(Membership { master, server, info, registration: Mutex::default() })
+        Arc::new(Membership { master, server, info, registration: Mutex::default(), registered_zone: Mutex::default() })
+    }
+
+    /// Returns the configured zone, or else the host's. That may be found after the worker's start.
+    fn zone(&self) -> String {
+        if !self.info.zone.is_empty() {
+            return self.info.zone.clone();
+        }
+        efc_common::host::zone().unwrap_or_else(|| self.registered_zone.lock().clone())
     }
 
     /// Makes one attempt to register and join the ring.
@@ -45,7 +55,10 @@ impl Membership {
         // Fetch the datasets' encryption secrets first, so that encrypted disks are readable when
         // clients arrive.
         self.refresh_secrets(|_| true).await?;
-        let reply = self.master.register_worker(RegisterWorkerRequest { worker: Some(self.info.clone()) }).await?;
+        let zone = self.zone();
+        let info = WorkerInfo { zone: zone.clone(), ..self.info.clone() };
+        let reply = self.master.register_worker(RegisterWorkerRequest { worker: Some(info) }).await?;
+        *self.registered_zone.lock() = zone;
         let was = self.server.cluster();
         if !was.is_empty() && was != reply.cluster {
             // The masters have lost their state, or their addresses now point to different masters.
@@ -96,7 +109,9 @@ impl Membership {
         match self.master.heartbeat(&self.info.id, incarnation, stats).await {
             Ok(reply) => {
                 self.server.set_epoch(reply.epoch);
-                if reply.state() == WorkerState::WorkerGone {
+                let zone = self.zone();
+                let has_new_zone = reply.state() == WorkerState::WorkerLive && zone != *self.registered_zone.lock();
+                if reply.state() == WorkerState::WorkerGone || has_new_zone {
                     return self.register_until_done().await;
                 }
                 if reply.has_orphans {

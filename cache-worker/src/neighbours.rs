@@ -3,8 +3,10 @@
 //!
 //! A worker that lacks a segment first asks those that may have owned it before. A worker that
 //! leaves *hands over* its segments to their next owners. Both are attempts: after any failure, the
-//! data comes from the origin. A copy only ever comes from another worker.
+//! data comes from the origin. A copy only ever comes from another worker. Each zone has
+//! its own owners, so nothing moves between zones.
 
+use crate::WorkerConfig;
 use crate::flight::Flight;
 use crate::store::{Segment, Store, blocking};
 use bytes::Bytes;
@@ -86,10 +88,10 @@ fn count_moved(how: &'static str, bytes: usize) {
 }
 
 impl Neighbours {
-    pub(crate) fn new(me: Identity, ring: Arc<RingWatch>, store: Arc<Store>, hedge_after: Duration) -> Arc<Neighbours> {
+    pub(crate) fn new(me: Identity, ring: Arc<RingWatch>, store: Arc<Store>, config: &WorkerConfig) -> Arc<Neighbours> {
         let id = WorkerId(me.peer.clone());
-        let exchange = Exchange::new(ring.clone(), me, hedge_after);
-        let connect_wait = hedge_after.min(COPY_TIMEOUT);
+        let exchange = Exchange::new(ring.clone(), me, config.zone.clone(), config.hedge_after);
+        let connect_wait = config.hedge_after.min(COPY_TIMEOUT);
         Arc::new(Neighbours {
             id,
             ring,
@@ -112,7 +114,15 @@ impl Neighbours {
 
     /// Returns the workers that may have owned `key` before this one, the likeliest first.
     fn former_owners(&self, key: RingKey) -> Vec<Member> {
-        placement::former_owners(&self.ring.current(), &self.ring.draining(), key, &self.id)
+        let zone = self.exchange.zone();
+        let mut former = placement::former_owners(&zone.ring, &self.ring.draining().in_zone(&zone.name), key, &self.id);
+        former.retain(|member| !zone.excludes(member));
+        former
+    }
+
+    /// Returns the workers that share the blocks with this one.
+    fn zone_ring(&self) -> Arc<Ring> {
+        self.exchange.zone().ring.clone()
     }
 
     /// Returns as many of the first segments of `flight` as former owners have.
@@ -158,7 +168,7 @@ impl Neighbours {
     pub(crate) async fn keep_reporting_hits(self: Arc<Self>) {
         loop {
             tokio::time::sleep(HITS_EVERY).await;
-            let ring = self.ring.current();
+            let ring = self.zone_ring();
             let store = self.store.clone();
             let by_owner = move || {
                 let mut owners = HashMap::new();
@@ -203,7 +213,8 @@ impl Neighbours {
     /// nothing if that has been done already.
     pub(crate) async fn hand_over(&self) {
         let mut is_done = self.has_handed_over.lock().await;
-        if *is_done || self.ring.current().members().iter().all(|member| member.id == self.id) {
+        let zone = self.exchange.zone();
+        if *is_done || zone.ring.members().iter().all(|member| member.id == self.id || zone.excludes(member)) {
             return;
         }
         let store = self.store.clone();
@@ -217,7 +228,7 @@ impl Neighbours {
 
     /// Returns `None` unless the next owner has the segment afterwards.
     async fn put(&self, key: SegmentKey) -> Option<()> {
-        let ring = self.ring.current();
+        let ring = self.zone_ring();
         let store = self.store.clone();
         let next = placement::owners(&ring, ring_key(key)).into_iter().find(|member| member.id != self.id);
         let member = next.filter(|member| self.exchange.is_reachable(member))?;
@@ -229,7 +240,7 @@ impl Neighbours {
 
     /// Returns the first reachable owner of `key`, unless that is this worker.
     pub(crate) fn other_owner(&self, key: SegmentKey) -> Option<Member> {
-        let ring = self.ring.current();
+        let ring = self.zone_ring();
         let mut owners = placement::owners(&ring, ring_key(key)).into_iter();
         owners.find(|m| m.id == self.id || self.exchange.is_reachable(m)).filter(|m| m.id != self.id).cloned()
     }
@@ -274,7 +285,7 @@ impl<'a> CopyRead<'a> {
     async fn begin(&mut self) -> Result<Loan<'a>> {
         let all = self.neighbours;
         let flight = self.flight;
-        let ring = all.ring.current();
+        let ring = all.zone_ring();
         let key = flight.file.key(self.next);
         let mut request = request(flight, self.next);
         let is_usable = |member: &&Member| member.id != all.id && all.exchange.is_reachable(member);

@@ -290,7 +290,7 @@ impl Walk {
     }
 
     async fn fill(&self, peers: &Peers, file: &FileRef, range: Range<u64>) -> Result<()> {
-        let fetched = peers.fill(file, range.clone(), self.replicas).await?;
+        let fetched = peers.fill_all_zones(file, range.clone(), self.replicas).await?;
         let mut progress = self.progress.lock();
         progress.origin_bytes += fetched;
         progress.bytes += range.end - range.start;

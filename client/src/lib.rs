@@ -16,3 +16,4 @@ pub mod placement;
 pub mod ring;
 pub mod shared;
 pub mod wire;
+pub mod zone;

@@ -5,6 +5,8 @@
 //! admin commands create one `Peers` per source, and it pools [`crate::wire`] connections to each
 //! worker.
 //!
+//! Blocks have owners in each zone (see [`crate::zone`]), and listings only in the whole ring.
+//!
 //! Invariants:
 //! - All data that is copied into this process is verified against the checksums computed when it
 //!   was fetched from the origin. A mismatch is counted and causes a failover.
@@ -42,6 +44,7 @@ pub use warm::Replicas;
 use crate::placement;
 use crate::ring::RingWatch;
 use crate::wire::{Identity, unexpected};
+use crate::zone::{Zone, ZoneWatch};
 use bytes::{Bytes, BytesMut};
 use efc_common::block::block_of;
 use efc_common::checksum::crc32c;
@@ -51,7 +54,7 @@ use efc_common::id::{ContentId, SourceId, WorkerId};
 use efc_common::metrics::counter;
 use efc_common::node::Node;
 use efc_common::policy::CachePolicy;
-use efc_common::ring::{Member, Ring, RingKey};
+use efc_common::ring::{Member, RingKey};
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
 use efc_common::user::Actor;
@@ -120,6 +123,8 @@ pub struct PeersOptions {
     pub connections_per_worker: usize,
     /// The name of this host. Workers on the same host are reached through their Unix socket.
     pub host: String,
+    /// The availability zone. If it is empty, the host's zone counts.
+    pub zone: String,
     /// The memory for segment locations, which allow direct reads from local workers' memory.
     pub location_bytes: u64,
     /// How workers should cache the data that this client reads.
@@ -137,6 +142,7 @@ impl Default for PeersOptions {
             connect: Duration::from_secs(1),
             connections_per_worker: 2,
             host: host_name(),
+            zone: String::new(),
             location_bytes: 4 << 20,
             cache: CachePolicy::default(),
             attributes: false,
@@ -201,6 +207,7 @@ pub struct Peers {
 
 struct PeersState {
     ring: Arc<RingWatch>,
+    zone: ZoneWatch,
     source: SourceId,
     needs_places: bool,
     options: PeersOptions,
@@ -265,9 +272,14 @@ impl Peers {
         self.inner.pool.replace_source(source, keys);
     }
 
-    /// Returns the capacity of all workers in bytes.
+    /// Returns the capacity of the zone's workers in bytes.
     pub fn cache_bytes(&self) -> u64 {
-        self.inner.ring.current().capacity_bytes()
+        self.zone().ring.capacity_bytes()
+    }
+
+    /// Returns this client's zone, and the workers from which it reads file data.
+    pub fn zone(&self) -> Arc<Zone> {
+        self.inner.zone.current()
     }
 
     /// Returns whether the source has a rate limit now, for which prefetches would compete with
@@ -298,9 +310,9 @@ impl Peers {
 
     /// Returns the first owner of `key` if that worker is currently unreachable.
     pub fn unreachable_owner(&self, key: RingKey) -> Option<WorkerId> {
-        let ring = self.inner.ring.current();
-        let owner = placement::first_owner(&ring, key)?;
-        self.inner.pool.remote(&ring, owner).check_circuit().is_err().then(|| owner.id.clone())
+        let zone = self.zone();
+        let owner = placement::first_owner(&zone.ring, key)?;
+        self.inner.pool.remote(owner).check_circuit().is_err().then(|| owner.id.clone())
     }
 
     /// Returns the workers that are unreachable, or have lagged within the last minute.
@@ -380,7 +392,7 @@ impl Peers {
     }
 
     async fn fetch_listing(&self, key: RingKey, request: Message) -> Result<SharedListing> {
-        let frames = self.inner.request_owners(key, &request, LISTING_BYTES_MAX).await?;
+        let frames = self.inner.request_owners(&self.inner.ring.current(), key, &request, LISTING_BYTES_MAX).await?;
         let mut listing = SharedListing::default();
         for frame in frames {
             add_listing(&mut listing, frame).map_err(|e| no_worker(Some(e)))?;
@@ -403,15 +415,15 @@ impl Peers {
         let members = ring.members().iter().filter(|member| below || owners.iter().any(|owner| owner.id == member.id));
         let message = data::List { slot: pool::SLOT, dir: dir.clone(), changed: true, below, ..Default::default() };
         let message = Message::from(message);
-        let requests = members.map(|member| self.ask(&ring, member, &message));
+        let requests = members.map(|member| self.ask(member, &message));
         for failed in join_all(requests).await.into_iter().filter_map(Result::err) {
             tracing::debug!(error = %failed, "cannot notify a worker that a directory changed");
         }
     }
 
     /// Sends a request to one worker, unless it is known to be unreachable.
-    async fn ask(&self, ring: &Ring, member: &Member, message: &Message) -> Result<Vec<Frame>> {
-        let remote = self.inner.pool.remote(ring, member);
+    async fn ask(&self, member: &Member, message: &Message) -> Result<Vec<Frame>> {
+        let remote = self.inner.pool.remote(member);
         remote.check_circuit()?;
         self.inner.request_one(&remote, message, 0).await
     }
@@ -431,6 +443,7 @@ impl PeersState {
             replicas: Semaphore::new(write::BYTES_IN_FLIGHT),
             locations: Arc::new(LocationCache::new(options.location_bytes)),
             start_reporter: Once::new(),
+            zone: ZoneWatch::new(ring.clone(), options.zone.clone(), options.host.clone()),
             ring,
             options,
             tasks,

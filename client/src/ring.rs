@@ -11,6 +11,7 @@ use efc_common::metrics::gauge;
 use efc_common::ring::{Member, Ring};
 use efc_common::task::TaskGroup;
 use efc_proto::control::{RingReply, WorkerInfo, WorkerState};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -26,6 +27,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct RingWatch {
     ring: ArcSwap<Ring>,
+    /// The ring of each zone. Building one costs more than a request.
+    zones: ArcSwap<HashMap<String, Arc<Ring>>>,
     draining: ArcSwap<Ring>,
     /// The id of the ring's cluster. It is empty until a master has reported it.
     cluster: ArcSwap<String>,
@@ -54,6 +57,7 @@ impl RingWatch {
     pub fn fixed(ring: Ring) -> Arc<RingWatch> {
         let (epoch, _) = watch::channel(ring.epoch());
         Arc::new(RingWatch {
+            zones: ArcSwap::from_pointee(zones_of(&ring)),
             ring: ArcSwap::from_pointee(ring),
             draining: ArcSwap::default(),
             cluster: ArcSwap::default(),
@@ -64,6 +68,11 @@ impl RingWatch {
     /// Returns the current ring.
     pub fn current(&self) -> Arc<Ring> {
         self.ring.load_full()
+    }
+
+    /// Returns [`Ring::in_zone`] of the current ring.
+    pub fn zone_ring(&self, zone: &str) -> Arc<Ring> {
+        self.zones.load().get(zone).cloned().unwrap_or_else(|| self.current())
     }
 
     /// Returns a ring of the workers that were draining at the last change.
@@ -96,12 +105,18 @@ impl RingWatch {
         self.swap(ring);
     }
 
-    fn swap(&self, ring: Ring) {
+    pub(crate) fn swap(&self, ring: Ring) {
         let epoch = ring.epoch();
         gauge!("efc_ring_epoch").set(epoch.0 as f64);
+        self.zones.store(Arc::new(zones_of(&ring)));
         self.ring.store(Arc::new(ring));
         self.epoch.send_replace(epoch);
     }
+}
+
+fn zones_of(ring: &Ring) -> HashMap<String, Arc<Ring>> {
+    let named = ring.zones().into_iter().filter(|zone| !zone.is_empty());
+    named.map(|zone| (zone.to_string(), Arc::new(ring.in_zone(zone)))).collect()
 }
 
 /// Builds a ring from the live workers in a master's reply, weighted by their capacity in MiB.

@@ -1,8 +1,21 @@
-//! Finds how much memory and disk this process has, and compares the sizes in options with that.
+//! Finds this host's zone, and how much memory and disk this process has.
 
 use crate::units::show_bytes;
 use crate::{Error, Kind, Result};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// Returns the file that names this host's availability zone. Pods cannot read their node's labels,
+/// so EFC's node agents copy the zone there.
+pub fn zone_file() -> PathBuf {
+    let run_dir = std::env::var_os("EFC_RUN_DIR").unwrap_or_else(|| "/run/efc".into());
+    Path::new(&run_dir).join("node/zone")
+}
+
+/// Returns the zone in [`zone_file`], if there is one.
+pub fn zone() -> Option<String> {
+    let text = fs_err::read_to_string(zone_file()).ok()?;
+    Some(text.trim().to_string()).filter(|zone| !zone.is_empty())
+}
 
 /// Returns the memory available to this process, which is the smaller of its cgroup limit and the
 /// host's memory.

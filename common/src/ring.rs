@@ -14,6 +14,7 @@
 use crate::block::block_of;
 use crate::id::{ContentId, RingEpoch, WorkerId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// One worker in the ring.
@@ -27,7 +28,7 @@ pub struct Member {
     pub unix: String,
     /// The host the worker runs on, to decide whether `unix` can be used.
     pub host: String,
-    /// Failure zone, empty if unknown.
+    /// The availability zone, empty if unknown.
     pub zone: String,
     /// The capacity in MiB, at least 1. The worker's share of keys is proportional to it.
     pub weight: u64,
@@ -69,6 +70,24 @@ impl Ring {
     /// Returns the capacity of all members in bytes.
     pub fn capacity_bytes(&self) -> u64 {
         self.members.iter().fold(0, |sum, m| m.weight.saturating_mul(1 << 20).saturating_add(sum))
+    }
+
+    /// Returns the ring from which a reader in `zone` gets file data. That is the whole ring if the
+    /// zone is unknown or has no members.
+    ///
+    /// A key's first owner in the whole ring is also the first in its own zone. A reader without a
+    /// zone therefore causes no further copy.
+    pub fn in_zone(&self, zone: &str) -> Ring {
+        let members = Vec::from_iter(self.members.iter().filter(|member| member.zone == zone).cloned());
+        if zone.is_empty() || members.is_empty() {
+            return self.clone();
+        }
+        Ring::new(self.epoch, members)
+    }
+
+    /// Returns the members' zones. One of them is empty if a member has none.
+    pub fn zones(&self) -> BTreeSet<&str> {
+        self.members.iter().map(|member| member.zone.as_str()).collect()
     }
 
     /// Returns whether the ring has no members.

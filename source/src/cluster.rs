@@ -187,6 +187,7 @@ impl ClusterLink {
             PeersOptions {
                 location_bytes,
                 attributes: !options.read_write,
+                zone: options.zone.clone(),
                 hedge_after: efc_common::hedge::configured_after()?,
                 ..Default::default()
             },

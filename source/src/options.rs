@@ -134,6 +134,8 @@ pub struct MountOptions {
     pub staging_bytes: u64,
     /// The maximum read-ahead of a sequential stream.
     pub readahead_bytes: u64,
+    /// The availability zone, or empty for that of the host.
+    pub zone: String,
     /// The trace in which to record the reads.
     pub record: Option<TraceName>,
     /// The trace to fetch ahead of the reads.
@@ -330,6 +332,7 @@ impl MountOptions {
             staging: None,
             staging_bytes: 10 << 30,
             readahead_bytes: (128 << 20) * efc_common::host::scale(),
+            zone: String::new(),
             record: None,
             replay: None,
             snapshot: None,
@@ -474,6 +477,7 @@ impl MountOptions {
                     _ => return Err(Error::new(Kind::Invalid, format!("`{v}` is not auto, on or off"))),
                 }
             }
+            "zone" => self.zone = v.into(),
             "record" => self.record = Some(v.parse()?),
             "replay" => self.replay = Some(v.parse()?),
             "snapshot" => self.snapshot = Some(v.into()),

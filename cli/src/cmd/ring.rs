@@ -6,7 +6,7 @@
 use crate::context::Context;
 use crate::data_path::{DataPath, StoreArgs};
 use crate::dataset::{DatasetTree, cluster_of};
-use crate::output::{fields, percent};
+use crate::output::fields;
 use crate::table::TextTable;
 use clap::{Args, Subcommand};
 use efc_client::cluster::ClusterView;
@@ -61,11 +61,11 @@ struct Member {
     /// Data plane `host:port`.
     addr: String,
     host: String,
-    /// Failure zone, empty if none.
+    /// Availability zone, empty if none.
     zone: String,
     /// The worker's capacity in MiB.
     weight: u64,
-    /// The expected fraction of all keys that the worker owns, from 0 to 1.
+    /// The expected fraction of its zone's blocks that the worker owns, from 0 to 1.
     share: f64,
 }
 
@@ -95,7 +95,7 @@ struct Block {
     offset: u64,
     /// The length in bytes.
     length: u64,
-    /// The workers that clients request the block from, in order of preference.
+    /// The workers that clients request the block from, by zone and in order of preference.
     owners: Vec<Owner>,
 }
 
@@ -106,6 +106,8 @@ struct Owner {
     id: String,
     /// Data plane `host:port`.
     addr: String,
+    /// The zone whose mounts ask it, empty if none.
+    zone: String,
 }
 
 pub(crate) async fn run(context: &Context, command: RingCommand) -> Result<()> {
@@ -121,14 +123,14 @@ pub(crate) async fn run(context: &Context, command: RingCommand) -> Result<()> {
 
 fn members(cluster: &ClusterView) -> RingReport {
     let ring = &cluster.ring;
-    let total: u64 = ring.members().iter().map(|m| m.weight).sum();
+    let total = |zone: &str| ring.in_zone(zone).members().iter().map(|m| m.weight).sum::<u64>();
     let member = |m: &efc_common::ring::Member| Member {
         id: m.id.0.clone(),
         addr: m.addr.clone(),
         host: m.host.clone(),
         zone: m.zone.clone(),
         weight: m.weight,
-        share: m.weight as f64 / total as f64,
+        share: m.weight as f64 / total(&m.zone) as f64,
     };
     let members = ring.members().iter().map(member).collect();
     RingReport { cluster: cluster.me.cluster.clone(), epoch: ring.epoch().0, members }
@@ -190,8 +192,10 @@ async fn key(args: (&Context, &StoreArgs), path: &DataPath, offset: Option<u64>)
         }
         None => 0..key.size,
     };
+    let zones = Vec::from_iter(ring.zones().into_iter().map(|zone| ring.in_zone(zone)));
     let block = |r: std::ops::Range<u64>| {
-        let owners = owners(ring, RingKey::block(content, r.start));
+        let key = RingKey::block(content, r.start);
+        let owners = zones.iter().flat_map(|zone| owners(zone, key)).collect();
         Block { offset: r.start, length: r.end - r.start, owners }
     };
     key.content = Some(content.to_string());
@@ -200,13 +204,15 @@ async fn key(args: (&Context, &StoreArgs), path: &DataPath, offset: Option<u64>)
 }
 
 fn owners(ring: &Ring, key: RingKey) -> Vec<Owner> {
-    placement::owners(ring, key).into_iter().map(|m| Owner { id: m.id.0.clone(), addr: m.addr.clone() }).collect()
+    placement::owners(ring, key)
+        .into_iter()
+        .map(|m| Owner { id: m.id.0.clone(), addr: m.addr.clone(), zone: m.zone.clone() })
+        .collect()
 }
 
 fn members_table(r: &RingReport) -> String {
     let mut t = TextTable::new(&["ID", "ADDRESS", "HOST", "ZONE", "WEIGHT", "SHARE"]);
     let text = |s: &String| if s.is_empty() { "-".into() } else { s.clone() };
-    let total = r.members.iter().map(|m| m.weight).sum();
     for m in &r.members {
         t.row([
             m.id.clone(),
@@ -214,14 +220,18 @@ fn members_table(r: &RingReport) -> String {
             text(&m.host),
             text(&m.zone),
             m.weight.to_string(),
-            percent(m.weight, total),
+            format!("{:.1}%", 100.0 * m.share),
         ]);
     }
     format!("epoch {} of cluster {}\n{t}", r.epoch, r.cluster)
 }
 
 fn key_table(k: &KeyReport) -> String {
-    let show = |o: &[Owner]| o.iter().map(|o| format!("{} ({})", o.id, o.addr)).collect::<Vec<_>>().join(", ");
+    let show_one = |o: &Owner| match o.zone.as_str() {
+        "" => format!("{} ({})", o.id, o.addr),
+        zone => format!("{} ({} in {zone})", o.id, o.addr),
+    };
+    let show = |o: &[Owner]| o.iter().map(show_one).collect::<Vec<_>>().join(", ");
     if k.kind == "directory" {
         let owners = if k.listing_owners.is_empty() { "each client directly".into() } else { show(&k.listing_owners) };
         return fields(&[("path", k.path.clone()), ("epoch", k.epoch.to_string()), ("listed by", owners)]);

@@ -274,7 +274,7 @@ async fn fill_block(file: &Filling, range: Range<u64>, replicas: Replicas, progr
     let bytes = range.end - range.start;
     let DatasetFile { path, origin, file: version, ranges } = &file.found;
     if bytes > 0 && !file.failed.load(Ordering::Relaxed) {
-        match origin.peers.fill(version, range, replicas).await {
+        match origin.peers.fill_all_zones(version, range, replicas).await {
             Ok(from_origin) => {
                 progress.bytes.fetch_add(bytes, Ordering::Relaxed);
                 progress.origin_bytes.fetch_add(from_origin, Ordering::Relaxed);

@@ -79,7 +79,7 @@ impl Peers {
     async fn request_all(&self, message: &Message) -> Vec<(WorkerId, Result<Message>)> {
         let ring = &self.inner.ring.current();
         let requests = ring.members().iter().map(|member| async move {
-            let first = self.ask(ring, member, message).await.map(|frames| frames.into_iter().next());
+            let first = self.ask(member, message).await.map(|frames| frames.into_iter().next());
             (member.id.clone(), first.and_then(|frame| frame.map(|f| f.message).ok_or_else(|| unexpected(&None))))
         });
         join_all(requests).await

@@ -6,6 +6,7 @@ use super::pool::Remote;
 use super::{PeersOptions, PeersState};
 use crate::ring::RingWatch;
 use crate::wire::{Connection, Identity, Replies};
+use crate::zone::Zone;
 use bytes::Bytes;
 use efc_common::block::{SEGMENT_BYTES, segment_range};
 use efc_common::checksum;
@@ -47,14 +48,19 @@ fn slow() -> Error {
 
 impl Exchange {
     /// Creates a client that gives up on a worker that lags for `hedge_after`.
-    pub fn new(ring: Arc<RingWatch>, me: Identity, hedge_after: Duration) -> Exchange {
+    pub fn new(ring: Arc<RingWatch>, me: Identity, zone: String, hedge_after: Duration) -> Exchange {
         let options =
-            PeersOptions { hedge_after, connections_per_worker: 1, host: String::new(), ..Default::default() };
+            PeersOptions { hedge_after, connections_per_worker: 1, host: String::new(), zone, ..Default::default() };
         Exchange(PeersState::new(ring, None, me, options))
     }
 
+    /// Returns this worker's zone, and the workers with which it shares the blocks.
+    pub fn zone(&self) -> Arc<Zone> {
+        self.0.zone.current()
+    }
+
     fn remote(&self, member: &Member) -> Arc<Remote> {
-        self.0.pool.remote(&self.0.ring.current(), member)
+        self.0.pool.remote(member)
     }
 
     /// Returns whether `member` is neither down nor avoided.

@@ -17,7 +17,7 @@ use crate::wire::{Connection, Endpoint, Identity};
 use efc_common::backoff::Backoff;
 use efc_common::error::Context;
 use efc_common::id::{RingEpoch, WorkerId};
-use efc_common::ring::{Member, Ring};
+use efc_common::ring::Member;
 use efc_common::source::{RATES, SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
 use efc_common::units::parse_bytes;
@@ -152,7 +152,8 @@ impl Pool {
 
     /// Returns the [`Remote`] for `member`, creating a new one if the member's address has changed.
     /// Also discards workers that have left the ring.
-    pub(super) fn remote(&self, ring: &Ring, member: &Member) -> Arc<Remote> {
+    pub(super) fn remote(&self, member: &Member) -> Arc<Remote> {
+        let ring = self.settings.ring.current();
         let mut remotes = self.remotes.lock();
         if remotes.0 != ring.epoch() {
             remotes.0 = ring.epoch();

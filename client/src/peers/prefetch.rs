@@ -71,7 +71,7 @@ impl Peers {
     pub async fn tally(&self, set: ContentId, amount: u64) -> Result<u64> {
         let ring = self.inner.ring.current();
         let owner = placement::first_owner(&ring, RingKey::block(set, 0));
-        let remote = self.inner.pool.remote(&ring, owner.ok_or_else(|| Error::new(Kind::Unavailable, "no worker"))?);
+        let remote = self.inner.pool.remote(owner.ok_or_else(|| Error::new(Kind::Unavailable, "no worker"))?);
         remote.check_circuit()?;
         let tally = Some(Tally { slot: super::pool::SLOT, set: set.0.to_vec().into(), amount });
         let (_, frames) = self.inner.exchange(&remote, &ReadMany { tally, ..ReadMany::default() }.into(), 0).await?;
@@ -83,12 +83,12 @@ impl Peers {
     }
 
     fn by_owner<'a>(&self, items: &'a [PrefetchItem]) -> impl Iterator<Item = Batch<'a>> + use<'a> {
-        let ring = self.inner.ring.current();
+        let zone = self.zone();
         let mut batches = BTreeMap::new();
         for (index, item) in items.iter().enumerate() {
             let key = RingKey::block(item.file.content, item.offset);
-            let Some(owner) = placement::first_owner(&ring, key) else { continue };
-            let new = || (self.inner.pool.remote(&ring, owner), Vec::new());
+            let Some(owner) = placement::first_owner(&zone.ring, key) else { continue };
+            let new = || (self.inner.pool.remote(owner), Vec::new());
             batches.entry(&owner.id).or_insert_with(new).1.push((index, item));
         }
         Vec::from_iter(batches.into_values()).into_iter()

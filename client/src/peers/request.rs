@@ -4,7 +4,7 @@ use super::pool::Remote;
 use super::{PeersState, ReadFlags, count_error, next_owner_may_help, no_worker};
 use crate::placement;
 use crate::wire::{Connection, Replies};
-use efc_common::ring::RingKey;
+use efc_common::ring::{Ring, RingKey};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Via;
 use efc_proto::frame::{Frame, Message};
@@ -17,19 +17,23 @@ use tokio::time::{Instant, timeout};
 pub(super) type Hop = (Arc<Remote>, Via);
 
 impl PeersState {
-    /// Returns the owners of `key` in order of preference, skipping any whose circuit breaker is
-    /// open.
+    /// Returns the owners of `key` in `ring` in order of preference, skipping any whose circuit
+    /// breaker is open.
+    fn owners_in(&self, ring: &Ring, key: RingKey) -> Vec<Arc<Remote>> {
+        let owners = placement::owners(ring, key).into_iter();
+        owners.map(|m| self.pool.remote(m)).filter(|r| r.check_circuit().is_ok()).collect()
+    }
+
+    /// Returns the reachable owners of a block in this client's zone.
     pub(super) fn owners(&self, key: RingKey) -> Vec<Arc<Remote>> {
-        let ring = self.ring.current();
-        let owners = placement::owners(&ring, key).into_iter();
-        owners.map(|m| self.pool.remote(&ring, m)).filter(|r| r.check_circuit().is_ok()).collect()
+        self.owners_in(&self.zone.current().ring, key)
     }
 
     /// Returns the worker that keeps this host's copies.
     pub(super) fn host_worker(&self) -> Option<Arc<Remote>> {
         let ring = self.ring.current();
         let member = ring.members().iter().find(|member| self.options.is_beside(member))?;
-        Some(self.pool.remote(&ring, member)).filter(|remote| remote.check_circuit().is_ok())
+        Some(self.pool.remote(member)).filter(|remote| remote.check_circuit().is_ok())
     }
 
     /// Returns the workers that a read of `key` tries, in order.
@@ -48,15 +52,21 @@ impl PeersState {
 
     /// Returns the worker to ask for a copy of `key`, whose owner has had so many other `readers`.
     pub(super) fn relay(&self, key: RingKey, readers: u32) -> Option<Arc<Remote>> {
-        let ring = self.ring.current();
-        self.host_worker().or_else(|| Some(self.pool.remote(&ring, placement::relay(&ring, key, readers)?)))
+        let zone = self.zone.current();
+        self.host_worker().or_else(|| Some(self.pool.remote(placement::relay(&zone.ring, key, readers)?)))
     }
 
-    /// Sends a request to each owner of `key` in turn until one serves it. Returns all frames of
+    /// Sends a request to each owner of `key` in `ring` until one serves it. Returns all frames of
     /// the reply.
-    pub(super) async fn request_owners(&self, key: RingKey, message: &Message, bulk_max: usize) -> Result<Vec<Frame>> {
+    pub(super) async fn request_owners(
+        &self,
+        ring: &Ring,
+        key: RingKey,
+        message: &Message,
+        bulk_max: usize,
+    ) -> Result<Vec<Frame>> {
         let mut last = None;
-        let owners = self.owners(key);
+        let owners = self.owners_in(ring, key);
         for (rank, remote) in owners.iter().enumerate() {
             // Other requests are about what one particular worker has cached.
             let next = if matches!(message, Message::List(_)) { owners.get(rank + 1) } else { None };

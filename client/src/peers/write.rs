@@ -77,7 +77,7 @@ impl Peers {
         let ring = self.inner.ring.current();
         let mut hosts = HashSet::from([self.inner.options.host.clone()]);
         let ranked = ring.owners(RingKey(set), ring.members().len()).into_iter();
-        let reachable = ranked.filter(|member| self.inner.pool.remote(&ring, member).check_circuit().is_ok());
+        let reachable = ranked.filter(|member| self.inner.pool.remote(member).check_circuit().is_ok());
         reachable.filter(|member| hosts.insert(member.host.clone())).take(count).map(|m| m.id.clone()).collect()
     }
 
@@ -88,7 +88,7 @@ impl Peers {
     pub async fn replicate(&self, worker: &WorkerId, request: data::Replicate) -> Result<()> {
         let ring = self.inner.ring.current();
         let left = || Error::new(Kind::Unavailable, "the worker has left the ring");
-        let remote = self.inner.pool.remote(&ring, ring.member(&worker.0).ok_or_else(left)?);
+        let remote = self.inner.pool.remote(ring.member(&worker.0).ok_or_else(left)?);
         let bytes = request.encoded_len();
         self.write(&remote, request.into(), bytes, self.inner.options.deadline).await
     }
@@ -108,7 +108,10 @@ impl Peers {
     /// # Errors
     /// Returns the error of the last worker that was asked.
     pub async fn transfer(&self, key: RingKey, request: data::Transfer) -> Result<(bool, Option<data::HeldCopy>)> {
-        let frames = self.inner.request_owners(key, &data::Transfer { slot: SLOT, ..request }.into(), 0).await?;
+        let frames = self
+            .inner
+            .request_owners(&self.inner.ring.current(), key, &data::Transfer { slot: SLOT, ..request }.into(), 0)
+            .await?;
         match frames.first().map(|frame| &frame.message) {
             Some(Message::Data(reply)) => Ok((reply.is_verified, reply.held.as_deref().cloned())),
             _ => Err(Error::new(Kind::Corrupt, "the worker's reply to a copy is malformed")),

@@ -29,19 +29,20 @@ pub(crate) struct FormerRing {
 }
 
 impl FormerRing {
-    /// Adds the `departed` workers back to the ring. Their list arrived at `received_at`.
-    pub(crate) fn new(current: &Ring, departed: &[DepartedWorker], received_at: Instant) -> FormerRing {
+    /// Adds the `departed` workers back to the ring of `zone`. Their list arrived at `received_at`.
+    pub(crate) fn new(current: &Ring, zone: &str, departed: &[DepartedWorker], received_at: Instant) -> FormerRing {
         let is_back = |w: &DepartedWorker| current.members().iter().any(|m| m.id.0 == w.id);
         let away = || departed.iter().filter(|w| !is_back(w));
         let info = |w: &DepartedWorker| WorkerInfo {
             id: w.id.clone(),
             capacity_bytes: w.capacity_bytes,
+            zone: w.zone.clone(),
             ..Default::default()
         };
         let members = current.members().iter().cloned().chain(away().map(|w| member_of(&info(w))));
         let departed =
             away().map(|w| (WorkerId(w.id.clone()), received_at.checked_sub(Duration::from_millis(w.ago_ms))));
-        FormerRing { ring: Ring::new(current.epoch(), members.collect()), departed: departed.collect() }
+        FormerRing { ring: Ring::new(current.epoch(), members.collect()).in_zone(zone), departed: departed.collect() }
     }
 
     /// Returns why a fetch missed. A worker that inherits blocks from a departed worker reports
@@ -220,7 +221,7 @@ mod tests {
     fn cause(miss_ms: u64, miss: impl Fn(bool) -> Option<Miss>) -> Option<String> {
         let w1 = member_of(&WorkerInfo { id: "w1".into(), ..Default::default() });
         let w2 = DepartedWorker { id: "w2".into(), ..Default::default() };
-        let former = FormerRing::new(&Ring::new(RingEpoch(1), vec![w1]), &[w2], Instant::now());
+        let former = FormerRing::new(&Ring::new(RingEpoch(1), vec![w1]), "", &[w2], Instant::now());
         let fetch = |key: RingKey| {
             let miss = miss(former.ring.owners(key, 1)[0].id.0 == "w2");
             FetchTrace {
@@ -247,7 +248,7 @@ mod tests {
     #[test]
     fn reads_that_fail_or_hang_are_not_called_healthy() {
         assert_eq!(cause(1, |_| Some(Miss::Failed(efc_common::Kind::Timeout))).as_deref(), Some("failing"));
-        let ring = FormerRing::new(&Ring::default(), &[], Instant::now());
+        let ring = FormerRing::new(&Ring::default(), "", &[], Instant::now());
         assert_eq!(diagnose("d", &[], None, STALLED, &ring).map(|d| d.cause).as_deref(), Some("stalled"));
     }
 }

@@ -196,6 +196,7 @@ impl Telemetry {
                 id: id.clone(),
                 capacity_bytes: *capacity_bytes,
                 ago_ms: left.elapsed().as_millis() as u64,
+                zone: self.node.read(|s| s.worker(&WorkerId(id.clone())).map(|w| w.zone.clone()).unwrap_or_default()),
             });
         Ok(ReportReply {
             next_ms: until_next_report(latest.counted.len()).as_millis() as u64,

@@ -57,6 +57,8 @@ pub struct DepartedWorker {
     pub capacity_bytes: u64,
     #[prost(uint64, tag = "3")]
     pub ago_ms: u64,
+    #[prost(string, tag = "4")]
+    pub zone: ::prost::alloc::string::String,
 }
 /// A table of counters with one row per workload. proto/src/usage.rs encodes and decodes it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

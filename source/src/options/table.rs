@@ -67,7 +67,11 @@ pub const OPTIONS: &[MountOption] = &[
     live("cache_memory", "SIZE", "memory tier of the embedded worker (default 1GiB, at most 10% of memory)"),
     o("cache_dir", "DIR[:SIZE]", "disk tier of the embedded worker (default: none)"),
     live("cache_size", "SIZE", "quota of cache_dir (default 10GiB)"),
-    live("memory", "SIZE", "memory budget of the mount process (default 1GiB, at most 10% of memory)"),
+    live(
+        "memory",
+        "SIZE",
+        "memory budget of the mount process (default 1GiB, up to 8GiB on large hosts, at most 10% of memory)",
+    ),
     o(
         "writeback",
         "",
@@ -94,6 +98,11 @@ pub const OPTIONS: &[MountOption] = &[
         "readahead",
         "SIZE",
         "maximum read-ahead for a sequential stream (default 128MiB, and up to 1GiB on large hosts; 0 = off)",
+    ),
+    o(
+        "zone",
+        "NAME",
+        "read data from the workers of this zone (default: /run/efc/node/zone, else the zone of this host's worker)",
     ),
     o("record", "NAME", "store which files and ranges are read, as a trace in the root of the source"),
     o("replay", "NAME", "fetch what this trace has recorded, ahead of the job"),

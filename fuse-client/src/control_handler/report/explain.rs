@@ -28,7 +28,7 @@ const SAMPLES_SHOWN: usize = 10;
 impl ControlHandler {
     fn former_ring(&self, source: &Source) -> FormerRing {
         let (departed, received_at) = &*self.telemetry.departed.lock();
-        FormerRing::new(&source.cluster.ring.current(), departed, *received_at)
+        FormerRing::new(&source.cluster.ring.current(), &source.cluster.peers.zone().name, departed, *received_at)
     }
 
     /// Returns why a source is slow. Reads that have ended get no diagnosis.
