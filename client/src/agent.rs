@@ -7,7 +7,7 @@
 use crate::master::MasterClient;
 use async_trait::async_trait;
 use efc_common::task::TaskGroup;
-use efc_common::usage::{DOWNLOADED_BYTES, DOWNLOADS};
+use efc_common::usage::{CROSS_ZONE_BYTES, DOWNLOADED_BYTES, DOWNLOADS};
 use efc_common::{Result, Retry, events};
 use efc_proto::telemetry::order::Action;
 use efc_proto::telemetry::{Event, Job, Order, OrderResult, ReportReply, ReportRequest, Reporter};
@@ -90,6 +90,7 @@ impl Agent {
             last,
             downloaded_bytes: DOWNLOADED_BYTES.swap(0, Relaxed),
             downloads: DOWNLOADS.swap(0, Relaxed),
+            cross_zone_bytes: CROSS_ZONE_BYTES.swap(0, Relaxed),
             ..report
         });
         let reply = self.master.report(report).await?;

@@ -300,6 +300,7 @@ pub const TABLE: &[Metric] = &[
         "content that the whole cluster read from origins, including prefetch and warm-ups (exported by the leader)",
     ),
     m("efc_downloads_total", Series::Counter, "", "origin requests for those bytes (exported by the leader)"),
+    m("efc_cross_zone_bytes_total", Series::Counter, "", "data that crossed between zones (exported by the leader)"),
     m("efc_master_alerts", Series::Gauge, "cause", "alerts that the dashboard shows (exported by the leader)"),
     m("efc_master_history_bytes", Series::Gauge, "", "size of the history that this master keeps"),
 ];

@@ -11,6 +11,8 @@ use std::sync::atomic::AtomicU64;
 pub static DOWNLOADED_BYTES: AtomicU64 = AtomicU64::new(0);
 /// The requests for [`DOWNLOADED_BYTES`].
 pub static DOWNLOADS: AtomicU64 = AtomicU64::new(0);
+/// The bytes that this process has exchanged with workers of other zones since its last report.
+pub static CROSS_ZONE_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// What an application waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,11 +149,14 @@ pub struct Usage {
     /// The age of the oldest call that was still waiting at a report, in microseconds. Calls
     /// younger than a second do not count.
     pub waiting_us: u64,
+    /// Bytes that have crossed between zones, or have reached a mount without a zone in a cluster
+    /// that has several. They belong to no workload.
+    pub cross_zone_bytes: u64,
 }
 
 impl Usage {
     /// The number of counters.
-    pub const WIDTH: usize = 29;
+    pub const WIDTH: usize = 30;
 
     /// Returns all counters, in the order in which they are stored and sent.
     #[rustfmt::skip]
@@ -166,7 +171,7 @@ impl Usage {
             &mut self.errors, &mut self.failovers, &mut self.downloaded_bytes, &mut self.downloads,
             &mut self.stall_us, &mut self.mirror_bytes, &mut self.unmirrored_bytes,
             &mut w.read_us, &mut w.write_us, &mut w.metadata_us, &mut w.lease_us, &mut w.lock_us,
-            &mut self.written_bytes, &mut self.waiting_us,
+            &mut self.written_bytes, &mut self.waiting_us, &mut self.cross_zone_bytes,
         ]
     }
 

@@ -5,12 +5,14 @@ use super::{PeersState, ReadFlags, count_error, next_owner_may_help, no_worker};
 use crate::placement;
 use crate::wire::{Connection, Replies};
 use efc_common::ring::{Ring, RingKey};
+use efc_common::usage::CROSS_ZONE_BYTES;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Via;
 use efc_proto::frame::{Frame, Message};
 use efc_proto::status::from_fail;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::{Instant, timeout};
 
 /// A worker to try, and what to ask of it.
@@ -165,13 +167,20 @@ impl PeersState {
         }
     }
 
+    /// Counts `bytes` of data on `conn`, if they cross between zones.
+    pub(super) fn count_traffic(&self, conn: &Connection, bytes: usize) {
+        if bytes > 0 && self.zone.current().is_left_for(conn.worker()) {
+            CROSS_ZONE_BYTES.fetch_add(bytes as u64, Relaxed);
+        }
+    }
+
     /// Waits for the next reply frame. Pings the worker once it has been silent for `silence_max`.
     /// If the ping fails too, closes the connection and fails the request.
     pub(super) async fn next_frame(&self, conn: &Arc<Connection>, replies: &mut Replies) -> Result<Frame> {
         let max_silence = self.options.silence_max;
         loop {
             match timeout(max_silence, replies.next()).await {
-                Ok(frame) => return frame,
+                Ok(frame) => return frame.inspect(|frame| self.count_traffic(conn, frame.bulk.len())),
                 Err(_) if conn.silent_for() < max_silence => {}
                 Err(_) => {
                     if let Err(e) = conn.ping(&self.pool.identity(), max_silence).await {

@@ -119,9 +119,11 @@ impl Peers {
     }
 
     async fn write(&self, remote: &Arc<Remote>, message: Message, bytes: usize, limit: Duration) -> Result<()> {
-        if !remote.connection(false).await?.0.takes_writes() {
+        let (conn, _) = remote.connection(false).await?;
+        if !conn.takes_writes() {
             return Err(Error::new(Kind::Unsupported, "the worker is too old, or takes no data from a tenant"));
         }
+        self.inner.count_traffic(&conn, bytes);
         let in_flight = if matches!(message, Message::Offer(_)) { &self.inner.offers } else { &self.inner.replicas };
         // The semaphore is never closed.
         let _permit = in_flight.acquire_many(bytes.clamp(MESSAGE_BYTES_MIN, BYTES_IN_FLIGHT) as u32).await;

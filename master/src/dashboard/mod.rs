@@ -16,6 +16,7 @@ pub use pages::overview::Overview;
 pub use pages::workloads::{Column, WorkloadRow, Workloads};
 
 use crate::telemetry::Telemetry;
+use efc_common::usage::Usage;
 use efc_common::{Error, Kind, Result};
 use efc_proto::telemetry::{PageReply, PageRequest};
 use efc_trust::{Peer, Role};
@@ -37,8 +38,9 @@ const PAGES: [(&str, &str); 7] = [
 ];
 /// The path to which forms post their actions.
 pub const ACTION_PATH: &str = "/action";
+const GIB: f64 = (1 << 30) as f64;
 
-/// The prices of the origin storage, in dollars.
+/// The prices of the origin storage and the network, in dollars.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct Prices {
     /// Cost of reading one GiB from the origin, for the dashboard's estimate of savings
@@ -47,6 +49,24 @@ pub struct Prices {
     /// Cost of one million origin requests, for the dashboard's estimate of savings
     #[arg(long, value_name = "DOLLARS", default_value_t = 0.4)]
     pub price_per_million_requests: f64,
+    /// Cost of moving one GiB between zones, which the dashboard takes off the savings
+    #[arg(long, value_name = "DOLLARS", default_value_t = 0.02)]
+    pub price_per_cross_zone_gib: f64,
+}
+
+impl Prices {
+    /// Returns what the traffic between zones has cost.
+    fn of_cross_zone_traffic(&self, usage: &Usage) -> f64 {
+        usage.cross_zone_bytes as f64 / GIB * self.price_per_cross_zone_gib
+    }
+
+    /// Returns what the origin would have charged for the hits, minus the cost of the traffic
+    /// between zones.
+    fn saved(&self, usage: &Usage) -> f64 {
+        let (bytes, requests) = usage.saved();
+        let avoided = bytes as f64 / GIB * self.price_per_gib + requests as f64 / 1e6 * self.price_per_million_requests;
+        avoided - self.of_cross_zone_traffic(usage)
+    }
 }
 
 /// Renders the pages of one master.

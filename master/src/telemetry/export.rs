@@ -78,6 +78,7 @@ impl Telemetry {
         let total = self.exported.lock().total();
         write_metric(text, "efc_downloaded_bytes_total", [(String::new(), total.downloaded_bytes as f64)]);
         write_metric(text, "efc_downloads_total", [(String::new(), total.downloads as f64)]);
+        write_metric(text, "efc_cross_zone_bytes_total", [(String::new(), total.cross_zone_bytes as f64)]);
         // Two owners may report the same labels, and Prometheus refuses a repeated series.
         let backlogs = BTreeMap::from_iter(self.mounts().iter().map(|mount| {
             let Reporter { node, mountpoint, pod, .. } = &mount.reporter;

@@ -165,6 +165,7 @@ impl Telemetry {
             let mut traffic = Usage::default();
             traffic.downloaded_bytes = report.downloaded_bytes;
             traffic.downloads = report.downloads;
+            traffic.cross_zone_bytes = report.cross_zone_bytes;
             if traffic != Usage::default() {
                 latest.open_frame.add(Workload::default(), traffic);
             }

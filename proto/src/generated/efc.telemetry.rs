@@ -39,6 +39,9 @@ pub struct ReportRequest {
     /// The requests for that content.
     #[prost(uint64, tag = "9")]
     pub downloads: u64,
+    /// What it has exchanged with workers of other zones since then.
+    #[prost(uint64, tag = "10")]
+    pub cross_zone_bytes: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportReply {

@@ -27,7 +27,8 @@ pub struct Overview {
     pub alerts: Vec<Alert>,
     /// The total usage during the period.
     pub usage: Usage,
-    /// An estimate of what the origin would have charged for the cache hits.
+    /// An estimate of what the origin would have charged for the cache hits, minus the price of
+    /// the traffic between zones. It can be negative.
     pub saved_dollars: f64,
     /// The number of workers in the ring, which assigns blocks of files to workers.
     pub workers: usize,
@@ -85,14 +86,12 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
     let points = telemetry.history.timeline(Series::Datasets, &period.times, period.level, RowFilter::ALL)?;
     let alerts = telemetry.alerts()?;
     let workers = capacities(telemetry);
-    let (bytes, requests) = usage.saved();
     let backlogs = Vec::from_iter(telemetry.mounts().iter().map(|mount| mount.backlog()));
     let overview = Overview {
         health: health(&usage, &alerts),
         alerts,
         usage,
-        saved_dollars: bytes as f64 / f64::from(1 << 30) * prices.price_per_gib
-            + requests as f64 / 1e6 * prices.price_per_million_requests,
+        saved_dollars: prices.saved(&usage),
         workers: workers.len(),
         used_bytes: workers.iter().map(|(used, _)| used).sum(),
         capacity_bytes: workers.iter().map(|(_, capacity)| capacity).sum(),
@@ -125,7 +124,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
 fn tiles(overview: &Overview, prices: Prices) -> Markup {
     let Overview { usage, used_bytes, capacity_bytes, pending_bytes, pending_age_us, .. } = *overview;
     let (bytes, requests) = usage.saved();
-    let dollars = format!("${:.2}", overview.saved_dollars);
+    let dollars = show_dollars(overview.saved_dollars);
     let rates = format!("At ${}/GiB and ${:.2}/M requests", prices.price_per_gib, prices.price_per_million_requests);
     let full = percent(Some(used_bytes as f64 / capacity_bytes as f64));
     html! {
@@ -136,6 +135,11 @@ fn tiles(overview: &Overview, prices: Prices) -> Markup {
             (tile("Estimated savings", &dollars, html! {
                 span title=(rates) { (show_bytes(bytes)) " and " (count(requests)) " requests" }
             }))
+            @if usage.cross_zone_bytes > 0 {
+                (tile("Between zones", &show_bytes(usage.cross_zone_bytes), html! {
+                    (show_dollars(prices.of_cross_zone_traffic(&usage))) " off the savings"
+                }))
+            }
             (tile("Pending now", &show_bytes(pending_bytes), html! {
                 @if pending_age_us > 0 { "for up to " (show_micros(pending_age_us)) ", " }
                 (show_bytes(usage.written_bytes)) " written"
@@ -143,6 +147,11 @@ fn tiles(overview: &Overview, prices: Prices) -> Markup {
             (tile("Cache in use", &full, html! { (show_bytes(used_bytes)) " of " (show_bytes(capacity_bytes)) }))
         }
     }
+}
+
+fn show_dollars(dollars: f64) -> String {
+    let sign = if dollars <= -0.005 { "−" } else { "" };
+    format!("{sign}${:.2}", dollars.abs())
 }
 
 fn alert_list(alerts: &[Alert]) -> Markup {
