@@ -76,5 +76,6 @@ if [ ! -e /var/lib/imported ]; then
   for image in "$state"/*-image.tar; do ctr -n k8s.io images import "$image"; done
   touch /var/lib/imported
 fi
-kubelet --config /run/kubelet.yaml --kubeconfig "$state/n$n.conf" --node-ip "10.88.0.1$n" &
+kubelet --config /run/kubelet.yaml --kubeconfig "$state/n$n.conf" --node-ip "10.88.0.1$n" \
+  --node-labels topology.kubernetes.io/zone=z1 &
 wait $!

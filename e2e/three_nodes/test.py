@@ -213,6 +213,7 @@ class Test:
         for name, content in get("-n", "efc", "secret", "efc-pki-admin")["data"].items():
             (STATE / "admin" / name).write_bytes(base64.b64decode(content))
         wait_for_pods()
+        wait_for("the workers' zones", TIMEOUT, lambda: [worker["zone"] for worker in efc("workers")["workers"]] == ["z1"] * 3)
 
     def run_a_script_like_fluids_in_the_image_for_root(self):
         script = """function log() { echo -e ">>> $(date '+%Y') $1"; }

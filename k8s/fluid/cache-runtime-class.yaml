@@ -33,6 +33,12 @@ topology:
             nodeTaintsPolicy: Honor
             labelSelector: {matchExpressions: [{key: cacheruntime.fluid.io/name, operator: Exists}]}
             matchLabelKeys: [cacheruntime.fluid.io/component-name]
+          - maxSkew: 1
+            topologyKey: topology.kubernetes.io/zone
+            whenUnsatisfiable: ScheduleAnyway
+            nodeTaintsPolicy: Honor
+            labelSelector: {matchExpressions: [{key: cacheruntime.fluid.io/name, operator: Exists}]}
+            matchLabelKeys: [cacheruntime.fluid.io/component-name]
         initContainers:
           # Kubelet creates the directory for root.
           - name: directory
@@ -93,8 +99,11 @@ topology:
             securityContext: {runAsUser: 0, runAsGroup: 0}
             volumeMounts:
               - {name: pki, mountPath: /etc/efc/pki}
+              - {name: node, mountPath: /run/efc/node, readOnly: true}
         volumes:
           - {name: pki, secret: {secretName: efc-pki-worker, optional: true}}
+          # The guard writes the node's zone here.
+          - {name: node, hostPath: {path: /run/efc/node, type: DirectoryOrCreate}}
   client:
     dependencies:
       secretMount: {enabled: true}

@@ -2,7 +2,8 @@
 #
 #   efc-operator  keeps each master on the node that has its state, creates disruption budgets, and
 #                 reports a dataset without a leader
-#   efc-guard     keeps pods and nodes until the clients have uploaded their files
+#   efc-guard     keeps pods and nodes until the clients have uploaded their files, and tells
+#                 workers and clients their zone
 #
 # It needs Kubernetes 1.30 or later.
 apiVersion: v1

@@ -44,6 +44,7 @@ mod pod;
 mod profile;
 mod register;
 mod volume;
+mod zone;
 
 pub use fluid::{Fluid, FluidCommand, masters_of_pod};
 pub use inject::InjectArgs;

@@ -57,12 +57,20 @@ tolerations:
 {{- end }}
 {{- end -}}
 
-{{/* Spreads a component's pods evenly over the nodes that accept them. */}}
+{{/* Spreads a component's pods evenly over the nodes that accept them, and over their zones. */}}
 {{- define "efc.spread" -}}
 topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: kubernetes.io/hostname
     whenUnsatisfiable: DoNotSchedule
+    nodeTaintsPolicy: Honor
+    labelSelector:
+      matchLabels:
+        {{- include "efc.selector" . | nindent 8 }}
+  # A requirement would exclude all nodes without this label.
+  - maxSkew: 1
+    topologyKey: topology.kubernetes.io/zone
+    whenUnsatisfiable: ScheduleAnyway
     nodeTaintsPolicy: Honor
     labelSelector:
       matchLabels:

@@ -114,8 +114,17 @@ impl Guard {
         Err(Error::new(Kind::Unavailable, text.unwrap_or_else(|| "the pod's uploads are unknown".into())))
     }
 
-    /// Guards the node until the task is cancelled.
+    /// Publishes the node's zone, and guards the node until the task is cancelled.
     pub(crate) async fn run(&self, paths: WatchPaths) {
+        let publish_zone = async {
+            if let Some(api) = &self.api {
+                crate::zone::publish(api, &self.node).await;
+            }
+        };
+        tokio::join!(publish_zone, self.watch(paths));
+    }
+
+    async fn watch(&self, paths: WatchPaths) {
         let mut watch = Watch {
             guard: self,
             paths,
