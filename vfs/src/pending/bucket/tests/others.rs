@@ -95,7 +95,9 @@ async fn a_conflict_gives_a_descriptor_no_access_to_a_private_successor() {
         let (body, free) = (vec![Bytes::from_static(b"secret")], Condition::Absent);
         rig.tree.core.store.objects.put(&locator, body, &private, &free).await.expect("put");
         assert!(file.sync(false).await.is_err_and(|e| e.is(Kind::Conflict)), "{name}");
-        assert_eq!(file.read(0..6).await.ok().as_deref(), writes.then_some(&b"P\0\0\0\0\0"[..]), "{name}");
+        // The mount still remembers the bytes that it has stored itself.
+        let own: &[u8] = if writes { b"P\0\0\0\0\0" } else { b"public" };
+        assert_eq!(file.read(0..6).await.expect("read"), own, "{name}");
         file.write(0, Bytes::from_static(b"evil")).await.expect("write");
         file.sync(false).await.expect("sync");
         assert_eq!(rig.stored(name).expect("the private object"), "secret");
