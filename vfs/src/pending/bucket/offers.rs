@@ -9,6 +9,7 @@
 
 use super::file::{Base, join};
 use super::space::StagingSpace;
+use super::staging::release_file;
 use super::written::{Written, WrittenFiles};
 use crate::pending::staged_file::StagedFile;
 use bytes::Bytes;
@@ -88,13 +89,16 @@ struct HeldTotals {
 
 /// Keeps the staging file of a stored object for its offer. No quota counts it any more.
 pub(super) struct HeldFile {
-    _file: Arc<StagedFile>,
+    file: Option<Arc<StagedFile>>,
     bytes: u64,
     totals: Arc<HeldTotals>,
 }
 
 impl Drop for HeldFile {
     fn drop(&mut self) {
+        if let Some(file) = self.file.take() {
+            release_file(file);
+        }
         self.totals.files.fetch_sub(1, Relaxed);
         self.totals.bytes.fetch_sub(self.bytes, Relaxed);
     }
@@ -153,7 +157,7 @@ impl Offers {
     pub(super) fn hold(&self, file: Arc<StagedFile>, bytes: u64) -> Option<HeldFile> {
         let others = self.held.files.fetch_add(1, Relaxed);
         self.held.bytes.fetch_add(bytes, Relaxed);
-        let held = HeldFile { _file: file, bytes, totals: self.held.clone() };
+        let held = HeldFile { file: Some(file), bytes, totals: self.held.clone() };
         (others < HELD_FILES_MAX).then_some(held)
     }
 
@@ -189,6 +193,22 @@ impl Offers {
     pub(super) fn removed(&self, locator: &Bytes) {
         self.cancel(locator);
         self.written.forget(locator);
+    }
+
+    /// Gives up the offers that keep staging files, because a write needs their space. Returns
+    /// whether any space has been freed.
+    pub(super) async fn release_files(&self) -> bool {
+        let before = self.held.bytes.load(Relaxed);
+        for (_, offer) in self.open.lock().extract_if(|_, offer| offer.held.is_some()) {
+            offer.cancelled.notify_one();
+        }
+        let released = async {
+            while self.held.bytes.load(Relaxed) > 0 {
+                sleep(POLL / 100).await;
+            }
+        };
+        _ = timeout(SAVE_GAP, released).await;
+        self.held.bytes.load(Relaxed) < before
     }
 
     /// Sends the remaining offers at once, and waits briefly for them.

@@ -1,10 +1,10 @@
 //! Frees staging space (the local storage for unflushed writes) when it runs out.
 //!
-//! A writer first waits for closed files, or releases parts that the store has (see `stream`). Only
-//! if neither helps is a file committed before it is closed, because that shows it half written.
-//! The largest file goes first each time, but never a draft that would replace a former object.
-//! This module never waits for another file's lock, so
-//! writers cannot deadlock.
+//! A writer first takes the space of stored files that wait for the cache (see `offers`). It then
+//! waits for closed files, or releases parts that the store has (see `stream`). Only if neither
+//! helps is a file committed before it is closed, because that shows it half written. The largest
+//! file goes first each time, but never a draft that would replace a former object. This module
+//! never waits for another file's lock, so writers cannot deadlock.
 
 use super::Core;
 use super::file::{FileInner, FileState, ObjectHandle};
@@ -80,6 +80,9 @@ impl ObjectHandle {
 
     async fn find_room(&self, inner: &mut FileInner, busy: &Range<u64>) -> Result<Room> {
         let core = &self.core;
+        if core.offers.release_files().await {
+            return Ok(Room::Freed);
+        }
         for spare in [Spare::Whole, Spare::Any] {
             let is_closed = |(_, file): &(u64, Arc<FileState>)| core.writeback.order.is_due(file);
             let (closed, mut open): (Vec<_>, Vec<_>) = core.staged(&self.state).into_iter().partition(is_closed);

@@ -244,14 +244,7 @@ impl Staging {
         match std::mem::replace(&mut self.store, Backing::None) {
             Backing::None => {}
             Backing::Memory(slot, _) => self.space.slots.release(slot),
-            Backing::File { file, .. } if Arc::strong_count(&file) > 1 => {}
-            // Truncate the file, because the supervisor may keep it open a little longer.
-            Backing::File { file, .. } => {
-                if let Err(e) = file.clear() {
-                    tracing::debug!(error = %e, "cannot truncate a staging file; its space is released when it \
-                        is closed");
-                }
-            }
+            Backing::File { file, .. } => release_file(file),
         }
     }
 
@@ -374,6 +367,16 @@ impl Staging {
                 Err(e)
             }
         }
+    }
+}
+
+/// Frees the space of a staging file, unless somebody else still reads it. Closing would not do,
+/// because the supervisor may keep the file open a little longer.
+pub(super) fn release_file(file: Arc<StagedFile>) {
+    if let Some(file) = Arc::into_inner(file)
+        && let Err(e) = file.clear()
+    {
+        tracing::debug!(error = %e, "cannot truncate a staging file; its space is released when it is closed");
     }
 }
 
