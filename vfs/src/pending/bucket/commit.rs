@@ -19,7 +19,7 @@
 
 use super::append::is_rejection;
 use super::drafts::failed_draft;
-use super::file::{Base, Changes, FileInner, Layers, ObjectHandle, Presence, Save, join, parts_lost};
+use super::file::{Base, Changes, FileInner, Layers, ObjectHandle, Presence, Save, parts_lost};
 use super::layout::{PUT_BYTES_MAX, PartLayout};
 use super::ledger::Upload;
 use super::offers::{Proof, describe};
@@ -429,7 +429,7 @@ impl Core {
         let body = if size > 0 { content.read(self, 0..size).await? } else { Vec::new() };
         let node = self.store.objects.put(key, body.clone(), metadata, condition).await?;
         if is_log || Class::of_file(size) != Class::Large {
-            self.written.keep_whole(&node, join(body));
+            self.written.keep_whole(&node, &body);
         }
         Ok(node)
     }

@@ -231,6 +231,10 @@ impl ChangeLog for ObjectTree {
     }
 
     async fn reopen_own(&self, locator: &Bytes) -> Result<Option<Arc<dyn OpenFile>>> {
+        // If another program has removed the object, only a whole log can take its place.
+        if !self.core.written.is_in_memory(locator) {
+            return Ok(None);
+        }
         let (dir, name) = split(locator);
         self.core.flush_copies(&dir, &name).await?;
         let ([locator], _guard) = self.core.rename_gate.enter([locator.clone()]).await;

@@ -27,6 +27,8 @@ use std::time::Duration;
 
 /// The most holes and staged ranges that are remembered of one object.
 const RANGES_MAX: usize = 4096;
+/// Downloading less than this costs no more than a further request.
+const SKIPPED_BYTES_MIN: u64 = 256 << 10;
 /// The memory that the length and the ETag of a part take.
 const PART_RECORD_BYTES: usize = 96;
 
@@ -78,11 +80,25 @@ impl Written {
         }
     }
 
+    /// Returns the known parts of `range` in order, and whether each is a hole. If there are gaps
+    /// between them, short parts are left out, because each would split a request in two.
+    fn known_within(&self, range: Range<u64>) -> Vec<(Range<u64>, bool)> {
+        let mut known = Vec::from_iter(within(&self.known.holes, range.clone()).map(|hole| (hole, true)));
+        known.extend(within(self.staged(), range.clone()).map(|staged| (staged, false)));
+        known.sort_by_key(|(part, _)| part.start);
+        let known_bytes: u64 = known.iter().map(|(part, _)| part.end - part.start).sum();
+        if known_bytes < range.end - range.start {
+            known.retain(|(part, _)| part.end - part.start >= SKIPPED_BYTES_MIN);
+        }
+        known
+    }
+
     /// Returns whether a read of `range` is better served from here than through the caches. They
-    /// would download the holes.
+    /// would download the holes, but they read ahead.
     pub(super) fn serves(&self, range: Range<u64>) -> bool {
-        within(self.staged(), range.clone()).next() == Some(range.clone())
-            || within(&self.known.holes, range).next().is_some()
+        let known = self.known_within(range.clone());
+        let known_bytes: u64 = known.iter().map(|(part, _)| part.end - part.start).sum();
+        known_bytes == range.end - range.start || known.iter().any(|(_, is_hole)| *is_hole)
     }
 
     /// Reads `range`, and calls `fetch` for the parts that are unknown.
@@ -90,9 +106,7 @@ impl Written {
     where
         F: Future<Output = Result<Vec<Bytes>>>,
     {
-        let mut known = Vec::from_iter(within(&self.known.holes, range.clone()).map(|hole| (hole, true)));
-        known.extend(within(&self.known.staged, range.clone()).map(|staged| (staged, false)));
-        known.sort_by_key(|(part, _)| part.start);
+        let known = self.known_within(range.clone());
         let file = if let Kept::File(file) = &self.kept { file.upgrade() } else { None };
         let mut out = Vec::new();
         let mut at = range.start;
@@ -139,6 +153,11 @@ impl WrittenFiles {
         Some((written.node.clone(), stamp.asked.elapsed()))
     }
 
+    /// Returns whether the object that this mount has last stored at `locator` is all in memory.
+    pub(super) fn is_in_memory(&self, locator: &Bytes) -> bool {
+        self.cache.get::<Written>(locator).is_some_and(|(written, _)| matches!(written.kept, Kept::Memory(_)))
+    }
+
     fn insert(&self, written: Written) {
         let locator = written.node.locator.clone();
         self.cache.resize(self.space.spare_memory());
@@ -146,9 +165,11 @@ impl WrittenFiles {
     }
 
     /// Remembers all `data` of the object `node`, unless that would displace most other entries.
-    pub(super) fn keep_whole(&self, node: &Node, data: Bytes) {
-        let size = data.len() as u64;
+    pub(super) fn keep_whole(&self, node: &Node, data: &[Bytes]) {
+        let size = data.iter().map(|piece| piece.len() as u64).sum();
         if size <= self.space.spare_memory() / 4 * 3 {
+            // Copy even a single piece, because it can keep a much larger buffer alive.
+            let data = Bytes::from(data.concat());
             let known = KnownRanges { staged: Vec::from([0..size]), holes: Vec::new() };
             self.insert(Written { node: node.clone(), parts: Vec::new(), known, kept: Kept::Memory(data) });
         }
@@ -210,17 +231,44 @@ mod tests {
     use super::*;
     use efc_common::node::Attr;
 
+    const UNIT: u64 = SKIPPED_BYTES_MIN;
+
+    /// Returns ten units with the letters a to j, of which b, c and h are staged, and d, e and j
+    /// are holes.
+    fn written(unit: u64) -> Written {
+        let attr = Attr::object(10 * unit, Default::default());
+        let node = Node { locator: "key".into(), version: "1".into(), attr };
+        let staged = vec![unit..3 * unit, 7 * unit..8 * unit];
+        let holes = vec![3 * unit..5 * unit, 9 * unit..10 * unit];
+        let data = Vec::from_iter((0..10 * unit).map(|at| b'a' + (at / unit) as u8));
+        Written { node, parts: Vec::new(), known: KnownRanges { staged, holes }, kept: Kept::Memory(data.into()) }
+    }
+
+    /// Returns one byte of each unit in `range`, which is a question mark if it was fetched.
+    async fn read(written: &Written, range: Range<u64>) -> Vec<u8> {
+        let unit = written.node.attr.size / 10;
+        let fetch = |range: Range<u64>| async move { Ok(vec![Bytes::from("?".repeat(range.count()))]) };
+        let data = written.read(range.start * unit..range.end * unit, fetch).await.expect("read").concat();
+        data.into_iter().step_by(unit as usize).collect()
+    }
+
     #[tokio::test]
     async fn a_read_fetches_only_what_is_unknown() {
-        let node = Node { locator: "key".into(), version: "1".into(), attr: Attr::object(10, Default::default()) };
-        let known = KnownRanges { staged: vec![1..3, 7..8], holes: vec![3..5, 9..10] };
-        let in_memory = Written { node, parts: Vec::new(), known, kept: Kept::Memory("abcdefghij".into()) };
+        let in_memory = written(UNIT);
         let released = Written { kept: Kept::File(Weak::new()), ..in_memory.clone() };
-        let fetch = |range: Range<u64>| async move { Ok(vec![Bytes::from("?".repeat(range.count()))]) };
-        assert_eq!(in_memory.read(0..10, fetch).await.expect("read").concat(), b"?bc\0\0??h?\0");
-        assert_eq!(in_memory.read(2..6, fetch).await.expect("read").concat(), b"c\0\0?");
-        assert_eq!(released.read(0..9, fetch).await.expect("read").concat(), b"???\0\0????");
-        assert_eq!([1..3, 0..3, 4..7, 5..7].map(|range| in_memory.serves(range)), [true, false, true, false]);
-        assert!(!released.serves(1..3));
+        assert_eq!(read(&in_memory, 0..10).await, b"?bc\0\0??h?\0");
+        assert_eq!(read(&in_memory, 2..6).await, b"c\0\0?");
+        assert_eq!(read(&released, 0..9).await, b"???\0\0????");
+        let serves = |range: Range<u64>| in_memory.serves(range.start * UNIT..range.end * UNIT);
+        assert_eq!([1..3, 0..3, 4..7, 5..7].map(serves), [true, false, true, false]);
+        assert!(!released.serves(UNIT..3 * UNIT));
+    }
+
+    #[tokio::test]
+    async fn short_holes_do_not_split_a_request() {
+        let tiny = written(1);
+        assert_eq!(read(&tiny, 0..10).await, b"??????????");
+        assert_eq!(read(&tiny, 2..5).await, b"c\0\0");
+        assert!(tiny.serves(2..5) && !tiny.serves(0..10));
     }
 }
