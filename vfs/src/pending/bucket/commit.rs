@@ -466,18 +466,12 @@ impl Core {
         if size <= PUT_BYTES_MAX {
             return self.put(content, key, metadata, &Condition::Absent, false).await;
         }
-        let upload = self.ledger.begin(key, metadata).await?;
-        let stored = async {
-            let parts = Vec::from_iter(PartLayout::for_size(size).parts(size));
-            let parts = self.upload_parts(content, &upload, parts).await?;
-            self.store.objects.complete(key, &upload.id, &parts, &Condition::Absent).await
-        };
-        let stored = stored.await;
-        match stored {
-            Ok(_) => self.ledger.forget(&upload),
-            Err(_) => self.abort_at_store(&upload).await,
-        }
-        stored
+        let begun = self.prepared.begin(key, metadata).await?;
+        let parts = Vec::from_iter(PartLayout::for_size(size).parts(size));
+        let parts = self.upload_parts(content, &begun.upload, parts).await?;
+        let node = self.store.objects.complete(key, &begun.upload.id, &parts, &Condition::Absent).await?;
+        self.ledger.forget(&begun.upload);
+        Ok(node)
     }
 
     /// Commits the file as a multipart upload, and returns the new object.

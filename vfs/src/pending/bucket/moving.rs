@@ -12,9 +12,9 @@
 //! commit sends them again if any of this fails.
 
 use super::Core;
-use super::file::{Base, FileInner};
-use super::ledger::Upload;
+use super::file::{FileInner, Save};
 use super::meta;
+use super::prepared::UploadGuard;
 use super::stream::StreamingUpload;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, UploadedPart};
@@ -41,26 +41,21 @@ impl Core {
         let has_set_time = inner.metadata.mtime != inner.changed;
         let metadata = inner.begin_upload(has_set_time);
         let copied = self.copy_into_upload(&object, parts, target, &metadata).await;
-        let deleted = self.entries.delete_one(&inner.dir, &source).await;
+        if let Err(e) = self.entries.delete_one(&inner.dir, &source).await {
+            // The file's commit replaces what has stayed behind, and another rename deletes it.
+            meta::move_lock(&mut inner.metadata, target, &source);
+            return Err(e);
+        }
         let old = inner.stream.take();
         if let Some(old) = &old {
             self.ledger.forget(&old.upload);
-        }
-        if let Err(e) = deleted {
-            // The file's commit must replace what has stayed behind.
-            meta::move_lock(&mut inner.metadata, target, &source);
-            inner.base = Some(Base::of(&object));
-            self.record_now(inner);
-            if let Ok((upload, _)) = &copied {
-                self.abort_at_store(upload).await;
-            }
-            return Err(e);
         }
         inner.locator = target.clone();
         match (copied, old) {
             (Ok((upload, parts)), Some(old)) => {
                 let parts = parts.into_iter().map(|part| (part.number, Some(part.etag.into()))).collect();
-                inner.stream = Some(StreamingUpload::new(self, inner.number, upload, metadata, old.layout, parts));
+                inner.stream =
+                    Some(StreamingUpload::new(self, inner.number, upload.keep(), metadata, old.layout, parts));
             }
             (Err(e), _) => debug!(error = %e, "cannot copy the parts of a renamed file; sending them again"),
             (Ok(_), None) => {}
@@ -115,14 +110,26 @@ impl Core {
         parts: Vec<(u32, Range<u64>)>,
         target: &Bytes,
         metadata: &Metadata,
-    ) -> Result<(Upload, Vec<UploadedPart>)> {
-        let upload = self.ledger.begin(target, metadata).await?;
-        match self.store.copy_parts(object, &upload, parts).await {
-            Ok(parts) => Ok((upload, parts)),
-            Err(e) => {
-                self.abort_at_store(&upload).await;
-                Err(e)
-            }
+    ) -> Result<(UploadGuard, Vec<UploadedPart>)> {
+        let begun = self.prepared.begin(target, metadata).await?;
+        let parts = self.store.copy_parts(object, &begun.upload, parts).await?;
+        Ok((begun, parts))
+    }
+
+    /// Deletes the object that an interrupted move has made of an unfinished file. The repeated
+    /// rename would otherwise take it for a commit, and publish half a file under the new name.
+    pub(super) async fn undo_interrupted_move(&self, inner: &mut FileInner) -> Result<()> {
+        // A commit finishes the save before it completes an upload, so only a move leaves this.
+        let was_moving = inner.may_be_complete() && matches!(inner.save, Save::Begun { .. }) && inner.base.is_none();
+        if !was_moving {
+            return Ok(());
         }
+        self.abort_upload(inner).await;
+        if self.store.objects.made_by(&inner.locator, &inner.attempts).await?.is_some() {
+            self.entries.delete_one(&inner.dir, &inner.locator).await?;
+        }
+        inner.attempts.clear();
+        self.record_now(inner);
+        Ok(())
     }
 }

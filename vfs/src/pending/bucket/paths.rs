@@ -260,6 +260,7 @@ impl Core {
             let second = replaced.state.inner.lock().await;
             (moved.state.inner.lock().await, second)
         };
+        self.undo_interrupted_move(&mut inner).await?;
         self.resolve_attempts(&mut inner).await?;
         // After a failed upload, the replicas could not follow the file to its new name.
         let is_stuck = !inner.attempts.is_empty() && self.mark_of_replica(&inner).is_some();

@@ -37,23 +37,31 @@ struct PreparedCopy {
     proof: Proof,
 }
 
-/// Aborts an upload to `target` when it is dropped, unless the rename has completed it.
-pub(super) struct PreparedRename {
+/// Aborts an upload when it is dropped, unless the ledger has forgotten it. The end of a lease can
+/// drop a rename or a link at any point.
+pub(super) struct UploadGuard {
     all: Arc<PreparedCopies>,
-    target: Bytes,
-    upload: Upload,
+    pub(super) upload: Upload,
+    is_kept: bool,
 }
 
-impl Drop for PreparedRename {
+impl UploadGuard {
+    /// Returns the upload, which the caller must end from now on.
+    pub(super) fn keep(mut self) -> Upload {
+        self.is_kept = true;
+        self.upload.clone()
+    }
+}
+
+impl Drop for UploadGuard {
     fn drop(&mut self) {
         let all = self.all.clone();
-        let target = self.target.clone();
         let upload = self.upload.clone();
         all.copies.lock().retain(|_, copy| copy.upload.id != upload.id);
-        if all.ledger.is_open(&upload) {
+        if !self.is_kept && all.ledger.is_open(&upload) {
             // After a failure, the upload stays in the ledger, and a later mount aborts it.
             self.all.tasks.spawn(async move {
-                if all.store.objects.abort(&target, &upload.id).await.is_ok() {
+                if all.store.objects.abort(&upload.locator, &upload.id).await.is_ok() {
                     all.ledger.forget(&upload);
                 }
             });
@@ -88,7 +96,7 @@ impl PreparedCopies {
         source: &Bytes,
         target: Bytes,
         is_dirty: impl FnOnce() -> bool,
-    ) -> Result<Option<PreparedRename>> {
+    ) -> Result<Option<UploadGuard>> {
         let limits = self.store.limits().await?;
         if !limits.compose || is_dirty() {
             return Ok(None);
@@ -108,16 +116,21 @@ impl PreparedCopies {
         Ok(Some(prepared))
     }
 
+    /// Begins an upload to `target`.
+    pub(super) async fn begin(self: &Arc<Self>, target: &Bytes, metadata: &Metadata) -> Result<UploadGuard> {
+        let upload = self.ledger.begin(target, metadata).await?;
+        Ok(UploadGuard { all: self.clone(), upload, is_kept: false })
+    }
+
     /// Copies `original` into a new upload to `target`, which only needs to be completed.
     async fn copy_whole(
         self: &Arc<Self>,
         original: &Node,
         target: &Bytes,
         metadata: &Metadata,
-    ) -> Result<(PreparedRename, Vec<UploadedPart>, Proof)> {
+    ) -> Result<(UploadGuard, Vec<UploadedPart>, Proof)> {
         let (mut proof, marked) = Proof::for_object(metadata);
-        let upload = self.ledger.begin(target, &marked).await?;
-        let prepared = PreparedRename { all: self.clone(), target: target.clone(), upload };
+        let prepared = self.begin(target, &marked).await?;
         let ranges = Parts::new(original.attr.size, PART_BYTES);
         let parts = self.store.copy_parts(original, &prepared.upload, ranges.iter().collect()).await?;
         proof.parts = describe(ranges.iter(), &parts);
