@@ -229,6 +229,38 @@ fn a_link_is_a_separate_file_with_the_same_content_and_attributes() {
     }
 }
 
+#[test]
+fn a_link_leaves_another_mounts_draft_alone() {
+    let source = Source::new("s3");
+    let [saver, other] = [source.mount(&["rw"]), source.mount(&["rw"])];
+    let draft = on(&saver, |top| {
+        fs::write(top.join("model"), content(2 * MIB))?;
+        let mut draft = File::create(top.join("model"))?;
+        draft.write_all(b"half")?;
+        Ok(draft)
+    });
+    on(&other, |top| fs::hard_link(top.join("model"), top.join("backup")));
+    for name in ["model", "backup"] {
+        assert!(store(&source).get("b", name).expect("stored") == content(2 * MIB), "{name}");
+    }
+    within(TIMEOUT, move || drop(draft));
+    for mount in [saver, other] {
+        mount.unmount().expect("unmount");
+    }
+}
+
+#[test]
+fn git_clones_a_repository_within_a_bucket() {
+    const SCRIPT: &str = "git init -q --template= first; cd first; echo text >file; git add file; \
+        git -c user.name=a -c user.email=a@example.org commit -qm a; cd ..; git clone -q --template= first second";
+    let source = Source::new("s3");
+    let mount = source.mount(&["rw"]);
+    let output = on(&mount, |top| std::process::Command::new("sh").args(["-ec", SCRIPT]).current_dir(top).output());
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(store(&source).get("b", "second/file").expect("stored"), "text\n");
+    mount.unmount().expect("unmount");
+}
+
 /// Writes 40 MiB to the draft `temporary`, and waits until the store has its five parts.
 fn upload_draft(source: &Source, mount: &Mount) -> File {
     let file = on(mount, |top| {

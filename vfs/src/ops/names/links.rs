@@ -12,7 +12,8 @@ use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
 use crate::ops::meta::invalidate::Outdated;
 use crate::ops::takeover::failover::TrackedRequest;
 use crate::pending::Ahead;
-use efc_common::Result;
+use efc_common::lease::Mode;
+use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 
 impl Edits {
@@ -59,11 +60,20 @@ impl Edits {
         request: TrackedRequest,
     ) -> Result<(EntryOut, RequestGuards)> {
         let Some(source) = inode.dentry() else { return gone() };
+        // Git links its read-only objects into a clone to share them, and fails if the link is
+        // another file. If the link is refused, it makes the copy itself.
+        if source.parent.id != at.dir.id && self.meta.ownership.permissions(&inode.attr()) & 0o222 == 0 {
+            return Err(Error::new(Kind::NotPermitted, "a bucket cannot share a file between directories"));
+        }
         self.io.close_left(inode).await;
         self.writes.upload_ahead(Ahead::All, Some((&source.parent, &source.name))).await?;
         self.meta.await_closed_elsewhere(&at.dir).await?;
-        let needs =
-            |b: &LeaseContext| Ok([self.leasing.inode_leases(b, inode)?, self.new_name_leases(b, &at)?].concat());
+        // The link only reads the file. An exclusive lease would publish another mount's draft.
+        let needs = |b: &LeaseContext| {
+            let mut wants = self.new_name_leases(b, &at)?;
+            wants.extend(b.target(&self.namespace, inode)?.spec(Mode::Shared));
+            Ok(wants)
+        };
         let guards = self.meta.acquire(std::slice::from_ref(inode), &needs).await?;
         self.reveal_draft(&at, &guards).await?;
         if !request.is_in_doubt() && self.object_exists(&at, &guards).await? {

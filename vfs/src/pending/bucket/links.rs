@@ -18,9 +18,9 @@ use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 
 impl FileInner {
-    /// Returns the metadata of a link to this file.
-    fn metadata_of_link(&self, shown: &Node) -> Metadata {
-        let mut metadata = meta::with_new_id(self.metadata.clone());
+    /// Returns the metadata of a link to this file at `target`.
+    fn metadata_of_link(&self, shown: &Node, target: &Bytes) -> Metadata {
+        let mut metadata = meta::with_id_of_link(self.metadata.clone(), target);
         if self.changes.has_content() {
             metadata.forget_content(!self.extents.needs_base());
         }
@@ -62,12 +62,12 @@ impl Core {
             self.entries.mark_dir(dir).await?;
         }
         let shown = inner.node(self);
-        let metadata = inner.metadata_of_link(&shown);
+        let metadata = inner.metadata_of_link(&shown, &target);
         let (proof, marked) = Proof::for_object(&metadata);
         let node = match self.store_new(inner.layers(), &target, &marked).await.map_err(conflict_is_exists) {
             Err(e) if is_in_doubt && e.is(Kind::AlreadyExists) => {
                 let (node, found) = absent_is_none(self.entries.head(&target).await)?.ok_or_else(exists)?;
-                if node.attr.size != shown.attr.size || found.mtime != metadata.mtime {
+                if node.attr.size != shown.attr.size || !meta::compare(&metadata, &found).ids_match {
                     return Err(e);
                 }
                 return self.entries.record_created(dir, name, node, &found);

@@ -126,6 +126,14 @@ pub(super) fn with_new_id(mut m: Metadata) -> Metadata {
     m
 }
 
+/// Returns `m` with the id that a link to its file gets at `target`. The id is no random one, so
+/// that a successor can recognise the link.
+pub(super) fn with_id_of_link(mut m: Metadata, target: &[u8]) -> Metadata {
+    let id = implied_id(&[&number(&m, FILE_ID).to_le_bytes(), target].concat());
+    set_number(&mut m, FILE_ID, id);
+    m
+}
+
 /// Compares the file with the metadata `ours` with the object that has its key now.
 pub(super) fn compare(ours: &Metadata, theirs: &Metadata) -> Comparison {
     let attr = |m: &Metadata| {
