@@ -2,6 +2,7 @@
 
 use efc_e2e::{Cluster, Mount, Source, WorkerSpec, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssServer};
+use rustix::mount::{MountFlags, UnmountFlags};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -122,6 +123,40 @@ fn an_unmount_right_after_a_save_still_fills_the_cache() {
     on(&mount, |top| fs::write(top.join("weights"), content(2 * MIB)));
     mount.unmount().expect("unmount");
     await_offers(&source, 2 * MIB);
+}
+
+/// A file system of 20 MiB.
+struct SmallDisk(tempfile::TempDir);
+
+impl SmallDisk {
+    fn new() -> SmallDisk {
+        let dir = efc_testkit::scratch("staging").expect("scratch");
+        rustix::mount::mount("tmpfs", dir.path(), "tmpfs", MountFlags::empty(), c"size=20M,mode=700").expect("mount");
+        SmallDisk(dir)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        _ = rustix::mount::unmount(self.0.path(), UnmountFlags::DETACH);
+    }
+}
+
+#[test]
+fn files_that_wait_for_the_cache_leave_a_small_staging_disk_to_the_save() {
+    let disk = SmallDisk::new();
+    let source = Source::new("s3");
+    for shard in 0..8 {
+        store(&source).put("b", shard.to_string(), content(MIB));
+    }
+    let mount = source.mount(&["rw", &format!("staging={}", disk.0.path().display())]);
+    for shard in 0..8 {
+        on(&mount, move |top| fs::write(top.join(shard.to_string()), content(6 * MIB)));
+    }
+    for shard in 0..8 {
+        assert!(store(&source).get("b", shard.to_string()).expect("stored") == content(6 * MIB), "shard {shard}");
+    }
+    mount.finish(&["staging"]).expect("unmount");
 }
 
 #[test]
@@ -324,6 +359,7 @@ fn a_renamed_draft_survives_a_refusal_or_a_crash_at_each_step() {
             if renamed.is_err() {
                 within(TIMEOUT, rename).expect("the second rename");
             }
+            assert!(store(&source).get("b", "model").is_none(), "{operation} has published the draft");
             within(TIMEOUT, move || nix::unistd::close(file)).expect("close");
             mount.unmount().expect("unmount");
             assert!(store(&source).get("b", "model").expect("model") == content(40 * MIB), "{operation}");
