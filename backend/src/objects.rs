@@ -380,6 +380,11 @@ pub trait Objects: Send + Sync + 'static {
     /// not.
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<crate::ListPage>;
 
+    /// Returns a time that the store's clock has reached, in seconds since 1970, or 0.
+    fn clock_secs(&self) -> i64 {
+        0
+    }
+
     /// Returns whether the bucket keeps the objects that are overwritten or deleted.
     async fn keeps_versions(&self) -> Result<bool> {
         Ok(false)

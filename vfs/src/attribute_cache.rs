@@ -21,6 +21,12 @@ const OVERHEAD_BYTES: usize = 400;
 pub(crate) trait Fact: Any + Send + Sync {
     /// Returns the memory that it has allocated.
     fn heap_bytes(&self) -> usize;
+
+    /// Returns whether later evidence can show that it is still true. See
+    /// [`AttributeCache::retire`].
+    fn is_confirmable(&self) -> bool {
+        false
+    }
 }
 
 /// A locator and the kind of fact. `None` sorts before all kinds.
@@ -36,6 +42,8 @@ struct Cached {
 
 struct Facts {
     by_key: BTreeMap<FactKey, Cached>,
+    /// The facts that wait for a confirmation. Apart, they cost later recalls no time.
+    retired: BTreeMap<FactKey, Cached>,
     /// The oldest entry is evicted first, because it is also the first to expire.
     by_age: BTreeMap<u64, FactKey>,
     bytes: u64,
@@ -46,9 +54,20 @@ struct Facts {
 
 impl Facts {
     fn remove(&mut self, key: &FactKey) {
-        if let Some(cached) = self.by_key.remove(key) {
+        if let Some(cached) = self.by_key.remove(key).or_else(|| self.retired.remove(key)) {
             self.by_age.remove(&cached.number);
             self.bytes -= cached.bytes;
+        }
+    }
+
+    fn retire(&mut self, key: FactKey) {
+        match self.by_key.remove(&key) {
+            Some(cached) if cached.fact.is_confirmable() => _ = self.retired.insert(key, cached),
+            Some(cached) => {
+                self.by_age.remove(&cached.number);
+                self.bytes -= cached.bytes;
+            }
+            None => {}
         }
     }
 
@@ -59,6 +78,11 @@ impl Facts {
             self.remove(&key);
         }
     }
+}
+
+fn keys_below(facts: &BTreeMap<FactKey, Cached>, prefix: &Bytes) -> Vec<FactKey> {
+    let later = facts.range((prefix.clone(), None)..).map(|(key, _)| key.clone());
+    later.take_while(|(locator, _)| locator.starts_with(prefix)).collect()
 }
 
 /// The facts about the nodes of one source, by locator and kind.
@@ -74,6 +98,7 @@ impl AttributeCache {
         let ttl = ttl.max(Duration::from_secs(1));
         let facts = Facts {
             by_key: BTreeMap::new(),
+            retired: BTreeMap::new(),
             by_age: BTreeMap::new(),
             bytes: 0,
             capacity,
@@ -94,6 +119,14 @@ impl AttributeCache {
         let facts = self.facts.read();
         let Cached { fact, stamp, .. } = facts.by_key.get(&(locator.clone(), Some(TypeId::of::<F>())))?;
         Some(((fact.clone() as Arc<dyn Any + Send + Sync>).downcast().ok()?, *stamp))
+    }
+
+    /// Returns a fact that may have expired or been retired. The caller must confirm it.
+    pub(crate) fn last_known<F: Fact>(&self, locator: &Bytes) -> Option<Arc<F>> {
+        let facts = self.facts.read();
+        let key = (locator.clone(), Some(TypeId::of::<F>()));
+        let cached = facts.by_key.get(&key).or_else(|| facts.retired.get(&key))?;
+        (cached.fact.clone() as Arc<dyn Any + Send + Sync>).downcast().ok()
     }
 
     /// Caches a reply, unless its entry has been replaced or invalidated since it was requested.
@@ -124,9 +157,25 @@ impl AttributeCache {
     pub(crate) fn invalidate_below(&self, prefix: &Bytes) {
         let mut facts = self.facts.write();
         facts.floors.raise(prefix, true);
-        let later = facts.by_key.range((prefix.clone(), None)..).map(|(key, _)| key.clone());
-        for key in Vec::from_iter(later.take_while(|(locator, _)| locator.starts_with(prefix))) {
+        for key in [keys_below(&facts.by_key, prefix), keys_below(&facts.retired, prefix)].concat() {
             facts.remove(&key);
+        }
+    }
+
+    /// Like [`AttributeCache::invalidate`], but keeps a confirmable fact for
+    /// [`AttributeCache::last_known`]. The end of a lease does not mean that anything has changed.
+    pub(crate) fn retire<F: Fact>(&self, locator: &Bytes) {
+        let mut facts = self.facts.write();
+        facts.floors.raise(locator, false);
+        facts.retire((locator.clone(), Some(TypeId::of::<F>())));
+    }
+
+    /// Retires all facts about the locators that start with `prefix`.
+    pub(crate) fn retire_below(&self, prefix: &Bytes) {
+        let mut facts = self.facts.write();
+        facts.floors.raise(prefix, true);
+        for key in keys_below(&facts.by_key, prefix) {
+            facts.retire(key);
         }
     }
 }

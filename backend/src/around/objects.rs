@@ -128,6 +128,10 @@ impl<P: Around> Objects for Decorated<dyn Objects, P> {
         self.policy.around_objects(Request::Getattr, up_to(1), || self.inner.head(locator)).await
     }
 
+    fn clock_secs(&self) -> i64 {
+        self.inner.clock_secs()
+    }
+
     async fn keeps_versions(&self) -> Result<bool> {
         self.policy.around_objects(Request::Other, up_to(1), || self.inner.keeps_versions()).await
     }

@@ -112,6 +112,10 @@ impl Objects for ObjectBackend {
         self.head_object(locator).await
     }
 
+    fn clock_secs(&self) -> i64 {
+        self.client.store_time()
+    }
+
     async fn keeps_versions(&self) -> Result<bool> {
         self.has_versioning().await
     }

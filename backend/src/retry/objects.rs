@@ -345,6 +345,10 @@ impl Objects for Retry {
         self.policy.around(Request::Getattr, || self.inner.head_marked(locator)).await
     }
 
+    fn clock_secs(&self) -> i64 {
+        self.inner.clock_secs()
+    }
+
     async fn keeps_versions(&self) -> Result<bool> {
         self.policy.around(Request::Other, || self.inner.keeps_versions()).await
     }

@@ -2,6 +2,7 @@
 
 use efc_e2e::{Cluster, Mount, Source, WorkerSpec, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssServer};
+use efc_testkit::{Minio, Weed};
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::fs::{self, File};
 use std::io::Write;
@@ -11,6 +12,8 @@ use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// Any change gives an object of this age another time.
+const SETTLED: Duration = Duration::from_millis(2100);
 const MIB: usize = 1 << 20;
 /// More than all the replies without file data in one test.
 const REPLY_BYTES: u64 = 64 << 10;
@@ -123,6 +126,60 @@ fn an_unmount_right_after_a_save_still_fills_the_cache() {
     on(&mount, |top| fs::write(top.join("weights"), content(2 * MIB)));
     mount.unmount().expect("unmount");
     await_offers(&source, 2 * MIB);
+}
+
+#[test]
+fn a_listing_confirms_cached_attributes_until_they_change() {
+    const FILES: u64 = 20;
+    let source = Source::new("s3");
+    for number in 0..FILES {
+        store(&source).put("b", format!("d/{number}"), "data");
+    }
+    std::thread::sleep(SETTLED);
+    let [reader, other] = [source.mount(&["rw"]), source.mount(&["rw"])];
+    let modes = |top: &Path| -> std::io::Result<Vec<u32>> {
+        fs::read_dir(top.join("d"))?.count();
+        (0..FILES).map(|number| Ok(fs::metadata(top.join(format!("d/{number}")))?.mode() & 0o777)).collect()
+    };
+    let mut expected = on(&reader, modes);
+    // This recalls the reader's lease, as a minute without reads would end it.
+    on(&other, |top| {
+        fs::set_permissions(top.join("d/3"), fs::Permissions::from_mode(0o600))?;
+        fs::create_dir(top.join("d/new"))
+    });
+    expected[3] = 0o600;
+    store(&source).reset_stats();
+    assert_eq!(on(&reader, modes), expected);
+    let cost = store(&source).stats();
+    assert!(cost.of("head") < FILES / 2, "{cost:?}");
+    for mount in [reader, other] {
+        mount.unmount().expect("unmount");
+    }
+}
+
+/// Mounts take an unchanged time in a listing for unchanged attributes.
+#[test]
+fn a_chmod_reaches_another_mount_on_minio_and_seaweedfs() -> anyhow::Result<()> {
+    let minio = Minio::start()?;
+    let weed = Weed::start()?;
+    let cluster = Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }])?;
+    weed.target().create_bucket("bucket")?;
+    for target in [minio.target(), weed.target()] {
+        let options = ["rw", &cluster.option(), &format!("endpoint={}", target.endpoint)];
+        let reader = Mount::start("s3://bucket", &options, &target.env())?;
+        let owner = Mount::start("s3://bucket", &options, &target.env())?;
+        on(&owner, |top| fs::write(top.join("file"), "data"));
+        std::thread::sleep(SETTLED);
+        // The reader learns the store's time from this reply.
+        on(&reader, |top| fs::create_dir(top.join("d")));
+        let mode = |top: &Path| fs::read_dir(top).map(Iterator::count).and_then(|_| fs::metadata(top.join("file")));
+        assert_ne!(on(&reader, mode).mode() & 0o777, 0o600);
+        on(&owner, |top| fs::set_permissions(top.join("file"), fs::Permissions::from_mode(0o600)));
+        assert_eq!(on(&reader, mode).mode() & 0o777, 0o600, "{}", target.endpoint);
+        reader.unmount()?;
+        owner.unmount()?;
+    }
+    Ok(())
 }
 
 /// A file system of 20 MiB.

@@ -69,6 +69,7 @@ impl Entries {
         if self.removals.find(locator).is_some() {
             return Err(Error::new(Kind::NotFound, "the file has been removed"));
         }
+        let clock_secs = self.store.objects.clock_secs();
         let (node, mut metadata) = self.store.objects.head(locator).await?;
         meta::ensure_id(&node, &mut metadata);
         if let Some(known) = self.metadata_cache.get(&node.locator, &node.version) {
@@ -76,7 +77,7 @@ impl Entries {
             let with_ours = Metadata { atime: known.metadata.atime, ..metadata.clone() };
             metadata = if with_ours == known.metadata { with_ours } else { metadata };
         }
-        self.metadata_cache.insert_fetched(&node, &metadata, true, asked);
+        self.metadata_cache.insert_fetched(&node, &metadata, true, asked, clock_secs);
         Ok((node, metadata))
     }
 
@@ -97,7 +98,7 @@ impl Entries {
         let asked = Instant::now();
         let found = absent_is_none(self.store.objects.head(&marker_of(dir)).await)?;
         let (metadata, there) = found.map_or((Metadata::default(), false), |(_, m)| (m, true));
-        self.metadata_cache.insert_fetched(&directory(dir), &metadata, there, asked);
+        self.metadata_cache.insert_fetched(&directory(dir), &metadata, there, asked, 0);
         Ok(there.then_some(metadata))
     }
 

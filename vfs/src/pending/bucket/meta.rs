@@ -24,10 +24,6 @@ const LOCK_OFFSET: &str = "efc-lock";
 /// copy can get another ETag. Like any checksum, it is dropped when the content changes.
 pub(super) const ORIGINALS: &str = "efc-checksum";
 
-/// A store's times count whole seconds, so a change in the second of the upload keeps the time. The
-/// other second allows for a store whose clock is behind.
-const SETTLE_SECS: i64 = 2;
-
 /// The cache entry for one file or directory.
 #[derive(Debug, Clone)]
 pub(super) struct CachedMetadata {
@@ -46,6 +42,10 @@ impl Fact for CachedMetadata {
     fn heap_bytes(&self) -> usize {
         let texts = self.metadata.other.iter().chain(&self.metadata.headers);
         self.version.len() + texts.map(|(name, value)| name.len() + value.len() + 64).sum::<usize>()
+    }
+
+    fn is_confirmable(&self) -> bool {
+        self.settled_secs.is_some()
     }
 }
 
@@ -66,9 +66,9 @@ impl MetadataCache {
     /// Returns the entry for a `listed` object however old it is, if the listing shows that the
     /// object is unchanged. New metadata keeps the version, but moves the store's time.
     pub(super) fn confirmed_by(&self, listed: &Node) -> Option<Arc<CachedMetadata>> {
-        let (known, _) = self.0.get::<CachedMetadata>(&listed.locator)?;
-        let is_unchanged = known.version == listed.version && known.settled_secs == Some(listed.attr.mtime.secs);
-        (listed.attr.partial && is_unchanged).then_some(known)
+        let known = self.0.last_known::<CachedMetadata>(&listed.locator)?;
+        let is_unchanged = known.version == listed.version && known.settled_secs == Some(listed.attr.ctime.secs);
+        is_unchanged.then_some(known)
     }
 
     /// Caches the result of a change that this mount has just made.
@@ -77,11 +77,18 @@ impl MetadataCache {
     }
 
     /// Caches the reply to a request that was sent at `asked`, unless the entry has been replaced
-    /// or invalidated since.
-    pub(super) fn insert_fetched(&self, node: &Node, metadata: &Metadata, exists: bool, asked: Instant) {
-        let asked_secs = now().secs - asked.elapsed().as_secs_f64().round() as i64;
-        let stored_secs = node.attr.mtime.secs;
-        let is_settled = node.attr.kind != FileKind::Directory && stored_secs.saturating_add(SETTLE_SECS) <= asked_secs;
+    /// or invalidated since. The store's clock had reached `clock_secs` by then.
+    pub(super) fn insert_fetched(
+        &self,
+        node: &Node,
+        metadata: &Metadata,
+        exists: bool,
+        asked: Instant,
+        clock_secs: i64,
+    ) {
+        // Times count whole seconds, so a change right after the upload can keep the time.
+        let stored_secs = node.attr.ctime.secs;
+        let is_settled = node.attr.kind != FileKind::Directory && stored_secs.saturating_add(1) < clock_secs;
         self.insert_with(node, metadata, exists, asked, is_settled.then_some(stored_secs));
     }
 
@@ -94,6 +101,14 @@ impl MetadataCache {
 
     pub(super) fn invalidate(&self, locator: &Bytes) {
         self.0.invalidate::<CachedMetadata>(locator);
+    }
+
+    /// Ends the entry for `only`, or else those below `dir`, until a listing confirms them.
+    pub(super) fn retire(&self, dir: &Bytes, only: Option<&Bytes>) {
+        match only {
+            Some(locator) => self.0.retire::<CachedMetadata>(locator),
+            None => self.0.retire_below(dir),
+        }
     }
 
     /// Invalidates all locators that start with `prefix`.

@@ -245,10 +245,7 @@ impl Overlay for ObjectTree {
 
     async fn forget(&self, dir: &Bytes, name: Option<&[u8]>) {
         let only = name.and_then(|name| self.child(dir, name));
-        match &only {
-            Some(locator) => self.core.entries.metadata_cache.invalidate(locator),
-            None => self.core.entries.metadata_cache.invalidate_below(dir),
-        }
+        self.core.entries.metadata_cache.retire(dir, only.as_ref());
         let files: Vec<_> = self.core.files.lock().iter().map(|(key, file)| (key.clone(), file.clone())).collect();
         for (_, file) in files.iter().filter(|(key, _)| only.as_ref().map_or(key.starts_with(dir), |o| o == key)) {
             // An upload may hold this file's lock for minutes, and the whole directory would wait
