@@ -15,6 +15,7 @@
 //! delays come from queues, which a larger window would only lengthen.
 
 use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES};
+use efc_common::usage::ReadTier;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -96,6 +97,7 @@ struct SequentialStream {
 #[derive(Debug)]
 struct WindowEstimate {
     bytes: u64,
+    tier: ReadTier,
     shortest_delay: Duration,
     /// The time and the file offset at which the current measurement of the rate began.
     since: (Instant, u64),
@@ -173,13 +175,18 @@ impl Streams {
         Self::refill(s)
     }
 
-    /// Records that the read at `offset` got a block that took `delay` to cross the network.
+    /// Records that the read at `offset` got a block that took `delay` to come from `tier`.
     ///
     /// The window size is re-estimated each time the stream has read a full window.
-    pub fn measured(&mut self, offset: u64, delay: Duration, now: Instant) {
+    pub fn measured(&mut self, offset: u64, delay: Duration, tier: ReadTier, now: Instant) {
         let nearest = self.list.iter_mut().min_by_key(|s| offset.abs_diff(s.next));
         let Some(stream) = nearest.filter(|s| s.window > WINDOW_MIN_BYTES) else { return };
-        let first = || WindowEstimate { bytes: WINDOW_BASE_BYTES, shortest_delay: delay, since: (now, offset) };
+        // The window must cover the slowest tier, even if some blocks come from a faster one.
+        stream.estimate.take_if(|estimate| estimate.tier < tier);
+        if stream.estimate.as_ref().is_some_and(|estimate| estimate.tier > tier) {
+            return;
+        }
+        let first = || WindowEstimate { bytes: WINDOW_BASE_BYTES, tier, shortest_delay: delay, since: (now, offset) };
         let estimate = stream.estimate.get_or_insert_with(|| first().into());
         estimate.shortest_delay = estimate.shortest_delay.min(delay);
         let elapsed = now - estimate.since.0;
@@ -335,7 +342,9 @@ mod tests {
             }
             if let Some((arrival, delay)) = fetches.remove(&(at / BLOCK * BLOCK)) {
                 now = now.max(arrival);
-                streams.measured(at, delay, now);
+                streams.measured(at, delay, ReadTier::Origin, now);
+                // A block that another host has already fetched must not shrink the window.
+                streams.measured(at, Duration::from_millis(1), ReadTier::RemoteWorker, now);
             }
         }
         streams.list[0].window / MIB

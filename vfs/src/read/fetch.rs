@@ -109,7 +109,7 @@ impl<'a> Fetch<'a> {
 
     pub(super) fn take_chunk(&mut self, chunk: Chunk<Payload>, failed_at: Option<Instant>) -> Payload {
         self.source.note_worker_reply();
-        self.is_timed &= (chunk.tier == Tier::Origin || !chunk.local) && !chunk.head_start;
+        self.is_timed &= if chunk.tier == Tier::Origin { !chunk.head_start } else { !chunk.local };
         self.trace.stages.retries_us += failed_at.map_or(0, |at| self.lap(at));
         let lap = self.lap(Instant::now());
         let stages = &mut self.trace.stages;

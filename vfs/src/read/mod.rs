@@ -283,8 +283,9 @@ impl Reader {
             self.source.activity.fetched(read.slowest.insert(trace).clone());
         }
         if outcome.is_ok() && !is_announced {
-            let miss = read.slowest.as_ref().filter(|fetch| fetch.miss.is_some());
-            miss.inspect(|fetch| measure_delay(inode, range.start, fetch));
+            if let Some(fetch) = &read.slowest {
+                measure_delay(inode, range.start, fetch);
+            }
             on_served(read.slowest.as_ref());
         }
         self.source.activity.waited(call, inode, range, read.slowest);
@@ -451,7 +452,7 @@ fn missing() -> Error {
 /// Tells the stream at `offset` how long its block took, so that it can size its window.
 fn measure_delay(inode: &Inode, offset: u64, fetch: &FetchTrace) {
     if let Some(block_time) = fetch.block_time {
-        inode.active().streams.lock().measured(offset, block_time, Instant::now());
+        inode.active().streams.lock().measured(offset, block_time, fetch.tier, Instant::now());
     }
 }
 
