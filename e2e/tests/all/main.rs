@@ -64,3 +64,4 @@ mod users;
 mod volumes;
 mod write;
 mod writeback;
+mod zones;
