@@ -14,7 +14,7 @@ ISOLATE = "setpriv --pdeathsig KILL unshare --mount --net --pid --fork --kill-ch
 
 def sh(command): subprocess.run(command, shell=True, check=True, stdout=subprocess.DEVNULL)
 def thread(work, *args): threading.Thread(target=work, args=args, daemon=True).start()
-def each(work, items): return list(ThreadPoolExecutor(len(items)).map(work, items))
+def each(work, items): return list(ThreadPoolExecutor(len(items) or 1).map(work, items))
 def quantile(values, q): return sorted(values)[int(q * (len(values) - 1))]
 def scenario(function): return SCENARIOS.setdefault(function.__name__, function)
 

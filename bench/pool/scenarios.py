@@ -1,9 +1,9 @@
 """What the cluster is put through. Each row gives a measured value, the ideal and a limit."""
 
-import json, mmap, os, random, re, shutil, signal, threading, time
+import json, mmap, os, random, re, shutil, signal, subprocess, threading, time
 from concurrent.futures import ThreadPoolExecutor
 
-from hosts import EFC, SCENARIOS, Host, KiB, MiB, Store, admin, cluster, each, epoch, quantile, row, scenario, small, start_masters, thread, timed
+from hosts import EFC, SCENARIOS, TOOLS, Host, KiB, MiB, Store, admin, cluster, each, epoch, quantile, row, scenario, small, start_masters, thread, timed
 
 
 @scenario
@@ -132,6 +132,67 @@ def slowlink():
     row("400 Mbit/s links (control): seconds for 4 hosts to read a warm model", healthy, "")
     victim.limit(20)
     for attempt in ("first", "second"): row(f"one link is 20 times slower: {attempt} load / healthy", load() / healthy, 1.25, 3)
+
+
+@scenario
+def perflow():
+    limit_mb, size = 10, 1024 * MiB
+    cluster(count=0)
+    worker, reader, model = Host("n0"), Host("reader"), Store("model", {"model": size})
+    subprocess.Popen(worker.enter(f"exec {TOOLS}/efc-lag 7200 7100 0 --listen {worker.ip} --download-mb {limit_mb}"))
+    worker.start("worker", f"--listen 0.0.0.0:7100 --advertise {worker.ip}:7200 --cache-memory 1200MiB")
+    assert worker.worker.stdout.readline(), "the worker did not start"
+    admin("warmup dataset://model")
+    reader.mount(model)
+    (seconds,) = reader.read(model, ["model"])
+    row(f"each connection carries {limit_mb} MB/s: one reader's rate from one worker / that", size / seconds / 1e6 / limit_mb, 16, least=12)
+
+
+@scenario
+def zones():
+    cluster(count=0)
+    zones = {zone: [Host(f"{zone}{n}") for n in range(2)] for zone in "abc"}
+    hosts = sum(zones.values(), [])
+    each(lambda h: h.start_worker(f"--cache-memory 128MiB --zone {h.name[0]}"), hosts)
+    data = Store("data", {"model": 32 * MiB, **small(300)})
+    expected = {name: name.encode().ljust(size, b"\0") for name, size in data.files.items()}
+    for host in hosts:
+        others = ", ".join(other.ip for other in hosts if other.name[0] != host.name[0])
+        host.run(f"nft add table ip far; nft add chain ip far in '{{type filter hook input priority 0;}}'; "
+                 f"nft add rule ip far in ip saddr '{{ {others} }}' counter")
+
+    def crossed():
+        each(lambda h: h.run("nft list table ip far"), hosts)
+        return sum(int(re.search(r"bytes (\d+)", h.output)[1]) for h in hosts)
+
+    def wrong_files(host):
+        wrong = 0
+        for name, content in expected.items():
+            with open(host.path(data, name), "rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                wrong += file.read() != content
+        return wrong
+
+    def read_everywhere(what, fetches=None, crosses_most=None):
+        wrong, before = [], crossed()
+        fetched = data.fetched(lambda: wrong.extend(each(wrong_files, hosts)))
+        row(f"{what}: files with wrong bytes", sum(wrong), 0, 0)
+        row(f"{what}: store bytes / size", fetched, "" if fetches is None else fetches, None if fetches is None else fetches + 0.05)
+        row(f"{what}: KiB between zones, with listings and handshakes", (crossed() - before) / KiB, "", crosses_most)
+
+    # The smallest file has 100 KiB, and all hosts together read 370 MiB.
+    each(lambda h: h.mount(data), hosts)
+    read_everywhere("first epoch", 3, 1024)
+    read_everywhere("second epoch", 0, 99)
+    for host in zones["a"]: host.stop_worker(signal.SIGKILL)
+    read_everywhere("zone a's workers are killed")
+    while re.search(r"^a\d ", admin("ring show"), re.M): time.sleep(1)
+    time.sleep(1)
+    read_everywhere("they have left the ring", 0)
+    each(lambda h: h.start_worker(), zones["a"])
+    time.sleep(3)
+    read_everywhere("they are back", 1, 99)
+    read_everywhere("the next epoch", 0, 99)
 
 
 @scenario

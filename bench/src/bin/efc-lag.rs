@@ -38,6 +38,9 @@ struct Args {
     /// What one connection can send to the server, in MB/s.
     #[arg(long, default_value_t = CONNECTION_MB)]
     upload_mb: f64,
+    /// What one connection can receive from the server, in MB/s.
+    #[arg(long, default_value_t = CONNECTION_MB)]
+    download_mb: f64,
 }
 
 fn count(name: &'static str, amount: usize) {
@@ -94,7 +97,7 @@ fn main() -> std::io::Result<()> {
         server.set_nodelay(true)?;
         let (to_client, from_server) = (client.try_clone()?, server.try_clone()?);
         spawn(move || relay(client, server, (delay, args.upload_mb), "up"));
-        spawn(move || relay(from_server, to_client, (delay, CONNECTION_MB), "down"));
+        spawn(move || relay(from_server, to_client, (delay, args.download_mb), "down"));
     }
     Ok(())
 }
