@@ -170,7 +170,7 @@ impl WrittenFiles {
         if size <= self.space.spare_memory() / 4 * 3 {
             // Copy even a single piece, because it can keep a much larger buffer alive.
             let data = Bytes::from(data.concat());
-            let known = KnownRanges { staged: Vec::from([0..size]), holes: Vec::new() };
+            let known = KnownRanges { staged: Vec::from_iter(std::iter::once(0..size)), holes: Vec::new() };
             self.insert(Written { node: node.clone(), parts: Vec::new(), known, kept: Kept::Memory(data) });
         }
     }
