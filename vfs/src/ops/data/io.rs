@@ -254,8 +254,10 @@ impl FileIo {
         let mut known = self.reusable_file(inode, how);
         // Loggers reopen their file for each record. Other writers replace what they open, so they
         // must know of other programs' changes, which no lease reports.
-        if known.is_none() && how.appends() && self.holds_exclusive_lease(inode) {
-            known = self.writes.changes.reopen_own(locator).await?;
+        if how.appends() && self.holds_exclusive_lease(inode) {
+            // This OPEN can overtake the last RELEASE. The file that it shares then needs the same.
+            let reopened = self.writes.changes.reopen_own(locator).await?;
+            known = known.or(reopened);
         }
         let file = match known {
             Some(file) => file,
