@@ -228,6 +228,7 @@ impl SenderPool {
 
     fn execute(&self, job: Job) {
         let result = to_outcome(&job.notification, send(&self.conn, &job.notification));
+        tracing::debug!(target: efc_common::span::TARGET, notification = ?job.notification, "notified the kernel");
         match job.done {
             // If the caller has stopped waiting, it has already reported a timeout.
             Some(done) => drop(done.send(result)),

@@ -22,7 +22,7 @@ use crate::inodes::pages::{PageEpoch, PageState, REPETITION_TIME, Verdict};
 use crate::inodes::{ActiveState, Inode};
 use crate::ops::leases::freshness::Leasing;
 use crate::{Downstream, Notification};
-use efc_common::{Kind, Result};
+use efc_common::{Kind, Result, span};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,6 +115,9 @@ impl LockedRead {
             // The file keeps changing, or the kernel does not answer. The repetition may be
             // overtaken, but this READ already is.
             Verdict::FlushFirst => active.pages.lock().refuse(range),
+        }
+        if verdict != Verdict::Answer {
+            debug!(target: span::TARGET, ?verdict, size = inode.size(), "the file has become shorter");
         }
         self.verdict = Some(verdict);
         matches!(verdict, Verdict::Refuse | Verdict::FlushFirst)
