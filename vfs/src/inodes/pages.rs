@@ -21,14 +21,18 @@
 //! A page that is in the cache without its data is *incomplete*. A failed READ leaves such pages,
 //! and so do a short write and a raised size. The READ of an incomplete page is the kernel's *last
 //! attempt*, whose failure would reach the program (`filemap_update_page`). It is never refused.
-//! So one race remains: a last attempt that is overtaken before the mount knows of the truncation.
+//! The program's own thread processes the reply to it, and may wake up late. Notifications must
+//! therefore wait for a while after that reply, too.
+//!
+//! One race remains: a last attempt that is overtaken before the mount knows of the truncation.
 
 use crate::validity::Floor;
 use std::ops::Range;
 use std::time::Duration;
 
 /// How long notifications are held back after a refusal. If a program waits for one of the refused
-/// pages, the kernel sends its last attempt at once. Otherwise it may never send one.
+/// pages, the kernel sends its last attempt at once. Otherwise it may never send one. The program
+/// gets as long to take the size from the reply.
 pub const REPETITION_TIME: Duration = Duration::from_millis(100);
 
 /// What is known about the size that the kernel has cached.
@@ -67,6 +71,7 @@ pub enum Verdict {
 #[derive(Debug)]
 struct PageRead {
     range: Range<u64>,
+    is_last_attempt: bool,
     /// Whether it can no longer be refused, because it is a last attempt or is being answered.
     is_final: bool,
     /// Whether it is the last attempt for a page that was refused a moment ago.
@@ -104,6 +109,8 @@ pub struct PageState {
     refused: Range<u64>,
     /// Raised at each refusal and each repetition, because another repetition may follow.
     repeating: Floor,
+    /// Raised at each reply to a last attempt that lowers the kernel's size.
+    lowering: Floor,
     reads: Vec<PageRead>,
     /// The kernel sends one write at a time for each file.
     write: Option<PageWrite>,
@@ -174,6 +181,7 @@ impl PageState {
         let is_repetition = is_last_attempt && self.expects_repetition() && overlaps(&range, &self.refused);
         self.reads.push(PageRead {
             range,
+            is_last_attempt,
             is_final: is_last_attempt,
             is_repetition,
             waits_for_lease: false,
@@ -271,9 +279,13 @@ impl PageState {
     /// Ends a READ that has got this `verdict`, or that has failed without one.
     pub fn end_read(&mut self, range: &Range<u64>, verdict: Option<Verdict>, size: u64) {
         let index = self.reads.iter().position(|read| read.range == *range);
-        let read = index.map(|index| self.reads.remove(index));
-        if read.is_some_and(|read| read.is_repetition) {
-            self.repeating.raise();
+        if let Some(read) = index.map(|index| self.reads.remove(index)) {
+            if read.is_repetition {
+                self.repeating.raise();
+            }
+            if read.is_last_attempt && verdict == Some(Verdict::AnswerUndisturbed) {
+                self.lowering.raise();
+            }
         }
         match verdict {
             Some(Verdict::Answer) => {}
@@ -310,7 +322,8 @@ impl PageState {
     /// changes the kernel's size, and so overtakes the READ that has the true end of the file.
     pub fn holds_reply(&self, offset: u64, size: u64) -> bool {
         let may_overtake = self.expects_repetition() || self.has_final_read_before(offset, size);
-        self.may_be_too_large() && offset > size && may_overtake
+        let is_lowering = self.lowering.age() < REPETITION_TIME;
+        offset > size && (is_lowering || self.may_be_too_large() && may_overtake)
     }
 
     /// Records that a notification is being sent. Pass the result back once the kernel has
@@ -465,6 +478,8 @@ mod tests {
         assert!(pages.holds_notifications(SIZE));
         assert_eq!(pages.judge(&(0..PAGE), SIZE), Verdict::AnswerUndisturbed);
         pages.end_read(&(0..PAGE), Some(Verdict::AnswerUndisturbed), SIZE);
+        assert!(pages.holds_notifications(SIZE), "the reader may not have woken up yet");
+        tokio::time::advance(REPETITION_TIME).await;
         assert!(!pages.holds_notifications(SIZE));
         assert_eq!(read(&mut pages, 0..PAGE), Verdict::Answer);
     }

@@ -150,7 +150,7 @@ impl Kernel {
         let page = locked.page.clone();
         if page.data.lock().is_none() {
             event!("    m{} makes its last attempt for page {index}", self.mount);
-            self.fill(file.node.clone(), file.fh, vec![locked]).await?;
+            self.fill(file.node.clone(), file.fh, vec![locked], true).await?;
         }
         // A real reader that is delayed here can pair a dropped page with a later size.
         let is_cached = file.node.pages.get(index).is_some_and(|now| Arc::ptr_eq(&now, &page));
@@ -163,7 +163,7 @@ impl Kernel {
         let mut pages = (first..end).map_while(|index| file.node.pages.add(index)).peekable();
         while pages.peek().is_some() {
             let batch = Vec::from_iter(pages.by_ref().take(PAGES_PER_READ));
-            let filling = self.fill(file.node.clone(), file.fh, batch);
+            let filling = self.fill(file.node.clone(), file.fh, batch, false);
             // The descriptor is released only after its READs have ended.
             let open = file.in_use.clone().try_read_owned().expect("an open file");
             tokio::task::spawn_local(async move {
@@ -174,11 +174,15 @@ impl Kernel {
     }
 
     /// Sends a READ for consecutive pages, which stay incomplete if it fails.
+    ///
+    /// The mount's thread processes the reply to a read-ahead while it writes that reply. The reply
+    /// to a last attempt waits until the reader has woken up (`fuse_do_readpage`).
     fn fill(
         self: &Arc<Self>,
         node: Arc<KnownNode>,
         fh: Option<u64>,
         pages: Vec<LockedPage>,
+        is_last_attempt: bool,
     ) -> impl Future<Output = Result<()>> + use<> {
         let kernel = self.clone();
         let sent = self.tick();
@@ -192,7 +196,7 @@ impl Kernel {
             let id = node.id;
             let pages = Arc::new(Mutex::new(pages));
             let requested = pages.clone();
-            let apply = move |kernel: &Kernel, data: Vec<Bytes>, _| {
+            let apply = move |kernel: &Kernel, data: Vec<Bytes>, _: u64| {
                 let mut data = data.concat();
                 event!("    m{} gets {} of {} bytes at {}", kernel.mount, data.len(), at.size, at.offset);
                 if data.len() < at.size as usize {
@@ -203,7 +207,14 @@ impl Kernel {
                     *locked.page.data.lock() = Some(bytes.to_vec());
                 }
             };
-            let filled = kernel.request(|vfs, by| vfs.read(by, id, fh.unwrap_or(0), at, Buffers), apply).await;
+            let send = |vfs: &Vfs, by: &Caller| vfs.read(by, id, fh.unwrap_or(0), at, Buffers);
+            let filled = if is_last_attempt {
+                let reply = kernel.request(send, |_, data, _| data).await;
+                pause(&[0, 0, 5]).await;
+                reply.map(|data| apply(&kernel, data, 0))
+            } else {
+                kernel.request(send, apply).await
+            };
             for locked in requested.lock().drain(..) {
                 event!("    m{} gets no data for page {}", kernel.mount, locked.index);
                 *locked.page.failed.lock() = Some(Instant::now());
