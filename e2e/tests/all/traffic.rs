@@ -229,9 +229,7 @@ fn a_record_in_a_reopened_log_costs_one_request() {
         Ok(())
     });
     let cost = store(&source).stats();
-    assert_eq!((cost.of("put"), cost.total() - cost.of("head")), (10, 10), "{cost:?}");
-    // On a busy machine, an OPEN can race with the last record's RELEASE, and then costs a HEAD.
-    assert!(cost.of("head") < 5, "{cost:?}");
+    assert_eq!((cost.of("put"), cost.total()), (10, 10), "{cost:?}");
 
     for (mount, record) in mounts.iter().zip([b"a", b"b"]).cycle().take(4) {
         on(mount, move |top| append(&top.join("log"), record));

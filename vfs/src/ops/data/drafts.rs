@@ -207,13 +207,24 @@ impl FileIo {
     ///
     /// That of `touch` is not. Neither is a RELEASE that arrives after the next save has begun. A
     /// handle that is merely open for writing does not hold up the one that has written.
-    pub(super) fn may_finish(&self, handle: &Handle) -> bool {
+    fn may_finish(&self, handle: &Handle) -> bool {
         let is_writing = |handle: &Handle| {
             let used = handle.used.lock();
             !used.writers.is_empty() && !used.is_closed
         };
         let others = self.other_writers(handle);
         others.is_empty() || is_writing(handle) && !others.iter().any(|other| is_writing(other))
+    }
+
+    /// Returns whether the RELEASE of `handle` must leave the file's changes to another handle. The
+    /// kernel sends RELEASE late, so a logger may have opened and written the file again by then.
+    pub(super) fn has_next_writer(&self, handle: &Handle) -> bool {
+        if self.writes.changes.progress(&*handle.file).is_begun {
+            return !self.may_finish(handle);
+        }
+        let has_written = |other: &Arc<Handle>| other.fh != handle.fh && !other.used.lock().writers.is_empty();
+        let is_closed = handle.used.lock().is_closed;
+        is_closed && self.files.writers_of(handle.inode.id, 2).iter().any(has_written)
     }
 
     /// Returns whether this is a strict mount, and no other one may use the file at the moment.

@@ -528,12 +528,14 @@ impl FileIo {
     /// Handles RELEASE. The last handle of an unlinked file also removes its hidden names.
     pub(crate) async fn release(&self, fh: u64) {
         let Ok(handle) = self.files.get(fh) else { return };
-        let is_begun_by_other = self.writes.changes.progress(&*handle.file).is_begun && !self.may_finish(&handle);
-        if handle.writes() && !is_begun_by_other {
+        // Ask in this order, because the next writer registers before it makes the file dirty.
+        let is_unsent = self.writes.changes.content(&*handle.file) != WriteState::Sent;
+        let has_next_writer = self.has_next_writer(&handle);
+        if handle.writes() && !has_next_writer {
             self.writes.changes.finish_save(&*handle.file).await;
         }
-        if !is_begun_by_other
-            && self.writes.changes.content(&*handle.file) != WriteState::Sent
+        if is_unsent
+            && !has_next_writer
             && let Err(e) = self.close(&handle, handle.file.release()).await
         {
             // No caller can receive this error. The data was written after the last flush, for
