@@ -446,3 +446,19 @@ fn a_small_file_is_renamed_and_read_with_one_copy_and_one_deletion() {
     assert_eq!(store(&source).get("b", "config").expect("config"), "theirs");
     mount.unmount().expect("unmount");
 }
+
+#[test]
+fn a_large_file_that_is_renamed_right_after_its_close_is_copied_once() {
+    let source = Source::new("s3");
+    let mount = source.mount(&["rw"]);
+    on(&mount, |top| fs::write(top.join("first"), "probes the store"));
+    store(&source).reset_stats();
+    on(&mount, |top| {
+        fs::write(top.join("last.tmp"), content(65 * MIB))?;
+        fs::rename(top.join("last.tmp"), top.join("last.pt"))
+    });
+    let cost = store(&source).stats();
+    assert_eq!((cost.of("initiate"), cost.of("part_copy")), (2, 3), "{cost:?}");
+    assert!(store(&source).get("b", "last.pt").expect("stored") == content(65 * MIB));
+    mount.unmount().expect("unmount");
+}

@@ -32,6 +32,9 @@ struct PreparedCopy {
     original: Node,
     /// What the object will get.
     metadata: Metadata,
+    /// The same, according to the cache. That lacks what the store has added to this mount's own
+    /// upload, such as a content type.
+    expected: Option<Metadata>,
     upload: Upload,
     parts: Vec<UploadedPart>,
     proof: Proof,
@@ -91,11 +94,13 @@ impl PreparedCopies {
 
     /// Copies the object at `source` into an upload to `target`. Returns `None` if the file is
     /// dirty, if the store can move it, or if the parts might come from different versions.
+    /// `cached` returns the metadata that this mount knows for a version of the source.
     pub(super) async fn prepare_copy(
         self: &Arc<Self>,
         source: &Bytes,
         target: Bytes,
         is_dirty: impl FnOnce() -> bool,
+        cached: impl FnOnce(&Bytes) -> Option<Metadata>,
     ) -> Result<Option<UploadGuard>> {
         let limits = self.store.limits().await?;
         if !limits.compose || is_dirty() {
@@ -110,9 +115,10 @@ impl PreparedCopies {
         }
         let (original, metadata) = self.store.objects.head(source).await?;
         let metadata = for_copy(&original, metadata, &target);
+        let expected = cached(&original.version).map(|cached| for_copy(&original, cached, &target));
         let (prepared, parts, proof) = self.copy_whole(&original, &target, &metadata).await?;
         let upload = prepared.upload.clone();
-        self.copies.lock().insert(target, PreparedCopy { original, metadata, upload, parts, proof });
+        self.copies.lock().insert(target, PreparedCopy { original, metadata, expected, upload, parts, proof });
         Ok(Some(prepared))
     }
 
@@ -174,9 +180,10 @@ impl PreparedCopies {
         };
         let metadata = for_copy(node, now, target);
         // The access time in `current` may be only a local one.
-        if let Some(PreparedCopy { original, metadata: given, upload, parts, proof }) = prepared
+        let is_unchanged = |then: Metadata| metadata == Metadata { atime: metadata.atime, ..then };
+        if let Some(PreparedCopy { original, metadata: given, expected, upload, parts, proof }) = prepared
             && (&original.locator, &original.version) == from
-            && metadata == (Metadata { atime: metadata.atime, ..given })
+            && (is_unchanged(given) || expected.is_some_and(is_unchanged))
         {
             let node = self.store.objects.complete(target, &upload.id, &parts, condition).await?;
             self.ledger.forget(&upload);

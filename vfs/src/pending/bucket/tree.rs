@@ -271,8 +271,9 @@ impl ChangeLog for ObjectTree {
         if size <= prepared::SINGLE_COPY_BYTES_MAX {
             return None;
         }
-        let prepared =
-            self.core.prepared.prepare_copy(file, target, || self.core.file(file).is_some_and(|f| f.is_dirty())).await;
+        let is_dirty = || self.core.file(file).is_some_and(|f| f.is_dirty());
+        let cached = |version: &Bytes| self.core.entries.cached(file, version);
+        let prepared = self.core.prepared.prepare_copy(file, target, is_dirty, cached).await;
         let prepared = prepared.inspect_err(|e| tracing::debug!(error = %e, "cannot prepare a rename")).ok()??;
         Some(Box::new(prepared))
     }
