@@ -462,3 +462,26 @@ fn a_large_file_that_is_renamed_right_after_its_close_is_copied_once() {
     assert!(store(&source).get("b", "last.pt").expect("stored") == content(65 * MIB));
     mount.unmount().expect("unmount");
 }
+
+#[test]
+fn a_commit_by_link_costs_one_request_and_has_the_latest_content() {
+    let source = Source::new("s3");
+    let mount = source.mount(&["rw"]);
+    let other = source.mount(&["rw"]);
+    on(&mount, |top| fs::write(top.join("staged"), "ours"));
+    // The late RELEASE keeps the file loaded, and a link then asks the store about it.
+    let mut fewest = u64::MAX;
+    for version in 0..3 {
+        store(&source).reset_stats();
+        on(&mount, move |top| fs::hard_link(top.join("staged"), top.join(format!("{version}.json"))));
+        fewest = fewest.min(store(&source).stats().total());
+    }
+    assert_eq!(fewest, 1);
+
+    on(&other, |top| fs::write(top.join("staged"), "theirs"));
+    on(&mount, |top| fs::hard_link(top.join("staged"), top.join("last.json")));
+    assert_eq!(store(&source).get("b", "last.json").expect("link"), "theirs");
+    for mount in [mount, other] {
+        mount.unmount().expect("unmount");
+    }
+}

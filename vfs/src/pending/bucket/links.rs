@@ -53,7 +53,10 @@ impl Core {
             self.detach_removed(&target).await?;
         }
         self.entries.finish_removals().await?;
-        let (open, _) = self.open_handle(source).into_current().await?;
+        let mut open = self.open_handle(source);
+        if !open.load_own_commit().await {
+            (open, _) = open.into_current().await?;
+        }
         let inner = open.lock_whole(|inner| inner.needs_commit_for(0..inner.extents.size())).await?;
         if inner.is_removed() {
             return Err(Error::new(Kind::NotFound, "the file has been removed"));
@@ -74,7 +77,7 @@ impl Core {
             }
             stored => stored?,
         };
-        let is_in_memory = self.written.get(&node.locator, &node.version).is_some();
+        let is_in_memory = self.written.is_in_memory(&node.locator);
         match &inner.base {
             Some(base) if !is_in_memory && !inner.changes.has_content() => self.offers.copied(base, &node, proof),
             _ => self.offers.stored(&node, proof, None, false),

@@ -57,14 +57,27 @@ impl ObjectHandle {
     /// unnoticed. Other programs may have, so the next change must be conditional.
     pub(in crate::pending::bucket) async fn assume_own_commit(&self, age_max: Duration) -> bool {
         let mut inner = self.state.inner.lock().await;
+        let is_adopted = self.adopt_own_commit(&mut inner, age_max);
+        inner.is_base_assumed |= is_adopted;
+        is_adopted
+    }
+
+    /// Like [`ObjectHandle::assume_own_commit`], for a caller that only reads the file. It gets
+    /// what any other reader on this mount would get.
+    pub(in crate::pending::bucket) async fn load_own_commit(&self) -> bool {
+        let mut inner = self.state.inner.lock().await;
+        let is_in_memory = self.core.written.is_in_memory(&inner.locator);
+        is_in_memory && !inner.is_loaded() && self.adopt_own_commit(&mut inner, Duration::MAX)
+    }
+
+    fn adopt_own_commit(&self, inner: &mut FileInner, age_max: Duration) -> bool {
         let Some((node, age)) = self.core.written.latest(&inner.locator) else { return false };
         let Some(metadata) = self.core.entries.cached(&inner.locator, &node.version) else { return false };
         let is_same = !inner.is_loaded() || meta::compare(&inner.metadata, &metadata).is_proven_same_file();
         if age > age_max || !is_same || inner.is_dirty() || inner.is_removed() {
             return false;
         }
-        self.adopt(&mut inner, &node, metadata);
-        inner.is_base_assumed = true;
+        self.adopt(inner, &node, metadata);
         true
     }
 
