@@ -203,14 +203,18 @@ impl Ledger {
     }
 
     async fn put_ledger(&self, written: &mut StoredLedger) -> Result<()> {
-        let (uploads, tickets) = {
+        let (uploads, tickets, oldest) = {
             let open = self.open.lock();
-            (open.entries.values().cloned().collect(), open.tickets)
+            (open.entries.values().cloned().collect(), open.tickets, open.entries.keys().next().copied())
         };
+        // Some stores need a HEAD to notice that the ledger has been swept. That matters only to
+        // the uploads that it has named.
+        let names_open_upload = oldest.is_some_and(|ticket| ticket <= written.tickets);
+        let unchanged = if names_open_upload { Condition::Version } else { Condition::VersionIfPresent };
         let record = LedgerRecord { uploads, beat: rand::random(), abandoned: None };
         let unused = self.store.removable_journal(&self.store.root, KIND).await?;
         let fresh = || (self.store.new_journal(&self.store.root, KIND), Condition::Absent);
-        let ours = written.at.clone().map(|(locator, version)| (locator, Condition::Version(version)));
+        let ours = written.at.clone().map(|(locator, version)| (locator, unchanged(version)));
         let (mut locator, condition) = ours.unwrap_or((unused, Condition::Absent));
         let version = match self.store.put_journal(&locator, &record, &condition).await {
             Err(e) if e.is(Kind::Conflict) => {
