@@ -115,7 +115,7 @@ impl Neighbours {
     /// Returns the workers that may have owned `key` before this one, the likeliest first.
     fn former_owners(&self, key: RingKey) -> Vec<Member> {
         let zone = self.exchange.zone();
-        let mut former = placement::former_owners(&zone.ring, &self.ring.draining().in_zone(&zone.name), key, &self.id);
+        let mut former = placement::former_owners(&zone.ring, &self.ring.draining_in(&zone.name), key, &self.id);
         former.retain(|member| !zone.excludes(member));
         former
     }

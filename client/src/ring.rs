@@ -30,6 +30,7 @@ pub struct RingWatch {
     /// The ring of each zone. Building one costs more than a request.
     zones: ArcSwap<HashMap<String, Arc<Ring>>>,
     draining: ArcSwap<Ring>,
+    draining_zones: ArcSwap<HashMap<String, Arc<Ring>>>,
     /// The id of the ring's cluster. It is empty until a master has reported it.
     cluster: ArcSwap<String>,
     epoch: watch::Sender<RingEpoch>,
@@ -60,6 +61,7 @@ impl RingWatch {
             zones: ArcSwap::from_pointee(zones_of(&ring)),
             ring: ArcSwap::from_pointee(ring),
             draining: ArcSwap::default(),
+            draining_zones: ArcSwap::default(),
             cluster: ArcSwap::default(),
             epoch,
         })
@@ -78,6 +80,11 @@ impl RingWatch {
     /// Returns a ring of the workers that were draining at the last change.
     pub fn draining(&self) -> Arc<Ring> {
         self.draining.load_full()
+    }
+
+    /// Returns [`Ring::in_zone`] of [`RingWatch::draining`].
+    pub fn draining_in(&self, zone: &str) -> Arc<Ring> {
+        self.draining_zones.load().get(zone).cloned().unwrap_or_else(|| self.draining())
     }
 
     /// Returns the cluster id, once a master has reported it. The id changes if the masters lose
@@ -101,7 +108,9 @@ impl RingWatch {
         // Of two members with one id, the first counts.
         let ring = Ring::new(changed.epoch(), changed.members().iter().chain(kept).cloned().collect());
         tracing::info!(epoch = reply.epoch, members = ring.members().len(), "new ring");
-        self.draining.store(Arc::new(Ring::new(ring.epoch(), reply.draining.iter().map(member_of).collect())));
+        let draining = Ring::new(ring.epoch(), reply.draining.iter().map(member_of).collect());
+        self.draining_zones.store(Arc::new(zones_of(&draining)));
+        self.draining.store(Arc::new(draining));
         self.swap(ring);
     }
 
