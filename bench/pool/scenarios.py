@@ -145,7 +145,7 @@ def perflow():
     admin("warmup dataset://model")
     reader.mount(model)
     (seconds,) = reader.read(model, ["model"])
-    row(f"each connection carries {limit_mb} MB/s: one reader's rate from one worker / that", size / seconds / 1e6 / limit_mb, 16, least=12)
+    row(f"each connection carries {limit_mb} MB/s: one reader's rate from one worker / that", size / seconds / 1e6 / limit_mb, 24, least=12)
 
 
 @scenario

@@ -46,7 +46,7 @@ const AVOID_MAX: Duration = Duration::from_secs(60);
 /// fault is probably ours, and their data would all come from the origin.
 const AVOIDED_ONE_IN: usize = 4;
 /// The most connections to one worker, including the extra ones.
-const CONNECTIONS_MAX: usize = 16;
+const CONNECTIONS_MAX: usize = 32;
 /// A connection is busy from this load on.
 const BUSY_BYTES: usize = 1 << 20;
 /// How long a request waits for an extra connection, before it queues on a busy one.
