@@ -17,6 +17,7 @@ pub mod cli;
 pub mod entries;
 pub mod error;
 pub mod events;
+pub mod fair;
 pub mod hedge;
 pub mod hint;
 pub mod host;
