@@ -89,7 +89,8 @@ pub async fn connect_counted(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Re
     if let Some(mirror) = &spec.mirror {
         // The caller's keys are those of its environment, which a worker does not have.
         let keys = if mirror.kind == spec.kind { keys } else { None };
-        origin.backend = Mirror::wrap(origin.backend, mirror, |spec| Ok(connect_direct(spec, keys)?.backend));
+        origin.backend =
+            Mirror::wrap(origin.backend, spec.id(), mirror, |spec| Ok(connect_direct(spec, keys)?.backend));
     }
     Ok(origin)
 }

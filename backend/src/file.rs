@@ -67,7 +67,7 @@ impl File {
     /// Creates a backend for `spec.path`. [`Backend::root`] checks later that the directory exists.
     pub(crate) fn new(spec: &SourceSpec) -> File {
         File {
-            id: spec.id(),
+            id: spec.cache_id(),
             root: Arc::new(Root { path: spec.path.clone().into_bytes() }),
             permits: Arc::new(Semaphore::new(CALLS_MAX)),
         }

@@ -341,7 +341,7 @@ impl Hub {
 #[async_trait]
 impl Backend for Hub {
     fn source_id(&self) -> SourceId {
-        self.spec.id()
+        self.spec.cache_id()
     }
 
     fn capabilities(&self) -> Capabilities {

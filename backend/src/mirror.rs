@@ -113,6 +113,8 @@ pub async fn is_intact(store: &DynBackend, copy: &Node) -> Result<bool> {
 
 /// The policy of a source with a mirror. Only `read` uses the mirror.
 pub(crate) struct Mirror {
+    /// The [`SourceSpec::id`] of the source.
+    origin: SourceId,
     spec: SourceSpec,
     store: DynBackend,
     copies: Cache<String, Option<Node>>,
@@ -125,6 +127,7 @@ impl Mirror {
     /// Puts the mirror `spec` in front of `source`. A process that cannot use it reads the source.
     pub(crate) fn wrap(
         source: DynBackend,
+        origin: SourceId,
         spec: &SourceSpec,
         connect: impl FnOnce(&SourceSpec) -> Result<DynBackend>,
     ) -> DynBackend {
@@ -136,6 +139,7 @@ impl Mirror {
             Ok(store) => {
                 let copies = Cache::builder().max_capacity(COPIES_MAX).time_to_live(PAUSE).build();
                 let mirror = Mirror {
+                    origin,
                     spec,
                     store,
                     copies,
@@ -196,7 +200,7 @@ impl Around for Mirror {
         version: &Bytes,
         range: Range<u64>,
     ) -> Result<ByteStream> {
-        let name = name_of(source.source_id(), locator, version);
+        let name = name_of(self.origin, locator, version);
         let is_paused = self.failed_at.lock().is_some_and(|at| at.elapsed() < PAUSE);
         let found =
             if is_paused { Err(()) } else { self.read_copy(&name, range.clone()).await.map_err(|e| self.failed(&e)) };

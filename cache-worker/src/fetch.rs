@@ -139,7 +139,7 @@ impl Fetcher {
 
     /// Returns the label for the segments of `file`.
     pub(crate) fn label(&self, file: &FileVersion) -> u64 {
-        self.catalog.lock().label(file.source.id, &file.source.spec, &file.locator)
+        self.catalog.lock().label(file.source.store, &file.source.spec, &file.locator)
     }
 
     async fn upstream<'a>(&'a self, flight: &'a Flight) -> Result<Upstream<'a>> {

@@ -9,13 +9,13 @@
 //!
 //! Every other caller must send its own keys and certificates.
 //!
-//! A mirror's bytes are cached as those of its source, so only a dataset can name a mirror.
+//! Only a dataset can name a mirror, because the worker reads it with the dataset's credentials.
 
 use crate::datasets::Datasets;
 use crate::source::{CA_FILE, checked_spec, refusal, self_contained};
 use crate::store::InsertOptions;
 use efc_common::Result;
-use efc_common::source::{OLD_VERSIONS, SecretRef, SourceSpec};
+use efc_common::source::{CACHE_SCOPE, OLD_VERSIONS, SecretRef, SourceSpec};
 use efc_proto::data::Attach;
 use efc_trust::{Peer, Role};
 use std::time::Duration;
@@ -49,8 +49,10 @@ impl SourceGrant {
     /// something that the worker does not lend to it.
     pub(crate) async fn decide(datasets: &Datasets, peer: &Peer, request: &Attach) -> Result<SourceGrant> {
         let mut asked = checked_spec(&request.spec_json)?;
+        let scope = asked.cache_scope();
         let mut mirror = asked.mirror.take();
-        if mirror.is_some() {
+        let names_mirror = mirror.is_some();
+        if names_mirror {
             mirror = datasets.source_by_id(request.dataset, &asked).await.and_then(|defined| defined.mirror);
         }
         let ttl = (request.ttl_ms > 0).then(|| Duration::from_millis(request.ttl_ms));
@@ -67,6 +69,10 @@ impl SourceGrant {
         let has_snapshot = asked.option(OLD_VERSIONS) == Some("true");
         let grant = |mut spec: SourceSpec, keep, is_confined| {
             spec.mirror = spec.mirror.or(mirror.clone());
+            if spec.mirror.is_none() && names_mirror {
+                // The masters are away. The source's own bytes suit the mirror's readers too.
+                spec.options.insert(CACHE_SCOPE.into(), scope.clone());
+            }
             if has_snapshot {
                 spec.allow_old_versions();
             }

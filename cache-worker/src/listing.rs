@@ -7,7 +7,8 @@
 //! Invariants:
 //! - A directory has at most one walk in flight. Other requests wait for that walk, and use its
 //!   result only if it is fresh enough for them.
-//! - Once a client reports a change to a directory, older listings of it are never served.
+//! - A listing serves only the *audience* whose credentials have fetched it.
+//! - Once a client reports a change to a directory, no audience gets an older listing of it.
 //! - A listing's version is a hash of its entries, so equal listings have equal versions. A client
 //!   that already has the current version gets a single small frame.
 //! - The memory budget is a hard limit. The least recently used listings are evicted first. A walk
@@ -30,7 +31,7 @@ use efc_proto::data;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use prost::Message as _;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -72,8 +73,26 @@ impl EncodedListing {
 /// The result of a walk, or `None` while it is still running.
 type WalkResult = Option<std::result::Result<Arc<EncodedListing>, Arc<Error>>>;
 
-/// A directory of a source, and whether the listing is that of its subtree.
-type Key = (SourceId, Bytes, bool);
+/// Names one listing. The order keeps those of a directory, and of a tree, together.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    store: SourceId,
+    dir: Bytes,
+    is_subtree: bool,
+    audience: SourceId,
+}
+
+impl Key {
+    fn new(source: &AttachedSource, dir: &[u8], is_subtree: bool) -> Key {
+        // A slice would keep the whole request alive.
+        Key { store: source.store, dir: Bytes::copy_from_slice(dir), is_subtree, audience: source.audience }
+    }
+
+    /// Returns the memory that a slot with this key takes without its listing.
+    fn bytes(&self) -> usize {
+        self.dir.len() + size_of::<Key>() + size_of::<CachedDir>()
+    }
+}
 
 #[derive(Default)]
 struct CachedDir {
@@ -87,9 +106,25 @@ struct CachedDir {
 
 #[derive(Default)]
 struct ListingTable {
-    slots: HashMap<Key, CachedDir>,
+    slots: BTreeMap<Key, CachedDir>,
     bytes: usize,
+    /// The sum of [`Key::bytes`].
+    key_bytes: usize,
     uses: u64,
+}
+
+impl ListingTable {
+    /// Marks the slots of a `store` as changed, from the directory `first` on and for as long as
+    /// they are `within` it. That covers all audiences.
+    fn mark_changed(&mut self, store: SourceId, first: Bytes, within: impl Fn(&Key) -> bool, only_subtrees: bool) {
+        let start = Key { store, dir: first, is_subtree: only_subtrees, audience: SourceId::default() };
+        for (key, slot) in self.slots.range_mut(start..) {
+            if key.store != store || !within(key) {
+                return;
+            }
+            slot.changed = Some(Instant::now());
+        }
+    }
 }
 
 /// A worker's cache of directory listings.
@@ -139,7 +174,7 @@ impl Listings {
         if !source.backend.capabilities().shared_listing {
             return Err(Error::new(Kind::Unsupported, "listings of this source are not shared; list it at the origin"));
         }
-        let key = (source.id, request.dir.clone(), request.subtree);
+        let key = Key::new(&source, &request.dir, request.subtree);
         let max_age = Duration::from_millis(request.max_age_ms);
         let called = Instant::now();
         let changed = self.table.lock().slots.get(&key).and_then(|s| s.changed);
@@ -165,7 +200,7 @@ impl Listings {
                     walked = true;
                     let me = self.clone();
                     let source = source.clone();
-                    let request = request.clone();
+                    let request = data::List { dir: key.dir.clone(), ..request.clone() };
                     self.tasks.spawn_in_current_span(async move { me.walk(source, request, tx).await });
                     rx
                 }
@@ -188,17 +223,12 @@ impl Listings {
     /// Invalidates the listing of `dir` after a client has changed it. If `below` is set, this also
     /// covers all its subdirectories.
     pub(crate) fn invalidate(&self, source: &AttachedSource, dir: &Bytes, below: bool) {
-        let mut t = self.table.lock();
-        let now = Some(Instant::now());
-        if below {
-            let inside = t.slots.iter_mut().filter(|((id, at, _), _)| *id == source.id && at.starts_with(dir));
-            for (_, slot) in inside {
-                slot.changed = now;
-            }
-        }
-        let ancestors = (0..=dir.len()).filter(|end| *end == 0 || dir[end - 1] == b'/');
-        for (at, is_subtree) in ancestors.map(|end| (dir.slice(..end), true)).chain([(dir.clone(), false)]) {
-            t.slots.entry((source.id, at, is_subtree)).and_modify(|slot| slot.changed = now);
+        let mut table = self.table.lock();
+        let is_covered = |key: &Key| if below { key.dir.starts_with(dir) } else { key.dir == dir };
+        table.mark_changed(source.store, dir.clone(), is_covered, false);
+        for end in (0..dir.len()).filter(|end| *end == 0 || dir[end - 1] == b'/') {
+            let ancestor = dir.slice(..end);
+            table.mark_changed(source.store, ancestor.clone(), |key| key.dir == ancestor, true);
         }
     }
 
@@ -206,6 +236,9 @@ impl Listings {
         let mut t = self.table.lock();
         t.uses += 1;
         let now = t.uses;
+        if !t.slots.contains_key(key) {
+            t.key_bytes += key.bytes();
+        }
         let slot = t.slots.entry(key.clone()).or_default();
         slot.used = now;
         if let Some(l) = slot.listing.as_ref().filter(|l| fresh(l)) {
@@ -226,7 +259,7 @@ impl Listings {
             false => self.pages(&source, &request).await,
         };
         let outcome = pages.map(|pages| Arc::new(EncodedListing { requested_at, ..pages })).map_err(Arc::new);
-        self.finish_walk(&(source.id, request.dir, request.subtree), outcome.as_ref().ok());
+        self.finish_walk(&Key::new(&source, &request.dir, request.subtree), outcome.as_ref().ok());
         tx.send_replace(Some(outcome));
     }
 
@@ -323,15 +356,16 @@ impl Listings {
             t.bytes += new.bytes;
             t.bytes -= slot.listing.replace(new.clone()).map_or(0, |old| old.bytes);
         }
-        if t.bytes > self.budget || t.slots.len() > SLOTS_MAX {
+        if t.bytes > self.budget || t.key_bytes > KEY_BYTES_MAX {
             let mut by_age: Vec<(u64, Key)> =
                 t.slots.iter().filter(|(_, s)| s.walk.is_none()).map(|(k, s)| (s.used, k.clone())).collect();
             by_age.sort_unstable_by_key(|(used, _)| *used);
             for (_, old) in by_age {
                 // Evict down to 90%, so that the next insert does not have to sort again.
-                if t.bytes <= self.budget / 10 * 9 && t.slots.len() <= SLOTS_MAX / 10 * 9 {
+                if t.bytes <= self.budget / 10 * 9 && t.key_bytes <= KEY_BYTES_MAX / 10 * 9 {
                     break;
                 }
+                t.key_bytes -= old.bytes();
                 t.bytes -= t.slots.remove(&old).and_then(|s| s.listing).map_or(0, |l| l.bytes);
             }
         }
@@ -344,6 +378,7 @@ impl Listings {
             s.listing = None;
         }
         t.slots.retain(|_, s| s.walk.is_some());
+        t.key_bytes = t.slots.keys().map(Key::bytes).sum();
         t.bytes = 0;
     }
 
@@ -406,8 +441,8 @@ const ENTRIES_PER_HEAD: usize = 256;
 const SUBTREE_PAGES_MAX: usize = 16;
 const SUBTREE_DIRS_MIN: usize = 32;
 
-/// The maximum number of cached directories, regardless of their size.
-const SLOTS_MAX: usize = 100_000;
+/// The memory for the slots themselves, which is enough for about 100,000 directories.
+const KEY_BYTES_MAX: usize = 20 << 20;
 
 /// Encodes listing pages into frame payloads.
 #[derive(Default)]

@@ -35,7 +35,12 @@ pub type Connector =
 
 /// A source and the backend that is connected to it.
 pub(crate) struct AttachedSource {
+    /// See [`SourceSpec::cache_id`].
     pub(crate) id: SourceId,
+    /// See [`SourceSpec::id`].
+    pub(crate) store: SourceId,
+    /// The same for all sources that may have each other's listings. See [`audience_of`].
+    pub(crate) audience: SourceId,
     pub(crate) spec: SourceSpec,
     pub(crate) backend: DynBackend,
     /// How long recent range requests took to bring their first bytes.
@@ -116,7 +121,7 @@ impl Sources {
         if let Some(s) = self.known.lock().get(&name) {
             return Ok(s.clone());
         }
-        let id = spec.id();
+        let id = spec.cache_id();
         let backend = (self.connect)(spec.clone(), keys.clone()).await?;
         if backend.source_id() != id {
             return Err(Error::new(Kind::Invalid, "source and its backend have different identities"));
@@ -133,6 +138,8 @@ impl Sources {
         }
         let source = Arc::new(AttachedSource {
             id,
+            store: spec.id(),
+            audience: audience_of(&spec, keys.as_ref()),
             spec,
             backend,
             answer_times: AnswerTimes::default(),
@@ -142,6 +149,23 @@ impl Sources {
         });
         known.insert(name, source.clone());
         Ok(source)
+    }
+}
+
+/// Returns who shares the listings of a source.
+///
+/// Two lasting keys can see different things under one URL: each may be limited to a prefix, or
+/// have its own bucket of that name. Each therefore lists for itself. Temporary keys differ for
+/// each host of one job, so they list together.
+fn audience_of(spec: &SourceSpec, keys: Option<&StaticKeys>) -> SourceId {
+    let scope = spec.cache_id();
+    let is_role = matches!(spec.secret, SecretRef::Role(_) | SecretRef::Oidc);
+    match keys {
+        Some(keys) if keys.token.expose().is_empty() => {
+            SourceId::of(&[&scope.0, keys.id.as_bytes(), keys.secret.expose().as_bytes()])
+        }
+        None if !is_role => SourceId::of(&[&scope.0, spec.secret.to_string().as_bytes()]),
+        _ => scope,
     }
 }
 

@@ -208,7 +208,11 @@ pub struct Peers {
 struct PeersState {
     ring: Arc<RingWatch>,
     zone: ZoneWatch,
+    /// See [`SourceSpec::cache_id`].
     source: SourceId,
+    /// See [`SourceSpec::id`]. A directory has one owner for all scopes, so that one message
+    /// invalidates all its listings.
+    origin: SourceId,
     needs_places: bool,
     options: PeersOptions,
     pool: Pool,
@@ -249,9 +253,14 @@ impl Peers {
         Peers::new(ring.clone(), source, keys, pool.identity(), PeersOptions { location_bytes: 0, ..options.clone() })
     }
 
-    /// Returns the id of the source that this client reads.
+    /// Returns the [`SourceSpec::cache_id`] of the source that this client reads.
     pub fn source(&self) -> SourceId {
         self.inner.source
+    }
+
+    /// Returns its [`SourceSpec::id`].
+    pub fn origin(&self) -> SourceId {
+        self.inner.origin
     }
 
     /// Returns whether the workers demand the place of each file, as they do from a tenant on NFS.
@@ -368,7 +377,7 @@ impl Peers {
     /// # Errors
     /// Returns [`Kind::Unavailable`] if no worker is available, or the origin's error.
     pub async fn scan(&self, dir: &Bytes, from: Option<Bytes>, flat: bool) -> Result<SharedListing> {
-        let key = RingKey::directory(self.inner.source, &[&dir[..], from.as_deref().unwrap_or_default()].concat());
+        let key = RingKey::directory(self.inner.origin, &[&dir[..], from.as_deref().unwrap_or_default()].concat());
         self.fetch_listing(key, data::Scan { slot: pool::SLOT, dir: dir.clone(), from, flat }.into()).await
     }
 
@@ -385,7 +394,7 @@ impl Peers {
     }
 
     async fn request_listing(&self, dir: &Bytes, max_age: Duration, request: data::List) -> Result<SharedListing> {
-        let key = if request.subtree { self.subtrees_key() } else { RingKey::directory(self.inner.source, dir) };
+        let key = if request.subtree { self.subtrees_key() } else { RingKey::directory(self.inner.origin, dir) };
         let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
         let message = data::List { slot: pool::SLOT, dir: dir.clone(), max_age_ms, ..request };
         self.fetch_listing(key, message.into()).await
@@ -402,7 +411,7 @@ impl Peers {
 
     /// Returns the key of all subtree listings. A change must reach those of all its ancestors.
     fn subtrees_key(&self) -> RingKey {
-        RingKey::directory(self.inner.source, b"")
+        RingKey::directory(self.inner.origin, b"")
     }
 
     /// Invalidates the workers' listings of `dir` after a change. If `below` is set, this also
@@ -410,7 +419,7 @@ impl Peers {
     /// listing is older than the `max_age` of a request.
     pub async fn changed(&self, dir: &Bytes, below: bool) {
         let ring = self.inner.ring.current();
-        let keys = [RingKey::directory(self.inner.source, dir), self.subtrees_key()];
+        let keys = [RingKey::directory(self.inner.origin, dir), self.subtrees_key()];
         let owners = keys.map(|key| placement::owners(&ring, key)).concat();
         let members = ring.members().iter().filter(|member| below || owners.iter().any(|owner| owner.id == member.id));
         let message = data::List { slot: pool::SLOT, dir: dir.clone(), changed: true, below, ..Default::default() };
@@ -433,7 +442,8 @@ impl PeersState {
     fn new(ring: Arc<RingWatch>, source: Option<KeyedSource>, me: Identity, options: PeersOptions) -> Arc<Self> {
         let tasks = TaskGroup::new();
         Arc::new(PeersState {
-            source: source.as_ref().map_or(SourceId([0; 16]), |(spec, _)| spec.id()),
+            source: source.as_ref().map_or_else(SourceId::default, |(spec, _)| spec.cache_id()),
+            origin: source.as_ref().map_or_else(SourceId::default, |(spec, _)| spec.id()),
             needs_places: source.as_ref().is_some_and(|(spec, _)| spec.kind == SourceKind::Nfs)
                 && me.trust.own().is_some_and(|own| own.is_tenant()),
             pool: Pool::new(ring.clone(), source, me, options.clone(), tasks.clone()),

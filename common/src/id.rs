@@ -90,7 +90,8 @@ hash_id!(
     /// Identifies an origin by a hash of properties such as its kind, endpoint and bucket.
     ///
     /// Credentials and the path are excluded, so an object that is mounted under several prefixes
-    /// is cached only once.
+    /// is cached only once. A cache scope gives an origin a second id, under which its data is
+    /// cached.
     SourceId
 );
 hash_id!(

@@ -11,6 +11,7 @@ mod options;
 
 pub use options::{OPTIONS, SourceOption};
 
+use crate::fair::CallerId;
 use crate::id::{COMMIT_CHARS, SourceId};
 use crate::spelling::did_you_mean;
 use crate::{Error, Kind, Result};
@@ -279,6 +280,9 @@ pub struct SourceSpec {
 /// The option that every reader of a snapshot has. Like [`RATES`], it is each reader's own.
 pub const OLD_VERSIONS: &str = "old_versions";
 
+/// The option that names who shares a source's cached data. See [`SourceSpec::cache_id`].
+pub const CACHE_SCOPE: &str = "cache_scope";
+
 /// Marks a `ca_file` option that holds the certificates themselves, instead of their path.
 pub const PEM_START: &str = "-----BEGIN CERTIFICATE-----";
 
@@ -496,9 +500,37 @@ impl SourceSpec {
     }
 
     /// Returns the id of the origin. All sources in one store have the same id, regardless of their
-    /// paths and options.
+    /// paths and options. Leases, locks and quotas go by it.
     pub fn id(&self) -> SourceId {
         SourceId::of(&[self.kind.scheme().as_bytes(), self.endpoint.as_bytes(), self.bucket.as_bytes()])
+    }
+
+    /// Returns the id under which this source's data and listings are cached (decision 0063).
+    /// Readers with the same id get each other's bytes without asking the store.
+    pub fn cache_id(&self) -> SourceId {
+        match self.cache_scope() {
+            scope if scope.is_empty() => self.id(),
+            scope => SourceId::of(&[b"scope", &self.id().0, scope.as_bytes()]),
+        }
+    }
+
+    /// Returns the name of the part of the cache that this source uses, which is empty for the
+    /// common part. A mirror's bytes need not be those of the source, so they have a part too.
+    pub fn cache_scope(&self) -> String {
+        let named = self.option(CACHE_SCOPE).unwrap_or_default();
+        match &self.mirror {
+            Some(mirror) => format!("{named} mirror {} {}", mirror.id(), mirror.path),
+            None => named.into(),
+        }
+    }
+
+    /// Returns whose share pays for requests to this source. All sources of a scope have one share,
+    /// because whoever defines them could define any number.
+    pub fn caller(&self) -> CallerId {
+        match self.option(CACHE_SCOPE) {
+            Some(scope) => CallerId::of(scope),
+            None => CallerId::of((self.id(), &self.path)),
+        }
     }
 
     /// Returns the components of the path, starting at the root of the store.

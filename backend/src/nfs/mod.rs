@@ -119,7 +119,7 @@ impl Nfs {
             }
         };
         Ok(Nfs {
-            id: spec.id(),
+            id: spec.cache_id(),
             shared: Arc::new(NfsState {
                 address: spec.endpoint.clone(),
                 v3: Nfs3::new(&spec.endpoint, connections, timeout),

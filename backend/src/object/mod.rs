@@ -132,7 +132,7 @@ pub fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<ObjectBac
     let path = Bytes::copy_from_slice(spec.path.as_bytes());
     Ok(ObjectBackend {
         client,
-        source: spec.id(),
+        source: spec.cache_id(),
         path,
         conditions: tokio::sync::OnceCell::default(),
         rejects_copy_condition: AtomicBool::default(),

@@ -77,7 +77,7 @@ impl DatasetSource {
         if sources.snapshot.is_some() {
             mounted.spec.allow_old_versions();
         }
-        let id = mounted.spec.id();
+        let id = mounted.spec.cache_id();
         let source = ConnectedSource::for_command(mounted).await?;
         let peers = source.peers(ring.clone(), cluster.me.clone(), PeersOptions::default());
         let mut backend = source.origin.backend.clone();

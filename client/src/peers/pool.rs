@@ -365,7 +365,7 @@ async fn connect(
         let Some((source, keys)) = settings.source.read().clone() else { return Ok(conn) };
         let id =
             conn.attach(SLOT, &source, keys.as_ref(), settings.options.cache, limit).await.context("attach source")?;
-        if id != source.id() {
+        if id != source.cache_id() {
             return Err(Error::new(Kind::Corrupt, "worker computed a different id for the source").with("id", id));
         }
         Ok(conn)

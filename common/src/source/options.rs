@@ -1,7 +1,7 @@
 //! The table of source options.
 
-use super::OLD_VERSIONS;
 use super::SourceKind::{self, Azure, File, Google, Hub, Nfs, Oss, S3};
+use super::{CACHE_SCOPE, OLD_VERSIONS};
 
 /// The definition of a source option.
 #[derive(Debug, Clone, Copy)]
@@ -71,6 +71,12 @@ pub const OPTIONS: &[SourceOption] = &[
         name: "connections",
         kinds: REMOTE,
         help: "connections to one server: NFS default 4, HTTP default 256 idle for GETs and 256 for the rest",
+    },
+    SourceOption {
+        name: CACHE_SCOPE,
+        kinds: ANY,
+        help: "share cached data and listings only with mounts that give the same name (default: with all that \
+            give none)",
     },
     SourceOption {
         name: "prefetch",

@@ -126,7 +126,7 @@ impl Vfs {
         let shared = Arc::new_cyclic(|shared: &Weak<FsCore>| {
             let leases = lessor.map(|(master, who)| {
                 let holder = Arc::new(shared.clone());
-                let opens = config.open_lease_space(&origin, base.source.id());
+                let opens = config.open_lease_space(&origin, base.source.origin());
                 let table = TableConfig { opens, ..TableConfig::default() };
                 let leases = Leases::start(master.clone(), who, table, holder, tasks, succession);
                 LeaseContext::new(leases, &base.source, config, &origin, RenameChannel::new(master, &origin))

@@ -186,9 +186,14 @@ impl DataSource {
         self.backend.capabilities().path_locators
     }
 
-    /// Returns the id of the origin.
+    /// Returns the id under which this source's data is cached.
     pub fn id(&self) -> SourceId {
         self.backend.source_id()
+    }
+
+    /// Returns the id by which all mounts know the origin, whatever their cache scope.
+    pub fn origin(&self) -> SourceId {
+        self.peers.origin()
     }
 
     /// Lists a directory.

@@ -51,7 +51,7 @@ impl Locks {
             None => (inode.locator(), Some(inode.attr().fileid).filter(|id| *id != 0)),
         };
         let name = id.map_or_else(|| locator.to_vec(), |id| id.to_be_bytes().to_vec());
-        let file = LockFile::new(self.source.id(), &name)?;
+        let file = LockFile::new(self.source.origin(), &name)?;
         self.files.set_lock_file(inode.id, (locator, file.clone()));
         Ok(file)
     }

@@ -100,7 +100,7 @@ impl LeaseContext {
         origin: &Origin,
         others: RenameChannel,
     ) -> LeaseContext {
-        let source = data.id();
+        let source = data.origin();
         let paths = data.path_locators();
         let timeout = config.read_timeout;
         let bucket = Some(origin.spec.bucket.clone()).filter(|bucket| !bucket.is_empty());

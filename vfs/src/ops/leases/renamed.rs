@@ -90,7 +90,7 @@ impl Recalls {
     /// Applies another mount's rename hint, if the origin confirms it.
     pub(crate) async fn apply_remote_rename(&self, renamed: &Renamed) {
         let Some(leasing) = self.leasing.any() else { return };
-        if renamed.source != self.source.id() || renamed.by == leasing.others.me || !self.stays_inside(renamed) {
+        if renamed.source != self.source.origin() || renamed.by == leasing.others.me || !self.stays_inside(renamed) {
             return;
         }
         let is_object = self.source.shared_listing() && !renamed.from.ends_with(b"/");

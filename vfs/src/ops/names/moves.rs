@@ -116,7 +116,7 @@ impl Edits {
             leasing.others.directory_moved.lock().raise();
             self.leasing.hold_open_leases_below(&to);
         }
-        let source = self.source.id();
+        let source = self.source.origin();
         let by = leasing.others.me;
         let renamed = Renamed { source, by, from, to, dir: dir.locator(), name: name.clone() };
         let hints = [Hint { renamed: Some(renamed), ..Hint::default() }];
