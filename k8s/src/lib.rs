@@ -43,6 +43,7 @@ mod place;
 mod pod;
 mod profile;
 mod register;
+mod untrusted;
 mod volume;
 mod zone;
 

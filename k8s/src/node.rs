@@ -125,6 +125,7 @@ impl Publication<'_> {
         if self.pod.has_inline_volume() {
             volume.check_inline()?;
             volume.withhold_node_identity();
+            volume.confine_cache(self.pod.namespace());
             // A pod that mounts a dataset read-only needs only permission to read it. The mount
             // itself must then be read-only too, so that nothing can write on the pod's behalf.
             if self.request.readonly && volume.dataset().is_some() {

@@ -3,9 +3,9 @@
 use crate::alibaba::{Translated, translated};
 use crate::attributes::{ATTRIBUTES, flag, mount_options_in};
 use crate::identity::CloudRole;
-use efc_backend::object::signing_keys_from_env;
+use crate::untrusted;
 use efc_common::snapshot::AUTO;
-use efc_common::source::{SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of, snapshot_of};
+use efc_common::source::{CACHE_SCOPE, SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of, snapshot_of};
 use efc_common::{Error, Kind, Result};
 use efc_proto::csi::VolumeCapability;
 use efc_proto::csi::volume_capability::access_mode::Mode;
@@ -15,10 +15,6 @@ use std::collections::HashMap;
 
 /// The options that decide whether a mount is writable. The last one wins.
 const ACCESS_OPTIONS: [&str; 3] = ["ro", "rw", "writable"];
-/// The options that are forbidden in inline volumes. They name files on the node or the masters,
-/// which decide what the node mounts, or they let the kernel parse what the pod has chosen.
-const PRIVILEGED_OPTIONS: [&str; 10] =
-    ["index", "erofs", "passwd_file", "ca_file", "data_dir", "cache_dir", "staging", "sidecar", "master", "pki"];
 /// The accepted field names in a Secret, as [key id, key secret, optional session token].
 const KEY_NAMES: [[&str; 3]; 5] = [
     ["akId", "akSecret", "securityToken"],
@@ -112,32 +108,22 @@ impl VolumeSpec {
 
     /// Checks the restrictions on an inline volume, which is declared in the pod itself.
     ///
-    /// Anyone who can create pods can declare an inline volume, but the mount runs as root on the
-    /// node. The volume must therefore not name the node's files, programs or roles. Nor may it
-    /// name masters, because they decide what is mounted.
-    ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`] with the name of the forbidden source or option.
     pub(crate) fn check_inline(&self) -> Result<()> {
-        let refused = |what: &str| {
-            let text = format!("{what} is not allowed in an inline volume; use a PersistentVolume");
-            Err(Error::new(Kind::PermissionDenied, text))
-        };
-        if self.dataset().is_none() && kind_of(&self.source).is_none_or(|kind| kind.is_local()) {
-            return refused("a source on the node (file://, fluid://) or of an unknown kind");
+        let options = options::split(&self.options);
+        let options = options.iter().map(|(name, value)| (name.as_str(), value.as_deref().unwrap_or_default()));
+        let Some(what) = untrusted::forbidden_part(&self.source, options, self.by_sidecar) else { return Ok(()) };
+        let text = format!("{what} is not allowed in an inline volume; use a PersistentVolume");
+        Err(Error::new(Kind::PermissionDenied, text))
+    }
+
+    /// Keeps the cached data of an inline volume to its `namespace`. A dataset needs no scope,
+    /// because RBAC grants it.
+    pub(crate) fn confine_cache(&mut self, namespace: &str) {
+        if self.dataset().is_none() {
+            self.options.push(format!("{CACHE_SCOPE}={}", options::escaped(&untrusted::cache_scope(namespace))));
         }
-        for (name, value) in options::split(&self.options) {
-            let is_own_secret = || match value.as_deref().unwrap_or_default().parse() {
-                Ok(SecretRef::Anonymous | SecretRef::Env) => true,
-                // A sidecar has the identity of its pod.
-                Ok(SecretRef::Role(_) | SecretRef::Oidc) => self.by_sidecar,
-                _ => false,
-            };
-            if PRIVILEGED_OPTIONS.contains(&name.as_str()) || name == "secret" && !is_own_secret() {
-                return refused(&format!("option `{name}`"));
-            }
-        }
-        Ok(())
     }
 
     /// Keeps the node's identity from the mount of an inline volume, whose author chooses the
@@ -147,7 +133,7 @@ impl VolumeSpec {
     pub(crate) fn withhold_node_identity(&mut self) {
         let Some(kind) = kind_of(&self.source).filter(|kind| kind.takes_keys() && !self.by_sidecar) else { return };
         if !options::split(&self.options).contains(&("secret".into(), Some(SecretRef::Anonymous.to_string()))) {
-            let lent = || signing_keys_from_env(kind).map(|keys| format!("{}:{}\n", keys.id, keys.secret.expose()));
+            let lent = || untrusted::lent_keys(kind).map(|keys| format!("{}:{}\n", keys.id, keys.secret.expose()));
             self.key = self.key.take().or_else(lent);
         }
         self.options.push(format!("secret={}", SecretRef::Anonymous));

@@ -152,6 +152,7 @@ impl Runtime {
             // These match the settings of the CacheRuntimeClass.
             ("EFC_PKI", self.pki.of(role)),
             ("EFC_INSECURE", "true".into()),
+            ("EFC_TRUST_DATASETS", "true".into()),
         ]
     }
 
@@ -374,6 +375,7 @@ fn a_thin_runtime_mounts_the_configured_sources() {
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", script]).arg(program("efc").expect("efc")).arg(dir.path());
     command.envs([("FLUID_RUNTIME_TYPE", "thin"), ("MOUNT_OPTIONS", "ro,cache_memory=64MiB")]);
+    command.env("EFC_TRUST_DATASETS", "true");
     command.env("MOUNT_POINT", &target).env("EFC_RUN_DIR", at("run"));
     let mut pod = Guarded::spawn("thin", command, dir.path()).expect("spawn");
     let log = pod.log_path().to_path_buf();
@@ -467,7 +469,8 @@ fn a_thin_runtime_reports_cache_statistics_to_kubernetes() {
     let mut command = account.pod(port, &script);
     command.envs([("FLUID_RUNTIME_TYPE", "thin"), ("FLUID_RUNTIME_NS", "default"), ("FLUID_RUNTIME_NAME", "demo")]);
     command.env("MOUNT_OPTIONS", cluster.option()).env("FLUID_RUNTIME_CONFIG_PATH", at("config.json"));
-    command.env("EFC_RUN_DIR", at("run"));
+    // The key's files are not where Fluid would put them.
+    command.env("EFC_RUN_DIR", at("run")).env("EFC_TRUST_DATASETS", "true");
     let mut pod = Guarded::spawn("thin", command, dir.path()).expect("spawn");
     let reported = || Ok(statuses.lock().expect("lock").contains_key("datasets"));
     wait_for("the columns", TIMEOUT, reported).unwrap_or_else(|e| panic!("{e}: {}", pod.log_tail()));
@@ -552,7 +555,7 @@ fn applications_survive_restarts_of_the_client_container() {
         kubelet.args(["-c", &run]).envs([("FLUID_RUNTIME_TYPE", "thin"), ("FLUID_RUNTIME_NS", "default")]);
         kubelet.env("MOUNT_OPTIONS", format!("master={}", cluster.master_addrs())).env("EFC_PKI", "/srv/pki");
         kubelet.env("FLUID_RUNTIME_CONFIG_PATH", node.at("config.json"));
-        kubelet.env("EFC_RUN_DIR", node.at("run")).env("POD_ROLE", "thin-fuse");
+        kubelet.env("EFC_RUN_DIR", node.at("run")).env("POD_ROLE", "thin-fuse").env("EFC_TRUST_DATASETS", "true");
         Guarded::spawn("client", kubelet, node.0.path()).expect("spawn")
     };
     let mut client = start();

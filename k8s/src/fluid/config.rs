@@ -7,6 +7,7 @@
 //! describe mounts in the same way, except that a ThinRuntime lists the paths of secrets among the
 //! options and omits `path` if it is `/NAME`.
 
+use crate::untrusted;
 use efc_catalog::warm::part_of;
 use efc_common::source::{self, Secret, SecretRef, SourceSpec, StaticKeys};
 use efc_common::spelling::did_you_mean;
@@ -21,6 +22,9 @@ use std::path::{Path, PathBuf};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Where Fluid puts the secrets of a dataset.
 const SECRETS: &str = "/etc/fluid/secrets/";
+/// The variable by which a runtime's administrator declares that Datasets may use the node's files
+/// and roles.
+const TRUSTS_DATASETS: &str = "EFC_TRUST_DATASETS";
 /// The prefix of options that are meant for Fluid itself.
 const FLUID_OPTION_PREFIX: &str = "fluid.";
 /// The accepted option names for each part of a credential, after [`normalize_name`].
@@ -182,8 +186,18 @@ impl FluidMount {
     /// Returns the source, along with its keys if they are given inline rather than in files.
     ///
     /// # Errors
-    /// Returns [`Kind::Invalid`] if an option is unknown or invalid.
+    /// Returns [`Kind::Invalid`] if an option is unknown or invalid, and [`Kind::PermissionDenied`]
+    /// if the source asks for something of the node.
     pub(super) fn source(&self) -> Result<(SourceSpec, Option<StaticKeys>)> {
+        let (spec, keys) = self.source_as_written()?;
+        if std::env::var(TRUSTS_DATASETS).is_ok_and(|value| value == "true") {
+            return Ok((spec, keys));
+        }
+        confine(spec, keys)
+    }
+
+    /// Returns the source without any check, so it must not be opened.
+    pub(super) fn source_as_written(&self) -> Result<(SourceSpec, Option<StaticKeys>)> {
         let mut options = BTreeMap::new();
         let [mut id, mut secret, mut token] = [const { String::new() }; 3];
         for (name, value) in self.options.iter().chain(&self.encrypt_options) {
@@ -215,6 +229,35 @@ impl FluidMount {
         let spec = SourceSpec::parse(&self.mount_point, options, SecretRef::Env)?;
         Ok(if spec.kind.takes_keys() { (SourceSpec { secret: reference, ..spec }, keys) } else { (spec, None) })
     }
+}
+
+/// Applies the rules of [`untrusted`] to a Dataset's source.
+fn confine(mut spec: SourceSpec, mut keys: Option<StaticKeys>) -> Result<(SourceSpec, Option<StaticKeys>)> {
+    let options = spec.options.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let mut forbidden = untrusted::forbidden_part(&spec.url(), options, false);
+    if let SecretRef::Files(files) = &spec.secret {
+        let is_own = |file: &String| file.starts_with(SECRETS) && file.split('/').all(|name| name != "..");
+        if !files.iter().all(|file| file.is_empty() || is_own(file)) {
+            forbidden = Some(format!("a key outside {SECRETS}"));
+        }
+    }
+    if let Some(what) = forbidden {
+        let text = format!(
+            "{what} is not allowed in a Fluid Dataset; if only administrators create those, set \
+             {TRUSTS_DATASETS}=true in the runtime's class or profile"
+        );
+        return Err(Error::new(Kind::PermissionDenied, text));
+    }
+    if spec.kind.takes_keys() && spec.secret == SecretRef::Env {
+        keys = untrusted::lent_keys(spec.kind);
+        spec.secret = if keys.is_some() { SecretRef::Keys } else { SecretRef::Anonymous };
+    }
+    // A CacheRuntime has a cluster of its own, whose pods do not all know their namespace.
+    let is_thin = std::env::var_os("FLUID_RUNTIME_COMPONENT_TYPE").is_none();
+    if is_thin && let Ok(namespace) = std::env::var("FLUID_RUNTIME_NS") {
+        spec.options.insert(source::CACHE_SCOPE.into(), untrusted::cache_scope(&namespace));
+    }
+    Ok((spec, keys))
 }
 
 /// Returns the error for an option that is not valid on a dataset's mount.
@@ -298,6 +341,25 @@ mod tests {
             let e = source(options).expect_err("invalid").to_string();
             assert!(e.contains(expected) && e.contains("data"), "{e}");
         }
+    }
+
+    #[test]
+    fn a_dataset_gets_nothing_of_its_node() {
+        let source = |mount: &str| {
+            RuntimeConfig::parse(&format!(r#"{{"mounts":[{{{mount}}}]}}"#)).expect("config").mounts[0].source()
+        };
+        let own = r#""access-key":"/etc/fluid/secrets/s/ak","secret-key":"/etc/fluid/secrets/s/sk""#;
+        for mount in [
+            r#""mountPoint":"file:///run/efc""#,
+            r#""mountPoint":"s3://b","options":{"ca-file":"/run/efc/pki/tls.key"}"#,
+            r#""mountPoint":"s3://b","options":{"cacheScope":"namespace/other"}"#,
+            &format!(r#""mountPoint":"s3://b","options":{{{own},"session-token":"/run/efc/keys/key"}}"#),
+            &format!(r#""mountPoint":"s3://b","options":{{{}}}"#, own.replace("/s/", "/../../../run/")),
+            r#""mountPoint":"s3://b","encryptOptions":{"access-key":"/run/a","secret-key":"/run/b"}"#,
+        ] {
+            assert!(source(mount).is_err_and(|e| e.is(Kind::PermissionDenied)), "{mount}");
+        }
+        assert_eq!(source(r#""mountPoint":"gs://b""#).expect("allowed").0.secret, SecretRef::Anonymous);
     }
 
     #[test]

@@ -45,7 +45,7 @@ pub(super) fn total(config: &RuntimeConfig) -> Option<Amount> {
 }
 
 fn sum(config: &RuntimeConfig, counts: &Counts) -> Option<Amount> {
-    let count = |mount: &FluidMount| Some(*counts.get(&mount.source().ok()?.0.url())?);
+    let count = |mount: &FluidMount| Some(*counts.get(&mount.source_as_written().ok()?.0.url())?);
     config.sources().try_fold(Amount::ZERO, |sum, mount| Some(sum + count(mount)?))
 }
 
