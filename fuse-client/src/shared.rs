@@ -206,8 +206,12 @@ impl SharedMountDir {
 }
 
 fn no_directory(sub: &str, e: std::io::Error) -> Error {
+    if e.raw_os_error() == Some(libc::ELOOP) {
+        let text = format!("subpath={sub} leads through a symbolic link; name the directory itself");
+        return Error::new(Kind::NotFound, text).caused_by(e);
+    }
     // These errors mean that the path leaves the source, does not exist or is not a directory.
-    let none = [libc::EXDEV, libc::ENOENT, libc::ENOTDIR, libc::ELOOP].map(Some).contains(&e.raw_os_error());
+    let none = [libc::EXDEV, libc::ENOENT, libc::ENOTDIR].map(Some).contains(&e.raw_os_error());
     if none {
         return Error::new(Kind::NotFound, format!("subpath={sub}: the source has no such directory")).caused_by(e);
     }
@@ -265,7 +269,8 @@ fn open_below(root: &Path, sub: &str) -> Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let top = openat(CWD, root, flags, Mode::empty()).map_err(std::io::Error::from)?;
     let below = Path::new(".").join(sub.trim_start_matches('/'));
-    let no_way_out = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+    // Whoever can write to the source could plant a link to another team's directory.
+    let no_way_out = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
     openat2(&top, &below, flags, Mode::empty(), no_way_out).map_err(|e| no_directory(sub, e.into()))
 }
 
