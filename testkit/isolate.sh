@@ -8,7 +8,7 @@
 set -euo pipefail
 
 # Where mounts keep their state by default.
-STATE_DIRS=(/var/lib/efc /var/tmp/efc)
+STATE_DIRS=(/var/lib/efc)
 
 [ $# -gt 0 ] || { echo "usage: $0 COMMAND..." >&2; exit 2; }
 

@@ -121,7 +121,7 @@ topology:
             securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0}
             volumeMounts:
               - {name: state, mountPath: /var/lib/efc}
-              - {name: staging, mountPath: /var/tmp/efc}
+              - {name: staging, mountPath: /var/lib/efc/staging}
               - {name: run, mountPath: /run/efc, mountPropagation: HostToContainer}
               - {name: pki, mountPath: /etc/efc/pki}
           # Clears dead mounts. Fluid uses the mountpoint as a volume, and a container cannot start

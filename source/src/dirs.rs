@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 /// Returns `system` if this process may use it. Otherwise returns a directory of the user, which is
 /// `name` below `$XDG_STATE_HOME/efc`.
 ///
-/// The user id does not decide this, because root in a user namespace is an ordinary user. Only
-/// those who may write to `/var` may create `system`, because everyone can write to `/var/tmp`.
+/// The user id does not decide this, because root in a user namespace is an ordinary user. `system`
+/// must lie where only those can create it who may write to `/var`.
 pub fn system_or_own(system: &str, name: &str) -> PathBuf {
     let from_env = |variable| std::env::var_os(variable).map(PathBuf::from).filter(|dir| dir.is_absolute());
     let decisive = if Path::new(system).exists() { system } else { "/var" };

@@ -395,7 +395,7 @@ impl MountOptions {
     /// Returns the directory that holds the data of dirty files.
     pub(crate) fn staging_dir(&self) -> PathBuf {
         let own = self.staging.clone().or_else(|| Some(self.data_dir.as_ref()?.join("staging")));
-        own.unwrap_or_else(|| crate::dirs::system_or_own("/var/tmp/efc", "staging"))
+        own.unwrap_or_else(|| crate::dirs::system_or_own("/var/lib/efc/staging", "staging"))
     }
 
     /// Returns whether the kernel should enforce the ACLs of sources that have them.

@@ -102,7 +102,7 @@ impl Default for Config {
             workers_only: false,
             ownership: Ownership::default(),
             memory_bytes: 1 << 30,
-            staging_dir: "/var/tmp/efc".into(),
+            staging_dir: "/var/lib/efc/staging".into(),
             staging_bytes: 10 << 30,
             readahead_bytes: 128 << 20,
             read_timeout: Duration::from_secs(150),

@@ -57,7 +57,7 @@ impl Sorter {
     /// Creates a sorter that sorts `run_bytes` at a time.
     pub(super) fn new(run_bytes: usize) -> Result<Sorter> {
         // /tmp is often in memory. A container may be able to write only to EFC's own directories.
-        let usual = ["/var/tmp", "/var/tmp/efc", "/tmp", "/run/efc"];
+        let usual = ["/var/tmp", "/var/lib/efc/staging", "/tmp", "/run/efc"];
         let writable = || usual.into_iter().find(|dir| tempfile::tempfile_in(dir).is_ok()).unwrap_or(usual[0]);
         let dir = PathBuf::from(std::env::var_os("TMPDIR").unwrap_or_else(|| writable().into()));
         let file = tempfile::tempfile_in(&dir).context(no_room(&dir))?;

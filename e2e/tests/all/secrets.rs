@@ -168,9 +168,7 @@ fn a_secret_key_does_not_leak() -> Result<()> {
     let own = mount.path.parent().context("directory")?;
     find_files_with_secret(cluster.dir(), &mount.path, &mut found);
     find_files_with_secret(own, &mount.path, &mut found);
-    ["/run/efc", "/var/lib/efc", "/var/tmp/efc"]
-        .iter()
-        .for_each(|dir| find_files_with_secret(Path::new(dir), own, &mut found));
+    ["/run/efc", "/var/lib/efc"].iter().for_each(|dir| find_files_with_secret(Path::new(dir), own, &mut found));
     ensure!(found.is_empty(), "files that show the secret: {found:?}");
 
     stop.store(true, Relaxed);

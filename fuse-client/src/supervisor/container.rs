@@ -47,7 +47,7 @@ const TICK_MS: u16 = 250;
 const TICKS_PER_PROBE: u32 = 20;
 /// The default directory for written data that has not been flushed yet. [`sidecar::run`] would
 /// otherwise store that data next to the supervisor's socket, which is on a memory file system.
-const STAGING: &str = "/var/tmp/efc";
+const STAGING: &str = "/var/lib/efc/staging";
 
 /// Returns the socket on which the supervisor of the shared mount at `mountpoint` listens.
 pub(super) fn socket(mountpoint: &Path) -> PathBuf {

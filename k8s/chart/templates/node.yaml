@@ -97,7 +97,7 @@ spec:
             {{- if $isMount }}
             - {name: host, mountPath: {{ $root.Values.hostDir }}}
             # Written data is staged here until it is uploaded to its bucket.
-            - {name: staging, mountPath: /var/tmp/efc}
+            - {name: staging, mountPath: /var/lib/efc/staging}
             {{- else }}
             - {name: pki, mountPath: /etc/efc/pki}
             {{- end }}

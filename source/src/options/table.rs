@@ -87,7 +87,7 @@ pub const OPTIONS: &[MountOption] = &[
     o(
         "staging",
         "DIR",
-        "local directory for data that awaits upload to an object store (default data_dir/staging, else /var/tmp/efc)",
+        "local directory for data that awaits upload to an object store (default data_dir/staging, else /var/lib/efc/staging)",
     ),
     live(
         "staging_size",
