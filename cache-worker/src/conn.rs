@@ -57,7 +57,7 @@ const CLIENT_CHARS_MAX: usize = 256;
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of reads in a batch that are served concurrently.
 const BATCH_CONCURRENCY: usize = 16;
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for requests that do not specify one.
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);

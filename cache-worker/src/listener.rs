@@ -1,6 +1,6 @@
 //! Accepts and authenticates TCP and Unix socket connections, and passes them to [`crate::conn`].
 
-use crate::conn::{self, HANDSHAKE_TIMEOUT};
+use crate::conn;
 use crate::server::Server;
 use crate::socket::WriteHalf;
 use efc_common::error::Context;
@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncRead;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixSocket, UnixStream};
-use tokio::time::timeout;
 
 /// The send buffer size for Unix sockets, which the kernel does not tune automatically.
 const UNIX_BUFFER_BYTES: usize = 2 << 20;
@@ -76,12 +75,12 @@ impl Server {
     async fn serve_tcp(self: Arc<Self>, s: TcpStream) {
         // Without this option, small replies wait for an acknowledgement. A failure is not fatal.
         let _ = s.set_nodelay(true);
-        // Give up if the peer has disconnected, or if its address has too many pending handshakes.
+        // Give up if the peer has disconnected.
         let Ok(ip) = s.peer_addr().map(|a| a.ip()) else { return };
-        let Some(arrival) = self.trust.admit(ip) else { return };
-        let accepted = timeout(HANDSHAKE_TIMEOUT, self.trust.accept(s, false)).await;
+        let Some(mut arrival) = self.trust.admit(&s) else { return };
+        let accepted = self.trust.accept_in_time(s, false, &mut arrival).await;
         drop(arrival);
-        let stream = match accepted.unwrap_or_else(|_| Err(Error::new(Kind::Timeout, "the handshake timed out"))) {
+        let stream = match accepted {
             Ok(known) => known,
             Err(e) => {
                 if e.is(Kind::PermissionDenied) {

@@ -12,6 +12,7 @@
 
 use crate::revocation::Revocations;
 use crate::role::{Peer, Standing};
+use crate::strangers::{Strangers, UnauthenticatedPermit};
 use efc_common::cli::absolute_path;
 use efc_common::events::{self, EventKind};
 use efc_common::metrics::{counter, gauge};
@@ -24,7 +25,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, version::TLS13};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
@@ -45,10 +46,6 @@ const DAY_SECS: u64 = 86_400;
 /// The number of logged refusals to remember. At this limit the set is cleared, so each refusal may
 /// be logged again.
 const LOGGED_REFUSALS_MAX: usize = 1024;
-
-/// The maximum number of unauthenticated connections from one IP address. This limits the file
-/// descriptors and memory that an attacker can consume.
-const UNAUTHENTICATED_MAX: usize = 128;
 
 /// The authentication options of every command that talks to other processes.
 #[derive(Debug, Clone, Default)]
@@ -110,8 +107,7 @@ struct TrustState {
     mode: Mode,
     /// The address and reason of each refusal that has been logged.
     logged_refusals: Mutex<HashSet<(Option<IpAddr>, String)>>,
-    /// The number of open unauthenticated connections from each address.
-    unauthenticated: Mutex<HashMap<IpAddr, usize>>,
+    strangers: Strangers,
     revocations: watch::Sender<Revocations>,
 }
 
@@ -167,7 +163,7 @@ impl Trust {
             shared: Arc::new(TrustState {
                 mode,
                 logged_refusals: Mutex::default(),
-                unauthenticated: Mutex::default(),
+                strangers: Strangers::default(),
                 revocations: watch::Sender::default(),
             }),
         }
@@ -262,8 +258,7 @@ impl Trust {
     /// Returns [`Kind::Invalid`] if `ip` is another host and the policy is [`Trust::host_only`].
     pub(crate) fn configs_for(&self, ip: IpAddr) -> Result<Option<Configs>> {
         if is_local(ip) {
-            // A server on this host trusts root. Other users may need their certificate.
-            return Ok(if rustix::process::geteuid().is_root() { None } else { self.configs() });
+            return Ok(self.configs());
         }
         match &self.shared.mode {
             Mode::Insecure => Ok(None),
@@ -317,26 +312,25 @@ impl Trust {
     }
 
     /// Returns the identity of the peer of `socket`, which presented no certificate.
+    ///
+    /// The loopback counts only in a cluster without certificates. A pod on its host's network
+    /// reaches it too, and usually runs as user 0.
     pub(crate) fn without_certificate(&self, socket: &tokio::net::TcpStream) -> Result<Peer> {
         let peer = socket.peer_addr()?;
-        let standing = match is_local(peer.ip()) {
-            _ if self.is_insecure() => Standing::Trusted,
-            true if crate::local::is_privileged(peer, socket.local_addr()?) => Standing::Trusted,
-            true => Standing::LocalUser,
-            false => Standing::Unauthenticated,
+        let standing = match self.shared.mode {
+            Mode::Insecure => Standing::Trusted,
+            Mode::Certificate { .. } => Standing::Unauthenticated,
+            Mode::HostOnly if !is_local(peer.ip()) => Standing::Unauthenticated,
+            Mode::HostOnly if crate::local::is_privileged(peer, socket.local_addr()?) => Standing::Trusted,
+            Mode::HostOnly => Standing::LocalUser,
         };
         Ok(Peer::without_certificate(Some(peer.ip()), standing))
     }
 
-    /// Counts a new connection from `ip` as unauthenticated until the returned permit is dropped.
-    /// Returns `None` if that address already has too many such connections.
-    pub fn admit(&self, ip: IpAddr) -> Option<UnauthenticatedPermit> {
-        let mut counts = self.shared.unauthenticated.lock();
-        let count = counts.entry(ip).or_default();
-        (*count < UNAUTHENTICATED_MAX).then(|| {
-            *count += 1;
-            UnauthenticatedPermit { trust: self.clone(), ip }
-        })
+    /// Counts a new connection as unauthenticated until the returned permit is dropped. Returns
+    /// `None` if the peer has already gone.
+    pub fn admit(&self, socket: &tokio::net::TcpStream) -> Option<UnauthenticatedPermit> {
+        self.shared.strangers.admit(socket)
     }
 
     /// Records that a peer was refused. Every refusal is counted, but each combination of address,
@@ -364,30 +358,12 @@ impl Trust {
             }
             Standing::Token(_) => format!("a join token may not use {what}; get a certificate with `efc token use`"),
             Standing::Revoked => "this certificate has been revoked; ask an administrator for a new one".into(),
-            Standing::Unauthenticated => format!("a caller without a certificate may not use {what}"),
+            Standing::Unauthenticated => format!("a caller without a certificate may not use {what}; pass --pki DIR"),
             _ => format!("the role of this certificate does not allow {what}"),
         };
         let e = Error::new(Kind::PermissionDenied, text).with("peer", peer);
         self.refused(peer.ip, &e);
         e
-    }
-}
-
-/// Counts one unauthenticated connection against the limit for its address, until dropped.
-pub struct UnauthenticatedPermit {
-    trust: Trust,
-    ip: IpAddr,
-}
-
-impl Drop for UnauthenticatedPermit {
-    fn drop(&mut self) {
-        let mut counts = self.trust.shared.unauthenticated.lock();
-        if let Some(count) = counts.get_mut(&self.ip) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.ip);
-            }
-        }
     }
 }
 
@@ -400,7 +376,7 @@ fn is_yes(text: &str) -> std::result::Result<bool, String> {
 }
 
 /// Returns whether `ip` is a loopback address, including an IPv4-mapped one.
-fn is_local(ip: IpAddr) -> bool {
+pub(crate) fn is_local(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 

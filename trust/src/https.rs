@@ -1,6 +1,7 @@
 //! The HTTP/1.1 server for clients outside the cluster, such as S3 programs and Kubernetes.
 
 use axum::Router;
+use efc_common::fair::{CallerId, FairShare};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use hyper::Request;
@@ -16,7 +17,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tracing::{error, warn};
 
@@ -24,8 +24,8 @@ use tracing::{error, warn};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit for the first line and the headers of a request. It has room for two encoded paths.
 const HEAD_BYTES_MAX: usize = 32 << 10;
-/// Each connection has buffers. Further clients wait in the kernel's queue.
-const CONNECTIONS_MAX: usize = 8192;
+/// Each connection has buffers. The clients' addresses share this number.
+const CONNECTIONS_MAX: u64 = 8192;
 /// The delay after a failed `accept`, such as when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -38,8 +38,8 @@ pub async fn serve(listener: TcpListener, certificate: Option<&Path>, app: Route
     let connections = TaskGroup::new();
     // Close all connections when this future is dropped.
     let _end = connections.token().drop_guard();
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Ok(place) = places.clone().acquire_owned().await {
+    let places = FairShare::new(CONNECTIONS_MAX);
+    loop {
         let (stream, client) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(e) => {
@@ -48,6 +48,7 @@ pub async fn serve(listener: TcpListener, certificate: Option<&Path>, app: Route
                 continue;
             }
         };
+        let Some(place) = places.try_take(CallerId::of(client.ip()), 1) else { continue };
         let config = match certificate.map(server_config).transpose() {
             Ok(config) => config,
             Err(e) => {

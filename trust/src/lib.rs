@@ -1,8 +1,9 @@
 //! Authentication and encryption for EFC.
 //!
 //! Unless `--insecure` is set, connections between hosts use TLS 1.3. Both sides present a
-//! certificate from the cluster's own authority (CA). Root and the server's own user need no
-//! certificate over loopback or a Unix socket. Without one, other local users may only monitor.
+//! certificate from the cluster's own authority (CA). That holds for the loopback too.
+//! Only a worker's Unix socket needs none. A cluster without certificates stays on one host, where
+//! it trusts root and its own user, and lets other users monitor.
 //!
 //! - [`role`] defines what a certificate permits its holder to do.
 //! - [`files`] loads this process's certificate, and reloads it when it is replaced.
@@ -26,6 +27,7 @@ mod local;
 pub mod login;
 pub mod revocation;
 pub mod role;
+pub mod strangers;
 pub mod stream;
 
 pub use files::{Trust, TrustArgs};

@@ -1,13 +1,15 @@
 //! The TLS handshakes of all connections, and the errors that explain a failed one.
 //!
-//! One port accepts both TLS and plaintext, because root and the server's own user need no
-//! certificate on the same host. gRPC and HTTP servers get their connections from
-//! [`Trust::listen`], and gRPC clients use [`Trust::channel`].
+//! One port accepts both TLS and plaintext, because health checks need no certificate, and
+//! other callers should learn why they are refused. gRPC and HTTP servers get their connections
+//! from [`Trust::listen`], and gRPC clients use [`Trust::channel`].
 
-use crate::files::{Configs, Trust, UnauthenticatedPermit};
+use crate::files::{Configs, Trust, is_local};
 use crate::role::{Peer, Role, Standing};
+use crate::strangers::UnauthenticatedPermit;
 use crate::stream::{Stream, explain_alert};
 use efc_common::error::Context;
+use efc_common::fair::FairShare;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, Retry};
 use http::Uri;
@@ -57,6 +59,24 @@ impl Trust {
         Ok(Stream::tls(tls.into(), peer, self))
     }
 
+    /// Like [`Trust::accept`], but gives up after a while, or when `permit` is needed for a newer
+    /// connection. Returns [`Kind::Timeout`] then.
+    pub async fn accept_in_time(
+        &self,
+        socket: TcpStream,
+        allow_unauthenticated: bool,
+        permit: &mut UnauthenticatedPermit,
+    ) -> Result<Stream> {
+        let late = || Error::new(Kind::Timeout, "the handshake timed out");
+        tokio::select! {
+            biased;
+            stream = timeout(HANDSHAKE_TIMEOUT, self.accept(socket, allow_unauthenticated)) => {
+                stream.map_err(|_| late())?
+            }
+            () = permit => Err(late()),
+        }
+    }
+
     /// Identifies the peer that opened `socket`, and performs the server handshake if it starts
     /// TLS. With `allow_unauthenticated`, that handshake needs no certificate.
     ///
@@ -80,6 +100,9 @@ impl Trust {
         };
         if self.is_revoked(&peer) {
             peer.standing = Standing::Revoked;
+        } else if is_local(ip) && peer.issuance == configs.own.issuance {
+            // Whoever has this server's own key is its operator, as in `kubectl exec`.
+            peer.standing = Standing::Trusted;
         }
         Ok(Stream::tls(tls.into(), peer, self))
     }
@@ -96,7 +119,7 @@ impl Trust {
 
     /// Spawns a task in `tasks` that accepts connections, and yields each one after its handshake.
     ///
-    /// Peers on other hosts that lack a required certificate are refused, unless
+    /// Peers that lack a required certificate are refused, unless
     /// `allow_unauthenticated` is set.
     pub fn listen(
         &self,
@@ -108,6 +131,8 @@ impl Trust {
         let (known, accepted) = mpsc::channel(1);
         let trust = self.clone();
         let group = tasks.clone();
+        let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        let places = FairShare::new(descriptors.unwrap_or(u64::MAX));
         tasks.spawn(async move {
             loop {
                 let socket = match listener.accept().await {
@@ -120,16 +145,16 @@ impl Trust {
                 };
                 // The peer may already have disconnected.
                 let Ok(ip) = socket.peer_addr().map(|a| a.ip()) else { continue };
-                let Some(permit) = trust.admit(ip) else { continue };
+                let Some(permit) = trust.admit(&socket) else { continue };
                 let trust = trust.clone();
                 let known = known.clone();
+                let places = places.clone();
                 group.spawn(async move {
-                    match timeout(HANDSHAKE_TIMEOUT, trust.accept_stream(socket, allow_unauthenticated, permit)).await {
+                    match trust.accept_stream(socket, allow_unauthenticated, permit, &places).await {
                         // Sending fails only if the server is shutting down.
-                        Ok(Ok(stream)) => drop(known.send(stream).await),
-                        Ok(Err(e)) if e.is(Kind::PermissionDenied) => trust.refused(Some(ip), &e),
-                        Ok(Err(e)) => tracing::debug!(%ip, error = %e, "a connection failed during its handshake"),
-                        Err(_) => tracing::debug!(%ip, "a connection timed out during its handshake"),
+                        Ok(stream) => drop(known.send(stream).await),
+                        Err(e) if e.is(Kind::PermissionDenied) => trust.refused(Some(ip), &e),
+                        Err(e) => tracing::debug!(%ip, error = %e, "a connection failed during its handshake"),
                     }
                 });
             }
@@ -141,17 +166,21 @@ impl Trust {
         &self,
         socket: TcpStream,
         allow_unauthenticated: bool,
-        permit: UnauthenticatedPermit,
+        mut permit: UnauthenticatedPermit,
+        places: &FairShare,
     ) -> Result<Stream> {
         // This is best effort. Without `TCP_NODELAY`, small replies wait for an acknowledgement.
         let _ = socket.set_nodelay(true);
-        let mut stream = self.accept(socket, allow_unauthenticated).await?;
+        let mut stream = self.accept_in_time(socket, allow_unauthenticated, &mut permit).await?;
         if stream.peer().standing == Standing::Unauthenticated && !allow_unauthenticated {
             return Err(Error::new(Kind::PermissionDenied, "no certificate was presented"));
         }
         if matches!(stream.peer().standing, Standing::Unauthenticated | Standing::Revoked) {
             stream.limit_unauthenticated(permit);
+            return Ok(stream);
         }
+        let too_many = || Error::new(Kind::PermissionDenied, "it has too many connections").with("peer", stream.peer());
+        stream.place = Some(places.try_take(stream.peer().caller(), 1).ok_or_else(too_many)?);
         Ok(stream)
     }
 

@@ -15,9 +15,13 @@ const TCP_ESTABLISHED: u8 = 1;
 /// Returns whether the peer's socket belongs to root or to the user of this process. `peer` and
 /// `own` are the two ends of the connection.
 pub(crate) fn is_privileged(peer: SocketAddr, own: SocketAddr) -> bool {
+    owner(peer, own).is_some_and(|uid| uid == 0 || uid == rustix::process::geteuid().as_raw())
+}
+
+/// Returns the user of the peer's socket, if that is on this host.
+pub(crate) fn owner(peer: SocketAddr, own: SocketAddr) -> Option<u32> {
     let ends = [peer, own].map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
-    let owner = owner_from_netlink(ends).unwrap_or_else(|| owner_from_proc(ends));
-    owner.is_some_and(|uid| uid == 0 || uid == rustix::process::geteuid().as_raw())
+    owner_from_netlink(ends).unwrap_or_else(|| owner_from_proc(ends))
 }
 
 fn octets(end: SocketAddr) -> Vec<u8> {

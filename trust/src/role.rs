@@ -12,6 +12,7 @@
 //! *shared*, like the one that all workers of a DaemonSet get from a single Secret.
 
 use crate::issuance::Issuance;
+use efc_common::fair::CallerId;
 use efc_common::{Error, Kind, Result};
 use rustls::pki_types::{CertificateDer, ServerName};
 use std::fmt;
@@ -117,14 +118,15 @@ impl Permission {
 /// How a peer was authenticated, which determines what it may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// The peer may do everything without a certificate. It is root or the server's own user on
-    /// this host, or the cluster is insecure.
+    /// The peer may do everything. It is on the server's Unix socket, or has the server's own key
+    /// on its host. Without certificates, it is root or the server's user, or the cluster is
+    /// insecure.
     Trusted,
-    /// The peer is any other user of this host. It may only monitor.
+    /// The peer is any other user of a host without certificates. It may only monitor.
     LocalUser,
     /// The peer presented a valid certificate with this role.
     Certified(Role),
-    /// The peer is on another host and presented no certificate.
+    /// The peer presented no certificate, and needs one.
     Unauthenticated,
     /// The peer presented a join token, which it may exchange for a certificate with this role.
     Token(Role),
@@ -245,6 +247,13 @@ impl Peer {
              issue worker {id}`"
         );
         Err(Error::new(Kind::PermissionDenied, text).with("peer", self))
+    }
+
+    /// Returns whose share pays for the peer's requests. The holders of a shared certificate differ
+    /// by their addresses.
+    pub fn caller(&self) -> CallerId {
+        let is_named = !self.name.is_empty();
+        CallerId::of((self.standing.role(), &self.name, if is_named { None } else { self.ip }))
     }
 
     /// Returns whether the peer is restricted to [`Peer::datasets`].

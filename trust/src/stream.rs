@@ -2,8 +2,10 @@
 //!
 //! A stream fails as soon as its peer's certificate is revoked.
 
-use crate::files::{Trust, UnauthenticatedPermit};
+use crate::files::Trust;
 use crate::role::Peer;
+use crate::strangers::UnauthenticatedPermit;
+use efc_common::fair::Portion;
 use rustls::AlertDescription;
 use std::future::Future;
 use std::io::{self, IoSlice};
@@ -27,6 +29,8 @@ pub struct Stream {
     /// Set if the peer is unauthenticated or revoked. The permit counts the connection against the
     /// limit for its address, and reads fail once the timer expires.
     unauthenticated: Option<(UnauthenticatedPermit, Pin<Box<Sleep>>)>,
+    /// Counts an accepted connection towards the share of its peer.
+    pub(crate) place: Option<Portion>,
 }
 
 enum Io {
@@ -47,13 +51,13 @@ fn revoked_error() -> io::Error {
 
 impl Stream {
     pub(crate) fn clear(socket: TcpStream, peer: Peer) -> Stream {
-        Stream { io: Io::Clear(socket), peer, unauthenticated: None }
+        Stream { io: Io::Clear(socket), peer, unauthenticated: None, place: None }
     }
 
     pub(crate) fn tls(tls: TlsStream<TcpStream>, peer: Peer, trust: &Trust) -> Stream {
         let revoked = Box::pin(trust.clone().until_revoked(peer.clone()));
         let session = TlsSession { tls, trust: trust.clone(), revoked: Some(revoked) };
-        Stream { io: Io::Tls(Box::new(session)), peer, unauthenticated: None }
+        Stream { io: Io::Tls(Box::new(session)), peer, unauthenticated: None, place: None }
     }
 
     /// Limits how long a peer without a valid certificate may stay connected.
@@ -127,8 +131,8 @@ macro_rules! poll {
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let me = self.get_mut();
-        if let Some((_, end)) = &mut me.unauthenticated
-            && end.as_mut().poll(cx).is_ready()
+        if let Some((permit, end)) = &mut me.unauthenticated
+            && (end.as_mut().poll(cx).is_ready() || Pin::new(permit).poll(cx).is_ready())
         {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }

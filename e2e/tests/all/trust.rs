@@ -444,31 +444,36 @@ async fn a_revocation_ends_connections_in_the_whole_cluster() -> Result<()> {
 }
 
 #[test]
-fn an_ordinary_user_of_the_host_needs_a_certificate_to_use_the_cache() -> Result<()> {
+fn with_certificates_the_loopback_earns_root_no_trust() -> Result<()> {
     let worker = WorkerSpec { memory: "64MiB".into(), remote: true, ..WorkerSpec::default() };
     // This address is a loopback one too, but gives the cluster certificates.
     let cluster = Cluster::start_at("127.0.0.2", 1, &[worker])?;
     let pki = cluster.pki.as_ref().context("certificates")?;
-    let (stranger, holder) = (Trust::default(), trust(pki, "client")?);
-    let as_nobody = async || {
-        let source = SourceSpec::parse("s3://b", Default::default(), "anonymous".parse()?)?;
-        for (trust, may) in [(&stranger, false), (&holder, true)] {
-            let worker = open_worker(&cluster, trust).await?;
-            let attached = worker.attach(0, &source, None, CachePolicy::default(), LIMIT).await;
-            let master = MasterClient::new(vec![cluster.master_addrs()], trust)?;
-            let opened = master.open_session("test", "x", None, false).await;
-            for outcome in [attached.map(drop), opened.map(drop)] {
-                ensure!(if may { outcome.is_ok() } else { is_denied(outcome) }, "with a certificate: {may}");
-            }
+    let source = SourceSpec::parse("s3://b", Default::default(), "anonymous".parse()?)?;
+    tokio::runtime::Runtime::new()?.block_on(async {
+        for (trust, may) in [(Trust::default(), false), (trust(pki, "client")?, true)] {
+            let attach = async {
+                let worker = open_worker(&cluster, &trust).await?;
+                worker.attach(0, &source, None, CachePolicy::default(), LIMIT).await
+            };
+            ensure!(attach.await.is_ok() == may, "a worker, with a certificate: {may}");
+            let master = MasterClient::new(vec![cluster.master_addrs()], &trust)?.with_deadline(Duration::from_secs(3));
+            ensure!(master.list_datasets().await.is_ok() == may, "a master, with a certificate: {may}");
         }
         Ok(())
-    };
-    std::thread::scope(|scope| {
-        let thread = scope.spawn(|| {
-            rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65534))?;
-            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(as_nobody())
-        });
-        thread.join().ok().context("the thread panicked")?
+    })
+}
+
+#[test]
+fn idle_connections_lock_nobody_out() -> Result<()> {
+    let (_lan, cluster) = cluster()?;
+    let idle = (0..300).map(|_| std::net::TcpStream::connect(&cluster.masters[0].addr));
+    let _idle = idle.collect::<std::io::Result<Vec<_>>>()?;
+    let admin = trust(cluster.pki.as_ref().context("certificates")?, "admin")?;
+    tokio::runtime::Runtime::new()?.block_on(async {
+        // The server would drop the idle connections by itself after ten seconds.
+        let master = MasterClient::new(vec![cluster.master_addrs()], &admin)?.with_deadline(Duration::from_secs(8));
+        Ok(master.list_datasets().await.map(drop)?)
     })
 }
 

@@ -2,11 +2,10 @@
 //! attacks.
 //!
 //! A visitor's role comes from a client certificate, or from a ticket (a signed, short-lived
-//! credential) in a cookie. Visitors with neither may only connect over loopback, and normally have
-//! read-only access.
+//! credential) in a cookie. A visitor on the loopback who has neither sees only statistics.
 //!
-//! A cluster without certificates has no logins. There, root and the master's own user may also
-//! make changes. With `--insecure`, every loopback visitor may.
+//! A cluster without certificates has no logins, and serves only the loopback. There, root and the
+//! master's own user may make changes. With `--insecure`, every loopback visitor may.
 
 use super::query::Visit;
 use super::{ACTION_PATH, Dashboard, PAGES, Rendered, ui};
@@ -112,7 +111,7 @@ async fn respond(dashboard: &Dashboard, from: &HttpPeer, head: &Parts, body: Bod
         }
         None if is_loopback && names_loopback(text(headers, "host")) => {
             visit.0.visitor = "a visitor on the loopback".into();
-            visit.0.operator = !has_roles && from.peer.is_one_of(&[Role::Admin]);
+            visit.0.operator = from.peer.is_one_of(&[Role::Admin]);
         }
         None if has_roles => return Ok(Redirect::to(LOGIN_PATH).into_response()),
         None => {

@@ -29,8 +29,8 @@ fn subject_for(peer: &Peer, r: &CertifyRequest) -> Result<Subject> {
     // that caller would give it access from any host.
     let Some(role) = peer.standing.role() else {
         return refuse(
-            "requesting a certificate requires an existing one: use --pki and name the master by an address other \
-             than the loopback, on which root presents no certificate"
+            "requesting a certificate requires an existing one: use --pki, and name a master by an address other \
+             than the loopback to renew its own"
                 .into(),
         );
     };
