@@ -17,13 +17,15 @@ pub struct Issuance {
     /// When the holder was granted its role, in Unix microseconds. For a certificate from another
     /// tool, this is the start of its validity.
     pub granted_us: u64,
+    /// The start of the validity in Unix seconds.
+    pub begins: u64,
     /// The expiry time in Unix seconds.
     pub expires: u64,
 }
 
 impl Issuance {
     /// The value for a peer without a certificate.
-    pub(crate) const NONE: Issuance = Issuance { serial: Vec::new(), granted_us: 0, expires: 0 };
+    pub(crate) const NONE: Issuance = Issuance { serial: Vec::new(), granted_us: 0, begins: 0, expires: 0 };
 
     /// Returns a new serial number that records `granted_us`.
     pub(crate) fn new_serial(granted_us: u64) -> Vec<u8> {
@@ -43,10 +45,11 @@ impl Issuance {
             }
         };
         let serial = certificate.serial();
+        let begins = limit(0)?;
         let granted_us = match serial.strip_prefix(SERIAL_MARKER).and_then(|rest| rest.split_first_chunk()) {
             Some((time, random)) if random.len() == 8 => u64::from_be_bytes(*time),
-            _ => limit(0)? * 1_000_000,
+            _ => begins * 1_000_000,
         };
-        Some(Issuance { serial: serial.into(), granted_us, expires: limit(END_OF_TIME)? })
+        Some(Issuance { serial: serial.into(), granted_us, begins, expires: limit(END_OF_TIME)? })
     }
 }

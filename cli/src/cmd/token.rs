@@ -73,11 +73,14 @@ pub(crate) enum TokenCommand {
     Renew {
         /// The directory with ca.crt, tls.crt and tls.key
         directory: PathBuf,
-        /// How long the new certificate is valid
+        /// How long the new certificate is valid. One for less than a year cannot be extended
         #[arg(long = "for", value_name = "TIME", default_value = "365d", value_parser = parse_validity)]
         validity: Duration,
     },
 }
+
+/// By how much a master's clock may be behind ours.
+const CLOCKS_DIFFER_SECS: u64 = 300;
 
 /// The JSON output of `efc token create`.
 #[derive(Debug, Serialize)]
@@ -130,6 +133,12 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<()> 
             }
             // Keep the trusted authorities. Renewal runs unattended, so it must not change them.
             Certificate { authority: before.authority, ..new }.write(&directory)?;
+            let ends = Trust::load(&directory)?.without_expiry_warning().own().map_or(0, |own| own.issuance.expires);
+            if ends + CLOCKS_DIFFER_SECS < efc_common::units::now_us() / 1_000_000 + validity.as_secs() {
+                let text = "the certificate has a new key, but ends as before, because it was issued for less than \
+                    a year; ask an administrator for a new one";
+                return Err(Error::new(Kind::PermissionDenied, text).with("directory", directory.display()));
+            }
             context.print(&WrittenCertificate { name: own, directory }, |c| {
                 format!("{} now contains a new certificate for {}.", c.directory.display(), c.name)
             })

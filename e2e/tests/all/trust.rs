@@ -201,6 +201,21 @@ async fn a_token_gets_a_certificate_of_its_role() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_guest_cannot_extend_her_certificate() -> Result<()> {
+    let (_lan, cluster) = cluster()?;
+    let pki = cluster.pki.as_ref().context("certificates")?;
+    let guest = pki.of("guest");
+    pki.run(&["issue", "client", "guest", "--for", "1h", "--authority", &pki.of("authority"), "--to", &guest])?;
+    let end = || anyhow::Ok(trust(pki, "guest")?.own().context("a certificate")?.issuance.expires);
+    let before = end()?;
+    let out =
+        Command::new(program("efc")?).args(["token", "renew", &guest, "--master", &cluster.master_addrs()]).output()?;
+    ensure!(!out.status.success() && String::from_utf8_lossy(&out.stderr).contains("ends as before"), "{out:?}");
+    ensure!(end()? <= before + 1);
+    Ok(())
+}
+
 /// Two teams have a directory each, and the worker has cached the files of both.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_gets_its_own_datasets_only() -> Result<()> {

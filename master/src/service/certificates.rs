@@ -11,6 +11,7 @@ use efc_common::units::now_us;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::{CertifyReply, CertifyRequest, DatasetPermission, RevokeRequest, RingReply};
 use efc_trust::authority::Subject;
+use efc_trust::issuance::Issuance;
 use efc_trust::role::{Permission, Standing};
 use efc_trust::{Peer, Role};
 use std::time::Duration;
@@ -52,6 +53,19 @@ fn subject_for(peer: &Peer, r: &CertifyRequest) -> Result<Subject> {
     Ok(Subject { datasets: peer.datasets.clone(), granted_us: peer.issuance.granted_us, ..Subject::new(role, &r.name) })
 }
 
+/// Returns the longest lifetime of a certificate that `peer` gets for itself.
+///
+/// Whoever issued a certificate for less than the usual year has chosen its end, as for a guest.
+/// Keeping only its length would not do, because the guest could renew it again and again.
+fn lifetime_left_to(peer: &Peer) -> Duration {
+    let Issuance { begins, expires, .. } = peer.issuance;
+    let is_limited = expires.saturating_sub(begins) < LIFETIME_MAX.as_secs();
+    if is_limited && matches!(peer.standing, Standing::Certified(_)) {
+        return Duration::from_secs(expires.saturating_sub(now_us() / 1_000_000));
+    }
+    LIFETIME_MAX
+}
+
 impl MasterService {
     /// Creates a join token, exchanges one for a certificate, or renews a certificate.
     pub(super) async fn issue(&self, peer: &Peer, r: CertifyRequest) -> Result<CertifyReply> {
@@ -65,6 +79,7 @@ impl MasterService {
         if lifetime.is_zero() || lifetime > LIFETIME_MAX {
             return Err(Error::new(Kind::Invalid, "a certificate's lifetime must be positive and a year at most"));
         }
+        let lifetime = if subject.is_token { lifetime } else { lifetime.min(lifetime_left_to(peer)) };
         // Sign first, so that an invalid request does not spend the token.
         let (authority, certificate) = authority.certify(&subject, lifetime, &r.public_key)?;
         let Subject { role, name, .. } = &subject;
