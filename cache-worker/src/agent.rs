@@ -70,7 +70,7 @@ impl WorkerSubject {
             let spec = SourceSpec::from_record(&mount.source_json)?;
             spec.check_canonical()?;
             // The job came over the network, so restrict `file://` as for a TCP client.
-            let source = self.server.service.sources.attach(spec, "", false).await?;
+            let source = self.server.service.sources.attach(spec, "", None).await?;
             let options = PeersOptions { cache: cache_policy(&dataset), ..PeersOptions::default() };
             let peers = Peers::new(ring.clone(), source.spec.clone(), None, me.clone(), options);
             let names = Catalog::at_origin(source.backend.clone());

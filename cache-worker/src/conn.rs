@@ -23,6 +23,7 @@ use crate::socket::{Outgoing, WriteHalf};
 use crate::source::AttachedSource;
 use crate::store::{InsertOptions, blocking};
 use bytes::Bytes;
+use efc_common::fair::{CallerId, Portion};
 use efc_common::limit::ByteBudget;
 use efc_common::metrics::counter;
 use efc_common::span::{self, TimedSpan};
@@ -49,6 +50,8 @@ use tracing::debug_span;
 const REPLIES_MAX: usize = 16;
 /// The maximum amount of buffered reply data per connection.
 const WINDOW_BYTES: u64 = 8 << 20;
+/// The least memory that a request with a task of its own counts for.
+const REQUEST_BYTES_MIN: u64 = 4 << 10;
 /// The maximum number of sources attached per connection.
 const SLOTS_MAX: usize = 64;
 /// The maximum length of a client's name in the log.
@@ -73,6 +76,7 @@ struct GrantedSource {
 pub(crate) struct Conn {
     server: Arc<Server>,
     peer: Peer,
+    caller: CallerId,
     /// Whether the peer received the tiers' descriptors and can read them directly.
     shares_memory: bool,
     /// The client's name, escaped for the log.
@@ -93,6 +97,11 @@ pub(crate) async fn serve<R>(server: Arc<Server>, reader: R, mut writer: WriteHa
 where
     R: AsyncRead + Unpin + Send + 'static,
 {
+    let caller = peer.caller();
+    let Some(_place) = server.connection_places.try_take(caller, 1) else {
+        let e = Error::new(Kind::Exhausted, "this caller has too many connections to the worker");
+        return record_refusal("connections", &e.with("peer", &peer));
+    };
     let mut reader = BufReader::with_capacity(4096, reader);
     let greeting = timeout(HANDSHAKE_TIMEOUT, handshake(&server, &mut reader, &mut writer, &peer)).await;
     let (shares_memory, name) = match greeting {
@@ -107,6 +116,7 @@ where
     let conn = Arc::new(Conn {
         server,
         peer,
+        caller,
         shares_memory,
         client: name.escape_debug().take(CLIENT_CHARS_MAX).collect(),
         reader: efc_common::checksum::crc32c(name.as_bytes()) as u16,
@@ -228,18 +238,27 @@ impl Conn {
                 Err(_) if self.request_permits.available_permits() < REQUESTS_MAX => continue,
                 Err(_) => return Ok(()),
             }
-            let head = match timeout(FRAME_TIMEOUT, frame::read_head(reader, 0)).await {
-                Ok(Ok(Some(head))) => head,
-                Ok(Ok(None)) => return Ok(()),
-                Ok(Err(e)) => return Err(e),
-                Err(_) => return Err(Error::new(Kind::Timeout, "timed out in the middle of a frame")),
+            let late = |_| Error::new(Kind::Timeout, "timed out in the middle of a frame");
+            let Some((head, memory)) = timeout(FRAME_TIMEOUT, self.read_request(reader)).await.map_err(late)?? else {
+                return Ok(());
             };
-            self.dispatch(head).await?;
+            self.dispatch(head, memory).await?;
         }
     }
 
+    /// Reads the next request, if there is one. A long one comes with its part of the memory for
+    /// requests, and stays in the socket until it has got that.
+    async fn read_request<R: AsyncRead + Unpin>(&self, reader: &mut R) -> Result<Option<(Head, Option<Portion>)>> {
+        let Some(begun) = frame::begin_head(reader, 0).await? else { return Ok(None) };
+        let mut memory = None;
+        if begun.bytes() > REQUEST_BYTES_MIN {
+            memory = Some(self.server.request_memory.take(self.caller, begun.bytes()).await);
+        }
+        Ok(Some((begun.finish(reader).await?, memory)))
+    }
+
     /// Handles a request inline or spawns a task for it. An error closes the connection.
-    async fn dispatch(self: &Arc<Self>, head: Head) -> Result<()> {
+    async fn dispatch(self: &Arc<Self>, head: Head, memory: Option<Portion>) -> Result<()> {
         let span = TimedSpan::begin(debug_span!(
             target: span::TARGET,
             "serve",
@@ -290,10 +309,14 @@ impl Conn {
             _ => {}
         }
         let Ok(turn) = self.request_permits.clone().acquire_owned().await else { return Ok(()) };
+        let memory = match memory {
+            Some(memory) => memory,
+            None => self.server.request_memory.take(self.caller, REQUEST_BYTES_MIN).await,
+        };
         let busy = self.server.begin_request();
         let me = self.clone();
         self.tasks.spawn_request(span, async move {
-            let _held = (turn, busy);
+            let _held = (turn, memory, busy);
             let request = async {
                 match (looked_up, head.message) {
                     (Some(w), _) => me.server.service.serve_read(&to, w?).await,
@@ -314,7 +337,7 @@ impl Conn {
         match message {
             Message::Attach(a) => {
                 let grant = SourceGrant::decide(&self.server.datasets, &self.peer, &a).await?;
-                let source = service.sources.attach(grant.spec, &grant.keys_json, is_own_user(&self.peer)).await?;
+                let source = service.sources.attach(grant.spec, &grant.keys_json, Some(&self.peer)).await?;
                 let source_id = Bytes::copy_from_slice(&source.id.0);
                 self.server.datasets.learn(grant.keep.dataset, service).await;
                 self.dataset.store(grant.keep.dataset, Relaxed);
@@ -379,7 +402,7 @@ impl Conn {
         }
         let source = self.slot(request.slot, &transfer.file.locator)?.0;
         let sources = &self.server.service.sources;
-        let target = sources.attach(grant.spec, &grant.keys_json, is_own_user(&self.peer)).await?;
+        let target = sources.attach(grant.spec, &grant.keys_json, Some(&self.peer)).await?;
         // The copy outlives this request, so that it can remove its parts if the caller goes away.
         let stop = efc_sync::CancellationToken::new();
         let _stop = stop.clone().drop_guard();

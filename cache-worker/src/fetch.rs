@@ -18,6 +18,7 @@ use crate::store::{CopyTerms, InsertOptions, Inserted, Store};
 use bytes::Bytes;
 use efc_common::block::segment_len;
 use efc_common::checksum::GranuleHasher;
+use efc_common::fair::FairShare;
 use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, span};
@@ -65,7 +66,9 @@ pub(crate) struct Fetcher {
     budget: ByteBudget,
     /// The part of `budget` that hot blocks may keep if the store has no room for them.
     lingering: ByteBudget,
-    fetch_permits: Semaphore,
+    fetch_permits: FairShare,
+    /// Divides `budget` among the sources, so that a silent one cannot hold all of it.
+    fetch_bytes: FairShare,
     /// Serializes writes to the memory tier. The file system would serialize them anyway, but
     /// waiting here does not block a thread.
     memory_write: Semaphore,
@@ -86,8 +89,9 @@ impl Fetcher {
             flights: Arc::new(Flights::new(store.clone())),
             store,
             lingering: ByteBudget::new(budget.total() / 4),
+            fetch_bytes: FairShare::new(budget.total()),
             budget,
-            fetch_permits: Semaphore::new(crate::FETCH_CONCURRENCY),
+            fetch_permits: FairShare::new(crate::FETCH_CONCURRENCY as u64),
             memory_write: Semaphore::new(1),
             disk_writes: Arc::new(Semaphore::new(DISK_WRITES_MAX)),
             disks_hang: Arc::default(),
@@ -123,13 +127,15 @@ impl Fetcher {
         let flight = &guard.flight;
         let range = flight.range();
         tracing::debug!(target: span::TARGET, content = %flight.file.content, ?range, "fetching");
-        let Ok(turn) = self.fetch_permits.acquire().await else { return };
+        let caller = flight.file.source.caller;
+        let turn = self.fetch_permits.take(caller, 1).await;
+        let share = self.fetch_bytes.take(caller, range.end - range.start).await;
         let hold = Arc::new(self.budget.reserve(range.end - range.start).await);
         let outcome = flight.file.reader.clone().run(self.stream(flight, hold)).await;
         if let Err(e) = &outcome {
             tracing::debug!(error = %e, source = %flight.file.source.id, "fetch failed");
         }
-        drop(turn);
+        drop((turn, share));
         let is_hot = outcome.is_ok() && flight.file.keep.copy == Some(CopyTerms::HOT) && flight.has_buffers();
         match is_hot.then(|| self.lingering.try_reserve(range.end - range.start)).flatten() {
             Some(_room) => guard.linger(Duration::from_secs(LINGER_S.into())).await,

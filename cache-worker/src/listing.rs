@@ -12,14 +12,15 @@
 //! - A listing's version is a hash of its entries, so equal listings have equal versions. A client
 //!   that already has the current version gets a single small frame.
 //! - The memory budget is a hard limit. The least recently used listings are evicted first. A walk
-//!   fails if the running walks together exceed their half of the budget, and clients then list the
-//!   directory themselves.
+//!   fails if it exceeds its source's share of the half for running walks, and clients then list
+//!   the directory themselves.
 
 use crate::reply::Replier;
 use crate::source::AttachedSource;
 use bytes::{Bytes, BytesMut};
 use efc_backend::ListPage;
 use efc_common::checksum::crc32c;
+use efc_common::fair::{FairShare, Portion};
 use efc_common::id::SourceId;
 use efc_common::metrics::counter;
 use efc_common::node::Entry;
@@ -135,7 +136,7 @@ pub(crate) struct Listings {
     tasks: TaskGroup,
     /// The bytes held by running walks. Walks and cached listings are each limited to
     /// `self.budget`, which is half of the total passed to [`Listings::new`].
-    walking: AtomicU64,
+    walking: FairShare,
     /// The number of pages requested from origins.
     pub(crate) requests: AtomicU64,
 }
@@ -156,7 +157,7 @@ impl Listings {
             budget: budget as usize / 2,
             deadline,
             tasks,
-            walking: AtomicU64::new(0),
+            walking: FairShare::new(budget / 2),
             requests: AtomicU64::new(0),
         })
     }
@@ -290,14 +291,15 @@ impl Listings {
     async fn subtree(&self, source: &AttachedSource, dir: &Bytes) -> Result<EncodedListing> {
         let mut encoder = Encoder { complete: true, ..Encoder::default() };
         let mut from = None;
-        let mut counted = WalkMemory { total: &self.walking, bytes: 0 };
+        let mut counted = self.walking.nothing(source.caller);
         for _ in 0..SUBTREE_PAGES_MAX {
             let page = self.request(source.backend.list_subtree(dir, from)).await?;
             from = if page.dirs.len() >= SUBTREE_DIRS_MIN { page.next } else { None };
             for (dir, entries) in page.dirs {
                 encoder.directory(dir, &entries);
             }
-            if from.is_none() || counted.grow_to((encoder.bytes + encoder.part_bytes) as u64) > self.budget as u64 / 2 {
+            // Nobody waits for a subtree, so it leaves half of the memory to other walks.
+            if from.is_none() || !encoder.count_in(&mut counted) || self.walking.used() > self.budget as u64 / 2 {
                 break;
             }
         }
@@ -311,7 +313,7 @@ impl Listings {
         let mut from = None;
         let mut entries = 0;
         let mut heads = 0;
-        let mut counted = WalkMemory { total: &self.walking, bytes: 0 };
+        let mut counted = self.walking.nothing(source.caller);
         loop {
             let mut page = self.request(source.backend.list(&request.dir, from.take())).await?;
             entries += page.entries.len();
@@ -334,7 +336,7 @@ impl Listings {
             }
             let next = page.next.clone();
             encoder.add(page);
-            if counted.grow_to(encoder.bytes as u64) > self.budget as u64 {
+            if !encoder.count_in(&mut counted) {
                 return Err(Error::new(Kind::Exhausted, "the directory is too large for the worker's listing cache")
                     .with("budget", show_bytes(self.budget as u64)));
             }
@@ -406,27 +408,6 @@ async fn fetch_attributes(source: &AttachedSource, page: &mut ListPage, end: Ins
     let _ = timeout_at(end, requests).await;
 }
 
-/// A guard that counts one walk's memory towards the total for all walks.
-struct WalkMemory<'a> {
-    total: &'a AtomicU64,
-    bytes: u64,
-}
-
-impl WalkMemory<'_> {
-    /// Updates this walk's size and returns the total size of all walks.
-    fn grow_to(&mut self, bytes: u64) -> u64 {
-        let more = bytes - self.bytes;
-        self.bytes = bytes;
-        self.total.fetch_add(more, Relaxed) + more
-    }
-}
-
-impl Drop for WalkMemory<'_> {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Relaxed);
-    }
-}
-
 /// The total time that a walk may spend fetching attributes.
 const ATTRIBUTES_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent attribute requests per walk.
@@ -456,6 +437,12 @@ struct Encoder {
 }
 
 impl Encoder {
+    /// Grows `memory` to what has been encoded, and returns whether the walk may have that much.
+    fn count_in(&self, memory: &mut Portion) -> bool {
+        let bytes = (self.bytes + self.part_bytes) as u64;
+        memory.try_grow(bytes.saturating_sub(memory.units()))
+    }
+
     fn add(&mut self, page: ListPage) {
         for e in &page.entries {
             self.entry(e);

@@ -3,6 +3,7 @@
 
 use crate::datasets::Datasets;
 use crate::service::Service;
+use efc_common::fair::FairShare;
 use efc_common::metrics::{counter, gauge};
 use efc_proto::data;
 use efc_proto::frame::PROTOCOL_VERSION;
@@ -15,6 +16,7 @@ use tokio::sync::Notify;
 
 /// The maximum number of concurrent requests per connection.
 pub(crate) const REQUESTS_MAX: usize = 128;
+const REQUEST_MEMORY_BYTES: u64 = 96 << 20;
 
 /// Limits on data-plane connections.
 #[derive(Debug, Clone)]
@@ -42,6 +44,10 @@ pub(crate) struct Server {
     pub(crate) service: Service,
     pub(crate) trust: Trust,
     pub(crate) datasets: Datasets,
+    /// Divides [`Limits::connections`] among the peers, once they are known.
+    pub(crate) connection_places: FairShare,
+    /// The bytes of the requests that are arriving or being served.
+    pub(crate) request_memory: FairShare,
     connections: AtomicUsize,
     busy: AtomicUsize,
     quiet: Notify,
@@ -53,6 +59,8 @@ impl Server {
             id,
             cluster: RwLock::default(),
             epoch: AtomicU64::new(0),
+            connection_places: FairShare::new(limits.connections as u64),
+            request_memory: FairShare::new(REQUEST_MEMORY_BYTES),
             limits,
             service,
             trust,

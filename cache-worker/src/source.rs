@@ -5,16 +5,19 @@
 //! accepted through the Unix socket, which is restricted to the worker's own user. [`crate::grant`]
 //! decides about credentials.
 
+use crate::grant::is_own_user;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::objects::{DynObjects, is_mark_of};
+use efc_common::fair::{CallerId, FairShare, Portion};
 use efc_common::hedge::AnswerTimes;
 use efc_common::id::{ContentId, SourceId};
 use efc_common::node::Node;
-use efc_common::source::{PEM_START, SecretRef, SourceSpec, StaticKeys};
+use efc_common::source::{CACHE_SCOPE, PEM_START, SecretRef, SourceSpec, StaticKeys};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Attach;
+use efc_trust::Peer;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -24,7 +27,7 @@ use tokio::sync::OnceCell;
 /// The source option that names the certificates of a store's authority.
 pub(crate) const CA_FILE: &str = "ca_file";
 /// The maximum number of backends per worker. Each mount with temporary keys needs its own.
-const SOURCES_MAX: usize = 4096;
+const SOURCES_MAX: u64 = 4096;
 /// Unused backends are dropped once there are this many. Every renewed key leaves one behind.
 const SOURCES_KEPT: usize = 256;
 const AUTHORS_MAX: usize = 256;
@@ -41,6 +44,8 @@ pub(crate) struct AttachedSource {
     pub(crate) store: SourceId,
     /// The same for all sources that may have each other's listings. See [`audience_of`].
     pub(crate) audience: SourceId,
+    /// See [`SourceSpec::caller`].
+    pub(crate) caller: CallerId,
     pub(crate) spec: SourceSpec,
     pub(crate) backend: DynBackend,
     /// How long recent range requests took to bring their first bytes.
@@ -49,6 +54,8 @@ pub(crate) struct AttachedSource {
     origin: OnceCell<Connected>,
     /// The latest checks of `check_author`, by the file and the secret.
     authors: Mutex<HashMap<ContentId, Arc<OnceCell<bool>>>>,
+    /// Counts the source towards the share of whoever has attached it first.
+    _place: Portion,
 }
 
 impl AttachedSource {
@@ -94,23 +101,24 @@ pub(crate) struct Sources {
     connect: Connector,
     trust_network: bool,
     known: Mutex<HashMap<ContentId, Arc<AttachedSource>>>,
+    places: FairShare,
 }
 
 impl Sources {
     pub(crate) fn new(connect: Connector, trust_network: bool) -> Self {
-        Sources { connect, trust_network, known: Mutex::default() }
+        Sources { connect, trust_network, known: Mutex::default(), places: FairShare::new(SOURCES_MAX) }
     }
 
-    /// Returns the source for an `Attach` request, connecting its backend on first use. `own_user`
-    /// is true if the request came through the Unix socket.
+    /// Returns the source for an `Attach` request, connecting its backend on first use.
+    /// `peer` is `None` for the worker's own work.
     pub(crate) async fn attach(
         &self,
         spec: SourceSpec,
         keys_json: &str,
-        own_user: bool,
+        peer: Option<&Peer>,
     ) -> Result<Arc<AttachedSource>> {
         let keys = parse_keys(keys_json)?;
-        if spec.kind.is_local() && !own_user && !self.trust_network {
+        if spec.kind.is_local() && !peer.is_some_and(is_own_user) && !self.trust_network {
             return Err(Error::new(
                 Kind::PermissionDenied,
                 "sources that read files on the worker's host must use its unix socket; start `efc worker` with \
@@ -133,19 +141,24 @@ impl Sources {
         if known.len() >= SOURCES_KEPT {
             known.retain(|_, s| Arc::strong_count(s) > 1);
         }
-        if known.len() >= SOURCES_MAX {
-            return Err(Error::new(Kind::Exhausted, "the worker serves too many sources").with("most", SOURCES_MAX));
-        }
+        // The pods of a node all have the node's certificate, and differ by their scope.
+        let caller = CallerId::of((peer.map(Peer::caller), spec.option(CACHE_SCOPE)));
+        let Some(place) = self.places.try_take(caller, 1) else {
+            let text = "the worker serves too many sources of this caller";
+            return Err(Error::new(Kind::Exhausted, text).with("most", SOURCES_MAX));
+        };
         let source = Arc::new(AttachedSource {
             id,
             store: spec.id(),
             audience: audience_of(&spec, keys.as_ref()),
+            caller: spec.caller(),
             spec,
             backend,
             answer_times: AnswerTimes::default(),
             keys,
             origin: OnceCell::new(),
             authors: Mutex::default(),
+            _place: place,
         });
         known.insert(name, source.clone());
         Ok(source)
@@ -238,7 +251,7 @@ mod tests {
         let keys = serde_json::json!({ "id": target.key_id, "secret": target.secret }).to_string();
         let connect: Connector =
             Arc::new(|spec, keys| Box::pin(async move { efc_backend::connect(&spec, keys.as_ref()).await }));
-        let source = Sources::new(connect, false).attach(spec, &keys, false).await.expect("attach");
+        let source = Sources::new(connect, false).attach(spec, &keys, None).await.expect("attach");
         let key = Bytes::from("key");
         let objects = source.objects().await.expect("connect").expect("bucket");
         let metadata = Metadata { other: [(MARK.into(), mark_of(b"secret"))].into(), ..Metadata::default() };

@@ -218,6 +218,41 @@ pub struct Head {
 /// is allocated for such a payload. Returns [`Kind::Unavailable`] if the stream ends within the
 /// frame.
 pub async fn read_head<R: AsyncRead + Unpin>(from: &mut R, bulk_max: u32) -> Result<Option<Head>> {
+    match begin_head(from, bulk_max).await? {
+        Some(begun) => begun.finish(from).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// A frame of which only the header has been read.
+pub struct BegunHead {
+    raw: [u8; HEADER_BYTES],
+    header: Header,
+}
+
+impl BegunHead {
+    /// Returns the length of the message that follows.
+    pub fn bytes(&self) -> u64 {
+        self.header.meta_len.into()
+    }
+
+    /// Reads the message.
+    ///
+    /// # Errors
+    /// See [`read_head`].
+    pub async fn finish<R: AsyncRead + Unpin>(self, from: &mut R) -> Result<Head> {
+        let meta = read_bulk(from, self.header.meta_len as usize).await?;
+        let message = self.header.message(&self.raw, meta)?;
+        let Header { request, deadline_ms, bulk_len, .. } = self.header;
+        Ok(Head { request, deadline_ms, message, bulk_len: bulk_len as usize })
+    }
+}
+
+/// Like [`read_head`], but stops before anything is allocated.
+///
+/// # Errors
+/// See [`read_head`].
+pub async fn begin_head<R: AsyncRead + Unpin>(from: &mut R, bulk_max: u32) -> Result<Option<BegunHead>> {
     let mut raw = [0u8; HEADER_BYTES];
     let mut have = 0;
     while have < HEADER_BYTES {
@@ -231,10 +266,7 @@ pub async fn read_head<R: AsyncRead + Unpin>(from: &mut R, bulk_max: u32) -> Res
     if header.bulk_len > bulk_max {
         return Err(corrupt("frame payload is longer than allowed").with("bulk", header.bulk_len));
     }
-    let meta = read_bulk(from, header.meta_len as usize).await?;
-    let message = header.message(&raw, meta)?;
-    let Header { request, deadline_ms, bulk_len, .. } = header;
-    Ok(Some(Head { request, deadline_ms, message, bulk_len: bulk_len as usize }))
+    Ok(Some(BegunHead { raw, header }))
 }
 
 /// Reads a payload of `len` bytes directly into a new buffer.

@@ -12,8 +12,8 @@ use super::{ReadPlan, Service};
 use crate::flight::{FileVersion, SegmentSource};
 use efc_backend::limit::Rates;
 use efc_common::block::{BLOCK_BYTES, PREFETCH_FILE_BYTES_MAX, segment_len, segments};
+use efc_common::fair::FairShare;
 use efc_common::id::{ContentId, SegmentKey};
-use efc_common::limit::ByteBudget;
 use efc_common::metrics::{Total, counter};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::{FileLocation, Location, PrefetchStats};
@@ -23,7 +23,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 
 /// Prefetched files are grouped into generations of this length. A file counts as wasted if it is
 /// still unread when the next generation ends.
@@ -53,9 +53,9 @@ impl Unread {
 
 /// The limits and statistics of a worker's prefetches.
 pub(crate) struct Prefetches {
-    slots: Arc<Semaphore>,
+    slots: FairShare,
     /// The share of the memory for data in flight that prefetches may use.
-    buffers: ByteBudget,
+    buffers: FairShare,
     running_bytes: AtomicU64,
     /// Its holder is the next prefetch to start, and waits for `has_ended`.
     next_in_line: tokio::sync::Mutex<()>,
@@ -85,8 +85,8 @@ impl Prefetches {
         let [fetched, used, wasted] = ["fetched", "used", "wasted"].map(total);
         let unread = Mutex::new(Unread { young: HashMap::new(), old: HashMap::new(), since: Instant::now() });
         Prefetches {
-            slots: Arc::new(Semaphore::new((concurrency * 3 / 4).max(1))),
-            buffers: ByteBudget::new(inflight_bytes / 4 * 3),
+            slots: FairShare::new(concurrency as u64 * 3 / 4),
+            buffers: FairShare::new(inflight_bytes / 4 * 3),
             running_bytes: 0.into(),
             next_in_line: tokio::sync::Mutex::new(()),
             has_ended: Notify::new(),
@@ -213,9 +213,9 @@ impl Service {
         if file.keep.pinned {
             return Err(Error::new(Kind::NoSpace, "unused prefetches of a pinned dataset are never evicted"));
         }
-        let slot = all.slots.clone().acquire_owned().await.ok();
+        let slot = all.slots.take(file.source.caller, 1).await;
         // A file counts twice, because its connection's read buffer is up to twice as large.
-        let permits = Arc::new((slot, all.buffers.reserve(2 * bytes).await));
+        let permits = Arc::new((slot, all.buffers.take(file.source.caller, 2 * bytes).await));
         let missing =
             Vec::from_iter(segments(offset..offset + bytes).filter(|at| !self.store.contains(&file.key(*at))));
         let Some(first) = missing.first().map(|index| file.key(*index)) else { return Ok(false) };
