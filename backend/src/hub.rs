@@ -9,6 +9,7 @@
 mod whole;
 
 use crate::checksum::{Hasher, Verifier, from_hex};
+use crate::documents::DocumentMemory;
 use crate::object::credentials::{Credentials, NO_TOKEN, bearer};
 use crate::object::{Signer, bare_etag};
 use crate::outgoing::{Host, Pools, RequestBody, pause_in, refusal_in};
@@ -40,6 +41,8 @@ const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 const DOCUMENT_BYTES_MAX: usize = 64 << 20;
 /// The most entries in one directory, and in all cached listings.
 const ENTRIES_MAX: usize = 200_000;
+/// In the cache, an entry counts once more for each such length of its path.
+const ENTRY_BYTES: u32 = 256;
 /// The Hub limits how often it is asked where a file is. Its answers are valid for an hour.
 const LOCATION_TTL: Duration = Duration::from_secs(600);
 const CACHED_MAX: u64 = 4096;
@@ -149,7 +152,9 @@ impl Hub {
     pub(crate) fn new(spec: &SourceSpec, keys: Option<&StaticKeys>, timeout: Duration) -> Result<Hub> {
         let pools = Pools::new(spec);
         let endpoint = parse(&spec.endpoint)?;
-        let weight = |_: &Bytes, entries: &Arc<Vec<Entry>>| entries.len() as u32 + 1;
+        let weight = |_: &Bytes, entries: &Arc<Vec<Entry>>| {
+            entries.iter().map(|entry| 1 + entry.node.locator.len() as u32 / ENTRY_BYTES).sum::<u32>() + 1
+        };
         Ok(Hub {
             spec: spec.clone(),
             home: pools.host(endpoint.scheme(), authority(&endpoint))?,
@@ -247,12 +252,17 @@ impl Hub {
     }
 
     /// Returns a JSON document, and the URL of its next page.
-    async fn document<T: DeserializeOwned>(&self, url: &str) -> Result<(T, Option<String>)> {
+    async fn document<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        memory: &mut DocumentMemory,
+    ) -> Result<(T, Option<String>)> {
         let response = self.get(parse(url)?, None).await?.0;
         let mut body = Vec::new();
         let next = response.headers().get(LINK).and_then(|links| next_page(url, links.to_str().ok()?));
         let mut pieces = response.into_body().into_data_stream();
         while let Some(piece) = pieces.try_next().await.map_err(|e| self.broken(e))? {
+            memory.add(piece.len())?;
             body.extend_from_slice(&piece);
             if body.len() > DOCUMENT_BYTES_MAX {
                 return Err(self.malformed("a document without end"));
@@ -264,7 +274,7 @@ impl Hub {
     /// Returns the commit of a revision, and its time.
     async fn resolve(&self, revision: &str) -> Result<(String, Time)> {
         let url = self.api(&format!("revision/{}", utf8_percent_encode(revision, SEGMENT)));
-        let revision: Revision = self.document(&url).await?.0;
+        let revision: Revision = self.document(&url, &mut DocumentMemory::new(self.spec.caller())).await?.0;
         let (sha, time) = revision.commit().ok_or_else(|| self.malformed("a malformed commit"))?;
         self.times.insert(sha.clone(), time).await;
         Ok((sha, time))
@@ -291,8 +301,10 @@ impl Hub {
         let time = self.directory(dir).await?.attr.mtime;
         let mut entries = Vec::new();
         let mut url = Some(self.api(&format!("tree/{commit}{}", encoded(path))));
+        // The entries of all pages stay until the last one.
+        let mut memory = DocumentMemory::new(self.spec.caller());
         while let Some(page) = url {
-            let (items, next): (Vec<TreeItem>, _) = self.document(&page).await?;
+            let (items, next): (Vec<TreeItem>, _) = self.document(&page, &mut memory).await?;
             url = if items.is_empty() { None } else { next };
             crate::progress::report();
             entries.extend(entries_of(items, commit, path, time).ok_or_else(|| self.malformed("a malformed listing"))?);

@@ -18,6 +18,7 @@ pub mod checksum;
 pub mod connect;
 pub mod count;
 pub mod direct;
+mod documents;
 mod fault;
 mod file;
 mod hub;

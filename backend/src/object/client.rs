@@ -30,12 +30,14 @@ use super::route::Route;
 use super::settings::{check_bucket, defaults, flag, host_name, path_style, signature, split_endpoint};
 use super::sign::{self, RequestSigner, Target};
 use super::{azure, google};
+use crate::documents::DocumentMemory;
 use crate::outgoing::{Pools, RequestBody, invalid, request_timeout};
 use crate::payload::Payload;
 use crate::progress::{self, SendMeter};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use efc_common::error::Reason;
+use efc_common::fair::CallerId;
 use efc_common::node::Time;
 use efc_common::source::{SourceKind, SourceSpec};
 use efc_common::span::{self, TimedSpan};
@@ -142,6 +144,7 @@ impl Display for StoreRequest<'_> {
 /// The connection pool, credentials and request settings for one bucket.
 pub(crate) struct BucketClient {
     pools: Pools,
+    caller: CallerId,
     /// The route through the endpoint.
     route: Route,
     /// `None` unless the store signs like S3 or OSS.
@@ -192,6 +195,7 @@ impl BucketClient {
         let signer =
             spec.kind.is_like_s3().then(|| signature(spec, dialect, service)).transpose()?.map(RequestSigner::new);
         Ok(BucketClient {
+            caller: spec.caller(),
             pools,
             route: Route { host, path: sign::encode_path(&path) + "/" },
             signer,
@@ -403,11 +407,13 @@ impl BucketClient {
     /// Reads a whole body of at most `max` bytes.
     pub(crate) async fn collect(&self, mut body: Incoming, max: usize) -> Result<Vec<u8>> {
         let mut out = Vec::new();
+        let mut memory = DocumentMemory::new(self.caller);
         while let Some(piece) = self.piece(&mut body).await? {
             if out.len() + piece.len() > max {
                 let message = format!("{} sent a response of more than {max} bytes", self.about.endpoint);
                 return Err(Error::new(Kind::Corrupt, message));
             }
+            memory.add(piece.len())?;
             out.extend_from_slice(&piece);
             progress::report();
         }
