@@ -3,6 +3,7 @@
 use super::{Need, RULES, Rule, TOKEN_MAY_CALL};
 use crate::state::State;
 use crate::telemetry::Telemetry;
+use efc_common::fair::{CallerId, FairShare, Portion};
 use efc_common::id::SessionId;
 use efc_common::{Error, Kind, Result};
 use efc_proto::owner::{KEY_HEADER, owner_of};
@@ -12,7 +13,7 @@ use efc_trust::{Peer, Role};
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tonic::body::Body;
@@ -25,6 +26,59 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// A flag and a length precede each message (gRPC over HTTP/2, "Length-Prefixed-Message").
 const PREFIX_BYTES: usize = 5;
+
+/// The memory for the messages that are arriving or being answered.
+static MESSAGE_MEMORY: LazyLock<FairShare> = LazyLock::new(|| FairShare::new(64 << 20));
+/// The memory of a call besides its message.
+const CALL_BYTES: u64 = 1 << 10;
+
+/// Counts the latest message of a call towards the share of its caller.
+struct MessageMeter {
+    caller: CallerId,
+    memory: Option<Portion>,
+    /// As much of the next message's prefix as has arrived.
+    prefix: Vec<u8>,
+    /// The bytes of the current message that have not.
+    left: usize,
+}
+
+impl MessageMeter {
+    /// Follows the next bytes of a body. A message counts from its prefix on, because the decoder
+    /// allocates for all of it then.
+    fn pass(&mut self, mut data: &[u8]) -> Result<()> {
+        loop {
+            let skipped = self.left.min(data.len());
+            self.left -= skipped;
+            let Some((byte, rest)) = data[skipped..].split_first() else { return Ok(()) };
+            self.prefix.push(*byte);
+            data = rest;
+            let Ok([_, length @ ..]) = <[u8; PREFIX_BYTES]>::try_from(&self.prefix[..]) else { continue };
+            self.prefix.clear();
+            self.left = u32::from_be_bytes(length) as usize;
+            self.memory = None;
+            let bytes = self.left.min(MESSAGE_BYTES_MAX) as u64 + CALL_BYTES;
+            let too_many = || Error::new(Kind::Exhausted, "this caller has too many unfinished calls");
+            self.memory = Some(MESSAGE_MEMORY.try_take(self.caller, bytes).ok_or_else(too_many)?);
+        }
+    }
+}
+
+/// Returns a body that fails if its caller has too much memory in unfinished calls.
+fn metered(body: Body, peer: &Peer) -> Body {
+    // Raft must go on, whatever the clients do.
+    if peer.is_one_of(&[Role::Master]) {
+        return body;
+    }
+    let mut meter = MessageMeter { caller: peer.caller(), memory: None, prefix: Vec::new(), left: 0 };
+    let frames = BodyStream::new(body).map(move |frame| {
+        let frame = frame?;
+        if let Some(data) = frame.data_ref() {
+            meter.pass(data).map_err(|e| to_status(&e))?;
+        }
+        Ok::<_, tonic::Status>(frame)
+    });
+    Body::new(StreamBody::new(frames))
+}
 
 /// Wraps a gRPC service and rejects the calls that [`RULES`] does not allow.
 #[derive(Clone)]
@@ -76,6 +130,7 @@ async fn admit(telemetry: &Telemetry, request: Request<Body>) -> Result<Request<
     if !peer.is_one_of(rule.roles) && !is_joining {
         return Err(telemetry.node.trust().refused_role(peer, rule.call));
     }
+    let body = metered(body, peer);
     let Some(needs) = rule.needs else { return Ok(Request::from_parts(head, body)) };
     let late = |_| Error::new(Kind::Timeout, "the request did not arrive in time");
     let (message, body) = tokio::time::timeout(MESSAGE_TIMEOUT, peek(body)).await.map_err(late)??;
