@@ -7,16 +7,16 @@
 use crate::body::{BodyReader, pieces};
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
+use efc_common::fair::{CallerId, FairShare, Portion};
 use efc_common::{Error, Kind, Result};
-use futures::stream;
+use futures::{StreamExt, stream};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, Method};
 use parking_lot::Mutex;
 use s3s::{S3Result, s3_error};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
 /// The library gets a body in pieces of this size. A larger document needs a turn.
@@ -35,13 +35,19 @@ const SIGNED_HEADERS_MAX: usize = 100;
 /// A slow client must not keep the others waiting for ever.
 const TURN_TIMEOUT: Duration = Duration::from_secs(60);
 
-static TURNS: Semaphore = Semaphore::const_new(3);
+/// One caller can have three turns, and the fourth stays free for the next caller.
+static TURNS: LazyLock<FairShare> = LazyLock::new(|| FairShare::new(4));
 
 /// What must outlast the body of a request.
 #[derive(Default)]
 pub(super) struct Admission {
+    /// Whether the body is the content of a file. Only the library can tell, because a request may
+    /// name its bucket in the host. Any other body is a document, and has a limit.
+    pub(super) is_upload: bool,
+    /// Whose share of the turns the request uses.
+    pub(super) caller: CallerId,
     /// With the time by which the client must have sent what it is for.
-    turn: Option<(SemaphorePermit<'static>, Instant)>,
+    turn: Option<(Portion, Instant)>,
     /// The limit that the body has exceeded. The library would report an internal error.
     pub(super) excess: Option<String>,
 }
@@ -71,26 +77,31 @@ pub(super) fn check(head: &Parts) -> S3Result<()> {
     Ok(())
 }
 
-/// Returns `body` within the limits. Nothing is read until the library asks for it.
+/// Returns `body` within the limits. Nothing is read until the library asks for it, and by then it
+/// has filled in `admission`.
 pub(super) fn bounded(head: &Parts, body: Body, admission: &Arc<Mutex<Admission>>) -> Body {
-    let has_key = head.uri.path().splitn(3, '/').nth(2).is_some_and(|key| !key.is_empty());
-    let room = match head.method {
-        Method::PUT if has_key => None,
-        Method::POST => Some(DOCUMENT_BYTES_MAX),
-        _ => Some(PIECE_BYTES),
-    };
-    let is_framed = is_framed(&head.headers);
-    if body.is_end_stream() || room.is_none() && !is_framed {
+    if body.is_end_stream() {
         return body;
     }
-    let reader = BodyReader::new(pieces(body.into_data_stream()));
+    let document_bytes = if head.method == Method::POST { DOCUMENT_BYTES_MAX } else { PIECE_BYTES };
+    let is_framed = is_framed(&head.headers);
     let admission = admission.clone();
-    let place = if is_framed { Frame::Between } else { Frame::None };
-    let body = BoundedBody { reader, admission, place, room, bytes: 0, tags: 0 };
-    Body::from_stream(stream::try_unfold(body, |mut body| async move {
-        let piece = body.next().await?;
-        Ok::<_, Error>((!piece.is_empty()).then_some((piece, body)))
-    }))
+    let begin = async move {
+        let is_upload = admission.lock().is_upload;
+        let received = pieces(body.into_data_stream());
+        if is_upload && !is_framed {
+            return received.boxed();
+        }
+        let room = if is_upload { None } else { Some(document_bytes) };
+        let place = if is_framed { Frame::Between } else { Frame::None };
+        let body = BoundedBody { reader: BodyReader::new(received), admission, place, room, bytes: 0, tags: 0 };
+        let next = |mut body: BoundedBody| async move {
+            let piece = body.next().await?;
+            Ok::<_, Error>((!piece.is_empty()).then_some((piece, body)))
+        };
+        stream::try_unfold(body, next).boxed()
+    };
+    Body::from_stream(stream::once(begin).flatten())
 }
 
 /// Where a body has been read to.
@@ -195,8 +206,9 @@ impl BoundedBody {
 
     async fn wait_for_turn(&mut self) {
         if self.admission.lock().turn.is_none() {
-            let turn = TURNS.acquire().await.ok();
-            self.admission.lock().turn = turn.map(|turn| (turn, Instant::now() + TURN_TIMEOUT));
+            let caller = self.admission.lock().caller;
+            let turn = TURNS.take(caller, 1).await;
+            self.admission.lock().turn = Some((turn, Instant::now() + TURN_TIMEOUT));
         }
     }
 

@@ -16,10 +16,12 @@ mod uploads;
 use crate::buckets::{Gateway, Requester, ServedBucket};
 use crate::files::{ClientId, TAGS};
 use async_trait::async_trait;
+use efc_common::fair::CallerId;
 use efc_common::{Error, Kind};
 use efc_vfs::LockTable;
 use http::header::{AUTHORIZATION, CONTENT_RANGE, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
+use parking_lot::Mutex;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::dto::*;
@@ -84,8 +86,9 @@ pub(crate) async fn answer(service: &S3Service, request: Request<axum::body::Bod
     let failed =
         || Response::builder().status(StatusCode::INTERNAL_SERVER_ERROR).body(Body::empty()).unwrap_or_default();
     let refuse = |e: S3Error| finished(e.to_http_response().unwrap_or_else(|_| failed()));
-    let (head, body) = request.into_parts();
-    let admission = Arc::default();
+    let (mut head, body) = request.into_parts();
+    let admission = Arc::<Mutex<limits::Admission>>::default();
+    head.extensions.insert(admission.clone());
     if let Err(e) = limits::check(&head) {
         return refuse(e);
     }
@@ -162,6 +165,21 @@ fn requester<T>(request: &S3Request<T>) -> Requester {
 }
 
 impl S3Door {
+    /// Tells the request's [`limits::Admission`] what its body is, and who sends it.
+    fn admit_body(&self, request: &mut S3AccessContext<'_>) {
+        let is_upload = matches!(request.s3_op().name(), "PutObject" | "UploadPart");
+        let address = request.extensions_mut().get::<SocketAddr>().map(SocketAddr::ip);
+        let caller = match request.credentials() {
+            Some(key) if self.gateway.keys.are_required() => CallerId::of(&key.access_key),
+            _ => CallerId::of(address),
+        };
+        if let Some(admission) = request.extensions_mut().get::<Arc<Mutex<limits::Admission>>>() {
+            let mut admission = admission.lock();
+            admission.is_upload = is_upload;
+            admission.caller = caller;
+        }
+    }
+
     async fn open(&self, who: Requester, bucket: &str, writes: bool) -> S3Result<(Arc<ServedBucket>, ClientId)> {
         self.gateway.bucket(&who, bucket, writes).await.s3()
     }
@@ -246,6 +264,7 @@ impl S3Access for S3Door {
         {
             return Err(s3_error!(InvalidArgument, "a file has neither versions nor parts"));
         }
+        self.admit_body(request);
         Ok(())
     }
 }
