@@ -96,6 +96,12 @@ pub(crate) struct Status {
 }
 
 impl Status {
+    /// Returns the time that S3 clients see. An uploader can set `mtime` to the past, and a client
+    /// that compares times would then keep the former content.
+    pub(crate) fn last_modified(&self) -> Time {
+        self.attr.mtime.max(self.attr.ctime)
+    }
+
     /// Describes a directory that only leads to sources.
     pub(crate) fn of_virtual_dir() -> Status {
         Status { is_dir: true, attr: NodeAttr { mode: 0o555, ..NodeAttr::default() }, ..Status::default() }
@@ -298,6 +304,7 @@ impl FileTree {
             // The version may have changed since the reply.
             attr.size = known.attr.size;
             attr.mtime = known.attr.mtime;
+            attr.ctime = known.attr.ctime;
         }
         let of_store = if self.kind.is_like_s3() { etag_of(&known.version) } else { None };
         let etag = of_store.unwrap_or_else(|| format!("{}-1", ContentId::of(&[&known.version])));

@@ -97,7 +97,7 @@ impl ReadConditions<'_> {
     /// Evaluates them in the order of RFC 9110, section 13.2.2.
     pub(super) fn check(&self, status: &Status) -> S3Result<()> {
         let matches = |wanted: &ETagCondition| wanted.as_etag().is_none_or(|etag| etag.value() == status.etag);
-        let is_older = |since: &Timestamp| timestamp(status.attr.mtime) <= *since;
+        let is_older = |since: &Timestamp| timestamp(status.last_modified()) <= *since;
         if self.if_match.as_ref().map(matches).or(self.if_unmodified_since.as_ref().map(is_older)) == Some(false) {
             return Err(s3_error!(PreconditionFailed, "the file has changed"));
         }

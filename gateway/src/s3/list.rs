@@ -178,7 +178,7 @@ impl KeyQuery {
             key: self.shown(&key),
             size: Some(status.attr.size as i64),
             e_tag: etag(&status),
-            last_modified: Some(timestamp(status.attr.mtime)),
+            last_modified: Some(timestamp(status.last_modified())),
             owner: if self.shows_owners { owner(status.attr.uid) } else { None },
             storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
             ..Default::default()

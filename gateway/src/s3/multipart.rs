@@ -244,7 +244,7 @@ pub(super) async fn list_parts(door: &S3Door, request: S3Request<ListPartsInput>
             part_number: Some(part.number),
             e_tag: Some(ETag::Strong(part.md5.clone())),
             size: Some(status.attr.size as i64),
-            last_modified: Some(timestamp(status.attr.mtime)),
+            last_modified: Some(timestamp(status.last_modified())),
             checksum_crc32,
             checksum_crc32c,
             checksum_crc64nvme,

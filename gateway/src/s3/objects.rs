@@ -122,7 +122,7 @@ pub(super) async fn get(door: &S3Door, request: S3Request<GetObjectInput>) -> Re
         content_length: Some((range.end - range.start) as i64),
         content_range,
         e_tag: etag(&content.status),
-        last_modified: Some(timestamp(content.status.attr.mtime)),
+        last_modified: Some(timestamp(content.status.last_modified())),
         ..Default::default()
     };
     Ok(S3Response::with_headers(output, headers))
@@ -141,7 +141,7 @@ pub(super) async fn head(door: &S3Door, request: S3Request<HeadObjectInput>) -> 
         content_length: Some((range.end - range.start) as i64),
         content_range,
         e_tag: etag(&status),
-        last_modified: Some(timestamp(status.attr.mtime)),
+        last_modified: Some(timestamp(status.last_modified())),
         ..Default::default()
     };
     Ok(S3Response::with_headers(output, headers))
@@ -263,7 +263,7 @@ pub(super) async fn copy(door: &S3Door, request: S3Request<CopyObjectInput>) -> 
     let status = copy.await.s3()?;
     let result = CopyObjectResult {
         e_tag: etag(&status),
-        last_modified: Some(timestamp(status.attr.mtime)),
+        last_modified: Some(timestamp(status.last_modified())),
         ..Default::default()
     };
     Ok(S3Response::new(CopyObjectOutput { copy_object_result: Some(result), ..Default::default() }))
