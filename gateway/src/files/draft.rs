@@ -15,7 +15,7 @@ use efc_backend::tree::{Change, NewKind, RenameMode};
 use efc_common::acl;
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
-use efc_vfs::{IO_BYTES, UPLOAD_PREFIX, WriteAt};
+use efc_vfs::{IO_BYTES, NodeAttr, UPLOAD_PREFIX, WriteAt};
 use futures::Stream;
 use std::sync::Arc;
 
@@ -70,13 +70,33 @@ impl OpenHandle {
         self.tree.vfs.setattr(&self.by.call(), self.node.id, change, Some(self.fh)).await.map(drop)
     }
 
+    /// Gives a new file the owner and the group of the one that it will replace, as far as the
+    /// gateway's user may. Fails if the former owner could not read the file afterwards.
+    async fn take_owner_of(&self, old: &NodeAttr) -> Result<()> {
+        let keep = async |change: Change| match self.change(change).await {
+            Ok(()) => Ok(true),
+            Err(e) if matches!(e.kind(), Kind::NotPermitted | Kind::PermissionDenied) => Ok(false),
+            Err(e) => Err(e),
+        };
+        let new = &self.node.attr;
+        let has_group = new.gid == old.gid || keep(Change { gid: Some(old.gid), ..Change::default() }).await?;
+        let has_owner = new.uid == old.uid || keep(Change { uid: Some(old.uid), ..Change::default() }).await?;
+        let readers = if has_group { 0o044 } else { 0o004 };
+        if has_owner || old.mode & readers != 0 {
+            return Ok(());
+        }
+        let text = format!("the file is private to user {}, to whom this gateway cannot give a new one", old.uid);
+        Err(Error::new(Kind::PermissionDenied, text))
+    }
+
     async fn sync(&self) -> Result<()> {
         self.tree.vfs.fsync(self.node.id, self.fh, false).for_thread(self.by.0).await
     }
 }
 
 impl FileTree {
-    /// Begins a file for `path`. Without a `mode`, it gets the rights of the one it replaces.
+    /// Begins a file for `path`. Without a `mode`, it gets the owner and the rights of the one it
+    /// replaces.
     pub(crate) async fn draft(self: &Arc<Self>, path: &Names, mode: Option<u32>, by: ClientId) -> Result<Draft> {
         let (parent, last) = split(path)?;
         while_stale(|| async {
@@ -91,13 +111,19 @@ impl FileTree {
                 Some(old) if mode.is_none() && self.vfs.has_acls() => self.vfs.xattr(old.id, acl::ACCESS).await?,
                 _ => None,
             };
-            let mode = mode.or(old.map(|old| old.attr.mode & 0o777)).unwrap_or(0o644);
+            let inherited = if mode.is_none() { old.map(|old| old.attr) } else { None };
+            let mode = mode.or(inherited.map(|old| old.mode & 0o777)).unwrap_or(0o644);
             self.vfs.permit(dir.id, Right::Write).await?;
             let new = new_node(NewKind::File, if acl.is_some() { OWNER_RIGHTS } else { mode | OWNER_RIGHTS });
-            let _alone = self.dirs.of(dir.id).write_owned().await;
+            let alone = self.dirs.of(dir.id).write_owned().await;
             let made = self.vfs.create(&by.call(), dir.id, name.as_bytes(), new, libc::O_RDWR | libc::O_EXCL).await?;
+            drop(alone);
             let file = Arc::new(OpenHandle { tree: self.clone(), node: self.pin(made.entry), fh: made.open.fh, by });
-            Ok(Draft { file, dir, name: Some(name), size: 0, mode, acl })
+            let draft = Draft { file, dir, name: Some(name), size: 0, mode, acl };
+            if let Some(old) = inherited {
+                draft.file.take_owner_of(&old).await?;
+            }
+            Ok(draft)
         })
         .await
     }

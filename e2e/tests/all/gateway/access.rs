@@ -269,11 +269,12 @@ fn a_directory_goes_with_its_last_key_only_if_nothing_is_lost() -> Result<()> {
 }
 
 #[test]
-fn a_replaced_file_keeps_its_acl() -> Result<()> {
+fn a_replaced_file_keeps_its_owner_and_its_acl() -> Result<()> {
     for kind in ["file", "s3"] {
         let (source, gateway) = with_dataset(kind)?;
         let mount = source.mount(&["rw"]);
-        let before = shell(&mount.path, "echo old >f; chmod 600 f; setfacl -m u:1000:rw f; getfacl -n f");
+        let before =
+            shell(&mount.path, "echo old >f; chown 1001:1002 f; chmod 600 f; setfacl -m u:1000:rw f; getfacl -n f");
         gateway.send("PUT", "/data/f", b"new")?.ok()?;
         assert_eq!(shell(&mount.path, "cat f; getfacl -n f"), format!("new{before}"), "{kind}");
         mount.unmount()?;
