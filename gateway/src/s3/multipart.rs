@@ -2,7 +2,7 @@
 
 use super::checksums::{Checksums, NAMES, TYPE};
 use super::headers::{self, ReadConditions, etag, timestamp};
-use super::objects::{open_original, place, receive};
+use super::objects::{copy_source, open_original, place, receive};
 use super::uploads::{StoredPart, UploadInfo, UploadPlace, find_all, parse_id};
 use super::{OrRefuse, Reply, S3Door, checksums, list, requester};
 use crate::files::{Attributes, Status};
@@ -92,7 +92,7 @@ pub(super) async fn copy(door: &S3Door, request: S3Request<UploadPartCopyInput>)
         if_unmodified_since: &input.copy_source_if_unmodified_since,
     };
     let within = |size| Some(wanted.clone().unwrap_or(0..size)).filter(|range| range.end <= size);
-    let original = open_original(door, requester(&request), &input.copy_source, conditions, |size| {
+    let original = open_original(door, requester(&request), &copy_source(&request)?, conditions, |size| {
         within(size).unwrap_or_default()
     })
     .await?;

@@ -200,6 +200,13 @@ pub(super) async fn put(door: &S3Door, mut request: S3Request<PutObjectInput>) -
     Ok(S3Response::with_headers(PutObjectOutput { e_tag: etag(&status), ..Default::default() }, headers::encode(sums)))
 }
 
+/// Returns the source of a copy. Amazon S3 reads a `+` in it as a space, and the library does not.
+pub(super) fn copy_source<T>(request: &S3Request<T>) -> S3Result<CopySource> {
+    let header = request.headers.get("x-amz-copy-source").map(HeaderValue::as_bytes).unwrap_or_default();
+    let escaped = String::from_utf8_lossy(header).replace('+', "%20");
+    CopySource::parse(&escaped).map_err(|_| s3_error!(InvalidArgument, "x-amz-copy-source is malformed"))
+}
+
 /// Opens the source of a copy. `pick` works as in [`open`].
 pub(super) async fn open_original(
     door: &S3Door,
@@ -235,10 +242,12 @@ pub(super) async fn copy(door: &S3Door, request: S3Request<CopyObjectInput>) -> 
         .map(|name| condition(name).map_err(|_| s3_error!(InvalidArgument, "{name} is malformed")));
     let (tree, path) = place(&bucket, &input.key)?;
     let expected = headers::expected(&if_match?, &if_none_match?)?;
-    let original = open_original(door, requester(&request), &input.copy_source, conditions, |size| 0..size).await?;
+    let source = copy_source(&request)?;
+    let original = open_original(door, requester(&request), &source, conditions, |size| 0..size).await?;
     let replaces =
         input.metadata_directive.as_ref().is_some_and(|directive| directive.as_str() == MetadataDirective::REPLACE);
-    let is_itself = matches!(&input.copy_source, CopySource::Bucket { bucket, key, .. } if **bucket == input.bucket && **key == input.key);
+    let is_itself =
+        matches!(&source, CopySource::Bucket { bucket, key, .. } if **bucket == input.bucket && **key == input.key);
     if is_itself && !replaces {
         return Err(s3_error!(InvalidRequest, "a copy onto itself must replace the metadata"));
     }

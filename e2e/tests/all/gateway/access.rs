@@ -303,6 +303,15 @@ fn a_bucket_in_the_host_name_is_served_or_refused() -> Result<()> {
         ["200"; 2]
     );
     assert_eq!(shell(source.dir.path(), "find . -type f | sort"), "./data/empty\n./data/logs/b\n./logs/c");
+    // Without the bucket in the path, an upload at the top looks like a call on a bucket.
+    shell(local.path(), "head -c 100000 /dev/zero >large");
+    assert_eq!(ask("data.known.test", "/a%20b", "-X PUT --data-binary @large"), "200");
+    // s5cmd writes the space as a plus.
+    assert!(ask("data.known.test", "/copy", "-X PUT -H 'x-amz-copy-source: data/a+b'").ends_with("200"));
+    assert_eq!(shell(source.dir.path(), "wc -c <data/copy"), "100000");
+    // rclone gives a new file its time at home. It is newer than what a client has seen before.
+    assert_eq!(ask("data.known.test", "/copy", "-X PUT -d x -H 'x-amz-meta-mtime: 1000000000'"), "200");
+    assert_eq!(ask("data.known.test", "/copy", "-H 'If-Modified-Since: Wed, 01 Jan 2020 00:00:00 GMT'"), "x200");
     // These are what the AWS CRT, Trino, the AWS CLI and HdfsCLI rely on.
     assert!(ask("known.test", "/data/empty", "-r 0-9").ends_with("<ActualObjectSize>0</ActualObjectSize></Error>416"));
     assert_eq!(ask("known.test", "/data/empty", "-r -8"), "200");

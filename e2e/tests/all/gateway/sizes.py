@@ -90,6 +90,10 @@ class Sizes(unittest.TestCase):
         with concurrent.futures.ThreadPoolExecutor(8) as pool:
             self.assertEqual(set(pool.map(complete, range(8))), {400})
 
+    def test_a_long_list_of_tags(self):
+        tags = [b"<Tagging><TagSet>", b"<Tag/>" * 3_000_000, b"</TagSet></Tagging>"]
+        self.assertEqual(send("PUT", "/data/first?tagging", pieces=tags)[0], 400)
+
     def test_the_longest_valid_document(self):
         part = b"<Part><PartNumber>1</PartNumber><ETag>%s</ETag><ChecksumSHA256>%s</ChecksumSHA256></Part>" % (b"0" * 44, b"0" * 44)
         self.assertIn(b"NoSuchUpload", send("POST", "/data/f?uploadId=1", pieces=[b"<CompleteMultipartUpload>", part * 10_000, b"</CompleteMultipartUpload>"])[1])
