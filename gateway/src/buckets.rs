@@ -12,6 +12,7 @@ use efc_common::cli::LogArgs;
 use efc_common::node::Time;
 use efc_common::policy::Consistency;
 use efc_common::snapshot::AUTO;
+use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use efc_source::RunningSource;
 use efc_source::cluster::MountCluster;
@@ -92,6 +93,23 @@ impl ServedBucket {
         }
     }
 
+    /// Returns whether a directory of `tree` must stay although it is empty, because it is the top
+    /// of a mount, a dataset or a volume. In a bucket, those outlive their folder.
+    pub(crate) async fn is_needed(&self, tree: &Arc<FileTree>, dir: &Names) -> bool {
+        let mut pairs = self.sources.iter().zip(&self.trees);
+        let Some(((_, source), _)) = pairs.find(|(_, one)| Arc::ptr_eq(one, tree)) else { return true };
+        if source.kind.is_object_store() {
+            return false;
+        }
+        let (_, has_volume) = tree.volumes_at(dir);
+        let url = format!("{}/{}", source.url.trim_end_matches('/'), dir.join("/"));
+        match urls_in_use(&source.cluster.master).await {
+            Ok(urls) => has_volume || urls.iter().any(|used| used.trim_end_matches('/') == url),
+            // An empty directory does less harm than a missing one.
+            Err(_) => true,
+        }
+    }
+
     fn is_in_use(self: &Arc<Self>) -> bool {
         // A response that is being sent has only a file, which holds its tree.
         Arc::strong_count(self) > 1 || self.trees.iter().any(|tree| Arc::strong_count(tree) > 1)
@@ -104,6 +122,17 @@ impl ServedBucket {
             }
         }
     }
+}
+
+/// Returns the URLs that are mounted or registered anywhere in the cluster.
+async fn urls_in_use(master: &MasterClient) -> Result<Vec<String>> {
+    let mut urls = Vec::from_iter(master.list_sessions().await?.into_iter().map(|session| session.dataset));
+    for dataset in master.list_datasets().await? {
+        for mount in dataset.mounts {
+            urls.push(SourceSpec::from_record(&mount.source_json)?.url());
+        }
+    }
+    Ok(urls)
 }
 
 /// Who has sent a request.

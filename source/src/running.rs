@@ -81,6 +81,8 @@ pub struct RunningSource {
     pub vfs: Vfs,
     /// The kind of its origin.
     pub kind: SourceKind,
+    /// The URL of its top directory at the origin.
+    pub url: String,
     /// The snapshot that it shows, if any.
     pub snapshot: Option<Arc<MountedSnapshot>>,
     /// Its changeable options.
@@ -117,6 +119,7 @@ impl RunningSource {
         tasks: TaskGroup,
     ) -> Result<Self> {
         let kind = source.mounted.spec.kind;
+        let url = source.mounted.spec.url();
         let options = &user.spec.options;
         let config = user.config(kind);
         let is_successor = failover.as_ref().is_some_and(|f| f.inherited.nodes.is_some());
@@ -175,7 +178,7 @@ impl RunningSource {
         let live = Arc::new(LiveOptions::new(user.spec, mounted.spec, mounted.keys, user.source_count, targets));
         let sharing = live.clone();
         tasks.spawn(async move { sharing.share_keys().await });
-        Ok(RunningSource { vfs, kind, snapshot, live, cluster, tasks })
+        Ok(RunningSource { vfs, kind, url, snapshot, live, cluster, tasks })
     }
 
     /// Starts all sources of `spec` for a user that caches nothing and has no successor. Returns

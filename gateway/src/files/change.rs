@@ -78,6 +78,12 @@ impl FileTree {
         while_stale(|| async { self.remove_in(&self.walk_to_dir(parent, IfMissing::Fail).await?, name).await }).await
     }
 
+    /// Returns whether `path` is known to be a directory that holds nothing.
+    pub(crate) async fn is_empty_dir(&self, path: &Names) -> bool {
+        let first = || async { self.all_names(&self.walk_to_dir(path, IfMissing::Fail).await?, 1).await };
+        while_stale(first).await.is_ok_and(|names| names.is_empty())
+    }
+
     /// Removes a directory that holds nothing, not even an upload.
     pub(crate) async fn remove_dir(&self, path: &Names) -> Result<()> {
         self.remove_empty(path, false).await

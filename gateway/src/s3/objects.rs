@@ -302,13 +302,18 @@ async fn remove(bucket: &ServedBucket, key: &str) -> efc_common::Result<Option<(
     removal.await.or_else(|e| if is_absent(&e) { Ok(None) } else { Err(e) })
 }
 
-/// Removes a directory and those above it, as long as they are empty. One that the client has not
-/// named stays if its owner, mode or attributes would be lost.
+/// Removes a directory and those above it, as long as they are empty and nobody depends on them.
+/// One that the client has not named stays if its owner, mode or attributes would be lost.
 async fn prune(bucket: &ServedBucket, dir: &Names, mut is_named: bool) {
     let Ok((tree, mut path)) = bucket.tree(dir) else { return };
-    while let Some((_, parent)) = path.split_last()
-        && if is_named { tree.remove_dir(path).await } else { tree.remove_implied_dir(path).await }.is_ok()
-    {
+    while let Some((_, parent)) = path.split_last() {
+        if !tree.is_empty_dir(path).await || bucket.is_needed(tree, path).await {
+            return;
+        }
+        let removal = if is_named { tree.remove_dir(path).await } else { tree.remove_implied_dir(path).await };
+        if removal.is_err() {
+            return;
+        }
         path = parent;
         is_named = false;
     }

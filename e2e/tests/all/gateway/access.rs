@@ -3,7 +3,7 @@
 use super::{TIMEOUT, python, with_dataset};
 use anyhow::{Context, Result};
 use efc_e2e::net::Lan;
-use efc_e2e::{Cluster, Gateway, Source, WorkerSpec, program, run, s3_with_bucket, sized, within};
+use efc_e2e::{Cluster, Gateway, Mount, Source, WorkerSpec, program, run, s3_with_bucket, sized, within};
 use efc_testkit::http::{Connection, request_with};
 use efc_testkit::process::run_to_end;
 use std::fs;
@@ -266,6 +266,20 @@ fn a_directory_goes_with_its_last_key_only_if_nothing_is_lost() -> Result<()> {
         mount.unmount()?;
     }
     Ok(())
+}
+
+#[test]
+fn a_folder_that_is_mounted_or_registered_outlives_its_last_key() -> Result<()> {
+    let (source, gateway) = with_dataset("file")?;
+    shell(source.dir.path(), "mkdir job registered unused; touch job/f registered/f unused/f");
+    let url = |dir: &str| format!("file://{}/{dir}", source.dir.path().display());
+    source.cluster.efc(&["dataset", "create", "inner", &url("registered")])?;
+    let job = Mount::start(&url("job"), &["rw", &source.cluster.option()], &[])?;
+    let deletions = ["job", "registered", "unused"].map(|dir| format!("DELETE /data/{dir}/f"));
+    assert_eq!(statuses(&gateway, &deletions), [204; 3]);
+    assert_eq!(shell(source.dir.path(), "find * | xargs"), "job registered");
+    assert_eq!(shell(&job.path, "echo text >new; cat new"), "text");
+    job.unmount()
 }
 
 #[test]
