@@ -12,6 +12,7 @@ use crate::read::announced::AnnouncedFile;
 use crate::waits::Call;
 use bytes::Bytes;
 use efc_backend::Right;
+use efc_common::fair::CallerId;
 use efc_common::node::FileKind;
 use efc_common::read_list::parse_line;
 use efc_common::user::{Actor, User};
@@ -24,6 +25,9 @@ use std::sync::Arc;
 const LOOKUPS: usize = 192;
 /// The number of symbolic links that one path may pass.
 const LINKS_MAX: usize = 8;
+/// The number of names that one path may have, with those in its links. Two bytes of a list could
+/// otherwise cost ten thousand lookups.
+const STEPS_MAX: usize = 128;
 
 /// Who makes an announcement.
 #[derive(Debug, Clone)]
@@ -99,10 +103,19 @@ impl Vfs {
                 let mut turn = announcement.turn.clone().lock_owned().await;
                 *turn = Some(s.reads.announcements.make_room(&announcement, items.len()).await?);
                 s.tasks.clone().spawn(Actor::kept().run(async move {
-                    let find =
-                        |(path, range): (Bytes, _)| vfs.find_readable(&dir, path, &who).map(|file| (file, range));
+                    let user = CallerId::of(who.user.uid);
+                    let find = |(path, range): (Bytes, _)| {
+                        let walk = vfs.find_readable(&dir, path, &who);
+                        s.reads.announcements.lookups.take(user, 1).then(|permit| async {
+                            let file = walk.await;
+                            drop(permit);
+                            (file, range)
+                        })
+                    };
                     let mut found = stream::iter(items).map(find).buffered(LOOKUPS).boxed();
-                    while let Some((file, range)) = found.next().await {
+                    while let Some((file, range)) = found.next().await
+                        && !announcement.is_closed()
+                    {
                         s.reads.announcements.add(&announcement, file, range);
                     }
                     drop(turn);
@@ -121,7 +134,15 @@ impl Vfs {
         let mut links = 0;
         let mut left = names(&path);
         let mut trail = vec![top.clone()];
+        let mut steps = 0;
         while let Some(name) = left.pop() {
+            steps += 1;
+            if steps + left.len() > STEPS_MAX {
+                return None;
+            }
+            // A walk through cached names never waits, and would keep other requests off its
+            // thread.
+            tokio::task::coop::consume_budget().await;
             let dir = trail.last().filter(|dir| dir.dir.is_some())?.clone();
             self.permit_announcer(&dir, who, Right::Search).await?;
             match &name[..] {

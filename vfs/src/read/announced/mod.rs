@@ -14,6 +14,7 @@ use crate::inodes::Inode;
 use crate::volumes::VolumeAccount;
 use crate::{Downstream, Notification};
 use efc_client::peers::FileRef;
+use efc_common::fair::FairShare;
 use efc_common::id::ContentId;
 use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::read_list::{WHOLE, pieces};
@@ -88,6 +89,9 @@ struct Account {
     items: AtomicUsize,
 }
 
+/// A user who is alone can look up 192 paths at a time.
+const LOOKUPS_MAX: u64 = 220;
+
 /// What was announced on one handle.
 pub(crate) struct Announcement {
     /// The thread to which the fetches are attributed.
@@ -100,6 +104,13 @@ pub(crate) struct Announcement {
     items: AtomicUsize,
     /// Held while a list is being looked up, which keeps the lists in order.
     pub(crate) turn: Arc<tokio::sync::Mutex<Option<Reservation>>>,
+}
+
+impl Announcement {
+    /// Returns whether its handle has been released.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.progress.lock().is_closed
+    }
 }
 
 impl Drop for Announcement {
@@ -116,6 +127,8 @@ pub(crate) struct Announcements {
     /// Whether `all` has any, which every read asks.
     has_any: AtomicBool,
     accounts: Mutex<HashMap<u32, Weak<Account>>>,
+    /// The paths that are being looked up, by user. They leave connections for other requests.
+    pub(crate) lookups: FairShare,
     /// Counts the parts of all windows.
     windows: ByteBudget,
     loads: AtomicUsize,
@@ -137,6 +150,7 @@ impl Announcements {
             all: RwLock::default(),
             has_any: AtomicBool::new(false),
             accounts: Mutex::default(),
+            lookups: FairShare::new(LOOKUPS_MAX),
             windows,
             loads: AtomicUsize::new(0),
             loading_bytes: AtomicU64::new(0),
