@@ -167,6 +167,11 @@ pub trait Downstream: Send + Sync + 'static {
     /// Forgets an id. Files that were opened with it stay readable.
     fn close_backing(&self, _id: u32) {}
 
+    /// Returns the user of a calling thread on the host, or `None` if that is unknown.
+    fn uid_of(&self, _thread: u32) -> Option<u32> {
+        None
+    }
+
     /// Returns the process of a calling thread, or `None` if that is unknown.
     fn process_of(&self, _thread: u32) -> Option<u32> {
         None

@@ -377,6 +377,24 @@ fn a_mount_outlives_its_terminal() {
 }
 
 #[test]
+fn a_refused_file_holds_back_only_its_own_user() {
+    let s = s3_with_bucket();
+    let m = mount(&s, &[]);
+    let as_user = |uid: u32, script: &str| {
+        shell(&m, &format!("cd $0/shared; setpriv --reuid {uid} --regid {uid} --clear-groups sh -ec '{script}'"))
+    };
+    assert!(shell(&m, "mkdir -m 777 $0/shared; sync $0"));
+    s.fault(put_fault("shared/shard", refused()));
+    assert!(as_user(1000, "head -c 2M /dev/zero >shard; : >DONE"));
+    assert!(as_user(1001, "echo 1 >new; sync new; mv new other; : >marker; sync marker"));
+    assert!(!as_user(1000, "sync DONE"));
+    await_retry(&m, &s);
+    assert_eq!(names(&s), [".efc/", "shared/", "shared/marker", "shared/other"]);
+    s.clear_faults();
+    m.unmount().expect("unmount");
+}
+
+#[test]
 fn nothing_overtakes_a_large_file() {
     for consistency in ["consistency=strict", "consistency=ttl=60"] {
         let s = s3_with_bucket();

@@ -200,6 +200,11 @@ pub(super) fn parent_of(process: u32) -> Option<u32> {
     status_field(process, "PPid:")?.parse().ok()
 }
 
+/// Returns the id with which a thread uses files, which is the last of its four user ids.
+pub(super) fn uid_of(thread: u32) -> Option<u32> {
+    status_field(thread, "Uid:")?.split_whitespace().next_back()?.parse().ok()
+}
+
 fn status_field(thread: u32, name: &str) -> Option<String> {
     let [field] = status_fields(thread, [name]);
     field

@@ -99,6 +99,10 @@ impl Downstream for KernelCache {
         }
     }
 
+    fn uid_of(&self, thread: u32) -> Option<u32> {
+        callers::uid_of(thread)
+    }
+
     fn process_of(&self, thread: u32) -> Option<u32> {
         callers::process_of(thread)
     }

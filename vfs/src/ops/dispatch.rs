@@ -6,6 +6,7 @@ use super::leases::freshness::RequestGuards;
 use super::takeover::failover::TrackedRequest;
 use crate::Caller;
 use crate::inodes::Inode;
+use crate::pending::Lane;
 use crate::waits::Call;
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
@@ -56,10 +57,23 @@ impl FsCore {
         F: Future<Output = Result<(T, RequestGuards)>> + Send + 'static,
     {
         let request = self.handover.track(by);
-        self.dispatch(operation, node, |s, inode| async move {
+        let by = *by;
+        self.dispatch(operation, node, move |s, inode| async move {
             s.source.users().check_path(&inode).await?;
-            work(s, inode, request).await
+            let lane = s.lane_of(&by, &inode);
+            lane.run(work(s, inode, request)).await
         })
+    }
+
+    /// Returns the lane of a change at or in `inode`. Only a bucket with `writeback` has several.
+    pub(crate) fn lane_of(&self, by: &Caller, inode: &Inode) -> Lane {
+        if !self.writes.has_lanes {
+            return Lane::default();
+        }
+        // The kernel may state a mapped id for a creation, and none for the rename that follows.
+        let stated = by.ids.map(|(uid, _)| uid);
+        let user = self.kernel.downstream.uid_of(by.pid).or(stated);
+        Lane { volume: self.quota.volume_id(inode), user }
     }
 
     /// Answers with `answer`, unless `node` is unknown.

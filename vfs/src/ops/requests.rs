@@ -14,7 +14,7 @@ use super::names::change::NameInDir;
 use super::names::reserved::is_out_of_reach;
 use super::readdir::OpenDir;
 use crate::inodes::ROOT_ID;
-use crate::pending::Ahead;
+use crate::pending::{Ahead, Lane};
 use crate::read::ReadTarget;
 use crate::read::activity::ReadCall;
 use crate::waits::Call;
@@ -359,7 +359,11 @@ impl Vfs {
         if how.writes() {
             self.shared.note_author(by, node, b"");
         }
-        self.shared.dispatch("open", node, move |s, inode| async move { s.io.open(&inode, how).await })
+        let by = *by;
+        self.shared.dispatch("open", node, move |s, inode| async move {
+            let lane = if how.writes() { s.lane_of(&by, &inode) } else { Lane::default() };
+            lane.run(s.io.open(&inode, how)).await
+        })
     }
 
     /// Reads into the form that `to` chooses. Only the end of the file makes the result short.

@@ -117,8 +117,14 @@ impl Vfs {
         let read = ReadConfig { readahead_bytes, deadline: config.read_timeout, is_hard, records_ends };
         let reader = Arc::new(Reader::new(source.clone(), ByteBudget::new(shares.read), tasks.clone(), read));
         let ahead_max = origin.spec.prefetch_bytes()?;
-        let writes =
-            WritePath { tree: changes.tree(), overlay: changes.as_overlay(), quirks: changes.quirks(), changes };
+        let has_lanes = config.writeback && origin.objects.is_some();
+        let writes = WritePath {
+            tree: changes.tree(),
+            overlay: changes.as_overlay(),
+            quirks: changes.quirks(),
+            has_lanes,
+            changes,
+        };
         let locks = state.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
         let succession = failover.as_ref().map(|f| f.succession(last, stand_in, locks));
         let base =

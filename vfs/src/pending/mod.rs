@@ -8,12 +8,14 @@
 
 mod bucket;
 mod extents;
+mod lane;
 mod log;
 mod nas;
 mod slots;
 mod staged_file;
 
 pub(crate) use bucket::{Replication, has_moved, is_renamed_copy, is_upload, split, was_first_at};
+pub(crate) use lane::Lane;
 pub(crate) use log::{
     Ahead, ChangeLog, Failure, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
     SaveProgress, Unflushed, Wanted, WriteState,

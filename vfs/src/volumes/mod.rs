@@ -90,7 +90,7 @@ struct VolumeIndex {
 
 /// The limits of one volume, and this mount's usage of it.
 pub struct VolumeAccount {
-    id: u64,
+    pub(crate) id: u64,
     /// The name under which the volume is registered with the masters.
     pub name: String,
     slot: u64,

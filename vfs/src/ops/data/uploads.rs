@@ -39,6 +39,8 @@ pub(crate) struct WritePath {
     pub(crate) overlay: Option<Arc<dyn Overlay>>,
     /// The quirks of `tree`.
     pub(crate) quirks: Quirks,
+    /// Whether `changes` keeps its order by [`crate::pending::Lane`].
+    pub(crate) has_lanes: bool,
 }
 
 impl WritePath {

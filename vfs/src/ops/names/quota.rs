@@ -54,6 +54,12 @@ impl Quota {
         self.volumes.as_ref()?.with_io_limits_at(|| inode.names_from_root())
     }
 
+    /// Returns the id of the volume that contains an inode.
+    pub(crate) fn volume_id(&self, inode: &Inode) -> Option<u64> {
+        let (_, volume) = self.volume(inode)?;
+        Some(volume.id)
+    }
+
     /// Returns the limits and usage of the volume that contains an inode.
     pub(crate) fn volume_usage(&self, inode: &Inode) -> Option<(Amount, Amount)> {
         Some(self.volume(inode)?.1.usage())

@@ -65,7 +65,7 @@ impl ObjectHandle {
         }
         // With write-back, the copy below reaches the store at once.
         self.before_change().await?;
-        self.core.commit_ahead(None, super::Ahead::Large, None).await?;
+        self.core.commit_ahead(None, self.state.lane(), super::Ahead::Large, None).await?;
         let mut inner = self.lock_loaded().await?;
         if from.end < size || inner.extents.size() > 0 || inner.is_removed() {
             return Err(unsupported());

@@ -20,7 +20,7 @@ use super::stream::{Spare, StreamingUpload};
 use super::{Core, split};
 use crate::errors::gone_is_stale;
 use crate::pending::extents::{ContentRange, DirtyExtents};
-use crate::pending::{SaveProgress, edition};
+use crate::pending::{Lane, SaveProgress, edition};
 use bytes::Bytes;
 use efc_backend::objects::{Condition, MARK, Metadata, mark_of};
 use efc_common::node::{Attr, Node, Time};
@@ -114,6 +114,8 @@ pub(super) struct FileState {
     snapshot: Mutex<FileSnapshot>,
     /// The number of handles. Only changed while `Core::files` is locked.
     opens: AtomicUsize,
+    /// The lane of those who have changed it since it was clean.
+    lane: Mutex<Lane>,
     /// Whether a background task will commit this file.
     pub(super) queued: AtomicBool,
     /// Whether a refresh has asked for the object to be examined before the file's next use.
@@ -197,7 +199,19 @@ impl FileState {
             queued: AtomicBool::new(false),
             closes: AtomicUsize::new(0),
             failed: Mutex::default(),
+            lane: Mutex::new(Lane::current()),
         })
+    }
+
+    pub(super) fn lane(&self) -> Lane {
+        *self.lane.lock()
+    }
+
+    /// Records that the running request, which has a handle, is about to change the file.
+    pub(super) fn join_current_lane(&self) {
+        let is_shared = self.is_dirty() || self.opens.load(Relaxed) > 1;
+        let mut lane = self.lane.lock();
+        *lane = if is_shared { lane.union(Lane::current()) } else { Lane::current() };
     }
 
     /// Makes the next operation reload the file from the store, because other mounts may change it.

@@ -7,6 +7,7 @@ use super::staging::StagedLocation;
 use super::{Ahead, ChangeLog, Lifecycle, ObjectTree, Replication};
 use crate::attribute_cache::AttributeCache;
 use crate::journal::Journal;
+use crate::pending::Lane;
 use crate::pending::{FINAL_FLUSH_TIMEOUT, Failure, flush_patiently};
 use crate::{Config, Keeper, MemoryShares, Origin, SourceItem};
 use async_trait::async_trait;
@@ -116,7 +117,7 @@ impl ObjectTree {
 
     pub(super) async fn flush_all(&self) -> Result<()> {
         self.core.entries.finish_removals().await?;
-        let closed = self.core.commit_ahead(None, Ahead::All, None).await;
+        let closed = self.core.commit_ahead(None, Lane::default(), Ahead::All, None).await;
         let mut rest = self.core.entries.names.dirty_files_below(b"");
         rest.retain(|file| closed.is_ok() || !self.core.writeback.order.is_blocked(file));
         closed.and(self.core.commit_all(rest).await)?;

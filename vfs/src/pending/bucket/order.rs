@@ -3,10 +3,13 @@
 //! A closed file holds a *ticket* until it is clean. Files wait only for lower tickets, and never
 //! while they are locked, so they cannot deadlock. A background commit waits for its turn. A system
 //! call commits the files ahead of it itself, so that it fails if the store refuses one of them.
+//!
+//! Only files whose [`Lane`]s overlap wait for each other.
 
 use super::file::{FileState, ObjectHandle};
 use super::writeback::CONCURRENT_COMMITS;
 use super::{Ahead, Core};
+use crate::pending::Lane;
 use efc_common::order::Class;
 use efc_common::{Kind, Result};
 use futures::future::{join_all, select};
@@ -25,6 +28,7 @@ impl Ahead<'_> {
 
 struct Place {
     file: Arc<FileState>,
+    lane: Lane,
     /// The file's size when it was closed.
     size: u64,
     /// Whether the content has changed since then.
@@ -55,8 +59,9 @@ impl Queue {
         let ticket = ticket.unwrap_or(self.next);
         self.next = self.next.max(ticket + 1);
         self.tickets.insert(file.number, ticket);
+        let vacated = watch::Sender::new(());
         self.places
-            .insert(ticket, Place { file: file.clone(), size, is_changed, closed_at, vacated: watch::Sender::new(()) });
+            .insert(ticket, Place { file: file.clone(), lane: file.lane(), size, is_changed, closed_at, vacated });
         match Class::of_file(size) {
             Class::Large => self.large.extend([ticket]),
             Class::Marker => self.empty.extend([ticket]),
@@ -77,11 +82,17 @@ impl Queue {
         Some((*ticket, self.places.get(ticket)?))
     }
 
-    /// Returns the tickets below `ticket` that `ahead` selects, in order.
-    fn ahead<'a>(&'a self, ticket: u64, ahead: Ahead<'a>) -> Box<dyn DoubleEndedIterator<Item = u64> + 'a> {
-        let all = self.places.range(..ticket);
+    fn lane_at(&self, ticket: u64) -> Lane {
+        self.places.get(&ticket).map(|place| place.lane).unwrap_or_default()
+    }
+
+    /// Returns the tickets below `ticket` that `ahead` selects in `lane`, in order.
+    fn ahead<'a>(&'a self, ticket: u64, lane: Lane, ahead: Ahead<'a>) -> Box<dyn DoubleEndedIterator<Item = u64> + 'a> {
+        let all = self.places.range(..ticket).filter(move |(_, place)| place.lane.overlaps(lane));
         match ahead {
-            Ahead::Large => Box::new(self.large.range(..ticket).copied()),
+            Ahead::Large => {
+                Box::new(self.large.range(..ticket).copied().filter(move |t| self.lane_at(*t).overlaps(lane)))
+            }
             Ahead::All => Box::new(all.map(|(ticket, _)| *ticket)),
             Ahead::Below(dir) => Box::new(all.filter(|(_, p)| p.file.node().locator.starts_with(dir)).map(|(t, _)| *t)),
         }
@@ -89,7 +100,16 @@ impl Queue {
 
     /// Returns the tickets that the file with `ticket` waits for.
     fn blockers(&self, ticket: u64) -> impl DoubleEndedIterator<Item = u64> {
-        self.ahead(ticket, if self.empty.contains(&ticket) { Ahead::All } else { Ahead::Large })
+        let ahead = if self.empty.contains(&ticket) { Ahead::All } else { Ahead::Large };
+        self.ahead(ticket, self.lane_at(ticket), ahead)
+    }
+
+    /// Returns a file that waits for nothing, and that is the one with `ticket` or must precede it.
+    fn first_to_commit(&self, mut ticket: u64) -> u64 {
+        while let Some(blocker) = self.blockers(ticket).next() {
+            ticket = blocker;
+        }
+        ticket
     }
 
     /// Returns whether anything may be waiting for the file with `ticket`.
@@ -99,16 +119,19 @@ impl Queue {
 
     /// Returns whether a later file waits for the one with `ticket`.
     fn is_blocker(&self, ticket: u64) -> bool {
-        let blocks_all = self.large.contains(&ticket) && self.places.range(ticket + 1..).next().is_some();
-        blocks_all || self.empty.range(ticket + 1..).next().is_some()
+        let lane = self.lane_at(ticket);
+        if self.large.contains(&ticket) {
+            return self.places.range(ticket + 1..).any(|(_, later)| later.lane.overlaps(lane));
+        }
+        self.empty.range(ticket + 1..).any(|later| self.lane_at(*later).overlaps(lane))
     }
 
     /// Returns the files to commit next for `wait`. The result is empty when the wait is over.
     fn next_batch(&self, wait: &Wait<'_>) -> Vec<(u64, Arc<FileState>)> {
         let except = wait.except.and_then(|file| self.place(file)).map(|(ticket, _)| ticket);
-        let needed = self.ahead(wait.ticket, wait.ahead).filter(|t| Some(*t) != except).take(CONCURRENT_COMMITS);
-        // The first of a file's blockers waits for nothing itself.
-        let ready: BTreeSet<u64> = needed.map(|ticket| self.blockers(ticket).next().unwrap_or(ticket)).collect();
+        let needed =
+            self.ahead(wait.ticket, wait.lane, wait.ahead).filter(|t| Some(*t) != except).take(CONCURRENT_COMMITS);
+        let ready: BTreeSet<u64> = needed.map(|ticket| self.first_to_commit(ticket)).collect();
         ready.into_iter().filter_map(|ticket| Some((ticket, self.places.get(&ticket)?.file.clone()))).collect()
     }
 }
@@ -172,14 +195,15 @@ impl CloseOrder {
         let queue = self.0.lock();
         match queue.place(file) {
             Some((ticket, _)) => queue.blockers(ticket).next().is_some(),
-            None => !queue.large.is_empty(),
+            None => queue.ahead(queue.next, file.lane(), Ahead::Large).next().is_some(),
         }
     }
 
     /// Returns whether a large file must be committed before `file`.
     pub(super) fn is_behind_large(&self, file: &FileState) -> bool {
         let queue = self.0.lock();
-        queue.ahead(queue.place(file).map_or(queue.next, |(ticket, _)| ticket), Ahead::Large).next().is_some()
+        let ticket = queue.place(file).map_or(queue.next, |(ticket, _)| ticket);
+        queue.ahead(ticket, file.lane(), Ahead::Large).next().is_some()
     }
 
     /// Waits until a file may be committed, and returns its ticket. Returns `None` if it has none.
@@ -202,6 +226,7 @@ impl CloseOrder {
 struct Wait<'a> {
     order: &'a CloseOrder,
     ticket: u64,
+    lane: Lane,
     ahead: Ahead<'a>,
     except: Option<&'a FileState>,
 }
@@ -213,14 +238,15 @@ impl Drop for Wait<'_> {
 }
 
 impl Core {
-    /// Commits the files that were closed before `ticket`, or else before now. The file `except` is
-    /// committed only if another one waits for it.
+    /// Commits the files of `lane` that were closed before `ticket`, or else before now. The file
+    /// `except` is committed only if another one waits for it.
     ///
     /// # Errors
     /// Fails if one of the files cannot be committed.
     pub(super) async fn commit_ahead(
         self: &Arc<Self>,
         ticket: Option<u64>,
+        lane: Lane,
         ahead: Ahead<'_>,
         except: Option<&FileState>,
     ) -> Result<()> {
@@ -228,11 +254,11 @@ impl Core {
         let wait = {
             let mut queue = order.0.lock();
             let ticket = ticket.unwrap_or(queue.next);
-            if queue.ahead(ticket, ahead).next().is_none() {
+            if queue.ahead(ticket, lane, ahead).next().is_none() {
                 return Ok(());
             }
             queue.callers += 1;
-            Wait { order, ticket, ahead, except }
+            Wait { order, ticket, lane, ahead, except }
         };
         loop {
             let batch = order.0.lock().next_batch(&wait);
@@ -267,7 +293,8 @@ impl ObjectHandle {
     pub(super) async fn commit_predecessors(&self) -> Result<Option<u64>> {
         let ticket = self.core.writeback.order.ticket(&self.state);
         if self.core.writeback.writes_back && self.state.is_dirty() {
-            self.core.commit_ahead(ticket, Ahead::of_file(self.state.node().attr.size), None).await?;
+            let ahead = Ahead::of_file(self.state.node().attr.size);
+            self.core.commit_ahead(ticket, self.state.lane(), ahead, None).await?;
         }
         Ok(ticket)
     }

@@ -6,6 +6,7 @@ use super::file::ObjectHandle;
 use super::xattrs::{self, XattrChange};
 use super::{Ahead, ObjectTree, absent_is_none, directory, is_dirty_version, not_supported, split};
 use super::{ChangeLog, Overlay, Pending, Proposal, Quirks, Rename, WriteState, entries, prepared};
+use crate::pending::Lane;
 use crate::pending::{Failure, SaveProgress};
 use crate::pending::{ORDER_PREFIX, Unflushed, Wanted};
 use crate::users::Users;
@@ -36,7 +37,7 @@ impl ObjectTree {
         let ([locator], _guard) = self.core.rename_gate.enter([locator.clone()]).await;
         let locator = &locator;
         if locator.is_empty() || locator.ends_with(b"/") {
-            self.core.commit_ahead(None, Ahead::Large, None).await?;
+            self.core.commit_ahead(None, Lane::current(), Ahead::Large, None).await?;
             return self.core.entries.set_directory(locator, change, xattr).await;
         }
         if change.size.is_some() {
@@ -44,6 +45,7 @@ impl ObjectTree {
             self.core.flush_copies(&dir, &name).await?;
         }
         let open = self.core.open_handle(locator);
+        open.state.join_current_lane();
         open.ensure_loaded().await?;
         let node = open.change(change, xattr, true).await?;
         // The first attempt has left the file dirty. `change` then relies on the close of any other
@@ -172,6 +174,7 @@ impl Tree for ObjectTree {
         let ([locator], _guard) = self.core.rename_gate.enter([locator.clone()]).await;
         let open = self.core.open_handle(&locator);
         if write {
+            open.state.join_current_lane();
             open.refresh().await?;
         }
         Ok(Arc::new(open))
@@ -370,7 +373,7 @@ impl ChangeLog for ObjectTree {
         if ahead == Ahead::Large && own.as_ref().is_some_and(is_local) {
             return Ok(());
         }
-        self.core.commit_ahead(None, ahead, own.as_deref()).await?;
+        self.core.commit_ahead(None, Lane::current(), ahead, own.as_deref()).await?;
         // If the renamed file has hit a conflict, its old name holds the other writer's content.
         // The rename would publish that as ours, so it fails once.
         let Some(moved) = key else { return Ok(()) };

@@ -15,6 +15,7 @@ use super::order::CloseOrder;
 use super::{Core, ObjectTree};
 use efc_backend::tree::OpenFile;
 use efc_common::backoff::Backoff;
+use efc_common::fair::{CallerId, FairShare, Portion};
 use efc_common::order::Class;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -26,7 +27,6 @@ use std::sync::atomic::{
     Ordering::{Relaxed, SeqCst},
 };
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tracing::warn;
 
 pub(super) const CONCURRENT_COMMITS: usize = 64;
@@ -49,15 +49,20 @@ pub(super) struct WritebackQueue {
     pub(super) writes_back: bool,
     pub(super) order: CloseOrder,
     pub(super) tasks: TaskGroup,
-    permits: Semaphore,
+    permits: FairShare,
     waiting: AtomicUsize,
 }
 
 impl WritebackQueue {
     pub(super) fn new(tasks: TaskGroup, writes_back: bool) -> WritebackQueue {
         let order = CloseOrder::default();
-        let permits = Semaphore::new(CONCURRENT_COMMITS);
+        // A lane that is alone gets seven eighths.
+        let permits = FairShare::new(CONCURRENT_COMMITS as u64 * 8 / 7 + 1);
         WritebackQueue { writes_back, order, tasks, permits, waiting: AtomicUsize::new(0) }
+    }
+
+    async fn permit_for(&self, file: &FileState) -> Portion {
+        self.permits.take(CallerId::of(file.lane()), 1).await
     }
 }
 
@@ -215,12 +220,11 @@ async fn commit_in_background(core: Arc<Core>, state: Arc<FileState>, delay: Dur
 async fn commit_in_turn(core: &Arc<Core>, state: &Arc<FileState>) -> Result<()> {
     let queue = &core.writeback;
     if !queue.writes_back {
-        // The semaphore is never closed.
-        let _permit = queue.permits.acquire().await;
+        let _permit = queue.permit_for(state).await;
         return core.open_again(state).sync(false).await.map(drop);
     }
     if queue.order.is_blocked(state) {
-        let _permit = queue.permits.acquire().await;
+        let _permit = queue.permit_for(state).await;
         if let Err(e) = Box::pin(core.open_again(state).send_ahead()).await {
             tracing::debug!(error = %e, "cannot send a file ahead of its commit");
         }
@@ -230,7 +234,7 @@ async fn commit_in_turn(core: &Arc<Core>, state: &Arc<FileState>) -> Result<()> 
             tokio::time::sleep(RENAME_DELAY).await;
             continue;
         }
-        let _permit = queue.permits.acquire().await;
+        let _permit = queue.permit_for(state).await;
         Box::pin(core.open_again(state).commit_ticket(ticket)).await?;
     }
     Ok(())
