@@ -22,7 +22,8 @@ def scenario(function): return SCENARIOS.setdefault(function.__name__, function)
 def start_hub():
     """Prepares the namespaces that ISOLATE has made: the bridge between the hosts, and the stores' keys."""
     sh("mount -t tmpfs none /run; mount -t sysfs none /sys; ip link set lo up")
-    sh(f"ip link add hub type bridge; ip addr add {HUB}/24 dev hub; ip link set hub up")
+    # Without an address of its own, a bridge changes it when a host is added, and is unreachable for a while.
+    sh(f"ip link add hub address 02:00:00:00:00:01 type bridge; ip addr add {HUB}/24 dev hub; ip link set hub up")
     os.environ.update(AWS_ACCESS_KEY_ID="efckey", AWS_SECRET_ACCESS_KEY="efcsecret", NO_PROXY="*", no_proxy="*")
 
 
@@ -47,16 +48,17 @@ def row(what, measured, ideal, most=None, least=None):
 
 
 class Store:
-    """A bucket, 20 ms away, and a dataset of the same name. `files` maps names to sizes; None makes it writable."""
+    """A bucket, 20 ms away, and a dataset of the same name. `files` maps names to sizes; None makes it writable,
+    and its server then takes `options`."""
 
-    def __init__(self, name, files=None, slow_every=0):
+    def __init__(self, name, files=None, slow_every=0, options=""):
         self.name, self.files = name, files
         for file, size in (files or {}).items():
             os.makedirs(os.path.dirname(f"/run/data/{name}/{name}/{file}"), exist_ok=True)
             with open(f"/run/data/{name}/{name}/{file}", "wb") as out:
                 out.write(file.encode())
                 out.truncate(size)
-        command = f"efc-s3ro --latency-ms 20 /run/data/{name}" if files else f"efc-oss-server --dialect s3 --bucket {name}"
+        command = f"efc-s3ro --latency-ms 20 /run/data/{name}" if files else f"efc-oss-server --dialect s3 --bucket {name} {options}"
         server = subprocess.Popen(f"{TOOLS}/{command}".split(), stdout=subprocess.PIPE, text=True)
         self.port = int(server.stdout.readline().split("127.0.0.1:")[1].split('"')[0])
         listener = socket.create_server((HUB, self.port), backlog=1024)

@@ -12,28 +12,46 @@ def crc32c(data, crc=0xFFFFFFFF):
     return crc ^ 0xFFFFFFFF
 
 
-def ask(host, certificate, store, prefix, secret, requests):
-    """Sends frames (docs/reference/formats.md) straight to a worker: with `certificate`, or else as `nobody` over the
-    host's loopback. It holds no valid keys for the store. Returns the last reply."""
-    def varint(n): return bytes([n]) if n < 128 else bytes([n & 127 | 128]) + varint(n >> 7)
+def varint(n): return bytes([n]) if n < 128 else bytes([n & 127 | 128]) + varint(n >> 7)
 
+
+def connect(host, certificate):
+    """Returns a file that is connected to a worker: with `certificate`, or else over the loopback."""
+    link = socket.create_connection((host.ip if certificate else "127.0.0.1", 7100), 15)
+    if certificate:
+        tls = ssl.create_default_context(cafile=f"{certificate}/ca.crt")
+        tls.load_cert_chain(f"{certificate}/tls.crt", f"{certificate}/tls.key")
+        link = tls.wrap_socket(link, server_hostname="worker.efc.internal")
+    return link.makefile("rwb")
+
+
+def exchange(link, kind, fields):
+    """Sends one frame (docs/reference/formats.md), and returns the reply."""
+    meta = b"".join(varint(n << 3) + varint(v) if type(v) is int else varint(n << 3 | 2) + varint(len(v)) + v for n, v in fields.items())
+    head = struct.pack("<4sBBHQIII", b"EFC1", 1, kind, 0, 1, 9000, len(meta), 0)
+    link.write(head + struct.pack("<I", crc32c(meta) ^ (crc32c(head) << 1 | crc32c(head) >> 31) & 0xFFFFFFFF) + meta)
+    link.flush()
+    return link.read(sum(struct.unpack("<II", link.read(32)[20:28])))
+
+
+def attachment(store, prefix, secret="env", key="wrong", slot=1):
+    """Returns the fields that attach a prefix of `store`, with a key that the store does not know."""
+    url = f"http://{HUB}:{store.port}"
+    spec = dict(kind="s3", endpoint=url, bucket=store.name, path=prefix, secret=secret, options={"endpoint": url})
+    keys = json.dumps({"id": key, "secret": "wrong"}) if secret == "env" else ""
+    return {1: slot, 2: json.dumps(spec).encode(), 3: keys.encode()}
+
+
+def ask(host, certificate, store, prefix, secret, requests):
+    """Sends requests straight to a worker: with `certificate`, or else as `nobody` over the host's loopback. Returns
+    the last reply."""
     def talk(_):
         if not certificate:  # Both calls affect only this thread.
             assert ctypes.CDLL(None).setns(os.open(f"/proc/{host.pid}/ns/net", 0), 0) == 0
             ctypes.CDLL(None).setfsuid(65534)
-        link = socket.create_connection((host.ip if certificate else "127.0.0.1", 7100), 15)
-        if certificate:
-            tls = ssl.create_default_context(cafile=f"{certificate}/ca.crt")
-            tls.load_cert_chain(f"{certificate}/tls.crt", f"{certificate}/tls.key")
-            link = tls.wrap_socket(link, server_hostname="worker.efc.internal")
-        url, replies = f"http://{HUB}:{store.port}", link.makefile("rb")
-        spec = dict(kind="s3", endpoint=url, bucket=store.name, path=prefix, secret=secret, options={"endpoint": url})
-        attach = {1: 1, 2: json.dumps(spec).encode(), 3: b'{"id":"wrong","secret":"wrong"}' * (secret == "env")}
-        for kind, fields in [(1, {1: 1}), (2, attach), *requests]:
-            meta = b"".join(varint(n << 3) + varint(v) if type(v) is int else varint(n << 3 | 2) + varint(len(v)) + v for n, v in fields.items())
-            head = struct.pack("<4sBBHQIII", b"EFC1", 1, kind, 0, 1, 9000, len(meta), 0)
-            link.sendall(head + struct.pack("<I", crc32c(meta) ^ (crc32c(head) << 1 | crc32c(head) >> 31) & 0xFFFFFFFF) + meta)
-            reply = replies.read(sum(struct.unpack("<II", replies.read(32)[20:28])))
+        link = connect(host, certificate)
+        for kind, fields in [(1, {1: 1}), (2, attachment(store, prefix, secret)), *requests]:
+            reply = exchange(link, kind, fields)
         return reply
     try: return each(talk, [0])[0]
     except (OSError, struct.error): return b""
