@@ -56,6 +56,7 @@ mod spans;
 mod splice;
 mod stores;
 mod sync;
+mod teams;
 mod traces;
 mod traffic;
 mod trust;

@@ -133,21 +133,23 @@ fn a_shared_mount_rejects_bad_subpaths_and_restarts_on_demand() {
     fs::create_dir(&at).expect("mkdir");
     refused(&node.mount("nothing", &at, "ro"), "no such directory");
     refused(&node.mount("d/f", &at, "ro"), "no such directory");
-    refused(&node.mount("out", &at, "ro"), "no such directory");
+    refused(&node.mount("out", &at, "ro"), "symbolic link");
+    // A team could otherwise lead its next pod into another team's directory.
+    refused(&node.mount("in", &at, "ro"), "symbolic link");
     refused(&node.mount("../..", &at, "ro"), "no such directory");
     assert_eq!(mounted(&at).len(), 0);
     // Mounting a new directory must work, even though the shared mount has cached its absence.
     fs::create_dir(data.path().join("nothing")).expect("mkdir");
     assert_success(&node.mount("nothing", &at, "ro"));
     assert_success(&node.efc_fuse(&["umount", at.to_str().expect("utf8")]));
-    for sub in ["d", "in", "/d/"] {
+    for sub in ["d", "./d", "/d/"] {
         assert_success(&node.mount(sub, &at, "ro"));
         refused(&node.mount("d", &at, "ro"), "already a mount point");
         let f = at.join("f");
         assert_eq!(within(TIMEOUT, move || fs::read_to_string(f)).expect("read"), "x");
         assert_success(&node.efc_fuse(&["umount", at.to_str().expect("utf8")]));
         // Cover remounting both before and after the shared process exits.
-        if sub == "in" {
+        if sub == "./d" {
             wait_for("the end", TIMEOUT, || Ok(node.processes().is_empty())).expect("ended");
         }
     }

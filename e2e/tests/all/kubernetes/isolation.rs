@@ -68,6 +68,30 @@ async fn an_inline_volume_never_sends_a_token_of_its_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_pod_gets_no_cached_data_of_another_namespace() {
+    let (_cluster, _data, mut kubelet, _) = rig().await;
+    let store = tokio::task::block_in_place(efc_e2e::s3_with_bucket);
+    store.put("b", "f", "text");
+    kubelet.driver_env = Vec::from_iter(store.target().env().into_iter().map(|(name, value)| (name, value.into())));
+    kubelet.replace_driver().expect("driver");
+    // The first call may still use the connection to the previous driver.
+    let _ = kubelet.identity.probe(efc_proto::csi::ProbeRequest {}).await;
+
+    let mut fetches = Vec::new();
+    for (pod, namespace) in [("first", "red"), ("second", "red"), ("third", "blue")] {
+        let mut volume = PersistentVolume::new(pod, "s3://b");
+        volume.attributes.insert("options".into(), format!("ro,endpoint={},region=us-east-1", store.endpoint()));
+        volume.attributes.insert("csi.storage.k8s.io/ephemeral".into(), "true".into());
+        volume.attributes.insert("csi.storage.k8s.io/pod.namespace".into(), namespace.into());
+        let target = kubelet.publish(&volume, pod, true).await.expect("publish");
+        assert_eq!(read(&target.join("f")), "text");
+        fetches.push(store.stats().of("get"));
+    }
+    assert_eq!(fetches, [1, 1, 2]);
+    tokio::task::block_in_place(|| drop(store));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_user_of_a_node_reaches_nothing_of_its_volumes() {
     let (_cluster, data, kubelet, source) = rig().await;
     let (node, chmod) = (kubelet.dir.path(), |dir: &Path, mode| {
