@@ -169,6 +169,8 @@ fn protocol_client(spec: &SourceSpec, keys: Option<&StaticKeys>, timeout: Durati
             let store = Arc::new(object::connect(spec, keys)?);
             let objects: Option<DynObjects> = match spec.kind {
                 SourceKind::Google => None,
+                // Its folders come and go by themselves, and no emulator shows how markers fare.
+                _ if spec.is_directory_bucket() => None,
                 SourceKind::Azure => Some(Arc::new(object::Blobs(store.clone()))),
                 _ => Some(store.clone()),
             };

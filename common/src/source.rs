@@ -7,6 +7,7 @@
 //! A source never contains a secret. Its [`SecretRef`] only says where to find the credentials.
 //! Literal keys are passed separately as [`StaticKeys`].
 
+pub mod amazon;
 mod options;
 
 pub use options::{OPTIONS, SourceOption};
@@ -395,10 +396,10 @@ impl SourceSpec {
                     || Error::new(Kind::Invalid, "an az:// source needs `-o account=NAME` or `-o endpoint=URL`");
                 format!("https://{}.blob.core.windows.net", self.option("account").ok_or_else(missing)?)
             }
-            (None, SourceKind::S3, r) => {
-                let region = r.unwrap_or("us-east-1");
-                let china = if region.starts_with("cn-") { ".cn" } else { "" };
-                format!("https://s3.{region}.amazonaws.com{china}")
+            (None, SourceKind::S3, region) => {
+                let service =
+                    amazon::zone_of_bucket(&self.bucket).map_or("s3".into(), |zone| format!("s3express-{zone}"));
+                amazon::endpoint(&service, region.unwrap_or("us-east-1"))
             }
             (None, _, Some(r)) => format!("https://oss-{}.aliyuncs.com", r.trim_start_matches("oss-")),
             (None, _, None) => {
@@ -502,7 +503,27 @@ impl SourceSpec {
     /// Returns the id of the origin. All sources in one store have the same id, regardless of their
     /// paths and options. Leases, locks and quotas go by it.
     pub fn id(&self) -> SourceId {
-        SourceId::of(&[self.kind.scheme().as_bytes(), self.endpoint.as_bytes(), self.bucket.as_bytes()])
+        SourceId::of(&[self.kind.scheme().as_bytes(), self.usual_endpoint().as_bytes(), self.bucket.as_bytes()])
+    }
+
+    /// Returns one endpoint for all those through which a cloud serves the same bucket. Mounts that
+    /// reach it in different ways must still share their leases.
+    fn usual_endpoint(&self) -> String {
+        let internal = self.endpoint.strip_suffix("-internal.aliyuncs.com");
+        match (self.kind, internal) {
+            (SourceKind::S3, _) => amazon::partition_of(&self.endpoint).unwrap_or_else(|| self.endpoint.clone()),
+            (SourceKind::Oss, Some(start)) if start.starts_with("https://oss-") && !start.contains('.') => {
+                format!("{start}.aliyuncs.com")
+            }
+            _ => self.endpoint.clone(),
+        }
+    }
+
+    /// Returns whether this is a directory bucket of Amazon S3 (S3 Express).
+    pub fn is_directory_bucket(&self) -> bool {
+        self.kind == SourceKind::S3
+            && self.endpoint.contains("s3express-")
+            && amazon::zone_of_bucket(&self.bucket).is_some()
     }
 
     /// Returns the id under which this source's data and listings are cached (decision 0063).

@@ -147,6 +147,9 @@ impl RunningSource {
         };
         let spec = mounted.spec.clone();
         let Connected { backend, tree, objects, signer, limits, .. } = origin;
+        if let Some(signer) = &signer {
+            tracing::info!(source = url, credentials = signer.identity(), "chose the credentials");
+        }
         let origin = match root {
             Some(root) => Origin { spec, root, backend, tree, objects },
             None => {

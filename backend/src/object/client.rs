@@ -28,7 +28,7 @@ use super::error::{self, StoreInfo};
 use super::put::response_date;
 use super::route::Route;
 use super::settings::{check_bucket, defaults, flag, host_name, path_style, signature, split_endpoint};
-use super::sign::{self, RequestSigner, Target};
+use super::sign::{self, RequestSigner, Signature, Target};
 use super::{azure, google};
 use crate::documents::DocumentMemory;
 use crate::outgoing::{Pools, RequestBody, invalid, request_timeout};
@@ -39,7 +39,7 @@ use bytes::Bytes;
 use efc_common::error::Reason;
 use efc_common::fair::CallerId;
 use efc_common::node::Time;
-use efc_common::source::{SourceKind, SourceSpec};
+use efc_common::source::{SourceKind, SourceSpec, amazon};
 use efc_common::span::{self, TimedSpan};
 use efc_common::{Error, Kind, Result, Retry};
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
@@ -51,8 +51,8 @@ use hyper_util::client::legacy::connect::capture_connection;
 use percent_encoding::percent_decode_str;
 use std::borrow::Cow;
 use std::fmt::{self, Display};
-use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+use std::sync::{OnceLock, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 use tracing::{debug, debug_span, trace};
 
@@ -141,6 +141,12 @@ impl Display for StoreRequest<'_> {
     }
 }
 
+/// The way to a bucket that Amazon has in another region than the endpoint's.
+struct OtherRegion {
+    route: Route,
+    signer: RequestSigner,
+}
+
 /// The connection pool, credentials and request settings for one bucket.
 pub(crate) struct BucketClient {
     pools: Pools,
@@ -149,6 +155,8 @@ pub(crate) struct BucketClient {
     route: Route,
     /// `None` unless the store signs like S3 or OSS.
     signer: Option<RequestSigner>,
+    /// Replaces `route` and `signer`, once the store has named the region.
+    other_region: OnceLock<OtherRegion>,
     pub(crate) keys: Signer,
     /// The seconds by which the store's clock is ahead of ours, once it has refused our time.
     skew: AtomicI64,
@@ -199,6 +207,7 @@ impl BucketClient {
             pools,
             route: Route { host, path: sign::encode_path(&path) + "/" },
             signer,
+            other_region: OnceLock::new(),
             keys,
             skew: AtomicI64::new(0),
             store_time: AtomicI64::new(0),
@@ -304,10 +313,16 @@ impl BucketClient {
             Method::PUT if self.wants_md5.load(Relaxed) => Some(hashed(&call.body, sign::md5).await?),
             _ => None,
         };
-        let mut route = Cow::Borrowed(&self.route);
+        let mut route = Cow::Borrowed(self.other_region.get().map_or(&self.route, |other| &other.route));
         for _ in 0..=REDIRECTS_MAX {
             let request = self.request(&route, call, held, &payload, md5.as_deref())?;
             let answer = self.transmit(&route, call, request).await?;
+            if let Some(other) = self.follow_region(&answer)?
+                && other.route.host.base != route.host.base
+            {
+                route = Cow::Borrowed(&other.route);
+                continue;
+            }
             match route.redirect(&self.pools, call.key, &answer)? {
                 // Unlike a signature, a token would let the other host act in our name.
                 Some(next) if held.is_some() && self.signer.is_none() && next.host.base != self.route.host.base => {
@@ -322,6 +337,30 @@ impl BucketClient {
             }
         }
         Err(invalid(format!("{} redirects in a circle: set endpoint= to the bucket's own", self.about.endpoint)))
+    }
+
+    /// Returns the way to the bucket's own region, if `answer` is Amazon's refusal for another one.
+    fn follow_region(&self, answer: &Response<Incoming>) -> Result<Option<&OtherRegion>> {
+        if !matches!(answer.status().as_u16(), 301 | 400) {
+            return Ok(None);
+        }
+        let named = answer.headers().get("x-amz-bucket-region").and_then(|value| value.to_str().ok());
+        let Some((region, (service, tried))) = named.zip(amazon::parse_endpoint(&self.about.endpoint)) else {
+            return Ok(None);
+        };
+        if region == tried || !amazon::is_region(region) {
+            return Ok(None);
+        }
+        let endpoint = amazon::endpoint(service, region);
+        let (scheme, service, _) = split_endpoint(&endpoint);
+        let is_path_style = self.route.path != "/";
+        let name = if is_path_style { service.into() } else { format!("{}.{service}", self.about.bucket) };
+        let route =
+            Route { host: self.pools.redirected(&self.route.host, scheme, &name)?, path: self.route.path.clone() };
+        Ok(Some(self.other_region.get_or_init(|| {
+            tracing::info!(bucket = %self.about.bucket, region, "following the bucket to its region");
+            OtherRegion { route, signer: RequestSigner::new(Signature::S3 { region: region.into() }) }
+        })))
     }
 
     /// Sends `request` and waits for the response headers for as long as its body moves.
@@ -471,7 +510,8 @@ impl BucketClient {
             let name = self.dialect.pick("x-amz-request-payer", "x-oss-request-payer");
             headers.insert(HeaderName::from_static(name), HeaderValue::from_static("requester"));
         }
-        if let Some((held, signer)) = held.zip(self.signer.as_ref()) {
+        let signer = self.other_region.get().map(|other| &other.signer).or(self.signer.as_ref());
+        if let Some((held, signer)) = held.zip(signer) {
             let target = Target {
                 method: call.method.as_str(),
                 host: route.host.name.as_bytes(),

@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //!
+//! - The provider never changes, whatever fails.
 //! - At most one refresh runs at a time, and all callers that need it share its result.
 //! - Keys are refreshed before they expire.
 //! - If a refresh fails, the old keys stay in use while they are valid.
@@ -14,6 +15,7 @@
 //! recognizes, is therefore a transient error. Requests are retried until new keys arrive or the
 //! deadline passes.
 
+mod choose;
 mod identity;
 mod load;
 mod token;
@@ -124,6 +126,11 @@ impl Signer {
         self.label.clone()
     }
 
+    /// Describes where the keys come from, without any secret.
+    pub fn identity(&self) -> String {
+        self.credentials().identity().into()
+    }
+
     /// Switches to the credentials of `other`. Requests in flight keep the old credentials.
     pub fn replace(&self, other: &Signer) {
         let credentials = other.credentials();
@@ -204,6 +211,14 @@ impl Credentials {
             other => other.to_string(),
         };
         Ok(Credentials { source, label })
+    }
+
+    /// See [`Signer::identity`].
+    fn identity(&self) -> &str {
+        match &self.source {
+            KeySource::Renewed { loader, .. } => loader.identity().unwrap_or(&self.label),
+            KeySource::Anonymous | KeySource::Fixed(_) => &self.label,
+        }
     }
 
     /// See [`crate::object::Signer::keys_to_send`].

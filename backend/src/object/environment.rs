@@ -10,10 +10,10 @@
 use super::client::Dialect;
 use super::credentials::{BEARER, NO_TOKEN, SAS, keys_with};
 use super::settings::{host_name, region_in, split_endpoint};
-use efc_common::source::{Secret, SourceKind, StaticKeys};
+use efc_common::source::{Secret, SourceKind, StaticKeys, amazon};
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;
-use reqsign_aws_v4::SharedConfig;
+use reqsign_aws_v4::{Profile, SharedConfig};
 use reqsign_core::{Context, Env, FileRead, OsEnv};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ pub fn options_from_env(source: &str, given: &BTreeMap<String, String>) -> Resul
     options(source, given, OsEnv)
 }
 
-fn options(source: &str, given: &BTreeMap<String, String>, env: impl Env) -> Result<BTreeMap<String, String>> {
+fn options(source: &str, given: &BTreeMap<String, String>, env: impl Env + Clone) -> Result<BTreeMap<String, String>> {
     let only = |found: &[(&str, Option<String>)]| {
         if given.contains_key("endpoint") || given.contains_key("account") {
             return Ok(BTreeMap::new());
@@ -51,7 +51,7 @@ fn options(source: &str, given: &BTreeMap<String, String>, env: impl Env) -> Res
         }
         Some(("hf", _)) => return only(&[("endpoint", variable(&env, "HF_ENDPOINT"))]),
         _ if given.contains_key("endpoint") && given.contains_key("region") => return Ok(BTreeMap::new()),
-        Some(("s3", _)) => (Dialect::S3, of_aws(env)?),
+        Some(("s3", _)) => (Dialect::S3, of_aws(env, given.get("region"))?),
         Some(("oss", _)) => (Dialect::Oss, of_oss(&env)),
         _ => return Ok(BTreeMap::new()),
     };
@@ -68,20 +68,38 @@ fn host_of(endpoint: &str) -> &str {
     host_name(split_endpoint(endpoint).1)
 }
 
-/// Returns the endpoint and region for S3.
-fn of_aws(env: impl Env) -> Result<(Option<String>, Option<String>)> {
-    let s3_only = variable(&env, "AWS_ENDPOINT_URL_S3");
-    let ignores_endpoints = variable(&env, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS").is_some_and(|v| v == "true");
+/// Returns the profile that the AWS configuration selects, which is empty if there is none.
+pub(super) fn aws_profile(env: impl Env) -> Result<Profile> {
     let context = Context::new().with_file_read(FileReader).with_env(env);
-    // Files are read synchronously, so the future completes immediately.
-    let profile = SharedConfig::new().load(&context).now_or_never().transpose().map_err(|e| {
+    let invalid = || {
         let text = "the AWS configuration (~/.aws/config, ~/.aws/credentials) cannot be parsed: fix it, or set \
-            endpoint= and region=";
-        Error::new(Kind::Invalid, text).caused_by(e)
-    })?;
+            endpoint=, region= and the keys";
+        Error::new(Kind::Invalid, text)
+    };
+    // Files are read synchronously, so the future completes immediately.
+    SharedConfig::new().load(&context).now_or_never().ok_or_else(invalid)?.map_err(|e| invalid().caused_by(e))
+}
+
+/// Returns the endpoint and region for S3. A `given` region comes first.
+fn of_aws(env: impl Env + Clone, given: Option<&String>) -> Result<(Option<String>, Option<String>)> {
+    let profile = aws_profile(env.clone())?;
     let text = |value: Option<&str>| value.filter(|v| !v.is_empty()).map(str::to_string);
-    let endpoint = if ignores_endpoints { None } else { s3_only.or_else(|| text(profile.as_ref()?.endpoint_url())) };
-    Ok((endpoint, text(profile.as_ref().and_then(|p| p.region()))))
+    let is_on = |setting: &str| {
+        let value = variable(&env, &format!("AWS_{}", setting.to_uppercase())).or_else(|| text(profile.get(setting)));
+        value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    };
+    let region = text(profile.region());
+    let configured = variable(&env, "AWS_ENDPOINT_URL_S3").or_else(|| text(profile.endpoint_url()));
+    if configured.is_some() && !is_on("ignore_configured_endpoint_urls") {
+        return Ok((configured, region));
+    }
+    let fips = if is_on("use_fips_endpoint") { "-fips" } else { "" };
+    let dual_stack = if is_on("use_dualstack_endpoint") { ".dualstack" } else { "" };
+    if fips.is_empty() && dual_stack.is_empty() {
+        return Ok((None, region));
+    }
+    let place = given.or(region.as_ref()).map_or("us-east-1", String::as_str);
+    Ok((Some(amazon::endpoint(&format!("s3{fips}{dual_stack}"), place)), region))
 }
 
 /// Returns the endpoint and region for OSS.
@@ -145,7 +163,7 @@ fn complete([id, secret, token]: [Option<String>; 3]) -> Option<StaticKeys> {
     Some(StaticKeys { id: id?, secret: Secret::new(secret?), token: Secret::new(token.unwrap_or_default()) })
 }
 
-fn variable(env: &impl Env, name: &str) -> Option<String> {
+pub(super) fn variable(env: &impl Env, name: &str) -> Option<String> {
     env.var(name).filter(|v| !v.is_empty())
 }
 

@@ -108,6 +108,7 @@ pub struct ObjectBackend {
     lacks_list_v2: AtomicBool,
     /// Whether the store has rejected DeleteObjects as unknown.
     lacks_batch_delete: AtomicBool,
+    is_directory_bucket: bool,
 }
 
 impl ObjectBackend {
@@ -141,6 +142,7 @@ pub fn connect(spec: &SourceSpec, keys: Option<&StaticKeys>) -> Result<ObjectBac
         history: settings::flag(spec, OLD_VERSIONS)?.unwrap_or(false).then(Default::default),
         lacks_list_v2: AtomicBool::default(),
         lacks_batch_delete: AtomicBool::new(!spec.kind.is_like_s3()),
+        is_directory_bucket: spec.is_directory_bucket(),
     })
 }
 
@@ -164,7 +166,7 @@ impl Backend for ObjectBackend {
     /// counts as an empty directory.
     async fn root(&self) -> Result<Node> {
         let check = async {
-            if matches!(self.client.dialect, Dialect::Azure | Dialect::Google) {
+            if self.is_directory_bucket || matches!(self.client.dialect, Dialect::Azure | Dialect::Google) {
                 return self.list_keys(&self.path, false, 1, "").await.map(drop);
             }
             self.client.get(b"", &[("location", b"")]).await.map(drop)
@@ -219,6 +221,10 @@ impl Backend for ObjectBackend {
     /// that we may not read, which gets a private mode.
     async fn getattr(&self, locator: &Bytes) -> Result<Node> {
         match parse_locator(locator) {
+            // Only EFC writes a marker for the top of a bucket, and it does not write to Google.
+            ParsedLocator::Directory([]) if self.client.dialect == Dialect::Google => {
+                Ok(directory::directory_node(Vec::new(), 0))
+            }
             ParsedLocator::Directory(prefix) => {
                 let is_refused = match self.node_with_attributes(locator).await {
                     Err(e) if e.is(Kind::NotFound) => false,

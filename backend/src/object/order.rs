@@ -7,9 +7,9 @@
 //! A listing without a delimiter can be a whole bucket, so it keeps the store's order. Its pages
 //! are only made long enough for a caller to tell whether it is sorted.
 
-use super::client::Dialect;
-use super::list::ListResponse;
-use super::{ObjectBackend, PAGE_KEYS, azure, google};
+use super::client::{Dialect, StoreRequest};
+use super::list::{ListResponse, Object};
+use super::{ObjectBackend, PAGE_KEYS, azure, google, head_version};
 use efc_common::{Error, Kind, Result};
 
 /// The number of keys listed for a lookup. This usually covers the object, a directory of the same
@@ -37,7 +37,27 @@ impl ListResponse {
 impl ObjectBackend {
     /// Lists the first names that start with `key`. If it exists, it comes first.
     pub(super) async fn list_from_key(&self, key: &[u8]) -> Result<ListResponse> {
+        if self.is_directory_bucket && !key.ends_with(b"/") {
+            return self.find_object_and_directory(key).await;
+        }
         self.list_keys(key, true, LOOKUP_KEYS, "").await
+    }
+
+    /// Does without a listing by `key`, because a directory bucket lists only whole directories.
+    async fn find_object_and_directory(&self, key: &[u8]) -> Result<ListResponse> {
+        let below = [key, b"/"].concat();
+        let call = StoreRequest::new(http::Method::HEAD, key);
+        let (head, inside) = futures::join!(self.client.send(&call), self.list_keys(&below, true, 1, ""));
+        let mut found = ListResponse::default();
+        match head {
+            Ok(answer) => found.objects.push(Object { key: key.into(), version: head_version(answer.headers())? }),
+            Err(e) if e.is(Kind::NotFound) => {}
+            Err(e) => return Err(e),
+        }
+        if inside?.len() > 0 {
+            found.prefixes.push(below);
+        }
+        Ok(found)
     }
 
     /// Lists keys that start with `prefix`. An ordinary store needs one request, for `max` keys. If

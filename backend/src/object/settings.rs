@@ -4,6 +4,7 @@ use super::client::Dialect;
 use super::sign::Signature;
 use crate::outgoing::invalid;
 use efc_common::Result;
+use efc_common::source::amazon::{self, is_region};
 use efc_common::source::{SourceKind, SourceSpec};
 use http::{HeaderName, HeaderValue};
 
@@ -97,13 +98,6 @@ pub(super) fn region_in(dialect: Dialect, host: &str) -> Option<&str> {
     })
 }
 
-/// Returns whether `label` has the form of Amazon's regions, such as `eu-west-1`.
-fn is_region(label: &str) -> bool {
-    let (place, number) = label.rsplit_once('-').unwrap_or_default();
-    let is_word = |word: &str| !word.is_empty() && word.bytes().all(|b| b.is_ascii_lowercase());
-    number.parse::<u8>().is_ok() && place.contains('-') && place.split('-').all(is_word)
-}
-
 /// Decides whether the bucket name goes in the URL's path instead of its host name.
 pub(super) fn path_style(spec: &SourceSpec, scheme: &str, service: &str) -> Result<bool> {
     let name = host_name(service);
@@ -113,9 +107,11 @@ pub(super) fn path_style(spec: &SourceSpec, scheme: &str, service: &str) -> Resu
         None if name == "localhost" || name.starts_with('[') || name.parse::<std::net::Ipv4Addr>().is_ok() => Ok(true),
         // A host name has no colon or underscore, and ignores case.
         None if spec.bucket.bytes().any(|b| b.is_ascii_uppercase() || b":_".contains(&b)) => Ok(true),
+        None if spec.kind != SourceKind::S3 || spec.is_directory_bucket() => Ok(false),
         // A wildcard certificate does not match a bucket name that contains a dot.
-        None => Ok(spec.kind == SourceKind::S3
-            && (spec.option("endpoint").is_some() || (scheme == "https" && spec.bucket.contains('.')))),
+        None if scheme == "https" && spec.bucket.contains('.') => Ok(true),
+        // Amazon's endpoints for FIPS have no path style.
+        None => Ok(amazon::parse_endpoint(&spec.endpoint).is_none() && spec.option("endpoint").is_some()),
     }
 }
 
@@ -129,7 +125,8 @@ pub(super) fn signature(spec: &SourceSpec, dialect: Dialect, service: &str) -> R
             // This guess therefore ranks below the environment, which sets the option.
             let guess = name.strip_prefix("s3.").and_then(|rest| rest.split('.').next()).filter(|l| is_region(l));
             let region = spec.option("region").or(region_in(dialect, name)).or(guess).unwrap_or("us-east-1");
-            Ok(Signature::S3 { region: region.to_string() })
+            let region = region.to_string();
+            Ok(if spec.is_directory_bucket() { Signature::S3Express { region } } else { Signature::S3 { region } })
         }
         (Dialect::Oss, "v1") => Ok(Signature::OssV1),
         (Dialect::Oss, "v4") => {

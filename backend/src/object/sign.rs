@@ -94,6 +94,8 @@ pub(crate) fn md5(body: Payload) -> Result<String> {
 pub(crate) enum Signature {
     /// AWS V4, service `s3`.
     S3 { region: String },
+    /// AWS V4, service `s3express`. Directory buckets accept that in place of a session.
+    S3Express { region: String },
     /// OSS V1 (HMAC-SHA1).
     OssV1,
     /// OSS V4.
@@ -147,6 +149,9 @@ impl RequestSigner {
     ) -> Result<()> {
         match &self.signature {
             Signature::S3 { region } => sign_s3(&self.v4_key(&S3_V4, region, keys, now), target, headers),
+            Signature::S3Express { region } => {
+                sign_s3(&self.v4_key(&S3_EXPRESS_V4, region, keys, now), target, headers)
+            }
             Signature::OssV1 => sign_oss_v1(keys, now, target, headers),
             Signature::OssV4 { region } => sign_oss_v4(&self.v4_key(&OSS_V4, region, keys, now), target, headers),
         }
@@ -180,6 +185,7 @@ const S3_V4: V4Scheme = V4Scheme {
     date_header: "x-amz-date",
     token_header: "x-amz-security-token",
 };
+const S3_EXPRESS_V4: V4Scheme = V4Scheme { service: "s3express", ..S3_V4 };
 const OSS_V4: V4Scheme = V4Scheme {
     algorithm: "OSS4-HMAC-SHA256",
     secret_prefix: "aliyun_v4",

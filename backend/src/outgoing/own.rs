@@ -9,7 +9,9 @@ use object_store::client::{
 };
 use object_store::gcp::GoogleCloudStorageBuilder;
 use reqwest::redirect::Policy;
-use reqwest::{Client, ClientBuilder};
+use reqwest::{Certificate, Client, ClientBuilder};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -24,6 +26,14 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 #[cfg_attr(not(test), expect(clippy::disallowed_methods, reason = "this is the place that creates such clients"))]
 pub fn own_client(settings: impl FnOnce(ClientBuilder) -> ClientBuilder) -> reqwest::Result<Client> {
     settings(Client::builder()).redirect(Policy::none()).build()
+}
+
+/// Returns the authorities in `AWS_CA_BUNDLE`, which Amazon's clients trust for all its services.
+pub(super) fn aws_authorities() -> Result<Vec<CertificateDer<'static>>> {
+    let Some(path) = std::env::var_os("AWS_CA_BUNDLE").filter(|path| !path.is_empty()) else { return Ok(Vec::new()) };
+    CertificateDer::pem_file_iter(&path)
+        .and_then(Iterator::collect)
+        .map_err(|e| Error::new(Kind::Invalid, format!("AWS_CA_BUNDLE={} cannot be read as PEM: {e}", path.display())))
 }
 
 /// The HTTP client of the clouds' credential chains.
@@ -42,10 +52,12 @@ impl IdentityClient {
         if let Some(client) = slot.get() {
             return Ok(client);
         }
+        let extra = if is_plain { Vec::new() } else { aws_authorities()? };
+        let extra = extra.iter().filter_map(|der| Certificate::from_der(der).ok());
         let client = own_client(|builder| {
             let builder = builder.connect_timeout(TIMEOUT / 4).timeout(TIMEOUT);
             // Metadata services are local and use plain http, so they must bypass any proxy.
-            if is_plain { builder.no_proxy().tls_certs_only([]) } else { builder }
+            if is_plain { builder.no_proxy().tls_certs_only([]) } else { builder.tls_certs_merge(extra) }
         });
         let text = "TLS cannot be set up: are certificate authorities installed (ca-certificates)?";
         let client = client.map_err(|e| Error::new(Kind::Invalid, text).caused_by(e))?;

@@ -3,7 +3,7 @@
 use super::body::RequestBody;
 use super::guard::Guard;
 use super::proxy::{self, StoreConnector};
-use efc_common::source::{PEM_START, SourceSpec};
+use efc_common::source::{PEM_START, SourceKind, SourceSpec};
 use efc_common::task::TaskGroup;
 use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result};
@@ -157,6 +157,9 @@ fn connector(
         if extra.is_empty() {
             return Err(invalid(format!("ca_file={path} contains no certificate")));
         }
+    }
+    if store.scheme_str() == Some("https") && spec.kind == SourceKind::S3 {
+        extra.extend(super::own::aws_authorities()?);
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))

@@ -1,24 +1,22 @@
 //! Fetches access keys. The parent module caches them and decides when to refresh them.
 //!
-//! This module reads secret files and runs credential programs itself. It uses reqsign's providers
-//! for instance roles, OIDC federation and the SDKs' default chains (profiles, container
-//! credentials and roles).
+//! This module reads secret files and runs credential programs itself. For profiles, roles and OIDC
+//! federation, `choose` picks one of reqsign's providers.
 //!
 //! The tests override the service endpoints with the SDKs' standard environment variables:
 //! `AWS_EC2_METADATA_SERVICE_ENDPOINT`, `AWS_ENDPOINT_URL_STS`,
 //! `ALIBABA_CLOUD_ECS_METADATA_SERVICE_ENDPOINT` and `ALIBABA_CLOUD_STS_ENDPOINT`.
 
 use super::LoadedKeys;
-use super::token::TokenChain;
+use super::choose::{self, Provider};
+use super::token::{BEARER, TokenChain, keys_with};
 use crate::object::environment::FileReader;
 use crate::outgoing::IdentityClient;
 use bytes::Bytes;
 use efc_common::source::{Secret, SecretRef, SourceKind, StaticKeys};
 use efc_common::{Error, Kind, Result, Retry};
-use reqsign_aliyun_oss::{AssumeRoleWithOidcCredentialProvider, EcsRamRoleCredentialProvider};
-use reqsign_aws_v4::{AssumeRoleWithWebIdentityCredentialProvider, IMDSv2CredentialProvider};
 use reqsign_core::time::Timestamp;
-use reqsign_core::{CommandExecute, CommandOutput, Context, Env, HttpSend, ProvideCredential};
+use reqsign_core::{CommandExecute, CommandOutput, Context, Env, HttpSend};
 use reqsign_http_send_reqwest::ReqwestHttpSend;
 use serde::Deserialize;
 use std::os::unix::fs::MetadataExt;
@@ -48,13 +46,9 @@ pub(super) enum Loader {
     /// Reads the file of the option `passwd_file`.
     Passwd(String),
     Program(Vec<String>),
-    AwsRole(IMDSv2CredentialProvider, Context),
-    EcsRole(EcsRamRoleCredentialProvider, Context),
-    AwsOidc(AssumeRoleWithWebIdentityCredentialProvider, Context),
-    RamOidc(AssumeRoleWithOidcCredentialProvider, Context),
-    /// The default chain is boxed because it contains every other AWS provider.
-    AwsEnv(Box<reqsign_aws_v4::DefaultCredentialProvider>, Context),
-    OssEnv(reqsign_aliyun_oss::DefaultCredentialProvider, Context),
+    Aws(Provider<reqsign_aws_v4::Credential>),
+    Oss(Provider<reqsign_aliyun_oss::Credential>),
+    GoogleFederation(Provider<reqsign_google::Credential>),
     Token(TokenChain),
 }
 
@@ -69,29 +63,30 @@ impl Loader {
             (SecretRef::Process(command), _) => {
                 Loader::Program(command.split_whitespace().map(str::to_string).collect())
             }
+            (_, SourceKind::Google) if let Some(provider) = choose::google_federation(env.clone()) => {
+                Loader::GoogleFederation(provider)
+            }
             (_, kind) if !kind.is_like_s3() => Loader::Token(TokenChain::new(kind)?),
-            (SecretRef::Role(name), SourceKind::Oss) => {
-                let provider = EcsRamRoleCredentialProvider::new();
-                let provider = if name.is_empty() { provider } else { provider.with_role_name(name) };
-                Loader::EcsRole(provider, context(env))
-            }
-            (SecretRef::Role(_), _) => Loader::AwsRole(IMDSv2CredentialProvider::new(), context(env)),
-            (SecretRef::Oidc, SourceKind::Oss) => {
-                Loader::RamOidc(AssumeRoleWithOidcCredentialProvider::new(), context(env))
-            }
-            (SecretRef::Oidc, _) => Loader::AwsOidc(AssumeRoleWithWebIdentityCredentialProvider::new(), context(env)),
-            // The caller has already checked the environment variables that hold access keys. Skip
-            // them here, because reqsign would accept empty values.
-            (SecretRef::Env, SourceKind::Oss) => {
-                let provider = reqsign_aliyun_oss::DefaultCredentialProvider::builder().no_env().build();
-                Loader::OssEnv(provider, context(env))
-            }
-            (SecretRef::Env, _) => {
-                let provider = reqsign_aws_v4::DefaultCredentialProvider::builder().no_env().build();
-                Loader::AwsEnv(Box::new(provider), context(env))
-            }
+            (SecretRef::Role(name), SourceKind::Oss) => Loader::Oss(choose::oss_role(name, env)),
+            (SecretRef::Role(_), _) => Loader::Aws(choose::aws_role(env)),
+            (SecretRef::Oidc, SourceKind::Oss) => Loader::Oss(choose::oss_oidc(env)),
+            (SecretRef::Oidc, _) => Loader::Aws(choose::aws_oidc(env)),
+            (SecretRef::Env, SourceKind::Oss) => Loader::Oss(choose::for_oss(env)),
+            (SecretRef::Env, _) => Loader::Aws(choose::for_aws(env)?),
             (other, _) => return Err(Error::new(Kind::Invalid, format!("credentials `{other}` cannot be fetched"))),
         })
+    }
+
+    /// Describes the identity that the environment has chosen, if there was a choice.
+    pub(super) fn identity(&self) -> Option<&str> {
+        match self {
+            Loader::Aws(provider) => Some(&provider.name),
+            Loader::Oss(provider) => Some(&provider.name),
+            Loader::GoogleFederation(provider) => Some(&provider.name),
+            Loader::Token(TokenChain::Google(_)) => Some("Google's application default credentials"),
+            Loader::Token(TokenChain::Azure(_)) => Some("the identity that Azure's variables or its machine give"),
+            Loader::Files(_) | Loader::Passwd(_) | Loader::Program(_) => None,
+        }
     }
 
     /// Returns whether the keys come from files. Files are polled for changes, while other keys are
@@ -113,29 +108,14 @@ impl Loader {
             }
             Loader::Token(chain) => chain.load().await?,
             Loader::Program(command) => run_program(command).await?,
-            Loader::AwsRole(p, ctx) => {
-                aws(p.provide_credential(ctx).await, "this machine has no instance profile (IMDSv2)")?
+            Loader::Aws(provider) => aws(provider.fetch().await, &provider.cure)?,
+            Loader::Oss(provider) => oss(provider.fetch().await, &provider.cure)?,
+            Loader::GoogleFederation(provider) => {
+                let credential = provider.fetch().await.map_err(provider_error)?;
+                let token = credential.and_then(|credential| credential.token);
+                let token = token.ok_or_else(|| Error::new(Kind::Invalid, provider.cure.clone()))?;
+                LoadedKeys::new(keys_with(BEARER, token.access_token), token.expires_at.map(Timestamp::as_system_time))
             }
-            Loader::EcsRole(p, ctx) => oss(p.provide_credential(ctx).await, "this machine has no RAM role")?,
-            Loader::AwsOidc(p, ctx) => {
-                aws(p.provide_credential(ctx).await, "set AWS_ROLE_ARN and AWS_WEB_IDENTITY_TOKEN_FILE")?
-            }
-            Loader::RamOidc(p, ctx) => oss(
-                p.provide_credential(ctx).await,
-                "set ALIBABA_CLOUD_ROLE_ARN, ALIBABA_CLOUD_OIDC_PROVIDER_ARN and ALIBABA_CLOUD_OIDC_TOKEN_FILE",
-            )?,
-            Loader::AwsEnv(p, ctx) => {
-                let profile = ctx.env_var("AWS_PROFILE").filter(|name| !name.is_empty());
-                let no_keys = profile.map(|name| format!("the profile `{name}` (AWS_PROFILE) gives no credentials: "));
-                let cure = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, create a profile in ~/.aws/credentials, \
-                            or choose a credential source with secret=";
-                aws(p.provide_credential(ctx).await, &(no_keys.unwrap_or_default() + cure))?
-            }
-            Loader::OssEnv(p, ctx) => oss(
-                p.provide_credential(ctx).await,
-                "set OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, create ~/.ossutilconfig, \
-                 or specify where the credentials come from with secret=",
-            )?,
         };
         if !held.is_valid(SystemTime::now()) {
             return Err(
@@ -186,7 +166,8 @@ impl Sender {
             && host.starts_with("sts.")
             && host.contains(".amazonaws.com")
         {
-            let url = format!("{}/", url.trim_end_matches('/')).parse();
+            let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+            let url = format!("{}/{query}", url.trim_end_matches('/')).parse();
             *request.uri_mut() = url.map_err(|e| invalid("AWS_ENDPOINT_URL_STS is not a valid URL").with_source(e))?;
         }
         let client = self.client.to(request.uri()).map_err(|e| invalid(e.message()).with_source(e))?;

@@ -357,3 +357,70 @@ async fn oidc_federation_provides_keys() {
     let e = make(SourceKind::S3, "oidc", &[]).expect("oidc").get().await.expect_err("nothing is set");
     assert!(e.to_string().contains("AWS_WEB_IDENTITY_TOKEN_FILE"), "{e}");
 }
+
+#[tokio::test]
+async fn a_pod_whose_token_service_fails_does_not_become_its_node() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let token = dir.path().join("token").display().to_string();
+    std::fs::write(&token, "JWT").expect("write");
+    let node = Service::start(&[]);
+    let vars = [
+        ("AWS_ROLE_ARN", "arn:aws:iam::1:role/pod"),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", &token),
+        ("AWS_ENDPOINT_URL_STS", "http://127.0.0.1:9"),
+        ("AWS_EC2_METADATA_SERVICE_ENDPOINT", &node.url()),
+        ("ALIBABA_CLOUD_ROLE_ARN", "acs:ram::1:role/pod"),
+        ("ALIBABA_CLOUD_OIDC_PROVIDER_ARN", "acs:ram::1:oidc-provider/p"),
+        ("ALIBABA_CLOUD_OIDC_TOKEN_FILE", &token),
+        ("ALIBABA_CLOUD_STS_ENDPOINT", "http://127.0.0.1:9"),
+        ("ALIBABA_CLOUD_ECS_METADATA_SERVICE_ENDPOINT", &node.url()),
+    ];
+    for kind in [SourceKind::S3, SourceKind::Oss] {
+        let credentials = make(kind, "env", &vars).expect("a provider");
+        assert!(credentials.identity().ends_with("role/pod"), "{}", credentials.identity());
+        assert_eq!(credentials.get().await.expect_err("no token service").retry(), Retry::Later);
+    }
+    assert_eq!(node.requests(), "");
+}
+
+#[tokio::test]
+async fn a_profile_assumes_its_role_with_the_keys_of_its_credential_source() {
+    let keys = format!(r#"{{"AccessKeyId":"node","SecretAccessKey":"s","Token":"t","Expiration":"{}"}}"#, soon());
+    let agent = Service::start(&[("GET /keys", keys)]);
+    let assumed = format!(
+        "<AssumeRoleResponse><AssumeRoleResult><Credentials><AccessKeyId>guest</AccessKeyId>\
+         <SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken><Expiration>{}</Expiration></Credentials>\
+         </AssumeRoleResult></AssumeRoleResponse>",
+        soon()
+    );
+    let sts = Service::start(&[("GET /", assumed)]);
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dir.path().join("config").display().to_string();
+    let profile = "[default]\nrole_arn = arn:aws:iam::111122223333:role/guest\ncredential_source = EcsContainer\n";
+    std::fs::write(&config, profile).expect("write");
+    let vars = [
+        ("AWS_CONFIG_FILE", &config[..]),
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &format!("{}/keys", agent.url())),
+        ("AWS_ENDPOINT_URL_STS", &sts.url()),
+    ];
+    assert_eq!(triple(&make(SourceKind::S3, "env", &vars).expect("a provider")).await, is("guest", "s", "t"));
+    assert!(sts.requests().contains("Credential=node/"), "{}", sts.requests());
+}
+
+#[tokio::test]
+async fn google_exchanges_the_token_of_an_external_account() {
+    let sts = Service::start(&[("POST /token", r#"{"access_token":"federated","expires_in":3600}"#.into())]);
+    let dir = tempfile::tempdir().expect("a directory");
+    let [token, file] = ["token", "account.json"].map(|name| dir.path().join(name).display().to_string());
+    let account = serde_json::json!({
+        "type": "external_account",
+        "audience": "//iam.googleapis.com/projects/1/locations/global/workloadIdentityPools/p/providers/k",
+        "token_url": format!("{}/token", sts.url()),
+        "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
+        "credential_source": {"file": token},
+    });
+    std::fs::write(&token, "JWT").expect("write");
+    std::fs::write(&file, account.to_string()).expect("write");
+    let credentials = make(SourceKind::Google, "env", &[("GOOGLE_APPLICATION_CREDENTIALS", &file)]);
+    assert_eq!(triple(&credentials.expect("a provider")).await, is(BEARER, "federated", ""));
+}
