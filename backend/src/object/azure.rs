@@ -5,7 +5,8 @@
 //! There is thus nothing to begin, to abort or to list.
 //!
 //! Blobfuse marks the directory `a` with an empty blob `a`, which has the metadata `hdi_isfolder`.
-//! That blob counts as the marker `a/`, and is deleted with it.
+//! That blob counts as the marker `a/`, and is deleted with it. An account with a hierarchical
+//! namespace shows its real directories that way too, and refuses every name that ends in a slash.
 
 use super::client::{BucketClient, StoreRequest};
 use super::credentials::{BEARER, SAS};
@@ -59,6 +60,11 @@ pub(super) fn usual_code(code: &str) -> &str {
         "InvalidBlockList" => "NoSuchUpload",
         other => other,
     }
+}
+
+/// Returns whether `e` says that no blob can have the name `key`, because it ends in a slash.
+pub(super) fn has_no_markers(key: &[u8], e: &Error) -> bool {
+    key.ends_with(b"/") && e.context("code") == Some("InvalidUri")
 }
 
 /// Signs a request that is otherwise complete.
@@ -254,7 +260,12 @@ impl Objects for Blobs {
     async fn put(&self, locator: &Bytes, body: Body, metadata: &Metadata, condition: &Condition) -> Result<Node> {
         let mut headers = self.headers(locator, metadata, condition)?;
         headers.push((HeaderName::from_static("x-ms-blob-type"), HeaderValue::from_static("BlockBlob")));
-        let answer = self.0.client.put_raw(key_of(locator)?, headers, &body).await;
+        let key = key_of(locator)?;
+        let mut answer = self.0.client.put_raw(key, headers.clone(), &body).await;
+        if answer.as_ref().is_err_and(|e| has_no_markers(key, e)) {
+            headers.push((HeaderName::from_static("x-ms-meta-hdi_isfolder"), HeaderValue::from_static("true")));
+            answer = self.0.client.put_raw(&key[..key.len() - 1], headers, &body).await;
+        }
         self.0.written(locator, &answer.map_err(|e| map_condition_error(e, condition))?, None, body_bytes(&body)).await
     }
 

@@ -111,6 +111,7 @@ impl ObjectBackend {
         match self.client.remove(&StoreRequest { headers, ..StoreRequest::new(Method::DELETE, key) }).await {
             // No object can have that key, but a file that the store has refused can.
             Err(e) if e.is(Kind::NameTooLong) => Ok(()),
+            Err(e) if super::azure::has_no_markers(key, &e) => Ok(()),
             removed => removed,
         }
     }
