@@ -107,7 +107,7 @@ pub struct LogArgs {
     /// Format of a log line
     #[cfg_attr(feature = "clap", arg(long, value_enum, default_value = "text"))]
     pub log_format: log::Format,
-    /// Append log lines to this file instead of stderr
+    /// Append log lines to this file instead of stderr. At 64 MiB, it becomes FILE.1
     #[cfg_attr(feature = "clap", arg(long, value_name = "FILE"))]
     pub log_file: Option<PathBuf>,
 }

@@ -3,6 +3,9 @@
 //! Each error is logged once, where it is handled. ERROR means that an operator needs to act. WARN
 //! means that the process recovered from a problem or is running degraded.
 
+mod file;
+mod fold;
+
 use crate::spelling::did_you_mean;
 use crate::{Error, Kind, Result};
 use std::collections::VecDeque;
@@ -112,10 +115,7 @@ impl Visit for AbortedReplyVisitor {
 /// installed, or the I/O error from opening the file.
 pub fn install(level: &str, format: Format, file: Option<&Path>) -> Result<()> {
     let out = match file {
-        Some(path) => {
-            let out = fs_err::File::options().create(true).append(true).open(path)?;
-            BoxMakeWriter::new(Mutex::new(out.into_file()))
-        }
+        Some(path) => BoxMakeWriter::new(Mutex::new(file::LogFile::open(path)?)),
         None => BoxMakeWriter::new(std::io::stderr),
     };
     let ansi = file.is_none() && std::io::IsTerminal::is_terminal(&std::io::stderr());
@@ -129,7 +129,8 @@ pub fn install(level: &str, format: Format, file: Option<&Path>) -> Result<()> {
         tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| TailWriter).with_filter(AbortedReplyFilter);
     let twice = || Error::new(Kind::AlreadyExists, "a logger is already installed");
     // The first layer formats the fields of a span for both, and the tail must get no colours.
-    tracing_subscriber::registry().with(filter).with(tail).with(lines).try_init().map_err(|e| twice().caused_by(e))?;
+    let logger = tracing_subscriber::registry().with(filter).with(fold::Fold).with(tail).with(lines);
+    logger.try_init().map_err(|e| twice().caused_by(e))?;
     FILTER.set(handle).map_err(|_| twice())
 }
 

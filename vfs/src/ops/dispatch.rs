@@ -107,6 +107,10 @@ pub(crate) fn log(operation: &'static str, inode: &Inode, e: &Error) {
         }
         // An unmount ends the kernel's read-ahead, for which no program waits.
         Kind::Cancelled if operation == "read" => debug!(operation, path = inode.path(), error = %e, "cancelled"),
+        // A store's refusal can look like a program's mistake, and only its words tell the cause.
+        Kind::Invalid | Kind::NotPermitted | Kind::NoQuota | Kind::Busy if e.context("status").is_some() => {
+            warn!(operation, path = inode.path(), error = %e, "the store has refused an operation");
+        }
         kind if is_callers_fault(kind) => debug!(operation, path = inode.path(), error = %e, "refused"),
         _ => warn!(operation, path = inode.path(), error = %e, "operation failed"),
     }
