@@ -1,5 +1,6 @@
 //! Chooses default directories that the user of this process can write to.
 
+use efc_client::peers::host_name;
 use efc_common::id::{ContentId, hex};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -7,7 +8,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Returns `system` if this process may use it. Otherwise returns a directory of the user, which is
-/// `name` below `$XDG_STATE_HOME/efc`.
+/// `NAME-HOST` below `$XDG_STATE_HOME/efc`. The nodes of a Slurm cluster share their home
+/// directories. `HOST` is a short hash of the host name, because the path of a socket has little
+/// room.
 ///
 /// The user id does not decide this, because root in a user namespace is an ordinary user. `system`
 /// must lie where only those can create it who may write to `/var`.
@@ -16,7 +19,10 @@ pub fn system_or_own(system: &str, name: &str) -> PathBuf {
     let decisive = if Path::new(system).exists() { system } else { "/var" };
     let own = from_env("XDG_STATE_HOME").or_else(|| Some(from_env("HOME")?.join(".local/state")));
     match own {
-        Some(own) if access(decisive, Access::WRITE_OK) == Err(Errno::ACCESS) => own.join("efc").join(name),
+        Some(own) if access(decisive, Access::WRITE_OK) == Err(Errno::ACCESS) => {
+            let host = ContentId::of(&[b"host", host_name().as_bytes()]);
+            own.join("efc").join(format!("{name}-{}", hex(&host.0[..4])))
+        }
         _ => system.into(),
     }
 }
