@@ -371,6 +371,8 @@ const DRAIN_QUIET: Duration = Duration::from_millis(500);
 
 fn advertised(config: &WorkerConfig, data: SocketAddr) -> Result<String> {
     match &config.advertise {
+        // The last group of an IPv6 address can look like a port.
+        Some(a) if let Ok(ip) = a.parse::<std::net::Ipv6Addr>() => Ok(SocketAddr::from((ip, data.port())).to_string()),
         // The value has no port, so use the listener's.
         Some(a) if a.rsplit_once(':').is_none_or(|(_, p)| p.parse::<u16>().is_err()) => {
             Ok(format!("{a}:{}", data.port()))

@@ -76,7 +76,7 @@ impl Server {
         // Without this option, small replies wait for an acknowledgement. A failure is not fatal.
         let _ = s.set_nodelay(true);
         // Give up if the peer has disconnected.
-        let Ok(ip) = s.peer_addr().map(|a| a.ip()) else { return };
+        let Ok(ip) = s.peer_addr().map(|a| a.ip().to_canonical()) else { return };
         let Some(mut arrival) = self.trust.admit(&s) else { return };
         let accepted = self.trust.accept_in_time(s, false, &mut arrival).await;
         drop(arrival);
@@ -125,7 +125,9 @@ async fn pause(e: &io::Error) {
 
 /// Listens on `addr`, given as `host:port`. Port 0 picks a free port.
 pub(crate) async fn bind_tcp(addr: &str) -> Result<TcpListener> {
-    TcpListener::bind(addr).await.context(format!("cannot listen on {addr}; choose another --listen or --http address"))
+    efc_common::net::listen(addr)
+        .await
+        .context(format!("cannot listen on {addr}; choose another --listen or --http address"))
 }
 
 /// The file of a Unix socket that only the worker's own user can open. The file is removed on drop.

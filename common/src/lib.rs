@@ -28,6 +28,7 @@ pub mod limit;
 pub mod lock;
 pub mod log;
 pub mod metrics;
+pub mod net;
 pub mod node;
 pub mod order;
 pub mod own_names;

@@ -29,7 +29,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
@@ -253,7 +252,10 @@ impl GatewayArgs {
         let mut term = signal(SignalKind::terminate())?;
         let mut int = signal(SignalKind::interrupt())?;
         let bind = |address: SocketAddr| async move {
-            TcpListener::bind(address).await.map_err(Error::from).context(format!("cannot listen on {address}"))
+            efc_common::net::listen(&address.to_string())
+                .await
+                .map_err(Error::from)
+                .context(format!("cannot listen on {address}"))
         };
         let listener = bind(self.listen).await?;
         let tasks = TaskGroup::new();

@@ -23,7 +23,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tracing::{info, warn};
 
 /// The pod annotation that requests a sidecar when it is `"true"`.
@@ -38,7 +37,7 @@ const SHUTDOWN_DELAY: Duration = Duration::from_secs(5);
 #[command(after_help = "Example: efc inject --tls /etc/efc/tls --container /etc/efc/sidecar.json")]
 pub struct InjectArgs {
     /// Address that the API server calls
-    #[arg(long, value_name = "ADDR:PORT", default_value = "0.0.0.0:8443")]
+    #[arg(long, value_name = "ADDR:PORT", default_value = "[::]:8443")]
     listen: SocketAddr,
     /// Directory with the certificate, tls.crt and tls.key
     #[arg(long = "tls", value_name = "DIR")]
@@ -66,7 +65,7 @@ impl InjectArgs {
             // The webhook must reply within three seconds.
             api.timeout = std::time::Duration::from_secs(1);
             let webhook = Arc::new(Webhook { api, container: self.container });
-            let listener = TcpListener::bind(self.listen).await;
+            let listener = efc_common::net::listen(&self.listen.to_string()).await;
             let listener = listener.map_err(|e| Error::from(e).with("address", self.listen))?;
             info!(address = %listener.local_addr()?, "the webhook is serving");
             let review = move |Json(review): Json<Value>| async move { Json(webhook.review(&review).await) };

@@ -119,7 +119,7 @@ impl MasterArgs {
 
 async fn bind(flag: &'static str, addr: &str, trust: &Trust) -> Result<(TcpListener, SocketAddr)> {
     let listener =
-        TcpListener::bind(addr).await.map_err(|e| Error::from(e).with("flag", flag).with("address", addr))?;
+        efc_common::net::listen(addr).await.map_err(|e| Error::from(e).with("flag", flag).with("address", addr))?;
     let bound = listener.local_addr()?;
     trust.check_listener(bound).map_err(|e| e.with("flag", flag))?;
     Ok((listener, bound))

@@ -324,7 +324,7 @@ impl Trust {
             Mode::HostOnly if crate::local::is_privileged(peer, socket.local_addr()?) => Standing::Trusted,
             Mode::HostOnly => Standing::LocalUser,
         };
-        Ok(Peer::without_certificate(Some(peer.ip()), standing))
+        Ok(Peer::without_certificate(Some(peer.ip().to_canonical()), standing))
     }
 
     /// Counts a new connection as unauthenticated until the returned permit is dropped. Returns

@@ -48,6 +48,7 @@ pub async fn serve(listener: TcpListener, certificate: Option<&Path>, app: Route
                 continue;
             }
         };
+        let client = std::net::SocketAddr::new(client.ip().to_canonical(), client.port());
         let Some(place) = places.try_take(CallerId::of(client.ip()), 1) else { continue };
         let config = match certificate.map(server_config).transpose() {
             Ok(config) => config,

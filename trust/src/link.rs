@@ -40,7 +40,7 @@ impl Trust {
     /// Returns [`Kind::PermissionDenied`] if the server is not trusted, [`Kind::Invalid`] if this
     /// process lacks a required certificate, or the connection's I/O error.
     pub async fn connect(&self, socket: TcpStream, role: Role) -> Result<Stream> {
-        let ip = socket.peer_addr().context("get the peer's address")?.ip();
+        let ip = socket.peer_addr().context("get the peer's address")?.ip().to_canonical();
         match self.configs_for(ip)? {
             Some(configs) => self.connect_tls(configs, socket, role).await,
             None => Ok(Stream::clear(socket, Peer { ip: Some(ip), ..Peer::LOCAL })),
@@ -48,7 +48,7 @@ impl Trust {
     }
 
     async fn connect_tls(&self, configs: Configs, socket: TcpStream, role: Role) -> Result<Stream> {
-        let ip = socket.peer_addr().context("get the peer's address")?.ip();
+        let ip = socket.peer_addr().context("get the peer's address")?.ip().to_canonical();
         let tls = TlsConnector::from(configs.client).connect(role.server_name()?, socket).await;
         let tls = tls.map_err(handshake_error)?;
         let peer = Peer::from_certificates(Some(ip), tls.get_ref().1.peer_certificates())?;
@@ -86,7 +86,7 @@ impl Trust {
     /// Returns [`Kind::PermissionDenied`] for an untrusted certificate, or the connection's I/O
     /// error.
     pub async fn accept(&self, socket: TcpStream, allow_unauthenticated: bool) -> Result<Stream> {
-        let ip = socket.peer_addr().context("get the peer's address")?.ip();
+        let ip = socket.peer_addr().context("get the peer's address")?.ip().to_canonical();
         let Some(configs) = self.tls_wanted(&socket).await? else {
             let peer = self.without_certificate(&socket)?;
             return Ok(Stream::clear(socket, peer));
@@ -144,7 +144,7 @@ impl Trust {
                     }
                 };
                 // The peer may already have disconnected.
-                let Ok(ip) = socket.peer_addr().map(|a| a.ip()) else { continue };
+                let Ok(ip) = socket.peer_addr().map(|a| a.ip().to_canonical()) else { continue };
                 let Some(permit) = trust.admit(&socket) else { continue };
                 let trust = trust.clone();
                 let known = known.clone();

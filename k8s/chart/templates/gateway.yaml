@@ -58,8 +58,8 @@ spec:
           {{- include "efc.image" . | nindent 10 }}
           args:
             - gateway
-            - --listen=0.0.0.0:7490
-            - --http=0.0.0.0:7491
+            - --listen=[::]:7490
+            - --http=[::]:7491
             - {{ $gateway.tlsSecret | empty | ternary "--no-tls" "--tls=/etc/efc/tls" }}
             - {{ $gateway.keysSecret | empty | ternary "--anonymous" "--keys=/etc/efc/keys/keys" }}
             - --log-level={{ .Values.logLevel }}

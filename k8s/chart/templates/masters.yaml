@@ -85,8 +85,8 @@ spec:
           # The node id is the pod's ordinal plus 1.
           command: [sh, -c, 'exec efc master --node-id $((${HOSTNAME##*-} + 1)) "$@"', master]
           args:
-            - --listen=0.0.0.0:7480
-            - --http=0.0.0.0:7481
+            - --listen=[::]:7480
+            - --http=[::]:7481
             - --pki=/etc/efc/pki
             - --data-dir=/data/{{ if $onNode }}$(STATE)/{{ end }}$(POD_NAME)
             - --log-level={{ .Values.logLevel }}

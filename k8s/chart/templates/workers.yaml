@@ -54,9 +54,9 @@ spec:
           args:
             - worker
             - --id=$(NODE_NAME)
-            - --listen=0.0.0.0:7100
+            - --listen=[::]:7100
             - --advertise=$(POD_IP)
-            - --http=0.0.0.0:7101
+            - --http=[::]:7101
             - --unix=/run/efc/worker.sock
             - --cache-memory={{ .Values.workers.cacheMemory }}:/memory
             - --cache-dir=/disk:{{ .Values.workers.cacheSize }}

@@ -231,7 +231,7 @@ fn master(pod: &PodEnv, component: &Component) -> Result<Vec<String>> {
         Error::new(Kind::Invalid, format!("HOSTNAME={} must be a Pod name that ends in its ordinal", pod.name))
     })?;
     let peers: Vec<String> = (0..component.replicas).map(|i| format!("{}={}", i + 1, address(component, i))).collect();
-    let mut args: Vec<String> = ["master", "--listen=0.0.0.0:7480", "--http=0.0.0.0:7481"].map(String::from).into();
+    let mut args: Vec<String> = ["master", "--listen=[::]:7480", "--http=[::]:7481"].map(String::from).into();
     args.push(format!("--node-id={}", number + 1));
     args.push(format!("--peers={}", peers.join(",")));
     if !component.options.contains_key("data-dir") {
@@ -247,7 +247,7 @@ fn worker(
     masters: &[String],
     fs_size: impl Fn(&Path) -> Result<Option<u64>>,
 ) -> Result<Vec<String>> {
-    let mut args: Vec<String> = ["worker", "--listen=0.0.0.0:7100", "--http=0.0.0.0:7101"].map(String::from).into();
+    let mut args: Vec<String> = ["worker", "--listen=[::]:7100", "--http=[::]:7101"].map(String::from).into();
     args.push(format!("--id={}", pod.name));
     args.push(format!("--advertise={}.{}", pod.name, component.service.name));
     args.push(format!("--master={}", masters.join(",")));
@@ -349,7 +349,7 @@ mod tests {
     fn the_node_id_of_a_master_follows_its_pod_ordinal() {
         assert_eq!(
             args("master", "demo-master-1", "").join(" "),
-            "master --listen=0.0.0.0:7480 --http=0.0.0.0:7481 --node-id=2 \
+            "master --listen=[::]:7480 --http=[::]:7481 --node-id=2 \
              --peers=1=demo-master-0.svc-demo-master:7480,2=demo-master-1.svc-demo-master:7480,3=demo-master-2.svc-demo-master:7480 \
              --data-dir=/var/lib/efc/master --log-level=debug"
         );
@@ -361,7 +361,7 @@ mod tests {
         assert_eq!(
             args("worker", "demo-worker-0", "").join(" "),
             format!(
-                "worker --listen=0.0.0.0:7100 --http=0.0.0.0:7101 --id=demo-worker-0 --advertise=demo-worker-0.svc-demo-worker \
+                "worker --listen=[::]:7100 --http=[::]:7101 --id=demo-worker-0 --advertise=demo-worker-0.svc-demo-worker \
                  --master={} --cache-memory=4294967296:/dev/shm --cache-dir=/a/ns/demo-worker-0:1073741824 --cache-dir=/b/ns/demo-worker-0:50000000000 --allow-local-sources",
                 masters.join(",")
             )
@@ -399,7 +399,7 @@ mod tests {
         let cache = include_str!("golden/runtime.json");
         assert_eq!(
             run(cache, "worker", "photos-worker-0"),
-            "worker --listen=0.0.0.0:7100 --http=0.0.0.0:7101 --id=photos-worker-0 --advertise=photos-worker-0.svc-photos-worker \
+            "worker --listen=[::]:7100 --http=[::]:7101 --id=photos-worker-0 --advertise=photos-worker-0.svc-photos-worker \
              --master=photos-master-0.svc-photos-master:7480 --cache-memory=209715200:/dev/shm \
              --cache-dir=/etc/fluid/mount/tiered-store/level-1-index-0-hostpath/default/photos-worker-0:1073741824"
         );
