@@ -162,6 +162,7 @@ pub struct Worker {
     store: Arc<Store>,
     membership: Option<Arc<Membership>>,
     advertise: String,
+    agent: Option<Arc<Agent>>,
     unix: Option<UnixSocketFile>,
     http: Option<SocketAddr>,
     listeners: TaskGroup,
@@ -236,6 +237,7 @@ impl Worker {
             store,
             membership: None,
             advertise,
+            agent: None,
             unix,
             http: http_addr,
             listeners,
@@ -275,7 +277,7 @@ impl Worker {
         membership.spawn_heartbeats(&self.heartbeats);
         let reporter = Reporter { node: host_name(), worker: config.id.clone(), ..Reporter::default() };
         let subject = Arc::new(WorkerSubject { server: self.server.clone(), master: master.clone() });
-        Agent::start(master, reporter, subject, &self.heartbeats);
+        self.agent = Some(Agent::start(master, reporter, subject, &self.heartbeats));
         self.membership = Some(membership);
         Ok(())
     }
@@ -311,6 +313,7 @@ impl Worker {
             let _ = timeout(drain_timeout, self.server.wait_until_idle()).await;
         }
         self.heartbeats.shutdown(STOP_TIMEOUT).await;
+        self.report_stop().await;
         if let Some(m) = &self.membership
             && let Err(e) = m.leave().await
         {
@@ -326,8 +329,16 @@ impl Worker {
     /// during `drain_timeout`, which is also the time for requests in flight to finish.
     pub async fn stop_for_replacement(self, drain_timeout: Duration) {
         self.heartbeats.shutdown(STOP_TIMEOUT).await;
-        let _ = timeout(drain_timeout, self.hand_over().then(|()| self.server.wait_until_idle())).await;
+        let finish = timeout(drain_timeout, self.hand_over().then(|()| self.server.wait_until_idle()));
+        let _ = join(finish, self.report_stop()).await;
         self.close().await;
+    }
+
+    /// Tells the dashboard that this is no failure, in case the worker never returns.
+    async fn report_stop(&self) {
+        if let Some(agent) = &self.agent {
+            let _ = timeout(LAST_REPORT_TIMEOUT, agent.report(true)).await;
+        }
     }
 
     async fn hand_over(&self) {
@@ -368,6 +379,7 @@ impl Worker {
 
 /// After this much idle time, a draining worker assumes that all clients have the new ring.
 const DRAIN_QUIET: Duration = Duration::from_millis(500);
+const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn advertised(config: &WorkerConfig, data: SocketAddr) -> Result<String> {
     match &config.advertise {

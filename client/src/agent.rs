@@ -7,10 +7,10 @@
 use crate::master::MasterClient;
 use async_trait::async_trait;
 use efc_common::task::TaskGroup;
-use efc_common::usage::{CROSS_ZONE_BYTES, DOWNLOADED_BYTES, DOWNLOADS};
+use efc_common::usage::{CROSS_ZONE_BYTES, DOWNLOADED_BYTES, DOWNLOADS, STORE_HEADS, STORE_LISTS, STORE_WRITES};
 use efc_common::{Result, Retry, events};
 use efc_proto::telemetry::order::Action;
-use efc_proto::telemetry::{Event, Job, Order, OrderResult, ReportReply, ReportRequest, Reporter};
+use efc_proto::telemetry::{Event, Job, Order, OrderResult, ReportReply, ReportRequest, Reporter, StoreRequests};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -67,7 +67,8 @@ impl Agent {
         agent
     }
 
-    /// Sends a report and returns the delay until the next one. Set `last` to report an unmount.
+    /// Sends a report and returns the delay until the next one. Set `last` to report an unmount,
+    /// or a worker that stops on purpose.
     ///
     /// # Errors
     /// Fails if the masters are unreachable or reject the report.
@@ -91,6 +92,13 @@ impl Agent {
             downloaded_bytes: DOWNLOADED_BYTES.swap(0, Relaxed),
             downloads: DOWNLOADS.swap(0, Relaxed),
             cross_zone_bytes: CROSS_ZONE_BYTES.swap(0, Relaxed),
+            store_requests: Some(StoreRequests {
+                heads: STORE_HEADS.swap(0, Relaxed),
+                lists: STORE_LISTS.swap(0, Relaxed),
+                writes: STORE_WRITES.swap(0, Relaxed),
+            }),
+            version: env!("CARGO_PKG_VERSION").into(),
+            certificate_end: self.master.trust().certificate_end(),
             ..report
         });
         let reply = self.master.report(report).await?;

@@ -117,6 +117,12 @@ impl MasterClient {
     pub async fn status(&self) -> Result<StatusReply> {
         let first = self.call(Route::Any, &StatusRequest {}, |mut c, r| async move { c.status(r).await }).await?;
         self.update_masters(&first);
+        if first.is_disk_stuck && !first.leader {
+            // It cannot learn who has replaced it.
+            let others = first.masters.iter().filter(|master| master.node != first.node);
+            let replies = futures::future::join_all(others.map(|master| self.status_of(&master.addr))).await;
+            return Ok(replies.into_iter().flatten().find(|reply| reply.leader).unwrap_or(first));
+        }
         if first.leader || first.leader_addr.is_empty() {
             return Ok(first);
         }

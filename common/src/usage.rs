@@ -11,6 +11,12 @@ use std::sync::atomic::AtomicU64;
 pub static DOWNLOADED_BYTES: AtomicU64 = AtomicU64::new(0);
 /// The requests for [`DOWNLOADED_BYTES`].
 pub static DOWNLOADS: AtomicU64 = AtomicU64::new(0);
+/// The HEAD requests that this process has sent to object stores since its last report.
+pub static STORE_HEADS: AtomicU64 = AtomicU64::new(0);
+/// Like [`STORE_HEADS`], for listings.
+pub static STORE_LISTS: AtomicU64 = AtomicU64::new(0);
+/// Like [`STORE_HEADS`], for uploads, parts, copies and deletions.
+pub static STORE_WRITES: AtomicU64 = AtomicU64::new(0);
 /// The bytes that this process has exchanged with workers of other zones since its last report.
 pub static CROSS_ZONE_BYTES: AtomicU64 = AtomicU64::new(0);
 
@@ -152,11 +158,17 @@ pub struct Usage {
     /// Bytes that have crossed between zones, or have reached a mount without a zone in a cluster
     /// that has several. They belong to no workload.
     pub cross_zone_bytes: u64,
+    /// The HEAD requests of all processes to object stores.
+    pub store_heads: u64,
+    /// Their listings.
+    pub store_lists: u64,
+    /// Their uploads, parts, copies and deletions.
+    pub store_writes: u64,
 }
 
 impl Usage {
     /// The number of counters.
-    pub const WIDTH: usize = 30;
+    pub const WIDTH: usize = 33;
 
     /// Returns all counters, in the order in which they are stored and sent.
     #[rustfmt::skip]
@@ -172,6 +184,7 @@ impl Usage {
             &mut self.stall_us, &mut self.mirror_bytes, &mut self.unmirrored_bytes,
             &mut w.read_us, &mut w.write_us, &mut w.metadata_us, &mut w.lease_us, &mut w.lock_us,
             &mut self.written_bytes, &mut self.waiting_us, &mut self.cross_zone_bytes,
+            &mut self.store_heads, &mut self.store_lists, &mut self.store_writes,
         ]
     }
 

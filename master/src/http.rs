@@ -112,6 +112,7 @@ fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
 /// another master away.
 fn healthz(node: &RaftNode) -> (StatusCode, &'static str) {
     match node.view().leader {
+        _ if node.is_disk_stuck() => (StatusCode::SERVICE_UNAVAILABLE, "the disk does not answer\n"),
         Some(_) if node.is_voter() => (StatusCode::OK, "ok\n"),
         Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "not a voter\n"),
         None => (StatusCode::SERVICE_UNAVAILABLE, "no leader\n"),

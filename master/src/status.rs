@@ -24,5 +24,7 @@ pub(crate) fn status_reply(node: &RaftNode) -> StatusReply {
         sessions: s.sessions().len() as u64,
         version: env!("CARGO_PKG_VERSION").into(),
         knows_mirror_runs: true,
+        certificates_end: 0,
+        is_disk_stuck: node.is_disk_stuck(),
     })
 }

@@ -41,7 +41,7 @@ pub(crate) const CERTIFICATE_FILE: &str = "tls.crt";
 /// The private key for that certificate.
 pub(crate) const KEY_FILE: &str = "tls.key";
 /// When the certificate expires within this time, new connections log a warning once a day.
-const EXPIRES_SOON: Duration = Duration::from_secs(14 * DAY_SECS);
+const EXPIRES_SOON: Duration = Duration::from_secs(21 * DAY_SECS);
 const DAY_SECS: u64 = 86_400;
 /// The number of logged refusals to remember. At this limit the set is cleared, so each refusal may
 /// be logged again.
@@ -327,6 +327,11 @@ impl Trust {
         Ok(Peer::without_certificate(Some(peer.ip().to_canonical()), standing))
     }
 
+    /// Returns when this process's certificate expires, in Unix seconds, or 0 if it has none.
+    pub fn certificate_end(&self) -> u64 {
+        self.own().map_or(0, |own| own.issuance.expires)
+    }
+
     /// Counts a new connection as unauthenticated until the returned permit is dropped. Returns
     /// `None` if the peer has already gone.
     pub fn admit(&self, socket: &tokio::net::TcpStream) -> Option<UnauthenticatedPermit> {
@@ -457,4 +462,18 @@ fn provider() -> CryptoProvider {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.cipher_suites.sort_by_key(|s| s.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
     provider
+}
+
+/// Returns words such as "expires in 3 days", if an operator should renew a certificate that
+/// expires at `end`, in Unix seconds. 0 stands for no certificate.
+pub fn ends_soon(end: u64) -> Option<String> {
+    let left = end.saturating_sub(UnixTime::now().as_secs());
+    if end == 0 || left >= EXPIRES_SOON.as_secs() {
+        return None;
+    }
+    Some(match left.div_ceil(DAY_SECS) {
+        0 => "has expired".into(),
+        1 => "expires within a day".into(),
+        days => format!("expires in {days} days"),
+    })
 }

@@ -30,5 +30,5 @@ pub mod role;
 pub mod strangers;
 pub mod stream;
 
-pub use files::{Trust, TrustArgs};
+pub use files::{Trust, TrustArgs, ends_soon};
 pub use role::{Peer, Role};

@@ -41,6 +41,7 @@ use efc_common::fair::CallerId;
 use efc_common::node::Time;
 use efc_common::source::{SourceKind, SourceSpec, amazon};
 use efc_common::span::{self, TimedSpan};
+use efc_common::usage::{STORE_HEADS, STORE_LISTS, STORE_WRITES};
 use efc_common::{Error, Kind, Result, Retry};
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, RANGE, USER_AGENT};
 use http::uri::PathAndQuery;
@@ -117,6 +118,18 @@ impl<'a> StoreRequest<'a> {
             body: Payload::default(),
             extra_timeout: Duration::ZERO,
         }
+    }
+
+    /// Counts the request for the dashboard, unless it is a download. One call to the backend can
+    /// send several, and the cloud bills each.
+    fn count(&self) {
+        let counter = match self.method {
+            Method::GET if self.key.is_empty() => &STORE_LISTS,
+            Method::GET => return,
+            Method::HEAD => &STORE_HEADS,
+            _ => &STORE_WRITES,
+        };
+        counter.fetch_add(1, Relaxed);
     }
 
     /// Returns the value of the `Range` header.
@@ -384,6 +397,7 @@ impl BucketClient {
             range = call.range(),
         ));
         trace!(request = %call, "sending request to the store");
+        call.count();
         let patience = self.timeout + call.extra_timeout;
         let Some(answer) = progress::while_sending(patience, delivered, route.host.request(request)).await else {
             let endpoint = &self.about.endpoint;
@@ -626,6 +640,7 @@ mod tests {
                 &[("endpoint", "https://s3.eu-west-1.amazonaws.com")][..],
                 Signature::S3 { region: "eu-west-1".into() },
             ),
+            ("s3://b--use1-az4--x-s3", &[], Signature::S3Express { region: "us-east-1".into() }),
             ("s3://b", &[("endpoint", "http://h")], Signature::S3 { region: "us-east-1".into() }),
             ("s3://b", &[("endpoint", "https://s3.amazonaws.com")], Signature::S3 { region: "us-east-1".into() }),
             (

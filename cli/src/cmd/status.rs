@@ -84,6 +84,12 @@ pub(crate) async fn fetch_status(client: &MasterClient) -> Result<StatusReport> 
             warnings.push(format!("master {} at {} does not answer: {e}", m.node, m.addr));
         }
     }
+    if let Some(when) = efc_trust::ends_soon(group.certificates_end) {
+        warnings.push(format!("a certificate of the cluster {when}; the dashboard names its holder"));
+    }
+    if let Some(when) = efc_trust::ends_soon(client.trust().certificate_end()) {
+        warnings.push(format!("your own certificate {when}"));
+    }
     // An address on the command line may be an alias for a member of the group. Warn about an
     // unlisted address only if it does not respond.
     let unlisted: Vec<String> = client.addrs().into_iter().filter(|a| masters.iter().all(|m| m.addr != *a)).collect();
@@ -115,6 +121,7 @@ pub(crate) async fn members(client: &MasterClient, group: &StatusReply) -> Vec<M
     let brief = client.with_deadline(MASTER_TIMEOUT);
     let mut masters = join_all(group.masters.iter().map(async |m| {
         let reply = match tokio::time::timeout(MASTER_TIMEOUT, brief.status_of(&m.addr)).await {
+            Ok(Ok(s)) if s.is_disk_stuck => Err("its disk is stuck".into()),
             Ok(Ok(s)) if s.node == m.node => Ok(s.applied),
             Ok(Ok(s)) => Err(format!("the address belongs to node {}", s.node)),
             Ok(Err(e)) => Err(e.to_string()),

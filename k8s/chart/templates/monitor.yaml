@@ -56,6 +56,13 @@ spec:
             description: >-
               Keep the mount's node running, because it may have the only copy. The dashboard's Mounts page
               names the mount, and `efc dirty` lists its files.
+        - alert: EfcCertificateEnds
+          expr: efc_master_alerts{cause="certificate-ends"} > 0
+          for: 1h
+          labels: {severity: warning}
+          annotations:
+            summary: A certificate of EFC expires within three weeks.
+            description: Renew it, or nothing can mount or restart. The dashboard names its holder.
         - alert: EfcCallsHang
           expr: max by (namespace, pod, node) (efc_workload_stall_seconds_max) > 120
           for: 2m

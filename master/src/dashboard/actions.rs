@@ -23,6 +23,7 @@ pub(super) fn confirmation(action: &str) -> Option<&'static str> {
     Some(match action {
         "drain" => "The worker was drained.",
         "undrain" => "The worker was undrained.",
+        "forget" => "The worker was forgotten.",
         "create" => "The dataset was created.",
         "delete" => "The dataset was deleted. Its data at the origin is untouched.",
         "warm" => "The warm-up was started.",
@@ -50,6 +51,10 @@ pub(super) async fn run(telemetry: &Telemetry, visit: &Visit) -> Result<Rendered
                 draining: action == "drain",
             })
             .await?;
+            ("/nodes", "")
+        }
+        "forget" => {
+            propose(Command::ForgetWorker { id: WorkerId(id.into()), at_us: now_us() }).await?;
             ("/nodes", "")
         }
         "create" => propose(Command::CreateDataset(dataset(visit)?)).await.map(|_| ("/datasets", ""))?,

@@ -10,6 +10,7 @@
 
 use crate::state::{decode, encode};
 use efc_common::{Error, Kind, Result};
+use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, LogLevel, Options, WriteBatch,
     WriteOptions,
@@ -20,6 +21,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// The family for unreplicated data. It reuses `default`, which every database has. Adding a family
 /// would lock out older EFC versions, because a database must be opened with all its families.
@@ -30,6 +32,8 @@ const FAMILIES: [&str; 4] = ["log", "meta", "snapshot", LOCAL_FAMILY];
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
 const WAL_BYTES_MAX: u64 = 32 << 20;
 const OPEN_FILES_MAX: i32 = 64;
+/// A busy disk can take seconds for a sync, but not this long.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
 
 /// Identifies a data directory and the master that owns it. It is written when the directory is
 /// created, and when the group is rebuilt from it.
@@ -52,6 +56,8 @@ impl StoreIdentity {
 #[derive(Clone)]
 pub(crate) struct Db {
     db: Arc<DB>,
+    /// When each write in flight began, the oldest first.
+    writes: Arc<Mutex<Vec<Instant>>>,
 }
 
 pub(super) fn failed(what: &str, e: rocksdb::Error) -> Error {
@@ -101,7 +107,7 @@ impl Db {
             };
             e.with("data-dir", dir.display())
         })?;
-        let db = Db { db: Arc::new(db) };
+        let db = Db { db: Arc::new(db), writes: Arc::default() };
         let identity = match db.get::<StoreIdentity>("meta", b"identity")? {
             Some(i) => i,
             None => {
@@ -157,7 +163,19 @@ impl Db {
     pub(crate) fn write(&self, batch: WriteBatch, sync: bool) -> Result<()> {
         let mut options = WriteOptions::default();
         options.set_sync(sync);
-        self.db.write_opt(batch, &options).map_err(|e| failed("write", e))
+        let began = Instant::now();
+        self.writes.lock().push(began);
+        let written = self.db.write_opt(batch, &options);
+        let mut writes = self.writes.lock();
+        if let Some(own) = writes.iter().position(|at| *at == began) {
+            writes.remove(own);
+        }
+        written.map_err(|e| failed("write", e))
+    }
+
+    /// Returns whether the disk has stopped answering, as a cloud's volume can.
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.writes.lock().first().is_some_and(|began| began.elapsed() > STUCK_AFTER)
     }
 
     /// Writes and syncs a batch on a blocking thread, because an fsync can be slow.

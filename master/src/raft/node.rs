@@ -204,6 +204,11 @@ impl RaftNode {
         self.view().masters.iter().any(|m| self.network.is_down(m.node))
     }
 
+    /// Returns whether a write to this node's database has not returned for a long time.
+    pub(crate) fn is_disk_stuck(&self) -> bool {
+        self.db.is_stuck()
+    }
+
     /// Returns the current status of the group.
     pub(crate) fn view(&self) -> View {
         self.view_of(&self.raft.metrics().borrow())
@@ -213,11 +218,13 @@ impl RaftNode {
         let membership = m.membership_config.membership();
         let configs = membership.get_joint_config();
         let voters: Vec<u64> = membership.voter_ids().collect();
-        let confirmed = voters == [self.id]
-            || m.millis_since_quorum_ack.is_some_and(|ms| Duration::from_millis(ms) < self.election);
+        // openraft waits for the disk, and its metrics stay as they were meanwhile.
+        let is_current = !self.is_disk_stuck();
+        let has_quorum = m.millis_since_quorum_ack.is_some_and(|ms| Duration::from_millis(ms) < self.election);
+        let confirmed = voters == [self.id] || is_current && has_quorum;
         let leads = m.state == ServerState::Leader && confirmed;
         // A leader that has lost its quorum does not report itself as the leader.
-        let has_contact = *self.contact.borrow();
+        let has_contact = is_current && *self.contact.borrow();
         let leader = m.current_leader.filter(|l| if *l == self.id { leads } else { has_contact });
         let addr = |id: u64, peer: &Peer| match id == self.id {
             true => self.advertise.clone(),

@@ -186,11 +186,12 @@ impl MasterService {
     /// The leader first confirms that it has applied everything committed. A follower redirects the
     /// caller to the leader. If no leader is known, a voter serves possibly stale state instead of
     /// failing. A master that has yet to join would pass off its empty state as the cluster's.
+    /// One whose disk is stuck cannot learn that there is a new leader.
     async fn prepare_read(&self) -> Result<bool> {
         let view = self.node.view();
         match (view.leads, view.leader) {
             (true, _) => self.node.linearizable().await.map(|()| true),
-            (false, None) if self.node.is_voter() => Ok(false),
+            (false, None) if self.node.is_voter() && !self.node.is_disk_stuck() => Ok(false),
             (false, _) => Err(self.node.not_leader()),
         }
     }
@@ -310,7 +311,9 @@ fn now_ms() -> u64 {
 #[tonic::async_trait]
 impl Cluster for MasterService {
     async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusReply> {
-        respond(Ok(StatusReply { http: self.dashboard.address.to_string(), ..status_reply(&self.node) }))
+        let http = self.dashboard.address.to_string();
+        let certificates_end = self.telemetry.first_certificate_end();
+        respond(Ok(StatusReply { http, certificates_end, ..status_reply(&self.node) }))
     }
 
     async fn register_worker(&self, r: Request<RegisterWorkerRequest>) -> RpcResult<RegisterWorkerReply> {

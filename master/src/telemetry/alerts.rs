@@ -8,9 +8,11 @@ use super::frames::MINUTE_US;
 use super::history::Series;
 use super::reports::LiveMount;
 use crate::state::WorkerRecord;
+use crate::status::status_reply;
 use efc_client::master::NO_LEADER_CURE;
 use efc_common::Result;
 use efc_common::units::{now_us, show_bytes};
+use efc_proto::control::StatusReply;
 use efc_proto::telemetry::Diagnosis;
 use efc_proto::usage::RowFilter;
 use serde::{Deserialize, Serialize};
@@ -81,6 +83,7 @@ impl Telemetry {
     /// Returns all alerts, most severe first. Blocks on disk I/O.
     pub(crate) fn alerts(&self) -> Result<Vec<Alert>> {
         let mut alerts = [self.master_alerts(), self.worker_alerts(), self.mount_alerts()].concat();
+        alerts.extend(self.certificate_alert());
         let now = now_us();
         let errors = self.history.sums(Series::Datasets, &(now - 5 * MINUTE_US..now), RowFilter::ALL)?.0.total().errors;
         if errors > 0 {
@@ -95,6 +98,45 @@ impl Telemetry {
         }
         alerts.sort_by_key(|alert| alert.severity);
         Ok(alerts)
+    }
+
+    /// Calls `visit` with the end and the holder of each certificate that this master knows of.
+    fn each_certificate(&self, mut visit: impl FnMut(u64, &dyn std::fmt::Display)) {
+        let view = self.node.view();
+        visit(self.node.trust().certificate_end(), &format_args!("master {}", view.node));
+        if !view.leads {
+            return;
+        }
+        for status in self.other_masters.lock().values().flatten().filter(|status| !status.leader) {
+            visit(status.certificates_end, &format_args!("master {}", status.node));
+        }
+        for process in self.latest.lock().processes.values() {
+            visit(process.certificate_end, &process.title);
+        }
+    }
+
+    /// Returns when the first certificate expires, in Unix seconds, or 0 if there is none.
+    pub(crate) fn first_certificate_end(&self) -> u64 {
+        let mut first = 0;
+        self.each_certificate(|end, _| {
+            if end != 0 && (first == 0 || end < first) {
+                first = end;
+            }
+        });
+        first
+    }
+
+    fn certificate_alert(&self) -> Option<Alert> {
+        let mut ending = Vec::new();
+        self.each_certificate(|end, holder| {
+            if let Some(when) = efc_trust::ends_soon(end) {
+                ending.push((end, holder.to_string(), when));
+            }
+        });
+        let (_, holder, when) = ending.iter().min()?;
+        let text = format!("The certificate of {holder} {when}. Processes with one that ends soon: {}.", ending.len());
+        let cure = "Renew them, as the security guide shows. Afterwards, nothing can mount or restart with them.";
+        Some(alert(Severity::Warning, "certificate-ends", text, cure, "/nodes"))
     }
 
     fn master_alerts(&self) -> Vec<Alert> {
@@ -116,6 +158,18 @@ impl Telemetry {
                 "master-down",
                 format!("Master {node} does not answer."),
                 &cure,
+                "/nodes",
+            ));
+        }
+        let is_stuck = |status: &&StatusReply| status.is_disk_stuck;
+        let own = status_reply(&self.node);
+        for status in self.other_masters.lock().values().flatten().chain([&own]).filter(is_stuck) {
+            let text = format!("The disk of master {} does not answer.", status.node);
+            alerts.push(alert(
+                Severity::Critical,
+                "master-stuck",
+                text,
+                "Repair the disk, or replace the master.",
                 "/nodes",
             ));
         }
@@ -142,7 +196,12 @@ impl Telemetry {
                     true => "Restart it with its disks. They may have the only copy of a dead mount's files.".into(),
                     false => format!("Restart it. If it is gone for good, run `efc workers forget {id}`."),
                 };
-                raise(Severity::Critical, "worker-gone", format!("Worker {id} is down."), &cure);
+                if latest.stopped.contains_key(id) && !has_orphans {
+                    // An autoscaler removes nodes every day.
+                    raise(Severity::Notice, "worker-stopped", format!("Worker {id} was stopped."), &cure);
+                } else {
+                    raise(Severity::Critical, "worker-gone", format!("Worker {id} is down."), &cure);
+                }
             }
             if let Some(mounts) = avoided.get(id)
                 && worker.in_ring()

@@ -73,24 +73,42 @@ fn title(reporter: &Reporter) -> String {
     }
 }
 
+/// What the latest report of a mount or a worker says about its process.
+pub(crate) struct Process {
+    /// The id of that report, so that it is counted only once if it is resent.
+    report: u64,
+    reported_at: Instant,
+    pub(super) title: String,
+    version: String,
+    /// When its certificate expires, in Unix seconds. 0 if that is no concern of the operator.
+    pub(super) certificate_end: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct LatestReports {
     pub(crate) mounts: BTreeMap<String, Arc<LiveMount>>,
     pub(crate) workers: HashMap<String, CacheStats>,
     /// The capacity of each worker that has left the ring, and when it left.
     pub(crate) departed: BTreeMap<String, (u64, Instant)>,
-    /// The id and arrival time of each reporter's latest report, so that a resent report is counted
-    /// only once.
-    counted: HashMap<String, (u64, Instant)>,
+    /// When each worker said that it stops on purpose, unless it has reported since.
+    pub(super) stopped: HashMap<String, Instant>,
+    /// By the id of the reporter.
+    pub(super) processes: HashMap<String, Process>,
     /// The counters for the next frame.
     pub(super) open_frame: UsageSums,
 }
 
 impl LatestReports {
+    /// Returns the software version of a worker that has reported lately.
+    pub(crate) fn version_of(&self, worker: &str) -> Option<String> {
+        Some(self.processes.get(&worker_address(worker))?.version.clone())
+    }
+
     pub(super) fn forget_old(&mut self) {
         self.mounts.retain(|_, mount| mount.reported_at.elapsed() < FORGET_AFTER);
-        self.counted.retain(|_, (_, reported_at)| reported_at.elapsed() < FORGET_AFTER);
-        self.workers.retain(|worker, _| self.counted.contains_key(&worker_address(worker)));
+        self.processes.retain(|_, process| process.reported_at.elapsed() < FORGET_AFTER);
+        self.stopped.retain(|_, at| at.elapsed() < 2 * DEPARTED_FOR);
+        self.workers.retain(|worker, _| self.processes.contains_key(&worker_address(worker)));
         self.departed.retain(|_, (_, left)| left.elapsed() < DEPARTED_FOR);
     }
 }
@@ -152,11 +170,20 @@ impl Telemetry {
         let mut latest = self.latest.lock();
         // Reserve half of the slots for reporters that are not tenants.
         let max = if peer.is_tenant() { MOUNTS_MAX / 2 } else { MOUNTS_MAX };
-        if latest.counted.len() >= max && !latest.counted.contains_key(&id) {
+        if latest.processes.len() >= max && !latest.processes.contains_key(&id) {
             return Err(Error::new(Kind::Exhausted, "too many mounts are reporting").with("max", max));
         }
         let reported_at = Instant::now();
-        if latest.counted.insert(id.clone(), (report.id, reported_at)).is_none_or(|(before, _)| before != report.id) {
+        let label = |text: &str| text[..text.floor_char_boundary(LABEL_BYTES_MAX)].to_string();
+        let process = Process {
+            report: report.id,
+            reported_at,
+            title: label(&title(&reporter)),
+            version: label(&report.version),
+            // A tenant's word must not become an alert.
+            certificate_end: if peer.is_tenant() || report.last { 0 } else { report.certificate_end },
+        };
+        if latest.processes.insert(id.clone(), process).is_none_or(|before| before.report != report.id) {
             for (workload, counted) in usage.rows() {
                 latest
                     .open_frame
@@ -166,6 +193,10 @@ impl Telemetry {
             traffic.downloaded_bytes = report.downloaded_bytes;
             traffic.downloads = report.downloads;
             traffic.cross_zone_bytes = report.cross_zone_bytes;
+            let requests = report.store_requests.unwrap_or_default();
+            traffic.store_heads = requests.heads;
+            traffic.store_lists = requests.lists;
+            traffic.store_writes = requests.writes;
             if traffic != Usage::default() {
                 latest.open_frame.add(Workload::default(), traffic);
             }
@@ -181,6 +212,11 @@ impl Telemetry {
             }
         }
         if !reporter.worker.is_empty() {
+            if report.last {
+                latest.stopped.insert(reporter.worker.clone(), reported_at);
+            } else {
+                latest.stopped.remove(&reporter.worker);
+            }
             latest.workers.insert(reporter.worker, report.worker.unwrap_or_default());
         } else if report.last {
             latest.mounts.remove(&id);
@@ -200,7 +236,7 @@ impl Telemetry {
                 zone: self.node.read(|s| s.worker(&WorkerId(id.clone())).map(|w| w.zone.clone()).unwrap_or_default()),
             });
         Ok(ReportReply {
-            next_ms: until_next_report(latest.counted.len()).as_millis() as u64,
+            next_ms: until_next_report(latest.processes.len()).as_millis() as u64,
             departed: departed.take(DEPARTED_MAX).collect(),
         })
     }

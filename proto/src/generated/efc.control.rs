@@ -200,8 +200,8 @@ pub struct HintReply {
     #[prost(uint64, tag = "1")]
     pub sessions: u64,
 }
-/// The byte range of an advisory lock, including both `start` and `end`. common/src/lock.rs explains
-/// the lock protocol.
+/// The byte range of an advisory lock, including both `start` and `end`. common/src/lock.rs
+/// explains the lock protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LockRange {
     #[prost(uint64, tag = "1")]
@@ -331,9 +331,9 @@ pub struct LeaseRefuse {
 pub struct RaftMessage {
     #[prost(bytes = "bytes", tag = "1")]
     pub payload: ::prost::bytes::Bytes,
-    /// `to_node` and `to_store` identify the recipient. A master with a different node id or store id
-    /// rejects the message with `stale`. A voter that lost its data directory has forgotten its votes,
-    /// so it must never reply under its old identity.
+    /// `to_node` and `to_store` identify the recipient. A master with a different node id or store
+    /// id rejects the message with `stale`. A voter that lost its data directory has forgotten its
+    /// votes, so it must never reply under its old identity.
     #[prost(uint64, tag = "2")]
     pub to_node: u64,
     #[prost(uint64, tag = "3")]
@@ -446,6 +446,13 @@ pub struct StatusReply {
     /// Whether this master can apply the command RecordMirrorRun.
     #[prost(bool, tag = "17")]
     pub knows_mirror_runs: bool,
+    /// When the first certificate expires, in Unix seconds, or 0. The leader knows those of the
+    /// whole cluster, and another master only its own. Only the Status call sets it.
+    #[prost(uint64, tag = "18")]
+    pub certificates_end: u64,
+    /// Whether a write to this master's database has not returned.
+    #[prost(bool, tag = "19")]
+    pub is_disk_stuck: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MasterNode {
@@ -875,7 +882,8 @@ pub struct Volume {
     #[prost(message, optional, tag = "9")]
     pub io_limits: ::core::option::Option<IoLimits>,
 }
-/// An amount of storage. `bytes` is the sum of file sizes, and `files` counts files and directories.
+/// An amount of storage. `bytes` is the sum of file sizes, and `files` counts files and
+/// directories.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Amount {
     #[prost(sint64, tag = "1")]
@@ -1046,7 +1054,8 @@ pub struct OpenSessionReply {
     pub session: u64,
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// The session expires after this long without a renewal. With leases, this is the lease duration.
+    /// The session expires after this long without a renewal. With leases, this is the lease
+    /// duration.
     #[prost(uint64, tag = "3")]
     pub expire_ms: u64,
     #[prost(string, tag = "4")]
@@ -1384,7 +1393,8 @@ pub mod cluster_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns this master's status and its view of the Raft group. Any master serves this call.
+        /// Returns this master's status and its view of the Raft group. Any master serves this
+        /// call.
         pub async fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
@@ -1407,7 +1417,8 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- workers (leader) ----
-        /// Registers a worker under a new incarnation, and fences any earlier process with the same id.
+        /// Registers a worker under a new incarnation, and fences any earlier process with the same
+        /// id.
         pub async fn register_worker(
             &mut self,
             request: impl tonic::IntoRequest<super::RegisterWorkerRequest>,
@@ -1432,8 +1443,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "RegisterWorker"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reports that a worker is alive. Fails with `stale` if the incarnation is out of date or the
-        /// worker has expired. The worker must then register again.
+        /// Reports that a worker is alive. Fails with `stale` if the incarnation is out of date or
+        /// the worker has expired. The worker must then register again.
         pub async fn heartbeat(
             &mut self,
             request: impl tonic::IntoRequest<super::HeartbeatRequest>,
@@ -1457,8 +1468,9 @@ pub mod cluster_client {
         }
         /// Removes a worker from the ring. The worker continues to serve its cached data.
         ///
-        /// A worker that is shutting down passes its incarnation, and stays drained until it registers
-        /// again. An administrator passes incarnation 0, and the drain lasts until UndrainWorker.
+        /// A worker that is shutting down passes its incarnation, and stays drained until it
+        /// registers again. An administrator passes incarnation 0, and the drain lasts until
+        /// UndrainWorker.
         pub async fn drain_worker(
             &mut self,
             request: impl tonic::IntoRequest<super::WorkerRef>,
@@ -1550,9 +1562,10 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- ring (any master) ----
-        /// Long-polls for the ring. Replies immediately if this master's epoch is above `known_epoch`, or
-        /// if `cluster` names a different cluster. Otherwise it waits for a change or for `wait_ms` (at
-        /// most 60 s), so that a lagging master never moves a client back to an older ring.
+        /// Long-polls for the ring. Replies immediately if this master's epoch is above
+        /// `known_epoch`, or if `cluster` names a different cluster. Otherwise it waits for a
+        /// change or for `wait_ms` (at most 60 s), so that a lagging master never moves a client
+        /// back to an older ring.
         pub async fn get_ring(
             &mut self,
             request: impl tonic::IntoRequest<super::GetRingRequest>,
@@ -1575,8 +1588,8 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- datasets (leader; a master without a leader serves reads from its last state) ----
-        /// Creates a dataset. Returns the existing dataset if its definition is identical, so retries are
-        /// safe. Fails with `already_exists` if the definition differs.
+        /// Creates a dataset. Returns the existing dataset if its definition is identical, so
+        /// retries are safe. Fails with `already_exists` if the definition differs.
         pub async fn create_dataset(
             &mut self,
             request: impl tonic::IntoRequest<super::Dataset>,
@@ -1691,8 +1704,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "RecordMirrorRun"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the secrets with which workers encrypt their disk caches. Deleting a dataset destroys
-        /// its secret.
+        /// Returns the secrets with which workers encrypt their disk caches. Deleting a dataset
+        /// destroys its secret.
         pub async fn get_secrets(
             &mut self,
             request: impl tonic::IntoRequest<super::GetSecretsRequest>,
@@ -1834,7 +1847,8 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- replicated writes (leader) ----
-        /// Records which workers hold the unflushed files of a session. No workers means that none do.
+        /// Records which workers hold the unflushed files of a session. No workers means that none
+        /// do.
         pub async fn set_replicas(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplicaSet>,
@@ -1856,8 +1870,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "SetReplicas"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the set of the given session, if it has one, and whether workers have uploaded the set
-        /// with the given id.
+        /// Returns the set of the given session, if it has one, and whether workers have uploaded
+        /// the set with the given id.
         pub async fn get_replicas(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplicaSet>,
@@ -1879,7 +1893,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "GetReplicas"));
             self.inner.unary(req, path, codec).await
         }
-        /// Tells a worker what to do with the sets that it holds, and records how its uploads have ended.
+        /// Tells a worker what to do with the sets that it holds, and records how its uploads have
+        /// ended.
         pub async fn check_replicas(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckReplicasRequest>,
@@ -2140,8 +2155,8 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- change hints from object stores (leader) ----
-        /// Forwards changes in buckets to all sessions that hold leases. Delivery is best effort, so a
-        /// session that is not reading its stream misses the hint.
+        /// Forwards changes in buckets to all sessions that hold leases. Delivery is best effort,
+        /// so a session that is not reading its stream misses the hint.
         pub async fn hint(
             &mut self,
             request: impl tonic::IntoRequest<super::HintRequest>,
@@ -2161,9 +2176,9 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- certificates (a master with the authority's key; others reply `unavailable`) ----
-        /// Issues a certificate for a public key. A caller gets a certificate like the one it already has,
-        /// under the same name. An administrator may also request a join token for any role. Only the
-        /// leader accepts a join token, because it records that the token is spent.
+        /// Issues a certificate for a public key. A caller gets a certificate like the one it
+        /// already has, under the same name. An administrator may also request a join token for any
+        /// role. Only the leader accepts a join token, because it records that the token is spent.
         pub async fn certify(
             &mut self,
             request: impl tonic::IntoRequest<super::CertifyRequest>,
@@ -2233,7 +2248,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "Report"));
             self.inner.unary(req, path, codec).await
         }
-        /// Long-polls for the caller's next order. Returns an empty order if none arrives within 30 s.
+        /// Long-polls for the caller's next order. Returns an empty order if none arrives within 30
+        /// s.
         pub async fn next_order(
             &mut self,
             request: impl tonic::IntoRequest<super::super::telemetry::Reporter>,
@@ -2354,9 +2370,10 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- the master group itself (leader) ----
-        /// Adds the master at `addr` to the group. The leader checks its identity, adds it as a learner,
-        /// and promotes it to a voter once it has caught up. A master that lost its data (same node id,
-        /// new store id) is removed first. Replies immediately if the master was already added.
+        /// Adds the master at `addr` to the group. The leader checks its identity, adds it as a
+        /// learner, and promotes it to a voter once it has caught up. A master that lost its data
+        /// (same node id, new store id) is removed first. Replies immediately if the master was
+        /// already added.
         pub async fn add_master(
             &mut self,
             request: impl tonic::IntoRequest<super::MasterNode>,
@@ -2422,8 +2439,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "Backup"));
             self.inner.unary(req, path, codec).await
         }
-        /// Loads one part of a backup. Only the leader serves this call. It fails with `already_exists` if
-        /// the cluster had datasets or volumes before the first part.
+        /// Loads one part of a backup. Only the leader serves this call. It fails with
+        /// `already_exists` if the cluster had datasets or volumes before the first part.
         pub async fn restore(
             &mut self,
             request: impl tonic::IntoRequest<super::RestoreRequest>,
@@ -2480,16 +2497,19 @@ pub mod cluster_server {
         clippy::double_must_use,
     )]
     use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ClusterServer.
+    /// Generated trait containing gRPC methods that should be implemented for use with
+    /// ClusterServer.
     #[async_trait]
     pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns this master's status and its view of the Raft group. Any master serves this call.
+        /// Returns this master's status and its view of the Raft group. Any master serves this
+        /// call.
         async fn status(
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusReply>, tonic::Status>;
         /// ---- workers (leader) ----
-        /// Registers a worker under a new incarnation, and fences any earlier process with the same id.
+        /// Registers a worker under a new incarnation, and fences any earlier process with the same
+        /// id.
         async fn register_worker(
             &self,
             request: tonic::Request<super::RegisterWorkerRequest>,
@@ -2497,16 +2517,17 @@ pub mod cluster_server {
             tonic::Response<super::RegisterWorkerReply>,
             tonic::Status,
         >;
-        /// Reports that a worker is alive. Fails with `stale` if the incarnation is out of date or the
-        /// worker has expired. The worker must then register again.
+        /// Reports that a worker is alive. Fails with `stale` if the incarnation is out of date or
+        /// the worker has expired. The worker must then register again.
         async fn heartbeat(
             &self,
             request: tonic::Request<super::HeartbeatRequest>,
         ) -> std::result::Result<tonic::Response<super::HeartbeatReply>, tonic::Status>;
         /// Removes a worker from the ring. The worker continues to serve its cached data.
         ///
-        /// A worker that is shutting down passes its incarnation, and stays drained until it registers
-        /// again. An administrator passes incarnation 0, and the drain lasts until UndrainWorker.
+        /// A worker that is shutting down passes its incarnation, and stays drained until it
+        /// registers again. An administrator passes incarnation 0, and the drain lasts until
+        /// UndrainWorker.
         async fn drain_worker(
             &self,
             request: tonic::Request<super::WorkerRef>,
@@ -2530,16 +2551,17 @@ pub mod cluster_server {
             tonic::Status,
         >;
         /// ---- ring (any master) ----
-        /// Long-polls for the ring. Replies immediately if this master's epoch is above `known_epoch`, or
-        /// if `cluster` names a different cluster. Otherwise it waits for a change or for `wait_ms` (at
-        /// most 60 s), so that a lagging master never moves a client back to an older ring.
+        /// Long-polls for the ring. Replies immediately if this master's epoch is above
+        /// `known_epoch`, or if `cluster` names a different cluster. Otherwise it waits for a
+        /// change or for `wait_ms` (at most 60 s), so that a lagging master never moves a client
+        /// back to an older ring.
         async fn get_ring(
             &self,
             request: tonic::Request<super::GetRingRequest>,
         ) -> std::result::Result<tonic::Response<super::RingReply>, tonic::Status>;
         /// ---- datasets (leader; a master without a leader serves reads from its last state) ----
-        /// Creates a dataset. Returns the existing dataset if its definition is identical, so retries are
-        /// safe. Fails with `already_exists` if the definition differs.
+        /// Creates a dataset. Returns the existing dataset if its definition is identical, so
+        /// retries are safe. Fails with `already_exists` if the definition differs.
         async fn create_dataset(
             &self,
             request: tonic::Request<super::Dataset>,
@@ -2569,8 +2591,8 @@ pub mod cluster_server {
             tonic::Response<super::super::telemetry::Ack>,
             tonic::Status,
         >;
-        /// Returns the secrets with which workers encrypt their disk caches. Deleting a dataset destroys
-        /// its secret.
+        /// Returns the secrets with which workers encrypt their disk caches. Deleting a dataset
+        /// destroys its secret.
         async fn get_secrets(
             &self,
             request: tonic::Request<super::GetSecretsRequest>,
@@ -2607,18 +2629,20 @@ pub mod cluster_server {
             request: tonic::Request<super::Share>,
         ) -> std::result::Result<tonic::Response<super::Share>, tonic::Status>;
         /// ---- replicated writes (leader) ----
-        /// Records which workers hold the unflushed files of a session. No workers means that none do.
+        /// Records which workers hold the unflushed files of a session. No workers means that none
+        /// do.
         async fn set_replicas(
             &self,
             request: tonic::Request<super::ReplicaSet>,
         ) -> std::result::Result<tonic::Response<super::ReplicaSet>, tonic::Status>;
-        /// Returns the set of the given session, if it has one, and whether workers have uploaded the set
-        /// with the given id.
+        /// Returns the set of the given session, if it has one, and whether workers have uploaded
+        /// the set with the given id.
         async fn get_replicas(
             &self,
             request: tonic::Request<super::ReplicaSet>,
         ) -> std::result::Result<tonic::Response<super::ReplicaSet>, tonic::Status>;
-        /// Tells a worker what to do with the sets that it holds, and records how its uploads have ended.
+        /// Tells a worker what to do with the sets that it holds, and records how its uploads have
+        /// ended.
         async fn check_replicas(
             &self,
             request: tonic::Request<super::CheckReplicasRequest>,
@@ -2689,16 +2713,16 @@ pub mod cluster_server {
             tonic::Status,
         >;
         /// ---- change hints from object stores (leader) ----
-        /// Forwards changes in buckets to all sessions that hold leases. Delivery is best effort, so a
-        /// session that is not reading its stream misses the hint.
+        /// Forwards changes in buckets to all sessions that hold leases. Delivery is best effort,
+        /// so a session that is not reading its stream misses the hint.
         async fn hint(
             &self,
             request: tonic::Request<super::HintRequest>,
         ) -> std::result::Result<tonic::Response<super::HintReply>, tonic::Status>;
         /// ---- certificates (a master with the authority's key; others reply `unavailable`) ----
-        /// Issues a certificate for a public key. A caller gets a certificate like the one it already has,
-        /// under the same name. An administrator may also request a join token for any role. Only the
-        /// leader accepts a join token, because it records that the token is spent.
+        /// Issues a certificate for a public key. A caller gets a certificate like the one it
+        /// already has, under the same name. An administrator may also request a join token for any
+        /// role. Only the leader accepts a join token, because it records that the token is spent.
         async fn certify(
             &self,
             request: tonic::Request<super::CertifyRequest>,
@@ -2717,7 +2741,8 @@ pub mod cluster_server {
             tonic::Response<super::super::telemetry::ReportReply>,
             tonic::Status,
         >;
-        /// Long-polls for the caller's next order. Returns an empty order if none arrives within 30 s.
+        /// Long-polls for the caller's next order. Returns an empty order if none arrives within 30
+        /// s.
         async fn next_order(
             &self,
             request: tonic::Request<super::super::telemetry::Reporter>,
@@ -2756,9 +2781,10 @@ pub mod cluster_server {
             tonic::Status,
         >;
         /// ---- the master group itself (leader) ----
-        /// Adds the master at `addr` to the group. The leader checks its identity, adds it as a learner,
-        /// and promotes it to a voter once it has caught up. A master that lost its data (same node id,
-        /// new store id) is removed first. Replies immediately if the master was already added.
+        /// Adds the master at `addr` to the group. The leader checks its identity, adds it as a
+        /// learner, and promotes it to a voter once it has caught up. A master that lost its data
+        /// (same node id, new store id) is removed first. Replies immediately if the master was
+        /// already added.
         async fn add_master(
             &self,
             request: tonic::Request<super::MasterNode>,
@@ -2773,8 +2799,8 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::BackupRequest>,
         ) -> std::result::Result<tonic::Response<super::BackupReply>, tonic::Status>;
-        /// Loads one part of a backup. Only the leader serves this call. It fails with `already_exists` if
-        /// the cluster had datasets or volumes before the first part.
+        /// Loads one part of a backup. Only the leader serves this call. It fails with
+        /// `already_exists` if the cluster had datasets or volumes before the first part.
         async fn restore(
             &self,
             request: tonic::Request<super::RestoreRequest>,
@@ -5014,11 +5040,12 @@ pub mod leases_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Opens the stream for one incarnation of a session. The client starts with `hello` and the
-        /// server with `welcome`. Any message may be lost, so both sides resend until they get a reply.
+        /// Opens the stream for one incarnation of a session. The client starts with `hello` and
+        /// the server with `welcome`. Any message may be lost, so both sides resend until they get
+        /// a reply.
         ///
-        /// The stream ends with a status. After `not_leader`, the client must try another master. After
-        /// `not_found` or `stale`, this incarnation of the session has ended.
+        /// The stream ends with a status. After `not_leader`, the client must try another master.
+        /// After `not_found` or `stale`, this incarnation of the session has ended.
         pub async fn talk(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
@@ -5055,7 +5082,8 @@ pub mod leases_server {
         clippy::double_must_use,
     )]
     use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with LeasesServer.
+    /// Generated trait containing gRPC methods that should be implemented for use with
+    /// LeasesServer.
     #[async_trait]
     pub trait Leases: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the Talk method.
@@ -5064,11 +5092,12 @@ pub mod leases_server {
             >
             + std::marker::Send
             + 'static;
-        /// Opens the stream for one incarnation of a session. The client starts with `hello` and the
-        /// server with `welcome`. Any message may be lost, so both sides resend until they get a reply.
+        /// Opens the stream for one incarnation of a session. The client starts with `hello` and
+        /// the server with `welcome`. Any message may be lost, so both sides resend until they get
+        /// a reply.
         ///
-        /// The stream ends with a status. After `not_leader`, the client must try another master. After
-        /// `not_found` or `stale`, this incarnation of the session has ended.
+        /// The stream ends with a status. After `not_leader`, the client must try another master.
+        /// After `not_found` or `stale`, this incarnation of the session has ended.
         async fn talk(
             &self,
             request: tonic::Request<tonic::Streaming<super::LeaseClientMessage>>,
@@ -5336,8 +5365,8 @@ pub mod raft_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns the identity of this master, even if it is not a member yet. Masters call it when they
-        /// form a group and before they add a member.
+        /// Returns the identity of this master, even if it is not a member yet. Masters call it
+        /// when they form a group and before they add a member.
         pub async fn hello(
             &mut self,
             request: impl tonic::IntoRequest<super::HelloRequest>,
@@ -5428,8 +5457,8 @@ pub mod raft_server {
     /// Generated trait containing gRPC methods that should be implemented for use with RaftServer.
     #[async_trait]
     pub trait Raft: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the identity of this master, even if it is not a member yet. Masters call it when they
-        /// form a group and before they add a member.
+        /// Returns the identity of this master, even if it is not a member yet. Masters call it
+        /// when they form a group and before they add a member.
         async fn hello(
             &self,
             request: tonic::Request<super::HelloRequest>,

@@ -30,7 +30,7 @@ pub struct ReportRequest {
     pub mount: ::core::option::Option<MountStatus>,
     #[prost(message, optional, tag = "6")]
     pub worker: ::core::option::Option<super::data::CacheStats>,
-    /// Set when the mount is being unmounted.
+    /// Set when the mount is being unmounted, or the worker stopped.
     #[prost(bool, tag = "7")]
     pub last: bool,
     /// The content that the process has read from origins since then.
@@ -42,6 +42,25 @@ pub struct ReportRequest {
     /// What it has exchanged with workers of other zones since then.
     #[prost(uint64, tag = "10")]
     pub cross_zone_bytes: u64,
+    /// Its other requests to object stores since then.
+    #[prost(message, optional, tag = "11")]
+    pub store_requests: ::core::option::Option<StoreRequests>,
+    /// The software version.
+    #[prost(string, tag = "12")]
+    pub version: ::prost::alloc::string::String,
+    /// When its certificate expires, in Unix seconds. 0 if it has none.
+    #[prost(uint64, tag = "13")]
+    pub certificate_end: u64,
+}
+/// Requests by the kinds that clouds bill. `writes` has uploads, parts, copies and deletions.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoreRequests {
+    #[prost(uint64, tag = "1")]
+    pub heads: u64,
+    #[prost(uint64, tag = "2")]
+    pub lists: u64,
+    #[prost(uint64, tag = "3")]
+    pub writes: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportReply {

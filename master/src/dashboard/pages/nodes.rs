@@ -24,10 +24,23 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Render
         telemetry.latest.lock().workers.get(&w.id.0).cloned().unwrap_or_default()
     };
     let avoided = telemetry.avoided_workers();
-    let row = |w: &WorkerRecord| worker_row(visit, w, &stats(w), ring_bytes, avoided.contains_key(&w.id.0));
+    let row = |w: &WorkerRecord| {
+        let version = telemetry.latest.lock().version_of(&w.id.0).unwrap_or_default();
+        worker_row(visit, w, (&stats(w), &version), ring_bytes, avoided.contains_key(&w.id.0))
+    };
     let rows = html! { @for w in &workers[visit.shown(workers.len())] { (row(w)) } };
-    let columns =
-        ["Worker", "State", "Zone", "#Ring share", "Tiers", "#Evictions", "#Prefetch used", "Disks", "Action"];
+    let columns = [
+        "Worker",
+        "State",
+        "Version",
+        "Zone",
+        "#Ring share",
+        "Tiers",
+        "#Evictions",
+        "#Prefetch used",
+        "Disks",
+        "Action",
+    ];
     Rendered::Html(html! {
         (ui::heading("Nodes", 5, ui::search(visit, "Worker, host or zone")))
         section.card #workers {
@@ -39,8 +52,18 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Render
     })
 }
 
-fn worker_row(visit: &Visit, worker: &WorkerRecord, stats: &CacheStats, ring_bytes: f64, is_avoided: bool) -> Markup {
-    let (verb, button) = if worker.draining { ("undrain", "Undrain") } else { ("drain", "Drain") };
+fn worker_row(
+    visit: &Visit,
+    worker: &WorkerRecord,
+    (stats, version): (&CacheStats, &str),
+    ring_bytes: f64,
+    is_avoided: bool,
+) -> Markup {
+    let (verb, button) = match worker {
+        WorkerRecord { gone: true, .. } => ("forget", "Forget"),
+        WorkerRecord { draining: true, .. } => ("undrain", "Undrain"),
+        _ => ("drain", "Drain"),
+    };
     let id = worker.id.0.as_str();
     html! {
         tr {
@@ -51,6 +74,7 @@ fn worker_row(visit: &Visit, worker: &WorkerRecord, stats: &CacheStats, ring_byt
                 @else if is_avoided { span.badge.warning { "degraded" } }
                 @else { span.badge.good { "live" } }
             }
+            td { (version) }
             td { @if worker.zone.is_empty() { span.muted { "–" } } @else { (worker.zone) } }
             td.number { (percent(worker.in_ring().then(|| worker.capacity_bytes as f64 / ring_bytes))) }
             td {

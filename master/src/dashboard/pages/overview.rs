@@ -132,6 +132,13 @@ fn tiles(overview: &Overview, prices: Prices) -> Markup {
             (tile("Time lost waiting", &show_micros(usage.wait_us()), html! { "longest stall " (show_micros(usage.stall_us)) }))
             (tile("Hit rate", &percent(usage.hit_rate()), html! { "of " (show_bytes(usage.fetched_bytes())) " fetched" }))
             (tile("Origin traffic", &show_bytes(usage.downloaded_bytes), html! { (count(usage.downloads)) " reads, with prefetch" }))
+            @let others = usage.store_heads.saturating_add(usage.store_lists).saturating_add(usage.store_writes);
+            @if others > 0 {
+                (tile("Requests to stores", &count(others.saturating_add(usage.downloads)), html! {
+                    (count(usage.downloads)) " GET, " (count(usage.store_heads)) " HEAD, "
+                    (count(usage.store_lists)) " LIST, " (count(usage.store_writes)) " writes"
+                }))
+            }
             (tile("Estimated savings", &dollars, html! {
                 span title=(rates) { (show_bytes(bytes)) " and " (count(requests)) " requests" }
             }))
