@@ -3,11 +3,14 @@
 //! Given a source, it also measures the origin to estimate whether caching will help. Given
 //! masters, it checks that they have a leader.
 
+mod store;
+
 use crate::context::Context;
 use crate::data_path::{DataPath, StoreArgs};
 use bytes::Bytes;
 use efc_backend::DynBackend;
-use efc_backend::connect::connect_counted;
+use efc_backend::connect::{Connected, connect_counted};
+use efc_backend::object::Signer;
 use efc_client::master::NO_LEADER_CURE;
 use efc_common::cli::warn;
 use efc_common::node::{FileKind, Node};
@@ -15,10 +18,11 @@ use efc_common::source::SourceSpec;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::kernel::KernelFeatures;
-use efc_source::review::doubt_prefix;
+use efc_source::review::{doubt_endpoint, doubt_prefix};
 use futures::StreamExt;
 use serde::Serialize;
 use std::time::{Duration, Instant};
+use store::Verdict;
 
 /// The maximum number of bytes to read when measuring bandwidth.
 const SAMPLE_BYTES: u64 = 64 << 20;
@@ -31,12 +35,18 @@ const TYPICAL_WORKER: (f64, f64) = (0.5, 1e9);
 
 /// Arguments of `efc doctor`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  efc doctor\n  efc doctor s3://bucket -o endpoint=http://10.0.0.5:9000")]
+#[command(
+    after_help = "Examples:\n  efc doctor\n  efc doctor s3://bucket -o endpoint=http://10.0.0.5:9000\n  efc doctor s3://bucket/prefix --write --json"
+)]
 #[command(mut_arg("options", |arg| arg.requires("source")), mut_arg("secret", |arg| arg.requires("source")))]
 pub(crate) struct DoctorArgs {
     /// Measure the latency and bandwidth of this origin: a URL, dataset://NAME/PATH, or a directory
     /// in a mount
     source: Option<String>,
+    /// Instead, try everything that a read-write mount needs of this bucket, below a temporary
+    /// prefix. The report names each missing permission, and has no secret
+    #[arg(long, requires = "source")]
+    write: bool,
     #[command(flatten)]
     store: StoreArgs,
 }
@@ -47,7 +57,11 @@ struct DoctorReport {
     kernel: Option<KernelFeatures>,
     kernel_error: Option<String>,
     findings: Vec<Finding>,
+    /// Where the keys for the source come from.
+    credentials: Option<String>,
     origin: Option<OriginMeasurement>,
+    /// What `--write` has found.
+    checks: Vec<store::Check>,
 }
 
 #[derive(Debug, Serialize)]
@@ -73,7 +87,14 @@ pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<()> {
     let probe = KernelFeatures::probe();
     let may_open = fs_err::OpenOptions::new().read(true).write(true).open("/dev/fuse").is_ok();
     let needs_root = may_open && probe.as_ref().is_err_and(|e| e.is(Kind::PermissionDenied));
-    let mut report = DoctorReport { findings: findings(&probe), kernel: None, kernel_error: None, origin: None };
+    let mut report = DoctorReport {
+        findings: findings(&probe),
+        kernel: None,
+        kernel_error: None,
+        credentials: None,
+        origin: None,
+        checks: Vec::new(),
+    };
     match probe {
         Ok(k) => report.kernel = Some(k),
         Err(e) => report.kernel_error = Some(e.to_string()),
@@ -83,10 +104,30 @@ pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<()> {
     }
     if let Some(source) = &args.source {
         let spec = DataPath::parse(source)?.locate(context, &args.store).await?.into_source();
-        report.origin = Some(measure(spec).await?);
+        let origin = connect_counted(&spec, None).await?;
+        report.credentials = origin.signer.as_ref().map(Signer::identity);
+        if let Some(doubt) = doubt_endpoint(&spec) {
+            warn(&doubt);
+        }
+        if args.write {
+            // Without any keys, each check would blame another permission.
+            origin.keys_to_send().await?;
+            report.checks = store::examine(&spec).await?;
+        } else {
+            report.origin = Some(measure(&spec, &origin).await?);
+        }
     }
     context.print(&report, text)?;
+    for (verdict, kind, what) in
+        [(Verdict::Refused, Kind::PermissionDenied, "refused"), (Verdict::Failed, Kind::Io, "failed")]
+    {
+        if let Some(check) = report.checks.iter().find(|check| check.verdict == verdict) {
+            return Err(Error::new(kind, format!("the store has {what} the check of {}", check.name)));
+        }
+    }
     match report.kernel_error {
+        // A bucket can be examined from any machine.
+        Some(_) if args.write => Ok(()),
         Some(e) if needs_root => {
             eprintln!("The kernel's features were not probed ({e}). Mounts without root use fusermount3.");
             Ok(())
@@ -158,11 +199,10 @@ async fn check_masters(context: &Context) -> Finding {
     }
 }
 
-async fn measure(spec: SourceSpec) -> Result<OriginMeasurement> {
-    let origin = connect_counted(&spec, None).await?;
+async fn measure(spec: &SourceSpec, origin: &Connected) -> Result<OriginMeasurement> {
     let backend = origin.backend.clone();
     let root = origin.backend.root().await?;
-    if let Some(doubt) = doubt_prefix(&spec, &origin, &root).await {
+    if let Some(doubt) = doubt_prefix(spec, origin, &root).await {
         warn(&doubt);
     }
     let mut times = Vec::new();
@@ -234,6 +274,10 @@ fn text(r: &DoctorReport) -> String {
         None => "FUSE: cannot be probed".into(),
     }];
     lines.extend(r.findings.iter().map(|f| format!("  {} {}", if f.ok { "yes" } else { "no " }, f.text)));
+    lines.extend(r.credentials.iter().map(|identity| format!("credentials from {identity}")));
+    if !r.checks.is_empty() {
+        lines.push(store::text(&r.checks));
+    }
     if let Some(o) = &r.origin {
         let stream = match o.sampled_bytes {
             0 => "no file to measure a stream with".into(),

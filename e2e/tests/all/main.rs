@@ -16,6 +16,7 @@ mod contract;
 mod crash;
 mod dashboard;
 mod direct;
+mod doctor;
 mod drafts;
 mod efc_runtime;
 mod environment;
