@@ -17,6 +17,15 @@ hostDir: /var/lib/efc
 # One of error, warn, info, debug or trace.
 logLevel: info
 
+# Variables for all containers that reach a store, such as HTTPS_PROXY, NO_PROXY or AWS_CA_BUNDLE.
+env: []
+# Their further volumes. Mounts outlive their pod, so keep a file that they need in a hostPath.
+volumes: []
+volumeMounts: []
+# For all pods.
+podLabels: {}
+podAnnotations: {}
+
 # Selects who issues the certificates with which masters, workers and mounts authenticate:
 #   helm          Helm issues them during installation. They are valid for ten years.
 #   cert-manager  cert-manager issues and renews them.
@@ -38,6 +47,8 @@ masters:
     limits: {memory: 1Gi}
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  priorityClassName: ""
 
 # Runs `efc backup` on a schedule. Use a lifecycle rule of the bucket to delete old backups.
 backup:
@@ -85,6 +96,8 @@ gateway:
     limits: {memory: 4Gi}
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  priorityClassName: ""
 
 workers:
   # The sizes of the memory tier and of the disk tier on each node.
@@ -106,8 +119,20 @@ workers:
   resources:
     requests: {cpu: 250m, memory: 2Gi}
     limits: {memory: 3Gi}
+  # A service account with a cloud role, for datasets whose secret is `oidc`.
+  serviceAccount: ""
   nodeSelector: {}
-  tolerations: []
+  # The cache belongs on the nodes that train. These are the clouds' taints for such nodes.
+  tolerations:
+    - {key: nvidia.com/gpu, operator: Exists}
+    - {key: amd.com/gpu, operator: Exists}
+    - {key: aws.amazon.com/neuron, operator: Exists}
+    - {key: google.com/tpu, operator: Exists}
+    - {key: cloud.google.com/gke-spot, operator: Exists}
+    - {key: kubernetes.azure.com/scalesetpriority, operator: Exists}
+    - {key: sku, value: gpu}
+  affinity: {}
+  priorityClassName: ""
 
 mounts:
   # The combined memory limit for all processes of one mount.
@@ -118,6 +143,8 @@ mounts:
     requests: {cpu: 100m, memory: 1Gi}
   nodeSelector: {}
   tolerations: [{operator: Exists}]
+  affinity: {}
+  priorityClassName: ""
 
 controller:
   # The controller provisions volumes for claims. With 1 replica, new claims wait while its node is
@@ -135,6 +162,8 @@ controller:
     limits: {memory: 512Mi}
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  priorityClassName: ""
 
 # Configures the StorageClasses efc-training, efc-serving and efc-checkpoint. Each claim gets its
 # own directory in the source.

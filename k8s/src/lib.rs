@@ -58,6 +58,7 @@ use efc_common::{Error, Kind, Result};
 use efc_fuse::control::SocketFile;
 use efc_fuse::process::stop_signal;
 use efc_proto::csi::controller_server::ControllerServer;
+use efc_proto::csi::identity_client::IdentityClient;
 use efc_proto::csi::identity_server::{Identity, IdentityServer};
 use efc_proto::csi::node_server::NodeServer;
 use efc_proto::csi::plugin_capability::{Service, Type, VolumeExpansion, service, volume_expansion};
@@ -97,6 +98,20 @@ pub enum CsiCommand {
         after_help = "Example: efc csi controller --endpoint /csi/csi.sock --master efc-master-0.efc-master:7480"
     )]
     Controller(ControllerArgs),
+    /// Check that a driver answers, as a liveness probe does
+    #[command(after_help = "Example: efc csi probe --endpoint /csi/csi.sock")]
+    Probe {
+        /// The driver's Unix socket
+        #[arg(long, value_name = "SOCKET", env = "CSI_ENDPOINT")]
+        endpoint: String,
+    },
+}
+
+async fn probe(endpoint: &str) -> Result<()> {
+    let silent = || Error::new(Kind::Unavailable, "the driver does not answer").with("endpoint", endpoint);
+    let url = format!("unix:{}", endpoint.strip_prefix("unix://").unwrap_or(endpoint));
+    let channel = tonic::transport::Endpoint::from_shared(url).map_err(|e| silent().caused_by(e))?.connect_lazy();
+    IdentityClient::new(channel).probe(ProbeRequest {}).await.map(drop).map_err(|e| silent().caused_by(e))
 }
 
 impl CsiCommand {
@@ -105,13 +120,15 @@ impl CsiCommand {
     /// # Errors
     /// Fails if the driver cannot start or its server fails.
     pub fn run(self) -> Result<()> {
-        let (CsiCommand::Node(NodeArgs { log, .. }) | CsiCommand::Controller(ControllerArgs { log, .. })) = &self;
-        log.install()?;
+        if let CsiCommand::Node(NodeArgs { log, .. }) | CsiCommand::Controller(ControllerArgs { log, .. }) = &self {
+            log.install()?;
+        }
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("efc-csi").build()?;
         runtime.block_on(async {
             match self {
                 CsiCommand::Node(args) => serve_node(args).await,
                 CsiCommand::Controller(args) => serve_controller(args).await,
+                CsiCommand::Probe { endpoint } => probe(&endpoint).await,
             }
         })
     }

@@ -3,14 +3,14 @@
 //! Remote peers need an admin or read-only certificate to see metrics and state. The caller of
 //! [`serve`] can open selected paths, such as health checks, to everyone.
 
-use crate::files::Trust;
+use crate::files::{Trust, is_local};
 use crate::role::{Peer, Role};
 use crate::stream::Stream;
 use axum::Router;
 use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::StatusCode;
 use axum::http::header::CONNECTION;
+use axum::http::{Method, StatusCode};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::serve::{IncomingStream, Listener};
@@ -35,7 +35,7 @@ pub struct HttpPeer {
 /// Serves `app` until `tasks` is cancelled, and then finishes the requests in flight.
 ///
 /// Paths that start with an entry of `open` need no certificate. As an exception, the entry `/`
-/// matches only the root path.
+/// matches only the root path. `/livez` always answers, which shows that the process still runs.
 ///
 /// # Errors
 /// Returns the listener's I/O error.
@@ -43,10 +43,12 @@ pub async fn serve(
     app: Router,
     listener: TcpListener,
     trust: &Trust,
-    open: Vec<&'static str>,
+    mut open: Vec<&'static str>,
     tasks: &TaskGroup,
 ) -> Result<()> {
     let incoming = StreamListener { accepted: trust.listen(listener, true, tasks) };
+    open.push("/livez");
+    let app = app.route("/livez", axum::routing::get(async || "ok\n"));
     let app = app.layer(middleware::from_fn_with_state((trust.clone(), open), check));
     let stop = tasks.token().cancelled_owned();
     let served =
@@ -64,7 +66,10 @@ async fn check(
     if peer.is_one_of(MONITORING_ROLES) {
         return next.run(request).await;
     }
-    if open.iter().any(|entry| path == *entry || (*entry != "/" && path.starts_with(entry))) {
+    let is_open = open.iter().any(|entry| path == *entry || (*entry != "/" && path.starts_with(entry)));
+    // A node's own monitoring may read statistics. They have no data and no file names.
+    let is_local_monitor = request.method() == Method::GET && peer.ip.is_some_and(is_local);
+    if is_open || is_local_monitor {
         // Prevent reuse of the connection. Unauthenticated connections are closed after a few
         // seconds, which could interrupt a later request.
         return ([(CONNECTION, "close")], next.run(request).await).into_response();

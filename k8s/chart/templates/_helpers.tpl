@@ -44,7 +44,29 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{ include "efc.name" (dict "root" .root "part" "pki") }}-{{ .role }}
 {{- end -}}
 
-{{/* The node selector and tolerations of a pod. */}}
+{{/* The user's variables, volumes and mounts for each container that may reach a store. */}}
+{{- define "efc.env" -}}{{ with .Values.env }}{{ toYaml . }}{{ end }}{{- end -}}
+{{- define "efc.volumes" -}}{{ with .Values.volumes }}{{ toYaml . }}{{ end }}{{- end -}}
+{{- define "efc.volumeMounts" -}}{{ with .Values.volumeMounts }}{{ toYaml . }}{{ end }}{{- end -}}
+
+{{/* The labels and annotations of a pod. Takes a dict with `root`, `part` and perhaps `annotations`. */}}
+{{- define "efc.podMetadata" -}}
+labels:
+  {{- merge (include "efc.selector" . | fromYaml) (.root.Values.podLabels | default dict) | toYaml | nindent 2 }}
+{{- with merge dict (.annotations | default dict) (.root.Values.podAnnotations | default dict) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* Restarts a container whose process has not answered for two minutes. Takes the probe's action. */}}
+{{- define "efc.liveness" -}}
+{{- /* A worker may need minutes to read the index of a large disk. */ -}}
+startupProbe: {{ merge (dict "periodSeconds" 2 "timeoutSeconds" 20 "failureThreshold" 900) . | toJson }}
+livenessProbe: {{ merge (dict "periodSeconds" 30 "timeoutSeconds" 20 "failureThreshold" 4) . | toJson }}
+{{- end -}}
+
+{{/* The node selector, tolerations and affinity of a pod. */}}
 {{- define "efc.placement" -}}
 nodeSelector:
   kubernetes.io/os: linux
@@ -53,6 +75,10 @@ nodeSelector:
   {{- end }}
 {{- with .tolerations }}
 tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .affinity }}
+affinity:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}

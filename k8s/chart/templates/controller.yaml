@@ -17,19 +17,21 @@ spec:
       {{- include "efc.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "efc.selector" $part | nindent 8 }}
+      {{- include "efc.podMetadata" $part | nindent 6 }}
     spec:
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ .Values.controller.priorityClassName | default "system-cluster-critical" }}
       serviceAccountName: {{ $name }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- include "efc.placement" .Values.controller | nindent 6 }}
+      {{- include "efc.placement" (omit .Values.controller "affinity") | nindent 6 }}
       # The CSI sidecars use the host name as their identity in leader elections. Replicas on the
       # same node would all act as the leader.
       affinity:
+        {{- with omit (.Values.controller.affinity | default dict) "podAntiAffinity" }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
@@ -54,6 +56,9 @@ spec:
             - --log-level={{ .Values.logLevel }}
           env:
             {{- include "efc.environment" (dict "root" . "pki" "/etc/efc/pki") | nindent 12 }}
+            {{- include "efc.env" . | nindent 12 }}
+          {{- $probe := list "efc" "csi" "probe" "--endpoint=/csi/csi.sock" }}
+          {{- include "efc.liveness" (dict "exec" (dict "command" $probe)) | nindent 10 }}
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
@@ -61,6 +66,7 @@ spec:
           resources:
             {{- toYaml .Values.controller.resources | nindent 12 }}
           volumeMounts:
+            {{- include "efc.volumeMounts" . | nindent 12 }}
             - {name: socket, mountPath: /csi}
             - {name: pki, mountPath: /etc/efc/pki}
         {{- range $sidecar, $image := $sidecars }}
@@ -89,6 +95,7 @@ spec:
           volumeMounts: [{name: socket, mountPath: /csi}]
         {{- end }}
       volumes:
+        {{- include "efc.volumes" . | nindent 8 }}
         - {name: socket, emptyDir: {}}
         - name: pki
           secret: {secretName: {{ include "efc.certificate" (dict "root" . "role" "admin") }}}

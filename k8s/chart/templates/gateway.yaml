@@ -33,10 +33,12 @@ spec:
       {{- include "efc.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "efc.selector" $part | nindent 8 }}
+      {{- include "efc.podMetadata" $part | nindent 6 }}
     spec:
       automountServiceAccountToken: false
+      {{- with $gateway.priorityClassName }}
+      priorityClassName: {{ . }}
+      {{- end }}
       {{- with $gateway.serviceAccount }}
       serviceAccountName: {{ quote . }}
       {{- end }}
@@ -66,12 +68,14 @@ spec:
             - {{ list "-ostaging=/data" $gateway.options | compact | join "," | quote }}
           env:
             {{- include "efc.environment" (dict "root" . "pki" "/etc/efc/pki") | nindent 12 }}
+            {{- include "efc.env" . | nindent 12 }}
           {{- with $gateway.envSecret }}
           envFrom: [{secretRef: {name: {{ quote . }}}}]
           {{- end }}
           ports:
             - {name: gateway, containerPort: 7490}
             - {name: http, containerPort: 7491}
+          {{- include "efc.liveness" (dict "httpGet" (dict "path" "/livez" "port" "http")) | nindent 10 }}
           readinessProbe:
             httpGet: {path: /_ready, port: gateway, scheme: {{ $gateway.tlsSecret | empty | ternary "HTTP" "HTTPS" }}}
             periodSeconds: 5
@@ -82,6 +86,7 @@ spec:
           resources:
             {{- toYaml $gateway.resources | nindent 12 }}
           volumeMounts:
+            {{- include "efc.volumeMounts" . | nindent 12 }}
             - {name: data, mountPath: /data}
             {{- range $name, $secret := $secrets }}
             {{- if $secret }}
@@ -89,6 +94,7 @@ spec:
             {{- end }}
             {{- end }}
       volumes:
+        {{- include "efc.volumes" . | nindent 8 }}
         - {name: data, emptyDir: {}}
         {{- range $name, $secret := $secrets }}
         {{- if $secret }}

@@ -31,8 +31,7 @@ spec:
       {{- end }}
       template:
         metadata:
-          labels:
-            {{- include "efc.selector" $part | nindent 12 }}
+          {{- include "efc.podMetadata" $part | nindent 10 }}
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
@@ -56,6 +55,10 @@ spec:
                 - --master={{ include "efc.masters" $ }}
                 - --pki=/etc/efc/admin
                 {{- toYaml .args | nindent 16 }}
+              {{- with $.Values.env }}
+              env:
+                {{- toYaml . | nindent 16 }}
+              {{- end }}
               {{- with .envSecret }}
               envFrom: [{secretRef: {name: {{ quote . }}}}]
               {{- end }}
@@ -67,11 +70,13 @@ spec:
                 requests: {cpu: 10m, memory: 64Mi}
                 limits: {memory: {{ .memoryLimit | default .defaultLimit | replace "iB" "i" }}}
               volumeMounts:
+                {{- include "efc.volumeMounts" $ | nindent 16 }}
                 - {name: admin, mountPath: /etc/efc/admin}
                 {{- range $i, $secret := .secrets }}
                 - {name: key-{{ $i }}, mountPath: /etc/efc/keys/{{ $secret }}}
                 {{- end }}
           volumes:
+            {{- include "efc.volumes" $ | nindent 12 }}
             - name: admin
               secret: {secretName: {{ include "efc.certificate" (dict "root" $ "role" "admin") }}, defaultMode: 288}
             {{- range $i, $secret := .secrets }}

@@ -45,8 +45,7 @@ spec:
       {{- include "efc.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "efc.selector" $part | nindent 8 }}
+      {{- include "efc.podMetadata" $part | nindent 6 }}
     spec:
       automountServiceAccountToken: false
       {{- with .Values.imagePullSecrets }}
@@ -55,7 +54,7 @@ spec:
       {{- end }}
       {{- include "efc.placement" .Values.masters | nindent 6 }}
       # A master must get its place on its node back, even if another pod has taken it.
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ .Values.masters.priorityClassName | default "system-cluster-critical" }}
       # `efc place` opens this gate, after it has tied the pod to the node that has its state.
       schedulingGates: [{name: efc.io/place}]
       {{- include "efc.spread" $part | nindent 6 }}
@@ -102,6 +101,7 @@ spec:
           ports:
             - {name: grpc, containerPort: 7480}
             - {name: http, containerPort: 7481}
+          {{- include "efc.liveness" (dict "httpGet" (dict "path" "/livez" "port" "http")) | nindent 10 }}
           readinessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2

@@ -21,13 +21,11 @@ spec:
     rollingUpdate: {maxUnavailable: 10%}
   template:
     metadata:
-      labels:
-        {{- include "efc.selector" $part | nindent 8 }}
-      annotations:
-        # Volumes must keep working while the node is being drained.
-        cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"
+      {{- /* Volumes must keep working while the node is being drained. */}}
+      {{- $stays := dict "cluster-autoscaler.kubernetes.io/enable-ds-eviction" "false" }}
+      {{- include "efc.podMetadata" (dict "root" $root "part" $component "annotations" $stays) | nindent 6 }}
     spec:
-      priorityClassName: system-node-critical
+      priorityClassName: {{ $root.Values.mounts.priorityClassName | default "system-node-critical" }}
       {{- if $isMount }}
       automountServiceAccountToken: false
       {{- else }}
@@ -66,6 +64,7 @@ spec:
           env:
             # Mounts inherit these, so they name the driver's copy of the certificate.
             {{- include "efc.environment" (dict "root" $root "pki" "/run/efc/pki") | nindent 12 }}
+            {{- include "efc.env" $root | nindent 12 }}
           {{- if not $isMount }}
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             {{- with $root.Values.workloadIdentity.awsEndpoint }}
@@ -77,6 +76,10 @@ spec:
             {{- with $root.Values.workloadIdentity.oidcProviderArn }}
             - {name: ALIBABA_CLOUD_OIDC_PROVIDER_ARN, value: {{ quote . }}}
             {{- end }}
+          {{- end }}
+          {{- if not $isMount }}
+          {{- $endpoint := printf "--endpoint=%s/plugins/csi.efc.io/csi.sock" $root.Values.kubeletDir }}
+          {{- include "efc.liveness" (dict "exec" (dict "command" (list "efc" "csi" "probe" $endpoint))) | nindent 10 }}
           {{- end }}
           securityContext:
             # Only a privileged container can create mounts that kubelet and other pods see.
@@ -92,6 +95,7 @@ spec:
             limits: {memory: 512Mi}
             {{- end }}
           volumeMounts:
+            {{- include "efc.volumeMounts" $root | nindent 12 }}
             - {name: kubelet, mountPath: {{ $root.Values.kubeletDir }}, mountPropagation: Bidirectional}
             - {name: run, mountPath: /run/efc, mountPropagation: Bidirectional}
             {{- if $isMount }}
@@ -102,6 +106,7 @@ spec:
             - {name: pki, mountPath: /etc/efc/pki}
             {{- end }}
       volumes:
+        {{- include "efc.volumes" $root | nindent 8 }}
         - name: kubelet
           hostPath: {path: {{ $root.Values.kubeletDir }}, type: Directory}
         - name: run

@@ -59,10 +59,9 @@ spec:
       {{- include "efc.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "efc.selector" $part | nindent 8 }}
+      {{- include "efc.podMetadata" $part | nindent 6 }}
     spec:
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ .Values.masters.priorityClassName | default "system-cluster-critical" }}
       serviceAccountName: {{ $name }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
@@ -72,7 +71,7 @@ spec:
       {{- range list "not-ready" "unreachable" }}
       {{- $tolerations = prepend $tolerations (dict "key" (print "node.kubernetes.io/" .) "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 5) }}
       {{- end }}
-      {{- include "efc.placement" (dict "nodeSelector" .Values.masters.nodeSelector "tolerations" $tolerations) | nindent 6 }}
+      {{- include "efc.placement" (dict "nodeSelector" .Values.masters.nodeSelector "tolerations" $tolerations "affinity" .Values.masters.affinity) | nindent 6 }}
       {{- include "efc.spread" $part | nindent 6 }}
           matchLabelKeys: [pod-template-hash]
       securityContext:

@@ -132,17 +132,19 @@ spec:
       {{- include "efc.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "efc.selector" $part | nindent 8 }}
+      {{- include "efc.podMetadata" $part | nindent 6 }}
     spec:
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ .Values.controller.priorityClassName | default "system-cluster-critical" }}
       serviceAccountName: {{ $name }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- include "efc.placement" .Values.controller | nindent 6 }}
+      {{- include "efc.placement" (omit .Values.controller "affinity") | nindent 6 }}
       affinity:
+        {{- with omit (.Values.controller.affinity | default dict) "podAntiAffinity" }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100

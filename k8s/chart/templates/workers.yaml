@@ -28,11 +28,13 @@ spec:
       {{- include "efc.selector" $part | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "efc.selector" $part | nindent 8 }}
+      {{- include "efc.podMetadata" $part | nindent 6 }}
     spec:
       automountServiceAccountToken: false
-      priorityClassName: {{ .Release.Namespace }}-{{ $name }}
+      priorityClassName: {{ .Values.workers.priorityClassName | default (printf "%s-%s" .Release.Namespace $name) }}
+      {{- with .Values.workers.serviceAccount }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
@@ -69,11 +71,13 @@ spec:
             - --log-level={{ .Values.logLevel }}
           env:
             {{- include "efc.environment" (dict "root" . "pki" "/etc/efc/pki") | nindent 12 }}
+            {{- include "efc.env" . | nindent 12 }}
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
           ports:
             - {name: data, containerPort: 7100}
             - {name: http, containerPort: 7101}
+          {{- include "efc.liveness" (dict "httpGet" (dict "path" "/livez" "port" "http")) | nindent 10 }}
           readinessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 5
@@ -91,12 +95,14 @@ spec:
           resources:
             {{- toYaml .Values.workers.resources | nindent 12 }}
           volumeMounts:
+            {{- include "efc.volumeMounts" . | nindent 12 }}
             # Without propagation, this container's copies of the mounts would keep them alive.
             - {name: run, mountPath: /run/efc, mountPropagation: HostToContainer}
             - {name: memory, mountPath: /memory}
             - {name: disk, mountPath: /disk}
             - {name: pki, mountPath: /etc/efc/pki}
       volumes:
+        {{- include "efc.volumes" . | nindent 8 }}
         - name: pki
           secret: {secretName: {{ include "efc.certificate" (dict "root" . "role" "worker") }}}
         - name: run

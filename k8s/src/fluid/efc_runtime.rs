@@ -418,6 +418,16 @@ mod tests {
         parse(args).expect("the arguments should parse");
     }
 
+    /// Fluid cuts the scheme off `cpfs://HOST:/share/DIR`, and adds an option of Alibaba's client.
+    #[test]
+    fn a_cpfs_is_mounted_over_nfs() {
+        let source = "cpfs-1a.cn-wulanchabu.cpfs.aliyuncs.com:/share/data/";
+        let args = mount_args(source, Path::new("/efc/efc-fuse"), "protocol=nfs3,g_tier_EnableClusterCache=true", None);
+        assert_eq!(args[2], "nfs://cpfs-1a.cn-wulanchabu.cpfs.aliyuncs.com/share/data");
+        assert!(!args.join(" ").contains("protocol"), "{args:?}");
+        parse(args).expect("the arguments should parse");
+    }
+
     #[test]
     fn the_disk_cache_has_the_configured_size() {
         let dir = tempfile::tempdir().expect("dir");
