@@ -75,6 +75,20 @@ impl Lan {
         Ok(lan)
     }
 
+    /// Leaves the namespaces with only IPv6, and returns this host's address for them.
+    ///
+    /// # Errors
+    /// Fails if `ip` fails.
+    pub fn switch_to_ipv6(&self) -> Result<String> {
+        let prefix = format!("fd00:{:x}::", self.reservation.number());
+        ip(&format!("addr add {prefix}1/64 dev {} nodad", self.bridge))?;
+        for (i, NetNamespace { name, outer }) in self.nodes.iter().enumerate() {
+            ip(&format!("-n {name} -4 addr flush dev {outer}n"))?;
+            ip(&format!("-n {name} addr add {prefix}{}/64 dev {outer}n nodad", i + 2))?;
+        }
+        Ok(format!("{prefix}1"))
+    }
+
     /// Returns this host's address on the network.
     pub fn host(&self) -> String {
         self.address_with(1)

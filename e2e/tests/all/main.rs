@@ -37,6 +37,7 @@ mod mount_errors;
 mod names;
 mod node;
 mod oddities;
+mod operations;
 mod others;
 mod outside;
 mod ownership;
