@@ -1,25 +1,31 @@
-"""Starts a real S3 server, writes 1,000 files, and reads them three times through an EFC mount.
+"""Starts a small cluster in front of a real S3 server, and shows what EFC does for a training job.
 
-`./run demo` runs this script. The arguments are the paths of `efc` and `weed` (SeaweedFS).
+`./run demo` runs this script. The arguments are the paths of `efc` and `weed` (SeaweedFS), and perhaps `--keep`.
+Each "node" is a mount on this machine. Every figure is measured in the run that prints it.
 """
 
+import asyncio
 import concurrent.futures
-import hashlib
 import json
 import os
+import random
+import re
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 
 FILES = 1000
 FILE_BYTES = 100_000
+CHECKPOINT_BYTES = 32 << 20
 READERS = 4
+STORE_DELAY_MS = 20
 KEYS = {"AWS_ACCESS_KEY_ID": "demo", "AWS_SECRET_ACCESS_KEY": "demo-secret", "AWS_REGION": "us-east-1"}
 # The timeout for each step, so that a hung mount cannot hang the demo.
-TIMEOUT_S = 60
+TIMEOUT_S = 120
 
 
 def say(text):
@@ -42,7 +48,7 @@ class Store:
         self.weed = weed
         names = ["s3.port", "s3.port.grpc", "master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port", "filer.port.grpc"]
         ports = dict(zip(names, free_ports(len(names))))
-        self.endpoint = f"http://127.0.0.1:{ports['s3.port']}"
+        self.port = ports["s3.port"]
         self.master = f"127.0.0.1:{ports['master.port']}.{ports['master.port.grpc']}"
         key = {"accessKey": KEYS["AWS_ACCESS_KEY_ID"], "secretKey": KEYS["AWS_SECRET_ACCESS_KEY"]}
         identities = {"identities": [{"name": "demo", "actions": ["Admin", "Read", "Write", "List"], "credentials": [key]}]}
@@ -77,26 +83,86 @@ class Store:
         self.process.wait()
 
 
-class Efc:
-    """The `efc` program."""
+class Distance:
+    """A relay that delays each request to the store, and counts the downloads of the dataset's files."""
 
-    def __init__(self, program, store, directory):
-        self.program, self.store, self.directory = program, store, directory
+    def __init__(self, store):
+        self.store = store
+        self.downloads = 0
+        listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
+        self.endpoint = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        threading.Thread(target=asyncio.run, args=[self.serve(listener)], daemon=True).start()
+
+    async def serve(self, listener):
+        server = await asyncio.start_server(self.relay, sock=listener, backlog=1024)
+        await server.serve_forever()
+
+    async def relay(self, from_client, to_client):
+        from_store, to_store = await asyncio.open_connection("127.0.0.1", self.store.port)
+        await asyncio.gather(self.copy(from_client, to_store), self.copy(from_store, to_client))
+
+    async def copy(self, source, sink):
+        try:
+            while piece := await source.read(1 << 20):
+                if re.match(rb"(GET|HEAD|PUT|POST|DELETE) /demo", piece):
+                    self.downloads += piece.startswith(b"GET /demo/images/")
+                    await asyncio.sleep(STORE_DELAY_MS / 1000)
+                sink.write(piece)
+                await sink.drain()
+        except OSError:
+            pass
+        sink.close()
+
+
+class Cluster:
+    """Three masters, three workers and their mounts."""
+
+    def __init__(self, program, directory):
+        self.program = program
+        self.directory = directory
+        self.processes = []
         self.mounted = []
+        self.ports = free_ports(6)
+        self.masters = [f"127.0.0.1:{port}" for port in self.ports[:3]]
+        self.dashboard = f"http://localhost:{self.ports[3]}"
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith("EFC_")} | KEYS
 
     def run(self, *args):
-        done = subprocess.run([self.program, *args], env={**os.environ, **KEYS}, capture_output=True, text=True, timeout=TIMEOUT_S)
+        done = subprocess.run([self.program, *args], env=self.env, capture_output=True, text=True, timeout=TIMEOUT_S)
         if done.returncode:
             sys.exit(f"efc {' '.join(args)}: {done.stderr or done.stdout}")
         return done.stdout
 
-    def mount(self, name, *options):
+    def spawn(self, name, *args):
+        with open(f"{self.directory}/{name}.log", "w") as log:
+            # In a session of its own, it outlives a Ctrl-C until the mounts are gone.
+            process = subprocess.Popen([self.program, *args], env=self.env, stdout=subprocess.PIPE, stderr=log, start_new_session=True)
+        self.processes.append((process, log.name))
+
+    def wait_until_ready(self, processes):
+        for process, log in processes:
+            if not process.stdout.readline():
+                with open(log) as lines:
+                    sys.exit(f"a process of the cluster did not start:\n{lines.read()[-2000:]}")
+
+    def start(self):
+        peers = ",".join(f"{node}={address}" for node, address in enumerate(self.masters, 1))
+        for node, address in enumerate(self.masters, 1):
+            addresses = [f"--listen={address}", f"--http=127.0.0.1:{self.ports[2 + node]}", f"--peers={peers}"]
+            self.spawn(f"master{node}", "master", f"--node-id={node}", f"--data-dir={self.directory}/master{node}", *addresses)
+        self.wait_until_ready(self.processes)
+        self.env["EFC_MASTER"] = ",".join(self.masters)
+        for node in (1, 2, 3):
+            self.spawn(f"worker{node}", "worker", f"--id=worker{node}", "--listen=127.0.0.1:0", "--cache-memory=256MiB")
+        self.wait_until_ready(self.processes[3:])
+
+    def mount(self, name, endpoint, *options):
         """Mounts the bucket on a new directory called `name`, and returns its path."""
         at = os.path.join(self.directory, name)
         os.mkdir(at)
         self.mounted.append(at)
-        options = ",".join([f"endpoint={self.store.endpoint}", f"data_dir={self.directory}/{name}.state", *options])
-        self.run("mount", "s3://demo", at, "-o", options)
+        own = [f"endpoint={endpoint}", f"staging={self.directory}/{name}.staging", f"label=pod={name}"]
+        self.run("mount", "s3://demo", at, f"--log-file={self.directory}/{name}.log", "-o", ",".join([*own, *options]))
         return at
 
     def umount(self, at):
@@ -106,83 +172,141 @@ class Efc:
     def stop(self):
         for at in self.mounted:
             subprocess.run([self.program, "umount", "--force", at], capture_output=True, timeout=TIMEOUT_S)
-
-    def counters(self, at):
-        """Returns how many bytes the kernel requested, and how many came from the bucket."""
-        stats = json.loads(self.run("stats", at, "--json"))
-        return stats["fuse_read_bytes"], sum(w["origin_bytes"] for w in stats["workers"])
+        for process, _ in self.processes:
+            process.kill()
+            process.wait()
 
 
-def read_all(efc, at, digests, title):
-    """Reads and verifies all files, then prints the speed and where the data came from."""
+def content(number):
+    return random.Random(number).randbytes(FILE_BYTES)
 
-    def read(name):
-        with open(os.path.join(at, name), "rb") as file:
-            data = file.read()
-        return name, data
 
-    asked, fetched = efc.counters(at)
+def fill_bucket(cluster, store):
+    """Writes the dataset, and leaves none of it in the cache."""
+    endpoint = f"http://127.0.0.1:{store.port}"
+    at = cluster.mount("upload", endpoint, "rw", "writeback")
+    os.mkdir(f"{at}/images")
+    for number in range(FILES):
+        with open(f"{at}/images/{number:04}.jpg", "wb") as file:
+            file.write(content(number))
+    cluster.umount(at)
+    cluster.run("cache", "evict", "s3://demo/images", "-o", f"endpoint={endpoint}")
+
+
+def read_epoch(name, at, distance):
+    """Reads and checks all files in random order, as a DataLoader would. Returns the seconds."""
+
+    def is_intact(file_name):
+        with open(f"{at}/images/{file_name}", "rb") as file:
+            return file.read() == expected[file_name]
+
+    expected = {f"{number:04}.jpg": content(number) for number in range(FILES)}
+    before = distance.downloads
     begun = time.monotonic()
+    names = os.listdir(f"{at}/images")
+    random.shuffle(names)
     with concurrent.futures.ThreadPoolExecutor(READERS) as readers:
-        files = list(readers.map(read, os.listdir(at)))
+        intact = sum(readers.map(is_intact, names))
     seconds = time.monotonic() - begun
-    if {name: hashlib.sha256(data).digest() for name, data in files} != digests:
-        sys.exit("the data read back differs from the data written")
-    total = sum(len(data) for _, data in files)
-    asked, fetched = (now - then for now, then in zip(efc.counters(at), (asked, fetched)))
-    share = lambda part: f"{100 * max(part, 0) / total:7.0f} %"
-    places = [share(fetched), share(asked - fetched), share(total - asked)]
-    print(f"   {title:<22} {seconds:6.2f} s {total / 1e6 / seconds:7.0f} MB/s {FILES / seconds:8.0f} files/s  {' '.join(places)}", flush=True)
+    if intact != FILES:
+        sys.exit(f"only {intact} of {FILES} files came back as they were written")
+    print(f"   {name}: {seconds:.1f} s, and the store sent {distance.downloads - before:,} files", flush=True)
+    return seconds
 
 
-def drop_page_cache():
-    os.sync()
-    with open("/proc/sys/vm/drop_caches", "w") as file:
-        file.write("3")
-
-
-def demo(efc, store):
-    say(f"writing {FILES:,} files of {FILE_BYTES // 1000} KB to s3://demo through a mount: efc mount s3://demo DIR -o rw,writeback")
-    at = efc.mount("write", "rw", "writeback")
-    digests = {}
+def hand_over_checkpoint(writer, reader):
+    data = os.urandom(CHECKPOINT_BYTES)
+    # The reader now knows that there is no such file, and must be told otherwise.
+    if os.path.exists(f"{reader}/model.pt"):
+        sys.exit("the checkpoint exists before it was written")
     begun = time.monotonic()
-    for i in range(FILES):
-        data = os.urandom(FILE_BYTES)
-        digests[f"{i:04}.bin"] = hashlib.sha256(data).digest()
-        with open(os.path.join(at, f"{i:04}.bin"), "wb") as file:
-            file.write(data)
-    efc.umount(at)
-    print(f"   all files were in the bucket after {time.monotonic() - begun:.1f} s")
+    with open(f"{writer}/model.pt", "wb") as file:
+        file.write(data)
+    saved = time.monotonic()
+    with open(f"{reader}/model.pt", "rb") as file:
+        opened = time.monotonic()
+        if file.read() != data:
+            sys.exit("the checkpoint differs on the second node")
+    print(f"   node1 saved {CHECKPOINT_BYTES >> 20} MiB in {saved - begun:.1f} s; node2 opened it {1000 * (opened - saved):.0f} ms later, and every byte matches")
+    return data
 
-    say("reading them through another mount, which starts its own cache: efc mount s3://demo DIR")
-    at = efc.mount("read")
-    print(f"   {'':<22} {'':45} {'bucket':>9} {'EFC cache':>9} {'page cache':>10}")
-    read_all(efc, at, digests, "first time")
-    read_all(efc, at, digests, "again")
-    try:
-        drop_page_cache()
-    except OSError:
-        print("   (the page cache cannot be dropped here)")
-    else:
-        read_all(efc, at, digests, "page cache dropped")
-    efc.umount(at)
+
+def kill_under_reader(cluster, at, data):
+    """Kills the mount's process while a reader checks the checkpoint again and again."""
+    piece = 256 << 10
+    pauses = []
+    is_done = threading.Event()
+
+    def read():
+        with open(f"{at}/model.pt", "rb", buffering=0) as file:
+            while not is_done.is_set():
+                offset = random.randrange(len(data) // piece) * piece
+                # Otherwise the kernel would answer from its page cache.
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                begun = time.monotonic()
+                if os.pread(file.fileno(), piece, offset) != data[offset : offset + piece]:
+                    sys.exit("a read returned wrong bytes")
+                pauses.append(time.monotonic() - begun)
+
+    def serving_pid():
+        return json.loads(cluster.run("stats", at, "--json"))["pid"]
+
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        reader = pool.submit(read)
+        try:
+            victim = serving_pid()
+            time.sleep(1)
+            os.kill(victim, signal.SIGKILL)
+            time.sleep(3)
+        finally:
+            is_done.set()
+        reader.result()
+    print(f"   process {serving_pid()} took over from {victim}; the longest of {len(pauses):,} reads took {max(pauses):.2f} s, and none failed")
+
+
+def tell_story(cluster, store):
+    say(f"three masters and three workers start, in front of an S3 server that is {STORE_DELAY_MS} ms away")
+    store.create_bucket("demo")
+    cluster.start()
+    fill_bucket(cluster, store)
+    distance = Distance(store)
+    node1, node2 = (cluster.mount(name, distance.endpoint, "rw") for name in ("node1", "node2"))
+
+    say(f"two nodes each read {FILES:,} images of {FILE_BYTES // 1000} kB in random order")
+    first = read_epoch("node1", node1, distance)
+    second = read_epoch("node2", node2, distance)
+    print(f"   node2 was {first / second:.1f} times as fast")
+
+    say("one node saves a checkpoint, and the other reads it at once")
+    data = hand_over_checkpoint(node1, node2)
+
+    say("node2's client is killed with SIGKILL, under a reader that checks every byte")
+    kill_under_reader(cluster, node2, data)
+
+    say(f"the dashboard is at {cluster.dashboard}")
 
 
 def main():
-    program, weed = sys.argv[1:]
-    # Handle SIGTERM like Ctrl-C, so that the mounts and the server are cleaned up.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped by SIGTERM"))
+    program, weed, *options = sys.argv[1:]
+    # Handle SIGTERM like Ctrl-C, so that the mounts and the servers are cleaned up.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="efc-demo-") as directory:
-        say("starting a real S3 server (SeaweedFS)")
         store = Store(weed, directory)
-        efc = Efc(program, store, directory)
+        cluster = Cluster(program, directory)
         try:
-            store.create_bucket("demo")
-            demo(efc, store)
+            tell_story(cluster, store)
+            if "--keep" in options:
+                print(f"   the mounts are {' and '.join(cluster.mounted)}; Ctrl-C ends everything", flush=True)
+                try:
+                    signal.pause()
+                except KeyboardInterrupt:
+                    pass
+            else:
+                print("   it ends now; `./run demo --keep` leaves everything running")
         except KeyboardInterrupt:
             sys.exit("interrupted")
         finally:
-            efc.stop()
+            cluster.stop()
             store.stop()
 
 
