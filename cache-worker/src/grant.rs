@@ -51,7 +51,11 @@ impl SourceGrant {
         let mut asked = checked_spec(&request.spec_json)?;
         let scope = asked.cache_scope();
         let mut mirror = asked.mirror.take();
-        let names_mirror = mirror.is_some();
+        // A tenant gets its dataset's definition below, and must not choose a scope.
+        let names_mirror = mirror.is_some() && !peer.is_tenant();
+        if peer.is_tenant() {
+            mirror = None;
+        }
         if names_mirror {
             mirror = datasets.source_by_id(request.dataset, &asked).await.and_then(|defined| defined.mirror);
         }

@@ -546,11 +546,12 @@ impl SourceSpec {
     }
 
     /// Returns whose share pays for requests to this source. All sources of a scope have one share,
-    /// because whoever defines them could define any number.
+    /// because whoever defines them could define any number. So have all other sources of a store,
+    /// because they fall silent together.
     pub fn caller(&self) -> CallerId {
         match self.option(CACHE_SCOPE) {
             Some(scope) => CallerId::of(scope),
-            None => CallerId::of((self.id(), &self.path)),
+            None => CallerId::of(self.id()),
         }
     }
 
