@@ -9,6 +9,7 @@ use crate::grant::is_own_user;
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::{Connected, connect_counted};
+use efc_backend::object::BEARER;
 use efc_backend::objects::{DynObjects, is_mark_of};
 use efc_common::fair::{CallerId, FairShare, Portion};
 use efc_common::hedge::AnswerTimes;
@@ -167,14 +168,15 @@ impl Sources {
 
 /// Returns who shares the listings of a source.
 ///
-/// Two lasting keys can see different things under one URL: each may be limited to a prefix, or
-/// have its own bucket of that name. Each therefore lists for itself. Temporary keys differ for
-/// each host of one job, so they list together.
+/// Two keys can see different things under one URL: each may be limited to a prefix, or have its
+/// own bucket of that name. Each therefore lists for itself. Temporary keys differ for each host of
+/// one job, so they list together on the clouds, where a name means one bucket.
 fn audience_of(spec: &SourceSpec, keys: Option<&StaticKeys>) -> SourceId {
     let scope = spec.cache_id();
     let is_role = matches!(spec.secret, SecretRef::Role(_) | SecretRef::Oidc);
+    let is_temporary = |keys: &StaticKeys| !keys.token.expose().is_empty() || keys.id == BEARER;
     match keys {
-        Some(keys) if keys.token.expose().is_empty() => {
+        Some(keys) if !is_temporary(keys) || !spec.has_unique_name() => {
             SourceId::of(&[&scope.0, keys.id.as_bytes(), keys.secret.expose().as_bytes()])
         }
         None if !is_role => SourceId::of(&[&scope.0, spec.secret.to_string().as_bytes()]),

@@ -519,6 +519,17 @@ impl SourceSpec {
         }
     }
 
+    /// Returns whether the URL means the same bucket to every account. On other stores, each
+    /// account can have its own bucket of that name.
+    pub fn has_unique_name(&self) -> bool {
+        match self.kind {
+            SourceKind::S3 => self.endpoint.ends_with(".amazonaws.com") || self.endpoint.ends_with(".amazonaws.com.cn"),
+            SourceKind::Oss => self.endpoint.ends_with(".aliyuncs.com"),
+            SourceKind::Azure | SourceKind::Google => true,
+            _ => false,
+        }
+    }
+
     /// Returns whether this is a directory bucket of Amazon S3 (S3 Express).
     pub fn is_directory_bucket(&self) -> bool {
         self.kind == SourceKind::S3

@@ -21,7 +21,8 @@ mod load;
 mod token;
 
 pub use identity::{AssumedRole, WebIdentity};
-pub(crate) use token::{BEARER, NO_TOKEN, SAS, bearer, keys_with};
+pub use token::BEARER;
+pub(crate) use token::{NO_TOKEN, SAS, bearer, keys_with};
 
 use super::environment;
 use super::error::Label;

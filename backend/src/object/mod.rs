@@ -58,7 +58,7 @@ pub(crate) mod xattrs;
 
 pub(crate) use azure::Blobs;
 pub use copy::by_parts as copy_by_parts;
-pub use credentials::{AssumedRole, Signer, WebIdentity};
+pub use credentials::{AssumedRole, BEARER, Signer, WebIdentity};
 pub use directory::cursor_after;
 pub use environment::{options_from_env, signing_keys_from_env};
 pub use headers::STORE_TAGS;

@@ -14,7 +14,7 @@ use object_store::gcp::GcpCredentialProvider;
 use std::time::{Duration, SystemTime};
 
 /// The id of an OAuth access token, or of a token of the Hub.
-pub(crate) const BEARER: &str = "bearer";
+pub const BEARER: &str = "bearer";
 /// Stands for a token of the Hub where the user has none. Workers refuse a caller without any keys.
 pub(crate) const NO_TOKEN: &str = "none";
 /// The id of an Azure shared access signature.
