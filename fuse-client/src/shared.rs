@@ -275,7 +275,7 @@ fn open_below(root: &Path, sub: &str) -> Result<OwnedFd> {
 }
 
 /// Returns whether the mount table has changed since this descriptor was last polled.
-fn has_changed(mounts: &File) -> bool {
+pub(crate) fn has_changed(mounts: &File) -> bool {
     let mut changed = [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)];
     poll(&mut changed, PollTimeout::ZERO).is_ok_and(|n| n > 0)
 }

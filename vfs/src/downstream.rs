@@ -167,6 +167,12 @@ pub trait Downstream: Send + Sync + 'static {
     /// Forgets an id. Files that were opened with it stay readable.
     fn close_backing(&self, _id: u32) {}
 
+    /// Returns the directories that are mounted on their own, as paths below the source's top. One
+    /// that contains another comes first.
+    fn bound_directories(&self) -> std::sync::Arc<[PathBuf]> {
+        Default::default()
+    }
+
     /// Returns the user of a calling thread on the host, or `None` if that is unknown.
     fn uid_of(&self, _thread: u32) -> Option<u32> {
         None

@@ -1,9 +1,11 @@
 //! Tests who shares cached data and listings (decision 0063).
 
 use anyhow::Result;
-use efc_e2e::{Cluster, Mount, WorkerSpec, s3_with_bucket, within};
-use efc_testkit::{Identity, OssServer};
+use efc_e2e::{Cluster, Mount, WorkerSpec, program, s3_with_bucket, unmount_below, within};
+use efc_testkit::process::run_to_end;
+use efc_testkit::{Action, Fault, Identity, OssServer};
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,6 +49,37 @@ fn hosts_with_different_temporary_keys_fetch_a_file_once() -> Result<()> {
     let pool = Pool::new(&hosts)?;
     let fetches = hosts.iter().map(|host| pool.fetches(host, "ro")).collect::<Result<Vec<_>>>()?;
     assert_eq!(fetches, [1, 0, 0, 0]);
+    Ok(())
+}
+
+#[test]
+fn a_refused_file_holds_back_only_its_own_subpath() -> Result<()> {
+    let key = Identity::new("key", "secret");
+    let Pool { store, cluster } = Pool::new(std::slice::from_ref(&key))?;
+    store.put("b", "other/f", "text");
+    let run = tempfile::Builder::new().prefix("run").tempdir_in("/tmp")?;
+    let script = format!(
+        r#"mkdir dir other; trap '$0 umount dir; $0 umount other' EXIT
+        for at in dir other; do $0 mount s3://b $at -o rw,writeback,subpath=$at,staging=$PWD/staging,endpoint={},{}; done
+        head -c 2M /dev/zero >dir/refused
+        echo text >other/new; sync other/new
+        : >dir/DONE; if sync dir/DONE; then exit 1; fi
+        rm dir/refused"#,
+        store.endpoint(),
+        cluster.option()
+    );
+    store.fault(Fault::on("put", Action::Status { status: 403, code: "AccessDenied".into() }).keys("dir/refused"));
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-ec", &script])
+        .arg(program("efc")?)
+        .current_dir(run.path())
+        .env("EFC_RUN_DIR", run.path().join("run"));
+    shell.envs([("AWS_ACCESS_KEY_ID", &key.key_id), ("AWS_SECRET_ACCESS_KEY", &key.secret)]);
+    let outcome = run_to_end("sh", shell, TIMEOUT);
+    unmount_below(run.path());
+    outcome?;
+    assert_eq!(store.get("b", "other/new").as_deref(), Some(&b"text\n"[..]));
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! Lets a source's file system update the kernel's caches.
 
+use super::binds::BoundDirectories;
 use super::callers;
 use super::holders::{self, FileId};
 use crate::kernel::{NodeSpace, Session, drop_thread_fds};
@@ -24,12 +25,13 @@ pub(crate) struct KernelCache {
     session: OnceLock<(Weak<Session>, Abilities)>,
     space: NodeSpace,
     mountpoint: PathBuf,
+    binds: parking_lot::Mutex<BoundDirectories>,
 }
 
 impl KernelCache {
     /// Creates the cache of the source that appears at `mountpoint`, with its nodes in `space`.
     pub(crate) fn new(space: NodeSpace, mountpoint: PathBuf) -> KernelCache {
-        KernelCache { session: OnceLock::new(), space, mountpoint }
+        KernelCache { session: OnceLock::new(), space, mountpoint, binds: Default::default() }
     }
 
     pub(super) fn attach(&self, session: &Arc<Session>) {
@@ -97,6 +99,11 @@ impl Downstream for KernelCache {
         if let Ok(session) = self.session() {
             session.close_backing(id);
         }
+    }
+
+    fn bound_directories(&self) -> Arc<[PathBuf]> {
+        let Some(device) = self.session().ok().and_then(|session| session.device()) else { return Arc::default() };
+        self.binds.lock().below(&self.mountpoint, device)
     }
 
     fn uid_of(&self, thread: u32) -> Option<u32> {

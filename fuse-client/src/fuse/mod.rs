@@ -4,6 +4,7 @@
 //! gives the file system what that needs from the mount: the kernel as its downstream cache, and
 //! the supervisor as its keeper.
 
+mod binds;
 mod callers;
 mod downstream;
 pub(crate) mod errno;

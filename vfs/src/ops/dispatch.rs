@@ -8,8 +8,12 @@ use crate::Caller;
 use crate::inodes::Inode;
 use crate::pending::Lane;
 use crate::waits::Call;
+use efc_common::fair::CallerId;
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use tracing::{debug, info, warn};
 
@@ -73,7 +77,18 @@ impl FsCore {
         // The kernel may state a mapped id for a creation, and none for the rename that follows.
         let stated = by.ids.map(|(uid, _)| uid);
         let user = self.kernel.downstream.uid_of(by.pid).or(stated);
-        Lane { volume: self.quota.volume_id(inode), user }
+        let volume = self.quota.volume_id(inode).map(CallerId::of).or_else(|| self.bound_directory_of(inode));
+        Lane { volume, user }
+    }
+
+    /// A volume without a quota is known only by its bind mount.
+    fn bound_directory_of(&self, inode: &Inode) -> Option<CallerId> {
+        let bound = self.kernel.downstream.bound_directories();
+        if bound.is_empty() {
+            return None;
+        }
+        let path = PathBuf::from_iter(inode.names_from_root().iter().map(|name| OsStr::from_bytes(name)));
+        bound.iter().find(|dir| path.starts_with(dir)).map(CallerId::of)
     }
 
     /// Answers with `answer`, unless `node` is unknown.
@@ -108,7 +123,7 @@ pub(crate) fn log(operation: &'static str, inode: &Inode, e: &Error) {
         // An unmount ends the kernel's read-ahead, for which no program waits.
         Kind::Cancelled if operation == "read" => debug!(operation, path = inode.path(), error = %e, "cancelled"),
         // A store's refusal can look like a program's mistake, and only its words tell the cause.
-        Kind::Invalid | Kind::NotPermitted | Kind::NoQuota | Kind::Busy if e.context("status").is_some() => {
+        Kind::Invalid | Kind::NotPermitted | Kind::NoQuota | Kind::Busy if is_http_refusal(e) => {
             warn!(operation, path = inode.path(), error = %e, "the store has refused an operation");
         }
         kind if is_callers_fault(kind) => debug!(operation, path = inode.path(), error = %e, "refused"),
@@ -136,4 +151,9 @@ fn is_callers_fault(kind: Kind) -> bool {
             | Kind::NoQuota
             | Kind::Deadlock
     )
+}
+
+/// An NFS server has statuses too, but gives them for the same mistakes as a local file system.
+fn is_http_refusal(e: &Error) -> bool {
+    e.context("status").and_then(|status| status.parse::<u16>().ok()).is_some_and(|status| (400..600).contains(&status))
 }

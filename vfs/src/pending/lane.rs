@@ -2,7 +2,10 @@
 //!
 //! The order of write-back protects a job from its own markers. If it held for a whole mount, one
 //! user's refused file would hold back every other user's files, and one Pod would wait for another
-//! Pod's uploads. So changes keep their order only within a *lane*, which is one user in one volume.
+//! Pod's uploads. So changes keep their order only within a *lane*, which is one user in one
+//! volume.
+
+use efc_common::fair::CallerId;
 
 tokio::task_local! {
     static CURRENT: Lane;
@@ -11,8 +14,8 @@ tokio::task_local! {
 /// One user in one volume. `None` stands for all, so the default keeps its order with every change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(crate) struct Lane {
-    /// The id of the volume.
-    pub(crate) volume: Option<u64>,
+    /// A volume with a quota, or else a directory that is mounted on its own.
+    pub(crate) volume: Option<CallerId>,
     /// The user's id on the host.
     pub(crate) user: Option<u32>,
 }
@@ -51,7 +54,7 @@ mod tests {
 
     #[test]
     fn a_file_of_two_users_keeps_its_order_with_both_but_not_with_other_volumes() {
-        let lane = |volume, user| Lane { volume: Some(volume), user: Some(user) };
+        let lane = |volume: u64, user| Lane { volume: Some(CallerId::of(volume)), user: Some(user) };
         assert!(!lane(1, 1000).overlaps(lane(1, 1001)));
         assert!(!lane(1, 1000).overlaps(lane(2, 1000)));
         let shared = lane(1, 1000).union(lane(1, 1001));
