@@ -190,7 +190,9 @@ impl FluidMount {
     /// if the source asks for something of the node.
     pub(super) fn source(&self) -> Result<(SourceSpec, Option<StaticKeys>)> {
         let (spec, keys) = self.source_as_written()?;
-        if std::env::var(TRUSTS_DATASETS).is_ok_and(|value| value == "true") {
+        // Whoever mounts a list by hand could mount each of its sources too.
+        let is_in_fluid = std::env::vars_os().any(|(name, _)| name.as_encoded_bytes().starts_with(b"FLUID_"));
+        if !is_in_fluid || std::env::var(TRUSTS_DATASETS).is_ok_and(|value| value == "true") {
             return Ok((spec, keys));
         }
         confine(spec, keys)
@@ -254,7 +256,8 @@ fn confine(mut spec: SourceSpec, mut keys: Option<StaticKeys>) -> Result<(Source
     }
     // A CacheRuntime has a cluster of its own, whose pods do not all know their namespace.
     let is_thin = std::env::var_os("FLUID_RUNTIME_COMPONENT_TYPE").is_none();
-    if is_thin && let Ok(namespace) = std::env::var("FLUID_RUNTIME_NS") {
+    if is_thin {
+        let namespace = std::env::var("FLUID_RUNTIME_NS").unwrap_or_default();
         spec.options.insert(source::CACHE_SCOPE.into(), untrusted::cache_scope(&namespace));
     }
     Ok((spec, keys))
@@ -346,7 +349,9 @@ mod tests {
     #[test]
     fn a_dataset_gets_nothing_of_its_node() {
         let source = |mount: &str| {
-            RuntimeConfig::parse(&format!(r#"{{"mounts":[{{{mount}}}]}}"#)).expect("config").mounts[0].source()
+            let config = RuntimeConfig::parse(&format!(r#"{{"mounts":[{{{mount}}}]}}"#)).expect("config");
+            let (spec, keys) = config.mounts[0].source_as_written()?;
+            confine(spec, keys)
         };
         let own = r#""access-key":"/etc/fluid/secrets/s/ak","secret-key":"/etc/fluid/secrets/s/sk""#;
         for mount in [
