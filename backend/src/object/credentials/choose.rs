@@ -21,6 +21,18 @@ const AWS_KEYS_CURE: &str = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, cr
 const OSS_KEYS_CURE: &str = "set OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, create ~/.ossutilconfig, \
     or specify where the credentials come from with secret=";
 
+/// A profile that has none of these counts as missing. reqsign does not tell whether it exists.
+const PROFILE_SETTINGS: [&str; 8] = [
+    "aws_access_key_id",
+    "role_arn",
+    "credential_process",
+    "sso_session",
+    "sso_start_url",
+    "region",
+    "output",
+    "endpoint_url",
+];
+
 /// One of reqsign's providers, whose credentials have the type `C`.
 pub(super) struct Provider<C> {
     /// Describes the identity for people.
@@ -70,6 +82,13 @@ pub(super) fn for_aws(env: impl Env + Clone) -> Result<Provider<aws::Credential>
         true => format!("{name} (AWS_PROFILE) gives no credentials: {AWS_KEYS_CURE}"),
         false => AWS_KEYS_CURE.into(),
     };
+    // A mistake in the settings must not lead to the next identity, which may be the node's.
+    if is_set("AWS_PROFILE") && !PROFILE_SETTINGS.into_iter().any(has) {
+        return Err(Error::new(Kind::Invalid, cure));
+    }
+    if is_set("AWS_ACCESS_KEY_ID") || is_set("AWS_SECRET_ACCESS_KEY") {
+        return Err(Error::new(Kind::Invalid, "set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or neither"));
+    }
     if let Some(role) = profile.get("role_arn") {
         if let Some(file) = profile.get("web_identity_token_file") {
             let fetch = aws::AssumeRoleWithWebIdentityCredentialProvider::with_config(role.into(), file.into());

@@ -132,7 +132,7 @@ async fn keys_come_from_the_variables_of_the_matching_store() {
         .expect_err("the other store's variables should be ignored");
     assert!(e.is(Kind::Invalid) && e.message().contains("AWS_ACCESS_KEY_ID"), "{e}");
     let typo = make(SourceKind::S3, "env", &[("AWS_EC2_METADATA_DISABLED", "true"), ("AWS_PROFILE", "typo")]);
-    let e = typo.expect("s3").get().await.expect_err("no such profile");
+    let e = typo.err().expect("no such profile");
     assert!(e.is(Kind::Invalid) && e.message().contains("`typo` (AWS_PROFILE)"), "{e}");
     assert!(make(SourceKind::S3, "keys", &aws).is_err(), "`keys` requires keys to be passed in");
     assert!(make(SourceKind::S3, "anonymous", &[]).expect("anonymous").get().await.expect("get").is_none());
@@ -381,6 +381,9 @@ async fn a_pod_whose_token_service_fails_does_not_become_its_node() {
         assert_eq!(credentials.get().await.expect_err("no token service").retry(), Retry::Later);
     }
     assert_eq!(node.requests(), "");
+    for mistake in [("AWS_PROFILE", "typo"), ("AWS_ACCESS_KEY_ID", "without a secret")] {
+        assert!(make(SourceKind::S3, "env", &[mistake]).is_err_and(|e| e.to_string().contains(mistake.0)));
+    }
 }
 
 #[tokio::test]
