@@ -1,7 +1,8 @@
 //! Folds repeated warnings, so that one lasting failure does not push everything else out of a log.
 //!
 //! Each statement in the code may warn [`BURST`] times, and then once in [`INTERVAL`]. Errors are
-//! never folded, because each may name a file that needs an operator.
+//! never folded, because each may name a file that needs an operator. Nor are the warnings about
+//! pending changes, each of which tells what has become of one file.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -43,7 +44,9 @@ pub(super) struct Fold;
 
 impl<S: Subscriber> Layer<S> for Fold {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        if *event.metadata().level() != Level::WARN {
+        let target = event.metadata().target();
+        let is_exempt = target.starts_with("efc_vfs::pending") || target == module_path!();
+        if *event.metadata().level() != Level::WARN || is_exempt {
             return true;
         }
         let mut statements = STATEMENTS.lock();
@@ -72,7 +75,7 @@ fn summarize() {
             folded.push((std::mem::take(&mut statement.folded), statement.message.clone()));
         }
         for (lines, like) in folded {
-            tracing::info!(lines, like, "left out repeated warnings in the last minute");
+            tracing::warn!(lines, like, "left out repeated warnings in the last minute");
         }
     }
 }
