@@ -36,7 +36,7 @@ const TYPICAL_WORKER: (f64, f64) = (0.5, 1e9);
 /// Arguments of `efc doctor`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  efc doctor\n  efc doctor s3://bucket -o endpoint=http://10.0.0.5:9000\n  efc doctor s3://bucket/prefix --write --json"
+    after_help = "Examples:\n  efc doctor\n  efc doctor s3://bucket -o endpoint=http://10.0.0.5:9000\n  efc doctor s3://bucket/prefix --try-writes --json"
 )]
 #[command(mut_arg("options", |arg| arg.requires("source")), mut_arg("secret", |arg| arg.requires("source")))]
 pub(crate) struct DoctorArgs {
@@ -46,7 +46,7 @@ pub(crate) struct DoctorArgs {
     /// Instead, try everything that a read-write mount needs of this bucket, below a temporary
     /// prefix. The report names each missing permission, and has no secret
     #[arg(long, requires = "source")]
-    write: bool,
+    try_writes: bool,
     #[command(flatten)]
     store: StoreArgs,
 }
@@ -60,7 +60,7 @@ struct DoctorReport {
     /// Where the keys for the source come from.
     credentials: Option<String>,
     origin: Option<OriginMeasurement>,
-    /// What `--write` has found.
+    /// What `--try-writes` has found.
     checks: Vec<store::Check>,
 }
 
@@ -109,9 +109,7 @@ pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<()> {
         if let Some(doubt) = doubt_endpoint(&spec) {
             warn(&doubt);
         }
-        if args.write {
-            // Without any keys, each check would blame another permission.
-            origin.keys_to_send().await?;
+        if args.try_writes {
             report.checks = store::examine(&spec).await?;
         } else {
             report.origin = Some(measure(&spec, &origin).await?);
@@ -127,7 +125,7 @@ pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<()> {
     }
     match report.kernel_error {
         // A bucket can be examined from any machine.
-        Some(_) if args.write => Ok(()),
+        Some(_) if args.try_writes => Ok(()),
         Some(e) if needs_root => {
             eprintln!("The kernel's features were not probed ({e}). Mounts without root use fusermount3.");
             Ok(())

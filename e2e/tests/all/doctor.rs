@@ -1,4 +1,4 @@
-//! Tests `efc doctor --write` on each store, and with keys that lack one permission.
+//! Tests `efc doctor --try-writes` on each store, and with keys that lack one permission.
 
 use anyhow::{Context, Result, ensure};
 use efc_e2e::{program, run};
@@ -26,7 +26,8 @@ print(keys['AccessKeyId'], keys['SecretAccessKey'], keys['SessionToken'])";
 /// Returns whether the command has succeeded, and its checks.
 fn examine(url: &str, options: &str, env: &[(&str, &str)]) -> Result<(bool, Vec<Value>)> {
     let mut doctor = Command::new(program("efc")?);
-    let out = doctor.args(["doctor", url, "--write", "--json", "-o", options]).envs(env.iter().copied()).output()?;
+    let out =
+        doctor.args(["doctor", url, "--try-writes", "--json", "-o", options]).envs(env.iter().copied()).output()?;
     let text = String::from_utf8_lossy(&out.stdout);
     for (name, secret) in env.iter().filter(|(name, _)| name.contains("SECRET") || name.ends_with("TOKEN")) {
         ensure!(!text.contains(secret), "the report has {name}");
@@ -55,11 +56,9 @@ fn check_empty(store: &S3Target) -> Result<()> {
 fn each_store_gets_its_report_and_keeps_nothing() -> Result<()> {
     let minio = Minio::start()?;
     let weed = Weed::start()?;
-    for store in [minio.target(), weed.target()] {
-        assert_eq!(
-            lacking("s3://bucket/top", &format!("endpoint={}", store.endpoint), &store.env())?,
-            ["atomic renames"]
-        );
+    weed.target().create_bucket("bucket")?;
+    for (store, expected) in [(minio.target(), &["atomic renames"][..]), (weed.target(), &[])] {
+        assert_eq!(lacking("s3://bucket/top", &format!("endpoint={}", store.endpoint), &store.env())?, expected);
         check_empty(&store)?;
     }
 

@@ -1,4 +1,4 @@
-//! `efc doctor --write`, which tries everything that a read-write mount asks of a bucket.
+//! `efc doctor --try-writes`, which tries everything that a read-write mount asks of a bucket.
 //!
 //! It works below a new prefix. It writes nothing that it may not delete, and begins no upload
 //! that it could neither abort nor complete.
@@ -6,7 +6,9 @@
 use bytes::Bytes;
 use efc_backend::DynBackend;
 use efc_backend::connect::connect_counted;
-use efc_backend::objects::{Condition, DynObjects, Metadata, NativeRename, ObjectLimits, check_deletable, new_mark};
+use efc_backend::objects::{
+    Condition, DynObjects, Metadata, NativeRename, ObjectLimits, check_deletable, is_forbidden, new_mark,
+};
 use efc_common::node::{FileKind, Node};
 use efc_common::source::{SourceKind, SourceSpec};
 use efc_common::{Error, Kind, Result};
@@ -102,6 +104,7 @@ const VERSIONS: Need = Need(
 );
 const PART_COPIES: Need = Need("copied parts", Permission::Write, "changing a large file sends all of it again");
 const RENAMES: Need = Need("atomic renames", Permission::Write, "a rename is a copy and a deletion");
+const CLEAN_UP: Need = Need("clean-up", Permission::Delete, "temporary objects are left in the bucket");
 
 struct Examination {
     kind: SourceKind,
@@ -109,6 +112,8 @@ struct Examination {
     objects: DynObjects,
     /// The locator of the temporary prefix.
     dir: Bytes,
+    /// Nothing is written until this is known.
+    may_delete: bool,
     checks: Vec<Check>,
 }
 
@@ -123,42 +128,61 @@ fn offered(has_feature: bool) -> Result<()> {
 /// Examines the bucket of `source`.
 ///
 /// # Errors
-/// Fails if the source is no bucket that EFC writes to, or if a temporary object stays.
+/// Fails if the source is no bucket that EFC writes to, if the store knows neither it nor the
+/// keys, or if a signal interrupts it.
 pub(super) async fn examine(source: &SourceSpec) -> Result<Vec<Check>> {
     let path = format!("{}efc-doctor-{}/", source.path, new_mark());
     let spec = SourceSpec { path: path.clone(), mirror: None, ..source.clone() };
     let origin = connect_counted(&spec, None).await?;
-    let no_bucket = || Error::new(Kind::Invalid, "--write needs a bucket of S3, OSS or Azure that EFC can write to");
+    let no_bucket =
+        || Error::new(Kind::Invalid, "--try-writes needs a bucket of S3, OSS or Azure that EFC can write to");
     let objects = origin.objects.ok_or_else(no_bucket)?;
+    // A wrong key or bucket would make each check blame another permission.
+    match origin.backend.root().await {
+        Err(e) if !is_forbidden(&e) => return Err(e),
+        _ => {}
+    }
+    let dir = path.into();
     let mut examination =
-        Examination { kind: spec.kind, backend: origin.backend, objects, dir: path.into(), checks: Vec::new() };
-    if examination.run().await {
-        examination.clean_up().await.map_err(|e| e.with("left_behind", spec.url()))?;
+        Examination { kind: spec.kind, backend: origin.backend, objects, dir, may_delete: false, checks: Vec::new() };
+    let stop = efc_fuse::process::stop_signal()?;
+    let is_stopped = tokio::select! {
+        () = examination.run() => false,
+        () = stop => true,
+    };
+    if examination.may_delete
+        && let Err(e) = examination.clean_up(is_stopped).await
+    {
+        examination.record::<()>(&CLEAN_UP, Some(Err(e.with("prefix", spec.url()))));
+    }
+    if is_stopped {
+        return Err(Error::new(Kind::Cancelled, "interrupted").with("prefix", spec.url()));
     }
     Ok(examination.checks)
 }
 
 impl Examination {
-    /// Runs all checks, and returns whether any has written.
-    async fn run(&mut self) -> bool {
+    async fn run(&mut self) {
         let listed = self.backend.list(&self.dir, None).await;
         let may_list = self.record(&LISTINGS, Some(listed)).is_some();
         let deleted = async { check_deletable(&*self.objects, &self.key("unused")?).await }.await;
-        let may_delete = self.record(&DELETIONS, Some(deleted)).is_some();
-        let uploaded = if may_delete { Some(self.upload().await) } else { None };
+        self.may_delete = self.record(&DELETIONS, Some(deleted)).is_some();
+        let uploaded = if self.may_delete { Some(self.upload().await) } else { None };
         let file = self.record(&UPLOADS, uploaded);
         let Some(file) = file else {
             for need in [RANGES, METADATA, FOLDERS, PARTS, ABORTS, OPEN_UPLOADS, COPIES] {
                 self.record::<()>(&need, None);
             }
             self.record_limits(None);
-            return false;
+            return;
         };
         let may_read = self.record(&RANGES, Some(self.read(&file).await)).is_some();
         self.record(&METADATA, Some(self.compare_metadata(&file).await));
         let folder = if may_list && may_read { Some(self.make_folder().await) } else { None };
         self.record(&FOLDERS, folder);
-        let has_parts = self.record(&PARTS, Some(self.upload_part(false).await)).is_some();
+        // The completion of an upload ends with a HEAD.
+        let completed = if may_read { Some(self.upload_part(false).await) } else { None };
+        let has_parts = self.record(&PARTS, completed).is_some();
         let aborted = if has_parts { Some(self.upload_part(true).await) } else { None };
         let may_abort = self.record(&ABORTS, aborted).is_some();
         self.record(&OPEN_UPLOADS, Some(self.objects.open_uploads().await));
@@ -168,7 +192,6 @@ impl Examination {
         self.record(&COPIES, copied);
         let limits = if may_probe { Some(self.objects.limits().await) } else { None };
         self.record_limits(limits);
-        true
     }
 
     /// Adds a line to the report, and returns the value of a check that has worked. `None` stands
@@ -267,9 +290,17 @@ impl Examination {
         self.read(&copy).await
     }
 
-    async fn clean_up(&self) -> Result<()> {
+    /// `is_stopped` says that a check was cut short, so that it may have left anything.
+    async fn clean_up(&self, is_stopped: bool) -> Result<()> {
         let mut keys =
             ["file", "parts", "copy", "folder/"].into_iter().map(|name| self.key(name)).collect::<Result<Vec<_>>>()?;
+        if is_stopped {
+            for upload in self.objects.open_uploads().await.unwrap_or_default() {
+                self.objects.abort(&upload.locator, &upload.id).await?;
+            }
+            let listed = self.objects.keys_below(&self.dir, None).await;
+            keys.extend(listed.into_iter().flat_map(|page| page.entries).map(|entry| entry.node.locator));
+        }
         // A store with real directories has made those that the keys needed.
         keys.push([&self.dir[..], b".efc/"].concat().into());
         keys.push(self.dir.clone());
