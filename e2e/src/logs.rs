@@ -34,7 +34,8 @@ pub fn unexpected(dir: &Path, expected: &[&str]) -> Vec<String> {
         } else if path.extension().is_some_and(|e| e == "log") {
             let text = std::fs::read_to_string(&path).unwrap_or_default();
             // Tests give the same options to all kinds of source, and mount prefixes that are new.
-            let expected = [expected, &["efc_source::review: "]].concat();
+            // A summary of folded warnings follows lines that are checked themselves.
+            let expected = [expected, &["efc_source::review: ", "efc_common::log::fold: "]].concat();
             let bad =
                 |l: &&str| (l.contains(" WARN ") || l.contains(" ERROR ")) && !expected.iter().any(|e| l.contains(e));
             found.extend(text.lines().filter(bad).map(|l| format!("{}: {l}", path.display())));

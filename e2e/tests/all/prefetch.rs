@@ -208,7 +208,8 @@ fn prefetches_from_a_hung_origin_do_not_block_reads_from_another() -> Result<()>
     }
     let in_flight =
         cluster.metric("efc_prefetch_bytes_total", "fetched")? - cluster.metric("efc_prefetch_bytes_total", "used")?;
-    ensure!(in_flight as u64 == 3 * LARGE, "{in_flight} bytes of prefetches hang, but their share is 3 MiB");
+    // The memory for prefetches holds three of these, and one source must leave room for another.
+    ensure!(in_flight as u64 == 2 * LARGE, "{in_flight} bytes of prefetches hang, but their share is 2 MiB");
     read_first_half(&healthy, 0)
 }
 
