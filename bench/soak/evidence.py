@@ -5,8 +5,9 @@ The counters are those of the first host, because a restart would reset them.
 
 import contextlib, http.client, re, ssl
 
+from hosts import admin
 from loads import CHURN_FILES, RECENT_CHANGES
-from world import DIRECTORIES, GATEWAY, MOUNTS, WRITEBACK, metrics_port
+from world import DIRECTORIES, DRAFTS, GATEWAY, MOUNTS, WRITEBACK, metrics_port
 
 
 def metrics(host, port):
@@ -31,8 +32,14 @@ def of_features(world, notes, faults):
         return metrics(world.hosts[0], metrics_port(dataset))(name, **labels)
 
     rows = {name: (notes[name], 1) for name in (f"{dataset}: files closed before the store had them" for dataset in WRITEBACK)}
+    for dataset in DRAFTS:
+        name = f"{dataset}: reads of a checkpoint during its save"
+        rows[name] = notes[name], 1
+    zones = re.findall(r'"zone": ?"(\w+)"', admin("ring show --json"))
     versions = world.snapshot.value + 1
     return rows | {
+        "zones in the ring": (len(set(zones)), 2),
+        "neighbour: requests that waited for its silent bucket": (world.neighbour.requests, min(1, faults["noisy_neighbour"])),
         "s3-rep: calls that waited only for replicas": (counter("s3-rep", "efc_replicated_writes_total", outcome="replicas"), 1),
         "s3-rep: files that workers uploaded for a dead mount": (world.rescued, min(1, faults["lose_mount"])),
         "s3-snapshot: versions that were read": (sum(notes[f"snapshot {n}: loads"] > 0 for n in range(versions)), max(2, versions - 1)),

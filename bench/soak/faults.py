@@ -8,7 +8,7 @@ from world import BUCKET, MOUNTS, NAS, WRITABLE, content, in_store, rclone
 # Which failures docs/reference/semantics.md allows: (fault, host, dataset, operation, error). The last four
 # are patterns, in which TARGET is the host that the fault hit. All other faults may only cause a
 # pause, because each outage is shorter than `retry_timeout` and `read_timeout`.
-CHANGES = "create|overwrite|patch|append|rename|delete|publish|increment|churn|sync.*|gateway (put|delete|churn)"
+CHANGES = "create|overwrite|patch|append|rename|delete|publish|save|increment|churn|sync.*|gateway (put|delete|churn)"
 CUTS, RW, RW_NAS, RW_BUCKET = "cut_host|cut_from_masters", "|".join(WRITABLE), "nfs|nfs-wb", "s3|s3-wb|s3-rep"
 EXCUSES = [
     # "If the origin has not confirmed a change when the lease ends, the call fails."
@@ -221,13 +221,13 @@ class Fault:
         stall(self.world.bucket.process.pid, self.seconds)
 
     def do_fill_cache(self):
-        host = self.aim(self.mortal, "worker")
-        fill(f"/proc/{host.pid}/root{host.dir}/disk", self.seconds)
-        end(host.worker, signal.SIGUSR2)  # A disk that has filled up stays out of use until a restart.
-        host.start_worker()
+        fill(f"/proc/{self.aim(self.mortal).pid}/root{self.mortal.dir}/disk", self.seconds)
 
     def do_fill_staging(self):
         fill(f"/proc/{self.aim(self.host).pid}/root{self.host.dir}/staging", 20)  # Only large files go there.
+
+    def do_noisy_neighbour(self):
+        self.world.neighbour.disturb(self.aim(self.host), self.world.leader(), 20)
 
     def do_fill_nas(self):
         for host in self.world.hosts:

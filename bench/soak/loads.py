@@ -6,11 +6,12 @@ They are threads of one process. It starts no others, because a child would shar
 import collections, contextlib, copy, errno, fcntl, http.client, itertools, os, random, threading, time, traceback
 
 from hosts import KiB, MiB
-from world import BUCKET, GATEWAY, NAS, WRITABLE, WRITEBACK, content, in_store, rclone
+from world import BUCKET, DRAFTS, GATEWAY, NAS, WRITABLE, WRITEBACK, content, in_store, rclone
 
 SIZES = [100] * 4 + [20 * KiB] * 8 + [300 * KiB] * 4 + [3 * MiB] * 2
 RECENT_CHANGES, CHURN_FILES = 8192, 16  # What an NFS source remembers, and the files of one `churn`.
 FILL_SECONDS = 15 * 60  # The loads that fill the caches aim at this, which leaves them time to catch up.
+CHECKPOINT_BYTES = 2 * MiB  # A file becomes a draft at 1 MiB.
 serial = itertools.count(1)
 
 
@@ -120,6 +121,8 @@ class Loads:
         self.retired = {name: [] for name in WRITABLE}
         self.counter = {name: dict(acknowledged={0}, floor=0, ceiling=0, failed=collections.defaultdict(set)) for name in WRITABLE}
         self.latest = {name: dict(floor=0, doubtful=set()) for name in WRITABLE}
+        # The versions that each host's checkpoint may have: the last one that was saved, and all whose saves failed.
+        self.checkpoints = collections.defaultdict(lambda: dict(saved=0, failed=set()))
 
     def count(self, what, amount=1):
         """Adds to a total of the report."""
@@ -146,6 +149,7 @@ class Loads:
         Yields the directory that the mount may change, or with `top` its root.
         """
         start = time.monotonic()
+        outer = self.running.get(threading.get_ident())
         self.running[threading.get_ident()] = start, f"{host.name} {dataset} {kind} {name}"
         try:
             yield f"/proc/{host.pid}/root/run/{dataset}" + ("" if top else f"/{dataset}")
@@ -156,6 +160,8 @@ class Loads:
             self.errors.append((start, time.monotonic(), (host.name, dataset, kind, code), f"{name}: {call}: {error}"))
         self.slowest = max(self.slowest, time.monotonic() - start)
         del self.running[threading.get_ident()]
+        if outer:
+            self.running[threading.get_ident()] = outer
 
     @contextlib.contextmanager
     def borrow(self, dataset, rng):
@@ -339,6 +345,33 @@ class Loads:
                 time.sleep(rng.random() / 2)
                 self.check_latest(dataset, floor, head + file.read())
 
+    def check_checkpoint(self, writer, dataset, data):
+        """Checks for the whole of a version whose save has ended."""
+        checkpoint = self.checkpoints[writer.name, dataset]
+        versions = {checkpoint["saved"], *checkpoint["failed"]}
+        is_whole = any(data == content("checkpoint", version, CHECKPOINT_BYTES) for version in versions)
+        self.expect(is_whole, CHECKPOINT_BYTES, lambda: f"found {describe([data])}, and not all of a version in {versions}")
+
+    def save(self, host, dataset, rng):
+        """Overwrites a checkpoint slowly, while another host reads it. That reader must get the former version."""
+        checkpoint = self.checkpoints[host.name, dataset]
+        name = f"checkpoints/{host.name}"
+        version = next(serial)
+        data = content("checkpoint", version, CHECKPOINT_BYTES)
+        reader = rng.choice([other for other in self.world.hosts if other is not host])
+        with self.operation(host, dataset, "save", name) as root:
+            with open(f"{root}/{name}", "wb") as file:
+                file.write(data[:3 * MiB // 2])
+                time.sleep(rng.uniform(0, 4))  # Faults should often meet an open draft.
+                with self.operation(reader, dataset, "read during a save", name) as other_root:
+                    self.check_checkpoint(host, dataset, read(f"{other_root}/{name}"))
+                    self.note(f"{dataset}: reads of a checkpoint during its save")
+                checkpoint["failed"].add(version)
+                file.write(data[3 * MiB // 2:])
+            sync(f"{root}/checkpoints")
+            checkpoint["failed"].remove(version)
+            checkpoint["saved"] = version
+
     def repeat(self, load, host, dataset, pause, goal=0):
         """Runs one load until the end. `pause` is the mean time between its operations.
 
@@ -353,15 +386,21 @@ class Loads:
         except Exception:
             self.violations.append(f"a load has crashed: {traceback.format_exc()}")
 
+    def savers(self, dataset):
+        """Returns the hosts that save checkpoints: one whose growth is judged, and one whose mounts get killed."""
+        return self.world.hosts[:2] if dataset in DRAFTS else []
+
     def prepare(self, dataset):
         """Creates the directories and shared files. `keep` stops a gateway from removing a directory."""
         with self.operation(self.world.hosts[0], dataset, "prepare", "") as root:
             os.mkdir(root)
-            for directory in ("d0", "d1", "d2", "d3", "locked", "shared", "churn", "gateway", "rescued"):
+            for directory in ("d0", "d1", "d2", "d3", "locked", "shared", "churn", "gateway", "rescued", "checkpoints"):
                 os.mkdir(f"{root}/{directory}")
                 write(f"{root}/{directory}/keep", os.O_CREAT, b"")
             write(f"{root}/locked/counter", os.O_CREAT, b"%012d" % 0)
             write(f"{root}/shared/latest", os.O_CREAT, content("latest", 0, 200 * KiB))
+            for host in self.savers(dataset):
+                write(f"{root}/checkpoints/{host.name}", os.O_CREAT, content("checkpoint", 0, CHECKPOINT_BYTES))
             sync(root)
 
     def sabotage(self):
@@ -383,6 +422,8 @@ class Loads:
                 self.check(slot, lambda name: read(f"{root}/{name}"))
             self.check_counter(dataset, lambda: read(f"{root}/locked/counter"))
             self.check_latest(dataset, self.latest[dataset]["floor"], read(f"{root}/shared/latest"))
+            for saver in self.savers(dataset):
+                self.check_checkpoint(saver, dataset, read(f"{root}/checkpoints/{saver.name}"))
             known = {name for slot in slots for name in slot.names}
             found = {f"d{i}/{name}" for i in range(4) for name in os.listdir(f"{root}/d{i}")}
             strays = {name for name in found - known if not name[3:].startswith(("keep", ".efc"))}
@@ -399,6 +440,7 @@ class Loads:
             loads = (self.change, 0.4), (self.verify, 0.2), (self.increment, 1), (self.follow, 1)
             plan += [(load, host, dataset, pause * slower) for load, pause in loads for host in hosts]
             plan += [(self.use_gateway, host, dataset, 0.5) for host in self.world.gateways if dataset in GATEWAY]
+            plan += [(self.save, host, dataset, 2) for host in self.savers(dataset)]
             plan.append((self.publish, hosts[0], dataset, slower))
         churns = (self.churn, "nfs"), (self.churn, "nfs-wb"), (self.gateway_churn, "nfs")
         return plan + [(load, hosts[0], dataset, 4, RECENT_CHANGES // CHURN_FILES) for load, dataset in churns]

@@ -3,6 +3,7 @@
 import functools, hashlib, itertools, json, multiprocessing, os, random, re, socket, subprocess, time
 
 from hosts import EFC, HUB, MASTER_HTTP_PORT, MiB, admin, cluster, each, sh, start_hub
+from neighbour import Neighbour
 
 # Each mount has a dataset of its name. All datasets show the whole of a store, so one large tree fills
 # the caches of all. A writable mount changes only the directory of its name.
@@ -20,6 +21,9 @@ MOUNTS = {
 WRITABLE = tuple(name for name, options in MOUNTS.items() if options.startswith("rw"))
 WRITEBACK = tuple(name for name, options in MOUNTS.items() if "writeback" in options)
 GATEWAY = ("nfs", "s3")
+DRAFTS = ("s3", "s3-wb")
+# When a fault ends the only worker of zone b, that host must read from the other zone.
+ZONES = {"n0": "a", "n1": "a", "n2": "b"}
 SERVER_PORTS = {"worker": 7101, "master": MASTER_HTTP_PORT, "gateway": 7491}
 MEMORY = "memory=32MiB"  # The least that a mount accepts.
 # Readers keep two models open during a change of snapshots, and replicas may take a quarter of the disk.
@@ -111,6 +115,7 @@ class World:
         self.create_snapshot(0)
         each(self.equip, self.hosts)
         self.warm_model(0)
+        self.neighbour = Neighbour()
 
     def start_stores(self):
         """Starts both stores. Their archives and the copies of a model are larger than the 480 MiB of the pool."""
@@ -136,7 +141,7 @@ class World:
         """Gives a host its two small disks, its mounts, and perhaps a gateway."""
         host.run("mkdir disk staging; mount -t tmpfs -o size=192m none disk; mount -t tmpfs -o size=128m none staging")
         host.stop_worker(9)
-        host.start_worker(WORKER)
+        host.start_worker(f"{WORKER} --zone {ZONES[host.name]}")
         host.mounts = {}
         for name in MOUNTS:
             self.mount(host, name)
