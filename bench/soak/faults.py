@@ -20,25 +20,28 @@ EXCUSES = [
     (CUTS, "TARGET", RW_BUCKET, "increment", "ESTALE"),
     # An open file outlives its replacement only while its mount can reach the masters.
     (CUTS, "TARGET", RW, "follow", "ESTALE"),
-    # "After a lost lease, others see pending writes only once the mount reaches the masters."
+    # A mount loses its leases. "Other mounts see those writes only once it reaches the masters again."
     (CUTS, "TARGET", "nfs-wb|s3-wb|s3-rep", "pending change", "unseen"),
     # "If another strict mount needs the lease of a waiting change, that change can fail with EIO."
     ("kill_nas|stall_nas", ".*", RW_NAS, CHANGES, "EIO|HTTP 50[03]"),
     ("fill_nas", ".*", RW_NAS, CHANGES, "ENOSPC|HTTP 507"),
-    # "Writes over another client's changes fail with ESTALE." With `writeback`, any later sync can report that.
+    # After lost leases, if "another client has changed the file meanwhile, writes over its changes fail with ESTALE".
+    # With `writeback`, any later sync can report that.
     (CUTS, "TARGET", "nfs-wb|s3-wb|s3-rep", CHANGES, "ESTALE"),
     ("fill_nas", ".*", "nfs-wb", CHANGES, "ESTALE"),
-    # Until such a conflict is reported, "nearby empty files can get other names". A new file starts empty.
+    # Until such a conflict is reported, "a new empty file in that directory or above it" gets another name.
+    # A new file starts empty.
     ("fill_nas", ".*", "nfs-wb", "create|publish|churn", "EIO"),
     (f"{CUTS}|fill_nas", ".*", "nfs-wb", "upload", "conflict file"),
-    # "Other mounts go on without writes that a full server holds up."
+    # The server is full. "Other mounts go on without those writes."
     ("fill_nas", ".*", "nfs-wb", "pending change", "unseen"),
-    # "Until then, the mount's own programs read those writes, and not what other mounts have written since."
+    # "Meanwhile, programs on the writer's mount read those writes, and not what other mounts have written since."
     ("fill_nas", ".*", "nfs-wb", "increment", "own refused write"),
     ("fill_staging", "TARGET", RW_BUCKET, CHANGES, "ENOSPC|HTTP 507"),
-    # "A deferred removal can fail after a refusal, a lost session, or a slow recall or takeover."
+    # "The deletion can still fail if the store refuses it, if the mount loses its session, or if a recall or a
+    # takeover is slow."
     ("kill_bucket|stall_bucket|hang_mount", ".*", "s3-wb|s3-rep", "sync of a removal", "EIO"),
-    # "A late or repeated upload can [...] become a conflict file."
+    # "An upload can come late, or happen twice. [...] the upload becomes a conflict file".
     (f"{CUTS}|lose_mount", ".*", "s3-rep", "upload", "conflict file"),
     ("lose_mount", "TARGET", "s3-rep", ".*", "ENOTCONN|ECONNABORTED"),
     # The loads cannot connect to a gateway that is dead, or on a host without a network.
