@@ -14,7 +14,7 @@ EXCUSES = [
     # "If the origin has not confirmed a change when the lease ends, the call fails."
     (CUTS, "TARGET", RW, CHANGES, "EIO|HTTP 50[03]"),
     ("stall_gateway", "TARGET", RW, "gateway (put|delete|churn)", "HTTP 50[03]"),
-    # A disconnected mount loses its locks. "The holder's uncached I/O then fails with EIO."
+    # A disconnected mount loses its locks. "The holder's uncached I/O then fails with EIO".
     (CUTS, "TARGET", RW, "increment", "EIO"),
     # "If someone else has changed the object, the flush fails with ESTALE": the next lock holder.
     (CUTS, "TARGET", RW_BUCKET, "increment", "ESTALE"),
