@@ -202,8 +202,7 @@ sidecars:
     limits: {memory: 1Gi}
 
 monitoring:
-  # Scrapes masters, workers and gateways, and adds an alert for masters without a leader. Needs the
-  # Prometheus operator.
+  # Scrapes masters, workers and gateways, and adds alerts. Needs the Prometheus operator.
   podMonitor: false
 
 networkPolicy: true
