@@ -8,7 +8,7 @@ import sys
 
 # The experiment, its row, and what the factor means.
 BARS = [
-    ("cached", "times as fast as the plain mount", "Second epoch of images, against s3fs"),
+    ("cached", "times as fast as the plain mount", "Second epoch of images, against s3fs without a cache"),
     ("secondpod", "times as fast in the second pod", "A second pod reads a large file on a NAS, against the first"),
     ("smallnas", "rw: times fewer round trips in all", "Fewer round trips for small files than Linux's NFS client"),
     ("stream", "4 workers: times the origin's rate", "One stream from four workers, against the store's rate"),
