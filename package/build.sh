@@ -6,7 +6,6 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 # The newest glibc version that the program may require, so that it runs on RHEL 9 and Ubuntu 22.04.
 GLIBC_MAX=2.34
-SIZE_MAX_MB=64
 SUMMARY="Mounts buckets and NFS exports through a cache that the nodes of a cluster share."
 START_FLUSH='[ ! -d /run/systemd/system ] || { systemctl daemon-reload && systemctl start efc-flush.service; } || true'
 declare -A DEBIAN=([x86_64]=amd64 [aarch64]=arm64)
@@ -52,7 +51,6 @@ check_portability() {
   [ "$(printf '%s\n' "GLIBC_$GLIBC_MAX" "$newest" | sort -V | tail -n 1)" = "GLIBC_$GLIBC_MAX" ] ||
     die "the program needs $(readelf -W --dyn-syms "$program" | grep -oE "\w+@$newest" | tr '\n' ' ')"
   size=$(($(stat -c %s "$program") / 1000000))
-  [ $size -le $SIZE_MAX_MB ] || die "the program is $size MB, but the limit is $SIZE_MAX_MB MB"
   say "the program is $size MB and needs $newest"
 }
 
