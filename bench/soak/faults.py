@@ -38,6 +38,9 @@ EXCUSES = [
     # "Meanwhile, programs on the writer's mount read those writes, and not what other mounts have written since."
     ("fill_nas", ".*", "nfs-wb", "increment", "own refused write"),
     ("fill_staging", "TARGET", RW_BUCKET, CHANGES, "ENOSPC|HTTP 507"),
+    # A draft fails if "one of its writes fails" or "the mount loses its session". "Its `close` reports the failure."
+    ("fill_staging", "TARGET", RW_BUCKET, "save", "EIO"),
+    (CUTS, "TARGET", RW_BUCKET, "save", "ESTALE"),
     # "The deletion can still fail if the store refuses it, if the mount loses its session, or if a recall or a
     # takeover is slow."
     ("kill_bucket|stall_bucket|hang_mount", ".*", "s3-wb|s3-rep", "sync of a removal", "EIO"),
