@@ -465,9 +465,19 @@ fn an_owner_with_too_many_ranges_gets_enolck() {
         let file = open(path);
         set(&file, WRITE, 0, 0).expect("lock the whole file");
         let most = LOCKS_MAX as i64;
-        for hole in 1..most {
-            set(&file, NONE, 2 * hole, 1).expect("split a range");
-        }
+        // An unlock waits until the masters have a list of all the owner's ranges. One thread would
+        // send thousands of long lists, but threads that unlock together share each of them.
+        let threads = 64;
+        std::thread::scope(|scope| {
+            for first_hole in 1..=threads {
+                let file = &file;
+                scope.spawn(move || {
+                    for hole in (first_hole..most).step_by(threads as usize) {
+                        set(file, NONE, 2 * hole, 1).expect("split a range");
+                    }
+                });
+            }
+        });
         assert_eq!(set(&file, NONE, 2 * most, 1), Err(Errno::ENOLCK));
         assert_eq!(set(&file, READ, 2 * most, 1), Err(Errno::ENOLCK));
         set(&file, NONE, 0, 100).expect("unlock whole ranges");
