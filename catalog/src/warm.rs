@@ -278,9 +278,7 @@ impl Walk {
 
     async fn visit(&self, Queued { peers, file, ranges, .. }: &Queued) -> Result<()> {
         if self.measure {
-            // After workers join or leave, two of them may cache the same data, so the total can
-            // exceed the file size.
-            let cached = peers.manage(file, Action::Stat).await?.bytes.min(file.size);
+            let cached = peers.manage(file, Action::Stat).await?.bytes;
             self.progress.lock().bytes += cached;
             return Ok(());
         }

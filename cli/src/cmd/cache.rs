@@ -131,12 +131,12 @@ struct FilesReport {
     files: u64,
     /// The total size of the files found.
     bytes: u64,
-    /// Files that were fully cached, so that the action covered every byte.
+    /// Files that were fully cached in every zone, so that the action covered every byte.
     files_whole: u64,
     /// Cached segments that the action covered. A segment counts for each worker that holds it
     /// after a ring change or a warm-up with replicas.
     segments: u64,
-    /// The size of those segments, up to that of each file.
+    /// The size of those segments, up to that of each file. It is the mean over the zones.
     cached_bytes: u64,
     /// The part of `cached_bytes` that is now pinned.
     pinned_bytes: u64,
@@ -305,8 +305,7 @@ async fn manage(found: &DatasetFile, action: Action, sum: &[AtomicU64; 3], progr
     let size = found.file.size;
     match found.origin.peers.manage(&found.file, action).await {
         Ok(m) => {
-            // Several workers may hold the same data.
-            for (n, add) in sum.iter().zip([m.segments, m.bytes.min(size), m.pinned_bytes.min(size)]) {
+            for (n, add) in sum.iter().zip([m.segments, m.bytes, m.pinned_bytes]) {
                 n.fetch_add(add, Relaxed);
             }
             progress.bytes.fetch_add(size, Relaxed);

@@ -15,21 +15,40 @@ pub(super) fn manage_request(file: &FileRef, action: data::manage::Action) -> Me
 }
 
 impl Peers {
-    /// Counts, evicts, pins or unpins the cached segments of one file version on every worker, and
-    /// returns the totals.
+    /// Counts, evicts, pins or unpins the cached segments of one file version on every worker.
+    ///
+    /// The result has the segments of all workers. Its bytes are the mean over the zones, because
+    /// each zone needs the whole file. They reach the file's size only if they do in every zone.
     ///
     /// # Errors
     /// Returns [`efc_common::Kind::Unavailable`] if any worker is unreachable, because the totals
     /// would be incomplete.
     pub async fn manage(&self, file: &FileRef, action: data::manage::Action) -> Result<data::Managed> {
-        let mut sum = data::Managed::default();
-        for (_, answer) in self.manage_each(file, action).await {
+        let mut total = data::Managed::default();
+        let mut answers = Vec::new();
+        for (id, answer) in self.manage_each(file, action).await {
             let answer = answer?;
-            sum.segments += answer.segments;
-            sum.bytes += answer.bytes;
-            sum.pinned_bytes += answer.pinned_bytes;
+            total.segments += answer.segments;
+            answers.push((id, answer));
         }
-        Ok(sum)
+        let zones = self.all_zones();
+        for zone in &zones {
+            let ring = self.inner.ring.zone_ring(zone);
+            let mut bytes = 0;
+            let mut pinned_bytes = 0;
+            for (id, answer) in &answers {
+                if ring.member(&id.0).is_some() {
+                    bytes += answer.bytes;
+                    pinned_bytes += answer.pinned_bytes;
+                }
+            }
+            // Several workers hold the same data after a ring change, or as replicas.
+            total.bytes += file.size.min(bytes);
+            total.pinned_bytes += file.size.min(pinned_bytes);
+        }
+        total.bytes /= zones.len() as u64;
+        total.pinned_bytes /= zones.len() as u64;
+        Ok(total)
     }
 
     /// Like [`Peers::manage`], but returns each worker's result separately.

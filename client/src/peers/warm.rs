@@ -53,7 +53,7 @@ impl Peers {
     }
 
     /// Returns the workers' zones, or else one without a name.
-    fn all_zones(&self) -> Vec<String> {
+    pub(super) fn all_zones(&self) -> Vec<String> {
         let zones = Vec::from_iter(self.inner.ring.current().zones().into_iter().map(String::from));
         if zones.is_empty() { vec![String::new()] } else { zones }
     }

@@ -2,6 +2,8 @@
 
 use anyhow::{Result, ensure};
 use efc_e2e::{Cluster, Mount, Source, WorkerSpec, metric, wait_for, within};
+use serde_json::Value;
+use std::process::{Command, Output};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,14 +74,32 @@ fn each_zone_fetches_a_file_once_and_serves_only_its_own_mounts() -> Result<()> 
     Ok(())
 }
 
+/// Runs an `efc` command on the dataset `d`, with the keys of its bucket.
+fn on_dataset(source: &Source, command: &[&str]) -> Result<Output> {
+    let keys = source.target().expect("a bucket");
+    let mut efc = Command::new(efc_e2e::program("efc")?);
+    efc.args(command).args(["dataset://d", "--master", &source.cluster.master_addrs()]).envs(keys.env());
+    Ok(efc.output()?)
+}
+
+#[test]
+fn a_file_counts_as_cached_only_once_every_zone_has_it() -> Result<()> {
+    let source = two_zones()?;
+    source.create_dataset("d", &[])?;
+    for (zone, share, whole_files) in [("zone=a", 0.5, 0), ("zone=b", 1.0, FILES)] {
+        epoch(&source, zone)?;
+        let report: Value = serde_json::from_slice(&on_dataset(&source, &["cache", "stat", "--json"])?.stdout)?;
+        assert_eq!(report["cached_bytes"].as_f64(), Some(share * DATA_BYTES));
+        assert_eq!(report["files_whole"], whole_files);
+    }
+    Ok(())
+}
+
 #[test]
 fn a_warm_up_fills_every_zone() -> Result<()> {
     let source = two_zones()?;
     source.create_dataset("d", &[])?;
-    let keys = source.target().expect("a bucket");
-    let mut warm_up = std::process::Command::new(efc_e2e::program("efc")?);
-    warm_up.args(["warmup", "dataset://d", "--master", &source.cluster.master_addrs()]).envs(keys.env());
-    ensure!(warm_up.status()?.success());
+    ensure!(on_dataset(&source, &["warmup"])?.status.success());
     let before = downloads(&source);
     epoch(&source, "zone=a")?;
     epoch(&source, "zone=b")?;

@@ -168,9 +168,8 @@ async fn count_source(cluster: &ClusterView, mount: &FluidMount) -> Result<(Amou
     let stat = async |node| {
         let amount = amount(&node);
         let file = FileRef::new(backend.source_id(), node);
-        // A worker that does not answer serves nothing. Two workers may hold the same segment after
-        // a worker has joined or left, so cap the total at the size of the file.
-        Ok((amount, peers.manage(&file, Action::Stat).await.map_or(0, |found| found.bytes.min(file.size))))
+        // A worker that does not answer serves nothing.
+        Ok((amount, peers.manage(&file, Action::Stat).await.map_or(0, |found| found.bytes)))
     };
     let catalog = Catalog::at_origin(backend.clone());
     let root = backend.root().await?;
