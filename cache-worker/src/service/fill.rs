@@ -36,8 +36,8 @@ impl Service {
             is_cached || has_joined && self.load(plan()?, &mut reply).await?.0
         };
         if !is_cached {
-            let text = "a worker cannot cache the data, because it is full of pinned data or open files, or its \
-                disks fail; see `efc cache stat`";
+            let text = "a worker cannot cache the data, because it is too small, or full of pinned data or \
+                open files, or its disks fail; see `efc cache stat`";
             return Err(Error::new(Kind::NoSpace, text));
         }
         to.message(reply).await

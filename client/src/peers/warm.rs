@@ -48,7 +48,13 @@ impl Peers {
     /// See [`Peers::fill`].
     pub async fn fill_all_zones(&self, file: &FileRef, range: Range<u64>, replicas: Replicas) -> Result<u64> {
         let zones = self.all_zones();
-        let fills = zones.iter().map(|zone| self.fill_zone(zone, file, range.clone(), replicas));
+        let fills = zones.iter().map(|zone| {
+            let fill = self.fill_zone(zone, file, range.clone(), replicas);
+            async move {
+                let filled = fill.await;
+                if zone.is_empty() { filled } else { filled.context(format!("load into zone {zone}")) }
+            }
+        });
         Ok(try_join_all(fills).await?.into_iter().sum())
     }
 

@@ -108,6 +108,23 @@ fn a_warm_up_fills_every_zone() -> Result<()> {
 }
 
 #[test]
+fn a_failed_warm_up_names_the_zone() -> Result<()> {
+    let mut source = two_zones()?;
+    source.create_dataset("d", &[])?;
+    let small = WorkerSpec { memory: "4MiB".into(), args: vec!["--zone=c".into()], ..WorkerSpec::default() };
+    source.cluster.add_worker(&small)?;
+    source.cluster.wait_ring(&["w1", "w2", "w3", "w4"])?;
+    source.s3.as_ref().expect("a bucket").put("b", "large", vec![1; 16 << 20]);
+    let output = on_dataset(&source, &["warmup"])?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        !output.status.success() && errors.contains("load into zone c") && errors.contains("too small"),
+        "{errors}"
+    );
+    Ok(())
+}
+
+#[test]
 fn a_zone_without_workers_reads_from_the_others_and_the_dashboard_counts_that() -> Result<()> {
     let mut source = two_zones()?;
     source.cluster.workers[2].drain()?;
