@@ -192,6 +192,13 @@ impl ClusterLink {
                 ..Default::default()
             },
         );
+        let zone = peers.zone();
+        if zone.ring.members().iter().any(|member| zone.excludes(member)) {
+            warn!(
+                zone = zone.name,
+                "this zone has no worker, so reads cross zones until one registers; `efc workers` lists the zones"
+            );
+        }
         if let Some(embedded) = cluster.embedded.as_ref().filter(|e| e.found_worker)
             && tokio::time::timeout(RESIZE_TIMEOUT, resize_inherited_worker(&peers, embedded.sizes.get()))
                 .await

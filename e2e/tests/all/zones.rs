@@ -138,6 +138,17 @@ fn a_zone_without_workers_reads_from_the_others_and_the_dashboard_counts_that() 
 }
 
 #[test]
+fn a_mount_warns_of_a_zone_that_no_worker_is_in() -> Result<()> {
+    let source = two_zones()?;
+    for (option, is_mistyped) in [("zone=a", false), ("zone=A", true)] {
+        let mount = source.mount(&[option]);
+        assert_eq!(mount.log()?.contains("this zone has no worker"), is_mistyped, "{option}");
+        mount.unmount()?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_change_in_one_zone_is_seen_in_another() -> Result<()> {
     let source = two_zones()?;
     let writer = source.mount(&["rw", "zone=a"]);
