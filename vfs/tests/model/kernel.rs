@@ -41,6 +41,8 @@ struct CachedAttr {
     until: Instant,
     /// The tick of the last update or invalidation, which is `attr_version` in Linux.
     changed: u64,
+    /// The tick of the last update by a reply with attributes.
+    replied: u64,
     /// Whether a truncation or an extending write is running. No reply sets the size meanwhile.
     is_size_unstable: bool,
 }
@@ -63,7 +65,13 @@ impl KnownNode {
         Arc::new(KnownNode {
             id,
             lookups: 0.into(),
-            attr: Mutex::new(CachedAttr { attr, until: Instant::now(), changed: 0, is_size_unstable: false }),
+            attr: Mutex::new(CachedAttr {
+                attr,
+                until: Instant::now(),
+                changed: 0,
+                replied: 0,
+                is_size_unstable: false,
+            }),
             pages: Pages::default(),
             target: None.into(),
             lock: RwLock::new(()),
@@ -235,7 +243,8 @@ impl Kernel {
             event!("    m{} takes the size {} from a reply", self.mount, attr.size);
             self.note_new_size(node);
         }
-        *cached = CachedAttr { attr, until: Instant::now() + ttl, changed: self.tick(), ..*cached };
+        let now = self.tick();
+        *cached = CachedAttr { attr, until: Instant::now() + ttl, changed: now, replied: now, ..*cached };
     }
 
     fn expire_attr(&self, node: &KnownNode) {

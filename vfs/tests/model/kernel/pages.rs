@@ -189,7 +189,7 @@ impl Kernel {
         let at = ReadAt { offset: pages[0].index * PAGE, size: pages.len() as u32 * PAGE as u32, for_cache: true };
         self.page_reads.fetch_add(1, Relaxed);
         let is_repetition = pages[0].page.failed.lock().is_some_and(|failed| failed.elapsed() < AT_ONCE);
-        let is_protected = pages.len() > 1 || is_repetition;
+        let has_several_pages = pages.len() > 1;
         async move {
             // The request waits in the kernel's queue, where notifications can overtake it.
             pause(&[0, 0, 5]).await;
@@ -200,6 +200,10 @@ impl Kernel {
                 let mut data = data.concat();
                 event!("    m{} gets {} of {} bytes at {}", kernel.mount, data.len(), at.size, at.offset);
                 if data.len() < at.size as usize {
+                    // A reply with attributes passes no gate. It has the true size, unless the file
+                    // was truncated again and the mount does not know that yet.
+                    let has_got_attributes = node.attr.lock().replied > sent;
+                    let is_protected = has_several_pages || is_repetition && !has_got_attributes;
                     let padding = kernel.lower_size(&node, at.offset + data.len() as u64, sent, is_protected);
                     data.resize(at.size as usize, padding);
                 }
