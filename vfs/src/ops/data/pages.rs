@@ -18,6 +18,8 @@
 
 use super::open::{OpenFiles, Opening};
 use super::uploads::WritePath;
+use super::versions::CHANGES_MAX;
+use crate::errors::gone;
 use crate::inodes::pages::{PageEpoch, PageState, REPETITION_TIME, Verdict};
 use crate::inodes::{ActiveState, Inode};
 use crate::ops::leases::freshness::Leasing;
@@ -87,7 +89,7 @@ impl LockedRead {
     /// Returns whether the READ must fail although its data is at hand, so that the kernel repeats
     /// it. That happens only at or past the end of a file that has become shorter, where the reply
     /// could make the kernel show zeros. `inodes/pages.rs` has the sequence of events.
-    pub(crate) async fn must_repeat(&mut self) -> bool {
+    async fn must_repeat(&mut self) -> bool {
         let LockedRead { kernel, inode, active, range, .. } = &*self;
         let judge = || {
             let size = inode.size();
@@ -126,6 +128,33 @@ impl LockedRead {
     /// Returns whether the drop must wait until the reply has been written.
     pub(crate) fn outlasts_reply(&self) -> bool {
         self.verdict == Some(Verdict::AnswerUndisturbed)
+    }
+}
+
+/// Calls `fetch` for the data of a READ, and returns it once the kernel can take it without harm.
+/// `locked` is `None` if the READ does not fill the page cache.
+///
+/// A short reply can wait in [`LockedRead::must_repeat`], and the file can grow meanwhile. The
+/// kernel would show zeros in place of the new bytes, so the data is then fetched again.
+///
+/// # Errors
+/// Returns the error of `fetch`, or [`Kind::Stale`] if the kernel must repeat the READ.
+pub(crate) async fn fetch_for_reply<T, Fetch: Future<Output = Result<T>>>(
+    locked: &mut Option<LockedRead>,
+    mut fetch: impl FnMut() -> Fetch,
+) -> Result<T> {
+    let mut attempts = 1..CHANGES_MAX;
+    loop {
+        let data = fetch().await?;
+        let Some(locked) = locked else { return Ok(data) };
+        let size = locked.inode.size();
+        if locked.must_repeat().await {
+            return gone();
+        }
+        if locked.inode.size() == size || attempts.next().is_none() {
+            return Ok(data);
+        }
+        locked.verdict = None;
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::io::VERSIONS_MAX;
 use super::open::OpenFiles;
-use super::pages::{KernelView, LockedRead};
+use super::pages::{KernelView, LockedRead, fetch_for_reply};
 use super::uploads::WritePath;
 use super::versions::CHANGES_MAX;
 use crate::ReadAt;
@@ -28,8 +28,8 @@ use crate::waits::Call;
 use efc_backend::tree::OpenFile;
 use efc_common::lease::Mode;
 use efc_common::{Kind, Result};
-use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
+use futures::{FutureExt, TryFutureExt};
 use std::ops::Range;
 use std::sync::Arc;
 use tracing::trace;
@@ -293,14 +293,12 @@ impl FsCore {
         }
         let mut locked = if at.for_cache { self.kernel.begin_read(&inode, range.clone()) } else { None };
         Answer::later(self, Some(Call::new("read", inode.id)), |s| async move {
-            let read = s.reads.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
-            let read = read.and_then(|read| s.locks.check_locks(fh).map(|()| read));
-            let (value, guards) = read.inspect_err(|e| log("read", &inode, e))?;
-            if let Some(locked) = &mut locked
-                && locked.must_repeat().await
-            {
-                return gone();
-            }
+            let fetch = || async {
+                let read = s.reads.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
+                let read = read.and_then(|read| s.locks.check_locks(fh).map(|()| read));
+                read.inspect_err(|e| log("read", &inode, e))
+            };
+            let (value, guards) = fetch_for_reply(&mut locked, fetch).await?;
             trace!(path = inode.path(), ?range, size = inode.size(), "read");
             if !guards.bypassing {
                 return Ok(Held { value, afterwards: after_reply(locked), guards });
@@ -335,13 +333,9 @@ impl FsCore {
         }
         let mut locked = if for_cache { self.kernel.begin_read(&inode, wanted.clone()) } else { None };
         Answer::later(self, Some(Call::new("read", inode.id)), |s| async move {
-            let read = s.versions.read(call, &inode, wanted, plan).await;
-            let data = read.inspect_err(|e| log("read", &inode, e))?;
-            if let Some(locked) = &mut locked
-                && locked.must_repeat().await
-            {
-                return gone();
-            }
+            let fetch =
+                || s.versions.read(call, &inode, wanted.clone(), plan.take()).inspect_err(|e| log("read", &inode, e));
+            let data = fetch_for_reply(&mut locked, fetch).await?;
             Ok(Held { value: data, afterwards: after_reply(locked), guards: RequestGuards::none() })
         })
     }
