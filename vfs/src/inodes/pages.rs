@@ -307,9 +307,11 @@ impl PageState {
 /// Notifications.
 impl PageState {
     /// Returns whether a READ that starts before `offset` must lower the kernel's size to `size`,
-    /// and cannot be refused if it is overtaken.
+    /// and cannot be refused if it is overtaken. A repetition counts wherever it ends, because it
+    /// may find that the file has become shorter again.
     fn has_final_read_before(&self, offset: u64, size: u64) -> bool {
-        self.reads.iter().any(|read| read.is_final && read.range.start < offset && size < read.range.end)
+        let may_be_short = |read: &PageRead| size < read.range.end || read.is_repetition;
+        self.reads.iter().any(|read| read.is_final && read.range.start < offset && may_be_short(read))
     }
 
     /// Returns whether a notification must wait, because it could overtake a READ that cannot be
@@ -482,6 +484,15 @@ mod tests {
         tokio::time::advance(REPETITION_TIME).await;
         assert!(!pages.holds_notifications(SIZE));
         assert_eq!(read(&mut pages, 0..PAGE), Verdict::Answer);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_overtakes_a_repetition_although_the_file_has_grown() {
+        let mut pages = shrunk();
+        assert_eq!(read(&mut pages, 0..8 * PAGE), Verdict::Refuse);
+        pages.begin_read(0..PAGE, PAGE);
+        tokio::time::advance(REPETITION_TIME).await;
+        assert!(pages.holds_notifications(2 * PAGE));
     }
 
     #[test]
