@@ -138,7 +138,7 @@ fn the_seeds_of_former_faults_pass() {
     for seed in seeds {
         assert!(events_of(MAIN_TEST, seed).contains("origin:"));
     }
-    for seed in [4311, 8294, 11949, 13000, 17489] {
+    for seed in [4311, 8294, 11949, 13000, 17489, 18625] {
         assert!(events_of(PAGES_TEST, seed).contains("origin:"));
     }
 }

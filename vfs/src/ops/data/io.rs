@@ -656,7 +656,8 @@ impl FileIo {
                 }
                 inode.note_stale_pages();
             }
-            write(&guards).await?;
+            let written = write(&guards).await?;
+            active.pages.lock().changed(&written);
             self.kernel.await_last_attempts(inode).await;
             return Ok(guards);
         }
@@ -669,11 +670,11 @@ impl FileIo {
         let guards = self.meta.guard_change(inode).await?;
         active.pages.lock().write_has_lease();
         let written = write(&guards).await?;
+        active.pages.lock().changed(&written);
         if !is_direct {
             let refilled = active.pages.lock().wrote_pages();
             self.kernel.invalidate_bypassed_pages(inode, refilled).await;
         } else if self.files.uses_pages(inode.id) {
-            active.pages.lock().changed(&written);
             self.kernel.invalidate_bypassed_pages(inode, written).await;
         }
         self.kernel.await_last_attempts(inode).await;
