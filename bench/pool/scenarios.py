@@ -149,6 +149,22 @@ def perflow():
 
 
 @scenario
+def streams():
+    # On each side, one task does all the TLS of a connection. Its share of the bytes therefore bounds its CPU time.
+    cluster(workers="--cache-memory 1200MiB", count=1)
+    reader = Host("reader")
+    shards = Store("shards", {f"shard{n:02}": 64 * MiB for n in range(16)})
+    admin("warmup dataset://shards")
+    reader.mount(shards)
+    each(lambda name: reader.read(shards, [name]), list(shards.files))
+    reader.run("ss -Htni state established dport = :7100")
+    received = [int(count) for count in re.findall(r"bytes_received:(\d+)", reader.output)]
+    total = sum(shards.files.values())
+    assert sum(received) >= total, "a connection has closed before its bytes were counted"
+    row("16 streams from one worker: percent of the bytes on the busiest connection", 100 * max(received) / total, "", 25)
+
+
+@scenario
 def zones():
     cluster(count=0)
     zones = {zone: [Host(f"{zone}{n}") for n in range(2)] for zone in "abc"}
