@@ -113,9 +113,9 @@ fn a_mount_process_that_hangs_is_replaced() {
     let r = rig();
     let load = load(&r.mount.path);
     load.advance(20);
-    let begun = load.hang(&r.mount, 20);
-    println!("replaced after {:?}, longest step {:?}", begun.elapsed(), load.finish());
-    assert_in_time("replacing a hung process", begun.elapsed(), Duration::from_secs(12));
+    let took = load.hang(&r.mount, 20).elapsed();
+    println!("replaced after {took:?}, longest step {:?}", load.finish());
+    assert_in_time("replacing a hung process", took, Duration::from_secs(12));
     r.mount.finish(&["the mount process is gone", "does not answer"]).expect("log");
 }
 

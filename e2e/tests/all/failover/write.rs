@@ -493,9 +493,9 @@ fn a_mount_process_that_hangs_is_replaced_and_its_locks_are_kept() {
     let r = rig("file", &[]);
     let load = writers(&r);
     load.advance(50);
-    let begun = load.hang(&r.mount, 50);
-    println!("replaced after {:?}, longest step {:?}", begun.elapsed(), load.finish());
-    assert_in_time("replacing a hung process", begun.elapsed(), Duration::from_secs(10));
+    let took = load.hang(&r.mount, 50).elapsed();
+    println!("replaced after {took:?}, longest step {:?}", load.finish());
+    assert_in_time("replacing a hung process", took, Duration::from_secs(10));
     // The supervisor saved the stacks of the hung process.
     let event = history(&r.mount).pop().expect("an event");
     let text = event["text"].as_str().expect("text");
