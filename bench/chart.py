@@ -95,8 +95,8 @@ def main(path):
         run = json.load(file)
     jobs = [job for job in JOBS if times(run, job)]
     runs, rows = 1 + max(result["run"] for result in run["results"]), math.ceil(len(jobs) / 3)
-    cache = "a full" if any(result["cache"] == "full" for result in run["results"]) else "an empty"
-    title = f"Seconds on a new mount of a store that is {run['rtt_ms']} ms away. Reads start with {cache} cache. Shorter is better."
+    cache = "full of other files" if any(result["cache"] == "full" for result in run["results"]) else "empty"
+    title = f"Seconds on a new mount of a store that is {run['rtt_ms']} ms away. First reads find the cache {cache}. Shorter is better."
     legend = f"Bars are medians of {runs} runs, and lines reach from the fastest run to the slowest. Pale bars last until the store has all changes."
     rule = "EFC wins or loses only by more than the spread. Its write-back mode competes with that of JuiceFS."
     print(f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {3 * COLUMN + 25} {rows * ROW + 65}" font-family="sans-serif" font-size="12">')
