@@ -384,4 +384,4 @@ def pause():
 @experiment
 def strmvol():
     setting("the published figure is 2,000 images/s on four nodes; this is `./run bench snapshots copy`")
-    sh(f"{sys.executable} -B {HERE}/../snapshots.py copy >&2")
+    subprocess.run([sys.executable, "-B", f"{HERE}/../snapshots.py", "copy"], check=True)
