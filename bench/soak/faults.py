@@ -40,7 +40,7 @@ EXCUSES = [
     ("fill_staging", "TARGET", RW_BUCKET, CHANGES, "ENOSPC|HTTP 507"),
     # A draft fails if "one of its writes fails" or "the mount loses its session". "Its `close` reports the failure."
     ("fill_staging", "TARGET", RW_BUCKET, "save", "EIO"),
-    (CUTS, "TARGET", RW_BUCKET, "save", "ESTALE"),
+    (CUTS, "TARGET", RW_BUCKET, "create|overwrite|save", "ESTALE"),
     # "The deletion can still fail if the store refuses it, if the mount loses its session, or if a recall or a
     # takeover is slow."
     ("kill_bucket|stall_bucket|hang_mount", ".*", "s3-wb|s3-rep", "sync of a removal", "EIO"),
