@@ -1,7 +1,7 @@
 """Starts a small cluster in front of a real S3 server, and shows what EFC does for a training job.
 
 `./run demo` runs this script. The arguments are the paths of `efc` and `weed` (SeaweedFS), and perhaps `--keep`.
-Each "node" is a mount on this machine. Every figure is measured in the run that prints it.
+Each "node" is a pair of mounts on this machine. Every figure is measured in the run that prints it.
 """
 
 import asyncio
@@ -156,12 +156,13 @@ class Cluster:
             self.spawn(f"worker{node}", "worker", f"--id=worker{node}", "--listen=127.0.0.1:0", "--cache-memory=256MiB")
         self.wait_until_ready(self.processes[3:])
 
-    def mount(self, name, endpoint, *options):
-        """Mounts the bucket on a new directory called `name`, and returns its path."""
+    def mount(self, node, endpoint, access, *options):
+        """Mounts the bucket for a node, and returns the path. `access` is `ro` or `rw`."""
+        name = f"{node}-{access}"
         at = os.path.join(self.directory, name)
         os.mkdir(at)
         self.mounted.append(at)
-        own = [f"endpoint={endpoint}", f"staging={self.directory}/{name}.staging", f"label=pod={name}"]
+        own = [f"endpoint={endpoint}", f"staging={self.directory}/{name}.staging", f"label=pod={node}", access]
         self.run("mount", "s3://demo", at, f"--log-file={self.directory}/{name}.log", "-o", ",".join([*own, *options]))
         return at
 
@@ -270,11 +271,15 @@ def tell_story(cluster, store):
     cluster.start()
     fill_bucket(cluster, store)
     distance = Distance(store)
-    node1, node2 = (cluster.mount(name, distance.endpoint, "rw") for name in ("node1", "node2"))
+    # Jobs mount their datasets read-only. A read-write mount would ask the store for the mode of each file.
+    dataset1 = cluster.mount("node1", distance.endpoint, "ro")
+    dataset2 = cluster.mount("node2", distance.endpoint, "ro")
+    node1 = cluster.mount("node1", distance.endpoint, "rw")
+    node2 = cluster.mount("node2", distance.endpoint, "rw")
 
     say(f"two nodes each read {FILES:,} images of {FILE_BYTES // 1000} kB in random order")
-    first = read_epoch("node1", node1, distance)
-    second = read_epoch("node2", node2, distance)
+    first = read_epoch("node1", dataset1, distance)
+    second = read_epoch("node2", dataset2, distance)
     print(f"   node2 was {first / second:.1f} times as fast")
 
     say("one node saves a checkpoint, and the other reads it at once")
@@ -296,7 +301,7 @@ def main():
         try:
             tell_story(cluster, store)
             if "--keep" in options:
-                print(f"   the mounts are {' and '.join(cluster.mounted)}; Ctrl-C ends everything", flush=True)
+                print(f"   the mounts are {', '.join(cluster.mounted)}; Ctrl-C ends everything", flush=True)
                 try:
                     signal.pause()
                 except KeyboardInterrupt:
