@@ -14,7 +14,7 @@ concurrency: book
 jobs:
   build:
     runs-on: ubuntu-latest
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       - run: ./run docs

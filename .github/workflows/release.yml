@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 120
     container:
       # The packages are tried with real mounts.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4

@@ -16,7 +16,7 @@ jobs:
     container:
       # `./run` installs its packages on Debian 12. The tests mount file systems and create
       # namespaces and cgroups, so they need a privileged container.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4

@@ -37,7 +37,7 @@ impl Ballast {
         std::hint::black_box(aligned.as_ptr());
         // Otherwise, khugepaged would fill the blocks again.
         advise(aligned, libc::MADV_NOHUGEPAGE);
-        for block in aligned.chunks_exact_mut(BLOCK_BYTES) {
+        for block in aligned.as_chunks_mut::<BLOCK_BYTES>().0 {
             let (kept, freed) = block.split_at_mut(PAGE_BYTES);
             // This advice splits the huge page. Without it, the kernel would put off freeing it.
             advise(kept, libc::MADV_COLD);

@@ -99,9 +99,9 @@ impl Demand {
             // The count must keep changing, because it tells the readers which copy to use.
             let count =
                 past.map_or(1, |past| if past.readers < READERS_MAX { past.readers + 1 } else { READERS_MAX / 2 });
-            Some(fingerprint << 48 | u64::from(reader) << 32 | u64::from(count << 20 | now_s & TIME_MASK))
+            fingerprint << 48 | u64::from(reader) << 32 | u64::from(count << 20 | now_s & TIME_MASK)
         };
-        let _ = slot.fetch_update(Relaxed, Relaxed, update);
+        slot.update(Relaxed, Relaxed, update);
         past
     }
 }

@@ -42,13 +42,13 @@ pub struct HedgeBudget {
 impl HedgeBudget {
     /// Counts an ordinary request.
     pub fn earn(&self) {
-        let _ = self.debt.fetch_update(Relaxed, Relaxed, |debt| debt.checked_sub(1));
+        self.debt.update(Relaxed, Relaxed, |debt| debt.saturating_sub(1));
     }
 
     /// Counts a hedge, or returns `false` if it must not be sent.
     pub fn try_spend(&self) -> bool {
         let add = |debt| Some(debt + REQUESTS_PER_HEDGE).filter(|debt| *debt <= BURST * REQUESTS_PER_HEDGE);
-        self.debt.fetch_update(Relaxed, Relaxed, add).is_ok()
+        self.debt.try_update(Relaxed, Relaxed, add).is_ok()
     }
 }
 

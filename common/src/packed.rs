@@ -212,7 +212,8 @@ fn put_version(out: &mut Vec<u8>, version: &[u8], attr: &Attr) {
             }
             None => {
                 out.push(HEX + (digits / 2 - 1) as u8);
-                out.extend(next[..digits].chunks_exact(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])));
+                let (pairs, _) = next[..digits].as_chunks();
+                out.extend(pairs.iter().map(|&[high, low]| digit(high) << 4 | digit(low)));
                 digits
             }
         };

@@ -74,7 +74,7 @@ impl Valve {
         let mut buffer = vec![0; 64 << 10];
         while let Ok(count @ 1..) = client.read(&mut buffer) {
             let take = |left: u64| (left > 0).then(|| left.saturating_sub(count as u64));
-            while self.allowance.fetch_update(SeqCst, SeqCst, take).is_err() {
+            while self.allowance.try_update(SeqCst, SeqCst, take).is_err() {
                 std::thread::sleep(Duration::from_millis(10));
             }
             if self.breaks.load(SeqCst) != breaks || server.write_all(&buffer[..count]).is_err() {

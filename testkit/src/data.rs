@@ -108,12 +108,11 @@ pub fn fill(seed: u64, offset: u64, out: &mut [u8]) {
     let (first, rest) = out.split_at_mut(head);
     first.copy_from_slice(&word(offset / 8)[from..][..head]);
     let start = offset.div_ceil(8);
-    let mut words = rest.chunks_exact_mut(8);
+    let (words, last) = rest.as_chunks_mut();
     let whole = words.len() as u64;
-    for (bytes, i) in words.by_ref().zip(start..) {
-        bytes.copy_from_slice(&word(i));
+    for (bytes, i) in words.iter_mut().zip(start..) {
+        *bytes = word(i);
     }
-    let last = words.into_remainder();
     last.copy_from_slice(&word(start + whole)[..last.len()]);
 }
 

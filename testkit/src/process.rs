@@ -69,7 +69,8 @@ fn sweep(root: &Path) {
 /// Fails if the binary has not been built.
 pub fn program(name: &str) -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
-    let found = exe.ancestors().skip(1).take(3).map(|d| d.join(name)).find(|p| p.is_file());
+    // Cargo does not promise how deep below the binaries it puts a test.
+    let found = exe.ancestors().skip(1).map(|d| d.join(name)).find(|p| p.is_file());
     found.with_context(|| format!("{name} is not built: run `cargo build --workspace --bins` (`./run test` does)"))
 }
 

@@ -87,12 +87,15 @@ impl Crowd {
         let (host, unix) = (id.clone(), "/run/efc/worker.sock".into());
         let worker = WorkerInfo { id: id.clone(), addr, host, unix, capacity_bytes: 1 << 40, ..Default::default() };
         let stay_registered = async {
-            for attempt in 0.. {
+            let mut registrations = &self.workers_up;
+            loop {
                 let register = || master.register_worker(RegisterWorkerRequest { worker: Some(worker.clone()) });
                 let reply = until_done(register).await;
                 let (incarnation, pause) = (Incarnation(reply.incarnation), Duration::from_millis(reply.heartbeat_ms));
                 drop(reply);
-                if attempt == 0 { &self.workers_up } else { &self.evictions }.fetch_add(1, Relaxed);
+                registrations.fetch_add(1, Relaxed);
+                // Each further registration follows an eviction.
+                registrations = &self.evictions;
                 loop {
                     sleep(pause).await;
                     match master.heartbeat(&id, incarnation, WorkerLoad::default()).await {

@@ -100,7 +100,7 @@ impl Encryption {
         salt.copy_from_slice(&rand::random::<[u8; SALT_BYTES]>());
         let cipher = secret.cipher(salt);
         let granules = segment.chunks_mut(GRANULE_BYTES as usize);
-        for ((granule, number), tag) in granules.zip(0..).zip(tags.chunks_exact_mut(TAG_BYTES)) {
+        for ((granule, number), tag) in granules.zip(0..).zip(tags.as_chunks_mut::<TAG_BYTES>().0) {
             tag.copy_from_slice(&cipher.seal(nonce(number), granule).map_err(std::io::Error::other)?);
         }
         self.tags.write_all_at(&entry, slot as u64 * ENTRY_BYTES as u64)?;

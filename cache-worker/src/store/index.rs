@@ -144,7 +144,7 @@ impl Index {
             let n = ((slots - slot) as usize).min(BATCH);
             let batch = &mut buf[..n * RECORD_BYTES];
             self.file.read_exact_at(batch, record_offset(slot)).context("read cache index")?;
-            for raw in batch.chunks_exact(RECORD_BYTES) {
+            for raw in batch.as_chunks::<RECORD_BYTES>().0 {
                 match decode(raw, slot) {
                     Some(Ok(record)) => found.live.push((slot, record)),
                     Some(Err(())) => found.damaged.push(slot),
@@ -211,8 +211,8 @@ fn encode(r: &IndexRecord, slot: u32) -> [u8; RECORD_BYTES] {
     b[28..32].copy_from_slice(&slot.to_le_bytes());
     b[32..40].copy_from_slice(&r.generation.to_le_bytes());
     b[40..48].copy_from_slice(&r.expires_ms.to_le_bytes());
-    for (to, sum) in b[48..112].chunks_exact_mut(4).zip(&r.sums) {
-        to.copy_from_slice(&sum.to_le_bytes());
+    for (to, sum) in b[48..112].as_chunks_mut().0.iter_mut().zip(&r.sums) {
+        *to = sum.to_le_bytes();
     }
     b[112..116].copy_from_slice(&r.secret.to_le_bytes());
     b[116..124].copy_from_slice(&r.label.to_le_bytes());

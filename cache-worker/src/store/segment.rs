@@ -183,7 +183,7 @@ impl SlabEntry {
 
     /// Counts a hit, and returns the number of earlier ones.
     pub(super) fn count_hit(&self) -> u8 {
-        self.hits.fetch_update(Relaxed, Relaxed, |hits| hits.checked_add(1)).unwrap_or(u8::MAX)
+        self.hits.try_update(Relaxed, Relaxed, |hits| hits.checked_add(1)).unwrap_or(u8::MAX)
     }
 
     pub(super) fn hits(&self) -> u8 {

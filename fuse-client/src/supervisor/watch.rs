@@ -77,7 +77,7 @@ impl Watchdog {
     /// Restarts the timer of the pending probe, which now waits for a new mount process.
     pub(super) fn reset(&self) {
         // The update does nothing if the probe has just been answered.
-        let _ = self.probe_start.fetch_update(SeqCst, SeqCst, |start| (start > 0).then(|| millis(self.base)));
+        let _ = self.probe_start.try_update(SeqCst, SeqCst, |start| (start > 0).then(|| millis(self.base)));
     }
 }
 

@@ -171,7 +171,10 @@ mod tests {
     fn mount(files: &str) -> Backlog {
         let file = |text: &str| {
             let (path, pod) = text.split_once(':').expect("a pod");
-            let pods = Vec::from_iter(Some(pod.into()).filter(|_| !matches!(pod, "?" | "open")));
+            let pods = match pod {
+                "?" | "open" => Vec::new(),
+                _ => vec![pod.into()],
+            };
             Dirty { path: path.into(), closed: pod != "open", replicated: path == "d/copied", pods, ..Dirty::default() }
         };
         let state = DirtyReply {

@@ -159,6 +159,7 @@ impl Link {
         answer
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft defines this error")]
     async fn exchange<Q, A, E>(
         &self,
         call: RaftMethod,

@@ -289,7 +289,7 @@ impl Inode {
 
     /// Increments the lookup count. Returns false if the count has already reached zero.
     fn try_add_lookup(&self) -> bool {
-        self.lookups.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n > 0).then_some(n + 1)).is_ok()
+        self.lookups.try_update(Ordering::AcqRel, Ordering::Acquire, |n| (n > 0).then_some(n + 1)).is_ok()
     }
 }
 
@@ -598,7 +598,7 @@ impl Namespace {
         }
         let _changing = self.changing();
         let take = |n: u64| (n > 0 && may(n)).then(|| n.saturating_sub(count));
-        let before = inode.lookups.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).ok()?;
+        let before = inode.lookups.try_update(Ordering::AcqRel, Ordering::Acquire, take).ok()?;
         if let Some(journal) = &self.journal {
             journal.forgotten(id, count);
         }

@@ -438,8 +438,8 @@ impl Volumes {
         let used = count.used;
         let mut slot = [0; SLOT_BYTES as usize];
         let words = [volume.id as i64, count.number as i64, unacked.bytes, unacked.files, used.bytes, used.files];
-        for (at, word) in slot.chunks_exact_mut(8).zip(words) {
-            at.copy_from_slice(&word.to_le_bytes());
+        for (at, word) in slot.as_chunks_mut().0.iter_mut().zip(words) {
+            *at = word.to_le_bytes();
         }
         if let Err(e) = self.tally.write_all_at(&slot, volume.slot * SLOT_BYTES) {
             warn!(volume = volume.name, error = %e, "cannot record volume usage; unreported usage would be lost \
@@ -464,13 +464,13 @@ fn read_tally(tally: &File) -> Result<(u64, VolumeIndex)> {
     }
     let mut bytes = vec![0; (slots * SLOT_BYTES) as usize];
     tally.read_exact_at(&mut bytes, 0)?;
-    let count = |(at, slot): (u64, &[u8])| {
-        let word = |i: usize| i64::from_le_bytes(slot[8 * i..8 * i + 8].try_into().unwrap_or_default());
+    let count = |(at, slot): (u64, &[u8; SLOT_BYTES as usize])| {
+        let word = |i: usize| i64::from_le_bytes(slot.as_chunks().0[i]);
         let unacked = Amount { bytes: word(2), files: word(3) };
         let used = Amount { bytes: word(4), files: word(5) };
         (word(0) as u64, (at, UsageCounters { number: word(1) as u64, unacked, used, ..UsageCounters::default() }))
     };
-    let mut counts: HashMap<_, _> = (0..).zip(bytes.chunks_exact(SLOT_BYTES as usize)).map(count).collect();
+    let mut counts: HashMap<_, _> = (0..).zip(bytes.as_chunks().0).map(count).collect();
     let (_, head) = counts
         .remove(&0)
         .ok_or_else(|| Error::new(Kind::Corrupt, "the volume tally of the previous mount process has no header"))?;

@@ -84,8 +84,7 @@ pub(super) fn parse_value(bytes: &[u8]) -> Result<RegisterOp, String> {
     if bytes.len() != VALUE_BYTES {
         return Err(format!("read {} bytes instead of {VALUE_BYTES}", bytes.len()));
     }
-    let words: HashSet<u64> =
-        bytes.chunks_exact(8).filter_map(|w| Some(u64::from_le_bytes(w.try_into().ok()?))).collect();
+    let words: HashSet<u64> = bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
     Ok(match words.iter().collect::<Vec<_>>()[..] {
         [v] => RegisterOp::Read(*v),
         _ => RegisterOp::Torn(words.into_iter().collect()),
@@ -275,15 +274,15 @@ struct States {
 impl States {
     fn check(&mut self, rounds: &[Vec<TimedOp<FileOp>>]) -> Vec<String> {
         let mut wrong = Vec::new();
-        for r in 0..=SWAPPED {
+        for (r, states) in self.registers.iter_mut().enumerate() {
             let of =
                 pick(rounds, |op| if let FileOp::Register(i, o) = op { (*i == r).then(|| o.clone()) } else { None });
             wrong.extend(torn(&of));
-            step(&mut self.registers[r], &of, &format!("register {r}"), &mut wrong);
+            step(states, &of, &format!("register {r}"), &mut wrong);
         }
-        for l in 0..LOGS {
+        for (l, states) in self.logs.iter_mut().enumerate() {
             let of = pick(rounds, |op| if let FileOp::Log(i, o) = op { (*i == l).then(|| o.clone()) } else { None });
-            step(&mut self.logs[l], &of, &format!("log {l}"), &mut wrong);
+            step(states, &of, &format!("log {l}"), &mut wrong);
         }
         let of = pick(rounds, |op| if let FileOp::Names(o) = op { Some(o.clone()) } else { None });
         step(&mut self.names, &of, "names", &mut wrong);

@@ -88,8 +88,8 @@ impl Writer {
         let (tx, acked) = watch::channel(Vec::new());
         let tasks = TaskGroup::new();
         tasks.spawn(async move {
-            for n in 0u64.. {
-                let name = format!("d{n}");
+            loop {
+                let name = format!("d{}", tx.borrow().len());
                 c.create_dataset(dataset(&name)).await.expect("write");
                 tx.send_modify(|v| v.push(name));
             }

@@ -61,7 +61,7 @@ pub(super) struct Quota {
 impl Quota {
     pub(super) fn take(&self, bytes: u64) -> bool {
         let fits = |used: u64| used.checked_add(bytes).filter(|n| *n <= self.total.load(Relaxed));
-        self.used.fetch_update(Relaxed, Relaxed, fits).is_ok()
+        self.used.try_update(Relaxed, Relaxed, fits).is_ok()
     }
 
     pub(super) fn release(&self, bytes: u64) {

@@ -53,7 +53,7 @@ impl Unsent {
             return Ok(None);
         }
         let bytes: u64 = abandoned.operations.iter().map(Operation::bytes).sum();
-        if self.room.fetch_update(Relaxed, Relaxed, |room| room.checked_sub(bytes)).is_err() {
+        if self.room.try_update(Relaxed, Relaxed, |room| room.checked_sub(bytes)).is_err() {
             return Err(Error::new(Kind::NoSpace, "the data that was saved earlier has used up `staging_size`"));
         }
         fs_err::create_dir_all(&self.dir)?;
