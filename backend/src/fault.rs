@@ -14,7 +14,7 @@ use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,7 +82,7 @@ pub(crate) struct Faults {
 
 impl Faults {
     pub(crate) fn new(knobs: FaultOptions) -> Faults {
-        let chance = knobs.seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64);
+        let chance = knobs.seed.map_or_else(rand::make_rng, StdRng::seed_from_u64);
         Faults { chance: Mutex::new(chance), knobs }
     }
 

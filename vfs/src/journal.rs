@@ -50,7 +50,7 @@ use bytes::Bytes;
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
 use efc_proto::state;
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RecursiveRwLock, RecursiveRwLockReadGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::Range;
@@ -100,7 +100,7 @@ pub struct Journal {
     keep: KeepJournalFn,
     log: Mutex<Log>,
     /// Locked for reading while journaled state changes, and for writing while it is copied.
-    gate: RwLock<()>,
+    gate: RecursiveRwLock<()>,
 }
 
 impl std::fmt::Debug for Journal {
@@ -201,13 +201,13 @@ impl Journal {
     /// Fails if there is no memory for the file or if `keep` fails.
     pub fn new(snapshot: &state::Checkpoint, keep: KeepJournalFn) -> Result<Journal> {
         let log = Log::create()?.complete(snapshot, &keep)?;
-        Ok(Journal { keep, log: Mutex::new(log), gate: RwLock::default() })
+        Ok(Journal { keep, log: Mutex::new(log), gate: RecursiveRwLock::default() })
     }
 
     /// Returns a guard that blocks compactions. Hold it while changing state and recording the
     /// change.
-    pub fn changing(&self) -> RwLockReadGuard<'_, ()> {
-        self.gate.read_recursive()
+    pub fn changing(&self) -> RecursiveRwLockReadGuard<'_, ()> {
+        self.gate.read()
     }
 
     /// Records that an inode was returned to the kernel for the first time.

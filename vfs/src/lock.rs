@@ -25,7 +25,7 @@ use efc_common::lock::{
 use efc_common::{Error, Kind, Result};
 use efc_proto::lock::{state_in, state_out};
 use efc_proto::state;
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RecursiveRwLockReadGuard, RwLock};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -233,7 +233,7 @@ impl LockTracker {
     }
 
     /// Returns the guard to hold while changing and journaling state.
-    fn changing(&self) -> Option<RwLockReadGuard<'_, ()>> {
+    fn changing(&self) -> Option<RecursiveRwLockReadGuard<'_, ()>> {
         self.journal.as_ref().map(|j| j.changing())
     }
 

@@ -39,7 +39,7 @@ pub(crate) struct StoreConnector {
 pub(super) fn from_env() -> Matcher {
     let value = |name: &str| std::env::var(name.to_ascii_lowercase()).or_else(|_| std::env::var(name));
     let value = |name: &str| value(name).unwrap_or_default();
-    Matcher::builder().http(value("HTTP_PROXY")).https(value("HTTPS_PROXY")).no(value("NO_PROXY")).build()
+    Matcher::builder().http(value("HTTP_PROXY")).https(value("HTTPS_PROXY")).no(value("NO_PROXY")).build_lossy()
 }
 
 impl StoreConnector {
@@ -194,7 +194,7 @@ mod tests {
 
     fn connector_for(store: &str) -> Result<(StoreConnector, Option<HeaderValue>)> {
         let proxies = Matcher::builder().http("http://me:secret@proxy:3128").https("proxy:3129").no("10.0.0.0/8,.near");
-        StoreConnector::to(&store.parse().expect("a store"), Arc::default(), Duration::ZERO, &proxies.build())
+        StoreConnector::to(&store.parse().expect("a store"), Arc::default(), Duration::ZERO, &proxies.build_lossy())
     }
 
     #[test]
@@ -206,7 +206,7 @@ mod tests {
         }
         assert!(matches!(connector_for("http://s3.far"), Ok((StoreConnector { proxy: Some(_), .. }, Some(_)))));
         assert!(matches!(connector_for("https://s3.far"), Ok((StoreConnector { proxy: Some(_), .. }, None))));
-        let socks = Matcher::builder().all("socks5://proxy:1080").build();
+        let socks = Matcher::builder().all("socks5://proxy:1080").build_lossy();
         let refused =
             StoreConnector::to(&"http://s3.far".parse().expect("a store"), Arc::default(), Duration::ZERO, &socks);
         assert!(refused.is_err_and(|e| e.is(Kind::Invalid) && e.message().contains("socks5://proxy:1080")));

@@ -18,7 +18,7 @@ use efc_common::node::{Attr, Entry, FileKind, LOCATOR_BYTES_MAX, Node, VERSION_B
 use efc_common::{Kind, Result};
 use futures::TryStreamExt;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::ops::Range;

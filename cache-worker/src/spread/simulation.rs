@@ -8,7 +8,7 @@ use efc_client::placement;
 use efc_common::id::{RingEpoch, WorkerId};
 use efc_common::ring::{Member, Ring, RingKey};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 

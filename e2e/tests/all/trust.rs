@@ -17,7 +17,7 @@ use efc_proto::status::from_fail;
 use efc_trust::authority::{Certificate, NewKey};
 use efc_trust::{Role, Trust};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;

@@ -42,7 +42,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, Statx, StatxFlags, fchmod, fchown, fcntl
 use rustix::net::SendFlags;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -235,9 +235,8 @@ impl<'a> PodSupervisor<'a> {
 
     /// Accepts a sidecar and sends it the source, the credentials and the state of its predecessor.
     fn accept_sidecar(&mut self, listener: &OwnedFd) -> Result<Channel> {
-        let fd = accept4(listener.as_raw_fd(), SockFlag::SOCK_CLOEXEC).map_err(std::io::Error::from)?;
-        // SAFETY: accept4 has just created this descriptor, so it has no other owner.
-        let channel = Channel::new(unsafe { OwnedFd::from_raw_fd(fd) });
+        let fd = accept4(listener, SockFlag::SOCK_CLOEXEC).map_err(std::io::Error::from)?;
+        let channel = Channel::new(fd);
         let who = getsockopt(channel.socket(), sockopt::PeerCredentials).map_err(std::io::Error::from)?;
         let mut options = all_but(&all_but(&self.spec.option_texts, "sidecar"), "passwd_file");
         options::replace(&mut options, &self.changed);

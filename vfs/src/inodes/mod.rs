@@ -46,7 +46,7 @@ pub use dir::DirState;
 use efc_common::identity::{Identity, is_provisional};
 use efc_common::node::{Attr, FileKind, Node};
 use ends::ServedEnds;
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RecursiveRwLockReadGuard, RwLock};
 use state::InodeState;
 pub use state::{ActiveState, InodeSnapshot};
 use std::collections::{HashMap, VecDeque};
@@ -343,7 +343,7 @@ impl Namespace {
     }
 
     /// Returns the guard to hold while changing and journaling state.
-    fn changing(&self) -> Option<RwLockReadGuard<'_, ()>> {
+    fn changing(&self) -> Option<RecursiveRwLockReadGuard<'_, ()>> {
         self.journal.as_ref().map(|j| j.changing())
     }
 

@@ -112,9 +112,10 @@ impl Loader {
             Loader::Oss(provider) => oss(provider.fetch().await, &provider.cure)?,
             Loader::GoogleFederation(provider) => {
                 let credential = provider.fetch().await.map_err(provider_error)?;
-                let token = credential.and_then(|credential| credential.token);
+                let token = credential.as_ref().and_then(|credential| credential.token());
                 let token = token.ok_or_else(|| Error::new(Kind::Invalid, provider.cure.clone()))?;
-                LoadedKeys::new(keys_with(BEARER, token.access_token), token.expires_at.map(Timestamp::as_system_time))
+                let expiry = token.expires_at().map(Timestamp::as_system_time);
+                LoadedKeys::new(keys_with(BEARER, token.access_token()), expiry)
             }
         };
         if !held.is_valid(SystemTime::now()) {

@@ -13,7 +13,7 @@ use super::write::{WriteFixture, locked, rig};
 use efc_e2e::load::{Load, fio, fsx, git, prober, tar};
 use efc_e2e::{sized, wait_for};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Mutex};

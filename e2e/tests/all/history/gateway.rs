@@ -4,7 +4,7 @@ use super::check::{LogOp, NameOp, RegisterOp};
 use super::work::{FileOp, LOGS, NAMES, RECORD_BYTES, SWAPPED, name, parse_log, parse_value, record, value};
 use anyhow::{Context, Error, Result};
 use efc_testkit::http::{HttpResponse, request_with};
-use rand::Rng;
+use rand::RngExt;
 use std::path::Path;
 
 /// Returns whether a request has succeeded. It may only fail with the status `refusal`.
@@ -12,7 +12,7 @@ fn succeeded(answer: HttpResponse, refusal: u16) -> Result<bool> {
     if answer.status == refusal { Ok(false) } else { answer.ok().map(|_| true) }
 }
 
-pub(super) fn act(address: &str, choice: u32, unique: u64, rng: &mut impl Rng) -> Result<FileOp> {
+pub(super) fn act(address: &str, choice: u32, unique: u64, rng: &mut impl RngExt) -> Result<FileOp> {
     let send = |method, target: String, headers: &[_], body: &[u8]| {
         request_with(method, &format!("http://{address}{target}"), headers, body)
     };

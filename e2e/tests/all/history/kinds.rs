@@ -2,7 +2,7 @@
 
 use super::check::Model;
 use anyhow::{Context, Result};
-use rand::Rng;
+use rand::RngExt;
 use std::fs;
 use std::io::ErrorKind::{self, AlreadyExists, InvalidInput, IsADirectory, NotADirectory, NotFound};
 use std::os::unix::fs::symlink;
@@ -68,7 +68,7 @@ fn make(path: &Path, new: Occupant) -> std::io::Result<()> {
 }
 
 /// Runs a random call. `unique` is a number that no other call has.
-pub(super) fn act(root: &Path, unique: u64, rng: &mut impl Rng) -> Result<KindOp> {
+pub(super) fn act(root: &Path, unique: u64, rng: &mut impl RngExt) -> Result<KindOp> {
     use {KindCall::*, Occupant::*};
     let (path, link) = (root.join(DIR).join(NAME), Link(unique));
     let changes =

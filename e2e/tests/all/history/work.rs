@@ -8,7 +8,7 @@ use super::check::{Log, LogOp, Model, NameOp, NameSet, Register, RegisterOp, Tim
 use super::gateway;
 use super::kinds::{self, KindOp, Occupant};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind, Read, Write};

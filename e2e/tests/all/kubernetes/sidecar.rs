@@ -11,7 +11,7 @@ use efc_testkit::oss::{OssOptions, OssServer};
 use efc_testkit::process::Guarded;
 use efc_testkit::{Ganesha, assert_in_time, scratch};
 use nix::sys::signal::Signal;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

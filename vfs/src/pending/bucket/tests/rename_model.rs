@@ -15,7 +15,7 @@ use efc_common::node::{Attr, Entry, Time};
 use futures::StreamExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::ops::Range;
