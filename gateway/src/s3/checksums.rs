@@ -50,6 +50,7 @@ impl Checksums {
             crc64nvme: crc64nvme.then(Default::default),
             sha1: sha1.then(Default::default),
             sha256: sha256.then(Default::default),
+            ..Default::default()
         };
         let md5 = (part.is_some() || headers.contains_key(CONTENT_MD5)).then(Md5::new);
         let wanted = wanted.filter(|name| !trailer.to_ascii_lowercase().split(',').any(|one| one.trim() == name));

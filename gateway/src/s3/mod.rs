@@ -24,6 +24,7 @@ use http::{Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
+use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::dto::*;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::validation::NameValidation;
@@ -70,11 +71,21 @@ struct S3Door {
     completions: Arc<LockTable<String>>,
 }
 
+fn config() -> S3Config {
+    let mut config = S3Config::default();
+    // boto3 presigns URLs with version 2 by default. `check` refuses that version in a header.
+    config.enable_sig_v2 = true;
+    // An upload is a stream, so only its dataset limits its size.
+    config.put_object_max_size = None;
+    config
+}
+
 pub(crate) fn service(gateway: Arc<Gateway>, domains: &[String]) -> S3Service {
     let cursors = list::new_cursors();
     let hosts = hosts::HostNames::new(domains);
     let door = S3Door { gateway, cursors, hosts, completions: Arc::default() };
     let mut service = S3ServiceBuilder::new(door.clone());
+    service.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config()))));
     service.set_host(door.hosts.clone());
     service.set_auth(door.clone());
     service.set_access(door.clone());
@@ -275,7 +286,7 @@ impl S3 for S3Door {
         let bucket = |(name, created)| Bucket {
             name: Some(name),
             creation_date: Some(headers::timestamp(created)),
-            bucket_region: None,
+            ..Default::default()
         };
         let buckets = self.gateway.buckets(&requester(&request)).await.s3()?.into_iter().map(bucket).collect();
         Ok(S3Response::new(ListBucketsOutput { buckets: Some(buckets), ..Default::default() }))

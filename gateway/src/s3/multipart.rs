@@ -114,6 +114,7 @@ pub(super) async fn copy(door: &S3Door, request: S3Request<UploadPartCopyInput>)
         checksum_crc64nvme,
         checksum_sha1,
         checksum_sha256,
+        ..Default::default()
     };
     Ok(S3Response::new(UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() }))
 }
@@ -250,6 +251,7 @@ pub(super) async fn list_parts(door: &S3Door, request: S3Request<ListPartsInput>
             checksum_crc64nvme,
             checksum_sha1,
             checksum_sha256,
+            ..Default::default()
         }
     };
     let statuses = upload.statuses(&parts).await?;
