@@ -15,7 +15,7 @@ use bytes::Bytes;
 use efc_backend::tree::{Change, SetTime};
 use efc_common::node::Time;
 use efc_common::span;
-use fuser::{FileHandle, INodeNo, LockOwner, OpenFlags, TimeOrNow};
+use fuser::{FileHandle, FileType, INodeNo, LockOwner, LockType, Mode, OpenFlags, SecurityContext, TimeOrNow, Whence};
 use parking_lot::Mutex;
 use tracing::debug_span;
 
@@ -112,8 +112,32 @@ impl Adapter {
     }
 }
 
-fn owner(o: fuser::Owner, umask: u32) -> Owner {
-    Owner { uid: o.uid, gid: o.gid, umask }
+fn owner(o: fuser::Owner, umask: Mode) -> Owner {
+    Owner { uid: o.uid, gid: o.gid, umask: permissions(umask) }
+}
+
+fn permissions(mode: Mode) -> u32 {
+    mode.bits().into()
+}
+
+fn type_bits(kind: FileType) -> u32 {
+    match kind {
+        FileType::RegularFile => libc::S_IFREG,
+        FileType::Directory => libc::S_IFDIR,
+        FileType::Symlink => libc::S_IFLNK,
+        FileType::NamedPipe => libc::S_IFIFO,
+        FileType::Socket => libc::S_IFSOCK,
+        FileType::CharDevice => libc::S_IFCHR,
+        FileType::BlockDevice => libc::S_IFBLK,
+    }
+}
+
+fn lock_kind(lock_type: LockType) -> i32 {
+    match lock_type {
+        LockType::Read => libc::F_RDLCK,
+        LockType::Write => libc::F_WRLCK,
+        LockType::Unlock => libc::F_UNLCK,
+    }
 }
 
 fn time(t: SystemTime) -> Time {
@@ -174,22 +198,13 @@ impl fuser::Filesystem for Adapter {
         &self,
         req: &fuser::Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: fuser::SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
         _kill_suid_gid: bool,
         reply: fuser::ReplyAttr,
     ) {
-        let mode = mode.map(|m| m & 0o7777);
+        let fuser::SetAttr { mode, uid, gid, size, atime, mtime, .. } = changes;
+        let mode = mode.map(permissions);
         let atime = atime.map(set_time);
         let mtime = mtime.map(set_time);
         let set = SetAttr { change: Change { mode, uid, gid, size, atime, mtime }, fh: fh.map(|f| f.0) };
@@ -205,12 +220,15 @@ impl fuser::Filesystem for Adapter {
         req: &fuser::Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         by: fuser::Owner,
+        _labels: &[SecurityContext<'_>],
         reply: fuser::ReplyEntry,
     ) {
+        let mode = type_bits(kind) | permissions(mode);
         self.add_name(req, (FuseOp::Mknod, None), (parent, name), reply, move |fs, c, name, s| {
             fs.mknod(c, parent.0, name, mode, owner(by, umask), rdev, Reply::new(s))
         });
@@ -221,13 +239,14 @@ impl fuser::Filesystem for Adapter {
         req: &fuser::Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         by: fuser::Owner,
+        _labels: &[SecurityContext<'_>],
         reply: fuser::ReplyEntry,
     ) {
         self.add_name(req, (FuseOp::Mkdir, None), (parent, name), reply, move |fs, c, name, s| {
-            fs.mkdir(c, parent.0, name, mode, owner(by, umask), Reply::new(s))
+            fs.mkdir(c, parent.0, name, permissions(mode), owner(by, umask), Reply::new(s))
         });
     }
 
@@ -248,11 +267,12 @@ impl fuser::Filesystem for Adapter {
         link_name: &OsStr,
         target: &Path,
         by: fuser::Owner,
+        _labels: &[SecurityContext<'_>],
         reply: fuser::ReplyEntry,
     ) {
         let target = target.as_os_str().as_bytes().to_vec();
         self.add_name(req, (FuseOp::Symlink, None), (parent, link_name), reply, move |fs, c, name, s| {
-            fs.symlink(c, parent.0, name, &target, owner(by, 0), Reply::new(s))
+            fs.symlink(c, parent.0, name, &target, owner(by, Mode::empty()), Reply::new(s))
         });
     }
 
@@ -365,11 +385,10 @@ impl fuser::Filesystem for Adapter {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        pid: u32,
+        lock_type: LockType,
         reply: fuser::ReplyLock,
     ) {
-        let range = LockRange { start, end, kind: typ, pid: self.visible_pid(pid) };
+        let range = LockRange { start, end, kind: lock_kind(lock_type), pid: 0 };
         self.run(req, FuseOp::Getlk, ino, reply, move |fs, c, s| {
             fs.getlk(c, ino.0, fh.0, lock_owner.0, range, Reply::new(s))
         });
@@ -383,12 +402,12 @@ impl fuser::Filesystem for Adapter {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        lock_type: LockType,
         pid: u32,
         sleep: bool,
         reply: fuser::ReplyEmpty,
     ) {
-        let range = LockRange { start, end, kind: typ, pid: self.visible_pid(pid) };
+        let range = LockRange { start, end, kind: lock_kind(lock_type), pid: self.visible_pid(pid) };
         self.run(req, FuseOp::Setlk, ino, reply, move |fs, c, s| {
             fs.setlk(c, ino.0, fh.0, lock_owner.0, range, sleep, Reply::new(s))
         });
@@ -454,14 +473,15 @@ impl fuser::Filesystem for Adapter {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: fuser::XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: fuser::ReplyEmpty,
     ) {
         let name = name.as_bytes().to_vec();
         let value = value.to_vec();
         self.run(req, FuseOp::Setxattr, ino, reply, move |fs, c, s| {
-            fs.setxattr(c, ino.0, &name, &value, flags, Reply::new(s))
+            fs.setxattr(c, ino.0, &name, &value, flags.bits(), Reply::new(s))
         });
     }
 
@@ -491,15 +511,16 @@ impl fuser::Filesystem for Adapter {
         req: &fuser::Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         by: fuser::Owner,
+        _labels: &[SecurityContext<'_>],
         reply: fuser::ReplyCreate,
     ) {
         self.add_name(req, (FuseOp::Create, None), (parent, name), reply, move |fs, c, name, s| {
-            fs.create(c, parent.0, name, mode, owner(by, umask), flags, Reply::new(s))
+            fs.create(c, parent.0, name, permissions(mode), owner(by, umask), flags.0, Reply::new(s))
         });
     }
 
@@ -527,9 +548,8 @@ impl fuser::Filesystem for Adapter {
         req: &fuser::Request,
         ino: INodeNo,
         _fh: FileHandle,
-        _ph: fuser::PollNotifier,
         _events: fuser::PollEvents,
-        _flags: fuser::PollFlags,
+        _notifier: Option<fuser::PollNotifier>,
         reply: fuser::ReplyPoll,
     ) {
         self.run(req, FuseOp::Poll, ino, reply, |_, _, s| s.error(Errno::ENOSYS));
@@ -542,11 +562,11 @@ impl fuser::Filesystem for Adapter {
         fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: fuser::FallocateFlags,
         reply: fuser::ReplyEmpty,
     ) {
         self.run(req, FuseOp::Fallocate, ino, reply, move |fs, c, s| {
-            fs.fallocate(c, ino.0, fh.0, offset, length, mode, Reply::new(s))
+            fs.fallocate(c, ino.0, fh.0, offset, length, mode.bits(), Reply::new(s))
         });
     }
 
@@ -555,12 +575,16 @@ impl fuser::Filesystem for Adapter {
         req: &fuser::Request,
         ino: INodeNo,
         fh: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: fuser::ReplyLseek,
     ) {
+        let whence = match whence {
+            Whence::Data => libc::SEEK_DATA,
+            Whence::Hole => libc::SEEK_HOLE,
+        };
         self.run(req, FuseOp::Lseek, ino, reply, move |fs, c, s| {
-            fs.lseek(c, ino.0, fh.0, offset, whence, Reply::new(s))
+            fs.lseek(c, ino.0, fh.0, offset.cast_signed(), whence, Reply::new(s))
         });
     }
 
@@ -575,7 +599,7 @@ impl fuser::Filesystem for Adapter {
         offset_out: u64,
         len: u64,
         _flags: fuser::CopyFileRangeFlags,
-        reply: fuser::ReplyWrite,
+        reply: fuser::ReplyCopyFileRange,
     ) {
         let from = (ino_in.0, fh_in.0, offset_in);
         let to = (ino_out.0, fh_out.0, offset_out);
@@ -591,7 +615,6 @@ impl fuser::Filesystem for Adapter {
         _req: &fuser::Request,
         _ino: INodeNo,
         _fh: Option<FileHandle>,
-        _flags: u32,
         _mask: fuser::StatxMask,
         reply: fuser::ReplyStatx,
     ) {
@@ -602,11 +625,12 @@ impl fuser::Filesystem for Adapter {
         &self,
         _req: &fuser::Request,
         _parent: INodeNo,
-        _mode: u32,
-        _umask: u32,
-        _flags: i32,
+        _mode: Mode,
+        _umask: Mode,
+        _flags: OpenFlags,
         _kill_suid_gid: bool,
         _by: fuser::Owner,
+        _labels: &[SecurityContext<'_>],
         reply: fuser::ReplyCreate,
     ) {
         reply.error(fuser::Errno::ENOSYS);

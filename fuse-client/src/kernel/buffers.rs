@@ -24,7 +24,7 @@ use efc_common::{Error, Kind, Result};
 use parking_lot::Mutex;
 use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 
-/// The size of a request buffer in `fuser` 0.21.
+/// The size of a request buffer in `fuser` 0.23.
 const BUFFER_BYTES: usize = (16 << 20) + 4096;
 /// The room for the largest request, a 1 MiB write with its headers. It is a multiple of every page
 /// size.

@@ -183,10 +183,10 @@ impl InitRequest {
     pub(super) fn negotiate(&self, kernel: &mut fuser::KernelConfig) -> InitRecord {
         let offered = kernel.capabilities();
         let granted = self.flags & offered;
-        // `fuser` rejects HAS_RESEND because it cannot send the RESEND notification. EFC sends the
-        // notification directly, which the kernel accepts even without the flag.
-        let requested = granted - InitFlags::FUSE_HAS_RESEND;
-        let mut result = kernel.add_capabilities(requested).map_err(|bits| bits.bits());
+        // `fuser` requests some flags by default. ASYNC_DIO would reorder direct appends, and
+        // SETXATTR_EXT would make it misread requests on a connection that began without that flag.
+        kernel.remove_capabilities(InitFlags::all());
+        let mut result = kernel.add_capabilities(granted).map_err(|bits| bits.bits());
         if granted.contains(InitFlags::FUSE_PASSTHROUGH) {
             // A depth of 1 still allows overlayfs on top of the mount.
             result = result.and(kernel.set_max_stack_depth(1).map(drop).map_err(u64::from));
