@@ -4,13 +4,14 @@
 //! purges are not synced. If a crash loses them, Raft only repeats some work.
 
 use super::db::Db;
-use super::types::{LogEntry, LogId, StorageError, StorageIOError, TypeConfig, Vote};
+use super::types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::state::{decode, encode};
 use efc_common::{Error, Kind};
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{AnyError, OptionalSend, RaftLogId, RaftLogReader};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{OptionalSend, RaftLogReader};
 use rocksdb::{Direction, IteratorMode, WriteBatch};
 use std::fmt::Debug;
+use std::io;
 use std::ops::{Bound, RangeBounds};
 
 /// The maximum total size of the entries in one replication message.
@@ -20,14 +21,6 @@ const MESSAGE_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone)]
 pub(crate) struct LogStore {
     db: Db,
-}
-
-fn read_failed(e: Error) -> StorageError {
-    StorageIOError::read_logs(AnyError::new(&e)).into()
-}
-
-fn write_failed(e: Error) -> StorageError {
-    StorageIOError::write_logs(AnyError::new(&e)).into()
 }
 
 fn index_of(key: &[u8]) -> efc_common::Result<u64> {
@@ -64,7 +57,7 @@ impl LogStore {
         let last = match self.db.raw().iterator_cf(self.db.family("log")?, IteratorMode::End).next() {
             None => None,
             Some(Err(e)) => return Err(Error::new(Kind::Io, "cannot read the log").caused_by(e)),
-            Some(Ok((_, value))) => Some(*decode::<LogEntry>(&value)?.get_log_id()),
+            Some(Ok((_, value))) => Some(decode::<LogEntry>(&value)?.log_id),
         };
         Ok(LogState { last_purged_log_id, last_log_id: last.or(last_purged_log_id) })
     }
@@ -97,7 +90,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<LogEntry>, StorageError> {
+    ) -> io::Result<Vec<LogEntry>> {
         let from = match range.start_bound() {
             Bound::Included(i) => *i,
             Bound::Excluded(i) => i + 1,
@@ -108,64 +101,65 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(i) => *i,
             Bound::Unbounded => u64::MAX,
         };
-        self.entries(from, until, usize::MAX).map_err(read_failed)
+        self.entries(from, until, usize::MAX).map_err(io::Error::other)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
-        self.entries(start, end, MESSAGE_BYTES_MAX).map_err(read_failed)
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        self.db.get("meta", b"vote").map_err(io::Error::other)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
+        self.entries(start, end, MESSAGE_BYTES_MAX).map_err(io::Error::other)
     }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
-        self.state().map_err(read_failed)
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        self.state().map_err(io::Error::other)
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let write = async {
             let mut batch = WriteBatch::default();
             batch.put_cf(self.db.family("meta")?, b"vote", encode(vote)?);
             self.db.write_durably(batch).await
         };
-        write.await.map_err(|e| StorageIOError::write_vote(AnyError::new(&e)).into())
+        write.await.map_err(io::Error::other)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        self.db.get("meta", b"vote").map_err(|e| StorageIOError::read_vote(AnyError::new(&e)).into())
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        self.db.put("meta", b"committed", &committed, false).map_err(io::Error::other)
     }
 
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        self.db.put("meta", b"committed", &committed, false).map_err(write_failed)
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.db.get::<Option<LogId>>("meta", b"committed").map_err(io::Error::other)?.flatten())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.db.get::<Option<LogId>>("meta", b"committed").map_err(read_failed)?.flatten())
-    }
-
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let batch = self.append_batch(entries).map_err(write_failed)?;
-        self.db.write_durably(batch).await.map_err(write_failed)?;
-        callback.log_io_completed(Ok(()));
+        let batch = self.append_batch(entries).map_err(io::Error::other)?;
+        self.db.write_durably(batch).await.map_err(io::Error::other)?;
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let batch = self.truncate_batch(log_id.index).map_err(write_failed)?;
-        self.db.write_durably(batch).await.map_err(write_failed)
+    async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
+        let from = last_kept.map_or(0, |log_id| log_id.index + 1);
+        let batch = self.truncate_batch(from).map_err(io::Error::other)?;
+        self.db.write_durably(batch).await.map_err(io::Error::other)
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let batch = self.purge_batch(log_id).map_err(write_failed)?;
-        self.db.write(batch, false).map_err(write_failed)
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        let batch = self.purge_batch(log_id).map_err(io::Error::other)?;
+        self.db.write(batch, false).map_err(io::Error::other)
     }
 }

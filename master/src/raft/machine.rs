@@ -6,15 +6,17 @@
 //! been synced.
 
 use super::db::Db;
-use super::types::{LogEntry, LogId, Snapshot, SnapshotMeta, StorageError, StorageIOError, Stored, TypeConfig};
+use super::types::{LogEntry, LogId, Snapshot, SnapshotMeta, Stored, TypeConfig};
 use crate::state::{CommandOutcome, SessionChange, State, decode, encode};
+use bytes::Bytes;
 use efc_common::{Error, Kind, Result};
 use efc_trust::Trust;
-use openraft::storage::RaftStateMachine;
-use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use futures::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::WriteBatch;
-use std::io::Cursor;
+use std::io;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 
@@ -71,14 +73,6 @@ fn unpack(bytes: &[u8]) -> Result<(SnapshotMeta, &[u8])> {
     Ok((decode(head)?, state))
 }
 
-fn read_failed(e: Error) -> StorageError {
-    StorageIOError::read_snapshot(None, AnyError::new(&e)).into()
-}
-
-fn write_failed(e: Error) -> StorageError {
-    StorageIOError::write_snapshot(None, AnyError::new(&e)).into()
-}
-
 impl Machine {
     /// Loads the last snapshot from `db`, or starts with an empty state if there is none.
     ///
@@ -118,12 +112,36 @@ impl Machine {
         (f(&applied.state), self.shared.session_changes.subscribe())
     }
 
-    fn publish(&self, epoch: u64) {
+    fn apply_entry(&self, entry: LogEntry) -> CommandOutcome {
+        let mut a = self.shared.applied.write();
+        a.last = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Blank => CommandOutcome::Done,
+            EntryPayload::Normal(command) => {
+                let before = a.state.barred();
+                let outcome = a.state.apply(&command);
+                let barred = Some(a.state.barred()).filter(|now| *now != before).map(SessionChange::Barred);
+                for change in barred.into_iter().chain(a.state.session_change(&command, &outcome)) {
+                    // A follower has no receiver, so ignore the error.
+                    let _ = self.shared.session_changes.send(change);
+                }
+                outcome
+            }
+            EntryPayload::Membership(membership) => {
+                a.membership = Stored::new(Some(entry.log_id), membership);
+                CommandOutcome::Done
+            }
+        }
+    }
+
+    /// Passes the applied revocations and ring epoch on to those who follow them.
+    fn publish(&self) {
         let trust = &self.shared.trust;
-        self.read(|state| {
+        let epoch = self.read(|state| {
             if state.certificates().last_revocation_us() != trust.last_revocation_us() {
                 trust.revoke(state.certificates().revocations());
             }
+            state.epoch().0
         });
         self.shared.epoch.send_if_modified(|e| std::mem::replace(e, epoch) != epoch);
     }
@@ -149,90 +167,63 @@ impl Machine {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Machine {
-    async fn build_snapshot(&mut self) -> std::result::Result<Snapshot, StorageError> {
+    type SnapshotData = Bytes;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (meta, bytes) = {
             let a = self.shared.applied.read();
-            let snapshot_id = a.last.map_or_else(|| "empty".into(), |l| l.to_string());
-            let meta = SnapshotMeta { last_log_id: a.last, last_membership: a.membership.clone(), snapshot_id };
-            (meta, a.state.encode().map_err(write_failed)?)
+            let meta = SnapshotMeta { last_log_id: a.last, last_membership: a.membership.clone() };
+            (meta, a.state.encode().map_err(io::Error::other)?)
         };
-        self.store_snapshot(&meta, &bytes).await.map_err(write_failed)?;
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) })
+        self.store_snapshot(&meta, &bytes).await.map_err(io::Error::other)?;
+        Ok(Snapshot { meta, snapshot: bytes.into() })
     }
 }
 
 impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = Self;
+    type SnapshotData = Bytes;
 
-    async fn applied_state(&mut self) -> std::result::Result<(Option<LogId>, Stored), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Stored)> {
         let a = self.shared.applied.read();
         Ok((a.last, a.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> std::result::Result<Vec<CommandOutcome>, StorageError>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = LogEntry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let (outcomes, epoch) = {
-            let mut a = self.shared.applied.write();
-            let mut outcomes = Vec::new();
-            for e in entries {
-                a.last = Some(e.log_id);
-                outcomes.push(match e.payload {
-                    EntryPayload::Blank => CommandOutcome::Done,
-                    EntryPayload::Normal(command) => {
-                        let before = a.state.barred();
-                        let outcome = a.state.apply(&command);
-                        let barred = Some(a.state.barred()).filter(|now| *now != before).map(SessionChange::Barred);
-                        for change in barred.into_iter().chain(a.state.session_change(&command, &outcome)) {
-                            // A follower has no receiver, so ignore the error.
-                            let _ = self.shared.session_changes.send(change);
-                        }
-                        outcome
-                    }
-                    EntryPayload::Membership(m) => {
-                        a.membership = Stored::new(Some(e.log_id), m);
-                        CommandOutcome::Done
-                    }
-                });
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let outcome = self.apply_entry(entry);
+            // The proposer relies on the new ring and on a revocation as soon as it has its reply.
+            self.publish();
+            if let Some(responder) = responder {
+                responder.send(outcome);
             }
-            (outcomes, a.state.epoch().0)
-        };
-        self.publish(epoch);
-        Ok(outcomes)
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> std::result::Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> std::result::Result<(), StorageError> {
-        let bytes = snapshot.into_inner();
-        let state = State::decode(&bytes).map_err(read_failed)?;
-        self.store_snapshot(meta, &bytes).await.map_err(write_failed)?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, bytes: Bytes) -> io::Result<()> {
+        let state = State::decode(&bytes).map_err(io::Error::other)?;
+        self.store_snapshot(meta, &bytes).await.map_err(io::Error::other)?;
         tracing::info!(upto = meta.last_log_id.map_or(0, |l| l.index), "installed a snapshot from the leader");
-        let epoch = state.epoch().0;
         *self.shared.applied.write() =
             Applied { state, last: meta.last_log_id, membership: meta.last_membership.clone() };
-        self.publish(epoch);
+        self.publish();
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> std::result::Result<Option<Snapshot>, StorageError> {
-        let Some(bytes) = self.shared.db.get_bytes("snapshot", b"current").map_err(read_failed)? else {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let Some(bytes) = self.shared.db.get_bytes("snapshot", b"current").map_err(io::Error::other)? else {
             return Ok(None);
         };
-        let (meta, state) = unpack(&bytes).map_err(read_failed)?;
-        Ok(Some(Snapshot { meta, snapshot: Box::new(Cursor::new(state.to_vec())) }))
+        let (meta, state) = unpack(&bytes).map_err(io::Error::other)?;
+        Ok(Some(Snapshot { meta, snapshot: Bytes::copy_from_slice(state) }))
     }
 }
 
@@ -240,21 +231,22 @@ impl RaftStateMachine<TypeConfig> for Machine {
 mod tests {
     use super::super::log_store::LogStore;
     use super::*;
-    use openraft::testing::{StoreBuilder, Suite};
+    use openraft::StorageError;
+    use openraft::testing::log::{StoreBuilder, Suite};
 
     struct Stores;
 
     impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for Stores {
-        async fn build(&self) -> std::result::Result<(tempfile::TempDir, LogStore, Machine), StorageError> {
+        async fn build(&self) -> std::result::Result<(tempfile::TempDir, LogStore, Machine), StorageError<TypeConfig>> {
             let dir = tempfile::tempdir().expect("dir");
             let (db, _) = Db::open(dir.path(), 1).expect("open");
             Ok((dir, LogStore::new(db.clone()), Machine::open(db, Trust::default()).expect("machine")))
         }
     }
 
-    #[test]
-    fn the_storage_passes_the_openraft_suite() {
-        Suite::test_all(Stores).expect("openraft's storage suite");
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_storage_passes_the_openraft_suite() {
+        Suite::test_all(Stores).await.expect("openraft's storage suite");
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! - At startup, the state is rebuilt from the last snapshot and the log entries after it.
 //! - A message is only accepted by the data directory that it is addressed to (`to_store`).
 
+mod chunks;
 mod db;
 mod group;
 mod log_store;

@@ -7,7 +7,8 @@
 //! Every message is addressed to a node id and a store (the id of that node's data directory). An
 //! outage of a peer is logged once when it starts and once when it ends.
 
-use super::types::{Peer, TypeConfig};
+use super::chunks;
+use super::types::{Peer, Snapshot, TypeConfig, Vote};
 use crate::state::{decode, encode};
 use bytes::Bytes;
 use efc_client::channel::to_master;
@@ -16,13 +17,13 @@ use efc_proto::control::raft_client::RaftClient;
 use efc_proto::control::{HelloReply, HelloRequest, RaftMessage};
 use efc_proto::status::from_status;
 use efc_trust::Trust;
-use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable};
+use openraft::RaftNetworkFactory;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, VoteRequest, VoteResponse,
 };
-use openraft::{RaftNetwork, RaftNetworkFactory};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -37,6 +38,8 @@ use tonic::{Request, Response, Status};
 pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of cached channels. Old ones accumulate when peers change their addresses.
 const CHANNELS_MAX: usize = 64;
+
+type RpcResult<T> = std::result::Result<T, RPCError<TypeConfig>>;
 
 /// Creates a [`Link`] for each peer. Clones share the channels.
 #[derive(Clone)]
@@ -159,29 +162,36 @@ impl Link {
         answer
     }
 
-    #[expect(clippy::result_large_err, reason = "openraft defines this error")]
-    async fn exchange<Q, A, E>(
+    async fn exchange<Q: Serialize, A: DeserializeOwned>(
         &self,
         call: RaftMethod,
         body: &Q,
         data: Bytes,
         option: &RPCOption,
-    ) -> std::result::Result<A, RPCError<u64, Peer, RaftError<u64, E>>>
-    where
-        Q: Serialize,
-        A: DeserializeOwned,
-        E: DeserializeOwned + std::error::Error + 'static,
-    {
+    ) -> RpcResult<A> {
         let network = |e: Error| RPCError::Network(NetworkError::new(&e));
         let payload = encode(body).map_err(network)?.into();
         let message = RaftMessage { payload, to_node: self.target, to_store: self.peer.store, data };
         let answer = self.send(call, message, option.hard_ttl()).await.map_err(|e| match e.kind() {
             // openraft backs off after `Unreachable`, but retries other errors immediately.
             Kind::Unavailable | Kind::Stale | Kind::Invalid => RPCError::Unreachable(Unreachable::new(&e)),
-            _ => RPCError::Network(NetworkError::new(&e)),
+            _ => network(e),
         })?;
-        let result: std::result::Result<A, RaftError<u64, E>> = decode(&answer).map_err(network)?;
-        result.map_err(|e| RPCError::RemoteError(RemoteError::new(self.target, e)))
+        decode(&answer).map_err(network)
+    }
+
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: Snapshot,
+        option: &RPCOption,
+    ) -> RpcResult<SnapshotResponse<TypeConfig>> {
+        for (header, data) in chunks::split(vote, snapshot) {
+            if let Some(response) = self.exchange(RaftMethod::Snapshot, &header, data, option).await? {
+                return Ok(response);
+            }
+        }
+        Err(RPCError::Unreachable(Unreachable::from_string("the master has not confirmed the snapshot")))
     }
 }
 
@@ -193,35 +203,37 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-impl RaftNetwork<TypeConfig> for Link {
+impl RaftNetworkV2<TypeConfig> for Link {
+    type SnapshotData = Bytes;
+
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> std::result::Result<AppendEntriesResponse<u64>, RPCError<u64, Peer, RaftError<u64>>> {
-        self.exchange(RaftMethod::Append, &rpc, Bytes::new(), &option).await
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let answer: StreamAppendResult<TypeConfig> =
+            self.exchange(RaftMethod::Append, &rpc, Bytes::new(), &option).await?;
+        Ok(answer.map_err(Into::into))
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        mut rpc: InstallSnapshotRequest<TypeConfig>,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> std::result::Result<InstallSnapshotResponse<u64>, RPCError<u64, Peer, RaftError<u64, InstallSnapshotError>>>
-    {
-        // Send the snapshot data as raw bytes instead of encoding it in the JSON.
-        let data = Bytes::from(std::mem::take(&mut rpc.data));
-        self.exchange(RaftMethod::Snapshot, &rpc, data, &option).await
+    ) -> std::result::Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        tokio::select! {
+            sent = self.send_snapshot(vote, snapshot, &option) => Ok(sent?),
+            closed = cancel => Err(closed.into()),
+        }
     }
 
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<u64>,
-        option: RPCOption,
-    ) -> std::result::Result<VoteResponse<u64>, RPCError<u64, Peer, RaftError<u64>>> {
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
         self.exchange(RaftMethod::Vote, &rpc, Bytes::new(), &option).await
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.network.shared.backoff))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(self.network.shared.backoff)))
     }
 }

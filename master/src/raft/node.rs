@@ -8,13 +8,14 @@ use super::log_store::LogStore;
 use super::machine::Machine;
 use super::network::Network;
 use super::table::LocalTable;
-use super::types::{Peer, Raft};
+use super::types::{Peer, Raft, TypeConfig};
 use crate::state::{Command, CommandOutcome, SessionChange, State};
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::{HelloReply, MasterNode};
 use efc_trust::Trust;
-use openraft::error::{ClientWriteError, RaftError};
-use openraft::{Config, Membership, RaftMetrics, ServerState, SnapshotPolicy};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{Config, Instant, Membership, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -27,7 +28,6 @@ use tokio::sync::{Semaphore, broadcast, watch};
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for one snapshot chunk, including the receiver's fsync.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
-const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 
 /// Raft's timeouts and log compaction settings.
 #[derive(Debug, Clone)]
@@ -74,9 +74,10 @@ pub(crate) struct RaftNode {
     /// The election timeout. A leader without confirmation from a majority for this long may have
     /// been replaced.
     election: Duration,
-    /// Whether a leader has contacted this process since it started. Until then, the leader named
-    /// in the stored vote may be outdated.
-    contact: watch::Sender<bool>,
+    /// The commit index of the first leader that contacted this process. Until this node has
+    /// applied that entry, the stored leader and membership may be outdated. A data directory that
+    /// the group has replaced would otherwise still take itself for a voter.
+    contact: watch::Sender<Option<u64>>,
     /// Allows only one membership change at a time.
     pub(super) changing: Semaphore,
 }
@@ -109,7 +110,7 @@ impl RaftNode {
         let started = RAFT_RUNTIME.get().cloned().unwrap_or_else(Handle::current).spawn(start).await;
         let raft = started.map_err(|e| failed().caused_by(e))?.map_err(|e| failed().caused_by(e))?;
         let changing = Semaphore::new(1);
-        let (contact, _) = watch::channel(false);
+        let (contact, _) = watch::channel(None);
         let store = AtomicU64::new(identity.store);
         let dir = dir.into();
         Ok(Arc::new(RaftNode { id, store, dir, advertise, raft, network, machine, db, election, contact, changing }))
@@ -135,14 +136,18 @@ impl RaftNode {
         &self.advertise
     }
 
-    /// Records that a leader has contacted this node.
-    pub(super) fn note_contact(&self) {
-        self.contact.send_if_modified(|c| !std::mem::replace(c, true));
+    /// Records that a leader has contacted this node, and which log index it has committed.
+    pub(super) fn note_contact(&self, committed: u64) {
+        self.contact.send_if_modified(|contact| {
+            let is_first = contact.is_none();
+            contact.get_or_insert(committed);
+            is_first
+        });
     }
 
     /// Returns the members of the group, as this master knows them.
     pub(super) fn membership(&self) -> Membership<u64, Peer> {
-        self.raft.metrics().borrow().membership_config.membership().clone()
+        self.raft.metrics().borrow_watched().membership_config.membership().clone()
     }
 
     /// Calls `f` with the applied state. `f` must be quick, because it runs under a lock.
@@ -195,7 +200,7 @@ impl RaftNode {
     /// # Errors
     /// [`Kind::Io`] when Raft has stopped.
     pub(super) async fn term(&self) -> Result<u64> {
-        let asked = self.raft.with_raft_state(|s| s.vote_ref().leader_id().get_term()).await;
+        let asked = self.raft.with_raft_state(|s| s.vote_ref().leader_id().term).await;
         asked.map_err(|e| Error::new(Kind::Io, "Raft has stopped").caused_by(e))
     }
 
@@ -211,20 +216,21 @@ impl RaftNode {
 
     /// Returns the current status of the group.
     pub(crate) fn view(&self) -> View {
-        self.view_of(&self.raft.metrics().borrow())
+        self.view_of(&self.raft.metrics().borrow_watched())
     }
 
-    fn view_of(&self, m: &RaftMetrics<u64, Peer>) -> View {
+    fn view_of(&self, m: &RaftMetrics<TypeConfig>) -> View {
         let membership = m.membership_config.membership();
         let configs = membership.get_joint_config();
         let voters: Vec<u64> = membership.voter_ids().collect();
         // openraft waits for the disk, and its metrics stay as they were meanwhile.
         let is_current = !self.is_disk_stuck();
-        let has_quorum = m.millis_since_quorum_ack.is_some_and(|ms| Duration::from_millis(ms) < self.election);
+        let has_quorum = m.last_quorum_acked.is_some_and(|at| at.elapsed() < self.election);
         let confirmed = voters == [self.id] || is_current && has_quorum;
         let leads = m.state == ServerState::Leader && confirmed;
+        let applied = m.last_applied.map_or(0, |l| l.index);
+        let has_contact = is_current && self.contact.borrow().is_some_and(|committed| applied >= committed);
         // A leader that has lost its quorum does not report itself as the leader.
-        let has_contact = is_current && *self.contact.borrow();
         let leader = m.current_leader.filter(|l| if *l == self.id { leads } else { has_contact });
         let addr = |id: u64, peer: &Peer| match id == self.id {
             true => self.advertise.clone(),
@@ -250,7 +256,7 @@ impl RaftNode {
             leader_addr: leader.and_then(|l| membership.get_node(&l).map(|p| addr(l, p))),
             term: m.current_term,
             last_log: m.last_log_index.unwrap_or(0),
-            applied: m.last_applied.map_or(0, |l| l.index),
+            applied,
             snapshot: m.snapshot.map_or(0, |l| l.index),
             masters: masters.collect(),
             joint: configs.len() > 1,
@@ -300,7 +306,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// [`Kind::NotLeader`], [`Kind::Timeout`], or the state machine's reason for refusing the
-    /// command. After a timeout, the command may still be applied.
+    /// command. After the first two, the command may still be applied.
     pub(crate) async fn propose(&self, command: Command) -> Result<CommandOutcome> {
         match tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.client_write(command)).await {
             Err(_) => Err(Error::new(Kind::Timeout, "no majority of the masters agreed in time")),
@@ -310,15 +316,15 @@ impl RaftNode {
     }
 
     /// Converts an openraft write error into an [`Error`].
-    pub(super) fn write_error(&self, e: RaftError<u64, ClientWriteError<u64, Peer>>) -> Error {
+    pub(super) fn write_error(&self, e: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Error {
         match e {
-            RaftError::APIError(ClientWriteError::ForwardToLeader(f)) => {
+            RaftError::APIError(ClientWriteError::ForwardToLeader(f) | ClientWriteError::LogEntryDiscarded(f)) => {
                 let leader = f.leader_node.map(|p| p.addr).unwrap_or_default();
                 Error::new(Kind::NotLeader, "this master is not the leader").with("leader", leader)
             }
-            RaftError::APIError(ClientWriteError::ChangeMembershipError(e)) => {
-                Error::new(Kind::Unavailable, "the masters cannot be changed now").caused_by(e)
-            }
+            RaftError::APIError(
+                e @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)),
+            ) => Error::new(Kind::Unavailable, "the masters cannot be changed now").caused_by(e),
             RaftError::Fatal(e) => Error::new(Kind::Io, "Raft has stopped").caused_by(e),
         }
     }
@@ -329,7 +335,7 @@ impl RaftNode {
     /// # Errors
     /// [`Kind::NotLeader`], [`Kind::Timeout`], or [`Kind::Io`] when Raft has stopped.
     pub(crate) async fn linearizable(&self) -> Result<()> {
-        match tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.ensure_linearizable()).await {
+        match tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
             Err(_) => Err(Error::new(Kind::Timeout, "no majority of the masters answered in time")),
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::Fatal(e))) => Err(Error::new(Kind::Io, "Raft has stopped").caused_by(e)),
@@ -381,12 +387,12 @@ fn raft_config(tuning: &Tuning) -> Result<Config> {
         election_timeout_min: ms(tuning.election) / 3,
         election_timeout_max: ms(tuning.election) * 2 / 3,
         install_snapshot_timeout: ms(SNAPSHOT_TIMEOUT),
-        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_logs),
         // Keep some entries so that a follower that was briefly away needs no snapshot.
         max_in_snapshot_log_to_keep: tuning.snapshot_logs / 2,
-        replication_lag_threshold: tuning.snapshot_logs * 2,
         max_payload_entries: 256,
+        // A former leader that campaigned as soon as it restarts would depose its successor.
+        enable_leader_restore: Some(false),
         ..Config::default()
     };
     config

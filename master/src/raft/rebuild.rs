@@ -19,9 +19,10 @@ use crate::state::Command;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::HelloReply;
 use futures::future::join_all;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftLogStorage;
-use openraft::{CommittedLeaderId, EntryPayload, Membership};
+use openraft::vote::leader_id_adv::CommittedLeaderId;
+use openraft::{EntryPayload, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -117,7 +118,7 @@ impl RaftNode {
         self.store.store(identity.store, SeqCst);
         let request = self.first_entries().await?;
         match self.raft.append_entries(request).await {
-            Ok(AppendEntriesResponse::Success) => {}
+            Ok(Ok(_)) => {}
             other => return Err(Error::new(Kind::Io, format!("Raft refused the new group: {other:?}"))),
         }
         tracing::warn!(node = self.id, "an administrator has rebuilt the group from this master");
@@ -132,10 +133,11 @@ impl RaftNode {
         let log = LogStore::new(self.db.clone()).get_log_state().await;
         let prev_log_id = log.map_err(|e| Error::new(Kind::Io, "cannot read the log").caused_by(e))?.last_log_id;
         let me = Peer { addr: self.advertise.clone(), store: self.identity().store };
-        let alone = Membership::new(vec![BTreeSet::from([self.id])], BTreeMap::from([(self.id, me)]));
+        let alone = Membership::from(BTreeMap::from([(self.id, me)]));
         let payloads = [EntryPayload::Normal(Command::Rebuilt), EntryPayload::Membership(alone)];
         // No master has the id 0.
-        let entry = |(payload, index)| LogEntry { log_id: LogId::new(CommittedLeaderId::new(term, 0), index), payload };
+        let entry =
+            |(payload, index)| LogEntry { log_id: LogId::new(CommittedLeaderId { term, node_id: 0 }, index), payload };
         let entries: Vec<LogEntry> =
             payloads.into_iter().zip(prev_log_id.map_or(0, |l| l.index + 1)..).map(entry).collect();
         let leader_commit = entries.last().map(|entry| entry.log_id);

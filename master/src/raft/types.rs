@@ -1,8 +1,11 @@
 //! The type configuration for openraft, and aliases for its generic types.
 
+use super::machine::Machine;
 use crate::state::{Command, CommandOutcome};
+use bytes::Bytes;
+use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
-use std::io::Cursor;
+use std::fmt;
 
 /// A member of the group, as the membership log entries record it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,17 +24,20 @@ openraft::declare_raft_types!(
         R = CommandOutcome,
         NodeId = u64,
         Node = Peer,
-        Entry = openraft::Entry<TypeConfig>,
-        SnapshotData = Cursor<Vec<u8>>,
-        AsyncRuntime = openraft::TokioRuntime,
 );
 
-pub(crate) type Raft = openraft::Raft<TypeConfig>;
-pub(crate) type LogEntry = openraft::Entry<TypeConfig>;
-pub(crate) type LogId = openraft::LogId<u64>;
-pub(crate) type Vote = openraft::Vote<u64>;
-pub(crate) type Stored = openraft::StoredMembership<u64, Peer>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, Peer>;
-pub(crate) type Snapshot = openraft::Snapshot<TypeConfig>;
-pub(crate) type StorageError = openraft::StorageError<u64>;
-pub(crate) type StorageIOError = openraft::StorageIOError<u64>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
+pub(crate) type LogEntry = alias::EntryOf<TypeConfig>;
+pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
+pub(crate) type Vote = alias::VoteOf<TypeConfig>;
+pub(crate) type Stored = alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+/// A snapshot whose data is an encoded [`State`](crate::state::State).
+pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Bytes>;
+
+/// openraft logs the commands that it handles. Their content stays out, because some hold secrets.
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("command")
+    }
+}
