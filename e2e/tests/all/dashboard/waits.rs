@@ -47,15 +47,20 @@ impl StuckJobs {
         refuse(written, "put", "behind/model");
         refuse(listed, "list", "");
 
+        // A process that this test starts would inherit the open file, and close it once more.
+        // So wait until the job is in its own `close`, which has taken the descriptor away.
+        let job = |path: PathBuf, work: fn(PathBuf) -> io::Result<()>| std::thread::spawn(move || work(path));
+        let saving = job(saver.path.join("save/model"), |path| fs::write(path, vec![2; CHECKPOINT_BYTES]));
+        wait_for("the refused upload", TIMEOUT, || Ok(written.stats().faults > 0))?;
+
         let (held, pending) = (saver.path.join("locks/lock"), behind.path.join("behind/model"));
         let lock = within(TIMEOUT, move || {
             fs::write(pending, vec![1; CHECKPOINT_BYTES])?;
             let lock = File::open(held)?;
             lock.lock().map(|()| lock)
         })?;
-        let job = |path: PathBuf, work: fn(PathBuf) -> io::Result<()>| std::thread::spawn(move || work(path));
         let jobs = vec![
-            job(saver.path.join("save/model"), |path| fs::write(path, vec![2; CHECKPOINT_BYTES])),
+            saving,
             job(lister.path.join("images"), |path| fs::read_dir(path)?.try_for_each(|entry| entry.map(drop))),
             job(follower.path.join("behind/model"), |path| File::open(path).map(drop)),
             job(follower.path.join("locks/lock"), |path| File::open(path)?.lock()),
