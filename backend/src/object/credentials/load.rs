@@ -17,6 +17,7 @@ use efc_common::source::{Secret, SecretRef, SourceKind, StaticKeys};
 use efc_common::{Error, Kind, Result, Retry};
 use reqsign_core::time::Timestamp;
 use reqsign_core::{CommandExecute, CommandOutput, Context, Env, HttpSend};
+use reqsign_crypto_rustcrypto::RustCryptoProvider;
 use reqsign_http_send_reqwest::ReqwestHttpSend;
 use serde::Deserialize;
 use std::os::unix::fs::MetadataExt;
@@ -132,11 +133,16 @@ async fn blocking<T: Send + 'static>(read: impl FnOnce() -> Result<T> + Send + '
     tokio::task::spawn_blocking(read).await.map_err(failed)?
 }
 
-/// Builds the context through which reqsign accesses files, commands, the environment and HTTP.
+/// Builds the context through which reqsign accesses files, commands, the environment, HTTP and
+/// cryptography.
 pub(super) fn context(env: impl Env + Clone) -> Context {
     let aws_sts = env.var("AWS_ENDPOINT_URL_STS").filter(|u| !u.is_empty());
-    let context = Context::new().with_file_read(FileReader).with_command_execute(Commands);
-    context.with_env(env).with_http_send(Sender { client: IdentityClient::default(), aws_sts })
+    Context::new()
+        .with_file_read(FileReader)
+        .with_command_execute(Commands)
+        .with_env(env)
+        .with_http_send(Sender { client: IdentityClient::default(), aws_sts })
+        .with_crypto(RustCryptoProvider)
 }
 
 /// The HTTP client for reqsign. It also applies `AWS_ENDPOINT_URL_STS`, which reqsign's provider

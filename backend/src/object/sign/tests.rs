@@ -4,10 +4,15 @@ use super::*;
 use efc_common::source::Secret;
 use proptest::prelude::*;
 use reqsign_core::{Context, SignRequest};
+use reqsign_crypto_rustcrypto::RustCryptoProvider;
 use std::time::Duration;
 
 fn keys(id: &str, secret: &str, token: &str) -> StaticKeys {
     StaticKeys { id: id.into(), secret: Secret::new(secret), token: Secret::new(token) }
+}
+
+fn context() -> Context {
+    Context::new().with_crypto(RustCryptoProvider)
 }
 
 fn at(secs: u64) -> SystemTime {
@@ -176,7 +181,7 @@ proptest! {
             expires_in: None,
         };
         let signer = reqsign_aws_v4::RequestSigner::new("s3", "r-1");
-        run(signer.sign_request(&Context::new(), &mut theirs, Some(&cred), None)).expect("reqsign signs");
+        run(signer.sign_request(&context(), &mut theirs, Some(&cred), None)).expect("reqsign signs");
         let now = moment(theirs.headers["x-amz-date"].to_str().expect("date"));
         let mut ours = HeaderMap::new();
         let t = Target { method: "GET", host: b"h:1", path: &path, bucket: "b", key: key.as_bytes(), query: &query, payload: EMPTY_SHA256 };
@@ -201,7 +206,7 @@ proptest! {
         };
         let version = if v4 { reqsign_aliyun_oss::SigningVersion::V4 } else { reqsign_aliyun_oss::SigningVersion::V1 };
         let signer = reqsign_aliyun_oss::RequestSigner::new("b").with_region("r-1").with_signing_version(version);
-        run(signer.sign_request(&Context::new(), &mut theirs, Some(&cred), None)).expect("reqsign signs");
+        run(signer.sign_request(&context(), &mut theirs, Some(&cred), None)).expect("reqsign signs");
         let (now, sign) = if v4 {
             (moment(theirs.headers["x-oss-date"].to_str().expect("date")), Signature::OssV4 { region: "r-1".into() })
         } else {
