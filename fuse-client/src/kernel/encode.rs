@@ -149,8 +149,8 @@ pub(super) fn lock(out: &mut impl Sink, l: &LockOut) {
 
 /// Encodes `fuse_write_out`.
 ///
-/// On the little-endian machines that EFC supports, these bytes are also the `fuse_copy_file_range_out`
-/// that answers COPY_FILE_RANGE_64.
+/// On the little-endian machines that EFC supports, these bytes are also the
+/// `fuse_copy_file_range_out` that answers COPY_FILE_RANGE_64.
 pub(super) fn write(out: &mut impl Sink, w: WriteOut) {
     out.u32(w.0);
     out.u32(0);
