@@ -20,6 +20,7 @@ use reqsign_core::{CommandExecute, CommandOutput, Context, Env, HttpSend};
 use reqsign_crypto_rustcrypto::RustCryptoProvider;
 use reqsign_http_send_reqwest::ReqwestHttpSend;
 use serde::Deserialize;
+use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -32,6 +33,8 @@ const SECRET_BYTES_MAX: u64 = 64 << 10;
 /// The maximum number of stderr characters quoted in an error. Stdout contains the secret and is
 /// never quoted.
 const QUOTE_CHARS: usize = 300;
+/// The variable with which the AWS SDKs are told to use only Amazon's own endpoints.
+const IGNORE_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
 /// The accepted file names for the id, secret and token in a secret directory. Fluid and the
 /// Alibaba Cloud CSI driver use the first set.
 const FILE_SETS: [[&str; 3]; 2] =
@@ -140,13 +143,38 @@ pub(super) fn context(env: impl Env + Clone) -> Context {
     Context::new()
         .with_file_read(FileReader)
         .with_command_execute(Commands)
-        .with_env(env)
+        .with_env(WithoutEndpoints(env))
         .with_http_send(Sender { client: IdentityClient::default(), aws_sts })
         .with_crypto(RustCryptoProvider)
 }
 
-/// The HTTP client for reqsign. It also applies `AWS_ENDPOINT_URL_STS`, which reqsign's provider
-/// ignores.
+/// An environment that tells reqsign to ignore all configured endpoints.
+///
+/// `AWS_ENDPOINT_URL` and a profile's `endpoint_url` name the store. reqsign would take them for
+/// the token service too, and so hand the store a token that opens a role on AWS.
+#[derive(Debug)]
+struct WithoutEndpoints<E>(E);
+
+impl<E: Env> Env for WithoutEndpoints<E> {
+    fn var(&self, name: &str) -> Option<String> {
+        if name == IGNORE_ENDPOINTS {
+            return Some("true".into());
+        }
+        self.0.var(name)
+    }
+
+    fn vars(&self) -> HashMap<String, String> {
+        let mut all = self.0.vars();
+        all.insert(IGNORE_ENDPOINTS.into(), "true".into());
+        all
+    }
+
+    fn home_dir(&self) -> Option<PathBuf> {
+        self.0.home_dir()
+    }
+}
+
+/// The HTTP client for reqsign. It applies `AWS_ENDPOINT_URL_STS` to all requests for Amazon's STS.
 #[derive(Debug)]
 struct Sender {
     client: IdentityClient,

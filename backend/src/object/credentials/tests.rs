@@ -359,6 +359,35 @@ async fn oidc_federation_provides_keys() {
 }
 
 #[tokio::test]
+async fn the_endpoint_of_the_store_never_gets_the_token_of_a_pod() {
+    use reqsign_core::ProvideCredential;
+
+    /// Stands in for the network, which a test must not reach. Its error names the host.
+    #[derive(Debug)]
+    struct Offline;
+
+    impl reqsign_core::HttpSend for Offline {
+        async fn http_send(
+            &self,
+            request: http::Request<bytes::Bytes>,
+        ) -> reqsign_core::Result<http::Response<bytes::Bytes>> {
+            Err(reqsign_core::Error::unexpected(format!("asked {}", request.uri())))
+        }
+    }
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dir.path().join("config").display().to_string();
+    std::fs::write(&config, "[default]\nendpoint_url = http://store.test\n").expect("write");
+    for (name, value) in [("AWS_ENDPOINT_URL", "http://store.test"), ("AWS_CONFIG_FILE", &config)] {
+        let context = super::load::context(env(&[(name, value)])).with_http_send(Offline);
+        let provider = reqsign_aws_v4::AssumeRoleWithWebIdentityCredentialProvider::new();
+        let provider = provider.with_role_arn("arn:aws:iam::1:role/r").with_subject_token("JWT");
+        let e = provider.provide_credential(&context).await.expect_err("there is no network");
+        assert!(format!("{e:?}").contains("asked https://sts.amazonaws.com"), "{name}: {e:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_pod_whose_token_service_fails_does_not_become_its_node() {
     let dir = tempfile::tempdir().expect("a directory");
     let token = dir.path().join("token").display().to_string();
