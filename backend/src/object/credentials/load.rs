@@ -224,8 +224,18 @@ impl CommandExecute for Commands {
         let done = run.await.map_err(|e| {
             reqsign_core::Error::config_invalid(format!("credential_process: {program} cannot be run")).with_source(e)
         })?;
-        Ok(CommandOutput { status: done.status.code().unwrap_or(-1), stdout: done.stdout, stderr: done.stderr })
+        // reqsign would report only the status, but the cure is usually in what the program says.
+        if !done.status.success() {
+            let text = format!("credential_process: {program} exited with {}: {}", done.status, quote(&done.stderr));
+            return Err(reqsign_core::Error::unexpected(text));
+        }
+        Ok(CommandOutput { status: 0, stdout: done.stdout, stderr: done.stderr })
     }
+}
+
+/// Returns the start of what a program has written to stderr, for an error.
+fn quote(stderr: &[u8]) -> String {
+    String::from_utf8_lossy(stderr).trim().chars().take(QUOTE_CHARS).collect()
 }
 
 pub(super) fn aws(outcome: reqsign_core::Result<Option<reqsign_aws_v4::Credential>>, cure: &str) -> Result<LoadedKeys> {
@@ -348,8 +358,7 @@ async fn run_program(command: &[String]) -> Result<LoadedKeys> {
     let err = err?;
     let status = child.wait().await?;
     if !status.success() {
-        let stderr_text: String = String::from_utf8_lossy(&err).trim().chars().take(QUOTE_CHARS).collect();
-        return Err(failed(format!("exited with {status}: {stderr_text}")));
+        return Err(failed(format!("exited with {status}: {}", quote(&err))));
     }
     // Discard the parser's message, which could quote the secret.
     let printed: ProgramOutput = serde_json::from_slice(&out).map_err(|_| {

@@ -440,6 +440,18 @@ async fn a_profile_assumes_its_role_with_the_keys_of_its_credential_source() {
 }
 
 #[tokio::test]
+async fn a_failing_credential_process_is_quoted() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let script = dir.path().join("keys.sh").display().to_string();
+    std::fs::write(&script, "echo SECRET; echo please log in >&2; exit 3").expect("write");
+    let config = dir.path().join("config").display().to_string();
+    std::fs::write(&config, format!("[default]\ncredential_process = sh {script}\n")).expect("write");
+    let credentials = make(SourceKind::S3, "env", &[("AWS_CONFIG_FILE", &config)]).expect("a provider");
+    let e = credentials.get().await.expect_err("the program fails").to_string();
+    assert!(e.contains("please log in") && !e.contains("SECRET"), "{e}");
+}
+
+#[tokio::test]
 async fn google_exchanges_the_token_of_an_external_account() {
     let sts = Service::start(&[("POST /token", r#"{"access_token":"federated","expires_in":3600}"#.into())]);
     let dir = tempfile::tempdir().expect("a directory");
