@@ -75,6 +75,8 @@ fn config() -> S3Config {
     let mut config = S3Config::default();
     // boto3 presigns URLs with version 2 by default. `check` refuses that version in a header.
     config.enable_sig_v2 = true;
+    // That version does not sign `x-id`, so the holder of a URL could choose another operation.
+    config.operation_id_routing = false;
     // An upload is a stream, so only its dataset limits its size.
     config.put_object_max_size = None;
     config

@@ -123,6 +123,9 @@ class Boto3(unittest.TestCase):
         old = boto3.client("s3", "us-east-1", endpoint_url=f"http://{GATEWAY}", aws_access_key_id="any", aws_secret_access_key="efc", config=botocore.config.Config(signature_version="s3"))
         url = old.generate_presigned_url("put_object", {"Bucket": "data", "Key": "precious"})
         self.assertEqual((code(old.get_object, Key="precious"), requests.put(url, b"new").ok, self.get("precious")), ("InvalidRequest", True, b"new"))
+        # The holder of a URL for a file's tags must not get its content.
+        url = old.generate_presigned_url("get_object_tagging", {"Bucket": "data", "Key": "precious"})
+        self.assertIn(b"<Tagging", requests.get(f"{url}&x-id=GetObject").content)
 
     def test_copies_and_metadata(self):
         # NFSv3 has no extended attributes.
