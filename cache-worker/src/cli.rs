@@ -223,7 +223,9 @@ fn config(args: &WorkerArgs) -> Result<WorkerConfig> {
         // Idle connections to origins keep read buffers as large as their last responses, which
         // together were once in flight.
         let idle_buffers = inflight;
-        let rest = available - inflight - idle_buffers - listings;
+        // Freed buffers leave gaps in the heap, which stay resident until the next trim.
+        let heap_gaps = inflight;
+        let rest = available - inflight - idle_buffers - heap_gaps - listings;
         if memory.0 == 0 && disks.is_empty() {
             return Err(invalid("no tier is configured; set --cache-memory or --cache-dir".into()));
         }
