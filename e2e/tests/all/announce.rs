@@ -117,7 +117,9 @@ fn an_epoch_of_five_times_the_cache_is_fetched_once_and_ahead() -> Result<()> {
     const SAMPLES: u64 = 1280;
     let script = "import multiprocessing
 def read(path, offset=0, length=1 << 30):
-    with open(path, 'rb', 0) as file: return os.pread(file.fileno(), min(length, 1 << 22), offset)
+    with open(path, 'rb', 0) as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+        return os.pread(file.fileno(), min(length, 1 << 22), offset)
 def check(place): assert read(*place) == read(f'{sys.argv[2]}/{place[0]}', *place[1:]), place
 places = [('all', n * 65500, 65500) for n in range(1280)] if os.path.exists('all') else [(name, 0, 1 << 20) for name in os.listdir()]
 random.shuffle(places)
@@ -136,11 +138,11 @@ pause()";
         let (store, ()) = Distant::start("16MiB", make)?;
         let mount = store.mount("ro")?;
         Program::start(&mount, script, &store.data())?.paused()?;
-        // The kernel reads whole pages, which adds a sixteenth to these ranges. It also reads ahead
-        // after a neighbour whose pages it still has, which adds up to an eighth on a busy host.
+        // The kernel reads whole pages, which adds a sixteenth to these ranges. Without
+        // POSIX_FADV_RANDOM, it would also read ahead after a neighbour whose pages it still has.
         let (fetched, stats) = (store.s3.stats().bytes, mount.stats()?);
         let ready = stats["tiers"]["client"]["reads"].as_u64();
-        ensure!(fetched < SAMPLES * BYTES * if is_one_file { 130 } else { 101 } / 100, "{is_one_file}: {fetched}");
+        ensure!(fetched < SAMPLES * BYTES * if is_one_file { 110 } else { 101 } / 100, "{is_one_file}: {fetched}");
         ensure!(ready > Some(SAMPLES / 2), "{is_one_file}: {stats}");
         mount.finish(&[])?;
     }
