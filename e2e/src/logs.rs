@@ -7,12 +7,18 @@ use std::path::Path;
 /// The maximum number of log lines to include in an error.
 const SHOWN: usize = 10;
 
-/// Checks that [`unexpected`] finds no lines.
+/// Checks that [`unexpected`] finds no lines. A timeout is expected if the NFS server has logged
+/// that it dropped a call.
 ///
 /// # Errors
 /// The error contains the number of unexpected lines and the first few of them.
 pub fn check(dir: &Path, expected: &[&str]) -> Result<()> {
-    let found = unexpected(dir, expected);
+    let mut expected = expected.to_vec();
+    // That can happen in any test in which one client removes a file that another one uses.
+    if efc_testkit::ganesha::has_dropped_a_call() {
+        expected.push("did not answer within");
+    }
+    let found = unexpected(dir, &expected);
     ensure!(
         found.is_empty(),
         "{} unexpected lines in logs:\n{}",

@@ -213,9 +213,28 @@ EXPORT {{
   Attr_Expiration_Time = 0;
   FSAL {{ Name = VFS; }}
 }}
-LOG {{ Default_Log_Level = EVENT; }}
+LOG {{ Default_Log_Level = EVENT; COMPONENTS {{ FSAL = INFO; }} }}
 "#
     )
+}
+
+/// Returns whether a running server of this process has dropped a call without a reply.
+///
+/// Linux can answer ENOMEM when it is asked for the handle of a file that is just being removed.
+/// Ganesha then leaves it to the client to send the call again.
+pub fn has_dropped_a_call() -> bool {
+    let prefix = format!("{}-ganesha-", std::process::id());
+    let Ok(root) = scratch_root() else { return false };
+    for entry in fs::read_dir(root).into_iter().flatten().flatten() {
+        if !entry.file_name().to_string_lossy().starts_with(&prefix) {
+            continue;
+        }
+        let log = fs::read_to_string(entry.path().join("ganesha.log")).unwrap_or_default();
+        if log.contains("to ERR_FSAL_NOMEM") {
+            return true;
+        }
+    }
+    false
 }
 
 /// Takes a machine-wide lock that serializes server starts. Hold it until the server is ready.

@@ -17,16 +17,6 @@ const LARGE: usize = 6 << 20;
 
 /// Runs `test` with a directory on a strict writer and on each of the `readers`.
 fn with_readers(kind: &str, readers: &[&str], test: impl Fn(&Path, &Path) + Copy + Send + 'static) {
-    with_readers_that_log(kind, readers, &[], test);
-}
-
-/// Like [`with_readers`], but the readers may log these `warnings`.
-fn with_readers_that_log(
-    kind: &str,
-    readers: &[&str],
-    warnings: &[&str],
-    test: impl Fn(&Path, &Path) + Copy + Send + 'static,
-) {
     let source = Source::new(kind);
     let writer = source.mount(&["rw"]);
     for (n, options) in readers.iter().enumerate() {
@@ -36,7 +26,7 @@ fn with_readers_that_log(
         let reader = source.mount(&[options, "prefetch=off"]);
         let here = reader.path.join(n.to_string());
         within(TIMEOUT * sized(30, 1), move || test(&there, &here));
-        reader.finish(warnings).expect("log");
+        reader.finish(&[]).expect("log");
     }
     writer.finish(&[]).expect("log");
 }
@@ -221,12 +211,9 @@ fn an_open_object_does_not_lead_to_a_private_upload() {
 }
 
 fn replace_under_readers(kind: &str) {
-    with_readers_that_log(
+    with_readers(
         kind,
         &["ro,consistency=ttl=0", "ro,consistency=strict", "rw,consistency=ttl=1", "rw"],
-        // Ganesha drops a call without a reply if it gets ENOMEM for the call's handle, which
-        // happens now and then while files are replaced. The mount then sends the call again.
-        if kind == "nfs" { &["did not answer within"] } else { &[] },
         |there, here| {
             let version = |byte: u8| vec![byte; 1 + usize::from(byte) * 7919 % 40_000];
             replace(&there.join("f"), &version(1));
@@ -293,7 +280,7 @@ fn open_while_removing(kind: &str, options: &str) {
             }
         });
     });
-    mounts.into_iter().for_each(|mount| mount.finish(&["did not answer within"]).expect("log"));
+    mounts.into_iter().for_each(|mount| mount.finish(&[]).expect("log"));
 }
 
 fn is_absent(e: std::io::Error) -> std::io::Result<()> {
