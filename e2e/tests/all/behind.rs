@@ -318,12 +318,14 @@ fn a_write_that_waits_behind_a_refused_file_spares_a_later_write_of_another_moun
     let (other, there) = (export.0.mount(&["rw"]), &export.1);
     sh(&m.path, &format!("mkdir d e; echo start >e/counter; sync e; {SAVE}"));
     sh(&m.path, &refused("sync d"));
+    // The script waits at the server, because an fsync of d/new could take the error from umount.
     let script = format!(
         "exec 3<>e/counter; echo older >&3
-         echo newer | dd of={}/e/counter conv=notrunc,fsync status=none
-         rm {}/filler; until sync d/new; do sleep 1; done; sync e/counter || echo told",
-        other.path.display(),
-        there.display()
+         echo newer | dd of={other}/e/counter conv=notrunc,fsync status=none
+         rm {there}/filler; until test $(stat -c %s {there}/d/new) = 3145728; do sleep 0.1; done
+         sync e/counter || echo told",
+        other = other.path.display(),
+        there = there.display()
     );
     assert_eq!([sh(&m.path, &script), sh(there, "cat e/counter")], ["told\n", "newer\n"]);
     assert!(m.unmount().is_err_and(|e| e.to_string().contains("another client has changed the file")));
